@@ -63,3 +63,18 @@ fn a_label_without_effect_is_named_when_it_is_set_and_by_doctor() {
         assert!(doctor.out.contains(&warning), "{doctor}");
     }
 }
+
+#[test]
+fn a_label_on_a_container_volume_or_network_is_named() {
+    let node = Node::start("one");
+    node.load("busybox");
+    for line in [
+        "create --label skep.sticky=true busybox",
+        "volume create --label skep.sticky=true v",
+        "network create --label skep.sticky=true n",
+    ] {
+        let output = node.client(Client::Skep, &line.split(' ').collect::<Vec<_>>());
+        output.ok();
+        assert!(output.err.contains("skep.sticky has no effect"), "{output}");
+    }
+}

@@ -212,7 +212,7 @@ impl Client {
         })
     }
 
-    /// Runs `bundle deploy`. Returns its output, or its error text.
+    /// Runs `bundle deploy`. Returns its output and then its warnings, or its error text.
     fn deploy(&self, bundle: &Path) -> Result<String, String> {
         self.deploy_signed(bundle, &[])
     }
@@ -228,7 +228,8 @@ impl Client {
             args.extend(["--key", key].map(OsStr::new));
         }
         args.push(bundle.as_os_str());
-        self.run(&args, "")
+        let (output, warnings) = self.run(&args, "")?;
+        Ok(output + &warnings)
     }
 
     /// Returns whether the swarm has a config for the deployment marker `marker`. A failed query
@@ -236,7 +237,7 @@ impl Client {
     pub(super) fn has_marker(&self, marker: &str) -> Result<bool, String> {
         let filter = format!("name={}", marker_name(marker));
         let args = ["config", "ls", "--quiet", "--filter", &filter].map(OsStr::new);
-        Ok(!self.run(&args, "")?.trim().is_empty())
+        Ok(!self.run(&args, "")?.0.trim().is_empty())
     }
 
     /// Stores `marker` permanently as a swarm config. A marker is one line, because many may
@@ -250,8 +251,8 @@ impl Client {
     }
 
     /// Runs the client with the arguments `args`. `input` must be at most one line, because it is
-    /// written to the pipe before the client starts reading.
-    fn run(&self, args: &[&OsStr], input: &str) -> Result<String, String> {
+    /// written to the pipe before the client starts reading. Returns its stdout and stderr.
+    fn run(&self, args: &[&OsStr], input: &str) -> Result<(String, String), String> {
         // This works even if the executable has been replaced on disk.
         let mut command = Command::new("/proc/self/exe");
         command.args(["-H", &self.host]).args(args);
@@ -263,7 +264,7 @@ impl Client {
         let output = output.map_err(|e| format!("the client cannot be started: {e}"))?;
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         match output.status.success() {
-            true => Ok(text(&output.stdout)),
+            true => Ok((text(&output.stdout), text(&output.stderr))),
             false => Err(text(&output.stderr)),
         }
     }

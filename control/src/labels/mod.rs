@@ -6,7 +6,7 @@
 mod table;
 
 use crate::format::units;
-use crate::model::{Labels, parse_bool};
+use crate::model::{Labels, PUBLISH_LABEL, ServiceSpec, parse_bool};
 pub use table::*;
 
 const PREFIX: &str = "skep.";
@@ -17,6 +17,8 @@ pub enum Scope {
     Service,
     /// A service's containers, or a standalone one. No `skep.*` label is read there.
     Container,
+    /// A volume or a network. No `skep.*` label is read there either.
+    Resource,
     /// A secret or a config.
     File,
     /// A node's spec: `node update --label-add`.
@@ -32,6 +34,7 @@ impl Scope {
         match self {
             Self::Service => ("a service", "--label, or deploy.labels in a stack file"),
             Self::Container => ("a container", "--container-label"),
+            Self::Resource => ("a volume or network", "--label"),
             Self::File => ("a secret or config", "--label"),
             Self::Node => ("a node", "node update --label-add"),
             Self::Engine => ("an agent", "agent --label"),
@@ -164,15 +167,46 @@ pub fn warnings(scope: Scope, labels: &Labels) -> impl Iterator<Item = String> {
     })
 }
 
+/// Returns the warnings for all labels in a service's spec.
+pub fn service_warnings(spec: &ServiceSpec) -> Vec<String> {
+    let container = &spec.task_template.container_spec;
+    let mut all: Vec<String> = warnings(Scope::Service, &spec.labels).collect();
+    all.extend(warnings(Scope::Container, &container.labels));
+    for volume in container.mounts.iter().flat_map(|it| &it.volume_options) {
+        all.extend(warnings(Scope::Resource, &volume.labels));
+    }
+    for (name, host) in &spec.labels {
+        let Some(number) = name.strip_prefix(PUBLISH_LABEL) else {
+            continue;
+        };
+        let mut ports = spec.endpoint_spec.iter().flat_map(|it| &it.ports);
+        let port = ports.find(|port| port.published_port.to_string() == number);
+        let problem = match port {
+            None => "it must end with a port that the service publishes, not with its target",
+            Some(_) if host.is_empty() => "it must name an interface or an address",
+            Some(port) if !port.host_ip.is_empty() && port.host_ip != *host => {
+                "the port has an address of its own"
+            }
+            Some(_) => continue,
+        };
+        all.push(format!(
+            "label {} has no effect: {problem}",
+            name.escape_debug()
+        ));
+    }
+    all
+}
+
 /// Tells the user where to find the labels of `scope`.
 fn known_labels(scope: Scope) -> String {
     match scope {
-        Scope::Service | Scope::Container => {
+        Scope::Service | Scope::Container | Scope::Resource => {
             "`skep service create --help` lists the known labels".to_owned()
         }
         _ => {
-            let names: Vec<&str> = of(scope).map(|label| label.name).collect();
-            format!("{} has {}", scope.describe().0, names.join(", "))
+            let examples: Vec<String> = of(scope).map(Label::example).collect();
+            let (object, _) = scope.describe();
+            format!("{object} takes labels such as {}", examples.join(", "))
         }
     }
 }
@@ -180,10 +214,20 @@ fn known_labels(scope: Scope) -> String {
 /// Returns a service's labels with each boolean as `true` or `false`, the only spellings that
 /// released nodes read.
 pub(crate) fn for_nodes(labels: &Labels) -> Labels {
+    respell(labels, |_| true)
+}
+
+/// Like `for_nodes`, but only for the labels of which a released leader would refuse another
+/// spelling in every later update. The others are stored as the user wrote them.
+pub(crate) fn for_managers(labels: &Labels) -> Labels {
+    respell(labels, |label| label.is_strict)
+}
+
+fn respell(labels: &Labels, is_chosen: impl Fn(&Label) -> bool) -> Labels {
     let mut labels = labels.clone();
     for (name, text) in &mut labels {
-        let is_boolean = find(Scope::Service, name).is_some_and(|it| it.value == Value::Boolean);
-        if let Some(value) = parse_bool(text).filter(|_| is_boolean) {
+        let label = find(Scope::Service, name).filter(|it| it.value == Value::Boolean);
+        if let Some(value) = parse_bool(text).filter(|_| label.is_some_and(&is_chosen)) {
             *text = value.to_string();
         }
     }

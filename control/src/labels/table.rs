@@ -108,7 +108,6 @@ pub const TABLE: &[Label] = &[
         .details("See [limits](limits.md)"),
     label(Engine, CLOCK_LABEL, "=set", "Trust a clock that was only restored from disk").takes(Value::Word(&["set", CLOCK_UNSET]))
         .details("See [boot](failures.md#boot)"),
-    label(Engine, DEVICES_LABEL, "=NAMES", ""),
 
     label(Swarm, AUTOPILOT_LABEL, "=3", "Keep this many managers").takes(Value::Count)
         .details("`swarm update --autopilot` sets it"),

@@ -3,9 +3,10 @@
 use super::*;
 use crate::model::*;
 
-const SCOPES: [Scope; 6] = [
+const SCOPES: [Scope; 7] = [
     Scope::Service,
     Scope::Container,
+    Scope::Resource,
     Scope::File,
     Scope::Node,
     Scope::Engine,
@@ -102,8 +103,39 @@ fn every_boolean_is_read_in_its_usual_spellings() {
             }
             let sent = for_nodes(&one(FENCE_LABEL, text));
             assert_eq!(sent, one(FENCE_LABEL, &expected.to_string()));
+            let stored = for_managers(&one(STICKY_LABEL, text));
+            assert_eq!(stored, one(STICKY_LABEL, &expected.to_string()));
             assert_eq!(for_nodes(&one(TAGS_LABEL, text)), one(TAGS_LABEL, text));
         }
+    }
+}
+
+#[test]
+fn a_publish_label_that_restricts_no_port_is_warned_of() {
+    let port = |published_port, host_ip: &str| PortConfig {
+        published_port,
+        target_port: 80,
+        host_ip: host_ip.into(),
+        ..PortConfig::default()
+    };
+    for (number, host, warnings) in [
+        ("8080", "eth0", 0),
+        ("8081", "192.0.2.1", 0),
+        ("8081", "eth0", 1),
+        ("8080", "", 1),
+        ("80", "eth0", 1),
+        ("08080", "eth0", 1),
+        ("http", "eth0", 1),
+    ] {
+        let spec = ServiceSpec {
+            labels: one(&format!("{PUBLISH_LABEL}{number}"), host),
+            endpoint_spec: Some(EndpointSpec {
+                ports: vec![port(8080, ""), port(8081, "192.0.2.1")],
+                ..EndpointSpec::default()
+            }),
+            ..ServiceSpec::default()
+        };
+        assert_eq!(service_warnings(&spec).len(), warnings, "{number}={host}");
     }
 }
 

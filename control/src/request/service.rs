@@ -4,7 +4,7 @@ use super::ports::{FreePorts, OtherPorts};
 use super::*;
 use crate::calendar::is_scheduled;
 use crate::ipam::allocator::{self, Allocator};
-use crate::labels::{self, Scope};
+use crate::labels;
 use crate::state::not_found;
 
 /// Maximum number of nodes named in the warnings about a port that host processes use.
@@ -41,9 +41,7 @@ pub(super) fn create(context: &mut Context<'_>, mut spec: ServiceSpec) -> Outcom
 }
 
 fn accept_revision(state: &State, mut service: Service, mut warnings: Vec<String>) -> Accepted {
-    let container = &service.spec.task_template.container_spec;
-    warnings.extend(labels::warnings(Scope::Service, &service.spec.labels));
-    warnings.extend(labels::warnings(Scope::Container, &container.labels));
+    warnings.extend(labels::service_warnings(&service.spec));
     warnings.extend(super::ports::unreachable_warning(state, &service));
     let id = service.id.clone();
     // If a pool is exhausted, the planner allocates the VIP later.
@@ -188,6 +186,7 @@ fn prepare(
         spec.task_template.networks = std::mem::take(&mut spec.networks);
     }
     super::validate::service(&spec, before)?;
+    spec.labels = labels::for_managers(&spec.labels);
     super::secret::check_references(state, &spec.task_template.container_spec)?;
     for attachment in &mut spec.task_template.networks {
         if PREDEFINED_NETWORKS.contains(&attachment.target.as_str()) {

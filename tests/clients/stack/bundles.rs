@@ -21,6 +21,7 @@ services:
     image: busybox
     command: [sleep, "1d"]
     stop_signal: KILL
+    deploy: {labels: {skep.fence: maybe}}
 secrets: {password: {file: password}}
 configs: {page: {file: page}, keystore: {file: keystore}}
 "#;
@@ -198,6 +199,7 @@ fn deploys_a_stack_and_its_images_from_a_signed_bundle() {
     assert!(failure.contains("the bundle is not signed"), "{failure}");
     let done = out("shop.skep.done");
     assert!(done.contains("Updating service shop_web"), "{done}");
+    assert!(done.contains("skep.fence has no effect"), "{done}");
     let args = [
         "events",
         "--since",

@@ -8,6 +8,7 @@ use crate::networks::attachments;
 use serde_json::Value;
 use skep_backend::{Backend, NodeInfo};
 use skep_base::error::{Error, Result};
+use skep_control::labels::{self, Scope};
 use skep_control::model::{Config, ContainerCreate, HostConfig, NetworkingConfig};
 use skep_types::container::CreateResponse;
 
@@ -30,6 +31,7 @@ pub(super) async fn create<B: Backend>(mut call: Call<B>) -> Result<Reply> {
         create.host.auto_remove = false;
     }
     warnings.extend(validate_and_fill(&mut create, &info)?);
+    warnings.extend(labels::warnings(Scope::Container, &create.config.labels));
     warnings.extend(volume_option_warnings(&call.node, &create.host).await);
     if platform.is_none() {
         warnings.extend(platform_warning(&call.node, &create.config.image).await);

@@ -2,6 +2,7 @@
 
 use hyper::Method;
 use serde::de::IgnoredAny;
+use skep_control::labels::Scope;
 use skep_control::model::{
     EndpointIpamConfig, EndpointSettings, Ipam, Labels, NetworkConfigReference, NetworkSpec,
 };
@@ -161,6 +162,7 @@ fn create(inv: &Invocation) -> CliResult {
             network: name.into(),
         }),
     };
+    exit::warn_of_labels(Scope::Resource, &spec.labels);
     let response: CreateResponse = inv.client.post_as("/networks/create", &spec)?;
     if !response.warning.is_empty() {
         exit::warn(&format!("WARNING: {}", response.warning));

@@ -10,7 +10,7 @@ use crate::output::exit::{self, CliResult, Exit};
 use crate::term::prompt;
 use hyper::Method;
 use serde::de::IgnoredAny;
-use skep_control::labels::{AUTOPILOT_LABEL, BUNDLE_KEYS_LABEL};
+use skep_control::labels::{AUTOPILOT_LABEL, BUNDLE_KEYS_LABEL, Scope};
 use skep_control::model::{NodeRole, WORKER_ACCESS_LABEL, WorkerAccess};
 use skep_control::request::SwarmInit;
 use skep_types::node::{ManagerStatus, Node, role_name};
@@ -384,6 +384,7 @@ fn update(inv: &Invocation) -> CliResult {
         }
     }
     submit_update(inv, &swarm, "")?;
+    exit::warn_of_labels(Scope::Swarm, &swarm.typed.spec.labels);
     exit::print_line("Swarm updated.")?;
     if inv.flags.bool("autolock") && !swarm.typed.spec.encryption_config.auto_lock_managers {
         print_unlock_command(inv, &fetch_unlock_key(inv)?)?;

@@ -1,6 +1,7 @@
 //! The `volume` commands, which manage the volumes of the node that the client is connected to.
 
 use hyper::Method;
+use skep_control::labels::Scope;
 use skep_types::volume::{CreateRequest, ListResponse, PruneResponse, Volume};
 
 use super::inspect;
@@ -103,6 +104,7 @@ fn create(inv: &Invocation) -> CliResult {
         labels: pairs::to_map(flags.list("label")),
         cluster_volume_spec: None,
     };
+    exit::warn_of_labels(Scope::Resource, &request.labels);
     let volume: Volume = inv.client.post_as("/volumes/create", &request)?;
     exit::print_line(&volume.name)
 }

@@ -170,6 +170,7 @@ fn create_networks(inv: &Invocation, stack: &str, specs: &Specs) -> CliResult {
     let exists = |spec: &NetworkSpec| existing.iter().any(|network| network.name == spec.name);
     for spec in specs.networks.iter().filter(|spec| !exists(spec)) {
         exit::print_line(&format!("Creating network {}", spec.name))?;
+        exit::warn_of_labels(Scope::Resource, &spec.labels);
         let body = NetworkSpec {
             scope: "swarm".to_owned(),
             ..spec.clone()

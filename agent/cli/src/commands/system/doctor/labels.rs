@@ -4,7 +4,7 @@
 use super::{Findings, Severity};
 use crate::args::command::Invocation;
 use skep_control::labels::{self, Scope};
-use skep_control::model::Labels;
+use skep_control::model::{DEVICES_LABEL, Labels};
 use skep_types::node::Node;
 use skep_types::secret::Secret;
 use skep_types::service::Service;
@@ -19,12 +19,12 @@ pub(super) fn check(findings: &mut Findings, inv: &Invocation, swarm: &SwarmInfo
     for node in nodes {
         let object = format!("node {}", node.description.hostname);
         report(findings, &object, Scope::Node, &node.spec.labels);
-        report(
-            findings,
-            &object,
-            Scope::Engine,
-            &node.description.engine.labels,
-        );
+        // `info` has the warnings of this node's agent, and every agent sets its devices itself.
+        if node.id.as_str() != swarm.node_id {
+            let mut engine = node.description.engine.labels.clone();
+            engine.remove(DEVICES_LABEL);
+            report(findings, &object, Scope::Engine, &engine);
+        }
     }
     if let Err(error) = check_objects(findings, inv) {
         findings.add(Severity::Warning, "label", &format!("not checked: {error}"));
@@ -36,12 +36,10 @@ fn check_objects(
     inv: &Invocation,
 ) -> Result<(), crate::client::RequestError> {
     for Service { spec, .. } in inv.client.get_as::<Vec<Service>>("/services")? {
-        let (object, container) = (
-            format!("service {}", spec.name),
-            &spec.task_template.container_spec,
-        );
-        report(findings, &object, Scope::Service, &spec.labels);
-        report(findings, &object, Scope::Container, &container.labels);
+        for warning in labels::service_warnings(&spec) {
+            let text = format!("service {}: {warning}", spec.name);
+            findings.add(Severity::Warning, "label", &text);
+        }
     }
     for noun in ["secret", "config"] {
         for Secret { spec, .. } in inv.client.get_as::<Vec<Secret>>(&format!("/{noun}s"))? {
