@@ -70,8 +70,8 @@ fn a_label_on_a_container_volume_or_network_is_named() {
     node.load("busybox");
     for line in [
         "create --label skep.sticky=true busybox",
-        "volume create --label skep.sticky=true v",
-        "network create --label skep.sticky=true n",
+        "volume create --label skep.sticky=true v1",
+        "network create --label skep.sticky=true n1",
     ] {
         let output = node.client(Client::Skep, &line.split(' ').collect::<Vec<_>>());
         output.ok();
