@@ -3,12 +3,13 @@
 //! | Topic | Modules |
 //! |---|---|
 //! | Errors | [`error`]: a message, and a kind that maps to an HTTP status |
-//! | Disk | [`disk`]: atomic writes; [`storage`]: the engine's logs, the data directory's lock |
+//! | Disk | [`disk`]: atomic writes; [`storage`]: the engine's logs, the data directory's lock; [`damage`]: the list of damaged files |
 //! | Process | [`threads`]: the executor and the blocking pool; [`reactor`]: its timers and sockets |
 //! | Network | [`tls`]: the API over TCP, log servers; [`resolver`], [`mdns`]: host names |
 //! | Host probes | [`clock`], [`kernel`], [`machine`], [`mount_check`], [`wifi`] |
 
 pub mod clock;
+pub mod damage;
 pub mod disk;
 pub mod error;
 pub mod kernel;

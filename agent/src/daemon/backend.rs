@@ -76,6 +76,7 @@ impl Backend for Node {
             .warnings
             .extend(self.executor().network().warnings().await);
         facts.warnings.extend(super::provision::warnings(self));
+        facts.warnings.extend(skep_base::damage::warnings());
         facts.ipv4_forwarding = super::host::info::is_forwarding_enabled();
         facts.swarm = self.0.swarm.facts().await;
         facts

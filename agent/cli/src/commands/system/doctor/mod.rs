@@ -111,6 +111,11 @@ pub(crate) fn examine(node: &Node, report: Option<&NodeReport>) -> String {
 fn check_warnings(findings: &mut Findings, warnings: &[String]) -> bool {
     let mut is_disk_reported = false;
     for warning in warnings {
+        if warning.starts_with(skep_base::damage::DAMAGE_WARNING) {
+            let text = warning.trim_start_matches("WARNING: ");
+            findings.add(Severity::Problem, "disk", text);
+            continue;
+        }
         match warning.strip_prefix(skep_base::error::DISK_WARNING) {
             Some(text) => {
                 findings.add(Severity::Problem, "disk", text);

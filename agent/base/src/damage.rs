@@ -1,0 +1,94 @@
+//! The damaged files that this process has found in the data directory, for its log, `info` and
+//! `doctor`.
+//!
+//! The list is kept in memory, because the disk is what failed. A file's owner reports it again at
+//! each start for as long as it needs attention.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// Starts a warning in `info` about damage that remains. `doctor` reports it as a problem.
+pub const DAMAGE_WARNING: &str = "WARNING: damaged file: ";
+/// Starts a warning about damage that needs no action, other than a look at the disk.
+const REPAIR_WARNING: &str = "WARNING: repaired file: ";
+/// Maximum number of files in the list. A dying card can damage thousands, which only the log names.
+const FILES_MAX: usize = 64;
+
+static FOUND: Mutex<Found> = Mutex::new(Found(BTreeMap::new()));
+
+#[derive(PartialEq)]
+struct Entry {
+    is_repaired: bool,
+    text: String,
+}
+
+struct Found(BTreeMap<PathBuf, Entry>);
+
+impl Found {
+    fn set(&mut self, path: &Path, is_repaired: bool, text: String) {
+        let entry = Entry { is_repaired, text };
+        if self.0.get(path) == Some(&entry) {
+            return;
+        }
+        match is_repaired {
+            true => log::warn!("{} was damaged: {}", path.display(), entry.text),
+            false => log::error!("{} is damaged: {}", path.display(), entry.text),
+        }
+        self.0.insert(path.to_owned(), entry);
+        if self.0.len() > FILES_MAX {
+            let repaired = self.0.iter().find(|(_, entry)| entry.is_repaired);
+            let dropped = repaired.map_or(path, |(path, _)| path).to_owned();
+            self.0.remove(&dropped);
+        }
+    }
+}
+
+fn found() -> MutexGuard<'static, Found> {
+    FOUND.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Reports that a file or directory is damaged. `remedy` says what follows from that, and what to
+/// do. Repeating a report logs nothing.
+pub fn report(path: &Path, remedy: impl Display) {
+    found().set(path, false, remedy.to_string());
+}
+
+/// Reports that `path` was damaged and needs no more attention. Replaces an earlier [`report`].
+pub fn repaired(path: &Path, how: impl Display) {
+    found().set(path, true, how.to_string());
+}
+
+/// Drops the reports about `path` and all below it, because it was removed or written anew.
+pub fn forget(path: &Path) {
+    found().0.retain(|file, _| !file.starts_with(path));
+}
+
+/// Returns one warning for each file.
+pub fn warnings() -> Vec<String> {
+    let warning = |(path, entry): (&PathBuf, &Entry)| {
+        let prefix = match entry.is_repaired {
+            true => REPAIR_WARNING,
+            false => DAMAGE_WARNING,
+        };
+        format!("{prefix}{}: {}", path.display(), entry.text)
+    };
+    found().0.iter().map(warning).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_list_drops_repaired_files_first() {
+        let mut found = Found(BTreeMap::new());
+        for number in 0..2 * FILES_MAX {
+            let path = PathBuf::from(number.to_string());
+            found.set(&path, number % 2 == 0, String::new());
+        }
+        assert_eq!(found.0.len(), FILES_MAX);
+        assert!(found.0.values().all(|entry| !entry.is_repaired));
+    }
+}
