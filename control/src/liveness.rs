@@ -235,6 +235,20 @@ impl Liveness {
         before.is_none()
     }
 
+    /// Moves to `until` each expired deadline of a stalled node that `is_chosen`.
+    pub(crate) fn postpone(
+        &mut self,
+        now: Millis,
+        until: Millis,
+        is_chosen: impl Fn(&NodeId) -> bool,
+    ) {
+        for (node, deadline) in &mut self.stalled {
+            if *deadline <= now && is_chosen(node) {
+                *deadline = until;
+            }
+        }
+    }
+
     /// Keeps `nodes` `Unknown` until they are up, or until `until`.
     pub(crate) fn wait_for(&mut self, nodes: Vec<NodeId>, until: Millis) {
         self.dirty = DirtyNodes::all();

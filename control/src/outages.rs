@@ -26,6 +26,8 @@ const REJOIN_MS: u64 = 2_000;
 /// A gap in all incoming datagrams after which this node's own link is taken to
 /// have stalled, in ms. A connected node gets one in every probe period.
 const LOCAL_STALL_MS: u64 = 2_000;
+/// A shorter gap, which may have hidden the return of another node, in ms.
+const LOCAL_GAP_MS: u64 = 1_000;
 /// Maximum number of nodes with a history. Needed because gossip can name nodes that do not exist.
 const NODES_MAX: usize = 16_384;
 
@@ -58,6 +60,8 @@ pub(crate) struct Outages {
     /// The stalls of all links combined.
     combined_stalls: Stalls,
     received_at: Option<Millis>,
+    /// When the last gap of at least [`LOCAL_GAP_MS`] ended.
+    gap_ended_at: Option<Millis>,
     recovered_at: Option<Millis>,
 }
 
@@ -68,6 +72,9 @@ impl Outages {
         let Some(previous) = self.received_at.replace(now) else {
             return false;
         };
+        if now.since(previous) >= LOCAL_GAP_MS {
+            self.gap_ended_at = Some(now);
+        }
         if !(LOCAL_STALL_MS..=STALL_MS_MAX).contains(&now.since(previous)) {
             return false;
         }
@@ -141,6 +148,21 @@ impl Outages {
     /// Returns whether any link has stalled recently.
     pub(crate) fn has_stalls(&self, now: Millis) -> bool {
         self.combined_stalls.longest_ms(now).is_some()
+    }
+
+    /// Returns true if a stall of this node's own link, which began during the outage of `node`,
+    /// may be hiding that node's return.
+    pub(crate) fn may_hide_return(&self, now: Millis, node: &NodeId) -> bool {
+        let (Some(outage), Some(received_at)) = (self.current.get(node), self.received_at) else {
+            return false;
+        };
+        let is_in_gap = (PEER_REPORT_MS..STEADY_SILENCE_MS).contains(&now.since(received_at));
+        let is_after_gap = self
+            .gap_ended_at
+            .is_some_and(|at| now.since(at) < REJOIN_MS);
+        received_at > outage.started_at
+            && now.since(outage.started_at) <= STALL_MS_MAX
+            && (is_in_gap || is_after_gap)
     }
 
     /// Returns the nodes that keep their tasks for now, and until when.

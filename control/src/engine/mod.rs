@@ -439,9 +439,7 @@ impl Engine {
             gossip.wake(at.now);
         }
         self.find_leader(at.now);
-        if self.liveness.expire(at.now) {
-            self.on_liveness_changed();
-        }
+        self.expire_deadlines(at.now);
         let leader_state = self
             .manager
             .as_mut()

@@ -9,6 +9,8 @@ use crate::outages::OutageEnd;
 const LEADER_WAIT_MS: u64 = 6_000;
 /// The wait after recent stalls, in ms. Stalls of several managers may overlap.
 const STALLING_LEADER_WAIT_MS: u64 = 25_000;
+/// Interval at which a postponed deadline is examined again, in ms.
+const POSTPONE_MS: u64 = 50;
 
 impl Engine {
     /// Returns how long a request should wait for a leader, in ms.
@@ -68,6 +70,17 @@ impl Engine {
                 self.state.node(&node).is_some() && self.liveness.mark_stalled(&node, until);
         }
         if has_changed {
+            self.on_liveness_changed();
+        }
+    }
+
+    /// Ends the waits for silent nodes that are over. A manager whose own link has stalled cannot
+    /// tell whether a node is back, so it waits on.
+    pub(super) fn expire_deadlines(&mut self, now: Millis) {
+        let is_hidden = |node: &NodeId| self.outages.may_hide_return(now, node);
+        self.liveness
+            .postpone(now, now.plus(POSTPONE_MS), is_hidden);
+        if self.liveness.expire(now) {
             self.on_liveness_changed();
         }
     }
