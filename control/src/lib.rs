@@ -37,6 +37,8 @@ mod outages;
 pub mod plan;
 pub mod random;
 pub mod request;
+#[doc(hidden)]
+pub mod stack;
 mod stalls;
 pub mod state;
 pub mod template;

@@ -156,8 +156,17 @@ pub(crate) const CONTROL: &[Row] = &[
         "it decides whose turn it is, and only reads the cluster state",
     ),
     (
+        "stack",
+        &[
+            "model", "error", "calendar", "template", "liveness", "state", "request", "plan",
+            "view",
+        ],
+        "it combines requests, and judges their outcome",
+    ),
+    (
         "engine",
         &[
+            "stack",
             "catalog",
             "access",
             "limits",

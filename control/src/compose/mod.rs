@@ -18,6 +18,7 @@
 //! | `resolve` | resolve what depends on the whole file and its environment |
 //! | `specs` | convert the stack to API specs |
 
+mod bundled;
 mod docker_keys;
 mod dotenv;
 mod encoding;
@@ -44,6 +45,7 @@ pub mod yaml;
 
 #[doc(hidden)]
 pub use crate::deprecated::compose::*;
+pub use bundled::BundleSettings;
 pub use docker_keys::Ineffective;
 pub use encoding::decode;
 pub use error::{ComposeError, Position};
@@ -471,6 +473,6 @@ impl Stack {
             };
             entries.insert(1, services);
         }
-        yaml::print::print_document(&root)
+        yaml::print::print_document::<false>(&root)
     }
 }

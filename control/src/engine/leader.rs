@@ -23,6 +23,7 @@ pub(super) struct LeaderState {
     /// Node liveness, in the form that the planner uses.
     pub(super) liveness: LivenessTracker,
     pub(super) planner: Planner,
+    pub(super) stacks: crate::stack::Supervisor,
     /// Resource usage of the tasks of autoscaled services.
     pub(super) usage: BTreeMap<AssignmentId, TaskLoad>,
     /// The description that each node has reported.

@@ -7,6 +7,7 @@ use super::*;
 use crate::error::{LOCKED, NO_LEADER, NOT_THE_LEADER};
 use crate::plan::PlanInput;
 use crate::request::{self, Context, LeaderTime, ManagerCounts};
+use crate::stack;
 use crate::state::Change;
 use crate::view::NOT_A_MANAGER;
 use crate::view::events::NodeEventTracker;
@@ -56,7 +57,7 @@ pub(super) struct Manager {
     /// The last proposal was a large plan, so a waiting request goes next.
     pub(super) prefers_requests: bool,
     plan_due: Option<Millis>,
-    unplaced: BTreeMap<ServiceId, Unplaced>,
+    pub(super) unplaced: BTreeMap<ServiceId, Unplaced>,
     /// The time of the next tick. `None` while this is the only Raft member.
     pub(super) tick_due: Option<Millis>,
     /// The Raft membership may differ from the desired one.
@@ -370,8 +371,9 @@ impl Engine {
         }
         manager.plan_due = plan.wake_at.into_iter().chain(ledgers_due).min();
         manager.prefers_requests = plan.changes.len() >= LARGE_PLAN;
-        if !plan.changes.is_empty() {
-            self.propose(at, plan.changes, None, effects);
+        match plan.changes.is_empty() {
+            true => self.supervise_stacks(at, effects),
+            false => self.propose(at, plan.changes, None, effects),
         }
     }
 
@@ -419,7 +421,18 @@ impl Engine {
             wall: at.wall,
             random: &mut self.random,
         };
-        match request::evaluate(&mut context, request) {
+        let evidence = stack::Evidence {
+            state: &self.state,
+            observed: &self.observed,
+            unplaced: &manager.unplaced,
+            liveness: &self.liveness,
+            now: at.now,
+        };
+        let outcome = match request {
+            Operation::Stack(request) => stack::evaluate(&mut context, evidence, *request),
+            request => request::evaluate(&mut context, request),
+        };
+        match outcome {
             Err(error) => effects.answers.push((ticket, Err(error))),
             // There is nothing to commit, so a quorum read must confirm leadership instead.
             Ok(accepted) if accepted.changes.is_empty() => {

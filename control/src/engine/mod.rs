@@ -18,6 +18,7 @@ mod recovery;
 mod replication;
 mod restore;
 mod routes;
+mod stacks;
 mod task_steps;
 mod unresolved;
 mod worker_access;

@@ -31,6 +31,8 @@ mod observed;
 pub(crate) mod serde_bytes;
 mod service;
 mod signal;
+#[doc(hidden)]
+pub mod stack;
 mod status_text;
 mod task;
 mod time;

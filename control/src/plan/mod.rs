@@ -22,6 +22,7 @@ mod scheduler;
 pub use crate::deprecated::plan::*;
 pub use node_availability::{LivenessTracker, NodeLiveness};
 pub use orchestrator::spec_diff::RevisionComparer;
+pub(crate) use orchestrator::spec_diff::is_same_task;
 pub use planner::Planner;
 
 use crate::format::units;

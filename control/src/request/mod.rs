@@ -29,8 +29,10 @@ pub use join::{JoinAccepted, NodeJoin};
 pub use join_limits::{JOIN_RESTART_LABEL, JoinAllowance, JoinLabels};
 pub(crate) use join_limits::{LeaderTime, age_tokens, join_allowance};
 pub use network::check_mtu;
+pub(crate) use network::check_network;
 pub use restore::SwarmRestore;
 pub(crate) use restore::demote_other_managers;
+pub(crate) use secret::{check as check_file, superseded, unused_versions};
 pub use service::insert_defaults;
 pub use swarm::{BootstrapCa, CaRotate, SwarmInit};
 pub(crate) use swarm::{
@@ -38,6 +40,7 @@ pub(crate) use swarm::{
     new_cluster,
 };
 pub use upgrade::UpgradeRequest;
+pub(crate) use validate::check_service;
 
 pub use crate::error::{ApiError, Kind};
 
@@ -139,6 +142,8 @@ pub enum Operation {
     Restore(Box<SwarmRestore>),
     /// Changes the upgrade of the swarm's agents.
     Upgrade(Box<UpgradeRequest>),
+    /// Deploys or rolls back a whole stack.
+    Stack(Box<stack::StackRequest>),
 }
 
 impl From<Request> for Operation {
@@ -196,6 +201,7 @@ pub enum AnyReply {
     Released(RequestReply),
     /// The ID of the object that the operation stored in a record.
     Stored(String),
+    Stack(Box<stack::StackReport>),
 }
 
 impl From<RequestReply> for AnyReply {
@@ -209,7 +215,7 @@ impl AnyReply {
     pub fn into_released(self) -> RequestReply {
         match self {
             Self::Released(reply) => reply,
-            Self::Stored(_) => RequestReply::Done,
+            Self::Stored(_) | Self::Stack(_) => RequestReply::Done,
         }
     }
 }
@@ -250,6 +256,7 @@ pub(crate) fn evaluate(context: &mut Context<'_>, operation: Operation) -> Outco
             Accepted { changes, reply }
         }
         Operation::Restore(_) => return Err(swarm::already_in_swarm()),
+        Operation::Stack(_) => return Err(ApiError::internal("a stack is not a single request")),
         Operation::Upgrade(request) => upgrade::evaluate(context, *request)?,
     };
     limits::check(context.state, &accepted.changes)?;

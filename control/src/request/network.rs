@@ -64,6 +64,17 @@ pub(super) fn create(context: &mut Context<'_>, mut spec: NetworkSpec) -> Outcom
     })
 }
 
+/// Validates what in a new network's spec does not depend on the swarm.
+pub(crate) fn check_network(spec: &NetworkSpec) -> Result<(), ApiError> {
+    super::validate::name(&spec.name)?;
+    if ["bridge", "host", "none"].contains(&spec.name.as_str()) {
+        let message = "every node has a network of that name: declare it as external";
+        return Err(ApiError::invalid(message));
+    }
+    check_driver(spec)?;
+    check_mtu(&spec.options)
+}
+
 /// Runs Docker's checks on a network's MTU option. Also used for node-local networks.
 ///
 /// # Errors

@@ -72,14 +72,7 @@ pub(super) fn update(
 /// Creates a new file under the current name. The previous version is renamed and kept for running
 /// tasks and rollbacks, until [`outdated`] removes it.
 fn rotate(context: &mut Context<'_>, current: &StoredFile, spec: FileSpec) -> Accepted {
-    let name = &spec.name;
-    let mut older = current.clone();
-    let numbers = current.meta.version.index..;
-    let mut names = numbers.map(|number| format!("{name}.{number}"));
-    let is_free = |name: &String| context.state.file_named(current.kind, name).is_none();
-    older.spec.name = names.find(is_free).unwrap_or_default();
-    let labels = &mut older.spec.labels;
-    labels.insert(VERSION_LABEL.to_owned(), name.clone());
+    let older = superseded(context.state, current);
     let newer = StoredFile {
         id: FileId::from(context.random.id()),
         meta: Meta::default(),
@@ -93,6 +86,24 @@ fn rotate(context: &mut Context<'_>, current: &StoredFile, spec: FileSpec) -> Ac
             .into(),
         reply: RequestReply::Done,
     }
+}
+
+/// Returns `current` under the name and label of an older version.
+pub(crate) fn superseded(state: &State, current: &StoredFile) -> StoredFile {
+    let name = &current.spec.name;
+    let mut older = current.clone();
+    let numbers = current.meta.version.index..;
+    let mut names = numbers.map(|number| format!("{name}.{number}"));
+    let is_free = |name: &String| state.file_named(current.kind, name).is_none();
+    older.spec.name = names.find(is_free).unwrap_or_default();
+    let labels = &mut older.spec.labels;
+    labels.insert(VERSION_LABEL.to_owned(), name.clone());
+    older
+}
+
+/// Removes superseded versions that nothing in `state` references.
+pub(crate) fn unused_versions(state: &State) -> Vec<Change> {
+    outdated(state, &Service::default())
 }
 
 /// Removes superseded versions that no service spec, previous spec or revision references once
@@ -114,6 +125,11 @@ pub(super) fn outdated(state: &State, service: &Service) -> Vec<Change> {
     for task in specs.chain(state.revisions().map(|revision| &revision.task)) {
         for file in task.container_spec.files() {
             older.remove(file.id);
+        }
+    }
+    if !older.is_empty() {
+        for id in state.revision_files() {
+            older.remove(id.as_str());
         }
     }
     let unused = older.into_iter().map(FileId::from);
@@ -181,7 +197,7 @@ pub(super) fn check_references(state: &State, spec: &ContainerSpec) -> Result<()
     Ok(())
 }
 
-fn check(kind: FileKind, spec: &FileSpec) -> Result<(), ApiError> {
+pub(crate) fn check(kind: FileKind, spec: &FileSpec) -> Result<(), ApiError> {
     let name = &spec.name;
     if name.is_empty() {
         return Err(ApiError::invalid("name must be provided"));

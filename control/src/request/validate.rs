@@ -85,6 +85,11 @@ pub(super) fn service(spec: &ServiceSpec, before: Option<&ServiceSpec>) -> Resul
     label_modes(spec)
 }
 
+/// Validates the spec of a new service.
+pub(crate) fn check_service(spec: &ServiceSpec) -> Result<(), ApiError> {
+    service(spec, None)
+}
+
 /// Validates those labels of the service catalogue that differ from `before`.
 fn catalog_labels(spec: &ServiceSpec, before: Option<&ServiceSpec>) -> Result<(), String> {
     let (labels, before) = (&spec.labels, before.map(|before| &before.labels));

@@ -13,6 +13,7 @@ mod lookup;
 pub mod records;
 mod revise;
 mod snapshot;
+mod stacks;
 mod totals;
 mod version;
 

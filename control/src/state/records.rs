@@ -36,8 +36,21 @@ pub(crate) const UPGRADE: RecordKind = RecordKind::for_managers("upgrade", 2 << 
 /// What each join token has used of its limits, under the name of its role.
 pub(crate) const JOIN_LEDGER: RecordKind = RecordKind::for_managers("join-token", 4 << 10);
 
+/// Each stack's history, under its name.
+pub(crate) const STACK: RecordKind = RecordKind::for_managers("stack", 2 << 20);
+
+/// The objects of each retained revision of a stack. A service takes about 1.5 kB.
+pub(crate) const STACK_CONTENT: RecordKind = RecordKind::for_managers("stack-revision", 8 << 20);
+
+/// The passphrase of the secrets in a fleet's bundles, under the empty ID.
+pub(crate) const BUNDLE_PASSPHRASE: RecordKind =
+    RecordKind::for_managers("bundle-passphrase", 32 << 10);
+
 /// Every kind that this version knows.
 const KINDS: &[&RecordKind] = &[
+    &STACK,
+    &STACK_CONTENT,
+    &BUNDLE_PASSPHRASE,
     &UPGRADE,
     &JOIN_LEDGER,
     #[cfg(test)]

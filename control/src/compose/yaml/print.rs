@@ -10,11 +10,14 @@ const INDENT: usize = 2;
 /// Maximum length of a key that is printed on the same line as its value.
 const KEY_BYTES_MAX: usize = 128;
 
-/// Prints a document whose top level is a mapping.
-pub(crate) fn print_document(top: &Value) -> String {
+/// Prints a document whose top level is a mapping. With `EXACT`, strings are quoted where the block
+/// scalar of Docker's client would change them.
+pub(crate) fn print_document<const EXACT: bool>(top: &Value) -> String {
     let mut text = String::new();
     match top {
-        Value::Map(entries) if !entries.is_empty() => write_mapping(&mut text, entries, 0, true),
+        Value::Map(entries) if !entries.is_empty() => {
+            write_mapping::<EXACT>(&mut text, entries, 0, true)
+        }
         _ => text += "{}",
     }
     text.push('\n');
@@ -22,7 +25,12 @@ pub(crate) fn print_document(top: &Value) -> String {
 }
 
 /// Prints one entry per line. With `starts_here`, the first entry continues the current line.
-fn write_mapping(text: &mut String, entries: &[Entry], indent: usize, starts_here: bool) {
+fn write_mapping<const EXACT: bool>(
+    text: &mut String,
+    entries: &[Entry],
+    indent: usize,
+    starts_here: bool,
+) {
     for (number, entry) in entries.iter().enumerate() {
         if number > 0 || !starts_here {
             new_line(text, indent);
@@ -33,7 +41,7 @@ fn write_mapping(text: &mut String, entries: &[Entry], indent: usize, starts_her
         if is_explicit_key {
             text.push_str("? ");
         }
-        write_string(text, &entry.key, indent + INDENT);
+        write_string::<EXACT>(text, &entry.key, indent + INDENT);
         if is_explicit_key {
             new_line(text, indent);
             text.push_str(": ");
@@ -42,21 +50,26 @@ fn write_mapping(text: &mut String, entries: &[Entry], indent: usize, starts_her
         }
         match &entry.node.value {
             Value::Map(inner) if !inner.is_empty() => {
-                write_mapping(text, inner, indent + INDENT, is_explicit_key);
+                write_mapping::<EXACT>(text, inner, indent + INDENT, is_explicit_key);
             }
             Value::List(items) if !items.is_empty() => {
-                write_list(text, items, indent + INDENT, is_explicit_key);
+                write_list::<EXACT>(text, items, indent + INDENT, is_explicit_key);
             }
-            value if is_explicit_key => write_leaf(text, value, indent + INDENT),
+            value if is_explicit_key => write_leaf::<EXACT>(text, value, indent + INDENT),
             value => {
                 text.push(' ');
-                write_leaf(text, value, indent + INDENT);
+                write_leaf::<EXACT>(text, value, indent + INDENT);
             }
         }
     }
 }
 
-fn write_list(text: &mut String, items: &[Node], indent: usize, starts_here: bool) {
+fn write_list<const EXACT: bool>(
+    text: &mut String,
+    items: &[Node],
+    indent: usize,
+    starts_here: bool,
+) {
     for (number, item) in items.iter().enumerate() {
         if number > 0 || !starts_here {
             new_line(text, indent);
@@ -64,12 +77,12 @@ fn write_list(text: &mut String, items: &[Node], indent: usize, starts_here: boo
         text.push_str("- ");
         match &item.value {
             Value::Map(entries) if !entries.is_empty() => {
-                write_mapping(text, entries, indent + INDENT, true);
+                write_mapping::<EXACT>(text, entries, indent + INDENT, true);
             }
             Value::List(inner) if !inner.is_empty() => {
-                write_list(text, inner, indent + INDENT, true)
+                write_list::<EXACT>(text, inner, indent + INDENT, true)
             }
-            value => write_leaf(text, value, indent + INDENT),
+            value => write_leaf::<EXACT>(text, value, indent + INDENT),
         }
     }
 }
@@ -79,12 +92,12 @@ fn new_line(text: &mut String, indent: usize) {
     text.extend(std::iter::repeat_n(' ', indent));
 }
 
-fn write_leaf(text: &mut String, value: &Value, indent: usize) {
+fn write_leaf<const EXACT: bool>(text: &mut String, value: &Value, indent: usize) {
     match value {
         Value::Null => text.push_str("null"),
         Value::Map(_) => text.push_str("{}"),
         Value::List(_) => text.push_str("[]"),
-        Value::Text(content) => write_string(text, content, indent),
+        Value::Text(content) => write_string::<EXACT>(text, content, indent),
         Value::Float(number) if !number.is_finite() => text.push_str(match number {
             _ if number.is_nan() => ".nan",
             _ if *number > 0.0 => ".inf",
@@ -95,11 +108,12 @@ fn write_leaf(text: &mut String, value: &Value, indent: usize) {
 }
 
 /// Prints a string in the simplest style that preserves it.
-fn write_string(text: &mut String, content: &str, indent: usize) {
+fn write_string<const EXACT: bool>(text: &mut String, content: &str, indent: usize) {
     let needs_escapes = content.chars().any(needs_escape);
     let has_space_at_break = content.contains(" \n");
     if content.contains('\n') {
-        if needs_escapes || has_space_at_break || content.ends_with(' ') {
+        let is_fragile = EXACT && content.starts_with(char::is_whitespace);
+        if needs_escapes || is_fragile || has_space_at_break || content.ends_with(' ') {
             write_double_quoted(text, content);
         } else {
             write_block_scalar(text, content, indent);

@@ -75,6 +75,17 @@ pub(super) fn difference(state: &State, service: &Service, revision: u64) -> Dif
     }
 }
 
+/// Returns true if two templates differ at most in defaults and in the order of lists.
+pub(crate) fn is_same_task(one: &TaskSpec, other: &TaskSpec) -> bool {
+    let normal = |task: &TaskSpec| {
+        normalized(&Revision {
+            task: task.clone(),
+            ..Revision::default()
+        })
+    };
+    one == other || normal(one) == normal(other)
+}
+
 /// Sorts the lists whose order has no effect. Docker's client sorts some of them on
 /// `service update`, and `stack deploy` restores the file's order.
 ///

@@ -1,0 +1,69 @@
+//! The stack file that a bundle carries. Unlike the form that Docker's client prints, it loses
+//! nothing. Released versions read it too, and ignore its settings.
+
+use super::section::Section;
+use super::yaml::node::{Entry, Node, Value};
+use super::{ComposeError, Stack, yaml};
+
+/// The top-level key of the [`BundleSettings`].
+const SETTINGS_KEY: &str = "x-skep-bundle";
+
+/// How a bundle asks to be deployed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct BundleSettings {
+    /// Without it, the bundle's file names the stack.
+    pub stack: Option<String>,
+    pub prune: bool,
+    pub rollback_on_failure: bool,
+}
+
+impl Stack {
+    /// Prints the stack for a bundle. `settings` replace any that it has.
+    pub fn to_bundle_yaml(&self, settings: &BundleSettings) -> String {
+        let entry = |key: &str, value: Value| Entry {
+            key: key.to_owned(),
+            node: value.into(),
+            ..Entry::default()
+        };
+        let mut stack = self.clone();
+        let ports = stack.services.values_mut().flat_map(|it| &mut it.ports.0);
+        for port in ports.filter(|port| !port.host_ip.0.is_empty()) {
+            // The field itself is never printed.
+            port.extensions
+                .add(&entry("host_ip", Value::text(&port.host_ip.0)));
+        }
+        stack.extensions.reset(&[SETTINGS_KEY.to_owned()]);
+        if *settings != BundleSettings::default() {
+            let name = settings.stack.iter().map(|it| ("stack", Value::text(it)));
+            let value = Value::map(name.chain([
+                ("prune", Value::Bool(settings.prune)),
+                (
+                    "rollback_on_failure",
+                    Value::Bool(settings.rollback_on_failure),
+                ),
+            ]));
+            stack.extensions.add(&entry(SETTINGS_KEY, value));
+        }
+        yaml::print::print_document::<true>(&stack.print())
+    }
+
+    /// Returns the settings of a stack that was read from a bundle.
+    pub fn bundle_settings(&self) -> Result<BundleSettings, ComposeError> {
+        let mut settings = BundleSettings::default();
+        let mut extensions = self.extensions.to_entries();
+        let Some((_, value)) = extensions.find(|(key, _)| key == SETTINGS_KEY) else {
+            return Ok(settings);
+        };
+        for Entry { key, node, .. } in Node::from(value).entries()? {
+            match key.as_str() {
+                "stack" => settings.stack = Some(node.text()?.to_owned()),
+                "prune" => settings.prune = node.boolean()?,
+                "rollback_on_failure" => settings.rollback_on_failure = node.boolean()?,
+                // A later version may record more.
+                _ => {}
+            }
+        }
+        Ok(settings)
+    }
+}

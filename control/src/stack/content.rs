@@ -1,0 +1,49 @@
+//! Reads a stack's objects from the state, in the form that a revision holds.
+
+use super::*;
+use crate::plan::is_same_task;
+
+pub(super) fn capture(state: &State, stack: &str) -> StackContent {
+    let services = state.stack_services(stack);
+    let mut services: Vec<_> = services.map(|it| recorded_spec(state, it)).collect();
+    services.sort_by(|a, b| a.name.cmp(&b.name));
+    let tasks = || services.iter().map(|spec| &spec.task_template);
+    let attachments = tasks().flat_map(|task| &task.networks);
+    let names: BTreeSet<&String> = attachments.map(|it| &it.target).collect();
+    let networks = names.into_iter().filter_map(|it| state.network_named(it));
+    let networks = networks.filter(|it| belongs_to(&it.spec.labels, stack));
+    let references = tasks().flat_map(|task| task.container_spec.files());
+    let files = references.filter_map(|it| state.file(&it.id.into()));
+    let files = files.map(|file| StackFile {
+        kind: file.kind,
+        name: file.spec.name.clone(),
+        id: file.id.clone(),
+    });
+    StackContent {
+        networks: networks.map(|it| it.spec.clone()).collect(),
+        files: files.collect(),
+        services,
+    }
+}
+
+/// Returns a service's spec without what changes between two deploys of one file.
+pub(super) fn recorded_spec(state: &State, service: &Service) -> ServiceSpec {
+    let mut spec = service.spec.clone();
+    spec.task_template.force_update = 0;
+    if let Some(scale) = spec.autoscale() {
+        spec.set_replicas(scale.min);
+    }
+    for attachment in &mut spec.task_template.networks {
+        if let Some(network) = state.network(&attachment.target.as_str().into()) {
+            attachment.target.clone_from(&network.spec.name);
+        }
+    }
+    spec
+}
+
+/// Returns whether both have the same services with the same tasks, in any number.
+pub(super) fn has_same_tasks(one: &StackContent, other: &StackContent) -> bool {
+    let mut pairs = one.services.iter().zip(&other.services);
+    one.services.len() == other.services.len()
+        && pairs.all(|(a, b)| a.name == b.name && is_same_task(&a.task_template, &b.task_template))
+}

@@ -1,0 +1,136 @@
+//! Applies a deploy, and records it as a revision.
+
+use super::history::History;
+use super::*;
+
+/// The source of a revision that other clients or commands made.
+const FOUND_SOURCE: &str = "found running";
+
+pub(super) fn run(
+    transaction: &mut Transaction<'_, '_>,
+    evidence: Evidence<'_>,
+    deploy: StackDeploy,
+) -> Result<(), ApiError> {
+    let (stack, options) = (deploy.stack.clone(), deploy.options.clone());
+    let named = service_names(&deploy)?;
+    apply(transaction, deploy)?;
+    let after = content::capture(transaction.state(), &stack);
+    if after.services.is_empty() {
+        return Ok(());
+    }
+    let mut history = History::read(evidence.state, &stack);
+    let before = content::capture(evidence.state, &stack);
+    let is_unchanged = before.services == after.services;
+    let is_current = history.current_content().map(|it| &it.services) == Some(&after.services);
+    match history.status().filter(|_| is_current && is_unchanged) {
+        Some(RevisionStatus::Deployed) => {}
+        Some(RevisionStatus::Deploying) => {
+            history.record.rollout.rollback_on_failure |= options.rollback_on_failure;
+        }
+        _ => {
+            history.interrupt(evidence);
+            if !is_unchanged {
+                adopt(&mut history, evidence, &before, transaction.wall());
+            }
+            let services = unproven_services(&history, &before, &after);
+            history.advance(after, &options.source, transaction.wall());
+            history.set_status(RevisionStatus::Deploying, "");
+            let rollout = &mut history.record.rollout;
+            rollout.services = &services & &named;
+            rollout.since = evidence.state.version();
+            rollout.rollback_on_failure = options.rollback_on_failure;
+        }
+    }
+    match history.store(transaction) {
+        // A full history must not keep a fix from being deployed.
+        Err(error) if !options.rollback_on_failure => {
+            transaction.apply(history::removal(transaction.state(), &stack));
+            let warning = format!("stack {stack} is deployed without a history: {error}");
+            transaction.report.warnings.push(warning);
+            Ok(())
+        }
+        stored => stored,
+    }
+}
+
+/// Checks that each service is named once and belongs to the stack.
+fn service_names(deploy: &StackDeploy) -> Result<BTreeSet<String>, ApiError> {
+    let (stack, mut names) = (&deploy.stack, BTreeSet::new());
+    for ServiceSpec { name, labels, .. } in &deploy.services {
+        if name.is_empty() || !belongs_to(labels, stack) || !names.insert(name.clone()) {
+            return Err(ApiError::invalid(format!(
+                "service {name:?} must have a name of its own and the label {STACK_LABEL}={stack}"
+            )));
+        }
+    }
+    Ok(names)
+}
+
+fn apply(transaction: &mut Transaction<'_, '_>, mut deploy: StackDeploy) -> Result<(), ApiError> {
+    let (stack, options) = (deploy.stack.as_str(), &deploy.options);
+    for name in transaction.other_services(stack, &deploy.services) {
+        match options.prune {
+            true => transaction.remove_service(name)?,
+            false => transaction.report.warnings.push(format!(
+                "service {name} is no longer in the stack's file and keeps running: --prune removes it"
+            )),
+        }
+    }
+    for spec in deploy.networks {
+        transaction.add_network(stack, spec)?;
+    }
+    for (kind, spec) in deploy.files {
+        files::put(transaction, (stack, options.rotate), kind, spec)?;
+    }
+    transaction.release_ports(&deploy.services);
+    for mut spec in deploy.services {
+        files::resolve(transaction.state(), &mut spec);
+        let login = deploy.logins.remove(&spec.name);
+        let changes = transaction.service_changes(stack, spec, login)?;
+        transaction.apply(changes);
+    }
+    Ok(())
+}
+
+/// Records the running stack as a revision, if it works and differs from the current revision.
+/// Docker's client, an older leader or `service update` has then made it.
+fn adopt(history: &mut History<'_>, evidence: Evidence<'_>, found: &StackContent, wall: WallTime) {
+    let current = history.current_content();
+    if found.services.is_empty() || current.is_some_and(|it| content::has_same_tasks(it, found)) {
+        return;
+    }
+    let services = || evidence.state.stack_services(history.stack);
+    // Where one service has rolled back by itself, the others still run the failed revision.
+    let mut updates = services().flat_map(|it| &it.update_status);
+    if history.status() == Some(RevisionStatus::Failed) && updates.any(|it| it.state.is_rollback())
+    {
+        return;
+    }
+    let phases = services().map(|it| evidence.assess(it, u64::MAX).progress.phase);
+    let status = match phases.max() <= Some(ServicePhase::Working) {
+        true => RevisionStatus::Deployed,
+        // With no history, even a stack that partly works is better than no way back.
+        false if current.is_none() => RevisionStatus::Interrupted,
+        false => return,
+    };
+    history.advance(found.clone(), FOUND_SOURCE, wall);
+    history.set_status(status, "");
+}
+
+/// Returns the services of `after` that change, or are not known to work. Trouble in any other is
+/// not the rollout's doing.
+pub(super) fn unproven_services(
+    history: &History<'_>,
+    before: &StackContent,
+    after: &StackContent,
+) -> BTreeSet<String> {
+    let good = history.record.last_good;
+    let good = good.and_then(|number| history.contents.get(&number));
+    let is_open = history.status() != Some(RevisionStatus::Deployed);
+    let unproven = after.services.iter().filter(|&spec| {
+        before.service(&spec.name) != Some(spec)
+            || good.and_then(|good| good.service(&spec.name)) != Some(spec)
+            || is_open && history.record.rollout.services.contains(&spec.name)
+    });
+    unproven.map(|spec| spec.name.clone()).collect()
+}

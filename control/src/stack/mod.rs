@@ -1,0 +1,63 @@
+//! Deploys and rolls back whole stacks, and keeps their history.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `offline` | the checks that need no swarm |
+//! | `transaction` | runs several requests against a copy of the state |
+//! | `deploy`, `rollback`, `files` | turn a stack or a revision into those requests |
+//! | `content`, `history` | what a revision holds, and which revisions are kept |
+//! | `progress`, `supervisor` | judge each service, and end or roll back a rollout |
+//!
+//! Invariants:
+//! - A deploy or rollback is one log entry, together with its history. A refused one changes nothing.
+//! - Every object passes the same validation as in a request of its own.
+//! - The last revision that worked stays in the history, and an automatic rollback returns to it.
+
+mod content;
+mod deploy;
+mod files;
+mod history;
+mod offline;
+mod progress;
+mod rollback;
+mod supervisor;
+mod transaction;
+
+pub use offline::{check, escape_templates};
+pub(crate) use progress::Evidence;
+pub use progress::progress;
+pub(crate) use supervisor::Supervisor;
+
+use crate::error::ApiError;
+use crate::model::stack::*;
+use crate::model::*;
+use crate::request::{Accepted, AnyReply, Context, Request};
+use crate::state::{Change, State};
+use std::collections::{BTreeMap, BTreeSet};
+use transaction::Transaction;
+
+/// Validates a request and computes its changes.
+pub(crate) fn evaluate(
+    context: &mut Context<'_>,
+    evidence: Evidence<'_>,
+    request: StackRequest,
+) -> Result<Accepted<AnyReply>, ApiError> {
+    let mut transaction = Transaction::new(context);
+    let is_dry_run = matches!(&request, StackRequest::Deploy(it) if it.options.dry_run);
+    match request {
+        StackRequest::Deploy(deploy) => deploy::run(&mut transaction, evidence, deploy)?,
+        StackRequest::Rollback { stack, revision } => {
+            rollback::requested(&mut transaction, evidence, &stack, revision)?;
+        }
+        StackRequest::KeepPassphrase(passphrase) => transaction.put_record("", &passphrase)?,
+    }
+    let (changes, report) = transaction.finish();
+    Ok(Accepted {
+        changes: if is_dry_run { Vec::new() } else { changes },
+        reply: AnyReply::Stack(Box::new(report)),
+    })
+}
+
+fn belongs_to(labels: &Labels, stack: &str) -> bool {
+    labels.get(STACK_LABEL).is_some_and(|name| name == stack)
+}

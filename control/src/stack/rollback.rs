@@ -1,0 +1,142 @@
+//! Returns a stack to one of its revisions. Volumes stay as they are.
+
+use super::history::History;
+use super::*;
+
+/// Handles `stack rollback`.
+pub(super) fn requested(
+    transaction: &mut Transaction<'_, '_>,
+    evidence: Evidence<'_>,
+    stack: &str,
+    revision: Option<u64>,
+) -> Result<(), ApiError> {
+    let mut history = History::read(evidence.state, stack);
+    let Some(target) = revision.or(history.manual_target()) else {
+        return Err(unknown_revision(stack, "earlier revision that worked"));
+    };
+    if target != history.record.rollout.revision {
+        history.interrupt(evidence);
+    }
+    run(transaction, history, target)
+}
+
+fn unknown_revision(stack: &str, what: &str) -> ApiError {
+    ApiError::invalid(format!(
+        "stack {stack} has no {what}: see \"skep stack history {stack}\""
+    ))
+}
+
+/// Must be the first step of its transaction.
+pub(super) fn run(
+    transaction: &mut Transaction<'_, '_>,
+    mut history: History<'_>,
+    target: u64,
+) -> Result<(), ApiError> {
+    let (stack, from) = (history.stack, history.record.rollout.revision);
+    let Some(wanted) = history.contents.get(&target) else {
+        return Err(unknown_revision(stack, &format!("revision {target}")));
+    };
+    let since = transaction.state().version();
+    let before = content::capture(transaction.state(), stack);
+    if target == from && before.services == wanted.services {
+        transaction.report.revision = Some(target);
+        return Ok(());
+    }
+    restore(transaction, &history, &before, wanted).map_err(|error| {
+        ApiError::invalid(format!("cannot return to revision {target}: {error}"))
+    })?;
+    // A secret or config that was created again has another ID.
+    let after = content::capture(transaction.state(), stack);
+    retire_added_files(transaction, stack, &before);
+    let spare = before
+        .networks
+        .iter()
+        .filter(|it| !after.networks.contains(it));
+    history.record.rollout = StackRollout {
+        revision: target,
+        since,
+        services: deploy::unproven_services(&history, &before, &after),
+        rollback_on_failure: false,
+        rolled_back_from: Some(from),
+        spare_networks: spare.map(|it| it.name.clone()).collect(),
+    };
+    history.contents.insert(target, after);
+    history.set_status(RevisionStatus::Deploying, "");
+    history.store(transaction)
+}
+
+fn restore(
+    transaction: &mut Transaction<'_, '_>,
+    history: &History<'_>,
+    before: &StackContent,
+    wanted: &StackContent,
+) -> Result<(), ApiError> {
+    let stack = history.stack;
+    for name in transaction.other_services(stack, &wanted.services) {
+        transaction.remove_service(name)?;
+    }
+    for mut spec in wanted.networks.iter().cloned() {
+        if transaction.add_network(stack, spec.clone()).is_err() {
+            // Another network may have taken its subnet.
+            spec.ipam.config.clear();
+            transaction.add_network(stack, spec)?;
+        }
+    }
+    for file in &wanted.files {
+        files::restore(transaction, stack, file);
+    }
+    transaction.release_ports(&wanted.services);
+    let has_failed = history.status() == Some(RevisionStatus::Failed);
+    for mut spec in wanted.services.iter().cloned() {
+        files::resolve(transaction.state(), &mut spec);
+        let current = before.service(&spec.name);
+        if current == Some(&spec) {
+            continue;
+        }
+        let mut changes = transaction.service_changes(stack, spec, None)?;
+        for change in changes.iter_mut().filter(|_| current.is_some()) {
+            if let Change::PutService(service) = change {
+                mark_as_rollback(service, has_failed, transaction.wall());
+            }
+        }
+        transaction.apply(changes);
+    }
+    Ok(())
+}
+
+/// The planner then follows the service's `rollback_config`, and never turns back.
+fn mark_as_rollback(service: &mut Service, has_failed: bool, wall: WallTime) {
+    if has_failed {
+        service.previous_spec = None;
+    }
+    service.update_status = service.job.is_none().then(|| UpdateStatus {
+        state: UpdateState::RollbackStarted,
+        started_at: wall,
+        completed_at: WallTime::NEVER,
+        message: "the stack is rolled back".into(),
+        born: 0,
+    });
+}
+
+/// Frees the names of the stack's secrets and configs that only the abandoned revision used, so that
+/// a corrected release can give them other content.
+fn retire_added_files(transaction: &mut Transaction<'_, '_>, stack: &str, before: &StackContent) {
+    let state = transaction.state();
+    let containers = state
+        .services()
+        .map(|it| &it.spec.task_template.container_spec);
+    let used: BTreeSet<&str> = containers
+        .flat_map(|it| it.files())
+        .map(|it| it.id)
+        .collect();
+    let is_added = |file: &&StackFile| {
+        let labels = state.file(&file.id).map(|it| &it.spec.labels);
+        labels.is_some_and(|it| belongs_to(it, stack) && !it.contains_key(VERSION_LABEL))
+            && !used.contains(file.id.as_str())
+    };
+    for StackFile { kind, name, .. } in Vec::from_iter(before.files.iter().filter(is_added)) {
+        files::retire(transaction, *kind, name);
+        let action = format!("Removing {} {name}", kind.noun());
+        transaction.report.actions.push(action);
+    }
+}
