@@ -14,6 +14,7 @@ mod event;
 mod exec;
 mod network;
 mod node;
+mod stack;
 mod stats;
 mod stream;
 mod swarm;
@@ -26,6 +27,7 @@ pub use event::*;
 pub use exec::*;
 pub use network::*;
 pub use node::*;
+pub use stack::*;
 pub use stats::*;
 pub use stream::*;
 pub use swarm::*;
@@ -34,11 +36,11 @@ pub use volume::*;
 
 use skep_base::error::Result;
 use skep_control::engine::{Contact, Operation, RequestReply, View};
+use skep_control::model::stack::{StackReport, StackRequest};
 use skep_control::model::{
     Cluster, Config, ContainerCreate, ContainerId, EndpointSettings, HostRestartPolicy, NetworkId,
     NetworkSpec, TlsDescription, UpgradeOrder, UpgradeReport, WallTime,
 };
-#[allow(unused_imports, reason = "its users come with the resources")]
 use std::collections::BTreeMap;
 use std::future::Future;
 
@@ -128,6 +130,20 @@ pub trait Backend: Clone + Send + Sync + 'static {
     fn swarm_unlock(&self, key: &str) -> later!(Result<()>);
     /// Continues the agent upgrade that the leader has requested, and returns its progress.
     fn upgrade_agent(&self, order: UpgradeOrder) -> later!(Result<UpgradeReport>);
+
+    // ---- stacks and bundles
+
+    /// Deploys or rolls back a whole stack. Resolves when the result is durable.
+    fn change_stack(&self, request: StackRequest) -> later!(Result<StackReport>);
+    /// Decrypts a bundle's secrets. Returns `NotFound` if the swarm keeps no passphrase.
+    fn decrypt_bundle_secrets(
+        &self,
+        encrypted: String,
+    ) -> later!(Result<BTreeMap<String, Vec<u8>>>);
+    /// Returns false if this node refuses all requests of workers, also for signed bundles.
+    fn takes_worker_bundles(&self) -> bool;
+    /// Verifies and deploys a bundle, and returns the client's output when its rollout has ended.
+    fn deploy_worker_bundle(&self, bundle: WorkerBundle) -> later!(Result<String>);
 
     // ---- containers
 

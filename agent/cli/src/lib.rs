@@ -16,7 +16,9 @@ mod output;
 mod swarm_query;
 mod term;
 
-pub use swarm_query::{SwarmSummary, query_swarm};
+pub use commands::bundle::{decrypt_bundle_secrets, stack_of_bundle};
+pub use skep_types::stack::MARKER_PREFIX;
+pub use swarm_query::{SwarmSummary, query_marker, query_swarm};
 
 use std::ffi::OsString;
 use std::process::ExitCode;

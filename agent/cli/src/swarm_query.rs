@@ -22,6 +22,15 @@ pub fn query_swarm(socket: &str) -> Result<Option<SwarmSummary>, String> {
     query(&Client::new(Host::Unix(socket.to_owned()))).map_err(|error| error.message)
 }
 
+/// Returns whether the swarm has the config `name` that records a bundle. A restricted worker may ask
+/// this, but an older leader does not answer. Blocks.
+pub fn query_marker(socket: &str, name: &str) -> Option<bool> {
+    let path = format!("{}?name={name}", skep_types::stack::MARKER_PATH);
+    Client::new(Host::Unix(socket.to_owned()))
+        .get_as(&path)
+        .ok()
+}
+
 fn query(client: &Client) -> RequestResult<Option<SwarmSummary>> {
     if client.get_as::<Info>("/info")?.swarm.local_node_state == "inactive" {
         return Ok(None);

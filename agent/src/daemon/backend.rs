@@ -9,6 +9,7 @@ use skep_backend::*;
 use skep_base::error::Result;
 use skep_control::engine::Operation;
 use skep_control::engine::{Contact, Request, RequestReply, View};
+use skep_control::model::stack::{StackReport, StackRequest};
 use skep_control::model::{
     Cluster, Config, ContainerCreate, ContainerId, EndpointSettings, NetworkId, NetworkSpec,
     TlsDescription, UpgradeOrder, UpgradeReport, WallTime,
@@ -35,6 +36,7 @@ pub(super) struct Subsystems {
     pub(super) metrics: Metrics,
     pub(super) write_error: super::engine_loop::log_writer::WriteError,
     pub(super) provision: Option<super::Provision>,
+    pub(super) bundle_relay: super::stacks::BundleRelay,
     pub(super) installer: super::upgrade::Installer,
 }
 
@@ -211,6 +213,25 @@ impl Backend for Node {
         skep_base::threads::spawn(obey).detach();
         let report = report.recv().await;
         report.map_err(|_| super::engine_handle::stopping_error())
+    }
+
+    async fn change_stack(&self, request: StackRequest) -> Result<StackReport> {
+        super::stacks::change(self, request).await
+    }
+
+    async fn decrypt_bundle_secrets(
+        &self,
+        encrypted: String,
+    ) -> Result<std::collections::BTreeMap<String, Vec<u8>>> {
+        super::stacks::decrypt_secrets(self, encrypted).await
+    }
+
+    fn takes_worker_bundles(&self) -> bool {
+        self.0.bundle_relay.is_enabled
+    }
+
+    async fn deploy_worker_bundle(&self, bundle: WorkerBundle) -> Result<String> {
+        self.0.bundle_relay.deploy(self, bundle).await
     }
 
     async fn containers(&self, sizes: bool) -> Vec<Container> {

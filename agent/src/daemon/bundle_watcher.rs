@@ -3,7 +3,7 @@
 //!
 //! Invariants:
 //! - A file is not deployed until it has stopped changing.
-//! - The outcome is written to a result file beside the bundle (`app.skep.done` or
+//! - The outcome of its rollout is written to a result file beside the bundle (`app.skep.done` or
 //!   `app.skep.failed`). While that file exists, the bundle is deployed again only if its content
 //!   or the swarm differs. A stick can come back with a new bundle under an old name, or with a
 //!   bundle that was superseded long ago.
@@ -15,6 +15,7 @@ use super::flags::Flags;
 use rustix::fs::{Access, access};
 use serde::{Deserialize, Serialize};
 use skep_backend::{Backend as _, Event, EventKind, Leadership};
+use skep_cli::MARKER_PREFIX;
 use skep_control::format::units::natural_key;
 use skep_control::model::{ClusterId, Labels};
 use skep_images::Digest;
@@ -36,8 +37,7 @@ const DONE: &str = "done";
 const FAILED: &str = "failed";
 /// Subdirectory of the data directory that holds the result files of bundles on read-only media.
 const FALLBACK_DIR: &str = "bundles";
-/// Name prefix of the configs that record deployed bundles. Part of a digest follows it.
-const MARKER_PREFIX: &str = "skep.bundle.";
+/// Digits of a digest in the name of a config that records a deployed bundle.
 const MARKER_DIGITS: usize = 32;
 /// Separates the bundle's digest from the cluster ID in a heading line of a result file.
 const IN_SWARM: &str = " in swarm ";
@@ -156,7 +156,7 @@ async fn poll(dir: PathBuf, fallback_dir: PathBuf, client: Client, node: Node) {
                 let heading = results.heading(&bundle);
                 // Do this first: the stick may be removed during the deployment.
                 let marker = results.marker(&bundle, &heading);
-                let outcome = client.deploy(&bundle);
+                let outcome = client.deploy_signed(&bundle, &[]);
                 results.record(&bundle, &heading, &outcome);
                 if let (Ok(_), Some(marker)) = (&outcome, marker) {
                     client.create_marker(&marker);
@@ -199,7 +199,7 @@ pub(super) fn list_bundles(dir: &Path) -> Vec<BundleFile> {
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Client {
     pub(super) host: String,
-    passphrase_file: Option<PathBuf>,
+    pub(super) passphrase_file: Option<PathBuf>,
 }
 
 impl Client {
@@ -212,15 +212,16 @@ impl Client {
         })
     }
 
-    /// Runs `bundle deploy`. Returns its output and then its warnings, or its error text.
-    fn deploy(&self, bundle: &Path) -> Result<String, String> {
-        self.deploy_signed(bundle, &[])
+    /// Deploys a bundle and waits for the end of its rollout. If there are `keys`, the client reads
+    /// only a bundle that one of them signed.
+    pub(super) fn deploy_signed(&self, bundle: &Path, keys: &[String]) -> Result<String, String> {
+        self.deploy(bundle, keys, "--detach=false")
     }
 
-    /// Like `deploy`. If there are `keys`, the client reads only a bundle that one of them signed.
-    pub(super) fn deploy_signed(&self, bundle: &Path, keys: &[String]) -> Result<String, String> {
+    /// Runs `bundle deploy`. Returns its output and then its warnings, or its error text.
+    fn deploy(&self, bundle: &Path, keys: &[String], detach: &str) -> Result<String, String> {
         log::info!("deploying the bundle {}", bundle.display());
-        let mut args = vec![OsStr::new("bundle"), OsStr::new("deploy")];
+        let mut args = ["bundle", "deploy", detach].map(OsStr::new).to_vec();
         if let Some(file) = &self.passphrase_file {
             args.extend([OsStr::new("--passphrase-file"), file.as_os_str()]);
         }
@@ -235,7 +236,12 @@ impl Client {
     /// Returns whether the swarm has a config for the deployment marker `marker`. A failed query
     /// must not cause a long superseded stack to be redeployed.
     pub(super) fn has_marker(&self, marker: &str) -> Result<bool, String> {
-        let filter = format!("name={}", marker_name(marker));
+        let name = marker_name(marker);
+        if let Some(exists) = skep_cli::query_marker(self.host.trim_start_matches("unix://"), &name)
+        {
+            return Ok(exists);
+        }
+        let filter = format!("name={name}");
         let args = ["config", "ls", "--quiet", "--filter", &filter].map(OsStr::new);
         Ok(!self.run(&args, "")?.0.trim().is_empty())
     }
@@ -245,7 +251,10 @@ impl Client {
     pub(super) fn create_marker(&self, marker: &str) {
         let name = marker_name(marker);
         let args = ["config", "create", &name, "-"].map(OsStr::new);
-        if let Err(error) = self.run(&args, marker) {
+        // The leader has created the marker of a bundle that it deployed for a restricted worker.
+        if let Err(error) = self.run(&args, marker)
+            && self.has_marker(marker) != Ok(true)
+        {
             log::warn!("other nodes may deploy this bundle again: {}", error.trim());
         }
     }
@@ -468,7 +477,8 @@ pub(super) fn bundles_in(dir: &Path) -> Vec<PathBuf> {
     found.map(|file| file.path).collect()
 }
 
-/// Deploys one bundle through the API at `host`, and reports the outcome. Writes no result file.
+/// Deploys one bundle through the API at `host`, and reports the outcome. Does not wait for its
+/// rollout, and writes no result file.
 pub(super) async fn deploy_now(
     node: &Node,
     host: String,
@@ -480,7 +490,7 @@ pub(super) async fn deploy_now(
         passphrase_file,
     };
     let path = bundle.to_owned();
-    let outcome = skep_base::threads::unblock(move || client.deploy(&path)).await;
+    let outcome = skep_base::threads::unblock(move || client.deploy(&path, &[], "--detach")).await;
     report(node, bundle, outcome.clone());
     outcome
 }

@@ -65,10 +65,16 @@ impl EngineHandle {
     /// Sends a request to the engine and waits for the response, which is sent once the result is
     /// durable.
     pub(super) async fn request(&self, request: impl Into<Operation>) -> Result<RequestReply> {
+        self.operate(request.into())
+            .await
+            .map(AnyReply::into_released)
+    }
+
+    /// Like `request`, for an operation whose reply has no released form.
+    pub(super) async fn operate(&self, operation: Operation) -> Result<AnyReply> {
         let (reply_tx, reply) = bounded(1);
-        self.send(Message::Request(request.into(), reply_tx)).await;
-        let reply = reply.recv().await.map_err(|_| stopping_error())?;
-        reply.map(AnyReply::into_released)
+        self.send(Message::Request(operation, reply_tx)).await;
+        reply.recv().await.map_err(|_| stopping_error())?
     }
 
     /// Gives the engine the keys that it was started without.

@@ -26,6 +26,7 @@ mod mutex;
 mod provision;
 mod secrets;
 mod shutdown;
+mod stacks;
 mod swarm;
 mod upgrade;
 mod usb_stick;
@@ -208,6 +209,7 @@ async fn serve(flags: Flags, provision: Option<Provision>) -> Result<()> {
         metrics,
         write_error,
         provision,
+        bundle_relay: stacks::BundleRelay::new(&flags),
         installer,
     });
     let node = Node(subsystems.clone());

@@ -15,6 +15,7 @@ pub mod node;
 pub mod overview;
 pub mod secret;
 pub mod service;
+pub mod stack;
 pub mod swarm;
 pub mod system;
 pub mod task;

@@ -128,7 +128,7 @@ pub(crate) struct Call<B> {
     pub(crate) version: u16,
     pub(super) params: Params,
     registry_auth: Option<HeaderValue>,
-    pub(super) body: RequestBody,
+    pub(crate) body: RequestBody,
     /// The underlying connection, if the client requested an upgrade.
     pub(super) upgrade: Option<OnUpgrade>,
 }

@@ -38,13 +38,18 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
 
 /// Loads the images of a bundle. The bundle may omit layers that are already present.
 async fn load_bundle<B: Backend>(call: Call<B>) -> Result<Reply> {
+    let keys = trusted_keys(&call.node).await?;
+    Ok(load_signed(call, keys))
+}
+
+/// If there are `keys`, one of them must have signed the bundle.
+pub(super) fn load_signed<B: Backend>(call: Call<B>, keys: Vec<PublicKey>) -> Reply {
     let quiet = call.query.flag("quiet");
     let expected_id = call.query.text("id").to_owned();
-    let keys = trusted_keys(&call.node).await?;
     let node = call.node.clone();
     let store = node.images().clone();
     let body = blocking_io::TimeoutReader(call.into_reader());
-    Ok(stream_lines(move |emit| {
+    stream_lines(move |emit| {
         let mut progress = ProgressThrottle::default();
         let fetch: &mut FetchLayer<'_> =
             &mut |layer, size, report| fetch_layer(&node, layer, size, report);
@@ -67,7 +72,7 @@ async fn load_bundle<B: Backend>(call: Call<B>) -> Result<Reply> {
             ));
         }
         Ok(())
-    }))
+    })
 }
 
 /// Makes a bundle's images eligible for garbage collection once no service needs them. Otherwise

@@ -2,6 +2,7 @@
 //! with images on other nodes and in registries (`registry`).
 
 pub(crate) mod blocking_io;
+mod bundle_relay;
 pub(crate) mod bundles;
 mod list;
 mod prefetch;
@@ -24,6 +25,7 @@ pub(crate) use list::disk_usage;
 
 pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
     bundles::routes(router);
+    bundle_relay::routes(router);
     prefetch::routes(router);
     registry::routes(router);
     router.post("/commit", transfer::commit);

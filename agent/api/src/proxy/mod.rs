@@ -17,7 +17,7 @@ mod tunnel;
 
 pub(crate) use leader::{get_from_leader, get_json_from_leader, request_leader};
 pub(crate) use locate::{RemoteExecs, routes};
-pub(crate) use tunnel::{get, get_json, post_json};
+pub(crate) use tunnel::{get, get_json, post_json, post_stream};
 
 use crate::http::request::{Origin, RawRequest};
 use crate::http::response::Reply;
@@ -27,6 +27,10 @@ use hyper::Method;
 use skep_backend::Backend;
 use skep_base::error::{Error, Result};
 use skep_types::backup::POSITION_PATH;
+use skep_types::stack::{MARKER_PATH, RELAY_DEPLOY_PATH, RELAY_IMAGES_PATH};
+
+/// Routes that any worker may use, because a bundle's signature authorizes what they change.
+const SIGNED_BUNDLE_ROUTES: [&str; 3] = [MARKER_PATH, RELAY_DEPLOY_PATH, RELAY_IMAGES_PATH];
 
 /// Routes that a worker with `read` access may GET.
 const READ_ONLY_ROUTES: [&str; 11] = [
@@ -74,7 +78,7 @@ pub(crate) async fn handle<B: Backend>(
 fn check_access(request: &RawRequest, pattern: &str) -> Result<()> {
     let is_readable = request.head.method == Method::GET && READ_ONLY_ROUTES.contains(&pattern);
     let setting = match request.origin {
-        _ if is_always_allowed(request) => return Ok(()),
+        _ if is_always_allowed(request) || SIGNED_BUNDLE_ROUTES.contains(&pattern) => return Ok(()),
         Origin::Client | Origin::Peer => return Ok(()),
         Origin::ReadOnlyPeer if is_readable => return Ok(()),
         Origin::ReadOnlyPeer => "--worker-access read",

@@ -247,6 +247,16 @@ pub(crate) async fn post_json<B: Backend>(
     response.into_bytes().await
 }
 
+/// Posts a call's body to another node as it arrives, and relays the response.
+pub(crate) async fn post_stream<B: Backend>(
+    call: request::Call<B>,
+    to: &Contact,
+    uri: &str,
+) -> Result<Reply> {
+    let head = RequestHead::new(Method::POST, uri)?;
+    forward(&call.node, to, &head, streaming_body(call.body), None).await
+}
+
 impl PeerResponse {
     pub(super) fn status(&self) -> StatusCode {
         self.response.status()

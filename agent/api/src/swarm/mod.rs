@@ -15,6 +15,7 @@ mod redact;
 mod secrets;
 mod services;
 mod spec;
+mod stacks;
 mod tasks;
 pub(crate) mod upgrade;
 
@@ -38,6 +39,7 @@ pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
         nodes::routes(router);
         overview::routes(router);
         services::routes(router);
+        stacks::routes(router);
         tasks::routes(router);
         secrets::routes(router);
     });

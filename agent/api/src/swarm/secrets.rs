@@ -32,7 +32,7 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
 }
 
 /// Validates the body of a create or update request and decodes its data.
-fn file_spec(body: Spec, kind: FileKind) -> Result<Box<FileSpec>> {
+pub(super) fn file_spec(body: Spec, kind: FileKind) -> Result<Box<FileSpec>> {
     let noun = kind.noun();
     if let Some(driver) = body.driver.filter(|driver| !driver.name.is_empty()) {
         return Err(Error::not_implemented(format!(

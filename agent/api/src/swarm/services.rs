@@ -57,6 +57,13 @@ async fn read_spec<B: Backend>(call: &mut Call<B>) -> Result<(ServiceSpec, Vec<S
     let body: Value = call.json().await?;
     let mut warnings = crate::ignored::service_warnings(&body);
     let spec: ServiceSpec = crate::http::request::from_value(body)?;
+    warnings.extend(spec_warnings(&spec)?);
+    Ok((spec, warnings))
+}
+
+/// Checks the drivers and their options, which the engine does not know.
+pub(super) fn spec_warnings(spec: &ServiceSpec) -> Result<Vec<String>> {
+    let mut warnings = Vec::new();
     let driver = spec
         .task_template
         .log_driver
@@ -77,7 +84,7 @@ async fn read_spec<B: Backend>(call: &mut Call<B>) -> Result<(ServiceSpec, Vec<S
             },
         )?);
     }
-    Ok((spec, warnings))
+    Ok(warnings)
 }
 
 async fn create<B: Backend>(mut call: Call<B>) -> Result<Reply> {
@@ -106,11 +113,19 @@ fn with_login<B>(call: &Call<B>, image: &str, request: Request) -> Result<Reques
     let Some(login) = call.login()? else {
         return Ok(request);
     };
-    let login = serde_json::to_vec(&bind_to_registry(login, image));
-    let login = login.map_err(|e| Error::internal(e.to_string()))?;
-    let login = RegistryLogin(login);
+    let login = stored_login(login, image)?;
     let request = Box::new(request);
     Ok(Request::WithLogin { login, request })
+}
+
+pub(super) fn stored_login(
+    login: skep_images::registry::Login,
+    image: &str,
+) -> Result<RegistryLogin> {
+    let login = serde_json::to_vec(&bind_to_registry(login, image));
+    login
+        .map(RegistryLogin)
+        .map_err(|e| Error::internal(e.to_string()))
 }
 
 /// Binds credentials to the image's registry. Clients may omit the server address or send any
@@ -126,7 +141,7 @@ fn bind_to_registry(
 }
 
 /// Validates the image reference. The engine rejects an empty one.
-fn check_image_reference(spec: &ServiceSpec) -> Result<()> {
+pub(super) fn check_image_reference(spec: &ServiceSpec) -> Result<()> {
     let image = &spec.task_template.container_spec.image;
     match image.parse::<skep_images::Reference>() {
         Err(_) if !image.is_empty() => Err(Error::invalid(format!(

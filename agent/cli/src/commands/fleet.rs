@@ -157,7 +157,9 @@ fn check_bundles(
     for path in inv.flags.list("bundle") {
         let opened = Bundle::open(Path::new(path), keys)?;
         let with_path = |message: String| Exit::failure(format!("{path}: {message}"));
-        let stack = stack_name(path).map_err(with_path)?;
+        let file = bundle::stack_file::StackFile::parse(opened.stack()?);
+        let stack = file.and_then(|file| file.name(Path::new(path), None));
+        let stack = &stack.map_err(|e| with_path(e.message))?;
         let name = format!("{stack}.skep");
         // FAT ignores case.
         if bundles.keys().any(|it| it.eq_ignore_ascii_case(&name)) {
@@ -168,19 +170,6 @@ fn check_bundles(
         bundles.insert(name, path.into());
     }
     Ok(bundles)
-}
-
-/// Returns the file's name up to its first dot, which `bundle deploy` takes as the stack's name.
-fn stack_name(path: &str) -> Result<&str, String> {
-    let file_name = path.rsplit('/').next().unwrap_or_default();
-    let name = file_name.split('.').next().unwrap_or_default();
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
-    match name.starts_with(|c: char| c.is_ascii_alphanumeric()) && name.chars().all(is_plain) {
-        true => Ok(name),
-        false => Err(format!(
-            "{name:?} cannot name a stack: rename the file, using letters, digits, - and _"
-        )),
-    }
 }
 
 /// Writes both directories under temporary names first, so that a failure leaves neither.

@@ -2,7 +2,7 @@
 
 mod backup;
 mod backup_file;
-mod bundle;
+pub(crate) mod bundle;
 mod card;
 pub(crate) mod completion;
 mod container;

@@ -8,13 +8,14 @@ use super::problems::Topic;
 use super::record::{Founded, Record, Stage};
 use super::second_founder::is_in;
 use crate::daemon::backend::Node;
-use crate::daemon::bundle_watcher;
 use crate::daemon::flags::Flags;
+use crate::daemon::{bundle_watcher, stacks};
 use skep_backend::Leadership;
 use skep_base::disk::{self, Durability};
 use skep_base::error::{Error, Result};
 use skep_base::provision::PASSPHRASE_FILE;
 use skep_base::threads::unblock;
+use skep_control::model::stack::{BundlePassphrase, RevisionStatus, StackHistory, StackRequest};
 use smol::Timer;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -25,6 +26,7 @@ const QUIET_TIME: Duration = Duration::from_secs(3);
 /// The deployment starts after this long even if nodes keep joining.
 const QUIET_WAIT_MAX: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const ROLLOUT_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Attempts for one bundle. A change of leader fails one.
 const ATTEMPTS_MAX: u32 = 4;
 /// The pause after the first failed attempt. It doubles.
@@ -33,10 +35,69 @@ const PAUSE_MIN: Duration = Duration::from_secs(2);
 /// Deploys the bundles that are left, and reports those that fail.
 pub(super) async fn run(shared: &Shared, flags: &Flags, node: &Node) {
     let mut failures = Vec::new();
+    let is_first = matches!(shared.progress.get().stage, Stage::Deploy { .. });
     if let Err(error) = deploy_all(shared, flags, node, &mut failures).await {
         failures.push(format!("failed to deploy the fleet's bundles: {error}"));
     }
-    shared.problems.set_all(Topic::Deploy, failures).await;
+    shared
+        .problems
+        .set_all(Topic::Deploy, failures.clone())
+        .await;
+    if is_first {
+        report_rollouts(shared, node, &failures).await;
+    }
+}
+
+/// Reports the stacks that have failed, until all are deployed. No bundle waits for the rollout of
+/// the one before it, which may need a board that is still off.
+async fn report_rollouts(shared: &Shared, node: &Node, failures: &[String]) {
+    let mut reported = Vec::new();
+    loop {
+        let revisions = node.0.engine.view(|view| {
+            let histories = view.state().records::<StackHistory>();
+            Vec::from_iter(
+                histories.filter_map(|(name, it)| Some((name.to_owned(), it.current()?.clone()))),
+            )
+        });
+        let revisions = revisions.await;
+        let with = |status| revisions.iter().filter(move |(_, it)| it.status == status);
+        let failed = with(RevisionStatus::Failed);
+        let failed =
+            Vec::from_iter(failed.map(|(name, it)| format!("stack {name} failed: {}", it.message)));
+        if failed != reported {
+            shared
+                .problems
+                .set_all(Topic::Deploy, [failures, &failed].concat())
+                .await;
+            reported = failed;
+        }
+        if reported.is_empty() && with(RevisionStatus::Deploying).next().is_none() {
+            return;
+        }
+        Timer::after(ROLLOUT_POLL_INTERVAL).await;
+    }
+}
+
+/// Stores the passphrase in the swarm, for the secrets of later bundles.
+async fn keep_passphrase(node: &Node, passphrase: &str) -> Result<()> {
+    let passphrase = BundlePassphrase::from(passphrase.trim().to_owned());
+    let mut failed = 0;
+    loop {
+        if node
+            .0
+            .engine
+            .view(|view| view.state().record_version::<BundlePassphrase>("") > 0)
+            .await
+        {
+            return Ok(());
+        }
+        let outcome = stacks::change(node, StackRequest::KeepPassphrase(passphrase.clone())).await;
+        if outcome.is_ok() || failed + 1 == ATTEMPTS_MAX {
+            return outcome.map(drop);
+        }
+        Timer::after(PAUSE_MIN * (1 << failed)).await;
+        failed += 1;
+    }
 }
 
 async fn deploy_all(
@@ -56,6 +117,13 @@ async fn deploy_all(
     else {
         return Ok(());
     };
+    if let Some(passphrase) = passphrase.as_ref().filter(|_| is_in(node, &founded))
+        && let Err(error) = keep_passphrase(node, passphrase).await
+    {
+        failures.push(format!(
+            "the swarm does not keep the bundles' passphrase: {error}; set bundle-passphrase-file on the boards"
+        ));
+    }
     let dir = shared.dir.clone();
     // A directory that is not there now must not count as one without bundles.
     std::fs::metadata(&dir).map_err(|e| disk::io_error("read", &dir, &e))?;

@@ -50,6 +50,7 @@ enum Decision {
 /// A bundle on the stick.
 struct Candidate {
     path: PathBuf,
+    stack: Option<String>,
     /// The first line of its result file.
     heading: String,
     /// Whether the swarm has deployed it, or why that is unknown.
@@ -205,6 +206,7 @@ fn inspect(client: &Client, swarm: &ClusterId, path: PathBuf) -> Candidate {
         false => client.has_marker(&bundles::marker_for(&path, &heading)),
     };
     Candidate {
+        stack: skep_cli::stack_of_bundle(&path),
         path,
         heading,
         is_deployed,
@@ -213,7 +215,7 @@ fn inspect(client: &Client, swarm: &ClusterId, path: PathBuf) -> Candidate {
 
 /// Returns whether one of the `later` bundles for the same stack is deployed, or may be.
 fn is_superseded(bundle: &Candidate, later: &[Candidate]) -> bool {
-    let is_same_stack = |other: &&Candidate| other.path.file_prefix() == bundle.path.file_prefix();
+    let is_same_stack = |other: &&Candidate| other.stack.is_some() && other.stack == bundle.stack;
     let mut same_stack = later.iter().filter(is_same_stack);
     same_stack.any(|other| other.is_deployed != Ok(false))
 }
@@ -226,6 +228,7 @@ mod tests {
     fn only_a_deployed_bundle_of_the_same_stack_supersedes() {
         let candidate = |name: &str, is_deployed| Candidate {
             path: Path::new("/stick").join(name),
+            stack: skep_cli::stack_of_bundle(Path::new(name)),
             heading: String::new(),
             is_deployed,
         };

@@ -8,6 +8,7 @@ use skep_control::engine::Operation;
 use skep_control::engine::{
     Config, Contact, Engine, LogKey, Recovered, Request, RequestReply, View,
 };
+use skep_control::model::stack::{StackReport, StackRequest};
 use skep_control::model::{
     Cluster, ContainerCreate, ContainerId, EndpointSettings, Millis, NetworkId, NetworkSpec,
     TlsDescription, WallTime, WorkerAccess,
@@ -309,6 +310,21 @@ impl Backend for Stub {
         &self,
         _order: skep_control::model::UpgradeOrder,
     ) -> Result<skep_control::model::UpgradeReport> {
+        unsupported()
+    }
+    async fn change_stack(&self, _request: StackRequest) -> Result<StackReport> {
+        unsupported()
+    }
+    async fn decrypt_bundle_secrets(
+        &self,
+        _encrypted: String,
+    ) -> Result<std::collections::BTreeMap<String, Vec<u8>>> {
+        unsupported()
+    }
+    fn takes_worker_bundles(&self) -> bool {
+        false
+    }
+    async fn deploy_worker_bundle(&self, _bundle: WorkerBundle) -> Result<String> {
         unsupported()
     }
     async fn containers(&self, _sizes: bool) -> Vec<Container> {

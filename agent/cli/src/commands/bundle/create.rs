@@ -1,7 +1,7 @@
 //! `bundle create`: writes a stack, resolved on this machine, and its images to one file.
 
-use super::passphrase::{self, Secrets};
-use super::{BASE64_LABEL, KEY_BYTES_MAX, node};
+use super::stack_file::{self, StackFile};
+use super::{KEY_BYTES_MAX, node, passphrase};
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::credentials;
 use crate::commands::stack;
@@ -9,11 +9,8 @@ use crate::opts::files;
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::units;
 use crate::term::prompt;
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use indicatif::{ProgressBar, ProgressStyle};
-use skep_control::compose::{self, FILE_BYTES_MAX, Loaded};
-use skep_control::model::{FileKind, PUBLISH_LABEL};
+use skep_control::compose::BundleSettings;
 use skep_images::Platform;
 use skep_images::bundle::{Archive, Bundle, BundleOptions, SecretKey, Source, create};
 use skep_images::registry::{Login, Proxies, Registries, Remote};
@@ -34,6 +31,9 @@ o output string Write to this file
 . registry-mirror list Try this Docker Hub mirror first
 . base string Include only what has changed since this earlier bundle
 . uncompressed bool Store layers uncompressed: the file is larger, and images use less disk space on the nodes
+. stack string Deploy as this stack, whatever the file is called
+. prune bool When deployed, remove the stack's services that the bundle does not name
+. rollback-on-failure bool When deployed, have the leader roll the whole stack back if a service fails
 . sign string Sign with the minisign secret key in this file
 . with-secrets bool Include the stack's secrets, encrypted with a passphrase",
         passphrase::FLAGS,
@@ -62,9 +62,12 @@ fn run(inv: &Invocation) -> CliResult {
         "" => None,
         path => Some(Bundle::open(Path::new(path), &[])?),
     };
-    let mut loaded = stack::load(&inv.operands, &[], true)?;
+    let loaded = stack::load(&inv.operands, &[], true)?;
     stack::warn_ignored(&loaded);
-    let secrets = inline_files(&mut loaded, flags.bool("with-secrets"))?;
+    let settings = settings(inv, base.as_ref())?;
+    let (specs, secrets) = stack_file::read_specs(&loaded, &settings, flags.bool("with-secrets"))?;
+    stack::check::offline(specs.clone())?;
+    let text = stack_file::print(&loaded.stack, &settings, &specs)?;
     let secrets = match secrets.is_empty() {
         true => None,
         false => {
@@ -72,14 +75,6 @@ fn run(inv: &Invocation) -> CliResult {
             Some(passphrase::encrypt(&secrets, &passphrase)?)
         }
     };
-    let text = loaded.stack.to_yaml();
-    if text.len() > FILE_BYTES_MAX {
-        return Err(Exit::failure(format!(
-            "with its configs the stack has {} bytes, at most {FILE_BYTES_MAX} fit: keep large \
-             files in an image",
-            text.len()
-        )));
-    }
     let images: BTreeSet<String> = loaded
         .stack
         .services
@@ -121,56 +116,29 @@ fn write_bundle(output: &str, recipe: &BundleOptions<'_>) -> CliResult {
     exit::print_line(&format!("{output}: {}", units::human_size(size as f64)))
 }
 
-/// Makes the stack self-contained by inlining the files that it references. Returns the secrets'
-/// contents if `with_secrets` is set.
-fn inline_files(loaded: &mut Loaded, with_secrets: bool) -> CliResult<Secrets> {
-    let specs = loaded.specs("bundle");
-    let specs = specs.map_err(|problem| Exit::failure(problem.to_string()))?;
-    let stack = &mut loaded.stack;
-    for service in stack.services.values_mut() {
-        // Its variables are already merged into the service's environment.
-        service.env_file.0.clear();
-        for option in &mut service.security_opt {
-            option.take_in_file();
-        }
-        // The printed stack file cannot express a host IP, so use the equivalent label.
-        for port in service
-            .ports
-            .0
-            .iter()
-            .filter(|port| !port.host_ip.0.is_empty())
-        {
-            let label = format!("{PUBLISH_LABEL}{}", port.published);
-            let labels = &mut service.deploy.labels.0;
-            labels.insert(label, port.host_ip.0.clone());
-        }
+/// Returns what the bundle records. A delta is for the stack of its base.
+fn settings(inv: &Invocation, base: Option<&Bundle>) -> CliResult<BundleSettings> {
+    let mut settings = BundleSettings::default();
+    settings.prune = inv.flags.bool("prune");
+    settings.rollback_on_failure = inv.flags.bool("rollback-on-failure");
+    settings.stack = match (inv.flags.get("stack"), base) {
+        (Some(name), _) => Some(name.to_owned()),
+        (None, Some(base)) => StackFile::parse(base.stack()?)?.settings.stack,
+        (None, None) => None,
+    };
+    // Under another name, it would remove all services of another stack.
+    if settings.prune && settings.stack.is_none() {
+        let name = stack_file::name_of_file(Path::new(inv.flags.str("output")))?;
+        exit::warn(&format!(
+            "The bundle is for the stack {name}: --stack names another."
+        ));
+        settings.stack = Some(name);
     }
-    let is_new = |(_, content): &(&String, &mut compose::Content)| !content.external.is_external;
-    let secrets = stack.secrets.iter_mut().filter(is_new);
-    let configs = stack.configs.iter_mut().filter(is_new);
-    let mut contents = Secrets::new();
-    // `specs.files` has the same order.
-    for ((name, content), file) in secrets.chain(configs).zip(&specs.files) {
-        if file.kind == FileKind::Config {
-            inline_config(content, stack::read_content(file)?);
-        } else {
-            content.content.clear();
-            if with_secrets {
-                contents.insert(name.clone(), stack::read_content(file)?);
-            }
-        }
-        content.file.clear();
-        content.environment = compose::Variable::default();
-    }
-    Ok(contents)
-}
-
-/// Inlines a config's content into the stack file. Binary content is base64-encoded.
-fn inline_config(config: &mut compose::Content, bytes: Vec<u8>) {
-    config.content = String::from_utf8(bytes).unwrap_or_else(|binary| {
-        config.labels.0.insert(BASE64_LABEL.into(), "true".into());
-        STANDARD.encode(binary.into_bytes())
-    });
+    settings
+        .stack
+        .as_deref()
+        .map_or(Ok(()), stack::check_name)?;
+    Ok(settings)
 }
 
 fn open_sources<'a>(

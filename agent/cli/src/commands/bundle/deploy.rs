@@ -1,24 +1,30 @@
 //! `bundle deploy`: uploads the layers that the node lacks, then deploys the stack.
 //!
-//! Invariant: the swarm is not changed until the node has accepted the images and the signature,
-//! which also covers the stack.
+//! Invariants: no image is loaded for a stack that the leader would refuse. The swarm is not changed
+//! until the node has accepted the images and the signature, which also covers the stack.
 
-use super::passphrase::{self, Secrets};
-use super::{BASE64_LABEL, KEY_FLAGS, parse_keys};
+use super::stack_file::StackFile;
+use super::{KEY_FLAGS, parse_keys, passphrase, relay, secrets};
 use crate::args::command::{Arity, Command, Invocation};
-use crate::client::{Query, RequestBody, percent_encode};
-use crate::commands::stack;
-use crate::output::exit::{CliResult, Exit};
+use crate::client::{Query, RequestBody};
+use crate::commands::service::{self, Interrupt};
+use crate::commands::stack::{self, Deployment};
+use crate::output::exit::{self, CliResult};
 use crate::output::progress;
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use hyper::Method;
-use skep_control::compose::{self, File, Specs, Stack, Surroundings};
-use skep_control::model::FileKind;
+use skep_control::compose::NAMESPACE_LABEL;
+use skep_control::model::stack::DeployOptions;
 use skep_images::Digest;
 use skep_images::bundle::Bundle;
+use skep_types::service::Service;
+use skep_types::stack::Stack;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::sync::mpsc;
+use std::time::Duration;
+
+/// The longest wait for one service without the leader. The agent's next bundle waits meanwhile.
+const WAIT_MAX: Duration = Duration::from_secs(1800);
 
 pub(super) const COMMAND: Command = Command::new(
     &["bundle deploy"],
@@ -31,116 +37,82 @@ pub(super) const COMMAND: Command = Command::new(
         "\
 d detach bool Do not wait for the services to converge (the default)
 . prune bool Remove services that the bundle no longer names
-q quiet bool Print no progress",
+q quiet bool Print no progress
+. rollback-on-failure bool Have the leader roll the whole stack back if a service fails",
     ],
     run,
 );
 
 fn run(inv: &Invocation) -> CliResult {
-    let path = Path::new(&inv.operands[0]);
-    let bundle = Bundle::open(path, &parse_keys(inv.flags.list("key"))?)?;
-    // The default stack name is the file name up to its first dot.
-    let file_name = path
-        .file_name()
-        .map(|name| name.to_string_lossy().into_owned());
-    let file_name = file_name.as_deref().and_then(|name| name.split('.').next());
-    let name = inv
-        .operands
-        .get(1)
-        .map_or(file_name.unwrap_or_default(), String::as_str);
-    stack::check_name(name)?;
-    let (stack, specs) = load_stack(&bundle, name)?;
-    let contents = file_contents(inv, &bundle, &stack, &specs)?;
-    upload_bundle(inv, &bundle)?;
-    stack::deploy_stack(inv, name, specs, contents, "always")
-}
-
-pub(super) fn load_stack(bundle: &Bundle, name: &str) -> CliResult<(Stack, Specs)> {
-    let file = File {
-        name: "the bundle's stack".to_owned(),
-        text: String::from_utf8_lossy(bundle.stack()?).into_owned(),
-        ..File::default()
-    };
-    // The stack was resolved at creation, so the local environment must not affect it.
-    let context = Surroundings {
-        folder: "/".to_owned(),
-        environment: BTreeMap::new(),
-        interpolates: false,
-    };
-    let loaded = compose::read(&[file], context)
-        .and_then(|draft| draft.finish(&BTreeMap::new()))
-        .map_err(|problem| Exit::failure(problem.to_string()))?;
-    for (name, content) in loaded.stack.secrets.iter().chain(&loaded.stack.configs) {
-        // A bundle must not read files or variables from the deploying machine. An empty `file`
-        // resolves to the base directory, `/`.
-        let names_file = !["", "/"].contains(&content.file.as_str());
-        if names_file || !content.environment.name.is_empty() {
-            return Err(Exit::failure(format!(
-                "the bundle's stack reads {name} from this machine: create the bundle \
-                 with \"bundle create\""
-            )));
+    let (flags, path) = (&inv.flags, Path::new(&inv.operands[0]));
+    let bundle = Bundle::open(path, &parse_keys(flags.list("key"))?)?;
+    let file = StackFile::parse(bundle.stack()?)?;
+    let operand = inv.operands.get(1);
+    let name = file.name(path, operand)?;
+    let file_name = path.file_name().unwrap_or_default().to_string_lossy();
+    let mut specs = file.specs(&name)?;
+    let interrupt = Interrupt::install(!stack::waits(inv))?;
+    match inv.client.get_as::<Stack>(&stack::stack_path(&name, "")) {
+        Err(error) if error.status == Some(403) => {
+            let file_name = operand.map_or(file_name.into_owned(), |_| format!("{name}.skep"));
+            return relay::deploy(inv, &bundle, &file.settings, file_name);
         }
-    }
-    let specs = loaded.specs(name);
-    let mut specs = specs.map_err(|problem| Exit::failure(problem.to_string()))?;
-    for spec in specs.files.iter_mut().map(|file| &mut file.spec) {
-        if spec.labels.remove(BASE64_LABEL).is_some() {
-            let bytes = STANDARD.decode(&spec.data);
-            spec.data = bytes.map_err(|e| Exit::failure(format!("config {}: {e}", spec.name)))?;
-        }
-    }
-    Ok((loaded.stack, specs))
-}
-
-/// Returns the contents of the stack's secrets and configs, in the order of the specs. A secret
-/// that is not in the bundle must already exist in the swarm.
-fn file_contents(
-    inv: &Invocation,
-    bundle: &Bundle,
-    stack: &Stack,
-    specs: &Specs,
-) -> CliResult<Vec<Option<Vec<u8>>>> {
-    let new = |content: &&(&String, &compose::Content)| !content.1.external.is_external;
-    let all: Vec<_> = stack.secrets.iter().chain(&stack.configs).collect();
-    let names = all.iter().filter(new).map(|(name, _)| *name);
-    let mut secrets: Option<Secrets> = None;
-    let mut contents = Vec::new();
-    for (file, name) in specs.files.iter().zip(names) {
-        if file.kind == FileKind::Config {
-            contents.push(Some(file.spec.data.clone()));
-            continue;
-        }
-        let scoped = &file.spec.name;
-        let exists = match inv
-            .client
-            .get(&format!("/secrets/{}", percent_encode(scoped)))
+        Ok(found)
+            if found.services.is_empty() && operand.or(file.settings.stack.as_ref()).is_none() =>
         {
-            Ok(_) => true,
-            Err(error) if error.is_not_found() => false,
-            Err(error) => return Err(error.into()),
-        };
-        // Do not prompt for the passphrase if the secret already exists.
-        let should_decrypt = !exists || inv.flags.changed("passphrase-file");
-        if let (true, None, Some(encrypted)) = (should_decrypt, &secrets, bundle.secrets()?) {
-            let passphrase = passphrase::read_if_given(inv, "Passphrase of the secrets: ")?;
-            let passphrase = passphrase.ok_or_else(|| {
-                Exit::failure(
-                    "the bundle's secrets are encrypted and the passphrase is empty: run \
-                     \"skep bundle deploy\" in a terminal, or with --passphrase-file",
-                )
-            })?;
-            secrets = Some(passphrase::decrypt(encrypted, &passphrase)?);
+            warn_of_new_stack(inv, &name)?;
         }
-        let content = secrets.as_mut().and_then(|secrets| secrets.remove(name));
-        if content.is_none() && !exists {
-            return Err(Exit::failure(format!(
-                "secret {scoped} is neither in the bundle nor in the swarm: make it \
-                 (\"secret create {scoped} FILE\"), or recreate the bundle with --with-secrets"
-            )));
-        }
-        contents.push(content);
+        Err(error) if !error.is_not_found() => return Err(error.into()),
+        _ => {}
     }
-    Ok(contents)
+    let sealed = secrets::fill(inv, &bundle, file.stack(), &mut specs)?;
+    let mut options = DeployOptions::default();
+    options.prune = flags.bool_or("prune", file.settings.prune);
+    options.rollback_on_failure =
+        flags.bool_or("rollback-on-failure", file.settings.rollback_on_failure);
+    // Nobody on site can give an edited file a new name.
+    options.rotate = true;
+    options.source = format!("bundle {file_name}");
+    let mut deployment = Deployment::new(inv, &name, specs, sealed, options)?;
+    deployment.dry_run()?;
+    upload_bundle(inv, &bundle)?;
+    for service in deployment.run("always", &interrupt)? {
+        wait_for_service(inv, &service, &interrupt)?;
+    }
+    Ok(())
+}
+
+/// A renamed file makes a second stack.
+fn warn_of_new_stack(inv: &Invocation, name: &str) -> CliResult {
+    let services: Vec<Service> = inv.client.get_as("/services")?;
+    let stacks = services
+        .iter()
+        .filter_map(|it| it.spec.labels.get(NAMESPACE_LABEL));
+    let stacks: BTreeSet<&str> = stacks.map(String::as_str).collect();
+    if !stacks.is_empty() {
+        exit::warn(&format!(
+            "WARNING: the file's name makes {name} a new stack, beside {}: to update one of those, \
+             rename the file, or create the bundle with --stack",
+            Vec::from_iter(stacks).join(", ")
+        ));
+    }
+    Ok(())
+}
+
+/// Waits for a service on which the leader gives no verdict. Ends the process after [`WAIT_MAX`].
+fn wait_for_service(inv: &Invocation, name: &str, interrupt: &Interrupt) -> CliResult {
+    let (_waiting, done) = mpsc::channel::<()>();
+    let message = format!(
+        "the bundle is deployed, but service {name} has not converged within {WAIT_MAX:?}: see \
+         \"skep service ps {name}\""
+    );
+    std::thread::spawn(move || {
+        if done.recv_timeout(WAIT_MAX) == Err(mpsc::RecvTimeoutError::Timeout) {
+            exit::warn(&message);
+            std::process::exit(1);
+        }
+    });
+    service::wait(inv, name, inv.flags.bool("quiet"), interrupt)
 }
 
 /// Uploads the layers that the node lacks, resuming any interrupted upload.

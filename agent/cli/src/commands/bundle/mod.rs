@@ -8,6 +8,9 @@ mod deploy;
 mod node;
 pub(super) mod passphrase;
 pub(super) mod preflight;
+mod relay;
+mod secrets;
+pub(super) mod stack_file;
 
 use super::inspect;
 use crate::args::command::{Arity, Command, Invocation};
@@ -21,8 +24,6 @@ use std::path::Path;
 
 /// Maximum size of a key file. A real one is about a tenth of this.
 const KEY_BYTES_MAX: u64 = 4 << 10;
-/// Label on a config in a bundle's stack whose binary content is stored as base64.
-const BASE64_LABEL: &str = "skep.bundle.base64";
 const KEY_FLAGS: &str =
     ". key list Require a signature by this minisign public key, or by the key in this file";
 
@@ -132,4 +133,24 @@ pub(super) fn parse_keys(values: &[String]) -> CliResult<Vec<PublicKey>> {
         key.map_err(|e| Exit::failure(format!("{text}: {e}")))
     };
     values.iter().map(read).collect()
+}
+
+/// Decrypts the secrets of a bundle, for a leader that has the passphrase. Blocks.
+pub fn decrypt_bundle_secrets(
+    encrypted: &[u8],
+    passphrase: &str,
+) -> Result<passphrase::Secrets, String> {
+    passphrase::decrypt(encrypted, passphrase).map_err(|exit| exit.message)
+}
+
+/// Returns the stack that the bundle at `path` deploys, or that an unreadable one is named for.
+pub fn stack_of_bundle(path: &Path) -> Option<String> {
+    let recorded = || {
+        let bundle = Bundle::open(path, &[]).ok()?;
+        stack_file::StackFile::parse(bundle.stack().ok()?)
+            .ok()?
+            .settings
+            .stack
+    };
+    recorded().or_else(|| stack_file::name_of_file(path).ok())
 }

@@ -1,6 +1,7 @@
 //! Checks that a bundle can be deployed to a new swarm, where nobody will be there to see it fail.
 
-use super::{deploy, passphrase};
+use super::passphrase;
+use super::stack_file::StackFile;
 use crate::commands::stack;
 use crate::output::exit::{CliResult, Exit};
 use skep_control::model::FileKind;
@@ -14,7 +15,8 @@ pub(crate) fn check(bundle: &Bundle, name: &str, passphrase: Option<&str>) -> Cl
             "it is a delta, and a new swarm lacks its base: create it without --base",
         ));
     }
-    let (_, specs) = deploy::load_stack(bundle, name)?;
+    let specs = StackFile::parse(bundle.stack()?)?.specs(name)?;
+    stack::check::offline(specs.clone())?;
     if let Some(secret) = specs.files.iter().find(|it| it.kind != FileKind::Config) {
         match (bundle.secrets()?, passphrase) {
             (Some(encrypted), Some(passphrase)) => {

@@ -104,7 +104,7 @@ impl Interrupt {
         Ok(Self(pressed))
     }
 
-    fn is_pressed(&self) -> bool {
+    pub(crate) fn is_pressed(&self) -> bool {
         self.0.load(Ordering::SeqCst)
     }
 }

@@ -1,26 +1,30 @@
 //! `stack deploy`: creates or updates the objects that the stack files describe.
 //!
-//! Invariants: nothing is changed until every file is read and every spec is built. Deploying the
-//! same stack again changes nothing.
+//! Invariants: the leader takes the whole stack or nothing of it. Deploying the same stack again
+//! changes nothing.
 
-use super::{FILE_FLAGS, load_from_flags, stack_query, warn_ignored};
+use super::{
+    FILE_FLAGS, check, load_from_flags, rollout, stack_path, stack_query, stepwise, warn_ignored,
+};
 use crate::args::command::{Arity, Command, Invocation};
-use crate::client::filters::Filters;
-use crate::client::{Query, percent_encode};
+use crate::client::percent_encode;
 use crate::commands::image;
-use crate::commands::service::{self, target};
+use crate::commands::service::{self, Interrupt, target};
 use crate::opts::files;
 use crate::output::exit::{self, CliResult, Exit};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use serde::de::IgnoredAny;
 use skep_control::compose::{IMAGE_LABEL, NewFile, Specs};
-use skep_control::labels::Scope;
-use skep_control::model::{FileKind, NetworkSpec, ServiceSpec, is_prefetched};
+use skep_control::model::stack::{DeployOptions, ServicePhase, StackReport};
+use skep_control::model::{FileKind, ServiceSpec, is_prefetched};
 use skep_types::network::Network;
-use skep_types::secret::{self, Secret};
-use skep_types::service::{CreateResponse, Service};
-use std::collections::{BTreeMap, BTreeSet};
+use skep_types::secret;
+use skep_types::service::Service;
+use skep_types::stack::{DEPLOY_BYTES_MAX, Deploy, SealedSecrets};
+use std::collections::BTreeSet;
+
+/// Room in a deploy's request for each service's digest and platforms, in bytes.
+const PIN_BYTES: usize = 1 << 10;
 
 pub(super) const COMMAND: Command = Command::new(
     &["stack deploy", "stack up"],
@@ -34,6 +38,7 @@ d detach bool Do not wait for the services to converge (the default)
 . prune bool Remove services that are no longer in the stack files
 q quiet bool Suppress progress output
 . resolve-image string When to resolve image digests: always, changed or never (default always)
+. rollback-on-failure bool Have the leader roll the whole stack back if a service fails
 . with-registry-auth bool Send registry credentials to the nodes",
     ],
     run,
@@ -52,63 +57,220 @@ fn run(inv: &Invocation) -> CliResult {
     let loaded = load_from_flags(inv, true)?;
     warn_ignored(&loaded);
     let specs = loaded.specs(stack);
-    let specs = specs.map_err(|problem| Exit::failure(problem.to_string()))?;
-    let contents: Vec<Vec<u8>> = specs
-        .files
-        .iter()
-        .map(read_content)
-        .collect::<CliResult<_>>()?;
-    let contents = contents.into_iter().map(Some).collect();
-    deploy_stack(inv, stack, specs, contents, resolve)
-}
-
-/// Creates or updates a stack's objects to match `specs`, according to the flags of `inv`. A secret
-/// or config without content must already exist.
-pub(crate) fn deploy_stack(
-    inv: &Invocation,
-    stack: &str,
-    specs: Specs,
-    contents: Vec<Option<Vec<u8>>>,
-    resolve: &str,
-) -> CliResult {
-    let flags = &inv.flags;
-    // Wait only with an explicit `--detach=false`, as Docker's client does.
-    let waits = flags.changed("detach") && !flags.bool("detach");
-    let interrupt = service::Interrupt::install(!waits)?;
-    let services_url = stack_query(stack).append_to("/services");
-    let existing: Vec<Service> = inv.client.get_as(&services_url)?;
-    if flags.bool("prune") {
-        prune(inv, &existing, &specs)?;
+    let mut specs = specs.map_err(|problem| Exit::failure(problem.to_string()))?;
+    for file in &mut specs.files {
+        (file.spec.data, file.path) = (read_content(file)?, None);
     }
-    create_networks(inv, stack, &specs)?;
-    let mut ids = BTreeMap::new();
-    for (file, content) in specs.files.iter().zip(contents) {
-        if let Some(content) = content {
-            upsert_file(inv, file, &content)?;
-        }
-    }
-    for service in &specs.services {
-        resolve_file_ids(inv, service, &mut ids)?;
-    }
-    let mut prepared = Vec::new();
-    for spec in specs.services {
-        prepared.push(prepare(inv, spec, &existing, &ids, resolve)?);
-    }
-    // Prefetch all images before updating any service, so the stack is updated together.
-    let specs = prepared.iter().map(|service| &service.spec);
-    let prefetched = distinct_images(specs.filter(|spec| is_prefetched(&spec.labels)));
-    for spec in &prefetched {
-        image::prefetch_for(inv, spec)?;
-    }
-    for service in &prepared {
-        deploy_service(inv, service)?;
-    }
-    if waits {
-        for PreparedService { spec, .. } in &prepared {
-            service::wait(inv, &spec.name, flags.bool("quiet"), &interrupt)?;
-        }
+    let mut options = DeployOptions::default();
+    options.prune = flags.bool("prune");
+    options.rollback_on_failure = flags.bool("rollback-on-failure");
+    options.source = "stack deploy".to_owned();
+    let interrupt = Interrupt::install(!waits(inv))?;
+    let mut deployment = Deployment::new(inv, stack, specs, None, options)?;
+    for name in deployment.run(resolve, &interrupt)? {
+        service::wait(inv, &name, flags.bool("quiet"), &interrupt)?;
     }
     Ok(())
+}
+
+/// A deploy waits only with an explicit `--detach=false`, as with Docker's client.
+pub(crate) fn waits(inv: &Invocation) -> bool {
+    !inv.flags.bool_or("detach", true)
+}
+
+/// A stack on its way to the daemon.
+pub(crate) struct Deployment<'a> {
+    inv: &'a Invocation,
+    stack: &'a str,
+    /// Its secrets and configs have their content.
+    specs: Specs,
+    sealed_secrets: Option<SealedSecrets>,
+    options: DeployOptions,
+    /// The leader takes it in one request.
+    is_atomic: bool,
+}
+
+impl<'a> Deployment<'a> {
+    /// Finds out how the daemon can take the stack. Changes nothing.
+    pub(crate) fn new(
+        inv: &'a Invocation,
+        stack: &'a str,
+        mut specs: Specs,
+        sealed_secrets: Option<SealedSecrets>,
+        options: DeployOptions,
+    ) -> CliResult<Self> {
+        check::escape_templates(&mut specs);
+        check::warn_of_resource_labels(&specs);
+        let is_atomic = match inv.client.get_text(&stack_path(stack, "")) {
+            Ok(_) => true,
+            // A proxy in front of Docker forbids the routes that it does not know.
+            Err(error) if matches!(error.status, Some(403 | 404)) => false,
+            Err(error) => return Err(error.into()),
+        };
+        check_external_networks(inv, &specs)?;
+        let mut this = Self {
+            inv,
+            stack,
+            specs,
+            sealed_secrets,
+            options,
+            is_atomic,
+        };
+        let bytes = serde_json::to_vec(&this.body()?)
+            .map_err(|e| e.to_string())?
+            .len();
+        if is_atomic && bytes + PIN_BYTES * this.specs.services.len() > DEPLOY_BYTES_MAX {
+            let problem = format!(
+                "with its secrets and configs, stack {stack} exceeds the {DEPLOY_BYTES_MAX} bytes of one request"
+            );
+            if this.options.rollback_on_failure || this.sealed_secrets.is_some() {
+                return Err(format!("{problem}: keep large files in an image").into());
+            }
+            exit::warn(&format!(
+                "WARNING: {problem}: it is deployed in steps, without a revision"
+            ));
+            this.is_atomic = false;
+        }
+        if !this.is_atomic {
+            if this.options.rollback_on_failure {
+                return Err(Exit::failure(
+                    "--rollback-on-failure needs access to the swarm, and a skep newer than 0.2.0 on \
+                     this node and the leader: upgrade them, or deploy with --rollback-on-failure=false",
+                ));
+            }
+            stepwise::validate(inv, &this.specs)?;
+        }
+        Ok(this)
+    }
+
+    /// Asks the leader whether it would take the stack, before images are moved for it.
+    pub(crate) fn dry_run(&self) -> CliResult {
+        match self.is_atomic {
+            true => self.submit(true).map(drop),
+            false => Ok(()),
+        }
+    }
+
+    /// Deploys the stack and, if the flags say so, waits for the leader's verdict. Returns the
+    /// services that the caller must still wait for.
+    pub(crate) fn run(&mut self, resolve: &str, interrupt: &Interrupt) -> CliResult<Vec<String>> {
+        self.pin_images(resolve)?;
+        let (inv, services) = (self.inv, &self.specs.services);
+        let prefetched = distinct_images(services.iter().filter(|it| is_prefetched(&it.labels)));
+        if !prefetched.is_empty() {
+            self.dry_run()?;
+        }
+        for spec in prefetched {
+            image::prefetch_for(inv, spec)?;
+        }
+        let mut report = StackReport::default();
+        match self.is_atomic {
+            true => report = self.submit(false)?,
+            false => stepwise::deploy(inv, self.stack, &self.specs, self.options.prune)?,
+        }
+        rollout::print_report(&report)?;
+        match report.revision {
+            _ if !waits(inv) => Ok(Vec::new()),
+            Some(revision) => self.wait(revision, interrupt),
+            None => Ok(services.iter().map(|it| it.name.clone()).collect()),
+        }
+    }
+
+    fn wait(&self, revision: u64, interrupt: &Interrupt) -> CliResult<Vec<String>> {
+        let mut unfinished = Vec::new();
+        let Some(stack) = rollout::wait(self.inv, self.stack, revision, interrupt)? else {
+            return Ok(unfinished);
+        };
+        // The verdict covers only the services that the revision changed.
+        let names = self.specs.services.iter().map(|it| &it.name);
+        for (name, progress) in names.filter_map(|it| stack.services.get_key_value(it)) {
+            match progress.phase {
+                ServicePhase::Converged if self.inv.flags.bool("quiet") => {}
+                ServicePhase::Converged => exit::print_line(&format!("Service {name} converged"))?,
+                ServicePhase::Working | ServicePhase::Verifying | ServicePhase::Starting => {
+                    unfinished.push(name.clone());
+                }
+                _ => {
+                    return Err(Exit::failure(format!(
+                        "revision {revision} is deployed, but service {name} does not work: {}",
+                        progress.reason
+                    )));
+                }
+            }
+        }
+        Ok(unfinished)
+    }
+
+    fn pin_images(&mut self, resolve: &str) -> CliResult {
+        let inv = self.inv;
+        let existing: Vec<Service> = match resolve {
+            "always" => Vec::new(),
+            _ => inv
+                .client
+                .get_as(&stack_query(self.stack).append_to("/services"))?,
+        };
+        for spec in &mut self.specs.services {
+            let image = &mut spec.task_template.container_spec.image;
+            let mut existing = existing.iter().map(|it| &it.spec);
+            let same = existing
+                .find(|it| it.name == spec.name && it.labels.get(IMAGE_LABEL) == Some(image));
+            if let Some(ServiceSpec {
+                task_template: task,
+                ..
+            }) = same
+            {
+                image.clone_from(&task.container_spec.image);
+                // The platforms were resolved together with the digest.
+                let platforms = task.placement.iter().flat_map(|it| it.platforms.clone());
+                spec.task_template
+                    .placement
+                    .get_or_insert_default()
+                    .platforms = platforms.collect();
+            }
+            let resolves = resolve != "never" && same.is_none();
+            let auth = target::registry_auth(inv, spec)?;
+            if let Some(warning) = service::pin_image(inv, spec, resolves, auth.as_deref()) {
+                exit::warn(&warning);
+            }
+        }
+        Ok(())
+    }
+
+    fn body(&self) -> CliResult<Deploy> {
+        let files = |kind| self.specs.files.iter().filter(move |it| it.kind == kind);
+        let mut body = Deploy {
+            networks: self.specs.networks.clone(),
+            secrets: files(FileKind::Secret).map(file_body).collect(),
+            configs: files(FileKind::Config).map(file_body).collect(),
+            sealed_secrets: self.sealed_secrets.clone(),
+            services: self.specs.services.clone(),
+            options: self.options.clone(),
+            ..Deploy::default()
+        };
+        for spec in &body.services {
+            let auth = target::registry_auth(self.inv, spec)?;
+            body.registry_auth
+                .extend(auth.map(|it| (spec.name.clone(), it)));
+        }
+        Ok(body)
+    }
+
+    fn submit(&self, is_dry_run: bool) -> CliResult<StackReport> {
+        let (mut body, stack) = (self.body()?, self.stack);
+        body.options.dry_run = is_dry_run;
+        let report = self
+            .inv
+            .client
+            .post_as(&stack_path(stack, "/deploy"), &body);
+        report.map_err(|error| match error.status {
+            Some(400) => format!(
+                "stack {stack} is refused, and nothing was changed: {}",
+                error.message
+            )
+            .into(),
+            _ => format!("failed to deploy stack {stack}: {error}").into(),
+        })
+    }
 }
 
 /// Keeps one service for each distinct combination of image and constraints.
@@ -130,18 +292,17 @@ pub(crate) fn read_content(file: &NewFile) -> CliResult<Vec<u8>> {
         .map_err(|exit| Exit::failure(format!("{noun} {name}: {}", exit.message)))
 }
 
-fn prune(inv: &Invocation, existing: &[Service], specs: &Specs) -> CliResult {
-    for service in existing {
-        let name = &service.spec.name;
-        if !specs.services.iter().any(|spec| spec.name == *name) {
-            exit::print_line(&format!("Removing service {name}"))?;
-            inv.client.delete(&target::path(&service.id, ""))?;
-        }
+pub(crate) fn file_body(file: &NewFile) -> secret::Spec {
+    secret::Spec {
+        data: Some(STANDARD.encode(&file.spec.data)),
+        driver: None,
+        labels: file.spec.labels.clone(),
+        name: file.spec.name.clone(),
+        templating: file.spec.templating.clone(),
     }
-    Ok(())
 }
 
-fn create_networks(inv: &Invocation, stack: &str, specs: &Specs) -> CliResult {
+fn check_external_networks(inv: &Invocation, specs: &Specs) -> CliResult {
     for name in &specs.external_networks {
         if ["host", "bridge", "none", "default"].contains(&name.as_str()) {
             continue;
@@ -164,161 +325,7 @@ fn create_networks(inv: &Invocation, stack: &str, specs: &Specs) -> CliResult {
             Err(error) => return Err(error.into()),
         }
     }
-    let existing: Vec<Network> = inv
-        .client
-        .get_as(&stack_query(stack).append_to("/networks"))?;
-    let exists = |spec: &NetworkSpec| existing.iter().any(|network| network.name == spec.name);
-    for spec in specs.networks.iter().filter(|spec| !exists(spec)) {
-        exit::print_line(&format!("Creating network {}", spec.name))?;
-        exit::warn_of_labels(Scope::Resource, &spec.labels);
-        let body = NetworkSpec {
-            scope: "swarm".to_owned(),
-            ..spec.clone()
-        };
-        inv.client
-            .post_as::<IgnoredAny>("/networks/create", &body)
-            .map_err(|error| api_failure("create network", &spec.name, &error))?;
-    }
     Ok(())
-}
-
-/// Creates a secret or config, or updates an existing one's labels.
-fn upsert_file(inv: &Invocation, file: &NewFile, content: &[u8]) -> CliResult {
-    let (noun, name) = (file.kind.noun(), &file.spec.name);
-    exit::warn_of_labels(Scope::File, &file.spec.labels);
-    let body = secret::Spec {
-        data: Some(STANDARD.encode(content)),
-        driver: None,
-        labels: file.spec.labels.clone(),
-        name: name.clone(),
-        templating: file.spec.templating.clone(),
-    };
-    let path = format!("/{noun}s/{}", percent_encode(name));
-    match inv.client.get_as::<Secret>(&path) {
-        Ok(existing) => {
-            let version = existing.version.index.to_string();
-            let query = Query::new().with("version", version);
-            let path = format!("/{noun}s/{}/update", percent_encode(&existing.id));
-            inv.client
-                .post_as::<IgnoredAny>(&query.append_to(&path), &body)
-                .map_err(|error| api_failure(&format!("update {noun}"), name, &error))?;
-        }
-        Err(error) if error.is_not_found() => {
-            exit::print_line(&format!("Creating {noun} {name}"))?;
-            inv.client
-                .post_as::<IgnoredAny>(&format!("/{noun}s/create"), &body)
-                .map_err(|error| api_failure(&format!("create {noun}"), name, &error))?;
-        }
-        Err(error) => return Err(error.into()),
-    }
-    Ok(())
-}
-
-/// IDs of the referenced secrets and configs, by kind and name.
-type FileIds = BTreeMap<(FileKind, String), String>;
-
-fn resolve_file_ids(inv: &Invocation, spec: &ServiceSpec, ids: &mut FileIds) -> CliResult {
-    for file in spec.task_template.container_spec.files() {
-        let (noun, key) = (file.kind.noun(), (file.kind, file.name.to_owned()));
-        if ids.contains_key(&key) {
-            continue;
-        }
-        let mut filters = Filters::default();
-        filters.add("name", file.name);
-        let found: Vec<Secret> = inv.client.get_as(
-            &Query::new()
-                .filters(&filters)
-                .append_to(&format!("/{noun}s")),
-        )?;
-        let Some(found) = found.into_iter().find(|item| item.spec.name == file.name) else {
-            return Err(Exit::failure(format!("{noun} not found: {}", file.name)));
-        };
-        ids.insert(key, found.id);
-    }
-    Ok(())
-}
-
-/// A service that is ready to be deployed.
-struct PreparedService<'a> {
-    spec: ServiceSpec,
-    /// The existing service with this name, if any.
-    existing: Option<&'a Service>,
-    /// Credentials for the image's registry.
-    auth: Option<String>,
-}
-
-fn prepare<'a>(
-    inv: &Invocation,
-    mut spec: ServiceSpec,
-    existing: &'a [Service],
-    ids: &FileIds,
-    resolve: &str,
-) -> CliResult<PreparedService<'a>> {
-    let container = &mut spec.task_template.container_spec;
-    let id = |kind, name: &str| ids.get(&(kind, name.to_owned())).cloned();
-    for secret in &mut container.secrets {
-        secret.secret_id = id(FileKind::Secret, &secret.secret_name).unwrap_or_default();
-    }
-    for config in &mut container.configs {
-        config.config_id = id(FileKind::Config, &config.config_name).unwrap_or_default();
-    }
-    let privileges = container.privileges.as_mut();
-    if let Some(credential_spec) = privileges.and_then(|item| item.credential_spec.as_mut()) {
-        credential_spec.config = id(FileKind::Config, &credential_spec.config).unwrap_or_default();
-    }
-    let existing = existing
-        .iter()
-        .find(|service| service.spec.name == spec.name);
-    let is_same = existing
-        .is_some_and(|service| service.spec.labels.get(IMAGE_LABEL) == Some(&container.image));
-    if let Some(existing) = existing {
-        let task = &existing.spec.task_template;
-        if is_same && resolve != "always" {
-            container.image.clone_from(&task.container_spec.image);
-        }
-        // Keep the `ForceUpdate` counter, so an earlier `--force` does not cause another rollout.
-        spec.task_template.force_update = task.force_update;
-    }
-    let should_resolve = resolve == "always" || resolve == "changed" && !is_same;
-    let auth = target::registry_auth(inv, &spec)?;
-    if let Some(warning) = service::pin_image(inv, &mut spec, should_resolve, auth.as_deref()) {
-        exit::warn(&warning);
-    }
-    Ok(PreparedService {
-        spec,
-        existing,
-        auth,
-    })
-}
-
-/// Creates or updates a service.
-fn deploy_service(inv: &Invocation, service: &PreparedService<'_>) -> CliResult {
-    let (name, spec) = (&service.spec.name, &service.spec);
-    let auth = service.auth.as_deref();
-    let warnings = match service.existing {
-        None => {
-            exit::print_line(&format!("Creating service {name}"))?;
-            let response: CreateResponse =
-                target::post_spec(inv, auth, "/services/create", spec)
-                    .map_err(|error| api_failure("create service", name, &error))?;
-            response.warnings
-        }
-        Some(existing) => {
-            let id = &existing.id;
-            exit::print_line(&format!("Updating service {name} (id: {id})"))?;
-            let response = target::update_spec(inv, auth, existing, &Query::new(), spec)
-                .map_err(|error| api_failure("update service", name, &error))?;
-            response.warnings.unwrap_or_default()
-        }
-    };
-    for warning in warnings {
-        exit::warn(&warning);
-    }
-    Ok(())
-}
-
-fn api_failure(action: &str, name: &str, error: &crate::client::RequestError) -> Exit {
-    Exit::failure(format!("failed to {action} {name}: {error}"))
 }
 
 #[cfg(test)]

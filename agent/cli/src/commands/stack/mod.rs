@@ -4,14 +4,18 @@
 //! [`skep_control::compose`] interprets the files. This module reads them and the environment, and
 //! prints the warnings.
 
+pub(super) mod check;
 mod deploy;
+mod history;
 mod list;
+mod rollout;
+mod stepwise;
 
-pub(super) use deploy::{deploy_stack, read_content};
+pub(super) use deploy::{Deployment, file_body, read_content, waits};
 
 use crate::args::command::{Arity, Command, Invocation};
-use crate::client::Query;
 use crate::client::filters::Filters;
+use crate::client::{Query, percent_encode};
 use crate::opts::files;
 use crate::output::exit::{self, CliResult, Exit};
 use skep_control::compose::{
@@ -29,6 +33,8 @@ f file list Same as --compose-file
 
 pub(super) const COMMANDS: &[Command] = &[
     deploy::COMMAND,
+    history::HISTORY,
+    history::ROLLBACK,
     list::LIST,
     list::PS,
     list::SERVICES,
@@ -45,6 +51,14 @@ pub(super) const COMMANDS: &[Command] = &[
         config,
     ),
 ];
+
+/// Stands for a stack's name where that is not known yet.
+pub(super) const ANY_NAME: &str = "STACK";
+
+/// Returns the API path of a stack's resource.
+pub(super) fn stack_path(stack: &str, rest: &str) -> String {
+    format!("/skep/v1/stacks/{}{rest}", percent_encode(stack))
+}
 
 /// Returns a query for all objects with the stack's label.
 fn stack_query(stack: &str) -> Query {
@@ -69,6 +83,13 @@ fn config(inv: &Invocation) -> CliResult {
         exit::warn(&format!("WARNING: {warning}"));
     }
     warn_dropped(&loaded);
+    // No error: Docker's client prints such files too, and one may be only a part of a stack.
+    let specs = loaded
+        .specs(ANY_NAME)
+        .map_err(|problem| problem.to_string());
+    if interpolate && let Err(problem) = specs.and_then(check::offline) {
+        exit::warn(&format!("WARNING: a deploy would be refused: {problem}"));
+    }
     exit::print(&loaded.stack.to_yaml())
 }
 

@@ -1,0 +1,94 @@
+//! `/skep/v1/stacks`: deploys and rolls back whole stacks, and reports their history.
+
+use super::secrets::file_spec;
+use super::services::{check_image_reference, spec_warnings, stored_login};
+use super::spec::canonicalize;
+use super::{read_state, to_json};
+use crate::http::request::Call;
+use crate::http::response::{self, Reply};
+use crate::http::router::Router;
+use skep_backend::Backend;
+use skep_base::error::{Error, Result};
+use skep_control::model::stack::{StackDeploy, StackRequest};
+use skep_control::model::{FileKind, FileSpec};
+use skep_images::registry::Login;
+use skep_types::stack::{CHECK_SECRETS_PATH, Deploy, SealedSecrets, Stack};
+
+pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
+    router.get("/skep/v1/stacks/{name}", inspect);
+    router.post("/skep/v1/stacks/{name}/deploy", deploy);
+    router.post("/skep/v1/stacks/{name}/rollback", roll_back);
+    router.post(CHECK_SECRETS_PATH, check_secrets);
+}
+
+async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
+    let name = call.param("name").to_owned();
+    let stack = read_state(&call.node, move |view| {
+        let services = skep_control::stack::progress(view, &name);
+        let history = view.state().record(&name).filter(|_| !services.is_empty());
+        let history = history.unwrap_or_default();
+        Ok(Stack { history, services })
+    });
+    Ok(response::json(&stack.await?))
+}
+
+async fn deploy<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+    let body: Deploy = call.json().await?;
+    let (mut deploy, mut warnings) = (StackDeploy::default(), Vec::new());
+    deploy.stack = call.param("name").to_owned();
+    deploy.options = body.options;
+    deploy.networks = body.networks;
+    if let Some(sealed) = body.sealed_secrets {
+        deploy.files = unseal(&call.node, sealed).await?;
+    }
+    for (kind, files) in [
+        (FileKind::Secret, body.secrets),
+        (FileKind::Config, body.configs),
+    ] {
+        for file in files {
+            deploy.files.push((kind, *file_spec(file, kind)?));
+        }
+    }
+    for spec in body.services {
+        let checked = check_image_reference(&spec).and_then(|()| spec_warnings(&spec));
+        warnings.extend(crate::ignored::service_warnings(&to_json(&spec)));
+        warnings.extend(checked.map_err(|e| e.context(format_args!("service {}", spec.name)))?);
+        if let Some(header) = body.registry_auth.get(&spec.name)
+            && let Some(login) = Login::from_header(header)?
+        {
+            let login = stored_login(login, &spec.task_template.container_spec.image)?;
+            deploy.logins.insert(spec.name.clone(), login);
+        }
+        deploy.services.push(canonicalize(spec));
+    }
+    let mut report = call.node.change_stack(StackRequest::Deploy(deploy)).await?;
+    report.warnings.splice(..0, warnings);
+    Ok(response::json(&report))
+}
+
+async fn roll_back<B: Backend>(call: Call<B>) -> Result<Reply> {
+    let revision = match call.query.text("revision") {
+        "" => None,
+        _ => Some(call.query.required_number("revision")?),
+    };
+    let stack = call.param("name").to_owned();
+    let request = StackRequest::Rollback { stack, revision };
+    Ok(response::json(&call.node.change_stack(request).await?))
+}
+
+async fn check_secrets<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+    let sealed = call.json().await?;
+    unseal(&call.node, sealed).await?;
+    Ok(response::no_content())
+}
+
+async fn unseal<B: Backend>(node: &B, sealed: SealedSecrets) -> Result<Vec<(FileKind, FileSpec)>> {
+    let mut contents = node.decrypt_bundle_secrets(sealed.encrypted).await?;
+    let secrets = sealed.specs.into_iter().map(|(key, spec)| {
+        let mut spec = *file_spec(spec, FileKind::Secret)?;
+        let missing = || Error::invalid(format!("the bundle lacks the secret {key}"));
+        spec.data = contents.remove(&key).ok_or_else(missing)?;
+        Ok((FileKind::Secret, spec))
+    });
+    secrets.collect()
+}

@@ -1,0 +1,316 @@
+//! Writes and reads the self-contained stack file in a bundle.
+//!
+//! Invariant: a file is written only if reading it gives the specs and bytes that `stack deploy`
+//! makes of the original.
+
+use super::passphrase::Secrets;
+use crate::commands::stack::{self, ANY_NAME};
+use crate::output::exit::{CliResult, Exit};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use skep_control::compose::{
+    self, BundleSettings, FILE_BYTES_MAX, File, Loaded, Specs, Stack, Surroundings,
+};
+use skep_control::model::FileKind;
+use std::collections::BTreeMap;
+use std::path::Path;
+
+/// Label on a config whose binary content is stored as base64.
+const BASE64_LABEL: &str = "skep.bundle.base64";
+
+pub(crate) struct StackFile {
+    loaded: Loaded,
+    pub(crate) settings: BundleSettings,
+}
+
+impl StackFile {
+    pub(crate) fn parse(text: &[u8]) -> CliResult<Self> {
+        let file = File {
+            name: "the bundle's stack".to_owned(),
+            text: String::from_utf8_lossy(text).into_owned(),
+            ..File::default()
+        };
+        // The stack was resolved at creation, so the local environment must not affect it.
+        let context = Surroundings {
+            folder: "/".to_owned(),
+            environment: BTreeMap::new(),
+            interpolates: false,
+        };
+        let loaded = compose::read(&[file], context)
+            .and_then(|draft| draft.finish(&BTreeMap::new()))
+            .map_err(|problem| Exit::failure(problem.to_string()))?;
+        for (name, content) in loaded.stack.secrets.iter().chain(&loaded.stack.configs) {
+            // A bundle must not read files or variables from the deploying machine. An empty `file`
+            // resolves to the base directory, `/`.
+            let names_file = !["", "/"].contains(&content.file.as_str());
+            if names_file || !content.environment.name.is_empty() {
+                return Err(Exit::failure(format!(
+                    "the bundle's stack reads {name} from this machine: create the bundle \
+                 with \"bundle create\""
+                )));
+            }
+        }
+        let settings = loaded.stack.bundle_settings();
+        let settings = settings.map_err(|problem| format!("the bundle's settings: {problem}"))?;
+        Ok(Self { loaded, settings })
+    }
+
+    pub(super) fn stack(&self) -> &Stack {
+        &self.loaded.stack
+    }
+
+    /// Returns the stack's name: the recorded one, the `requested` one, or that of the bundle's file.
+    pub(crate) fn name(&self, path: &Path, requested: Option<&String>) -> CliResult<String> {
+        match (self.settings.stack.as_ref(), requested) {
+            (Some(recorded), Some(other)) if recorded != other => Err(Exit::failure(format!(
+                "the bundle was made for the stack {recorded}, not for {other}: deploy it under that \
+                 name, or create one with --stack {other}"
+            ))),
+            (Some(name), _) | (_, Some(name)) => stack::check_name(name).map(|()| name.clone()),
+            (None, None) => name_of_file(path),
+        }
+    }
+
+    /// Configs have their content, and secrets have none.
+    pub(super) fn specs(&self, name: &str) -> CliResult<Specs> {
+        let mut specs = self
+            .loaded
+            .specs(name)
+            .map_err(|problem| problem.to_string())?;
+        for file in specs
+            .files
+            .iter_mut()
+            .filter(|it| it.kind == FileKind::Config)
+        {
+            file.path = None;
+            let spec = &mut file.spec;
+            if spec.labels.remove(BASE64_LABEL).is_some() {
+                let bytes = STANDARD.decode(&spec.data);
+                spec.data = bytes.map_err(|e| format!("config {}: {e}", spec.name))?;
+            }
+        }
+        Ok(specs)
+    }
+}
+
+/// Returns the file's name up to its first dot.
+pub(crate) fn name_of_file(path: &Path) -> CliResult<String> {
+    let file_name = path.file_name().unwrap_or_default().to_string_lossy();
+    let name = file_name.split('.').next().unwrap_or_default();
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
+    match name.starts_with(|c: char| c.is_ascii_alphanumeric()) && name.chars().all(is_plain) {
+        true => Ok(name.to_owned()),
+        false => Err(Exit::failure(format!(
+            "{name:?} cannot name a stack: rename the file, using letters, digits, - and _, or \
+             create the bundle with --stack"
+        ))),
+    }
+}
+
+/// Returns the specs with the content of their configs and, `with_secrets`, of their secrets.
+pub(super) fn read_specs(
+    loaded: &Loaded,
+    settings: &BundleSettings,
+    with_secrets: bool,
+) -> CliResult<(Specs, Secrets)> {
+    let specs = loaded.specs(settings.stack.as_deref().unwrap_or(ANY_NAME));
+    let mut specs = specs.map_err(|problem| problem.to_string())?;
+    for file in &mut specs.files {
+        if with_secrets || file.kind == FileKind::Config {
+            (file.spec.data, file.path) = (stack::read_content(file)?, None);
+        }
+    }
+    // The specs begin with the secrets, in the same order.
+    let secrets = loaded.stack.secrets.iter();
+    let secrets = secrets.filter(|(_, it)| with_secrets && !it.external.is_external);
+    let secrets = secrets
+        .zip(&specs.files)
+        .map(|((key, _), it)| (key.clone(), it.spec.data.clone()));
+    let secrets = secrets.collect();
+    Ok((specs, secrets))
+}
+
+/// Prints the stack with the files that it names, except its secrets. `specs` are from [`read_specs`].
+pub(super) fn print(stack: &Stack, settings: &BundleSettings, specs: &Specs) -> CliResult<String> {
+    let mut stack = stack.clone();
+    for service in stack.services.values_mut() {
+        // Their entries are already merged into the service.
+        service.env_file.0.clear();
+        service.label_file.0.clear();
+        for option in &mut service.security_opt {
+            option.take_in_file();
+        }
+    }
+    let contents = stack.secrets.values_mut().chain(stack.configs.values_mut());
+    for (content, file) in contents
+        .filter(|it| !it.external.is_external)
+        .zip(&specs.files)
+    {
+        match file.kind {
+            FileKind::Config => inline_config(content, file.spec.data.clone()),
+            FileKind::Secret => content.content.clear(),
+        }
+        content.file.clear();
+        content.environment = compose::Variable::default();
+    }
+    let text = stack.to_bundle_yaml(settings);
+    if text.len() > FILE_BYTES_MAX {
+        return Err(Exit::failure(format!(
+            "with its configs the stack has {} bytes, at most {FILE_BYTES_MAX} fit: keep large \
+             files in an image",
+            text.len()
+        )));
+    }
+    let name = settings.stack.as_deref().unwrap_or(ANY_NAME);
+    match difference(specs, &StackFile::parse(text.as_bytes())?.specs(name)?) {
+        None => Ok(text),
+        Some(object) => Err(Exit::failure(format!(
+            "a bundle would change {object}: use \"stack deploy\", and report this as a bug in skep"
+        ))),
+    }
+}
+
+/// Inlines a config's content into the stack file. Binary content is base64-encoded.
+fn inline_config(config: &mut compose::Content, bytes: Vec<u8>) {
+    config.content = String::from_utf8(bytes).unwrap_or_else(|binary| {
+        config.labels.0.insert(BASE64_LABEL.into(), "true".into());
+        STANDARD.encode(binary.into_bytes())
+    });
+}
+
+/// Names what differs between two stacks, apart from the content of secrets.
+fn difference(one: &Specs, other: &Specs) -> Option<String> {
+    let mut services = one.services.iter().zip(&other.services);
+    if let Some((spec, _)) = services.find(|(a, b)| a != b) {
+        return Some(format!("service {}", spec.name));
+    }
+    let [one, other] = [one.clone(), other.clone()].map(|mut specs| {
+        for file in specs
+            .files
+            .iter_mut()
+            .filter(|it| it.kind == FileKind::Secret)
+        {
+            (file.spec.data, file.path) = (Vec::new(), None);
+        }
+        specs
+    });
+    (one != other).then(|| "the stack's networks, secrets or configs".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Bundles a stack whose configs all have `content`, and compares what a board would deploy.
+    fn assert_round_trip(text: &str, folder: &Path, content: &[u8]) {
+        let variables = [
+            ("NAME", "alice"),
+            ("EMPTY", ""),
+            ("PORT", "80"),
+            ("TRUTH", "true"),
+            ("GIVEN", "a"),
+        ];
+        let context = Surroundings {
+            folder: folder.display().to_string(),
+            environment: variables
+                .map(|(name, value)| (name.into(), value.into()))
+                .into(),
+            interpolates: true,
+        };
+        let file = File {
+            text: text.to_owned(),
+            ..File::default()
+        };
+        let draft = compose::read(&[file], context).unwrap();
+        let read = |path: String| {
+            (
+                path.clone(),
+                std::fs::read_to_string(path).map_err(|e| e.to_string()),
+            )
+        };
+        let files = draft.named_files().map(read).collect();
+        let loaded = draft.finish(&files).unwrap();
+        let mut specs = loaded.specs("shop").unwrap();
+        for file in &mut specs.files {
+            (file.spec.data, file.path) = (content.to_vec(), None);
+        }
+        let mut settings = BundleSettings::default();
+        (settings.stack, settings.prune) = (Some("shop".into()), true);
+        let printed = print(&loaded.stack, &settings, &specs);
+        let printed = printed.unwrap_or_else(|e| panic!("{}\n{text}\n{content:?}", e.message));
+        let bundled = StackFile::parse(printed.as_bytes()).unwrap();
+        assert_eq!(bundled.settings, settings);
+        let bundled = bundled.specs("shop").unwrap();
+        assert_eq!(
+            (bundled.services, bundled.networks),
+            (specs.services, specs.networks)
+        );
+        for file in bundled.files {
+            assert_eq!(file.spec.data == content, file.kind == FileKind::Config);
+        }
+    }
+
+    #[test]
+    fn every_stack_file_of_the_tests_keeps_its_specs() {
+        // One has drivers, and the other is only an override.
+        const UNDEPLOYABLE: [&str; 2] = ["plugins.yml", "over.yml"];
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+        let examples = std::fs::read_dir(root.join("docs/examples")).unwrap();
+        let examples = examples
+            .map(|it| it.unwrap().path())
+            .filter(|it| it.is_dir());
+        let dirs =
+            ["tests/clients/stacks", "tests/cluster/stacks", "cross"].map(|it| root.join(it));
+        let mut count = 0;
+        for dir in examples.chain(dirs) {
+            for path in std::fs::read_dir(&dir)
+                .unwrap()
+                .map(|it| it.unwrap().path())
+            {
+                let is_stack = path.extension().is_some_and(|it| it == "yml");
+                if is_stack && !UNDEPLOYABLE.iter().any(|it| path.ends_with(it)) {
+                    assert_round_trip(&std::fs::read_to_string(path).unwrap(), &dir, b"x");
+                    count += 1;
+                }
+            }
+        }
+        assert!(count >= 15, "{count}");
+    }
+
+    #[test]
+    fn keeps_what_dockers_printed_form_loses() {
+        for keys in [
+            "ports: ['127.0.0.1:8103:80', '0.0.0.0:8103:80/udp']",
+            "ports: ['127.0.0.1:8104:80', '192.0.2.1:8104:80', '[::1]::81']",
+            r#"environment: {A: "\nb", B: "$$C", C: null, D: ""}, command: ["\n", " a\nb", ""]"#,
+            "entrypoint: '', init: false, stop_grace_period: 0s, healthcheck: {}, logging: {}",
+            "deploy: {replicas: 0, update_config: {parallelism: 0}, restart_policy: {delay: 0s}}",
+            "deploy: {update_config: {}, restart_policy: {}, resources: {limits: {}}}",
+            "deploy: {mode: replicated-job, schedule: '@daily'}, x-skep-prefetch: true",
+            "tmpfs: ['/a:size=1m'], shm_size: 1g, ulimits: {core: 0}, devices: [/dev/null]",
+            "x-skep-depends: true, depends_on: {b: {condition: service_healthy}}",
+            "x-skep-depends: true, depends_on: {c: {condition: service_started, required: false}}",
+            "volumes: ['/a:/b:z,ro', /c, {type: bind, source: /d, target: /d, bind: {}}]",
+        ] {
+            let text = format!("services: {{a: {{image: a, {keys}}}, b: {{image: b}}}}");
+            assert_round_trip(&text, Path::new("/"), b"x");
+        }
+    }
+
+    #[test]
+    fn a_config_keeps_every_byte() {
+        let text = "{services: {a: {image: a}}, configs: {c: {file: c}}, secrets: {s: {file: s}}}";
+        let parts = [
+            "\n", " ", "\t", "\r", "a", "#", "$", "---", "\u{a0}", "\u{feff}", "\0",
+        ];
+        for first in parts {
+            for second in parts {
+                for third in parts.into_iter().chain(["", "\n\n", "\n b\n"]) {
+                    let content = [first, second, third].concat();
+                    assert_round_trip(text, Path::new("/"), content.as_bytes());
+                }
+            }
+        }
+        assert_round_trip(text, Path::new("/"), b"\xfe\xed");
+    }
+}

@@ -1,0 +1,119 @@
+//! `stack history` and `stack rollback`.
+
+use super::{check_name, rollout, stack_path};
+use crate::args::command::{Arity, Command, Invocation};
+use crate::client::{Query, RequestError};
+use crate::commands::service::Interrupt;
+use crate::output::exit::{self, CliResult, Exit};
+use crate::output::format::{Listing, Row};
+use crate::output::time::Timestamp;
+use skep_control::model::stack::{StackReport, StackRevision};
+use skep_types::stack::Stack;
+
+pub(super) const HISTORY: Command = Command::new(
+    &["stack history"],
+    "[OPTIONS] STACK",
+    "List a stack's revisions",
+    Arity::Exactly(1),
+    &["\
+. format string Format output using a template, table TEMPLATE, or json
+q quiet bool Print only the numbers"],
+    history,
+);
+
+pub(super) const ROLLBACK: Command = Command::new(
+    &["stack rollback"],
+    "[OPTIONS] STACK [REVISION]",
+    "Return a stack to the revision before the current one, or to the given one",
+    Arity::Between(1, 2),
+    &["\
+d detach bool Do not wait for the services to converge
+q quiet bool Suppress progress output"],
+    roll_back,
+);
+
+const LISTING: Listing = Listing {
+    row_type: "formatter.revisionContext",
+    columns: "{{.Revision}}\\t{{.Current}}\\t{{.Status}}\\t{{.CreatedAt}}\\t{{.Source}}\\t{{.Message}}",
+    quiet: "{{.Revision}}",
+    headers: &[
+        ("Revision", "REVISION"),
+        ("Current", "CURRENT"),
+        ("Status", "STATUS"),
+        ("CreatedAt", "CREATED AT"),
+        ("Source", "SOURCE"),
+        ("Message", "MESSAGE"),
+    ],
+};
+
+/// Explains the response of a daemon that lacks the stack routes.
+pub(super) fn explain(error: RequestError) -> Exit {
+    match error.is_not_found() {
+        true => Exit::failure(
+            "this swarm keeps no history of stacks: this node and the leader need a skep newer than 0.2.0",
+        ),
+        false => error.into(),
+    }
+}
+
+fn history(inv: &Invocation) -> CliResult {
+    let name = &inv.operands[0];
+    check_name(name)?;
+    let stack: Stack = inv.client.get_as(&stack_path(name, "")).map_err(explain)?;
+    if stack.services.is_empty() {
+        return Err(Exit::failure(format!("nothing found in stack: {name}")));
+    }
+    let history = &stack.history;
+    if history.revisions.is_empty() {
+        exit::warn(&format!(
+            "The history of {name} starts with the next \"skep stack deploy\"."
+        ));
+    }
+    let row = |revision: &StackRevision| {
+        let is_current = revision.number == history.rollout.revision;
+        let message = match history.rollout.rolled_back_from {
+            Some(from) if is_current && revision.message.is_empty() => {
+                format!("rolled back from revision {from}")
+            }
+            _ => revision.message.clone(),
+        };
+        Row::new()
+            .with(
+                "CreatedAt",
+                Timestamp::from(revision.created_at).local_rfc3339(),
+            )
+            .with("Current", if is_current { "*" } else { "" })
+            .with("Message", message)
+            .with("Revision", revision.number.to_string())
+            .with("Source", revision.source.as_str())
+            .with("Status", revision.status.as_str())
+            .build()
+    };
+    let format = LISTING.resolve_format(inv.flags.str("format"), inv.flags.bool("quiet"));
+    LISTING.print(&format, &Vec::from_iter(history.revisions.iter().map(row)))
+}
+
+fn roll_back(inv: &Invocation) -> CliResult {
+    let name = &inv.operands[0];
+    check_name(name)?;
+    let mut query = Query::new();
+    if let Some(text) = inv.operands.get(1) {
+        let invalid =
+            |_| format!("invalid revision {text:?}: give a number from \"stack history {name}\"");
+        query = query.with(
+            "revision",
+            text.parse::<u32>().map_err(invalid)?.to_string(),
+        );
+    }
+    let detaches = inv.flags.bool("detach");
+    let interrupt = Interrupt::install(detaches)?;
+    let path = query.append_to(&stack_path(name, "/rollback"));
+    let report: StackReport = inv.client.post_as(&path, &()).map_err(explain)?;
+    rollout::print_report(&report)?;
+    if let Some(revision) = report.revision.filter(|_| !detaches)
+        && rollout::wait(inv, name, revision, &interrupt)?.is_some()
+    {
+        exit::print_line(&format!("Stack {name} is at revision {revision}"))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,72 @@
+//! Bodies of the routes that deploy whole stacks and bundles.
+
+use crate::secret;
+use serde::{Deserialize, Serialize};
+use skep_control::model::stack::{DeployOptions, ServiceProgress, StackHistory};
+use skep_control::model::{NetworkSpec, ServiceSpec};
+use std::collections::BTreeMap;
+
+/// Maximum size of a [`Deploy`] in JSON, as for every other body.
+pub const DEPLOY_BYTES_MAX: usize = 4 << 20;
+/// Takes [`SealedSecrets`], and succeeds if the swarm's passphrase decrypts them.
+pub const CHECK_SECRETS_PATH: &str = "/skep/v1/bundles/secrets/check";
+/// Loads a signed bundle's images on the leader, for any worker.
+pub const RELAY_IMAGES_PATH: &str = "/skep/v1/bundles/relay/images";
+/// Takes a [`RelayedBundle`], for any worker, and returns a [`RelayOutcome`] when the rollout ends.
+pub const RELAY_DEPLOY_PATH: &str = "/skep/v1/bundles/relay/deploy";
+/// Tells any worker whether the config `name`, which records a deployed bundle, exists.
+pub const MARKER_PATH: &str = "/skep/v1/bundles/marker";
+/// Name prefix of those configs. Part of a digest follows it.
+pub const MARKER_PREFIX: &str = "skep.bundle.";
+
+/// The body of `POST /skep/v1/stacks/{name}/deploy`.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Deploy {
+    pub networks: Vec<NetworkSpec>,
+    pub secrets: Vec<secret::Spec>,
+    pub configs: Vec<secret::Spec>,
+    pub sealed_secrets: Option<SealedSecrets>,
+    /// They refer to the other objects by name.
+    pub services: Vec<ServiceSpec>,
+    /// The value of `X-Registry-Auth`, by service name.
+    pub registry_auth: BTreeMap<String, String>,
+    pub options: DeployOptions,
+}
+
+/// A bundle's secrets, for the leader to decrypt.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct SealedSecrets {
+    /// The document as it is in the bundle.
+    pub encrypted: String,
+    /// The specs without data, by their keys in that document.
+    pub specs: BTreeMap<String, secret::Spec>,
+}
+
+/// The response of `GET /skep/v1/stacks/{name}`. It is empty for an unknown stack, so 404 means that
+/// the daemon lacks these routes.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Stack {
+    pub history: StackHistory,
+    pub services: BTreeMap<String, ServiceProgress>,
+}
+
+/// A signed bundle whose images the leader has.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct RelayedBundle {
+    pub file_name: String,
+    /// The bundle without its layers, in base64.
+    pub bundle: String,
+    pub passphrase: Option<String>,
+}
+
+/// What `bundle deploy` printed on the leader.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct RelayOutcome {
+    pub deployed: bool,
+    pub output: String,
+}
