@@ -192,6 +192,10 @@ impl Executor {
         container.phase = Phase::Running;
         let flaky = container.image == "flaky" || !no_faults;
         let run = container.run;
+        if container.image == "crashing" {
+            let exit = ContainerEvent::Exit(task.clone(), Some(run), 1);
+            return (Some(started(&task)), Some((rng.below(2000), exit)));
+        }
         let dies = (flaky && rng.percent(30)).then(|| {
             let code = [0, 1, 137][rng.below(3) as usize];
             (

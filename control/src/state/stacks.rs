@@ -50,3 +50,15 @@ impl State {
         contents.flat_map(|(_, content)| content.files.into_iter().map(|file| file.id))
     }
 }
+
+#[cfg(test)]
+mod compat {
+    use super::*;
+
+    #[test]
+    fn reads_format_1() {
+        skep_compat::json::<StackHistory>("stack-history");
+        skep_compat::json::<StackContent>("stack-revision");
+        skep_compat::json::<BundlePassphrase>("bundle-passphrase");
+    }
+}

@@ -26,7 +26,7 @@ secrets: {password: {file: password}}
 configs: {page: {file: page}, keystore: {file: keystore}}
 "#;
 /// A minimal stack, sufficient for the rejection cases.
-const MINIMAL_STACK: &str = "services: {idle: {image: busybox}}";
+const MINIMAL_STACK: &str = "services: {idle: {image: busybox, deploy: {replicas: 0}}}";
 /// A minisign key pair generated only for this test.
 const SECRET_KEY: &str = "untrusted comment: minisign encrypted secret key\n\
     RWQAAEIyAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA1f43sQniOKIBCALWAtk55q+cDpjjBLcy38eoZcloywS+4LYSs+/PxTyVSJc2s0B9tt0bxiC3uRXK88PMbOQkxRDfjAAFbuTrAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=\n";
@@ -161,6 +161,11 @@ fn deploys_a_stack_and_its_images_from_a_signed_bundle() {
     // image IDs.
     let again = deploy("shop.skep");
     assert!(again.ok().contains("Updating service shop_web"), "{again}");
+    let locked = node.skep(&["bundle", "deploy", &path("shop.skep")]);
+    assert!(
+        locked.exits(0).err.contains("secrets were not applied"),
+        "{locked}"
+    );
     let (stack, full) = (path("stack.yml"), path("whole.skep"));
     node.skep(&["bundle", "create", &stack, "-o", &full]).ok();
     let ids = |bundle: &str| {
@@ -219,7 +224,9 @@ fn deploys_a_stack_and_its_images_from_a_signed_bundle() {
     node.start_agent();
     until("the other bundle is deployed", || {
         let contents = fs::read_to_string(usb_dir.join("shop.skep.done")).ok()?;
-        (contents.contains("service shop_idle") && !contents.contains("shop_web")).then_some(())
+        contents
+            .contains("shop_web is no longer in the stack")
+            .then_some(())
     });
     // Deployed under another stack name, the bundle needs secrets that the swarm does not have yet.
     node.skep(&["stack", "rm", "shop"]).ok();

@@ -7,6 +7,7 @@
 mod bundles;
 mod corpus;
 mod deploy;
+mod validation;
 
 use serde_json::{Value, json};
 use skep_control::compose::{self, File, Surroundings};

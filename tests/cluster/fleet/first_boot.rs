@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 /// A minisign key pair generated only for tests.
-const SECRET_KEY: &str = "untrusted comment: minisign encrypted secret key\n\
+pub(super) const SECRET_KEY: &str = "untrusted comment: minisign encrypted secret key\n\
     RWQAAEIyAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA1f43sQniOKIBCALWAtk55q+cDpjjBLcy38eoZcloywS+4LYSs+/PxTyVSJc2s0B9tt0bxiC3uRXK88PMbOQkxRDfjAAFbuTrAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=\n";
-const PUBLIC_KEY: &str = "RWTV/jexCeI4ojyVSJc2s0B9tt0bxiC3uRXK88PMbOQkxRDfjAAFbuTr";
+pub(super) const PUBLIC_KEY: &str = "RWTV/jexCeI4ojyVSJc2s0B9tt0bxiC3uRXK88PMbOQkxRDfjAAFbuTr";
 const STACK_WITH_SECRET: &str = "
 services:
   web: {image: 'web:1', ports: ['8000:8000'], secrets: [password], deploy: {mode: global}}

@@ -2,6 +2,7 @@
 
 mod discovery;
 mod first_boot;
+mod releases;
 mod settings;
 
 use skep_tests::{Node, within};

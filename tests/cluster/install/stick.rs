@@ -142,17 +142,14 @@ fn a_signed_bundle_deploys_once_and_a_failed_one_is_tried_again() {
     });
     stick.edit("cp ../unsigned.skep shop.1.skep; cp ../signed.skep shop.2.skep");
 
-    stick.plug(worker).fails_with("2 of the bundles");
-    let advice = stick.edit("cat shop.2.skep.failed");
-    assert!(advice.contains("Plug the stick into a manager"), "{advice}");
-    stick.plug(manager).fails_with("is not signed");
+    stick.plug(worker).fails_with("is not signed");
     assert_eq!(stick.results(), "shop.1.skep.failed shop.2.skep.done");
     assert_eq!(services(manager), "shop_idle");
 
     // Neither an older bundle nor a fresh copy of the deployed one brings the stack back.
     manager.skep(&["stack", "rm", "shop"]).ok();
     stick.edit("cp ../signed.skep shop.1.skep; rm shop.2.skep.done");
-    stick.plug(manager).ok();
+    stick.plug(worker).ok();
     assert_eq!(services(manager), "");
     let result = stick.edit("cat shop.2.skep.done");
     assert!(result.contains("deployed this bundle before"), "{result}");

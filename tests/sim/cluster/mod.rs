@@ -19,6 +19,7 @@
 //! | `admin` | swarm-wide settings |
 //! | `safety` | invariants that always hold |
 //! | `rollouts` | invariants of service updates |
+//! | `releases` | deploys and rollbacks of whole stacks |
 //! | `force_new_cluster` | recovery when all managers but one are lost |
 //! | `liveness` | conditions that hold after faults stop |
 //! | `version_skew` | messages from a future version |
@@ -43,6 +44,7 @@ mod network;
 mod node;
 mod operators;
 mod params;
+mod releases;
 mod rollouts;
 mod safety;
 mod vault;

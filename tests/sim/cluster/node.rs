@@ -334,6 +334,9 @@ impl Cluster {
                 let name = format!("{} as {}", run.name, run.task);
                 self.log(format!("{n} prepares {name}"));
             }
+            if matches!(step, Step::KeepFiles { .. }) {
+                continue;
+            }
             let is_stop = matches!(step, Step::Stop { .. } | Step::Remove { .. });
             if is_stop && self.injected_bug == Some(InjectedBug::StopsIgnored) {
                 continue;

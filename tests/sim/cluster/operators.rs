@@ -8,8 +8,8 @@ use super::node::{id, node_description};
 use super::{Cluster, Event};
 use crate::single_node::random_spec;
 use skep_control::engine::{
-    ApiError, BootstrapCa, Input, JoinAccepted, NodeJoin, NodeMembership, Request, SwarmInit,
-    Ticket, View,
+    AnyInput, ApiError, BootstrapCa, Input, JoinAccepted, NodeJoin, NodeMembership, Operation,
+    Request, SwarmInit, Ticket, View,
 };
 use skep_control::model::*;
 use skep_control::request::{Kind, RequestReply};
@@ -416,9 +416,14 @@ impl Cluster {
     }
 
     /// Sends a request to node `n` without waiting for the response. Returns its ticket.
-    pub(crate) fn submit(&mut self, n: usize, request: Request, subject: Subject) -> u64 {
+    pub(crate) fn submit(
+        &mut self,
+        n: usize,
+        request: impl Into<Operation>,
+        subject: Subject,
+    ) -> u64 {
         let ticket = Ticket(self.operators.register(n, subject));
-        self.input(n, Input::Request { ticket, request });
+        self.input(n, AnyInput::Operation(ticket, request.into()));
         ticket.0
     }
 
