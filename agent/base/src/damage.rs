@@ -60,6 +60,14 @@ pub fn repaired(path: &Path, how: impl Display) {
     found().set(path, true, how.to_string());
 }
 
+/// Like [`repaired`], but only if `path` is reported as damaged.
+pub fn resolve(path: &Path, how: &str) {
+    let mut found = found();
+    if found.0.get(path).is_some_and(|entry| !entry.is_repaired) {
+        found.set(path, true, how.to_owned());
+    }
+}
+
 /// Drops the reports about `path` and all below it, because it was removed or written anew.
 pub fn forget(path: &Path) {
     found().0.retain(|file, _| !file.starts_with(path));

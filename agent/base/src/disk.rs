@@ -79,16 +79,25 @@ pub fn write_record<T: Serialize>(path: &Path, record: &T, durability: Durabilit
     write(path, &encode(record)?, durability)
 }
 
-fn encode<T: Serialize>(record: &T) -> Result<Vec<u8>> {
+pub(crate) fn encode<T: Serialize>(record: &T) -> Result<Vec<u8>> {
     let body = serde_json::to_vec(record).map_err(|e| Error::internal(format!("record: {e}")))?;
-    let mut bytes = format!("{MAGIC} {:08x}\n", crc32c::crc32c(&body)).into_bytes();
-    bytes.extend_from_slice(&body);
-    Ok(bytes)
+    Ok(with_header(&body))
+}
+
+/// Puts a record's header before `body`, which need not be JSON.
+pub fn with_header(body: &[u8]) -> Vec<u8> {
+    let header = format!("{MAGIC} {:08x}\n", crc32c::crc32c(body));
+    [header.as_bytes(), body].concat()
 }
 
 /// Reads the record at `path`. Returns `None` if it does not exist, and an error that names the
 /// file if it is corrupt.
 pub fn read_record<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
+    Ok(read_with_bytes(path)?.map(|(record, _)| record))
+}
+
+/// Like [`read_record`], and also returns the file's contents.
+pub(crate) fn read_with_bytes<T: DeserializeOwned>(path: &Path) -> Result<Option<(T, Vec<u8>)>> {
     let file = match File::open(path) {
         Ok(file) => file,
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -99,24 +108,16 @@ pub fn read_record<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
         .read_to_end(&mut bytes)
         .map_err(|e| io_error("read", path, &e))?;
     decode(&bytes)
-        .map(Some)
+        .map(|record| Some((record, bytes)))
         .map_err(|reason| Error::internal(format!("{}: {reason}", path.display())))
 }
 
-/// Like [`read_record`], for records that the node can run without. An unreadable file is renamed
-/// to `*.damaged` for inspection, and `remedy` is logged.
-pub fn read_or_quarantine<T: DeserializeOwned>(path: &Path, remedy: &str) -> Result<Option<T>> {
-    let error = match read_record(path) {
-        Err(error) => error,
-        read => return read,
-    };
-    let quarantined = path.with_extension("damaged");
-    fs::rename(path, &quarantined).map_err(|e| io_error("rename", path, &e))?;
-    log::error!("{error}; now {}: {remedy}", quarantined.display());
-    Ok(None)
+fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
+    serde_json::from_slice(checked_body(bytes)?).map_err(|e| format!("damaged record: {e}"))
 }
 
-fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
+/// Returns what follows a record's header, if it matches the checksum.
+pub fn checked_body(bytes: &[u8]) -> Result<&[u8], String> {
     let end = bytes.iter().position(|b| *b == b'\n');
     let (header, body) = bytes.split_at(end.ok_or("damaged record: no header")?);
     let body = body.get(1..).unwrap_or_default();
@@ -130,7 +131,28 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
     if u32::from_str_radix(sum, 16).ok() != Some(crc32c::crc32c(body)) {
         return Err("damaged record: checksum does not match".into());
     }
-    serde_json::from_slice(body).map_err(|e| format!("damaged record: {e}"))
+    Ok(body)
+}
+
+/// Overwrites a file with zeros and removes it. The storage device may still retain old data.
+pub fn wipe(path: &Path) -> Result<()> {
+    let failed = |e: &io::Error| io_error("wipe", path, e);
+    match fs::metadata(path) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
+        Err(e) => return Err(failed(&e)),
+        Ok(metadata) => {
+            let zeros = vec![0; usize::try_from(metadata.len()).unwrap_or(0)];
+            let file = fs::OpenOptions::new().write(true).open(path);
+            let wiped = file.and_then(|mut file| {
+                file.write_all(&zeros)?;
+                file.sync_data()
+            });
+            wiped.map_err(|e| failed(&e))?;
+        }
+    }
+    let dir = path.parent().unwrap_or(path);
+    let removed = fs::remove_file(path).and_then(|()| sync_dir(dir));
+    removed.map_err(|e| failed(&e))
 }
 
 /// Removes a directory tree of any depth. A container can create a tree deep enough to exhaust this

@@ -3,7 +3,7 @@
 //! | Topic | Modules |
 //! |---|---|
 //! | Errors | [`error`]: a message, and a kind that maps to an HTTP status |
-//! | Disk | [`disk`]: atomic writes; [`storage`]: the engine's logs, the data directory's lock; [`damage`]: the list of damaged files |
+//! | Disk | [`disk`]: atomic writes; [`mirror`]: records with a copy; [`storage`]: the engine's logs, the data directory's lock; [`damage`]: the list of damaged files |
 //! | Process | [`threads`]: the executor and the blocking pool; [`reactor`]: its timers and sockets |
 //! | Network | [`tls`]: the API over TCP, log servers; [`resolver`], [`mdns`]: host names |
 //! | Host probes | [`clock`], [`kernel`], [`machine`], [`mount_check`], [`wifi`] |
@@ -15,6 +15,7 @@ pub mod error;
 pub mod kernel;
 pub mod machine;
 pub mod mdns;
+pub mod mirror;
 pub mod mount_check;
 pub mod provision;
 pub mod reactor;

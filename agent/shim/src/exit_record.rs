@@ -32,10 +32,22 @@ impl ExitRecord {
     /// Reads the record of the last run in `task_dir`. Returns `None` while the container runs,
     /// before its first start, and after an abrupt reboot.
     pub fn read(task_dir: &Path) -> Option<Self> {
-        let bytes = std::fs::read(task_dir.join(FILE)).ok()?;
-        let record: Self = postcard::from_bytes(&bytes).ok()?;
+        let path = task_dir.join(FILE);
+        let record = Self::decode(&std::fs::read(&path).ok()?);
+        if record.is_none() {
+            let _ = std::fs::remove_file(&path);
+            skep_base::damage::repaired(&path, "this record of an exit code was dropped");
+        }
+        record
+    }
+
+    /// Decodes a record and the checksum after it, which format 1 neither writes nor reads.
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let (record, checksum) = postcard::take_from_bytes::<Self>(bytes).ok()?;
+        let body = bytes.strip_suffix(checksum)?;
+        let is_whole = checksum.is_empty() || checksum == crc32c::crc32c(body).to_le_bytes();
         // A power loss can leave a recently written file filled with zeros.
-        (record.pid != 0).then_some(record)
+        (is_whole && record.pid != 0).then_some(record)
     }
 
     /// Removes the record before a new run.
@@ -48,7 +60,8 @@ impl ExitRecord {
 
     /// Writes the record atomically. The caller must fsync the returned file to make it durable.
     pub(crate) fn write(&self, task_dir: &Path) -> std::io::Result<File> {
-        let bytes = postcard::to_allocvec(self).map_err(std::io::Error::other)?;
+        let mut bytes = postcard::to_allocvec(self).map_err(std::io::Error::other)?;
+        bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
         let temporary = task_dir.join("exit.new");
         let mut file = File::create(&temporary)?;
         file.write_all(&bytes)?;

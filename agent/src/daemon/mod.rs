@@ -24,6 +24,7 @@ mod load_monitor;
 mod logger;
 mod mutex;
 mod provision;
+mod recovery;
 mod secrets;
 mod shutdown;
 mod stacks;
@@ -41,20 +42,20 @@ use backend::{Node, Subsystems};
 use clap::Parser;
 use endpoint::Endpoint;
 use engine_handle::{EngineHandle, Message};
-use engine_loop::log_writer::{LogWriter, Logs};
-use engine_loop::{EngineLoop, gossip_keys};
+use engine_loop::EngineLoop;
+use engine_loop::log_writer::LogWriter;
 use image_sharing::ImageSharing;
 use provision::Provision;
+use recovery::open_engine;
 use secrets::SecretTransfer;
 use skep_api::Server;
 use skep_backend::{EventLog, NodeInfo, PeerStream};
 use skep_base::clock;
-use skep_base::error::{Error, Result};
+use skep_base::error::Result;
 use skep_base::mount_check::{Mounts, resolve_symlinks};
 use skep_base::reactor::Timer;
-use skep_base::storage::{self, Log};
-use skep_control::engine::{self, Config, Engine, Input, Recovered};
-use skep_control::wal::format::Journal;
+use skep_base::storage;
+use skep_control::engine::Input;
 use skep_executor::{ClusterRequest, Executor, Settings, StableApiSocket};
 use skep_images::registry::{Proxies, Registries};
 use skep_network::Network;
@@ -176,7 +177,7 @@ async fn serve(flags: Flags, provision: Option<Provision>) -> Result<()> {
     executor.start_image_gc(flags.image_gc_high_threshold);
     let (handle, messages) = EngineHandle::new();
     let identity = Identity::open(&flags.data_dir)?;
-    let (mut engine, logs) = open_engine(&flags, &identity, &executor, adopted).await?;
+    let (mut engine, logs) = open_engine(&flags, &identity, &executor, adopted, &handle).await?;
     let installer = upgrade::Installer::open(&flags, &mut engine);
     let log_writer = LogWriter::start(logs, handle.clone(), metrics.clone())?;
     let (peers, from_peers) = smol::channel::bounded(PEER_STREAMS_MAX);
@@ -379,59 +380,6 @@ fn shutdown_text(drains: bool) -> &'static str {
         true => "will be stopped too",
         false => "run on",
     }
-}
-
-/// Opens the engine's logs and restores the engine from them.
-async fn open_engine(
-    flags: &Flags,
-    identity: &Identity,
-    executor: &Executor,
-    adopted: Vec<skep_control::worker::Observation>,
-) -> Result<(Engine, Logs)> {
-    let dir = flags.data_dir.join("consensus");
-    let (consensus, consensus_bytes) = Log::open(&dir)?;
-    // A damaged log is reset if peers may have its contents. Keep a copy in case none does.
-    if Journal::recover(engine::Log::Consensus, &consensus_bytes).is_err()
-        && let Err(error) = storage::preserve_damaged(&dir)
-    {
-        log::warn!("no copy of the damaged log is kept: {error}");
-    }
-    let (node, node_bytes) = Log::open(&flags.data_dir.join("node"))?;
-    let mut seed = [0_u8; 32];
-    rustix::rand::getrandom(&mut seed, rustix::rand::GetRandomFlags::empty())
-        .map_err(|e| Error::internal(format!("no randomness: {e}")))?;
-    let config = Config {
-        seed,
-        listen_addr: flags.listen.to_string(),
-        member: identity.engine_member()?,
-        log_keys: identity.log_keys(),
-    };
-    let tasks: Vec<_> = adopted.iter().filter_map(|it| it.task().cloned()).collect();
-    let recovered = Recovered {
-        consensus: consensus_bytes,
-        node: node_bytes,
-        found: adopted,
-        leads_on: executor.network().has_tunnel_state().await,
-    };
-    let mut engine = Engine::new(clock::monotonic(), skep_executor::now(), config, recovered)
-        .map_err(|unreadable| {
-            let dir = match unreadable.log() {
-                engine::Log::Consensus => "consensus",
-                engine::Log::Node => "node",
-            };
-            let file = flags.data_dir.join(dir).join("log");
-            Error::internal(format!(
-                "{unreadable}; move {} away if there are other managers, which will resend its contents; otherwise restore a backup of the data directory",
-                file.display()
-            ))
-        })?;
-    for task in &tasks {
-        engine.set_exposed_ports(task, executor.exposed_ports(task));
-    }
-    if let Ok(key) = identity.key() {
-        engine.gossip_with(gossip_keys(key));
-    }
-    Ok((engine, Logs { consensus, node }))
 }
 
 fn create_dir(dir: &Path, mode: u32) -> Result<()> {

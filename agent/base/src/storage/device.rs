@@ -42,17 +42,19 @@ pub struct Directory {
 }
 
 impl Directory {
-    pub(crate) fn open(path: &Path) -> Result<Self> {
-        fs::create_dir_all(path).map_err(|e| disk::io_error("mkdir", path, &e))?;
-        Ok(Self {
+    pub(crate) fn open(path: &Path) -> Self {
+        // A full disk must not stop the agent. The first write tries again, and reports the error.
+        let _ = fs::create_dir_all(path);
+        Self {
             path: path.to_owned(),
             open: None,
             dir_dirty: false,
-        })
+        }
     }
 
     fn file(&mut self, name: &str) -> io::Result<&File> {
         if self.open.as_ref().is_none_or(|(open, _)| open != name) {
+            fs::create_dir_all(&self.path)?;
             let path = self.path.join(name);
             self.dir_dirty |= !path.exists();
             let file = OpenOptions::new()
@@ -82,7 +84,16 @@ impl Device for Directory {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(e) => Err(e),
         };
-        self.with_context("read", name, read).map(|_| Some(bytes))
+        // The errors of a bad block, and of a file system that finds its own metadata corrupt.
+        let errno = read.as_ref().err().and_then(io::Error::raw_os_error);
+        let is_damaged = matches!(errno, Some(libc::EIO | libc::EUCLEAN | libc::EBADMSG));
+        match self.with_context("read", name, read) {
+            Err(error) if is_damaged => {
+                log::error!("{error}");
+                Ok(Some(super::UNREADABLE.to_vec()))
+            }
+            read => read.map(|_| Some(bytes)),
+        }
     }
 
     fn write(&mut self, name: &str, offset: u64, bytes: &[u8]) -> Result<()> {

@@ -19,7 +19,7 @@ use rustix::fs::FlockOperation;
 use skep_control::wal::format::OldLogPolicy;
 use std::fs::File;
 use std::io::ErrorKind;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// A log grows in zero-filled segments of this size, each enough for several hundred commits. A
 /// write within the file's size changes no metadata, which saves two thirds of a commit's disk
@@ -27,6 +27,10 @@ use std::path::Path;
 const SEGMENT_BYTES: u64 = 256 << 10;
 /// Maximum log size in bytes. The engine compacts long before this.
 const LOG_BYTES_MAX: u64 = 1 << 30;
+
+/// Stands for the contents of a log of which nothing can be read. No log begins like this, so its
+/// reader finds it damaged at the first byte.
+pub const UNREADABLE: &[u8] = b"unreadable";
 
 const FILE: &str = "log";
 const STAGED: &str = "log.new";
@@ -47,7 +51,17 @@ pub struct Log<D: Device = Directory> {
 impl Log<Directory> {
     /// Opens the log in `dir` and reads all of it.
     pub fn open(dir: &Path) -> Result<(Self, Vec<u8>)> {
-        Self::with_device(Directory::open(dir)?)
+        let (log, bytes) = Self::with_device(Directory::open(dir))?;
+        // A log is created with its first frame, and removed when it is erased.
+        let is_emptied = bytes.iter().all(|byte| *byte == 0) && log_path(dir).exists();
+        Ok((
+            log,
+            if is_emptied {
+                UNREADABLE.to_vec()
+            } else {
+                bytes
+            },
+        ))
     }
 }
 
@@ -161,6 +175,11 @@ impl<D: Device> Log<D> {
 /// a failed replacement keeps an existing number 0.
 fn old_log_name(number: usize) -> String {
     format!("{FILE}.{number}")
+}
+
+/// Returns the path of the log in `dir`.
+pub fn log_path(dir: &Path) -> PathBuf {
+    dir.join(FILE)
 }
 
 /// Preserves the damaged log in `dir` as a hard link, so that it survives being replaced.

@@ -4,6 +4,9 @@
 //! commits of the file system's journal. An entry in a preallocated log costs only its own bytes
 //! and one flush. Each entry is deflated JSON without default values, about 500 bytes.
 //!
+//! The leader can send a task again, but only this node knows its standalone containers. Their
+//! entries therefore also go to `node/containers/copy/log`, which is read if the log is damaged.
+//!
 //! Invariants:
 //! - The last entry for a container wins.
 //! - A synced entry is read back intact after a power failure, and nothing later in the file can
@@ -17,14 +20,19 @@ use flate2::Compression;
 use flate2::read::DeflateDecoder;
 use flate2::write::DeflateEncoder;
 use serde_json::Value;
+use skep_base::damage;
 use skep_base::disk::Durability;
 use skep_base::error::{Error, Result};
-use skep_base::storage::Log;
+use skep_base::storage::{self, Log};
 use skep_control::wal::format::{self, Journal, Write};
 use std::collections::BTreeMap;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
+
+/// The directories of the log and of its copy, in the data directory.
+const MAIN_DIR: &str = "node/containers";
+const COPY_DIR: &str = "node/containers/copy";
 
 /// A log smaller than this many bytes is never compacted. This is one preallocation unit of the
 /// file.
@@ -34,11 +42,26 @@ const COMPACT_FLOOR_BYTES: u64 = 256 << 10;
 const ENTRY_BYTES_MAX: u64 = 16 << 20;
 
 pub(crate) struct RecordLog {
-    dir: PathBuf,
-    inner: Mutex<Inner>,
+    data_dir: PathBuf,
+    files: Mutex<Files>,
 }
 
-struct Inner {
+struct Files {
+    main: LogFile,
+    copy: LogFile,
+}
+
+/// What reading a file has shown.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Condition {
+    Whole,
+    /// Its last entry is incomplete, which a power failure explains.
+    Torn,
+    Damaged,
+}
+
+struct LogFile {
+    path: PathBuf,
     log: Log,
     journal: Journal,
     /// A write failed, so the file must be reread and rewritten before the next one.
@@ -52,9 +75,9 @@ pub(crate) type StartupRecords = BTreeMap<String, Result<Record>>;
 type Entries = BTreeMap<String, Value>;
 
 impl RecordLog {
-    /// Opens the log in `dir`. Returns each container's record or its parse error, by ID.
-    pub(crate) fn open(dir: &Path) -> Result<(Self, StartupRecords)> {
-        let (inner, entries) = Inner::open(dir)?;
+    /// Opens the log. Returns each container's record or its parse error, by ID.
+    pub(crate) fn open(data_dir: &Path) -> Result<(Self, StartupRecords)> {
+        let (files, entries) = Files::open(data_dir)?;
         let default = to_json(&Record::default())?;
         let read = |entry| {
             serde_json::from_value(fill_defaults(entry, &default))
@@ -65,8 +88,8 @@ impl RecordLog {
             .map(|(id, entry)| (id, read(entry)))
             .collect();
         let store = Self {
-            dir: dir.to_owned(),
-            inner: Mutex::new(inner),
+            data_dir: data_dir.to_owned(),
+            files: Mutex::new(files),
         };
         Ok((store, records))
     }
@@ -98,28 +121,75 @@ impl RecordLog {
     }
 
     fn append(&self, entry: &Value, durability: Durability) -> Result<()> {
-        let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut files = self.files.lock().unwrap_or_else(PoisonError::into_inner);
         // Compress under the lock, so that only one 300 kB encoder exists at a time.
         let bytes = compress(entry)?;
-        if inner.needs_rewrite || inner.journal.is_bloated(COMPACT_FLOOR_BYTES) {
-            let (mut fresh, entries) = Inner::open(&self.dir)?;
-            fresh.compact(&entries)?;
-            *inner = fresh;
+        let is_copied = durability == Durability::Synced;
+        let rewrites_main = files.main.needs_compaction();
+        if rewrites_main || is_copied && files.copy.needs_compaction() {
+            let (mut fresh, entries) = Files::open(&self.data_dir)?;
+            if rewrites_main || fresh.main.needs_rewrite {
+                fresh.main.compact(&entries)?;
+            }
+            *files = fresh;
         }
-        let done = inner.write(&bytes).and_then(|()| match durability {
-            Durability::Synced => inner.log.sync(),
-            Durability::Cached => Ok(()),
-        });
-        inner.needs_rewrite = done.is_err();
-        done.map_err(|error| error.context("save a container's record"))
+        let done = files.main.append(&bytes, durability);
+        done.map_err(|error| error.context("save a container's record"))?;
+        if is_copied
+            && !files.copy.needs_rewrite
+            && let Err(error) = files.copy.append(&bytes, durability)
+        {
+            log::warn!("a container's record has no copy yet: {error}");
+        }
+        Ok(())
     }
 }
 
-impl Inner {
-    fn open(dir: &Path) -> Result<(Self, Entries)> {
+impl Files {
+    /// Reads both files, and repairs each from the other.
+    fn open(data_dir: &Path) -> Result<(Self, Entries)> {
+        let (mut main, mut entries, mut condition) = LogFile::open(&data_dir.join(MAIN_DIR))?;
+        let (mut copy, copied, copy_condition) = LogFile::open(&data_dir.join(COPY_DIR))?;
+        if condition != Condition::Whole || main.journal.is_empty() {
+            // Either file may lack a container's removal, which also took its directory.
+            let exists = |id: &str| data_dir.join("tasks").join(id).exists();
+            if copy_condition == Condition::Whole && !copy.journal.is_empty() {
+                entries.retain(|id, it| copied.contains_key(id) || exists(id) || !is_durable(it));
+            }
+            for (id, entry) in copied.iter().filter(|(id, _)| exists(id)) {
+                if entries.insert(id.clone(), entry.clone()).as_ref() != Some(entry) {
+                    condition = Condition::Damaged;
+                }
+            }
+        }
+        if condition != Condition::Whole {
+            let how = format!(
+                "standalone containers in its copy: {}; tasks get new containers",
+                copied.len()
+            );
+            main.repair(&entries, condition, &how);
+        }
+        let durable = entries.iter().filter(|(_, entry)| is_durable(entry));
+        let durable: Entries = durable.map(|(id, it)| (id.clone(), it.clone())).collect();
+        if copy_condition != Condition::Whole || copied != durable || copy.needs_compaction() {
+            copy.repair(&durable, copy_condition, "it was copied again");
+        }
+        Ok((Self { main, copy }, entries))
+    }
+}
+
+/// Returns whether an entry is that of a container which must survive a power failure.
+fn is_durable(entry: &Value) -> bool {
+    let record = to_json(&Record::default()).map(|it| fill_defaults(entry.clone(), &it));
+    let record = record.ok().and_then(|it| serde_json::from_value(it).ok());
+    record.is_none_or(|record| durability(&record) == Durability::Synced)
+}
+
+impl LogFile {
+    fn open(dir: &Path) -> Result<(Self, Entries, Condition)> {
         let (log, bytes) = Log::open(dir)?;
         let (recovery, damage) = Journal::recover_begin(format::Log::Node, &bytes);
-        if let Some(damage) = damage {
+        if let Some(damage) = &damage {
             // Unsynced entries may reach the disk in any order, so a power failure can leave a
             // later one without an earlier one. All synced entries come before both.
             log::warn!(
@@ -140,29 +210,55 @@ impl Inner {
                 Err(error) => log::error!("{}: {error}", dir.display()),
             }
         }
-        let is_torn = recovery.is_torn;
-        let mut inner = Self {
+        let condition = match (damage, recovery.is_torn) {
+            (Some(_), _) => Condition::Damaged,
+            (None, true) => Condition::Torn,
+            (None, false) => Condition::Whole,
+        };
+        let file = Self {
+            path: storage::log_path(dir),
             log,
             journal: recovery.journal,
             needs_rewrite: false,
         };
-        if is_torn && let Err(error) = inner.compact(&entries) {
-            // The entries that were read are still usable.
-            log::error!("{}: {error}", dir.display());
-            inner.needs_rewrite = true;
+        Ok((file, entries, condition))
+    }
+
+    fn needs_compaction(&self) -> bool {
+        self.needs_rewrite || self.journal.is_bloated(COMPACT_FLOOR_BYTES)
+    }
+
+    /// Rewrites the file, and reports it if it was damaged. `entries` stay usable if that fails.
+    fn repair(&mut self, entries: &Entries, condition: Condition, how: &str) {
+        match (self.compact(entries), condition) {
+            (Ok(()), Condition::Damaged) => damage::repaired(&self.path, how),
+            (Ok(()), _) => {}
+            (Err(error), Condition::Damaged) => damage::report(&self.path, error),
+            (Err(error), _) => log::error!("{error}"),
         }
-        Ok((inner, entries))
+    }
+
+    fn append(&mut self, payload: &[u8], durability: Durability) -> Result<()> {
+        let done = self.write(payload).and_then(|()| match durability {
+            Durability::Synced => self.log.sync(),
+            Durability::Cached => Ok(()),
+        });
+        self.needs_rewrite = done.is_err();
+        done
     }
 
     /// Rewrites the log with only the live entries.
     fn compact(&mut self, entries: &Entries) -> Result<()> {
+        self.needs_rewrite = true;
         let payloads: Vec<Vec<u8>> = entries.values().map(compress).collect::<Result<_>>()?;
         let payloads: Vec<&[u8]> = payloads.iter().map(Vec::as_slice).collect();
         let write = match payloads.is_empty() {
             true => self.journal.erase(),
             false => self.journal.replace(random_sequence()?, &payloads),
         };
-        self.perform(write)
+        self.perform(write)?;
+        self.needs_rewrite = false;
+        Ok(())
     }
 
     fn write(&mut self, payload: &[u8]) -> Result<()> {
@@ -315,7 +411,7 @@ mod tests {
                 .put(&record(&id, &format!("n{round}")), Durability::Cached)
                 .expect("keeps");
         }
-        let size = std::fs::metadata(tmp.0.join("log")).expect("is there");
+        let size = std::fs::metadata(tmp.0.join(MAIN_DIR).join("log")).expect("is there");
         assert!(
             size.len() <= 2 * COMPACT_FLOOR_BYTES,
             "{} bytes",
@@ -323,6 +419,36 @@ mod tests {
         );
         let (_, found) = RecordLog::open(&tmp.0).expect("opens again");
         assert_eq!(names(&found), ["n1998", "n1999", "n1997"]);
+    }
+
+    #[test]
+    fn standalone_containers_survive_damage_anywhere_in_either_file() {
+        let tmp = temp_dir("copy");
+        let (store, _) = RecordLog::open(&tmp.0).expect("opens");
+        for (id, name) in [("aa", "old"), ("bb", "gone"), ("aa", "new"), ("cc", "last")] {
+            store
+                .put(&record(id, name), Durability::Synced)
+                .expect("keeps");
+        }
+        store.remove("bb", Durability::Synced).expect("forgets");
+        for id in ["aa", "cc"] {
+            std::fs::create_dir_all(tmp.0.join("tasks").join(id)).expect("makes");
+        }
+        let length = store.files.lock().expect("locks").main.journal.len() as usize;
+        let paths = [MAIN_DIR, COPY_DIR].map(|dir| storage::log_path(&tmp.0.join(dir)));
+        let whole = std::fs::read(&paths[0]).expect("reads")[..length].to_vec();
+        for (at, damaged) in (0..length).step_by(23).flat_map(|at| [(at, 0), (at, 1)]) {
+            let mut bytes = whole.clone();
+            bytes[at] ^= 1;
+            std::fs::write(&paths[damaged], bytes).expect("writes");
+            std::fs::write(&paths[1 - damaged], &whole).expect("writes");
+            let (_, found) = RecordLog::open(&tmp.0).expect("opens again");
+            assert_eq!(
+                names(&found),
+                ["new", "last"],
+                "byte {at} of file {damaged}"
+            );
+        }
     }
 
     #[test]
@@ -335,10 +461,10 @@ mod tests {
                 store
                     .put(&record(id, id), Durability::Synced)
                     .expect("keeps");
-                let inner = store.inner.lock().expect("no test panics");
-                ends.push(inner.journal.len() as usize);
+                let files = store.files.lock().expect("no test panics");
+                ends.push(files.main.journal.len() as usize);
             }
-            let path = tmp.0.join("log");
+            let path = tmp.0.join(MAIN_DIR).join("log");
             let mut bytes = std::fs::read(&path).expect("reads");
             if hole {
                 bytes[ends[0]..ends[1]].fill(0);

@@ -210,7 +210,7 @@ impl Executor {
 fn open_storage(paths: &Paths) -> Result<(Arc<RecordLog>, StartupRecords, Arc<Volumes>)> {
     let data_dir = paths.data_dir();
     rootfs::create_mount_points(&paths.mount_points_dir())?;
-    let (record_log, records) = RecordLog::open(&data_dir.join("node").join("containers"))?;
+    let (record_log, records) = RecordLog::open(data_dir)?;
     for dir in [
         data_dir.join("tasks"),
         paths.shim_dir(),

@@ -6,13 +6,14 @@
 use super::Executor;
 use super::exit::exit_from_record;
 use super::stop::thaw;
-use crate::container::record::{State, Status};
+use crate::container::record::{Record, State, Status};
 use crate::container::{Container, state_path};
 use crate::health::read_saved_health;
 use crate::observations::{exit_observation, running_observation};
 use crate::time::now;
 use skep_base::clock::with_timeout;
-use skep_base::disk;
+use skep_base::damage;
+use skep_base::disk::{self, Durability};
 use skep_base::error::{Kind, Result};
 use skep_control::model::WallTime;
 use skep_control::worker::Observation;
@@ -148,6 +149,7 @@ impl Executor {
             let id = name.strip_suffix(skep_shim::create::rootfs::STAGING_SUFFIX);
             if !records.contains_key(id.unwrap_or(&name)) {
                 log::info!("container {name} has no record; removing its directory");
+                self.kill_unrecorded(&name);
                 if let Err(error) = disk::remove_tree(&entry.path()) {
                     log::warn!("{}", disk::io_error("remove", &entry.path(), &error));
                 }
@@ -172,6 +174,25 @@ impl Executor {
             containers.push(Arc::new(Container::new(dir, record, state)));
         }
         Ok(containers)
+    }
+
+    /// Kills a container that has outlived its record. Its task is started again, and must not run
+    /// twice on the same volumes.
+    fn kill_unrecorded(&self, id: &str) {
+        let shim_dir = self.0.paths.shim_dir();
+        if !skep_shim::is_alive(&shim_dir, id) {
+            return;
+        }
+        let record = Record {
+            id: id.into(),
+            ..Record::default()
+        };
+        crate::shim_processes::kill(id);
+        if let Err(error) = cgroup::destroy(&self.0.paths.cgroup(&record)) {
+            log::error!("container {id} has no record, and may still run: {error}");
+        }
+        skep_shim::remove_stale_files(&shim_dir, id);
+        let _ = std::fs::remove_dir_all(self.0.paths.container_run_dir(id));
     }
 
     /// Reconnects to a container's shim, if it is alive, and updates the container's state.
@@ -296,6 +317,11 @@ fn read_state(dir: &Path) -> State {
             ..State::default()
         };
         state.set_lost(now());
+        let path = state_path(dir);
+        match disk::write_record(&path, &state, Durability::Cached) {
+            Ok(()) => damage::repaired(&path, "the container counts as exited, unless it runs"),
+            Err(error) => damage::report(&path, error),
+        }
         Some(state)
     });
     let first_run = || {

@@ -8,9 +8,9 @@ use super::api_socket::StableApiSocket;
 use super::parse::{missing_source, must_exist};
 use crate::container::record::Record;
 use crate::paths::{Paths, clean_path};
-use skep_base::disk::{self, Durability};
 use skep_base::error::{Error, Result};
 use skep_base::mount_check::{Mounts, resolve_symlinks};
+use skep_base::{disk, mirror};
 use skep_oci::BindMount;
 use std::collections::BTreeSet;
 use std::os::fd::OwnedFd;
@@ -29,16 +29,19 @@ pub(super) struct BindSources {
     paths: Paths,
     /// The stable API socket for containers. `None` if it could not be opened.
     api_socket: Option<StableApiSocket>,
-    /// Serializes updates of [`DISKS_FILE`].
-    disks_lock: Mutex<()>,
+    /// The contents of [`DISKS_FILE`].
+    disks: Mutex<BTreeSet<PathBuf>>,
 }
 
 impl BindSources {
     pub(super) fn new(paths: Paths, api_socket: Option<StableApiSocket>) -> Self {
+        let remedy = "a container may start before a disk that /etc/fstab does not list is \
+            mounted: mount all disks, and remove this file";
+        let disks = mirror::read_or_report(&paths.data_dir().join(DISKS_FILE), remedy);
         Self {
             paths,
             api_socket,
-            disks_lock: Mutex::default(),
+            disks: Mutex::new(disks.unwrap_or_default()),
         }
     }
 
@@ -98,12 +101,8 @@ impl BindSources {
             .map(|source| resolve_symlinks(source))
             .collect();
         let (mounts, file) = (Mounts::read(), self.paths.data_dir().join(DISKS_FILE));
-        let _guard = self
-            .disks_lock
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        let mut known: BTreeSet<PathBuf> =
-            disk::read_record(&file).ok().flatten().unwrap_or_default();
+        let mut stored = self.disks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = stored.clone();
         let count = known.len();
         for source in &sources {
             if let Some(mount_point) = mounts.missing_mount(source) {
@@ -134,10 +133,11 @@ impl BindSources {
                     .map(Path::to_owned),
             );
         }
-        if known.len() > count
-            && let Err(error) = disk::write_record(&file, &known, Durability::Synced)
-        {
-            log::warn!("cannot remember which disks containers use: {error}");
+        if known.len() > count {
+            match mirror::write(&file, &known) {
+                Ok(()) => *stored = known,
+                Err(error) => log::warn!("cannot remember which disks containers use: {error}"),
+            }
         }
         Ok(())
     }

@@ -4,7 +4,7 @@
 //! containers that use each volume are kept in memory. Calls block on the disk.
 //!
 //! Invariants: only [`Volumes::remove`] deletes data, never while the volume is in use, and never
-//! through a mount. A damaged record loses the labels, but not the data.
+//! through a mount. A record that is damaged beyond repair loses labels and options, but no data.
 
 mod copy;
 mod options;
@@ -14,6 +14,7 @@ use options::DeviceMount;
 use serde::{Deserialize, Serialize};
 use skep_base::disk::{self, Durability};
 use skep_base::error::{Error, Result};
+use skep_base::{damage, mirror};
 use skep_control::model::{Labels, WallTime};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -25,6 +26,8 @@ pub(crate) use copy::{copy_up, tree_size};
 /// Name length limits in characters: Docker's minimum, and the maximum of a file name.
 const NAME_CHARS_MIN: usize = 2;
 const NAME_CHARS_MAX: usize = 255;
+/// The length of the random ID that names an anonymous volume.
+const GENERATED_NAME_CHARS: usize = 64;
 /// The directory that is mounted into containers.
 const DATA: &str = "_data";
 const RECORD: &str = "record";
@@ -64,8 +67,7 @@ struct State {
 }
 
 impl Volumes {
-    /// Loads the volumes under `root`. A volume with a damaged record keeps its data and loses its
-    /// labels, with a warning.
+    /// Loads the volumes under `root`.
     pub(crate) fn open(root: &Path) -> Result<Self> {
         fs::create_dir_all(root).map_err(|e| disk::io_error("create", root, &e))?;
         let mut state = State::default();
@@ -85,10 +87,7 @@ impl Volumes {
             if !dir.join(DATA).is_dir() {
                 continue;
             }
-            let volume = disk::read_record::<Volume>(&dir.join(RECORD)).unwrap_or_else(|e| {
-                log::warn!("volume {name}: failed to read its metadata, labels are lost: {e}");
-                None
-            });
+            let volume = read_record(&name, &dir.join(RECORD));
             let volume = Volume {
                 name: name.clone(),
                 ..volume.unwrap_or_default()
@@ -128,15 +127,11 @@ impl Volumes {
         let data = dir.join(DATA);
         fs::create_dir_all(&data).map_err(|e| disk::io_error("mkdir", &data, &e))?;
         // An anonymous volume needs no fsync: its container's record refers to it.
-        let durability = match volume.anonymous {
-            true => Durability::Cached,
-            false => Durability::Synced,
-        };
-        disk::write_record(&dir.join(RECORD), volume, durability)?;
-        if durability == Durability::Synced {
-            disk::sync_dir(&self.root).map_err(|e| disk::io_error("sync", &self.root, &e))?;
+        if volume.anonymous {
+            return disk::write_record(&dir.join(RECORD), volume, Durability::Cached);
         }
-        Ok(())
+        mirror::write(&dir.join(RECORD), volume)?;
+        disk::sync_dir(&self.root).map_err(|e| disk::io_error("sync", &self.root, &e))
     }
 
     /// Changes a volume's driver options, and unmounts the old device. A plain volume
@@ -172,11 +167,7 @@ impl Volumes {
         }
         unmount(&path)?;
         volume.options.clone_from(options);
-        disk::write_record(
-            &self.root.join(name).join(RECORD),
-            &volume,
-            Durability::Synced,
-        )?;
+        mirror::write(&self.root.join(name).join(RECORD), &volume)?;
         log::info!("volume {name} has new driver options");
         self.state().volumes.insert(name.to_owned(), volume);
         Ok(())
@@ -258,6 +249,7 @@ impl Volumes {
         }
         state.volumes.remove(name);
         state.locks.remove(name);
+        damage::forget(&dir);
         drop(state);
         erase(&trash).map_err(failed)
     }
@@ -328,6 +320,22 @@ impl Volumes {
         let mut state = self.state();
         VolumeLock::clone(state.locks.entry(name.to_owned()).or_default())
     }
+}
+
+/// Reads the record of the volume `name`. That of an anonymous volume has no copy, and is not synced.
+fn read_record(name: &str, path: &Path) -> Option<Volume> {
+    let is_generated =
+        name.len() == GENERATED_NAME_CHARS && name.bytes().all(|it| it.is_ascii_hexdigit());
+    if !is_generated || mirror::copy_path(path).exists() {
+        let remedy = "the volume has its files, but has lost its labels and driver options: \
+            remove this file if it had no options, or else create the volume again";
+        return mirror::read_or_report(path, remedy);
+    }
+    disk::read_record(path).unwrap_or_else(|_| {
+        let _ = fs::remove_file(path);
+        damage::repaired(path, "the volume has its files, and now counts as named");
+        None
+    })
 }
 
 /// Unmounts all mounts stacked at `target`.

@@ -12,8 +12,8 @@ pub(crate) mod macvlan_options;
 use crate::cidr;
 use config::{DEFAULT_BRIDGE, option, parse_bool, parse_subnet};
 use ipnet::IpNet;
-use skep_base::disk::{self, Durability};
 use skep_base::error::{Error, Result};
+use skep_base::{damage, disk, mirror};
 use skep_control::model::{
     IpamConfig, Labels, Meta, Network as NetworkRecord, NetworkId, NetworkSpec, WallTime,
 };
@@ -52,9 +52,12 @@ impl Catalog {
         std::fs::create_dir_all(&dir).map_err(|e| disk::io_error("create", &dir, &e))?;
         let path = dir.join("networks");
         // Swarm tasks need no local networks, so a damaged file must not prevent startup.
-        let records: Option<Vec<NetworkRecord>> =
-            disk::read_or_quarantine(&path, "make this node's own networks again")?;
-        let records = records.unwrap_or_default();
+        let records = mirror::read::<Vec<NetworkRecord>>(&path);
+        let is_lost = records
+            .as_ref()
+            .inspect_err(|e| log::error!("{e}"))
+            .is_err();
+        let records = records.ok().flatten().unwrap_or_default();
         let mut catalog = Self {
             path,
             local: records.into_iter().map(|r| (r.id.clone(), r)).collect(),
@@ -68,8 +71,11 @@ impl Catalog {
                 changed = true;
             }
         }
-        if changed {
-            catalog.save()?;
+        if changed && let Err(error) = catalog.save() {
+            log::error!("{error}; the predefined networks get other IDs at the next start");
+        }
+        if is_lost {
+            damage::report(&catalog.path, "make this node's own networks again");
         }
         Ok(catalog)
     }
@@ -120,7 +126,7 @@ impl Catalog {
 
     fn save(&self) -> Result<()> {
         let records: Vec<&NetworkRecord> = self.local.values().collect();
-        disk::write_record(&self.path, &records, Durability::Synced)
+        mirror::write(&self.path, &records)
     }
 
     /// Replaces all swarm networks. Returns whether they changed.
@@ -474,14 +480,18 @@ mod tests {
     }
 
     #[test]
-    fn damaged_catalog_file_is_moved_aside() {
+    fn a_lost_catalog_is_reported_and_replaced() {
         let (mut before, dir) = catalog(&[]);
         create(&mut before, spec("own", "")).unwrap();
         std::fs::write(&before.path, "torn").unwrap();
+        std::fs::write(mirror::copy_path(&before.path), "torn").unwrap();
         let after = Catalog::open(&dir, &[], WallTime::default()).unwrap();
         assert!(after.find("bridge").is_ok() && after.find("own").is_err());
-        let aside = std::fs::read(dir.join("node/networks.damaged")).unwrap();
-        assert_eq!(aside, b"torn");
+        assert!(
+            damage::warnings()
+                .concat()
+                .contains(before.path.to_str().unwrap())
+        );
         std::fs::remove_dir_all(dir).unwrap();
     }
 

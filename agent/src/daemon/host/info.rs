@@ -2,8 +2,8 @@
 
 use crate::daemon::Flags;
 use skep_backend::{Controllers, NodeInfo};
-use skep_base::disk::{self, Durability};
 use skep_base::error::{Error, Result};
+use skep_base::{disk, mirror};
 use skep_control::labels::{self, Scope};
 use skep_control::model::{
     DiscreteResource, EngineDescription, GenericResource, Labels, NamedResource, NodeDescription,
@@ -99,13 +99,13 @@ pub(crate) fn describe(facts: &NodeInfo) -> NodeDescription {
 fn load_or_create_id(dir: &Path) -> Result<String> {
     fs::create_dir_all(dir).map_err(|e| disk::io_error("mkdir", dir, &e))?;
     let path = dir.join("id");
-    match disk::read_record::<String>(&path) {
-        Ok(Some(id)) => return Ok(id),
-        Ok(None) => {}
-        Err(error) => log::error!("{error}; the node gets a new id"),
+    if let Some(id) = mirror::read_or_report(&path, "`info` shows another ID") {
+        return Ok(id);
     }
     let id = skep_executor::random_id()?;
-    disk::write_record(&path, &id, Durability::Synced)?;
+    if let Err(error) = mirror::write(&path, &id) {
+        log::error!("{error}; the ID in `info` changes at the next start");
+    }
     Ok(id)
 }
 

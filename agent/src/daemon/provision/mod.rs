@@ -64,13 +64,7 @@ impl Provision {
         let default = || Some(PathBuf::from(DEFAULT_DIR)).filter(|dir| dir.is_dir());
         let dir = flags.provision.clone().or_else(default)?;
         let problems = Problems::new(&dir);
-        let progress = match Progress::open(&flags.data_dir) {
-            Ok(progress) => progress,
-            Err(error) => {
-                log::error!("{} is ignored: {error}", dir.display());
-                return None;
-            }
-        };
+        let progress = Progress::open(&flags.data_dir);
         let (applied, is_current) = match check_settings(&dir, args) {
             Ok((text, settings)) => {
                 if let Err(error) = progress.update(|it| it.settings = text).await {

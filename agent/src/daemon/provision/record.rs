@@ -4,14 +4,14 @@ use super::hostname::BoardId;
 use super::keys::Keys;
 use crate::daemon::mutex::lock;
 use serde::{Deserialize, Serialize};
-use skep_base::disk::{self, Durability};
 use skep_base::error::Result;
+use skep_base::mirror;
 use skep_control::model::ClusterId;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
 const FILE: &str = "provision";
-/// The remedy that is logged if the record is corrupt.
+/// The remedy that is reported if the record is corrupt.
 const LOST_HINT: &str = "if this node is in no swarm, put its keys on its card again";
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -56,14 +56,14 @@ pub(super) struct Progress {
 }
 
 impl Progress {
-    pub(super) fn open(data_dir: &Path) -> Result<Self> {
+    pub(super) fn open(data_dir: &Path) -> Self {
         let path = data_dir.join(FILE);
-        let record = disk::read_or_quarantine(&path, LOST_HINT)?;
-        Ok(Self {
+        let record = mirror::read_or_report(&path, LOST_HINT);
+        Self {
             path,
             record: Mutex::new(record.unwrap_or_default()),
             writing: smol::lock::Mutex::new(()),
-        })
+        }
     }
 
     pub(super) fn get(&self) -> Record {
@@ -79,7 +79,7 @@ impl Progress {
             return Ok(());
         }
         let (path, stored) = (self.path.clone(), record.clone());
-        let write = move || disk::write_record(&path, &stored, Durability::Synced);
+        let write = move || mirror::write(&path, &stored);
         skep_base::threads::unblock(write).await?;
         *lock(&self.record) = record;
         Ok(())

@@ -52,6 +52,11 @@ impl Swarm {
         lock(&self.0.identity).is_locked()
     }
 
+    /// Returns what is damaged and what to do, if this node is locked because its key is lost.
+    pub(super) fn key_loss(&self) -> Option<String> {
+        lock(&self.0.identity).key_loss().map(str::to_owned)
+    }
+
     /// Queues the key changes that the engine requests. Never blocks.
     pub(crate) fn queue_key_changes(&self, desired: Option<Lock>, rekeyed: Option<LogKey>) {
         if desired.is_none() && rekeyed.is_none() {
@@ -183,6 +188,9 @@ impl Swarm {
                 (Some(_), true) => Error::conflict("swarm is not locked"),
                 (Some(_), false) => not_a_manager(),
             });
+        }
+        if let Some(loss) = self.key_loss() {
+            return Err(Error::unavailable(loss));
         }
         let key = parse_unlock_key(text)?.ok_or_else(wrong_key_error)?;
         let swarm = self.clone();

@@ -56,17 +56,22 @@ impl Swarm {
 
     /// Returns the swarm section of `info`.
     pub(crate) async fn facts(&self) -> SwarmInfo {
-        let Some(member) = self.membership() else {
-            return self.non_member_facts();
-        };
+        let member = self.membership();
         if self.is_locked() {
+            let (state, error) = match self.key_loss() {
+                Some(loss) => (SwarmState::Error, loss),
+                None => (SwarmState::Locked, LOCKED.to_owned()),
+            };
             return SwarmInfo {
-                state: SwarmState::Locked,
-                node_addr: member.addr.ip().to_string(),
-                error: LOCKED.to_owned(),
+                state,
+                node_addr: member.map_or_else(String::new, |it| it.addr.ip().to_string()),
+                error,
                 ..SwarmInfo::default()
             };
         }
+        let Some(member) = member else {
+            return self.non_member_facts();
+        };
         let status = self.0.engine.view(engine_status).await;
         let mut managers = status.managers;
         if managers.is_empty() {

@@ -131,21 +131,15 @@ impl Swarm {
 
     /// Starts the background tasks and, unless this node is locked, connects to the swarm.
     pub(super) fn start(&self) {
-        // The membership has most of this information too, so an error is not fatal.
-        let addresses = peer::advertise_addr::NodeAddrs::load(&self.0.flags.data_dir)
-            .unwrap_or_else(|error| {
-                log::error!("{error}; this node uses the listen address from its flags");
-                None
-            });
-        *lock(&self.0.addresses) = addresses;
+        *lock(&self.0.addresses) = peer::advertise_addr::NodeAddrs::load(&self.0.flags.data_dir);
         skep_base::threads::spawn(self.clone().run_key_writer()).detach();
-        if self.is_locked() {
+        if !self.is_locked() {
+            self.connect();
+        } else if self.key_loss().is_none() {
             log::warn!(
                 "this manager is locked: its containers keep running; run `swarm unlock` \
                  to resume swarm operations"
             );
-        } else {
-            self.connect();
         }
     }
 

@@ -6,6 +6,7 @@
 
 use super::binaries::{create_dirs, publish, remove_except};
 use crate::daemon::backend::Node;
+use skep_base::damage;
 use skep_base::disk::io_error;
 use skep_base::error::Result;
 use skep_base::threads::unblock;
@@ -79,7 +80,14 @@ async fn add(
     let file = path.clone();
     let restored = unblock(move || {
         let mut blob = store.pin_blob(digest);
-        blob.write(&mut File::open(file).ok()?).ok()?;
+        let written = blob.write(&mut File::open(&file).ok()?);
+        if written
+            .as_ref()
+            .is_err_and(|e| e.kind == skep_images::Kind::Invalid)
+        {
+            damage::report(&file, "it is fetched again, if another manager has it");
+        }
+        written.ok()?;
         Some(blob)
     });
     let blob = match restored.await {
@@ -99,7 +107,9 @@ fn save(blob: &PinnedBlob, dir: &Path, path: &Path) -> Result<()> {
     let copied = File::create(&temp)
         .and_then(|mut file| std::io::copy(&mut source, &mut file).map(|_| file));
     let file = copied.map_err(|e| io_error("write", &temp, &e))?;
-    publish(&file, &temp, path)
+    publish(&file, &temp, path)?;
+    damage::resolve(path, "it was fetched again");
+    Ok(())
 }
 
 /// Returns an archive in the image store. Fetches it from the managers unless it is there.

@@ -22,6 +22,8 @@ use std::path::{Path, PathBuf};
 
 /// The running binary, even if its file has been replaced.
 pub(super) const SELF_EXE: &str = "/proc/self/exe";
+/// What follows from damage to the record or to the current binary.
+pub(super) const LOST_HINT: &str = "this node runs its installed binary: run `swarm upgrade` again";
 /// Any user may run a binary, as the client. The data directory itself stays closed.
 const BINARY_MODE: u32 = 0o755;
 
@@ -95,8 +97,11 @@ impl Binaries {
 
     /// Reads the record. Without a readable one, the node runs its installed binary.
     pub(super) fn read(&self) -> Record {
-        let record = disk::read_record(&self.0.join("record"));
-        let record = record.inspect_err(|error| log::error!("upgrades are ignored: {error}"));
+        let path = self.0.join("record");
+        let record = disk::read_record(&path).inspect_err(|error| {
+            log::error!("upgrades are ignored: {error}");
+            skep_base::damage::report(&path, LOST_HINT);
+        });
         record.ok().flatten().unwrap_or_default()
     }
 

@@ -9,7 +9,7 @@
 //!                   └──────failed──────┘
 //! ```
 
-use super::binaries::{Binaries, Record, SELF_EXE, digest_of};
+use super::binaries::{Binaries, LOST_HINT, Record, SELF_EXE, digest_of};
 use super::supervisor;
 use crate::daemon::Flags;
 use clap::Parser as _;
@@ -73,7 +73,7 @@ pub(super) fn with_own_arguments(binary: &Path) -> Command {
     command
 }
 
-pub(super) fn is_on_trial() -> bool {
+pub(in crate::daemon) fn is_on_trial() -> bool {
     Stage::own() == Some(Stage::Trial)
 }
 
@@ -84,7 +84,8 @@ pub(super) fn is_on_trial() -> bool {
 pub(in crate::daemon) fn launch(data_dir: &Path) -> Result<()> {
     let binaries = Binaries::new(data_dir);
     match Stage::own() {
-        Some(Stage::Current | Stage::Trial) => {}
+        Some(Stage::Current) => {}
+        Some(Stage::Trial) => skep_base::mirror::add_no_copies(),
         Some(Stage::Supervisor) => {
             if let Some(passed) = supervisor::run(&binaries) {
                 return Err(Stage::Current.exec(&binaries.path(&passed)));
@@ -128,8 +129,9 @@ fn choose(binaries: &Binaries, record: &Record) -> Result<Option<Digest>> {
         return Err(Error::conflict("it was installed after the last upgrade"));
     }
     let path = binaries.path(&current);
-    match digest_of(&path)? == current {
-        true => Ok(Some(current)),
-        false => Err(Error::internal(format!("{} is damaged", path.display()))),
+    let is_intact = digest_of(&path).is_ok_and(|digest| digest == current);
+    if !is_intact {
+        skep_base::damage::report(&path, LOST_HINT);
     }
+    Ok(is_intact.then_some(current))
 }

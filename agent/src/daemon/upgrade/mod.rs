@@ -25,7 +25,7 @@ mod supervisor;
 
 pub(crate) use client::run_upgraded_client;
 pub(super) use installer::Installer;
-pub(super) use launcher::{launch, launch_with_unknown_flags};
+pub(super) use launcher::{is_on_trial, launch, launch_with_unknown_flags};
 
 use super::backend::Node;
 use skep_base::threads::spawn;
@@ -34,7 +34,7 @@ use skep_base::threads::spawn;
 pub(super) fn start(node: &Node) {
     spawn(rollout::run(node.clone())).detach();
     spawn(archives::keep(node.clone())).detach();
-    if launcher::is_on_trial() {
+    if is_on_trial() {
         heartbeat::start(node);
     }
 }

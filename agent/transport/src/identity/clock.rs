@@ -43,7 +43,9 @@ impl Clock {
     /// Loads the stored time. A corrupt record is treated as missing.
     pub(super) fn open(path: &Path) -> Self {
         let stored = disk::read_record::<ClockRecord>(path).unwrap_or_else(|e| {
-            log::warn!("{e}; initializing the certificate clock from the wall clock");
+            log::warn!("{e}");
+            let _ = std::fs::remove_file(path);
+            skep_base::damage::repaired(path, "the time is taken from certificates again");
             None
         });
         let observed = stored.map_or(0, |stored| stored.observed.min(TIME_MAX));

@@ -5,8 +5,8 @@ use rcgen::{CertificateParams, KeyPair, PublicKeyData, SigningKey};
 use ring::signature::{ED25519, UnparsedPublicKey};
 use rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 use serde::{Deserialize, Serialize};
-use skep_base::disk::{self, Durability};
 use skep_base::error::{Error, Result};
+use skep_base::mirror;
 use skep_control::gossip::Keys;
 use skep_control::model::{ID_LEN, NodeId};
 use std::path::Path;
@@ -32,14 +32,14 @@ pub(crate) fn node_id(public: &[u8]) -> NodeId {
 }
 
 impl NodeKey {
-    /// Loads the key at `path`. If there is none, generates one and stores it durably.
-    pub(super) fn open(path: &Path) -> Result<Self> {
-        if let Some(stored) = disk::read_record::<KeyRecord>(path)? {
-            return Self::from_pem(&stored.key).map_err(|e| e.context(path.display()));
-        }
-        let key = Self::generate()?;
-        key.write(path)?;
-        Ok(key)
+    /// Loads the key at `path`. If it `must_exist`, a missing file is restored from its copy.
+    pub(super) fn read(path: &Path, must_exist: bool) -> Result<Option<Self>> {
+        let stored: Option<KeyRecord> = match must_exist {
+            true => mirror::read_required(path)?,
+            false => mirror::read(path)?,
+        };
+        let key = stored.map(|stored| Self::from_pem(&stored.key));
+        key.transpose().map_err(|e| e.context(path.display()))
     }
 
     /// Parses a PKCS #8 key from PEM.
@@ -55,10 +55,10 @@ impl NodeKey {
         self.0.serialize_pem()
     }
 
-    /// Stores the key durably, in the format that [`NodeKey::open`] reads.
+    /// Stores the key durably, in the format that [`NodeKey::read`] reads.
     pub(super) fn write(&self, path: &Path) -> Result<()> {
         let key = self.to_pem();
-        disk::write_record(path, &KeyRecord { key }, Durability::Synced)
+        mirror::write(path, &KeyRecord { key })
     }
 
     /// Generates a key without storing it.

@@ -15,6 +15,8 @@
 //!   DATA/node/member  certificate, CAs, cluster ID and managers; removed on leave
 //!   DATA/node/clock   the latest time proven by a certificate
 //! ```
+//!
+//! The first three have a copy each: see [`mirror`].
 
 mod base36;
 mod ca;
@@ -38,8 +40,8 @@ pub use token::JoinToken;
 pub use vault::{Vault, wrong_key_error};
 
 use serde::{Deserialize, Serialize};
-use skep_base::disk::{self, Durability};
 use skep_base::error::{Error, Result};
+use skep_base::{damage, disk, mirror};
 use skep_control::engine::{Contact, LogKeys, NodeMembership};
 use skep_control::model::{ClusterId, Lock, NodeId, UnlockKey};
 use skep_control::view::LOCKED;
@@ -52,7 +54,7 @@ use std::sync::Arc;
 const NODE_DIR: &str = "node";
 const MEMBER_FILE: &str = "member";
 const CLOCK_FILE: &str = "clock";
-/// The remedy that is logged if the membership record is corrupt.
+/// The remedy that is reported if the membership record is corrupt.
 const MEMBER_LOST_HINT: &str = "a manager issues itself another certificate, a worker has to join \
                            the swarm again";
 
@@ -94,7 +96,7 @@ pub struct PendingMembership {
 impl PendingMembership {
     /// Writes the membership durably. Blocks on the disk.
     pub fn write(&self) -> Result<()> {
-        disk::write_record(&self.path, &self.member, Durability::Synced)?;
+        mirror::write(&self.path, &self.member)?;
         self.clock.observe(self.signed_at);
         Ok(())
     }
@@ -113,18 +115,14 @@ impl Identity {
     /// Loads this node's identity, generating its keys if there are none. Blocks on the disk.
     ///
     /// # Errors
-    /// Fails if a file is unreadable or corrupt.
+    /// Fails if the keys of a new node cannot be written.
     pub fn open(data_dir: &Path) -> Result<Self> {
         let dir = data_dir.join(NODE_DIR);
         fs::create_dir_all(&dir).map_err(|e| disk::io_error("mkdir", &dir, &e))?;
         let mut vault = Vault::open(&dir)?;
         let path = dir.join(MEMBER_FILE);
-        let member: Option<Membership> = match vault.node_key() {
-            Some(_) => disk::read_or_quarantine(&path, MEMBER_LOST_HINT)?,
-            // Do not set a corrupt record aside: the encrypted keys would then be discarded below.
-            None => disk::read_record(&path)?,
-        };
-        if vault.node_key().is_none() && member.is_none() {
+        let member: Option<Membership> = mirror::read_or_report(&path, MEMBER_LOST_HINT);
+        if vault.node_key().is_none() && vault.loss().is_none() && !path.exists() {
             // The agent crashed while this node was leaving the swarm in the locked state.
             vault.reset()?;
         }
@@ -143,11 +141,13 @@ impl Identity {
             member: None,
         };
         if let Some(member) = member {
-            let certificate = identity
-                .validate(&member)
-                .map_err(|e| e.context(path.display()))?;
-            identity.clock.observe(certificate.signed_at());
-            identity.member = Some(member);
+            match identity.validate(&member) {
+                Ok(certificate) => {
+                    identity.clock.observe(certificate.signed_at());
+                    identity.member = Some(member);
+                }
+                Err(error) => damage::report(&path, format_args!("{error}: {MEMBER_LOST_HINT}")),
+            }
         }
         Ok(identity)
     }
@@ -156,9 +156,14 @@ impl Identity {
         self.member.as_ref()
     }
 
-    /// Returns whether the node key is encrypted and needs the unlock key.
+    /// Returns whether the node key is encrypted and needs the unlock key, or is lost.
     pub fn is_locked(&self) -> bool {
         self.vault.node_key().is_none()
+    }
+
+    /// Returns what is damaged and what to do, if the node key is lost.
+    pub fn key_loss(&self) -> Option<&str> {
+        self.vault.loss()
     }
 
     /// Returns the node's key.
@@ -167,7 +172,7 @@ impl Identity {
     /// Fails if the node is locked.
     pub fn key(&self) -> Result<Arc<NodeKey>> {
         let key = self.vault.node_key().cloned();
-        key.ok_or_else(|| Error::unavailable(LOCKED))
+        key.ok_or_else(|| Error::unavailable(self.key_loss().unwrap_or(LOCKED)))
     }
 
     /// Returns the Raft log's encryption keys, or `None` if the node is locked.
@@ -188,6 +193,10 @@ impl Identity {
     pub fn unlock(&mut self, key: &UnlockKey) -> Result<()> {
         self.vault.unlock(key)?;
         let node_key = self.key()?;
+        if self.member.is_none() {
+            // The membership is damaged, so only the key tells who this is.
+            self.node = node_id(node_key.public());
+        }
         if node_id(node_key.public()) != self.node {
             self.vault.relock();
             let node = node_id(node_key.public());
@@ -268,14 +277,7 @@ impl Identity {
     /// Removes the membership. The node key is kept, unless it is locked: the node then gets a new
     /// key and ID.
     pub fn leave(&mut self) -> Result<()> {
-        let path = self.dir.join(MEMBER_FILE);
-        match fs::remove_file(&path) {
-            Ok(()) => {
-                disk::sync_dir(&self.dir).map_err(|e| disk::io_error("sync", &self.dir, &e))?
-            }
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => {}
-            Err(e) => return Err(disk::io_error("remove", &path, &e)),
-        }
+        mirror::remove(&self.dir.join(MEMBER_FILE))?;
         self.member = None;
         if self.is_locked() {
             self.vault.reset()?;

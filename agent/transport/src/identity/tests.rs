@@ -100,30 +100,36 @@ fn rejects_a_certificate_of_another_node_or_cluster() {
 }
 
 #[test]
-fn a_damaged_key_is_never_replaced() {
-    let dir = TempDir::new("damaged");
-    drop(Identity::open(&dir.0).expect("opens"));
-    let key = dir.0.join("node/key");
-    let mode = std::os::unix::fs::PermissionsExt::mode(
-        &fs::metadata(&key).expect("is there").permissions(),
-    );
-    assert_eq!(mode & 0o777, 0o600);
-    fs::write(&key, b"skep-record-1 00000000\n{}").expect("writes");
-    assert!(Identity::open(&dir.0).is_err());
-    assert!(key.exists());
+fn only_a_node_outside_a_swarm_replaces_a_lost_key() {
+    for is_member in [false, true] {
+        let dir = TempDir::new(&format!("damaged-{is_member}"));
+        let before = Identity::open(&dir.0).expect("opens").node;
+        let files = ["node/key", "node/key.copy"].into_iter();
+        for file in files.chain(is_member.then_some("node/member")) {
+            fs::write(dir.0.join(file), b"torn").expect("writes");
+        }
+        let identity = Identity::open(&dir.0).expect("opens again");
+        assert!(identity.node != before && identity.member().is_none());
+        assert_eq!(identity.key_loss().is_some(), is_member);
+        let key = fs::read(dir.0.join("node/key")).expect("reads");
+        assert_eq!(key == b"torn", is_member);
+    }
 }
 
-/// The node's tasks must be able to run without waiting for an operator.
 #[test]
-fn a_corrupt_membership_record_is_set_aside() {
+fn a_locked_manager_keeps_its_keys_when_its_membership_is_lost() {
     let dir = TempDir::new("member");
-    drop(Identity::open(&dir.0).expect("opens"));
-    let member = dir.0.join("node/member");
-    fs::write(&member, b"torn").expect("writes");
-    let identity = Identity::open(&dir.0).expect("opens again");
-    assert_eq!(identity.member(), None);
-    let aside = fs::read(member.with_extension("damaged"));
-    assert_eq!(aside.expect("is kept"), b"torn");
+    let before = Identity::open(&dir.0).expect("opens");
+    let key = UnlockKey::new([1; 32]);
+    let lock = Lock {
+        key: Some(key.clone()),
+        version: 1,
+    };
+    before.vault().apply_autolock(&lock).expect("locks");
+    fs::write(dir.0.join("node/member"), b"torn").expect("writes");
+    let mut identity = Identity::open(&dir.0).expect("opens again");
+    identity.unlock(&key).expect("unlocks");
+    assert_eq!((identity.member(), &identity.node), (None, &before.node));
 }
 
 #[test]

@@ -11,8 +11,8 @@ use crate::daemon::Flags;
 use crate::daemon::host::addresses;
 use crate::daemon::swarm::{Swarm, lock};
 use serde::{Deserialize, Serialize};
-use skep_base::disk::{self, Durability};
 use skep_base::error::{Error, Result};
+use skep_base::mirror;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
@@ -123,18 +123,21 @@ impl NodeAddrs {
         })
     }
 
-    pub(crate) fn load(data_dir: &Path) -> Result<Option<Self>> {
-        disk::read_record(&path(data_dir))
+    pub(crate) fn load(data_dir: &Path) -> Option<Self> {
+        // The membership has most of this information too.
+        let remedy = "this node listens at the address from its flags, and has no separate data \
+            path address: remove this file if that is right, or else join again";
+        mirror::read_or_report(&path(data_dir), remedy)
     }
 
     /// Writes the addresses to disk and syncs them.
     pub(crate) fn save(&self, data_dir: &Path) -> Result<()> {
-        disk::write_record(&path(data_dir), self, Durability::Synced)
+        mirror::write(&path(data_dir), self)
     }
 
     pub(crate) fn remove(data_dir: &Path) {
         // A leftover file has no effect without the membership.
-        let _ = std::fs::remove_file(path(data_dir));
+        let _ = mirror::remove(&path(data_dir));
     }
 }
 

@@ -28,8 +28,8 @@ mod tests;
 use super::NodeKey;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use serde::{Deserialize, Serialize};
-use skep_base::disk::{self, Durability};
 use skep_base::error::{Error, Result};
+use skep_base::{damage, disk, mirror};
 use skep_control::engine::{KEY_BYTES, LogKey, LogKeys};
 use skep_control::model::{Lock, UnlockKey};
 use std::fs;
@@ -38,9 +38,9 @@ use std::sync::Arc;
 
 /// The name of the secrets file in `DATA/node`.
 const SECRETS_FILE: &str = "seal";
-/// The remedy that is reported if the `seal` file is corrupt.
-const SECRETS_LOST_HINT: &str = "the encryption key of this manager's log; if there are other managers, move it and \
- consensus/log away and they will replicate the log to this node again";
+/// What follows from the loss of a member's key.
+const KEY_LOST: &str = "this node has lost its key, so it runs its containers but cannot reach its \
+    swarm: run `swarm leave --force`, join again, and remove the old node with `node rm`";
 const KEY_FILE: &str = "key";
 /// The AEAD associated data, which binds the ciphertext to this purpose.
 const AAD: &[u8] = b"skep seal 1";
@@ -92,55 +92,76 @@ pub struct Vault {
     dir: PathBuf,
     /// `None` while the vault is locked.
     unlocked: Option<UnlockedVault>,
+    /// Why the vault stays locked whatever the unlock key: it is damaged.
+    loss: Option<String>,
 }
 
 impl Vault {
     /// Opens the vault in `dir`, which is `DATA/node`, and generates any missing keys. An
-    /// encrypted vault stays locked. Blocks on the disk.
+    /// encrypted vault stays locked. So does that of a member whose node key is lost, because
+    /// another key would make it another node. Blocks on the disk.
     ///
     /// # Errors
-    /// Fails if a file is corrupt or cannot be read or created. A corrupt key is never replaced
-    /// silently, because that would change the node's identity.
+    /// Fails if the keys of a new node cannot be written.
     pub(super) fn open(dir: &Path) -> Result<Self> {
-        let dir = dir.to_owned();
-        let stored =
-            disk::read_record(&dir.join(SECRETS_FILE)).map_err(|e| e.context(SECRETS_LOST_HINT))?;
-        let (log, version) = match stored {
-            Some(VaultRecord::Locked(_)) => {
-                // A power failure during locking may have left the plaintext key behind.
-                wipe(&dir.join(KEY_FILE))?;
-                return Ok(Self {
-                    dir,
-                    unlocked: None,
-                });
-            }
-            Some(VaultRecord::Plain(log)) => (LogKey::new(log).into(), 0),
-            Some(VaultRecord::Open {
+        let mut vault = Self {
+            dir: dir.to_owned(),
+            unlocked: None,
+            loss: None,
+        };
+        let (seal_path, key_path) = (dir.join(SECRETS_FILE), dir.join(KEY_FILE));
+        let is_member = dir.join(super::MEMBER_FILE).exists();
+        let seal = match is_member {
+            true => mirror::read_required(&seal_path),
+            false => mirror::read(&seal_path),
+        };
+        let mut damaged = seal.is_err().then_some(&seal_path);
+        let log = match seal {
+            // A power failure during locking may have left the plaintext key behind.
+            Ok(Some(VaultRecord::Locked(_))) => return wipe_key(&key_path).map(|()| vault),
+            Ok(Some(VaultRecord::Plain(log))) => Some((LogKey::new(log).into(), 0)),
+            Ok(Some(VaultRecord::Open {
                 log,
                 previous,
                 version,
-            }) => (to_log_keys(log, previous), version),
-            None => {
-                let log = random()?;
-                disk::write_record(
-                    &dir.join(SECRETS_FILE),
-                    &VaultRecord::Plain(log),
-                    Durability::Synced,
-                )?;
-                (LogKey::new(log).into(), 0)
+            })) => Some((to_log_keys(log, previous), version)),
+            Ok(None) => None,
+            Err(error) => {
+                log::error!("{error}");
+                damage::report(&seal_path, "a Raft log on this node cannot be decrypted");
+                // The key may still be recovered from it by hand.
+                let _ = fs::hard_link(&seal_path, seal_path.with_extension("damaged"));
+                None
             }
         };
-        let node = NodeKey::open(&dir.join(KEY_FILE)).map_err(|e| {
-            e.context("this node's key; move it away to become another node of the cluster")
-        })?;
-        let unlocked = UnlockedVault {
-            log,
-            node: Arc::new(node),
-            lock: Lock { key: None, version },
-            stored_version: version,
-        };
-        let unlocked = Some(unlocked);
-        Ok(Self { dir, unlocked })
+        let node = NodeKey::read(&key_path, is_member).unwrap_or_else(|error| {
+            log::error!("{error}");
+            damage::report(&key_path, "this node has lost its key");
+            damaged = Some(&key_path);
+            None
+        });
+        if node.is_none() && is_member {
+            return Ok(vault.lost(damaged.unwrap_or(&key_path), KEY_LOST));
+        }
+        match (UnlockedVault::complete(dir, log, node), damaged) {
+            (Err(error), Some(path)) => {
+                let remedy = format!("{error}: restart the agent when the disk can be written");
+                return Ok(vault.lost(path, &remedy));
+            }
+            (unlocked, _) => vault.unlocked = Some(unlocked?),
+        }
+        Ok(vault)
+    }
+
+    fn lost(mut self, path: &Path, remedy: &str) -> Self {
+        damage::report(path, remedy);
+        self.loss = Some(format!("{} is damaged: {remedy}", path.display()));
+        self
+    }
+
+    /// Returns why no unlock key opens this vault, if it is damaged.
+    pub(super) fn loss(&self) -> Option<&str> {
+        self.loss.as_deref()
     }
 
     pub(super) fn node_key(&self) -> Option<&Arc<NodeKey>> {
@@ -163,7 +184,7 @@ impl Vault {
     /// Returns Docker's error message for a wrong key.
     pub(super) fn unlock(&mut self, key: &UnlockKey) -> Result<()> {
         let path = self.dir.join(SECRETS_FILE);
-        let Some(VaultRecord::Locked(mut ciphertext)) = disk::read_record(&path)? else {
+        let Some(VaultRecord::Locked(mut ciphertext)) = mirror::read(&path)? else {
             return Err(Error::internal(format!("{}: not locked", path.display())));
         };
         let secrets: Secrets = decrypt(key, &mut ciphertext)?;
@@ -232,18 +253,33 @@ impl Vault {
     /// Discards the locked secrets and generates new keys, which gives the node a new identity.
     /// Blocks on the disk.
     pub(super) fn reset(&mut self) -> Result<()> {
-        let next = UnlockedVault {
-            log: LogKey::new(random()?).into(),
-            node: Arc::new(NodeKey::generate()?),
-            lock: Lock::default(),
-            stored_version: 0,
-        };
-        self.unlocked = Some(next.persist(&self.dir)?);
+        self.unlocked = Some(UnlockedVault::complete(&self.dir, None, None)?);
+        self.loss = None;
         Ok(())
     }
 }
 
 impl UnlockedVault {
+    /// Returns a vault without autolock. Generates and stores the keys that are not given.
+    fn complete(dir: &Path, log: Option<(LogKeys, u64)>, node: Option<NodeKey>) -> Result<Self> {
+        let is_stored = log.is_some() && node.is_some();
+        let (log, version) = match log {
+            Some(log) => log,
+            None => (LogKey::new(random()?).into(), 0),
+        };
+        let vault = Self {
+            log,
+            node: Arc::new(node.map_or_else(NodeKey::generate, Ok)?),
+            lock: Lock { key: None, version },
+            stored_version: version,
+        };
+        if is_stored {
+            Ok(vault)
+        } else {
+            vault.persist(dir)
+        }
+    }
+
     /// Writes the vault durably, and returns it with `stored_version` updated.
     fn persist(mut self, dir: &Path) -> Result<Self> {
         self.write(dir)?;
@@ -267,8 +303,8 @@ impl UnlockedVault {
                     version,
                 };
                 let stored = VaultRecord::Locked(encrypt(unlock, &secrets)?);
-                disk::write_record(&secrets_path, &stored, Durability::Synced)?;
-                wipe(&key)
+                mirror::write(&secrets_path, &stored)?;
+                wipe_key(&key)
             }
             None => {
                 self.node.write(&key)?;
@@ -280,7 +316,7 @@ impl UnlockedVault {
                         version,
                     },
                 };
-                disk::write_record(&secrets_path, &stored, Durability::Synced)
+                mirror::write(&secrets_path, &stored)
             }
         }
     }
@@ -331,25 +367,9 @@ fn crypto_error(error: &dyn std::fmt::Display) -> Error {
     Error::internal(format!("encrypted keys of this node: {error}"))
 }
 
-/// Overwrites a file with zeros and removes it. The storage device may still retain old data.
-fn wipe(path: &Path) -> Result<()> {
-    let failed = |e: &std::io::Error| disk::io_error("wipe", path, e);
-    match fs::metadata(path) {
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(()),
-        Err(e) => return Err(failed(&e)),
-        Ok(metadata) => {
-            let zeros = vec![0; usize::try_from(metadata.len()).unwrap_or(0)];
-            let file = fs::OpenOptions::new().write(true).open(path);
-            let wiped = file.and_then(|mut file| {
-                std::io::Write::write_all(&mut file, &zeros)?;
-                file.sync_data()
-            });
-            wiped.map_err(|e| failed(&e))?;
-        }
-    }
-    let dir = path.parent().unwrap_or(path);
-    let removed = fs::remove_file(path).and_then(|()| disk::sync_dir(dir));
-    removed.map_err(|e| failed(&e))
+fn wipe_key(path: &Path) -> Result<()> {
+    disk::wipe(&mirror::copy_path(path))?;
+    disk::wipe(path)
 }
 
 /// Returns random bytes from the operating system.

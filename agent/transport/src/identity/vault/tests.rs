@@ -210,10 +210,10 @@ fn survives_a_power_failure_between_writing_the_two_files() {
     assert!(reopened.node_key().is_none() && !dir.has(KEY_FILE));
     reopened.unlock(&unlock_key(1)).unwrap();
     assert_eq!(node(&reopened), name);
-    // A truncated file is reported as corrupt, and not as a wrong key.
+    // A truncated file is restored from its copy, which is locked too.
     let sealed = fs::read(dir.0.join(SECRETS_FILE)).unwrap();
     fs::write(dir.0.join(SECRETS_FILE), &sealed[..sealed.len() / 2]).unwrap();
-    assert!(Vault::open(&dir.0).is_err());
+    dir.open().unlock(&unlock_key(1)).unwrap();
 }
 
 #[test]
