@@ -81,9 +81,9 @@ impl Restrictions {
             return;
         };
         let is_granted = |item: &Address| self.grants_address(grant, item);
-        claims
-            .running
-            .retain(|task| self.grants(node, &task.service, &task.addresses));
+        for tasks in [&mut claims.running, &mut claims.starting] {
+            tasks.retain(|task| self.grants(node, &task.service, &task.addresses));
+        }
         claims
             .addresses
             .retain(|addresses| addresses.iter().all(is_granted));

@@ -210,6 +210,9 @@ pub(crate) struct RouteBuilder {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct NodeRouteInfo {
     pub(crate) running: Vec<RunningTask>,
+    /// Tasks that are not healthy yet. Their host names resolve, because they may need each other
+    /// to become so.
+    pub(crate) starting: Vec<RunningTask>,
     /// The addresses of each live container, whether or not it is a backend.
     pub(crate) addresses: Vec<Vec<Address>>,
     /// `None` if the node is down.
@@ -237,7 +240,8 @@ impl RouteBuilder {
         let mut by_service: BTreeMap<ServiceId, Vec<RunningTask>> = BTreeMap::new();
         let mut all = Vec::new();
         for (node, info) in info {
-            let named = routing.named_containers(&node, info.names, &info.running);
+            let named =
+                routing.named_containers(&node, info.names, [&info.running, &info.starting]);
             routing.routes.containers.extend(named);
             for task in info.running {
                 by_service
@@ -283,7 +287,7 @@ impl RouteBuilder {
         for (node, info) in info {
             is_changed |= self.update_node(&node, info.route);
             is_changed |= self.update_endpoints(&node, info.addresses);
-            is_changed |= self.update_names(&node, info.names, &info.running);
+            is_changed |= self.update_names(&node, info.names, [&info.running, &info.starting]);
             for service in self.services_by_node.remove(&node).unwrap_or_default() {
                 running.entry(service).or_default();
             }
@@ -301,14 +305,14 @@ impl RouteBuilder {
         &self,
         node: &NodeId,
         names: Vec<ContainerNames>,
-        running: &[RunningTask],
+        tasks: [&[RunningTask]; 2],
     ) -> Vec<NamedContainer> {
         let named = names.into_iter().filter_map(|names| {
             let mut attached = self.attachments.iter();
             let attachment = attached.find(|it| {
                 it.node == *node && it.container == names.container && it.network == names.network
             });
-            let mut tasks = running.iter();
+            let mut tasks = tasks.into_iter().flatten();
             let addresses = match attachment {
                 Some(attachment) => &attachment.addresses,
                 None => &tasks.find(|it| it.container == names.container)?.addresses,
@@ -328,9 +332,9 @@ impl RouteBuilder {
         &mut self,
         node: &NodeId,
         names: Vec<ContainerNames>,
-        running: &[RunningTask],
+        tasks: [&[RunningTask]; 2],
     ) -> bool {
-        let mut new = self.named_containers(node, names, running);
+        let mut new = self.named_containers(node, names, tasks);
         new.sort();
         let all = &mut self.routes.containers;
         if all.iter().filter(|it| it.node == *node).eq(&new) {
@@ -627,6 +631,7 @@ mod tests {
             let mut info = NodeRouteInfo {
                 running,
                 addresses: addresses.map(|one| vec![one]).collect(),
+                starting: Vec::new(),
                 route: None,
                 // Names reported for another node's containers must be ignored.
                 names: (0..below(3))

@@ -335,7 +335,9 @@ impl Engine {
             (!filter_networks.is_empty()).then_some(filter_networks)
         };
         let serving = body.endpoints.iter().filter(|(_, it)| it.serves);
-        let running = serving.filter_map(|(assignment, endpoint)| {
+        let starting = body.endpoints.iter();
+        let starting = starting.filter(|(_, it)| it.state == TaskState::Starting);
+        let to_task = |(assignment, endpoint): (&AssignmentId, &Endpoint)| {
             Some(RunningTask {
                 addresses: filter_networks(&endpoint.addresses)?,
                 service: endpoint.service.clone(),
@@ -344,7 +346,7 @@ impl Engine {
                 node: node.clone(),
                 container: endpoint.container.clone(),
             })
-        });
+        };
         let alive = body.endpoints.values();
         let alive = alive.filter(|endpoint| !endpoint.state.is_terminal());
         let source = self
@@ -353,7 +355,8 @@ impl Engine {
             .or_else(|| self.liveness.addr(node));
         let source = source.unwrap_or(UNSPECIFIED_ADDR);
         let mut endpoints = NodeRouteInfo {
-            running: running.collect(),
+            running: serving.filter_map(to_task).collect(),
+            starting: starting.filter_map(to_task).collect(),
             addresses: alive
                 .filter_map(|it| filter_networks(&it.addresses))
                 .collect(),

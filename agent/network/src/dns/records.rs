@@ -3,9 +3,10 @@
 use super::zone::{Service, SrvPort, Zone};
 use crate::sandbox::containers::Containers;
 use crate::sandbox::endpoint;
-use crate::service::{LoadBalancer, ServiceAttachment};
+use crate::service::{LoadBalancer, ServiceAttachment, Services};
 use crate::store::Catalog;
 use crate::store::config::network_config;
+use std::cell::LazyCell;
 use std::net::IpAddr;
 
 /// Builds the zone of all networks that have DNS.
@@ -34,15 +35,28 @@ pub(crate) fn build_zone(
             }
         }
     }
-    for remote in &balancer.services().remote_containers {
-        for (name, address) in pairs(&remote.names, &remote.addresses) {
-            zone.add(&remote.network, name, Some(*address));
-        }
-    }
+    add_remote_names(&mut zone, balancer.services());
     for entry in &balancer.services().attachments {
         add_service_names(&mut zone, entry, balancer);
+        zone.add_aliases(&entry.network, &entry.names);
     }
     zone
+}
+
+/// Adds the names of other nodes' containers. A name that a healthy task has leads only to such
+/// tasks, so that their successors get no traffic while they start.
+fn add_remote_names(zone: &mut Zone, services: &Services) {
+    let backends = LazyCell::new(|| services.backends());
+    let is_healthy = |addresses: &[IpAddr]| addresses.iter().any(|it| backends.contains(it));
+    let remotes = services.remote_containers.iter();
+    let (healthy, others): (Vec<_>, Vec<_>) = remotes.partition(|it| is_healthy(&it.addresses));
+    for remote in healthy.into_iter().chain(others) {
+        for (name, address) in pairs(&remote.names, &remote.addresses) {
+            if is_healthy(&remote.addresses) || !is_healthy(zone.get(&remote.network, name)) {
+                zone.add(&remote.network, name, Some(*address));
+            }
+        }
+    }
 }
 
 /// Adds the names of a service and its tasks to the zone.

@@ -116,5 +116,6 @@ fn client_view(attached: &AttachedContainer) -> ClientView {
             .collect(),
         links: links.collect::<BTreeMap<_, _>>(),
         upstreams: select_upstreams(&attached.request.dns, &own, has_external_route),
+        task: (attached.request.is_task).then(|| attached.request.name.to_lowercase()),
     }
 }

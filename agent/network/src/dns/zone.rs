@@ -18,6 +18,8 @@ struct NetworkNames {
     addresses: BTreeMap<String, Vec<IpAddr>>,
     /// Services by lower-case name.
     services: BTreeMap<String, Vec<Service>>,
+    /// All names of each service, by its own name. In lower case.
+    aliases: BTreeMap<String, Vec<String>>,
     /// The first name an address was given.
     reverse: BTreeMap<IpAddr, String>,
 }
@@ -74,6 +76,8 @@ pub(crate) struct ClientView {
     /// The container's private aliases (`--link`), mapped to the real names.
     pub(crate) links: BTreeMap<String, String>,
     pub(crate) upstreams: Upstreams,
+    /// The lower-case name of the container, if it is a task.
+    pub(crate) task: Option<String>,
 }
 
 /// Where queries for non-local names are forwarded.
@@ -140,6 +144,21 @@ impl Zone {
         }
     }
 
+    /// Notes that `all` are the names of one service, beginning with its own.
+    pub(crate) fn add_aliases(&mut self, network: &str, all: &[String]) {
+        if let (Some(names), Some(own)) = (self.0.get_mut(network), all.first()) {
+            let all = all.iter().map(|name| name.to_lowercase());
+            names.aliases.insert(own.to_lowercase(), all.collect());
+        }
+    }
+
+    /// Returns the addresses that a name has so far.
+    pub(crate) fn get(&self, network: &str, name: &str) -> &[IpAddr] {
+        let names = self.0.get(network);
+        let addresses = names.and_then(|names| names.addresses.get(&name.to_lowercase()));
+        addresses.map_or(&[], Vec::as_slice)
+    }
+
     pub(super) fn resolve(&self, client: &ClientView, name: &str) -> Lookup<Vec<IpAddr>> {
         let name = normalize(client, name);
         if parse_srv_name(&name).is_some() {
@@ -165,7 +184,8 @@ impl Zone {
             let addresses = addresses.or_else(|| names.addresses.get(names.strip_network(name)?));
             match addresses {
                 Some(addresses) if !addresses.is_empty() => return Some(addresses.clone()),
-                Some(_) => found = Some(Vec::new()),
+                Some(_) if found.as_ref().is_some_and(|own| !own.is_empty()) => {}
+                Some(_) => found = Some(names.own_addresses(client, name).unwrap_or_default()),
                 None => {}
             }
         }
@@ -234,6 +254,15 @@ impl<T> Lookup<T> {
 }
 
 impl NetworkNames {
+    /// Returns the client's addresses if it is a task of the service `name`. They stand in while the
+    /// service has no healthy task, because the health check may use that name.
+    fn own_addresses(&self, client: &ClientView, name: &str) -> Option<Vec<IpAddr>> {
+        let task = client.task.as_ref()?;
+        let mut aliases = self.aliases.get(crate::service::service_of(task))?.iter();
+        let is_own = aliases.any(|it| it == name || self.strip_network(name) == Some(it));
+        self.addresses.get(task).filter(|_| is_own).cloned()
+    }
+
     /// Strips this network's suffix: `web.front` is `web` on the network `front`.
     fn strip_network<'a>(&self, name: &'a str) -> Option<&'a str> {
         name.strip_suffix(&self.network)?.strip_suffix('.')
@@ -305,7 +334,7 @@ mod tests {
         ClientView {
             networks: networks.iter().map(|n| (*n).to_owned()).collect(),
             links: BTreeMap::from([("db".to_owned(), "Postgres".to_owned())]),
-            upstreams: Upstreams::Disabled,
+            ..ClientView::default()
         }
     }
 

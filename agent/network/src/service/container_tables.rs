@@ -25,6 +25,11 @@ pub(super) type VipTable = (Arc<VipBackends>, Arc<PreparedTable>);
 /// The VIP tables by network ID.
 pub(super) type VipTables = BTreeMap<String, VipTable>;
 
+pub(super) fn encode(network: &str, vips: VipBackends) -> VipTable {
+    let table = PreparedTable::new(&vip::table_name(network), &vip::table(&vips));
+    (Arc::new(vips), Arc::new(table))
+}
+
 /// One container's tables.
 pub(crate) struct ContainerTables {
     firewall: Firewall,
@@ -79,6 +84,12 @@ impl ContainerTables {
         let result = self.reconcile();
         self.has_failed = result.is_err();
         result.map(|()| !(is_addition && was_clean))
+    }
+
+    /// Returns a table for this container alone: its current one, if that has these backends.
+    pub(super) fn private_table(&self, network: &str, vips: VipBackends) -> VipTable {
+        let current = self.vip_tables.get(network).filter(|(it, _)| **it == vips);
+        current.cloned().unwrap_or_else(|| encode(network, vips))
     }
 
     pub(super) fn has_vips(&self) -> bool {

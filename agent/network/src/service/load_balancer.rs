@@ -8,8 +8,8 @@
 //! containers therefore pauses after a rewrite, and collects the further backends of VIPs that
 //! already have some. Every other change is applied at once.
 
-use super::container_tables::{ContainerTables, VipTables};
-use super::{Services, vip};
+use super::container_tables::{ContainerTables, VipTables, encode};
+use super::{Services, service_of, vip};
 use crate::firewall::PublishedPort;
 use crate::kernel::conntrack_flush::ConntrackFlusher;
 use crate::kernel::nft::PreparedTable;
@@ -179,8 +179,7 @@ impl LoadBalancer {
             });
             let entry = existing.unwrap_or_else(|| {
                 self.has_rewritten = true;
-                let table = PreparedTable::new(&vip::table_name(&network), &vip::table(&vips));
-                (Arc::new(vips), Arc::new(table))
+                encode(&network, vips)
             });
             self.networks.insert(network, entry);
         }
@@ -189,17 +188,34 @@ impl LoadBalancer {
         // Clone lazily: the set is large in a big cluster, and usually nothing has changed.
         let alive = LazyCell::new(|| Arc::new(addresses.clone()));
         let none_gone = BTreeSet::new();
+        // The VIPs of the services without a healthy task, by network and service.
+        let unserved = self
+            .services
+            .attachments
+            .iter()
+            .filter(|it| it.tasks.is_empty());
+        let unserved: BTreeMap<(&str, &str), &[IpAddr]> = unserved
+            .filter_map(|it| Some(((&*it.network, &**it.names.first()?), &*it.virtual_ips)))
+            .collect();
         for (container, attached) in containers.iter() {
             let Some(tables) = self.containers.get_mut(container) else {
                 continue;
             };
             let endpoints = attached.sandbox.endpoints.values();
-            let networks = endpoints.map(|endpoint| &endpoint.network_id);
-            let desired = networks.filter_map(|network| {
-                let (vips, table) = self.networks.get(network)?;
-                Some((network.clone(), (Arc::clone(vips), Arc::clone(table))))
+            let request = &attached.request;
+            let desired = endpoints.filter_map(|endpoint| {
+                let network = &endpoint.network_id;
+                let shared = self.networks.get(network)?;
+                let own_vips = unserved.get(&(network.as_str(), service_of(&request.name)));
+                let own = own_vips.filter(|_| request.is_task).and_then(|own_vips| {
+                    let addresses = crate::sandbox::endpoint::addresses(endpoint).into_iter();
+                    vip::with_own_task(&shared.0, own_vips, addresses.map(|it| it.addr()))
+                });
+                let table = own.map(|vips| tables.private_table(network, vips));
+                Some((network.clone(), table.unwrap_or_else(|| shared.clone())))
             });
-            match tables.set_vip_tables(desired.collect()) {
+            let desired = desired.collect();
+            match tables.set_vip_tables(desired) {
                 Ok(false) => {}
                 Ok(true) => self.flusher.enqueue(tables.flush_task(&alive, &none_gone)),
                 Err(e) => {

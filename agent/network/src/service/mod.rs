@@ -90,6 +90,11 @@ pub(super) struct RemoteContainer {
     pub(crate) addresses: Vec<IpAddr>,
 }
 
+/// Returns the name of the service that the task with this name belongs to.
+pub(crate) fn service_of(task: &str) -> &str {
+    task.split('.').next().unwrap_or_default()
+}
+
 impl Services {
     /// Derives the services from `routes`. `ingress` is the network over which nodes reach remote
     /// backends. `own` holds the addresses of this node's containers.
@@ -135,7 +140,7 @@ impl Services {
     /// Returns the ports on which a task accepts ingress traffic. The task's name starts with its
     /// service's name.
     pub(super) fn open_ports(&self, task: &str) -> OpenPorts {
-        let service = task.split('.').next().unwrap_or_default();
+        let service = service_of(task);
         let owner = format!("{SERVICE_OWNER_PREFIX}{service}");
         let ports = self.ports.iter().filter(|port| port.owner == owner);
         let ports = ports.map(|port| Some((port.published.protocol, port.target?)));

@@ -2,7 +2,8 @@
 //! namespace. No I/O.
 //!
 //! Invariants:
-//! - There is one table per network, identical for every container on it.
+//! - There is one table per network, identical for every container on it, except for
+//!   [`with_own_task`].
 //! - The rules apply only to the container's outgoing flows (hook `output`). They match on address
 //!   alone, so every protocol works, including `ping`.
 //! - Connections to a VIP without backends are rejected immediately.
@@ -51,6 +52,25 @@ pub(crate) fn backends_by_network(
         }
     }
     networks
+}
+
+/// Returns a network's backends for a task whose service has no healthy one, or else `None`. The
+/// service's VIPs then lead to the task itself, because its health check may use them.
+pub(super) fn with_own_task(
+    vips: &VipBackends,
+    own_vips: &[IpAddr],
+    addresses: impl Iterator<Item = IpAddr>,
+) -> Option<VipBackends> {
+    let mut changed = None;
+    for address in addresses {
+        let own = own_vips.iter().find(|it| it.is_ipv4() == address.is_ipv4());
+        if let Some(own) = own.filter(|it| vips.get(it).is_some_and(Vec::is_empty)) {
+            changed
+                .get_or_insert_with(|| vips.clone())
+                .insert(*own, vec![address]);
+        }
+    }
+    changed
 }
 
 /// Returns whether `new` only adds backends to VIPs that have some. Every flow that is valid under
