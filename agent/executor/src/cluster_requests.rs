@@ -72,6 +72,11 @@ pub(crate) struct FileContent {
 }
 
 impl FetchedFile {
+    /// Returns true for a template from a format 1 agent, which may be a catalogue config.
+    pub fn lacks_driver(&self) -> bool {
+        self.content.is_template && self.driver.is_empty()
+    }
+
     /// Decodes the file, with or without its driver.
     pub fn decode(bytes: &[u8]) -> Result<Self, postcard::Error> {
         let (content, rest) = postcard::take_from_bytes(bytes)?;

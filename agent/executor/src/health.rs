@@ -3,6 +3,9 @@
 //!
 //! The status logic does no I/O. Probing runs from the container's start to its exit. After an
 //! agent restart it resumes with the previous status and a reset failure count.
+//!
+//! A task gets no traffic until it is healthy, so until then it also gets early probes, whose
+//! failures do not count.
 
 use crate::container::Container;
 use crate::container::record::Status;
@@ -12,12 +15,13 @@ use crate::observations::{Observer, to_engine_health};
 use crate::paths::Paths;
 use crate::time::now;
 use rustix::process::{Pid, Signal, kill_process};
-use skep_backend::{Health, HealthStatus, Probe};
+use skep_backend::{ContainerExit, Health, HealthStatus, Probe};
 use skep_base::clock::with_timeout;
 use skep_control::model::{self, HealthConfig};
 use skep_control::worker::Observation;
 use skep_shim::{AttachOptions, ExecSpec, Shim};
 use smol::Task;
+use smol::channel::Receiver;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -27,6 +31,8 @@ const DEFAULT_INTERVAL: Duration = Duration::from_secs(30);
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 const DEFAULT_START_INTERVAL: Duration = Duration::from_secs(5);
 const DEFAULT_RETRIES: u32 = 3;
+/// Delay of a task's first early probe. It doubles up to the default start interval.
+const EARLY_DELAY_MIN: Duration = Duration::from_secs(1);
 /// Docker's lower bound. Shorter intervals only waste CPU.
 const INTERVAL_MIN: Duration = Duration::from_millis(1);
 /// The number of probe results kept, and the output bytes kept for each. Both are Docker's limits.
@@ -99,6 +105,14 @@ impl HealthCheck {
         }
     }
 
+    /// Returns the delay until an early probe of a starting task, if one comes before the `regular`
+    /// one. A start interval that the user has chosen is kept.
+    fn early_delay(&self, uptime: Duration, regular: Duration) -> Option<Duration> {
+        let is_chosen = uptime < self.start_period && self.start_interval != DEFAULT_START_INTERVAL;
+        let delay = uptime.clamp(EARLY_DELAY_MIN, DEFAULT_START_INTERVAL);
+        (!is_chosen && delay < regular).then_some(delay)
+    }
+
     /// Records a probe result. Returns whether the health status changed.
     fn record(&self, health: &mut Health, probe: Probe, uptime: Duration) -> bool {
         let before = health.status;
@@ -111,11 +125,24 @@ impl HealthCheck {
                 health.status = HealthStatus::Unhealthy;
             }
         }
-        if health.log.len() >= PROBES_MAX {
-            health.log.remove(0);
-        }
-        health.log.push(probe);
+        log_probe(health, probe);
         health.status != before
+    }
+}
+
+fn log_probe(health: &mut Health, probe: Probe) {
+    if health.log.len() >= PROBES_MAX {
+        health.log.remove(0);
+    }
+    health.log.push(probe);
+}
+
+/// Returns what a starting task waits for. A probe's output may hold secrets, and stays on the node.
+fn wait_reason(health: &Health) -> String {
+    match health.log.last().map(|probe| probe.exit_code) {
+        None => "its health check".to_owned(),
+        Some(EXIT_UNKNOWN) => "its health check, which times out or cannot run".to_owned(),
+        Some(code) => format!("its health check, which exits with {code}"),
     }
 }
 
@@ -144,33 +171,62 @@ impl HealthMonitor {
         container.lock().health.get_or_insert_default();
         let exit = container.next_exit();
         let (monitor, container, shim) = (self.clone(), container.clone(), shim.clone());
-        skep_base::threads::spawn(async move {
-            let now = Instant::now();
-            // Use the process's age, because a previous agent may have started the container.
-            let started = now.checked_sub(process_age(shim.pid())).unwrap_or(now);
-            let mut pending = PendingProbe::default();
-            loop {
-                let health = container.lock().health.clone().unwrap_or_default();
-                let delay = check.next_delay(&health, started.elapsed());
-                if with_timeout(delay, exit.recv()).await.is_some() {
-                    return;
-                }
-                if !container.lock().state.is_running() {
-                    return;
-                }
-                if container.lock().state.status == Status::Paused {
-                    continue;
-                }
-                let probe = run_probe(&check, &shim, &mut pending).await;
-                if !container.lock().state.is_running() {
-                    return;
-                }
-                monitor
-                    .record_probe(&container, &check, probe, started.elapsed())
+        let probing = async move { monitor.run(&container, &shim, &check, exit).await };
+        skep_base::threads::spawn(probing).detach();
+    }
+
+    async fn run(
+        &self,
+        container: &Arc<Container>,
+        shim: &Shim,
+        check: &HealthCheck,
+        exit: Receiver<ContainerExit>,
+    ) {
+        let now = Instant::now();
+        // Use the process's age, because a previous agent may have started the container.
+        let started = now.checked_sub(process_age(shim.pid())).unwrap_or(now);
+        let task = container.lock().record.task.clone();
+        let (mut pending, mut shown) = (PendingProbe::default(), String::new());
+        // The uptime at which the next regular probe is due.
+        let mut due = None;
+        loop {
+            let health = container.lock().health.clone().unwrap_or_default();
+            let starting = task
+                .as_ref()
+                .filter(|_| health.status == HealthStatus::Starting);
+            if let Some(task) = starting.filter(|_| shown != wait_reason(&health)) {
+                shown = wait_reason(&health);
+                self.observer.waits_for(task, &shown).await;
+            }
+            let uptime = started.elapsed();
+            let regular = *due.get_or_insert_with(|| uptime + check.next_delay(&health, uptime));
+            let delay = regular.saturating_sub(uptime);
+            let early = starting.and_then(|_| check.early_delay(uptime, delay));
+            due = early.and(due);
+            if with_timeout(early.unwrap_or(delay), exit.recv())
+                .await
+                .is_some()
+            {
+                return;
+            }
+            if !container.lock().state.is_running() {
+                return;
+            }
+            if container.lock().state.status == Status::Paused {
+                continue;
+            }
+            let probe = run_probe(check, shim, &mut pending).await;
+            if !container.lock().state.is_running() {
+                return;
+            }
+            if early.is_some() && probe.exit_code != 0 {
+                log_probe(container.lock().health.get_or_insert_default(), probe);
+            } else {
+                due = None;
+                self.record_probe(container, check, probe, started.elapsed())
                     .await;
             }
-        })
-        .detach();
+        }
     }
 
     async fn record_probe(

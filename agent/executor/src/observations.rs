@@ -3,25 +3,77 @@
 use crate::container::Container;
 use crate::container::record::{Record, Status};
 use skep_backend::HealthStatus;
-use skep_control::model::{Address, Health};
+use skep_control::model::{Address, Health, TaskId};
 use skep_control::worker::Observation;
 use skep_network::Sandbox;
 use smol::channel::Sender;
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+/// How long a task waits before its status says why. A start that takes less sends no extra report.
+const SILENT_WAIT: Duration = Duration::from_secs(2);
 
 /// The channel to the engine. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Observer {
     /// Boxed, because the bounded channel allocates its full capacity up front.
     sender: Sender<Box<Observation>>,
+    /// The tasks within [`Observer::explain`] whose status gives no reason yet.
+    silent: Arc<Mutex<BTreeSet<TaskId>>>,
 }
 
 impl Observer {
     pub(crate) fn new(sender: Sender<Box<Observation>>) -> Self {
-        Self { sender }
+        Self {
+            sender,
+            silent: Arc::default(),
+        }
+    }
+
+    fn silent(&self) -> MutexGuard<'_, BTreeSet<TaskId>> {
+        self.silent.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Shows in a task's status that it waits for `what`.
+    pub(crate) async fn waits_for(&self, task: &TaskId, what: &str) {
+        let (task, message) = (task.clone(), format!("waits for {what}"));
+        self.observe(Observation::Preparing { task, message }).await;
+    }
+
+    /// Runs a part of a task's preparation or start. If `work` is slow and gives no reason itself,
+    /// the task is shown to wait for `what`. Either reason ends with it.
+    pub(crate) async fn explain<T>(
+        &self,
+        task: Option<&TaskId>,
+        what: &str,
+        work: impl Future<Output = T>,
+    ) -> T {
+        let Some(task) = task else {
+            return work.await;
+        };
+        self.silent().insert(task.clone());
+        let explained = async {
+            smol::Timer::after(SILENT_WAIT).await;
+            if self.silent().contains(task) {
+                self.waits_for(task, what).await;
+            }
+            std::future::pending().await
+        };
+        // Boxed, or this future would have room for it several times.
+        let done = smol::future::or(Box::pin(work), explained).await;
+        if !self.silent().remove(task) {
+            let (task, message) = (task.clone(), String::new());
+            self.observe(Observation::Preparing { task, message }).await;
+        }
+        done
     }
 
     /// Sends an observation to the engine. The channel is closed only during shutdown.
     pub(crate) async fn observe(&self, observation: Observation) {
+        if let Observation::Preparing { task, .. } = &observation {
+            self.silent().remove(task);
+        }
         let sent = self.sender.send(Box::new(observation)).await;
         if sent.is_err() {
             log::debug!("dropped an observation during shutdown");

@@ -1,4 +1,4 @@
-//! Stores tasks' secrets and configs in memory. They are never written to disk.
+//! Stores tasks' secrets and configs in memory. The daemon decides which also go to disk.
 //!
 //! ```text
 //! RUN/files/kept/FILE            as received from a manager; kept while a task
@@ -13,11 +13,12 @@
 
 use crate::cluster_requests::{ClusterClient, FetchedFile};
 use crate::container::Container;
+use crate::observations::Observer;
 use crate::step_queues::StepQueues;
 use rustix::mount::MountFlags;
 use serde::{Deserialize, Serialize};
 use skep_base::disk::{self, Durability};
-use skep_base::error::{Error, Result};
+use skep_base::error::{Error, Kind, Result};
 use skep_control::catalog;
 use skep_control::model::{ContainerSpec, FileId, FileKind, TaskId};
 use skep_control::template::{FileContext, TaskContext, expansion_error};
@@ -129,15 +130,22 @@ pub(crate) struct SecretStore {
     mount_lock: Arc<Mutex<()>>,
     cluster: ClusterClient,
     steps: StepQueues,
+    observer: Observer,
 }
 
 impl SecretStore {
-    pub(crate) fn new(run_dir: &Path, cluster: ClusterClient, steps: StepQueues) -> Self {
+    pub(crate) fn new(
+        run_dir: &Path,
+        cluster: ClusterClient,
+        steps: StepQueues,
+        observer: Observer,
+    ) -> Self {
         Self {
             dir: run_dir.join("files").into(),
             mount_lock: Arc::default(),
             cluster,
             steps,
+            observer,
         }
     }
 
@@ -278,7 +286,7 @@ impl SecretStore {
     }
 
     /// Fetches and expands the secrets and configs of a task. Retries until a manager provides
-    /// them, for as long as the task is still desired.
+    /// them, for as long as they exist and the task is still desired.
     pub(crate) async fn fetch_task_files(
         &self,
         task: &TaskId,
@@ -288,15 +296,18 @@ impl SecretStore {
         let mut contents = BTreeMap::new();
         for file in spec.files() {
             let id = FileId::from(file.id);
-            let content = self.fetch_task_file(task, &id).await;
-            let content =
-                content.map_err(|e| e.context(format!("{} {}", file.kind.noun(), file.name)))?;
+            let name = format!("{} {}", file.kind.noun(), file.name);
+            let what = format!("{name} from a manager");
+            let content = self
+                .observer
+                .explain(Some(task), &what, self.fetch_task_file(task, &id));
+            let content = content.await.map_err(|e| e.context(name))?;
             contents.insert(id, content);
         }
         render_files(spec, &contents, subject).inspect_err(|_| {
             // A format 1 agent passes a catalogue config off as `golang`. Ask again next time.
             for (id, file) in &contents {
-                if file.content.is_template && file.driver.is_empty() {
+                if file.lacks_driver() {
                     let _ = fs::remove_file(self.cache_path(id));
                 }
             }
@@ -337,6 +348,7 @@ impl SecretStore {
                     skep_base::threads::unblock(move || store.cache(&file, &cached)).await?;
                     return Ok(content);
                 }
+                Err(error) if error.kind == Kind::NotFound => return Err(error),
                 Err(error) if self.steps.is_superseded(task) => return Err(error),
                 Err(error) => {
                     if !std::mem::replace(&mut is_logged, true) {

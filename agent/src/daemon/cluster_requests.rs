@@ -4,7 +4,7 @@
 use super::backend::Node;
 use super::catalog::{self, Subscription};
 use super::engine_handle::Message;
-use super::secrets::SecretTransfer;
+use super::stored_files;
 use skep_base::threads::spawn;
 use skep_control::engine::AnyInput;
 use skep_executor::ClusterRequest;
@@ -27,8 +27,7 @@ async fn handle(request: ClusterRequest, node: Node, subscribe: Sender<Subscript
     let (engine, images) = (&node.0.engine, &node.0.image_sharing);
     match request {
         ClusterRequest::File { file, reply } => {
-            let secrets = SecretTransfer::new(engine.clone(), node.0.endpoint.clone());
-            let _ = reply.try_send(secrets.fetch_file(&file).await);
+            let _ = reply.try_send(stored_files::fetch(&node, &file).await);
         }
         ClusterRequest::Catalog { task, updates } => {
             let _ = subscribe.send(Subscription { task, updates }).await;

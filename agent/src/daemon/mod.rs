@@ -28,6 +28,7 @@ mod recovery;
 mod secrets;
 mod shutdown;
 mod stacks;
+mod stored_files;
 mod swarm;
 mod upgrade;
 mod usb_stick;
@@ -283,6 +284,7 @@ fn spawn_background_tasks(
     skep_base::threads::spawn(forward_names(executor.clone(), handle.clone())).detach();
     skep_base::threads::spawn(executor.stdio().clone().compress_logs()).detach();
     skep_base::threads::spawn(executor.networks().clone().watch_resolvers()).detach();
+    skep_base::threads::spawn(stored_files::keep(node.clone())).detach();
     usb_stick::publish_settings(flags);
     collect_metrics::serve(metrics_server, node);
     bundle_watcher::watch(flags, node);

@@ -20,6 +20,10 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum size of a response's framing, in bytes.
 const FRAMING_BYTES_MAX: u64 = 64;
 
+/// The file, if the manager knows a task on the node that uses it, and whether it has been removed.
+/// Released agents neither send nor read the latter.
+type Response = (Option<FetchedFile>, bool);
+
 /// Fetches secrets and configs for this node's tasks, and serves them to other nodes.
 #[derive(Clone)]
 pub(super) struct SecretTransfer {
@@ -33,6 +37,9 @@ impl SecretTransfer {
     }
 
     /// Returns a file that a task on this node uses, from the local state or from a manager.
+    ///
+    /// # Errors
+    /// `NotFound` if the file has been removed. Any other failure may pass.
     pub(super) async fn fetch_file(&self, file: &FileId) -> Result<FetchedFile> {
         let file_id = file.clone();
         let local = self.engine.view(move |view| {
@@ -40,8 +47,10 @@ impl SecretTransfer {
             (content_for(view, &own, &file_id), view.other_managers())
         });
         let (own, managers) = local.await;
-        if let Some(own) = own {
-            return Ok(own);
+        match own {
+            (Some(own), _) => return Ok(own),
+            (None, true) => return Err(gone()),
+            (None, false) => {}
         }
         let mut last_error = Error::unavailable("no known manager to fetch it from");
         for manager in managers {
@@ -50,25 +59,24 @@ impl SecretTransfer {
                 Err(Error::unavailable("no response in time"))
             };
             match or(self.fetch_file_from(&manager, file), timeout).await {
-                Ok(Some(content)) => return Ok(content),
-                Ok(None) => {
+                Ok((Some(content), _)) => return Ok(content),
+                Ok((None, true)) => return Err(gone()),
+                Ok((None, false)) => {
                     let node = &manager.node;
-                    last_error =
-                        Error::not_found(format!("manager {node} did not provide it to this node"));
+                    last_error = Error::unavailable(format!(
+                        "manager {node} did not provide it to this node"
+                    ));
                 }
-                Err(error) => last_error = error.context(format!("manager {}", manager.node)),
+                Err(error) => {
+                    last_error = Error::unavailable(format!("manager {}: {error}", manager.node))
+                }
             }
         }
         Err(last_error)
     }
 
-    /// Fetches a file from one manager. Returns `None` if that manager knows of no task on this
-    /// node that uses it.
-    async fn fetch_file_from(
-        &self,
-        manager: &Contact,
-        file: &FileId,
-    ) -> Result<Option<FetchedFile>> {
+    /// Fetches a file from one manager.
+    async fn fetch_file_from(&self, manager: &Contact, file: &FileId) -> Result<Response> {
         let transport = self.endpoint.transport();
         let transport = transport
             .ok_or_else(|| Error::unavailable("this node is not connected to other nodes"))?;
@@ -85,8 +93,8 @@ impl SecretTransfer {
         reply.read_to_end(&mut bytes).await.map_err(to_error)?;
         let invalid = |e| Error::unavailable(format!("invalid response: {e}"));
         match postcard::take_from_bytes(&bytes).map_err(invalid)? {
-            (true, file) => FetchedFile::decode(file).map(Some).map_err(invalid),
-            (false, _) => Ok(None),
+            (true, file) => Ok((Some(FetchedFile::decode(file).map_err(invalid)?), false)),
+            (false, rest) => Ok((None, postcard::from_bytes(rest).unwrap_or(false))),
         }
     }
 
@@ -115,7 +123,13 @@ impl SecretTransfer {
     }
 }
 
-fn content_for(view: View<'_>, node: &NodeId, file: &FileId) -> Option<FetchedFile> {
-    let file = view.file_for(node, file)?;
-    Some(FetchedFile::from(&file.spec))
+fn content_for(view: View<'_>, node: &NodeId, file: &FileId) -> Response {
+    let content = view
+        .file_for(node, file)
+        .map(|it| FetchedFile::from(&it.spec));
+    (content, view.is_file_gone(node, file))
+}
+
+fn gone() -> Error {
+    Error::not_found("it no longer exists: update the service to use another")
 }

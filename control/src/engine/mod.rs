@@ -387,6 +387,7 @@ impl Engine {
             pending: manager.map_or(&NONE, Manager::unplaced),
             liveness: &self.liveness,
             all_routes: self,
+            stored_files: self.worker.stored_files(),
             catalog: self,
             gossip: self.gossip.as_ref(),
             node: self.node.as_ref().filter(|_| self.is_in_cluster()),

@@ -18,6 +18,7 @@ pub const REBALANCE_LABEL: &str = "skep.rebalance";
 pub const RELOAD_LABEL: &str = "skep.reload";
 pub const ROUTE_LABEL: &str = "skep.route";
 pub const SCHEDULE_LABEL: &str = "skep.schedule";
+pub const STORE_LABEL: &str = "skep.store-on-disk";
 pub const TAGS_LABEL: &str = "skep.tags";
 pub const ZONE_LABEL: &str = "skep.schedule.zone";
 
@@ -72,6 +73,8 @@ pub const TABLE: &[Label] = &[
         .details("A reboot then moves nothing"),
     label(Service, START_TIMEOUT_LABEL, "=90s", "Fail a task that takes longer to become ready").requires(Value::Duration)
         .details("A hung update then takes its failure action"),
+    label(Service, STORE_LABEL, "=all", "Store secrets as well as configs on the tasks' nodes, or with none neither").requires(Value::Word(&["all", "configs", "none"]))
+        .details("See [a boot without a manager](security.md#secrets-and-configs-on-disk)"),
     label(Service, FENCE_LABEL, "=true", "Never run a slot's task twice: stop it when its node is cut off").takes(Value::Boolean)
         .details("It is stopped when no leader, or no agent, has answered for six seconds. `SKEP_FENCE` holds its fencing token"),
     label(Service, BALANCE_LABEL, "=local", "Prefer tasks on the caller's own node").takes(Value::Word(&["local"])),

@@ -8,7 +8,7 @@ pub(super) fn update(
     version: u64,
     spec: NodeSpec,
 ) -> Outcome {
-    let node = context.state.find_node(name_or_id, Some(context.node))?;
+    let node = find(context, name_or_id)?;
     check_version(version, node.meta.version)?;
     if !spec.name.is_empty() {
         super::validate::name(&spec.name)?;
@@ -61,8 +61,15 @@ fn check_demotion(context: &Context<'_>, node: &Node) -> Result<(), ApiError> {
     Ok(())
 }
 
+fn find<'a>(context: &Context<'a>, name_or_id: &str) -> Result<&'a Node, ApiError> {
+    let state_of = |id: &NodeId| context.liveness.state(id);
+    context
+        .state
+        .find_node_or_list(name_or_id, Some(context.node), state_of)
+}
+
 pub(super) fn remove(context: &mut Context<'_>, name_or_id: &str, force: bool) -> Outcome {
-    let node = context.state.find_node(name_or_id, Some(context.node))?;
+    let node = find(context, name_or_id)?;
     let id = &node.id;
     if is_manager(node) {
         return Err(ApiError::invalid(format!(

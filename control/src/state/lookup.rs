@@ -36,10 +36,7 @@ impl State {
         if let Some(found) = self.nodes.get(&id) {
             return Ok(found);
         }
-        let mut named = self
-            .nodes
-            .values()
-            .filter(|node| node.spec.name == name_or_id || node.description.hostname == name_or_id);
+        let mut named = self.nodes_named(name_or_id);
         if let Some(found) = named.next() {
             let others = named.count();
             return if others == 0 {
@@ -54,6 +51,32 @@ impl State {
             name_or_id,
             candidates.map(|(id, object)| (id.as_str(), object)),
         )
+    }
+
+    /// Like [`State::find_node`]. If several nodes have the name, as after a board was reflashed,
+    /// the error lists their IDs and states.
+    pub(crate) fn find_node_or_list(
+        &self,
+        name_or_id: &str,
+        self_id: Option<&NodeId>,
+        state_of: impl Fn(&NodeId) -> NodeState,
+    ) -> Result<&Node, ApiError> {
+        /// A whole fleet may have its image's host name.
+        const LISTED_MAX: usize = 10;
+        self.find_node(name_or_id, self_id).map_err(|mut error| {
+            let named = self.nodes_named(name_or_id).take(LISTED_MAX);
+            let named = named.map(|it| format!("{} ({})", it.id, state_of(&it.id).as_str()));
+            let named: Vec<String> = named.collect();
+            if !named.is_empty() {
+                error.message += &format!(": use an ID: {}", named.join(", "));
+            }
+            error
+        })
+    }
+
+    fn nodes_named<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a Node> {
+        let nodes = self.nodes.values();
+        nodes.filter(move |node| node.spec.name == name || node.description.hostname == name)
     }
 
     /// Finds a network by id, name or id prefix.

@@ -93,6 +93,7 @@ pub struct View<'a> {
     pub(crate) pending: &'a BTreeMap<ServiceId, Unplaced>,
     pub(crate) liveness: &'a Liveness,
     pub(crate) all_routes: &'a dyn ClusterRoutes,
+    pub(crate) stored_files: &'a BTreeSet<FileId>,
     pub(crate) catalog: &'a dyn CatalogSource,
     pub(crate) gossip: Option<&'a Gossip>,
     pub(crate) node: Option<&'a NodeId>,
@@ -159,6 +160,25 @@ impl<'a> View<'a> {
     }
     /// Returns a secret, config or registry login, but only if a live task on `node` uses it.
     pub fn file_for(&self, node: &NodeId, file: &FileId) -> Option<&'a StoredFile> {
+        self.state
+            .file(file)
+            .filter(|_| self.needs_file(node, file))
+    }
+    /// Returns true if a live task on `node` names a file that does not exist. A manager that lags
+    /// never says so wrongly, because a file is older than the tasks that name it.
+    pub fn is_file_gone(&self, node: &NodeId, file: &FileId) -> bool {
+        self.state.file(file).is_none() && self.needs_file(node, file)
+    }
+    /// Returns the secrets and configs that this node stores on its disk. A manager under autolock
+    /// stores none.
+    pub fn stored_files(&self) -> &'a BTreeSet<FileId> {
+        static NONE: BTreeSet<FileId> = BTreeSet::new();
+        match self.state.lock().key {
+            Some(_) => &NONE,
+            None => self.stored_files,
+        }
+    }
+    fn needs_file(&self, node: &NodeId, file: &FileId) -> bool {
         let state = self.state;
         let mut live = state.assignments_on(node).filter(|it| it.is_live());
         let uses_file = |it: &Assignment| {
@@ -171,7 +191,7 @@ impl<'a> View<'a> {
                 files.any(|named| named.id == file.as_str())
             })
         };
-        live.any(uses_file).then(|| state.file(file))?
+        live.any(uses_file)
     }
     /// Returns true if a live task on `node` uses the image `name`, spelled as in its service spec.
     pub fn runs_image(&self, node: &NodeId, name: &str) -> bool {
@@ -397,6 +417,16 @@ impl<'a> View<'a> {
     pub fn trouble(&self) -> Option<String> {
         let corruption = self.corruption.map(str::to_owned);
         self.required_version.map(upgrade_message).or(corruption)
+    }
+
+    /// Finds a node like [`State::find_node`], but lists the candidates for an ambiguous name.
+    ///
+    /// # Errors
+    /// `node x not found`, or the name or prefix is ambiguous.
+    pub fn find_node(&self, name_or_id: &str) -> Result<&'a Node, ApiError> {
+        let state_of = |id: &NodeId| self.liveness.state(id);
+        self.state
+            .find_node_or_list(name_or_id, self.node, state_of)
     }
 
     /// Returns a node's status as seen from this node.

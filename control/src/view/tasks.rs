@@ -54,6 +54,18 @@ impl View<'_> {
         }
     }
 
+    /// Returns true if a task has ended, and its restart policy leaves its slot without another.
+    pub fn is_final(&self, task: &Task) -> bool {
+        let (assignment, observed) = (
+            self.state.assignment(&task.assignment),
+            self.observed.get(&task.assignment),
+        );
+        let last = observed
+            .filter(|it| it.is_exhausted)
+            .and_then(Observed::latest);
+        assignment.is_some_and(Assignment::is_live) && last.is_some_and(|it| it.task == task.id)
+    }
+
     /// Counts a service's running, desired and completed tasks.
     pub fn counts(&self, service: &Service) -> ServiceCounts {
         let mut counts = ServiceCounts::default();

@@ -14,6 +14,7 @@ mod restart;
 mod run;
 mod standalone_restart;
 mod start_timeout;
+mod stored_files;
 mod usage;
 
 #[doc(hidden)]
@@ -98,7 +99,7 @@ pub enum Observation {
         task: TaskId,
         container: ContainerId,
     },
-    /// Preparation is still in progress, for the reason in `message`.
+    /// The preparation or the start waits, for the reason in `message`. Empty when the wait is over.
     Preparing {
         task: TaskId,
         message: String,
@@ -203,6 +204,7 @@ pub struct Worker {
     strays: BTreeSet<TaskId>,
     /// The secrets and configs in the last `KeepFiles` step.
     files: BTreeSet<FileId>,
+    stored_files: BTreeSet<FileId>,
     locals: LocalRestarts,
     fence: Fence,
     usage: UsageTracker,
@@ -287,6 +289,7 @@ impl Worker {
 
     /// Emits `KeepFiles` when the set of files that live tasks use changes.
     fn sync_files(&mut self) {
+        self.update_stored_files();
         let live = self
             .runs
             .values()

@@ -64,10 +64,7 @@ async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
 async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
     let id = call.param("id").to_owned();
     let member = read_state(&call.node, move |view| {
-        Ok(NodeWithStatus::new(
-            &view,
-            view.state().find_node(&id, view.node_id())?,
-        ))
+        Ok(NodeWithStatus::new(&view, view.find_node(&id)?))
     })
     .await?;
     Ok(response::json(&node_body(member)))

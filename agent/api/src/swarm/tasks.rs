@@ -19,6 +19,7 @@ use skep_types::task as types;
 use std::collections::{BTreeMap, BTreeSet};
 
 const FILTERS: &[&str] = &[
+    "_final",
     "_up-to-date",
     "desired-state",
     "id",
@@ -83,6 +84,7 @@ async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
     let filters = call.filters(FILTERS)?;
     filters.check_values("desired-state", STATES)?;
     let up_to_date = filters.flag("_up-to-date")?;
+    let is_final = filters.flag("_final")?;
     let task_list = read_state(&call.node, move |view| {
         let resolved = ResolvedFilters::new(&view, &filters);
         let mut tasks = match (&resolved.services[..], filters.values("service")) {
@@ -90,6 +92,7 @@ async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
             _ => view.tasks(),
         };
         tasks.retain(|task| resolved.matches(&filters, task));
+        tasks.retain(|task| is_final.is_none_or(|value| value == view.is_final(task)));
         if let Some(value) = up_to_date {
             let (state, mut up_to_date) = (view.state(), RevisionComparer::default());
             tasks.retain(|task| {

@@ -78,11 +78,9 @@ impl Executor {
     ) -> Result<Arc<Container>> {
         let mut create = request.create;
         let (platform, task) = (request.platform_name.as_deref(), request.task.as_ref());
-        let (image, hold) = self
-            .0
-            .puller
-            .resolve_or_pull(&create, platform, task)
-            .await?;
+        let (observer, what) = (&self.0.observer, format!("image {}", create.config.image));
+        let image = self.0.puller.resolve_or_pull(&create, platform, task);
+        let (image, hold) = observer.explain(task, &what, image).await?;
         let _hold = BackgroundDrop::new(hold);
         skep_oci::merge(
             &mut create.config,
@@ -103,14 +101,17 @@ impl Executor {
             platform: platform_name(&image.platform),
             create,
             mounts: Vec::new(),
-            task: request.task,
+            task: task.cloned(),
             host_ports: request.host_ports,
             files: Vec::new(),
             is_fenced: request.is_fenced,
         };
         let (executor, files) = (self.clone(), request.files);
         let write = move || executor.write_container(record, &image.id, layers, files);
-        let container = skep_base::threads::unblock(write).await?;
+        let written = skep_base::threads::unblock(write);
+        let container = observer
+            .explain(task, "its volumes, or the node's disk", written)
+            .await?;
         self.0.containers.insert(container.clone());
         self.0.events.emit(&container, "create", &[]);
         Ok(container)

@@ -99,7 +99,12 @@ impl Executor {
         let cluster = ClusterClient::new(requests);
         let images = Images::new(store, cluster.clone(), steps.clone(), observer.clone());
         let puller = Puller::new(images.clone());
-        let secrets = SecretStore::new(paths.run_dir(), cluster.clone(), steps.clone());
+        let secrets = SecretStore::new(
+            paths.run_dir(),
+            cluster.clone(),
+            steps.clone(),
+            observer.clone(),
+        );
         Ok(Self(Arc::new(Inner {
             image_gc: ImageGc::new(puller.clone(), images.clone(), containers.clone()),
             live_configs: LiveConfigs::new(

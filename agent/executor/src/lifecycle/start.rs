@@ -46,19 +46,20 @@ impl Executor {
         // Do this before taking a start permit: an unreachable log server blocks for seconds, and a
         // file server for minutes.
         container.lock().is_starting = true;
-        let (executor, record) = (self.clone(), container.lock().record.clone());
         let is_new =
             initiator == Initiator::User && container.lock().state.status == Status::Created;
-        let log = skep_base::threads::unblock(move || {
-            executor.0.mounts.prepare_start(&record, is_new)?;
-            log_config::open(&record, executor.0.paths.json_log_path(&record))
-        })
-        .await;
+        let log = self.reach_servers(container, is_new).await;
         // Wait until the previous run's resources are released. The lock also makes this run's
         // exit, which may be immediate, be reported after its start. Otherwise the start would
         // cancel the pending restart.
         let _release_guard = container.release_lock.lock().await;
-        let _permit = self.0.starts.acquire().await;
+        let _permit = self
+            .explain(
+                container,
+                "other containers to start",
+                self.0.starts.acquire(),
+            )
+            .await;
         let launched = self.launch(container, log).await;
         container.lock().is_starting = false;
         match launched {
@@ -74,6 +75,28 @@ impl Executor {
         }
     }
 
+    /// Runs `work`, and shows `what` the container waits for if it is a task and that takes long.
+    async fn explain<T>(&self, of: &Container, what: &str, work: impl Future<Output = T>) -> T {
+        let task = of.lock().record.task.clone();
+        self.0.observer.explain(task.as_ref(), what, work).await
+    }
+
+    /// Mounts a container's volumes, and opens its log.
+    async fn reach_servers(&self, container: &Container, is_new: bool) -> Result<logs::Options> {
+        let (executor, record) = (self.clone(), container.lock().record.clone());
+        let mounted = skep_base::threads::unblock(move || {
+            executor
+                .0
+                .mounts
+                .prepare_start(&record, is_new)
+                .map(|()| record)
+        });
+        let record = self.explain(container, "its mounts", mounted).await?;
+        let json_path = self.0.paths.json_log_path(&record);
+        let log = skep_base::threads::unblock(move || log_config::open(&record, json_path));
+        self.explain(container, "its log server", log).await
+    }
+
     async fn launch(
         &self,
         container: &Arc<Container>,
@@ -81,15 +104,20 @@ impl Executor {
     ) -> Result<(), StartFailure> {
         let started = Instant::now();
         skep_base::threads::unblock(cgroup::warm_up).detach();
-        self.0.images.load_layers(container).await?;
+        let layers = self.0.images.load_layers(container);
+        self.explain(container, "its image", layers).await?;
         let record = container.lock().record.clone();
         let log = log?;
         let (executor, container_ref) = (self.clone(), container.clone());
-        skep_base::threads::unblock(move || executor.prepare_files(&container_ref)).await?;
+        let files = skep_base::threads::unblock(move || executor.prepare_files(&container_ref));
+        self.explain(container, "its volumes", files).await?;
         let files_at = started.elapsed();
         let attach = attach_request(&record);
-        self.0.networks.reserve_addresses().await;
-        let sandbox = self.0.network.attach(attach.clone()).await?;
+        let attached = async {
+            self.0.networks.reserve_addresses().await;
+            self.0.network.attach(attach.clone()).await
+        };
+        let sandbox = self.explain(container, "its networks", attached).await?;
         let network_at = started.elapsed();
         let (executor, container_ref) = (self.clone(), container.clone());
         let (record_copy, sandbox_copy) = (record.clone(), sandbox.clone());
@@ -97,7 +125,7 @@ impl Executor {
             let files = executor.write_run_files(&record_copy, attach, &sandbox_copy)?;
             executor.build_launch(&container_ref, &record_copy, &sandbox_copy, files, log)
         });
-        let mut launch = prepared.await?;
+        let mut launch = self.explain(container, "its mounts", prepared).await?;
         let waiting = std::mem::take(&mut container.lock().waiting);
         launch.early_clients = waiting
             .iter()
@@ -105,7 +133,8 @@ impl Executor {
             .collect();
         let mut held_fds = self.0.network.resolver_sockets(container.id.as_str()).await;
         held_fds.extend(self.0.mounts.api_listener(&launch.inputs.mounts));
-        let (shim, streams) = skep_shim::launch(launch, held_fds).await?;
+        let launched = skep_shim::launch(launch, held_fds);
+        let (shim, streams) = self.explain(container, "its process", launched).await?;
         for (client, stream) in waiting.into_iter().zip(streams) {
             // If the client has disconnected, its stream is dropped here.
             let _ = client.reply.try_send(Ok(stdio::to_attached(stream)));

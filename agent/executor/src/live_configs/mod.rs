@@ -23,7 +23,6 @@ use skep_base::error::Result;
 use skep_base::threads::{spawn, unblock};
 use skep_control::catalog::reload::{Reload, RenderStatus, SignalGate};
 use skep_control::model::TaskId;
-use skep_control::worker::Observation;
 use smol::Timer;
 use smol::channel::Receiver;
 use smol::future::FutureExt as _;
@@ -34,8 +33,6 @@ use std::time::{Duration, Instant};
 const SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Delay before a failed write is repeated.
 const WRITE_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// How long a new task waits for its catalogue before its status says so.
-const SILENT_WAIT: Duration = Duration::from_secs(2);
 
 /// Starts the followers. Cheap to clone.
 #[derive(Clone)]
@@ -73,18 +70,12 @@ impl LiveConfigs {
         let task = manifest.task.task.clone();
         let updates = self.cluster.follow_catalog(&task).await;
         let received = async { updates.recv().await.map_err(|_| agent_stopping()) };
-        let cancelled = async {
-            Timer::after(SILENT_WAIT).await;
-            let message = "waiting for a manager to send the service catalogue".to_owned();
-            let task = task.clone();
-            let waiting = Observation::Preparing {
-                task: task.clone(),
-                message,
-            };
-            self.observer.observe(waiting).await;
-            Err(self.steps.wait_until_cancelled(&task).await)
-        };
-        let first = received.or(cancelled).await?;
+        let cancelled = async { Err(self.steps.wait_until_cancelled(&task).await) };
+        let what = "the service catalogue from a manager";
+        let first = self
+            .observer
+            .explain(Some(&task), what, received.or(cancelled));
+        let first = first.await?;
         let paths = self.secrets.live_paths(container.id.as_str());
         let _guard = self.render_lock.lock().await;
         let files = unblock(move || LiveFiles::create(paths, manifest, &first.catalog)).await?;

@@ -4,6 +4,7 @@
 
 use super::store;
 use crate::daemon::backend::Node;
+use crate::daemon::stored_files::{self, LISTING};
 use serde::{Deserialize, Serialize};
 use skep_base::clock::with_timeout;
 use skep_base::error::{Error, Result};
@@ -38,8 +39,18 @@ pub(super) struct ListingCache {
 
 impl ListingCache {
     pub(super) async fn load(node: &Node) -> Self {
+        let held = match store::read(node, FILE).await {
+            Some(held) => {
+                store_on_disk(node, &held).await;
+                Some(held)
+            }
+            None => {
+                let bytes = stored_files::read(node, LISTING).await;
+                bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok())
+            }
+        };
         Self {
-            held: store::read(node, FILE).await.unwrap_or_default(),
+            held: held.unwrap_or_default(),
             fetch: None,
             fetches: 0,
             delay: Duration::ZERO,
@@ -97,7 +108,15 @@ async fn fetch(node: Node, delay: Duration) -> Result<Stamped> {
     Timer::after(delay).await;
     let fetched = ask_managers(&node).await?;
     store::write(&node, FILE, fetched.clone()).await;
+    store_on_disk(&node, &fetched).await;
     Ok(fetched)
+}
+
+/// Keeps the listing for a boot without a manager.
+async fn store_on_disk(node: &Node, listing: &Stamped) {
+    if let Ok(bytes) = serde_json::to_vec(listing) {
+        stored_files::write(node, LISTING, bytes).await;
+    }
 }
 
 /// Returns the first listing that is as new as the leader's stamp, beginning with this node's own.

@@ -57,6 +57,13 @@ impl Swarm {
         lock(&self.0.identity).key_loss().map(str::to_owned)
     }
 
+    /// Returns whether this node's keys are encrypted on its disk.
+    pub(crate) fn has_autolock(&self) -> bool {
+        let identity = lock(&self.0.identity);
+        let setting = identity.autolock();
+        setting.map_or(identity.key_loss().is_none(), |it| it.key.is_some())
+    }
+
     /// Queues the key changes that the engine requests. Never blocks.
     pub(crate) fn queue_key_changes(&self, desired: Option<Lock>, rekeyed: Option<LogKey>) {
         if desired.is_none() && rekeyed.is_none() {

@@ -8,6 +8,7 @@
 //! Invariant: an attempt's state only advances, and only the latest attempt is alive.
 
 mod stop;
+mod wait;
 
 use super::start_timeout::{START_TIMEOUT_ERROR, StartTimer};
 use super::{NodeRecord, Observation, Step, TaskRun, restart};
@@ -304,7 +305,9 @@ impl Run {
             return;
         };
         let before = last.status.clone();
-        last.status.err = status.error;
+        if !(status.error.is_empty() && wait::is_shown(&last.status)) {
+            last.status.err = status.error;
+        }
         if last.status.state == TaskState::Running {
             message.clone_into(&mut last.status.message);
         }
@@ -362,13 +365,7 @@ impl Run {
                 self.set_container(container, 0);
                 self.advance_state(at, TaskState::Ready, "prepared");
             }
-            Observation::Preparing { message, .. } => {
-                let last = self.observed.attempts.last_mut();
-                if let Some(last) = last.filter(|it| it.status.state == TaskState::Preparing) {
-                    last.status.message = message;
-                    self.is_changed = true;
-                }
-            }
+            Observation::Preparing { message, .. } => self.set_wait_reason(message),
             Observation::Rejected { message, .. } => {
                 self.end_attempt(at, TaskState::Rejected, "preparing", message);
             }
@@ -587,6 +584,7 @@ impl Run {
             return;
         };
         if last.status.state.may_become(state, StateOwner::Node) {
+            wait::end(&mut last.status);
             last.status.state = state;
             last.status.timestamp = at.wall;
             last.status.message = message.to_owned();

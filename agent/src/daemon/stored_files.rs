@@ -1,0 +1,155 @@
+//! Stores the secrets and configs that the engine names in `DATA/files`, for a boot without a
+//! manager. The service catalogue's listing is stored beside them.
+//!
+//! Invariants: a file is wiped when no task of this node needs it. Nothing is stored on a node whose
+//! keys autolock protects. Nothing is written that is already there.
+
+use super::backend::Node;
+use super::secrets::SecretTransfer;
+use skep_base::clock::with_timeout;
+use skep_base::damage;
+use skep_base::disk::{self, Durability};
+use skep_base::error::{Error, Result};
+use skep_base::threads::unblock;
+use skep_control::model::FileId;
+use skep_executor::FetchedFile;
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// The name of the catalogue's listing. It is never the ID of a secret or config.
+pub(super) const LISTING: &str = "listing";
+/// Delay before a file that could not be stored is tried again. It doubles up to the maximum.
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
+
+/// Held from asking what to store until the directory has been changed.
+static CHANGING: smol::lock::Mutex<()> = smol::lock::Mutex::new(());
+
+fn dir(node: &Node) -> PathBuf {
+    Path::new(&node.0.facts.data_dir).join("files")
+}
+
+/// Returns the names of the files that the directory may hold.
+async fn allowed(node: &Node) -> BTreeSet<String> {
+    if node.0.swarm.has_autolock() {
+        return BTreeSet::new();
+    }
+    let files = node.0.engine.view(|view| view.stored_files().clone()).await;
+    let listing = (!files.is_empty()).then(|| LISTING.to_owned());
+    files.into_iter().map(|it| it.0).chain(listing).collect()
+}
+
+/// Returns a file that a task of this node uses, from the disk or else from a manager.
+pub(super) async fn fetch(node: &Node, file: &FileId) -> Result<FetchedFile> {
+    let stored = read(node, file.as_str()).await;
+    if let Some(stored) = stored.and_then(|bytes| FetchedFile::decode(&bytes).ok()) {
+        return Ok(stored);
+    }
+    let transfer = SecretTransfer::new(node.0.engine.clone(), node.0.endpoint.clone());
+    let fetched = transfer.fetch_file(file).await?;
+    if !fetched.lacks_driver()
+        && let Ok(bytes) = postcard::to_stdvec(&fetched)
+    {
+        write(node, file.as_str(), bytes).await;
+    }
+    Ok(fetched)
+}
+
+/// Returns a stored file, unless it is damaged.
+pub(super) async fn read(node: &Node, name: &str) -> Option<Vec<u8>> {
+    let path = dir(node).join(name);
+    unblock(move || read_checked(&path)).await
+}
+
+fn read_checked(path: &Path) -> Option<Vec<u8>> {
+    let bytes = match fs::read(path) {
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => return None,
+        read => read.unwrap_or_default(),
+    };
+    let body = disk::checked_body(&bytes).ok();
+    if body.is_none() {
+        damage::report(
+            path,
+            "tasks that need it wait until a manager sends it again",
+        );
+    }
+    body.map(<[u8]>::to_vec)
+}
+
+/// Stores a file if that is allowed. A failure keeps no task from starting now.
+pub(super) async fn write(node: &Node, name: &str, body: Vec<u8>) {
+    let _changing = CHANGING.lock().await;
+    // After a failed trial, the previous binary may not know that it has to remove the file.
+    if super::upgrade::is_on_trial() || !allowed(node).await.contains(name) {
+        return;
+    }
+    let dir = dir(node);
+    let path = dir.join(name);
+    let written = unblock(move || {
+        if read_checked(&path).as_ref() == Some(&body) {
+            return Ok(());
+        }
+        if !dir.exists() {
+            let created = fs::create_dir(&dir).and_then(|()| disk::sync_dir(&dir.join("..")));
+            created.map_err(|e| disk::io_error("mkdir", &dir, &e))?;
+        }
+        disk::write(&path, &disk::with_header(&body), Durability::Synced)?;
+        damage::resolve(&path, "a manager has sent it again");
+        Ok::<_, Error>(())
+    });
+    if let Err(error) = written.await {
+        log::warn!("{error}; after a boot, its tasks wait for a manager");
+    }
+}
+
+/// Wipes the files that are no longer allowed. Returns false if one remains.
+async fn prune(node: &Node) -> bool {
+    let _changing = CHANGING.lock().await;
+    let (dir, allowed) = (dir(node), allowed(node).await);
+    unblock(move || {
+        let mut is_done = true;
+        for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+            if allowed.contains(&*entry.file_name().to_string_lossy()) {
+                continue;
+            }
+            match disk::wipe(&entry.path()) {
+                Ok(()) => damage::forget(&entry.path()),
+                Err(error) => {
+                    log::warn!("{error}");
+                    is_done = false;
+                }
+            }
+        }
+        is_done
+    })
+    .await
+}
+
+/// Keeps exactly the files that the engine names, also for tasks that run already. Never returns.
+pub(super) async fn keep(node: Node) {
+    let (engine, mut delay) = (&node.0.engine, RETRY_DELAY_MIN);
+    loop {
+        let wanted = engine.view(|view| view.stored_files().clone()).await;
+        let mut is_done = prune(&node).await;
+        let mut can_fetch = !node.0.swarm.has_autolock();
+        for file in &wanted {
+            if read(&node, file.as_str()).await.is_none() {
+                is_done = false;
+                // A task that is being prepared fetches its files itself, so leave it the first turn.
+                if can_fetch && delay > RETRY_DELAY_MIN {
+                    can_fetch = fetch(&node, file).await.is_ok();
+                }
+            }
+        }
+        let changed = engine.wait_for(move |view| (*view.stored_files() != wanted).then_some(()));
+        if is_done {
+            changed.await;
+        } else if with_timeout(delay, changed).await.is_none() {
+            delay = RETRY_DELAY_MAX.min(delay * 2);
+            continue;
+        }
+        delay = RETRY_DELAY_MIN;
+    }
+}
