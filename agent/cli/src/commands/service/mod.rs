@@ -11,6 +11,7 @@ mod document;
 mod flags;
 mod list;
 mod logs;
+mod outcome;
 mod pretty;
 mod progress;
 mod screen;

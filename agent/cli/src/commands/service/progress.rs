@@ -1,7 +1,8 @@
 //! Shows a service's progress for `create`, `update`, `scale` and `rollback` until it converges,
-//! which is when every task has been running for the monitor period.
+//! which is when every task has been running for the monitor period, or has exited with 0 and is
+//! not restarted.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -11,11 +12,10 @@ use skep_types::node::Node;
 use skep_types::service::{Service, UpdateStatus};
 use skep_types::task::Task;
 
+use super::outcome::{self, Tasks, has_failed, is_updating, share_slot};
 use super::screen::Screen;
 use super::target::path;
 use crate::args::command::Invocation;
-use crate::client::Query;
-use crate::client::filters::Filters;
 use crate::output::exit::{CliResult, Exit};
 use crate::output::format::short_id;
 use crate::term::signals::Signals;
@@ -24,6 +24,10 @@ use crate::term::signals::Signals;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Default monitor period, used if the service sets none.
 const DEFAULT_MONITOR: Duration = Duration::from_secs(5);
+/// Polls without any task, after which the leader has evidently found no node for one.
+const EMPTY_POLLS_MAX: u64 = 10;
+/// The name of the line that says what holds the service up.
+const REASON_LINE: &str = "waiting";
 /// Services with more tasks than this get no per-task lines.
 const BARS_MAX: u64 = 20;
 /// Number of steps in a task's progress bar, up to `running` (or `complete` for jobs).
@@ -77,7 +81,15 @@ struct Progress {
     screen: Screen,
     goal: Goal,
     started: bool,
+    /// The run of a global job in which the wait began.
+    iteration: u64,
     done: bool,
+    /// The IDs of the tasks that have exited with 0 and are not restarted.
+    finished: BTreeSet<String>,
+    /// A task's line has shown an error in this poll.
+    has_shown_error: bool,
+    /// Polls in a row that found no task.
+    empty_polls: u64,
 }
 
 /// Handles Ctrl-C while waiting. The first press stops waiting and lets the operation continue in
@@ -109,10 +121,42 @@ impl Interrupt {
     }
 }
 
-/// Whether to keep waiting, based on the update status.
-enum WaitAction {
-    Continue,
-    Finished,
+/// What the waiting command has asked for.
+pub(crate) enum Request {
+    /// A spec. The service had this update status before, which an unchanged spec leaves in place.
+    Spec(Option<UpdateStatus>),
+    Rollback,
+}
+
+/// What a service's update status means for a [`Request`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Verdict {
+    /// The tasks decide.
+    Open,
+    Completed,
+    /// The leader is rolling the requested spec back.
+    Failing,
+    Failed(&'static str),
+}
+
+impl Request {
+    fn judge(&self, status: &UpdateStatus) -> Verdict {
+        let is_own = match self {
+            Self::Spec(None) => true,
+            Self::Spec(Some(before)) => {
+                before.started_at != status.started_at || before.state == "updating"
+            }
+            Self::Rollback => false,
+        };
+        match status.state.as_str() {
+            "paused" => Verdict::Failed("update paused"),
+            "rollback_paused" => Verdict::Failed("rollback paused"),
+            "completed" if is_own => Verdict::Completed,
+            "rollback_started" if is_own => Verdict::Failing,
+            "rollback_completed" if is_own => Verdict::Failed("update rolled back"),
+            _ => Verdict::Open,
+        }
+    }
 }
 
 /// State kept between polls.
@@ -124,37 +168,44 @@ struct WaitState {
     rollback: bool,
     /// The rollback message to print at the end.
     message: Option<String>,
+    /// Why the leader is rolling back. Its last status no longer says so.
+    failure: Option<Exit>,
 }
 
 impl WaitState {
-    fn apply_status(
-        &mut self,
-        status: &UpdateStatus,
-        screen: &mut Screen,
-    ) -> CliResult<WaitAction> {
+    /// Notes and shows a rollback.
+    fn apply_status(&mut self, status: &UpdateStatus, screen: &mut Screen) -> CliResult {
         let text = status.message.as_str();
         match status.state.as_str() {
             "updating" => self.rollback = false,
-            "completed" if !self.converged => return Ok(WaitAction::Finished),
-            "paused" => return Err(Exit::failure(format!("service update paused: {text}"))),
             "rollback_started" => {
-                if !self.rollback && !text.is_empty() {
+                if !text.is_empty() {
                     screen.show("rollback", text)?;
                 }
                 self.rollback = true;
             }
-            "rollback_paused" => {
-                return Err(Exit::failure(format!("service rollback paused: {text}")));
-            }
-            "rollback_completed" => {
-                if !self.converged {
-                    self.message = Some(text.to_owned());
-                }
-                self.rollback = true;
+            "rollback_completed" if self.rollback && !self.converged => {
+                self.message = Some(text.to_owned());
             }
             _ => {}
         }
-        Ok(WaitAction::Continue)
+        Ok(())
+    }
+
+    /// Fails once the update has.
+    fn apply_verdict(&mut self, inv: &Invocation, verdict: Verdict, message: &str) -> CliResult {
+        let failure = |what| outcome::update_failure(inv, what, message);
+        match verdict {
+            Verdict::Failing => {
+                self.failure.get_or_insert_with(|| failure("update failed"));
+                Ok(())
+            }
+            Verdict::Failed(what) => {
+                let failures = self.failure.take().into_iter().chain([failure(what)]);
+                Exit::from_failures(failures.map(|it| it.message).collect())
+            }
+            Verdict::Open | Verdict::Completed => Ok(()),
+        }
     }
 
     /// Shows the remaining monitor time, or reports that a task failed during it.
@@ -172,10 +223,29 @@ impl WaitState {
     }
 }
 
-/// Waits until a service has converged, showing its progress.
+/// Like [`wait_for`], for a caller that has not noted the update status before its request.
 pub(crate) fn wait(inv: &Invocation, name: &str, quiet: bool, interrupt: &Interrupt) -> CliResult {
+    let service: Service = inv.client.get_as(&path(name, ""))?;
+    let before = service
+        .update_status
+        .clone()
+        .filter(|_| !is_updating(&service));
+    wait_for(inv, name, &Request::Spec(before), quiet, interrupt)
+}
+
+/// Waits until a service has converged, showing its progress. Fails when it no longer can.
+pub(crate) fn wait_for(
+    inv: &Invocation,
+    name: &str,
+    request: &Request,
+    quiet: bool,
+    interrupt: &Interrupt,
+) -> CliResult {
     let mut progress: Option<Progress> = None;
-    let mut watch = WaitState::default();
+    let mut watch = WaitState {
+        rollback: matches!(request, Request::Rollback),
+        ..WaitState::default()
+    };
     loop {
         let service: Service = inv.client.get_as(&path(name, ""))?;
         let update_config = service.spec.update_config.as_ref();
@@ -190,12 +260,14 @@ pub(crate) fn wait(inv: &Invocation, name: &str, quiet: bool, interrupt: &Interr
         if is_idle(&service) {
             return progress.screen.show("", "It runs on its schedule.");
         }
-        if let Some(status) = &service.update_status
-            && let WaitAction::Finished = watch.apply_status(status, &mut progress.screen)?
-        {
-            return Ok(());
-        }
-        if watch.converged && watch.converged_at.is_some_and(|at| at.elapsed() >= monitor) {
+        let status = service.update_status.clone().unwrap_or_default();
+        let (verdict, was_converged) = (request.judge(&status), watch.converged);
+        watch.apply_status(&status, &mut progress.screen)?;
+        watch.apply_verdict(inv, verdict, &status.message)?;
+        // A global service shows no tasks for the nodes that its update has yet to reach.
+        let is_open = verdict == Verdict::Failing
+            || service.spec.mode.global.is_some() && is_updating(&service);
+        if !is_open && watch.converged_at.is_some_and(|at| at.elapsed() >= monitor) {
             progress
                 .screen
                 .show("verify", &format!("Service {name} converged"))?;
@@ -205,6 +277,9 @@ pub(crate) fn wait(inv: &Invocation, name: &str, quiet: bool, interrupt: &Interr
             };
         }
         watch.converged = progress.poll(inv, &service, watch.rollback)?;
+        if verdict == Verdict::Completed && !was_converged {
+            return Ok(());
+        }
         if watch.converged && service.job_status.is_some() {
             return progress.screen.show("", "job complete");
         }
@@ -254,30 +329,97 @@ impl Progress {
             screen: Screen::new(quiet),
             goal,
             started: false,
+            iteration: 0,
             done: false,
+            finished: BTreeSet::new(),
+            has_shown_error: false,
+            empty_polls: 0,
         })
     }
 
-    /// Polls the tasks once and returns whether the goal is reached.
+    /// Polls the tasks once and returns whether the goal is reached. Fails if it never will be.
     fn poll(&mut self, inv: &Invocation, service: &Service, rollback: bool) -> CliResult<bool> {
-        let mut filters = Filters::default();
-        filters.add("service", service.id.as_str());
-        filters.add("_up-to-date", "true");
-        let url = Query::new().filters(&filters).append_to("/tasks");
-        let mut tasks: Vec<Task> = inv.client.get_as(&url)?;
-        tasks.retain(|task| step(&task.desired_state) != 0 && step(&task.status.state) != 0);
+        let mut tasks = Tasks::read(inv, service)?;
+        tasks
+            .all
+            .retain(|task| step(&task.desired_state) != 0 && step(&task.status.state) != 0);
+        let finished = tasks.last.iter().filter(|it| it.status.state == "complete");
+        self.finished = finished.map(|it| it.id.clone()).collect();
+        if self.show_tasks(inv, service, &tasks.all, rollback)? {
+            if self.screen.has_line(REASON_LINE) {
+                self.screen.show(REASON_LINE, "done")?;
+            }
+            return Ok(true);
+        }
+        if let Some(failure) = tasks
+            .failure(service)
+            .filter(|_| self.is_over(service, &tasks))
+        {
+            // An update may have begun since the service was read.
+            let again: Service = inv.client.get_as(&path(&service.id, ""))?;
+            if again.version == service.version {
+                return Err(Exit::failure(failure));
+            }
+        }
+        if tasks.are_pending() {
+            outcome::check_dependencies(inv, service)?;
+        }
+        self.show_reason(&tasks.all)?;
+        Ok(false)
+    }
+
+    /// Returns true if a task that has failed for good ends the wait now. A job's other tasks may
+    /// finish first.
+    fn is_over(&self, service: &Service, tasks: &Tasks) -> bool {
+        let all = tasks.all.iter();
+        let ended = all.filter(|it| it.status.state == "complete" || tasks.is_last(it));
+        match &self.goal {
+            Goal::Job { total, .. } => ended.count() as u64 >= *total,
+            Goal::GlobalJob { nodes } => ended.count() >= nodes.len(),
+            Goal::Replicated { .. } | Goal::Global => !is_updating(service),
+        }
+    }
+
+    /// Shows why a slot has no running task, unless a task's own line does.
+    fn show_reason(&mut self, tasks: &[Task]) -> CliResult {
+        self.empty_polls = if tasks.is_empty() {
+            self.empty_polls + 1
+        } else {
+            0
+        };
+        let reason = match self.empty_polls > EMPTY_POLLS_MAX {
+            true => Some("no node that is up and active has been given a task".to_owned()),
+            false => wait_reason(tasks).filter(|_| !self.has_shown_error),
+        };
+        match reason {
+            Some(reason) => self
+                .screen
+                .show(REASON_LINE, &self.screen.truncate(REASON_LINE, &reason)),
+            None => Ok(()),
+        }
+    }
+
+    /// Shows the tasks, and returns whether the goal is reached.
+    fn show_tasks(
+        &mut self,
+        inv: &Invocation,
+        service: &Service,
+        tasks: &[Task],
+        rollback: bool,
+    ) -> CliResult<bool> {
+        self.has_shown_error = false;
         let nodes: Vec<Node> = inv.client.get_as("/nodes")?;
         let up_nodes = nodes.iter().filter(|node| node.status.state != "down");
         let up_nodes: Vec<&str> = up_nodes.map(|node| node.id.as_str()).collect();
         let iteration = service.job_status.unwrap_or_default().job_iteration.index;
         match &mut self.goal {
-            Goal::Replicated { .. } => self.update_replicated(service, &tasks, &up_nodes, rollback),
-            Goal::Global => self.update_global(&tasks, &up_nodes, rollback),
+            Goal::Replicated { .. } => self.update_replicated(service, tasks, &up_nodes, rollback),
+            Goal::Global => self.update_global(tasks, &up_nodes, rollback),
             Goal::Job { total, concurrent } => {
                 let (total, concurrent) = (*total, *concurrent);
-                self.update_job(&tasks, iteration, total, concurrent)
+                self.update_job(tasks, iteration, total, concurrent)
             }
-            Goal::GlobalJob { .. } => self.update_global_job(&tasks, iteration, &up_nodes),
+            Goal::GlobalJob { .. } => self.update_global_job(tasks, iteration, &up_nodes),
         }
     }
 
@@ -325,7 +467,7 @@ impl Progress {
                 }
                 _ => *slot,
             };
-            running += u64::from(is_running(task));
+            running += u64::from(is_running(task) || self.finished.contains(&task.id));
             if desired <= BARS_MAX && row <= desired {
                 self.show_task(&format!("{row}/{desired}"), task, STEPS)?;
             }
@@ -354,24 +496,23 @@ impl Progress {
         up_nodes: &[&str],
         rollback: bool,
     ) -> CliResult<bool> {
-        let current = current_tasks(tasks, |t| t.node_id.clone(), |_| true);
+        let mut current = current_tasks(tasks, |t| t.node_id.clone(), |_| true);
+        current
+            .retain(|node, task| up_nodes.contains(&node.as_str()) && !is_withdrawn(tasks, task));
         let desired = u64::try_from(current.len()).unwrap_or(0);
+        if desired == 0 {
+            self.screen
+                .show("overall progress", "waiting for new tasks")?;
+            return Ok(false);
+        }
         if !self.started {
-            if desired == 0 {
-                self.screen
-                    .show("overall progress", "waiting for new tasks")?;
-                return Ok(false);
-            }
             self.show_overall(0, desired, rollback)?;
             self.started = true;
         }
         self.note_failures(current.values());
         let mut running = 0;
-        for (node, task) in current
-            .iter()
-            .filter(|(node, _)| up_nodes.contains(&node.as_str()))
-        {
-            running += u64::from(is_running(task));
+        for (node, task) in &current {
+            running += u64::from(is_running(task) || self.finished.contains(&task.id));
             if desired <= BARS_MAX {
                 self.show_task(&short_id(node), task, STEPS)?;
             }
@@ -386,11 +527,12 @@ impl Progress {
         }
         let (state, error) = (task.status.state.as_str(), task.status.err.as_str());
         if !error.is_empty() {
-            // The cause comes last, after Docker's chain of "failed to".
-            let cause = error.rsplit(START_FAILURE).next().unwrap_or(error);
-            let cause = cause.trim_end_matches(": unknown").replace('\n', " ");
-            let line = self.screen.truncate(id, &cause);
+            self.has_shown_error = true;
+            let line = self.screen.truncate(id, &cause(error));
             return self.screen.show(id, &line);
+        }
+        if steps == STEPS && self.finished.contains(&task.id) {
+            return self.screen.show(id, "exited with 0, and is not restarted");
         }
         let terminated = is_terminal(&task.desired_state) || is_terminal(state);
         if terminated && steps == STEPS {
@@ -465,12 +607,28 @@ impl Progress {
             if let Goal::GlobalJob { nodes } = &mut self.goal {
                 *nodes = current.keys().cloned().collect();
             }
+            self.iteration = iteration;
             self.started = true;
         }
         let nodes = match &self.goal {
             Goal::GlobalJob { nodes } => nodes.clone(),
             _ => Vec::new(),
         };
+        let is_lost = |node: &&String| {
+            current
+                .get(*node)
+                .is_none_or(|task| is_withdrawn(tasks, task))
+        };
+        if let Some(node) = nodes.iter().find(is_lost)
+            && (iteration == self.iteration || !current.is_empty())
+            && current
+                .values()
+                .all(|task| is_terminal(&task.status.state) || is_withdrawn(tasks, task))
+        {
+            return Err(Exit::failure(format!(
+                "the job did not complete on node {node}, which is down, drained or removed"
+            )));
+        }
         let total = u64::try_from(nodes.len()).unwrap_or(0);
         let mut complete = 0;
         for (node, task) in current.iter().filter(|(node, _)| nodes.contains(node)) {
@@ -482,6 +640,47 @@ impl Progress {
         self.show_job_progress(complete, total)?;
         Ok(complete == total)
     }
+}
+
+/// Returns the cause in a task's error. It comes last, after Docker's chain of "failed to".
+fn cause(error: &str) -> String {
+    let cause = error.rsplit(START_FAILURE).next().unwrap_or(error);
+    cause.trim_end_matches(": unknown").replace('\n', " ")
+}
+
+/// Returns why some slot has no running task: what its task waits for, or why the last one failed.
+fn wait_reason(tasks: &[Task]) -> Option<String> {
+    let is_waiting = |it: &&Task| {
+        step(&it.status.state) < step("running") && step(&it.desired_state) <= step("complete")
+    };
+    let mut waiting = tasks.iter().filter(is_waiting);
+    if let Some(task) = waiting.find(|it| !it.status.err.is_empty()) {
+        return Some(cause(&task.status.err));
+    }
+    let is_up = |it: &Task| is_running(it) || it.desired_state == "complete" && !is_waiting(&it);
+    let mut failed = tasks.iter().filter(|it| has_failed(it));
+    let task = failed.find(|task| !tasks.iter().any(|it| share_slot(it, task) && is_up(it)))?;
+    Some(format!(
+        "the last attempt failed: {}",
+        cause(&task.status.err)
+    ))
+}
+
+/// Returns true if the leader no longer wants a task on a node: it has stopped the latest one.
+fn is_withdrawn(tasks: &[Task], current: &Task) -> bool {
+    let is_stopped = |it: &Task| {
+        step(&it.desired_state) > step("complete")
+            && !has_failed(it)
+            && it.status.state != "complete"
+    };
+    let on_node = tasks
+        .iter()
+        .rev()
+        .filter(|it| it.node_id == current.node_id);
+    is_stopped(current)
+        && on_node
+            .max_by_key(|it| it.created_at)
+            .is_some_and(is_stopped)
 }
 
 fn is_running(task: &Task) -> bool {
@@ -562,6 +761,31 @@ mod tests {
         assert!(is_idle(&job(scheduled.clone(), never)));
         assert!(!is_idle(&job(scheduled, "2026-03-01T03:00:00Z")));
         assert!(!is_idle(&job(json!({}), never)));
+    }
+
+    #[test]
+    fn only_a_pause_outlasts_the_command_that_led_to_it() {
+        let status = |state: &str, at| UpdateStatus {
+            state: state.into(),
+            started_at: Some(skep_control::model::WallTime(at)),
+            ..UpdateStatus::default()
+        };
+        let undone = Verdict::Failed("update rolled back");
+        for (before, now, at, expected) in [
+            ("paused", "paused", 1, Verdict::Failed("update paused")),
+            ("completed", "completed", 1, Verdict::Open),
+            ("completed", "completed", 2, Verdict::Completed),
+            ("updating", "completed", 1, Verdict::Completed),
+            ("updating", "rollback_started", 2, Verdict::Failing),
+            ("rollback_started", "rollback_completed", 1, Verdict::Open),
+            ("rollback_completed", "rollback_completed", 1, Verdict::Open),
+            ("rollback_completed", "rollback_completed", 2, undone),
+        ] {
+            let request = Request::Spec(Some(status(before, 1)));
+            assert_eq!(request.judge(&status(now, at)), expected, "{before} {now}");
+        }
+        let done = status("rollback_completed", 2);
+        assert_eq!(Request::Rollback.judge(&done), Verdict::Open);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Progress lines, updated in place on a terminal and appended otherwise.
+//! Progress lines, updated in place on a terminal and otherwise appended when they change.
 
 use crate::output::exit::{self, CliResult};
 use crate::term;
@@ -37,17 +37,14 @@ impl Screen {
         }
     }
 
+    pub(super) fn has_line(&self, id: &str) -> bool {
+        self.lines.iter().any(|(line_id, _)| line_id == id)
+    }
+
     /// Shows or updates the line for `id`.
     pub(super) fn show(&mut self, id: &str, text: &str) -> CliResult {
         if self.quiet {
             return Ok(());
-        }
-        if !self.terminal {
-            return exit::print(&if id.is_empty() {
-                format!("{text}\n")
-            } else {
-                format!("{id}: {text}\n")
-            });
         }
         if id.is_empty() {
             self.lines.clear();
@@ -61,10 +58,15 @@ impl Screen {
             }
             None => {
                 self.lines.push((id.to_owned(), text.to_owned()));
-                exit::print("\n")?;
+                if self.terminal {
+                    exit::print("\n")?;
+                }
                 self.lines.len() - 1
             }
         };
+        if !self.terminal {
+            return exit::print(&format!("{id}: {text}\n"));
+        }
         let up = self.lines.len() - at;
         exit::print(&format!("\x1b[{up}A\x1b[2K\r{id}: {text}\r\x1b[{up}B"))
     }

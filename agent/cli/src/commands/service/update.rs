@@ -76,7 +76,11 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
     if flags.bool("detach") {
         Ok(())
     } else {
-        progress::wait(inv, name, flags.bool("quiet"), &interrupt)
+        let request = match rollback {
+            true => progress::Request::Rollback,
+            false => progress::Request::Spec(update.read.update_status),
+        };
+        progress::wait_for(inv, name, &request, flags.bool("quiet"), &interrupt)
     }
 }
 
@@ -88,7 +92,13 @@ pub(super) fn rollback(inv: &Invocation) -> CliResult {
     if inv.flags.bool("detach") {
         Ok(())
     } else {
-        progress::wait(inv, name, inv.flags.bool("quiet"), &interrupt)
+        progress::wait_for(
+            inv,
+            name,
+            &progress::Request::Rollback,
+            inv.flags.bool("quiet"),
+            &interrupt,
+        )
     }
 }
 

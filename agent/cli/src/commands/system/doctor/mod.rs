@@ -221,7 +221,10 @@ fn check_nodes(findings: &mut Findings, nodes: &[Node]) {
     let mut managers = 0;
     for node in nodes {
         managers += usize::from(node.spec.role == "manager");
-        check_node(findings, node);
+        match old_entry(node, nodes) {
+            Some(text) => findings.add(Severity::Problem, "node", &text),
+            None => check_node(findings, node),
+        }
     }
     let text = format!("nodes: {}, managers: {managers}", nodes.len());
     findings.add(Severity::Pass, "swarm", &text);
@@ -233,6 +236,23 @@ fn check_nodes(findings: &mut Findings, nodes: &[Node]) {
         );
         findings.add(Severity::Warning, "swarm", &text);
     }
+}
+
+/// Describes a node that is down while another of its name is up, as after a board got a new card.
+fn old_entry(node: &Node, nodes: &[Node]) -> Option<String> {
+    let (name, id) = (&node.description.hostname, &node.id);
+    let is_successor = |it: &Node| it.description.hostname == *name && it.status.state == "ready";
+    if node.status.state != "down" || !nodes.iter().any(is_successor) {
+        return None;
+    }
+    let demote = match node.spec.role.as_str() {
+        "manager" => format!("`node demote {id}` and "),
+        _ => String::new(),
+    };
+    Some(format!(
+        "{name} at {} is down, and another node of that name is ready: if the board has a new card, remove its old entry with {demote}`node rm {id}`",
+        node.status.addr
+    ))
 }
 
 fn check_node(findings: &mut Findings, node: &Node) {
