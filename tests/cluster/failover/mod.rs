@@ -1,6 +1,7 @@
 //! Tests of crashes, power cuts, failed disks and lost links.
 
 mod chaos;
+mod damage;
 mod disks;
 mod live_restore;
 mod node_loss;

@@ -8,3 +8,4 @@ mod external_ca;
 mod image_authorization;
 mod isolation;
 mod secrets;
+mod stored_files;

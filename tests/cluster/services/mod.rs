@@ -7,3 +7,4 @@ mod jobs;
 mod missing_controllers;
 mod placement;
 mod under_load;
+pub(crate) mod waits;
