@@ -33,6 +33,24 @@ impl Stack {
             port.extensions
                 .add(&entry("host_ip", Value::text(&port.host_ip.0)));
         }
+        for service in stack
+            .services
+            .values_mut()
+            .filter(|it| !it.ulimits.is_empty())
+        {
+            // The field itself is printed without its zeros, and then cannot be read.
+            let limits = std::mem::take(&mut service.ulimits)
+                .into_iter()
+                .map(|(name, it)| {
+                    (
+                        name,
+                        Value::map([("soft", it.soft.print()), ("hard", it.hard.print())]),
+                    )
+                });
+            service
+                .extensions
+                .add(&entry("ulimits", Value::map(limits)));
+        }
         stack.extensions.reset(&[SETTINGS_KEY.to_owned()]);
         if *settings != BundleSettings::default() {
             let name = settings.stack.iter().map(|it| ("stack", Value::text(it)));

@@ -223,17 +223,3 @@ fn fill([founder, member]: &[PathBuf; 2], fleet: &Fleet, keys: &FleetKeys) -> Re
     }
     put(founder, provision::FOUNDER_FILE, &keys.founder_pem)
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_stack_is_named_by_its_file_up_to_the_first_dot() {
-        assert_eq!(stack_name("../out.d/shop.v2.skep"), Ok("shop"));
-        assert_eq!(stack_name("my_shop-2"), Ok("my_shop-2"));
-        for bad in [".skep", "a b.skep", "-a.skep", "a:b.skep", "dir/"] {
-            assert!(stack_name(bad).is_err(), "{bad}");
-        }
-    }
-}

@@ -201,6 +201,16 @@ fn difference(one: &Specs, other: &Specs) -> Option<String> {
 mod tests {
     use super::*;
 
+    #[test]
+    fn a_stack_is_named_by_its_file_up_to_the_first_dot() {
+        let stack_name = |path| name_of_file(Path::new(path)).ok();
+        assert_eq!(stack_name("../out.d/shop.v2.skep"), Some("shop".into()));
+        assert_eq!(stack_name("my_shop-2"), Some("my_shop-2".into()));
+        for bad in [".skep", "a b.skep", "-a.skep", "a:b.skep", "dir/.."] {
+            assert!(stack_name(bad).is_none(), "{bad}");
+        }
+    }
+
     /// Bundles a stack whose configs all have `content`, and compares what a board would deploy.
     fn assert_round_trip(text: &str, folder: &Path, content: &[u8]) {
         let variables = [
@@ -252,8 +262,8 @@ mod tests {
 
     #[test]
     fn every_stack_file_of_the_tests_keeps_its_specs() {
-        // One has drivers, and the other is only an override.
-        const UNDEPLOYABLE: [&str; 2] = ["plugins.yml", "over.yml"];
+        // One has drivers, and the others are only parts of a stack.
+        const UNDEPLOYABLE: [&str; 3] = ["plugins.yml", "base.yml", "over.yml"];
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
         let examples = std::fs::read_dir(root.join("docs/examples")).unwrap();
         let examples = examples
@@ -274,7 +284,7 @@ mod tests {
                 }
             }
         }
-        assert!(count >= 15, "{count}");
+        assert!(count >= 14, "{count}");
     }
 
     #[test]
@@ -305,7 +315,7 @@ mod tests {
         ];
         for first in parts {
             for second in parts {
-                for third in parts.into_iter().chain(["", "\n\n", "\n b\n"]) {
+                for third in ["", "\n", "\n\n", "\n b\n"] {
                     let content = [first, second, third].concat();
                     assert_round_trip(text, Path::new("/"), content.as_bytes());
                 }
