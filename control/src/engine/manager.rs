@@ -371,9 +371,9 @@ impl Engine {
         }
         manager.plan_due = plan.wake_at.into_iter().chain(ledgers_due).min();
         manager.prefers_requests = plan.changes.len() >= LARGE_PLAN;
-        match plan.changes.is_empty() {
-            true => self.supervise_stacks(at, effects),
-            false => self.propose(at, plan.changes, None, effects),
+        self.supervise_stacks(at, &mut plan.changes);
+        if !plan.changes.is_empty() {
+            self.propose(at, plan.changes, None, effects);
         }
     }
 

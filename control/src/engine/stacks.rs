@@ -1,12 +1,14 @@
-//! Runs the leader's supervisor of stacks between two plans.
+//! Runs the leader's supervisor of stacks after each plan.
 
 use super::*;
 use crate::request::Context;
 use crate::stack::Evidence;
+use crate::state::Change;
 
 impl Engine {
-    /// Proposes the outcome of a stack's rollout, if one is due. No proposal may be in flight.
-    pub(super) fn supervise_stacks(&mut self, at: Moment, effects: &mut AnyEffects) {
+    /// Shows the supervisor a plan's `changes`. If there are none, adds the outcome of a stack's
+    /// rollout that is due.
+    pub(super) fn supervise_stacks(&mut self, at: Moment, changes: &mut Vec<Change>) {
         let (Some(node), Some(manager)) = (&self.node, &mut self.manager) else {
             return;
         };
@@ -33,12 +35,13 @@ impl Engine {
             liveness: &self.liveness,
             now: at.now,
         };
-        let (changes, due) = leader.stacks.check(&mut context, evidence);
+        if !changes.is_empty() {
+            return leader.stacks.note(evidence, changes);
+        }
+        let (outcome, due) = leader.stacks.check(&mut context, evidence);
+        changes.extend(outcome);
         if let Some(due) = due {
             manager.schedule_plan(due);
-        }
-        if !changes.is_empty() {
-            self.propose(at, changes, None, effects);
         }
     }
 }

@@ -58,7 +58,8 @@ impl<'a> History<'a> {
             return;
         }
         let (rollout, content) = (&self.record.rollout, self.current_content());
-        let survey = content.and_then(|content| evidence.survey(rollout, content).ok());
+        let survey =
+            content.and_then(|content| evidence.survey(rollout, content, &BTreeMap::new()).ok());
         match survey.map(|survey| survey.worst) {
             Some(worst) if worst.phase >= ServicePhase::Restarting => {
                 self.set_status(RevisionStatus::Failed, &worst.reason);

@@ -28,6 +28,9 @@ pub(crate) struct Evidence<'a> {
     pub(crate) now: Millis,
 }
 
+/// Why services have rolled back by themselves.
+pub(super) type Rollbacks = BTreeMap<ServiceId, ServiceProgress>;
+
 pub(super) struct Assessment {
     pub(super) progress: ServiceProgress,
     /// The slots whose task has started at least once.
@@ -74,6 +77,7 @@ impl Evidence<'_> {
         self,
         rollout: &StackRollout,
         content: &StackContent,
+        rollbacks: &Rollbacks,
     ) -> Result<Survey, String> {
         let mut survey = Survey::default();
         for name in &rollout.services {
@@ -87,7 +91,9 @@ impl Evidence<'_> {
             });
             let task = content::recorded_spec(self.state, service).task_template;
             if update.is_some() {
-                assessment.progress = self.update_failure(service, "rolled back");
+                let noted = rollbacks.get(&service.id).cloned();
+                assessment.progress =
+                    noted.unwrap_or_else(|| self.update_failure(service, "rolled back"));
             } else if !is_same_task(&task, &spec.task_template) {
                 return Err(format!("service {name} was changed"));
             }
@@ -250,7 +256,7 @@ impl Evidence<'_> {
     }
 
     /// Describes an update that has stopped, with the error of the newest task that failed.
-    fn update_failure(self, service: &Service, how: &str) -> ServiceProgress {
+    pub(super) fn update_failure(self, service: &Service, how: &str) -> ServiceProgress {
         let failures = self.state.assignments_of(&service.id).filter_map(|task| {
             let attempt = self.attempts(task).iter().rfind(|it| has_exited(it))?;
             Some((task.born, attempt))

@@ -1,11 +1,11 @@
 //! The leader's watch over stacks: decides the outcome of each rollout, rolls a failed one back,
 //! and drops the history of a stack that was removed.
 //!
-//! Invariant: only timers are kept here. A new leader starts them again, and finds all else in the
-//! history.
+//! Invariant: only timers and error texts are kept here. A new leader starts the timers again, and
+//! finds all else that it needs in the history.
 
 use super::history::History;
-use super::progress::Survey;
+use super::progress::{Rollbacks, Survey};
 use super::*;
 
 /// The least time between two checks, in ms.
@@ -30,6 +30,7 @@ pub(crate) struct Supervisor {
     checked_version: u64,
     /// The stacks whose current revision is deploying or has failed.
     watches: BTreeMap<String, Watch>,
+    rollbacks: Rollbacks,
 }
 
 #[derive(Debug)]
@@ -48,6 +49,21 @@ struct Watch {
 }
 
 impl Supervisor {
+    /// Keeps the error of each service that a plan rolls back, because that may remove the failed task.
+    pub(crate) fn note(&mut self, evidence: Evidence<'_>, plan: &[Change]) {
+        for change in plan {
+            if let Change::PutService(service) = change
+                && let Some(status) = &service.update_status
+                && (status.state, status.born) == (UpdateState::RollbackStarted, 0)
+            {
+                self.rollbacks
+                    .retain(|id, _| evidence.state.service(id).is_some());
+                let failure = evidence.update_failure(service, "rolled back");
+                self.rollbacks.insert(service.id.clone(), failure);
+            }
+        }
+    }
+
     /// Returns the changes that are due, and when to call again if nothing happens. The planner must
     /// have nothing left to change.
     pub(crate) fn check(
@@ -73,7 +89,7 @@ impl Supervisor {
             self.checked_version = state.version();
         }
         for (stack, watch) in &mut self.watches {
-            let Some((status, message)) = watch.verdict(evidence) else {
+            let Some((status, message)) = watch.verdict(evidence, &self.rollbacks) else {
                 continue;
             };
             match conclude(context, stack, status, message) {
@@ -81,6 +97,7 @@ impl Supervisor {
                 Err(error) => log::warn!("stack {stack}: {error}"),
             }
         }
+        self.rollbacks.clear();
         let needs_timer = self.watches.values().any(Watch::needs_timer);
         (Vec::new(), needs_timer.then_some(self.next_check))
     }
@@ -129,9 +146,13 @@ impl Watch {
     }
 
     /// Returns the revision's next status and its message, once that is decided.
-    fn verdict(&mut self, evidence: Evidence<'_>) -> Option<(RevisionStatus, String)> {
+    fn verdict(
+        &mut self,
+        evidence: Evidence<'_>,
+        rollbacks: &Rollbacks,
+    ) -> Option<(RevisionStatus, String)> {
         let now = evidence.now;
-        let survey = match evidence.survey(&self.rollout, &self.content) {
+        let survey = match evidence.survey(&self.rollout, &self.content, rollbacks) {
             Ok(survey) => survey,
             Err(change) => {
                 self.phase = (ServicePhase::Failed, now);

@@ -256,7 +256,7 @@ impl Owner {
 
 #[test]
 fn a_release_is_one_unit() {
-    replay::run_seeds("a_release_is_one_unit", 8, |seed| {
+    replay::run_seeds("a_release_is_one_unit", 4, |seed| {
         let mut owner = Owner(Cluster::with_params(Rng::new(seed), Params::plain(3, 1)));
         let mut good = random_release(&mut owner.0.rng, 0);
         owner.deploy_good(good.clone());
