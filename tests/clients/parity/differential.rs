@@ -46,6 +46,31 @@ fn generated_stack_files_are_read_as_by_docker() {
     });
 }
 
+/// `bundle create` compares its own stack file with the original before it looks for images.
+#[test]
+fn generated_stack_files_keep_their_specs_in_a_bundle() {
+    let node = Node::prepare(&Arc::new(Lan::new()), "one");
+    fs::write(node.dir().join("a.env"), "").unwrap();
+    let mut compared = 0;
+    for text in (0..600).map(generated::stack_file) {
+        fs::write(node.dir().join("s.yml"), &text).unwrap();
+        let mut command = node.client_command(Client::Skep);
+        command.args([
+            "bundle",
+            "create",
+            "s.yml",
+            "-o",
+            "s.skep",
+            "--from",
+            "no-images",
+        ]);
+        let error = run(command.current_dir(node.dir())).err;
+        assert!(!error.contains("bundle"), "{text}\n{error}");
+        compared += u64::from(error.contains("no-images"));
+    }
+    assert!(compared > 50, "only {compared} files are valid");
+}
+
 #[test]
 fn generated_env_files_are_read_as_by_docker() {
     const STACK: &str = "services: {web: {image: web, env_file: a.env}}";

@@ -296,6 +296,8 @@ const MAP_FIELDS: &[&str] = &[
     "Config",
     "StorageOpt",
     "Tmpfs",
+    "RegistryAuth",
+    "Specs",
 ];
 
 /// Mimics Go's decoder by removing nulls and capitalizing field names. For example, docker-py sends
