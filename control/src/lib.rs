@@ -44,6 +44,7 @@ pub mod state;
 pub mod template;
 pub mod upgrade;
 pub mod view;
+mod volumes;
 pub mod wal;
 pub mod wire;
 pub mod worker;

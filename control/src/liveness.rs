@@ -359,6 +359,9 @@ impl Liveness {
                 "it does not answer the leader, though other nodes reach it: it gets no new tasks until the network between the two is right"
                     .into()
             }
+            NodeState::Unknown if self.stalled.contains_key(node) && !self.is_gone(node) => {
+                "no contact since this manager started: its tasks stay for a minute, in case it is still booting".into()
+            }
             NodeState::Unknown if self.stalled.contains_key(node) => {
                 "it does not answer: its tasks stay in case the link has only stalled".into()
             }

@@ -1,5 +1,8 @@
 //! A simulated executor. Its containers start, fail and exit. They survive an agent restart but not
 //! a power cut.
+//!
+//! The image decides what a container does: `bad` is missing, `large` takes seconds to arrive,
+//! `flaky` sometimes exits, `crashing` always fails at once, and `batch` succeeds after seconds.
 
 use crate::rng::Rng;
 use skep_control::model::*;
@@ -55,6 +58,8 @@ impl ContainerEvent {
 pub(crate) struct Executor {
     /// Maximum start time of a container, in ms. Values below 30 count as 30.
     pub(crate) start_ms: u64,
+    /// The disk is read-only, so no container is created or started.
+    pub(crate) is_read_only: bool,
     pub(crate) containers: BTreeMap<TaskId, Container>,
     /// Every task whose process ever ran.
     ever_started: BTreeSet<TaskId>,
@@ -93,10 +98,11 @@ impl Executor {
                 // A new prepare step cancels an earlier removal.
                 self.cancelled.remove(&run.task);
                 let image = run.spec.container_spec.image.clone();
-                let fails = image == "bad" || (!no_faults && rng.percent(5));
+                let fails = image == "bad" || self.is_read_only || (!no_faults && rng.percent(5));
                 if fails {
                     return (1 + rng.below(50), ContainerEvent::Reject(run.task));
                 }
+                let transfer_ms = if image == "large" { 6_000 } else { 1 };
                 let container = Container {
                     phase: Phase::Prepared,
                     service: run.service,
@@ -107,7 +113,7 @@ impl Executor {
                     run: 0,
                 };
                 let event = ContainerEvent::Prepare(run.task, Box::new(container));
-                (1 + rng.below(100), event)
+                (transfer_ms + rng.below(100), event)
             }
             Step::Start { task } => {
                 let limit = self.start_ms.max(START_MS);
@@ -183,7 +189,7 @@ impl Executor {
             return (None, None);
         }
         self.ever_started.insert(task.clone());
-        if !no_faults && rng.percent(3) {
+        if self.is_read_only || !no_faults && rng.percent(3) {
             container.phase = Phase::Exited(127);
             return (Some(exited(task, 127)), None);
         }
@@ -203,6 +209,12 @@ impl Executor {
                 ContainerEvent::Exit(task.clone(), Some(run), code),
             )
         });
+        let exit = |code| ContainerEvent::Exit(task.clone(), Some(run), code);
+        let dies = match container.image.as_str() {
+            "crashing" => Some((rng.below(800), exit(1))),
+            "batch" => Some((4_000, exit(0))),
+            _ => dies,
+        };
         (Some(started(&task)), dies)
     }
 

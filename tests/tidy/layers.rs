@@ -55,8 +55,13 @@ pub(crate) const CONTROL: &[Row] = &[
     ),
     (
         "state",
-        &["model", "error", "limits"],
+        &["labels", "model", "error", "limits"],
         "it applies changes and makes no decisions",
+    ),
+    (
+        "volumes",
+        &["model", "state", "template"],
+        "it only describes which nodes hold which volumes",
     ),
     (
         "ipam",
@@ -109,7 +114,8 @@ pub(crate) const CONTROL: &[Row] = &[
     (
         "plan",
         &[
-            "labels", "catalog", "model", "random", "calendar", "state", "ipam", "format", "limits",
+            "volumes", "labels", "catalog", "model", "random", "calendar", "state", "ipam",
+            "format", "limits",
         ],
         "it is a function from desired and observed state to changes",
     ),
@@ -128,6 +134,7 @@ pub(crate) const CONTROL: &[Row] = &[
     (
         "view",
         &[
+            "volumes",
             "catalog",
             "request",
             "model",

@@ -31,7 +31,7 @@ pub(crate) fn assignments(state: &State, node: &NodeId) -> AssignmentSet {
                 id: assignment.id.clone(),
                 service: assignment.service.clone(),
                 service_name: revision.service_name.clone(),
-                service_labels: labels::for_nodes(&revision.service_labels),
+                service_labels: service_labels(revision),
                 slot: assignment.slot,
                 born: assignment.born,
                 desired: assignment.desired,
@@ -67,6 +67,14 @@ fn sendable_assignments<'a>(state: &'a State, node: &NodeId) -> Vec<&'a Assignme
         });
     }
     all
+}
+
+fn service_labels(revision: &Revision) -> Labels {
+    let mut labels = labels::for_nodes(&revision.service_labels);
+    if revision.job.is_some() && label_bool(&labels, OFFLINE_START_LABEL).is_none() {
+        labels.insert(OFFLINE_START_LABEL.to_owned(), false.to_string());
+    }
+    labels
 }
 
 fn task_spec(

@@ -12,6 +12,10 @@ pub enum AnyInput {
     Released(Input),
     /// A client's request. Its reply carries the same ticket.
     Operation(Ticket, Operation),
+    /// Why the data directory cannot be written, or `None` when it can again.
+    DiskError(Option<String>),
+    /// This node's named volumes. Sent at startup and on every change.
+    Volumes(VolumeInventory),
     /// A message from another node.
     Received(Peer, AnyMessage),
     /// A task's container was prepared, and its image exposes these ports.

@@ -14,6 +14,7 @@ use crate::outages::OutageEnd;
 use crate::plan::{LivenessTracker, NodeLiveness as Planned, Planner};
 use crate::wire::{Assign, ClusterInfo, Report, ReportAck};
 use crate::worker::reporter::is_superseded;
+use std::sync::Arc;
 
 /// The leader's in-memory state, which is not replicated.
 #[derive(Debug, Default)]
@@ -28,6 +29,7 @@ pub(super) struct LeaderState {
     pub(super) usage: BTreeMap<AssignmentId, TaskLoad>,
     /// The description that each node has reported.
     pub(super) descriptions: BTreeMap<NodeId, NodeDescription>,
+    pub(super) storage: BTreeMap<NodeId, Arc<NodeStorage>>,
     /// The role in each node's certificate. Contains only nodes that have reported.
     pub(super) cert_roles: BTreeMap<NodeId, NodeRole>,
     /// Each node's state as it was last logged.
@@ -210,11 +212,21 @@ impl LeaderState {
         self.node_info.remove(node);
         self.dispatcher.remove(node);
         self.descriptions.remove(node);
+        self.storage.remove(node);
         self.cert_roles.remove(node);
         self.report_limiters.remove(node);
         self.skews.remove(node);
         self.logged_states.remove(node);
         self.recoveries.remove(node);
+    }
+
+    fn accept_description(&mut self, node: &NodeId, description: &NodeDescription) {
+        if encoded_len(description) > DESCRIPTION_BYTES_MAX {
+            return log::warn!(
+                "node {node} sent a description larger than {DESCRIPTION_BYTES_MAX} bytes: ignored"
+            );
+        }
+        self.set_description(node, description);
     }
 
     /// Records a node's description and notifies the planner if it changed.
@@ -290,6 +302,7 @@ impl Engine {
         let own = own.clone();
         if !is_alone {
             self.liveness.start_grace(at.now);
+            self.wait_for_late_nodes(at.now);
         }
         // Drop the task states of other nodes, which were reported to an earlier leader.
         let worker = &self.worker;
@@ -465,7 +478,13 @@ impl Engine {
     }
 
     /// Processes a node's report of its description and task states.
-    pub(super) fn handle_report(&mut self, at: Moment, from: &Peer, report: Report) {
+    pub(super) fn handle_report(
+        &mut self,
+        at: Moment,
+        from: &Peer,
+        report: Report,
+        storage: Option<Arc<NodeStorage>>,
+    ) {
         let (now, id) = (at.now, &from.node);
         let Some(manager) = &mut self.manager else {
             return;
@@ -485,15 +504,9 @@ impl Engine {
         self.liveness.set_silent(now, id, false);
         let wants_full = !report.is_whole && !leader.cert_roles.contains_key(id);
         if !wants_full {
-            match report.description {
-                Some(description) if encoded_len(&description) > DESCRIPTION_BYTES_MAX => {
-                    log::warn!(
-                        "node {id} sent a description larger than {DESCRIPTION_BYTES_MAX} \
-                     bytes: ignored"
-                    )
-                }
-                Some(description) => leader.set_description(id, &description),
-                None => {}
+            if let Some(description) = &report.description {
+                leader.accept_description(id, description);
+                leader.set_storage(id, storage);
             }
             if leader.cert_roles.insert(id.clone(), from.role).is_none() {
                 leader.dirty_liveness.nodes.insert(id.clone());

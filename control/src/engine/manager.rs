@@ -344,6 +344,7 @@ impl Engine {
         if self.description != NodeDescription::default() {
             leader_state.set_description(own, &self.description);
         }
+        leader_state.set_storage(own, Some(self.storage.clone()));
         let undelivered = |node: &NodeId| {
             let record = self.gossip.as_ref().and_then(|it| it.record(node));
             super::leader::undelivered_assignments(&self.state, &self.observed, record, node)
@@ -416,6 +417,7 @@ impl Engine {
             liveness: &self.liveness,
             data_paths: &data_paths,
             listeners: &listeners,
+            observed: &self.observed,
             is_lease_expired: &has_lapsed,
             time: manager.leader_time(at.now),
             wall: at.wall,

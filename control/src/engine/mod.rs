@@ -19,6 +19,7 @@ mod replication;
 mod restore;
 mod routes;
 mod stacks;
+mod storage;
 mod task_steps;
 mod unresolved;
 mod worker_access;
@@ -219,6 +220,7 @@ pub struct Engine {
     listen_addr: String,
     description: NodeDescription,
     condition: Condition,
+    storage: std::sync::Arc<NodeStorage>,
     names: Vec<ContainerNames>,
     state: State,
     /// This node's ID, while it is in a cluster.
@@ -255,6 +257,7 @@ pub struct Engine {
     reporter: Reporter,
     liveness: Liveness,
     outages: Outages,
+    boot_grace: outage::BootGrace,
     keys: Option<KeySource>,
     gossip: Option<Gossip>,
     /// This node's gossip record may be out of date.
@@ -311,6 +314,8 @@ impl Engine {
             AnyInput::Operation(ticket, operation) => {
                 self.handle_request(at, ticket, operation, &mut effects);
             }
+            AnyInput::DiskError(error) => self.set_disk_error(error),
+            AnyInput::Volumes(volumes) => self.set_volumes(volumes),
             AnyInput::Received(from, message) => self.on_received(at, from, message),
             AnyInput::Prepared(observation, ports) => {
                 if let Observation::Prepared { task, .. } = &observation {
@@ -386,6 +391,7 @@ impl Engine {
             observed: &self.observed,
             pending: manager.map_or(&NONE, Manager::unplaced),
             liveness: &self.liveness,
+            storage: self.leader_state().map(|leader| &leader.storage),
             all_routes: self,
             stored_files: self.worker.stored_files(),
             catalog: self,
@@ -500,6 +506,7 @@ impl Engine {
         }
         loop {
             self.renew_lease(at);
+            self.confirm_own_starts(at);
             let committed = self.run_manager(at, effects);
             let worked = self.collect_worker_output();
             let has_membership_changes =
@@ -561,6 +568,13 @@ impl Engine {
             self.worker.confirmed(at, at.now);
         } else {
             self.reporter.mark_versions();
+        }
+    }
+
+    /// On the leader, confirms the starts that wait for it. Other nodes ask in their reports.
+    fn confirm_own_starts(&mut self, at: Moment) {
+        if self.has_lease() && self.worker.awaits_confirmation() {
+            self.worker.confirm_starts(at);
         }
     }
 

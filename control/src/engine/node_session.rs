@@ -135,6 +135,9 @@ impl Engine {
         let (message, records) = match message {
             AnyMessage::Released(message) => (message, None),
             AnyMessage::ClusterInfo(info, records) => (Message::Bulletin(info), Some(records)),
+            AnyMessage::Report(report, storage) => {
+                return self.handle_report(at, &from, *report, Some(storage));
+            }
         };
         let is_from_leader = matches!(
             message,
@@ -167,7 +170,7 @@ impl Engine {
                 }
             }
             Message::Reported(ack) => self.handle_report_ack(at, &from.node, ack),
-            Message::Report(report) => self.handle_report(at, &from, *report),
+            Message::Report(report) => self.handle_report(at, &from, *report, None),
             Message::Leaving => self.handle_leaving(at.now, &from.node),
             #[cfg(feature = "next")]
             Message::Next(text) => log::info!("node {} says: {text}", from.node),
@@ -204,6 +207,7 @@ impl Engine {
     }
 
     pub(super) fn follow_leader(&mut self, term: u64, leader: &NodeId) {
+        self.boot_grace.begin(self.now);
         if term != self.known_leader.term {
             self.worker.begin_term();
         }
@@ -324,7 +328,11 @@ impl Engine {
         let facts = ReportInput {
             description: &self.description,
             role: member.role,
-            generation: worker.generation(),
+            // The leader answers 0 with the current assignments.
+            generation: match worker.awaits_confirmation() {
+                true => 0,
+                false => worker.generation(),
+            },
             info_version: cluster_info.map_or(0, |durable| durable.version),
             all_ids: &|| worker.assigned().map(|it| it.id.clone()).collect(),
             observed: &|id| match unpersisted.contains_key(id) {
@@ -334,7 +342,11 @@ impl Engine {
             load: &|id| worker.load(id),
         };
         if let Some((leader, report)) = self.reporter.next_report(now, &facts) {
-            self.send(&leader, Message::Report(Box::new(report)), effects);
+            let message = match report.description.is_some() {
+                true => AnyMessage::Report(Box::new(report), self.storage.clone()),
+                false => Message::Report(Box::new(report)).into(),
+            };
+            self.send(&leader, message, effects);
         }
     }
 

@@ -11,8 +11,55 @@ const LEADER_WAIT_MS: u64 = 6_000;
 const STALLING_LEADER_WAIT_MS: u64 = 25_000;
 /// Interval at which a postponed deadline is examined again, in ms.
 const POSTPONE_MS: u64 = 50;
+/// How long the nodes may boot later than a quorum of managers and keep their tasks, in ms. Covers
+/// a file system check, or an access point that boots too.
+const BOOT_GRACE_MS: u64 = 60_000;
+
+/// The time after this node's boot in which others may still be booting, because the whole site
+/// lost power.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum BootGrace {
+    /// It begins when there is a leader.
+    Pending,
+    Until(Millis),
+}
+
+impl BootGrace {
+    pub(super) fn new(has_booted: bool) -> Self {
+        match has_booted {
+            true => Self::Pending,
+            false => Self::Until(Millis(0)),
+        }
+    }
+
+    /// Begins the time unless it has begun, and returns its end.
+    pub(super) fn begin(&mut self, now: Millis) -> Millis {
+        let until = match *self {
+            Self::Pending => now.plus(BOOT_GRACE_MS),
+            Self::Until(until) => until,
+        };
+        *self = Self::Until(until);
+        until
+    }
+}
 
 impl Engine {
+    /// Makes a new leader that has just booted wait for the nodes that have tasks, and that it has
+    /// not heard since.
+    pub(super) fn wait_for_late_nodes(&mut self, now: Millis) {
+        let until = self.boot_grace.begin(now);
+        if until <= now {
+            return;
+        }
+        let is_late = |id: &&NodeId| {
+            !self.liveness.is_up(id)
+                && !self.liveness.is_gone(id)
+                && self.state.assignments_on(id).any(Assignment::is_live)
+        };
+        let late = self.state.nodes().map(|node| &node.id).filter(is_late);
+        self.liveness.wait_for(late.cloned().collect(), until);
+    }
+
     /// Returns how long a request should wait for a leader, in ms.
     pub(super) fn leader_wait_ms(&self, now: Millis) -> u64 {
         match self.outages.has_stalls(now) {

@@ -23,6 +23,7 @@ impl Engine {
             liveness: &self.liveness,
             data_paths: &Vec::new,
             listeners: &BTreeMap::new,
+            observed: &self.observed,
             is_lease_expired: &|_| false,
             time,
             wall: at.wall,

@@ -5,6 +5,9 @@
 //! task's exit is reported and used for planning only once its record is durable. Otherwise a power
 //! loss would leave other nodes knowing more than this one. A task's start is reported without
 //! waiting for the disk.
+//!
+//! While the disk takes no writes, no container is created or removed. The node still stops tasks
+//! and reports their exits, so that other nodes can take over.
 
 use super::*;
 
@@ -88,11 +91,14 @@ impl Engine {
                 self.publish_status(id);
             }
         }
-        let done = self.waiting.completed_writes;
+        let (done, is_broken) = (
+            self.waiting.completed_writes,
+            self.storage.disk_error.is_some(),
+        );
         let durable = self
             .waiting
             .unpersisted_exits
-            .extract_if(.., |_, write| *write <= done);
+            .extract_if(.., |_, write| *write <= done || is_broken);
         let durable: Vec<AssignmentId> = durable.map(|(id, _)| id).collect();
         let has_changed = has_changed || !durable.is_empty() || !out.loads.is_empty();
         for id in out.loads {
@@ -158,6 +164,23 @@ impl Engine {
         let done = self.waiting.completed_writes;
         while let Some((_, step)) = self.waiting.steps.pop_front_if(|(write, _)| *write <= done) {
             effects.steps.push(step);
+        }
+        if self.storage.disk_error.is_none() {
+            return;
+        }
+        for (write, step) in std::mem::take(&mut self.waiting.steps) {
+            if let Step::Remove { task } = &step {
+                let is_cancelled =
+                    |step: &Step| matches!(step, Step::Prepare(run) if run.task == *task);
+                self.waiting.steps.retain(|(_, step)| !is_cancelled(step));
+            }
+            match step {
+                // Until its record is durable, only the container shows that an attempt has run.
+                Step::Prepare(_) | Step::Remove { .. } => {
+                    self.waiting.steps.push_back((write, step))
+                }
+                step => effects.steps.push(step),
+            }
         }
     }
 }

@@ -375,6 +375,15 @@ fn attached_overlays<'a>(
     all
 }
 
+/// Returns true if the leader gives addresses to the tasks of `revision`.
+pub(crate) fn needs_addresses(state: &State, revision: &Revision) -> bool {
+    let networks = attached_overlays(state, &revision.task, &revision.ports);
+    let mut configs = networks
+        .iter()
+        .flat_map(|network| &network.spec.ipam.config);
+    configs.any(|config| Subnet::parse(&config.subnet).is_some())
+}
+
 /// Returns true if a user may request this VNI.
 pub(crate) fn is_valid_vni(vni: u32) -> bool {
     (1..=*VNI_RANGE.end()).contains(&vni)

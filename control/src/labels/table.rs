@@ -68,7 +68,7 @@ pub const TABLE: &[Label] = &[
     label(Service, PID_LABEL, "=host", "As run --pid host").requires(Value::Host),
     label(Service, IPC_LABEL, "=host", "As run --ipc host").requires(Value::Host),
     label(Service, STICKY_LABEL, "=true", "Keep each task on the node that has its volumes").requires(Value::Boolean)
-        .details("A replacement waits for that node"),
+        .details("A replacement waits for that node. `false` overrides the swarm's label"),
     label(Service, RESCHEDULE_LABEL, "=10m", "Wait this long for a lost node before replacing its tasks").requires(Value::Duration)
         .details("A reboot then moves nothing"),
     label(Service, START_TIMEOUT_LABEL, "=90s", "Fail a task that takes longer to become ready").requires(Value::Duration)
@@ -77,6 +77,8 @@ pub const TABLE: &[Label] = &[
         .details("See [a boot without a manager](security.md#secrets-and-configs-on-disk)"),
     label(Service, FENCE_LABEL, "=true", "Never run a slot's task twice: stop it when its node is cut off").takes(Value::Boolean)
         .details("It is stopped when no leader, or no agent, has answered for six seconds. `SKEP_FENCE` holds its fencing token"),
+    label(Service, OFFLINE_START_LABEL, "=false", "Start or restart a task only when the leader confirms it").takes(Value::Boolean)
+        .details("The default for jobs"),
     label(Service, BALANCE_LABEL, "=local", "Prefer tasks on the caller's own node").takes(Value::Word(&["local"])),
     label(Service, PUBLISH_LABEL, "8080=eth0", "Publish a port at one interface or address only"),
     label(Service, REBALANCE_LABEL, "=true", "Move running tasks to nodes that join").takes(Value::Boolean)
@@ -114,7 +116,10 @@ pub const TABLE: &[Label] = &[
 
     label(Swarm, AUTOPILOT_LABEL, "=3", "Keep this many managers").takes(Value::Count)
         .details("`swarm update --autopilot` sets it"),
-    label(Swarm, REBALANCE_LABEL, "=true", "Rebalance every service").takes(Value::Boolean),
+    label(Swarm, REBALANCE_LABEL, "=true", "Rebalance every service that keeps no data on its node").takes(Value::Boolean)
+        .details("`swarm update --rebalance` sets it"),
+    label(Swarm, STICKY_LABEL, "=true", "Make every service with a named local volume sticky").takes(Value::Boolean)
+        .details("`swarm update --sticky` sets it. See [data](promises.md#data)"),
     label(Swarm, WORKER_ACCESS_LABEL, "=read", "What workers may do to the swarm")
         .details("See [workers](security.md#workers)"),
     label(Swarm, BUNDLE_KEYS_LABEL, "=KEY", "Deploy only bundles that one of these keys signed")

@@ -2,6 +2,10 @@
 
 use super::*;
 
+/// Service label. If `false`, a node starts a task only after the leader has confirmed that it is
+/// still wanted. That is the default for jobs.
+pub const OFFLINE_START_LABEL: &str = "skep.offline-start";
+
 /// One assignment, with everything that its node needs to run it without a manager.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeAssignment {

@@ -34,6 +34,10 @@ impl UpdateState {
     pub fn is_active(self) -> bool {
         matches!(self, Self::Updating | Self::RollbackStarted)
     }
+    /// Returns true if tasks have failed, and no further slot is replaced.
+    pub(crate) fn is_paused(self) -> bool {
+        matches!(self, Self::Paused | Self::RollbackPaused)
+    }
     /// Returns true if this is a rollback to the previous spec.
     pub fn is_rollback(self) -> bool {
         matches!(
@@ -73,7 +77,13 @@ pub struct Service {
     pub job: Option<JobStatus>,
 }
 
-/// Identifies the current run of a job. Each update starts a new run.
+impl Service {
+    pub(crate) fn update_state(&self) -> Option<UpdateState> {
+        self.update_status.as_ref().map(|status| status.state)
+    }
+}
+
+/// Identifies the current run of a job. Each change of its spec starts a new run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct JobStatus {

@@ -34,6 +34,7 @@ mod signal;
 #[doc(hidden)]
 pub mod stack;
 mod status_text;
+mod storage;
 mod task;
 mod time;
 mod upgrade;
@@ -62,6 +63,7 @@ pub use observed::*;
 pub use service::*;
 pub use signal::*;
 pub use status_text::*;
+pub use storage::*;
 pub use task::*;
 pub use time::*;
 pub use upgrade::*;

@@ -127,6 +127,14 @@ pub struct Node {
 }
 
 impl Node {
+    /// Returns the name by which messages call the node: its host name, or else its ID.
+    pub(crate) fn display_name(&self) -> &str {
+        match self.description.hostname.as_str() {
+            "" => self.id.as_str(),
+            name => name,
+        }
+    }
+
     /// Returns true if the node's availability allows new tasks.
     pub fn takes_tasks(&self) -> bool {
         self.spec.availability == Availability::Active

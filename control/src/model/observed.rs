@@ -72,6 +72,23 @@ impl Observed {
     pub fn is_running(&self) -> bool {
         self.state() == TaskState::Running
     }
+    /// Returns true if a process of the task is known to have existed, healthy or not.
+    pub(crate) fn has_started(&self) -> bool {
+        let mut attempts = self.attempts.iter();
+        attempts.any(|it| it.may_have_run() || it.health != Health::None)
+    }
+    /// Returns true if the latest attempt is running, or about to.
+    pub(crate) fn is_active(&self) -> bool {
+        matches!(self.state(), TaskState::Starting | TaskState::Running)
+    }
+    pub(crate) fn has_failed(&self) -> bool {
+        self.attempts.iter().any(Attempt::has_failed)
+    }
+    /// Returns when the running attempt will have run for `nanos`.
+    pub(crate) fn outlasts_at(&self, nanos: i64) -> Option<Millis> {
+        let latest = self.latest().filter(|_| self.is_running())?;
+        Some(latest.running_since?.plus_nanos(nanos))
+    }
     /// Resets the monotonic timestamps to `Millis(0)` after a restart, because a reboot may have
     /// reset the clock.
     pub fn forget_clock(&mut self) {

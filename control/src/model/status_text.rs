@@ -21,6 +21,16 @@ pub(crate) const OUTDATED_MESSAGE: &str = "waiting to be replaced: a config has 
 /// Prefix of the autoscaling reason, which follows the update's result in the status message.
 pub const SCALED_PREFIX: &str = "scaled from ";
 
+/// Parts of the errors that a retry on the same node is unlikely to cure.
+const NODE_ERRORS: [&str; 6] = [
+    "bind source path does not exist",
+    "is not mounted at",
+    "no space left on device",
+    "read-only file system",
+    "address already in use",
+    "port is already allocated",
+];
+
 /// A cause of a task's error on which the cluster acts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TaskError {
@@ -38,6 +48,11 @@ impl TaskStatus {
             err if err.starts_with(EXPANSION_ERROR_PREFIX) => Some(TaskError::TemplateExpansion),
             _ => None,
         }
+    }
+
+    /// Returns true if the task could not start for lack of something that another node may have.
+    pub(crate) fn blames_node(&self) -> bool {
+        NODE_ERRORS.iter().any(|text| self.err.contains(text))
     }
 
     /// Returns true if the task failed with an

@@ -1,8 +1,8 @@
 //! The leader's planner: compares desired with observed state and produces changes.
 //!
 //! ```text
-//! nodes ─► autopilot ─► addresses ─► cron ─► services (slots, failover, rollout, drain)
-//!       ─► scale ─► rebalance ─► schedule ─► reap
+//! nodes ─► autopilot ─► addresses ─► volumes ─► cron
+//!       ─► services (slots, failover, rollout, drain, handover) ─► scale ─► rebalance ─► schedule ─► reap
 //! ```
 //! Each stage is a function of the input snapshot and of the earlier stages' draft. The
 //! caller commits the changes.
@@ -17,12 +17,12 @@ mod nodes;
 mod orchestrator;
 mod planner;
 mod scheduler;
+mod volume_records;
 
 #[doc(hidden)]
 pub use crate::deprecated::plan::*;
+pub use crate::state::spec_diff::RevisionComparer;
 pub use node_availability::{LivenessTracker, NodeLiveness};
-pub use orchestrator::spec_diff::RevisionComparer;
-pub(crate) use orchestrator::spec_diff::is_same_task;
 pub use planner::Planner;
 
 use crate::format::units;
@@ -30,6 +30,7 @@ use crate::ipam::allocator::{AllocationError, Allocator};
 use crate::model::*;
 use crate::random::Random;
 use crate::state::{Change, State};
+use crate::volumes;
 use scheduler::filter::{FailureCounts, FilterFailure, Requirement, explain};
 use scheduler::node_usage::NodeLoads;
 use std::collections::{BTreeMap, BTreeSet};
@@ -73,7 +74,7 @@ struct PlanPass<'a> {
     /// Services that could not get a VIP, with the reason.
     vip_errors: BTreeMap<ServiceId, String>,
     /// Address shortages for which this pass has already released the addresses of ended tasks.
-    released: BTreeSet<AllocationError>,
+    released: BTreeMap<AllocationError, addresses::Relief>,
     /// Assignments created by this pass.
     created: Vec<Assignment>,
     /// Stored assignments that this pass shuts down or removes.
@@ -82,8 +83,16 @@ struct PlanPass<'a> {
     renewed: BTreeMap<ServiceId, BTreeSet<u64>>,
     /// Stored assignments that keep failing on their node.
     failing: BTreeSet<AssignmentId>,
-    /// Stored assignments without a node, each with its service and revision.
-    unscheduled: Vec<(AssignmentId, (ServiceId, u64))>,
+    /// Stored assignments without a node.
+    unscheduled: Vec<&'a Assignment>,
+    /// Live assignments on nodes that are down, which are being replaced.
+    lost: BTreeSet<&'a AssignmentId>,
+    /// The drafts of the volume records that this pass has read.
+    volumes: BTreeMap<String, volumes::VolumeRecord>,
+    /// The single-replica services that mount each volume, computed on first use.
+    volume_users: Option<BTreeMap<&'a str, Vec<&'a Service>>>,
+    /// The node that this pass has chosen for each single-replica service.
+    placed: BTreeMap<ServiceId, NodeId>,
     /// Node resource usage, computed on first use.
     loads: Option<NodeLoads<'a>>,
     /// Number of stored replacements that have not started yet.
@@ -176,6 +185,12 @@ impl PlanInput<'_> {
         node.is_some_and(|id| self.reaches.of(id) == NodeLiveness::Down)
     }
 
+    /// Returns true if the task's node can start no task: it is down, or cannot write to its disk.
+    fn is_on_unusable_node(&self, task: &Assignment) -> bool {
+        let node = task.node.as_ref();
+        self.is_on_down_node(task) || node.is_some_and(|id| self.reaches.has_disk_error(id))
+    }
+
     /// Returns true if the task is reported as running and its node is not down.
     fn is_running(&self, assignment: &Assignment) -> bool {
         !self.is_on_down_node(assignment)
@@ -228,7 +243,7 @@ impl PlanInput<'_> {
     /// on the same node.
     fn is_sticky(&self, assignment: &Assignment) -> bool {
         let service = self.state.service(&assignment.service);
-        service.is_some_and(|it| is_sticky(&it.spec.labels))
+        service.is_some_and(|it| volumes::is_sticky(self.state, it))
     }
 
     /// Returns true if the task must leave a drained node.
@@ -246,14 +261,14 @@ impl PlanInput<'_> {
         self.is_running(assignment) && latest.is_some_and(|it| it.status.wants_replacement())
     }
 
-    /// Returns true if no attempt has run or ended yet and the node is not down.
+    /// Returns true if no attempt has run or ended yet, and the node can start one.
     fn is_starting(&self, assignment: &Assignment) -> bool {
         let attempts = self
             .observed(assignment)
             .map_or(&[][..], |observed| &observed.attempts);
         let mut attempts = attempts.iter();
         let has_started = attempts.any(|attempt| attempt.has_run() || attempt.ended.is_some());
-        !has_started && !self.is_on_down_node(assignment)
+        !has_started && !self.is_on_unusable_node(assignment)
     }
 }
 
@@ -266,7 +281,11 @@ impl<'a> PlanPass<'a> {
             random,
             allocator: Allocator::new(input.state),
             vip_errors: BTreeMap::new(),
-            released: BTreeSet::new(),
+            released: BTreeMap::new(),
+            lost: BTreeSet::new(),
+            volumes: BTreeMap::new(),
+            volume_users: None,
+            placed: BTreeMap::new(),
             created: Vec::new(),
             ended: BTreeSet::new(),
             renewed: BTreeMap::new(),
@@ -292,6 +311,7 @@ impl<'a> PlanPass<'a> {
         nodes::plan(self, tracker);
         autopilot::plan(self);
         addresses::allocate_vips(self);
+        volume_records::note_starts(self);
         orchestrator::cron::plan(self);
         orchestrator::plan(self);
         orchestrator::autoscale::plan(self);
@@ -301,6 +321,7 @@ impl<'a> PlanPass<'a> {
         let put = new.into_iter().map(Box::new).map(Change::PutAssignment);
         self.plan.changes.extend(put);
         orchestrator::reaper::plan(self);
+        volume_records::store(self);
     }
 
     /// Schedules a pass at `when` for everything that depends on nodes.
@@ -356,50 +377,46 @@ impl<'a> PlanPass<'a> {
         self.add(assignment)
     }
 
-    /// Returns why a task of the current revision would not fit on `node`, even after all tasks in
-    /// `slot` have stopped.
-    fn unfit_reason(
+    /// Creates a task that replaces a live one.
+    fn create_successor(
         &mut self,
         service: &Service,
-        node: &NodeId,
-        slot: &[&Assignment],
-    ) -> Option<String> {
-        self.ensure_loads();
-        let loads = self.loads.as_mut()?;
-        let service_index = loads.service_index(&service.id);
-        let requirement =
-            Requirement::from_revision(self.input.state.revision(&service.id, service.revision)?);
-        let failure = loads
-            .fit_replacing(node, service_index, &requirement, slot)
-            .err();
-        // The replaced tasks would no longer count toward this limit.
-        let failure = failure.filter(|failure| *failure != FilterFailure::ReplicasMax)?;
-        Some(explain(&FailureCounts::from([(failure, 1)]), &requirement))
+        slot: u64,
+        revision: u64,
+        desired: TaskState,
+    ) {
+        let new = self.create(service, slot, desired);
+        (new.revision, new.by_update) = (revision, true);
     }
 
-    /// Like [`PlanPass::create`], but on a given node.
+    /// Creates a global service's task of `revision` on a node.
     ///
     /// # Errors
     /// Returns why the task does not fit there even once `leaving` have stopped.
     fn create_on(
         &mut self,
         service: &Service,
+        revision: u64,
         node: &NodeId,
         desired: TaskState,
         leaving: &[&Assignment],
     ) -> Result<&mut Assignment, String> {
         self.ensure_loads();
         let mut assignment = self.new_assignment(service, 0, desired);
+        assignment.revision = revision;
         let Some(mut loads) = self.loads.take() else {
             return Err("no suitable node".to_owned());
         };
+        let leaving = Vec::from_iter(leaving.iter().copied().filter(|it| self.input.is_alive(it)));
         let service_index = loads.service_index(&service.id);
         let requirement = loads.requirement(service_index, &assignment);
-        let result = match loads.fit_replacing(node, service_index, &requirement, leaving) {
-            Ok(index) => self.allocate_addresses(&assignment).map(|addresses| {
-                assignment.addresses = addresses;
-                loads.with_released(leaving, |loads| loads.bind(index, &mut assignment));
-            }),
+        let result = match loads.fit_replacing(node, service_index, &requirement, &leaving) {
+            Ok(index) => self
+                .allocate_addresses(&assignment, &leaving)
+                .map(|addresses| {
+                    assignment.addresses = addresses.unwrap_or_default();
+                    loads.with_released(&leaving, |loads| loads.bind(index, &mut assignment));
+                }),
             Err(failure) => Err(explain(&FailureCounts::from([(failure, 1)]), &requirement)),
         };
         self.loads = Some(loads);

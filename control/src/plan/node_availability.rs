@@ -5,6 +5,7 @@
 
 use crate::model::*;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 
 /// How long an outage counts against a node, in milliseconds. After ten minutes without one, a node
 /// is stable.
@@ -46,6 +47,9 @@ struct NodeRecord {
     undelivered: BTreeSet<AssignmentId>,
     /// The assignment generation in the node's last report. The leader itself sends no report.
     generation: Option<u64>,
+    storage: Option<Arc<NodeStorage>>,
+    /// It has described itself without its storage, as versions up to 0.2.0 do.
+    is_older_version: bool,
     /// [`LivenessTracker::version`] at its last change.
     version: u64,
 }
@@ -134,9 +138,32 @@ impl LivenessTracker {
         generation.is_some_and(|generation| generation < task.meta.version.index)
     }
 
+    /// Records the storage that a node has reported with its description, or that it has not.
+    pub(crate) fn note_storage(&mut self, node: &NodeId, storage: Option<Arc<NodeStorage>>) {
+        self.version += 1;
+        let record = self.records.entry(node.clone()).or_default();
+        record.version = self.version;
+        record.is_older_version = storage.is_none();
+        record.storage = storage;
+    }
+
+    pub(crate) fn storage(&self, node: &NodeId) -> Option<&NodeStorage> {
+        self.records.get(node)?.storage.as_deref()
+    }
+
+    pub(crate) fn has_disk_error(&self, node: &NodeId) -> bool {
+        self.storage(node).is_some_and(|it| it.disk_error.is_some())
+    }
+
+    pub(crate) fn is_older_version(&self, node: &NodeId) -> bool {
+        self.records
+            .get(node)
+            .is_some_and(|record| record.is_older_version)
+    }
+
     /// Drops a removed node.
     pub fn forget(&mut self, node: &NodeId) {
-        self.records.remove(node);
+        self.version += u64::from(self.records.remove(node).is_some());
     }
 
     /// Drops the nodes for which `is_kept` returns false.

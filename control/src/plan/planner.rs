@@ -49,6 +49,8 @@ pub struct Planner {
     stale_nodes: super::nodes::StaleNodes,
     /// Nodes that may have more tasks than they can hold.
     unchecked: BTreeSet<NodeId>,
+    /// A node or one of its volumes may have been removed.
+    are_volumes_stale: bool,
 }
 
 impl Planner {
@@ -98,6 +100,7 @@ impl Planner {
 
     /// Runs one pass over the services that are not settled.
     pub fn plan(&mut self, input: PlanInput<'_>, random: &mut Random) -> Plan {
+        self.are_volumes_stale |= input.reaches.mark() != self.liveness_version;
         self.invalidate(input);
         while let Some(node) = self.unchecked.first() {
             let changes = super::orchestrator::shed::plan(input, node);
@@ -121,6 +124,9 @@ impl Planner {
         pass.scaler_states = std::mem::take(&mut self.scaler_states);
         pass.drain_stuck_since = std::mem::take(&mut self.drain_stuck_since);
         pass.first_started = std::mem::take(&mut self.first_started);
+        if std::mem::take(&mut self.are_volumes_stale) {
+            super::volume_records::forget_removed(&mut pass);
+        }
         pass.run(&mut self.stale_nodes);
         self.settle(pass)
     }

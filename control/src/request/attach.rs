@@ -138,6 +138,7 @@ mod tests {
                 liveness: &Liveness::default(),
                 data_paths: &Vec::<IpAddr>::new,
                 listeners: &BTreeMap::<NodeId, Vec<Listener>>::new,
+                observed: &BTreeMap::new(),
                 is_lease_expired: &|_| false,
                 time: LeaderTime::default(),
                 wall: WallTime(1),

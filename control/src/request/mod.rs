@@ -17,6 +17,7 @@ mod registry_auth;
 mod restore;
 mod secret;
 mod service;
+mod service_history;
 mod swarm;
 mod upgrade;
 mod validate;
@@ -230,6 +231,7 @@ pub(crate) struct Context<'a> {
     pub(crate) data_paths: &'a dyn Fn() -> Vec<std::net::IpAddr>,
     /// Returns the ports used by host processes on each node.
     pub(crate) listeners: &'a dyn Fn() -> BTreeMap<NodeId, Vec<Listener>>,
+    pub(crate) observed: &'a BTreeMap<AssignmentId, Observed>,
     /// Returns true if a node has been down long enough to have stopped its fenced tasks.
     pub(crate) is_lease_expired: &'a dyn Fn(&NodeId) -> bool,
     pub(crate) time: LeaderTime,

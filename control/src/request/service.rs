@@ -64,39 +64,32 @@ pub(super) fn update(
     let current = context.state.find_service(name_or_id)?;
     check_version(version, current.meta.version)?;
     let mut service = current.clone();
-    let previous = service.spec.clone();
-    if rollback {
-        let Some(before) = service.previous_spec.take() else {
-            let message = format!("service {} does not have a previous spec", current.id);
-            return Err(ApiError::invalid(message));
-        };
-        service.spec = before;
-        service.update_status = Some(UpdateStatus {
-            state: UpdateState::RollbackStarted,
-            started_at: context.wall,
-            completed_at: WallTime::NEVER,
-            message: "manually requested rollback".into(),
-            born: 0,
-        });
-    } else {
-        let spec = prepare(context.state, spec, Some(&previous))?;
-        if spec.name != previous.name {
-            let message = "renaming services is not supported";
-            return Err(ApiError::not_implemented(message));
-        }
-        if mode_name(&spec.mode) != mode_name(&previous.mode) {
-            let message = "service mode change is not allowed";
-            return Err(ApiError::not_implemented(message));
-        }
-        service.spec = spec;
-        service.update_status = None;
+    service.spec = match rollback {
+        true => rollback_spec(context.state, current)?,
+        false => prepare(context.state, spec, Some(&current.spec))?,
+    };
+    if service.spec.name != current.spec.name {
+        return Err(ApiError::not_implemented(
+            "renaming services is not supported",
+        ));
     }
-    service.previous_spec = Some(previous);
+    if mode_name(&service.spec.mode) != mode_name(&current.spec.mode) {
+        return Err(ApiError::not_implemented(
+            "service mode change is not allowed",
+        ));
+    }
     let is_rescaled = service.spec.keep_scale(Some(&current.spec));
-    restart_job(&mut service, current, context.wall);
     let (ports, mut warnings) =
         allocate_ports(context, &service.id, &service.spec, &current.ports)?;
     service.ports = ports;
+    match rollback {
+        true => service_history::record_rollback(context, current, &mut service),
+        false => warnings.extend(service_history::record_update(
+            context,
+            current,
+            &mut service,
+        )),
+    }
     warnings.extend(volume_warnings(&current.spec, &service.spec));
     let outdated = super::secret::outdated(context.state, &service);
     if is_rescaled {
@@ -106,9 +99,28 @@ pub(super) fn update(
              {AUTOSCALE_PREFIX}* labels"
         ));
     }
+    let is_unchanged = service == *current;
     let mut accepted = accept_revision(context.state, service, warnings);
+    if is_unchanged {
+        accepted.changes.clear();
+    }
     accepted.changes.extend(outdated);
     Ok(accepted)
+}
+
+/// Returns the previous spec, if it is still valid.
+fn rollback_spec(state: &State, service: &Service) -> Result<ServiceSpec, ApiError> {
+    let Some(spec) = &service.previous_spec else {
+        let message = format!("service {} does not have a previous spec", service.id);
+        return Err(ApiError::invalid(message));
+    };
+    if let Some(missing) = state.missing_reference(&spec.task_template) {
+        return Err(ApiError::invalid(format!(
+            "cannot roll back service {}: its previous spec uses {missing}, which was removed: create it again, and use `service update`",
+            spec.name
+        )));
+    }
+    prepare(state, spec.clone(), Some(spec))
 }
 
 /// Warns of volumes whose driver options change, because nodes cannot always apply the change.
@@ -135,23 +147,6 @@ fn volume_warnings(before: &ServiceSpec, after: &ServiceSpec) -> Vec<String> {
         ))
     });
     changed.collect()
-}
-
-/// Starts a new run of an updated job. A scheduled job runs only on a forced update, not on a
-/// redeploy.
-fn restart_job(service: &mut Service, before: &Service, wall: WallTime) {
-    let Some(job) = &mut service.job else {
-        return;
-    };
-    service.update_status = None;
-    let (new, old) = (&service.spec, &before.spec);
-    let is_forced = new.task_template.force_update != old.task_template.force_update;
-    if is_forced || !is_scheduled(&new.labels) {
-        job.job_iteration.index += 1;
-        job.last_execution = wall;
-    } else if new != old {
-        job.last_execution = WallTime::NEVER;
-    }
 }
 
 pub(super) fn remove(context: &mut Context<'_>, name_or_id: &str) -> Outcome {

@@ -1,7 +1,7 @@
 //! Reads a stack's objects from the state, in the form that a revision holds.
 
 use super::*;
-use crate::plan::is_same_task;
+use crate::state::spec_diff::is_same_task;
 
 pub(super) fn capture(state: &State, stack: &str) -> StackContent {
     let services = state.stack_services(stack);

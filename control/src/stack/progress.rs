@@ -6,7 +6,7 @@
 use super::*;
 use crate::calendar::is_scheduled;
 use crate::liveness::Liveness;
-use crate::plan::{RevisionComparer, is_same_task};
+use crate::state::spec_diff::{RevisionComparer, is_same_task};
 use crate::view::View;
 use ServicePhase::*;
 

@@ -13,6 +13,7 @@ mod lookup;
 pub mod records;
 mod revise;
 mod snapshot;
+pub(crate) mod spec_diff;
 mod stacks;
 mod totals;
 mod version;
@@ -167,6 +168,17 @@ impl State {
     pub fn assignments_of(&self, service: &ServiceId) -> impl Iterator<Item = &Assignment> {
         let ids = self.by_service.get(service).into_iter().flatten();
         ids.filter_map(|(_, id)| self.assignments.get(id))
+    }
+    /// Returns the assignments of one slot. A global service has all of them in slot 0.
+    pub(crate) fn assignments_in(
+        &self,
+        service: &ServiceId,
+        slot: u64,
+    ) -> impl Iterator<Item = &Assignment> {
+        let ids = self.by_service.get(service).into_iter();
+        let ids = ids.flat_map(move |ids| ids.range((slot, AssignmentId::default())..));
+        ids.take_while(move |(other, _)| *other == slot)
+            .filter_map(|(_, id)| self.assignments.get(id))
     }
     /// Returns a node's assignments.
     pub fn assignments_on(&self, node: &NodeId) -> impl Iterator<Item = &Assignment> {

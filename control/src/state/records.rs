@@ -30,6 +30,9 @@ pub struct RecordKind {
     pub has_events: bool,
 }
 
+/// Which nodes hold a local volume, under its name. The quota allows about 5,000 copies.
+pub(crate) const VOLUME: RecordKind = RecordKind::for_managers("local-volume", 1 << 20);
+
 /// The swarm's latest upgrade, under the empty ID. Its quota allows 2 kB for each of 1,000 nodes.
 pub(crate) const UPGRADE: RecordKind = RecordKind::for_managers("upgrade", 2 << 20);
 
@@ -51,6 +54,7 @@ const KINDS: &[&RecordKind] = &[
     &STACK,
     &STACK_CONTENT,
     &BUNDLE_PASSPHRASE,
+    &VOLUME,
     &UPGRADE,
     &JOIN_LEDGER,
     #[cfg(test)]

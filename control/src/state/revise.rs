@@ -19,24 +19,51 @@ impl State {
         changes.push(Change::PutService(Box::new(service)));
         changes
     }
+
+    /// Names a secret, config or network that an earlier task template uses and that has been
+    /// removed since.
+    pub(crate) fn missing_reference(&self, task: &TaskSpec) -> Option<String> {
+        let mut files = task.container_spec.files();
+        if let Some(file) = files.find(|file| self.file(&file.id.into()).is_none()) {
+            let name = if file.name.is_empty() {
+                file.id
+            } else {
+                file.name
+            };
+            return Some(format!("{} {name}", file.kind.noun()));
+        }
+        let is_missing =
+            |id: &&str| !PREDEFINED_NETWORKS.contains(id) && self.network(&(*id).into()).is_none();
+        let missing = task
+            .networks
+            .iter()
+            .map(|it| it.target.as_str())
+            .find(is_missing);
+        missing.map(|id| format!("network {id}"))
+    }
 }
 
-/// Returns true if both revisions produce the same tasks. Once tasks are on the ingress network,
-/// changes to ingress ports do not affect them, so existing connections survive.
+/// Returns true if both revisions produce the same tasks.
 fn is_equivalent(current: &Revision, next: &Revision) -> bool {
+    let mut next = next.clone();
+    keep_equivalent_ports(current, &mut next);
+    *current == next
+}
+
+/// Gives `next` the ports of `current` if tasks cannot tell the difference. Once they are on the
+/// ingress network, changes to ingress ports do not affect them, so existing connections survive.
+pub(super) fn keep_equivalent_ports(current: &Revision, next: &mut Revision) {
     let host_ports = |revision: &Revision| {
         let ports = revision.ports.iter().filter(|port| !port.is_ingress());
         ports.cloned().collect::<Vec<_>>()
     };
     let has_ingress = |revision: &Revision| revision.ports.iter().any(PortConfig::is_ingress);
-    let mut next = next.clone();
-    if host_ports(current) == host_ports(&next) && (has_ingress(current) || !has_ingress(&next)) {
+    if host_ports(current) == host_ports(next) && (has_ingress(current) || !has_ingress(next)) {
         next.ports.clone_from(&current.ports);
     }
-    *current == next
 }
 
-fn build_revision(service: &Service) -> Revision {
+pub(super) fn build_revision(service: &Service) -> Revision {
     let spec = &service.spec;
     Revision {
         service: service.id.clone(),

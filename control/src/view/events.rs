@@ -17,6 +17,9 @@ const ISOLATION_MS: u64 = 2_000;
 
 /// Returns the event for a change, if it has one.
 pub(crate) fn event_for_change(before: &State, change: &Change, time: WallTime) -> Option<Event> {
+    if let Some(event) = super::storage::separation_event(before, change, time) {
+        return Some(event);
+    }
     if let Some(record) = before.record_change(change) {
         return record.kind.has_events.then(|| Event {
             kind: record.kind.name,

@@ -2,7 +2,10 @@
 //! task statuses from gossip.
 
 pub(crate) mod events;
+mod storage;
 mod tasks;
+
+pub use storage::VolumeLocation;
 
 use crate::catalog::feed::Feed;
 use crate::catalog::listing::{Listing, Scope};
@@ -92,6 +95,8 @@ pub struct View<'a> {
     /// Unscheduled tasks by service. Empty unless this node is the leader.
     pub(crate) pending: &'a BTreeMap<ServiceId, Unplaced>,
     pub(crate) liveness: &'a Liveness,
+    /// What the nodes have reported of their disks. `None` unless this node is the leader.
+    pub(crate) storage: Option<&'a BTreeMap<NodeId, Arc<NodeStorage>>>,
     pub(crate) all_routes: &'a dyn ClusterRoutes,
     pub(crate) stored_files: &'a BTreeSet<FileId>,
     pub(crate) catalog: &'a dyn CatalogSource,
@@ -436,7 +441,9 @@ impl<'a> View<'a> {
         NodeStatus {
             state,
             message: match self.unreadable_version(&node.id) {
-                0 => self.liveness.message(&node.id),
+                0 => self
+                    .disk_message(&node.id)
+                    .unwrap_or_else(|| self.liveness.message(&node.id)),
                 version => upgrade_message(version),
             },
             addr: addr.map_or_else(

@@ -19,6 +19,11 @@ impl View<'_> {
     /// Hashes what the states and messages of a service's tasks depend on, except the status of
     /// their nodes. It allocates nothing, so a watcher can afford it where `tasks_of` costs too much.
     pub fn hash_tasks_of(&self, service: &ServiceId, hasher: &mut impl Hasher) {
+        let spec = self.state.service(service).map(|it| &it.spec.task_template);
+        if spec.is_some_and(crate::volumes::has_local) {
+            // For the records of its volumes.
+            self.state.version().hash(hasher);
+        }
         for assignment in self.state.assignments_of(service) {
             (assignment.id.as_str(), assignment.revision).hash(hasher);
             (assignment.desired as u16, assignment.node.is_some()).hash(hasher);
@@ -69,7 +74,8 @@ impl View<'_> {
     /// Counts a service's running, desired and completed tasks.
     pub fn counts(&self, service: &Service) -> ServiceCounts {
         let mut counts = ServiceCounts::default();
-        let mut live = 0;
+        // The nodes of a global service, which have two live tasks during a handover.
+        let mut live = BTreeSet::new();
         for assignment in self.state.assignments_of(&service.id) {
             if service.job.is_some() && assignment.revision != service.revision {
                 continue;
@@ -87,7 +93,7 @@ impl View<'_> {
             }
             // As in Docker, a task that will not be restarted does not count as desired.
             if !observed.is_some_and(|observed| observed.is_exhausted) {
-                live += 1;
+                live.extend(assignment.node.as_ref().filter(|_| assignment.slot == 0));
             }
             if observed.is_some_and(Observed::is_running) {
                 counts.running += 1;
@@ -101,7 +107,7 @@ impl View<'_> {
                 let is_own_task = |it: &Assignment| it.is_live() && it.service == service.id;
                 let without_task =
                     nodes.filter(|node| !self.state.assignments_on(node).any(is_own_task));
-                live + without_task.count() as u64
+                (live.len() + without_task.count()) as u64
             }
             mode => mode.replicas(),
         };
@@ -182,6 +188,9 @@ impl View<'_> {
                 status = self.unreported_status(assignment);
                 status.container = container;
             }
+            if index == last && assignment.desired <= TaskState::Complete {
+                self.annotate(assignment, &mut status);
+            }
             let key = (attempt.task.clone(), attempt.number);
             let mut task = build_task(assignment, &revision, key, status);
             task.meta.created_at = attempt.created_at;
@@ -203,18 +212,57 @@ impl View<'_> {
         tasks.collect()
     }
 
-    /// Returns why there is no status from a task's node. Kept short, because clients truncate it.
-    fn no_status_reason(&self, id: &NodeId) -> String {
-        let node = self.state.node(id);
-        let name = node.map_or("", |node| node.description.hostname.as_str());
-        let name = if name.is_empty() { id.as_str() } else { name };
-        if self.liveness.is_down(id) {
-            format!("waits for {name}, which is down")
-        } else if self.liveness.is_silent(id) {
-            format!("node {name}: {}", self.liveness.message(id))
-        } else {
-            String::new()
+    /// Adds to a status what the task's node cannot know: why it waits, or that it lacks its data.
+    fn annotate(&self, task: &Assignment, status: &mut TaskStatus) {
+        if status.state < TaskState::Starting && status.err.is_empty() {
+            let of_node = task.node.as_ref().and_then(|id| self.node_reason(id));
+            let of_slot = || {
+                self.handover_reason(task)
+                    .filter(|_| status.state == TaskState::Ready)
+            };
+            status.err = of_node.or_else(of_slot).unwrap_or_default();
         }
+        for (volume, separation) in crate::volumes::separations(self.state, task) {
+            let separator = if status.err.is_empty() { "" } else { "; " };
+            status.err += &format!("{separator}{}", separation.message(&volume));
+        }
+    }
+
+    /// Returns why a prepared task may not start yet.
+    fn handover_reason(&self, task: &Assignment) -> Option<String> {
+        if task.desired != TaskState::Ready {
+            return None;
+        }
+        let may_run = |old: &&Assignment| {
+            let has_ended = self
+                .observed
+                .get(&old.id)
+                .is_some_and(|it| it.is_gone || it.state().is_terminal());
+            old.born < task.born
+                && (old.slot != 0 || old.node == task.node)
+                && (old.is_live() || !has_ended)
+        };
+        let old = self
+            .state
+            .assignments_in(&task.service, task.slot)
+            .filter(may_run)
+            .max_by_key(|it| it.born)?;
+        let name = self.state.node(old.node.as_ref()?)?.display_name();
+        Some(match old.is_live() {
+            true => format!("waits for its turn to replace the task on {name}"),
+            false => format!("waits for the previous task on {name} to stop"),
+        })
+    }
+
+    /// Returns why a node starts no task. Kept short, because clients truncate it.
+    fn node_reason(&self, id: &NodeId) -> Option<String> {
+        let name = self.state.node(id).map_or(id.as_str(), Node::display_name);
+        let reason = match self.liveness.state(id) {
+            NodeState::Ready => self.disk_message(id)?,
+            NodeState::Unknown => self.liveness.message(id),
+            _ => return Some(format!("waits for {name}, which is down")),
+        };
+        Some(format!("node {name}: {reason}"))
     }
 
     /// Returns the status of an assignment that no node has accepted yet, or whose node is down.
@@ -224,7 +272,7 @@ impl View<'_> {
                 state: TaskState::Assigned,
                 timestamp: assignment.meta.updated_at,
                 message: "scheduler assigned task to node".to_owned(),
-                err: self.no_status_reason(node),
+                err: self.node_reason(node).unwrap_or_default(),
                 ..TaskStatus::default()
             };
         }

@@ -18,6 +18,8 @@ pub enum AnyMessage {
     Released(Message),
     /// Leader → node: a [`Message::Bulletin`], followed by the records at the same log index.
     ClusterInfo(Box<ClusterInfo>, NodeRecords),
+    /// Node → leader: a [`Message::Report`] with a description, followed by the node's storage.
+    Report(Box<Report>, Arc<NodeStorage>),
 }
 
 impl From<Message> for AnyMessage {
@@ -32,6 +34,7 @@ impl AnyMessage {
         match self {
             Self::Released(message) => Some(message),
             Self::ClusterInfo(info, _) => Some(Message::Bulletin(info)),
+            Self::Report(report, _) => Some(Message::Report(report)),
         }
     }
 
@@ -39,14 +42,14 @@ impl AnyMessage {
     pub fn since(&self) -> u16 {
         match self {
             Self::Released(message) => message.since(),
-            Self::ClusterInfo(..) => VERSION_MIN,
+            Self::ClusterInfo(..) | Self::Report(..) => VERSION_MIN,
         }
     }
 
     pub fn channel(&self) -> Channel {
         match self {
             Self::Released(message) => message.lane(),
-            Self::ClusterInfo(..) => Channel::Control,
+            Self::ClusterInfo(..) | Self::Report(..) => Channel::Control,
         }
     }
 
@@ -60,6 +63,7 @@ impl AnyMessage {
         match self {
             Self::Released(message) => message.may_send(role),
             Self::ClusterInfo(..) => role == NodeRole::Manager,
+            Self::Report(..) => true,
         }
     }
 
@@ -79,6 +83,10 @@ impl AnyMessage {
                 Ok(records) => Self::ClusterInfo(info, records),
                 Err(_) => Message::Bulletin(info).into(),
             },
+            (Message::Report(report), rest) => match postcard::from_bytes(rest) {
+                Ok(storage) => Self::Report(report, storage),
+                Err(_) => Message::Report(report).into(),
+            },
             (message, _) => message.into(),
         })
     }
@@ -88,9 +96,12 @@ impl Serialize for AnyMessage {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         /// The index of [`Message::Bulletin`].
         const BULLETIN: u32 = 3;
+        /// The index of [`Message::Report`].
+        const REPORT: u32 = 4;
         match self {
             Self::Released(message) => message.serialize(serializer),
             Self::ClusterInfo(info, records) => (BULLETIN, info, records).serialize(serializer),
+            Self::Report(report, storage) => (REPORT, report, storage).serialize(serializer),
         }
     }
 }

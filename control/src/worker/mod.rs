@@ -7,6 +7,7 @@
 
 mod admission;
 mod catalog;
+mod confirmation;
 mod fence;
 mod record;
 pub(crate) mod reporter;
@@ -284,6 +285,7 @@ impl Worker {
         for id in unlisted {
             self.retire(at, &id);
         }
+        self.confirm_starts(at);
         self.sync_files();
     }
 

@@ -20,6 +20,7 @@
 //! | `safety` | invariants that always hold |
 //! | `rollouts` | invariants of service updates |
 //! | `releases` | deploys and rollbacks of whole stacks |
+//! | `owner` | the promises to the owner of an application |
 //! | `force_new_cluster` | recovery when all managers but one are lost |
 //! | `liveness` | conditions that hold after faults stop |
 //! | `version_skew` | messages from a future version |
@@ -43,6 +44,7 @@ mod membership;
 mod network;
 mod node;
 mod operators;
+mod owner;
 mod params;
 mod releases;
 mod rollouts;
@@ -115,6 +117,8 @@ struct Cluster {
     checks: Checks,
     /// If set, service capacity is checked whenever a container exits.
     capacity: Option<Capacity>,
+    /// If set, the promises to the owner are checked.
+    promises: Option<owner::Promises>,
     /// Hash of all sent bytes.
     hash: u64,
     trace: VecDeque<String>,
@@ -143,6 +147,7 @@ impl Cluster {
             operators: Operators::default(),
             checks: Checks::default(),
             capacity: None,
+            promises: None,
             hash: 0,
             trace: VecDeque::new(),
         };
@@ -223,6 +228,7 @@ impl Cluster {
             Event::Check => {
                 self.schedule(CHECK_INTERVAL_MS, Event::Check);
                 self.run_periodic_checks();
+                self.check_promises(owner::Promises::on_tick);
             }
         }
     }

@@ -233,6 +233,7 @@ impl Node {
         self.losses += 1;
         self.lost.extend(self.executor.lose_power());
         self.frozen = None;
+        self.executor.is_read_only = false;
         self.has_old_rules = false;
         self.routes = Routes::default();
         self.clock_offset = rng.below(1 << 30) as i64 - now as i64;
@@ -330,6 +331,7 @@ impl Cluster {
             if let Some(capacity) = &mut self.capacity {
                 capacity.on_step(n, &step);
             }
+            self.check_promises(|promises, cluster| promises.on_step(cluster, n, &step));
             if let Step::Prepare(run) = &step {
                 let name = format!("{} as {}", run.name, run.task);
                 self.log(format!("{n} prepares {name}"));
@@ -352,7 +354,7 @@ impl Cluster {
             node.busy_until.insert(task, begin + after);
             self.schedule(begin + after - now, Event::Container(n, incarnation, event));
         }
-        if !effects.writes.is_empty() {
+        if !effects.writes.is_empty() && !self.nodes[n].executor.is_read_only {
             if self.injected_bug != Some(InjectedBug::DiskDropsWrites) {
                 self.nodes[n].disk.write(effects.stored, effects.writes);
             }
@@ -408,6 +410,7 @@ impl Cluster {
         if let Some(observation) = &observation {
             self.log(format!("{n} sees {}", format_observation(observation)));
             self.check_capacity(observation, is_requested);
+            self.check_promises(|promises, cluster| promises.observe(cluster, n, observation));
         }
         if has_started {
             self.check_after_start(n);

@@ -130,7 +130,7 @@ fn max_unavailable(spec: &ServiceSpec, config: Option<&UpdateConfig>) -> u64 {
 }
 
 /// Returns the view of the manager with the highest state version.
-fn latest_view(nodes: &[Node]) -> Option<View<'_>> {
+pub(super) fn latest_view(nodes: &[Node]) -> Option<View<'_>> {
     let engines = nodes.iter().filter_map(|node| node.engine.as_ref());
     let views = engines.map(|engine| engine.view());
     let managers = views.filter(|view| view.is_manager());
@@ -173,7 +173,8 @@ fn failure_action(config: Option<&UpdateConfig>) -> &str {
 struct Rollout {
     service: ServiceId,
     is_rollback: bool,
-    before: ServiceSpec,
+    /// What the previous spec may be afterwards.
+    previous: Vec<Option<ServiceSpec>>,
     after: ServiceSpec,
 }
 
@@ -235,7 +236,7 @@ impl Cluster {
             .extend(back.map(|service| service.id.clone()));
     }
 
-    fn wait_for_leader(&mut self) -> usize {
+    pub(super) fn wait_for_leader(&mut self) -> usize {
         let end = self.now + START_TIMEOUT_MS;
         loop {
             if let Some(leader) = self.leader() {
@@ -315,10 +316,17 @@ impl Cluster {
         self.log(format!(
             "{name} is updated to {image}, rollback: {rollback}"
         ));
+        // A spec whose update has failed or is unfinished does not become the previous one.
+        let kept = service.previous_spec.filter(|_| !rollback);
+        let previous = match service.update_status.map(|status| status.state) {
+            Some(UpdateState::Paused) => vec![kept],
+            Some(UpdateState::Updating) | None => vec![kept, Some(service.spec)],
+            Some(_) => vec![Some(service.spec)],
+        };
         Some(Rollout {
             service: id.clone(),
             is_rollback: rollback,
-            before: service.spec,
+            previous,
             after,
         })
     }
@@ -364,12 +372,14 @@ impl Cluster {
         let state = service.update_status.as_ref().map(|status| status.state);
         let rolled_back = state.is_some_and(UpdateState::is_rollback);
         // For an explicit rollback, `after` already holds the previous spec.
-        let (expected, previous) = match rolled_back && !rollout.is_rollback {
-            true => (&rollout.before, None),
-            false => (&rollout.after, Some(&rollout.before)),
-        };
-        assert_eq!(service.spec, *expected, "after {state:?}");
-        assert_eq!(service.previous_spec.as_ref(), previous, "after {state:?}");
+        let expected = &service.spec;
+        if rolled_back && !rollout.is_rollback {
+            assert!(rollout.previous.contains(&Some(expected.clone())));
+            assert_eq!(service.previous_spec, None, "after {state:?}");
+        } else {
+            assert_eq!(*expected, rollout.after, "after {state:?}");
+            assert!(rollout.previous.contains(&service.previous_spec));
+        }
         let on_failure = failure_action(expected.update_config.as_ref());
         let is_expected = match state {
             Some(UpdateState::Completed) => !rollout.is_rollback,

@@ -148,8 +148,10 @@ impl Checks {
         let is_moved = before.node.is_some() && before.node != now.node;
         let is_same = (&before.service, before.slot, before.revision)
             == (&now.service, now.slot, now.revision);
+        // A job's task may turn out to have completed before its node learned of the shutdown.
+        let is_late = (before.desired, now.desired) == (TaskState::Shutdown, TaskState::Complete);
         assert!(
-            is_same && !is_moved && before.desired <= now.desired,
+            is_same && !is_moved && (before.desired <= now.desired || is_late),
             "{} was {before:?} and is {now:?}",
             assignment.id
         );

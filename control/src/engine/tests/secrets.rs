@@ -185,9 +185,9 @@ fn content_can_be_rotated_only_with_the_rotate_label() {
     assert_eq!(node.service("other").revision, other);
     node.update("other", |_| {}).unwrap();
     assert_eq!(stored_now(&node), 2, "kept for a rollback");
-    // Further updates drop the previous spec that refers to the old version.
-    node.update("web", |spec| reference(spec, &second)).unwrap();
-    node.update("web", |spec| reference(spec, &second)).unwrap();
+    // A further update drops the previous spec that refers to the old version.
+    node.update("web", |spec| spec.task_template.force_update += 1)
+        .unwrap();
     assert_eq!(stored_now(&node), 1, "no service references it");
     assert_eq!(current(&node).id, second.id);
 }

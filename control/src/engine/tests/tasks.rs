@@ -121,6 +121,8 @@ fn an_image_is_needed_while_a_current_or_previous_spec_uses_it() {
     };
     node.create("web", |spec| {
         spec.task_template.container_spec.image = "web:1@sha256:a".into();
+        // Without tasks, each update is complete at once.
+        spec.mode.replicated = Some(ReplicatedService { replicas: Some(0) });
     });
     assert_eq!(needed(&node), [true, false, false]);
     for (image, expected) in [

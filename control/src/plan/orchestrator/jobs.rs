@@ -6,8 +6,9 @@
 //! next run.
 
 use super::{SlotKey, Slots, initial_desired, plan_global};
-use crate::calendar::is_scheduled;
+use crate::calendar::{CronSchedule, is_scheduled};
 use crate::limits::SwarmLimits;
+use crate::plan::scheduler::node_usage::is_refused;
 use crate::plan::*;
 
 /// The slots and nodes of the current run that need no new task.
@@ -20,7 +21,8 @@ struct Run {
 }
 
 pub(super) fn plan(pass: &mut PlanPass<'_>, service: &Service, slots: &mut Slots<'_>) {
-    let run = observe(pass, service);
+    let late = accept_late_completions(pass, service);
+    let run = observe(pass, service, late);
     // A task that is being stopped must exit before its successor starts.
     for slot in slots.values_mut() {
         let ended = slot
@@ -44,13 +46,82 @@ fn is_idle(service: &Service) -> bool {
     !has_run && is_scheduled(&service.spec.labels)
 }
 
+/// Records the tasks that completed while their node was cut off, and withdraws their replacements
+/// unless those have started.
+fn accept_late_completions(pass: &mut PlanPass<'_>, service: &Service) -> Run {
+    let (input, mut run) = (pass.input, Run::default());
+    let tasks = || {
+        input
+            .state
+            .assignments_of(&service.id)
+            .filter(|it| it.revision == service.revision)
+    };
+    let has_completed = |it: &Assignment| {
+        input
+            .observed(it)
+            .is_some_and(|it| it.state() == TaskState::Complete)
+    };
+    for task in tasks().filter(|it| it.desired == TaskState::Shutdown && has_completed(it)) {
+        let is_same_slot =
+            |it: &&Assignment| it.slot == task.slot && (it.slot != 0 || it.node == task.node);
+        let rivals = || {
+            tasks()
+                .filter(|it| holds_slot(service, it))
+                .filter(is_same_slot)
+        };
+        let is_taken = task.slot != 0 && run.slots.contains(&task.slot);
+        if is_taken
+            || rivals()
+                .any(|it| !it.is_live() || input.observed(it).is_some_and(Observed::has_started))
+        {
+            continue;
+        }
+        rivals().for_each(|it| pass.end(it, TaskState::Remove));
+        let completed = Assignment {
+            desired: TaskState::Complete,
+            ..task.clone()
+        };
+        pass.plan
+            .changes
+            .push(Change::PutAssignment(Box::new(completed)));
+        pass.ended.insert(task.id.clone());
+        run.slots.insert(task.slot);
+        run.nodes.extend(task.node.clone());
+    }
+    run
+}
+
+/// Returns true if the task has not finished, and is not waiting to retry after a failure.
+fn is_busy(input: PlanInput<'_>, task: &Assignment) -> bool {
+    task.is_live()
+        && input
+            .observed(task)
+            .is_none_or(|it| it.is_active() || !it.is_exhausted && !it.has_failed())
+}
+
+/// Returns true if a scheduled global job's task of an earlier run may finish. Its node joins the
+/// current run afterwards.
+fn may_finish(input: PlanInput<'_>, service: &Service, task: &Assignment) -> bool {
+    let revision = || input.state.revision(&service.id, task.revision);
+    let schedule = || {
+        CronSchedule::from_labels(&service.spec.labels)
+            .ok()
+            .flatten()
+    };
+    task.slot == 0
+        && is_busy(input, task)
+        && revision().is_some_and(|it| it.task == service.spec.task_template)
+        && schedule().is_some_and(|it| !it.replaces_previous)
+}
+
 /// Records completed tasks and stops the tasks of earlier runs.
-fn observe(pass: &mut PlanPass<'_>, service: &Service) -> Run {
+fn observe(pass: &mut PlanPass<'_>, service: &Service, mut run: Run) -> Run {
     let input = pass.input;
-    let (mut run, homes) = (Run::default(), home_assignments(input, service));
+    let homes = home_assignments(input, service);
     for assignment in input.state.assignments_of(&service.id) {
         if assignment.revision != service.revision {
             match homes.contains(&assignment.id) {
+                _ if may_finish(input, service, assignment) => {}
                 true => pass.end(assignment, TaskState::Shutdown),
                 false => pass.end(assignment, TaskState::Remove),
             }
@@ -78,7 +149,7 @@ fn observe(pass: &mut PlanPass<'_>, service: &Service) -> Run {
 
 /// Returns the assignments that record which nodes hold a sticky job's volumes for the next run.
 fn home_assignments<'a>(input: PlanInput<'a>, service: &Service) -> BTreeSet<&'a AssignmentId> {
-    let homes = is_sticky(&service.spec.labels)
+    let homes = volumes::is_sticky(input.state, service)
         .then(|| crate::plan::scheduler::sticky::homes(input, &service.id));
     homes
         .into_iter()
@@ -87,9 +158,16 @@ fn home_assignments<'a>(input: PlanInput<'a>, service: &Service) -> BTreeSet<&'a
         .collect()
 }
 
-/// Returns true if a task of the current run is unfinished or has yet to be created.
+/// Returns true if the next run must wait: a task is unfinished or has yet to be created. A global
+/// job waits only while all its nodes are busy.
 pub(super) fn is_in_progress(input: PlanInput<'_>, service: &Service) -> bool {
     let tasks = || input.state.assignments_of(&service.id);
+    if service.spec.mode.is_global() {
+        let mut tasks = tasks()
+            .filter(|it| it.desired <= TaskState::Complete)
+            .peekable();
+        return tasks.peek().is_some() && tasks.all(|task| is_busy(input, task));
+    }
     let is_unfinished = |it: &Assignment| {
         let observed = input.observed(it);
         let is_finished =
@@ -144,10 +222,18 @@ pub(super) fn reap(pass: &mut PlanPass<'_>, service: &Service) {
         if is_kept && holds_slot(service, assignment) || homes.contains(&assignment.id) {
             continue;
         }
+        // It may turn out to have completed, or tells the scheduler to avoid its node.
+        let is_needed = assignment.revision == service.revision
+            && (assignment
+                .node
+                .as_ref()
+                .is_some_and(|id| input.reaches.of(id) != NodeLiveness::Up)
+                || has_completed && pass.ended.contains(&assignment.id)
+                || observed.is_some_and(|it| is_refused(it, input.now)));
         if super::reaper::is_gone(input, assignment) {
             let id = assignment.id.clone();
             pass.plan.changes.push(Change::RemoveAssignment(id));
-        } else if !input.is_alive(assignment) {
+        } else if !input.is_alive(assignment) && !is_needed {
             pass.end(assignment, TaskState::Remove);
         }
     }

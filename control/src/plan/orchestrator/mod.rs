@@ -5,12 +5,14 @@ pub(super) mod cron;
 pub(super) mod depends_on;
 mod drain;
 mod failover;
+mod handover;
 mod jobs;
 pub(super) mod reaper;
 pub(super) mod rebalance;
+mod release;
 mod reload;
 pub(super) mod shed;
-pub(super) mod spec_diff;
+mod sick_nodes;
 mod update;
 
 use super::scheduler::node_usage::keeps_failing;
@@ -33,9 +35,30 @@ pub(super) struct Slot<'a> {
     pub(super) stopping: Vec<&'a Assignment>,
     /// Tasks on a down node, which keep their desired state until a replacement has run.
     pub(super) lost: Vec<&'a Assignment>,
+    /// The oldest task that this pass has taken off its node.
+    pub(super) evicted: Option<&'a Assignment>,
 }
 
 impl<'a> Slot<'a> {
+    /// Records that this pass takes a task off its node.
+    fn evict(&mut self, input: PlanInput<'_>, task: &'a Assignment) {
+        self.evicted = self
+            .evicted
+            .into_iter()
+            .chain([task])
+            .min_by_key(|it| it.born);
+        self.stopping.extend(input.is_alive(task).then_some(task));
+    }
+
+    /// Returns the oldest task that has lost its node.
+    fn displaced(&self) -> Option<&'a Assignment> {
+        self.lost
+            .iter()
+            .copied()
+            .chain(self.evicted)
+            .min_by_key(|task| task.born)
+    }
+
     /// Returns the tasks that may hold node resources.
     pub(super) fn all(&self) -> Vec<&'a Assignment> {
         [&self.live[..], &self.stopping[..]].concat()
@@ -51,13 +74,13 @@ pub(super) fn plan(pass: &mut PlanPass<'_>) {
             continue;
         };
         let mut slots = collect_slots(pass, service);
+        sick_nodes::hand_back(pass, service, &mut slots);
         if service.job.is_some() {
             jobs::plan(pass, service, &mut slots);
-            for slot in slots.values() {
-                hand_over(pass, slot, false);
-            }
+            handover::plan(pass, service, &slots, update::Gate::Open);
             continue;
         }
+        handover::withdraw(pass, service, &mut slots);
         if service.spec.mode.is_global() {
             plan_global(pass, service, &slots, &BTreeSet::new());
         } else {
@@ -65,12 +88,9 @@ pub(super) fn plan(pass: &mut PlanPass<'_>) {
             plan_replicated(pass, service, &mut slots);
             failover::stop_replaced(pass, service, &slots);
         }
-        update::plan(pass, service, &slots);
+        let gate = update::plan(pass, service, &slots);
         drain::plan(pass, service, &slots);
-        let kept = update::fallback_slot(pass, service, &slots);
-        for (key, slot) in &slots {
-            hand_over(pass, slot, kept == Some(key));
-        }
+        handover::plan(pass, service, &slots, gate);
         let candidate = rebalance::candidate(pass, service, &slots);
         pass.candidates.extend(candidate);
     }
@@ -116,8 +136,7 @@ fn collect_slots<'a>(pass: &mut PlanPass<'a>, service: &Service) -> Slots<'a> {
             revision.map_or_else(Requirement::default, |it| Requirement::from_revision(it))
         });
         if assignment.node.is_none() {
-            let key = (service.id.clone(), assignment.revision);
-            pass.unscheduled.push((assignment.id.clone(), key));
+            pass.unscheduled.push(assignment);
         }
         let status = (liveness, observed);
         if may_stay(input, service, assignment, status, requirement) {
@@ -128,10 +147,9 @@ fn collect_slots<'a>(pass: &mut PlanPass<'a>, service: &Service) -> Slots<'a> {
             slots.entry(key).or_default().live.push(assignment);
         } else if failover::may_return(input, service, assignment, requirement) {
             slots.entry(key).or_default().lost.push(assignment);
+            pass.lost.insert(&assignment.id);
         } else {
-            if input.is_alive(assignment) {
-                slots.entry(key).or_default().stopping.push(assignment);
-            }
+            slots.entry(key).or_default().evict(input, assignment);
             pass.end(assignment, TaskState::Shutdown);
         }
     }
@@ -185,7 +203,7 @@ pub(super) fn is_unavailable(input: PlanInput<'_>, service: &Service, task: &Ass
 fn waits_for_node(input: PlanInput<'_>, service: &Service, node: &Node, task: &Assignment) -> bool {
     let mode = &service.spec.mode;
     let is_at_home = || {
-        is_sticky(&service.spec.labels)
+        volumes::is_sticky(input.state, service)
             && !mode.is_job()
             && node.spec.availability != Availability::Drain
             && super::scheduler::sticky::is_home(input, task)
@@ -201,23 +219,28 @@ fn plan_replicated(pass: &mut PlanPass<'_>, service: &Service, slots: &mut Slots
         desired_count.min(SwarmLimits::for_managers(pass.input.state.nodes_managing()).tasks);
     if live < target {
         let lost = slots.iter().filter_map(|(key, slot)| match key {
-            SlotKey::Number(number) if slot.live.is_empty() && !slot.lost.is_empty() => {
+            SlotKey::Number(number) if slot.live.is_empty() && slot.displaced().is_some() => {
                 Some(*number)
             }
             _ => None,
         });
         let is_unused = |number: &u64| {
             let slot = slots.get(&SlotKey::Number(*number));
-            slot.is_none_or(|slot| slot.live.is_empty() && slot.lost.is_empty())
+            slot.is_none_or(|slot| slot.live.is_empty() && slot.displaced().is_none())
         };
         let free = lost.chain((1..).filter(is_unused));
         let budget = CREATED_MAX.saturating_sub(pass.created.len());
         if (budget as u64) < target - live {
             pass.unfinished.insert(service.id.clone());
         }
+        let of_new_slot = release::revision_of_new_slot(pass.input, service);
         for number in free.take(budget.min((target - live) as usize)) {
-            let desired = initial_desired(slots.get(&SlotKey::Number(number)));
-            pass.create(service, number, desired);
+            let slot = slots.get(&SlotKey::Number(number));
+            let old = slot.and_then(Slot::displaced);
+            let revision = old.map_or(of_new_slot, |old| {
+                release::revision_after(pass.input, service, old)
+            });
+            pass.create(service, number, initial_desired(slot)).revision = revision;
         }
     } else if live > desired_count {
         scale_down(pass, service, slots, (live - desired_count) as usize);
@@ -237,7 +260,7 @@ pub(super) fn initial_desired(slot: Option<&Slot<'_>>) -> TaskState {
 /// most tasks of the service, then those that are not running, then the highest numbers.
 fn scale_down(pass: &mut PlanPass<'_>, service: &Service, slots: &mut Slots<'_>, surplus: usize) {
     let input = pass.input;
-    let desired = match is_sticky(&service.spec.labels) {
+    let desired = match volumes::is_sticky(input.state, service) {
         // Keep the assignment, so that the slot returns to its node on scale-up.
         true => TaskState::Shutdown,
         false => TaskState::Remove,
@@ -283,7 +306,8 @@ pub(super) fn plan_global(
     done: &BTreeSet<NodeId>,
 ) {
     let state = pass.input.state;
-    let Some(revision) = state.revision(&service.id, service.revision) else {
+    let number = release::revision_of_new_slot(pass.input, service);
+    let Some(revision) = state.revision(&service.id, number) else {
         return;
     };
     let requirement = Requirement::from_revision(revision);
@@ -301,51 +325,12 @@ pub(super) fn plan_global(
         let result = match &wait_reason {
             Some(reason) => Err(reason.clone()),
             None => pass
-                .create_on(service, &node.id, desired, leaving)
+                .create_on(service, number, &node.id, desired, leaving)
                 .map(|_| ()),
         };
         if let Err(reason) = result {
             let unplaced = pass.pending.entry(service.id.clone()).or_default();
             unplaced.nodes.insert(node.id.clone(), reason);
-        }
-    }
-}
-
-/// Hands a slot over from older tasks to the newest. A `Ready` task starts once its predecessors
-/// have stopped. Once the newest task runs, the older ones are stopped, unless `is_kept`.
-fn hand_over(pass: &mut PlanPass<'_>, slot: &Slot<'_>, is_kept: bool) {
-    let input = pass.input;
-    let Some((newest, older)) = slot.live.split_last() else {
-        return;
-    };
-    if pass.ended.contains(&newest.id) {
-        return;
-    }
-    let is_unneeded = newest.by_update
-        && newest.node.is_none()
-        && older.last().is_some_and(|old| {
-            let must_go = input.is_draining(old) || input.wants_replacement(old);
-            old.revision == newest.revision && !must_go
-        });
-    if is_unneeded {
-        // The node is no longer drained, so the replacement is not needed.
-        pass.end(newest, TaskState::Remove);
-        return;
-    }
-    // An older task that was not stopped is meant to overlap. A task on a down node waits, because
-    // what still runs there is unknown until the node returns.
-    let may_start = slot.stopping.is_empty()
-        && !older.iter().any(|task| pass.ended.contains(&task.id))
-        && !input.is_on_down_node(newest);
-    if newest.desired == TaskState::Ready && may_start {
-        pass.plan.changes.push(Change::SetDesired {
-            assignment: newest.id.clone(),
-            desired: TaskState::Running,
-        });
-    }
-    if !older.is_empty() && !is_kept && input.is_running(newest) {
-        for assignment in older {
-            pass.end(assignment, TaskState::Shutdown);
         }
     }
 }

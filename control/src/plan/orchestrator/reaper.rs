@@ -15,7 +15,7 @@ pub(crate) fn plan(pass: &mut PlanPass<'_>) {
         }
         let stored = state.service(service);
         let is_removed = stored.is_none();
-        let is_sticky = stored.is_some_and(|it| is_sticky(&it.spec.labels));
+        let is_sticky = stored.is_some_and(|it| volumes::is_sticky(state, it));
         // Already sorted by slot, except for global services.
         let mut slots: Vec<&Assignment> = state.assignments_of(service).collect();
         slots.sort_by(|one, other| slot_key(one).cmp(&slot_key(other)));

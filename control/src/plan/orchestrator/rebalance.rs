@@ -3,6 +3,7 @@
 //!
 //! Invariant: moves are start-first, one per service at a time and at most `MOVES_MAX` in total. A
 //! task moves only while all tasks of its service are running, so no move costs a healthy replica.
+//! A task with a local volume never moves.
 
 use super::{SlotKey, Slots};
 use crate::labels::REBALANCE_LABEL;
@@ -36,9 +37,10 @@ pub(super) fn candidate<'a>(
     let is_updating = service
         .update_status
         .as_ref()
-        .is_some_and(|status| status.state.is_active());
+        .is_some_and(|status| status.state.is_active() || status.state.is_paused());
     let labels = &service.spec.labels;
-    let is_pinned = is_fenced(labels) || is_sticky(labels);
+    let is_pinned =
+        is_fenced(labels) || is_sticky(labels) || volumes::has_local(&service.spec.task_template);
     if !is_enabled(input.state, service) || is_updating || is_pinned || slots.len() < 2 {
         return None;
     }
@@ -70,7 +72,10 @@ pub(super) fn candidate<'a>(
 }
 
 pub(crate) fn is_enabled(state: &State, service: &Service) -> bool {
-    let of_swarm = || label_bool(&state.cluster()?.spec.labels, REBALANCE_LABEL);
+    let of_swarm = || {
+        let is_enabled = label_bool(&state.cluster()?.spec.labels, REBALANCE_LABEL)?;
+        Some(is_enabled && !volumes::has_writable_bind(&service.spec.task_template))
+    };
     label_bool(&service.spec.labels, REBALANCE_LABEL).or_else(of_swarm) == Some(true)
 }
 
@@ -115,7 +120,13 @@ fn pick_task<'a>(
         ..Assignment::clone(first)
     };
     let requirement = loads.requirement(number, &successor);
-    let mut ranking = Ranking::new(loads, &requirement, number, service.revision);
+    let mut ranking = Ranking::new(
+        loads,
+        &requirement,
+        number,
+        service.revision,
+        BTreeMap::new(),
+    );
     for index in 0..loads.nodes.len() {
         let is_penalized = loads.nodes[index].failure_penalty(number, service.revision) > 0;
         if is_penalized || loads.failed_filter(index, number, &requirement).is_some() {

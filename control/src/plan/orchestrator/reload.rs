@@ -4,8 +4,8 @@
 //! parallelism and delay, and takes the oldest task first. The spec does not change, so nothing
 //! can be rolled back: a replacement that keeps failing holds up the others instead.
 
-use super::update::{UpdatePolicy, is_paused, keeps_old_task, replace};
-use super::{Slot, Slots};
+use super::update::{UpdatePolicy, is_skipped};
+use super::{Slot, Slots, handover};
 use crate::catalog::reload::Reload;
 use crate::plan::*;
 
@@ -20,7 +20,7 @@ pub(super) fn plan(pass: &mut PlanPass<'_>, service: &Service, slots: &Slots<'_>
             return None;
         };
         let is_moving = pass.ended.contains(&task.id) || input.is_draining(task);
-        let is_due = input.wants_replacement(task) && !is_moving && !is_paused(input, key);
+        let is_due = input.wants_replacement(task) && !is_moving && !is_skipped(input, key);
         is_due.then_some((task.born, key, slot))
     });
     let mut outdated: Vec<_> = outdated.collect();
@@ -28,18 +28,14 @@ pub(super) fn plan(pass: &mut PlanPass<'_>, service: &Service, slots: &Slots<'_>
         return;
     }
     outdated.sort_by_key(|(born, ..)| *born);
-    let policy = UpdatePolicy::for_service(service, false);
+    let policy = UpdatePolicy::for_service(input.state, service, false);
     let in_flight = slots
         .values()
         .filter(|slot| is_in_flight(pass, service, slot, &policy))
         .count();
-    let mut budget = match policy.parallelism {
-        0 => outdated.len(),
-        max => usize::try_from(max).map_or(usize::MAX, |max| max.saturating_sub(in_flight)),
-    };
+    let mut budget = policy.budget(in_flight);
     for (_, key, slot) in outdated {
-        if budget > 0 && !keeps_old_task(pass, service, key, slot) {
-            replace(pass, service, key, slot, &policy);
+        if budget > 0 && handover::begin(pass, service, (key, slot), service.revision, &policy) {
             budget -= 1;
         }
     }

@@ -4,101 +4,101 @@
 //! revision since it began, how long they have run and which failed. A new leader therefore
 //! continues where the old one stopped.
 
-use super::spec_diff::{Difference, difference};
-use super::{Slot, SlotKey, Slots};
+use super::{Slot, SlotKey, Slots, handover};
+use crate::plan::scheduler::node_usage::failures;
 use crate::plan::*;
+use crate::state::spec_diff::{Difference, difference};
 
 /// Default monitoring period of a new task: 5 s, as in Docker.
 const MONITOR_NANOS: i64 = 5 * SECOND;
 
-pub(super) fn plan(pass: &mut PlanPass<'_>, service: &Service, slots: &Slots<'_>) {
-    let status = service.update_status.as_ref();
-    if matches!(
-        status.map(|status| status.state),
-        Some(UpdateState::Paused | UpdateState::RollbackPaused)
-    ) {
-        return;
+/// Whether the new tasks of an update may take over from working ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Gate {
+    Open,
+    /// The image has failed before, so the first tasks must outlast the monitoring period.
+    Wary,
+    /// The update has failed.
+    Closed,
+}
+
+pub(super) fn plan(pass: &mut PlanPass<'_>, service: &Service, slots: &Slots<'_>) -> Gate {
+    let (input, status) = (pass.input, service.update_status.as_ref());
+    if status.is_some_and(|status| status.state.is_paused()) {
+        return Gate::Closed;
     }
     let dirty = dirty_slots(pass, service, slots);
     let active = status.filter(|status| status.state.is_active());
     if dirty.is_empty() && active.is_none() {
-        return super::reload::plan(pass, service, slots);
+        super::reload::plan(pass, service, slots);
+        return Gate::Open;
     }
     let is_rollback = active.is_some_and(|status| status.state.is_rollback());
-    let policy = UpdatePolicy::for_service(service, is_rollback);
+    let policy = UpdatePolicy::for_service(input.state, service, is_rollback);
     let progress = Progress::compute(pass, service, slots, &policy, active);
     if let Some(task) = progress.fatal_failure(&policy, dirty.len()) {
-        let task = task.clone();
-        return apply_failure_action(pass, service, is_rollback, &policy, &task);
+        apply_failure_action(pass, service, is_rollback, &policy, task);
+        return Gate::Closed;
     }
+    let proven_at = progress
+        .first_started
+        .map(|at| at.plus_nanos(policy.monitor_nanos));
+    let wary_until = proven_at.filter(|at| {
+        *at > input.now
+            && !is_rollback
+            && policy.action != FailureAction::Continue
+            && has_image_failed(input, service)
+    });
+    let next_due = progress.next_due.filter(|_| !dirty.is_empty());
+    for when in next_due.into_iter().chain(wary_until) {
+        pass.wake(&service.id, when);
+    }
+    // A node that has missed the update of a global service catches up without a new one, so that a
+    // failure there rolls back no other node.
+    let is_catching_up = status.is_some() && service.spec.mode.is_global();
     if dirty.is_empty() {
-        return finish(pass, service, &policy, &progress);
-    }
-    if active.is_none() {
+        finish(pass, service, &policy, &progress);
+    } else if active.is_none() && !is_catching_up {
         let status = new_status(pass, UpdateState::Updating, "update in progress");
         pass.plan.changes.push(Change::SetUpdateStatus {
             service: service.id.clone(),
             status,
         });
     }
-    let mut budget = match policy.parallelism {
-        0 => dirty.len(),
-        max => (max as usize).saturating_sub(progress.in_flight),
-    };
-    if let Some(when) = progress.next_due {
-        pass.wake(&service.id, when);
+    if wary_until.is_some() {
+        return Gate::Wary;
     }
-    // Down nodes do not block a global service's update, and get their new task when they return.
-    // They are handled last, because until then the update may be rolled back.
-    let input = pass.input;
-    let is_lost = |key: &SlotKey| matches!(key, SlotKey::Node(id) if input.reaches.of(id) == NodeLiveness::Down);
-    let (lost, reachable): (Vec<SlotKey>, Vec<SlotKey>) = dirty.into_iter().partition(is_lost);
-    if reachable.is_empty() {
-        for assignment in lost.iter().flat_map(|key| &slots[key].live) {
-            pass.end(assignment, TaskState::Shutdown);
-        }
-    }
-    for key in reachable {
-        if budget == 0 {
-            break;
-        }
-        if !keeps_old_task(pass, service, &key, &slots[&key]) {
-            replace(pass, service, &key, &slots[&key], &policy);
+    let mut budget = policy.budget(progress.in_flight);
+    for key in &dirty {
+        if budget > 0 && replace(pass, service, key, &slots[key], &policy) {
             budget -= 1;
         }
     }
+    Gate::Open
 }
 
-/// Returns true if a global service keeps its old task on a node that is still eligible, because
-/// the new task would not fit there. The update then stays incomplete and reports the reason.
-pub(super) fn keeps_old_task(
-    pass: &mut PlanPass<'_>,
-    service: &Service,
-    key: &SlotKey,
-    slot: &Slot<'_>,
-) -> bool {
-    let input = pass.input;
-    let SlotKey::Node(id) = key else { return false };
-    let revision = input.state.revision(&service.id, service.revision);
-    let is_eligible = (revision.zip(input.state.node(id)))
-        .is_some_and(|(revision, node)| Requirement::from_revision(revision).may_stay_on(node));
-    if !is_eligible || reusable_task(input, service, slot).is_some() {
-        return false;
-    }
-    let Some(reason) = pass.unfit_reason(service, id, &slot.all()) else {
-        return false;
-    };
-    let pending = pass.pending.entry(service.id.clone()).or_default();
-    pending.nodes.insert(id.clone(), reason);
-    true
+/// Returns true if a task of an earlier update has started from the current image and failed.
+fn has_image_failed(input: PlanInput<'_>, service: &Service) -> bool {
+    let image = &service.spec.task_template.container_spec.image;
+    input.state.assignments_of(&service.id).any(|task| {
+        let has_crashed = |it: &Observed| {
+            it.attempts
+                .iter()
+                .any(|it| it.has_failed() && it.may_have_run())
+        };
+        let revision = || input.state.revision(&service.id, task.revision);
+        task.by_update
+            && input.observed(task).is_some_and(has_crashed)
+            && revision().is_some_and(|it| it.task.container_spec.image == *image)
+    })
 }
 
 /// The update or rollback settings, with Docker's defaults filled in.
 pub(super) struct UpdatePolicy {
     /// 0: all at once.
-    pub(super) parallelism: u64,
+    parallelism: u64,
     delay_nanos: i64,
-    monitor_nanos: i64,
+    pub(super) monitor_nanos: i64,
     failure_ratio_max: i32,
     action: FailureAction,
     pub(super) is_start_first: bool,
@@ -114,7 +114,7 @@ enum FailureAction {
 }
 
 impl UpdatePolicy {
-    pub(super) fn for_service(service: &Service, is_rollback: bool) -> Self {
+    pub(super) fn for_service(state: &State, service: &Service, is_rollback: bool) -> Self {
         let config = if is_rollback {
             service.spec.rollback_config.clone()
         } else {
@@ -143,11 +143,19 @@ impl UpdatePolicy {
             // Never overlap tasks that are fenced or that share a volume or a fixed address.
             is_start_first: config.order == "start-first"
                 && !is_fenced(&service.spec.labels)
-                && !is_sticky(&service.spec.labels)
+                && !volumes::is_sticky(state, service)
                 && !networks.any(|network| network.driver_opts.contains_key(ADDRESS_OPTION)),
             // Excludes `on-failure`: most servers use it, and one that exits with 0 would not even
             // be restarted.
             runs_once: condition == Some(RestartCondition::None),
+        }
+    }
+
+    /// Returns how many further slots may be replaced beside `in_flight` others.
+    pub(super) fn budget(&self, in_flight: usize) -> usize {
+        match usize::try_from(self.parallelism) {
+            Ok(0) | Err(_) => usize::MAX,
+            Ok(max) => max.saturating_sub(in_flight),
         }
     }
 
@@ -159,9 +167,7 @@ impl UpdatePolicy {
             let settled = attempts.find_map(|it| it.running_since.or(it.ended))?;
             return Some(settled.plus_nanos(self.delay_nanos));
         }
-        let latest = observed.latest().filter(|_| observed.is_running())?;
-        let wait_nanos = self.delay_nanos.max(self.monitor_nanos);
-        Some(latest.running_since?.plus_nanos(wait_nanos))
+        observed.outlasts_at(self.delay_nanos.max(self.monitor_nanos))
     }
 }
 
@@ -175,7 +181,10 @@ struct Progress {
     is_starting: bool,
     /// For each slot, the first task that failed within the monitoring period.
     failures: Vec<TaskId>,
-    /// When the most recent task started.
+    /// A slot waits for a node, and has no running task that would be at stake.
+    has_idle_slot: bool,
+    /// When the first and the most recent task started.
+    first_started: Option<Millis>,
     last_started: Option<Millis>,
     /// When the next update delay expires.
     next_due: Option<Millis>,
@@ -191,14 +200,26 @@ impl Progress {
     ) -> Self {
         let mut progress = Self::default();
         let input = pass.input;
-        let current = slots
-            .values()
-            .filter_map(|slot| slot.live.last())
-            .filter(|task| {
-                task.by_update && task.revision == service.revision && !input.is_on_down_node(task)
-            });
-        for assignment in current {
-            if active.is_some_and(|active| assignment.born >= active.born) {
+        let (mut comparer, prepares_first) =
+            (RevisionComparer::default(), handover::prepares_first(input));
+        for slot in slots.values() {
+            let is_new = |task: &&&Assignment| {
+                task.by_update && comparer.matches(input.state, service, task)
+            };
+            let Some(assignment) = slot.live.last().filter(is_new) else {
+                continue;
+            };
+            let is_idle = assignment.node.is_none()
+                && prepares_first
+                && !slot
+                    .live
+                    .iter()
+                    .any(|task| input.is_running(task) && !input.is_on_unusable_node(task));
+            if is_idle || input.is_on_unusable_node(assignment) && !input.is_running(assignment) {
+                progress.has_idle_slot = true;
+                // An old task that waits for its node has yet to be replaced.
+                progress.is_starting |= assignment.slot != 0 && slot.all().len() > 1;
+            } else if active.is_some_and(|active| assignment.born >= active.born) {
                 progress.replaced += 1;
                 progress.add_task(pass, assignment, policy);
             } else if input.is_starting(assignment) {
@@ -253,6 +274,7 @@ impl Progress {
                     .or_insert(started),
             );
         }
+        self.first_started = self.first_started.into_iter().chain([started]).min();
         self.last_started = self.last_started.max(Some(started));
         let delay_end = started.plus_nanos(policy.delay_nanos);
         if delay_end > input.now {
@@ -283,7 +305,7 @@ pub(super) fn fallback_slot<'a>(
     let input = pass.input;
     let is_rollback = service.update_status.as_ref();
     let is_rollback = is_rollback.is_some_and(|status| status.state.is_rollback());
-    let policy = UpdatePolicy::for_service(service, is_rollback);
+    let policy = UpdatePolicy::for_service(input.state, service, is_rollback);
     let proven_at = |task: &Assignment| {
         let latest = input
             .observed(task)
@@ -314,39 +336,46 @@ pub(super) fn fallback_slot<'a>(
     Some(key)
 }
 
-/// Returns the outdated slots in update order: first those without a running task, such as slots
-/// left half replaced by a superseded update, then by number. Sticky slots on down nodes come last,
-/// because they would block the others. Paused nodes are skipped until they are active again.
+/// Returns the outdated slots in update order: first those without a running task, then those that
+/// a superseded update left half replaced or failing, then by number. Slots on nodes that can start
+/// no task come last.
 fn dirty_slots(pass: &PlanPass<'_>, service: &Service, slots: &Slots<'_>) -> Vec<SlotKey> {
-    let mut up_to_date = RevisionComparer::default();
-    let dirty = slots.iter().filter(|(key, slot)| {
-        let Some(newest) = slot.live.last().filter(|_| !is_paused(pass.input, key)) else {
-            return false;
-        };
-        let node = newest.node.as_ref();
-        !up_to_date.is_up_to_date(pass.input.state, service, newest.revision, node)
+    let (input, mut comparer) = (pass.input, RevisionComparer::default());
+    let dirty = slots.iter().filter_map(|(key, slot)| {
+        let newest = slot.live.last().filter(|_| !is_skipped(input, key));
+        let is_renewed =
+            matches!(key, SlotKey::Number(number) if pass.is_renewed(&service.id, *number));
+        // This pass may have filled the slot again with its old revision.
+        let newest = newest
+            .copied()
+            .or(slot.displaced().filter(|_| is_renewed))?;
+        if comparer.matches(input.state, service, newest) {
+            return None;
+        }
+        let waits = slot
+            .all()
+            .iter()
+            .any(|task| input.is_on_unusable_node(task));
+        let runs = slot.live.iter().any(|task| input.is_running(task));
+        let has_failed = input
+            .observed(newest)
+            .is_some_and(|it| failures(it, input.now) > 0);
+        let is_sound = slot.live.len() == 1 && slot.stopping.is_empty() && !has_failed;
+        Some((waits, runs, is_sound, key.clone()))
     });
-    let input = pass.input;
-    let runs = |task: &&Assignment| input.is_running(task);
-    let is_sticky = is_sticky(&service.spec.labels);
-    let waits = |slot: &Slot<'_>| {
-        let mut all = slot.live.iter().chain(&slot.stopping);
-        is_sticky && all.any(|task| input.is_on_down_node(task))
-    };
-    let dirty = dirty.map(|(key, slot)| {
-        let runs = slot.live.iter().any(runs);
-        (waits(slot), runs, key.clone())
-    });
-    let mut dirty: Vec<(bool, bool, SlotKey)> = dirty.collect();
+    let mut dirty: Vec<_> = dirty.collect();
     dirty.sort();
     dirty.into_iter().map(|(.., key)| key).collect()
 }
 
-/// Returns true for a global service's slot on a paused node, which takes no new task.
-pub(super) fn is_paused(input: PlanInput<'_>, key: &SlotKey) -> bool {
+/// Returns true for a global service's slot on a node that takes no new task. It keeps its old one
+/// meanwhile.
+pub(super) fn is_skipped(input: PlanInput<'_>, key: &SlotKey) -> bool {
     let SlotKey::Node(id) = key else { return false };
     let node = input.state.node(id);
     node.is_some_and(|node| node.spec.availability == Availability::Pause)
+        || input.reaches.of(id) == NodeLiveness::Down
+        || input.reaches.has_disk_error(id)
 }
 
 /// Returns an older running task of the slot that matches the spec again after a rollback. Its
@@ -368,56 +397,27 @@ fn reusable_task<'a>(
     older.iter().copied().rfind(is_good)
 }
 
-/// Creates the slot's new task, unless an older one matches the spec. Also stops unfinished
-/// replacements from a superseded update.
-pub(super) fn replace(
+/// Begins the slot's handover, unless an older task matches the spec again. Returns false if the
+/// slot must wait, and does not count towards the parallelism.
+fn replace(
     pass: &mut PlanPass<'_>,
     service: &Service,
     key: &SlotKey,
     slot: &Slot<'_>,
     policy: &UpdatePolicy,
-) {
-    for assignment in &slot.lost {
-        pass.end(assignment, TaskState::Shutdown);
-    }
-    if let Some(good) = reusable_task(pass.input, service, slot) {
+) -> bool {
+    let input = pass.input;
+    if let Some(good) = reusable_task(input, service, slot) {
         for assignment in slot.live.iter().filter(|task| task.id != good.id) {
             pass.end(assignment, TaskState::Shutdown);
         }
-        return;
+        return true;
     }
-    let is_busy = !slot.stopping.is_empty() || slot.live.len() > 1;
-    let desired = match policy.is_start_first && !is_busy {
-        true => TaskState::Running,
-        false => TaskState::Ready,
-    };
-    let to_stop = match policy.is_start_first {
-        true => slot.live.get(1..).unwrap_or(&[]),
-        false => &slot.live,
-    };
-    for assignment in to_stop {
-        pass.end(assignment, TaskState::Shutdown);
-    }
-    let node = match key {
-        SlotKey::Number(number) => {
-            pass.create(service, *number, desired).by_update = true;
-            return;
-        }
-        SlotKey::Node(node) => node,
-    };
-    if policy.is_start_first
-        && let Ok(new) = pass.create_on(service, node, desired, &slot.stopping)
-    {
-        new.by_update = true;
-        return;
-    }
-    // A global task cannot go elsewhere, so fall back to stopping the old one first.
-    for assignment in &slot.live {
-        pass.end(assignment, TaskState::Shutdown);
-    }
-    // On failure, the next pass retries and reports why the task does not fit.
-    if let Ok(new) = pass.create_on(service, node, TaskState::Ready, &slot.all()) {
-        new.by_update = true;
+    match slot.live.first() {
+        None => true,
+        // The drain moves it first.
+        Some(old) if input.is_draining(old) => false,
+        Some(_) => handover::begin(pass, service, (key, slot), service.revision, policy),
     }
 }
 
@@ -429,11 +429,16 @@ fn apply_failure_action(
     policy: &UpdatePolicy,
     task: &TaskId,
 ) {
-    let cause = format!("due to failure or early termination of task {task}");
-    if policy.action == FailureAction::Rollback
-        && !is_rollback
-        && let Some(previous) = &service.previous_spec
+    let mut cause = format!("due to failure or early termination of task {task}");
+    let previous = service.previous_spec.as_ref();
+    let previous = previous.filter(|_| policy.action == FailureAction::Rollback && !is_rollback);
+    if let Some(missing) =
+        previous.and_then(|it| pass.input.state.missing_reference(&it.task_template))
     {
+        cause += &format!(
+            "; not rolled back, because the previous spec uses {missing}, which was removed"
+        );
+    } else if let Some(previous) = previous {
         let mut previous = previous.clone();
         previous.keep_scale(Some(&service.spec));
         let mut service = service.clone();
@@ -491,7 +496,7 @@ fn restore_ports(service: &Service, state: &State) -> Vec<PortConfig> {
 /// Completes an update whose slots are all replaced, once the last task's monitoring period has
 /// passed.
 fn finish(pass: &mut PlanPass<'_>, service: &Service, policy: &UpdatePolicy, progress: &Progress) {
-    if progress.is_starting {
+    if progress.is_starting || progress.has_idle_slot && progress.last_started.is_none() {
         return;
     }
     let wait_nanos = if policy.delay_nanos >= policy.monitor_nanos {

@@ -24,6 +24,7 @@ pub(crate) struct Requirement {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum FilterFailure {
     NotReady,
+    Disk,
     Resources,
     Constraints,
     Platform,
@@ -76,6 +77,11 @@ impl Requirement {
         self.devices.iter().all(has)
     }
 
+    /// Like `may_stay_on`, and the node also has a platform of the task's image.
+    pub(super) fn may_run_on(&self, node: &Node) -> bool {
+        self.may_stay_on(node) && self.eligibility.supports_platform(node)
+    }
+
     /// Returns true if the node meets the task's constraints and has its devices.
     pub(crate) fn may_stay_on(&self, node: &Node) -> bool {
         self.eligibility.are_constraints_met_by(node) && self.has_devices(node)
@@ -97,6 +103,7 @@ impl FilterFailure {
         match self {
             Self::NotReady if nodes == 1 => "1 node not available for new tasks".to_owned(),
             Self::NotReady => format!("{nodes} nodes not available for new tasks"),
+            Self::Disk => format!("disk full or read-only {on}"),
             Self::Resources => format!("insufficient resources {on}"),
             Self::Constraints => format!("scheduling constraints not satisfied {on}"),
             Self::Platform => format!("unsupported platform {on}"),

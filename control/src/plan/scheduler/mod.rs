@@ -1,238 +1,264 @@
 //! The scheduler: assigns each pending task to a node, or records why none fits.
 
+pub(super) mod data;
 pub(super) mod filter;
+mod group;
 pub(super) mod node_usage;
 pub(super) mod rank;
 pub(super) mod sticky;
 
 use super::*;
-use filter::{FailureCounts, FilterFailure, explain};
+use group::Group;
 use node_usage::NodeLoads;
 use rank::Ranking;
 
-/// An assignment without a node, either stored or created by this pass.
-pub(super) enum Unscheduled {
-    Stored(AssignmentId),
-    New(usize),
+/// An assignment without a node.
+struct Unscheduled {
+    task: Assignment,
+    /// Its index among the assignments that this pass creates. `None` if it is stored.
+    created: Option<usize>,
 }
 
 pub(super) fn plan(pass: &mut PlanPass<'_>) {
+    let state = pass.input.state;
+    let stored = std::mem::take(&mut pass.unscheduled).into_iter();
+    let stored = stored
+        .filter(|task| !pass.ended.contains(&task.id))
+        .map(|task| (None, task));
+    let created = (0..)
+        .map(Some)
+        .zip(&pass.created)
+        .filter(|(_, task)| task.node.is_none());
     let mut groups: BTreeMap<(ServiceId, u64), Vec<Unscheduled>> = BTreeMap::new();
-    for (id, key) in std::mem::take(&mut pass.unscheduled) {
-        if !pass.ended.contains(&id) {
-            groups.entry(key).or_default().push(Unscheduled::Stored(id));
-        }
+    for (created, task) in stored.chain(created) {
+        let group = groups.entry((task.service.clone(), task.revision));
+        group.or_default().push(Unscheduled {
+            task: task.clone(),
+            created,
+        });
     }
-    for (index, assignment) in pass.created.iter().enumerate() {
-        if assignment.node.is_none() {
-            let key = (assignment.service.clone(), assignment.revision);
-            groups.entry(key).or_default().push(Unscheduled::New(index));
+    for ((service, _), tasks) in groups {
+        if let Some(service) = state.service(&service) {
+            schedule_group(pass, service, tasks);
         }
-    }
-    for group in groups.into_values() {
-        schedule_group(pass, group);
     }
 }
 
-/// Schedules a group of assignments with the same service and revision.
-fn schedule_group(pass: &mut PlanPass<'_>, group: Vec<Unscheduled>) {
-    let state = pass.input.state;
-    let first = match &group[0] {
-        Unscheduled::Stored(id) => state.assignment(id),
-        Unscheduled::New(index) => pass.created.get(*index),
-    };
-    let Some(first) = first.cloned() else {
-        return;
-    };
-    let service = state.service(&first.service);
-    if let Some(reason) =
-        service.and_then(|it| super::orchestrator::depends_on::wait_reason(pass.input, it))
-    {
-        return leave_pending(pass, &first.service, &group, &reason);
+/// Schedules tasks of one revision.
+fn schedule_group<'a>(pass: &mut PlanPass<'a>, service: &'a Service, tasks: Vec<Unscheduled>) {
+    let input = pass.input;
+    if let Some(reason) = super::orchestrator::depends_on::wait_reason(input, service) {
+        return tasks
+            .into_iter()
+            .for_each(|it| leave_pending(pass, it, reason.clone()));
     }
     pass.ensure_loads();
     let Some(mut loads) = pass.loads.take() else {
         return;
     };
-    schedule_on_nodes(pass, &mut loads, &first, group);
+    let group = Group::new(input.state, &mut loads, service, &tasks[0].task);
+    let mut rest = Vec::new();
+    for mut waiting in tasks {
+        let Some(index) = data::home(pass, &mut loads, &group, &waiting.task) else {
+            rest.push(waiting);
+            continue;
+        };
+        fall_back_to_stop_first(pass, &mut loads, &group, &mut waiting, index);
+        match data::wait_reason(pass, &mut loads, &group, &waiting.task, index) {
+            Some(reason) => leave_pending(pass, waiting, reason),
+            None => drop(assign(pass, &mut loads, &group, waiting, index)),
+        }
+    }
+    if !rest.is_empty() {
+        schedule_on_nodes(pass, &mut loads, &group, rest);
+    }
     pass.loads = Some(loads);
 }
 
-/// Leaves the group pending with the reason `reason`.
-fn leave_pending(
+fn leave_pending(pass: &mut PlanPass<'_>, waiting: Unscheduled, reason: String) {
+    let unplaced = pass.pending.entry(waiting.task.service).or_default();
+    unplaced.assignments.insert(waiting.task.id, reason);
+}
+
+/// Returns the nodes that fit. Where there is a choice, those are left out on which the revision
+/// keeps failing, or on which a service that shares a volume could not run.
+fn candidates(
     pass: &mut PlanPass<'_>,
-    service: &ServiceId,
-    group: &[Unscheduled],
-    reason: &str,
-) {
-    let ids = group.iter().filter_map(|waiting| match waiting {
-        Unscheduled::Stored(id) => Some(id.clone()),
-        Unscheduled::New(index) => pass.created.get(*index).map(|task| task.id.clone()),
-    });
-    let unplaced = pass.pending.entry(service.clone()).or_default();
-    let reasons = ids.map(|id| (id, reason.to_owned()));
-    unplaced.assignments.extend(reasons);
+    loads: &NodeLoads<'_>,
+    group: &Group<'_>,
+    failures: &mut BTreeMap<usize, FilterFailure>,
+) -> Vec<usize> {
+    let mut fitting = Vec::new();
+    for index in 0..loads.nodes.len() {
+        match loads.failed_filter(index, group.index, &group.requirement) {
+            None => fitting.push(index),
+            Some(failure) => drop(failures.insert(index, failure)),
+        }
+    }
+    let mut prefer = |is_preferred: &dyn Fn(&usize) -> bool| {
+        if fitting.iter().any(is_preferred) {
+            fitting.retain(is_preferred);
+        }
+    };
+    prefer(&|index| loads.nodes[*index].failure_penalty(group.index, group.revision) == 0);
+    for other in data::sharers(pass, group.service) {
+        if let Some(revision) = pass.input.state.revision(&other.id, other.revision) {
+            let requirement = Requirement::from_revision(revision);
+            prefer(&|index| requirement.may_run_on(loads.nodes[*index].node));
+        }
+    }
+    fitting
 }
 
 fn schedule_on_nodes(
     pass: &mut PlanPass<'_>,
     loads: &mut NodeLoads<'_>,
-    first: &Assignment,
-    group: Vec<Unscheduled>,
+    group: &Group<'_>,
+    tasks: Vec<Unscheduled>,
 ) {
-    let service = loads.service_index(&first.service);
-    let requirement = loads.requirement(service, first);
-    let group = sticky::schedule_on_home(pass, loads, first, &requirement, group);
-    if group.is_empty() {
-        return;
+    let input = pass.input;
+    let leaving = group.leaving(pass, loads, &tasks.iter().map(|it| it.task.slot).collect());
+    let mut ranking = Ranking::new(
+        loads,
+        &group.requirement,
+        group.index,
+        group.revision,
+        leaving,
+    );
+    let mut failures = BTreeMap::new();
+    for index in candidates(pass, loads, group, &mut failures) {
+        ranking.add_candidate(index, &loads.nodes[index]);
     }
-    let mut failures = FailureCounts::new();
-    let mut ranking = Ranking::new(loads, &requirement, service, first.revision);
-    for index in 0..loads.nodes.len() {
-        match loads.failed_filter(index, service, &requirement) {
-            None => ranking.add_candidate(index, &loads.nodes[index]),
-            Some(failure) => *failures.entry(failure).or_default() += 1,
+    let (mut unplaced, mut is_freeing) = (Vec::new(), group.is_freeing(pass));
+    for mut waiting in tasks {
+        let best = std::iter::from_fn(|| ranking.pop_best()).find(|index| {
+            let failure = loads.failed_filter(*index, group.index, &group.requirement);
+            failures.extend(failure.map(|failure| (*index, failure)));
+            failure.is_none()
+        });
+        let previous = group.previous_node(loads, &waiting.task);
+        if let Some(index) = previous.filter(|_| best.is_none() && !is_freeing) {
+            fall_back_to_stop_first(pass, loads, group, &mut waiting, index);
         }
-    }
-    let mut unplaced = Vec::new();
-    for waiting in group {
-        let found = loop {
-            let Some(index) = ranking.pop_best() else {
-                break None;
-            };
-            match loads.failed_filter(index, service, &requirement) {
-                None => break Some(index),
-                Some(failure) => *failures.entry(failure).or_default() += 1,
-            }
-        };
-        let Some(index) = found else {
+        let previous = previous.filter(|index| {
+            group.failure(input, loads, &waiting.task, *index).is_none()
+                && best.is_none_or(|best| stays(&ranking, loads, group, *index, best))
+        });
+        let Some(index) = previous.or(best) else {
             unplaced.push(waiting);
             continue;
         };
-        if assign(pass, loads, first, waiting, Ok(index)) {
+        is_freeing |= waiting.task.by_update && waiting.task.desired == TaskState::Running;
+        if assign(pass, loads, group, waiting, index) {
             ranking.record_placement(index);
         }
-        ranking.add_candidate(index, &loads.nodes[index]);
+        for index in previous.into_iter().chain(best) {
+            ranking.add_candidate(index, &loads.nodes[index]);
+        }
     }
-    if stop_predecessors(pass, loads, first, &unplaced) {
-        return schedule_on_nodes(pass, loads, first, unplaced);
-    }
-    let reason = explain(&failures, &requirement);
+    let mut counts = FailureCounts::new();
+    failures
+        .into_values()
+        .for_each(|failure| *counts.entry(failure).or_default() += 1);
+    let reason = explain(&counts, &group.requirement);
     for waiting in unplaced {
-        assign(pass, loads, first, waiting, Err(reason.clone()));
+        leave_pending(pass, waiting, reason.clone());
     }
 }
 
-/// Falls back from start-first to stop-first for tasks that fit only where their predecessor runs,
-/// because it holds a host port, a reservation or the node's last allowed replica. Returns true if
-/// it stopped any task.
-fn stop_predecessors(
+/// Returns true if a replacement stays on the node `previous` although `best` ranks first. A task
+/// that may have written to a directory there leaves only for the spread of its own service.
+fn stays(
+    ranking: &Ranking,
+    loads: &NodeLoads<'_>,
+    group: &Group<'_>,
+    previous: usize,
+    best: usize,
+) -> bool {
+    let [previous, best] = [previous, best].map(|index| ranking.merit(index, &loads.nodes[index]));
+    previous <= best
+        || previous.0 == best.0 && volumes::has_writable_bind(&group.service.spec.task_template)
+}
+
+/// Makes a start-first task wait for its predecessor to stop, if only then it fits on the node at
+/// `index`: the predecessor holds a host port, a reservation or the node's last allowed replica.
+fn fall_back_to_stop_first(
     pass: &mut PlanPass<'_>,
     loads: &mut NodeLoads<'_>,
-    first: &Assignment,
-    unplaced: &[Unscheduled],
-) -> bool {
-    let input = pass.input;
-    let assignments = unplaced.iter().filter_map(|waiting| match waiting {
-        Unscheduled::Stored(id) => input.state.assignment(id),
-        Unscheduled::New(index) => pass.created.get(*index),
-    });
-    let blocked: BTreeSet<u64> = assignments
-        .filter(|it| it.by_update)
-        .map(|it| it.slot)
-        .collect();
-    if blocked.is_empty() {
-        return false;
-    }
-    let mut placed: BTreeMap<u64, &Assignment> = BTreeMap::new();
-    let all = input.state.assignments_of(&first.service);
-    for task in
-        all.filter(|it| it.node.is_some() && input.is_alive(it) && !input.is_on_down_node(it))
+    group: &Group<'_>,
+    waiting: &mut Unscheduled,
+    index: usize,
+) {
+    let (input, task) = (pass.input, &waiting.task);
+    let is_update = || {
+        group
+            .slot(task)
+            .iter()
+            .any(|old| old.is_live() && old.revision != task.revision)
+    };
+    if task.by_update
+        && is_update()
+        && group.failure(input, loads, task, index).is_some()
+        && group
+            .failure_after_handover(input, loads, task, index)
+            .is_none()
     {
-        // A task that is stopping, or that overlaps with its successor, will soon free resources.
-        let stops = !task.is_live() || pass.ended.contains(&task.id);
-        if stops || placed.insert(task.slot, task).is_some() {
-            return false;
-        }
+        make_stop_first(pass, group, waiting);
     }
-    let is_successor = |new: &Assignment| {
-        new.service == first.service && new.node.is_some() && placed.contains_key(&new.slot)
-    };
-    let binds = |change: &Change| match change {
-        Change::Bind { assignment, .. } => {
-            let bound = input.state.assignment(assignment);
-            bound.is_some_and(|it| it.service == first.service && placed.contains_key(&it.slot))
-        }
-        _ => false,
-    };
-    if pass.created.iter().any(is_successor) || pass.plan.changes.iter().any(binds) {
-        return false;
-    }
-    let service = loads.service_index(&first.service);
-    let requirement = loads.requirement(service, first);
-    let mut has_stopped = false;
-    for old in blocked.iter().filter_map(|slot| placed.get(slot).copied()) {
-        let Some(node) = old.node.as_ref().filter(|_| old.revision != first.revision) else {
-            continue;
-        };
-        let fits = match loads.fit_replacing(node, service, &requirement, &[old]) {
-            Ok(_) => true,
-            // The count still includes the predecessor.
-            Err(FilterFailure::ReplicasMax) => loads.node_index(node).is_some_and(|node_index| {
-                loads.nodes[node_index].service_tasks(service) <= requirement.replicas_max
-            }),
-            Err(_) => false,
-        };
-        if fits {
-            pass.end(old, TaskState::Shutdown);
-            loads.end(old);
-            has_stopped = true;
-        }
-    }
-    has_stopped
 }
 
-/// Binds an assignment to the node at index `node_index` and allocates its addresses. `first` is
-/// any assignment of the same service and revision. If `node_index` is an error or allocation
-/// fails, records the pending reason and returns false.
-pub(super) fn assign(
+fn make_stop_first(pass: &mut PlanPass<'_>, group: &Group<'_>, waiting: &mut Unscheduled) {
+    let task = &waiting.task;
+    let index = *waiting.created.get_or_insert_with(|| {
+        // A stored desired state cannot go back.
+        pass.end(task, TaskState::Remove);
+        pass.create_successor(group.service, task.slot, task.revision, TaskState::Ready);
+        pass.created.len() - 1
+    });
+    pass.created[index].desired = TaskState::Ready;
+    waiting.task = pass.created[index].clone();
+}
+
+/// Binds a task to the node at `index` and allocates its addresses. If there are none, records the
+/// reason and returns false.
+fn assign(
     pass: &mut PlanPass<'_>,
     loads: &mut NodeLoads<'_>,
-    first: &Assignment,
-    waiting: Unscheduled,
-    node_index: Result<usize, String>,
+    group: &Group<'_>,
+    mut waiting: Unscheduled,
+    index: usize,
 ) -> bool {
-    let state = pass.input.state;
-    let mut stored = match &waiting {
-        Unscheduled::Stored(id) => state.assignment(id).cloned(),
-        Unscheduled::New(_) => None,
-    };
-    let assignment = match (&waiting, &stored) {
-        (Unscheduled::New(index), _) => pass.created.get(*index),
-        (Unscheduled::Stored(_), stored) => stored.as_ref(),
-    };
-    let Some(id) = assignment.map(|task| task.id.clone()) else {
-        return false;
-    };
-    let allocated = node_index.and_then(|index| Ok((index, pass.allocate_addresses(first)?)));
-    let (index, addresses) = match allocated {
-        Ok(allocated) => allocated,
+    let mut holders = group.predecessors(pass.input, &waiting.task);
+    let is_start_first = waiting.task.desired == TaskState::Running;
+    holders.retain(|old| {
+        waiting.task.by_update && (!is_start_first || old.revision != group.revision)
+    });
+    let addresses = match pass.allocate_addresses(&waiting.task, &holders) {
+        Ok(Some(addresses)) => addresses,
+        Ok(None) => {
+            if is_start_first {
+                make_stop_first(pass, group, &mut waiting);
+            }
+            Vec::new()
+        }
         Err(reason) => {
-            let unplaced = pass.pending.entry(first.service.clone());
-            unplaced.or_default().assignments.insert(id, reason);
+            leave_pending(pass, waiting, reason);
             return false;
         }
     };
-    let assignment = match (&waiting, &mut stored) {
-        (Unscheduled::New(index), _) => pass.created.get_mut(*index),
-        (Unscheduled::Stored(_), stored) => stored.as_mut(),
-    };
-    let Some(assignment) = assignment else {
-        return false;
-    };
-    assignment.addresses = addresses;
-    loads.bind(index, assignment);
-    pass.plan.changes.extend(stored.and_then(bind_change));
+    let Unscheduled { mut task, created } = waiting;
+    task.addresses = addresses;
+    loads.with_released(&group.inherited(pass.input, &task), |it| {
+        it.bind(index, &mut task)
+    });
+    if volumes::is_single(group.service) {
+        pass.placed
+            .insert(task.service.clone(), loads.nodes[index].node.id.clone());
+    }
+    match created {
+        Some(index) => pass.created[index] = task,
+        None => pass.plan.changes.extend(bind_change(task)),
+    }
     true
 }
 

@@ -27,6 +27,7 @@ enum Available {
 pub(crate) struct NodeLoad<'a> {
     pub(crate) node: &'a Node,
     liveness: NodeLiveness,
+    has_disk_error: bool,
     /// It has had repeated outages recently.
     pub(super) is_flapping: bool,
     /// It is flapping and most nodes are not, so it gets tasks only if no other fits.
@@ -68,6 +69,7 @@ impl<'a> NodeLoad<'a> {
             node,
             liveness: input.reaches.of(&node.id),
             is_flapping: input.reaches.held_until(&node.id, input.now).is_some(),
+            has_disk_error: input.reaches.has_disk_error(&node.id),
             is_last_resort: false,
             nano_cpus_free: resources.nano_cpus,
             memory_bytes_free: resources.memory_bytes,
@@ -103,6 +105,8 @@ impl<'a> NodeLoad<'a> {
     fn failed_filter(&self, requirement: &Requirement, service: usize) -> Option<FilterFailure> {
         if !self.is_ready() {
             Some(FilterFailure::NotReady)
+        } else if self.has_disk_error {
+            Some(FilterFailure::Disk)
         } else if !self.has_resources_for(requirement) {
             Some(FilterFailure::Resources)
         } else if !requirement.eligibility.are_constraints_met_by(self.node) {
@@ -248,6 +252,8 @@ pub(crate) struct NodeLoads<'a> {
     requirements: BTreeMap<(usize, u64), Rc<Requirement>>,
     /// Remaining budget for the specs of scheduled tasks, in bytes.
     placed_bytes_free: u64,
+    /// Live tasks that the draft stops.
+    ended: BTreeSet<AssignmentId>,
 }
 
 impl<'a> NodeLoads<'a> {
@@ -270,6 +276,7 @@ impl<'a> NodeLoads<'a> {
             node_indexes: state.nodes().map(|node| &node.id).zip(0..).collect(),
             services: BTreeMap::new(),
             requirements: BTreeMap::new(),
+            ended: BTreeSet::new(),
             placed_bytes_free: SwarmLimits::for_managers(state.nodes_managing()).placed_bytes,
         };
         // Merge the two sorted maps. With 100,000 assignments, a lookup for each is several times
@@ -333,7 +340,7 @@ impl<'a> NodeLoads<'a> {
     pub(crate) fn node_index(&self, node: &NodeId) -> Option<usize> {
         self.node_indexes.get(node).copied()
     }
-    fn node_index_of(&self, assignment: &Assignment) -> Option<usize> {
+    pub(super) fn node_index_of(&self, assignment: &Assignment) -> Option<usize> {
         self.node_index(assignment.node.as_ref()?)
     }
 
@@ -394,13 +401,14 @@ impl<'a> NodeLoads<'a> {
 
     /// Removes the task from the task counts. Its resources stay reserved.
     pub(crate) fn end(&mut self, assignment: &Assignment) {
+        self.ended.insert(assignment.id.clone());
         if let Some(index) = self.node_index_of(assignment) {
             let service = self.service_index(&assignment.service);
             self.nodes[index].remove_task(service);
         }
     }
 
-    /// Calls `f` with the resources of `leaving` temporarily released.
+    /// Calls `f` as if `leaving`, which must be alive, had stopped.
     pub(crate) fn with_released<T>(
         &mut self,
         leaving: &[&Assignment],
@@ -411,6 +419,9 @@ impl<'a> NodeLoads<'a> {
                 let service = self.service_index(&assignment.service);
                 let requirement = self.requirement(service, assignment);
                 self.nodes[index].release(&requirement, &assignment.generic_resources);
+                if assignment.is_live() && !self.ended.contains(&assignment.id) {
+                    self.nodes[index].remove_task(service);
+                }
             }
         }
         let result = f(self);
@@ -419,6 +430,9 @@ impl<'a> NodeLoads<'a> {
                 let service = self.service_index(&assignment.service);
                 let requirement = self.requirement(service, assignment);
                 self.nodes[index].reserve(&requirement, &assignment.generic_resources);
+                if assignment.is_live() && !self.ended.contains(&assignment.id) {
+                    self.nodes[index].add_task(service);
+                }
             }
         }
         result
@@ -447,7 +461,23 @@ pub(crate) fn failures(observed: &Observed, now: Millis) -> u32 {
     let oldest = observed.attempts.first();
     let oldest = oldest.filter(|it| is_recent(it) && is_brief(it));
     let discarded = oldest.map_or(0, |oldest| oldest.number.saturating_sub(1));
-    kept.saturating_add(discarded)
+    let least = if is_refused(observed, now) {
+        FAILURES_MAX
+    } else {
+        0
+    };
+    kept.saturating_add(discarded).max(least)
+}
+
+/// Returns true if the task has never started, because its node lacks something. One such failure
+/// weighs as much as [`FAILURES_MAX`] others.
+pub(crate) fn is_refused(observed: &Observed, now: Millis) -> bool {
+    let is_refusal = |attempt: &Attempt| {
+        let ended = attempt.ended.filter(|at| *at != Millis(0));
+        ended.is_some_and(|at| now.since(at) < FAILURE_WINDOW_MS) && attempt.status.blames_node()
+    };
+    let has_all_attempts = observed.attempts.first().is_some_and(|it| it.number == 1);
+    has_all_attempts && !observed.has_started() && observed.attempts.iter().any(is_refusal)
 }
 
 #[cfg(test)]

@@ -3,7 +3,8 @@
 //! Placement preferences form a tree. At each level, the branch with the fewest tasks of the
 //! service comes first, regardless of its nodes. Within a leaf, or without preferences, the order
 //! of criteria is: no repeated failures of the service, no recent outages, fewest tasks of the
-//! service, fewest tasks overall. Scheduling considers reservations, not measured load.
+//! service, fewest tasks overall. Scheduling considers reservations, not measured load. A task
+//! that is being replaced does not count.
 //!
 //! Every level stays sorted, so scheduling costs O(tasks * log(nodes)).
 
@@ -43,6 +44,10 @@ pub(crate) struct Ranking {
     branches: Vec<Branch>,
     /// The leaf branch of each node.
     leaves: Vec<usize>,
+    /// The number of the service's tasks that are being replaced, by node.
+    leaving: BTreeMap<usize, u64>,
+    /// The key under which each node was last added.
+    ranks: Vec<Option<Rank>>,
 }
 
 impl Ranking {
@@ -52,17 +57,20 @@ impl Ranking {
         requirement: &Requirement,
         service: usize,
         revision: u64,
+        leaving: BTreeMap<usize, u64>,
     ) -> Self {
         let mut ranking = Self {
             service,
             revision,
             branches: vec![Branch::default()],
             leaves: Vec::with_capacity(loads.nodes.len()),
+            leaving,
+            ranks: vec![None; loads.nodes.len()],
         };
         let mut children: BTreeMap<(usize, &str), usize> = BTreeMap::new();
-        for load in &loads.nodes {
+        for (index, load) in loads.nodes.iter().enumerate() {
             let mut at = 0;
-            ranking.add_counts(at, load);
+            ranking.add_counts(at, index, load);
             for spread in &requirement.spread {
                 let next = ranking.branches.len();
                 let child = *children
@@ -75,37 +83,58 @@ impl Ranking {
                     });
                 }
                 at = child;
-                ranking.add_counts(at, load);
+                ranking.add_counts(at, index, load);
             }
             ranking.leaves.push(at);
         }
         ranking
     }
 
-    fn add_counts(&mut self, branch: usize, load: &NodeLoad<'_>) {
-        self.branches[branch].service_tasks += load.service_tasks(self.service);
-        self.branches[branch].tasks += load.tasks;
+    fn add_counts(&mut self, branch: usize, index: usize, load: &NodeLoad<'_>) {
+        let (_, _, service_tasks, tasks, ..) = self.rank(index, load);
+        self.branches[branch].service_tasks += service_tasks;
+        self.branches[branch].tasks += tasks;
     }
 
-    /// Adds a node as a candidate.
-    pub(crate) fn add_candidate(&mut self, index: usize, load: &NodeLoad<'_>) {
-        let rank = (
+    fn rank(&self, index: usize, load: &NodeLoad<'_>) -> Rank {
+        let leaving = self.leaving.get(&index).copied().unwrap_or(0);
+        (
             load.failure_penalty(self.service, self.revision),
             load.is_last_resort,
-            load.service_tasks(self.service),
-            load.tasks,
+            load.service_tasks(self.service).saturating_sub(leaving),
+            load.tasks.saturating_sub(leaving),
             load.is_flapping,
             index,
-        );
+        )
+    }
+
+    /// Returns how good a node is, without tie-breakers: first for this service's spread, then
+    /// with regard to outages and other services. Lower is better.
+    pub(super) fn merit(&self, index: usize, load: &NodeLoad<'_>) -> (Vec<u64>, (bool, u64)) {
+        let (penalty, is_last_resort, service_tasks, tasks, ..) = self.rank(index, load);
+        let path = std::iter::successors(Some(self.leaves[index]), |at| self.branches[*at].parent);
+        let mut spread = vec![service_tasks];
+        spread.extend(path.map(|at| self.branches[at].service_tasks));
+        spread.push(penalty.into());
+        spread.reverse();
+        (spread, (is_last_resort, tasks))
+    }
+
+    /// Adds a node as a candidate, or sorts it again.
+    pub(crate) fn add_candidate(&mut self, index: usize, load: &NodeLoad<'_>) {
+        let rank = self.rank(index, load);
         let leaf = self.leaves[index];
         let was_open = self.branches[leaf].is_open();
+        if let Some(before) = self.ranks[index].replace(rank) {
+            self.branches[leaf].nodes.remove(&before);
+        }
         self.branches[leaf].nodes.insert(rank);
         if !was_open {
             self.propagate(leaf, 0);
         }
     }
 
-    /// Records that a node returned by `pop_best` received a task.
+    /// Records that a node received a task.
     pub(super) fn record_placement(&mut self, index: usize) {
         self.propagate(self.leaves[index], 1);
     }

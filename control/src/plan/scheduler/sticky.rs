@@ -1,56 +1,9 @@
-//! Sticky scheduling: a replacement task goes to its predecessor's node, which holds the volumes,
-//! as long as that node is in the cluster.
+//! The *home* of a sticky slot: the node on which it last ran, with or without a volume.
 //!
-//! A slot's latest assignment records this home node. It is therefore kept after it ends, even if
-//! the service is scaled down and up again.
+//! The slot's latest assignment records it. That is therefore kept after it ends, even if the
+//! service is scaled down and up again.
 
-use super::filter::{FailureCounts, Requirement, explain};
-use super::node_usage::NodeLoads;
-use super::{Unscheduled, assign};
 use crate::plan::*;
-
-/// Schedules the assignments whose slot has a home node, and returns the rest.
-pub(super) fn schedule_on_home(
-    pass: &mut PlanPass<'_>,
-    loads: &mut NodeLoads<'_>,
-    first: &Assignment,
-    requirement: &Requirement,
-    group: Vec<Unscheduled>,
-) -> Vec<Unscheduled> {
-    let state = pass.input.state;
-    let stored = state.service(&first.service);
-    if !stored.is_some_and(|it| is_sticky(&it.spec.labels)) {
-        return group;
-    }
-    let homes = homes(pass.input, &first.service);
-    let service = loads.service_index(&first.service);
-    let mut rest = Vec::new();
-    for waiting in group {
-        let slot = match &waiting {
-            Unscheduled::Stored(id) => state.assignment(id).map(|it| it.slot),
-            Unscheduled::New(index) => pass.created.get(*index).map(|it| it.slot),
-        };
-        let home = slot.and_then(|slot| homes.get(&slot));
-        let Some(node_index) = home.and_then(|home| loads.node_index(home.node.as_ref()?)) else {
-            rest.push(waiting);
-            continue;
-        };
-        let node = loads.nodes[node_index].node;
-        let name = match node.description.hostname.as_str() {
-            "" => node.id.as_str(),
-            name => name,
-        };
-        let found = match loads.failed_filter(node_index, service, requirement) {
-            None => Ok(node_index),
-            Some(failure) => {
-                let reason = explain(&FailureCounts::from([(failure, 1)]), requirement);
-                Err(format!("its volumes are on {name}: {reason}"))
-            }
-        };
-        assign(pass, loads, first, waiting, found);
-    }
-    rest
-}
 
 /// Returns the latest assignment of each slot that satisfies `is_home`.
 pub(crate) fn homes<'a>(

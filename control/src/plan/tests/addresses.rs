@@ -74,7 +74,9 @@ pub(super) fn check(cluster: &TestCluster) {
             .observed
             .get(&assignment.id)
             .is_some_and(|it| it.state().is_terminal());
-        let is_bound = assignment.node.is_some();
+        // A trial has no address, and is never told to start.
+        let is_trial = assignment.desired == TaskState::Ready && networks.is_empty();
+        let is_bound = assignment.node.is_some() && !is_trial;
         assert!(
             has_ended || !is_bound || networks.len() >= required,
             "{assignment:?}"
@@ -260,7 +262,7 @@ fn a_removed_nodes_tasks_hold_no_addresses() {
     assert_eq!((cluster.running("web"), cluster.tasks_on("web", 2)), (4, 2));
     cluster.set_liveness(2, NodeLiveness::Down);
     for _ in 0..4 {
-        cluster.now = cluster.now.plus(60_000);
+        cluster.now = cluster.now.plus(6_000);
         cluster.settle();
     }
     assert_eq!(

@@ -186,7 +186,9 @@ fn a_fenced_task_starts_elsewhere_when_the_lease_expires() {
         spec.task_template.container_spec.image = "two".into();
     });
     cluster.plan();
-    assert_eq!(cluster.live("db").len(), 1);
+    cluster.run_nodes();
+    cluster.plan();
+    assert!(matches!(cluster.live("db")[..], [new] if new.desired == TaskState::Ready));
 }
 
 #[test]

@@ -5,13 +5,16 @@ mod autopilot;
 mod drain;
 mod extensions;
 mod failover;
+mod handover;
 mod jobs;
 mod node_availability;
 mod properties;
 mod reload;
 mod rollout;
 mod schedule;
+mod sick_nodes;
 mod slots;
+mod volumes;
 
 use super::*;
 
@@ -259,6 +262,34 @@ impl TestCluster {
             }
         }
         panic!("planning does not converge");
+    }
+
+    /// Settles repeatedly while a minute passes.
+    fn run_a_minute(&mut self) {
+        for _ in 0..10 {
+            self.now = self.now.plus(6_000);
+            self.settle();
+        }
+    }
+
+    fn set_storage(&mut self, number: usize, change: impl FnOnce(&mut NodeStorage)) {
+        let mut storage = NodeStorage::default();
+        change(&mut storage);
+        self.liveness
+            .note_storage(&NodeId(format!("n{number:04}")), Some(storage.into()));
+    }
+
+    fn set_image(&mut self, name: &str, image: &str) {
+        self.update(name, |spec| {
+            spec.task_template.container_spec.image = image.into()
+        });
+    }
+
+    /// Reports that a task was rejected with `error`.
+    fn reject(&mut self, task: &Assignment, error: &str) {
+        self.report(task, TaskState::Rejected);
+        let attempts = &mut self.observed.get_mut(&task.id).unwrap().attempts;
+        attempts.last_mut().unwrap().status.err = error.into();
     }
 
     fn live(&self, name: &str) -> Vec<&Assignment> {

@@ -202,13 +202,18 @@ fn a_global_service_waits_for_down_nodes_but_its_updates_do_not() {
         "the update may be rolled back"
     );
     finish_update(&mut cluster);
-    assert_eq!(cluster.images("agent"), [("two".into(), 2)].into());
+    assert_eq!(
+        cluster.images("agent"),
+        [("one".into(), 1), ("two".into(), 2)].into()
+    );
     cluster.set_liveness(1, NodeLiveness::Up);
     cluster.settle();
     assert_eq!(cluster.images("agent"), [("two".into(), 3)].into());
 
     // The node goes down while its new task waits for the old one to stop.
     update(&mut cluster, "three");
+    cluster.run_nodes();
+    cluster.plan();
     cluster.set_liveness(1, NodeLiveness::Down);
     finish_update(&mut cluster);
     assert_eq!(cluster.images("agent"), [("three".into(), 3)].into());

@@ -148,11 +148,10 @@ struct Reservations {
     by_service: BTreeMap<ServiceId, u64>,
 }
 
-/// Sums a node's reservations independently of the planner. Only one task of a global slot holds
-/// resources at a time, because the next waits for its predecessor.
+/// Sums a node's reservations independently of the planner. A task that has not been told to
+/// start holds nothing, because it waits for its predecessor.
 fn reservations(cluster: &TestCluster, node: &NodeId) -> Reservations {
     let mut used = Reservations::default();
-    let mut slots = BTreeSet::new();
     for assignment in cluster.state.assignments_on(node) {
         let observed = cluster.observed.get(&assignment.id);
         let has_ended = observed.map_or(!assignment.is_live(), |observed| {
@@ -160,8 +159,10 @@ fn reservations(cluster: &TestCluster, node: &NodeId) -> Reservations {
         });
         let may_restart =
             assignment.is_live() && !observed.is_some_and(|observed| observed.is_exhausted);
-        let waits = assignment.desired == TaskState::Ready;
-        if has_ended && !may_restart {
+        let is_withdrawn =
+            !assignment.is_live() && observed.is_some_and(|it| it.state() == TaskState::Ready);
+        let waits = assignment.desired == TaskState::Ready || is_withdrawn;
+        if waits || has_ended && !may_restart {
             continue;
         }
         if assignment.is_live() {
@@ -169,10 +170,6 @@ fn reservations(cluster: &TestCluster, node: &NodeId) -> Reservations {
                 .by_service
                 .entry(assignment.service.clone())
                 .or_default() += 1;
-        }
-        let is_first = slots.insert((assignment.service.clone(), assignment.slot));
-        if assignment.slot == 0 && (waits || !is_first) {
-            continue;
         }
         let revision = cluster
             .state

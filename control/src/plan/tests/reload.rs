@@ -81,7 +81,14 @@ fn a_failing_replacement_holds_up_the_others_unless_failures_are_ignored() {
         cluster.report(&new, TaskState::Failed);
         cluster.now = cluster.now.plus(2 * MONITOR_MS);
         cluster.plan();
-        assert_eq!(still_live(&cluster, &old), left, "{action}");
+        let live = cluster.live("edge");
+        let is_alone =
+            |task: &&&Assignment| live.iter().filter(|it| it.slot == task.slot).count() == 1;
+        let untouched = live
+            .iter()
+            .filter(is_alone)
+            .filter(|it| old.contains(&it.id));
+        assert_eq!(untouched.count(), left, "{action}");
     }
 }
 

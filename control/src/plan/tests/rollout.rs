@@ -254,7 +254,10 @@ fn a_sticky_task_on_a_down_node_does_not_block_updating_the_others() {
             spec.task_template.container_spec.image = image.into();
         });
         assert_eq!(advance(&mut cluster), Some(UpdateState::Updating));
-        assert_eq!(cluster.images("db"), [(image.into(), 3)].into());
+        assert_eq!(
+            cluster.images("db"),
+            [("one".into(), 1), (image.into(), 3)].into()
+        );
     }
     cluster.set_liveness(1, NodeLiveness::Up);
     assert_eq!(advance(&mut cluster), Some(UpdateState::Completed));

@@ -10,6 +10,7 @@
 mod stop;
 mod wait;
 
+use super::confirmation::Confirmation;
 use super::start_timeout::{START_TIMEOUT_ERROR, StartTimer};
 use super::{NodeRecord, Observation, Step, TaskRun, restart};
 use crate::catalog::reload::RenderStatus;
@@ -54,6 +55,7 @@ pub(super) struct Run {
     unstarted: u32,
     backoff: restart::Backoff,
     start_timer: StartTimer,
+    pub(super) confirmation: Confirmation,
     /// Why the node itself stops the latest attempt.
     stop_reason: Option<&'static str>,
     is_stopping: bool,
@@ -87,6 +89,7 @@ impl Run {
         Self {
             is_fenced: is_fenced(&assigned.service_labels),
             start_timer: StartTimer::from_labels(&assigned.service_labels),
+            confirmation: Confirmation::from_labels(&assigned.service_labels),
             assigned,
             is_changed: true,
             ..Self::default()
@@ -143,7 +146,10 @@ impl Run {
         self.is_fenced && (self.assigned.is_live() || may_run())
     }
     fn may_start(&self) -> bool {
-        self.assigned.desired == TaskState::Running && !self.is_isolated && !self.is_start_blocked
+        self.assigned.desired == TaskState::Running
+            && !self.is_isolated
+            && !self.is_start_blocked
+            && self.confirmation != Confirmation::Awaited
     }
 
     /// Advances the desired state, never backward. Returns true if it changed.
@@ -229,6 +235,11 @@ impl Run {
                 self.advance_state(at, TaskState::Preparing, "preparing");
             }
             TaskState::Ready if self.may_start() && self.start_at <= at.now => {
+                if !self.confirmation.admit(at.now) {
+                    // The report asks for the confirmation.
+                    self.is_changed = true;
+                    return;
+                }
                 steps.push(Step::Start { task });
                 self.advance_state(at, TaskState::Starting, "starting");
             }

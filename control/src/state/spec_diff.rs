@@ -1,9 +1,9 @@
 //! Decides whether a change to a service needs new tasks.
 
+use super::*;
 use crate::model::constraint::Constraint;
-use crate::plan::*;
 
-pub(super) enum Difference {
+pub(crate) enum Difference {
     None,
     /// Only placement changed. Tasks may stay on nodes that meet the new constraints.
     Placement(Vec<Constraint>),
@@ -16,6 +16,11 @@ pub(super) enum Difference {
 pub struct RevisionComparer(BTreeMap<(ServiceId, u64), Difference>);
 
 impl RevisionComparer {
+    /// Returns true if the task needs no replacement.
+    pub(crate) fn matches(&mut self, state: &State, service: &Service, task: &Assignment) -> bool {
+        self.is_up_to_date(state, service, task.revision, task.node.as_ref())
+    }
+
     /// Returns true if a task of `revision` on `node` needs no replacement.
     pub fn is_up_to_date(
         &mut self,
@@ -44,13 +49,24 @@ impl RevisionComparer {
 }
 
 /// Compares an older revision with the service's current one.
-pub(super) fn difference(state: &State, service: &Service, revision: u64) -> Difference {
+pub(crate) fn difference(state: &State, service: &Service, revision: u64) -> Difference {
     let (Some(old), Some(new)) = (
         state.revision(&service.id, revision),
         state.revision(&service.id, service.revision),
     ) else {
         return Difference::All;
     };
+    compare(old, new)
+}
+
+/// Returns true if the tasks of one service need no replacement to match the other.
+pub(crate) fn has_same_tasks(old: &Service, new: &Service) -> bool {
+    let [old, mut new] = [old, new].map(super::revise::build_revision);
+    super::revise::keep_equivalent_ports(&old, &mut new);
+    matches!(compare(&old, &new), Difference::None)
+}
+
+fn compare(old: &Revision, new: &Revision) -> Difference {
     let (mut old, new) = (normalized(old), &normalized(new));
     old.number = new.number;
     let host_access = |rev: &Revision| {

@@ -1,0 +1,52 @@
+//! What a node reports to the leader about its disk and its volumes. The leader keeps it in memory.
+
+use super::*;
+
+/// Maximum number of volumes that a node reports. With more, the leader knows only those that
+/// tasks have used.
+pub(crate) const VOLUMES_MAX: usize = 1_024;
+
+/// Where a volume's files are.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum VolumeBacking {
+    /// On a disk of the node.
+    Local,
+    /// On a server or in memory, so a task loses nothing by moving to another node.
+    Elsewhere,
+}
+
+impl VolumeBacking {
+    /// Returns the backing of a volume with these options of the driver `local`.
+    pub fn of(options: &Labels) -> Self {
+        match options.get("type").map_or("", String::as_str) {
+            "nfs" | "nfs4" | "cifs" | "smb3" | "ceph" | "glusterfs" | "9p" | "tmpfs" | "ramfs" => {
+                Self::Elsewhere
+            }
+            _ => Self::Local,
+        }
+    }
+}
+
+/// A node's named volumes.
+pub type VolumeInventory = BTreeMap<String, VolumeBacking>;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct NodeStorage {
+    /// Why the node cannot write to its data directory, and so cannot start a task.
+    pub disk_error: Option<String>,
+    /// `None` if the node has not listed them.
+    pub volumes: Option<VolumeInventory>,
+}
+
+impl NodeStorage {
+    pub(crate) fn backing(&self, volume: &str) -> Option<VolumeBacking> {
+        self.volumes.as_ref()?.get(volume).copied()
+    }
+
+    /// Returns true if the node is known to have no local volume of this name.
+    pub(crate) fn lacks(&self, volume: &str) -> bool {
+        self.volumes.is_some() && self.backing(volume) != Some(VolumeBacking::Local)
+    }
+}

@@ -1,0 +1,207 @@
+//! Places a task on the node that has its data.
+//!
+//! Invariant: a task leaves that node only if the node is down, drained, removed or excluded by
+//! the task's own placement. A sticky task leaves it only if it is removed. Otherwise the task
+//! waits, and its reason names the node.
+
+use super::sticky::is_home;
+use super::{Group, NodeLoads};
+use crate::plan::*;
+use crate::volumes::User;
+
+/// Why a task belongs on a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Tie {
+    /// Its slot last ran there.
+    Own,
+    /// Another service uses one of its volumes there.
+    Shared,
+}
+
+/// Returns the nodes that have the task's data, the best first. `slot` holds the tasks of its slot.
+pub(crate) fn ties(
+    pass: &mut PlanPass<'_>,
+    service: &Service,
+    task: &Assignment,
+    slot: &[&Assignment],
+) -> Vec<(NodeId, Tie)> {
+    let (input, state) = (pass.input, pass.input.state);
+    let used = volumes::of_task(state, task);
+    let is_sticky = volumes::is_sticky(state, service);
+    if used.is_empty() && !is_sticky {
+        return Vec::new();
+    }
+    let latest = |is_chosen: &dyn Fn(&Assignment) -> bool| {
+        let homes = slot
+            .iter()
+            .filter(|it| it.id != task.id && is_home(input, it) && is_chosen(it));
+        homes.max_by_key(|it| it.born)?.node.clone()
+    };
+    // The leader may not have seen the start of the slot's current task.
+    let current = latest(&|old| {
+        old.desired == TaskState::Running
+            && volumes::of_task(state, old)
+                .iter()
+                .any(|it| used.contains(it))
+    });
+    let user = User::of(service, task);
+    let recorded = used
+        .iter()
+        .find_map(|it| Some(pass.volume(&it.name).copy_of(&user)?.node.clone()));
+    let mut ties = Vec::from_iter(current.or(recorded).map(|node| (node, Tie::Own)));
+    for volume in used
+        .iter()
+        .filter(|it| it.is_per_slot || volumes::is_single(service))
+    {
+        let copies = pass.volume(&volume.name).used_copies();
+        ties.extend(copies.map(|copy| (copy.node.clone(), Tie::Shared)));
+    }
+    if is_sticky {
+        let may_have_started = |old: &Assignment| {
+            used.is_empty()
+                || old.desired != TaskState::Ready
+                    && input.observed(old).is_none_or(Observed::has_started)
+        };
+        ties.extend(latest(&may_have_started).map(|node| (node, Tie::Own)));
+    }
+    for other in sharers(pass, service) {
+        let is_placed = |it: &&Assignment| {
+            it.is_live() && !pass.ended.contains(&it.id) && !input.is_on_unusable_node(it)
+        };
+        let stored = state
+            .assignments_of(&other.id)
+            .filter(is_placed)
+            .filter_map(|it| it.node.as_ref());
+        let nodes = stored.chain(pass.placed.get(&other.id));
+        ties.extend(nodes.map(|node| (node.clone(), Tie::Shared)));
+    }
+    ties.retain(|(node, _)| state.node(node).is_some());
+    ties
+}
+
+/// Returns the other single-replica services with which this one shares a volume, directly or
+/// through one of them.
+pub(super) fn sharers<'a>(pass: &mut PlanPass<'a>, service: &Service) -> Vec<&'a Service> {
+    fn names(service: &Service) -> impl Iterator<Item = &str> {
+        let mounts = volumes::local_mounts(&service.spec.task_template);
+        let names = mounts.map(|mount| mount.source.as_str());
+        names.filter(|name| volumes::is_single(service) && !name.contains("{{"))
+    }
+    let mut open: Vec<&str> = names(service).collect();
+    if open.is_empty() {
+        return Vec::new();
+    }
+    let state = pass.input.state;
+    let index = pass.volume_users.get_or_insert_with(|| {
+        let mut index: BTreeMap<&str, Vec<&Service>> = BTreeMap::new();
+        for service in state.services() {
+            names(service).for_each(|name| index.entry(name).or_default().push(service));
+        }
+        index
+    });
+    let (mut visited, mut found) = (BTreeSet::new(), BTreeMap::new());
+    while let Some(name) = open.pop() {
+        let users = index.get(name).filter(|_| visited.insert(name));
+        for other in users.into_iter().flatten().filter(|it| it.id != service.id) {
+            if found.insert(&other.id, *other).is_none() {
+                open.extend(names(other));
+            }
+        }
+    }
+    found.into_values().collect()
+}
+
+/// Returns the index of the node on which the task must run, if there is one.
+pub(super) fn home(
+    pass: &mut PlanPass<'_>,
+    loads: &mut NodeLoads<'_>,
+    group: &Group<'_>,
+    task: &Assignment,
+) -> Option<usize> {
+    let input = pass.input;
+    let is_sticky = volumes::is_sticky(input.state, group.service);
+    let slot = group.slot(task);
+    for (id, tie) in ties(pass, group.service, task, slot) {
+        let index = loads.node_index(&id)?;
+        let node = loads.nodes[index].node;
+        let is_awaited = slot.iter().any(|old| input.reschedule_at(old).is_some());
+        let is_away = node.spec.availability == Availability::Drain
+            || input.reaches.of(&id) == NodeLiveness::Down && !is_awaited;
+        let is_excluded = !group.requirement.may_run_on(node)
+            || group.failure_after_handover(input, loads, task, index)
+                == Some(FilterFailure::ReplicasMax);
+        let stays = match is_sticky {
+            true => tie == Tie::Own || !is_excluded,
+            false => !is_away && !is_excluded,
+        };
+        if stays {
+            return Some(index);
+        }
+    }
+    spare_copy(pass, loads, group, task)
+}
+
+/// Returns a node that fits and has a copy without a user. One that no task has used, such as a
+/// restored one, comes before one that a task has left.
+fn spare_copy(
+    pass: &mut PlanPass<'_>,
+    loads: &NodeLoads<'_>,
+    group: &Group<'_>,
+    task: &Assignment,
+) -> Option<usize> {
+    let input = pass.input;
+    let used = volumes::of_task(input.state, task).into_iter();
+    let mut used = used.filter(|it| it.is_per_slot || volumes::is_single(group.service));
+    used.find_map(|volume| {
+        let record = pass.volume(&volume.name);
+        let holders = loads.nodes.iter().enumerate().filter(|(index, load)| {
+            let backing = input
+                .reaches
+                .storage(&load.node.id)
+                .and_then(|it| it.backing(&volume.name));
+            backing == Some(VolumeBacking::Local)
+                && load.failure_penalty(group.index, task.revision) == 0
+                && loads
+                    .failed_filter(*index, group.index, &group.requirement)
+                    .is_none()
+        });
+        let (index, load) =
+            holders.min_by_key(|(_, it)| (record.copy_on(&it.node.id).is_some(), it.tasks))?;
+        if record.copy_on(&load.node.id).is_none() && !record.copies.is_empty() {
+            record.add(load.node, None);
+        }
+        Some(index)
+    })
+}
+
+/// Returns why the task must wait for the node at `index`, which has its data.
+pub(super) fn wait_reason(
+    pass: &PlanPass<'_>,
+    loads: &mut NodeLoads<'_>,
+    group: &Group<'_>,
+    task: &Assignment,
+    index: usize,
+) -> Option<String> {
+    let (input, state) = (pass.input, pass.input.state);
+    let node = loads.nodes[index].node;
+    let name = node.display_name();
+    if let Some(failure) = group.failure(input, loads, task, index) {
+        let reason = explain(&FailureCounts::from([(failure, 1)]), &group.requirement);
+        return Some(format!("its volumes are on {name}: {reason}"));
+    }
+    let used = volumes::of_task(state, task);
+    let is_in_the_way = |old: &Assignment| {
+        // A task that is `Ready` waits for its own slot anyway.
+        let is_own = old.service == task.service
+            && old.slot == task.slot
+            && task.desired != TaskState::Ready;
+        (is_own && !old.is_live() || state.service(&old.service).is_none())
+            && input.is_alive(old)
+            && volumes::of_task(state, old)
+                .iter()
+                .any(|it| used.contains(it))
+    };
+    let is_in_use = state.assignments_on(&node.id).any(is_in_the_way);
+    is_in_use
+        .then(|| format!("its volumes are on {name}: waits for an earlier task to stop using them"))
+}

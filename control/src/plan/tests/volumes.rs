@@ -1,0 +1,174 @@
+//! Tests that tasks stay with their local volumes, or that their separation is recorded.
+
+use super::*;
+use crate::volumes::{VolumeRecord, separations};
+
+fn mount(spec: &mut ServiceSpec, name: &str) {
+    spec.task_template.container_spec.mounts.push(Mount {
+        kind: "volume".into(),
+        source: name.into(),
+        ..Mount::default()
+    });
+}
+
+fn pin(spec: &mut ServiceSpec, number: usize) {
+    let constraint = format!("node.hostname==n{number:04}");
+    spec.task_template.placement = placement(|it| it.constraints.push(constraint));
+}
+
+/// The database runs on the first node, which is the busiest.
+fn cluster_with(volume: &str) -> TestCluster {
+    let mut cluster = TestCluster::new(1);
+    cluster.create("db", 1, |spec| mount(spec, volume));
+    cluster.create("ballast", 3, |spec| pin(spec, 1));
+    cluster.settle();
+    cluster.join(2);
+    cluster.join(3);
+    cluster
+}
+
+fn warnings(cluster: &TestCluster, name: &str) -> String {
+    let all = cluster
+        .live(name)
+        .into_iter()
+        .flat_map(|it| separations(&cluster.state, it));
+    all.map(|(volume, it)| it.message(&volume)).collect()
+}
+
+fn make_sticky(cluster: &mut TestCluster) {
+    let mut swarm = cluster.state.cluster().unwrap().clone();
+    swarm.spec.labels.insert(STICKY_LABEL.into(), "true".into());
+    cluster.apply(vec![Change::PutCluster(Box::new(swarm))]);
+}
+
+#[test]
+fn a_task_stays_on_the_node_that_has_its_volume() {
+    let events: [fn(&mut TestCluster, &str); 6] = [
+        |it, _| it.set_image("db", "two"),
+        |it, _| {
+            it.fail("db", 1, 9);
+            it.plan();
+        },
+        |it, _| {
+            it.update("db", |spec| spec.set_replicas(0));
+            it.settle();
+            it.update("db", |spec| spec.set_replicas(1));
+        },
+        |it, volume| {
+            it.apply(vec![Change::RemoveService("db".into())]);
+            it.settle();
+            it.create("db", 1, |spec| mount(spec, volume));
+        },
+        |it, _| {
+            it.set_liveness(1, NodeLiveness::Unknown);
+            it.set_image("db", "two");
+        },
+        |it, _| {
+            it.set_storage(1, |it| it.disk_error = Some("full".into()));
+            it.set_image("db", "two");
+        },
+    ];
+    for volume in ["data", "data-{{.Task.Slot}}", "{{.Node.Hostname}}"] {
+        for (number, event) in events.into_iter().enumerate() {
+            let mut cluster = cluster_with(volume);
+            event(&mut cluster, volume);
+            cluster.run_a_minute();
+            assert_eq!(
+                [1, 2, 3].map(|n| cluster.tasks_on("db", n)),
+                [1, 0, 0],
+                "{volume}, {number}"
+            );
+            assert_eq!(warnings(&cluster, "db"), "");
+        }
+    }
+}
+
+#[test]
+fn a_failover_shows_until_the_other_copy_is_removed() {
+    let mut cluster = cluster_with("data");
+    cluster.set_liveness(1, NodeLiveness::Down);
+    cluster.settle();
+    assert_eq!(
+        warnings(&cluster, "db"),
+        "started on an empty copy of volume data: its data was left on n0001"
+    );
+    cluster.set_liveness(1, NodeLiveness::Up);
+    cluster.update("db", |spec| pin(spec, 1));
+    cluster.run_a_minute();
+    assert_eq!(
+        warnings(&cluster, "db"),
+        "started on an older copy of volume data: its data was left on n0002"
+    );
+    cluster.set_storage(2, |it| it.volumes = Some(VolumeInventory::new()));
+    cluster.settle();
+    assert_eq!(warnings(&cluster, "db"), "");
+    cluster.apply(vec![Change::RemoveService("db".into())]);
+    cluster.settle();
+    cluster.set_storage(1, |it| it.volumes = Some(VolumeInventory::new()));
+    cluster.settle();
+    assert_eq!(cluster.state.records::<VolumeRecord>().count(), 0);
+}
+
+#[test]
+fn in_a_sticky_swarm_a_task_waits_until_it_opts_out_or_its_node_is_removed() {
+    let ways_out: [fn(&mut TestCluster); 2] = [
+        |it| {
+            it.update("db", |spec| {
+                drop(spec.labels.insert(STICKY_LABEL.into(), "false".into()))
+            })
+        },
+        |it| it.apply(vec![Change::RemoveNode("n0001".into())]),
+    ];
+    for way_out in ways_out {
+        let mut cluster = cluster_with("data");
+        make_sticky(&mut cluster);
+        cluster.set_liveness(1, NodeLiveness::Down);
+        cluster.set_storage(3, |it| {
+            it.volumes = Some([("data".into(), VolumeBacking::Local)].into())
+        });
+        cluster.run_a_minute();
+        assert_eq!(cluster.tasks_on("db", 1), 1);
+        way_out(&mut cluster);
+        cluster.run_a_minute();
+        assert_eq!(cluster.tasks_on("db", 3), 1, "the restored copy is chosen");
+        assert!(warnings(&cluster, "db").contains("an older copy"));
+    }
+}
+
+#[test]
+fn services_that_share_volumes_start_and_fail_over_together() {
+    let mut cluster = TestCluster::new(4);
+    cluster.create("a", 1, |spec| mount(spec, "one"));
+    cluster.create("b", 1, |spec| mount(spec, "two"));
+    cluster.create("c", 1, |spec| {
+        mount(spec, "one");
+        mount(spec, "two");
+        spec.task_template.placement =
+            placement(|it| it.constraints.push("node.hostname!=n0001".into()));
+    });
+    for number in [2, 3] {
+        cluster.run_a_minute();
+        assert_eq!(
+            ["a", "b", "c"].map(|name| cluster.tasks_on(name, number)),
+            [1; 3]
+        );
+        cluster.set_liveness(number, NodeLiveness::Down);
+    }
+}
+
+#[test]
+fn services_that_are_pinned_apart_get_a_copy_each() {
+    let mut cluster = TestCluster::new(2);
+    make_sticky(&mut cluster);
+    for (name, number) in [("a", 1), ("b", 2)] {
+        cluster.create(name, 1, |spec| {
+            mount(spec, "data");
+            pin(spec, number);
+        });
+        cluster.settle();
+        assert_eq!(
+            (cluster.running(name), warnings(&cluster, name)),
+            (1, String::new())
+        );
+    }
+}

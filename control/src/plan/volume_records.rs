@@ -1,0 +1,173 @@
+//! Keeps the records of local volumes up to date with the tasks that have started, and with the
+//! volumes that nodes report.
+
+use super::*;
+use crate::volumes::{Separation, TaskVolume, User, VolumeRecord};
+
+/// The highest slot that is recorded. Each new user rewrites its volume's record.
+const SLOT_MAX: u64 = 256;
+
+impl PlanPass<'_> {
+    /// Returns this pass's draft of a volume's record.
+    pub(super) fn volume(&mut self, name: &str) -> &mut VolumeRecord {
+        let state = self.input.state;
+        let entry = self.volumes.entry(name.to_owned());
+        entry.or_insert_with(|| state.record(name).unwrap_or_default())
+    }
+}
+
+/// Records the copies on which the latest task of each slot has started.
+pub(super) fn note_starts(pass: &mut PlanPass<'_>) {
+    let input = pass.input;
+    let services = pass
+        .scope
+        .clone()
+        .into_iter()
+        .filter_map(|id| input.state.service(id));
+    for service in services.filter(|it| volumes::has_local(&it.spec.task_template)) {
+        let has_started = |task: &&Assignment| {
+            (1..=SLOT_MAX).contains(&task.slot)
+                && task.desired <= TaskState::Complete
+                && input.observed(task).is_some_and(Observed::has_started)
+        };
+        let mut started: Vec<&Assignment> = input
+            .state
+            .assignments_of(&service.id)
+            .filter(has_started)
+            .collect();
+        started.sort_by_key(|task| (task.slot, std::cmp::Reverse(task.born)));
+        started.dedup_by_key(|task| task.slot);
+        for task in started {
+            for volume in volumes::of_task(input.state, task) {
+                note_start(input, pass.volume(&volume.name), service, task, &volume);
+            }
+        }
+    }
+}
+
+fn note_start(
+    input: PlanInput<'_>,
+    record: &mut VolumeRecord,
+    service: &Service,
+    task: &Assignment,
+    volume: &TaskVolume,
+) {
+    let state = input.state;
+    let Some(node) = task.node.as_ref().and_then(|id| state.node(id)) else {
+        return;
+    };
+    let backing = input
+        .reaches
+        .storage(&node.id)
+        .and_then(|it| it.backing(&volume.name));
+    if backing == Some(VolumeBacking::Elsewhere) {
+        return;
+    }
+    let user = User::of(service, task);
+    let (own, here) = (record.copy_of(&user), record.copy_on(&node.id));
+    if own.is_some_and(|copy| copy.node == node.id) {
+        // No copy is left to remove on a node that is gone, so the next task ends the warning.
+        let is_over = |it: &Separation| {
+            it.user == user && it.assignment != task.id && state.node(&it.from).is_none()
+        };
+        return record.separations.retain(|it| !is_over(it));
+    }
+    if !task.is_live() && here.is_some_and(|copy| copy.users.is_empty()) && own.is_none() {
+        // A job that completed here before the volume's other users moved on.
+        return;
+    }
+    let shares = volume.is_per_slot || volumes::is_single(service);
+    let shared = record.used_copies().find(|copy| {
+        // Services that are pinned to different nodes are meant to have a copy each.
+        shares
+            && here.is_none_or(|it| it.users.is_empty())
+            && copy.users.iter().all(|it| may_run_on(state, it, node))
+    });
+    let separation = own.or(shared).map(|from| Separation {
+        user: user.clone(),
+        assignment: task.id.clone(),
+        from: from.node.clone(),
+        from_hostname: from.hostname.clone(),
+        to: node.id.clone(),
+        was_empty: here.is_none()
+            || record
+                .separations
+                .iter()
+                .any(|it| it.was_empty && it.to == node.id && it.from == from.node),
+    });
+    let left = own.map(|copy| copy.node.clone()).filter(|_| shares);
+    // Users that do not run now will follow this one.
+    for copy in record
+        .copies
+        .iter_mut()
+        .filter(|it| Some(&it.node) == left.as_ref())
+    {
+        copy.users.retain(|user| has_live_task(state, user));
+    }
+    record.separations.retain(|it| it.user != user);
+    record.separations.extend(separation);
+    record.add(node, Some(user));
+    record
+        .copies
+        .retain(|copy| !copy.users.is_empty() || state.node(&copy.node).is_some());
+}
+
+fn may_run_on(state: &State, user: &User, node: &Node) -> bool {
+    let service = state.service_named(&user.service);
+    let revision = service.and_then(|it| state.revision(&it.id, it.revision));
+    revision.is_none_or(|it| Requirement::from_revision(it).may_stay_on(node))
+}
+
+fn has_live_task(state: &State, user: &User) -> bool {
+    let service = state.service_named(&user.service).into_iter();
+    let mut tasks = service.flat_map(|it| state.assignments_of(&it.id));
+    tasks.any(|task| task.slot == user.slot && task.is_live())
+}
+
+/// Forgets the copies that were removed from their nodes, and those of removed nodes that no
+/// service misses.
+pub(super) fn forget_removed(pass: &mut PlanPass<'_>) {
+    let (state, reaches) = (pass.input.state, pass.input.reaches);
+    let exists = |user: &User| state.service_named(&user.service).is_some();
+    for (name, mut record) in state.records::<VolumeRecord>() {
+        // A task's start may be reported before its volume.
+        let mounts = |task: &Assignment| {
+            task.desired <= TaskState::Complete
+                && volumes::of_task(state, task)
+                    .iter()
+                    .any(|it| it.name == name)
+        };
+        let is_removed = |node: &NodeId| {
+            let is_lacking = reaches.storage(node).is_some_and(|it| it.lacks(name));
+            // A node reports a name with its own part expanded.
+            is_lacking && !name.contains("{{") && !state.assignments_on(node).any(mounts)
+        };
+        let before = (record.copies.len(), record.separations.len());
+        record.copies.retain(|copy| match state.node(&copy.node) {
+            Some(_) => !is_removed(&copy.node),
+            None => copy.users.iter().any(exists),
+        });
+        let has_copy = |node: &NodeId| record.copies.iter().any(|copy| copy.node == *node);
+        record.separations.retain(|it| {
+            has_copy(&it.to) && (has_copy(&it.from) || state.node(&it.from).is_none())
+        });
+        if before != (record.copies.len(), record.separations.len()) {
+            pass.volumes.insert(name.to_owned(), record);
+        }
+    }
+}
+
+/// Adds the changed records to the plan.
+pub(super) fn store(pass: &mut PlanPass<'_>) {
+    let state = pass.input.state;
+    for (name, record) in std::mem::take(&mut pass.volumes) {
+        let change = match record.copies.is_empty() {
+            true => Ok(state.remove_record::<VolumeRecord>(&name)),
+            false => state.put_record(&name, &record),
+        };
+        match change {
+            Ok(change) => pass.plan.changes.extend(change),
+            Err(error) => log::warn!("cannot record the node of volume {name}: {}", error.message),
+        }
+    }
+}

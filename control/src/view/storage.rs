@@ -1,0 +1,115 @@
+//! Shows which nodes hold which volumes, and which cannot write to their disks.
+
+use super::*;
+use crate::state::Change;
+use crate::state::records::{Record as _, VOLUME};
+use crate::volumes::{self, VolumeRecord};
+
+/// One node's copy of a local volume.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct VolumeLocation {
+    pub name: String,
+    pub node: NodeId,
+    /// The services that last ran with this copy, removed ones too.
+    pub services: BTreeSet<String>,
+    /// One for each task that runs with this copy and has left its data on another node.
+    pub warnings: BTreeSet<String>,
+}
+
+impl View<'_> {
+    /// Returns the copies of all local volumes. Only the leader knows those that no task has used.
+    pub fn volume_locations(&self) -> Vec<VolumeLocation> {
+        let state = self.state;
+        let mut all: BTreeMap<(String, NodeId), VolumeLocation> = BTreeMap::new();
+        for (node, storage) in self.storage.into_iter().flatten() {
+            let local = storage
+                .volumes
+                .iter()
+                .flatten()
+                .filter(|(_, it)| **it == VolumeBacking::Local);
+            all.extend(
+                local.map(|(name, _)| ((name.clone(), node.clone()), VolumeLocation::default())),
+            );
+        }
+        for (name, record) in state.records::<VolumeRecord>() {
+            for copy in record
+                .copies
+                .into_iter()
+                .filter(|it| state.node(&it.node).is_some())
+            {
+                let location = all.entry((name.to_owned(), copy.node)).or_default();
+                location
+                    .services
+                    .extend(copy.users.into_iter().map(|user| user.service));
+            }
+        }
+        for task in state
+            .assignments()
+            .filter(|task| task.desired <= TaskState::Complete)
+        {
+            let (Some(node), Some(service)) = (&task.node, state.service(&task.service)) else {
+                continue;
+            };
+            let name = &service.spec.name;
+            // The records have no tasks of global services, which never move.
+            for volume in volumes::of_task(state, task)
+                .into_iter()
+                .filter(|_| task.slot == 0)
+            {
+                all.entry((volume.name, node.clone()))
+                    .or_default()
+                    .services
+                    .insert(name.clone());
+            }
+            for (volume, separation) in volumes::separations(state, task) {
+                let warning = format!("{name}.{} {}", task.slot, separation.message(&volume));
+                all.entry((volume, node.clone()))
+                    .or_default()
+                    .warnings
+                    .insert(warning);
+            }
+        }
+        all.into_iter()
+            .map(|((name, node), it)| VolumeLocation { name, node, ..it })
+            .collect()
+    }
+
+    /// Returns why a node that is ready starts no task.
+    pub(super) fn disk_message(&self, node: &NodeId) -> Option<String> {
+        let error = self.storage?.get(node)?.disk_error.as_ref()?;
+        let is_ready = self.liveness.state(node) == NodeState::Ready;
+        is_ready.then(|| format!("it starts no task until it can write to its disk: {error}"))
+    }
+}
+
+/// Returns the event of a change that records a task's start without its data.
+pub(super) fn separation_event(before: &State, change: &Change, time: WallTime) -> Option<Event> {
+    let (Change::PutFile(file), Some(record)) = (change, before.record_change(change)) else {
+        return None;
+    };
+    let name = (*record.kind == VOLUME).then_some(record.id)?;
+    let known = before
+        .record::<VolumeRecord>(name)
+        .unwrap_or_default()
+        .separations;
+    let mut new = VolumeRecord::from_bytes(&file.spec.data)?.separations;
+    new.retain(|it| !known.contains(it));
+    let messages = new
+        .iter()
+        .map(|it| format!("{}.{} {}", it.user.service, it.user.slot, it.message(name)));
+    let attributes = [
+        ("name", name.to_owned()),
+        ("node", new.first()?.to.to_string()),
+        ("message", messages.collect::<Vec<_>>().join("; ")),
+    ];
+    Some(Event {
+        kind: "volume",
+        action: "diverge",
+        id: name.to_owned(),
+        attributes: attributes
+            .map(|(key, value)| (key.to_owned(), value))
+            .into(),
+        time,
+    })
+}

@@ -1,0 +1,117 @@
+//! Which local volumes a task uses, and the record of the nodes that hold them.
+//!
+//! Each node that has a volume of some name has a *copy*. Copies are independent: skep moves no
+//! data between them. A *user* is a slot of a service, known by the service's name, so that it
+//! outlasts `stack rm`.
+
+mod record;
+
+pub(crate) use record::{Separation, User, VolumeRecord};
+
+use crate::model::*;
+use crate::state::State;
+use crate::template::TaskContext;
+
+/// A named local volume of one task.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct TaskVolume {
+    pub(crate) name: String,
+    /// A template gives each slot a name of its own.
+    pub(crate) is_per_slot: bool,
+}
+
+/// Returns the mounts of named local volumes.
+pub(crate) fn local_mounts(task: &TaskSpec) -> impl Iterator<Item = &Mount> {
+    task.container_spec.mounts.iter().filter(|mount| {
+        let driver = mount
+            .volume_options
+            .as_ref()
+            .and_then(|it| it.driver_config.as_ref());
+        let is_local =
+            driver.is_none_or(|it| VolumeBacking::of(&it.options) == VolumeBacking::Local);
+        mount.kind == "volume" && !mount.source.is_empty() && is_local
+    })
+}
+
+pub(crate) fn has_local(task: &TaskSpec) -> bool {
+    local_mounts(task).next().is_some()
+}
+
+/// Returns true if the task can write to a directory of its node.
+pub(crate) fn has_writable_bind(task: &TaskSpec) -> bool {
+    let mut mounts = task.container_spec.mounts.iter();
+    mounts.any(|mount| matches!(mount.kind.as_str(), "bind" | "") && !mount.read_only)
+}
+
+/// Returns the task's volumes, except those whose name changes with each attempt.
+pub(crate) fn of_task(state: &State, task: &Assignment) -> Vec<TaskVolume> {
+    let Some(revision) = state.revision(&task.service, task.revision) else {
+        return Vec::new();
+    };
+    let volumes = local_mounts(&revision.task).filter_map(|mount| {
+        let name = expand(mount, revision, task.slot, "0")?;
+        let is_per_slot = expand(mount, revision, task.slot + 1, "0")? != name;
+        (expand(mount, revision, task.slot, "1")? == name)
+            .then_some(TaskVolume { name, is_per_slot })
+    });
+    volumes.collect()
+}
+
+/// Expands a volume's name for a task whose ID repeats `digit`. The node's part stays a template,
+/// so that the copies on all nodes have one record.
+fn expand(mount: &Mount, revision: &Revision, slot: u64, digit: &str) -> Option<String> {
+    if !mount.source.contains("{{") {
+        return Some(mount.source.clone());
+    }
+    let task = TaskId::from(digit.repeat(ID_LEN));
+    let context = TaskContext {
+        service: revision.service.clone(),
+        service_name: revision.service_name.clone(),
+        service_labels: revision.service_labels.clone(),
+        node: "{{.Node.ID}}".into(),
+        hostname: "{{.Node.Hostname}}".into(),
+        task_name: task_name(&revision.service_name, slot, None, &task),
+        task,
+        slot,
+        ..TaskContext::default()
+    };
+    let mut spec = ContainerSpec {
+        mounts: vec![mount.clone()],
+        ..ContainerSpec::default()
+    };
+    context.fill(&mut spec).ok()?;
+    Some(spec.mounts.pop()?.source)
+}
+
+/// Returns true if the service's tasks wait for the nodes that they ran on, by its own label or by
+/// the swarm's.
+pub(crate) fn is_sticky(state: &State, service: &Service) -> bool {
+    let spec = &service.spec;
+    label_bool(&spec.labels, STICKY_LABEL).unwrap_or_else(|| {
+        has_local(&spec.task_template)
+            && !spec.mode.is_global()
+            && state
+                .cluster()
+                .is_some_and(|it| crate::model::is_sticky(&it.spec.labels))
+    })
+}
+
+/// Returns true if the service runs at most one task at a time, and so shares its volumes with the
+/// other such services.
+pub(crate) fn is_single(service: &Service) -> bool {
+    !service.spec.mode.is_global() && service.spec.mode.replicas() <= 1
+}
+
+/// Returns the volumes whose data the task's slot has left on another node.
+pub(crate) fn separations(state: &State, task: &Assignment) -> Vec<(String, Separation)> {
+    let found = of_task(state, task).into_iter().filter_map(|volume| {
+        let user = User::of(state.service(&task.service)?, task);
+        let mut all = state
+            .record::<VolumeRecord>(&volume.name)?
+            .separations
+            .into_iter();
+        let own = all.find(|it| it.user == user && Some(&it.to) == task.node.as_ref());
+        Some((volume.name, own?))
+    });
+    found.collect()
+}
