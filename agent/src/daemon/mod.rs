@@ -28,6 +28,7 @@ mod recovery;
 mod secrets;
 mod shutdown;
 mod stacks;
+mod storage_monitor;
 mod stored_files;
 mod swarm;
 mod upgrade;
@@ -198,6 +199,7 @@ async fn serve(flags: Flags, provision: Option<Provision>) -> Result<()> {
     let engine_thread = engine_loop.start(messages, observations)?;
     swarm.send_description().await;
     swarm.start();
+    storage_monitor::spawn(&handle, &executor, &facts.data_dir);
     let subsystems = Arc::new(Subsystems {
         condition: load_monitor::spawn(&handle, &swarm, &sharing, &executor, &images, facts.cpus),
         executor,

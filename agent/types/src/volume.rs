@@ -22,6 +22,23 @@ pub struct Volume {
     pub usage_data: Option<UsageData>,
 }
 
+/// The route that lists the local volumes of all nodes.
+pub const LOCATIONS_PATH: &str = "/skep/v1/volumes";
+
+/// One node's copy of a local volume, in the response of [`LOCATIONS_PATH`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Location {
+    pub name: String,
+    #[serde(rename = "NodeID")]
+    pub node_id: String,
+    pub hostname: String,
+    /// The services that last ran with this copy.
+    pub services: Vec<String>,
+    /// The tasks that run with this copy and have left their data on another node.
+    pub warnings: Vec<String>,
+}
+
 /// A volume's disk usage. dockerd reports -1 for a value that it does not know.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]

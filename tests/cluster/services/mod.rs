@@ -6,5 +6,6 @@ mod invalid_input;
 mod jobs;
 mod missing_controllers;
 mod placement;
+mod promises;
 mod under_load;
 pub(crate) mod waits;

@@ -18,6 +18,7 @@ mod spec;
 mod stacks;
 mod tasks;
 pub(crate) mod upgrade;
+mod volumes;
 
 use crate::http::router::{RouteTarget, Router};
 use serde_json::Value;
@@ -36,6 +37,7 @@ pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
     node_status::routes(router);
     router.with_target(RouteTarget::AnyNode, machines::routes);
     router.with_target(RouteTarget::Leader, |router| {
+        volumes::routes(router);
         nodes::routes(router);
         overview::routes(router);
         services::routes(router);

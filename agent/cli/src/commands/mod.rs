@@ -15,6 +15,7 @@ mod login;
 mod man;
 mod network;
 mod node;
+mod node_volumes;
 mod secret;
 mod service;
 mod stack;

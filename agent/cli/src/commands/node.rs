@@ -2,6 +2,7 @@
 
 use super::document::{self, Document};
 use super::inspect;
+use super::node_volumes::NodeVolumes;
 use super::task::{self, capitalised};
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::filters::Filters;
@@ -442,6 +443,9 @@ fn update(inv: &Invocation) -> CliResult {
     exit::warn_of_labels(Scope::Node, &labels);
     spec.set("Labels", document::to_raw(&labels)?);
     submit_spec(inv, &node.typed, spec)?;
+    if flags.str("availability").eq_ignore_ascii_case("drain") {
+        NodeVolumes::get(inv).warn_of_drain(node.typed.id.as_str());
+    }
     exit::print_line(name)
 }
 
@@ -474,9 +478,16 @@ fn remove(inv: &Invocation) -> CliResult {
         .flag("force", inv.flags.bool("force"))
         .append_to("");
     let mut failures = Vec::new();
+    let volumes = NodeVolumes::get(inv);
     for name in &inv.operands {
+        let node = inv.client.get_as::<Node>(&path(name));
         match inv.client.delete(&format!("{}{query}", path(name))) {
-            Ok(_) => exit::print_line(name)?,
+            Ok(_) => {
+                if let Ok(node) = node {
+                    volumes.warn_of_removal(node.id.as_str());
+                }
+                exit::print_line(name)?;
+            }
             Err(error) => failures.push(error.to_string()),
         }
     }
@@ -491,6 +502,7 @@ fn prune(inv: &Invocation) -> CliResult {
         };
         prompt::confirm(false, &warning)?;
     }
+    let volumes = NodeVolumes::get(inv);
     let response = inv
         .client
         .request(Method::POST, "/skep/v1/nodes/prune", RequestBody::Empty)?;
@@ -498,6 +510,9 @@ fn prune(inv: &Invocation) -> CliResult {
     if deleted.is_empty() {
         return Ok(());
     }
+    deleted
+        .iter()
+        .for_each(|id| volumes.warn_of_removal(id.as_str()));
     let lines: String = deleted.iter().map(|id| format!("{id}\n")).collect();
     exit::print_line(&format!("Deleted Nodes:\n{lines}"))
 }

@@ -10,8 +10,8 @@ use crate::output::exit::{self, CliResult, Exit};
 use crate::term::prompt;
 use hyper::Method;
 use serde::de::IgnoredAny;
-use skep_control::labels::{AUTOPILOT_LABEL, BUNDLE_KEYS_LABEL, Scope};
-use skep_control::model::{NodeRole, WORKER_ACCESS_LABEL, WorkerAccess};
+use skep_control::labels::{AUTOPILOT_LABEL, BUNDLE_KEYS_LABEL, REBALANCE_LABEL, Scope};
+use skep_control::model::{NodeRole, STICKY_LABEL, WORKER_ACCESS_LABEL, WorkerAccess};
 use skep_control::request::SwarmInit;
 use skep_types::node::{ManagerStatus, Node, role_name};
 use skep_types::swarm::{JoinRequest, Swarm, UnlockKey};
@@ -92,7 +92,9 @@ pub(super) const COMMANDS: &[Command] = &[
             "\
 . autolock bool Require an unlock key to restart a manager (true|false)
 . autopilot uint Promote and demote nodes to keep this many live managers (0 = off)
-. bundle-key list Accept only bundles signed by this minisign public key or key file; repeatable (\"\" accepts any bundle)",
+. bundle-key list Accept only bundles signed by this minisign public key or key file; repeatable (\"\" accepts any bundle)
+. rebalance bool Move replicas that keep no data on their node to nodes that join (true|false)
+. sticky bool Make services with a named local volume wait for the node that has it (true|false)",
         ],
         update,
     )
@@ -372,6 +374,12 @@ fn update(inv: &Invocation) -> CliResult {
         Some(managers) => spec
             .at_mut("Labels")
             .set(AUTOPILOT_LABEL, managers.to_string()),
+    }
+    for (flag, label) in [("rebalance", REBALANCE_LABEL), ("sticky", STICKY_LABEL)] {
+        if inv.flags.changed(flag) {
+            spec.at_mut("Labels")
+                .set(label, inv.flags.bool(flag).to_string());
+        }
     }
     if inv.flags.changed("bundle-key") {
         let given = inv.flags.list("bundle-key").iter();

@@ -16,6 +16,7 @@ use skep_base::disk::{self, Durability};
 use skep_base::error::{Error, Result};
 use skep_base::{damage, mirror};
 use skep_control::model::{Labels, WallTime};
+use smol::channel::{Receiver, Sender, bounded};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -52,6 +53,8 @@ pub(crate) struct Volume {
 pub(crate) struct Volumes {
     root: PathBuf,
     state: Mutex<State>,
+    /// Has a message once a volume was created, changed or removed.
+    changes: (Sender<()>, Receiver<()>),
 }
 
 /// Per-volume lock, held while the volume is mounted, unmounted or filled.
@@ -97,11 +100,17 @@ impl Volumes {
         Ok(Self {
             root: root.to_owned(),
             state: Mutex::new(state),
+            changes: bounded(1),
         })
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn announce_change(&self) {
+        // If the channel is full, the reader has yet to look.
+        let _ = self.changes.0.try_send(());
     }
 
     /// Creates a volume. As in Docker, returns the existing one if the name is taken.
@@ -120,6 +129,7 @@ impl Volumes {
         }
         created.map_err(|e| e.context(format!("create {}", volume.name)))?;
         state.volumes.insert(volume.name.clone(), volume.clone());
+        self.announce_change();
         Ok(volume)
     }
 
@@ -170,6 +180,7 @@ impl Volumes {
         mirror::write(&self.root.join(name).join(RECORD), &volume)?;
         log::info!("volume {name} has new driver options");
         self.state().volumes.insert(name.to_owned(), volume);
+        self.announce_change();
         Ok(())
     }
 
@@ -250,6 +261,7 @@ impl Volumes {
         state.volumes.remove(name);
         state.locks.remove(name);
         damage::forget(&dir);
+        self.announce_change();
         drop(state);
         erase(&trash).map_err(failed)
     }

@@ -6,6 +6,7 @@ use crate::id::random_id;
 use crate::time::now;
 use skep_backend::VolumeCreate;
 use skep_base::error::{Error, Kind, Result};
+use skep_control::model::{VolumeBacking, VolumeInventory};
 use std::sync::Arc;
 
 /// Lists, creates and removes volumes for the API. Cheap to clone.
@@ -29,6 +30,22 @@ impl VolumeService {
                 .collect()
         })
         .await
+    }
+
+    /// Returns the named volumes.
+    pub async fn inventory(&self) -> VolumeInventory {
+        let volumes = self.volumes.clone();
+        let all = skep_base::threads::unblock(move || volumes.list()).await;
+        let named = all.into_iter().filter(|volume| !volume.anonymous);
+        named
+            .map(|it| (it.name, VolumeBacking::of(&it.options)))
+            .collect()
+    }
+
+    /// Waits until the inventory may have changed. Only one task may call it.
+    pub async fn changed(&self) {
+        // `Volumes` holds the sender, so the channel stays open.
+        let _ = self.volumes.changes.1.recv().await;
     }
 
     pub async fn inspect(&self, name: &str) -> Result<skep_backend::Volume> {

@@ -8,7 +8,7 @@ use crate::daemon::engine_handle::{EngineHandle, Message};
 use crate::metrics::Metrics;
 use skep_base::error::{Error, Result};
 use skep_base::storage::Log;
-use skep_control::engine::{self, Input, OldLogPolicy, Write};
+use skep_control::engine::{self, AnyInput, Input, OldLogPolicy, Write};
 use smol::channel::{Receiver, Sender, bounded};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -76,10 +76,12 @@ fn run(
                 set_error(Some(error.message.clone()));
                 is_logged = true;
             }
+            let disk_error = AnyInput::DiskError(Some(error.message.clone()));
             // Add the host name: the client may be connected to another node.
             let system = rustix::system::uname();
             let error = error.context(system.nodename().to_string_lossy());
             // Must not block: the engine loop may be waiting for this thread.
+            engine.try_send(Message::input(disk_error));
             engine.try_send(Message::WriteFailed(error));
             std::thread::sleep(RETRY_DELAY);
             if batches.is_closed() && batches.is_empty() {
@@ -88,6 +90,7 @@ fn run(
         }
         if is_logged {
             set_error(None);
+            engine.send_blocking(Message::input(AnyInput::DiskError(None)));
             log::info!("the swarm state is being saved again");
         }
         engine.send_blocking(Message::input(Input::Stored(stored)));

@@ -362,6 +362,7 @@ fn to_api_event(event: ModelEvent) -> Event {
         kind: match event.kind {
             "node" => EventKind::Node,
             "network" => EventKind::Network,
+            "volume" => EventKind::Volume,
             "secret" => EventKind::Secret,
             "config" => EventKind::Config,
             "service" => EventKind::Service,

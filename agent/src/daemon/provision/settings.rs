@@ -3,8 +3,9 @@
 
 use super::hostname::Pattern;
 use skep_base::provision::{MANAGERS, MANAGERS_DEFAULT, check_token_lifetime};
-use skep_control::labels::{AUTOPILOT_LABEL, BUNDLE_KEYS_LABEL};
+use skep_control::labels::{AUTOPILOT_LABEL, BUNDLE_KEYS_LABEL, REBALANCE_LABEL};
 use skep_control::model::Labels;
+use skep_control::model::STICKY_LABEL;
 use skep_images::bundle::PublicKey;
 use std::net::{IpAddr, SocketAddr};
 use toml_span::Value;
@@ -67,6 +68,10 @@ pub(super) fn parse(text: &str) -> (Settings, Vec<Mistake>) {
         mistakes: Vec::new(),
     };
     parser.set_swarm_label(AUTOPILOT_LABEL, MANAGERS_DEFAULT.to_string());
+    // Nobody is on site to notice a lost volume, and boards boot in any order.
+    for label in [STICKY_LABEL, REBALANCE_LABEL] {
+        parser.set_swarm_label(label, true.to_string());
+    }
     match toml_span::parse(text) {
         Ok(root) => drop(parser.table(&root, Parser::top_entry)),
         Err(error) => {
@@ -272,6 +277,8 @@ mod tests {
         assert_eq!(flags, expected);
         let labels = [
             (AUTOPILOT_LABEL, "5"),
+            (REBALANCE_LABEL, "true"),
+            (STICKY_LABEL, "true"),
             (TOKEN_EXPIRES_LABEL, "90m"),
             (TOKEN_USES_LABEL, "9"),
         ];

@@ -6,6 +6,7 @@
 
 mod labels;
 mod machine;
+mod volumes;
 
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, UdpSocket};
@@ -203,6 +204,7 @@ fn check_members(findings: &mut Findings, inv: &Invocation, swarm: &SwarmInfo) {
         Ok(nodes) => {
             check_nodes(findings, &nodes);
             check_node_clocks(findings, &nodes);
+            volumes::check(findings, inv, &nodes);
             check_worker_access(findings, swarm, &nodes);
             labels::check(findings, inv, swarm, &nodes);
         }
@@ -269,7 +271,11 @@ fn check_node(findings: &mut Findings, node: &Node) {
             );
             findings.add(Severity::Problem, "node", &text);
         }
-        "ready" => {}
+        "ready" if node.status.message.is_empty() => {}
+        "ready" => {
+            let text = format!("{name} at {addr}: {}", node.status.message);
+            findings.add(Severity::Problem, "node", &text);
+        }
         "unknown" => {
             let text = match node.status.message.as_str() {
                 "" => format!("{name} at {addr} has not reported its status yet"),

@@ -1,0 +1,29 @@
+//! `/skep/v1/volumes`: which nodes hold which local volumes.
+
+use super::read_state;
+use crate::http::request::Call;
+use crate::http::response::{self, Reply};
+use crate::http::router::Router;
+use skep_backend::Backend;
+use skep_base::error::Result;
+use skep_types::volume::{LOCATIONS_PATH, Location};
+
+pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
+    router.get(LOCATIONS_PATH, list);
+}
+
+async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
+    let locations = read_state(&call.node, |view| {
+        let all = view.volume_locations().into_iter().filter_map(|it| {
+            Some(Location {
+                hostname: view.state().node(&it.node)?.description.hostname.clone(),
+                name: it.name,
+                node_id: it.node.0,
+                services: it.services.into_iter().collect(),
+                warnings: it.warnings.into_iter().collect(),
+            })
+        });
+        Ok(all.collect::<Vec<_>>())
+    });
+    Ok(response::json(&locations.await?))
+}

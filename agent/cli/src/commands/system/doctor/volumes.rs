@@ -1,0 +1,27 @@
+//! Finds tasks that run without their data, and volumes on nodes that are down.
+
+use super::{Findings, Severity};
+use crate::args::command::Invocation;
+use crate::commands::node_volumes::NodeVolumes;
+use skep_types::node::Node;
+
+pub(super) fn check(findings: &mut Findings, inv: &Invocation, nodes: &[Node]) {
+    let volumes = NodeVolumes::get(inv);
+    for Node { id, .. } in nodes.iter().filter(|node| node.status.state == "down") {
+        if let Some((hostname, names)) = volumes.of(id.as_str()) {
+            let text = format!(
+                "{hostname} is down, and holds {names}: if it is lost, restore them on another node before `node rm`"
+            );
+            findings.add(Severity::Warning, "volume", &text);
+        }
+    }
+    for location in &volumes.0 {
+        for warning in &location.warnings {
+            let text = format!(
+                "on {}, {warning}. Fetch what you need from there, then run `volume rm {}` on that node",
+                location.hostname, location.name
+            );
+            findings.add(Severity::Warning, "volume", &text);
+        }
+    }
+}

@@ -1,0 +1,144 @@
+//! Checks the promises about data, updates and sick nodes with real processes.
+
+use super::waits::{create_file, skep};
+use skep_tests::{Cluster, Node, until};
+
+const QUICK: &str = "--stop-signal KILL --update-monitor 1s --rollback-monitor 1s";
+
+fn wait_for_output(node: &Node, line: &str, text: &str) {
+    until(&format!("`{line}` shows {text}"), || {
+        let output = skep(node, line);
+        (output.out.contains(text) || output.err.contains(text)).then_some(())
+    });
+}
+
+/// Returns the IDs of a service's running containers on a node.
+fn containers(node: &Node, service: &str) -> String {
+    skep(node, &format!("ps -q --filter name={service}"))
+        .ok()
+        .to_owned()
+}
+
+#[test]
+fn a_database_stays_with_its_volume_or_says_that_it_has_not() {
+    let mut cluster = Cluster::start(1, 1);
+    cluster.load("busybox");
+    let (manager, worker) = (&cluster[0], &cluster[1]);
+    let name = worker.hostname().to_owned();
+    let create = |service: &str, flags: &str| {
+        skep(
+            manager,
+            &format!("service create --name {service} {QUICK} {flags} busybox sleep 1d"),
+        )
+        .ok();
+    };
+    let in_task = |service: &str, command: &str| {
+        skep(
+            worker,
+            &format!("exec {} {command}", containers(worker, service)),
+        )
+        .ok();
+    };
+    let (volume, on_worker) = (
+        "--mount src=data,dst=/data",
+        "--constraint node.role==worker",
+    );
+    create("ballast", &format!("-d {on_worker}"));
+    create("db", &format!("{volume} {on_worker}"));
+    in_task("db", "touch /data/order");
+
+    skep(
+        manager,
+        "service update --constraint-rm node.role==worker --env-add A=1 db",
+    )
+    .ok();
+    in_task("db", "ls /data/order");
+    skep(manager, "service rm db").ok();
+    for service in ["db", "backup"] {
+        create(service, volume);
+        in_task(service, "ls /data/order");
+    }
+
+    skep(manager, "swarm update --sticky").ok();
+    let drain = skep(manager, &format!("node update --availability drain {name}"));
+    assert!(
+        drain.err.contains("data (used by backup and db)"),
+        "{drain}"
+    );
+    let ps = "service ps --no-trunc db";
+    wait_for_output(manager, ps, &format!("its volumes are on {name}"));
+
+    cluster[1].power_off();
+    let manager = &cluster[0];
+    wait_for_output(manager, "doctor", "is down, and holds data");
+    let removal = skep(manager, &format!("node rm {name}"));
+    assert!(removal.err.contains("stay behind"), "{removal}");
+    let warning = format!("started on an empty copy of volume data: its data was left on {name}");
+    for line in [
+        ps,
+        "doctor",
+        "events --since 10m --until 0s --filter type=volume",
+    ] {
+        wait_for_output(manager, line, &warning);
+    }
+}
+
+#[test]
+fn a_bad_release_that_is_deployed_twice_is_rolled_back_to_the_good_one() {
+    let cluster = Cluster::start(1, 0);
+    cluster.load("busybox");
+    let node = &cluster[0];
+    create_file(node, "secret create old", "1");
+    let flags = "--replicas 2 --secret old --update-failure-action rollback";
+    let check = "--health-cmd true --health-interval 1s --health-retries 3";
+    skep(
+        node,
+        &format!("service create --name web {QUICK} {flags} {check} busybox sleep 1d"),
+    )
+    .ok();
+    let untouched = containers(node, "web.2");
+    for _ in 0..2 {
+        skep(node, "service update -d --health-cmd false web").ok();
+    }
+    wait_for_output(node, "service inspect web", "rollback_completed");
+    cluster.wait_for_tasks(0, "web", 2, &[]);
+    assert_eq!(containers(node, "web.2"), untouched);
+
+    let before = containers(node, "web");
+    skep(
+        node,
+        "service update -d --mount-add type=bind,src=/missing,dst=/m web",
+    )
+    .ok();
+    wait_for_output(node, "service inspect web", "rollback_completed");
+    assert_eq!(containers(node, "web"), before);
+
+    skep(node, "service update --secret-rm old --no-healthcheck web").ok();
+    skep(node, "secret rm old").ok();
+    skep(node, "service rollback web").fails_with("secret old, which was removed");
+}
+
+#[test]
+fn a_worker_with_a_read_only_disk_is_named_and_blocks_no_update() {
+    let mut cluster = Cluster::unjoined(2);
+    cluster[1].stop_agent();
+    cluster[1].use_disk(64);
+    cluster[1].start_agent();
+    cluster.init();
+    cluster.join(1, "worker").ok();
+    cluster.load("busybox");
+    let manager = &cluster[0];
+    skep(
+        manager,
+        &format!("service create --name web --replicas 2 {QUICK} busybox sleep 1d"),
+    )
+    .ok();
+    assert_eq!(cluster.task_nodes(0, "web"), [0, 1]);
+    cluster[1].fail_disk();
+    skep(manager, "service update --env-add A=1 web").ok();
+    assert_eq!(cluster.wait_for_tasks(0, "web", 2, &[1]), [0, 0]);
+    assert_eq!(cluster.container_count(1, "web"), 0);
+    for line in ["node ls", "doctor"] {
+        wait_for_output(manager, line, "until it can write to its disk");
+    }
+}
