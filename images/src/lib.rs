@@ -50,8 +50,8 @@ pub use oci::manifest::Descriptor;
 pub use oci::platform::Platform;
 pub use oci::reference::{DEFAULT_DOMAIN, DEFAULT_TAG, Reference};
 pub use store::{
-    Blob, DiskUsage, Distribution, Hold, Image, ImageSummary, ImageUse, ImportOptions, InUse,
-    LayerStep, LoadProgress, LoadedImage, PinnedBlob, PruneReport, Removed, Store,
+    Blob, Damage, DiskUsage, Distribution, Hold, Image, ImageSummary, ImageUse, ImportOptions,
+    InUse, LayerStep, LoadProgress, LoadedImage, PinnedBlob, PruneReport, Removed, Store, Verified,
 };
 pub use unpack::extract;
 

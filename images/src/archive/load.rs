@@ -71,17 +71,27 @@ pub(crate) fn commit_images(
     }
     for image in &staged {
         // Unpack only the variant that this node would run. The others are unpacked on demand.
-        if let Some(variant) = crate::store::select_variant(&image.record, None) {
-            unpack_variant(inner, lease, variant, progress)?;
+        let own = crate::store::select_variant(&image.record, None);
+        for variant in &image.record.variants {
+            if Some(variant) == own || inner.has_damaged_layer(variant) {
+                unpack_variant(inner, lease, variant, progress)?;
+            }
         }
     }
     inner.sync()?;
-    inner.commit(|table, unpacked| {
-        staged
-            .iter()
-            .flat_map(|image| insert_image(table, unpacked, image))
-            .collect()
-    })
+    let loaded = inner.commit(|table, unpacked| {
+        let mut loaded = Vec::new();
+        for image in &staged {
+            // A lost blob may have come back in another form.
+            if let Some(record) = table.records.get_mut(&image.record.target.digest) {
+                record.blobs.retain(|blob| inner.blobs.size(blob).is_some());
+            }
+            loaded.extend(insert_image(table, unpacked, image));
+        }
+        loaded
+    })?;
+    inner.verify_damaged_images();
+    Ok(loaded)
 }
 
 /// Adds one image and its tags to the image table.

@@ -45,6 +45,12 @@ impl Store {
         save::save(self, &self.inner, names, platform, &mut writer)
     }
 
+    /// Like [`Store::save`], but every image keeps its digest and all its tags. A compressed layer
+    /// may be written as its content, which only [`Store::load`] accepts.
+    pub fn save_as_stored(&self, names: &[String], mut writer: impl Write) -> Result<()> {
+        save::save_as_stored(&self.inner, names, &mut writer)
+    }
+
     /// Creates a single-layer image from a tar of a root file system.
     pub fn import(&self, mut reader: impl Read, options: &ImportOptions) -> Result<Digest> {
         import::import(&self.inner, &mut reader, options)

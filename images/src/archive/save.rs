@@ -5,11 +5,12 @@ use crate::compression::{Compression, Decoder};
 use crate::error::{Error, Result};
 use crate::oci::digest::{Digest, Hasher};
 use crate::oci::manifest::{
-    Descriptor, Document, Index, NAME_ANNOTATION, OCI_INDEX, OCI_MANIFEST, REF_NAME_ANNOTATION,
+    Descriptor, Document, INDEX_ENTRIES_MAX, Index, NAME_ANNOTATION, OCI_INDEX, OCI_MANIFEST,
+    REF_NAME_ANNOTATION,
 };
 use crate::oci::platform::Platform;
 use crate::oci::reference::Reference;
-use crate::store::{Blob, BlobStore, Image, Lease, Store, StoreInner, lock};
+use crate::store::{Blob, BlobStore, Image, Lease, Store, StoreInner, find_image, lock};
 use crate::unpack::tar_reader::BLOCK_BYTES;
 use serde::Serialize;
 use std::{
@@ -57,6 +58,36 @@ pub(crate) fn save(
     for name in names {
         plan.add(store, inner, &mut lease, name, platform)?;
     }
+    write_archive(inner, plan, writer)
+}
+
+pub(crate) fn save_as_stored(
+    inner: &Arc<StoreInner>,
+    names: &[String],
+    writer: &mut dyn Write,
+) -> Result<()> {
+    let mut lease = Lease::new(inner);
+    let mut plan = ExportPlan::default();
+    for name in names {
+        let state = lock(&inner.state);
+        let record = find_image(&state.table, name)?.record;
+        let tags = state.table.tags_of(&record.target.digest);
+        let tags: Vec<Reference> = tags.filter_map(|tag| tag.parse().ok()).collect();
+        drop(state);
+        plan.add_to_index(&record.target, &tags);
+        record.blobs.iter().for_each(|blob| lease.pin(*blob));
+        plan.blobs.extend(record.blobs);
+    }
+    if plan.index.len() > INDEX_ENTRIES_MAX {
+        return Err(Error::invalid(format!(
+            "{} images and tags, but an archive holds at most {INDEX_ENTRIES_MAX}",
+            plan.index.len()
+        )));
+    }
+    write_archive(inner, plan, writer)
+}
+
+fn write_archive(inner: &StoreInner, plan: ExportPlan, writer: &mut dyn Write) -> Result<()> {
     let mut tar = Builder::new(writer);
     for dir in ["blobs/", "blobs/sha256/"] {
         append(&mut tar, dir, EntryType::Directory, 0, &mut io::empty())?;

@@ -56,6 +56,8 @@ impl Store {
     ) -> Fetch {
         let mut lease = Lease::new(&self.inner);
         lease.pin(target);
+        // A task is waiting, and the layers that its image shares may take minutes to read.
+        lease.trusts_layers = true;
         Fetch {
             inner: Arc::clone(&self.inner),
             lease,
@@ -100,15 +102,16 @@ impl Store {
         sample.map(|sample| sample.to_bytes())
     }
 
-    /// Returns the digests of the manifests and indexes of all local images. If only the
+    /// Returns the digests of the manifests and indexes of all intact images. If only the
     /// uncompressed content of some layer is stored, returns the image ID and the [`unpacked`]
     /// digest instead. Other nodes use only the real digests to decide whether to drop their
     /// compressed layers, and all of them to locate an image.
     #[must_use]
     pub fn manifests(&self) -> Vec<Digest> {
+        let damaged = self.damaged();
         let state = lock(&self.inner.state);
         let live = state.table.records.values();
-        let live = live.filter(|record| !record.is_removed);
+        let live = live.filter(|it| !it.is_removed && !damaged.contains_key(&it.target.digest));
         let all = live.flat_map(|record| {
             let is_compressed = record
                 .variants
@@ -216,9 +219,7 @@ impl Fetch {
         self.lease.write(&mut bytes, Some(digest)).map(drop)
     }
 
-    /// Returns the missing layers and their sizes in bytes, bottom first. Fails if the disk has no
-    /// space for the image.
-    pub fn layers(&mut self) -> Result<Vec<(Digest, u64)>> {
+    fn pin_layers(&mut self) -> Result<()> {
         let Manifest { config, layers, .. } = self.manifest()?;
         let config = ImageConfig::parse(&self.inner.blobs.read_document(&config.digest)?)?;
         let pairs = layers.into_iter().zip(config.rootfs.diff_ids);
@@ -226,6 +227,20 @@ impl Fetch {
         for (layer, _) in &self.layers {
             self.lease.pin(layer.digest);
         }
+        Ok(())
+    }
+
+    /// Fails unless the image fits as a spare copy, which must leave room for this node's tasks.
+    pub fn ensure_spare_space(&mut self) -> Result<()> {
+        self.pin_layers()?;
+        let (download_bytes, unpack_bytes) = self.space_needed(None);
+        self.inner.ensure_spare_space(download_bytes, unpack_bytes)
+    }
+
+    /// Returns the missing layers and their sizes in bytes, bottom first. Fails if the disk has no
+    /// space for the image.
+    pub fn layers(&mut self) -> Result<Vec<(Digest, u64)>> {
+        self.pin_layers()?;
         // Do not pin the uncompressed contents yet. If one from an earlier attempt leaves no space
         // to unpack it, GC evicts it and the layer is downloaded compressed.
         let (download_bytes, unpack_bytes) = self.space_needed(None);
@@ -492,6 +507,7 @@ impl Fetch {
         self.document_chain.clear();
         for _ in 0..=NESTING_MAX {
             self.lease.pin(next);
+            self.inner.blobs.discard_if_damaged(&next);
             if self.inner.blobs.size(&next).is_none() {
                 return Ok(Resolution::Missing(next));
             }
@@ -501,6 +517,7 @@ impl Fetch {
                 Document::Manifest(manifest) => {
                     let config = manifest.config.digest;
                     self.lease.pin(config);
+                    self.inner.blobs.discard_if_damaged(&config);
                     if self.inner.blobs.size(&config).is_none() {
                         return Ok(Resolution::Missing(config));
                     }

@@ -263,6 +263,7 @@ impl Pull<'_, '_> {
         // Pin the existing layers, or GC could evict them to free space for the rest.
         for desc in &manifest.layers {
             self.lease.pin(desc.digest);
+            self.store.inner.blobs.discard_if_damaged(&desc.digest);
         }
         let inner = &self.store.inner;
         // A manifest may list a layer twice, but its blob is downloaded once.

@@ -96,6 +96,7 @@ impl Blob {
                 .read_at(buf, offset)
                 .map_err(|e| match e.kind() {
                     ErrorKind::InvalidData | ErrorKind::UnexpectedEof => reassembled.invalidate(),
+                    _ if e.raw_os_error() == Some(libc::EIO) => reassembled.invalidate(),
                     _ => e,
                 }),
         }

@@ -11,7 +11,7 @@ use crate::limits::COPY_BUFFER_BYTES;
 use crate::oci::digest::{Digest, Hasher, HashingReader};
 use crate::oci::manifest::DOCUMENT_BYTES_MAX;
 use crate::pipeline::for_each_block;
-use crate::unpack::tar_split;
+use crate::unpack::{tar_reader::drain, tar_split};
 use rustix::fs::{CWD, RenameFlags};
 use std::{
     collections::BTreeSet,
@@ -71,7 +71,7 @@ impl BlobStore {
         })
     }
 
-    fn path(&self, digest: &Digest) -> PathBuf {
+    pub(super) fn path(&self, digest: &Digest) -> PathBuf {
         self.dir.join(digest.hex())
     }
 
@@ -273,6 +273,30 @@ impl BlobStore {
             let read = HashingReader::new(blob).read_to_digest();
             read.is_ok_and(|(actual, _)| actual == *digest)
         })
+    }
+
+    /// Reads a blob, and deletes it if it is damaged. An error that may pass deletes nothing.
+    pub(crate) fn discard_if_damaged(&self, digest: &Digest) {
+        let Ok(mut blob) = self.reader(digest) else {
+            return;
+        };
+        if blob.verifies_itself() {
+            // A failed read deletes the metadata.
+            let _ = drain(&mut blob);
+            return;
+        }
+        let path = self.path(digest);
+        let inode = || fs::metadata(&path).map(|metadata| metadata.ino()).ok();
+        let before = inode();
+        let is_damaged = match HashingReader::new(blob).read_to_digest() {
+            Ok((actual, _)) => actual != *digest,
+            Err(e) => e.raw_os_error() == Some(libc::EIO),
+        };
+        // A load may have replaced the file meanwhile.
+        if is_damaged && inode() == before {
+            log::error!("{}", corruption_message(digest));
+            let _ = fs::remove_file(&path);
+        }
     }
 
     /// Removes a blob's file. Returns the bytes freed.

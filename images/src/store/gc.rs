@@ -21,10 +21,18 @@ const UNPACK_RATIO: u64 = 2;
 /// Maximum number of unused images listed in a "no space left" error.
 const LISTED_IMAGES_MAX: usize = 3;
 
+/// A spare copy leaves this share of the disk free, in percent, or `RESERVE_BYTES_MAX` if that is
+/// less. Spare copies go when half of it is used, so that none is fetched and evicted in turn.
+const RESERVE_PERCENT: u64 = 15;
+const RESERVE_BYTES_MAX: u64 = 1 << 30;
+
+/// Returns whether the image with this target digest must stay.
+pub(super) type MustKeep = Box<dyn Fn(Digest) -> bool + Send + Sync>;
+
 /// The current users of images on this node.
 #[derive(Clone, Debug, Default)]
 pub struct InUse {
-    /// Image ids of all containers.
+    /// Image ids of the containers that run, or may run again.
     pub images: BTreeSet<Digest>,
     /// Users whose previous image must be kept, as well as their current one.
     pub users: BTreeSet<String>,
@@ -35,7 +43,16 @@ pub(super) struct GcPolicy {
     /// Disk usage threshold in percent.
     threshold_percent: u8,
     in_use: Box<dyn Fn() -> InUse + Send + Sync>,
-    must_keep: Box<dyn Fn(Digest) -> bool + Send + Sync>,
+    must_keep: MustKeep,
+}
+
+impl GcPolicy {
+    /// Returns whether the disk stays below the threshold with `needed` more bytes.
+    fn allows(&self, disk: &DiskStats, needed: u64) -> bool {
+        let percent = u64::from(self.threshold_percent);
+        (disk.size - disk.free).saturating_add(needed) <= disk.size / 100 * percent
+            && disk.inode_percent <= percent
+    }
 }
 
 impl Store {
@@ -54,6 +71,12 @@ impl Store {
             in_use,
             must_keep,
         });
+    }
+
+    /// Sets what decides instead of [`Store::keep_below`]'s `must_keep` once the disk is nearly
+    /// full. Only the first call has an effect.
+    pub fn keep_when_full(&self, must_keep: Box<dyn Fn(Digest) -> bool + Send + Sync>) {
+        let _ = self.inner.must_keep_when_full.set(must_keep);
     }
 
     /// Records that a container was created from `image`. `user` identifies the container's owner,
@@ -136,6 +159,12 @@ struct DiskStats {
     inode_percent: u64,
 }
 
+impl DiskStats {
+    fn reserve(&self) -> u64 {
+        (self.size / 100 * RESERVE_PERCENT).min(RESERVE_BYTES_MAX)
+    }
+}
+
 /// How long a layer's increased size estimate applies. It expires because something else may have
 /// filled the disk at the time.
 const SIZE_CORRECTION_TTL: Duration = Duration::from_secs(3600);
@@ -170,6 +199,27 @@ impl StoreInner {
             "no space left on device: the layers need {needed} bytes, and {free} are free: remove \
              images that are not used (\"image prune -a\"){unused}"
         )))
+    }
+
+    /// Like `ensure_space`, but keeps the reserve free, and evicts no other spare copy.
+    pub(crate) fn ensure_spare_space(&self, download_bytes: u64, unpack_bytes: u64) -> Result<()> {
+        let needed = download_bytes.saturating_add(unpack_bytes.saturating_mul(UNPACK_RATIO));
+        if needed <= self.disk_stats()?.size {
+            self.evict_unneeded(needed)?;
+        }
+        let disk = self.disk_stats()?;
+        let (needed, free) = (needed.saturating_add(disk.reserve()), disk.free);
+        if disk.inode_percent > 100 - RESERVE_PERCENT {
+            return Err(Error::conflict(
+                "no space left on device: few inodes are free",
+            ));
+        }
+        match needed <= free {
+            true => Ok(()),
+            false => Err(Error::conflict(format!(
+                "no space left on device: a spare copy needs {needed} free bytes, and {free} are free"
+            ))),
+        }
     }
 
     /// Returns true if `needed` bytes fit without evicting anything.
@@ -252,15 +302,37 @@ impl StoreInner {
     }
 
     fn evict_for(&self, needed: u64) -> Result<u64> {
-        let Some(policy) = self.gc_policy.get() else {
-            return Ok(0);
+        let freed = self.evict_unneeded(needed)?;
+        let (Some(policy), Some(must_keep)) =
+            (self.gc_policy.get(), self.must_keep_when_full.get())
+        else {
+            return Ok(freed);
         };
+        let fits = |disk: &DiskStats| {
+            let has_room = needed.saturating_add(disk.reserve() / 2) <= disk.free
+                && disk.inode_percent <= 100 - RESERVE_PERCENT / 2;
+            has_room || policy.allows(disk, needed)
+        };
+        Ok(freed + self.evict_until(policy, must_keep, &fits)?)
+    }
+
+    fn evict_unneeded(&self, needed: u64) -> Result<u64> {
+        self.gc_policy.get().map_or(Ok(0), |policy| {
+            self.evict_until(policy, &policy.must_keep, &|disk| {
+                policy.allows(disk, needed)
+            })
+        })
+    }
+
+    fn evict_until(
+        &self,
+        policy: &GcPolicy,
+        must_keep: &MustKeep,
+        fits: &dyn Fn(&DiskStats) -> bool,
+    ) -> Result<u64> {
         let (mut freed, mut protected) = (0, BTreeSet::new());
         loop {
-            let disk = self.disk_stats()?;
-            let threshold = disk.size / 100 * u64::from(policy.threshold_percent);
-            let fits = (disk.size - disk.free).saturating_add(needed) <= threshold;
-            if fits && disk.inode_percent <= u64::from(policy.threshold_percent) {
+            if fits(&self.disk_stats()?) {
                 return Ok(freed);
             }
             let in_use = (policy.in_use)();
@@ -268,7 +340,7 @@ impl StoreInner {
             let Some(target) = candidate else {
                 return Ok(freed);
             };
-            if (policy.must_keep)(target) {
+            if must_keep(target) {
                 protected.insert(target);
                 continue;
             }

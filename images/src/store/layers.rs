@@ -11,7 +11,7 @@ use crate::limits::{COPY_BUFFER_BYTES, Limits};
 use crate::oci::digest::{Digest, HashingReader};
 use crate::pipeline::read_ahead;
 use crate::unpack::dedup::DedupSources;
-use crate::unpack::{UnpackedLayer, unpack};
+use crate::unpack::{UnpackedLayer, tar_split::TarSplitWriter, unpack, verify};
 use std::{
     collections::BTreeSet,
     fs,
@@ -29,7 +29,7 @@ pub(crate) struct LayerStore {
     dir: PathBuf,
     serial: AtomicU64,
     /// Per-layer locks, held while unpacking.
-    locks: DigestLocks,
+    pub(super) locks: DigestLocks,
     /// Deduplicates all files across layers, not only programs.
     pub(super) dedup_all_files: AtomicBool,
 }
@@ -111,6 +111,21 @@ impl LayerStore {
             blobs.tar_splits.save(tar_split, &layer.diff_id, chain_id);
         }
         Ok(Some(size))
+    }
+
+    /// Unpacks the layer `id` again, and replaces what differs in its directory. Returns its new
+    /// tar-split metadata. The caller holds the layer's lock.
+    pub(super) fn repair(
+        &self,
+        blobs: &BlobStore,
+        layer: LayerRef<'_>,
+        id: &Digest,
+        limits: Limits,
+        progress: &mut dyn FnMut(u64),
+    ) -> Result<Option<TarSplitWriter>> {
+        let (temp, unpacked) = self.unpack_verified(blobs, layer, None, limits, true, progress)?;
+        verify::repair(&temp.0, &self.path(id))?;
+        Ok(unpacked.tar_split)
     }
 
     /// Unpacks the layer into a temporary directory, and verifies it against its diff ID.

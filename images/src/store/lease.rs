@@ -35,6 +35,10 @@ pub(crate) struct Lease {
     duplicated: (Vec<Digest>, u64),
     /// The blobs downloaded from other nodes so far, each with its verified chunk list.
     pub(crate) downloaded: Vec<(Digest, ChunkList)>,
+    /// Layers that exist are not read, unless they are known to be damaged.
+    pub(crate) trusts_layers: bool,
+    /// The layers that this operation has unpacked or verified.
+    intact_layers: BTreeSet<Digest>,
 }
 
 impl Lease {
@@ -46,6 +50,8 @@ impl Lease {
             new_layers: BTreeSet::new(),
             duplicated: (Vec::new(), 0),
             downloaded: Vec::new(),
+            trusts_layers: false,
+            intact_layers: BTreeSet::new(),
         }
     }
 
@@ -116,6 +122,7 @@ impl Lease {
     ) -> Result<bool> {
         self.pin(desc.digest);
         let inner = &self.inner;
+        inner.blobs.discard_if_damaged(&desc.digest);
         let is_new = inner
             .downloads
             .download(&inner.blobs, desc, open, on_progress)?;
@@ -145,7 +152,7 @@ impl Lease {
         Ok(())
     }
 
-    /// Unpacks a layer unless it exists, and verifies that the blob matches its diff ID.
+    /// Unpacks a layer, or repairs it if it exists, and verifies that the blob matches its diff ID.
     pub(crate) fn ensure_unpacked(
         &mut self,
         layer: LayerRef<'_>,
@@ -172,6 +179,8 @@ impl Lease {
                 .ensure_unpacked(&inner.blobs, layer, known, inner.limits, progress)?;
         if let (Some(size), Some(chain_id)) = (unpacked, chain_id) {
             self.new_layers.insert(*chain_id);
+            self.intact_layers.insert(*chain_id);
+            lock(&inner.findings).layers.remove(chain_id);
             lock(&self.inner.state).unpacked.insert(*chain_id, size);
             // Count only uncompressed blobs stored as files. Compressed blobs are kept, and a blob
             // rebuilt from another directory has no file.
@@ -185,14 +194,19 @@ impl Lease {
             return Ok(());
         }
         // The layer already existed, so this blob has not been verified unless the table has it.
-        if lock(&self.inner.state)
+        let is_known = lock(&inner.state)
             .table
             .referenced_blobs()
-            .contains(&layer.blob)
-        {
-            return Ok(());
+            .contains(&layer.blob);
+        if !is_known {
+            inner.layers.verify(&inner.blobs, layer, inner.limits)?;
         }
-        inner.layers.verify(&inner.blobs, layer, inner.limits)
+        // A blob that had to be fetched again may have been lost to damage in its layer.
+        let is_trusted = self.trusts_layers && !self.new_blobs.contains(&layer.blob);
+        if !is_trusted && chain_id.is_some_and(|id| self.intact_layers.insert(*id)) {
+            inner.verify_layer(layer);
+        }
+        inner.repair_layer(layer, progress)
     }
 
     /// Replaces the file of a blob that only this lease needs with a placeholder, if the new layer

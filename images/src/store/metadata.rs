@@ -13,12 +13,15 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs::{self, File},
     io::Write,
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 /// Version of the file format. A table with an unknown version is set aside as damaged.
 const VERSION: u32 = 1;
-const TABLE_FILE: &str = "table.json";
+/// Starts the table's last member, the digest of all bytes before it. Older agents ignore it, and
+/// write none.
+const CHECKSUM_KEY: &str = r#","checksum":""#;
+pub(super) const TABLE_FILE: &str = "table.json";
 const TEMP_FILE: &str = "table.json.new";
 /// The table before the last change, used for recovery if the current one is lost.
 const BACKUP_FILE: &str = "table.json.old";
@@ -141,6 +144,11 @@ impl ImageTable {
             Err(e) => return Err(Error::from(e).within(path.display())),
         };
         let table: Self = serde_json::from_slice(&bytes).map_err(|e| damaged(e.to_string()))?;
+        if let Some((content, checksum)) = String::from_utf8_lossy(&bytes).rsplit_once(CHECKSUM_KEY)
+            && !checksum.starts_with(&Digest::of(content.as_bytes()).hex())
+        {
+            return Err(damaged("its checksum is wrong".into()));
+        }
         if table.version != VERSION {
             return Err(damaged(format!(
                 "found version {}, expected {VERSION}",
@@ -158,7 +166,9 @@ impl ImageTable {
         self.history.retain(&images);
         let temp = dir.join(TEMP_FILE);
         let add_context = |e: std::io::Error| Error::from(e).within(temp.display());
-        let bytes = serde_json::to_vec(self).map_err(|e| Error::internal(e.to_string()))?;
+        let mut bytes = serde_json::to_vec(self).map_err(|e| Error::internal(e.to_string()))?;
+        bytes.pop();
+        bytes.extend(format!("{CHECKSUM_KEY}{}\"}}", Digest::of(&bytes).hex()).bytes());
         let mut file = File::create(&temp).map_err(add_context)?;
         file.write_all(&bytes).map_err(add_context)?;
         file.sync_all().map_err(add_context)?;
@@ -167,6 +177,22 @@ impl ImageTable {
         File::open(dir)
             .and_then(|dir| dir.sync_all())
             .map_err(add_context)
+    }
+
+    /// Writes the table until its file and the previous copy are both readable. Returns the paths of
+    /// those that were not.
+    pub(super) fn repair_files(&mut self, dir: &Path) -> Result<Vec<PathBuf>> {
+        let (table, backup) = (dir.join(TABLE_FILE), dir.join(BACKUP_FILE));
+        let mut damaged = Vec::from_iter(Self::parse(&backup).is_err().then(|| backup.clone()));
+        if Self::read(dir).is_err() || !(table.exists() || self.records.is_empty()) {
+            self.write(dir)?;
+            damaged.push(table);
+        }
+        // Each write makes the file that it replaces the previous copy.
+        if !damaged.is_empty() {
+            self.write(dir)?;
+        }
+        Ok(damaged)
     }
 
     /// Returns all blobs that a record references.

@@ -9,6 +9,7 @@
 
 mod blob;
 mod blobs;
+mod copies;
 mod digest_lock;
 mod download;
 mod gc;
@@ -22,6 +23,7 @@ mod recovery;
 mod remove;
 mod tar_split;
 mod types;
+mod verify;
 
 use crate::chunked::PartialRegistry;
 use crate::error::{Error, Result};
@@ -46,11 +48,12 @@ pub(crate) use layers::{LayerRef, chain_ids};
 pub(crate) use lease::Lease;
 pub(crate) use metadata::{ImageRecord, ImageTable, Variant};
 pub use pinned_blob::PinnedBlob;
-pub(crate) use query::{find_by_id, image_id, select_variant};
+pub(crate) use query::{find_by_id, find_image, image_id, select_variant};
 pub use types::{
     DiskUsage, Distribution, Image, ImageSummary, ImageUse, ImportOptions, LayerStep, LoadProgress,
     LoadedImage, PruneReport, Removed,
 };
+pub use verify::{Damage, Verified};
 
 /// One second in total, which is longer than a process takes to exit.
 const LOCK_ATTEMPTS: u32 = 50;
@@ -80,6 +83,8 @@ pub(crate) struct StoreInner {
     /// The registry access settings.
     pub(crate) registries: OnceLock<Registries>,
     gc_policy: OnceLock<gc::GcPolicy>,
+    must_keep_when_full: OnceLock<gc::MustKeep>,
+    pub(crate) findings: Mutex<verify::Findings>,
     pub(crate) limits: Limits,
     pub(crate) state: Mutex<State>,
     /// Directory of the table and the lock file.
@@ -134,6 +139,7 @@ impl Store {
         acquire_lock(&lock).map_err(|e| e.within(data_dir.display()))?;
         let blobs = BlobStore::open(data_dir, is_read_only)?;
         let layers = layers::LayerStore::open(data_dir)?;
+        let mut findings = verify::Findings::default();
         let table = ImageTable::read(&dir).unwrap_or_else(|error| {
             let mut table = ImageTable::read_backup(&dir);
             recovery::rebuild_table(&mut table, &blobs, &layers);
@@ -142,9 +148,10 @@ impl Store {
                 table.records.len()
             );
             // Save it, or the next start would have to rebuild it again.
-            if let Err(e) = table.write(&dir) {
+            if let Err(e) = table.repair_files(&dir) {
                 log::warn!("{e}");
             }
+            findings.note_repair(dir.join(metadata::TABLE_FILE));
             table
         });
         let state = State {
@@ -159,6 +166,8 @@ impl Store {
             uploads: Downloads::new(data_dir.join("blobs/arriving")),
             registries: OnceLock::new(),
             gc_policy: OnceLock::new(),
+            must_keep_when_full: OnceLock::new(),
+            findings: Mutex::new(findings),
             limits,
             state: Mutex::new(state),
             dir,
@@ -431,6 +440,7 @@ impl StoreInner {
             table.write(&self.dir)?;
             state.table = table;
         }
+        lock(&self.findings).retain(&state.table);
         let mut freed = self.blobs.sweep(&keep)?;
         let mut trash = Vec::new();
         for (chain, size) in &removed {

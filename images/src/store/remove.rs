@@ -3,7 +3,7 @@
 //! running one.
 
 use super::metadata::ImageTable;
-use super::query::{find_image, select_variant};
+use super::query::{ImageMatch, find_image, select_variant};
 use super::{Image, ImageUse, PruneReport, Removed, Store, lock};
 use crate::error::{Error, Result};
 use crate::oci::digest::Digest;
@@ -11,6 +11,13 @@ use crate::oci::reference::Reference;
 use std::collections::BTreeSet;
 
 impl Store {
+    /// Fails as [`Store::remove`] would, and changes nothing. Returns the image's ID.
+    pub fn check_removal(&self, name: &str, force: bool, uses: &[ImageUse]) -> Result<Digest> {
+        let mut table = lock(&self.inner.state).table.clone();
+        let id = id_of(&find_image(&table, name)?);
+        remove_one(&mut table, name, force, uses, &mut Vec::new()).map(|()| id)
+    }
+
     /// Removes a tag, and also the image if it was the last one.
     pub fn remove(&self, name: &str, force: bool, uses: &[ImageUse]) -> Result<Vec<Removed>> {
         let mut removed = Vec::new();
@@ -83,6 +90,13 @@ fn used_image_ids(uses: &[ImageUse]) -> BTreeSet<Digest> {
     uses.iter().map(|usage| usage.image).collect()
 }
 
+fn id_of(found: &ImageMatch) -> Digest {
+    match &found.variant {
+        Some(variant) => variant.id,
+        None => select_variant(&found.record, None).map_or(found.record.target.digest, |v| v.id),
+    }
+}
+
 fn remove_one(
     table: &mut ImageTable,
     name: &str,
@@ -91,10 +105,7 @@ fn remove_one(
     removed: &mut Vec<Removed>,
 ) -> Result<()> {
     let found = find_image(table, name)?;
-    let id = match &found.variant {
-        Some(variant) => variant.id,
-        None => select_variant(&found.record, None).map_or(found.record.target.digest, |v| v.id),
-    };
+    let id = id_of(&found);
     let names = tags_of_image(table, &id);
     let mut users = uses.iter().filter(|usage| usage.image == id);
     if found.by_id {

@@ -70,7 +70,7 @@ impl TarSplitStore {
         matching.map(|(_, chain)| chain).collect()
     }
 
-    fn open_from_layer(&self, blob: &Digest, chain: &Digest) -> Option<Blob> {
+    pub(super) fn open_from_layer(&self, blob: &Digest, chain: &Digest) -> Option<Blob> {
         let tar_split = self.open_tar_split(blob, chain)?;
         Some(Blob::from_tar_split(
             *blob,
@@ -227,7 +227,7 @@ impl TarSplitStore {
         Ok(all)
     }
 
-    fn path(&self, blob: &Digest, chain: &Digest) -> PathBuf {
+    pub(super) fn path(&self, blob: &Digest, chain: &Digest) -> PathBuf {
         let name = format!("{}-{}", blob.hex(), chain.hex());
         self.dir.join(name)
     }

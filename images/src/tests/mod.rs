@@ -4,6 +4,7 @@
 mod bundles;
 mod chunked;
 mod crash;
+mod damage;
 mod dedup;
 mod disk_usage;
 mod extract;

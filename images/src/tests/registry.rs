@@ -335,3 +335,30 @@ fn a_blob_with_the_wrong_digest_is_not_stored() {
         assert_eq!(left.count(), 0, "{subdir} is not clean");
     }
 }
+
+#[test]
+fn a_pull_replaces_the_damaged_files_that_it_would_skip() {
+    let dir = tempfile::tempdir().unwrap();
+    let (registry, store) = (Arc::new(registry()), open(dir.path()));
+    let name = format!("{}/a:1", registry.serve());
+    let pull = || {
+        store
+            .pull(&name, None, Some(&test_login()), &mut |_| Ok(()))
+            .unwrap()
+    };
+    pull();
+    let image = store.resolve(&name, None).unwrap();
+    let blobs = [image.id, image.manifest, image.target.digest];
+    let blobs = blobs.map(|blob| dir.path().join("blobs/sha256").join(blob.hex()));
+    for file in blobs
+        .into_iter()
+        .chain([store.layer_folders(&image)[0].join("large")])
+    {
+        let intact = std::fs::read(&file).unwrap();
+        for content in [vec![b' '; intact.len()], Vec::new()] {
+            std::fs::write(&file, content).unwrap();
+            pull();
+            assert!(std::fs::read(&file).unwrap() == intact, "{file:?}");
+        }
+    }
+}

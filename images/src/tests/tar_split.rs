@@ -282,8 +282,8 @@ fn a_layer_modified_on_disk_counts_as_missing_until_reloaded() {
         }
         load(&local.1, &archive).unwrap();
         for _ in 0..2 {
-            assert!(fs::read(local.blob_path(&blob)).unwrap() == layer);
-            assert_eq!(local.tar_split_count(), 0);
+            assert!(local.read(&blob).unwrap() == layer);
+            assert!(!local.blob_path(&blob).exists());
             local.save("x:1").unwrap();
             local = local.restart();
         }

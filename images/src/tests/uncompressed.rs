@@ -326,3 +326,18 @@ fn bundles_accept_uncompressed_content_in_place_of_a_compressed_layer() {
     assert_eq!(received.unwrap().images[0].id, id);
     assert_eq!(last.1.missing(&digests), digests[..1]);
 }
+
+#[test]
+fn an_image_fetched_uncompressed_keeps_its_digest_when_saved_as_stored() {
+    let (peer, local, restored) = (node(), node(), node());
+    load(&peer.1, &archive(2).0).unwrap();
+    load(&local.1, &archive(1).0).unwrap();
+    update(&local.1, &peer.1, 2);
+    let (target, mut saved) = (peer.1.target_of("web:2").unwrap(), Vec::new());
+    local
+        .1
+        .save_as_stored(&[target.to_string()], &mut saved)
+        .unwrap();
+    load(&restored.1, &saved).unwrap();
+    assert_eq!(restored.1.target_of("web:2"), Some(target));
+}

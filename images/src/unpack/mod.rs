@@ -13,6 +13,7 @@ mod reflink;
 pub(crate) mod safe_root;
 pub(crate) mod tar_reader;
 pub(crate) mod tar_split;
+pub(crate) mod verify;
 
 use crate::chunked::ChunkList;
 use crate::error::Result;
