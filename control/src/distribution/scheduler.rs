@@ -197,7 +197,7 @@ pub fn designated_holder<'a>(
 }
 
 /// Hashes a string with 32-bit FNV-1a.
-fn fnv1a(text: &str) -> u32 {
+pub(super) fn fnv1a(text: &str) -> u32 {
     text.bytes().fold(0x811c_9dc5, |hash: u32, byte| {
         (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193)
     })

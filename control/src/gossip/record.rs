@@ -392,8 +392,12 @@ impl Record {
 
     /// Returns true if the record lists an image with this digest prefix.
     pub fn holds(&self, prefix: u64) -> bool {
-        let images = self.part(IMAGES).and_then(decode_part::<Images>);
-        images.is_some_and(|images| images.ids.contains(&prefix))
+        self.images().ids.contains(&prefix)
+    }
+
+    /// Decodes only the images.
+    pub(crate) fn images(&self) -> Images {
+        self.part(IMAGES).and_then(decode_part).unwrap_or_default()
     }
 
     /// Returns the assignments in the record, including those whose endpoint this build cannot

@@ -5,6 +5,7 @@
 //! [`Kind`] to a status code.
 
 mod attach;
+mod image_tag;
 mod ipam;
 mod join;
 mod join_limits;
@@ -145,6 +146,8 @@ pub enum Operation {
     Upgrade(Box<UpgradeRequest>),
     /// Deploys or rolls back a whole stack.
     Stack(Box<stack::StackRequest>),
+    /// Records the latest load of a fully qualified tag.
+    TagImage(String, ImageTag),
 }
 
 impl From<Request> for Operation {
@@ -257,6 +260,7 @@ pub(crate) fn evaluate(context: &mut Context<'_>, operation: Operation) -> Outco
             let reply = reply.into();
             Accepted { changes, reply }
         }
+        Operation::TagImage(tag, load) => image_tag::evaluate(context.state, tag, &load)?,
         Operation::Restore(_) => return Err(swarm::already_in_swarm()),
         Operation::Stack(_) => return Err(ApiError::internal("a stack is not a single request")),
         Operation::Upgrade(request) => upgrade::evaluate(context, *request)?,

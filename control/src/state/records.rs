@@ -36,6 +36,9 @@ pub(crate) const VOLUME: RecordKind = RecordKind::for_managers("local-volume", 1
 /// The swarm's latest upgrade, under the empty ID. Its quota allows 2 kB for each of 1,000 nodes.
 pub(crate) const UPGRADE: RecordKind = RecordKind::for_managers("upgrade", 2 << 20);
 
+/// The latest load of each image tag, under the fully qualified tag. All remembered tags fit.
+const IMAGE_TAG: RecordKind = RecordKind::for_managers("image-tag", 320 << 10);
+
 /// What each join token has used of its limits, under the name of its role.
 pub(crate) const JOIN_LEDGER: RecordKind = RecordKind::for_managers("join-token", 4 << 10);
 
@@ -55,6 +58,7 @@ const KINDS: &[&RecordKind] = &[
     &STACK_CONTENT,
     &BUNDLE_PASSPHRASE,
     &VOLUME,
+    &IMAGE_TAG,
     &UPGRADE,
     &JOIN_LEDGER,
     #[cfg(test)]
@@ -103,6 +107,10 @@ pub trait Record: Serialize + DeserializeOwned {
     fn from_bytes(bytes: &[u8]) -> Option<Self> {
         serde_json::from_slice(bytes).ok()
     }
+}
+
+impl Record for ImageTag {
+    const KIND: &'static RecordKind = &IMAGE_TAG;
 }
 
 impl Record for Upgrade {

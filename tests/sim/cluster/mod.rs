@@ -28,6 +28,7 @@
 //! | `agent` | the agent's loop that renews certificates and detects removal |
 //! | `membership` | scenarios of renewal, CA rotation and removal |
 //! | `image_authorization` | scenarios of workers that request images |
+//! | `image_copies` | the copies of needed images, under losses and removals |
 //! | `wifi` | link stalls and failover times |
 //!
 //! Invariant: the seed determines everything that is sent.
@@ -39,6 +40,7 @@ mod checker_tests;
 mod faults;
 mod force_new_cluster;
 mod image_authorization;
+mod image_copies;
 mod liveness;
 mod membership;
 mod network;
