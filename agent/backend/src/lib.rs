@@ -35,12 +35,14 @@ pub use unlock::*;
 pub use volume::*;
 
 use skep_base::error::Result;
+use skep_control::distribution::copies::Removal;
 use skep_control::engine::{Contact, Operation, RequestReply, View};
 use skep_control::model::stack::{StackReport, StackRequest};
 use skep_control::model::{
     Cluster, Config, ContainerCreate, ContainerId, EndpointSettings, HostRestartPolicy, NetworkId,
     NetworkSpec, TlsDescription, UpgradeOrder, UpgradeReport, WallTime,
 };
+use skep_types::image_copies::ImageCopies;
 use std::collections::BTreeMap;
 use std::future::Future;
 
@@ -62,8 +64,11 @@ pub trait Backend: Clone + Send + Sync + 'static {
     fn info(&self) -> later!(NodeInfo);
     /// The image store; cheap to clone, but its calls block (use `unblock`).
     fn images(&self) -> &skep_images::Store;
-    /// Resolves an image name on this node or, on a manager, on any node.
-    fn resolve_image(&self, name: &str) -> later!(Result<skep_images::Distribution>);
+    /// Resolves an image name to its latest load in the swarm, or else with a warning to another.
+    fn resolve_image(
+        &self,
+        name: &str,
+    ) -> later!(Result<(skep_images::Distribution, Option<String>)>);
     /// Fetches an image from another node into the store and reports layer progress to the given
     /// channel. Returns `NotFound` if no node has it. Only managers can resolve a name without a
     /// digest. Dropping the future cancels the transfer unless other callers need the image too.
@@ -83,6 +88,18 @@ pub trait Backend: Clone + Send + Sync + 'static {
     ) -> later!(Result<()>);
     /// Makes node `to` fetch an image. `name` includes the digest.
     fn send_image(&self, to: &Contact, name: &str) -> later!(Result<()>);
+    /// Tells the swarm that a user has set this tag here. Fails if no leader records that.
+    fn announce_tag(&self, name: &str) -> later!(Result<()>);
+    /// Returns a pinned reference to a tag's latest load, if this node has an earlier one.
+    fn newer_image(&self, name: &str) -> later!(Option<String>);
+    /// Returns why the swarm needs this image or tag here, or `None` if it may be removed now.
+    fn release_image(&self, name: &str, removal: Removal) -> later!(Option<String>);
+    /// Lists the images that the swarm needs and, on the leader, their copies.
+    fn image_copies(&self) -> later!(Vec<ImageCopies>);
+    /// Fetches a service's image to this manager. Returns `NotFound` if no node has it.
+    fn gather_image(&self, name: &str, architecture: &str) -> later!(Result<skep_images::Digest>);
+    /// Verifies this node's images. Returns false if that continues in the background.
+    fn verify_images(&self) -> later!(bool);
     /// Returns the images used by containers, running or not.
     fn images_in_use(&self) -> later!(Vec<skep_images::ImageUse>);
     /// Returns the retained events from `since` on, and a stream of future events.

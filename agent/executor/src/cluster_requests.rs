@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use skep_base::error::{Error, Result};
 use skep_control::catalog::Catalog;
 use skep_control::catalog::reload::{Reload, RenderStatus};
+use skep_control::distribution::copies::Removal;
 use skep_control::distribution::pull_lease::{PullDirective, PullStatus};
 use skep_control::model::{FileId, FileSpec, TaskId};
 use skep_images::registry::Transfer;
@@ -38,7 +39,16 @@ pub enum ClusterRequest {
     },
     /// Queries whether this node must keep an image that it does not use itself. `image` is the
     /// digest that the image's tags point to.
-    MustKeep { image: Digest, reply: Sender<bool> },
+    MustKeep {
+        image: Digest,
+        removal: Removal,
+        reply: Sender<bool>,
+    },
+    /// Queries the pinned reference of a tag's latest load, if this node has an earlier one.
+    NewerImage {
+        name: String,
+        reply: Sender<Option<String>>,
+    },
     /// Reports this node's pull status for an image that only a registry has, and gets the leader's
     /// decision on what to do, if there is a leader.
     PullLease {
@@ -179,11 +189,22 @@ impl ClusterClient {
         sent.map(|()| events).map_err(|_| agent_stopping())
     }
 
+    pub(crate) async fn newer_image(&self, name: &str) -> Option<String> {
+        let ((reply, response), name) = (bounded(1), name.to_owned());
+        let request = ClusterRequest::NewerImage { name, reply };
+        self.requests.send(request).await.ok()?;
+        response.recv().await.ok()?
+    }
+
     /// Returns whether the cluster still needs an image that is about to be evicted. Blocks until
     /// the response arrives.
-    pub(crate) fn must_keep_image(&self, image: Digest) -> bool {
+    pub(crate) fn must_keep_image(&self, image: Digest, removal: Removal) -> bool {
         let (reply, reply_rx) = bounded(1);
-        let request = ClusterRequest::MustKeep { image, reply };
+        let request = ClusterRequest::MustKeep {
+            image,
+            removal,
+            reply,
+        };
         let sent = self.requests.send_blocking(request);
         // If the agent is stopping, keep the image.
         sent.is_err() || reply_rx.recv_blocking().unwrap_or(true)

@@ -7,6 +7,7 @@ use super::swarm::Swarm;
 use crate::metrics::Metrics;
 use skep_backend::*;
 use skep_base::error::Result;
+use skep_control::distribution::copies::Removal;
 use skep_control::engine::Operation;
 use skep_control::engine::{Contact, Request, RequestReply, View};
 use skep_control::model::stack::{StackReport, StackRequest};
@@ -16,6 +17,7 @@ use skep_control::model::{
 };
 use skep_executor::Executor;
 use skep_images::registry::Transfer;
+use skep_types::image_copies::ImageCopies;
 use smol::channel::Sender;
 use std::sync::Arc;
 
@@ -88,8 +90,11 @@ impl Backend for Node {
         &self.0.images
     }
 
-    async fn resolve_image(&self, name: &str) -> Result<skep_images::Distribution> {
-        self.0.image_sharing.resolve_image_name(name).await
+    async fn resolve_image(
+        &self,
+        name: &str,
+    ) -> Result<(skep_images::Distribution, Option<String>)> {
+        self.0.image_sharing.resolve_or_warn(name).await
     }
 
     async fn fetch_image(
@@ -125,6 +130,30 @@ impl Backend for Node {
 
     async fn send_image(&self, to: &Contact, name: &str) -> Result<()> {
         self.0.image_sharing.send_image(to, name).await
+    }
+
+    async fn announce_tag(&self, name: &str) -> Result<()> {
+        self.0.image_sharing.announce_tag(name).await
+    }
+
+    async fn newer_image(&self, name: &str) -> Option<String> {
+        self.0.image_sharing.newer_image(name).await
+    }
+
+    async fn release_image(&self, name: &str, removal: Removal) -> Option<String> {
+        self.0.image_sharing.release_image(name, removal).await
+    }
+
+    async fn image_copies(&self) -> Vec<ImageCopies> {
+        self.0.image_sharing.image_copies().await
+    }
+
+    async fn gather_image(&self, name: &str, architecture: &str) -> Result<skep_images::Digest> {
+        self.0.image_sharing.gather_image(name, architecture).await
+    }
+
+    async fn verify_images(&self) -> bool {
+        self.0.image_sharing.verify_images().await
     }
 
     async fn images_in_use(&self) -> Vec<skep_images::ImageUse> {

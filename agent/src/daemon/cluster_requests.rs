@@ -46,8 +46,15 @@ async fn handle(request: ClusterRequest, node: Node, subscribe: Sender<Subscript
             platform,
             reply,
         } => images.start_image_fetch(name, platform, reply),
-        ClusterRequest::MustKeep { image, reply } => {
-            let _ = reply.try_send(images.must_keep_image(image).await);
+        ClusterRequest::MustKeep {
+            image,
+            removal,
+            reply,
+        } => {
+            let _ = reply.try_send(images.must_keep_image(image, removal).await);
+        }
+        ClusterRequest::NewerImage { name, reply } => {
+            let _ = reply.try_send(images.newer_image(&name).await);
         }
         ClusterRequest::PullLease {
             image,

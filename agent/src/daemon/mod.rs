@@ -292,6 +292,7 @@ fn spawn_background_tasks(
     bundle_watcher::watch(flags, node);
     provision::start(flags, node);
     upgrade::start(node);
+    node.0.image_sharing.start();
     skep_base::threads::spawn(release_stale_attachments(node.clone())).detach();
 }
 

@@ -162,6 +162,9 @@ pub struct PruneResponse {
     pub images_deleted: Vec<DeleteItem>,
     /// Bytes.
     pub space_reclaimed: u64,
+    /// skep's addition: the images that were kept for the swarm, each with the reason.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// The response to `GET /distribution/{name}/json`.

@@ -9,6 +9,7 @@
 pub mod backup;
 pub mod container;
 pub mod image;
+pub mod image_copies;
 pub mod machine;
 pub mod network;
 pub mod node;

@@ -122,7 +122,11 @@ fn fetch_layer<B: Backend>(
 /// Returns the requested digests that are not stored here, so the client sends only those.
 async fn missing_blobs<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     let blobs = parse_digests(&mut call).await?;
-    let missing = with_store(&call.node, move |store| Ok(store.missing(&blobs))).await?;
+    let missing = with_store(&call.node, move |store| {
+        store.verify_blobs(&blobs);
+        Ok(store.missing(&blobs))
+    })
+    .await?;
     Ok(response::json(&missing))
 }
 

@@ -4,6 +4,7 @@
 pub(crate) mod blocking_io;
 mod bundle_relay;
 pub(crate) mod bundles;
+mod copies;
 mod list;
 mod prefetch;
 mod registry;
@@ -17,15 +18,18 @@ use crate::time;
 use hyper::StatusCode;
 use skep_backend::{Backend, Event, EventKind};
 use skep_base::error::{Error, Result};
+use skep_control::distribution::copies::Removal;
 use skep_control::model::Labels;
 use skep_images::{Platform, PruneReport, Removed, Store};
 use skep_types::image::PruneResponse;
+use std::cell::RefCell;
 
 pub(crate) use list::disk_usage;
 
 pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
     bundles::routes(router);
     bundle_relay::routes(router);
+    copies::routes(router);
     prefetch::routes(router);
     registry::routes(router);
     router.post("/commit", transfer::commit);
@@ -51,6 +55,13 @@ where
 {
     let store = node.images().clone();
     Ok(skep_base::threads::unblock(move || operation(&store)).await?)
+}
+
+/// Makes a tag that a user has set here apply to the whole swarm. Returns a warning if it does not.
+async fn announce_tag<B: Backend>(node: &B, name: &str) -> Option<String> {
+    let error = node.announce_tag(name).await.err()?;
+    log::warn!("{error}");
+    Some(format!("WARNING: {error}"))
 }
 
 /// Publishes an image event.
@@ -126,6 +137,7 @@ async fn tag<B: Backend>(call: Call<B>) -> Result<Reply> {
         Ok((store.resolve(&name, None)?.id, familiar))
     })
     .await?;
+    announce_tag(&call.node, &familiar).await;
     publish(&call.node, "tag", &id.to_string(), &familiar);
     Ok(empty(StatusCode::CREATED))
 }
@@ -134,11 +146,27 @@ async fn remove<B: Backend>(call: Call<B>) -> Result<Reply> {
     let name = call.param("name").to_owned();
     let force = call.query.flag("force");
     let uses = call.node.images_in_use().await;
-    let (id, removed) = with_store(&call.node, move |store| {
-        let id = store.resolve(&name, None)?.id;
-        Ok((id, store.remove(&name, force, &uses)?))
+    let (local, users) = (name.clone(), uses.clone());
+    // Docker's own conflicts come first, and the swarm must not write off a copy that stays.
+    let id = with_store(&call.node, move |store| {
+        store.check_removal(&local, force, &users)
     })
     .await?;
+    let removal = if force {
+        Removal::Forced
+    } else {
+        Removal::Wanted
+    };
+    match call.node.release_image(&name, removal).await {
+        Some(reason) if force => log::warn!("removing image {name} by force, although {reason}"),
+        Some(reason) => {
+            return Err(Error::conflict(format!(
+                "conflict: unable to delete {name} (must be forced) - {reason}"
+            )));
+        }
+        None => {}
+    }
+    let removed = with_store(&call.node, move |store| store.remove(&name, force, &uses)).await?;
     publish_removed(&call.node, &id.to_string(), &removed);
     let removed: Vec<_> = removed.into_iter().map(summary::delete_item).collect();
     Ok(response::json(&removed))
@@ -163,14 +191,26 @@ async fn prune<B: Backend>(call: Call<B>) -> Result<Reply> {
         _ => return Err(Error::invalid("more than one until filter specified")),
     };
     let uses = call.node.images_in_use().await;
-    let PruneReport { removed, reclaimed } = with_store(&call.node, move |store| {
-        store.prune(!dangling, &uses, &|image| {
+    let node = call.node.clone();
+    let (PruneReport { removed, reclaimed }, warnings) = with_store(&call.node, move |store| {
+        let warnings = RefCell::new(Vec::new());
+        let is_needed = |image: &skep_images::Image| {
+            let id = image.id.to_string();
+            let reason = smol::future::block_on(node.release_image(&id, Removal::Unused));
+            let name = image.repo_tags.first().unwrap_or(&id);
+            let warning = reason.as_ref().map(|it| format!("Kept image {name}: {it}"));
+            warnings.borrow_mut().extend(warning);
+            reason.is_some()
+        };
+        let report = store.prune(!dangling, &uses, &|image| {
             let labels = &image.config.config.labels;
             let is_too_new = until.is_some_and(|until| summary::created_at(image) > until);
             is_too_new
                 || !filters.matches_labels("label", labels)
                 || !filters.excludes_labels("label!", labels)
-        })
+                || is_needed(image)
+        })?;
+        Ok((report, warnings.into_inner()))
     })
     .await?;
     let reclaimed_text = ("reclaimed".to_owned(), reclaimed.to_string());
@@ -178,6 +218,7 @@ async fn prune<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(response::json(&PruneResponse {
         images_deleted: removed.into_iter().map(summary::delete_item).collect(),
         space_reclaimed: reclaimed,
+        warnings,
     }))
 }
 

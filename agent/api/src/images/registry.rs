@@ -5,7 +5,7 @@
 //! can be created without a registry.
 
 use super::transfer::{progress_bar, try_stream_lines};
-use super::{platform_param, publish, summary, with_store};
+use super::{announce_tag, platform_param, publish, summary, with_store};
 use crate::http::request::{Call, JSON_BYTES_MAX};
 use crate::http::response::{self, Reply};
 use crate::http::router::Router;
@@ -81,11 +81,11 @@ pub(super) async fn resolve<B: Backend>(
         warning,
     };
     let in_swarm = match node.resolve_image(&name).await {
-        Ok(in_swarm) if !in_swarm.is_cached => return Ok(on_nodes(in_swarm, None)),
+        Ok((in_swarm, warning)) if !in_swarm.is_cached => return Ok(on_nodes(in_swarm, warning)),
         Err(error) if !matches!(error.kind, Kind::NotFound | Kind::Unavailable) => {
             return Err((error, None));
         }
-        in_swarm => in_swarm,
+        in_swarm => in_swarm.map(|(image, _)| image),
     };
     let reference = name.clone();
     let in_registry = with_store(node, move |store| {
@@ -121,7 +121,15 @@ async fn distribution<B: Backend>(call: Call<B>) -> Result<Reply> {
     let (name, login) = (call.param("name").to_owned(), call.login()?);
     // skep extension, for clients that download the image's blobs from this node.
     let (image, warning) = if call.query.flag("local") {
-        (call.node.resolve_image(&name).await?, None)
+        if let Some(newer) = call.node.newer_image(&name).await {
+            let (sink, _updates) = bounded(1);
+            call.node.fetch_image(&newer, None, sink).await?;
+        }
+        let local = name.clone();
+        match with_store(&call.node, move |store| store.distribution(&local)).await {
+            Ok(own) if !own.is_cached => (own, None),
+            _ => call.node.resolve_image(&name).await?,
+        }
     } else {
         let resolved = resolve(&call.node, name, login).await;
         let resolved = resolved.map_err(|(not_found, registry)| registry.unwrap_or(not_found))?;
@@ -196,7 +204,12 @@ fn pull_one<B: Backend>(
         }
     };
     let familiar = reference.familiar();
-    let (target, status) = match store.try_pull(&name, platform, login, &mut on_progress) {
+    let pulled = store.try_pull(&name, platform, login, &mut on_progress);
+    let warning = pulled
+        .as_ref()
+        .ok()
+        .and_then(|_| smol::future::block_on(announce_tag(node, &name)));
+    let (target, status) = match pulled {
         Ok(Pulled {
             target,
             is_new: true,
@@ -206,13 +219,13 @@ fn pull_one<B: Backend>(
         Err(failure) if has_started.get() => return Err(registry_error(failure.error)),
         Err(failure) => match store.resolve(&name, platform) {
             Ok(_) if !failure.is_unreachable => return Err(registry_error(failure.error)),
-            Ok(image) => {
+            Ok(image) if is_intact_and_latest(node, &name, &image.target.digest) => {
                 let failure = failure.error;
                 let status =
                     format!("Registry unreachable, kept the local image for {familiar}: {failure}");
                 (image.target.digest, status)
             }
-            Err(_) => {
+            _ => {
                 let target = pull_from_peers(node, &name, platform, &failure, &mut on_progress)?;
                 let failure = failure.error;
                 let status = format!(
@@ -225,9 +238,17 @@ fn pull_one<B: Backend>(
     if !has_started.get() {
         emit(title);
     }
+    if let Some(warning) = warning {
+        emit(ProgressMessage::status(warning));
+    }
     emit(ProgressMessage::status(format!("Digest: {target}")));
     emit(ProgressMessage::status(format!("Status: {status}")));
     Ok(())
+}
+
+fn is_intact_and_latest<B: Backend>(node: &B, name: &str, target: &Digest) -> bool {
+    let damage = node.images().verify(target, &mut Default::default());
+    damage.is_none() && smol::future::block_on(node.newer_image(name)).is_none()
 }
 
 /// Fetches an image from another node after the registry pull failed.

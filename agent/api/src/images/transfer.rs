@@ -1,6 +1,6 @@
 //! Image transfer routes: load, save, import and commit.
 
-use super::{blocking_io, platform_param, publish, registry, summary, with_store};
+use super::{announce_tag, blocking_io, platform_param, publish, registry, summary, with_store};
 use crate::http::request::Call;
 use crate::http::response::{self, Reply};
 use skep_backend::Backend;
@@ -18,6 +18,8 @@ use std::time::{Duration, Instant};
 const LINES_MAX: usize = 16;
 /// Minimum interval between progress lines for one layer.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum number of tags that a load sends to the leader at once.
+const ANNOUNCEMENTS_MAX: usize = 8;
 /// Width of Docker's progress bar, in characters.
 const BAR_WIDTH: u64 = 50;
 
@@ -39,7 +41,7 @@ pub(super) async fn load<B: Backend>(call: Call<B>) -> Result<Reply> {
     }))
 }
 
-/// Reports the loaded images to the client and publishes their `load` events.
+/// Reports the loaded images to the client and the swarm, and publishes their `load` events. Blocks.
 pub(super) fn report_loaded<B: Backend>(
     node: &B,
     loaded: &[LoadedImage],
@@ -50,6 +52,19 @@ pub(super) fn report_loaded<B: Backend>(
         publish(node, "load", &id, image.name.as_deref().unwrap_or(&id));
         for line in loaded_lines(image) {
             emit(line);
+        }
+    }
+    // Together, so that a swarm without a leader costs one timeout.
+    let names = loaded.iter().filter_map(|image| image.name.clone());
+    for names in names.collect::<Vec<_>>().chunks(ANNOUNCEMENTS_MAX) {
+        let tasks = names.iter().cloned().map(|name| {
+            let node = node.clone();
+            skep_base::threads::spawn(async move { announce_tag(&node, &name).await })
+        });
+        for task in tasks.collect::<Vec<_>>() {
+            if let Some(warning) = smol::future::block_on(task) {
+                emit(ProgressMessage::stream(warning + "\n"));
+            }
         }
     }
 }
@@ -235,10 +250,14 @@ pub(super) async fn commit<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     let query = &call.query;
     let (container, pause) = (query.text("container"), query.flag_or("pause", true));
     let options = import_options(&call, "comment");
+    let name = options.name.clone();
     let id = call
         .node
         .container_commit(container, config.unwrap_or_default(), pause, options)
         .await?;
+    if let Some(name) = name {
+        announce_tag(&call.node, &name).await;
+    }
     Ok(response::created(&IdResponse { id }))
 }
 
@@ -273,6 +292,11 @@ async fn import<B: Backend>(call: Call<B>) -> Result<Reply> {
         let id = store
             .import(&mut body as &mut dyn Read, &options)?
             .to_string();
+        if let Some(name) = &options.name
+            && let Some(warning) = smol::future::block_on(announce_tag(&node, name))
+        {
+            emit(ProgressMessage::status(warning));
+        }
         let name = options.name.and_then(|name| name.parse::<Reference>().ok());
         let name = name.map_or_else(|| id.clone(), |name| name.tagged().familiar());
         publish(&node, "import", &id, &name);

@@ -1,6 +1,8 @@
 //! `swarm backup` and `swarm init --restore`. The passphrase never leaves the client.
 
 use super::backup_file::{self, Sealed};
+use super::backup_images;
+use super::backup_stream::{self, Frames};
 use super::bundle::passphrase;
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::{Query, RequestBody, RequestError};
@@ -20,7 +22,8 @@ pub(super) const COMMAND: Command = Command::new(
     Arity::Exactly(0),
     &["\
 o output string File to write
-. passphrase-file string Read the passphrase from this file, not from standard input"],
+. passphrase-file string Read the passphrase from this file, not from standard input
+. with-images bool Include the images that services need or would roll back to"],
     backup,
 );
 
@@ -28,7 +31,8 @@ o output string File to write
 pub(super) const RESTORE_FLAGS: &str = "\
 # Restore
 . restore string Revive the swarm from this file of \"swarm backup\"
-. passphrase-file string Read the backup's passphrase from this file, not from standard input";
+. passphrase-file string Read the backup's passphrase from this file, not from standard input
+. skip-images bool Restore only the state of a backup that has images";
 
 /// The flags of `swarm init` that a restore cannot honor.
 const NOT_WITH_RESTORE: [&str; 4] = [
@@ -54,15 +58,40 @@ fn backup(inv: &Invocation) -> CliResult {
     if body.limit() == 0 {
         return Err(Exit::failure("the daemon's backup is too large to restore"));
     }
-    let file = backup_file::seal(state, &new_passphrase(inv)?)?;
-    files::write_private(output, |to| Ok(to.write_all(&file)?))?;
+    let needed = inv
+        .flags
+        .bool("with-images")
+        .then(|| backup_images::list(inv))
+        .transpose()?;
+    let passphrase = new_passphrase(inv)?;
+    let file = backup_file::seal(state, &passphrase)?;
+    let images = backup_images::gather(inv, needed.as_deref().unwrap_or_default())?;
+    files::write_private(output, |to| {
+        if images.digests.is_empty() {
+            return Ok(to.write_all(&file)?);
+        }
+        let frames = Frames::create(to, &file, &passphrase)?;
+        let written = frames.encrypt(&mut backup_images::download(inv, &images)?, to);
+        written.map_err(|e| {
+            Exit::failure(format!(
+                "failed to copy the images: {e}: see \"skep doctor\""
+            ))
+        })
+    })?;
     if !is_confirmed {
         let warning = "WARNING: no leader confirmed that this manager has the latest changes";
         writeln!(io::stderr(), "{warning}")?;
     }
-    exit::print_line(&format!(
-        "Swarm backed up to {output}. Volumes and images are not included."
-    ))
+    if !images.incomplete.is_empty() {
+        return Err(Exit::failure(format!(
+            "{output} was written, but lacks the images of these services: {}: load or prefetch them, and back up again",
+            Vec::from_iter(images.incomplete).join(", ")
+        )));
+    }
+    exit::print_line(&match needed {
+        Some(_) => format!("Swarm and images backed up to {output}. Volumes are not included."),
+        None => format!("Swarm backed up to {output}. Volumes and images are not included."),
+    })
 }
 
 /// Reads the passphrase. A person types it twice, because a typo would make the backup useless.
@@ -84,7 +113,15 @@ pub(super) fn restore(inv: &Invocation, init: &Value) -> CliResult<String> {
         )));
     }
     let path = inv.flags.str("restore");
-    let file = files::read(path, backup_file::BYTES_MAX)?;
+    let mut from: Box<dyn io::Read + Send> = match path {
+        "-" => Box::new(io::stdin()),
+        path => Box::new(files::open(path)?),
+    };
+    let read = backup_stream::read_state(&mut from);
+    let (file, has_images) = read.map_err(|error| backup_images::read_error(path, &error))?;
+    if has_images && path == "-" && inv.flags.str("passphrase-file").is_empty() {
+        return Err(Exit::failure("--restore - needs --passphrase-file"));
+    }
     let sealed = Sealed::parse(&file).map_err(|why| Exit::failure(format!("{path} {why}")))?;
     // The daemon checks this too, but only after the user has typed the passphrase.
     let info: Info = inv.client.get_as("/info")?;
@@ -94,7 +131,17 @@ pub(super) fn restore(inv: &Invocation, init: &Value) -> CliResult<String> {
             inv.program
         )));
     }
-    let state = sealed.open(&passphrase::read(inv, "Passphrase of the backup: ")?)?;
+    let passphrase = passphrase::read(inv, "Passphrase of the backup: ")?;
+    let state = sealed.open(&passphrase)?;
+    // The images come first, so that the first tasks find them.
+    if has_images && !inv.flags.bool("skip-images") {
+        let frames = Frames::open(&mut from, &file, &passphrase)?;
+        backup_images::load(inv, path, frames, from).map_err(|Exit { message, .. }| {
+            Exit::failure(format!(
+                "{message}; --skip-images restores the swarm without its images"
+            ))
+        })?;
+    }
     drop(file);
     let uri = Query::new()
         .with("init", init.to_json())

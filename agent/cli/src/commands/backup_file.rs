@@ -38,7 +38,7 @@ pub(super) fn seal(mut state: Vec<u8>, passphrase: &str) -> CliResult<Vec<u8>> {
 /// A complete file of a known version.
 pub(super) struct Sealed<'a> {
     header: &'a [u8],
-    rounds: NonZeroU32,
+    pub(super) rounds: NonZeroU32,
     salt: &'a [u8],
     ciphertext: &'a [u8],
 }
@@ -115,7 +115,7 @@ mod tests {
             assert_ne!(problem(&flipped), "", "{at}");
         }
         assert!(problem(b"").contains("is not a file of"));
-        assert!(problem(&rewrite(&file, MAGIC.len(), b"2")).contains("newer format"));
+        assert!(problem(&rewrite(&file, MAGIC.len(), b"3")).contains("newer format"));
         for rounds in [[0; 4], [0xff; 4]] {
             let file = rewrite(&file, MAGIC.len() + VERSION.len(), &rounds);
             assert!(problem(&file).contains("damaged"));

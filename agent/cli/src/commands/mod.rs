@@ -2,6 +2,8 @@
 
 mod backup;
 mod backup_file;
+mod backup_images;
+mod backup_stream;
 pub(crate) mod bundle;
 mod card;
 pub(crate) mod completion;

@@ -193,8 +193,10 @@ fn init(inv: &Invocation) -> CliResult {
         ))?;
         return print_unlock_command(inv, &fetch_unlock_key(inv)?);
     }
-    if inv.flags.changed("passphrase-file") {
-        return Err(Exit::failure("--passphrase-file needs --restore"));
+    for flag in ["passphrase-file", "skip-images"] {
+        if inv.flags.changed(flag) {
+            return Err(Exit::failure(format!("--{flag} needs --restore")));
+        }
     }
     let response = inv.client.post_as("/swarm/init", &init_body(inv)?);
     let id: String = response.map_err(with_advertise_hint)?;

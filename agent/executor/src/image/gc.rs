@@ -3,6 +3,8 @@
 use super::Images;
 use super::pull::Puller;
 use crate::container::index::ContainerIndex;
+use crate::container::record::Status;
+use skep_control::distribution::copies::Removal;
 use skep_images::{Digest, InUse, Store};
 use skep_oci::task::SERVICE_ID_LABEL;
 use std::time::Duration;
@@ -42,9 +44,13 @@ impl ImageGc {
         }
         let gc = self.clone();
         let in_use = Box::new(move || gc.images_in_use());
-        let cluster = self.images.cluster.clone();
-        let must_keep = Box::new(move |image| cluster.must_keep_image(image));
-        self.images.store.keep_below(threshold, in_use, must_keep);
+        let must_keep = |removal| {
+            let cluster = self.images.cluster.clone();
+            Box::new(move |image| cluster.must_keep_image(image, removal))
+        };
+        let store = &self.images.store;
+        store.keep_below(threshold, in_use, must_keep(Removal::Unused));
+        store.keep_when_full(must_keep(Removal::Wanted));
         skep_base::threads::spawn(run_image_gc(self.images.store.clone())).detach();
     }
 
@@ -68,9 +74,14 @@ impl ImageGc {
         in_use.users.extend(self.puller.pulling_services());
         for container in self.containers.all() {
             let inner = container.lock();
-            in_use
-                .images
-                .extend(inner.record.image_id.parse::<Digest>());
+            // A task's container starts only once. Its logs need no image.
+            let has_ended = inner.state.status == Status::Exited
+                || (inner.state.status == Status::Created && inner.state.exit_code != 0);
+            if inner.record.task.is_none() || !has_ended {
+                in_use
+                    .images
+                    .extend(inner.record.image_id.parse::<Digest>());
+            }
             let labels = &inner.record.create.config.labels;
             in_use.users.extend(labels.get(SERVICE_ID_LABEL).cloned());
         }

@@ -55,11 +55,15 @@ impl Images {
             None | Some("") => None,
             Some(text) => Some(text.parse::<Platform>()?),
         };
-        match (self.find_image(name, platform.clone()).await, task) {
+        let found = match task.is_some() && platform.is_none() {
+            true => self.find_task_image(name).await,
+            false => self.find_image(name, platform.clone()).await,
+        };
+        match (found, task) {
             (Err(error), Some(task)) if error.kind == Kind::NotFound => {
                 // An image that lost a layer may have been added by a user, and must stay marked
                 // so.
-                let is_user_image = self.is_user_image(name, platform.clone()).await;
+                let is_user_image = self.is_user_image(name).await;
                 self.fetch_from_peers(name, platform.clone(), task).await?;
                 let (image, hold) = self.find_image(name, platform).await?;
                 if !is_user_image {
@@ -72,12 +76,43 @@ impl Images {
         }
     }
 
+    /// Like `find_image`, but a variant that this node keeps for other platforms does not count.
+    async fn find_task_image(&self, name: &str) -> Result<(Image, Hold)> {
+        let found = self.find_image(name, None).await?;
+        if Platform::host().rank(&found.0.platform).is_some() {
+            return Ok(found);
+        }
+        let (images, name) = (self.store.clone(), name.to_owned());
+        skep_base::threads::unblock(move || match images.lacks_own_variant(&found.0) {
+            true => Err(Error::not_found(format!(
+                "No such image: {name}: this node has it only for another platform"
+            ))),
+            false => Ok(found),
+        })
+        .await
+    }
+
+    /// Has the image of a failed task verified, because damage may be the cause.
+    pub(crate) fn suspect(&self, container: &Container) {
+        let record = &container.lock().record;
+        if let (Some(_), Ok(image)) = (&record.task, record.image_id.parse()) {
+            self.store.suspect(image);
+        }
+    }
+
     /// Resolves an image in the local store only. An image that lost a layer counts as missing, so
     /// that the caller fetches it again.
     async fn find_image(&self, name: &str, platform: Option<Platform>) -> Result<(Image, Hold)> {
         let (images, name) = (self.store.clone(), name.to_owned());
         skep_base::threads::unblock(move || {
-            let image = images.resolve(&name, platform.as_ref())?;
+            let image = images.resolve(&name, platform.as_ref()).map_err(|error| {
+                let is_unreadable = error.kind != skep_images::Kind::NotFound;
+                let target = images.target_of(&name).filter(|_| is_unreadable);
+                match target.and_then(|it| images.verify(&it, &mut Default::default())) {
+                    Some(_) => Error::not_found(format!("No such image: {name}: {error}")),
+                    None => error.into(),
+                }
+            })?;
             if !images.is_whole(&image) {
                 return Err(Error::not_found(format!(
                     "No such image: {name}: this node has lost a layer of it"
@@ -89,11 +124,12 @@ impl Images {
         .await
     }
 
-    async fn is_user_image(&self, name: &str, platform: Option<Platform>) -> bool {
+    async fn is_user_image(&self, name: &str) -> bool {
         let (images, name) = (self.store.clone(), name.to_owned());
         skep_base::threads::unblock(move || {
-            let image = images.resolve(&name, platform.as_ref());
-            image.is_ok_and(|image| images.was_brought(&image.target.digest))
+            images
+                .target_of(&name)
+                .is_some_and(|target| images.was_brought(&target))
         })
         .await
     }

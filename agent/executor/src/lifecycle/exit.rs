@@ -17,6 +17,8 @@ use std::time::Duration;
 
 /// Exit code of a container whose shim was killed. The container is then killed too.
 const EXIT_KILLED: i64 = 137;
+/// Exit code of a container that SIGTERM ended.
+const EXIT_TERMINATED: i64 = 143;
 
 /// Initial delay before retrying the removal of a cgroup that still has a process. It doubles for
 /// each of the `BUSY_RETRIES` attempts, about 11 hours in total.
@@ -66,6 +68,9 @@ impl Executor {
     async fn handle_exit(&self, container: Arc<Container>, exit: Exit) {
         let guard = container.release_lock.lock().await;
         self.emit_exit_events(&container, &exit);
+        if ![0, EXIT_KILLED, EXIT_TERMINATED].contains(&exit.code) {
+            self.0.images.suspect(&container);
+        }
         let (is_restarting, auto_remove, can_report_early) = {
             let mut inner = container.lock();
             inner.state.set_exited(&exit);

@@ -68,6 +68,7 @@ impl Executor {
                 Ok(())
             }
             Err(failure) => {
+                self.0.images.suspect(container);
                 self.handle_start_failure(container, &failure, initiator)
                     .await;
                 Err(failure.into())

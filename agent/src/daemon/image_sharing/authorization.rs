@@ -269,7 +269,7 @@ impl ImageSharing {
 
 /// Returns an image's name for authorization: its digest if the reference has one, or else its
 /// fully qualified tag.
-fn authorization_name(image: &str) -> String {
+pub(super) fn authorization_name(image: &str) -> String {
     match image.parse::<Reference>().map(Reference::tagged) {
         _ if image.parse::<Digest>().is_ok() => image.to_owned(),
         Ok(Reference {

@@ -49,6 +49,8 @@ type SharedFetch = Arc<Mutex<Fetch>>;
 /// The item to fetch from other nodes.
 enum FetchTarget {
     Image(String, Option<Platform>),
+    /// An image that no task here waits for: a spare copy, or the repair of a damaged one.
+    Copy(String, Platform),
     /// A single layer and its size in bytes, if known. Its manifest comes from another source.
     Layer(Digest, Option<u64>),
 }
@@ -80,6 +82,7 @@ impl fmt::Display for FetchTarget {
         match self {
             Self::Image(name, None) => write!(f, "image {name}"),
             Self::Image(name, Some(platform)) => write!(f, "image {name} {platform}"),
+            Self::Copy(name, platform) => write!(f, "a copy of image {name} {platform}"),
             Self::Layer(layer, _) => write!(f, "layer {layer}"),
         }
     }
@@ -110,7 +113,10 @@ impl ImageSharing {
         let fetching = async move {
             let fetched = sharing.fetch_with_retry(&key, &target);
             let fetched = or(fetched, sharing.wait_until_abandoned(&key)).await;
-            if let Err(error) = &fetched {
+            // A copy is retried for as long as it is needed, and `doctor` shows why it fails.
+            if let Err(error) = &fetched
+                && !matches!(target, FetchTarget::Copy(..))
+            {
                 log::info!("failed to fetch {key} from other nodes: {error}");
             }
             let waiting = lock(&sharing.0.waiters).remove(&key);
@@ -134,6 +140,35 @@ impl ImageSharing {
     ) -> Result<()> {
         self.fetch_and_wait(FetchTarget::Image(name.to_owned(), platform), on_progress)
             .await
+    }
+
+    /// Fetches a spare copy of `image`, or what a damaged one lacks. `name` includes that digest.
+    pub(super) async fn download_copy(
+        &self,
+        name: &str,
+        image: Digest,
+        platform: Platform,
+    ) -> Result<()> {
+        let store = self.0.store.clone();
+        let is_user_image = skep_base::threads::unblock(move || store.was_brought(&image)).await;
+        let target = FetchTarget::Copy(name.to_owned(), platform);
+        self.fetch_and_wait(target, |_| {}).await?;
+        if !is_user_image {
+            let store = self.0.store.clone();
+            skep_base::threads::unblock(move || store.came_by_itself(&image)).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until no fetch is under way whose reference has this digest.
+    pub(super) async fn wait_for_fetches_of(&self, image: Digest) {
+        let digest = image.to_string();
+        while lock(&self.0.waiters)
+            .keys()
+            .any(|key| key.contains(&digest))
+        {
+            smol::Timer::after(POLL_INTERVAL).await;
+        }
     }
 
     /// Fetches one layer that a bundle omits.
@@ -239,7 +274,12 @@ impl ImageSharing {
         loop {
             let fetched = match target {
                 FetchTarget::Image(name, platform) => {
-                    self.fetch_image(key, name, platform.clone()).await
+                    self.fetch_image(key, name, platform.clone(), false).await
+                }
+                FetchTarget::Copy(name, platform) => {
+                    return self
+                        .fetch_image(key, name, Some(platform.clone()), true)
+                        .await;
                 }
                 FetchTarget::Layer(layer, size) => self.fetch_bare_layer(key, *layer, *size).await,
             };
@@ -272,7 +312,36 @@ impl ImageSharing {
         alone.await
     }
 
-    async fn fetch_image(&self, key: &str, name: &str, platform: Option<Platform>) -> Result<()> {
+    /// Returns the name under which to store a fetched image. If its tag is to be set afterwards,
+    /// also returns that tag, and whether it may leave another image.
+    async fn split_tag(
+        &self,
+        mut name: Reference,
+        is_copy: bool,
+    ) -> (Reference, Option<(Reference, bool)>) {
+        let (Some(image), Some(_)) = (name.digest, &name.tag) else {
+            return (name, None);
+        };
+        let tag = Reference {
+            digest: None,
+            ..name.clone()
+        };
+        let adopted = match self.latest_load(&tag.to_string()).await {
+            Some(load) => (load.image == image).then_some((tag, true)),
+            None if is_copy => Some((tag, false)),
+            None => return (name, None),
+        };
+        name.tag = None;
+        (name, adopted)
+    }
+
+    async fn fetch_image(
+        &self,
+        key: &str,
+        name: &str,
+        platform: Option<Platform>,
+        is_copy: bool,
+    ) -> Result<()> {
         let reference: Reference = name.parse()?;
         let target = match reference.digest {
             Some(digest) => digest,
@@ -281,13 +350,17 @@ impl ImageSharing {
         let store = self.0.store.clone();
         let named = reference.tagged();
         let familiar = named.familiar();
-        let tag = Some(named.clone());
+        let (stored_as, adopted) = self.split_tag(named.clone(), is_copy).await;
+        let tag = Some(stored_as);
         let fetch = skep_base::threads::unblock(move || store.fetch(target, tag, platform)).await;
         let shared: SharedFetch = Arc::new(Mutex::new(fetch));
         // Declared first, so that this reference is dropped last.
         let _last = BackgroundDrop::new(shared.clone());
         let fetch = shared;
         let sources = self.fetch_documents(&fetch, target, &familiar).await?;
+        if is_copy && !self.0.store.damaged().contains_key(&target) {
+            with_fetch(&fetch, Fetch::ensure_spare_space).await?;
+        }
         let layers = with_fetch(&fetch, Fetch::layers).await?;
         let _incoming = self.register_incoming(target, name, lock(&fetch).blobs());
         let bytes: u64 = layers.iter().map(|(_, size)| size).sum();
@@ -311,6 +384,10 @@ impl ImageSharing {
         }
         let is_cached = self.is_cached(&sources, target, &named).await;
         with_fetch(&fetch, |fetch| fetch.finish(&mut |_| {})).await?;
+        if let Some((tag, may_move)) = adopted {
+            let store = self.0.store.clone();
+            skep_base::threads::unblock(move || store.adopt_tag(&target, &tag, may_move)).await?;
+        }
         if is_cached {
             let store = self.0.store.clone();
             skep_base::threads::unblock(move || store.note_registry(&target, &named)).await?;

@@ -3,6 +3,10 @@
 //!
 //! ```text
 //!   resolve         resolves a name to a digest, and a digest to the nodes that have it
+//!   tags            records the latest load of each tag, and resolves a tag to it
+//!   copies          keeps each needed image on several nodes
+//!   removal         asks the swarm before this node removes an image
+//!   repair          verifies the image store, and repairs it from other nodes
 //!   fetch           fetches an image: documents, then layers; callers share one fetch
 //!   layer_download  downloads a layer in parts, from several nodes at once
 //!   server          serves other nodes' requests
@@ -20,19 +24,24 @@
 //! `skep_images` verifies the received data.
 
 mod authorization;
+mod copies;
 mod fetch;
 mod layer_download;
 mod protocol;
 mod pull_lease;
 mod rate_limit;
+mod removal;
+mod repair;
 mod resolve;
 mod server;
+mod tags;
 
 use super::endpoint::Endpoint;
 use super::engine_handle::EngineHandle;
 use super::flags::Flags;
 use rate_limit::RateLimiter;
 use skep_control::distribution::authorization::{ApprovalCache, Authorizer};
+use skep_control::distribution::copies::Keepers;
 use skep_control::distribution::pull_lease::PullCoordinator;
 use skep_control::model::{NodeId, WorkerAccess};
 use skep_executor::FetchEvent;
@@ -67,6 +76,9 @@ struct Shared {
     incoming: Mutex<Vec<Weak<authorization::IncomingImage>>>,
     /// Which nodes pull from registries. Used only while this node is the leader.
     pulls: Mutex<PullCoordinator>,
+    /// Which nodes keep which images, and the term in which this node, as the leader, learned it.
+    keepers: Mutex<Option<(u64, Keepers)>>,
+    repairs: repair::Repairs,
     /// One lock per peer, held while a part is sent to it.
     send_locks: Mutex<BTreeMap<NodeId, Arc<smol::lock::Mutex<()>>>>,
     send_limit: RateLimiter,
@@ -93,11 +105,19 @@ impl ImageSharing {
             authorizer: Mutex::default(),
             approvals: Mutex::default(),
             incoming: Mutex::default(),
+            keepers: Mutex::default(),
+            repairs: repair::Repairs::default(),
             pulls: Mutex::default(),
             send_locks: Mutex::default(),
             send_limit: RateLimiter::new(flags.image_rate),
             receive_limit: RateLimiter::new(flags.image_rate),
         }))
+    }
+
+    /// Starts the tasks that keep images copied and intact for the lifetime of the agent.
+    pub(super) fn start(&self) {
+        skep_base::threads::spawn(self.clone().maintain_copies()).detach();
+        skep_base::threads::spawn(self.clone().watch_store()).detach();
     }
 
     async fn worker_access(&self) -> WorkerAccess {

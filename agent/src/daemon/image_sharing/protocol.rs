@@ -1,8 +1,10 @@
 //! The wire protocol for image requests between nodes, with one request per stream. Each value is
 //! encoded with postcard and has a 4-byte little-endian length prefix.
 
+use super::copies::CopyRequest;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use skep_control::distribution::copies::Removal;
 use skep_control::distribution::pull_lease::PullStatus;
 use skep_control::distribution::scheduler::{PartRequest, PartResponse};
 use skep_control::model::NodeId;
@@ -69,6 +71,18 @@ pub(super) enum ImageRequest {
     /// the digests in it. The response is an acknowledgement.
     #[serde(rename = "Shows")]
     ReportDocument(Vec<u8>),
+    /// A manager's order to confirm or fetch a copy. The response is its outcome.
+    Keep(CopyRequest),
+    /// Asks the leader whether the sender may remove the image with these digests and tags. The
+    /// response is the service for which it must keep it, if any.
+    Release(Vec<String>, Removal),
+    /// Tells the leader that a user has set this tag on the sender. The response is an
+    /// acknowledgement.
+    Tag(String, Digest),
+    /// Asks the leader for the latest load of a fully qualified tag.
+    LatestLoad(String),
+    /// Like `Resolve`, for that load only.
+    LatestImage(String),
 }
 
 impl ImageRequest {
@@ -85,6 +99,11 @@ impl ImageRequest {
             | Self::Pull { .. }
             | Self::Cached { .. }
             | Self::Authorize { .. }
+            | Self::Keep(_)
+            | Self::Release(..)
+            | Self::Tag(..)
+            | Self::LatestLoad(_)
+            | Self::LatestImage(_)
             | Self::Grant(_)
             | Self::ReportDocument(_) => None,
         }

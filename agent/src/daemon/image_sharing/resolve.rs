@@ -27,12 +27,17 @@ pub(super) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 const SEARCH_TIMEOUT: Duration = LOOKUP_TIMEOUT.saturating_mul((QUERIED_MAX / CONCURRENCY) as u32);
 
 impl ImageSharing {
-    /// Resolves an image name across the cluster. Only managers can search all nodes, so a worker
-    /// queries the managers.
+    /// Resolves an image name across the cluster.
+    pub(super) async fn resolve_image_name(&self, name: &str) -> Result<Distribution> {
+        Ok(self.resolve_or_warn(name).await?.0)
+    }
+
+    /// Resolves a name whose latest load is not known. Only managers can search all nodes, so a
+    /// worker queries the managers.
     ///
     /// # Errors
     /// Returns `No such image`, with a note on which other nodes were queried.
-    pub(crate) async fn resolve_image_name(&self, name: &str) -> Result<Distribution> {
+    pub(super) async fn search_nodes(&self, name: &str) -> Result<Distribution> {
         let (store, own) = (self.0.store.clone(), name.to_owned());
         let own = skep_base::threads::unblock(move || store.distribution(&own)).await;
         // A user-supplied image on another node takes precedence over a cached registry image here.
@@ -109,28 +114,22 @@ impl ImageSharing {
         read.await
     }
 
-    /// Returns whether this node must keep an image for the cluster: a service runs it or would
-    /// roll back to it, and no other node is chosen to keep it. Assumes that it is needed if no
-    /// manager responds.
-    pub(crate) async fn must_keep_image(&self, image: Digest) -> bool {
-        let store = self.0.store.clone();
-        let id = skep_base::threads::unblock(move || store.id_instead(&image)).await;
-        let here = self.0.engine.view(move |view| {
-            let is_needed = match is_designated_holder(view, &image, id.as_ref()) {
-                true => is_needed_by_service(view, &image),
-                false => Some(false),
-            };
-            (is_needed, live_managers(view))
+    /// Queries the leader, if that is another node and it is up. The timeout includes connecting.
+    pub(super) async fn query_leader<T: DeserializeOwned>(
+        &self,
+        request: &ImageRequest,
+        timeout: Duration,
+    ) -> io::Result<Option<T>> {
+        let leader = self.0.engine.view(|view| {
+            view.leader()
+                .filter(|it| view.is_up(&it.node) && view.node_id() != Some(&it.node))
         });
-        let (is_needed, managers) = here.await;
-        if let Some(is_needed) = is_needed {
-            return is_needed;
-        }
-        let request = ImageRequest::InUse(image);
-        let responses = self
-            .query_nodes::<bool>(&managers, &request, 1, LOOKUP_TIMEOUT)
-            .await;
-        responses.first().is_none_or(|(_, is_needed)| *is_needed)
+        let leader = leader.await.ok_or(io::ErrorKind::NotConnected)?;
+        with_timeout(
+            timeout,
+            self.query_node(&leader, request, DOCUMENT_BYTES_MAX, timeout),
+        )
+        .await
     }
 
     /// Queries `nodes`, `CONCURRENCY` at a time, until `enough` of them have returned a value.
@@ -218,7 +217,7 @@ fn pick_by_vote(responses: impl Iterator<Item = Distribution>) -> Option<Distrib
 /// with the same platform count, because each has only its own variant of an index. `id` is set if
 /// some layers exist here only unpacked. A node with the compressed layers is then preferred,
 /// because older nodes need those.
-fn is_designated_holder(view: View<'_>, image: &Digest, id: Option<&Digest>) -> bool {
+pub(super) fn is_designated_holder(view: View<'_>, image: &Digest, id: Option<&Digest>) -> bool {
     let Some(own) = view.node_id() else {
         return false;
     };
@@ -235,12 +234,6 @@ fn is_designated_holder(view: View<'_>, image: &Digest, id: Option<&Digest>) -> 
     }
     let holders = holders(id.unwrap_or(image));
     designated_holder(&image.to_string(), holders.chain([own])) == Some(own)
-}
-
-/// Returns whether a service needs the image, or `None` if this node is not a manager.
-pub(super) fn is_needed_by_service(view: View<'_>, image: &Digest) -> Option<bool> {
-    let is_manager = view.is_manager();
-    is_manager.then(|| view.misses_image(&image.to_string()))
 }
 
 /// Returns the other managers that are up, the leader first. A manager that is down would make

@@ -5,7 +5,7 @@ use super::protocol::{
     ImageRequest, PartOffer, REQUEST_BYTES_MAX, RESPONSE_TIMEOUT, Ranges, read_message,
     with_timeout, write_message,
 };
-use super::resolve::is_needed_by_service;
+use super::removal::is_needed;
 use crate::daemon::clock::monotonic;
 use crate::daemon::mutex::lock;
 use serde::Serialize;
@@ -84,34 +84,21 @@ impl ImageSharing {
                 let resolved = resolved.and_then(|resolved| serde_json::to_vec(&resolved).ok());
                 respond(stream, &resolved).await
             }
-            ImageRequest::Document(digest) => {
-                let document = skep_base::threads::unblock(move || store.document(&digest)).await;
-                with_timeout(SEND_TIMEOUT, write_message(stream, &document)).await
-            }
-            ImageRequest::Chunks(layer) => {
-                let chunks = self.chunk_list(layer).await;
-                with_timeout(SEND_TIMEOUT, write_message(stream, &chunks.as_deref())).await
-            }
-            ImageRequest::Sample(content) => {
-                let sample = skep_base::threads::unblock(move || store.sample(&content)).await;
-                with_timeout(SEND_TIMEOUT, write_message(stream, &sample)).await
-            }
             ImageRequest::Cached { image, name } => {
                 let lookup = move || store.is_cached(&image, &name.parse().ok()?);
                 respond(stream, &skep_base::threads::unblock(lookup).await).await
             }
-            ImageRequest::Prefetch(_) if from.role != NodeRole::Manager => {
+            ImageRequest::Prefetch(_) | ImageRequest::Keep(_) if from.role != NodeRole::Manager => {
                 Err(io::ErrorKind::PermissionDenied.into())
             }
             ImageRequest::Prefetch(name) => {
-                let fetched = self.prefetch_image(&name).await;
-                let failure = fetched.err().map(|error| error.message);
-                respond(stream, &failure).await
+                let failure = self.prefetch_image(&name).await.err();
+                respond(stream, &failure.map(|error| error.message)).await
             }
             ImageRequest::InUse(image) => {
-                let engine = &self.0.engine;
-                let is_needed = engine.view(move |view| is_needed_by_service(view, &image));
-                respond(stream, &is_needed.await).await
+                let names = [image.to_string()];
+                let needed = self.0.engine.view(move |view| is_needed(view, &names));
+                respond(stream, &needed.await).await
             }
             ImageRequest::Pull { image, status } => {
                 let decision = self.decide_pull_lease(&from.node, image, status).await;
@@ -125,9 +112,48 @@ impl ImageSharing {
                 self.record_document(&from.node, &document).await;
                 respond(stream, &Some(())).await
             }
+            ImageRequest::Keep(copy) => respond(stream, &Some(self.keep_copy(copy).await)).await,
+            ImageRequest::Release(names, removal) => {
+                let decision = self.decide_release(from.node.clone(), names, removal);
+                respond(stream, &decision.await).await
+            }
+            ImageRequest::Tag(tag, to) => {
+                respond(stream, &self.serve_tag(from, &tag, to).await).await
+            }
+            ImageRequest::LatestLoad(tag) => {
+                respond(stream, &self.serve_latest_load(from, &tag).await).await
+            }
+            ImageRequest::LatestImage(tag) => {
+                respond(stream, &self.serve_latest_image(from, &tag).await).await
+            }
+            content => self.serve_content(from, content, stream).await,
+        }
+    }
+
+    async fn serve_content(
+        &self,
+        from: &Peer,
+        request: ImageRequest,
+        stream: &mut Stream,
+    ) -> io::Result<()> {
+        let store = self.0.store.clone();
+        match request {
+            ImageRequest::Document(digest) => {
+                let document = skep_base::threads::unblock(move || store.document(&digest)).await;
+                with_timeout(SEND_TIMEOUT, write_message(stream, &document)).await
+            }
+            ImageRequest::Chunks(layer) => {
+                let chunks = self.chunk_list(layer).await;
+                with_timeout(SEND_TIMEOUT, write_message(stream, &chunks.as_deref())).await
+            }
+            ImageRequest::Sample(content) => {
+                let sample = skep_base::threads::unblock(move || store.sample(&content)).await;
+                with_timeout(SEND_TIMEOUT, write_message(stream, &sample)).await
+            }
             ImageRequest::Part { layer, request } => {
                 self.serve_part(&from.node, layer, &request, stream).await
             }
+            _ => Err(io::ErrorKind::InvalidInput.into()),
         }
     }
 
@@ -182,7 +208,10 @@ impl ImageSharing {
             store.missing(&[layer]).is_empty().then_some(())?;
             match skep_base::threads::unblock(move || store.chunks(&layer)).await {
                 Ok(list) => *chunks = Some(Arc::new(list)),
-                Err(error) => log::error!("{error}"),
+                Err(error) => {
+                    log::error!("{error}");
+                    self.0.store.suspect(layer);
+                }
             }
         }
         chunks.clone()
@@ -210,7 +239,14 @@ impl ImageSharing {
             };
             let ranges: Ranges =
                 with_timeout(RESPONSE_TIMEOUT, read_message(stream, REQUEST_BYTES_MAX)).await?;
-            self.send_part(to, offer, part, &ranges, stream).await?;
+            let sent = self.send_part(to, offer, part, &ranges, stream).await;
+            if sent
+                .as_ref()
+                .is_err_and(|e| e.kind() == io::ErrorKind::Other)
+            {
+                self.0.store.suspect(layer);
+            }
+            sent?;
             Ok(!ranges.is_empty())
         };
         let sent: io::Result<bool> = sent.await;

@@ -4,6 +4,7 @@
 use crate::Server;
 use skep_backend::*;
 use skep_base::error::{Error, Result};
+use skep_control::distribution::copies::Removal;
 use skep_control::engine::Operation;
 use skep_control::engine::{
     Config, Contact, Engine, LogKey, Recovered, Request, RequestReply, View,
@@ -13,6 +14,7 @@ use skep_control::model::{
     Cluster, ContainerCreate, ContainerId, EndpointSettings, Millis, NetworkId, NetworkSpec,
     TlsDescription, WallTime, WorkerAccess,
 };
+use skep_types::image_copies::ImageCopies;
 use smol::channel::{Sender, bounded};
 use smol::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use smol::net::unix::UnixStream;
@@ -271,7 +273,10 @@ impl Backend for Stub {
             output: echo.boxed(),
         })
     }
-    async fn resolve_image(&self, _name: &str) -> Result<skep_images::Distribution> {
+    async fn resolve_image(
+        &self,
+        _name: &str,
+    ) -> Result<(skep_images::Distribution, Option<String>)> {
         unsupported()
     }
 
@@ -295,6 +300,30 @@ impl Backend for Stub {
 
     async fn send_image(&self, _to: &Contact, _name: &str) -> Result<()> {
         unsupported()
+    }
+
+    async fn announce_tag(&self, _name: &str) -> Result<()> {
+        Ok(())
+    }
+
+    async fn newer_image(&self, _name: &str) -> Option<String> {
+        None
+    }
+
+    async fn release_image(&self, _name: &str, _removal: Removal) -> Option<String> {
+        None
+    }
+
+    async fn image_copies(&self) -> Vec<ImageCopies> {
+        Vec::new()
+    }
+
+    async fn gather_image(&self, _name: &str, _architecture: &str) -> Result<skep_images::Digest> {
+        unsupported()
+    }
+
+    async fn verify_images(&self) -> bool {
+        true
     }
 
     async fn images_in_use(&self) -> Vec<skep_images::ImageUse> {

@@ -553,6 +553,7 @@ pub(super) fn prune_unused(
         .client
         .request(Method::POST, &path, RequestBody::Empty)?;
     let response: PruneResponse = response.decode()?;
+    response.warnings.iter().for_each(|text| exit::warn(text));
     let mut text = String::new();
     for item in &response.images_deleted {
         text += &match item.untagged.as_str() {

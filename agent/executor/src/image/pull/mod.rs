@@ -127,10 +127,17 @@ impl Puller {
         platform: Option<&str>,
         task: Option<&TaskId>,
     ) -> Result<(Image, Hold)> {
-        let found = self
-            .images
-            .resolve_image(&create.config.image, platform, task)
-            .await;
+        let name = &create.config.image;
+        if task.is_some()
+            && !name.contains('@')
+            && let Some(newer) = self.images.cluster.newer_image(name).await
+        {
+            match self.images.resolve_image(&newer, platform, task).await {
+                Ok(found) => return Ok(found),
+                Err(error) => log::warn!("using this node's earlier image {name}: {error}"),
+            }
+        }
+        let found = self.images.resolve_image(name, platform, task).await;
         match (found, task) {
             // No node has the image, or none is reachable.
             (Err(absent), Some(task))
@@ -164,7 +171,7 @@ impl Puller {
         };
         let permit = self.acquire_pull_permit(task).await?;
         // Another task may have pulled it in the meantime.
-        let local = self.images.find_image(name, None).await;
+        let local = self.images.find_task_image(name).await;
         if local.is_ok() {
             return local;
         }

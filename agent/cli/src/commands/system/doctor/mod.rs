@@ -4,6 +4,7 @@
 //! agent is down and covers what the agent cannot report. No other command does that, and `doctor`
 //! does it only when the client connects through a Unix socket.
 
+mod images;
 mod labels;
 mod machine;
 mod volumes;
@@ -63,6 +64,7 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
     let mut findings = Findings::default();
     let host = inv.client.host();
     let is_local = matches!(host, Host::Unix(_));
+    images::verify(&mut findings, inv);
     let info = inv.client.get_as::<Info>("/info");
     let mut is_disk_reported = false;
     match &info {
@@ -205,6 +207,7 @@ fn check_members(findings: &mut Findings, inv: &Invocation, swarm: &SwarmInfo) {
             check_nodes(findings, &nodes);
             check_node_clocks(findings, &nodes);
             volumes::check(findings, inv, &nodes);
+            images::check_copies(findings, inv, nodes.len());
             check_worker_access(findings, swarm, &nodes);
             labels::check(findings, inv, swarm, &nodes);
         }

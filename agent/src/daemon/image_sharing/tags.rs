@@ -1,0 +1,213 @@
+//! Makes a tag mean its latest load on any node. A node tells the leader of each tag that a user
+//! sets, and asks it before it trusts its own.
+//!
+//! Invariant: a restricted worker's loads are not recorded.
+
+use super::ImageSharing;
+use super::copies::hostname;
+use super::protocol::ImageRequest;
+use super::resolve::LOOKUP_TIMEOUT;
+use serde::{Deserialize, Serialize};
+use skep_base::clock::with_timeout;
+use skep_base::error::{Error, Result};
+use skep_base::threads::unblock;
+use skep_control::engine::Operation;
+use skep_control::model::{ImageTag, NodeId, NodeRole, WorkerAccess};
+use skep_control::wire::Peer;
+use skep_images::{Digest, Distribution, Reference};
+use std::time::{Duration, Instant};
+
+/// Timeout for reading a record from the leader. A task may be waiting.
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for the leader to find the image: on the node that loaded it, and then on others.
+const SEARCH_TIMEOUT: Duration = LOOKUP_TIMEOUT.saturating_mul(3);
+/// Maximum number of those others.
+const HOLDERS_MAX: usize = 8;
+/// Time to record a load. It covers an election.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+
+/// The latest load of a tag.
+#[derive(Serialize, Deserialize)]
+pub(super) struct LatestLoad {
+    pub(super) image: Digest,
+    node: NodeId,
+    hostname: String,
+}
+
+/// Returns the fully qualified tag, unless `name` has a digest.
+fn canonical_tag(name: &str) -> Option<String> {
+    let reference = name.parse::<Reference>().ok()?;
+    reference
+        .digest
+        .is_none()
+        .then(|| reference.tagged().to_string())
+}
+
+impl ImageSharing {
+    /// Tells the swarm, if there is one, that a user has just set the tag `name` on this node.
+    ///
+    /// # Errors
+    /// No leader recorded it.
+    pub(crate) async fn announce_tag(&self, name: &str) -> Result<()> {
+        let (store, local) = (self.0.store.clone(), name.to_owned());
+        let image = unblock(move || store.target_of(&local)).await;
+        let own = self.0.engine.view(|view| view.node_id().cloned()).await;
+        let (Some(own), Some(image), Some(tag)) = (own, image, canonical_tag(name)) else {
+            return Ok(());
+        };
+        let (request, started) = (ImageRequest::Tag(tag.clone(), image), Instant::now());
+        while started.elapsed() < RECORD_TIMEOUT {
+            let recorded = match self.0.engine.view(|view| view.is_leader()).await {
+                true => Ok(self.record_tag(own.clone(), tag.clone(), image).await),
+                false => self.query_leader(&request, RECORD_TIMEOUT).await,
+            };
+            match recorded {
+                Ok(Some(())) => return Ok(()),
+                // An older leader closes the stream.
+                Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => break,
+                _ => smol::Timer::after(RETRY_DELAY).await,
+            };
+        }
+        Err(Error::unavailable(format!(
+            "no leader recorded the tag {name}, so services may get an earlier image of that \
+             name: run \"skep tag {name} {name}\" here once the swarm has a leader of this version"
+        )))
+    }
+
+    async fn record_tag(&self, node: NodeId, tag: String, image: Digest) -> Option<()> {
+        let operation = Operation::TagImage(tag, ImageTag::new(image.to_string(), node));
+        let reply = with_timeout(RECORD_TIMEOUT, self.0.engine.request(operation));
+        reply.await?.ok().map(drop)
+    }
+
+    async fn is_trusted(&self, peer: &Peer) -> bool {
+        peer.role == NodeRole::Manager || self.worker_access().await == WorkerAccess::Full
+    }
+
+    pub(super) async fn serve_tag(&self, from: &Peer, tag: &str, image: Digest) -> Option<()> {
+        match self.is_trusted(from).await {
+            true => {
+                self.record_tag(from.node.clone(), canonical_tag(tag)?, image)
+                    .await
+            }
+            false => Some(()),
+        }
+    }
+
+    pub(super) async fn serve_latest_load(&self, from: &Peer, tag: &str) -> Option<LatestLoad> {
+        let may_ask = self.is_trusted(from).await || self.may_resolve(&from.node, tag).await;
+        self.read_tag(may_ask.then(|| tag.to_owned())?).await
+    }
+
+    pub(super) async fn serve_latest_image(&self, from: &Peer, tag: &str) -> Option<Vec<u8>> {
+        let load = self.serve_latest_load(from, tag).await?;
+        serde_json::to_vec(&self.search_load(tag, &load).await?).ok()
+    }
+
+    async fn read_tag(&self, tag: String) -> Option<LatestLoad> {
+        let read = self.0.engine.view(move |view| {
+            let record: ImageTag = view.state().record(&tag)?;
+            Some(LatestLoad {
+                image: record.digest.parse().ok()?,
+                hostname: hostname(view, &record.node),
+                node: record.node,
+            })
+        });
+        read.await
+    }
+
+    /// Returns the recorded load of a tag. A follower asks too, because its state may lag.
+    pub(super) async fn latest_load(&self, name: &str) -> Option<LatestLoad> {
+        let tag = canonical_tag(name)?;
+        let request = ImageRequest::LatestLoad(tag.clone());
+        match self.query_leader(&request, READ_TIMEOUT).await {
+            Ok(load) => load,
+            Err(_) => self.read_tag(tag).await,
+        }
+    }
+
+    /// Describes the image of `load`, if a node that is up still has it under that tag.
+    async fn find_load(&self, name: &str, load: &LatestLoad) -> Option<Distribution> {
+        if let Some(found) = self.search_load(name, load).await {
+            return Some(found);
+        }
+        let request = ImageRequest::LatestImage(canonical_tag(name)?);
+        let json: Vec<u8> = self.query_leader(&request, SEARCH_TIMEOUT).await.ok()??;
+        serde_json::from_slice(&json).ok()
+    }
+
+    /// Looks on this node and, if it is the leader, on others.
+    async fn search_load(&self, name: &str, load: &LatestLoad) -> Option<Distribution> {
+        let is_match = |found: &Distribution| found.descriptor.digest == load.image;
+        let (store, local) = (self.0.store.clone(), name.to_owned());
+        let own = unblock(move || store.distribution(&local).ok())
+            .await
+            .filter(is_match);
+        if own.is_some() || !self.0.engine.view(|view| view.is_leader()).await {
+            return own;
+        }
+        let (mut holders, others) = self.holders(load.image).await;
+        let loader = holders
+            .iter()
+            .chain(&others)
+            .find(|it| it.node == load.node);
+        let loader = Vec::from_iter(loader.cloned());
+        let managers = self.0.engine.view(super::resolve::live_managers).await;
+        holders.retain(|it| !managers.contains(it));
+        holders.truncate(match self.worker_access().await {
+            WorkerAccess::Full => HOLDERS_MAX,
+            _ => 0,
+        });
+        let request = ImageRequest::Resolve(name.to_owned());
+        for nodes in [loader, [managers, holders].concat()] {
+            let responses =
+                self.query_nodes::<Vec<u8>>(&nodes, &request, usize::MAX, LOOKUP_TIMEOUT);
+            let responses = responses.await.into_iter();
+            let mut images = responses.filter_map(|(_, json)| serde_json::from_slice(&json).ok());
+            if let Some(found) = images.find(is_match) {
+                return Some(found);
+            }
+        }
+        None
+    }
+
+    /// Resolves a name to its latest load. If no node has that any more, returns another image of
+    /// that name and a warning.
+    ///
+    /// # Errors
+    /// Returns `No such image`.
+    pub(crate) async fn resolve_or_warn(
+        &self,
+        name: &str,
+    ) -> Result<(Distribution, Option<String>)> {
+        let load = self.latest_load(name).await;
+        if let Some(load) = &load
+            && let Some(found) = self.find_load(name, load).await
+        {
+            return Ok((found, None));
+        }
+        let found = self.search_nodes(name).await?;
+        let missed = load.filter(|load| load.image != found.descriptor.digest && !found.is_cached);
+        let warning = missed.map(|LatestLoad { image, hostname, .. }| {
+            format!(
+                "image {name}: using {}, because no node that is up has its latest load, {image} \
+                 on {hostname}: load the image that you want again",
+                found.descriptor.digest
+            )
+        });
+        Ok((found, warning))
+    }
+
+    /// If this node's image of the tag `name` is not the latest load for its platform, returns a
+    /// pinned reference to that load.
+    pub(crate) async fn newer_image(&self, name: &str) -> Option<String> {
+        let load = self.latest_load(name).await?;
+        let (store, local) = (self.0.store.clone(), name.to_owned());
+        let own = unblock(move || store.resolve(&local, None).ok()).await;
+        let own = own.filter(|own| own.target.digest != load.image)?;
+        let (latest, tag) = (self.find_load(name, &load).await?, canonical_tag(name)?);
+        let is_usable = !latest.is_cached && latest.platforms.contains(&own.platform);
+        is_usable.then(|| format!("{tag}@{}", latest.descriptor.digest))
+    }
+}
