@@ -359,7 +359,8 @@ fn read_only_stick_does_not_redeploy_old_bundles_on_another_node() {
 
 #[test]
 fn prefetch_fetches_an_image_before_a_task_needs_it() {
-    let cluster = Cluster::start(1, 2);
+    // One node more than keep a copy anyway.
+    let cluster = Cluster::start(1, 3);
     cluster[0].load("busybox");
     let prefetch = [
         "image",
@@ -371,7 +372,7 @@ fn prefetch_fetches_an_image_before_a_task_needs_it() {
     let output = cluster[1].skep(&prefetch);
     assert!(output.ok().contains("has the image"), "{output}");
     let assert_on_workers = |image: &str| {
-        for worker in [1, 2] {
+        for worker in [1, 2, 3] {
             let images = cluster[worker].docker(&["images", "-q", image]);
             assert_eq!(images.lines().len(), 1, "{images}");
         }

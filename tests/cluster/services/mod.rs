@@ -1,6 +1,7 @@
 //! Tests of scheduling, jobs, image distribution and service options.
 
 mod extensions;
+mod image_copies;
 pub(crate) mod image_sharing;
 mod invalid_input;
 mod jobs;
