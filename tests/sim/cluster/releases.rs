@@ -228,6 +228,12 @@ impl Owner {
         let (last_good, mut numbers) = (self.history().last_good, BTreeSet::new());
         for _ in 0..=self.0.rng.below(2) {
             assert!(self.deploy(&release));
+            if self.0.rng.percent(30) {
+                // The repeat meets the rollout, or the rollback from it.
+                let delay = self.0.rng.below(8_000);
+                self.0.run(delay);
+                assert!(self.deploy(&release));
+            }
             let had_fault = self.settle();
             let history = self.history();
             let newest = history.revisions.last().unwrap();
