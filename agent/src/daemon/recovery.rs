@@ -96,7 +96,7 @@ fn open_log(data_dir: &Path, log: engine::Log, damaged: &mut Damaged) -> Result<
     }
     match Journal::recover(log, &bytes) {
         Ok(read) if read.is_torn => {
-            log::warn!("the last write to the {log} is incomplete, and is dropped");
+            damage::repaired(&storage::log_path(&dir), storage::TORN_HINT);
         }
         Ok(_) => {}
         Err(error) => {

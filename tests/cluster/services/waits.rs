@@ -128,6 +128,30 @@ fn a_wait_shows_its_reason() {
 }
 
 #[test]
+fn a_task_whose_secret_no_longer_exists_is_rejected() {
+    let mut cluster = Cluster::start(1, 1);
+    cluster.load("busybox");
+    create_file(&cluster[0], "secret create pass", "opensesame");
+    let create = "service create -d --name app --mode global --secret pass busybox sleep 1d";
+    skep(&cluster[0], create).ok();
+    cluster.wait_for_tasks(0, "app", 2, &[]);
+    // A paused node keeps its task through the update.
+    let pause = format!("node update --availability pause {}", cluster.id_of(1));
+    for command in [
+        &pause,
+        "service update -d --secret-rm pass app",
+        "secret rm pass",
+    ] {
+        skep(&cluster[0], command).ok();
+    }
+    // Without a leader, the task is not replaced while its node boots.
+    cluster[0].kill_agent();
+    cluster[1].reboot();
+    cluster[0].start_agent();
+    wait_for_reason(&cluster[0], "app", "secret pass: it no longer exists");
+}
+
+#[test]
 fn starting_tasks_reach_themselves_and_each_other() {
     let cluster = Cluster::start(1, 1);
     cluster.load("busybox");

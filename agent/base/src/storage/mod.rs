@@ -32,6 +32,10 @@ const LOG_BYTES_MAX: u64 = 1 << 30;
 /// reader finds it damaged at the first byte.
 pub const UNREADABLE: &[u8] = b"unreadable";
 
+/// What is reported of a log with a torn tail. A failing disk can leave one too.
+pub const TORN_HINT: &str =
+    "its unreadable end was dropped; a power cut during a write explains that";
+
 const FILE: &str = "log";
 const STAGED: &str = "log.new";
 /// The copy of a damaged log that is kept for manual recovery.

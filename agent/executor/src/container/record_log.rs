@@ -232,7 +232,8 @@ impl LogFile {
     fn repair(&mut self, entries: &Entries, condition: Condition, how: &str) {
         match (self.compact(entries), condition) {
             (Ok(()), Condition::Damaged) => damage::repaired(&self.path, how),
-            (Ok(()), _) => {}
+            (Ok(()), Condition::Torn) => damage::repaired(&self.path, storage::TORN_HINT),
+            (Ok(()), Condition::Whole) => {}
             (Err(error), Condition::Damaged) => damage::report(&self.path, error),
             (Err(error), _) => log::error!("{error}"),
         }

@@ -1,7 +1,7 @@
 //! Reads and follows a container's log files. Runs in the agent.
 
 use super::compression::{LogFile, is_compressed};
-use super::format::{LINE_BYTES_MAX, decode, record_size};
+use super::format::{LINE_BYTES_MAX, data_length, decode, record_size};
 use super::tail::{Backwards, valid_length};
 use super::{Entry, LOG_DIR, file_name, file_numbers};
 use rustix::fs::inotify;
@@ -58,6 +58,8 @@ pub struct Reader {
     offset: u64,
     buffer: Vec<u8>,
     cursor: usize,
+    /// The number of the last file that was reported as damaged.
+    damaged: Option<u64>,
 }
 
 /// Returns a reader for the existing log records. `task_dir` is DATA/tasks/ID. Blocks.
@@ -71,6 +73,7 @@ pub fn read(task_dir: &Path, filter: &LogFilter) -> Result<Reader> {
         offset: 0,
         buffer: Vec::new(),
         cursor: 0,
+        damaged: None,
     };
     if let Some(lines) = filter.tail {
         reader.seek_to_tail(lines);
@@ -133,6 +136,7 @@ impl Reader {
                 data.extend_from_slice(entry.data);
                 return Some((entry.with_data(data), self.offset - left as u64));
             }
+            self.report_damage();
             if left >= record_size(LINE_BYTES_MAX) {
                 // There are enough bytes for any record, but none decodes: a power failure left a
                 // hole. Scan forward for the next record.
@@ -140,6 +144,16 @@ impl Reader {
             } else if !self.fill() {
                 return None;
             }
+        }
+    }
+
+    /// Reports the current file, unless the record that does not decode is merely incomplete.
+    fn report_damage(&mut self) {
+        let rest = self.buffer.get(self.cursor..).unwrap_or_default();
+        let is_complete = rest.len() >= record_size(data_length(rest).unwrap_or(0));
+        if is_complete && self.damaged.replace(self.number) != Some(self.number) {
+            let path = self.dir.join(file_name(self.number));
+            skep_base::damage::repaired(&path, "`logs` leaves out what cannot be read");
         }
     }
 
@@ -571,8 +585,15 @@ mod tests {
         }
         let path = temp.0.join(LOG_DIR).join(file_name(0));
         let file = File::options().write(true).open(&path).unwrap();
+        let is_named = || {
+            skep_base::damage::warnings()
+                .concat()
+                .contains(path.to_str().unwrap())
+        };
+        assert!(lines(&temp, &tail_filter(None)).len() == 2000 && !is_named());
         file.write_all_at(&[0; 1000], 500).unwrap();
         let got = lines(&temp, &tail_filter(None));
+        assert!(is_named());
         assert!((1950..2000).contains(&got.len()), "{}", got.len());
         assert_eq!(got.first().unwrap(), "line 0");
         assert_eq!(got.last().unwrap(), "line 1999");
