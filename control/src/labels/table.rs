@@ -18,7 +18,6 @@ pub const REBALANCE_LABEL: &str = "skep.rebalance";
 pub const RELOAD_LABEL: &str = "skep.reload";
 pub const ROUTE_LABEL: &str = "skep.route";
 pub const SCHEDULE_LABEL: &str = "skep.schedule";
-pub const STORE_LABEL: &str = "skep.store-on-disk";
 pub const TAGS_LABEL: &str = "skep.tags";
 pub const ZONE_LABEL: &str = "skep.schedule.zone";
 

@@ -451,6 +451,9 @@ pub struct EndpointSpec {
 /// action.
 pub const START_TIMEOUT_LABEL: &str = "skep.start-timeout";
 
+/// Service label that chooses which secrets and configs a node stores on its disk.
+pub const STORE_LABEL: &str = "skep.store-on-disk";
+
 /// Service label that sets how long a node must be down before its tasks are rescheduled, as a
 /// Docker duration (`10m`). Tasks of global and sticky services are never rescheduled this way.
 pub const RESCHEDULE_LABEL: &str = "skep.reschedule-after";

@@ -70,12 +70,7 @@ fn compare(old: &Revision, new: &Revision) -> Difference {
     let (mut old, new) = (normalized(old), &normalized(new));
     old.number = new.number;
     let host_access = |rev: &Revision| {
-        let labels = [
-            DEVICES_LABEL,
-            PID_LABEL,
-            IPC_LABEL,
-            crate::labels::STORE_LABEL,
-        ];
+        let labels = [DEVICES_LABEL, PID_LABEL, IPC_LABEL, STORE_LABEL];
         let values = labels.map(|label| rev.service_labels.get(label).cloned());
         (values, is_privileged(&rev.service_labels))
     };

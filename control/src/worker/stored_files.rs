@@ -2,7 +2,6 @@
 //! without a manager.
 
 use super::*;
-use crate::labels::STORE_LABEL;
 
 impl Worker {
     /// Returns the files to store: those of live tasks, as far as their services allow it.
