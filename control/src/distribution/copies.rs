@@ -44,6 +44,8 @@ pub struct Order {
     pub architecture: String,
     /// The node fetches the image if it lacks it.
     pub may_fetch: bool,
+    /// False if only a rollback needs the image.
+    pub is_current: bool,
     name: String,
     serial: u64,
 }
@@ -289,6 +291,7 @@ impl Keepers {
                         reference: image.reference.clone(),
                         architecture: architecture.clone(),
                         may_fetch: !choice.is_restricted || choice.is_entitled(node),
+                        is_current: image.is_current,
                         name: name.clone(),
                         serial: self.serial,
                     });

@@ -131,7 +131,7 @@ impl ImageSharing {
             return Ok(outcome);
         }
         let _grant = self.grant(&order.node, &image.to_string());
-        request.fetch = Some(self.name_of_copy(reference, image).await);
+        request.fetch = Some(self.name_of_copy(reference, image, order.is_current).await);
         self.request_copy(&order.node, request).await
     }
 
@@ -147,13 +147,20 @@ impl ImageSharing {
         Ok((Reference { tag, ..reference }, digest))
     }
 
-    async fn name_of_copy(&self, mut reference: Reference, image: Digest) -> String {
+    async fn name_of_copy(
+        &self,
+        mut reference: Reference,
+        image: Digest,
+        is_current: bool,
+    ) -> String {
         reference.digest = None;
         if reference.tag.is_some() {
+            // A registry's tag follows the services, as it does when a task fetches the image.
             let tagged = self.resolve_image_name(&reference.to_string()).await;
-            reference
-                .tag
-                .take_if(|_| !tagged.is_ok_and(|it| it.descriptor.digest == image));
+            if !tagged.is_ok_and(|it| it.descriptor.digest == image || (it.is_cached && is_current))
+            {
+                reference.tag = None;
+            }
         }
         format!("{reference}@{image}")
     }
@@ -239,7 +246,7 @@ impl ImageSharing {
         let request = CopyRequest {
             image,
             architecture: architecture.to_owned(),
-            fetch: Some(self.name_of_copy(reference, image).await),
+            fetch: Some(self.name_of_copy(reference, image, false).await),
         };
         match self.keep_copy(request).await {
             Outcome::Held => Ok(image),

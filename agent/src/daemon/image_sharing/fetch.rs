@@ -328,7 +328,15 @@ impl ImageSharing {
         };
         let adopted = match self.latest_load(&tag.to_string()).await {
             Some(load) => (load.image == image).then_some((tag, true)),
-            None if is_copy => Some((tag, false)),
+            None if is_copy => {
+                let (store, text) = (self.0.store.clone(), tag.to_string());
+                let is_users = move || {
+                    store
+                        .target_of(&text)
+                        .is_some_and(|it| store.was_brought(&it))
+                };
+                Some((tag, !skep_base::threads::unblock(is_users).await))
+            }
             None => return (name, None),
         };
         name.tag = None;
@@ -359,6 +367,10 @@ impl ImageSharing {
         let fetch = shared;
         let sources = self.fetch_documents(&fetch, target, &familiar).await?;
         if is_copy && !self.0.store.damaged().contains_key(&target) {
+            // A node that is still pulling the image cannot say yet where it is from.
+            if self.is_cached(&sources, target, &named).await.is_none() {
+                return Err(Error::not_found(format!("no node has all of {familiar}")));
+            }
             with_fetch(&fetch, Fetch::ensure_spare_space).await?;
         }
         let layers = with_fetch(&fetch, Fetch::layers).await?;
@@ -388,7 +400,7 @@ impl ImageSharing {
             let store = self.0.store.clone();
             skep_base::threads::unblock(move || store.adopt_tag(&target, &tag, may_move)).await?;
         }
-        if is_cached {
+        if is_cached == Some(true) {
             let store = self.0.store.clone();
             skep_base::threads::unblock(move || store.note_registry(&target, &named)).await?;
         }

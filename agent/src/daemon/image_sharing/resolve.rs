@@ -83,13 +83,14 @@ impl ImageSharing {
         })
     }
 
-    /// Returns whether any of `holders` reports that the image came from the registry in its name.
+    /// Returns whether any of `holders` reports that the image came from the registry in its name,
+    /// or `None` if none has the whole image.
     pub(super) async fn is_cached(
         &self,
         holders: &[Contact],
         image: Digest,
         name: &Reference,
-    ) -> bool {
+    ) -> Option<bool> {
         /// Number of responses to collect. A node that has just fetched the image has not yet
         /// recorded its origin.
         const RESPONSES_MAX: usize = 3;
@@ -98,7 +99,7 @@ impl ImageSharing {
         let responses = self
             .query_nodes::<bool>(holders, &request, RESPONSES_MAX, LOOKUP_TIMEOUT)
             .await;
-        responses.iter().any(|(_, is_cached)| *is_cached)
+        responses.iter().map(|(_, is_cached)| *is_cached).max()
     }
 
     /// Splits the other live nodes into those that advertise the manifest or index `digest`, and

@@ -85,7 +85,10 @@ impl ImageSharing {
                 respond(stream, &resolved).await
             }
             ImageRequest::Cached { image, name } => {
-                let lookup = move || store.is_cached(&image, &name.parse().ok()?);
+                let lookup = move || {
+                    let target = store.target_of(&image.to_string())?;
+                    store.is_cached(&target, &name.parse().ok()?)
+                };
                 respond(stream, &skep_base::threads::unblock(lookup).await).await
             }
             ImageRequest::Prefetch(_) | ImageRequest::Keep(_) if from.role != NodeRole::Manager => {
