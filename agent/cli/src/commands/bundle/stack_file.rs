@@ -137,6 +137,8 @@ pub(super) fn print(stack: &Stack, settings: &BundleSettings, specs: &Specs) -> 
         // Their entries are already merged into the service.
         service.env_file.0.clear();
         service.label_file.0.clear();
+        // A label has those that take effect. The printed list would lose their conditions.
+        service.depends_on.0.clear();
         for option in &mut service.security_opt {
             option.take_in_file();
         }
