@@ -181,6 +181,11 @@ impl SimNode {
             let Some(service) = found else { return };
             let mut spec = service.spec;
             spec.task_template.container_spec.image = "ok".into();
+            // A repeated update leaves a failed one paused.
+            let is_paused = service
+                .update_status
+                .is_some_and(|it| it.state == UpdateState::Paused);
+            spec.task_template.force_update += u64::from(is_paused);
             let request = Request::ServiceUpdate {
                 service: name.to_owned(),
                 version: service.meta.version.index,

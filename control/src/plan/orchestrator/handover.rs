@@ -23,7 +23,9 @@ pub(super) fn prepares_first(input: PlanInput<'_>) -> bool {
 /// Returns false if the task is known not to serve, now or after its next restart.
 fn may_work(input: PlanInput<'_>, task: &Assignment) -> bool {
     let works = |it: &Observed| {
-        it.is_active() || it.has_started() && !it.is_exhausted && !keeps_failing(it, input.now)
+        // One that is still being prepared may have started since its last report.
+        let may_start = !it.has_failed() || it.has_started() && !keeps_failing(it, input.now);
+        it.is_active() || may_start && !it.is_exhausted
     };
     task.desired == TaskState::Running
         && task.node.is_some()

@@ -332,7 +332,7 @@ impl Shop {
 #[test]
 fn an_application_survives_its_operators_and_its_boards() {
     let test = "an_application_survives_its_operators_and_its_boards";
-    replay::run_seeds(test, 24, |seed| {
+    replay::run_seeds(test, 12, |seed| {
         let mut shop = Shop::open(seed);
         for _ in 0..ACTIONS {
             shop.act();

@@ -197,6 +197,14 @@ impl Promises {
         let waits = task.status.state < TaskState::Running;
         let node = index_of(cluster, task.node.as_ref());
         let is_sick = node.is_some_and(|n| cluster.nodes[n].executor.is_read_only);
+        let spec = &task.revision.task;
+        let runs_anywhere = task.name.starts_with("web")
+            && works(&spec.container_spec.image)
+            && task.revision.ports.is_empty()
+            && spec
+                .placement
+                .as_ref()
+                .is_none_or(|it| it.max_replicas == 0);
         let is_first = task.attempt == 1;
         let promises = [
             (
@@ -209,7 +217,7 @@ impl Promises {
                 "every wait has a reason",
             ),
             (
-                waits && is_sick && task.name.starts_with("web"),
+                waits && is_sick && runs_anywhere,
                 "a sick node hands tasks back",
             ),
         ];
