@@ -128,7 +128,9 @@ fn get(manager: &Node, path: &str) -> Value {
 }
 
 fn wait_for_upgrade(manager: &Node, state: &str) {
-    until(&format!("the upgrade is {state}"), || {
+    // A leader that has just booted waits a minute for a node with tasks.
+    let timeout = std::time::Duration::from_secs(100);
+    skep_tests::within(timeout, &format!("the upgrade is {state}"), || {
         (get(manager, "/skep/v1/upgrade")["State"] == state).then_some(())
     });
 }
