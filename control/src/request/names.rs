@@ -44,8 +44,28 @@ const NOUNS: [&str; 32] = [
     "worker",
 ];
 
-pub(super) fn generate(random: &mut Random) -> String {
+/// Returns a name that is not taken, with a number at its end if need be.
+pub(super) fn generate(random: &mut Random, is_taken: impl Fn(&str) -> bool) -> String {
     let adjective = ADJECTIVES[random.below(ADJECTIVES.len())];
     let noun = NOUNS[random.below(NOUNS.len())];
-    format!("{adjective}_{noun}")
+    let numbered = (2_u64..).map(|number| format!("{adjective}_{noun}{number}"));
+    let mut names = std::iter::once(format!("{adjective}_{noun}")).chain(numbered);
+    names.find(|name| !is_taken(name)).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn more_names_than_pairs_of_words_are_all_different() {
+        let (mut random, mut taken) = (
+            Random::new([1; 32]),
+            std::collections::BTreeSet::<String>::new(),
+        );
+        for _ in 0..=ADJECTIVES.len() * NOUNS.len() {
+            let name = generate(&mut random, |name| taken.contains(name));
+            assert!(taken.insert(name));
+        }
+    }
 }

@@ -12,7 +12,8 @@ const LISTED_NODES_MAX: usize = 3;
 
 pub(super) fn create(context: &mut Context<'_>, mut spec: ServiceSpec) -> Outcome {
     if spec.name.is_empty() {
-        spec.name = super::names::generate(context.random);
+        let is_taken = |name: &str| context.state.service_named(name).is_some();
+        spec.name = super::names::generate(context.random, is_taken);
     }
     let mut spec = prepare(context.state, spec, None)?;
     spec.keep_scale(None);
