@@ -13,7 +13,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 pub const DAMAGE_WARNING: &str = "WARNING: damaged file: ";
 /// Starts a warning about damage that needs no action, other than a look at the disk.
 const REPAIR_WARNING: &str = "WARNING: repaired file: ";
-/// Maximum number of files in the list. A dying card can damage thousands, which only the log names.
+/// Maximum number of files in the list. Further damaged files are only logged.
 const FILES_MAX: usize = 64;
 
 static FOUND: Mutex<Found> = Mutex::new(Found(BTreeMap::new()));
@@ -68,7 +68,7 @@ pub fn resolve(path: &Path, how: &str) {
     }
 }
 
-/// Drops the reports about `path` and all below it, because it was removed or written anew.
+/// Drops the reports about `path` and all below it, because it was removed or rewritten.
 pub fn forget(path: &Path) {
     found().0.retain(|file, _| !file.starts_with(path));
 }

@@ -70,7 +70,7 @@ fn run(inv: &Invocation) -> CliResult {
     options.prune = flags.bool_or("prune", file.settings.prune);
     options.rollback_on_failure =
         flags.bool_or("rollback-on-failure", file.settings.rollback_on_failure);
-    // Nobody on site can give an edited file a new name.
+    // An unattended deploy has no operator to rename an edited file.
     options.rotate = true;
     options.source = format!("bundle {file_name}");
     let mut deployment = Deployment::new(inv, &name, specs, sealed, options)?;

@@ -26,7 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const DEFAULT_MONITOR: Duration = Duration::from_secs(5);
 /// Polls without any task, after which the leader has evidently found no node for one.
 const EMPTY_POLLS_MAX: u64 = 10;
-/// The name of the line that says what holds the service up.
+/// The name of the progress line that shows why the service is blocked.
 const REASON_LINE: &str = "waiting";
 /// Services with more tasks than this get no per-task lines.
 const BARS_MAX: u64 = 20;
@@ -168,7 +168,7 @@ struct WaitState {
     rollback: bool,
     /// The rollback message to print at the end.
     message: Option<String>,
-    /// Why the leader is rolling back. Its last status no longer says so.
+    /// Why the leader is rolling back. The final update status omits the reason.
     failure: Option<Exit>,
 }
 
