@@ -88,8 +88,8 @@ pub trait Backend: Clone + Send + Sync + 'static {
     ) -> later!(Result<()>);
     /// Makes node `to` fetch an image. `name` includes the digest.
     fn send_image(&self, to: &Contact, name: &str) -> later!(Result<()>);
-    /// Records on the leader that a user has set this tag on this node. Fails without a leader.
-    fn announce_tag(&self, name: &str) -> later!(Result<()>);
+    /// Records on the leader that a user has given `image` this tag here. Fails without a leader.
+    fn announce_tag(&self, name: &str, image: &str) -> later!(Result<()>);
     /// Returns a pinned reference to a tag's latest load, if this node has an earlier one.
     fn newer_image(&self, name: &str) -> later!(Option<String>);
     /// Returns why the swarm needs this image or tag here, or `None` if it may be removed now.

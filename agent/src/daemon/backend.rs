@@ -132,8 +132,8 @@ impl Backend for Node {
         self.0.image_sharing.send_image(to, name).await
     }
 
-    async fn announce_tag(&self, name: &str) -> Result<()> {
-        self.0.image_sharing.announce_tag(name).await
+    async fn announce_tag(&self, name: &str, image: &str) -> Result<()> {
+        self.0.image_sharing.announce_tag(name, image).await
     }
 
     async fn newer_image(&self, name: &str) -> Option<String> {

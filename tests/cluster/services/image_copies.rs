@@ -253,6 +253,38 @@ fn a_tag_means_its_latest_load_at_every_node() {
     );
 }
 
+#[test]
+fn a_transfer_leaves_a_tag_with_the_image_that_was_loaded_meanwhile() {
+    let mut cluster = Cluster::start(1, 1);
+    cluster[1].stop_agent();
+    cluster[1].set_flags(&["--image-rate", "1m"]);
+    cluster[1].start_agent();
+    let (manager, worker) = (&cluster[0], &cluster[1]);
+    build(worker, "later", 2, 0);
+    for (name, flags) in [
+        ("spare", "--replicas 0"),
+        ("pinned", ""),
+        ("loose", "--no-resolve-image"),
+    ] {
+        build(manager, name, 1, 3);
+        create(
+            manager,
+            name,
+            &format!("{} {flags} {name}", only_on(worker)),
+        );
+        let wait_for_line = |text: String| {
+            within(COPY_TIMEOUT, &text, || {
+                worker.log().contains(&text).then_some(())
+            });
+        };
+        wait_for_line(format!("fetch: fetching {name}:"));
+        skep(worker, &format!("tag later {name}")).ok();
+        wait_for_line(format!("fetch: image {name}:"));
+        let version = skep(worker, &format!("run --rm {name} cat /version"));
+        assert_eq!(version.ok(), "2", "{name}");
+    }
+}
+
 /// Returns the paths in the node's data directory that match a shell pattern.
 fn stored(node: &Node, pattern: &str) -> Vec<PathBuf> {
     let script = format!("ls -d {}/{pattern}", node.data_dir().display());

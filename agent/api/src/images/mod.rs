@@ -58,8 +58,8 @@ where
 }
 
 /// Makes a tag that a user has set here apply to the whole swarm. Returns a warning if it does not.
-async fn announce_tag<B: Backend>(node: &B, name: &str) -> Option<String> {
-    let error = node.announce_tag(name).await.err()?;
+async fn announce_tag<B: Backend>(node: &B, name: &str, image: &str) -> Option<String> {
+    let error = node.announce_tag(name, image).await.err()?;
     log::warn!("{error}");
     Some(format!("WARNING: {error}"))
 }
@@ -137,7 +137,7 @@ async fn tag<B: Backend>(call: Call<B>) -> Result<Reply> {
         Ok((store.resolve(&name, None)?.id, familiar))
     })
     .await?;
-    announce_tag(&call.node, &familiar).await;
+    announce_tag(&call.node, &familiar, &id.to_string()).await;
     publish(&call.node, "tag", &id.to_string(), &familiar);
     Ok(empty(StatusCode::CREATED))
 }

@@ -208,7 +208,7 @@ fn pull_one<B: Backend>(
     let warning = pulled
         .as_ref()
         .ok()
-        .and_then(|_| smol::future::block_on(announce_tag(node, &name)));
+        .and_then(|it| smol::future::block_on(announce_tag(node, &name, &it.target.to_string())));
     let (target, status) = match pulled {
         Ok(Pulled {
             target,

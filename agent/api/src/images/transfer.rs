@@ -11,6 +11,7 @@ use skep_types::container::IdResponse;
 use skep_types::image::{ProgressDetail, ProgressMessage};
 use smol::channel::{Receiver, bounded};
 use smol::stream::StreamExt;
+use std::collections::BTreeMap;
 use std::io::Read;
 use std::time::{Duration, Instant};
 
@@ -55,11 +56,13 @@ pub(super) fn report_loaded<B: Backend>(
         }
     }
     // Together, so that a swarm without a leader costs one timeout.
-    let names = loaded.iter().filter_map(|image| image.name.clone());
-    for names in names.collect::<Vec<_>>().chunks(ANNOUNCEMENTS_MAX) {
-        let tasks = names.iter().cloned().map(|name| {
+    let tags = loaded
+        .iter()
+        .filter_map(|it| Some((it.name.clone()?, it.id.to_string())));
+    for tags in Vec::from_iter(BTreeMap::from_iter(tags)).chunks(ANNOUNCEMENTS_MAX) {
+        let tasks = tags.iter().cloned().map(|(name, id)| {
             let node = node.clone();
-            skep_base::threads::spawn(async move { announce_tag(&node, &name).await })
+            skep_base::threads::spawn(async move { announce_tag(&node, &name, &id).await })
         });
         for task in tasks.collect::<Vec<_>>() {
             if let Some(warning) = smol::future::block_on(task) {
@@ -256,7 +259,7 @@ pub(super) async fn commit<B: Backend>(mut call: Call<B>) -> Result<Reply> {
         .container_commit(container, config.unwrap_or_default(), pause, options)
         .await?;
     if let Some(name) = name {
-        announce_tag(&call.node, &name).await;
+        announce_tag(&call.node, &name, &id).await;
     }
     Ok(response::created(&IdResponse { id }))
 }
@@ -293,7 +296,7 @@ async fn import<B: Backend>(call: Call<B>) -> Result<Reply> {
             .import(&mut body as &mut dyn Read, &options)?
             .to_string();
         if let Some(name) = &options.name
-            && let Some(warning) = smol::future::block_on(announce_tag(&node, name))
+            && let Some(warning) = smol::future::block_on(announce_tag(&node, name, &id))
         {
             emit(ProgressMessage::status(warning));
         }

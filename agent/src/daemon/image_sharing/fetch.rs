@@ -312,35 +312,18 @@ impl ImageSharing {
         alone.await
     }
 
-    /// Returns the name under which to store a fetched image. If its tag is to be set afterwards,
-    /// also returns that tag, and whether it may leave another image.
-    async fn split_tag(
-        &self,
-        mut name: Reference,
-        is_copy: bool,
-    ) -> (Reference, Option<(Reference, bool)>) {
-        let (Some(image), Some(_)) = (name.digest, &name.tag) else {
-            return (name, None);
-        };
+    /// Returns the name under which to store a fetched image. It has no tag where that may belong
+    /// to another image, which `settle_tag` decides.
+    async fn stored_name(&self, mut name: Reference, is_copy: bool) -> Reference {
         let tag = Reference {
             digest: None,
             ..name.clone()
         };
-        let adopted = match self.latest_load(&tag.to_string()).await {
-            Some(load) => (load.image == image).then_some((tag, true)),
-            None if is_copy => {
-                let (store, text) = (self.0.store.clone(), tag.to_string());
-                let is_users = move || {
-                    store
-                        .target_of(&text)
-                        .is_some_and(|it| store.was_brought(&it))
-                };
-                Some((tag, !skep_base::threads::unblock(is_users).await))
-            }
-            None => return (name, None),
-        };
-        name.tag = None;
-        (name, adopted)
+        let is_pinned_tag = name.digest.is_some() && name.tag.is_some();
+        if is_pinned_tag && (is_copy || self.latest_load(&tag.to_string()).await.is_some()) {
+            name.tag = None;
+        }
+        name
     }
 
     async fn fetch_image(
@@ -358,8 +341,7 @@ impl ImageSharing {
         let store = self.0.store.clone();
         let named = reference.tagged();
         let familiar = named.familiar();
-        let (stored_as, adopted) = self.split_tag(named.clone(), is_copy).await;
-        let tag = Some(stored_as);
+        let tag = Some(self.stored_name(named.clone(), is_copy).await);
         let fetch = skep_base::threads::unblock(move || store.fetch(target, tag, platform)).await;
         let shared: SharedFetch = Arc::new(Mutex::new(fetch));
         // Declared first, so that this reference is dropped last.
@@ -396,10 +378,7 @@ impl ImageSharing {
         }
         let is_cached = self.is_cached(&sources, target, &named).await;
         with_fetch(&fetch, |fetch| fetch.finish(&mut |_| {})).await?;
-        if let Some((tag, may_move)) = adopted {
-            let store = self.0.store.clone();
-            skep_base::threads::unblock(move || store.adopt_tag(&target, &tag, may_move)).await?;
-        }
+        self.settle_tag(&named, target).await?;
         if is_cached == Some(true) {
             let store = self.0.store.clone();
             skep_base::threads::unblock(move || store.note_registry(&target, &named)).await?;

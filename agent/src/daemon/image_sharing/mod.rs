@@ -79,6 +79,8 @@ struct Shared {
     /// Which nodes keep which images, and the term in which this node, as the leader, learned it.
     keepers: Mutex<Option<(u64, Keepers)>>,
     repairs: repair::Repairs,
+    /// Shared while a user's tag is announced, and exclusive while a fetch moves a tag.
+    tag_moves: smol::lock::RwLock<()>,
     /// One lock per peer, held while a part is sent to it.
     send_locks: Mutex<BTreeMap<NodeId, Arc<smol::lock::Mutex<()>>>>,
     send_limit: RateLimiter,
@@ -107,6 +109,7 @@ impl ImageSharing {
             incoming: Mutex::default(),
             keepers: Mutex::default(),
             repairs: repair::Repairs::default(),
+            tag_moves: smol::lock::RwLock::default(),
             pulls: Mutex::default(),
             send_locks: Mutex::default(),
             send_limit: RateLimiter::new(flags.image_rate),

@@ -1,7 +1,8 @@
 //! Makes a tag mean its latest load on any node. A node tells the leader of each tag that a user
 //! sets, and asks it before it trusts its own.
 //!
-//! Invariant: a restricted worker's loads are not recorded.
+//! Invariants: a restricted worker's loads are not recorded, and a fetch never takes a tag away
+//! from a later load.
 
 use super::ImageSharing;
 use super::copies::hostname;
@@ -45,11 +46,13 @@ fn canonical_tag(name: &str) -> Option<String> {
 }
 
 impl ImageSharing {
-    /// Tells the swarm, if there is one, that a user has just set the tag `name` on this node.
+    /// Tells the swarm, if there is one, that a user has just given `image` the tag `name` here.
     ///
     /// # Errors
     /// No leader recorded it.
-    pub(crate) async fn announce_tag(&self, name: &str) -> Result<()> {
+    pub(crate) async fn announce_tag(&self, name: &str, image: &str) -> Result<()> {
+        let _announcing = self.0.tag_moves.read().await;
+        self.reclaim_tag(name, image).await?;
         let (store, local) = (self.0.store.clone(), name.to_owned());
         let image = unblock(move || store.target_of(&local)).await;
         let own = self.0.engine.view(|view| view.node_id().cloned()).await;
@@ -73,6 +76,49 @@ impl ImageSharing {
             "no leader recorded the tag {name}, so services may get an earlier image of that \
              name: run \"skep tag {name} {name}\" here once the swarm has a leader of this version"
         )))
+    }
+
+    /// Returns a tag to the user's `image`, if a fetch has just moved it to the load before.
+    async fn reclaim_tag(&self, name: &str, image: &str) -> Result<()> {
+        let (store, names) = (self.0.store.clone(), [name, image].map(str::to_owned));
+        let found = unblock(move || names.map(|it| store.resolve(&it, None).ok()));
+        if let [Some(tagged), Some(loaded)] = found.await
+            && tagged.id != loaded.id
+            && let Some(recorded) = self.latest_load(name).await
+            && recorded.image == tagged.target.digest
+        {
+            let (store, name, image) = (self.0.store.clone(), name.to_owned(), image.to_owned());
+            unblock(move || store.tag(&image, &name)).await?;
+        }
+        Ok(())
+    }
+
+    /// Sets the tag of `name` after a fetch of `fetched`. It asks the leader only now, because a
+    /// user may have loaded that tag during the transfer.
+    pub(super) async fn settle_tag(&self, name: &Reference, fetched: Digest) -> Result<()> {
+        if name.tag.is_none() {
+            return Ok(());
+        }
+        let tag = Reference {
+            digest: None,
+            ..name.clone()
+        };
+        let _moving = self.0.tag_moves.write().await;
+        let (store, load) = (
+            self.0.store.clone(),
+            self.latest_load(&tag.to_string()).await,
+        );
+        let settle = move || match (load, store.target_of(&tag.to_string())) {
+            (Some(load), tagged) if load.image == fetched || tagged == Some(fetched) => {
+                store.adopt_tag(&load.image, &tag, true)
+            }
+            (Some(_), _) => Ok(()),
+            (None, tagged) => {
+                let is_users = tagged.is_some_and(|it| store.was_brought(&it));
+                store.adopt_tag(&fetched, &tag, !is_users)
+            }
+        };
+        Ok(unblock(settle).await?)
     }
 
     async fn record_tag(&self, node: NodeId, tag: String, image: Digest) -> Option<()> {

@@ -302,7 +302,7 @@ impl Backend for Stub {
         unsupported()
     }
 
-    async fn announce_tag(&self, _name: &str) -> Result<()> {
+    async fn announce_tag(&self, _name: &str, _image: &str) -> Result<()> {
         Ok(())
     }
 
