@@ -1,14 +1,16 @@
-//! Restores a backup of format 1. Its swarm has one node, which advertised the loopback address.
+//! Restores a backup of each version. Its swarm has one node, which advertised the loopback address.
 
-use super::{BUSYBOX, import_image, skep, wait_for_file};
+use super::{BUSYBOX, data, import_image, skep, wait_for_file};
 use skep_tests::{Client, Node};
 use std::fs;
 
-const FIXTURE: &str = "format1/swarm.backup";
+const VERSION_1: &str = "format1/swarm.backup";
+const VERSION_2: &str = "format1/swarm-with-images.backup";
 const PASSPHRASE: &str = "open sesame";
 
-fn record() {
+fn record(fixture: &str, flags: &[&str]) {
     let node = Node::start("lost");
+    import_image(&node, 1);
     skep(
         &node,
         "swarm init --advertise-addr 127.0.0.1 --worker-access read",
@@ -31,24 +33,54 @@ fn record() {
     );
     skep(&node, &create).ok();
     let file = node.dir().join("backup");
-    let args = ["swarm", "backup", "-o", file.to_str().unwrap()];
+    let args = [&["swarm", "backup", "-o", file.to_str().unwrap()], flags].concat();
     node.client_with_input(Client::Skep, &args, PASSPHRASE.as_bytes())
         .ok();
-    fs::write(skep_compat::path(FIXTURE), fs::read(file).unwrap()).unwrap();
+    fs::write(skep_compat::path(fixture), fs::read(file).unwrap()).unwrap();
 }
 
 #[test]
 fn a_backup_of_format_1_restores() {
-    if skep_compat::should_record(FIXTURE) {
-        record();
+    if skep_compat::should_record(VERSION_1) {
+        record(VERSION_1, &[]);
     }
     let node = Node::start("blank");
     import_image(&node, 1);
-    let file = skep_compat::path(FIXTURE);
-    let args = ["swarm", "init", "--restore", file.to_str().unwrap()];
+    restore(node, VERSION_1, &[]);
+}
+
+#[test]
+fn a_backup_of_version_2_restores_with_its_images() {
+    if skep_compat::should_record(VERSION_2) {
+        record(VERSION_2, &["--with-images"]);
+    }
+    restore(Node::start("blank"), VERSION_2, &[]);
+}
+
+#[test]
+fn a_backup_whose_images_are_cut_off_restores_without_them() {
+    let node = Node::start("blank");
+    import_image(&node, 1);
+    let (whole, cut) = (
+        fs::read(skep_compat::path(VERSION_2)).unwrap(),
+        node.dir().join("cut"),
+    );
+    fs::write(&cut, &whole[..whole.len() - 100]).unwrap();
+    restore(node, cut.to_str().unwrap(), &["--skip-images"]);
+}
+
+/// Restores a fixture, or the file at an absolute path.
+fn restore(node: Node, file: &str, flags: &[&str]) {
+    let file = skep_compat::path(file);
+    let args = [
+        &["swarm", "init", "--restore", file.to_str().unwrap()],
+        flags,
+    ]
+    .concat();
     node.client_with_input(Client::Skep, &args, PASSPHRASE.as_bytes())
         .ok();
     wait_for_file(&node, "app", "/run/secrets/secret", "hunter2");
+    wait_for_file(&node, "app", "/data", &data(1));
     wait_for_file(&node, "app", "/config", "a page");
     assert!(
         skep(&node, "network inspect front")
