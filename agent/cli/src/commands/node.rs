@@ -444,7 +444,7 @@ fn update(inv: &Invocation) -> CliResult {
     spec.set("Labels", document::to_raw(&labels)?);
     submit_spec(inv, &node.typed, spec)?;
     if flags.str("availability").eq_ignore_ascii_case("drain") {
-        NodeVolumes::get(inv).warn_of_drain(node.typed.id.as_str());
+        NodeVolumes::warn_of_drain(&NodeVolumes::get(inv), node.typed.id.as_str());
     }
     exit::print_line(name)
 }
@@ -484,7 +484,7 @@ fn remove(inv: &Invocation) -> CliResult {
         match inv.client.delete(&format!("{}{query}", path(name))) {
             Ok(_) => {
                 if let Ok(node) = node {
-                    volumes.warn_of_removal(node.id.as_str());
+                    NodeVolumes::warn_of_removal(&volumes, node.id.as_str());
                 }
                 exit::print_line(name)?;
             }
@@ -512,7 +512,7 @@ fn prune(inv: &Invocation) -> CliResult {
     }
     deleted
         .iter()
-        .for_each(|id| volumes.warn_of_removal(id.as_str()));
+        .for_each(|id| NodeVolumes::warn_of_removal(&volumes, id.as_str()));
     let lines: String = deleted.iter().map(|id| format!("{id}\n")).collect();
     exit::print_line(&format!("Deleted Nodes:\n{lines}"))
 }

@@ -1,6 +1,7 @@
 //! Names the volumes that stay on a node when it is drained, removed or down.
 
 use crate::args::command::Invocation;
+use crate::client::RequestResult;
 use crate::output::exit;
 use skep_types::volume::{LOCATIONS_PATH, Location};
 
@@ -9,8 +10,29 @@ pub(super) struct NodeVolumes(pub(super) Vec<Location>);
 
 impl NodeVolumes {
     /// Returns none where the leader does not list them, as with Docker or skep up to 0.2.0.
-    pub(super) fn get(inv: &Invocation) -> Self {
-        Self(inv.client.get_as(LOCATIONS_PATH).unwrap_or_default())
+    pub(super) fn get(inv: &Invocation) -> RequestResult<Self> {
+        match inv.client.get_as(LOCATIONS_PATH) {
+            Err(error) if error.is_not_found() => Ok(Self(Vec::new())),
+            listed => listed.map(Self),
+        }
+    }
+
+    /// Warns of the volumes that stay on a node that was just drained.
+    pub(super) fn warn_of_drain(listed: &RequestResult<Self>, node: &str) {
+        Self::warn(
+            listed,
+            node,
+            "A sticky service waits until the node is active again, and any other starts elsewhere without that data",
+        );
+    }
+
+    /// Warns of the volumes that a node held before its removal.
+    pub(super) fn warn_of_removal(listed: &RequestResult<Self>, node: &str) {
+        Self::warn(
+            listed,
+            node,
+            "Services now start elsewhere without that data: scale them to 0 while you restore it",
+        );
     }
 
     /// Returns a node's host name and a list of its volumes, if it has any.
@@ -23,22 +45,15 @@ impl NodeVolumes {
         Some((&own().next()?.hostname, Vec::from_iter(names).join(", ")))
     }
 
-    pub(super) fn warn_of_drain(&self, node: &str) {
-        self.warn(node, "A sticky service waits until the node is active again, and any other starts elsewhere without that data");
-    }
-
-    pub(super) fn warn_of_removal(&self, node: &str) {
-        self.warn(
-            node,
-            "Services now start elsewhere without that data: scale them to 0 while you restore it",
-        );
-    }
-
-    fn warn(&self, node: &str, outcome: &str) {
-        if let Some((hostname, volumes)) = self.of(node) {
-            exit::warn(&format!(
+    fn warn(listed: &RequestResult<Self>, node: &str, outcome: &str) {
+        match listed.as_ref().map(|all| all.of(node)) {
+            Ok(None) => {}
+            Ok(Some((hostname, volumes))) => exit::warn(&format!(
                 "WARNING: these volumes stay behind on {hostname}: {volumes}. {outcome}"
-            ));
+            )),
+            Err(error) => exit::warn(&format!(
+                "WARNING: failed to list the volumes that stay behind on node {node}: {error}: run `volume ls` there"
+            )),
         }
     }
 }

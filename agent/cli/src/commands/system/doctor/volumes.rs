@@ -6,7 +6,14 @@ use crate::commands::node_volumes::NodeVolumes;
 use skep_types::node::Node;
 
 pub(super) fn check(findings: &mut Findings, inv: &Invocation, nodes: &[Node]) {
-    let volumes = NodeVolumes::get(inv);
+    let volumes = match NodeVolumes::get(inv) {
+        Ok(volumes) => volumes,
+        Err(error) => {
+            let text =
+                format!("failed to list the swarm's volumes: {error}: try again on a manager");
+            return findings.add(Severity::Warning, "volume", &text);
+        }
+    };
     for Node { id, .. } in nodes.iter().filter(|node| node.status.state == "down") {
         if let Some((hostname, names)) = volumes.of(id.as_str()) {
             let text = format!(
