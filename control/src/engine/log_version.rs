@@ -77,10 +77,8 @@ impl Engine {
         };
         let managers = self.state.nodes_managing();
         let outdated = managers.filter(|node| max_version(node) < version);
-        let names = outdated.map(|node| match node.description.hostname.as_str() {
-            "" => node.id.to_string(),
-            hostname => hostname.to_owned(),
-        });
-        names.collect()
+        outdated
+            .map(|node| node.display_name().to_owned())
+            .collect()
     }
 }

@@ -10,6 +10,9 @@ pub struct Driver {
     pub options: Labels,
 }
 
+/// Default monitoring period of a new task: 5 s, as in Docker.
+pub(crate) const MONITOR_NANOS: i64 = 5 * SECOND;
+
 /// A counted or named node resource other than CPU and memory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]

@@ -10,8 +10,6 @@ use crate::state::spec_diff::{RevisionComparer, is_same_task};
 use crate::view::View;
 use ServicePhase::*;
 
-/// Default monitoring period of a task, in ms, as for an update.
-const MONITOR_MS: u64 = 5_000;
 /// This many failures in a row are a crash loop. Fewer are common while a database starts.
 const CRASHES_MIN: u32 = 3;
 /// A task that has run for this many ms has worked, however it ends. One that exits with 0 and
@@ -212,7 +210,9 @@ impl Evidence<'_> {
             .map_or(TaskState::Assigned, |it| it.status.state);
         if state == TaskState::Running {
             let monitor = spec.update_config.as_ref().map(|it| millis(it.monitor));
-            let monitor_ms = monitor.filter(|ms| *ms > 0).unwrap_or(MONITOR_MS);
+            let monitor_ms = monitor
+                .filter(|ms| *ms > 0)
+                .unwrap_or(millis(MONITOR_NANOS));
             // It must also clearly outlast the attempt that failed.
             let needed_ms = monitor_ms + 2 * last_failure.map_or(0, run_ms);
             let since = attempts.last().and_then(|it| it.running_since);

@@ -74,8 +74,14 @@ fn compare(old: &Revision, new: &Revision) -> Difference {
         let values = labels.map(|label| rev.service_labels.get(label).cloned());
         (values, is_privileged(&rev.service_labels))
     };
-    let is_fenced = |rev: &Revision| is_fenced(&rev.service_labels);
-    if host_access(&old) != host_access(new) || is_fenced(&old) != is_fenced(new) {
+    let start_rules = |rev: &Revision| {
+        let starts_offline = label_bool(&rev.service_labels, OFFLINE_START_LABEL);
+        (
+            is_fenced(&rev.service_labels),
+            starts_offline.unwrap_or(rev.job.is_none()),
+        )
+    };
+    if host_access(&old) != host_access(new) || start_rules(&old) != start_rules(new) {
         return Difference::All;
     }
     // Other service labels do not affect tasks.
@@ -181,5 +187,30 @@ fn fill_defaults(task: &mut TaskSpec) {
         .flat_map(|it| &mut it.seccomp)
     {
         fill(&mut seccomp.mode, "default");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_label_that_changes_how_a_node_runs_a_task_replaces_it() {
+        for (label, value, is_replaced) in [
+            (FENCE_LABEL, "true", true),
+            (OFFLINE_START_LABEL, "false", true),
+            (OFFLINE_START_LABEL, "true", false),
+            (STORE_LABEL, "all", true),
+            (STICKY_LABEL, "true", false),
+        ] {
+            let mut new = Revision::default();
+            new.service_labels.insert(label.into(), value.into());
+            let difference = compare(&Revision::default(), &new);
+            assert_eq!(
+                matches!(difference, Difference::All),
+                is_replaced,
+                "{label}={value}"
+            );
+        }
     }
 }

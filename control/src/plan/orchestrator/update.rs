@@ -9,9 +9,6 @@ use crate::plan::scheduler::node_usage::failures;
 use crate::plan::*;
 use crate::state::spec_diff::{Difference, difference};
 
-/// Default monitoring period of a new task: 5 s, as in Docker.
-const MONITOR_NANOS: i64 = 5 * SECOND;
-
 /// Whether the new tasks of an update may take over from working ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Gate {
@@ -307,11 +304,8 @@ pub(super) fn fallback_slot<'a>(
     let is_rollback = is_rollback.is_some_and(|status| status.state.is_rollback());
     let policy = UpdatePolicy::for_service(input.state, service, is_rollback);
     let proven_at = |task: &Assignment| {
-        let latest = input
-            .observed(task)
-            .filter(|_| input.is_running(task))?
-            .latest()?;
-        Some(latest.running_since?.plus_nanos(policy.monitor_nanos))
+        let observed = input.observed(task).filter(|_| input.is_running(task))?;
+        observed.outlasts_at(policy.monitor_nanos)
     };
     let mut kept = None;
     for (key, slot) in slots {
