@@ -70,13 +70,18 @@ fn restart_network_manager(guest: &Guest) {
 /// Switches to systemd-resolved, whose stub at 127.0.0.53 is unreachable from a bridged container.
 fn switch_to_resolved(guest: &Guest) {
     guest.ssh("skep run -d --name lookup web:1").ok();
-    let switch = "systemctl start systemd-resolved && resolvectl dns eth0 10.77.0.53 && \
+    // Not `resolvectl dns`: NetworkManager overwrites a link's servers once it notices the service.
+    let switch = "echo DNS=10.77.0.53 >> /etc/systemd/resolved.conf && \
+                  systemctl restart systemd-resolved && \
                   ln -sf /run/systemd/resolve/stub-resolv.conf /etc/resolv.conf";
     guest.ssh(&format!("sudo sh -c '{switch}'")).ok();
     within(
         GUEST_TIMEOUT,
         "the container has the upstream resolver",
         || {
+            guest
+                .ssh("grep -q 10.77.0.53 /run/systemd/resolve/resolv.conf")
+                .ok();
             let file = guest.ssh("skep exec lookup cat /etc/resolv.conf");
             file.ok().contains("nameserver 10.77.0.53").then_some(())
         },
