@@ -21,6 +21,8 @@ use skep_control::model::*;
 const SERVICES: [&str; 5] = ["db", "backup", "web", "agent", "migrate"];
 /// Number of commands and faults in a run.
 const ACTIONS: u64 = 40;
+/// Bounds the operators' retries, each of which looks its service up.
+const LOOKUPS_MAX: u64 = 2_000;
 /// Time for a good release to reach every task, in ms.
 const ROLLOUT_MS: u64 = 180_000;
 
@@ -76,6 +78,7 @@ fn shop_spec(name: &str, rng: &mut Rng) -> ServiceSpec {
 struct Shop {
     cluster: Cluster,
     releases: u64,
+    lookups: u64,
     faulty: Option<usize>,
 }
 
@@ -93,6 +96,7 @@ impl Shop {
         let mut shop = Self {
             cluster,
             releases: 0,
+            lookups: 0,
             faulty: None,
         };
         let mut small = NetworkSpec {
@@ -121,6 +125,11 @@ impl Shop {
     }
 
     fn service(&mut self, name: &str) -> Option<Service> {
+        self.lookups += 1;
+        assert!(
+            self.lookups < LOOKUPS_MAX,
+            "a command for {name} keeps failing"
+        );
         let leader = self.cluster.wait_for_leader();
         self.cluster
             .view_of(leader)?
@@ -182,9 +191,12 @@ impl Shop {
     }
 
     fn recreate(&mut self, name: &str) {
-        self.send(Request::ServiceRemove {
-            service: name.into(),
-        });
+        // A removal that timed out may still commit, so wait until one has.
+        while self.service(name).is_some() {
+            self.send(Request::ServiceRemove {
+                service: name.into(),
+            });
+        }
         let spec = shop_spec(name, &mut self.cluster.rng);
         while self.service(name).is_none() {
             self.send(Request::ServiceCreate(Box::new(spec.clone())));

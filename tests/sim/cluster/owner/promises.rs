@@ -87,7 +87,12 @@ impl Promises {
             });
             it.is_live() && it.by_update && is_newer && assigned_slot(cluster, it) == slot
         });
-        let is_ready = self.prepared.get(&slot) != Some(task);
+        // With a slow image, the old task may have been prepared after its successor.
+        let has_successor = cluster.nodes.iter().enumerate().any(|(m, node)| {
+            let mut running = node.executor.running();
+            running.any(|(other, it)| other != task && slot_of(m, it) == slot)
+        });
+        let is_ready = has_successor || self.prepared.get(&slot) != Some(task);
         let holds = !is_replaced || is_ready || self.was_absent(cluster, n);
         expect(holds, "the replacement is ready first", task);
     }
