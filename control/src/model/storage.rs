@@ -28,8 +28,24 @@ impl VolumeBacking {
     }
 }
 
+/// What a node reports of one volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct VolumeFacts {
+    pub backing: VolumeBacking,
+    /// Tells the volume from an earlier one of its name. `NEVER` if its record was lost.
+    pub created: WallTime,
+}
+
+impl VolumeFacts {
+    pub fn new(options: &Labels, created: WallTime) -> Self {
+        let backing = VolumeBacking::of(options);
+        Self { backing, created }
+    }
+}
+
 /// A node's named volumes.
-pub type VolumeInventory = BTreeMap<String, VolumeBacking>;
+pub type VolumeInventory = BTreeMap<String, VolumeFacts>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -42,7 +58,12 @@ pub struct NodeStorage {
 
 impl NodeStorage {
     pub(crate) fn backing(&self, volume: &str) -> Option<VolumeBacking> {
-        self.volumes.as_ref()?.get(volume).copied()
+        Some(self.volumes.as_ref()?.get(volume)?.backing)
+    }
+
+    pub(crate) fn created(&self, volume: &str) -> Option<WallTime> {
+        let created = self.volumes.as_ref()?.get(volume)?.created;
+        (created != WallTime::NEVER).then_some(created)
     }
 
     /// Returns true if the node is known to have no local volume of this name.

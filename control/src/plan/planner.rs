@@ -49,7 +49,7 @@ pub struct Planner {
     stale_nodes: super::nodes::StaleNodes,
     /// Nodes that may have more tasks than they can hold.
     unchecked: BTreeSet<NodeId>,
-    /// A node or one of its volumes may have been removed.
+    /// A service, a node or one of its volumes may have been removed.
     are_volumes_stale: bool,
 }
 
@@ -57,6 +57,7 @@ impl Planner {
     /// Marks what is affected by a change that is about to be applied to `state`.
     pub fn note(&mut self, state: &State, change: &Change) {
         self.stale_nodes.on_change(state, change);
+        self.are_volumes_stale |= matches!(change, Change::RemoveService(_));
         let record = state.record_change(change);
         if record.is_some_and(|record| record.kind.affects_plans) {
             self.settled.clear();
@@ -125,7 +126,7 @@ impl Planner {
         pass.drain_stuck_since = std::mem::take(&mut self.drain_stuck_since);
         pass.first_started = std::mem::take(&mut self.first_started);
         if std::mem::take(&mut self.are_volumes_stale) {
-            super::volume_records::forget_removed(&mut pass);
+            super::volume_records::review_copies(&mut pass);
         }
         pass.run(&mut self.stale_nodes);
         self.settle(pass)

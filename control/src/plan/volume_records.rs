@@ -56,19 +56,18 @@ fn note_start(
     let Some(node) = task.node.as_ref().and_then(|id| state.node(id)) else {
         return;
     };
-    let backing = input
-        .reaches
-        .storage(&node.id)
-        .and_then(|it| it.backing(&volume.name));
-    if backing == Some(VolumeBacking::Elsewhere) {
+    let storage = input.reaches.storage(&node.id);
+    if storage.and_then(|it| it.backing(&volume.name)) == Some(VolumeBacking::Elsewhere) {
         return;
     }
     let user = User::of(service, task);
     let (own, here) = (record.copy_of(&user), record.copy_on(&node.id));
     if own.is_some_and(|copy| copy.node == node.id) {
-        // No copy is left to remove on a node that is gone, so the next task ends the warning.
+        // Where no copy is left to remove, the next task ends the warning.
         let is_over = |it: &Separation| {
-            it.user == user && it.assignment != task.id && state.node(&it.from).is_none()
+            let is_gone = it.from == it.to || state.node(&it.from).is_none();
+            let noted = state.assignment(&it.assignment);
+            it.user == user && is_gone && noted.is_none_or(|noted| noted.born < task.born)
         };
         return record.separations.retain(|it| !is_over(it));
     }
@@ -106,7 +105,8 @@ fn note_start(
     }
     record.separations.retain(|it| it.user != user);
     record.separations.extend(separation);
-    record.add(node, Some(user));
+    let created = storage.and_then(|it| it.created(&volume.name));
+    record.add(node, Some(user), created);
     record
         .copies
         .retain(|copy| !copy.users.is_empty() || state.node(&copy.node).is_some());
@@ -124,9 +124,8 @@ fn has_live_task(state: &State, user: &User) -> bool {
     tasks.any(|task| task.slot == user.slot && task.is_live())
 }
 
-/// Forgets the copies that were removed from their nodes, and those of removed nodes that no
-/// service misses.
-pub(super) fn forget_removed(pass: &mut PlanPass<'_>) {
+/// Notes the copies that were lost, and forgets those that are gone and that no service misses.
+pub(super) fn review_copies(pass: &mut PlanPass<'_>) {
     let (state, reaches) = (pass.input.state, pass.input.reaches);
     let exists = |user: &User| state.service_named(&user.service).is_some();
     for (name, mut record) in state.records::<VolumeRecord>() {
@@ -142,17 +141,54 @@ pub(super) fn forget_removed(pass: &mut PlanPass<'_>) {
             // A node reports a name with its own part expanded.
             is_lacking && !name.contains("{{") && !state.assignments_on(node).any(mounts)
         };
-        let before = (record.copies.len(), record.separations.len());
+        let before = record.clone();
+        note_losses(pass.input, name, &mut record);
+        let has_spare = |node: &Node| {
+            let backing = reaches.storage(&node.id).and_then(|it| it.backing(name));
+            backing == Some(VolumeBacking::Local)
+                && before.used_copies().all(|it| it.node != node.id)
+        };
         record.copies.retain(|copy| match state.node(&copy.node) {
-            Some(_) => !is_removed(&copy.node),
+            Some(_) if !is_removed(&copy.node) => true,
+            // Its service's next start must show the loss, unless the volume was moved by hand.
+            Some(_) => copy.users.iter().any(exists) && !state.nodes().any(has_spare),
             None => copy.users.iter().any(exists),
         });
         let has_copy = |node: &NodeId| record.copies.iter().any(|copy| copy.node == *node);
         record.separations.retain(|it| {
             has_copy(&it.to) && (has_copy(&it.from) || state.node(&it.from).is_none())
         });
-        if before != (record.copies.len(), record.separations.len()) {
+        if before != record {
             pass.volumes.insert(name.to_owned(), record);
+        }
+    }
+}
+
+/// Records a separation for each user of a copy that its node has had to create again.
+fn note_losses(input: PlanInput<'_>, name: &str, record: &mut VolumeRecord) {
+    for copy in &mut record.copies {
+        let storage = input.reaches.storage(&copy.node);
+        let Some(created) = storage.and_then(|it| it.created(name)) else {
+            continue;
+        };
+        if copy.created.replace(created).is_none_or(|it| it == created) {
+            continue;
+        }
+        for user in &copy.users {
+            let service = input.state.service_named(&user.service).into_iter();
+            let tasks = service.flat_map(|it| input.state.assignments_in(&it.id, user.slot));
+            let Some(task) = tasks.max_by_key(|task| task.born) else {
+                continue;
+            };
+            record.separations.retain(|it| it.user != *user);
+            record.separations.push(Separation {
+                user: user.clone(),
+                assignment: task.id.clone(),
+                from: copy.node.clone(),
+                from_hostname: copy.hostname.clone(),
+                to: copy.node.clone(),
+                was_empty: true,
+            });
         }
     }
 }

@@ -27,7 +27,7 @@ impl View<'_> {
                 .volumes
                 .iter()
                 .flatten()
-                .filter(|(_, it)| **it == VolumeBacking::Local);
+                .filter(|(_, it)| it.backing == VolumeBacking::Local);
             all.extend(
                 local.map(|(name, _)| ((name.clone(), node.clone()), VolumeLocation::default())),
             );
@@ -39,9 +39,12 @@ impl View<'_> {
                 .filter(|it| state.node(&it.node).is_some())
             {
                 let location = all.entry((name.to_owned(), copy.node)).or_default();
-                location
-                    .services
-                    .extend(copy.users.into_iter().map(|user| user.service));
+                location.services.extend(
+                    copy.users
+                        .into_iter()
+                        .map(|user| user.service)
+                        .filter(|it| state.service_named(it).is_some()),
+                );
             }
         }
         for task in state

@@ -32,9 +32,13 @@ pub(crate) struct VolumeCopy {
     pub(crate) hostname: String,
     /// The slots that last ran with this copy.
     pub(crate) users: BTreeSet<User>,
+    /// As its node reported it. Another time means that the volume was lost and created again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) created: Option<WallTime>,
 }
 
-/// A start of a task on another copy than the one with its data.
+/// A start of a task on another copy than the one with its data. `from` equals `to` if that node
+/// lost the volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Separation {
@@ -49,6 +53,12 @@ pub(crate) struct Separation {
 
 impl Separation {
     pub(crate) fn message(&self, volume: &str) -> String {
+        if self.from == self.to {
+            let node = &self.from_hostname;
+            return format!(
+                "started on an empty copy of volume {volume}: {node} has lost the one with its data"
+            );
+        }
         let copy = if self.was_empty {
             "an empty"
         } else {
@@ -92,7 +102,7 @@ impl VolumeRecord {
     }
 
     /// Records that `node` has a copy, and makes it the copy of `user`.
-    pub(crate) fn add(&mut self, node: &Node, user: Option<User>) {
+    pub(crate) fn add(&mut self, node: &Node, user: Option<User>, created: Option<WallTime>) {
         for copy in &mut self.copies {
             copy.users.retain(|other| Some(other) != user.as_ref());
         }
@@ -100,11 +110,13 @@ impl VolumeRecord {
             .copies
             .extract_if(.., |copy| copy.node == node.id)
             .last();
+        let created = known.as_ref().and_then(|copy| copy.created).or(created);
         let users = known.into_iter().flat_map(|copy| copy.users).chain(user);
         self.copies.push(VolumeCopy {
             node: node.id.clone(),
             hostname: node.display_name().to_owned(),
             users: users.collect(),
+            created,
         });
     }
 }

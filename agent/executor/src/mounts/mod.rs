@@ -303,6 +303,9 @@ impl ContainerMounts {
         for mount in mounts.iter().filter(|mount| mount.kind == "volume") {
             if let Err(error) = self.volumes.acquire(&mount.name, container.id.as_str()) {
                 log::warn!("container {}: {error}", container.id);
+                if !mount.anonymous {
+                    self.volumes.report_lost(&mount.name);
+                }
             }
         }
     }

@@ -34,6 +34,8 @@ const DATA: &str = "_data";
 const RECORD: &str = "record";
 /// A volume that is being deleted is renamed to `.<name>` plus this suffix.
 const REMOVED_SUFFIX: &str = ".removed";
+const LOST_REMEDY: &str =
+    "the volume's files are gone: restore them from a backup, or look in lost+found";
 
 /// A volume's stored record.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -88,6 +90,9 @@ impl Volumes {
                 continue;
             }
             if !dir.join(DATA).is_dir() {
+                if mirror::copy_path(&dir.join(RECORD)).exists() {
+                    damage::report(&dir.join(DATA), LOST_REMEDY);
+                }
                 continue;
             }
             let volume = read_record(&name, &dir.join(RECORD));
@@ -220,6 +225,11 @@ impl Volumes {
             .or_default()
             .insert(container.to_owned());
         Ok(())
+    }
+
+    /// Reports a volume that a container uses, and that is not on the disk.
+    pub(crate) fn report_lost(&self, name: &str) {
+        damage::report(&self.path(name), LOST_REMEDY);
     }
 
     /// Releases all volumes that a container uses.

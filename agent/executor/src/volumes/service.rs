@@ -6,7 +6,7 @@ use crate::id::random_id;
 use crate::time::now;
 use skep_backend::VolumeCreate;
 use skep_base::error::{Error, Kind, Result};
-use skep_control::model::{VolumeBacking, VolumeInventory};
+use skep_control::model::{VolumeFacts, VolumeInventory};
 use std::sync::Arc;
 
 /// Lists, creates and removes volumes for the API. Cheap to clone.
@@ -38,7 +38,7 @@ impl VolumeService {
         let all = skep_base::threads::unblock(move || volumes.list()).await;
         let named = all.into_iter().filter(|volume| !volume.anonymous);
         named
-            .map(|it| (it.name, VolumeBacking::of(&it.options)))
+            .map(|it| (it.name, VolumeFacts::new(&it.options, it.created)))
             .collect()
     }
 

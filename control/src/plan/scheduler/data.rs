@@ -168,7 +168,12 @@ fn spare_copy(
         let (index, load) =
             holders.min_by_key(|(_, it)| (record.copy_on(&it.node.id).is_some(), it.tasks))?;
         if record.copy_on(&load.node.id).is_none() && !record.copies.is_empty() {
-            record.add(load.node, None);
+            let storage = input.reaches.storage(&load.node.id);
+            record.add(
+                load.node,
+                None,
+                storage.and_then(|it| it.created(&volume.name)),
+            );
         }
         Some(index)
     })

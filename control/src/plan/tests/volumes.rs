@@ -35,6 +35,10 @@ fn warnings(cluster: &TestCluster, name: &str) -> String {
     all.map(|(volume, it)| it.message(&volume)).collect()
 }
 
+fn inventory(created: WallTime) -> Option<VolumeInventory> {
+    Some([("data".into(), VolumeFacts::new(&Labels::new(), created))].into())
+}
+
 fn make_sticky(cluster: &mut TestCluster) {
     let mut swarm = cluster.state.cluster().unwrap().clone();
     swarm.spec.labels.insert(STICKY_LABEL.into(), "true".into());
@@ -123,9 +127,7 @@ fn in_a_sticky_swarm_a_task_waits_until_it_opts_out_or_its_node_is_removed() {
         let mut cluster = cluster_with("data");
         make_sticky(&mut cluster);
         cluster.set_liveness(1, NodeLiveness::Down);
-        cluster.set_storage(3, |it| {
-            it.volumes = Some([("data".into(), VolumeBacking::Local)].into())
-        });
+        cluster.set_storage(3, |it| it.volumes = inventory(WallTime(1)));
         cluster.run_a_minute();
         assert_eq!(cluster.tasks_on("db", 1), 1);
         way_out(&mut cluster);
@@ -171,4 +173,50 @@ fn services_that_are_pinned_apart_get_a_copy_each() {
             (1, String::new())
         );
     }
+}
+
+#[test]
+fn a_volume_that_its_node_has_lost_shows_until_the_task_is_replaced() {
+    let mut cluster = cluster_with("data");
+    for (created, is_lost) in [
+        (WallTime(7), false),
+        (WallTime::NEVER, false),
+        (WallTime(3), true),
+    ] {
+        cluster.set_storage(1, |it| it.volumes = inventory(created));
+        cluster.run_a_minute();
+        assert_eq!(warnings(&cluster, "db").contains("n0001 has lost"), is_lost);
+    }
+    cluster.set_image("db", "two");
+    cluster.run_a_minute();
+    assert_eq!(warnings(&cluster, "db"), "");
+    // It is pruned while the service has no task.
+    for (replicas, volumes) in [
+        (0, Some(VolumeInventory::new())),
+        (1, inventory(WallTime(9))),
+    ] {
+        cluster.update("db", |spec| spec.set_replicas(replicas));
+        cluster.run_a_minute();
+        cluster.set_storage(1, |it| it.volumes = volumes);
+        cluster.run_a_minute();
+    }
+    assert!(warnings(&cluster, "db").contains("n0001 has lost"));
+}
+
+#[test]
+fn a_rebalancing_swarm_spreads_to_late_boards_what_has_no_data() {
+    let mut cluster = TestCluster::new(1);
+    let mut swarm = cluster.state.cluster().unwrap().clone();
+    swarm
+        .spec
+        .labels
+        .insert("skep.rebalance".into(), "true".into());
+    cluster.apply(vec![Change::PutCluster(Box::new(swarm))]);
+    cluster.create("web", 3, |_| {});
+    cluster.create("db", 3, |spec| mount(spec, "data"));
+    cluster.settle();
+    (2..=3).for_each(|number| cluster.join(number));
+    (0..4).for_each(|_| cluster.run_a_minute());
+    assert_eq!(cluster.per_node("web"), [1; 3]);
+    assert_eq!(cluster.per_node("db"), [3]);
 }

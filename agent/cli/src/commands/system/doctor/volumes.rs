@@ -25,7 +25,7 @@ pub(super) fn check(findings: &mut Findings, inv: &Invocation, nodes: &[Node]) {
     for location in &volumes.0 {
         for warning in &location.warnings {
             let text = format!(
-                "on {}, {warning}. Fetch what you need from there, then run `volume rm {}` on that node",
+                "on {}, {warning}. Restore the data. Then run `volume rm {}` on the node that has the other copy, or without one `service update --force`",
                 location.hostname, location.name
             );
             findings.add(Severity::Warning, "volume", &text);
