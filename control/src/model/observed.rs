@@ -84,6 +84,17 @@ impl Observed {
     pub(crate) fn has_failed(&self) -> bool {
         self.attempts.iter().any(Attempt::has_failed)
     }
+    /// Returns when the first attempt began to run, or ended without that. One that its node's
+    /// reboot cut short says nothing of the task, so the next one counts.
+    pub(crate) fn settled_at(&self) -> Option<Millis> {
+        let is_cut_short = |it: &Attempt| {
+            let state = it.status.state;
+            state.is_terminal() && state != TaskState::Complete && !it.has_failed()
+        };
+        let attempts = self.attempts.iter();
+        let mut telling = attempts.filter(|it| self.is_exhausted || !is_cut_short(it));
+        telling.find_map(|it| it.running_since.or(it.ended))
+    }
     /// Returns when the running attempt will have run for `nanos`.
     pub(crate) fn outlasts_at(&self, nanos: i64) -> Option<Millis> {
         let latest = self.latest().filter(|_| self.is_running())?;

@@ -160,9 +160,7 @@ impl UpdatePolicy {
     /// monitoring period. `None` while it is not running.
     pub(super) fn proven_at(&self, observed: &Observed) -> Option<Millis> {
         if self.action == FailureAction::Continue {
-            let mut attempts = observed.attempts.iter();
-            let settled = attempts.find_map(|it| it.running_since.or(it.ended))?;
-            return Some(settled.plus_nanos(self.delay_nanos));
+            return Some(observed.settled_at()?.plus_nanos(self.delay_nanos));
         }
         observed.outlasts_at(self.delay_nanos.max(self.monitor_nanos))
     }
@@ -253,9 +251,7 @@ impl Progress {
         if let Some(failed) = failed {
             self.failures.push(failed.task.clone());
         }
-        let settled = attempts
-            .iter()
-            .find_map(|attempt| attempt.running_since.or(attempt.ended));
+        let settled = input.observed(assignment).and_then(Observed::settled_at);
         let Some(mut started) = settled else {
             self.is_starting = true;
             self.in_flight += 1;

@@ -153,3 +153,25 @@ fn a_rollback_to_a_removed_network_pauses_and_names_it() {
     assert_eq!(status.state, UpdateState::Paused);
     assert!(status.message.contains("network small, which was removed"));
 }
+
+#[test]
+fn a_reboot_of_a_new_task_that_is_not_proven_begins_no_further_slot() {
+    for reached in [TaskState::Starting, TaskState::Running] {
+        let mut cluster = cluster_with("start-first", |spec| {
+            spec.update_config.as_mut().unwrap().delay = 60 * SECOND;
+        });
+        cluster.set_image("web", "two");
+        cluster.plan();
+        let new = successor(&cluster);
+        cluster.report(&new, reached);
+        cluster.report(&new, TaskState::Failed);
+        let observed = cluster.observed.get_mut(&new.id).unwrap();
+        observed.attempts[0].status.err = NODE_DOWN_ERROR.into();
+        observed.forget_clock();
+        cluster.plan();
+        assert_eq!(successor(&cluster).id, new.id, "{reached:?}");
+        cluster.report(&new, TaskState::Running);
+        (0..6).for_each(|_| cluster.run_a_minute());
+        assert_eq!(cluster.images("web"), [("two".into(), 4)].into());
+    }
+}
