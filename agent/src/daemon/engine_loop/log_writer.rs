@@ -18,6 +18,9 @@ use std::time::Duration;
 const BATCHES_MAX: usize = 1024;
 /// Delay between write attempts on a full or failing disk.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The outcome of a request whose write was the first to fail. Raft cannot take an entry back.
+const QUEUED: &str =
+    "The change stays queued, and may take effect once the disk can be written: check it then";
 
 type Batch = (Vec<Write>, u64);
 
@@ -49,10 +52,22 @@ impl LogWriter {
         self.1.clone()
     }
 
+    /// Returns the error for a new request, while writes fail.
+    pub(super) fn refusal(&self) -> Option<Error> {
+        let error = self.1.lock().unwrap_or_else(PoisonError::into_inner);
+        Some(for_client(error.as_ref()?, "Nothing was changed"))
+    }
+
     pub(super) fn submit(&self, writes: Vec<Write>, stored: u64) {
         // The channel closes only when the thread has ended, and then the agent exits too.
         let _ = self.0.send_blocking((writes, stored));
     }
+}
+
+/// Adds the host name, because the client may be connected to another node, and the outcome.
+fn for_client(error: &str, outcome: &str) -> Error {
+    let system = rustix::system::uname();
+    Error::internal(format!("{error}. {outcome}")).context(system.nodename().to_string_lossy())
 }
 
 fn run(
@@ -77,9 +92,7 @@ fn run(
                 is_logged = true;
             }
             let disk_error = AnyInput::DiskError(Some(error.message.clone()));
-            // Add the host name: the client may be connected to another node.
-            let system = rustix::system::uname();
-            let error = error.context(system.nodename().to_string_lossy());
+            let error = for_client(&error.message, QUEUED);
             // Must not block: the engine loop may be waiting for this thread.
             engine.try_send(Message::input(disk_error));
             engine.try_send(Message::WriteFailed(error));

@@ -19,7 +19,9 @@ use log_writer::LogWriter;
 use skep_backend::{Event, EventKind, EventLog};
 use skep_base::error::{Error, Result};
 use skep_control::discovery::Routes;
-use skep_control::engine::{AnyEffects, AnyInput, Engine, Input, KeySource, LogKeys, Ticket};
+use skep_control::engine::{
+    AnyEffects, AnyInput, Engine, Input, KeySource, LogKeys, Operation, Ticket,
+};
 use skep_control::model::{Event as ModelEvent, Millis, Network};
 use skep_control::worker::{Observation, Step};
 use skep_executor::Executor;
@@ -146,12 +148,7 @@ impl EngineLoop {
             let next = block_until(message.or(observed), self.next_wake());
             match next.unwrap_or(Message::input(Input::Wake)) {
                 Message::Input(input) => self.step(input),
-                Message::Request(request, reply_tx) => {
-                    self.last_ticket += 1;
-                    let ticket = Ticket(self.last_ticket);
-                    self.pending.insert(ticket, reply_tx);
-                    self.step(AnyInput::Operation(ticket, request));
-                }
+                Message::Request(request, reply_tx) => self.submit(request, reply_tx),
                 Message::View(read) => read(self.engine.view()),
                 Message::Watch(watcher) => self.watchers.push(watcher),
                 Message::Unlock(keys, node, reply_tx) => {
@@ -165,6 +162,20 @@ impl EngineLoop {
             self.watchers.retain_mut(|watcher| !watcher(view));
         }
         self.fail_pending(&stopping_error());
+    }
+
+    /// Gives a request to the engine, unless its change would wait for a failing disk and then take
+    /// effect long after the caller has given up.
+    fn submit(&mut self, request: Operation, reply_tx: ReplySender) {
+        if let Some(error) = self.log_writer.refusal()
+            && self.engine.view().is_leader()
+        {
+            return drop(reply_tx.try_send(Err(error)));
+        }
+        self.last_ticket += 1;
+        let ticket = Ticket(self.last_ticket);
+        self.pending.insert(ticket, reply_tx);
+        self.step(AnyInput::Operation(ticket, request));
     }
 
     fn unlock(&mut self, keys: &LogKeys, node: Arc<NodeKey>) -> Result<()> {
