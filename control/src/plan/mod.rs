@@ -19,10 +19,10 @@ mod planner;
 mod scheduler;
 mod volume_records;
 
-#[doc(hidden)]
 pub use crate::deprecated::plan::*;
 pub use crate::state::spec_diff::RevisionComparer;
 pub use node_availability::{LivenessTracker, NodeLiveness};
+#[doc(hidden)]
 pub use planner::Planner;
 
 use crate::format::units;

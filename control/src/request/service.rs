@@ -44,6 +44,10 @@ pub(super) fn create(context: &mut Context<'_>, mut spec: ServiceSpec) -> Outcom
 fn accept_revision(state: &State, mut service: Service, mut warnings: Vec<String>) -> Accepted {
     warnings.extend(labels::service_warnings(&service.spec));
     warnings.extend(super::ports::unreachable_warning(state, &service));
+    if state.is_global_nowhere(&service.spec) {
+        let name = &service.spec.name;
+        warnings.push(format!("no node meets the constraints of global service {name}, so it runs nowhere: check them against `node inspect`"));
+    }
     let id = service.id.clone();
     // If a pool is exhausted, the planner allocates the VIP later.
     if let Ok(addresses) = Allocator::new(state).virtual_ips(&service) {

@@ -2,6 +2,7 @@
 
 use super::history::History;
 use super::*;
+use crate::state::dependencies::waits_for_itself;
 
 /// The source of a revision that other clients or commands made.
 const FOUND_SOURCE: &str = "found running";
@@ -14,6 +15,7 @@ pub(super) fn run(
     let (stack, options) = (deploy.stack.clone(), deploy.options.clone());
     let named = service_names(&deploy)?;
     apply(transaction, deploy)?;
+    check_dependencies(transaction.state(), &named)?;
     let after = content::capture(transaction.state(), &stack);
     if after.services.is_empty() {
         return Ok(());
@@ -64,6 +66,17 @@ fn service_names(deploy: &StackDeploy) -> Result<BTreeSet<String>, ApiError> {
         }
     }
     Ok(names)
+}
+
+fn check_dependencies(state: &State, names: &BTreeSet<String>) -> Result<(), ApiError> {
+    let mut services = names.iter().filter_map(|name| state.service_named(name));
+    match services.find(|it| waits_for_itself(state, it)) {
+        None => Ok(()),
+        Some(service) => Err(ApiError::invalid(format!(
+            "service {} is in a dependency cycle, and would never start: remove one of the dependencies",
+            service.spec.name
+        ))),
+    }
 }
 
 fn apply(transaction: &mut Transaction<'_, '_>, mut deploy: StackDeploy) -> Result<(), ApiError> {

@@ -94,6 +94,8 @@ impl Evidence<'_> {
                     noted.unwrap_or_else(|| self.update_failure(service, "rolled back"));
             } else if !is_same_task(&task, &spec.task_template) {
                 return Err(format!("service {name} was changed"));
+            } else if rollout.rollback_on_failure && self.has_lost_all_nodes(service) {
+                assessment.progress = at(Failed, "no node meets its new constraints");
             }
             let ServiceProgress { phase, reason } = assessment.progress;
             survey.started += assessment.started;
@@ -108,6 +110,11 @@ impl Evidence<'_> {
             }
         }
         Ok(survey)
+    }
+
+    fn has_lost_all_nodes(self, service: &Service) -> bool {
+        let had_nodes = |spec| !self.state.is_global_nowhere(spec);
+        !had_nodes(&service.spec) && service.previous_spec.as_ref().is_some_and(had_nodes)
     }
 
     /// Judges one service. Ended tasks count if they were created after the version `since`.

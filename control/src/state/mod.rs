@@ -8,6 +8,7 @@
 mod allocated;
 mod backup;
 mod change;
+pub(crate) mod dependencies;
 mod lookup;
 #[doc(hidden)]
 pub mod records;

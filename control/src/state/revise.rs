@@ -41,6 +41,13 @@ impl State {
             .find(is_missing);
         missing.map(|id| format!("network {id}"))
     }
+
+    /// Returns true for a global service whose constraints no node meets.
+    pub(crate) fn is_global_nowhere(&self, spec: &ServiceSpec) -> bool {
+        let all = constraint::Constraint::from_placement(spec.task_template.placement.as_ref());
+        let is_excluded = |node| all.iter().any(|it| !it.is_met_by(node));
+        spec.mode.is_global() && !all.is_empty() && self.nodes().all(is_excluded)
+    }
 }
 
 /// Returns true if both revisions produce the same tasks.

@@ -190,3 +190,22 @@ fn a_full_history_refuses_only_a_deploy_that_relies_on_it() {
     assert_eq!(node.engine.state.services().count(), 1);
     assert_eq!(node.revisions(), []);
 }
+
+#[test]
+fn a_release_that_leaves_a_global_service_no_node_is_rolled_back() {
+    let mut node = TestNode::with_swarm();
+    for constraint in ["node.role==manager", "node.labels.typo==1"] {
+        let mut next = release("web:1");
+        next.options.rollback_on_failure = true;
+        let spec = &mut next.services[0];
+        spec.mode = serde_json::from_str(r#"{"Global": {}}"#).unwrap();
+        spec.task_template
+            .placement
+            .get_or_insert_default()
+            .constraints = vec![constraint.into()];
+        node.deploy_stack(next);
+        node.run_containers(30, None);
+    }
+    let placement = node.service("shop_web").spec.task_template.placement;
+    assert_eq!(placement.unwrap().constraints, ["node.role==manager"]);
+}

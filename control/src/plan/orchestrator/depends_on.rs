@@ -4,6 +4,7 @@
 //! block recovery, moves or updates.
 
 use crate::plan::*;
+use crate::state::dependencies::{find, has_started};
 
 /// Returns a message that names the first unmet dependency, if the service must wait.
 pub(crate) fn wait_reason(input: PlanInput<'_>, service: &Service) -> Option<String> {
@@ -22,18 +23,6 @@ pub(crate) fn wait_reason(input: PlanInput<'_>, service: &Service) -> Option<Str
         (!is_met).then(|| format!("service {} to be {condition}", other.spec.name))
     });
     unmet.map(|what| format!("waits for {what} ({DEPENDS_LABEL})"))
-}
-
-fn has_started(state: &State, service: &Service) -> bool {
-    let mut tasks = state.assignments_of(&service.id);
-    tasks.any(|task| task.node.is_some())
-}
-
-/// Looks up a service by its name in the same stack, then by its full name.
-fn find<'a>(state: &'a State, service: &Service, name: &str) -> Option<&'a Service> {
-    let stack = service.spec.labels.get(crate::model::STACK_LABEL);
-    let scoped = stack.and_then(|stack| state.service_named(&format!("{stack}_{name}")));
-    scoped.or_else(|| state.service_named(name))
 }
 
 fn is_met(input: PlanInput<'_>, other: &Service, condition: Condition) -> bool {
