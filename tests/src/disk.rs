@@ -33,6 +33,8 @@ impl Node {
     /// If the agent is running, or the node already has a disk.
     pub fn use_disk(&mut self, megabytes: u64) {
         assert!(!self.has_agent(), "a running agent cannot change disks");
+        fs::remove_dir_all(self.data_dir()).expect("remove the old data directory");
+        fs::create_dir(self.data_dir()).expect("create the mount point");
         let device = LoopDevice::attach(&self.name, megabytes);
         let options = MKFS_OPTIONS.split(' ');
         run(Command::new("mkfs.ext4").args(options).arg(device.path())).ok();
@@ -86,6 +88,8 @@ impl Node {
     /// If the node has no disk, or it is read-only.
     pub fn free_disk(&self) {
         fs::remove_dir_all(self.filler()).expect("the filler can be removed");
+        // ext4 reuses freed blocks only after its journal has committed.
+        run(Command::new("sync").arg("-f").arg(self.data_dir())).ok();
     }
 
     /// Raises an ext4 error, which makes the disk read-only. As on a board, the file system check

@@ -44,6 +44,8 @@ pub enum ClusterRequest {
         removal: Removal,
         reply: Sender<bool>,
     },
+    /// Queries whether a task is to wait, once prepared, until another has stopped.
+    IsSuccessor { task: TaskId, reply: Sender<bool> },
     /// Queries the pinned reference of a tag's latest load, if this node has an earlier one.
     NewerImage {
         name: String,
@@ -187,6 +189,12 @@ impl ClusterClient {
         };
         let sent = self.requests.send(request).await;
         sent.map(|()| events).map_err(|_| agent_stopping())
+    }
+
+    pub(crate) async fn is_successor(&self, task: &TaskId) -> bool {
+        let ((reply, response), task) = (bounded(1), task.clone());
+        let request = ClusterRequest::IsSuccessor { task, reply };
+        self.requests.send(request).await.is_ok() && response.recv().await == Ok(true)
     }
 
     pub(crate) async fn newer_image(&self, name: &str) -> Option<String> {

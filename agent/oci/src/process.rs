@@ -10,8 +10,7 @@ use skep_control::model::{Config, HostConfig, Ulimit};
 use std::collections::HashSet;
 
 /// The default `PATH`.
-pub(crate) const DEFAULT_PATH: &str =
-    "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+pub const DEFAULT_PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// The path of the init binary in a container started with `--init`.
 pub(crate) const INIT_PATH: &str = "/sbin/docker-init";

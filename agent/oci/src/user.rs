@@ -34,12 +34,7 @@ struct Group<'a> {
 ///
 /// # Errors
 /// Fails with Docker's message if the image has no such user or group.
-pub(crate) fn resolve(
-    user: &str,
-    extra: &[String],
-    passwd: &str,
-    group: &str,
-) -> Result<ResolvedUser> {
+pub fn resolve(user: &str, extra: &[String], passwd: &str, group: &str) -> Result<ResolvedUser> {
     let (name, group_name) = match user.split_once(':') {
         Some((name, group)) => (name, Some(group).filter(|g| !g.is_empty())),
         None => (user, None),

@@ -53,6 +53,9 @@ async fn handle(request: ClusterRequest, node: Node, subscribe: Sender<Subscript
         } => {
             let _ = reply.try_send(images.must_keep_image(image, removal).await);
         }
+        ClusterRequest::IsSuccessor { task, reply } => {
+            let _ = reply.try_send(engine.view(move |view| view.is_successor(&task)).await);
+        }
         ClusterRequest::NewerImage { name, reply } => {
             let _ = reply.try_send(images.newer_image(&name).await);
         }

@@ -393,7 +393,7 @@ impl Engine {
             liveness: &self.liveness,
             storage: self.leader_state().map(|leader| &leader.storage),
             all_routes: self,
-            stored_files: self.worker.stored_files(),
+            worker: &self.worker,
             catalog: self,
             gossip: self.gossip.as_ref(),
             node: self.node.as_ref().filter(|_| self.is_in_cluster()),

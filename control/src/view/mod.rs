@@ -98,7 +98,7 @@ pub struct View<'a> {
     /// What the nodes have reported of their disks. `None` unless this node is the leader.
     pub(crate) storage: Option<&'a BTreeMap<NodeId, Arc<NodeStorage>>>,
     pub(crate) all_routes: &'a dyn ClusterRoutes,
-    pub(crate) stored_files: &'a BTreeSet<FileId>,
+    pub(crate) worker: &'a crate::worker::Worker,
     pub(crate) catalog: &'a dyn CatalogSource,
     pub(crate) gossip: Option<&'a Gossip>,
     pub(crate) node: Option<&'a NodeId>,
@@ -180,7 +180,7 @@ impl<'a> View<'a> {
         static NONE: BTreeSet<FileId> = BTreeSet::new();
         match self.state.lock().key {
             Some(_) => &NONE,
-            None => self.stored_files,
+            None => self.worker.stored_files(),
         }
     }
     fn needs_file(&self, node: &NodeId, file: &FileId) -> bool {
@@ -265,6 +265,10 @@ impl<'a> View<'a> {
             true => certified,
             false => NodeRole::Worker,
         }
+    }
+    /// Returns true if a task of this node is to wait, once prepared, until another has stopped.
+    pub fn is_successor(&self, task: &TaskId) -> bool {
+        self.worker.desired_state(task) == Some(TaskState::Ready)
     }
     /// Returns true if this node is in a cluster, in any role.
     pub fn is_member(&self) -> bool {

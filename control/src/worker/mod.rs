@@ -315,6 +315,11 @@ impl Worker {
         self.generation
     }
 
+    pub(crate) fn desired_state(&self, task: &TaskId) -> Option<TaskState> {
+        let (id, _) = self.tasks.get(task)?;
+        Some(self.runs.get(id)?.assigned().desired)
+    }
+
     /// Returns all assignments that this node still tracks.
     pub fn assigned(&self) -> impl Iterator<Item = &NodeAssignment> {
         self.runs.values().map(Run::assigned)

@@ -142,3 +142,111 @@ fn a_worker_with_a_read_only_disk_is_named_and_blocks_no_update() {
         wait_for_output(manager, line, "until it can write to its disk");
     }
 }
+
+#[test]
+fn no_task_stops_for_one_whose_process_cannot_start() {
+    let cluster = Cluster::start(1, 0);
+    cluster.load("busybox");
+    let node = &cluster[0];
+    create_file(node, "config create script", "#!/bin/sh\nexec sleep 1d\n");
+    let flags = "--update-failure-action rollback";
+    skep(
+        node,
+        &format!("service create --name web {QUICK} {flags} busybox sleep 1d"),
+    )
+    .ok();
+    let before = containers(node, "web");
+    for (mistake, error) in [
+        ("--user ghost", "unable to find user ghost"),
+        ("--group-add ghosts", "group ghosts"),
+        ("--entrypoint /nope", "no such file or directory"),
+        ("--entrypoint nope", "executable file not found"),
+        ("--entrypoint /etc/passwd", "permission denied"),
+        ("--workdir /etc/passwd", "not a directory"),
+        ("--sysctl-add net.core.nope=1", "no such setting"),
+    ] {
+        skep(node, &format!("service update -d {mistake} web")).ok();
+        wait_for_output(node, "service ps --no-trunc web", error);
+        wait_for_output(node, "service inspect web", "rollback_completed");
+        assert_eq!(containers(node, "web"), before, "{mistake}");
+    }
+    for mounted in [
+        "--config-add source=script,target=/bin/go,mode=0555 --entrypoint go",
+        "--mount-add type=bind,src=/bin,dst=/host,ro --workdir /host --entrypoint ./busybox",
+    ] {
+        skep(node, &format!("service update {mounted} web")).ok();
+    }
+}
+
+#[test]
+fn a_node_names_a_lost_volume_and_keeps_its_task_when_its_disk_is_full() {
+    let mut cluster = Cluster::unjoined(2);
+    cluster[1].stop_agent();
+    cluster[1].use_disk(64);
+    cluster[1].start_agent();
+    cluster.init();
+    cluster.join(1, "worker").ok();
+    cluster.load("busybox");
+    let flags = "--mount src=data,dst=/data --constraint node.role==worker -l skep.sticky=true";
+    skep(
+        &cluster[0],
+        &format!("service create --name db {QUICK} {flags} busybox sleep 1d"),
+    )
+    .ok();
+    cluster[1].power_off();
+    std::fs::remove_dir_all(cluster[1].data_dir().join("volumes/data")).unwrap();
+    cluster[1].power_on();
+    let (manager, worker) = (&cluster[0], &cluster[1]);
+    let ps = "service ps --no-trunc db";
+    wait_for_output(manager, ps, "has lost the one with its data");
+    wait_for_output(worker, "doctor", "the volume's files are gone");
+
+    let before = until("it runs", || {
+        Some(containers(worker, "db")).filter(|it| !it.is_empty())
+    });
+    // Enough for the container's directories, but not for its start.
+    let spare = worker.data_dir().join("spare");
+    std::fs::write(&spare, [1; 64 << 10]).unwrap();
+    worker.fill_disk();
+    std::fs::remove_file(spare).unwrap();
+    skep(manager, "service update -d --env-add A=1 db").ok();
+    wait_for_output(manager, ps, "no space left");
+    assert_eq!(containers(worker, "db"), before);
+}
+
+#[test]
+fn a_leader_with_a_full_disk_says_which_changes_may_still_take_effect() {
+    let mut cluster = Cluster::unjoined(1);
+    cluster[0].stop_agent();
+    cluster[0].use_disk(64);
+    cluster[0].start_agent();
+    cluster.init();
+    let (node, file) = (&cluster[0], cluster[0].dir().join("config"));
+    std::fs::write(&file, vec![b'x'; 400 << 10]).unwrap();
+    let create = |name: &str| skep(node, &format!("config create {name} {}", file.display()));
+    node.fill_disk();
+    let failed = (0..20)
+        .map(|n| create(&format!("c{n}")))
+        .find(|it| it.code != 0);
+    failed.unwrap().fails_with("stays queued");
+    create("refused").fails_with("Nothing was changed");
+    node.free_disk();
+    until("it writes again", || {
+        (create("later").code == 0).then_some(())
+    });
+    assert!(!skep(node, "config ls").ok().contains("refused"));
+}
+
+#[test]
+fn a_stack_with_a_dependency_cycle_is_refused() {
+    let cluster = Cluster::start(1, 0);
+    cluster.load("busybox");
+    let service = |other| {
+        format!("{{image: busybox, deploy: {{labels: {{skep.depends-on: '{other}:started'}}}}}}")
+    };
+    let stack = format!("services: {{a: {}, b: {}}}", service("b"), service("a"));
+    let args = ["stack", "deploy", "-c", "-", "shop"];
+    let output = cluster[0].client_with_input(skep_tests::Client::Skep, &args, stack.as_bytes());
+    output.fails_with("shop_a is in a dependency cycle");
+    assert_eq!(skep(&cluster[0], "service ls -q").ok(), "");
+}

@@ -48,7 +48,7 @@ impl Root {
     }
 
     /// Opens a path as the container would see it.
-    pub(super) fn open(&self, path: &Path, flags: OFlags) -> rustix::io::Result<OwnedFd> {
+    pub(crate) fn open(&self, path: &Path, flags: OFlags) -> rustix::io::Result<OwnedFd> {
         self.open_with(path, flags, Mode::empty())
     }
 

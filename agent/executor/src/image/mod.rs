@@ -22,7 +22,7 @@ use std::path::PathBuf;
 #[derive(Clone)]
 pub(crate) struct Images {
     store: Store,
-    cluster: ClusterClient,
+    pub(crate) cluster: ClusterClient,
     steps: StepQueues,
     observer: Observer,
 }

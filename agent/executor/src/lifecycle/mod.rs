@@ -10,6 +10,7 @@ mod remove;
 mod restore;
 mod signal;
 mod start;
+mod start_check;
 mod stop;
 mod task;
 mod update;

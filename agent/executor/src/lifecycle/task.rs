@@ -3,6 +3,7 @@
 
 use super::Executor;
 use super::create::CreateRequest;
+use super::start_check;
 use super::stop::StopOptions;
 use crate::container::{Container, Initiator};
 use crate::live_configs::Manifest;
@@ -100,6 +101,14 @@ impl Executor {
             Some(existing) => secrets.rewrite_files(existing, files).await?,
             None => self.create_container(to_create_request(run, files)).await?,
         };
+        if self.0.images.cluster.is_successor(&context.task).await {
+            let checked = container.clone();
+            let checked = skep_base::threads::unblock(move || start_check::check(&checked)).await;
+            checked.inspect_err(|_| {
+                self.0.images.suspect(&container);
+                secrets.remove_files(container.id.as_str());
+            })?;
+        }
         if let Some(manifest) = manifest {
             let started = self.0.live_configs.start(&container, manifest).await;
             started.inspect_err(|_| secrets.remove_files(container.id.as_str()))?;

@@ -45,7 +45,7 @@ pub(super) fn gather(
 
 /// Reads a file in the container, resolving symlinks inside `root`. Opens only regular files: the
 /// image may have a device node at that path, and opening some devices has side effects.
-pub(super) fn read_in_root(root: &Path, path: &str) -> String {
+pub fn read_in_root(root: &Path, path: &str) -> String {
     let mut bytes = Vec::new();
     let open = || -> std::io::Result<std::fs::File> {
         let dir = rustix::fs::open(root, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
@@ -101,7 +101,7 @@ pub(super) fn check_dir_in_root(root: &Path, path: &Path) -> std::io::Result<()>
 
 /// Returns the path of a requested sysctl that this kernel lacks. Per-interface sysctls are chosen
 /// last, because they may exist only in the container.
-pub(super) fn unknown_sysctl(host: &HostConfig) -> Option<PathBuf> {
+pub fn unknown_sysctl(host: &HostConfig) -> Option<PathBuf> {
     let file = |name: &String| Path::new("/proc/sys").join(name.replace('.', "/"));
     let unknown = host.sysctls.keys().map(file).filter(|file| !file.exists());
     unknown.min_by_key(|file| file.components().any(|part| part.as_os_str() == "conf"))

@@ -6,7 +6,7 @@
 
 pub(crate) mod bind_mounts;
 pub(crate) mod error_pipe;
-mod host_info;
+pub mod host_info;
 mod log_capture;
 mod mountpoints;
 pub mod rootfs;

@@ -1,0 +1,159 @@
+//! Finds out, without starting it, that a container cannot start. A working task is stopped once
+//! its successor is prepared, and a mistake that shows only at the start would be too late.
+//!
+//! Invariant: what the check cannot know, such as the content of a mount, passes.
+
+use crate::container::Container;
+use crate::container::record::Record;
+use crate::fs::rootfs::{self, Root};
+use rustix::fs::OFlags;
+use skep_base::disk;
+use skep_base::error::{Error, Result};
+use skep_shim::create::host_info::{read_in_root, unknown_sysctl};
+use std::fs::{self, Metadata};
+use std::os::fd::{AsFd, AsRawFd};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+/// Disk space for the overlay's work directory, the state and the first lines of the log.
+const FREE_BYTES_MIN: u64 = 256 << 10;
+const FREE_INODES_MIN: u64 = 16;
+/// The runtime mounts these in every container.
+const RUNTIME_MOUNTS: [&str; 4] = ["/dev", "/proc", "/sys", "/sbin/docker-init"];
+
+/// Checks the disk, the sysctls, the user, the working directory and the program. Blocks.
+pub(super) fn check(container: &Container) -> Result<()> {
+    let (record, layers) = {
+        let inner = container.lock();
+        (inner.record.clone(), inner.layers.clone())
+    };
+    check_space(&container.dir)?;
+    let (config, host) = (&record.create.config, &record.create.host);
+    let is_per_interface = |file: &PathBuf| file.iter().any(|it| it == "conf" || it == "neigh");
+    if let Some(file) = unknown_sysctl(host).filter(|file| !is_per_interface(file)) {
+        return Err(Error::invalid(format!(
+            "sysctl {}: this kernel has no such setting",
+            file.display()
+        )));
+    }
+    let Ok(root) = rootfs::open_image(&layers) else {
+        return Ok(());
+    };
+    let read = |file| read_in_root(&path_of(&root), file);
+    skep_oci::resolve_user(
+        &config.user,
+        &host.group_add,
+        &read("etc/passwd"),
+        &read("etc/group"),
+    )?;
+    let image = ImageFiles::new(root, &record);
+    let workdir = Path::new("/").join(&config.working_dir);
+    if matches!(image.find(&workdir), Lookup::Found(it) if !it.is_dir()) {
+        return Err(Error::invalid(format!(
+            "working directory {}: not a directory",
+            workdir.display()
+        )));
+    }
+    check_program(&image, &record, &workdir)
+}
+
+fn check_space(dir: &Path) -> Result<()> {
+    let is_full = rustix::fs::statvfs(dir).is_ok_and(|it| {
+        // A file system without a limit reports a total of 0.
+        it.f_blocks > 0 && it.f_bfree.saturating_mul(it.f_frsize) < FREE_BYTES_MIN
+            || it.f_files > 0 && it.f_ffree < FREE_INODES_MIN
+    });
+    // ext4 counts blocks as free that only its own metadata may use.
+    let probe = || {
+        let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
+        let file = rustix::fs::open(dir, flags, rustix::fs::Mode::empty())?;
+        rustix::fs::fallocate(file, rustix::fs::FallocateFlags::empty(), 0, FREE_BYTES_MIN)
+    };
+    let no_space = rustix::io::Errno::NOSPC;
+    match is_full || probe() == Err(no_space) {
+        true => Err(disk::io_error("write", dir, &no_space.into())),
+        false => Ok(()),
+    }
+}
+
+fn check_program(image: &ImageFiles, record: &Record, workdir: &Path) -> Result<()> {
+    let name = record.path.as_str();
+    let fault = |dir: &str| match image.find(&workdir.join(dir).join(name)) {
+        Lookup::Missing => Some("no such file or directory"),
+        Lookup::Found(it) if it.is_dir() => Some("is a directory"),
+        Lookup::Found(it) if it.mode() & 0o111 == 0 => Some("permission denied"),
+        Lookup::Found(_) | Lookup::Unknown => None,
+    };
+    let reason = if name.contains('/') {
+        fault("")
+    } else {
+        let env = record.create.config.env.iter().rev().map(String::as_str);
+        let path = env
+            .chain([skep_oci::DEFAULT_PATH])
+            .find_map(|it| it.strip_prefix("PATH="));
+        let mut dirs = path.unwrap_or_default().split(':');
+        dirs.all(|dir| fault(dir).is_some())
+            .then_some("executable file not found in $PATH")
+    };
+    reason.map_or(Ok(()), |reason| {
+        Err(Error::invalid(format!("exec: \"{name}\": {reason}")))
+    })
+}
+
+enum Lookup {
+    Found(Metadata),
+    Missing,
+    Unknown,
+}
+
+/// An image's files, and the places at which the container's mounts will hide them.
+struct ImageFiles {
+    root: Root,
+    /// `None` if the place of some mount is unknown.
+    mounts: Option<Vec<PathBuf>>,
+}
+
+impl ImageFiles {
+    fn new(root: Root, record: &Record) -> Self {
+        let mounts = record.mounts.iter().map(|it| it.destination.as_str());
+        let targets = mounts.chain(RUNTIME_MOUNTS).map(Path::new);
+        let targets = targets.chain(record.files.iter().map(PathBuf::as_path));
+        let mounts = targets.map(|target| canonical(&root, target)).collect();
+        Self { root, mounts }
+    }
+
+    fn find(&self, path: &Path) -> Lookup {
+        // Each step counts, because a mount may hide a symlink that leads out of it.
+        let is_visible = |step| {
+            let both = canonical(&self.root, step).zip(self.mounts.as_ref());
+            both.is_some_and(|(step, mounts)| !mounts.iter().any(|it| step.starts_with(it)))
+        };
+        if !path.ancestors().all(is_visible) {
+            return Lookup::Unknown;
+        }
+        match self.root.open(path, OFlags::PATH) {
+            Ok(fd) => fs::File::from(fd)
+                .metadata()
+                .map_or(Lookup::Unknown, Lookup::Found),
+            Err(rustix::io::Errno::NOENT) => Lookup::Missing,
+            Err(_) => Lookup::Unknown,
+        }
+    }
+}
+
+/// Resolves the symlinks of as much of `path` as exists. Returns `None` for a dangling symlink,
+/// whose target a mount may provide, and for a `..` after the part that exists.
+fn canonical(root: &Root, path: &Path) -> Option<PathBuf> {
+    let exists = |it: &&Path| root.open(it, OFlags::PATH | OFlags::NOFOLLOW).is_ok();
+    let existing = path.ancestors().find(exists)?;
+    let rest = path.strip_prefix(existing).ok()?;
+    let target = root.open(existing, OFlags::PATH).ok()?;
+    let resolved = fs::read_link(path_of(&target)).ok()?;
+    rest.iter()
+        .all(|it| it != "..")
+        .then(|| resolved.join(rest))
+}
+
+fn path_of(file: &impl AsFd) -> PathBuf {
+    format!("/proc/self/fd/{}", file.as_fd().as_raw_fd()).into()
+}
