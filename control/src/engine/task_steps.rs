@@ -57,6 +57,12 @@ impl DeferredWork {
     }
 }
 
+impl crate::view::OwnTasks for Engine {
+    fn desired_state(&self, task: &TaskId) -> Option<TaskState> {
+        self.worker.desired_state(task)
+    }
+}
+
 impl Engine {
     /// Collects the worker's records, steps and status changes. Returns true if anything changed.
     pub(super) fn collect_worker_output(&mut self) -> bool {

@@ -74,6 +74,11 @@ pub(crate) trait ClusterRoutes {
     fn routes(&self) -> Routes;
 }
 
+/// Provides what this node was told of its own tasks.
+pub(crate) trait OwnTasks {
+    fn desired_state(&self, task: &TaskId) -> Option<TaskState>;
+}
+
 /// Provides the service catalogue with what this node knows.
 pub trait CatalogSource {
     /// Returns a number that changes whenever the result of another method may have.
@@ -98,7 +103,8 @@ pub struct View<'a> {
     /// What the nodes have reported of their disks. `None` unless this node is the leader.
     pub(crate) storage: Option<&'a BTreeMap<NodeId, Arc<NodeStorage>>>,
     pub(crate) all_routes: &'a dyn ClusterRoutes,
-    pub(crate) worker: &'a crate::worker::Worker,
+    pub(crate) stored_files: &'a BTreeSet<FileId>,
+    pub(crate) own_tasks: &'a dyn OwnTasks,
     pub(crate) catalog: &'a dyn CatalogSource,
     pub(crate) gossip: Option<&'a Gossip>,
     pub(crate) node: Option<&'a NodeId>,
@@ -180,7 +186,7 @@ impl<'a> View<'a> {
         static NONE: BTreeSet<FileId> = BTreeSet::new();
         match self.state.lock().key {
             Some(_) => &NONE,
-            None => self.worker.stored_files(),
+            None => self.stored_files,
         }
     }
     fn needs_file(&self, node: &NodeId, file: &FileId) -> bool {
@@ -268,7 +274,7 @@ impl<'a> View<'a> {
     }
     /// Returns true if a task of this node is to wait, once prepared, until another has stopped.
     pub fn is_successor(&self, task: &TaskId) -> bool {
-        self.worker.desired_state(task) == Some(TaskState::Ready)
+        self.own_tasks.desired_state(task) == Some(TaskState::Ready)
     }
     /// Returns true if this node is in a cluster, in any role.
     pub fn is_member(&self) -> bool {
