@@ -3,6 +3,7 @@
 use super::{NETWORKS_RECORD, NetworkController, warn_on_error};
 use crate::overlay::Underlay;
 use crate::service::Services;
+use crate::store::config::network_config;
 use skep_base::error::Result;
 use skep_control::discovery::Routes;
 use skep_control::model::Network as NetworkRecord;
@@ -54,7 +55,10 @@ impl NetworkController {
         }
         let own = self.containers.addresses();
         let result = self.set_services(Services::from_routes(routes, self.catalog.ingress(), &own));
-        self.balancer.flush_departed(routes);
+        let ingress = self.catalog.all().find(|record| record.spec.ingress);
+        let bridge = ingress.map(|record| network_config(record).bridge);
+        self.balancer
+            .flush_departed(routes, bridge.unwrap_or_default());
         result
     }
 

@@ -151,6 +151,7 @@ impl NetworkController {
     pub(crate) fn repair(&mut self) -> Result<()> {
         self.reap(|_| false);
         self.forwarding.enable(Family::V4);
+        self.overlay.forget_entries();
         self.reconcile_links()?;
         self.reconcile_return_routes(true);
         self.balancer.repair_tables();

@@ -10,6 +10,7 @@ use super::netlink::{Attributes, Message, NetlinkSocket, attribute};
 use super::nft::Protocol;
 use super::sysctl;
 use skep_base::error::Result;
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,6 +19,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 const NFNL_SUBSYS_CTNETLINK: u16 = 1;
 const IPCTNL_MSG_CT_GET: u16 = 1;
 const IPCTNL_MSG_CT_DELETE: u16 = 2;
+const IPCTNL_MSG_CT_GET_STATS: u16 = 5;
+const CTA_STATS_GLOBAL_ENTRIES: u16 = 1;
 
 const CTA_TUPLE_ORIG: u16 = 1;
 const CTA_TUPLE_REPLY: u16 = 2;
@@ -79,7 +82,7 @@ pub(crate) enum FlowFilter<'a> {
 }
 
 impl FlowFilter<'_> {
-    fn families(self) -> BTreeSet<u8> {
+    pub(super) fn families(self) -> BTreeSet<u8> {
         const V4: u8 = libc::AF_INET as u8;
         const V6: u8 = libc::AF_INET6 as u8;
         match self {
@@ -181,27 +184,51 @@ pub(crate) fn flush(filter: FlowFilter<'_>) -> Result<()> {
     if filter.families().is_empty() {
         return Ok(());
     }
-    flush_with(&mut NetlinkSocket::open_netfilter()?, filter)
+    flush_with(&mut NetlinkSocket::open_netfilter()?, filter).map(drop)
 }
 
-/// Deletes the selected conntrack entries in the namespace of the given netfilter socket.
-pub(super) fn flush_with(socket: &mut NetlinkSocket, filter: FlowFilter<'_>) -> Result<()> {
+/// Deletes the selected conntrack entries in the namespace of the given netfilter socket. Returns
+/// whether an open DNATed flow remains in the filter's IP families.
+pub(super) fn flush_with(socket: &mut NetlinkSocket, filter: FlowFilter<'_>) -> Result<bool> {
+    if flow_count(socket) == Some(0) {
+        return Ok(false);
+    }
+    let has_dnated = Cell::new(false);
+    let selects = |flow: &Flow| {
+        let is_selected = filter.selects(flow);
+        if !is_selected && !flow.is_closed && flow.original.destination != flow.reply.source {
+            has_dnated.set(true);
+        }
+        is_selected
+    };
     for family in filter.families() {
         for _ in 0..ROUNDS_MAX {
-            if flush_batch(socket, filter, family)? < BATCH_MAX {
+            if flush_batch(socket, selects, family)? < BATCH_MAX {
                 break;
             }
         }
     }
-    Ok(())
+    Ok(has_dnated.get())
+}
+
+/// Returns the number of flows in the socket's namespace. Unlike a dump, this walks no table.
+pub(crate) fn flow_count(socket: &mut NetlinkSocket) -> Option<u32> {
+    let request = message(IPCTNL_MSG_CT_GET_STATS, 0, Attributes::default());
+    let (_, payload) = socket.request(&request).ok()??;
+    let count = attribute(payload.get(4..)?, CTA_STATS_GLOBAL_ENTRIES)?;
+    Some(u32::from_be_bytes(count.try_into().ok()?))
 }
 
 /// Deletes up to [`BATCH_MAX`] entries and returns how many matched.
-fn flush_batch(socket: &mut NetlinkSocket, filter: FlowFilter<'_>, family: u8) -> Result<usize> {
+fn flush_batch(
+    socket: &mut NetlinkSocket,
+    selects: impl Fn(&Flow) -> bool,
+    family: u8,
+) -> Result<usize> {
     let request = message(IPCTNL_MSG_CT_GET, family, Attributes::default());
     let deletions = socket.dump_filtered(&request, |_, payload, count| {
         let flow = payload.get(4..).filter(|_| count < BATCH_MAX)?;
-        let is_selected = filter.selects(&parse_flow(flow)?);
+        let is_selected = selects(&parse_flow(flow)?);
         is_selected.then(|| delete_request(flow, family)).flatten()
     })?;
     if !deletions.is_empty() {

@@ -2,13 +2,15 @@
 //!
 //! To dump one namespace's flows, the kernel walks the global table, which takes tens of
 //! milliseconds even if there are none. DNS and VIP updates for many containers cannot wait for
-//! that.
+//! that. A walk is skipped where no flow can exist, and a pause after each round lets one walk
+//! serve many changes.
 //!
 //! Invariants: the latest request for a container replaces earlier ones, and runs after the
 //! container's tables have been updated. A single thread does the work and exits when the queue is
 //! empty.
 
 use super::conntrack::{self, FlowFilter};
+use super::links::Links;
 use super::netlink::NetlinkSocket;
 use super::nft::Protocol;
 use skep_base::error::Result;
@@ -16,6 +18,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+/// The pause after a round, as a multiple of the round's duration.
+const PAUSE_FACTOR: u32 = 50;
+/// The longest pause. A client of a removed backend waits this much longer.
+const PAUSE_MAX: Duration = Duration::from_millis(250);
 
 /// The worker's stack size. It can be small because dump replies are stored on the heap.
 const THREAD_STACK_BYTES: usize = 128 << 10;
@@ -49,7 +57,7 @@ impl FlushTask {
             gone: &self.gone,
         };
         let mut socket = self.socket.lock().unwrap_or_else(PoisonError::into_inner);
-        conntrack::flush_with(&mut socket, filter)
+        conntrack::flush_with(&mut socket, filter).map(drop)
     }
 }
 
@@ -57,10 +65,23 @@ impl FlushTask {
 struct Queue {
     /// At most one task per container.
     tasks: VecDeque<FlushTask>,
-    /// Addresses whose flows are deleted in the host namespace: first for all protocols, then for
-    /// UDP only.
-    host_addresses: [BTreeSet<IpAddr>; 2],
+    /// Removed backends, whose UDP flows are deleted in the host namespace.
+    udp_backends: BTreeSet<IpAddr>,
+    /// Containers that have left the cluster, whose flows are deleted in the host namespace.
+    departed: BTreeSet<IpAddr>,
+    /// The name of the bridge over which the host's DNATed flows reach other nodes.
+    ingress_bridge: String,
+    /// The last walk for `departed`, if it left no DNATed flow. An equal one would find none.
+    empty_walk: Option<Walk>,
     is_busy: bool,
+}
+
+/// The conditions of a walk over the host's flows.
+#[derive(PartialEq)]
+struct Walk {
+    families: BTreeSet<u8>,
+    /// The ingress bridge's index and the number of packets that it has sent, if it exists.
+    sent: Option<(u32, u64)>,
 }
 
 #[derive(Clone, Default)]
@@ -80,13 +101,24 @@ impl ConntrackFlusher {
         self.ensure_worker(queue);
     }
 
-    /// Queues the deletion of these addresses' flows in the host namespace.
-    pub(crate) fn enqueue_host(&self, gone: BTreeSet<IpAddr>, is_udp_only: bool) {
+    /// Queues the deletion of the host's UDP flows to these backends.
+    pub(crate) fn enqueue_udp_backends(&self, gone: BTreeSet<IpAddr>) {
         if gone.is_empty() {
             return;
         }
         let mut queue = self.queue();
-        queue.host_addresses[usize::from(is_udp_only)].extend(gone);
+        queue.udp_backends.extend(gone);
+        self.ensure_worker(queue);
+    }
+
+    /// Queues the deletion of the host's flows to these containers of other nodes.
+    pub(crate) fn enqueue_departed(&self, gone: BTreeSet<IpAddr>, ingress_bridge: String) {
+        if gone.is_empty() {
+            return;
+        }
+        let mut queue = self.queue();
+        queue.departed.extend(gone);
+        queue.ingress_bridge = ingress_bridge;
         self.ensure_worker(queue);
     }
 
@@ -108,27 +140,46 @@ impl ConntrackFlusher {
     }
 
     fn run(&self) {
-        while let Some((host_addresses, task)) = self.pop() {
-            for (gone, only) in host_addresses.iter().zip([None, Some(Protocol::Udp)]) {
-                if let Err(e) = conntrack::flush(FlowFilter::Addresses(gone, only)) {
-                    log::warn!("network: failed to flush the host's conntrack entries: {e}");
+        while let Some(tasks) = self.start_round() {
+            let start = Instant::now();
+            let backends = std::mem::take(&mut self.queue().udp_backends);
+            let flushed = conntrack::flush(FlowFilter::Addresses(&backends, Some(Protocol::Udp)));
+            if let Err(e) = flushed.and(self.flush_departed()) {
+                log::warn!("network: failed to flush the host's conntrack entries: {e}");
+            }
+            for task in std::iter::from_fn(|| self.queue().tasks.pop_front()).take(tasks) {
+                if let Err(e) = task.flush() {
+                    log::warn!("network: failed to flush a container's conntrack entries: {e}");
                 }
             }
-            if let Some(Err(e)) = task.as_ref().map(FlushTask::flush) {
-                log::warn!("network: failed to flush a container's conntrack entries: {e}");
-            }
+            std::thread::sleep((start.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX));
         }
     }
 
-    /// Takes the next work from the queue. Returns `None` if it is empty.
-    fn pop(&self) -> Option<([BTreeSet<IpAddr>; 2], Option<FlushTask>)> {
+    /// Returns the number of queued tasks, or `None` if there is no work at all.
+    fn start_round(&self) -> Option<usize> {
         let mut queue = self.queue();
-        let (host_addresses, task) = (
-            std::mem::take(&mut queue.host_addresses),
-            queue.tasks.pop_front(),
-        );
-        queue.is_busy = task.is_some() || host_addresses.iter().any(|gone| !gone.is_empty());
-        queue.is_busy.then_some((host_addresses, task))
+        queue.is_busy =
+            !(queue.tasks.is_empty() && queue.udp_backends.is_empty() && queue.departed.is_empty());
+        queue.is_busy.then_some(queue.tasks.len())
+    }
+
+    fn flush_departed(&self) -> Result<()> {
+        let gone = std::mem::take(&mut self.queue().departed);
+        if gone.is_empty() {
+            return Ok(());
+        }
+        let bridge = self.queue().ingress_bridge.clone();
+        let filter = FlowFilter::Addresses(&gone, None);
+        let walk = Some(Walk {
+            families: filter.families(),
+            sent: Links::open()?.sent_packets(&bridge)?,
+        });
+        if self.queue().empty_walk != walk {
+            let has_dnated = conntrack::flush_with(&mut NetlinkSocket::open_netfilter()?, filter)?;
+            self.queue().empty_walk = walk.filter(|_| !has_dnated);
+        }
+        Ok(())
     }
 
     fn queue(&self) -> MutexGuard<'_, Queue> {
@@ -139,7 +190,7 @@ impl ConntrackFlusher {
     #[cfg(test)]
     pub(crate) fn wait_idle(&self) {
         while self.queue().is_busy {
-            std::thread::sleep(std::time::Duration::from_millis(1));
+            std::thread::sleep(Duration::from_millis(1));
         }
     }
 }

@@ -135,15 +135,15 @@ impl Links {
         Ok(entries)
     }
 
-    /// Reconciles a tunnel device's entries with `desired`. Returns the number of changes.
+    /// Changes a tunnel device's entries from `actual` to `desired`. Returns the number of changes.
     pub(crate) fn set_fdb_entries(
         &mut self,
         index: u32,
+        actual: &BTreeSet<FdbEntry>,
         desired: &BTreeSet<FdbEntry>,
     ) -> Result<usize> {
-        let actual = self.fdb_entries(index)?;
         let stale = actual.difference(desired).map(|entry| (entry, false));
-        let new = desired.difference(&actual).map(|entry| (entry, true));
+        let new = desired.difference(actual).map(|entry| (entry, true));
         let changes: Vec<(&FdbEntry, bool)> = stale.chain(new).collect();
         for batch in changes.chunks(BATCH_MAX) {
             let messages: Vec<Message> = batch

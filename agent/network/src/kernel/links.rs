@@ -5,7 +5,7 @@
 //! later agent can distinguish its own links from Docker's or the operator's.
 
 use super::bridge_port::BridgePortKind;
-use super::netlink::{Attributes, Message, NetlinkSocket, attribute, flag};
+use super::netlink::{Attributes, Message, NetlinkSocket, attribute, flag, u32_at};
 use ipnet::IpNet;
 use rtnetlink::packet_core::{NetlinkDeserializable, NetlinkHeader, NetlinkSerializable};
 use rtnetlink::packet_route::RouteNetlinkMessage;
@@ -30,6 +30,9 @@ use std::time::Duration;
 /// the carrier takes about a millisecond unless the host is overloaded.
 const CARRIER_TRIES: usize = 1000;
 const CARRIER_POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// The size of `struct ifinfomsg`.
+const LINK_HEADER_BYTES: usize = 16;
 
 /// The first word of the alias of skep's links.
 pub(crate) const ALIAS_PREFIX: &str = "skep";
@@ -375,6 +378,17 @@ impl Links {
         Ok(())
     }
 
+    /// Returns a link's index and the number of packets that it has sent, if it exists.
+    pub(crate) fn sent_packets(&mut self, name: &str) -> Result<Option<(u32, u64)>> {
+        let link = LinkUnspec::new_with_name(name).build();
+        let request = encode_message(&RouteNetlinkMessage::GetLink(link), 0);
+        Ok(self.0.request(&request)?.and_then(|(_, payload)| {
+            let counters = attribute(payload.get(LINK_HEADER_BYTES..)?, libc::IFLA_STATS64)?;
+            let sent = u64::from_ne_bytes(counters.get(8..16)?.try_into().ok()?);
+            Some((u32_at(&payload, 4)?, sent))
+        }))
+    }
+
     fn set(&mut self, link: LinkMessageBuilder<LinkUnspec>) -> Result<()> {
         let set = RouteNetlinkMessage::SetLink(link.build());
         self.send(&[encode_message(&set, 0)])
@@ -504,8 +518,6 @@ fn route_on_link(index: u32, prefix: IpNet) -> RouteMessage {
 /// Returns a link message with only the attributes that [`parse_link`] reads. Decoding the other
 /// forty would more than double the work for each link.
 fn used_part(payload: &[u8]) -> Option<Vec<u8>> {
-    /// The size of `struct ifinfomsg`.
-    const HEADER_BYTES: usize = 16;
     const USED: [u16; 6] = [
         libc::IFLA_IFNAME,
         libc::IFLA_IFALIAS,
@@ -514,7 +526,7 @@ fn used_part(payload: &[u8]) -> Option<Vec<u8>> {
         libc::IFLA_ADDRESS,
         libc::IFLA_LINKINFO,
     ];
-    let (header, all) = payload.split_at_checked(HEADER_BYTES)?;
+    let (header, all) = payload.split_at_checked(LINK_HEADER_BYTES)?;
     let mut used = Attributes::default();
     for kind in USED {
         if let Some(value) = attribute(all, kind) {

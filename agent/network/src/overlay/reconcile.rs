@@ -34,6 +34,8 @@ pub(crate) struct Overlay {
     tunnels: Tunnels,
     datapath: Datapath,
     forwarders: Forwarders,
+    /// The entries last written to each tunnel device, by its name. They save a dump for each change.
+    entries: BTreeMap<String, BTreeSet<FdbEntry>>,
     /// The warnings of the last reconciliation.
     warnings: BTreeSet<String>,
     state_dir: StateDir,
@@ -47,6 +49,7 @@ impl Overlay {
             tunnels: state_dir.load(TUNNELS_RECORD).unwrap_or_default(),
             datapath: Datapath::open(links, no_vxlan, state_dir.clone())?,
             forwarders: Forwarders::default(),
+            entries: BTreeMap::new(),
             warnings: BTreeSet::new(),
             state_dir,
         })
@@ -247,7 +250,7 @@ impl Overlay {
 
     /// Reconciles one tunnel device and its entries.
     fn reconcile_tunnel(
-        &self,
+        &mut self,
         links: &mut Links,
         tunnel: &DesiredTunnel,
         operations: &[LinkOp],
@@ -256,6 +259,7 @@ impl Overlay {
         let name = &tunnel.port.name;
         let mut is_new = false;
         for operation in operations {
+            self.entries.remove(name);
             links.apply(std::slice::from_ref(operation))?;
             let is_created = matches!(operation, LinkOp::AddVxlan { .. } | LinkOp::AddTap { .. });
             if is_created {
@@ -265,16 +269,40 @@ impl Overlay {
         }
         if tunnel.vxlan.is_some() {
             let entries = self.tunnels.vxlan_entries(&tunnel.network);
-            return set_entries(links, name, &entries);
+            return self.set_entries(links, name, entries);
         }
         let quic_scope = self.datapath.quic_scope(config);
         let entries = self.tunnels.tap_entries(&tunnel.network, quic_scope);
-        set_entries(links, name, &entries)?;
+        self.set_entries(links, name, entries)?;
         let table = self.tunnels.forwarding_table(&tunnel.network, quic_scope);
         if self.forwarders.open(config.vni, name, is_new, table)? {
             links.await_carrier(name)?;
         }
         Ok(())
+    }
+
+    fn set_entries(
+        &mut self,
+        links: &mut Links,
+        name: &str,
+        entries: BTreeSet<FdbEntry>,
+    ) -> Result<()> {
+        let index = links.index(name)?;
+        let actual = match self.entries.remove(name) {
+            Some(written) => written,
+            None => links.fdb_entries(index)?,
+        };
+        let changed = links.set_fdb_entries(index, &actual, &entries)?;
+        if changed > 0 {
+            log::debug!("network: {changed} entries of {name} changed");
+        }
+        self.entries.insert(name.to_owned(), entries);
+        Ok(())
+    }
+
+    /// Makes the next reconciliation read the tunnels' entries from the kernel.
+    pub(crate) fn forget_entries(&mut self) {
+        self.entries.clear();
     }
 
     /// Closes the TAP devices that are no longer needed.
@@ -297,15 +325,6 @@ impl Overlay {
     pub(crate) fn set_no_vxlan(&mut self, reason: Option<&'static str>) {
         self.datapath.set_no_vxlan(reason);
     }
-}
-
-fn set_entries(links: &mut Links, name: &str, entries: &BTreeSet<FdbEntry>) -> Result<()> {
-    let index = links.index(name)?;
-    let changed = links.set_fdb_entries(index, entries)?;
-    if changed > 0 {
-        log::debug!("network: {changed} entries of {name} changed");
-    }
-    Ok(())
 }
 
 /// Prevents a tunnel device from getting an IPv6 address of its own. IPv6 stays enabled only on a

@@ -89,9 +89,9 @@ impl LoadBalancer {
     /// clients keep their source port and would stay with them. TCP connections may continue until
     /// they close.
     pub(crate) fn finish_update(&self, previous: &Services) {
-        let gone = &previous.backends() - &self.services.backends();
+        let gone = &previous.udp_backends() - &self.services.udp_backends();
         self.state_dir.save(SERVICES_RECORD, &self.services);
-        self.flusher.enqueue_host(gone, true);
+        self.flusher.enqueue_udp_backends(gone);
     }
 
     /// Removes the restored local backends that exited while no agent ran.
@@ -258,7 +258,7 @@ impl LoadBalancer {
 
     /// Deletes the conntrack entries of containers that have left the cluster. Further packets of
     /// those flows reach another backend, which rejects them instead of leaving the client waiting.
-    pub(crate) fn flush_departed(&mut self, routes: &Routes) {
+    pub(crate) fn flush_departed(&mut self, routes: &Routes, ingress_bridge: String) {
         let current = routes
             .endpoints
             .iter()
@@ -270,7 +270,7 @@ impl LoadBalancer {
             .copied()
             .collect();
         self.flush_container_flows(&gone);
-        self.flusher.enqueue_host(gone, false);
+        self.flusher.enqueue_departed(gone, ingress_bridge);
     }
 
     /// Queues the deletion of containers' conntrack entries for the addresses in `gone`, which have

@@ -137,6 +137,16 @@ impl Services {
             .collect()
     }
 
+    /// Returns the addresses of the backends of published UDP ports.
+    fn udp_backends(&self) -> BTreeSet<IpAddr> {
+        let ports = self.ports.iter();
+        ports
+            .filter(|port| port.published.protocol == Protocol::Udp)
+            .flat_map(|port| port.local_targets.iter().chain(&port.published.targets))
+            .map(|(address, _)| *address)
+            .collect()
+    }
+
     /// Returns the ports on which a task accepts ingress traffic. The task's name starts with its
     /// service's name.
     pub(super) fn open_ports(&self, task: &str) -> OpenPorts {

@@ -69,7 +69,7 @@ fn repair_reverts_external_changes_and_leaves_foreign_links_alone() {
             let mut links = Links::open().unwrap();
             let index = links.index("foreign").unwrap();
             links
-                .set_fdb_entries(index, &BTreeSet::from([tunnel]))
+                .set_fdb_entries(index, &BTreeSet::new(), &BTreeSet::from([tunnel]))
                 .unwrap();
             let _ = node;
         });
@@ -148,7 +148,8 @@ fn repair_reverts_external_changes_and_leaves_foreign_links_alone() {
                     ip: ip("10.0.1.99"),
                     mac: [2; 6],
                 });
-                links.set_fdb_entries(index, &modified).unwrap();
+                let actual = links.fdb_entries(index).unwrap();
+                links.set_fdb_entries(index, &actual, &modified).unwrap();
                 assert_ne!(snapshot(node).2, expected);
                 node.controller().repair().unwrap();
                 assert_eq!(snapshot(node).2, expected, "without {entry:?}");

@@ -2,7 +2,8 @@
 
 use super::*;
 use crate::firewall::{PRIORITY_DESTINATION_NAT, base_chain};
-use crate::kernel::conntrack::{FlowFilter, flush};
+use crate::kernel::conntrack::{FlowFilter, flow_count, flush};
+use crate::kernel::netlink::NetlinkSocket;
 use crate::kernel::nft::{
     ChainType, Expression, Family, Firewall, Hook, PreparedTable, Protocol, Ruleset, TABLE,
 };
@@ -173,6 +174,8 @@ fn conntrack_cleanup_skips_closed_connections() {
             count.unwrap().trim().parse::<u32>().unwrap()
         };
         let before = tracked();
+        let mut socket = NetlinkSocket::open_netfilter().unwrap();
+        assert_eq!(flow_count(&mut socket), Some(before));
         let gone = BTreeSet::from([ip("127.0.0.1")]);
         flush(FlowFilter::Addresses(&gone, Some(Protocol::Tcp))).unwrap();
         assert_eq!(tracked(), before - 2);
