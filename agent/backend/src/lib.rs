@@ -39,8 +39,8 @@ use skep_control::distribution::copies::Removal;
 use skep_control::engine::{Contact, Operation, RequestReply, View};
 use skep_control::model::stack::{StackReport, StackRequest};
 use skep_control::model::{
-    Cluster, Config, ContainerCreate, ContainerId, EndpointSettings, HostRestartPolicy, NetworkId,
-    NetworkSpec, TlsDescription, UpgradeOrder, UpgradeReport, WallTime,
+    Cluster, Config, ContainerCreate, ContainerId, EndpointSettings, HostRestartPolicy, Network,
+    NetworkId, NetworkSpec, TlsDescription, UpgradeOrder, UpgradeReport, WallTime,
 };
 use skep_types::image_copies::ImageCopies;
 use std::collections::BTreeMap;
@@ -259,6 +259,8 @@ pub trait Backend: Clone + Send + Sync + 'static {
 
     /// Returns the node's local networks, including bridge, host and none.
     fn networks(&self) -> later!(Vec<NetworkSnapshot>);
+    /// Returns the node's own record of the network with exactly this ID or name.
+    fn known_network(&self, reference: &str) -> later!(Option<Network>);
     fn network_create(&self, spec: NetworkSpec) -> later!(Result<NetworkId>);
     fn network_remove(&self, network: &str) -> later!(Result<()>);
     fn network_connect(

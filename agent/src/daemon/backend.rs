@@ -12,8 +12,8 @@ use skep_control::engine::Operation;
 use skep_control::engine::{Contact, Request, RequestReply, View};
 use skep_control::model::stack::{StackReport, StackRequest};
 use skep_control::model::{
-    Cluster, Config, ContainerCreate, ContainerId, EndpointSettings, NetworkId, NetworkSpec,
-    TlsDescription, UpgradeOrder, UpgradeReport, WallTime,
+    Cluster, Config, ContainerCreate, ContainerId, EndpointSettings, Network, NetworkId,
+    NetworkSpec, TlsDescription, UpgradeOrder, UpgradeReport, WallTime,
 };
 use skep_executor::Executor;
 use skep_images::registry::Transfer;
@@ -415,6 +415,11 @@ impl Backend for Node {
 
     async fn networks(&self) -> Vec<NetworkSnapshot> {
         self.executor().networks().list().await
+    }
+
+    async fn known_network(&self, reference: &str) -> Option<Network> {
+        let view = self.executor().network().network(reference).await.ok()?;
+        Some(view.network).filter(|it| it.id.as_str() == reference || it.spec.name == reference)
     }
 
     async fn network_create(&self, spec: NetworkSpec) -> Result<NetworkId> {

@@ -391,13 +391,12 @@ pub(crate) fn is_valid_vni(vni: u32) -> bool {
 
 /// Returns the next free VNI, wrapping around.
 pub(crate) fn next_vni(state: &State) -> u32 {
-    let taken: BTreeSet<u32> = state.networks().map(|network| network.vni).collect();
     let after = (*VNI_RANGE.start()).max(state.last_vni().saturating_add(1));
     let candidates = (after..=*VNI_RANGE.end()).chain(*VNI_RANGE.start()..after);
     // There are more VNIs than the Raft log could hold networks, so one is always free.
     candidates
         .into_iter()
-        .find(|vni| !taken.contains(vni))
+        .find(|vni| state.network_with_vni(*vni).is_none())
         .unwrap_or(0)
 }
 

@@ -55,10 +55,6 @@ impl Subnet {
         };
         Self::new(base, self.prefix_len())
     }
-    /// Returns the block with prefix length `prefix_len` that contains this subnet's first address.
-    pub(crate) fn first_block(self, prefix_len: u32) -> Option<Self> {
-        Self::new(self.base(), prefix_len)
-    }
     /// Returns the first and last host address, excluding the network and broadcast addresses.
     pub(crate) fn host_range(self) -> (u128, u128) {
         let (first, last) = self.bounds();
@@ -90,6 +86,12 @@ pub(crate) fn ip_to_bits(ip: IpAddr) -> u128 {
     match ip {
         IpAddr::V4(ip) => u128::from(ip.to_bits()),
         IpAddr::V6(ip) => ip.to_bits(),
+    }
+}
+
+impl From<IpNet> for Subnet {
+    fn from(block: IpNet) -> Self {
+        Self(block.trunc())
     }
 }
 

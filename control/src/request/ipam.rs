@@ -45,8 +45,8 @@ pub(super) fn check_pools(
     Ok((pools, size))
 }
 
-/// Returns the assumed IPv4 LANs of these node addresses. An overlay that overlaps a LAN would cut
-/// its nodes off. IPv6 needs no such check, because its subnets are random unique local prefixes.
+/// Returns the assumed IPv4 LANs of these node addresses. An overlay that overlaps a LAN hides it
+/// from its tasks. IPv6 needs no such check, because its subnets are random unique local prefixes.
 pub(super) fn lans(ips: impl Iterator<Item = IpAddr>) -> Vec<Subnet> {
     let ips = ips.map(|ip| ip.to_canonical()).filter(IpAddr::is_ipv4);
     ips.filter_map(|ip| Subnet::new(ip, LAN_BITS)).collect()
@@ -73,10 +73,7 @@ pub(super) fn allocate(
         let message = format!("a network cannot have more than {SUBNETS_MAX} subnets");
         return Err(ApiError::invalid(message));
     }
-    let used = state
-        .networks()
-        .flat_map(|network| &network.spec.ipam.config);
-    let mut used: Vec<Subnet> = used.filter_map(|it| Subnet::parse(&it.subnet)).collect();
+    let mut used: Vec<Subnet> = state.subnets().map(Subnet::from).collect();
     reserve_subnets(configs, &mut used)?;
     let wants_v4 = spec.enable_ipv4 != Some(false);
     let wants_v6 = spec.enable_ipv6 == Some(true);
@@ -286,23 +283,22 @@ fn parse_block(what: &str, text: &str, errors: &mut Vec<String>) -> Option<Subne
 fn free_block(cluster: &Cluster, used: &[Subnet]) -> Option<Subnet> {
     let bits = cluster.subnet_size.clamp(1, 30);
     let pools = cluster.default_addr_pool.iter();
-    let mut used: Vec<Subnet> = used.iter().copied().filter(|it| !it.is_v6()).collect();
-    used.sort_by_key(|it| (it.bounds().0, it.prefix_len()));
-    for pool in pools.filter_map(|pool| Subnet::parse(pool)) {
-        let mut ahead = used.iter().peekable();
-        let mut block = pool.first_block(bits).filter(|_| !pool.is_v6());
-        while let Some(candidate) = block.filter(|it| pool.contains_subnet(*it)) {
-            while ahead
-                .next_if(|it| it.bounds().1 < candidate.bounds().0)
-                .is_some()
-            {}
-            match ahead.peek().filter(|other| other.overlaps(candidate)) {
-                None => return Some(candidate),
-                Some(other) if other.prefix_len() < bits => {
-                    block = other.next_block().and_then(|it| it.first_block(bits))
-                }
-                Some(_) => block = candidate.next_block(),
+    let used = used.iter().filter(|it| !it.is_v6());
+    let mut used: Vec<(u128, u128)> = used.map(|it| it.bounds()).collect();
+    used.sort();
+    let size = 1 << (32 - bits);
+    let pools = pools.filter_map(|pool| Subnet::parse(pool));
+    for pool in pools.filter(|pool| !pool.is_v6()) {
+        let (mut start, end) = pool.bounds();
+        for (first, last) in &used {
+            if *first >= start + size {
+                break;
             }
+            // Continue at the first block after this subnet.
+            start = start.max((last | (size - 1)) + 1);
+        }
+        if start + size - 1 <= end {
+            return Subnet::new(pool.address(start), bits);
         }
     }
     None

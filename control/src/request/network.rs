@@ -210,7 +210,7 @@ fn choose_vni(state: &State, spec: &NetworkSpec) -> Result<u32, ApiError> {
             format!("invalid vxlan id value {requested:?} passed: one number from 1 to 16777215");
         return Err(ApiError::invalid(message));
     };
-    match state.networks().find(|other| other.vni == vni) {
+    match state.network_with_vni(vni) {
         None => Ok(vni),
         Some(other) => {
             let name = &other.spec.name;

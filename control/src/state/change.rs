@@ -340,6 +340,7 @@ impl State {
     fn remove_network(&mut self, id: &NetworkId) {
         if let Some(network) = self.networks.remove(id) {
             self.totals.remove(estimated_size(&network.spec));
+            self.network_index.remove(&network);
             self.network_names.remove(&network.spec.name);
             self.cursors.addresses.remove(id);
         }
@@ -364,9 +365,11 @@ impl State {
 
     pub(super) fn index_network(&mut self, network: &Network) {
         self.totals.add(estimated_size(&network.spec));
-        let before = self.networks.get(&network.id);
-        self.totals
-            .remove(before.map_or(0, |old| estimated_size(&old.spec)));
+        if let Some(old) = self.networks.get(&network.id) {
+            self.totals.remove(estimated_size(&old.spec));
+            self.network_index.remove(old);
+        }
+        self.network_index.insert(network);
         self.network_names
             .insert(network.spec.name.clone(), network.id.clone());
     }

@@ -10,6 +10,7 @@ mod backup;
 mod change;
 pub(crate) mod dependencies;
 mod lookup;
+mod network_index;
 #[doc(hidden)]
 pub mod records;
 mod revise;
@@ -30,6 +31,7 @@ pub(crate) use version::{add_marker, required_version, split_marker};
 
 use crate::model::*;
 use allocated::{Cursors, UsedAddresses};
+use network_index::NetworkIndex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use totals::Totals;
@@ -70,6 +72,7 @@ pub struct State {
 
     service_names: BTreeMap<String, ServiceId>,
     network_names: BTreeMap<String, NetworkId>,
+    network_index: NetworkIndex,
     file_names: BTreeMap<(FileKind, String), FileId>,
     /// Index of the few nodes that have the manager role or a Raft id.
     managers: BTreeSet<NodeId>,

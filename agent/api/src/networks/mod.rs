@@ -201,6 +201,13 @@ async fn remove_from_swarm<B: Backend>(node: &B, network: &str) -> Result<()> {
 }
 
 async fn remove<B: Backend>(call: Call<B>) -> Result<Reply> {
+    // A listing takes time for each network. The node's own record may be out of date.
+    if let Some(known) = call.node.known_network(call.param("id")).await {
+        match remove_one(&call.node, &known).await {
+            Err(error) if error.kind == Kind::NotFound => {}
+            result => return result.map(|()| no_content()),
+        }
+    }
     let found = find_network(all_networks(&call.node).await, call.param("id"), "")?;
     remove_one(&call.node, &found.network).await?;
     Ok(no_content())

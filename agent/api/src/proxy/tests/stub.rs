@@ -449,6 +449,9 @@ impl Backend for Stub {
     async fn networks(&self) -> Vec<NetworkSnapshot> {
         Default::default()
     }
+    async fn known_network(&self, _reference: &str) -> Option<skep_control::model::Network> {
+        None
+    }
     async fn network_create(&self, _spec: NetworkSpec) -> Result<NetworkId> {
         unsupported()
     }
