@@ -142,6 +142,7 @@ fn packages_for_another_architecture_are_complete_signed_and_reproducible() {
         "lib/systemd/system/skep.service",
         "lib/systemd/system/skep-containers.service",
         "lib/systemd/system/skep-stick@.service",
+        "lib/tmpfiles.d/skep-veths.conf",
         "lib/udev/rules.d/90-skep-stick.rules",
         "share/man/man1/skep-agent.1",
         "share/bash-completion/completions/skep",

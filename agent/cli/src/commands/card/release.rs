@@ -28,6 +28,7 @@ const SUPPORT_FILES: &[(&str, &[u8])] = &[
     from_cross!("lib/systemd/system/", "", "skep.service"),
     from_cross!("lib/systemd/system/", "", "skep-containers.service"),
     from_cross!("lib/systemd/system/", "", "skep-stick@.service"),
+    from_cross!("lib/tmpfiles.d/", "", "skep-veths.conf"),
     from_cross!("lib/udev/rules.d/", "", "90-skep-stick.rules"),
 ];
 
