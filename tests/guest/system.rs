@@ -12,6 +12,7 @@ fn a_service_outlasts_changes_to_the_system() {
     let guest = Guest::start();
     install_service(&guest);
     let pid = guest.ssh(TASK_PID);
+    check_kernel_limits(&guest);
     let steps: [Step; 7] = [
         ("a second install", upgrade),
         ("clock jumps", clock_jumps),
@@ -42,6 +43,19 @@ fn a_service_outlasts_changes_to_the_system() {
     );
 }
 
+/// The guest boots with the kernel's defaults: 1,024 neighbours and 128 inotify instances.
+fn check_kernel_limits(guest: &Guest) {
+    for (path, expected) in [
+        ("net/ipv4/neigh/default/gc_thresh3", "65536"),
+        ("net/ipv6/neigh/default/gc_thresh3", "65536"),
+        ("net/netfilter/nf_conntrack_max", "65536"),
+        ("fs/inotify/max_user_instances", "1024"),
+    ] {
+        let value = guest.ssh(&format!("cat /proc/sys/{path}"));
+        assert_eq!(value.ok(), expected, "{path}");
+    }
+}
+
 fn upgrade(guest: &Guest) {
     guest.install(&[]).ok();
     let journal = guest.ssh("sudo journalctl -b --no-pager");
@@ -62,9 +76,16 @@ fn clock_jumps(guest: &Guest) {
 }
 
 fn restart_network_manager(guest: &Guest) {
+    // What netplan writes for a profile that matches every Ethernet device, and what a boot runs.
+    let manage_all = "printf '[device-all]\\nmatch-device=type:ethernet,type:veth\\nmanaged=1\\n' | \
+                      sudo tee /etc/NetworkManager/conf.d/all.conf && \
+                      sudo systemd-tmpfiles --create skep-veths.conf";
+    guest.ssh(manage_all).ok();
     guest
         .ssh("sudo systemctl restart NetworkManager && nm-online -q -t 120")
         .ok();
+    let states = guest.ssh("nmcli -t -f DEVICE,STATE device | grep ^veth | cut -d: -f2 | sort -u");
+    assert_eq!(states.ok(), "unmanaged");
 }
 
 /// Switches to systemd-resolved, whose stub at 127.0.0.53 is unreachable from a bridged container.

@@ -16,6 +16,11 @@ pub(crate) fn overlaps(a: IpNet, b: IpNet) -> bool {
     a.contains(&b) || b.contains(&a)
 }
 
+/// Returns whether this is an IPv6 link-local address, which the kernel assigns itself.
+pub(crate) fn is_link_local(prefix: &IpNet) -> bool {
+    matches!(prefix.addr(), IpAddr::V6(v6) if v6.is_unicast_link_local())
+}
+
 /// Returns the address after the subnet's network address, which is Docker's default gateway.
 pub(crate) fn default_gateway(subnet: IpNet) -> IpAddr {
     match subnet {

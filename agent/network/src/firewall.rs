@@ -27,7 +27,10 @@ pub(crate) const PRIORITY_FILTER: i32 = 0;
 const PRIORITY_SOURCE_NAT: i32 = 100;
 
 /// Name of the chain with all published ports.
-const PUBLISHED_CHAIN: &str = "published";
+pub(crate) const PUBLISHED_CHAIN: &str = "published";
+pub(crate) const GUARD_CHAIN: &str = "guard";
+pub(crate) const PREROUTING_CHAIN: &str = "prerouting";
+pub(crate) const POSTROUTING_CHAIN: &str = "postrouting";
 pub(crate) const FORWARD_CHAIN: &str = "forward";
 
 /// A published host port and its backends.
@@ -63,14 +66,14 @@ pub(crate) fn host_ruleset(
                 rules: published_rules(published),
             },
             base_chain(
-                "guard",
+                GUARD_CHAIN,
                 ChainType::Filter,
                 Hook::Prerouting,
                 PRIORITY_RAW,
                 loopback_guard_rules(&bridges),
             ),
             base_chain(
-                "prerouting",
+                PREROUTING_CHAIN,
                 ChainType::Nat,
                 Hook::Prerouting,
                 PRIORITY_DESTINATION_NAT,
@@ -84,7 +87,7 @@ pub(crate) fn host_ruleset(
                 vec![jump_to_published()],
             ),
             base_chain(
-                "postrouting",
+                POSTROUTING_CHAIN,
                 ChainType::Nat,
                 Hook::Postrouting,
                 PRIORITY_SOURCE_NAT,
@@ -172,7 +175,7 @@ pub(crate) fn base_chain(
     }
 }
 
-fn loopback_prefix() -> IpNet {
+pub(crate) fn loopback_prefix() -> IpNet {
     IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 0)), 8)
 }
 

@@ -4,11 +4,27 @@
 //! bridges, as dockerd does. A file in the run directory records that for the next
 //! agent. Where forwarding was on already, the operator's rules decide.
 
-use crate::kernel::nft::{Expression, Family, Rule};
+use crate::firewall::FORWARD_CHAIN;
+use crate::kernel::nft::{Chain, Expression, Family, Firewall, Rule, Ruleset};
 use crate::kernel::sysctl;
 use crate::state_dir::StateDir;
 use crate::store::config::NetworkConfig;
 use std::collections::{BTreeMap, BTreeSet};
+
+/// The chain that counts and drops the packets between the node's own links.
+const REFUSED_CHAIN: &str = "not-a-router";
+
+/// Returns a warning if packets between the node's own links were dropped since the host's table
+/// last changed. A hotspot or VPN may have started after the agent.
+pub(crate) fn drop_warning() -> Option<String> {
+    let dropped = Firewall::open().ok()?.counted_packets(REFUSED_CHAIN).ok()?;
+    (dropped > 0).then(|| {
+        format!(
+            "WARNING: other hosts route through this node, and skep has dropped {dropped} of their \
+             packets: if the node is a router or hotspot, give the agent --ip-forward-no-drop"
+        )
+    })
+}
 
 /// Returns the sysctl of a family, and the name of its file in the run directory.
 fn sysctl_and_marker(family: Family) -> (&'static str, &'static str) {
@@ -60,19 +76,52 @@ impl Forwarding {
         self.warnings.values().cloned()
     }
 
+    /// Extends the host's table. `interfaces` names the node's own links.
+    pub(crate) fn extend(
+        &self,
+        ruleset: &mut Ruleset,
+        configs: &[&NetworkConfig],
+        foreign_bridges: &BTreeSet<String>,
+        interfaces: &BTreeSet<&str>,
+    ) {
+        let rules = self.rules(configs, foreign_bridges, interfaces);
+        if rules.is_empty() {
+            return;
+        }
+        let mut chains = ruleset.chains.iter_mut();
+        if let Some(chain) = chains.find(|chain| chain.name == FORWARD_CHAIN) {
+            chain.rules.extend(rules);
+        }
+        ruleset.chains.push(Chain {
+            name: REFUSED_CHAIN.into(),
+            base: None,
+            rules: vec![vec![Expression::Count, Expression::Drop]],
+        });
+    }
+
     /// Returns the rules that end the forward chain.
-    pub(crate) fn rules(
+    fn rules(
         &self,
         configs: &[&NetworkConfig],
         foreign_bridges: &BTreeSet<String>,
+        interfaces: &BTreeSet<&str>,
     ) -> Vec<Rule> {
         let is_closed = |family: &Family| {
             !self.is_router && self.state_dir.contains(sysctl_and_marker(*family).1)
         };
         let closed = [Family::V4, Family::V6].into_iter().filter(is_closed);
-        let drops: Vec<Rule> = closed
-            .map(|family| vec![Expression::Family(family), Expression::Drop])
-            .collect();
+        let mut drops: Vec<Rule> = Vec::new();
+        for family in closed {
+            drops.extend(interfaces.iter().map(|name| {
+                vec![
+                    Expression::Family(family),
+                    Expression::InputIs((*name).into()),
+                    Expression::OutputIsNot((*name).into()),
+                    Expression::Jump(REFUSED_CHAIN.into()),
+                ]
+            }));
+            drops.push(vec![Expression::Family(family), Expression::Drop]);
+        }
         if drops.is_empty() {
             return drops;
         }

@@ -16,6 +16,7 @@
 //! | `dns` | The embedded resolver of each container. |
 //! | `service` | Load balancing and the routing mesh. |
 //! | `overlay`, `ports`, `macvlan`, `forwarding` | Tunnels, host ports, macvlan, IP forwarding. |
+//! | `lan` | Keeps bridges from hiding the node's LAN. |
 //! | `sandbox` | Attached containers: namespaces, endpoints and `/etc` files. |
 //! | `plan`, `firewall`, `ipam` | Link changes, nftables rules and address allocation. No I/O. |
 //! | `store`, `state_dir` | The catalog of networks, and records for the next agent. |
@@ -28,6 +29,7 @@ mod firewall;
 mod forwarding;
 mod ipam;
 mod kernel;
+mod lan;
 mod macvlan;
 mod overlay;
 mod plan;
@@ -44,8 +46,10 @@ pub use overlay::Underlay;
 pub use overlay::userspace::{Forwarders, FrameSender};
 pub use sandbox::etc_files::check_names;
 pub use sandbox::{AttachRequest, LiveContainer, Sandbox};
+pub use store::default_bridge::BridgeAddress;
 
 use controller::NetworkController;
+use kernel::address_watch::AddressWatch;
 use sandbox::etc_contents::HostFiles;
 use skep_base::error::{Error, Result};
 use skep_control::discovery::Routes;
@@ -68,6 +72,8 @@ const REPAIR_INTERVAL_MIN: Duration = Duration::from_secs(2);
 /// They use at most 1/`REPAIR_IDLE_FACTOR` of the time.
 const REPAIR_IDLE_FACTOR: u32 = 1000;
 const REPAIR_INTERVAL_MAX: Duration = Duration::from_secs(10);
+/// The minimum interval between the scans that changed addresses cause.
+const ADDRESS_CHANGE_PAUSE: Duration = Duration::from_millis(500);
 
 /// How long a restarted agent keeps the previous agent's services if it receives no update. The
 /// engine sends one once the leader and the other nodes have responded, or eight seconds after it
@@ -85,6 +91,8 @@ pub struct Options {
     pub no_vxlan: bool,
     /// Packets between the node's own links are forwarded too.
     pub is_router: bool,
+    /// The default bridge's address. `None` lets skep choose.
+    pub bip: Option<BridgeAddress>,
 }
 
 /// A running container on a network, for inspect.
@@ -169,7 +177,7 @@ impl Network {
         live: &[LiveContainer],
         inherited_sockets: BTreeMap<String, Vec<OwnedFd>>,
     ) -> Result<()> {
-        let live = live.to_vec();
+        let (live, addresses) = (live.to_vec(), AddressWatch::open());
         self.with_controller(move |controller| controller.adopt(&live, inherited_sockets))
             .await?;
         let network = self.clone();
@@ -183,7 +191,7 @@ impl Network {
             }
         })
         .detach();
-        skep_base::threads::spawn(repair_loop(Arc::downgrade(&self.0))).detach();
+        skep_base::threads::spawn(repair_loop(Arc::downgrade(&self.0), addresses)).detach();
         Ok(())
     }
 
@@ -372,14 +380,28 @@ impl Network {
     }
 }
 
-/// Periodically reverts external changes to the kernel's state, until the `Network` is dropped.
-async fn repair_loop(controller: Weak<Mutex<NetworkController>>) {
+/// Reverts external changes to the kernel's state, periodically and when the node's addresses
+/// change, until the `Network` is dropped.
+async fn repair_loop(controller: Weak<Mutex<NetworkController>>, addresses: AddressWatch) {
+    let (change_tx, changes) = smol::channel::bounded(1);
+    // In a task of its own, so that a tick does not register the socket with the reactor again.
+    let _watcher = skep_base::threads::spawn(async move {
+        loop {
+            addresses.changed().await;
+            let _ = change_tx.try_send(());
+            smol::Timer::after(ADDRESS_CHANGE_PAUSE).await;
+        }
+    });
     let mut last_error = String::new();
     let (mut interval, mut waited) = (REPAIR_INTERVAL_MIN, Duration::ZERO);
     loop {
-        skep_base::reactor::Timer::next_tick(REPAIR_INTERVAL_MIN).await;
+        let tick = async {
+            skep_base::reactor::Timer::next_tick(REPAIR_INTERVAL_MIN).await;
+            false
+        };
+        let has_changed = smol::future::or(tick, async { changes.recv().await.is_ok() }).await;
         waited += REPAIR_INTERVAL_MIN;
-        if waited < interval {
+        if !has_changed && waited < interval {
             continue;
         }
         waited = Duration::ZERO;

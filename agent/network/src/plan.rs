@@ -3,6 +3,7 @@
 //!
 //! Invariant: planning again after applying a plan yields no operations.
 
+use crate::cidr::is_link_local;
 use crate::kernel::bridge_port::BridgePortKind;
 use crate::kernel::links::{ALIAS_PREFIX, Link, LinkOp, LinkSnapshot, Vxlan};
 use ipnet::IpNet;
@@ -228,14 +229,6 @@ fn plan_bridge(bridge: &DesiredBridge, actual: &LinkSnapshot, operations: &mut V
     }
     if !link.is_up {
         operations.push(LinkOp::SetUp { name: name() });
-    }
-}
-
-/// Returns whether this is an IPv6 link-local address, which the kernel assigns itself.
-fn is_link_local(prefix: &IpNet) -> bool {
-    match prefix.addr() {
-        std::net::IpAddr::V4(_) => false,
-        std::net::IpAddr::V6(v6) => v6.is_unicast_link_local(),
     }
 }
 

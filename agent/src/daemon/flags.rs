@@ -47,6 +47,10 @@ pub(crate) struct Flags {
     /// other nodes cannot reach
     #[arg(long)]
     pub(crate) no_vxlan: bool,
+    /// Address and prefix length of the default bridge, such as 172.30.0.1/24; by default, a
+    /// subnet that the node's LAN does not use
+    #[arg(long, value_name = "IP/LENGTH")]
+    pub(crate) bip: Option<skep_network::BridgeAddress>,
     /// Also forward packets between the node's own interfaces, as a router does; by default,
     /// where skep enabled IP forwarding, only container traffic is forwarded
     #[arg(long)]

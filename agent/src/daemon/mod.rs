@@ -352,6 +352,7 @@ async fn open_executor(
         run_dir: flags.run_dir.clone(),
         no_vxlan: flags.no_vxlan,
         is_router: flags.ip_forward_no_drop,
+        bip: flags.bip,
     })
     .await?;
     let settings = Settings {

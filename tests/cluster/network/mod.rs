@@ -5,6 +5,7 @@ mod dns;
 mod flooding;
 mod ingress;
 mod ipv6;
+mod lan_overlap;
 mod overlay;
 pub(crate) mod overlay_quic;
 mod reverse_proxies;

@@ -118,6 +118,9 @@ fn node_routes_between_its_links_only_with_ip_forward_no_drop() {
         let ping = ["busybox", "ping", "-c", "1", "-W", "2", "10.99.0.2"];
         node.skep(&[&["run", "--rm"], &ping[..]].concat()).ok();
         assert_eq!(lan.run(&ping).code == 0, routes);
+        let doctor = node.skep(&["doctor"]);
+        let names_flag = doctor.out.contains("--ip-forward-no-drop");
+        assert_eq!(names_flag, !routes, "{doctor}");
         // The restarted agent finds forwarding enabled and must remember that skep enabled it.
         node.kill_agent();
         node.start_agent();

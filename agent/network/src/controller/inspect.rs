@@ -5,7 +5,7 @@ use super::NetworkController;
 use crate::kernel::nft::{Firewall, drop_policy_chains};
 use crate::overlay::Overlay;
 use crate::store::config::{Subnet, network_config};
-use crate::{Member, NetworkView, cidr};
+use crate::{Member, NetworkView, cidr, forwarding};
 use ipnet::IpNet;
 use skep_base::error::Result;
 use skep_control::model::{Listener, Network as NetworkRecord, NetworkSpec};
@@ -48,6 +48,8 @@ impl NetworkController {
             .warnings()
             .chain(self.overlay.warnings())
             .chain(self.ports.warnings())
+            .chain(self.confinement.warning())
+            .chain(self.bip_warning.clone())
             .chain(self.firewall_warning.clone())
             .collect()
     }
@@ -58,6 +60,7 @@ impl NetworkController {
         let mut warnings: Vec<String> = problems.chain(self.macvlan.warnings()).collect();
         warnings.extend(self.lan_overlap_warnings());
         warnings.extend(self.bridge_overlap_warnings());
+        warnings.extend(forwarding::drop_warning());
         match Firewall::open().and_then(|mut tables| drop_policy_chains(&mut tables)) {
             Ok(tables) if !tables.is_empty() => {
                 let bridges = self
@@ -69,26 +72,6 @@ impl NetworkController {
             Ok(_) => {}
             Err(e) => {
                 log::debug!("network: cannot read the policies of other nftables tables: {e}")
-            }
-        }
-        warnings
-    }
-
-    /// Returns a warning for each overlay whose subnet contains this node's own address. This
-    /// happens if the node joins from a LAN that no node was on when the overlay was created.
-    fn lan_overlap_warnings(&self) -> Vec<String> {
-        let Some(ip) = self.overlay.data_path_address() else {
-            return Vec::new();
-        };
-        let mut warnings = Vec::new();
-        for record in self.catalog.all() {
-            let config = network_config(record);
-            let mut subnets = config.subnets.iter();
-            if config.vni != 0 && subnets.any(|item| item.prefix.contains(&ip)) {
-                let name = &record.spec.name;
-                warnings.push(format!(
-                    "WARNING: network {name} has the addresses of this node's own LAN ({ip}), which may be unreachable while the network is in use here: recreate it with another --subnet"
-                ));
             }
         }
         warnings
@@ -118,10 +101,7 @@ impl NetworkController {
                 .iter()
                 .any(|block| cidr::overlaps(*block, own.prefix))
         };
-        let mut own = self
-            .catalog
-            .all()
-            .filter(|item| self.catalog.is_local(&item.id));
+        let mut own = self.catalog.local.values();
         let found = own.find(|item| {
             item.spec.driver == "bridge" && network_config(item).subnets.iter().any(overlaps)
         });

@@ -3,6 +3,7 @@
 
 use super::NetworkController;
 use crate::kernel::bridge_port::BridgePortKind;
+use crate::kernel::host_routes::{Route, TABLE_MAIN};
 use crate::kernel::links::{LinkOp, LinkSnapshot, Veth};
 use crate::kernel::nft::Family;
 use crate::kernel::{netns, sysctl};
@@ -12,6 +13,7 @@ use crate::plan::{
 use crate::sandbox::endpoint::{self, by_priority};
 use crate::sandbox::setup;
 use crate::store::config::{DriverKind, NetworkConfig, parse_mac};
+use ipnet::IpNet;
 use skep_base::error::{Error, Result};
 use skep_control::model::{EndpointSettings, Network as NetworkRecord};
 use std::collections::BTreeSet;
@@ -42,8 +44,9 @@ impl NetworkController {
         let actual = self.scan_links()?;
         let networks = self.active_bridge_networks();
         let veth = self.veth_endpoints();
+        let bridges = self.desired_bridges(&networks);
         let desired = DesiredLinks {
-            bridges: self.desired_bridges(&networks),
+            bridges: self.confine(&bridges),
             tunnels: self.overlay.desired_tunnels(&networks, &actual),
             ports: veth.iter().map(desired_port).collect(),
         };
@@ -58,15 +61,10 @@ impl NetworkController {
             }
             _ => true,
         });
-        for operation in &plan.operations {
-            if let LinkOp::SetMtu { name, mtu } = operation {
-                set_peer_mtu(&veth, name, *mtu)?;
-            }
-            self.links.apply(std::slice::from_ref(operation))?;
-            if let LinkOp::AddBridge { name, .. } = operation {
-                self.set_up_bridge(name, &desired.bridges)?;
-            }
-        }
+        let applied = self.apply_operations(&plan.operations, &veth, &bridges);
+        // Do this after a failure too, since the LAN depends on it.
+        self.confinement.reconcile(&mut self.links);
+        applied?;
         self.overlay
             .reconcile(&mut self.links, &desired.tunnels, plan.tunnels, &networks);
         let missing: Vec<&VethEndpoint> = veth
@@ -98,9 +96,28 @@ impl NetworkController {
         Ok(())
     }
 
+    fn apply_operations(
+        &mut self,
+        operations: &[LinkOp],
+        veths: &[VethEndpoint],
+        bridges: &[DesiredBridge],
+    ) -> Result<()> {
+        for operation in operations {
+            if let LinkOp::SetMtu { name, mtu } = operation {
+                set_peer_mtu(veths, name, *mtu)?;
+            }
+            self.links.apply(std::slice::from_ref(operation))?;
+            if let LinkOp::AddBridge { name, .. } = operation {
+                self.set_up_bridge(name, bridges)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Dumps the host's links, and updates the desired state that depends on them.
-    fn scan_links(&mut self) -> Result<LinkSnapshot> {
+    pub(super) fn scan_links(&mut self) -> Result<LinkSnapshot> {
         let actual = self.links.snapshot()?;
+        self.lan.set_links(&actual);
         self.overlay.update_mtu(Instant::now(), &actual);
         self.ports.update_interfaces(
             &actual,
@@ -115,16 +132,24 @@ impl NetworkController {
         Ok(actual)
     }
 
-    /// Restores missing routes to skep's bridges. The kernel creates these routes only when an
-    /// address is added.
-    pub(super) fn repair_bridge_routes(&mut self) -> Result<()> {
+    /// Restores the sysctls and routes of skep's bridges. The kernel creates these routes only when
+    /// an address is added.
+    pub(super) fn repair_bridges(&mut self, routes: &[Route]) -> Result<()> {
         let mut networks = self.active_bridge_networks();
         networks.retain(|(_, config)| !config.is_foreign);
-        let bridges = self.desired_bridges(&networks);
-        for bridge in &bridges {
-            allow_loopback(&bridge.name)?;
+        let mut bridges = self.desired_bridges(&networks);
+        for DesiredBridge {
+            name, addresses, ..
+        } in &mut bridges
+        {
+            allow_loopback(name)?;
+            if addresses.iter().any(|address| address.addr().is_ipv6()) {
+                self.forwarding.enable(Family::V6);
+            }
+            addresses.retain(|address| !self.confinement.contains(name, *address));
         }
-        let routes = self.links.routes()?;
+        let routes = routes.iter().filter(|route| route.table == TABLE_MAIN);
+        let routes: Vec<IpNet> = routes.map(|route| route.destination).collect();
         self.links.apply(&plan_missing_routes(&bridges, &routes))
     }
 

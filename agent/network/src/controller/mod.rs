@@ -10,16 +10,18 @@ mod attach;
 mod cluster_state;
 mod connect;
 mod inspect;
+mod lan;
 mod links;
 
 use crate::Options;
 use crate::dns::{self, ContainerNamePublisher, Resolvers};
 use crate::firewall::{self, PublishedPort};
 use crate::forwarding::Forwarding;
-use crate::kernel::conntrack;
+use crate::kernel::limits;
 use crate::kernel::links::Links;
 use crate::kernel::netns::NetnsDir;
 use crate::kernel::nft::{Family, Firewall};
+use crate::lan::{Confinement, Lan};
 use crate::macvlan::{self, Macvlan};
 use crate::overlay::Overlay;
 use crate::ports::{self, Ports};
@@ -32,6 +34,7 @@ use crate::service::{IngressRouting, LoadBalancer};
 use crate::state_dir::StateDir;
 use crate::store::config::NetworkConfig;
 use crate::store::{Catalog, is_predefined};
+use ipnet::IpNet;
 use skep_base::error::{Error, Result};
 use skep_control::model::{ContainerNames, NetworkId, NetworkSpec, WallTime};
 use smol::channel::Receiver;
@@ -54,6 +57,12 @@ pub(crate) struct NetworkController {
     resolvers: Resolvers,
     name_publisher: ContainerNamePublisher,
     forwarding: Forwarding,
+    lan: Lan,
+    confinement: Confinement,
+    /// The address that the operator wants for the default bridge.
+    bip: Option<IpNet>,
+    /// Set while the default bridge cannot take that address.
+    bip_warning: Option<String>,
     links: Links,
     netns_dir: NetnsDir,
     state_dir: StateDir,
@@ -63,7 +72,7 @@ pub(crate) struct NetworkController {
     foreign_bridges: BTreeSet<String>,
     /// Routes have been received since this agent started.
     has_routes: bool,
-    /// Set if the host's nftables table could not be installed when the agent started.
+    /// Set if the host's nftables table could not be installed since the agent started.
     firewall_warning: Option<String>,
 }
 
@@ -93,6 +102,10 @@ impl NetworkController {
             resolvers: Resolvers::new(host_files.resolv_conf.clone()),
             name_publisher: ContainerNamePublisher::default(),
             forwarding,
+            lan: Lan::default(),
+            confinement: Confinement::default(),
+            bip: options.bip.map(|address| address.0),
+            bip_warning: None,
             links,
             netns_dir,
             state_dir,
@@ -119,6 +132,10 @@ impl NetworkController {
         let alive = self.containers.addresses();
         self.balancer.retain_backends(&alive);
         self.reserve_service_ports();
+        match self.scan_links().and_then(|_| self.links.all_routes()) {
+            Ok(routes) => _ = self.follow_lan(&routes),
+            Err(e) => log::warn!("network: cannot read the node's routes: {e}"),
+        }
         warn_on_error("bridges and veths", self.reconcile_links());
         self.reconcile_return_routes(false);
         self.rebuild_zone();
@@ -143,7 +160,7 @@ impl NetworkController {
             log::error!("network: {problem}");
             self.firewall_warning = Some(problem);
         }
-        conntrack::raise_limits();
+        limits::raise();
         Ok(())
     }
 
@@ -153,18 +170,24 @@ impl NetworkController {
         self.forwarding.enable(Family::V4);
         self.overlay.forget_entries();
         self.reconcile_links()?;
+        let mut routes = self.links.all_routes()?;
+        if self.follow_lan(&routes) {
+            self.reconcile_links()?;
+            routes = self.links.all_routes()?;
+        }
         self.reconcile_return_routes(true);
         self.balancer.repair_tables();
         if self.ports.has_service_failures() {
             self.reserve_service_ports();
         }
         self.apply_firewall()?;
-        self.repair_bridge_routes()
+        self.repair_bridges(&routes)
     }
 
     /// Creates a local network.
     pub(crate) fn create(&mut self, spec: NetworkSpec, now: WallTime) -> Result<NetworkId> {
-        let occupied = self.links.routes()?;
+        let mut occupied = self.links.routes()?;
+        occupied.extend(self.lan.prefixes());
         let id = self.catalog.create(spec, &occupied, now)?;
         let result = self.reconcile_for(id.as_str());
         let result = result.and_then(|()| self.apply_firewall());
@@ -227,17 +250,17 @@ impl NetworkController {
         let configs: Vec<&NetworkConfig> = networks.iter().map(|(_, config)| config).collect();
         let published = self.published_ports();
         let mut ruleset = firewall::host_ruleset(&configs, &published, self.overlay.tunnel_port());
-        if let Some(chain) = ruleset
-            .chains
-            .iter_mut()
-            .find(|chain| chain.name == firewall::FORWARD_CHAIN)
-        {
-            chain
-                .rules
-                .extend(self.forwarding.rules(&configs, &self.foreign_bridges));
-        }
+        let interfaces = self.lan.interfaces();
+        self.forwarding
+            .extend(&mut ruleset, &configs, &self.foreign_bridges, &interfaces);
+        let overlaps = self.lan_overlaps().into_iter();
+        let overlapping = IpNet::aggregate(&overlaps.map(|(_, subnet, _)| subnet).collect());
+        crate::lan::rules::extend(&mut ruleset, self.confinement.subnets(), &overlapping);
         firewall::exempt_loopback(&mut ruleset, self.ports.shared_with_loopback());
         Firewall::open()?.apply(&ruleset)?;
+        if self.firewall_warning.take().is_some() {
+            limits::raise();
+        }
         self.ports.activate(&published);
         Ok(())
     }

@@ -7,7 +7,7 @@
 use super::response::{Transport, UDP_BYTES_MAX};
 use super::upstream_health::UpstreamHealth;
 use crate::kernel::netns::run_in_netns;
-use rustix::io::Errno;
+use crate::kernel::tcp;
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
 use smol::Async;
 use smol::future::FutureExt;
@@ -229,17 +229,7 @@ async fn query_udp(
 
 async fn connect(upstream: SocketAddr, netns: Option<&Path>) -> io::Result<TcpStream> {
     let socket = open_socket(SocketType::STREAM, upstream, netns).await?;
-    match rustix::net::connect(&socket, &upstream) {
-        Ok(()) | Err(Errno::INPROGRESS) => {}
-        Err(e) => return Err(e.into()),
-    }
-    let stream = Async::new(std::net::TcpStream::from(socket))?;
-    // The socket becomes writable once the connect has succeeded or failed.
-    stream.writable().await?;
-    match stream.get_ref().take_error()? {
-        Some(e) => Err(e),
-        None => Ok(stream.into()),
-    }
+    Ok(tcp::connect(socket, upstream).await?.into())
 }
 
 async fn query_tcp(

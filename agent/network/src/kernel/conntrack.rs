@@ -8,7 +8,6 @@
 
 use super::netlink::{Attributes, Message, NetlinkSocket, attribute};
 use super::nft::Protocol;
-use super::sysctl;
 use skep_base::error::Result;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -49,13 +48,6 @@ const TCP_FLAG_CLOSE_INIT: u8 = 4;
 const BATCH_MAX: usize = 2048;
 /// The maximum number of batches. Together they cover the usual conntrack limit of 262,144 flows.
 const ROUNDS_MAX: usize = 128;
-
-/// The minimum for `nf_conntrack_max`, at about 300 bytes per entry. With 1 GB of memory the
-/// kernel's default is 7,680, and a node with a full table accepts no new connections, not even
-/// SSH.
-const FLOWS_MIN: u32 = 65_536;
-/// Flows per hash bucket, chosen to keep the chains short.
-const FLOWS_PER_BUCKET: u32 = 4;
 
 /// Selects the flows to delete.
 #[derive(Clone, Copy, Debug)]
@@ -163,20 +155,6 @@ struct Flow {
     /// from the same port. The new entry has the same ID, so deleting the old one could break the
     /// new connection.
     is_closed: bool,
-}
-
-/// Raises the conntrack limits to cover the flows that one container may plausibly open. These
-/// sysctls exist only once the packet filter is set up.
-pub(crate) fn raise_limits() {
-    for (path, minimum) in [
-        ("nf_conntrack_buckets", FLOWS_MIN / FLOWS_PER_BUCKET),
-        ("nf_conntrack_max", FLOWS_MIN),
-    ] {
-        // Only the initial network namespace may set these.
-        if let Err(e) = sysctl::raise(&format!("net/netfilter/{path}"), minimum) {
-            log::debug!("network: cannot raise {path}: {e}");
-        }
-    }
 }
 
 /// Deletes the selected conntrack entries.

@@ -14,9 +14,7 @@ use rtnetlink::packet_route::link::{
     InfoData, InfoKind, InfoPortData, InfoPortKind, InfoVeth, InfoVxlan, LinkAttribute,
     LinkExtentMask, LinkFlags, LinkInfo, LinkMessage, State,
 };
-use rtnetlink::packet_route::route::{
-    RouteAddress, RouteAttribute, RouteMessage, RouteScope, RouteType,
-};
+use rtnetlink::packet_route::route::{RouteMessage, RouteScope};
 use rtnetlink::{
     AddressMessageBuilder, LinkBridge, LinkMessageBuilder, LinkUnspec, LinkVeth, LinkVxlan,
     RouteMessageBuilder,
@@ -213,15 +211,9 @@ impl Links {
 
     /// Returns the destinations of this namespace's unicast routes, except default routes.
     pub(crate) fn routes(&mut self) -> Result<Vec<IpNet>> {
-        let request = RouteNetlinkMessage::GetRoute(RouteMessage::default());
-        let replies = self.dump(request)?;
-        Ok(replies
-            .into_iter()
-            .filter_map(|reply| match reply {
-                RouteNetlinkMessage::NewRoute(route) => parse_route(&route),
-                _ => None,
-            })
-            .collect())
+        let routes = self.all_routes()?.into_iter().filter(|it| !it.is_local);
+        let destinations = routes.map(|route| route.destination);
+        Ok(destinations.filter(|it| it.prefix_len() > 0).collect())
     }
 
     /// Probes whether the kernel supports a link kind, which loads its module if possible. Only for
@@ -602,17 +594,4 @@ fn parse_address(message: &AddressMessage) -> Option<(u32, IpNet)> {
     }
     let prefix = IpNet::new(found?, message.header.prefix_len).ok()?;
     Some((message.header.index, prefix))
-}
-
-fn parse_route(message: &RouteMessage) -> Option<IpNet> {
-    let length = message.header.destination_prefix_length;
-    if message.header.kind != RouteType::Unicast || length == 0 {
-        return None;
-    }
-    let address = message.attributes.iter().find_map(|a| match a {
-        RouteAttribute::Destination(RouteAddress::Inet(v4)) => Some(IpAddr::V4(*v4)),
-        RouteAttribute::Destination(RouteAddress::Inet6(v6)) => Some(IpAddr::V6(*v6)),
-        _ => None,
-    })?;
-    IpNet::new(address, length).ok()
 }

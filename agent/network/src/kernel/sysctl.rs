@@ -16,6 +16,12 @@ pub(crate) fn has_value(path: &str, value: &str) -> bool {
     current.is_ok_and(|current| current.trim() == value)
 }
 
+/// Gives a link's sysctl in `directory` the value that a new link would get.
+pub(crate) fn reset(directory: &str, link: &str, name: &str) -> std::io::Result<()> {
+    let default = std::fs::read_to_string(format!("/proc/sys/{directory}/default/{name}"))?;
+    set(&format!("{directory}/{link}/{name}"), default.trim())
+}
+
 /// Raises a numeric sysctl to at least `minimum`.
 pub(crate) fn raise(path: &str, minimum: u32) -> std::io::Result<()> {
     let current = std::fs::read_to_string(Path::new("/proc/sys").join(path))?;

@@ -16,7 +16,7 @@ use crate::store::config::{NetworkConfig, network_config};
 use ipnet::IpNet;
 use skep_base::error::{Error, Kind, Result};
 use skep_control::discovery::Routes;
-use skep_control::model::Network as NetworkRecord;
+use skep_control::model::{Network as NetworkRecord, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Instant;
@@ -113,6 +113,12 @@ impl Overlay {
     /// a restart, it comes from the previous agent.
     pub(crate) fn data_path_address(&self) -> Option<IpAddr> {
         Some(self.tunnels.local_vtep.as_ref()?.data_path)
+    }
+
+    /// Returns the data path addresses of the other nodes.
+    pub(crate) fn peers(&self) -> impl Iterator<Item = (&NodeId, IpAddr)> {
+        let vteps = self.tunnels.vteps.iter();
+        vteps.map(|(node, vtep)| (node, vtep.data_path))
     }
 
     pub(crate) fn forwarders(&self) -> Forwarders {

@@ -9,7 +9,8 @@
 //! Invariant: DNAT runs first, so the proxy gets only the three kinds of traffic listed above.
 
 use crate::kernel::nft::Protocol;
-use rustix::net::{Shutdown, sockopt};
+use crate::kernel::{host_routes, tcp};
+use rustix::net::{AddressFamily, Shutdown, SocketFlags, SocketType, sockopt};
 use smol::channel::{Receiver, Sender, bounded};
 use smol::future::{or, try_zip};
 use smol::lock::Semaphore;
@@ -182,7 +183,14 @@ async fn connect_backend(targets: &Targets) -> io::Result<Async<TcpStream>> {
             Timer::after(CONNECT_TIMEOUT).await;
             Err(io::ErrorKind::TimedOut.into())
         };
-        match or(Async::<TcpStream>::connect(target), timeout).await {
+        let family = match target {
+            SocketAddr::V4(_) => AddressFamily::INET,
+            SocketAddr::V6(_) => AddressFamily::INET6,
+        };
+        let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+        let socket = rustix::net::socket_with(family, SocketType::STREAM, flags, None)?;
+        host_routes::prefer_containers(&socket);
+        match or(tcp::connect(socket, target), timeout).await {
             Ok(stream) => return Ok(stream),
             Err(e) => last_error = e,
         }
@@ -250,6 +258,7 @@ fn open_flow(targets: &Targets) -> io::Result<Arc<ProxyFlow>> {
         SocketAddr::V6(_) => std::net::Ipv6Addr::UNSPECIFIED.into(),
     };
     let container = UdpSocket::bind((any, 0))?;
+    host_routes::prefer_containers(&container);
     container.connect(target)?;
     Ok(Arc::new(ProxyFlow {
         container: Async::new(container)?,

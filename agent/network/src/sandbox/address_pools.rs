@@ -85,6 +85,11 @@ impl AddressPools {
         self.pools.retain(|id, _| catalog.get(id).is_some());
     }
 
+    /// Drops the pools of a network whose subnets have changed.
+    pub(crate) fn forget(&mut self, network: &str) {
+        self.pools.remove(network);
+    }
+
     fn pools_of(&mut self, network: &NetworkRecord) -> &mut Vec<Pool> {
         self.pools.entry(network.id.0.clone()).or_insert_with(|| {
             let subnets = network_config(network).subnets.into_iter();

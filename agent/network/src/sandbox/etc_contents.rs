@@ -7,6 +7,7 @@ use super::{AttachRequest, Sandbox, endpoint};
 use crate::store::Catalog;
 use crate::store::config::{DriverKind, network_config};
 use skep_control::model::EndpointSettings;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 /// The network that has no DNS. Docker's legacy `--link` adds its containers to the hosts file.
@@ -37,6 +38,13 @@ impl HostFiles {
             read_or_empty(&self.resolv_conf),
             read_or_empty(&self.resolv_conf_behind_stub),
         ]
+    }
+
+    /// Returns the addresses of the node's DNS servers.
+    pub(crate) fn name_servers(&self) -> Vec<IpAddr> {
+        let files = self.resolver_files().into_iter();
+        let servers = files.flat_map(|text| ResolvConf::parse(&text).servers);
+        servers.filter_map(|server| server.parse().ok()).collect()
     }
 
     /// Returns the hosts file of a container in the host's network namespace.

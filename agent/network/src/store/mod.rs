@@ -7,6 +7,7 @@
 
 pub(crate) mod config;
 mod config_from;
+pub(crate) mod default_bridge;
 pub(crate) mod macvlan_options;
 
 use crate::cidr;

@@ -52,6 +52,7 @@ impl TestNode {
             run_dir: dir.join("run"),
             no_vxlan: false,
             is_router: false,
+            bip: None,
         };
         let files = HostFiles {
             resolv_conf: dir.join("resolv.conf"),

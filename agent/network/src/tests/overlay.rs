@@ -395,12 +395,14 @@ fn assert_broadcast_stays_local(from: &Path, to: &Path) {
 }
 
 #[test]
-fn warns_if_an_overlay_overlaps_the_node_lan() {
+fn warns_if_an_overlay_overlaps_another_node() {
     with_node(|test_node| {
         for (vteps, expected) in [(V4, 0), (["10.0.1.77", "10.0.1.78"], 1)] {
             test_node.apply_cluster_state("one", &front_and_back(vteps));
             let warnings = test_node.controller().warnings();
-            let about = warnings.iter().filter(|of| of.contains("own LAN"));
+            let about = warnings
+                .iter()
+                .filter(|of| of.contains("the node at 10.0.1.78"));
             assert_eq!(about.count(), expected, "{warnings:?}");
         }
     });

@@ -22,6 +22,7 @@ const NEW_CHAIN: u16 = 3;
 pub(super) const GET_CHAIN: u16 = 4;
 const DELETE_CHAIN: u16 = 5;
 const NEW_RULE: u16 = 6;
+pub(super) const GET_RULE: u16 = 7;
 const DELETE_RULE: u16 = 8;
 const NEW_SET: u16 = 9;
 pub(super) const GET_SET: u16 = 10;
@@ -315,14 +316,7 @@ type Encoded = Vec<(&'static str, Attributes)>;
 /// Encodes one expression. `map` is used by expressions that pick one of several targets.
 fn encode(expression: &Expression, map: &MapRef) -> Encoded {
     match expression {
-        Expression::Family(family) => {
-            const META_NFPROTO: u32 = 15;
-            let number = match family {
-                Family::V4 => 2,
-                Family::V6 => 10,
-            };
-            vec![meta(META_NFPROTO), compare(true, &[number])]
-        }
+        Expression::Family(family) => match_family(*family),
         Expression::Source(prefix) => match_address(prefix, 12, 8, true),
         Expression::SourceNot(prefix) => match_address(prefix, 12, 8, false),
         Expression::Destination(prefix) => match_address(prefix, 16, 24, true),
@@ -368,7 +362,53 @@ fn encode(expression: &Expression, map: &MapRef) -> Encoded {
         Expression::RejectReset => vec![("reject", Attributes::default().be32(1, 1))],
         Expression::RejectUnreachable => reject_unreachable(),
         Expression::Masquerade => vec![("masq", Attributes::default())],
+        Expression::SnatAddress(address) => snat(*address),
+        Expression::IsReply => vec![conntrack(CT_DIRECTION), compare(true, &[DIRECTION_REPLY])],
+        Expression::FlowHasMark(bits) => match_conntrack(CT_MARK, *bits),
+        Expression::MarkFlow(bits) => mark_flow(*bits),
+        Expression::SetMark(bits) => change_mark(*bits, *bits),
+        Expression::ClearMark(bits) => change_mark(*bits, 0),
+        Expression::Count => vec![("counter", Attributes::default())],
     }
+}
+
+fn match_family(family: Family) -> Encoded {
+    const META_NFPROTO: u32 = 15;
+    vec![meta(META_NFPROTO), compare(true, &[nfproto(family)])]
+}
+
+fn nfproto(family: Family) -> u8 {
+    match family {
+        Family::V4 => 2,
+        Family::V6 => 10,
+    }
+}
+
+fn snat(address: IpAddr) -> Encoded {
+    const NFT_NAT_SNAT: u32 = 0;
+    let nat = Attributes::default()
+        .be32(1, NFT_NAT_SNAT)
+        .be32(2, nfproto(Family::of(address)).into())
+        .be32(3, REGISTER_1);
+    vec![immediate(REGISTER_1, &octets(address)), ("nat", nat)]
+}
+
+fn mark_flow(bits: u32) -> Encoded {
+    let change = bitwise(&(!bits).to_ne_bytes(), &bits.to_ne_bytes());
+    let store = Attributes::default().be32(2, CT_MARK).be32(4, REGISTER_1);
+    vec![conntrack(CT_MARK), change, ("ct", store)]
+}
+
+/// Gives these `bits` of the packet's mark the `value`.
+fn change_mark(bits: u32, value: u32) -> Encoded {
+    let change = bitwise(&(!bits).to_ne_bytes(), &value.to_ne_bytes());
+    let store = Attributes::default().be32(2, META_MARK).be32(3, REGISTER_1);
+    vec![meta(META_MARK), change, ("meta", store)]
+}
+
+/// Loads the conntrack field `key` into register 1.
+fn conntrack(key: u32) -> (&'static str, Attributes) {
+    ("ct", Attributes::default().be32(1, REGISTER_1).be32(2, key))
 }
 
 /// Encodes DNAT to the address and port of a random target.
@@ -403,11 +443,9 @@ fn reject_unreachable() -> Encoded {
 
 /// Copies the conntrack mark to the packet. The rule does not match if the flow has no mark.
 fn restore_mark() -> Encoded {
-    const META_MARK: u32 = 3;
-    let load = Attributes::default().be32(1, REGISTER_1).be32(2, CT_MARK);
     let set = Attributes::default().be32(2, META_MARK).be32(3, REGISTER_1);
     vec![
-        ("ct", load),
+        conntrack(CT_MARK),
         compare(false, &0u32.to_ne_bytes()),
         ("meta", set),
     ]
@@ -463,13 +501,17 @@ fn payload(header: u32, offset: u32, bytes: u32) -> (&'static str, Attributes) {
 
 /// `register 1 & mask`.
 fn mask(mask: &[u8]) -> (&'static str, Attributes) {
-    let zero = vec![0; mask.len()];
+    bitwise(mask, &vec![0; mask.len()])
+}
+
+/// `register 1 & mask ^ xor`.
+fn bitwise(mask: &[u8], xor: &[u8]) -> (&'static str, Attributes) {
     let attributes = Attributes::default()
         .be32(1, REGISTER_1)
         .be32(2, REGISTER_1)
         .be32(3, mask.len() as u32)
         .nest(4, Attributes::default().bytes(1, mask))
-        .nest(5, Attributes::default().bytes(1, &zero));
+        .nest(5, Attributes::default().bytes(1, xor));
     ("bitwise", attributes)
 }
 
@@ -498,13 +540,9 @@ fn verdict(code: u32, chain: Option<&str>) -> (&'static str, Attributes) {
 
 fn dnat(family: Family, port_register: Option<u32>) -> (&'static str, Attributes) {
     const NFT_NAT_DNAT: u32 = 1;
-    let family = match family {
-        Family::V4 => 2,
-        Family::V6 => 10,
-    };
     let mut attributes = Attributes::default()
         .be32(1, NFT_NAT_DNAT)
-        .be32(2, family)
+        .be32(2, nfproto(family).into())
         .be32(3, REGISTER_1);
     if let Some(register) = port_register {
         attributes = attributes.be32(5, register);
@@ -512,6 +550,7 @@ fn dnat(family: Family, port_register: Option<u32>) -> (&'static str, Attributes
     ("nat", attributes)
 }
 
+const META_MARK: u32 = 3;
 const META_INPUT_NAME: u32 = 6;
 const META_OUTPUT_NAME: u32 = 7;
 
@@ -535,17 +574,18 @@ fn match_address(prefix: &IpNet, v4: u32, v6: u32, equal: bool) -> Encoded {
 }
 
 const CT_STATE: u32 = 0;
+const CT_DIRECTION: u32 = 1;
 const CT_STATUS: u32 = 2;
 const CT_MARK: u32 = 3;
+const DIRECTION_REPLY: u8 = 1;
 const STATE_ESTABLISHED: u32 = 2;
 const STATE_RELATED: u32 = 4;
 const STATUS_DESTINATION_NAT: u32 = 0x20;
 
 /// Matches if any of `bits` is set in the conntrack field `key`.
 fn match_conntrack(key: u32, bits: u32) -> Encoded {
-    let load = Attributes::default().be32(1, REGISTER_1).be32(2, key);
     vec![
-        ("ct", load),
+        conntrack(key),
         mask(&bits.to_ne_bytes()),
         compare(false, &0u32.to_ne_bytes()),
     ]

@@ -1,8 +1,8 @@
 //! Reads and writes nftables rulesets in the kernel.
 
 use super::encode::{
-    GET_CHAIN, GET_SET, StaleObjects, add_batch, content_messages, delete_batch, fingerprint,
-    message, replace_batch, update_batch,
+    GET_CHAIN, GET_RULE, GET_SET, StaleObjects, add_batch, content_messages, delete_batch,
+    fingerprint, message, replace_batch, update_batch,
 };
 use super::{Ruleset, TABLE};
 use crate::kernel::netlink::{Attributes, Message, NetlinkSocket, attribute};
@@ -180,6 +180,20 @@ impl Firewall {
             !used.any(|marker| map.starts_with(marker))
         });
         Ok(maps)
+    }
+
+    /// Returns how many packets a chain of the main table has counted, in rules that start with
+    /// their counter.
+    pub(crate) fn counted_packets(&mut self, chain: &str) -> Result<u64> {
+        let filter = Attributes::default().text(1, TABLE).text(2, chain);
+        let request = message(GET_RULE, 0, ANY_FAMILY, filter);
+        let counts = self.0.dump_filtered(&request, |_, payload, _| {
+            let first = attribute(attribute(payload.get(4..)?, 4)?, 1)?;
+            let is_counter = parse_string(attribute(first, 1)?) == "counter";
+            let packets = attribute(attribute(first, 2)?, 2).filter(|_| is_counter)?;
+            Some(u64::from_be_bytes(packets.try_into().ok()?))
+        })?;
+        Ok(counts.into_iter().fold(0, u64::saturating_add))
     }
 
     /// Deletes a table. A missing table is not an error.

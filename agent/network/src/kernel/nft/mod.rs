@@ -162,6 +162,20 @@ pub(crate) enum Expression {
     RejectUnreachable,
     /// SNAT to the address of the outgoing interface.
     Masquerade,
+    /// SNAT to an address. Needs `Family` before it.
+    SnatAddress(IpAddr),
+    /// Matches packets from a flow's server to its client.
+    IsReply,
+    /// Matches if the conntrack mark has one of these bits.
+    FlowHasMark(u32),
+    /// Sets these bits of the conntrack mark.
+    MarkFlow(u32),
+    /// Sets these bits of the packet's mark.
+    SetMark(u32),
+    /// Clears these bits of the packet's mark.
+    ClearMark(u32),
+    /// Counts packets, until the table changes.
+    Count,
 }
 
 /// A whole table of the `inet` family.

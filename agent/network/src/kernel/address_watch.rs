@@ -1,0 +1,40 @@
+//! Reports when the host gains or loses an IPv4 address, as with a DHCP lease.
+//!
+//! IPv6 is left to the periodic scan, because every router advertisement causes a report.
+
+use rtnetlink::sys::{Socket, SocketAddr, protocols::NETLINK_ROUTE};
+use smol::Async;
+use std::io;
+
+/// The most reports that are discarded at once. Any further ones count as the next change.
+const REPORTS_MAX: usize = 1024;
+
+pub(crate) struct AddressWatch(Option<Async<Socket>>);
+
+impl AddressWatch {
+    /// Subscribes in the calling thread's namespace. After a failure, no change is ever reported.
+    pub(crate) fn open() -> Self {
+        let open = || -> io::Result<Async<Socket>> {
+            let mut socket = Socket::new(NETLINK_ROUTE)?;
+            socket.bind(&SocketAddr::new(0, libc::RTMGRP_IPV4_IFADDR as u32))?;
+            Async::new(socket)
+        };
+        let warn = |e: &io::Error| log::warn!("network: cannot watch the node's addresses: {e}");
+        Self(open().inspect_err(warn).ok())
+    }
+
+    /// Waits until an address has changed since the last call.
+    pub(crate) async fn changed(&self) {
+        if let Some(socket) = &self.0
+            && socket.readable().await.is_ok()
+        {
+            for _ in 0..REPORTS_MAX {
+                if rustix::io::read(socket, &mut [0u8; 1]).is_err() {
+                    break;
+                }
+            }
+            return;
+        }
+        std::future::pending().await
+    }
+}
