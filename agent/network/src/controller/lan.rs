@@ -15,8 +15,10 @@ impl NetworkController {
     /// Notes the host's routes and DNS servers, and moves the default bridge if that is due.
     /// Returns whether the caller must reconcile the links.
     pub(super) fn follow_lan(&mut self, routes: &[Route]) -> bool {
-        let mut resolvers = self.host_files.name_servers();
-        resolvers.retain(|server| !self.is_container_address(*server));
+        let is_own =
+            |it: &IpAddr| self.own_resolvers.contains(it) || self.is_container_address(*it);
+        let (own, resolvers) = self.host_files.name_servers().into_iter().partition(is_own);
+        self.own_resolvers = own;
         self.lan.set_routes(routes, resolvers) | self.move_default_bridge()
     }
 

@@ -39,6 +39,7 @@ use skep_base::error::{Error, Result};
 use skep_control::model::{ContainerNames, NetworkId, NetworkSpec, WallTime};
 use smol::channel::Receiver;
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 
 /// The name of the swarm networks' record in the state directory.
@@ -59,6 +60,8 @@ pub(crate) struct NetworkController {
     forwarding: Forwarding,
     lan: Lan,
     confinement: Confinement,
+    /// The node's DNS servers that were seen in containers. They are not on the LAN while stopped.
+    own_resolvers: Vec<IpAddr>,
     /// The address that the operator wants for the default bridge.
     bip: Option<IpNet>,
     /// Set while the default bridge cannot take that address.
@@ -105,6 +108,7 @@ impl NetworkController {
             lan: Lan::default(),
             confinement: Confinement::default(),
             bip: options.bip.map(|address| address.0),
+            own_resolvers: Vec::new(),
             bip_warning: None,
             links,
             netns_dir,

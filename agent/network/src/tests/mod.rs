@@ -7,6 +7,7 @@
 mod dns;
 mod ingress;
 mod isolation;
+mod lan;
 mod load_balancing;
 mod macvlan;
 mod overlay;
