@@ -6,6 +6,8 @@
 //! | `oci/` | names, documents, and the `-c` instructions of an import or commit; no I/O |
 //! | `compression`, `limits` | decompression and input size limits |
 //! | `pipeline` | reads a stream on one thread and consumes it on another |
+//! | `writeback` | bounds the dirty data of bulk writes |
+//! | `staging/` | stores an arriving tar so that unpacking writes nothing twice |
 //! | `unpack/` | extracts an untrusted tar into a directory, for a layer or for `cp` |
 //! | `archive/` | load, save, import and commit |
 //! | `bundle/` | creates, reads and loads bundles (a stack and its images in one file) |
@@ -32,8 +34,10 @@ mod oci;
 mod pipeline;
 pub mod registry;
 pub mod release;
+mod staging;
 mod store;
 mod unpack;
+mod writeback;
 
 pub use archive::OciLayout;
 pub use chunked::{
@@ -54,6 +58,7 @@ pub use store::{
     InUse, LayerStep, LoadProgress, LoadedImage, PinnedBlob, PruneReport, Removed, Store, Verified,
 };
 pub use unpack::extract;
+pub use writeback::Writeback;
 
 #[cfg(test)]
 mod tests;

@@ -110,6 +110,7 @@ fn add_layer(
         },
     )?;
     let record = build_record(inner, &mut lease, &target)?;
+    inner.blobs.unstage(&record.blobs)?;
     inner.sync()?;
     inner.commit(|table, unpacked| {
         record_layers(table, unpacked, &chain);

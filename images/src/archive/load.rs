@@ -78,6 +78,9 @@ pub(crate) fn commit_images(
             }
         }
     }
+    for image in &staged {
+        inner.blobs.unstage(&image.record.blobs)?;
+    }
     inner.sync()?;
     let loaded = inner.commit(|table, unpacked| {
         let mut loaded = Vec::new();

@@ -12,6 +12,7 @@ use crate::oci::digest::Digest;
 use crate::oci::manifest::{Descriptor, Document, Index, Manifest, NAME_ANNOTATION, OCI_INDEX};
 use crate::oci::platform::Platform;
 use crate::oci::reference::Reference;
+use crate::staging::{self, Layout};
 use crate::store::{Lease, LoadProgress, LoadedImage, Store, StoreInner, Variant, lock};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -92,6 +93,12 @@ impl Store {
             _ => ChunkList::compute_verified(blob, reader)?,
         };
         Ok(chunks.to_bytes())
+    }
+
+    /// Returns where an uncompressed layer's files are in its tar, for [`Fetch::open_with_layout`]
+    /// on another node. It is smaller than [`chunks_bytes_max`](crate::chunks_bytes_max).
+    pub fn layout(&self, blob: &Digest) -> Result<Vec<u8>> {
+        Ok(Layout::of(&self.inner.blobs.reader(blob)?)?.to_bytes())
     }
 
     /// Returns the chunk sample of an unpacked layer, for [`Fetch::content`] on another node. The
@@ -328,6 +335,18 @@ impl Fetch {
     /// Starts or resumes the download of a layer or of its uncompressed content. `list` is the
     /// chunk list from another [`Store`]. Chunks found in local layers are copied from them.
     pub fn open(&self, layer: Digest, size: u64, list: &[u8]) -> Result<Arc<Partial>> {
+        self.open_with_layout(layer, size, list, &[])
+    }
+
+    /// Like [`Fetch::open`]. With the `layout` from [`Store::layout`], the layer's files are written
+    /// once. A wrong or empty layout only costs a copy.
+    pub fn open_with_layout(
+        &self,
+        layer: Digest,
+        size: u64,
+        list: &[u8],
+        layout: &[u8],
+    ) -> Result<Arc<Partial>> {
         let mut layers = self.layers.iter();
         match layers.find(|(desc, diff_id)| desc.digest == layer || *diff_id == layer) {
             // The manifest does not give the uncompressed size, so free space has not been checked
@@ -355,7 +374,7 @@ impl Fetch {
                 self.inner.ensure_space(size.saturating_sub(stored), 0)?;
             }
         }
-        let partial = Partial::open(&self.inner.blobs, layer, size, list)?;
+        let partial = Partial::open(&self.inner.blobs, layer, size, list, layout)?;
         let partial = Arc::new(partial);
         // Register it first, because a partial blob that is not being downloaded may be pruned.
         self.inner.partials.insert(&partial);
@@ -413,7 +432,7 @@ impl Fetch {
 
     /// Deletes a partial layer that will be obtained in another way.
     pub fn forget(&self, layer: &Partial) -> Result<()> {
-        std::fs::remove_file(layer.path())?;
+        staging::discard(layer.path())?;
         let _ = std::fs::remove_file(chunk_list_path(layer.path()));
         Ok(())
     }
@@ -425,7 +444,7 @@ impl Fetch {
             self.forget(layer)?;
             return Ok(false);
         }
-        self.lease.adopt(layer.path(), layer.digest())?;
+        self.lease.adopt(layer.file(), layer.digest())?;
         // Record the layer so that a retry can reuse it. The table must refer only to data that is
         // synced to disk.
         self.inner.sync()?;

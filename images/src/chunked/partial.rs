@@ -1,9 +1,9 @@
-//! A partly downloaded layer: a file of the layer's full size that is filled chunk by chunk,
+//! A partly downloaded layer: a staged file that is filled chunk by chunk,
 //! and the chunk list used to verify it. A chunk that occurs several times is requested once
 //! and written to all its offsets.
 //!
 //! ```text
-//! blobs/partial/HEX         the chunks received so far, each at its offset
+//! blobs/partial/HEX         the chunks received so far, with `HEX.files/` (see `staging`)
 //! blobs/partial/HEX.chunks  the chunk list
 //! ```
 
@@ -12,12 +12,13 @@ use super::chunks::{
 };
 use crate::error::{Error, Result};
 use crate::oci::digest::{Digest, HashingReader};
+use crate::staging::{self, StagedFile};
 use crate::store::{Blob, BlobStore, lock};
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs::{self, File, OpenOptions},
+    fs,
     io::{self, Read},
-    os::unix::fs::{FileExt, MetadataExt},
+    os::unix::fs::FileExt,
     path::{Path, PathBuf},
     sync::{Arc, Mutex, Weak},
 };
@@ -49,7 +50,7 @@ pub struct Partial {
     digest: Digest,
     size: u64,
     path: PathBuf,
-    file: File,
+    file: Arc<StagedFile>,
     chunks: ChunkList,
     /// Maps the index of a duplicate chunk's first occurrence to the indexes of the others.
     duplicates: BTreeMap<usize, Vec<usize>>,
@@ -61,24 +62,29 @@ pub struct Partial {
 
 impl Partial {
     /// Opens or creates the partial file, and verifies any chunks that it already has.
-    pub(super) fn open(blobs: &BlobStore, digest: Digest, size: u64, list: &[u8]) -> Result<Self> {
+    pub(super) fn open(
+        blobs: &BlobStore,
+        digest: Digest,
+        size: u64,
+        list: &[u8],
+        layout: &[u8],
+    ) -> Result<Self> {
         let chunks = ChunkList::parse(list, size)?;
         let path = blobs.partial_path(&digest);
         let add_context = |e: io::Error| Error::from(e).within(path.display());
         fs::write(chunk_list_path(&path), list).map_err(add_context)?;
-        let mut options = OpenOptions::new();
-        let options = options.read(true).write(true).create(true).truncate(false);
-        let file = options.open(&path).map_err(add_context)?;
-        let is_new = file.metadata().map_err(add_context)?.len() == 0;
-        file.set_len(size).map_err(add_context)?;
+        let is_new = !path.exists();
+        let file = Arc::new(StagedFile::with_layout(&path, size, layout).map_err(add_context)?);
         let mut present = vec![false; chunks.as_slice().len()];
         if !is_new {
             let mut buffer = Vec::new();
             for (chunk, present) in chunks.as_slice().iter().zip(&mut present) {
                 buffer.resize(chunk.length as usize, 0);
-                file.read_exact_at(&mut buffer, chunk.offset)
-                    .map_err(add_context)?;
-                *present = chunk_hash(&buffer) == chunk.hash;
+                match file.read_exact_at(&mut buffer, chunk.offset) {
+                    Ok(()) => *present = chunk_hash(&buffer) == chunk.hash,
+                    Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => {}
+                    Err(e) => return Err(add_context(e)),
+                }
             }
         }
         let duplicates = chunks.duplicates();
@@ -260,6 +266,10 @@ impl Partial {
         Ok(bytes.read_to_digest()? == (self.digest, self.size))
     }
 
+    pub(super) fn file(&self) -> &Arc<StagedFile> {
+        &self.file
+    }
+
     pub(super) fn path(&self) -> &Path {
         &self.path
     }
@@ -318,7 +328,7 @@ impl MissingChunks<'_> {
 }
 
 struct OffsetReader<'a> {
-    file: &'a File,
+    file: &'a StagedFile,
     offset: u64,
 }
 
@@ -336,9 +346,7 @@ pub(super) fn chunk_list_path(partial: &Path) -> PathBuf {
 
 /// Returns the disk space in bytes that a partial download already uses.
 pub(super) fn bytes_on_disk(blobs: &BlobStore, digest: &Digest) -> u64 {
-    const BLOCK_BYTES: u64 = 512;
-    let metadata = fs::metadata(blobs.partial_path(digest));
-    metadata.map_or(0, |metadata| metadata.blocks() * BLOCK_BYTES)
+    staging::allocated_bytes(&blobs.partial_path(digest))
 }
 
 /// A blob that can be served to other nodes.

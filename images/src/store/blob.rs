@@ -4,12 +4,14 @@
 use super::blobs::{BlobStore, corruption_message};
 use crate::chunked::ChunkList;
 use crate::oci::digest::{Digest, Hasher};
+use crate::staging::StagedFile;
 use crate::unpack::tar_split::TarSplit;
 use std::{
     fs::{self, File},
     io::{self, ErrorKind, Read},
     os::unix::fs::FileExt,
     path::PathBuf,
+    sync::Arc,
 };
 
 /// A blob reader that supports sequential and positional reads.
@@ -22,6 +24,7 @@ pub struct Blob {
 
 enum Backing {
     File(File),
+    Staged(Arc<StagedFile>),
     Reassembled(Box<ReassembledBlob>),
 }
 
@@ -42,6 +45,22 @@ impl Blob {
             size,
             offset: 0,
         })
+    }
+
+    pub(crate) fn from_staged(file: Arc<StagedFile>) -> io::Result<Self> {
+        Ok(Self {
+            size: file.size()?,
+            backing: Backing::Staged(file),
+            offset: 0,
+        })
+    }
+
+    /// Returns the blob's files, if it is staged.
+    pub(super) fn staged(&self) -> Option<Arc<StagedFile>> {
+        match &self.backing {
+            Backing::Staged(file) => Some(Arc::clone(file)),
+            _ => None,
+        }
     }
 
     /// Opens a blob that is rebuilt from an unpacked layer. `path` is the tar-split metadata file.
@@ -73,7 +92,7 @@ impl Blob {
     /// Returns the chunk list in the blob's tar-split metadata, if there is one.
     pub(crate) fn stored_chunks(&self) -> Option<ChunkList> {
         match &self.backing {
-            Backing::File(_) => None,
+            Backing::File(_) | Backing::Staged(_) => None,
             Backing::Reassembled(reassembled) => reassembled.tar_split.chunks(),
         }
     }
@@ -91,6 +110,7 @@ impl Blob {
     pub(crate) fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
         match &self.backing {
             Backing::File(file) => file.read_at(buf, offset),
+            Backing::Staged(file) => file.read_at(buf, offset),
             Backing::Reassembled(reassembled) => reassembled
                 .tar_split
                 .read_at(buf, offset)

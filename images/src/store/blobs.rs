@@ -5,20 +5,23 @@
 
 use super::blob::Blob;
 use super::tar_split::{TAR_BYTES_MIN, TarSplitStore, is_placeholder};
+use crate::Writeback;
 use crate::compression::Compression;
 use crate::error::{Error, Result};
 use crate::limits::COPY_BUFFER_BYTES;
 use crate::oci::digest::{Digest, Hasher, HashingReader};
 use crate::oci::manifest::DOCUMENT_BYTES_MAX;
 use crate::pipeline::for_each_block;
+use crate::staging::{self, Appender, StagedFile};
 use crate::unpack::{tar_reader::drain, tar_split};
 use rustix::fs::{CWD, RenameFlags};
 use std::{
     collections::BTreeSet,
     fs::{self, File},
-    io::{self, Read, Write},
+    io::{self, Read},
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
+    sync::Arc,
     sync::atomic::{AtomicU64, Ordering},
 };
 
@@ -94,34 +97,73 @@ impl BlobStore {
             digest.is_none_or(|digest| !is_used(&digest))
         });
         let freed = unused.map(|entry| {
-            const BLOCK_BYTES: u64 = 512;
-            let size = entry
-                .metadata()
-                .map_or(0, |metadata| metadata.blocks() * BLOCK_BYTES);
-            fs::remove_file(entry.path()).map_or(0, |()| size)
+            let size = staging::allocated_bytes(&entry.path());
+            let _ = staging::discard(&entry.path());
+            size.saturating_sub(staging::allocated_bytes(&entry.path()))
         });
         freed.sum()
     }
 
     /// Moves a verified file into the store. Calls fsync first, because the table may already refer
     /// to the blob, and because any tar-split metadata for it is deleted.
-    pub(crate) fn adopt(&self, file: &Path, digest: &Digest) -> Result<()> {
-        let synced = File::open(file).and_then(|file| file.sync_all());
-        synced.map_err(|e| path_error(file, e))?;
+    pub(crate) fn adopt(&self, file: &Arc<StagedFile>, digest: &Digest) -> Result<()> {
+        let synced = file.finish().and_then(|()| file.sync());
+        synced.map_err(|e| path_error(file.path(), e))?;
         let path = self.path(digest);
-        let renamed = self
-            .tar_splits
-            .replace_with_file(digest, || fs::rename(file, &path));
-        renamed.map_err(|e| path_error(&path, e))
+        let moved = self.tar_splits.replace_with_file(digest, || {
+            if !file.has_bodies() {
+                return self.put_plain(file.path(), digest);
+            }
+            self.tar_splits.staged.insert(digest, file)?;
+            let _ = fs::remove_file(&path);
+            Ok(())
+        });
+        moved.map_err(|e| path_error(&path, e))
+    }
+
+    /// Renames `file` to the blob's file, which replaces a staged copy.
+    fn put_plain(&self, file: &Path, digest: &Digest) -> io::Result<()> {
+        let blob = Blob::from_file(File::open(file)?)?;
+        fs::rename(file, self.path(digest))?;
+        self.tar_splits.staged.remove(digest, Some(blob));
+        Ok(())
+    }
+
+    /// Makes a plain file of each staged blob of an image that no layer rebuilds, such as another
+    /// platform's.
+    pub(crate) fn unstage(&self, blobs: &BTreeSet<Digest>) -> Result<()> {
+        for digest in blobs {
+            if let Some(staged) = self.tar_splits.staged.get(digest)
+                && self.tar_splits.open(digest).is_none()
+            {
+                let temp = TempFile(self.temp_path());
+                let copy = || {
+                    let file = Arc::new(File::create_new(&temp.0)?);
+                    Writeback::default().copy(Blob::from_staged(staged)?, &file)?;
+                    file.sync_all()?;
+                    self.put_plain(&temp.0, digest)
+                };
+                copy().map_err(|e| path_error(&self.path(digest), e))?;
+            }
+        }
+        Ok(())
     }
 
     /// Moves a verified file into the store without fsync, and returns true, unless the store has
     /// the blob in some form. The table must not refer to the blob yet. The store syncs before it
     /// does, and deletes the blob at startup otherwise.
-    fn adopt_unsynced(&self, file: &Path, digest: &Digest) -> bool {
-        let path = self.path(digest);
-        self.tar_splits.layers_of(digest).is_empty()
-            && rustix::fs::renameat_with(CWD, file, CWD, &path, RenameFlags::NOREPLACE).is_ok()
+    fn adopt_unsynced(&self, file: &Arc<StagedFile>, digest: &Digest) -> bool {
+        let (path, splits) = (self.path(digest), &self.tar_splits);
+        if !splits.layers_of(digest).is_empty() || splits.has_file_or_placeholder(digest) {
+            return false;
+        }
+        match file.has_bodies() {
+            true => splits.staged.insert(digest, file).is_ok(),
+            false => {
+                rustix::fs::renameat_with(CWD, file.path(), CWD, &path, RenameFlags::NOREPLACE)
+                    .is_ok()
+            }
+        }
     }
 
     /// Replaces a blob's file with a placeholder if the layer `chain` rebuilds the blob, and returns
@@ -136,6 +178,9 @@ impl BlobStore {
 
     /// Returns the size in bytes of a stored or rebuildable blob, or `None` if it is missing.
     pub(crate) fn size(&self, digest: &Digest) -> Option<u64> {
+        if let Some(staged) = self.tar_splits.staged.get(digest) {
+            return staged.size().ok();
+        }
         match fs::metadata(self.path(digest)) {
             Ok(metadata) if !is_placeholder(digest, metadata.len()) => Some(metadata.len()),
             _ => self.tar_splits.open(digest).map(|blob| blob.size()),
@@ -150,6 +195,9 @@ impl BlobStore {
     /// Opens a stored or rebuildable blob. A missing blob gives Docker's error message.
     pub(crate) fn reader(&self, digest: &Digest) -> Result<Blob> {
         let add_context = |e: io::Error| Error::from(e).within(Self::layout_path(digest));
+        if let Some(staged) = self.tar_splits.staged.get(digest) {
+            return Blob::from_staged(staged).map_err(add_context);
+        }
         match File::open(self.path(digest)).and_then(Blob::from_file) {
             Ok(blob) if !is_placeholder(digest, blob.size()) => Ok(blob),
             Err(e) if e.kind() != io::ErrorKind::NotFound => Err(add_context(e)),
@@ -250,19 +298,19 @@ impl BlobStore {
         is_recorded: &dyn Fn(&Digest) -> bool,
     ) -> Result<(StoredBlob, bool)> {
         let temp = TempFile(self.temp_path());
-        let (digest, size) = temp.fill(reader)?;
+        let (file, (digest, size)) = temp.fill(reader)?;
         if let Some(expected) = expected {
             verify_digest(digest, expected)?;
         }
         pin(digest);
-        let is_new = !self.path(&digest).exists();
+        let is_new = !self.tar_splits.has_file_or_placeholder(&digest);
         if self.is_intact(&digest) {
             // Keep the existing copy: an image may need it, and the new one could be lost in a
             // power failure.
             return Ok((StoredBlob { digest, size }, false));
         }
-        if is_recorded(&digest) || !self.adopt_unsynced(&temp.0, &digest) {
-            self.adopt(&temp.0, &digest)?;
+        if is_recorded(&digest) || !self.adopt_unsynced(&file, &digest) {
+            self.adopt(&file, &digest)?;
         }
         Ok((StoredBlob { digest, size }, is_new))
     }
@@ -295,22 +343,25 @@ impl BlobStore {
         // A load may have replaced the file meanwhile.
         if is_damaged && inode() == before {
             log::error!("{}", corruption_message(digest));
-            let _ = fs::remove_file(&path);
+            self.remove(digest);
         }
     }
 
     /// Removes a blob's file. Returns the bytes freed.
     pub(crate) fn remove(&self, digest: &Digest) -> u64 {
         let size = self.size(digest).unwrap_or(0);
+        let staged = self.tar_splits.staged.remove(digest, None);
         match fs::remove_file(self.path(digest)) {
             Ok(()) => size,
-            Err(_) => 0,
+            Err(_) => staged,
         }
     }
 
     /// Removes every blob file not in `keep`. Returns the bytes freed.
     pub(crate) fn sweep(&self, keep: &BTreeSet<Digest>) -> Result<u64> {
-        let mut freed = 0;
+        let staged = self.tar_splits.staged.list().into_iter();
+        let unused = staged.filter(|digest| !keep.contains(digest));
+        let mut freed: u64 = unused.map(|digest| self.remove(&digest)).sum();
         for entry in fs::read_dir(&self.dir).map_err(|e| path_error(&self.dir, e))? {
             let entry = entry.map_err(|e| path_error(&self.dir, e))?;
             let name = entry.file_name();
@@ -340,7 +391,10 @@ impl BlobStore {
             let metadata = entry.metadata().ok()?;
             Some(metadata.len())
         });
-        sizes.sum()
+        let staged = self.tar_splits.staged.list().into_iter();
+        sizes
+            .chain(staged.filter_map(|digest| self.size(&digest)))
+            .sum()
     }
 }
 
@@ -348,23 +402,19 @@ impl BlobStore {
 struct TempFile(PathBuf);
 
 impl TempFile {
-    fn fill(&self, reader: &mut dyn Read) -> Result<(Digest, u64)> {
-        let mut file = File::create_new(&self.0).map_err(|e| path_error(&self.0, e))?;
-        let mut hasher = Hasher::new();
-        let mut size = 0_u64;
-        for_each_block(reader, &mut |block| {
-            hasher.update(block);
-            size += block.len() as u64;
-            Ok(file.write_all(block)?)
-        })?;
-        Ok((hasher.finish(), size))
+    /// Returns the file with its digest and size. One thread hashes while another writes.
+    fn fill(&self, reader: &mut dyn Read) -> Result<(Arc<StagedFile>, (Digest, u64))> {
+        let mut file = Appender::open(&self.0, 0).map_err(|e| path_error(&self.0, e))?;
+        let mut reader = HashingReader::new(reader);
+        for_each_block(&mut reader, &mut |block| Ok(file.append(block)?))?;
+        Ok((file.finish()?, reader.finish()))
     }
 }
 
 impl Drop for TempFile {
     fn drop(&mut self) {
         // The file is gone if it was renamed into the store.
-        let _ = fs::remove_file(&self.0);
+        let _ = staging::discard(&self.0);
     }
 }
 

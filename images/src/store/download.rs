@@ -8,9 +8,11 @@ use crate::error::{Error, Kind, Result};
 use crate::limits::COPY_BUFFER_BYTES;
 use crate::oci::digest::{Digest, Hasher};
 use crate::oci::manifest::Descriptor;
+use crate::staging::{self, Appender};
 use std::{
-    fs::{self, File},
-    io::{self, Read, Write},
+    fs,
+    io::{self, Read},
+    os::unix::fs::FileExt,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -55,24 +57,24 @@ impl Downloads {
         create_private_dir(&self.dir)?;
         let path = self.dir.join(desc.digest.hex());
         let is_resumed = path.exists();
-        let actual = download_with_retries(&path, desc, open, on_progress)?;
-        let actual = match actual == desc.digest || !is_resumed {
-            true => actual,
+        let (actual, file) = download_with_retries(&path, desc, open, on_progress)?;
+        let (actual, file) = match actual == desc.digest || !is_resumed {
+            true => (actual, file),
             // Start over, because a power failure can leave a file longer than the data written to
             // it.
             false => {
-                fs::remove_file(&path).map_err(|e| path_error(&path, e))?;
+                staging::discard(&path).map_err(|e| path_error(&path, e))?;
                 download_with_retries(&path, desc, open, on_progress)?
             }
         };
         if actual != desc.digest {
-            let _ = fs::remove_file(&path);
+            let _ = staging::discard(&path);
             return Err(Error::invalid(format!(
                 "blob {}: its content has the digest {actual}",
                 desc.digest
             )));
         }
-        blobs.adopt(&path, &desc.digest)?;
+        blobs.adopt(&file.finish()?, &desc.digest)?;
         Ok(true)
     }
 
@@ -110,23 +112,23 @@ impl Downloads {
         if let Err(error) = partial.append(reader, &mut |_| Ok(())) {
             // Keep the partial file only after a read error. On a full disk it would waste space.
             if error.kind != Kind::Internal {
-                let _ = fs::remove_file(&path);
+                let _ = staging::discard(&path);
             }
             return Err(error);
         }
         if let Err(error) = verify_digest(partial.hasher.finish(), desc.digest) {
-            let _ = fs::remove_file(&path);
+            let _ = staging::discard(&path);
             // A power failure may have corrupted the part stored earlier.
             return Err(if start == 0 { error } else { resume_error() });
         }
-        blobs.adopt(&path, &desc.digest)?;
+        blobs.adopt(&partial.file.finish()?, &desc.digest)?;
         Ok(true)
     }
 
     /// Returns the bytes received so far of a blob. A running transfer may append more, which is
     /// harmless.
     pub(crate) fn received_bytes(&self, blob: &Digest) -> u64 {
-        fs::metadata(self.dir.join(blob.hex())).map_or(0, |metadata| metadata.len())
+        Appender::stored_bytes(&self.dir.join(blob.hex()))
     }
 
     /// Deletes the partial files that are neither being written nor in use. Returns the bytes
@@ -134,15 +136,18 @@ impl Downloads {
     pub(crate) fn remove_unused(&self, is_used: &dyn Fn(&Digest) -> bool) -> u64 {
         let mut freed = 0;
         for entry in fs::read_dir(&self.dir).into_iter().flatten().flatten() {
-            let name = entry.file_name();
-            let digest = name.to_str().and_then(|name| Digest::from_hex(name).ok());
+            let path = entry.path();
+            let digest = path
+                .file_stem()
+                .and_then(|name| name.to_str())
+                .and_then(|name| Digest::from_hex(name).ok());
             if digest.is_some_and(|digest| is_used(&digest)) {
                 continue;
             }
             let guard = digest.map(|digest| self.locks.try_acquire(digest));
-            let size = entry.metadata().map_or(0, |metadata| metadata.len());
-            if !matches!(guard, Some(None)) && fs::remove_file(entry.path()).is_ok() {
-                freed += size;
+            if !matches!(guard, Some(None)) {
+                freed += Appender::stored_bytes(&path.with_extension(""));
+                let _ = staging::discard(&path.with_extension(""));
             }
         }
         freed
@@ -155,7 +160,7 @@ fn download_with_retries(
     desc: &Descriptor,
     open: &mut OpenAt<'_>,
     on_progress: &mut OnProgress<'_>,
-) -> Result<Digest> {
+) -> Result<(Digest, Appender)> {
     let mut partial = PartialFile::open(path, desc.size, desc.size)?;
     let mut attempts = 0;
     while partial.count < desc.size {
@@ -177,11 +182,11 @@ fn download_with_retries(
         log::info!("failed to download blob {}: {error}; retrying", desc.digest);
         std::thread::sleep(RETRY_DELAY * 2_u32.pow(attempts - 1));
     }
-    Ok(partial.hasher.finish())
+    Ok((partial.hasher.finish(), partial.file))
 }
 
 struct PartialFile {
-    file: File,
+    file: Appender,
     hasher: Hasher,
     count: u64,
     size: u64,
@@ -191,12 +196,10 @@ impl PartialFile {
     /// Opens the file for appending. Keeps and hashes at most `keep_bytes` of its existing bytes.
     fn open(path: &Path, keep_bytes: u64, size: u64) -> Result<Self> {
         let add_context = |e: io::Error| path_error(path, e);
-        let mut options = File::options();
-        let options = options.read(true).write(true).create(true).truncate(false);
-        let file = options.open(path).map_err(add_context)?;
-        if file.metadata().map_err(add_context)?.len() > keep_bytes {
-            file.set_len(keep_bytes).map_err(add_context)?;
+        if keep_bytes == 0 {
+            let _ = staging::discard(path);
         }
+        let file = Appender::open(path, keep_bytes).map_err(add_context)?;
         let mut partial = Self {
             file,
             hasher: Hasher::new(),
@@ -204,13 +207,16 @@ impl PartialFile {
             size,
         };
         let mut buffer = vec![0; COPY_BUFFER_BYTES];
-        loop {
-            let count = partial.file.read(&mut buffer).map_err(add_context)?;
-            if count == 0 {
-                return Ok(partial);
-            }
-            partial.hash_bytes(buffer.get(..count).unwrap_or_default());
+        while let left @ 1.. = partial.file.size() - partial.count {
+            buffer.truncate(left.try_into().unwrap_or(usize::MAX));
+            let read = partial
+                .file
+                .file()
+                .read_exact_at(&mut buffer, partial.count);
+            read.map_err(add_context)?;
+            partial.hash_bytes(&buffer);
         }
+        Ok(partial)
     }
 
     fn hash_bytes(&mut self, bytes: &[u8]) {
@@ -237,7 +243,7 @@ impl PartialFile {
                 )));
             }
             // A write error such as a full disk is `Conflict`, so it is not retried.
-            let written = self.file.write_all(bytes);
+            let written = self.file.append(bytes);
             written.map_err(|e| Error::conflict(Error::from(e).message))?;
             self.hash_bytes(bytes);
             on_progress(self.count)?;

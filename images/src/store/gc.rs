@@ -295,10 +295,10 @@ impl StoreInner {
 
     /// Deletes partial layer uploads from clients, except those that another upload is resuming.
     pub(crate) fn remove_partial_uploads(&self) {
-        let state = lock(&self.state);
-        self.uploads.remove_unused(&|layer| {
-            state.pins.contains_key(layer) && self.blobs.size(layer).is_none()
-        });
+        let _changing = lock(&self.changing);
+        let pins = lock(&self.state).pins.clone();
+        self.uploads
+            .remove_unused(&|layer| pins.contains_key(layer) && self.blobs.size(layer).is_none());
     }
 
     fn evict_for(&self, needed: u64) -> Result<u64> {
@@ -357,25 +357,23 @@ impl StoreInner {
     /// Deletes the leftovers of incomplete images, except those that an operation has pinned.
     fn remove_leftovers(&self) -> Result<()> {
         // An operation that resumes a transfer pins its blobs first, which waits for this lock.
-        let mut state = lock(&self.state);
-        let is_used = |blob: &Digest| state.pins.contains_key(blob);
+        let changing = lock(&self.changing);
+        let pins = lock(&self.state).pins.clone();
+        let is_used = |blob: &Digest| pins.contains_key(blob);
         let mut freed = self.downloads.remove_unused(&is_used)
             + self.uploads.remove_unused(&is_used)
             + self.blobs.remove_unused_partials(&is_used);
+        let state = lock(&self.state);
         let mut table = state.table.clone();
         table.retry_blobs.retain(is_used);
-        if table.retry_blobs != state.table.retry_blobs {
-            table.write(&self.dir)?;
-            let kept = table.blobs_to_keep();
-            let previous = std::mem::replace(&mut state.table, table).retry_blobs;
-            let unreferenced = previous.iter().filter(|layer| !kept.contains(layer));
-            freed += unreferenced
-                .map(|layer| self.blobs.remove(layer))
-                .sum::<u64>();
+        let unreferenced = &state.table.retry_blobs - &table.blobs_to_keep();
+        self.commit_removal(&changing, state, table)?;
+        for layer in &unreferenced {
+            freed += self.blobs.remove(layer);
         }
         // Some of their layers may have been unpacked already.
-        let early = self.sweep_early_layers(&mut state);
-        drop(state);
+        let early = self.sweep_early_layers(&changing);
+        drop(changing);
         freed += early.freed;
         empty_trash(early.trash);
         if freed > 0 {
@@ -392,7 +390,8 @@ impl StoreInner {
         in_use: &InUse,
         protected: &BTreeSet<Digest>,
     ) -> Result<Option<String>> {
-        let mut state = lock(&self.state);
+        let changing = lock(&self.changing);
+        let state = lock(&self.state);
         if eviction_candidate(&state, in_use, protected) != Some(target) {
             return Ok(None);
         }
@@ -400,8 +399,7 @@ impl StoreInner {
         let names: Vec<String> = table.tags_of(&target).cloned().collect();
         table.tags.retain(|_, tagged| tagged.target != target);
         table.records.remove(&target);
-        table.write(&self.dir)?;
-        state.table = table;
+        self.commit_removal(&changing, state, table)?;
         Ok(Some(match names.is_empty() {
             true => target.to_string(),
             false => names.join(", "),

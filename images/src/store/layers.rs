@@ -144,14 +144,16 @@ impl LayerStore {
         let below = layer.chain.split_last().map(|(_, below)| below);
         let below = below.unwrap_or_default();
         let parents: Vec<PathBuf> = below.iter().rev().map(|chain| self.path(chain)).collect();
-        let sources = self.dedup_sources(below);
+        let mut sources = self.dedup_sources(below);
         let blob = blobs.reader(&layer.blob)?;
         let tar_split = wants_tar_split
             .then(|| blobs.start_tar_split(&blob))
             .flatten();
+        let staged = blob.staged();
         let is_large = blob.size() > COPY_BUFFER_BYTES as u64;
         let add_context = |e: Error| e.within(format_args!("layer {}", layer.blob));
         let mut decoder = Decoder::new(blob, limits).map_err(|e| add_context(e.into()))?;
+        sources.staged = staged.filter(|_| !decoder.is_compressed());
         // An uncompressed blob matched the diff ID when it was stored. Only the disk can have
         // changed it since, and hashing the rebuilt tar detects that too.
         let is_hash_deferred =

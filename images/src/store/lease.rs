@@ -10,10 +10,10 @@ use crate::chunked::ChunkList;
 use crate::error::Result;
 use crate::oci::digest::Digest;
 use crate::oci::manifest::Descriptor;
+use crate::staging::StagedFile;
 use std::{
     collections::{BTreeMap, BTreeSet},
     io::Read,
-    path::Path,
     sync::Arc,
 };
 
@@ -59,6 +59,7 @@ impl Lease {
         if !self.pinned.insert(digest) {
             return;
         }
+        let _changing = lock(&self.inner.changing);
         let mut state = lock(&self.inner.state);
         *state.pins.entry(digest).or_insert(0) += 1;
         if let Some(chain) = state.stand_ins.get(&digest).copied() {
@@ -105,7 +106,7 @@ impl Lease {
     }
 
     /// Moves a verified file into the blob store.
-    pub(crate) fn adopt(&mut self, file: &Path, digest: Digest) -> Result<()> {
+    pub(crate) fn adopt(&mut self, file: &Arc<StagedFile>, digest: Digest) -> Result<()> {
         self.pin(digest);
         self.inner.blobs.adopt(file, &digest)?;
         self.new_blobs.insert(digest);
@@ -210,18 +211,19 @@ impl Lease {
     }
 
     /// Replaces the file of a blob that only this lease needs with a placeholder, if the new layer
-    /// `chain` rebuilds it. What the kernel has not flushed of the file then never reaches the
-    /// disk. Returns true if it replaced the file.
+    /// `chain` rebuilds it. Returns true if it replaced the file.
     fn replace_with_layer(&self, blob: Digest, chain: Digest) -> bool {
-        // Freeing a large file takes a while, so close it only after the state is unlocked.
+        // Freeing a large file takes a while, so close it only after the store is unlocked.
         let _file = self.inner.blobs.reader(&blob);
-        let mut state = lock(&self.inner.state);
+        let _changing = lock(&self.inner.changing);
+        let state = lock(&self.inner.state);
         let is_private = self.pinned.contains(&blob)
             && state.pins.get(&blob) == Some(&1)
             && !state.table.blobs_to_keep().contains(&blob);
+        drop(state);
         let is_replaced = is_private && self.inner.blobs.put_placeholder(&blob, &chain);
         if is_replaced {
-            state.stand_ins.insert(blob, chain);
+            lock(&self.inner.state).stand_ins.insert(blob, chain);
         }
         is_replaced
     }
@@ -229,36 +231,33 @@ impl Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        let mut trash = Vec::new();
-        {
-            let mut state = lock(&self.inner.state);
-            for digest in &self.pinned {
-                if let Some(count) = state.pins.get_mut(digest) {
-                    *count -= 1;
-                    if *count == 0 {
-                        state.pins.remove(digest);
-                    }
-                }
-            }
-            let needed = state.table.blobs_to_keep();
-            for digest in &self.new_blobs {
-                if !needed.contains(digest) && !state.pins.contains_key(digest) {
-                    self.inner.blobs.remove(digest);
-                }
-            }
-            for chain in &self.new_layers {
-                if !state.table.layers.contains_key(chain) && !state.pins.contains_key(chain) {
-                    state.unpacked.remove(chain);
-                    state.stand_ins.retain(|_, layer| *layer != *chain);
-                    self.inner
-                        .blobs
-                        .tar_splits
-                        .remove(|_, chain_id| chain_id == chain);
-                    trash.extend(self.inner.layers.discard(chain).ok().flatten());
-                }
-            }
-            trash.extend(self.inner.sweep_early_layers(&mut state).trash);
+        let inner = &self.inner;
+        let changing = lock(&inner.changing);
+        let mut state = lock(&inner.state);
+        self.pinned.iter().for_each(|digest| state.unpin(digest));
+        let needed = state.table.blobs_to_keep();
+        self.new_blobs
+            .retain(|blob| !needed.contains(blob) && !state.pins.contains_key(blob));
+        self.new_layers.retain(|chain| {
+            !state.table.layers.contains_key(chain) && !state.pins.contains_key(chain)
+        });
+        state
+            .unpacked
+            .retain(|chain, _| !self.new_layers.contains(chain));
+        state
+            .stand_ins
+            .retain(|_, chain| !self.new_layers.contains(chain));
+        drop(state);
+        for digest in &self.new_blobs {
+            inner.blobs.remove(digest);
         }
+        let mut trash = Vec::new();
+        for chain in &self.new_layers {
+            inner.blobs.tar_splits.remove(|_, other| other == chain);
+            trash.extend(inner.layers.discard(chain).ok().flatten());
+        }
+        trash.extend(inner.sweep_early_layers(&changing).trash);
+        drop(changing);
         empty_trash(trash);
     }
 }

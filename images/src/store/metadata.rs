@@ -158,12 +158,17 @@ impl ImageTable {
         Ok(table)
     }
 
-    /// Writes the table atomically and syncs it to disk.
-    pub(crate) fn write(&mut self, dir: &Path) -> Result<()> {
-        self.version = VERSION;
+    /// Forgets the uses of images that are gone.
+    pub(super) fn trim_history(&mut self) {
         let variants = self.records.values().flat_map(|record| &record.variants);
         let images = variants.map(|variant| variant.id).collect();
         self.history.retain(&images);
+    }
+
+    /// Writes the table atomically and syncs it to disk.
+    pub(crate) fn write(&mut self, dir: &Path) -> Result<()> {
+        self.version = VERSION;
+        self.trim_history();
         let temp = dir.join(TEMP_FILE);
         let add_context = |e: std::io::Error| Error::from(e).within(temp.display());
         let mut bytes = serde_json::to_vec(self).map_err(|e| Error::internal(e.to_string()))?;

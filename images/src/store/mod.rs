@@ -6,6 +6,9 @@
 //! place. Opening the store deletes everything that the table does not reference, because it may
 //! not have been synced. It also deletes layers that were recorded early for an image that was
 //! never completed.
+//!
+//! Locks: `changing` is held across writes to the disk, and `state` never is. Looking up an image
+//! and holding it take only `state`, so a task starts while the table waits for a slow disk.
 
 mod blob;
 mod blobs;
@@ -67,8 +70,18 @@ pub struct Store {
 
 /// Protects an image and its layers from removal until dropped.
 pub struct Hold {
-    _lease: Lease,
+    inner: Arc<StoreInner>,
+    id: Digest,
 }
+
+impl Drop for Hold {
+    fn drop(&mut self) {
+        lock(&self.inner.state).unpin(&self.id);
+    }
+}
+
+/// Proof that the caller holds `StoreInner::changing`.
+type Changing<'a> = MutexGuard<'a, ()>;
 
 pub(crate) struct StoreInner {
     pub(crate) blobs: BlobStore,
@@ -86,6 +99,8 @@ pub(crate) struct StoreInner {
     must_keep_when_full: OnceLock<gc::MustKeep>,
     pub(crate) findings: Mutex<verify::Findings>,
     pub(crate) limits: Limits,
+    /// Serializes changes of the table, deletions and the pins of leases. Taken before `state`.
+    changing: Mutex<()>,
     pub(crate) state: Mutex<State>,
     /// Directory of the table and the lock file.
     dir: PathBuf,
@@ -115,7 +130,7 @@ struct SweepResult {
     layers: Vec<Digest>,
     /// Bytes freed, including blobs.
     freed: u64,
-    /// Trash directories to delete after releasing the state lock.
+    /// Trash directories to delete after releasing the locks.
     trash: Vec<PathBuf>,
 }
 
@@ -169,6 +184,7 @@ impl Store {
             must_keep_when_full: OnceLock::new(),
             findings: Mutex::new(findings),
             limits,
+            changing: Mutex::default(),
             state: Mutex::new(state),
             dir,
             lock,
@@ -209,9 +225,11 @@ impl Store {
     /// and recording its use.
     #[must_use]
     pub fn hold(&self, id: &Digest) -> Hold {
-        let mut lease = Lease::new(&self.inner);
-        lease.pin(*id);
-        Hold { _lease: lease }
+        *lock(&self.inner.state).pins.entry(*id).or_insert(0) += 1;
+        Hold {
+            inner: Arc::clone(&self.inner),
+            id: *id,
+        }
     }
 
     /// Returns the paths of the image's layer directories, bottom first, whether or not they are
@@ -271,6 +289,20 @@ impl Store {
 }
 
 impl State {
+    fn unpin(&mut self, digest: &Digest) {
+        match self.pins.get_mut(digest) {
+            Some(count) if *count > 1 => *count -= 1,
+            _ => drop(self.pins.remove(digest)),
+        }
+    }
+
+    /// Replaces the table, and keeps the uses that were noted since it was copied.
+    fn set_table(&mut self, mut table: ImageTable) {
+        table.history = std::mem::take(&mut self.table.history);
+        table.trim_history();
+        self.table = table;
+    }
+
     /// Adds the layers to `table` that stand in for blobs that it needs.
     fn record_stand_ins(&self, table: &mut ImageTable) {
         if self.stand_ins.is_empty() {
@@ -306,24 +338,44 @@ impl StoreInner {
         &self,
         change: impl FnOnce(&mut ImageTable, &BTreeMap<Digest, u64>) -> T,
     ) -> Result<T> {
-        let mut state = lock(&self.state);
+        let _changing = lock(&self.changing);
+        let state = lock(&self.state);
         let mut table = state.table.clone();
         let result = change(&mut table, &state.unpacked);
         state.record_stand_ins(&mut table);
-        if table != state.table {
-            table.write(&self.dir)?;
-            state
-                .stand_ins
-                .retain(|_, chain| !table.layers.contains_key(chain));
-            let has_unpacked = table.layers != state.table.layers;
-            state.table = table;
-            if has_unpacked {
-                self.blobs
-                    .tar_splits
-                    .remove_redundant_blobs(&state.table.layers);
-            }
+        if table == state.table {
+            return Ok(result);
         }
+        let has_unpacked = table.layers != state.table.layers;
+        drop(state);
+        table.write(&self.dir)?;
+        if has_unpacked {
+            self.blobs.tar_splits.remove_redundant_blobs(&table.layers);
+        }
+        let mut state = lock(&self.state);
+        state
+            .stand_ins
+            .retain(|_, chain| !table.layers.contains_key(chain));
+        state.set_table(table);
         Ok(result)
+    }
+
+    /// Writes a table that lacks what `state` showed to be unused. Readers see it before it is
+    /// durable, so that none takes a hold on an image that is about to go.
+    fn commit_removal(
+        &self,
+        _: &Changing<'_>,
+        mut state: MutexGuard<'_, State>,
+        mut table: ImageTable,
+    ) -> Result<()> {
+        if table == state.table {
+            return Ok(());
+        }
+        let previous = std::mem::replace(&mut state.table, table.clone());
+        drop(state);
+        let written = table.write(&self.dir);
+        lock(&self.state).set_table(if written.is_ok() { table } else { previous });
+        written
     }
 
     /// Commits unpacked layers before their image is complete, so that their blob files can be
@@ -340,13 +392,14 @@ impl StoreInner {
 
     /// Removes the layers that were committed early, unless an operation still uses them or a retry
     /// would need them.
-    fn sweep_early_layers(&self, state: &mut State) -> SweepResult {
+    fn sweep_early_layers(&self, changing: &Changing<'_>) -> SweepResult {
+        let state = lock(&self.state);
         let early = state.table.early_layers.clone();
         if early.iter().all(|layer| state.pins.contains_key(layer)) {
             return SweepResult::default();
         }
         let table = state.table.clone();
-        let swept = self.sweep(state, table, &|layer| early.contains(layer));
+        let swept = self.sweep(changing, state, table, &|layer| early.contains(layer));
         swept.unwrap_or_else(|e| {
             log::debug!("failed to remove the layers of an incomplete image: {e}");
             SweepResult::default()
@@ -377,8 +430,8 @@ impl StoreInner {
         tar_splits.remove_redundant_blobs(&state.table.layers);
         let mut freed = self.blobs.sweep(&state.table.blobs_to_keep())?;
         let mut trash = self.layers.discard_all_but(&keep, true)?;
-        let early = self.sweep_early_layers(&mut state);
         drop(state);
+        let early = self.sweep_early_layers(&lock(&self.changing));
         freed += early.freed;
         trash.extend(early.trash);
         if freed > 0 || !trash.is_empty() {
@@ -394,13 +447,14 @@ impl StoreInner {
     /// Drops the removed records that are no longer used, then sweeps. Returns the chain IDs of the
     /// deleted layers and the bytes freed.
     pub(crate) fn collect_garbage(&self, used: &BTreeSet<Digest>) -> Result<(Vec<Digest>, u64)> {
-        let mut state = lock(&self.state);
+        let changing = lock(&self.changing);
+        let state = lock(&self.state);
         let mut table = state.table.clone();
         table
             .records
             .retain(|_, record| !state.is_collectable(record, used));
-        let swept = self.sweep(&mut state, table, &|_| true)?;
-        drop(state);
+        let swept = self.sweep(&changing, state, table, &|_| true)?;
+        drop(changing);
         layers::empty_trash(swept.trash);
         Ok((swept.layers, swept.freed))
     }
@@ -409,7 +463,8 @@ impl StoreInner {
     /// referenced nor pinned. Layers are deleted only if `may_delete` allows it.
     fn sweep(
         &self,
-        state: &mut State,
+        changing: &Changing<'_>,
+        state: MutexGuard<'_, State>,
         mut table: ImageTable,
         may_delete: &dyn Fn(&Digest) -> bool,
     ) -> Result<SweepResult> {
@@ -435,16 +490,15 @@ impl StoreInner {
         table
             .early_layers
             .retain(|chain| layers.contains_key(chain));
-        if table != state.table {
-            // Write the table first, because everything that it references must exist at all times.
-            table.write(&self.dir)?;
-            state.table = table;
-        }
+        // Write the table first, because everything that it references must exist at all times.
+        self.commit_removal(changing, state, table)?;
+        let state = lock(&self.state);
         lock(&self.findings).retain(&state.table);
+        drop(state);
         let mut freed = self.blobs.sweep(&keep)?;
         let mut trash = Vec::new();
         for (chain, size) in &removed {
-            state.unpacked.remove(chain);
+            lock(&self.state).unpacked.remove(chain);
             tar_splits.remove(|_, chain_id| chain_id == chain);
             trash.extend(self.layers.discard(chain)?);
             freed += size;

@@ -22,6 +22,7 @@ use super::lock;
 use crate::chunked::{ChunkList, Sample};
 use crate::error::Result;
 use crate::oci::digest::Digest;
+use crate::staging::StagedBlobs;
 use crate::unpack::tar_split::{TarSplit, TarSplitWriter};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -38,6 +39,8 @@ pub(crate) struct TarSplitStore {
     pub(super) dir: PathBuf,
     /// Directory of the blobs that are stored as files.
     blobs_dir: PathBuf,
+    /// The blobs that are stored as several files. They count as blob files.
+    pub(super) staged: StagedBlobs,
     layers_dir: PathBuf,
     /// Serializes replacing metadata with a blob file, and deleting a blob file in favour of its
     /// metadata.
@@ -49,6 +52,7 @@ impl TarSplitStore {
         Self {
             dir: root.join("blobs/husks"),
             blobs_dir: root.join("blobs/sha256"),
+            staged: StagedBlobs::open(root.join("blobs/staged")),
             layers_dir: root.join("layers"),
             replace_lock: Mutex::default(),
         }
@@ -148,7 +152,8 @@ impl TarSplitStore {
         for (blob, chain) in self.list() {
             // Usually the blob file was deleted long ago.
             let is_redundant = layers.contains_key(&chain) && self.has_file_or_placeholder(&blob);
-            if is_redundant && self.open_from_layer(&blob, &chain).is_some() {
+            if is_redundant && let Some(rebuilt) = self.open_from_layer(&blob, &chain) {
+                self.staged.remove(&blob, Some(rebuilt));
                 has_removed_placeholder |= !self.has_blob_file(&blob);
                 let _ = fs::remove_file(self.blobs_dir.join(blob.hex()));
             }
@@ -168,7 +173,12 @@ impl TarSplitStore {
         replace: impl FnOnce() -> io::Result<()>,
     ) -> bool {
         let _guard = lock(&self.replace_lock);
-        self.open_from_layer(blob, chain).is_some() && replace().is_ok()
+        let rebuilt = self.open_from_layer(blob, chain);
+        let is_replaced = rebuilt.is_some() && replace().is_ok();
+        if is_replaced {
+            self.staged.remove(blob, rebuilt);
+        }
+        is_replaced
     }
 
     /// Returns those of the table's `layers_dir` that must be kept as the only source of a blob in
@@ -202,10 +212,11 @@ impl TarSplitStore {
     pub(super) fn has_blob_file(&self, blob: &Digest) -> bool {
         let metadata = fs::metadata(self.blobs_dir.join(blob.hex()));
         metadata.is_ok_and(|metadata| !is_placeholder(blob, metadata.len()))
+            || self.staged.get(blob).is_some()
     }
 
     pub(super) fn has_file_or_placeholder(&self, blob: &Digest) -> bool {
-        self.blobs_dir.join(blob.hex()).exists()
+        self.blobs_dir.join(blob.hex()).exists() || self.staged.get(blob).is_some()
     }
 
     /// Lists all metadata files as pairs of blob digest and chain ID.

@@ -101,9 +101,9 @@ impl Store {
     /// # Errors
     /// The table cannot be written.
     pub fn verify_table(&self) -> crate::Result<()> {
-        let repaired = lock(&self.inner.state)
-            .table
-            .repair_files(&self.inner.dir)?;
+        let _changing = lock(&self.inner.changing);
+        let mut table = lock(&self.inner.state).table.clone();
+        let repaired = table.repair_files(&self.inner.dir)?;
         let mut findings = lock(&self.inner.findings);
         repaired.into_iter().for_each(|it| findings.note_repair(it));
         Ok(())
@@ -313,10 +313,9 @@ impl StoreInner {
         }
         lock(&self.findings).layers.remove(id);
         drop(guard);
-        let state = lock(&self.state);
-        self.blobs
-            .tar_splits
-            .remove_redundant_blobs(&state.table.layers);
+        let _changing = lock(&self.changing);
+        let layers = lock(&self.state).table.layers.clone();
+        self.blobs.tar_splits.remove_redundant_blobs(&layers);
         Ok(())
     }
 }

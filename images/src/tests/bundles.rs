@@ -628,8 +628,7 @@ fn an_interrupted_layer_resumes_at_its_last_offset() {
     assert!(more > received_bytes, "{more} bytes after {received_bytes}");
     let path = fixture.dir.path().join("a/blobs/arriving");
     let path = path.join(digest.hex());
-    let kept = fs::read(&path).unwrap();
-    let mut corrupted = kept.clone();
+    let mut corrupted = fs::read(&path).unwrap();
     corrupted[5_000] ^= 1;
     fs::write(&path, corrupted).unwrap();
     let error = receive(&store, rest(more).as_slice(), &[]).unwrap_err();
@@ -638,7 +637,8 @@ fn an_interrupted_layer_resumes_at_its_last_offset() {
     assert_eq!(store.missing(&bundle.layers()), [digest]);
     // Resuming also fails if the partial file is gone.
     assert!(receive(&store, rest(more).as_slice(), &[]).is_err());
-    fs::write(&path, kept).unwrap();
+    let mut kept = crate::staging::Appender::open(&path, 0).unwrap();
+    kept.append(&big[..more as usize]).unwrap();
     let received = receive(&store, rest(more).as_slice(), &[]).unwrap();
     assert!(received.new_bytes < 100_000);
     assert_eq!((received.images.len(), store.begun(&digest)), (1, 0));

@@ -38,7 +38,7 @@ pub(super) fn node() -> Node {
     Node(dir, store)
 }
 
-fn node_with_image(name: &str, layer: Vec<u8>) -> (Node, Digest) {
+pub(super) fn node_with_image(name: &str, layer: Vec<u8>) -> (Node, Digest) {
     let node = node();
     load(&node.1, &layout(name, &[layer]).tar()).unwrap();
     let target = node.1.resolve(name, None).unwrap().target.digest;

@@ -314,10 +314,15 @@ fn tar_split_metadata_is_deleted_only_once_the_blob_file_exists() {
     let blob = Digest::of(&layer);
     load(&local.1, &layout("x:1", std::slice::from_ref(&layer)).tar()).unwrap();
     let (blobs, downloaded) = (&local.1.inner.blobs, local.path("came"));
-    blobs.adopt(&downloaded, &blob).unwrap_err();
+    let file = crate::staging::Appender::open(&downloaded, 0)
+        .unwrap()
+        .finish()
+        .unwrap();
+    fs::remove_file(&downloaded).unwrap();
+    blobs.adopt(&file, &blob).unwrap_err();
     assert!(local.read(&blob).unwrap() == layer);
     fs::write(&downloaded, &layer).unwrap();
-    blobs.adopt(&downloaded, &blob).unwrap();
+    blobs.adopt(&file, &blob).unwrap();
     // Load another image, so that the table's layers change.
     load(&local.1, &layout("y:1", &[hello_layer()]).tar()).unwrap();
     assert!(local.blob_path(&blob).exists() && local.tar_split_count() == 0);

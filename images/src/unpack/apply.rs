@@ -7,6 +7,7 @@ use super::dedup::DedupSources;
 use super::entry::{Access, Overwrite, Target, node_type, timestamps};
 use super::safe_root::{PathComponents, RootDir, join_components, normalize_name};
 use super::tar_reader::EntryHeader;
+use crate::Writeback;
 use crate::error::{Error, Kind, Result};
 use crate::limits::{COPY_BUFFER_BYTES, DEFERRED_BYTES_MAX};
 use rustix::{
@@ -15,7 +16,8 @@ use rustix::{
 };
 use std::{
     io::{self, Read, Write},
-    os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd},
+    os::fd::{AsFd, BorrowedFd, OwnedFd},
+    sync::Arc,
 };
 
 const WHITEOUT_PREFIX: &[u8] = b".wh.";
@@ -25,9 +27,6 @@ const AUFS_META_PREFIX: &[u8] = b".wh..wh.";
 const OPAQUE_XATTR: &str = "trusted.overlay.opaque";
 /// Mode of a directory that has no entry in any layer, as in Docker.
 const IMPLIED_MODE: u32 = 0o755;
-/// Writeback of a large file starts in pieces of this size, so that the disk works while the layer
-/// is unpacked and verified, and not only in the final sync.
-const WRITEBACK_BYTES: u64 = 1 << 20;
 
 /// A layer directory being populated.
 pub(crate) struct LayerWriter {
@@ -44,6 +43,7 @@ pub(crate) struct LayerWriter {
     root_is_opaque: bool,
     size: u64,
     buffer: Vec<u8>,
+    writeback: Writeback,
 }
 
 impl LayerWriter {
@@ -61,14 +61,20 @@ impl LayerWriter {
             deferred_bytes: 0,
             root_is_opaque: false,
             size: 0,
+            writeback: Writeback::default(),
             buffer: vec![0; COPY_BUFFER_BYTES],
         };
         tree.copy_lower_metadata(&[], &tree.root.open_dir(&[])?)?;
         Ok(tree)
     }
 
-    /// Unpacks one entry.
-    pub(crate) fn unpack_entry(&mut self, entry: &EntryHeader, body: &mut dyn Read) -> Result<()> {
+    /// Unpacks one entry, whose content is at `offset` in the tar.
+    pub(crate) fn unpack_entry(
+        &mut self,
+        entry: &EntryHeader,
+        offset: u64,
+        body: &mut dyn Read,
+    ) -> Result<()> {
         if entry.kind.is_pax_global_extensions() {
             return Ok(());
         }
@@ -93,7 +99,13 @@ impl LayerWriter {
         let parent = self.open_parent(&path)?;
         let result = match hidden {
             Some(hidden) => create_whiteout(layer_target(parent.as_fd(), hidden)),
-            None => self.create_entry(&path, layer_target(parent.as_fd(), &name), entry, body),
+            None => self.create_entry(
+                &path,
+                layer_target(parent.as_fd(), &name),
+                entry,
+                offset,
+                body,
+            ),
         };
         self.last_parent = Some((path, parent));
         result
@@ -110,6 +122,7 @@ impl LayerWriter {
                 rustix::fs::futimens(&dir, &timestamps(mtime))?;
             }
         }
+        self.writeback.finish()?;
         Ok(self.size)
     }
 
@@ -240,6 +253,7 @@ impl LayerWriter {
         path: &[Vec<u8>],
         target: Target<'_>,
         entry: &EntryHeader,
+        offset: u64,
         body: &mut dyn Read,
     ) -> Result<()> {
         let kind = entry.kind;
@@ -247,7 +261,7 @@ impl LayerWriter {
             return self.create_dir(path, target, entry);
         }
         if kind.is_file() || kind.is_contiguous() || kind.is_gnu_sparse() {
-            return self.create_file(path, target, entry, body);
+            return self.create_file(path, target, entry, offset, body);
         }
         if kind.is_hard_link() {
             return self.create_hard_link(target, entry);
@@ -292,6 +306,7 @@ impl LayerWriter {
         path: &[Vec<u8>],
         target: Target<'_>,
         entry: &EntryHeader,
+        offset: u64,
         body: &mut dyn Read,
     ) -> Result<()> {
         let Target { parent, name, .. } = target;
@@ -305,25 +320,29 @@ impl LayerWriter {
             self.size += entry.size;
             return Ok(());
         }
-        let mut file = target.create_file()?;
-        let (size_before, mut flushed) = (self.size, 0);
-        if let Some(candidate) = candidate {
-            self.size += candidate.write_consumed(&mut file)?;
-        } else if let Some(source) = self.dedup_sources.find_reflink_source(path, name, entry) {
-            self.size += source.write_file(&file, body)?;
-        }
-        loop {
-            let n = body.read(&mut self.buffer)?;
-            if n == 0 {
-                break;
+        let sources = &self.dedup_sources;
+        let reflink = sources.find_reflink_source(path, name, entry);
+        let file = if reflink.is_none()
+            && let Some(file) = sources.link_staged(parent, name, entry, offset)
+        {
+            while body.read(&mut self.buffer)? > 0 {}
+            self.size += entry.size;
+            Arc::new(file)
+        } else {
+            let file = Arc::new(target.create_file()?);
+            self.writeback.wrote(&file, 0)?;
+            if let Some(candidate) = candidate {
+                self.size += candidate.write_consumed(&mut self.writeback.writer(&file))?;
+            } else if let Some(source) = reflink {
+                self.size += source.write_file(&file, body, &mut self.writeback)?;
             }
-            file.write_all(self.buffer.get(..n).unwrap_or_default())?;
-            self.size += n as u64;
-            while self.size - size_before >= flushed + WRITEBACK_BYTES {
-                start_writeback(file.as_fd(), flushed);
-                flushed += WRITEBACK_BYTES;
+            while let count @ 1.. = body.read(&mut self.buffer)? {
+                let bytes = self.buffer.get(..count).unwrap_or_default();
+                self.writeback.writer(&file).write_all(bytes)?;
+                self.size += count as u64;
             }
-        }
+            file
+        };
         set_metadata(file.as_fd(), entry)?;
         Ok(rustix::fs::futimens(&file, &timestamps(entry.mtime))?)
     }
@@ -361,15 +380,6 @@ impl LayerWriter {
             self.deferred.push((path, mtime));
         }
     }
-}
-
-/// Starts writing `WRITEBACK_BYTES` of a file from `offset` to disk, without waiting. The final
-/// sync reports any failure.
-fn start_writeback(file: BorrowedFd<'_>, offset: u64) {
-    let (offset, length) = (offset.cast_signed(), WRITEBACK_BYTES.cast_signed());
-    let flags = libc::SYNC_FILE_RANGE_WRITE;
-    // SAFETY: the call takes no pointers, and the descriptor is open.
-    unsafe { libc::sync_file_range(file.as_raw_fd(), offset, length, flags) };
 }
 
 /// Returns a target in a layer, where a later entry replaces any earlier one.

@@ -19,6 +19,7 @@ use super::safe_root::RootDir;
 use super::tar_reader::EntryHeader;
 use crate::error::Result;
 use crate::limits::COPY_BUFFER_BYTES;
+use crate::staging::StagedFile;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags};
 use std::{
     collections::BTreeSet,
@@ -29,6 +30,7 @@ use std::{
         unix::fs::{FileExt, MetadataExt},
     },
     path::PathBuf,
+    sync::Arc,
 };
 
 /// Minimum size of a shared file. Smaller files are numerous and take only one block.
@@ -65,6 +67,8 @@ const WEB_ROOT: &str = "usr/share/nginx";
 /// The existing layers whose files a new layer may share.
 pub(crate) struct DedupSources {
     layers: Vec<RootDir>,
+    /// The tar that is being unpacked, if its files are on the disk already.
+    pub(crate) staged: Option<Arc<StagedFile>>,
     dedup_all_files: bool,
     /// The file system supports reflinks, so hard links are not needed.
     supports_reflinks: bool,
@@ -90,9 +94,26 @@ impl DedupSources {
         Self {
             layers: open.take(LAYERS_MAX).collect(),
             supports_reflinks: layers_dir.is_some_and(super::reflink::is_supported),
+            staged: None,
             dedup_all_files,
             linked_inodes: BTreeSet::new(),
         }
+    }
+
+    /// Links the staged file for the entry whose content is at `offset` in the tar, and opens it.
+    pub(super) fn link_staged(
+        &self,
+        parent: BorrowedFd<'_>,
+        name: &[u8],
+        entry: &EntryHeader,
+        offset: u64,
+    ) -> Option<File> {
+        let staged = self.staged.as_ref()?;
+        // A new file may inherit an ACL from its directory.
+        if !entry.kind.is_file() || entry.size < FILE_BYTES_MIN || has_xattrs(parent) {
+            return None;
+        }
+        staged.link(offset, entry.size, parent, name)
     }
 
     /// Finds a file to share blocks with, for the entry `name` in the directory `dir_path`. Prefers

@@ -10,7 +10,9 @@ pub use super::safe_root::Symlinks;
 
 use super::entry::{Access, Target, node_type, timestamps};
 use super::safe_root::{PathComponents, RootDir};
+use crate::Writeback;
 use rustix::{fs::Mode, io::Errno};
+use std::sync::Arc;
 use std::{
     io::{self, Read},
     os::{
@@ -95,6 +97,7 @@ pub fn extract(
         root: RootDir::new(root, options.symlinks),
         options,
         dirs: Vec::new(),
+        writeback: Writeback::default(),
     };
     let mut archive = tar::Archive::new(archive);
     let entries = archive.entries().map_err(ExtractError::Archive)?;
@@ -112,7 +115,8 @@ pub fn extract(
         // A later entry or another process may have replaced the directory.
         let _ = writer.finish_dir(dir);
     }
-    Ok(())
+    let finished = writer.writeback.finish();
+    finished.map_err(|e| ExtractError::Entry(".".into(), e.into()))
 }
 
 /// A path inside the root, split before its last component.
@@ -133,6 +137,7 @@ struct TreeWriter<'a> {
     root: RootDir,
     options: &'a Options<'a>,
     dirs: Vec<DeferredDir>,
+    writeback: Writeback,
 }
 
 impl TreeWriter<'_> {
@@ -170,8 +175,8 @@ impl TreeWriter<'_> {
             }
             (EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse, _) => {
                 let (access, size) = (access()?, entry.size());
-                let mut file = target.create_file()?;
-                if io::copy(entry, &mut file)? < size {
+                let file = Arc::new(target.create_file()?);
+                if self.writeback.copy(entry, &file)? < size {
                     return Err(EntryError::Io(io::ErrorKind::UnexpectedEof.into()));
                 }
                 access.apply(file.as_fd())?;

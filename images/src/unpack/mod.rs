@@ -82,6 +82,7 @@ pub(crate) fn unpack(
     let splitter = TarSplitter {
         tar_split: RefCell::new(tar_split),
         is_content: Cell::new(false),
+        offset: Cell::new(0),
     };
     let mut reader = SplitReader {
         inner: tar,
@@ -92,14 +93,14 @@ pub(crate) fn unpack(
         if member.kind.is_gnu_sparse() {
             // A sparse file's content differs from its data in the tar, so that data stays in the
             // tar-split metadata.
-            return tree.unpack_entry(member, body);
+            return tree.unpack_entry(member, splitter.offset.get(), body);
         }
         let mut content = ContentReader {
             inner: body,
             splitter: &splitter,
             count: 0,
         };
-        tree.unpack_entry(member, &mut content)?;
+        tree.unpack_entry(member, splitter.offset.get(), &mut content)?;
         splitter.record_file(&member.name, content.count)
     })?;
     drain(&mut reader)?;
@@ -115,10 +116,13 @@ struct TarSplitter {
     tar_split: RefCell<Option<TarSplitWriter>>,
     /// True while the bytes being read are file content.
     is_content: Cell<bool>,
+    /// Bytes of the tar read so far.
+    offset: Cell<u64>,
 }
 
 impl TarSplitter {
     fn record_bytes(&self, bytes: &[u8]) {
+        self.offset.set(self.offset.get() + bytes.len() as u64);
         if !self.is_content.get() {
             self.with_writer(|tar_split| tar_split.write_literal(bytes));
         }

@@ -5,6 +5,7 @@
 //! Only complete blocks at the same offset in both files can be shared, so nothing is shared after
 //! an insertion or deletion.
 
+use crate::Writeback;
 use crate::limits::COPY_BUFFER_BYTES;
 use rustix::fs::{Mode, OFlags};
 use std::{
@@ -13,6 +14,7 @@ use std::{
     ops::Range,
     os::unix::fs::FileExt,
     path::Path,
+    sync::Arc,
 };
 
 /// The smallest block size that file systems share. With larger blocks, the kernel copies what it
@@ -34,7 +36,12 @@ pub(super) struct ReflinkSource(pub(super) File);
 impl ReflinkSource {
     /// Fills an empty file with `body` and returns its size in bytes. Corrupt or unreadable blocks
     /// of the older file count as different.
-    pub(super) fn write_file(&self, file: &File, body: &mut dyn Read) -> io::Result<u64> {
+    pub(super) fn write_file(
+        &self,
+        file: &Arc<File>,
+        body: &mut dyn Read,
+        writeback: &mut Writeback,
+    ) -> io::Result<u64> {
         let (mut ours, mut theirs) = (Vec::with_capacity(COPY_BUFFER_BYTES), [0; BLOCK_BYTES]);
         // The pending range: it matches the older file and has not been written yet.
         let mut matching = 0..0;
@@ -53,6 +60,7 @@ impl ReflinkSource {
                 }
                 self.clone_range(file, matching)?;
                 file.write_all_at(block, offset)?;
+                writeback.wrote(file, block.len())?;
                 matching = end..end;
             }
         }

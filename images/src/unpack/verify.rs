@@ -5,6 +5,7 @@
 
 use super::safe_root::{PathComponents, RootDir, join_components, normalize_name};
 use super::tar_reader::{EntryHeader, TarLimits, drain, for_each_entry};
+use crate::Writeback;
 use crate::error::Result;
 use crate::limits::Limits;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags};
@@ -14,6 +15,7 @@ use std::io::{self, Read};
 use std::os::unix::ffi::OsStringExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 /// Maximum number of differing entries to remember. One is enough to repair the layer.
 const DIFFERENCES_MAX: usize = 1024;
@@ -141,8 +143,10 @@ fn rewrite(from: &Path, to: &Path, wanted: &Metadata) -> io::Result<bool> {
     if rustix::fs::getxattr(from, "security.capability", &mut [0_u8; 0]).is_ok() {
         return Ok(false);
     }
-    let mut file = File::options().write(true).open(to)?;
-    io::copy(&mut File::open(from)?, &mut file)?;
+    let file = Arc::new(File::options().write(true).open(to)?);
+    let mut writeback = Writeback::default();
+    writeback.copy(File::open(from)?, &file)?;
+    writeback.finish()?;
     file.set_len(wanted.len())?;
     file.set_modified(wanted.modified()?)?;
     Ok(true)

@@ -204,8 +204,10 @@ fn wait_for_thirds(node: &Node, thirds: u64) {
         TRANSFER_TIMEOUT,
         &format!("{thirds} thirds of it are there"),
         || {
-            let metadata = fs::metadata(partial_layer(node)?).ok()?;
-            (metadata.blocks() * 512 > NOISE_SIZE as u64 / 3 * thirds).then_some(())
+            let files = fs::read_dir(partial_layer(node)?.with_extension("files")).ok()?;
+            let files = files.flatten().flat_map(|file| file.metadata());
+            let bytes: u64 = files.map(|file| file.blocks() * 512).sum();
+            (bytes > NOISE_SIZE as u64 / 3 * thirds).then_some(())
         },
     );
 }

@@ -10,6 +10,7 @@ use rustix::fs::{
 };
 use skep_base::disk;
 use skep_base::error::Result;
+use skep_images::Writeback;
 use std::collections::HashMap;
 use std::ffi::CString;
 use std::fs::{self, Metadata};
@@ -17,6 +18,7 @@ use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 /// Maximum number of entries to copy. It guards against loops in a corrupt file system.
 const ENTRIES_MAX: usize = 2_000_000;
@@ -82,6 +84,7 @@ fn copy_tree(image: &Path, volume: &OwnedFd) -> Result<(), (PathBuf, io::Error)>
     // (device, inode) → the first copy: hard links stay hard links.
     let mut links: HashMap<(u64, u64), PathBuf> = HashMap::new();
     let mut dirs = vec![PathBuf::new()];
+    let mut writeback = Writeback::default();
     let mut finished = Vec::new();
     let mut count = 0;
     while let Some(dir) = dirs.pop() {
@@ -95,13 +98,21 @@ fn copy_tree(image: &Path, volume: &OwnedFd) -> Result<(), (PathBuf, io::Error)>
             let relative = dir.join(entry.map_err(with_path)?.file_name());
             let path = image.join(&relative);
             let meta = fs::symlink_metadata(&path).map_err(|e| (path.clone(), e))?;
-            copy_entry(&path, (volume, &relative), &meta, &mut links).map_err(|e| (path, e))?;
+            copy_entry(
+                &path,
+                (volume, &relative),
+                &meta,
+                &mut links,
+                &mut writeback,
+            )
+            .map_err(|e| (path, e))?;
             if meta.is_dir() {
                 dirs.push(relative);
             }
         }
         finished.push(dir);
     }
+    writeback.finish().map_err(|e| (image.to_owned(), e))?;
     // Set directory attributes last, because creating entries changes a directory's times.
     for relative in finished.iter().rev() {
         let path = image.join(relative);
@@ -122,6 +133,7 @@ fn copy_entry(
     (volume, relative): (&OwnedFd, &Path),
     meta: &Metadata,
     links: &mut HashMap<(u64, u64), PathBuf>,
+    writeback: &mut Writeback,
 ) -> io::Result<()> {
     let pinned = PinnedPath::open(volume, relative)?;
     let to = &pinned.path;
@@ -140,7 +152,7 @@ fn copy_entry(
     if kind.is_symlink() {
         std::os::unix::fs::symlink(fs::read_link(from)?, to)?;
     } else if kind.is_file() {
-        io::copy(&mut fs::File::open(from)?, &mut fs::File::create_new(to)?)?;
+        writeback.copy(fs::File::open(from)?, &Arc::new(fs::File::create_new(to)?))?;
     } else {
         let file_type = if kind.is_fifo() {
             FileType::Fifo

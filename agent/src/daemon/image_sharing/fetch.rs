@@ -551,7 +551,8 @@ impl ImageSharing {
     ) -> Result<()> {
         let layer = request.layer;
         let _guard = self.lock_layer(layer).await;
-        if self.0.store.missing(&[layer]).is_empty() {
+        let store = self.0.store.clone();
+        if skep_base::threads::unblock(move || store.missing(&[layer]).is_empty()).await {
             return Ok(());
         }
         let mut last_error =
@@ -566,7 +567,9 @@ impl ImageSharing {
                 }
             };
             let size = request.size.unwrap_or_else(|| listed_bytes(&list));
-            let opened = with_fetch(fetch, move |fetch| fetch.open(layer, size, &list)).await;
+            let layout = self.request_layout(source, layer, size).await;
+            let open = move |it: &mut Fetch| it.open_with_layout(layer, size, &list, &layout);
+            let opened = with_fetch(fetch, open).await;
             let partial: Arc<Partial> = match opened {
                 Ok(partial) => partial,
                 Err(error) if error.kind == Kind::Invalid => {
@@ -607,6 +610,14 @@ impl ImageSharing {
             log::warn!("{last_error}");
         }
         Err(last_error)
+    }
+
+    /// Returns a layer's layout. Versions up to 0.2.0 have none, and the layer is then written twice.
+    async fn request_layout(&self, source: &Contact, layer: Digest, size: u64) -> Vec<u8> {
+        let max = usize::try_from(chunks_bytes_max(size)).unwrap_or(DOCUMENT_BYTES_MAX);
+        let request = ImageRequest::Layout(layer);
+        let response = self.query_node(source, &request, max, CHUNK_LIST_TIMEOUT);
+        response.await.ok().flatten().unwrap_or_default()
     }
 
     async fn request_chunk_list(

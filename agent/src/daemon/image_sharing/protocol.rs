@@ -83,6 +83,8 @@ pub(super) enum ImageRequest {
     LatestLoad(String),
     /// Like `Resolve`, for that load only.
     LatestImage(String),
+    /// Requests where the files of an uncompressed layer are in its tar.
+    Layout(Digest),
 }
 
 impl ImageRequest {
@@ -92,6 +94,7 @@ impl ImageRequest {
             Self::Document(blob)
             | Self::Chunks(blob)
             | Self::Sample(blob)
+            | Self::Layout(blob)
             | Self::Part { layer: blob, .. } => Some(*blob),
             Self::Resolve(_)
             | Self::Prefetch(_)

@@ -149,6 +149,10 @@ impl ImageSharing {
                 let chunks = self.chunk_list(layer).await;
                 with_timeout(SEND_TIMEOUT, write_message(stream, &chunks.as_deref())).await
             }
+            ImageRequest::Layout(layer) => {
+                let layout = skep_base::threads::unblock(move || store.layout(&layer).ok()).await;
+                with_timeout(SEND_TIMEOUT, write_message(stream, &layout)).await
+            }
             ImageRequest::Sample(content) => {
                 let sample = skep_base::threads::unblock(move || store.sample(&content)).await;
                 with_timeout(SEND_TIMEOUT, write_message(stream, &sample)).await
@@ -208,8 +212,13 @@ impl ImageSharing {
         let mut chunks = upload.chunks.lock().await;
         if chunks.is_none() {
             let store = self.0.store.clone();
-            store.missing(&[layer]).is_empty().then_some(())?;
-            match skep_base::threads::unblock(move || store.chunks(&layer)).await {
+            let list = move || {
+                store
+                    .missing(&[layer])
+                    .is_empty()
+                    .then(|| store.chunks(&layer))
+            };
+            match skep_base::threads::unblock(list).await? {
                 Ok(list) => *chunks = Some(Arc::new(list)),
                 Err(error) => {
                     log::error!("{error}");

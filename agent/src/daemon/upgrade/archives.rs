@@ -12,10 +12,11 @@ use skep_base::error::Result;
 use skep_base::threads::unblock;
 use skep_control::engine::View;
 use skep_control::model::ReleaseArchive;
-use skep_images::{Digest, PinnedBlob};
+use skep_images::{Digest, PinnedBlob, Writeback};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Delay before a manager tries again to get an archive. It doubles up to the maximum.
@@ -105,7 +106,8 @@ fn save(blob: &PinnedBlob, dir: &Path, path: &Path) -> Result<()> {
     create_dirs(dir)?;
     let (temp, mut source) = (dir.join("new"), blob.open()?);
     let copied = File::create(&temp)
-        .and_then(|mut file| std::io::copy(&mut source, &mut file).map(|_| file));
+        .map(Arc::new)
+        .and_then(|file| Writeback::default().copy(&mut source, &file).map(|_| file));
     let file = copied.map_err(|e| io_error("write", &temp, &e))?;
     publish(&file, &temp, path)?;
     damage::resolve(path, "it was fetched again");

@@ -14,11 +14,13 @@ use skep_base::disk::{self, Durability, io_error};
 use skep_base::error::{Error, Result};
 use skep_control::model::{UpgradeReport, UpgradeSpec};
 use skep_images::Digest;
+use skep_images::Writeback;
 use skep_images::release::{self, OWN_ARCHITECTURE};
 use std::fs::{self, File};
 use std::io::Read;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 /// The running binary, even if its file has been replaced.
 pub(super) const SELF_EXE: &str = "/proc/self/exe";
@@ -119,8 +121,8 @@ impl Binaries {
         let mut options = File::options();
         options.write(true).create(true).truncate(true);
         let file = options.mode(BINARY_MODE).open(&temp);
-        let mut file = file.map_err(|e| io_error("create", &temp, &e))?;
-        let contents = release::extract_binary(archive, &mut file)?;
+        let file = Arc::new(file.map_err(|e| io_error("create", &temp, &e))?);
+        let contents = release::extract_binary(archive, &mut Writeback::default().writer(&file))?;
         if contents.archive != expected {
             return Err(Error::invalid(
                 "the archive was damaged on this node's disk",
