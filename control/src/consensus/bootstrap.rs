@@ -190,6 +190,7 @@ impl Consensus {
             last_write: 0,
             last_stored: 0,
             writing_ticks: 0,
+            has_disk_error: false,
             outbox: Vec::new(),
             deferred: VecDeque::new(),
             applied,

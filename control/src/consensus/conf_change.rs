@@ -184,11 +184,11 @@ impl Consensus {
     }
 
     /// Returns true if only this leader's disk delays the cluster: the followers have committed
-    /// entries that it has not persisted, and its write has stalled for `DISK_STALL_TICKS`. If
+    /// entries that it has not persisted, and its disk counts as dead. If
     /// their disks are equally busy, another leader would be no faster and could hardly be elected.
     pub fn is_held_up(&self) -> bool {
         let log = &self.raw.raft.raft_log;
-        self.is_leader() && self.writing_ticks >= DISK_STALL_TICKS && log.committed > log.persisted
+        self.is_leader() && self.is_disk_dead() && log.committed > log.persisted
     }
 
     /// Reports that a member is unreachable and that messages in flight to it are lost.

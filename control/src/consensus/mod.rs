@@ -98,9 +98,12 @@ const SNAPSHOT_TIMEOUT_TICKS: usize = 300;
 /// Heartbeat responses after which an unacknowledged snapshot counts as lost.
 const SNAPSHOT_TIMEOUT_HEARTBEATS: usize = 6;
 
-/// Ticks without a completed write after which the disk counts as failed. An SD card that is busy
-/// with an image can stall for five seconds, on all nodes at once.
-const DISK_STALL_TICKS: usize = 60;
+/// Ticks without a completed write after which the disk counts as dead. An fsync on a busy card can
+/// take half a minute, and a write waits for one of each log.
+const DISK_STALL_TICKS: usize = 750;
+
+/// The same for a disk that reports errors. A full one may get space back at once.
+const DISK_ERROR_TICKS: usize = 60;
 
 /// Largest proposal, in bytes: it must fit a message with room to spare.
 pub const PROPOSAL_BYTES_MAX: usize = 32 << 20;
@@ -134,6 +137,7 @@ pub struct Consensus {
     last_stored: u64,
     /// Ticks for which a write has been pending without any write completing.
     writing_ticks: usize,
+    has_disk_error: bool,
     /// Messages that may be sent now. Those in `deferred` wait until their ready number is stored.
     outbox: Outbox,
     deferred: VecDeque<(u64, Outbox)>,
@@ -290,6 +294,18 @@ impl Consensus {
         self.campaign_if_sole_voter();
     }
 
+    /// Reports whether writes fail, as opposed to being slow.
+    pub(crate) fn set_disk_error(&mut self, has_error: bool) {
+        self.has_disk_error = has_error;
+    }
+
+    fn is_disk_dead(&self) -> bool {
+        match self.has_disk_error {
+            true => self.writing_ticks >= DISK_ERROR_TICKS,
+            false => self.writing_ticks >= DISK_STALL_TICKS,
+        }
+    }
+
     /// Returns all work that has accumulated since the last call, or `None` if there is none.
     pub fn ready(&mut self) -> Option<Ready> {
         if !self.raw.has_ready() {
@@ -328,7 +344,7 @@ impl Consensus {
             .retain(|confirmed| !self.timeouts.confirm_read(confirmed.read));
         let mut immediate = raft_ready.take_messages();
         let mut deferred = raft_ready.take_persisted_messages();
-        if self.writing_ticks < DISK_STALL_TICKS {
+        if !self.is_disk_dead() {
             // Heartbeat responses promise nothing, so send them now. Otherwise slow follower disks
             // would make the leader step down.
             let heartbeat_response = MessageType::MsgHeartbeatResponse as i32;
@@ -344,6 +360,7 @@ impl Consensus {
         }
         self.outbox.extend(immediate);
         match self.last_write > self.last_stored {
+            true if deferred.is_empty() => {}
             true => self.deferred.push_back((self.last_write, deferred)),
             false => self.outbox.extend(deferred),
         }

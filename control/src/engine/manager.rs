@@ -19,6 +19,10 @@ const REQUESTS_MAX: usize = 1024;
 /// How long a request waits for a leader, in milliseconds. An election takes 1.5 s.
 const REQUEST_WAIT_MS: u64 = 3_000;
 
+/// How long a read waits for the changes queued before it, in milliseconds. It usually sees their
+/// plans too, but must not wait for a slow disk.
+const READ_WAIT_MS: u64 = 1_000;
+
 /// A plan with this many changes is likely to be followed by another. Requests run in between, so
 /// that a service that keeps the planner busy can be removed.
 const LARGE_PLAN: usize = 1_000;
@@ -49,10 +53,8 @@ pub(super) struct Manager {
     /// The single proposal in flight.
     pub(super) proposal: Option<(u64, Reply)>,
     pub(super) unresolved: Vec<UnresolvedProposal>,
-    /// Responses that wait for a quorum to confirm leadership, by read number. They then move to
-    /// `confirmed_reads` until their index is applied.
+    /// Responses that wait for a quorum to confirm leadership, by read number.
     pub(super) reads: BTreeMap<u64, (Ticket, AnyReply)>,
-    pub(super) confirmed_reads: Vec<(u64, Ticket, AnyReply)>,
     pub(super) is_plan_stale: bool,
     /// The last proposal was a large plan, so a waiting request goes next.
     pub(super) prefers_requests: bool,
@@ -81,7 +83,6 @@ impl Manager {
             proposal: None,
             unresolved: Vec::new(),
             reads: BTreeMap::new(),
-            confirmed_reads: Vec::new(),
             is_plan_stale: true,
             prefers_requests: false,
             plan_due: None,
@@ -114,8 +115,17 @@ impl Manager {
         let skipped_ms = || self.skippable_ticks(is_stopping) * crate::consensus::TICK_MS;
         let tick = self.tick_due.map(|due| due.plus(skipped_ms()));
         let unresolved = self.unresolved.iter().map(|it| it.deadline).min();
-        let all = [self.plan_due, tick, request_deadline, unresolved];
+        let read = self.first_read().map(|(_, due)| due);
+        let all = [self.plan_due, tick, request_deadline, unresolved, read];
         all.into_iter().flatten().min()
+    }
+    /// Returns the position of a leader's first queued read, and when it stops waiting.
+    fn first_read(&self) -> Option<(usize, Millis)> {
+        self.leader_state.as_ref()?;
+        let mut queue = self.requests.iter().enumerate();
+        let (position, read) =
+            queue.find(|(_, it)| matches!(it.request, Operation::Request(Request::Barrier)))?;
+        Some((position, read.queued_at.plus(READ_WAIT_MS)))
     }
     /// Returns how many ticks may be slept through. None are while the agent is stopping.
     pub(super) fn skippable_ticks(&self, is_stopping: bool) -> u64 {
@@ -170,9 +180,7 @@ impl Manager {
         let proposed = self.proposal.take().and_then(|(_, reply)| reply);
         let proposed = proposed.map(|(ticket, _)| (ticket, ApiError::unavailable(OUTCOME_UNKNOWN)));
         let reads = std::mem::take(&mut self.reads).into_values();
-        let confirmed = std::mem::take(&mut self.confirmed_reads).into_iter();
         let reads = reads.map(|(ticket, _)| ticket);
-        let reads = reads.chain(confirmed.map(|(_, ticket, _)| ticket));
         let reads = reads.map(|ticket| (ticket, ApiError::unavailable(NO_LEADER)));
         proposed.into_iter().chain(reads).collect()
     }
@@ -445,6 +453,20 @@ impl Engine {
                 self.propose(at, accepted.changes, reply, effects);
             }
         }
+        true
+    }
+
+    /// Lets a read that has waited `READ_WAIT_MS` pass the pending changes, none of which has been
+    /// acknowledged. Returns false if there is none.
+    pub(super) fn expedite_read(&mut self, now: Millis, effects: &mut AnyEffects) -> bool {
+        let overdue = self.manager.as_mut().and_then(|manager| {
+            let (position, _) = manager.first_read().filter(|(_, due)| *due <= now)?;
+            manager.requests.remove(position)
+        });
+        let Some(read) = overdue else {
+            return false;
+        };
+        self.confirm_by_read(read.ticket, RequestReply::Done.into(), effects);
         true
     }
 

@@ -94,7 +94,7 @@ impl Engine {
             _ => {}
         }
         if !manager.can_propose() {
-            return false;
+            return self.expedite_read(at.now, effects);
         }
         if let Some((ticket, changes, response)) = manager.initial_proposal.take() {
             self.propose(at, changes, Some((ticket, response)), effects);
@@ -127,7 +127,9 @@ impl Engine {
         manager.is_membership_stale |= ready.members.is_some();
         for read in ready.reads {
             if let Some((ticket, response)) = manager.reads.remove(&read.read) {
-                manager.confirmed_reads.push((read.index, ticket, response));
+                // A leader has applied all entries of earlier terms, and acknowledges its own only
+                // once they are applied. So the read need not wait for the commit index.
+                effects.answers.push((ticket, Ok(response)));
             }
         }
         self.raft_log.push(ready.records);
@@ -146,11 +148,6 @@ impl Engine {
         }
         if let Some(manager) = &mut self.manager {
             manager.node_events.mark_dirty(&affected.node_records);
-            let applied = manager.raft.applied();
-            let is_applied = |(index, ..): &mut (u64, Ticket, AnyReply)| *index <= applied;
-            for (_, ticket, response) in manager.confirmed_reads.extract_if(.., is_applied) {
-                effects.answers.push((ticket, Ok(response)));
-            }
         }
         for (raft_id, bytes) in ready.sends {
             match self.node_of_raft_id(raft_id) {
@@ -197,6 +194,9 @@ impl Engine {
         } else {
             elapsed.min(max_ticks)
         };
+        manager
+            .raft
+            .set_disk_error(self.storage.disk_error.is_some());
         for _ in 0..ticks {
             let timeouts = ELECTION_TICKS.end() - ELECTION_TICKS.start() + 1;
             let timeout = ELECTION_TICKS.start() + self.random.below(timeouts);

@@ -51,6 +51,7 @@ mod params;
 mod releases;
 mod rollouts;
 mod safety;
+mod slow_disks;
 mod vault;
 mod version_skew;
 mod wifi;

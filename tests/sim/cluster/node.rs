@@ -53,6 +53,8 @@ pub(crate) struct Node {
     pub(crate) frozen: Option<(u64, u64)>,
     /// Maximum extra delay of each operation, in ms.
     pub(crate) lag_ms: u64,
+    /// Extra time of each write, in ms.
+    pub(crate) fsync_ms: u64,
     /// The node's list of removed peers and its expected role.
     pub(crate) trust: Trust,
     /// Number of times the node may have lost data, synced or not.
@@ -129,6 +131,7 @@ impl Node {
             is_link_stalled: false,
             frozen: None,
             lag_ms: 0,
+            fsync_ms: 0,
             trust: Trust::default(),
             losses: 0,
             moves: 0,
@@ -359,6 +362,7 @@ impl Cluster {
                 self.nodes[n].disk.write(effects.stored, effects.writes);
             }
             let after = 1 + self.rng.below(10) + self.rng.below(self.nodes[n].lag_ms);
+            let after = after + self.nodes[n].fsync_ms;
             self.schedule(after, Event::Stored(n, incarnation, effects.stored));
         }
         let node = &mut self.nodes[n];

@@ -34,7 +34,7 @@ impl Cluster {
         }
     }
 
-    fn containers(&self) -> BTreeSet<(usize, TaskId)> {
+    pub(super) fn containers(&self) -> BTreeSet<(usize, TaskId)> {
         let nodes = self.nodes.iter().enumerate();
         let of_nodes = nodes.flat_map(|(n, node)| {
             let tasks = node.executor.containers.keys();
@@ -56,7 +56,7 @@ impl Cluster {
 
     /// Makes one write as the agent of `via` does: it sends the request to the leader that it
     /// knows, and retries for as long as the write was certainly not made.
-    fn write_via(&mut self, via: usize, request: &Request) {
+    pub(super) fn write_via(&mut self, via: usize, request: &Request) {
         let start = self.now;
         loop {
             let view = self.view_of(via).expect("it runs");
@@ -93,7 +93,7 @@ impl Cluster {
 }
 
 /// A wired cluster with one task on each node.
-fn cluster_with_service(seed: u64, managers: usize, workers: usize) -> Cluster {
+pub(super) fn cluster_with_service(seed: u64, managers: usize, workers: usize) -> Cluster {
     let mut cluster = Cluster::with_params(Rng::new(seed), Params::plain(managers, workers));
     let leader = cluster.leader().expect("a leader exists without faults");
     cluster.create_service(leader, "web", (managers + workers) as u64);

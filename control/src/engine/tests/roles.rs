@@ -142,6 +142,9 @@ fn a_leader_with_a_full_disk_transfers_leadership() {
     let mut net = SimNetwork::cluster(3, 0);
     let full = net.leader();
     net.node(full).is_disk_full = true;
+    net.node(full)
+        .engine
+        .set_disk_error(Some("no space left".into()));
     let mut spec = ServiceSpec {
         name: "lost".into(),
         ..ServiceSpec::default()
@@ -151,7 +154,7 @@ fn a_leader_with_a_full_disk_transfers_leadership() {
     let ticket = Ticket(u64::MAX);
     net.node(full).input(Input::Request { ticket, request });
     net.run(5_000);
-    assert_eq!(net.leader(), full, "a busy disk may stall this long");
+    assert_eq!(net.leader(), full, "the space may come back");
     net.run(4_000);
     assert_ne!(net.leader(), full);
     net.create("web", 3);
@@ -177,6 +180,9 @@ fn a_new_leader_that_cannot_write_its_first_entry_transfers_leadership() {
     };
     // Its vote for itself is the last write that succeeds.
     net.node(next).is_disk_full = true;
+    net.node(next)
+        .engine
+        .set_disk_error(Some("no space left".into()));
     net.run(9_000);
     assert_ne!(net.leader(), next);
 }
