@@ -141,7 +141,7 @@ fn open_root(path: &Path) -> Result<Root> {
 
 /// Opens the root of a container's init process. The PID may have been reused by a host process, so
 /// this checks that its parent is the container's shim.
-fn open_process_root(pid: u32, id: &str) -> Result<Root> {
+pub(crate) fn open_process_root(pid: u32, id: &str) -> Result<Root> {
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let find = || -> std::io::Result<Option<OwnedFd>> {
         // This descriptor stays bound to the process even if the PID is reused, and is empty after

@@ -4,6 +4,7 @@
 use super::Executor;
 use crate::container::Container;
 use crate::container::record::{Exit, Status};
+use crate::fs::rootfs::{Root, open_process_root};
 use crate::network::clear_addresses;
 use crate::observations::exit_observation;
 use crate::shim_processes;
@@ -30,11 +31,12 @@ impl Executor {
     pub(super) fn watch_exit(&self, container: Arc<Container>, shim: Shim) {
         let executor = self.clone();
         skep_base::threads::spawn(async move {
+            let root = hold_task_root(&container).await;
             let exit = match shim.wait().await {
                 Some(record) => exit_from_record(&record),
                 None => executor.handle_lost_shim(&container).await,
             };
-            executor.handle_exit(container, exit).await;
+            executor.handle_exit(container, exit, root).await;
         })
         .detach();
     }
@@ -65,8 +67,10 @@ impl Executor {
         .await;
     }
 
-    async fn handle_exit(&self, container: Arc<Container>, exit: Exit) {
+    async fn handle_exit(&self, container: Arc<Container>, exit: Exit, mut root: Option<Root>) {
         let guard = container.release_lock.lock().await;
+        // What a job wrote is on the disk before the job counts as complete.
+        close_root(root.take_if(|_| exit.code == 0)).await;
         self.emit_exit_events(&container, &exit);
         if ![0, EXIT_KILLED, EXIT_TERMINATED].contains(&exit.code) {
             self.0.images.suspect(&container);
@@ -99,6 +103,10 @@ impl Executor {
         }
         self.release_run(&container).await;
         clear_addresses(&mut container.lock().sandbox);
+        if let Some(observation) = observation.take_if(|_| root.is_some()) {
+            self.0.observer.observe(observation).await;
+        }
+        close_root(root).await;
         container.save_state_async().await;
         drop(guard);
         container.notify_exit(&ContainerExit {
@@ -174,6 +182,23 @@ impl Executor {
         self.0.events.emit(container, "die", &extra);
         self.0.events.emit_network_events(container, "disconnect");
         self.0.events.emit_mount_events(container, "unmount");
+    }
+}
+
+/// Keeps a task's root mounted beyond its exit. The last unmount of an overlay syncs the whole
+/// disk, and the shim would report the exit only after that.
+async fn hold_task_root(container: &Container) -> Option<Root> {
+    let (id, pid) = {
+        let inner = container.lock();
+        inner.record.task.as_ref()?;
+        (container.id.clone(), inner.state.pid)
+    };
+    skep_base::threads::unblock(move || open_process_root(pid, id.as_str()).ok()).await
+}
+
+async fn close_root(root: Option<Root>) {
+    if let Some(root) = root {
+        skep_base::threads::unblock(move || drop(root)).await;
     }
 }
 

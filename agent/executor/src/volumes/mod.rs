@@ -54,6 +54,8 @@ pub(crate) struct Volume {
 #[derive(Debug)]
 pub(crate) struct Volumes {
     root: PathBuf,
+    /// Held while a volume is created or removed, so that `state` never waits for the disk.
+    changing: Mutex<()>,
     state: Mutex<State>,
     /// Has a message once a volume was created, changed or removed.
     changes: (Sender<()>, Receiver<()>),
@@ -104,6 +106,7 @@ impl Volumes {
         }
         Ok(Self {
             root: root.to_owned(),
+            changing: Mutex::default(),
             state: Mutex::new(state),
             changes: bounded(1),
         })
@@ -123,9 +126,12 @@ impl Volumes {
         check_name(&volume.name)?;
         DeviceMount::parse(&volume.options)
             .map_err(|e| e.context(format!("create {}", volume.name)))?;
-        let mut state = self.state();
-        if let Some(existing) = state.volumes.get(&volume.name) {
-            return Ok(existing.clone());
+        if let Ok(existing) = self.get(&volume.name) {
+            return Ok(existing);
+        }
+        let _changing = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Ok(created_meanwhile) = self.get(&volume.name) {
+            return Ok(created_meanwhile);
         }
         let dir = self.root.join(&volume.name);
         let created = self.create_on_disk(&dir, &volume);
@@ -133,7 +139,9 @@ impl Volumes {
             let _ = fs::remove_dir_all(&dir);
         }
         created.map_err(|e| e.context(format!("create {}", volume.name)))?;
-        state.volumes.insert(volume.name.clone(), volume.clone());
+        self.state()
+            .volumes
+            .insert(volume.name.clone(), volume.clone());
         self.announce_change();
         Ok(volume)
     }
@@ -243,6 +251,7 @@ impl Volumes {
 
     /// Deletes a volume and its data.
     pub(crate) fn remove(&self, name: &str) -> Result<()> {
+        let changing = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
         let mut state = self.state();
         if !state.volumes.contains_key(name) {
             return Err(Error::not_found(format!("get {name}: no such volume")));
@@ -254,9 +263,22 @@ impl Volumes {
                 users.join(", ")
             )));
         }
+        let entry = state.volumes.remove_entry(name);
+        drop(state);
+        let trash = self.move_to_trash(name);
+        match trash {
+            Ok(_) => drop(self.state().locks.remove(name)),
+            Err(_) => self.state().volumes.extend(entry),
+        }
+        self.announce_change();
+        drop(changing);
+        erase(&trash?).map_err(|e| disk::io_error("remove", &self.root.join(name), &e))
+    }
+
+    /// Renames a volume's directory, so that a crash leaves no half-deleted volume.
+    fn move_to_trash(&self, name: &str) -> Result<PathBuf> {
         unmount(&self.path(name))?;
         let dir = self.root.join(name);
-        // Rename first, so that a crash leaves no half-deleted volume.
         let trash = self.root.join(format!(".{name}{REMOVED_SUFFIX}"));
         let failed = |e: std::io::Error| disk::io_error("remove", &dir, &e);
         if trash.exists() {
@@ -268,12 +290,8 @@ impl Volumes {
             let _ = fs::rename(&trash, &dir);
             return Err(failed(e));
         }
-        state.volumes.remove(name);
-        state.locks.remove(name);
         damage::forget(&dir);
-        self.announce_change();
-        drop(state);
-        erase(&trash).map_err(failed)
+        Ok(trash)
     }
 
     /// Returns the host path of a volume's data.
