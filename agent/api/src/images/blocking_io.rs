@@ -6,28 +6,72 @@ use skep_base::error::{Error, Result};
 use smol::channel::{Receiver, Sender, bounded};
 use smol::io::AsyncReadExt as _;
 use smol::stream::Stream;
-use std::io::{self, BufWriter, Read, Write};
+use std::io::{self, BufRead, Cursor, Read, Write};
 use std::time::Duration;
 
 /// Maximum chunks queued for a slow client.
-const CHUNKS_MAX: usize = 4;
-/// Chunk size.
-const CHUNK_BYTES: usize = 64 << 10;
+const CHUNKS_MAX: usize = 2;
+/// Chunk size. Each chunk costs a switch between threads.
+const CHUNK_BYTES: usize = 256 << 10;
 /// Idle timeout for a file upload. A modem can be offline for almost a minute, and TCP's
 /// exponential backoff can double that.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A blocking reader over a request body.
-pub(super) struct BodyReader(pub(super) Reader);
+/// A blocking reader over a request body. The connection's thread collects the body's frames, which
+/// are small, into chunks.
+pub(super) struct BodyReader {
+    chunks: Receiver<io::Result<Vec<u8>>>,
+    chunk: Cursor<Vec<u8>>,
+    _collector: smol::Task<()>,
+}
 
-impl Read for BodyReader {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        // Not async-io's `block_on`, which would also run the process's I/O reactor on this thread.
-        smol::future::block_on(self.0.read(buffer))
+impl BodyReader {
+    pub(super) fn new(mut body: Reader) -> Self {
+        let (sender, chunks) = bounded(1);
+        let collect = async move {
+            loop {
+                let chunk = read_chunk(&mut body).await;
+                let has_more = chunk.as_ref().is_ok_and(|it| it.len() == CHUNK_BYTES);
+                if sender.send(chunk).await.is_err() || !has_more {
+                    return;
+                }
+            }
+        };
+        Self {
+            chunks,
+            chunk: Cursor::default(),
+            _collector: skep_base::threads::spawn(collect),
+        }
     }
 }
 
-/// Like `BodyReader`, with an idle timeout. The client uploads a file without pauses, so silence
+/// Reads a chunk, which is short only at the end of the body.
+async fn read_chunk(body: &mut Reader) -> io::Result<Vec<u8>> {
+    let (mut chunk, mut count) = (vec![0; CHUNK_BYTES], 0);
+    while count < chunk.len() {
+        match body
+            .read(chunk.get_mut(count..).unwrap_or_default())
+            .await?
+        {
+            0 => chunk.truncate(count),
+            read => count += read,
+        }
+    }
+    Ok(chunk)
+}
+
+impl Read for BodyReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.chunk.fill_buf()?.is_empty()
+            && let Ok(next) = self.chunks.recv_blocking()
+        {
+            self.chunk = Cursor::new(next?);
+        }
+        Read::read(&mut self.chunk, buffer)
+    }
+}
+
+/// A blocking reader with an idle timeout. The client uploads a file without pauses, so silence
 /// means a lost connection. Partial data is kept for its retry.
 pub(crate) struct TimeoutReader(pub(crate) Reader);
 
@@ -47,20 +91,33 @@ fn read_with_timeout(
         let message = format!("no data received for {timeout:?}");
         Err(io::Error::new(io::ErrorKind::TimedOut, message))
     };
+    // Not async-io's `block_on`, which would also run the process's I/O reactor on this thread.
     smol::future::block_on(smol::future::or(reader.read(buffer), idle))
 }
 
-struct ChannelWriter(Sender<Result<Vec<u8>>>);
+struct ChannelWriter {
+    chunks: Sender<Result<Vec<u8>>>,
+    chunk: Vec<u8>,
+}
 
 impl Write for ChannelWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let sent = self.0.send_blocking(Ok(bytes.to_vec()));
-        sent.map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe))?;
-        Ok(bytes.len())
+        if self.chunk.len() == CHUNK_BYTES {
+            self.flush()?;
+        }
+        let room = CHUNK_BYTES - self.chunk.len();
+        self.chunk.reserve_exact(room);
+        self.chunk.write(bytes.get(..room).unwrap_or(bytes))
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        Ok(())
+        if self.chunk.is_empty() {
+            return Ok(());
+        }
+        let sent = self
+            .chunks
+            .send_blocking(Ok(std::mem::take(&mut self.chunk)));
+        sent.map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 }
 
@@ -73,8 +130,11 @@ where
     let (sender, receiver): (_, Receiver<Result<Vec<u8>>>) = bounded(CHUNKS_MAX);
     skep_base::threads::unblock(move || {
         let errors = sender.clone();
-        let mut writer = BufWriter::with_capacity(CHUNK_BYTES, ChannelWriter(sender));
-        let result = write(&mut writer).and_then(|()| writer.flush().map_err(Error::from));
+        let mut writer = ChannelWriter {
+            chunks: sender,
+            chunk: Vec::new(),
+        };
+        let result = write(&mut writer).and(writer.flush().map_err(Error::from));
         if let Err(error) = result {
             // The receiver may already be dropped.
             let _ = errors.send_blocking(Err(error));

@@ -28,7 +28,7 @@ pub(super) async fn load<B: Backend>(call: Call<B>) -> Result<Reply> {
     let quiet = call.query.flag("quiet");
     let node = call.node.clone();
     let store = node.images().clone();
-    let body = blocking_io::BodyReader(call.into_reader());
+    let body = blocking_io::BodyReader::new(call.into_reader());
     // Like dockerd, report a failed load as a line in the stream. docker-py relies on it.
     Ok(stream_lines(move |emit| {
         let mut progress = ProgressThrottle::default();
@@ -290,7 +290,7 @@ async fn import<B: Backend>(call: Call<B>) -> Result<Reply> {
     };
     let node = call.node.clone();
     let store = node.images().clone();
-    let mut body = blocking_io::BodyReader(call.into_reader());
+    let mut body = blocking_io::BodyReader::new(call.into_reader());
     try_stream_lines(move |emit| {
         let id = store
             .import(&mut body as &mut dyn Read, &options)?
