@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 /// Timeout for any single command.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(300);
 
-fn command(client: Client, socket: &Path, args: &[&str]) -> Command {
+pub(crate) fn command(client: Client, socket: &Path, args: &[&str]) -> Command {
     let mut command = Command::new(match client {
         Client::Docker => docker(),
         Client::Skep => skep(),

@@ -13,6 +13,9 @@ use std::time::Duration;
 const SAMPLE: &str = "postgres";
 const IMAGE: &str = "postgres:sample";
 const ROUNDS: usize = 3;
+/// Containers that run on each daemon for the crowded rows, and the rounds of those.
+const CROWD: usize = 54;
+const CROWD_ROUNDS: usize = 5;
 
 pub(crate) fn measure(report: &mut Report) {
     let (plain, scratch) = (sample(SAMPLE), Fleet::prepare());
@@ -21,10 +24,13 @@ pub(crate) fn measure(report: &mut Report) {
 
     let [load, save, peer_load, peer_save] = medians(ROUNDS, || time_both(&plain));
     let [gzipped, _, peer_gzipped, _] = medians(ROUNDS, || time_both(&gzipped));
+    let crowded = time_crowded(&plain);
     for (what, ours, peer, speedup) in [
         ("load of the postgres sample", load, peer_load, 1.5),
         ("the same, gzipped", gzipped, peer_gzipped, 1.5),
         ("save of it", save, peer_save, 2.0),
+        ("load beside 54 containers", crowded[0], crowded[2], 1.5),
+        ("save beside them", crowded[1], crowded[3], 2.0),
     ] {
         report.add_time(what, ours, Some(peer), Budget::faster(speedup));
     }
@@ -65,6 +71,31 @@ fn time_both(archive: &Path) -> [Duration; 4] {
     let peer = Dockerd::start();
     let [peer_load, peer_save] = time(&peer.socket());
     [load, save, peer_load, peer_save]
+}
+
+/// Like `time_both`, on daemons that run containers and have had the image before. Nothing syncs
+/// the disk in between.
+fn time_crowded(archive: &Path) -> [Duration; 4] {
+    let archive = archive.to_string_lossy();
+    let (node, peer) = (Node::start("bench"), Dockerd::start());
+    node.load("busybox");
+    peer.load("busybox");
+    let sockets = [node.socket(), peer.socket()];
+    for socket in sockets.iter().cycle().take(2 * CROWD) {
+        let run = ["run", "-d", "--stop-signal=KILL", "busybox", "sleep", "1d"];
+        run_client(Client::Docker, socket, &run);
+    }
+    medians(CROWD_ROUNDS, || {
+        let [ours, theirs] = sockets.each_ref().map(|socket| {
+            [
+                &["load", "-q", "-i", &archive][..],
+                &["save", IMAGE],
+                &["rmi", IMAGE],
+            ]
+            .map(|args| time_client(Client::Docker, socket, args))
+        });
+        [ours[0], ours[1], theirs[0], theirs[1]]
+    })
 }
 
 /// Returns the CPU time that `sha256sum` and `tar -x` need for the image's layers.

@@ -25,6 +25,7 @@ mod requests;
 mod scale;
 mod service;
 mod sizes;
+mod slow;
 mod start;
 mod working_set;
 
@@ -34,7 +35,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 /// A named group of measurements that share their setup.
 type Group = (&'static str, fn(&mut Report));
 
-const GROUPS: [Group; 21] = [
+const GROUPS: [Group; 22] = [
     ("sizes", sizes::measure),
     ("start", start::measure),
     ("service", service::measure),
@@ -52,6 +53,7 @@ const GROUPS: [Group; 21] = [
     ("network", network::measure),
     ("endpoints", network::measure_endpoints),
     ("load", load::measure),
+    ("slow", slow::measure),
     ("requests", requests::measure),
     ("images", images::measure),
     ("crowds", full_size::measure),

@@ -88,7 +88,41 @@ impl Cluster {
     /// # Panics
     /// When the swarm does not form.
     pub fn start_with_binary(lan: Lan, binary: &Path, managers: usize, workers: usize) -> Self {
-        let cluster = Self::start_agents(lan, binary, managers + workers);
+        Self::form(
+            Self::start_agents(lan, binary, managers + workers),
+            managers,
+            workers,
+        )
+    }
+
+    /// Starts a swarm of managers, each on a disk of `megabytes` MiB.
+    ///
+    /// # Panics
+    /// If the swarm does not form.
+    pub fn start_on_disks(managers: usize, megabytes: u64) -> Self {
+        let lan = Arc::new(Lan::new());
+        let nodes = (0..managers).map(|number| {
+            let mut node = Node::prepare(&lan, &format!("n{number}"));
+            node.use_disk(megabytes);
+            node.boot();
+            node
+        });
+        let nodes = nodes.collect();
+        Self::form(Self { nodes }, managers, 0)
+    }
+
+    /// Returns how many elections the running nodes have won.
+    pub fn elections(&self) -> usize {
+        let wins = |number: usize| {
+            self[number]
+                .log()
+                .matches("leads the swarm, in term")
+                .count()
+        };
+        self.running().map(wins).sum()
+    }
+
+    fn form(cluster: Self, managers: usize, workers: usize) -> Self {
         cluster.init();
         for number in 1..managers + workers {
             let role = if number < managers {

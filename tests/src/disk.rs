@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 /// No reserved blocks, the inode ratio of a large disk, and no writes in the background.
-const MKFS_OPTIONS: &str = "-q -m 0 -i 16384 -E lazy_itable_init=0,lazy_journal_init=0";
+pub(crate) const MKFS_OPTIONS: &str = "-q -m 0 -i 16384 -E lazy_itable_init=0,lazy_journal_init=0";
 /// Sizes of the writes that fill a disk, in bytes. The last is ext4's smallest block.
 const FILL_SIZES: [usize; 2] = [64 << 10, 1 << 10];
 /// e2fsck's highest exit code for a file system that it has repaired.

@@ -22,9 +22,23 @@ impl DockerSwarm {
     /// # Panics
     /// If the swarm does not form.
     pub fn start(managers: usize, workers: usize) -> Self {
+        Self::form(managers, workers, None)
+    }
+
+    /// Starts a swarm of managers, each on a disk of `megabytes` MiB.
+    ///
+    /// # Panics
+    /// If the swarm does not form.
+    pub fn start_on_disks(managers: usize, megabytes: u64) -> Self {
+        Self::form(managers, 0, Some(megabytes))
+    }
+
+    fn form(managers: usize, workers: usize, disk: Option<u64>) -> Self {
         let lan = Arc::new(Lan::new());
         let count = managers + workers;
-        let nodes: Vec<Dockerd> = (0..count).map(|_| Dockerd::start_in(&lan)).collect();
+        let nodes: Vec<Dockerd> = (0..count)
+            .map(|_| Dockerd::start_with_disk(&lan, disk))
+            .collect();
         let address = nodes[0].address().to_string();
         let init = ["swarm", "init", "--advertise-addr", &address];
         nodes[0].docker(&init).ok();

@@ -3,7 +3,9 @@
 
 use crate::background::Background;
 use crate::cleanup::{self, ResourceName};
+use crate::disk::MKFS_OPTIONS;
 use crate::lan::{BridgePort, Lan, netns_command};
+use crate::loop_device::LoopDevice;
 use crate::program::{CmdOutput, run, run_with_timeout};
 use crate::separation;
 use crate::wait::until;
@@ -43,7 +45,23 @@ impl Dockerd {
     /// # Panics
     /// If dockerd does not respond.
     pub fn start_in(lan: &Arc<Lan>) -> Self {
+        Self::start_with_disk(lan, None)
+    }
+
+    /// Like `start_in`. With a size in MiB, the data directory is on a new ext4 disk.
+    pub(crate) fn start_with_disk(lan: &Arc<Lan>, megabytes: Option<u64>) -> Self {
         let name = cleanup::claim("p");
+        if let Some(megabytes) = megabytes {
+            let device = LoopDevice::attach(&name, megabytes).path();
+            run(Command::new("mkfs.ext4")
+                .args(MKFS_OPTIONS.split(' '))
+                .arg(&device))
+            .ok();
+            run(Command::new("mount")
+                .args(["--mkdir", &device])
+                .arg(name.dir().join("d")))
+            .ok();
+        }
         let port = lan.join(&name.netns());
         // Make registry requests fail at once. If packets were dropped instead, every Swarm task
         // would first wait 20 s, which would skew the comparison.
@@ -151,6 +169,32 @@ impl Dockerd {
         std::iter::once(daemon.id()).chain(children).collect()
     }
 
+    /// Limits the rate at which its disk takes writes.
+    ///
+    /// # Panics
+    /// If it has no disk.
+    pub fn throttle_disk(&self, bytes_per_second: u64) {
+        self.disk()
+            .throttle(bytes_per_second, self.daemon.as_ref().map(Child::id));
+    }
+
+    /// Returns a counter of the bytes that have reached its disk.
+    ///
+    /// # Panics
+    /// If it has no disk.
+    pub fn disk_written_bytes(&self) -> u64 {
+        self.disk().written_bytes()
+    }
+
+    fn disk(&self) -> LoopDevice {
+        LoopDevice::find(&self.name).expect("dockerd has a disk")
+    }
+
+    /// Returns what it has logged.
+    pub fn log(&self) -> String {
+        fs::read_to_string(self.name.dir().join("log")).unwrap_or_default()
+    }
+
     /// Returns its address on the LAN.
     pub fn address(&self) -> IpAddr {
         self.port.address
@@ -206,10 +250,10 @@ impl Dockerd {
 
 impl Drop for Dockerd {
     fn drop(&mut self) {
+        self.name.unthrottle();
         self.stop();
         self.name.tear_down();
         cleanup::remove_netns(&self.port.netns);
-        drop(fs::remove_dir_all(self.name.dir()));
         self.name.release();
     }
 }

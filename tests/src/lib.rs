@@ -34,6 +34,7 @@ mod interfaces;
 mod lan;
 mod loop_device;
 mod node;
+mod noise;
 mod packages;
 mod paths;
 mod program;
@@ -64,6 +65,7 @@ pub use fleet::Fleet;
 pub use guest::{GUEST_TIMEOUT, Guest};
 pub use lan::Lan;
 pub use node::{Client, Node, Reply};
+pub use noise::{noise_image, noise_tar};
 pub use packages::Packages;
 pub use paths::{
     count_modified_since, dist, docker, quick_build, root, sample, sample_for, skep, skep_next,

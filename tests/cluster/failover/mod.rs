@@ -7,5 +7,6 @@ mod live_restore;
 mod node_loss;
 mod power_failures;
 mod reboot;
+mod slow_cards;
 mod stalls;
 mod streams;
