@@ -304,7 +304,14 @@ mod tests {
         for relative in ["b", "sub/outside", "sub/new"] {
             links.clear();
             assert!(
-                copy_entry(&from, (&top, relative.as_ref()), &meta, links).is_err(),
+                copy_entry(
+                    &from,
+                    (&top, relative.as_ref()),
+                    &meta,
+                    links,
+                    &mut Writeback::default()
+                )
+                .is_err(),
                 "{relative}"
             );
         }
