@@ -60,13 +60,14 @@ fn metrics_report_node_and_swarm_state() {
 }
 
 #[test]
-fn unusable_metrics_address_is_logged() {
+fn a_metrics_address_that_comes_late_is_logged_and_then_served() {
     let mut node = Node::prepare(&Arc::new(Lan::new()), "one");
-    node.set_flags(&["--metrics-addr", "192.0.2.1:9323"]);
-    node.spawn_agent();
-    until("the agent says why", || {
-        node.log()
-            .contains("--metrics-addr 192.0.2.1:9323")
-            .then_some(())
+    let address = format!("{}:9323", node.address());
+    node.set_flags(&["--metrics-addr", &address]);
+    node.boot();
+    assert!(node.log().contains(&format!("--metrics-addr {address}")));
+    until("the metrics are served", || {
+        let page = node.lan().get(&format!("http://{address}/metrics"));
+        page.out.contains("# EOF").then_some(())
     });
 }

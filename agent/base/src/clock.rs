@@ -11,8 +11,12 @@ use std::time::Duration;
 
 /// Files from which fake-hwclock and systemd-timesyncd restore the time at boot.
 const SAVED_TIME_FILES: [&str; 2] = ["/etc/fake-hwclock.data", "/var/lib/systemd/timesync/clock"];
-/// Holds 1 if the kernel took the time from a real-time clock at boot.
-const RTC_HCTOSYS: &str = "/sys/class/rtc/rtc0/hctosys";
+/// The real-time clock from which the kernel takes the time at boot.
+const RTC_DIR: &str = "/sys/class/rtc/rtc0";
+/// The start of 2025, in seconds since 1970. An RTC that shows less has lost its power.
+const RTC_TIME_MIN: i64 = 1_735_689_600;
+/// By how many seconds an RTC may differ from the system time that was taken from it.
+const RTC_DRIFT_MAX: u64 = 60;
 /// A jump of more than this many seconds relative to the boot-time clock means that the time was
 /// set.
 const STEP_SECONDS: i64 = 2;
@@ -35,13 +39,35 @@ pub(crate) fn is_synchronized() -> bool {
 /// Returns whether the time was only restored from disk, and not set since the first
 /// call after the boot. That call leaves a record in `run_dir`.
 pub fn is_restored(run_dir: &Path) -> bool {
-    let has_rtc = std::fs::read_to_string(RTC_HCTOSYS).is_ok_and(|text| text.trim() == "1");
-    if has_rtc || !SAVED_TIME_FILES.iter().any(|file| Path::new(file).exists()) {
+    if !SAVED_TIME_FILES.iter().any(|file| Path::new(file).exists()) {
         return false;
     }
     let boot_time =
         clock_gettime(ClockId::Realtime).tv_sec - clock_gettime(ClockId::Boottime).tv_sec;
-    !was_set(&run_dir.join("clock"), boot_time, is_synchronized())
+    !was_set(
+        &run_dir.join("clock"),
+        boot_time,
+        is_synchronized() || has_time_from_rtc(),
+    )
+}
+
+/// Asks the RTC once: the answer is about the boot, and a read can be a transfer on an I2C bus.
+fn has_time_from_rtc() -> bool {
+    static ANSWER: std::sync::LazyLock<bool> = std::sync::LazyLock::new(|| {
+        let read = |name| {
+            let text = std::fs::read_to_string(Path::new(RTC_DIR).join(name)).ok()?;
+            text.trim().parse::<i64>().ok()
+        };
+        let now = clock_gettime(ClockId::Realtime).tv_sec;
+        is_rtc_trusted(read("hctosys"), read("since_epoch"), now)
+    });
+    *ANSWER
+}
+
+/// `hctosys` is 1 if the kernel could read the RTC, as it can on a Pi 5 without a battery.
+fn is_rtc_trusted(hctosys: Option<i64>, rtc: Option<i64>, now: i64) -> bool {
+    hctosys == Some(1)
+        && rtc.is_some_and(|it| it >= RTC_TIME_MIN && it.abs_diff(now) <= RTC_DRIFT_MAX)
 }
 
 /// Returns whether the clock has been set since boot, and updates `record`. The record holds the
@@ -82,6 +108,27 @@ pub fn with_timeout_or_else<T>(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_rtc_is_trusted_only_if_it_kept_the_time() {
+        const NOW: i64 = 1_800_000_000;
+        for (case, hctosys, rtc, now, is_trusted) in [
+            ("a battery", Some(1), Some(NOW - 1), NOW, true),
+            ("no battery", Some(1), Some(40), NOW, false),
+            ("nothing restored yet", Some(1), Some(40), 40, false),
+            (
+                "behind the saved time",
+                Some(1),
+                Some(NOW - 9000),
+                NOW,
+                false,
+            ),
+            ("unreadable", Some(1), None, NOW, false),
+            ("not used at boot", Some(0), Some(NOW), NOW, false),
+        ] {
+            assert_eq!(is_rtc_trusted(hctosys, rtc, now), is_trusted, "{case}");
+        }
+    }
 
     #[test]
     fn clock_counts_as_set_after_a_step_or_ntp_sync() {

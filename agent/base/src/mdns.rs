@@ -1,6 +1,7 @@
 //! The socket and packet handling of multicast DNS (RFC 6762), shared by the search
 //! for swarm members and the resolver of `.local` names.
 
+use crate::interfaces::{HostAddress, addresses};
 use rustix::io::Errno;
 use rustix::net::{
     AddressFamily, SocketAddrV4, SocketAddrV6, SocketFlags, SocketType, ipproto, sockopt,
@@ -19,6 +20,8 @@ const HOP_LIMIT: u32 = 255;
 pub const PACKET_MAX: usize = 1500;
 /// The maximum number of network interfaces used.
 const INTERFACES_MAX: usize = 16;
+/// Interfaces of containers and overlays. They would use up the socket's 20 group memberships.
+const INTERNAL_PREFIXES: [&str; 6] = ["veth", "br-", "vx-", "qo-", "skep", "docker"];
 
 /// Opens a socket for both IP families. Other programs may share its port.
 pub fn open(port: u16) -> io::Result<UdpSocket> {
@@ -57,7 +60,7 @@ pub fn parse_interfaces(text: &str) -> Vec<u32> {
         let mut fields = line.split_whitespace();
         let index = fields.next()?.parse().ok()?;
         let name = fields.next()?.trim_end_matches(':');
-        let is_internal = name == "lo" || name.starts_with("veth") || name.starts_with("br-");
+        let is_internal = name == "lo" || INTERNAL_PREFIXES.iter().any(|it| name.starts_with(it));
         (!is_internal).then_some(index)
     };
     // Each interface is followed by its groups, which are indented.
@@ -79,7 +82,7 @@ pub fn join_groups(socket: &UdpSocket, interfaces: &[u32]) {
 pub async fn send(socket: &UdpSocket, interfaces: &[u32], packet: impl Fn(u32) -> Option<Vec<u8>>) {
     // Join again, because interfaces can appear at any time.
     join_groups(socket, interfaces);
-    let any = Ipv4Addr::UNSPECIFIED;
+    let own = addresses();
     let is_v4 = socket.local_addr().is_ok_and(|addr| addr.is_ipv4());
     let to_v4: IpAddr = match is_v4 {
         true => GROUP.into(),
@@ -89,15 +92,35 @@ pub async fn send(socket: &UdpSocket, interfaces: &[u32], packet: impl Fn(u32) -
         let Some(packet) = packet(*index) else {
             continue;
         };
-        let selected = sockopt::set_ip_multicast_if_with_ifindex(socket, &GROUP, &any, *index);
-        if selected.is_ok() {
-            let _ = socket.send_to(&packet, (to_v4, PORT)).await;
+        let name = rustix::net::netdevice::index_to_name(socket, *index).unwrap_or_default();
+        for source in sources(&own, &name) {
+            let selected =
+                sockopt::set_ip_multicast_if_with_ifindex(socket, &GROUP, &source, *index);
+            if selected.is_ok() {
+                let _ = socket.send_to(&packet, (to_v4, PORT)).await;
+            }
         }
         if !is_v4 {
             let group = SocketAddrV6::new(GROUP_V6, PORT, 0, *index);
             let _ = socket.send_to(&packet, group).await;
         }
     }
+}
+
+/// Returns an interface's first link-local IPv4 address, and then its first other one. The kernel
+/// would send only from the former, which a host without such an address cannot answer.
+fn sources(own: &[HostAddress], interface: &str) -> Vec<Ipv4Addr> {
+    let first = |is_link_local| {
+        // An address may have a label, such as `eth0:avahi`.
+        let mut own = own
+            .iter()
+            .filter(|it| it.interface.split(':').next() == Some(interface));
+        own.find_map(|it| match it.ip {
+            IpAddr::V4(ip) if ip.is_link_local() == is_link_local => Some(ip),
+            _ => None,
+        })
+    };
+    [true, false].into_iter().filter_map(first).collect()
 }
 
 /// Parses a packet, or returns `None` if it is malformed. Checks the header's counts first, because

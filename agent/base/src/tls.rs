@@ -210,7 +210,7 @@ impl Listener {
             .with_single_cert(certificates, key)
             .map_err(|e| file_error(&files.key, e))?;
         CipherPreference::detect().apply_to(&mut config);
-        let socket = Async::<TcpListener>::bind(address)?;
+        let socket = Async::new(crate::interfaces::listen_tcp("--host", address)?)?;
         // Accepted sockets inherit these options.
         sockopt::set_socket_keepalive(&socket, true)?;
         sockopt::set_tcp_keepidle(&socket, KEEPALIVE_INTERVAL)?;

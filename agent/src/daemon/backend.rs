@@ -57,7 +57,7 @@ impl Node {
         if let Request::NetworkCreate(spec) = &request {
             let network = self.executor().network();
             network
-                .check_no_overlap((**spec).clone(), &subsystems.facts.hostname)
+                .check_no_overlap((**spec).clone(), &subsystems.swarm.hostname())
                 .await?;
         }
         match request {
@@ -82,6 +82,8 @@ impl Backend for Node {
         facts.warnings.extend(super::provision::warnings(self));
         facts.warnings.extend(skep_base::damage::warnings());
         facts.ipv4_forwarding = super::host::info::is_forwarding_enabled();
+        facts.warnings.extend(self.0.swarm.clock_warning());
+        facts.hostname = self.0.swarm.hostname();
         facts.swarm = self.0.swarm.facts().await;
         facts
     }

@@ -20,7 +20,6 @@ pub(super) fn serve(server: Option<Server>, node: &Node) {
 
 async fn snapshot(node: &Node) -> Snapshot {
     let NodeInfo {
-        hostname,
         machine,
         kernel_version,
         cpus,
@@ -28,7 +27,7 @@ async fn snapshot(node: &Node) -> Snapshot {
         ..
     } = node.0.facts.clone();
     Snapshot {
-        hostname,
+        hostname: node.0.swarm.hostname(),
         architecture: machine,
         kernel: kernel_version,
         cpus: u64::from(cpus),

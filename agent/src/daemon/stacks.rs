@@ -39,7 +39,7 @@ pub(super) async fn change(node: &Node, request: StackRequest) -> Result<StackRe
             if is_new.await {
                 let network = node.executor.network();
                 let checked = network
-                    .check_no_overlap(spec.clone(), &node.facts.hostname)
+                    .check_no_overlap(spec.clone(), &node.swarm.hostname())
                     .await;
                 checked.map_err(|e| Error::invalid(format!("network {}: {e}", spec.name)))?;
             }

@@ -8,13 +8,14 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use skep_base::error::{Error, Result};
+use skep_base::interfaces::listen_tcp;
 use smol::future::FutureExt as _;
 use smol::lock::Semaphore;
 use smol::net::{TcpListener, TcpStream};
 use smol_hyper::rt::{FuturesIo, SmolTimer};
 use std::convert::Infallible;
 use std::future::Future;
-use std::net::{SocketAddr, TcpListener as StdListener};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -41,7 +42,7 @@ impl Server {
     pub(crate) fn bind(address: SocketAddr) -> Result<Self> {
         let with_context =
             |e: std::io::Error| Error::from(e).context(format!("--metrics-addr {address}"));
-        let listener = StdListener::bind(address).map_err(with_context)?;
+        let listener = listen_tcp("--metrics-addr", address).map_err(with_context)?;
         Ok(Self(TcpListener::try_from(listener).map_err(with_context)?))
     }
 

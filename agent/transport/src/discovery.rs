@@ -22,6 +22,7 @@
 use crate::{Shared, limits, random_byte};
 use simple_dns::rdata::{AAAA, PTR, RData, SRV};
 use simple_dns::{CLASS, Name, Packet, PacketFlag, QCLASS, QTYPE, Question, ResourceRecord, TYPE};
+use skep_base::interfaces::AddressChanges;
 use skep_base::mdns::{PACKET_MAX, PORT, join_groups, open, parse, send};
 use skep_control::model::NodeId;
 use smol::Timer;
@@ -50,6 +51,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(60);
 enum MdnsEvent {
     Received(usize, SocketAddr),
     Triggered,
+    AddressChanged,
     Failed(io::Error),
     Ended,
 }
@@ -87,6 +89,7 @@ async fn serve(
     let mut last_query = None;
     // One for each name, so that queries for one cannot suppress the responses for the other.
     let mut last_responses = [None; 2];
+    let changes = AddressChanges::subscribe();
     join_groups(socket, &interfaces());
     loop {
         let received = async {
@@ -101,7 +104,12 @@ async fn serve(
                 .await
                 .map_or(MdnsEvent::Ended, |()| MdnsEvent::Triggered)
         };
-        let next = or(received, triggered).await;
+        let changed = async {
+            changes.next().await;
+            join_groups(socket, &interfaces());
+            MdnsEvent::AddressChanged
+        };
+        let next = or(changed, or(received, triggered)).await;
         let shared = shared.upgrade()?;
         let Some(tls_state) = shared.tls() else {
             continue;
@@ -116,6 +124,8 @@ async fn serve(
                 send(socket, &interfaces(), |_| question.clone()).await;
             }
             MdnsEvent::Triggered => {}
+            // The last query did not go out on the new link.
+            MdnsEvent::AddressChanged => last_query = None,
             MdnsEvent::Received(length, from) => {
                 let bytes = packet.get(..length).unwrap_or_default();
                 for (node, addr) in parse_response(bytes, cluster, from.ip().to_canonical()) {

@@ -366,6 +366,13 @@ impl Transport {
         addrs
     }
 
+    /// Returns the remote addresses of the open connections.
+    pub fn connected_addrs(&self) -> Vec<SocketAddr> {
+        let peers: Vec<_> = self.0.members().peers.values().cloned().collect();
+        let links = peers.iter().filter_map(|peer| peer.link());
+        links.map(|link| link.remote()).collect()
+    }
+
     /// Returns the path MTU in bytes for each peer address where it is below Ethernet's.
     pub fn reduced_mtus(&self) -> BTreeMap<IpAddr, u32> {
         let peers: Vec<_> = self.0.members().peers.values().cloned().collect();

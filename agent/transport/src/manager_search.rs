@@ -12,6 +12,7 @@ use crate::identity::{Certificate, Clock, NodeKey};
 use crate::peer::dial::close_normally;
 use crate::{limits, quic, random_byte, tls};
 use skep_base::error::{Error, Result};
+use skep_base::interfaces::AddressChanges;
 use skep_base::mdns::{self, PACKET_MAX};
 use skep_control::model::ClusterId;
 use skep_control::wire::Contact;
@@ -35,6 +36,7 @@ const QUERY_INTERVAL: Duration = Duration::from_millis(1100);
 pub struct ManagerSearch {
     digest: String,
     socket: UdpSocket,
+    changes: AddressChanges,
     next_query: Instant,
 }
 
@@ -46,16 +48,22 @@ impl ManagerSearch {
         Ok(Self {
             digest: digest.to_owned(),
             socket,
+            changes: AddressChanges::subscribe(),
             next_query: Instant::now(),
         })
     }
 
-    /// Sends a query and returns the unverified responses. Waits at most `patience` for the first.
-    pub async fn round(&mut self, patience: Duration) -> Vec<Contact> {
+    async fn query(&mut self) {
         Timer::at(self.next_query).await;
         self.next_query = Instant::now() + QUERY_INTERVAL;
         let query = build_query(&self.digest, random_u16());
         mdns::send(&self.socket, &mdns::interfaces(), |_| query.clone()).await;
+    }
+
+    /// Sends a query and returns the unverified responses. Waits at most `patience` for the first.
+    /// Asks again if the host gets an address meanwhile.
+    pub async fn round(&mut self, patience: Duration) -> Vec<Contact> {
+        self.query().await;
         let mut deadline = Instant::now() + patience;
         let mut candidates = Candidates::default();
         let mut packet = [0; PACKET_MAX];
@@ -65,9 +73,19 @@ impl ManagerSearch {
                 Timer::at(deadline).await;
                 None
             };
-            let received = async { self.socket.recv_from(&mut packet).await.ok() };
-            let Some((length, from)) = or(expired, received).await else {
+            let received = async { self.socket.recv_from(&mut packet).await.ok().map(Some) };
+            let changed = async {
+                self.changes.next().await;
+                Some(None)
+            };
+            let Some(received) = or(expired, or(received, changed)).await else {
                 return candidates.kept.into_iter().map(|(_, it)| it).collect();
+            };
+            let Some((length, from)) = received else {
+                if candidates.kept.is_empty() && self.next_query < deadline {
+                    self.query().await;
+                }
+                continue;
             };
             let bytes = packet.get(..length).unwrap_or_default();
             let source = from.ip().to_canonical();

@@ -244,6 +244,24 @@ impl MemberVerifier {
         verified.map(drop)
     }
 
+    /// Runs `verify`, and tells the clock what the certificate shows about the time.
+    fn verify_at<T>(
+        &self,
+        now: UnixTime,
+        certificate: &Certificate,
+        verify: impl Fn(UnixTime) -> Result<T, rustls::Error>,
+    ) -> Result<T, rustls::Error> {
+        let verified = verify(verification_time(now, certificate));
+        if verified.is_ok() {
+            self.clock.observe(certificate.signed_at());
+        } else if certificate.not_after < now.as_secs()
+            && verify(verification_time(proven_time(&self.clock), certificate)).is_ok()
+        {
+            self.clock.doubt();
+        }
+        verified
+    }
+
     fn check_membership(
         &self,
         leaf: &CertificateDer<'_>,
@@ -276,12 +294,10 @@ impl ServerCertVerifier for MemberVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         let certificate = self.check_membership(leaf, issuers)?;
-        let time = verification_time(now, &certificate);
-        let verified = self
-            .servers
-            .verify_server_cert(leaf, issuers, name, &[], time)?;
-        self.clock.observe(certificate.signed_at());
-        Ok(verified)
+        self.verify_at(now, &certificate, |time| {
+            self.servers
+                .verify_server_cert(leaf, issuers, name, &[], time)
+        })
     }
 
     verify_signatures!();
@@ -303,10 +319,9 @@ impl ClientCertVerifier for MemberVerifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
         let certificate = self.check_membership(leaf, issuers)?;
-        let time = verification_time(now, &certificate);
-        let verified = self.clients.verify_client_cert(leaf, issuers, time)?;
-        self.clock.observe(certificate.signed_at());
-        Ok(verified)
+        self.verify_at(now, &certificate, |time| {
+            self.clients.verify_client_cert(leaf, issuers, time)
+        })
     }
 
     verify_signatures!();
@@ -365,6 +380,12 @@ impl ServerCertVerifier for PinnedCaVerifier {
         }
         let name = ServerName::try_from(certificate.node.as_str());
         let name = name.map_err(|e| rejection(e.to_string()))?;
+        // This request is how a node learns the swarm's time, so its own clock must not prevent it.
+        let is_removed = |it: &Arc<MemberVerifier>| it.removed.contains(&certificate.node);
+        let now = match self.verifier.as_ref().is_some_and(is_removed) {
+            true => now,
+            false => proven_time(&self.clock),
+        };
         if let Some(member_verifier) = member_verifier {
             return member_verifier.verify_server_cert(leaf, issuers, &name, &[], now);
         }
@@ -450,6 +471,10 @@ pub(crate) fn negotiated_version(connection: &quinn::Connection) -> u16 {
 fn verification_time(now: UnixTime, certificate: &Certificate) -> UnixTime {
     let signed = certificate.signed_at().min(certificate.not_after);
     UnixTime::since_unix_epoch(Duration::from_secs(now.as_secs().max(signed)))
+}
+
+fn proven_time(clock: &Clock) -> UnixTime {
+    UnixTime::since_unix_epoch(Duration::from_secs(clock.proven()))
 }
 
 fn client_builder(

@@ -1,12 +1,10 @@
 //! Lists this host's IP addresses and selects source addresses.
 
 use skep_base::error::{Error, Result};
-use std::ffi::CStr;
+use skep_base::interfaces::is_self_assigned;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::fd::AsRawFd;
 
-/// Maximum number of interface addresses to list. A node with more has a bridge per container.
-const ADDRESSES_MAX: usize = 4096;
 /// Addresses in the documentation ranges, used to look up the default route. No packet is sent to
 /// them.
 const PROBE_ADDRS: [IpAddr; 2] = [
@@ -93,9 +91,13 @@ fn is_link_local(ip: IpAddr) -> bool {
 /// Returns the source address of the default route, or else an address on a network without a
 /// gateway, where other nodes may still be. Prefers IPv6 if `is_v6` is set, and IPv4 otherwise.
 pub(crate) fn default_source(is_v6: bool) -> Option<IpAddr> {
+    choose_source(&default_route_sources(), &interface_addrs(), is_v6)
+}
+
+/// Returns the source address of each family's default route.
+pub(crate) fn default_route_sources() -> Vec<IpAddr> {
     let routed = PROBE_ADDRS.map(|ip| source_for((ip, 9).into()));
-    let routed: Vec<IpAddr> = routed.into_iter().flatten().collect();
-    choose_source(&routed, &interface_addrs(), is_v6)
+    routed.into_iter().flatten().collect()
 }
 
 /// Chooses among the default routes' source addresses and all addresses of the host.
@@ -109,7 +111,13 @@ fn choose_source(routed: &[IpAddr], all: &[(String, IpAddr)], is_v6: bool) -> Op
         !ip.is_loopback() && (!is_container_interface(name) || is_uplink(name, ip))
     });
     let usable = usable.map(|(_, ip)| *ip);
-    usable.min_by_key(|ip| (!routed.contains(ip), ip.is_ipv6() != is_v6))
+    usable.min_by_key(|ip| {
+        (
+            !routed.contains(ip),
+            is_self_assigned(*ip),
+            ip.is_ipv6() != is_v6,
+        )
+    })
 }
 
 /// Returns whether `interface` is named like a container bridge or veth of Docker or skep.
@@ -130,7 +138,7 @@ pub(crate) fn default_or_loopback() -> IpAddr {
 pub(crate) fn interface_addr(name: &str, is_v6: bool) -> Option<IpAddr> {
     let all = interface_addrs().into_iter();
     let own = all.filter_map(|(interface, ip)| (interface == name).then_some(ip));
-    own.min_by_key(|ip| ip.is_ipv6() != is_v6)
+    own.min_by_key(|ip| (ip.is_ipv6() != is_v6, is_self_assigned(*ip)))
 }
 
 /// Returns whether `ip` is assigned to a local interface.
@@ -140,47 +148,8 @@ pub(crate) fn is_local(ip: IpAddr) -> bool {
 
 /// Lists interface names and addresses, except IPv6 link-local addresses.
 fn interface_addrs() -> Vec<(String, IpAddr)> {
-    let mut addrs = Vec::new();
-    let mut list: *mut libc::ifaddrs = std::ptr::null_mut();
-    // SAFETY: `list` is valid for the call to write a pointer to.
-    if unsafe { libc::getifaddrs(&raw mut list) } != 0 {
-        return addrs;
-    }
-    let mut next = list;
-    while !next.is_null() && addrs.len() < ADDRESSES_MAX {
-        // SAFETY: the list's entries are valid until it is freed below, and
-        // `next` is one of them.
-        let entry = unsafe { &*next };
-        next = entry.ifa_next;
-        if entry.ifa_addr.is_null() || entry.ifa_name.is_null() {
-            continue;
-        }
-        // SAFETY: `ifa_addr` is not null and points to a complete socket address of the family in
-        // its first field.
-        let ip = unsafe {
-            match i32::from((*entry.ifa_addr).sa_family) {
-                libc::AF_INET => {
-                    let address = entry.ifa_addr.cast::<libc::sockaddr_in>().read_unaligned();
-                    Some(IpAddr::V4(Ipv4Addr::from(u32::from_be(
-                        address.sin_addr.s_addr,
-                    ))))
-                }
-                libc::AF_INET6 => {
-                    let address = entry.ifa_addr.cast::<libc::sockaddr_in6>().read_unaligned();
-                    Some(IpAddr::V6(Ipv6Addr::from(address.sin6_addr.s6_addr)))
-                }
-                _ => None,
-            }
-        };
-        // SAFETY: the name is not null, is NUL-terminated, and is valid until the list is freed.
-        let name = unsafe { CStr::from_ptr(entry.ifa_name) };
-        if let Some(ip) = ip.filter(|ip| !is_link_local(*ip)) {
-            addrs.push((name.to_string_lossy().into_owned(), ip));
-        }
-    }
-    // SAFETY: `list` came from `getifaddrs`, and no reference into it remains.
-    unsafe { libc::freeifaddrs(list) };
-    addrs
+    let all = skep_base::interfaces::addresses().into_iter();
+    all.map(|it| (it.interface, it.ip)).collect()
 }
 
 #[cfg(test)]

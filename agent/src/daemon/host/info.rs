@@ -35,7 +35,7 @@ pub(crate) fn read(flags: &Flags) -> Result<NodeInfo> {
     warnings.extend(labels::warnings(Scope::Engine, &labels).map(|it| format!("WARNING: {it}")));
     Ok(NodeInfo {
         id: load_or_create_id(&flags.data_dir.join("node"))?,
-        hostname: (flags.node_name.clone()).unwrap_or_else(|| text(kernel.nodename())),
+        hostname: node_name(flags),
         data_dir: flags.data_dir.to_string_lossy().into_owned(),
         kernel_version: text(kernel.release()),
         operating_system: os_release_value(&release, "PRETTY_NAME")
@@ -56,6 +56,17 @@ pub(crate) fn read(flags: &Flags) -> Result<NodeInfo> {
         backing_filesystem: filesystem,
         ..NodeInfo::default()
     })
+}
+
+/// Returns the node's current name. cloud-init or DHCP may name the host after the agent's start.
+pub(crate) fn node_name(flags: &Flags) -> String {
+    let hostname = || {
+        rustix::system::uname()
+            .nodename()
+            .to_string_lossy()
+            .into_owned()
+    };
+    flags.node_name.clone().unwrap_or_else(hostname)
 }
 
 /// Returns whether IPv4 forwarding is currently enabled. The network module enables it.

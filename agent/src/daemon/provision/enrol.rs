@@ -10,6 +10,7 @@ use crate::daemon::flags::Flags;
 use crate::daemon::host::addresses;
 use crate::daemon::swarm::{Enrolment, Swarm};
 use skep_base::error::{Error, Result};
+use skep_base::interfaces::is_self_assigned;
 use skep_control::engine::SwarmInit;
 use skep_control::model::{PRESET_TOKEN_LABEL, WORKER_ACCESS_LABEL, WorkerAccess};
 use skep_transport::identity::JoinToken;
@@ -31,7 +32,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 const REPORT_AFTER: Duration = Duration::from_secs(60);
 /// Number of unanswered queries after which the founder takes itself for the first.
 const FOUNDER_QUERIES: usize = 3;
-/// How long a founder with an IPv6 address waits for DHCP. A node keeps its address family.
+/// How long a founder with only IPv6 or link-local addresses waits for DHCP.
 const IPV4_WAIT: Duration = Duration::from_secs(15);
 
 /// The state of the attempts since the agent started.
@@ -136,7 +137,9 @@ impl Attempts<'_> {
         let source = addresses::default_source(false);
         source.is_some_and(|ip| {
             let is_chosen = self.flags.advertise_addr.is_some();
-            ip.is_ipv4() || is_chosen || self.started.elapsed() >= IPV4_WAIT
+            (ip.is_ipv4() && !is_self_assigned(ip))
+                || is_chosen
+                || self.started.elapsed() >= IPV4_WAIT
         })
     }
 
@@ -198,7 +201,7 @@ impl Attempts<'_> {
         addrs.sort();
         addrs.dedup();
         let mut managers = self.swarm.verify_managers(&addrs, &token.digest).await?;
-        managers.sort_by_key(|it| (it.cluster.clone(), it.addr));
+        managers.sort_by_key(|it| (it.cluster.clone(), is_self_assigned(it.addr.ip()), it.addr));
         Ok(managers)
     }
 

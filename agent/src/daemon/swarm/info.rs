@@ -2,7 +2,7 @@
 
 use super::membership::join::JoinState;
 use super::{Swarm, lock, tls_description};
-use crate::daemon::host::labels;
+use crate::daemon::host::{info, labels};
 use skep_backend::{Leadership, SwarmInfo, SwarmState};
 use skep_base::error::Result;
 use skep_control::engine::{Contact, Input, Request, View, WAS_REMOVED};
@@ -21,6 +21,7 @@ impl Swarm {
     /// Returns this node's current description.
     pub(crate) fn description(&self) -> NodeDescription {
         let mut description = self.0.description.clone();
+        description.hostname = self.hostname();
         for (key, value) in lock(&self.0.labels).clone() {
             // The user's labels override measured ones, except for the devices label.
             if key == DEVICES_LABEL || !description.engine.labels.contains_key(&key) {
@@ -36,7 +37,11 @@ impl Swarm {
         description
     }
 
-    /// Measures the node's labels again, and reports a change.
+    pub(crate) fn hostname(&self) -> String {
+        lock(&self.0.hostname).clone()
+    }
+
+    /// Reads the node's labels and name again, and reports a change.
     pub(crate) async fn measure_labels(&self) {
         let (run_dir, memory) = (
             self.0.flags.run_dir.clone(),
@@ -44,7 +49,9 @@ impl Swarm {
         );
         let current = skep_base::threads::unblock(move || labels::measure(&run_dir, memory)).await;
         let before = std::mem::replace(&mut *lock(&self.0.labels), current.clone());
-        if before != current {
+        let name = info::node_name(&self.0.flags);
+        let old_name = std::mem::replace(&mut *lock(&self.0.hostname), name.clone());
+        if before != current || old_name != name {
             self.send_description().await;
         }
     }

@@ -49,6 +49,8 @@ struct Shared {
     flags: Flags,
     engine: EngineHandle,
     description: NodeDescription,
+    /// The name that the agent read last.
+    hostname: Mutex<String>,
     /// The engine labels that the agent measured last.
     labels: Mutex<Labels>,
     identity: Arc<Mutex<Identity>>,
@@ -106,6 +108,7 @@ impl Swarm {
                 &flags.run_dir,
                 description.resources.memory_bytes,
             )),
+            hostname: Mutex::new(description.hostname.clone()),
             description,
             identity,
             secrets: Mutex::default(),
@@ -154,8 +157,10 @@ impl Swarm {
                      {error}"
                 );
             }
-            swarm.clone().open_at_start().await;
+            // First, because the address to listen on may have changed.
             skep_base::threads::spawn(swarm.clone().watch_address()).detach();
+            swarm.clone().open_at_start().await;
+            skep_base::threads::spawn(swarm.clone().watch_clock()).detach();
             swarm.run_renewal().await;
         })
         .detach();

@@ -84,7 +84,7 @@ impl Certificate {
     }
 
     /// Returns the time at which the CA signed the certificate.
-    pub(crate) fn signed_at(&self) -> u64 {
+    pub fn signed_at(&self) -> u64 {
         self.not_before.saturating_add(BACKDATE)
     }
 

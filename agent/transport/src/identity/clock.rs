@@ -5,17 +5,22 @@
 //! is known to have reached. The last one comes from the signing times of trusted certificates,
 //! which cannot be in the future.
 //!
-//! **Invariant:** the time learned from certificates never goes back, except by at most one day
-//! across a restart.
+//! A node whose clock is ahead of the leader's would reject every peer. A newly issued certificate
+//! shows the leader's time, so such a node counts on from there.
+//!
+//! **Invariant:** certificate time is never before the signing time of this node's certificate, or
+//! of one that it has verified since its start.
 
+use crate::lock;
 use rustls::pki_types::UnixTime;
 use rustls::time_provider::TimeProvider;
 use serde::{Deserialize, Serialize};
 use skep_base::disk::{self, Durability};
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// A newly seen time is stored only if it is more than this many seconds past the stored one.
 /// Certificates are signed months apart, so an idle node writes nothing.
@@ -23,11 +28,20 @@ const PERSIST_THRESHOLD: u64 = 24 * 3600;
 /// The latest accepted time, in seconds since 1970. This is the end of the year 9999, the latest
 /// that a certificate can express.
 const TIME_MAX: u64 = 253_402_300_799;
+/// By how many seconds a clock may be ahead of the leader's. The shortest certificate has 20
+/// minutes left when it is renewed.
+const SKEW_MAX: u64 = 600;
 
 /// Certificate time, in seconds since 1970.
 pub struct Clock {
     wall: fn() -> u64,
+    /// The time that was stored before this start.
+    restored: u64,
+    /// The latest signing time seen since this start.
     observed: AtomicU64,
+    /// The issuer's time and when it was learned, if this node's own was ahead of it.
+    issuer: Mutex<Option<(u64, Instant)>>,
+    is_doubted: AtomicBool,
     written: AtomicU64,
     /// `None` keeps the time in memory only.
     path: Option<PathBuf>,
@@ -51,7 +65,10 @@ impl Clock {
         let observed = stored.map_or(0, |stored| stored.observed.min(TIME_MAX));
         Self {
             wall: system_time,
-            observed: observed.into(),
+            restored: observed,
+            observed: 0.into(),
+            issuer: Mutex::default(),
+            is_doubted: false.into(),
             written: observed.into(),
             path: Some(path.to_owned()),
         }
@@ -62,7 +79,10 @@ impl Clock {
     pub(crate) fn in_memory(wall: fn() -> u64) -> Self {
         Self {
             wall,
+            restored: 0,
             observed: 0.into(),
+            issuer: Mutex::default(),
+            is_doubted: false.into(),
             written: 0.into(),
             path: None,
         }
@@ -70,8 +90,51 @@ impl Clock {
 
     /// Returns certificate time, in seconds since 1970.
     pub fn now(&self) -> u64 {
-        let observed = self.observed.load(Ordering::Relaxed);
-        (self.wall)().max(build_time()).max(observed).min(TIME_MAX)
+        let limit = self.issuer_time().unwrap_or(TIME_MAX);
+        self.own_time().min(limit).max(self.proven())
+    }
+
+    fn own_time(&self) -> u64 {
+        (self.wall)().max(build_time()).max(self.restored)
+    }
+
+    fn issuer_time(&self) -> Option<u64> {
+        lock(&self.issuer).map(|(time, at)| (time + at.elapsed().as_secs()).min(TIME_MAX))
+    }
+
+    /// Returns the time that the cluster has reached, whatever this node's clock says.
+    pub(crate) fn proven(&self) -> u64 {
+        self.observed.load(Ordering::Relaxed)
+    }
+
+    /// Takes the signing time of a certificate that was just issued to this node as the present.
+    pub fn follow_issuer(&self, signed_at: u64) {
+        let time = signed_at.min(TIME_MAX);
+        let is_ahead = self.own_time() > time + SKEW_MAX;
+        *lock(&self.issuer) = is_ahead.then(|| (time, Instant::now()));
+        self.is_doubted.store(false, Ordering::Relaxed);
+    }
+
+    /// Returns by how many seconds the wall clock is ahead of certificate time.
+    pub fn wall_lead(&self) -> u64 {
+        (self.wall)().saturating_sub(self.now())
+    }
+
+    /// Records that a member's certificate has expired by this node's clock alone.
+    pub(crate) fn doubt(&self) {
+        self.is_doubted.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether this node needs a new certificate to learn whose clock is right.
+    pub fn is_doubted(&self) -> bool {
+        self.is_doubted.load(Ordering::Relaxed)
+    }
+
+    /// Forgets the time of a cluster that this node has left.
+    pub(super) fn forget_cluster(&self) {
+        self.observed.store(0, Ordering::Relaxed);
+        self.is_doubted.store(false, Ordering::Relaxed);
+        *lock(&self.issuer) = None;
     }
 
     /// Advances the clock to `time`, at which a trusted CA signed a certificate.
@@ -80,6 +143,10 @@ impl Clock {
         let before = self.observed.fetch_max(time, Ordering::Relaxed);
         if time <= before {
             return;
+        }
+        if self.issuer_time().is_some_and(|it| time > it + SKEW_MAX) {
+            // The issuer's clock has been set since.
+            *lock(&self.issuer) = None;
         }
         let written = self.written.load(Ordering::Relaxed);
         if let Some(path) = &self.path

@@ -279,6 +279,7 @@ impl Identity {
     pub fn leave(&mut self) -> Result<()> {
         mirror::remove(&self.dir.join(MEMBER_FILE))?;
         self.member = None;
+        self.clock.forget_cluster();
         if self.is_locked() {
             self.vault.reset()?;
             self.node = node_id(self.key()?.public());

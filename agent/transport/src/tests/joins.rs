@@ -225,3 +225,30 @@ fn a_clock_at_1970_is_advanced_by_peer_certificates() {
         assert_eq!(stale.clock.now(), NOW);
     });
 }
+
+#[test]
+fn a_node_whose_clock_is_ahead_learns_the_time_from_a_renewal() {
+    smol::future::block_on(async {
+        let ca = new_ca();
+        let manager = Node::new(&ca, NodeRole::Manager);
+        let _admitting = spawn_admitter(&manager, &ca, NodeRole::Worker);
+        let (digests, contact) = ([ca.digest()], manager.contact());
+        let ahead: fn() -> u64 = || NOW + 2 * CERT_LIFETIME.as_secs();
+        // In the second case, the CA's signature proves that the manager's certificate has expired.
+        for (signed_at, is_accepted) in [(NOW, true), (ahead(), false)] {
+            let key = key();
+            let member = membership(&ca, &key, NodeRole::Worker, signed_at);
+            let worker = start(&key, ahead, Some(&member));
+            worker.clock.observe(signed_at);
+            let open = || with_timeout(worker.transport.open_stream(&contact, AnyStream::Api));
+            assert!(open().await.is_err());
+            assert_eq!(worker.clock.is_doubted(), is_accepted);
+            let renewal = worker
+                .transport
+                .join(manager.addr(), &digests, join_request(&worker));
+            assert_eq!(with_timeout(renewal).await.is_ok(), is_accepted);
+            worker.clock.follow_issuer(NOW);
+            assert_eq!(open().await.is_ok(), is_accepted);
+        }
+    });
+}

@@ -268,6 +268,8 @@ impl Swarm {
         let addr = addrs.addr;
         self.store_addrs(addrs).await?;
         let member = admitted.into_membership(addr);
+        self.clock()
+            .follow_issuer(member.certificate()?.signed_at());
         let role = member.certificate()?.role;
         let joined = NodeMembership {
             cluster: member.cluster.clone(),

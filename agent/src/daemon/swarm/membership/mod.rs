@@ -1,6 +1,7 @@
 //! Creates, joins and leaves a swarm, renews this node's certificate, and admits other nodes.
 
 mod admission;
+mod clock_watch;
 mod init;
 pub(super) mod join;
 pub(super) mod join_request;

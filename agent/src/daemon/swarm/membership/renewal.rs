@@ -150,6 +150,9 @@ impl Swarm {
         let Ok(certificate) = member.certificate() else {
             return Some(Duration::ZERO);
         };
+        if self.clock().is_doubted() {
+            return Some(Duration::ZERO);
+        }
         let status = CertificateStatus {
             role: certificate.role,
             renew_at: certificate.renew_at(),
@@ -204,7 +207,8 @@ impl Swarm {
         })?;
         let certificate = member.certificate()?;
         let role = self.desired_role(&certificate);
-        let is_expired = certificate.not_after <= self.clock().now();
+        // Managers that disagree about the time may be unable to elect a leader.
+        let is_expired = certificate.not_after <= self.clock().now() || self.clock().is_doubted();
         let choose = move |view: View<'_>| Issuer::choose(view, role, is_expired);
         match self.0.engine.view(choose).await {
             Issuer::ThisNode => {}
@@ -320,12 +324,16 @@ impl Swarm {
     async fn install_renewed(&self, member: Membership) -> Result<()> {
         let _guard = self.0.membership_lock.lock().await;
         let current = self.membership();
-        if current.is_none_or(|current| current.cluster != member.cluster) {
+        let Some(current) = current.filter(|current| current.cluster == member.cluster) else {
             return Err(Error::conflict(
                 "this node left its swarm during the certificate renewal",
             ));
-        }
-        self.install_membership(member).await
+        };
+        self.clock()
+            .follow_issuer(member.certificate()?.signed_at());
+        // The address may have changed during the request.
+        let addr = current.addr;
+        self.install_membership(Membership { addr, ..member }).await
     }
 
     /// Installs the membership and notifies the engine. The caller must hold `membership_lock`.

@@ -4,11 +4,12 @@
 //! long as the membership lasts.
 //!
 //! Invariant: a user-specified address that is not local (a router forwards it), or that comes from
-//! the agent's flags or the listen address, never changes. Any other address follows the host to a
-//! new network.
+//! the agent's flags or a listen IP address, never changes. A named interface is never left. Any
+//! other address follows the host: see `address_choice`.
 
+use super::address_choice::{Home, Surroundings};
 use crate::daemon::Flags;
-use crate::daemon::host::addresses;
+use crate::daemon::host::addresses::{self, AddrSpec};
 use crate::daemon::swarm::{Swarm, lock};
 use serde::{Deserialize, Serialize};
 use skep_base::error::{Error, Result};
@@ -32,6 +33,24 @@ pub(crate) struct NodeAddrs {
     is_fixed: bool,
     /// The address for container traffic between nodes. `None` means `addr`.
     pub(crate) data_path: Option<IpAddr>,
+    #[serde(default, skip_serializing_if = "Follow::is_empty")]
+    follow: Follow,
+}
+
+/// What the addresses follow when the host's network changes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Follow {
+    home: Option<Home>,
+    /// The IP address that the user specified. It is advertised whenever the host has it.
+    requested: Option<IpAddr>,
+    listen_interface: Option<String>,
+    data_path_interface: Option<String>,
+}
+
+impl Follow {
+    fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 impl NodeAddrs {
@@ -46,18 +65,29 @@ impl NodeAddrs {
         flags: &Flags,
         peer: Option<SocketAddr>,
     ) -> Result<Self> {
-        let listen = parse_listen_addr(listen, flags.listen)?;
+        let AddrSpec {
+            addr: listen,
+            interface,
+        } = parse_listen_addr(listen, flags.listen)?;
         let port = listen.port();
+        let follow = |ip, requested| Follow {
+            home: Home::of(ip, &skep_base::interfaces::addresses()),
+            requested,
+            listen_interface: interface.clone(),
+            data_path_interface: None,
+        };
         if advertise.is_empty() {
             let configured = flags.advertise_addr.or_else(|| if_specified(listen.ip()));
             let found = configured.or_else(|| peer.and_then(addresses::source_for));
             let ip = found.unwrap_or_else(addresses::default_or_loopback);
+            let interface = interface.clone().filter(|_| flags.advertise_addr.is_none());
             return Ok(Self {
                 listen,
                 addr: SocketAddr::new(ip, port),
-                interface: None,
-                is_fixed: configured.is_some(),
+                is_fixed: configured.is_some() && interface.is_none(),
+                interface,
                 data_path: None,
+                follow: follow(ip, None),
             });
         }
         let spec = addresses::parse_addr_spec(advertise, port).map_err(|e| {
@@ -70,6 +100,10 @@ impl NodeAddrs {
             listen,
             addr: spec.addr,
             is_fixed: spec.interface.is_none() && !addresses::is_local(spec.addr.ip()),
+            follow: follow(
+                spec.addr.ip(),
+                spec.interface.is_none().then_some(spec.addr.ip()),
+            ),
             interface: spec.interface,
             data_path: None,
         })
@@ -85,13 +119,16 @@ impl NodeAddrs {
         }
         // Docker's error text.
         const INVALID_DATA_PATH: &str = "data path address must be a non-zero IP address or network interface (without a port number)";
-        let parsed = addresses::parse_addr_spec(spec, 0)
-            .map_err(|e| Error::invalid(format!("{INVALID_DATA_PATH}: {e}")))?
-            .addr;
+        let AddrSpec {
+            addr: parsed,
+            interface,
+        } = addresses::parse_addr_spec(spec, 0)
+            .map_err(|e| Error::invalid(format!("{INVALID_DATA_PATH}: {e}")))?;
         if parsed.port() != 0 || parsed.ip().is_unspecified() {
             return Err(Error::invalid(INVALID_DATA_PATH));
         }
         self.data_path = Some(parsed.ip());
+        self.follow.data_path_interface = interface;
         Ok(self)
     }
 
@@ -102,25 +139,37 @@ impl NodeAddrs {
             addr,
             interface: None,
             is_fixed: false,
+            follow: Follow::default(),
             data_path: None,
         }
     }
 
-    /// Returns the new addresses if the advertise address is no longer local and may be changed.
-    pub(super) fn refreshed(&self) -> Option<Self> {
-        if self.is_fixed || addresses::is_local(self.addr.ip()) {
-            return None;
+    /// Returns the addresses that fit the network as it is now, and whether the advertise address
+    /// among them is tentative.
+    pub(super) fn refreshed(&self, seen: &Surroundings) -> (Self, bool) {
+        let (mut next, follow) = (self.clone(), &self.follow);
+        if let Some(name) = &follow.listen_interface {
+            next.listen.set_ip(seen.successor(self.listen.ip(), name));
         }
-        // Keep the address family: peers may support only the one that they already use.
-        let is_v6 = self.addr.is_ipv6();
-        let interface = self.interface.as_deref();
-        let interface_ip = interface.and_then(|name| addresses::interface_addr(name, is_v6));
-        // If there is no address at all, the cable is unplugged, so keep the old one.
-        let ip = interface_ip.or_else(|| addresses::default_source(is_v6))?;
-        Some(Self {
-            addr: SocketAddr::new(ip, self.addr.port()),
-            ..self.clone()
-        })
+        if let Some(name) = &follow.data_path_interface {
+            next.data_path = self.data_path.map(|ip| seen.successor(ip, name));
+        }
+        if self.is_fixed {
+            return (next, false);
+        }
+        if let Some(requested) = seen.own.iter().find(|it| Some(it.ip) == follow.requested) {
+            next.addr.set_ip(requested.ip);
+            return (next, false);
+        }
+        let home = follow.home.as_ref();
+        let Some(choice) = seen.choose(self.addr.ip(), home, self.interface.as_deref()) else {
+            return (next, false);
+        };
+        next.addr.set_ip(choice.ip);
+        if home.is_none() && seen.peer_sources.contains(&choice.ip) {
+            next.follow.home = Home::of(choice.ip, &seen.own);
+        }
+        (next, choice.is_tentative)
     }
 
     pub(crate) fn load(data_dir: &Path) -> Option<Self> {
@@ -157,13 +206,15 @@ fn if_specified(ip: IpAddr) -> Option<IpAddr> {
 }
 
 /// Parses a listen address: an IP address or interface name, with an optional port.
-fn parse_listen_addr(spec: &str, default: SocketAddr) -> Result<SocketAddr> {
+fn parse_listen_addr(spec: &str, default: SocketAddr) -> Result<AddrSpec> {
     if spec.is_empty() || spec == LISTEN_DEFAULT {
-        return Ok(default);
+        return Ok(AddrSpec {
+            addr: default,
+            interface: None,
+        });
     }
-    let parsed = addresses::parse_addr_spec(spec, default.port())
-        .map_err(|e| Error::invalid(format!("listen address must be an IP address or network interface (with optional port number): {e}")))?;
-    Ok(parsed.addr)
+    addresses::parse_addr_spec(spec, default.port())
+        .map_err(|e| Error::invalid(format!("listen address must be an IP address or network interface (with optional port number): {e}")))
 }
 
 #[cfg(test)]
@@ -206,22 +257,33 @@ mod tests {
     }
 
     #[test]
-    fn a_forwarded_address_stays_and_a_vanished_local_one_is_replaced() {
-        let forwarded = resolve(&[], "", "203.0.113.9:99");
-        assert_eq!(forwarded.addr.to_string(), "203.0.113.9:99");
-        assert_eq!(forwarded.refreshed(), None);
-        assert_eq!(
-            resolve(&[], "", "127.0.0.1").refreshed(),
-            None,
-            "the address is local"
-        );
-        let gone = NodeAddrs {
-            addr: "203.0.113.9:99".parse().expect("an address"),
-            interface: Some("lo".into()),
-            ..resolve(&[], "", "127.0.0.1")
+    fn given_addresses_stay_and_named_interfaces_are_followed() {
+        let refreshed = |addrs: &NodeAddrs, own: &[&str]| {
+            let own = own.iter().map(|ip| skep_base::interfaces::HostAddress {
+                interface: "lo".into(),
+                ip: ip.parse().unwrap(),
+                netmask: [255; 4].into(),
+            });
+            addrs
+                .refreshed(&Surroundings {
+                    own: own.collect(),
+                    ..Surroundings::default()
+                })
+                .0
         };
-        let moved = gone.refreshed().expect("the address is not local");
-        assert_eq!(moved.addr.to_string(), "127.0.0.1:99");
+        let forwarded = resolve(&[], "", "203.0.113.9:99");
+        assert_eq!(refreshed(&forwarded, &["10.0.0.2"]), forwarded);
+
+        let given = resolve(&[], "", "127.0.0.1:99");
+        let moved = refreshed(&given, &["10.0.0.2"]);
+        assert_eq!(moved.addr.to_string(), "10.0.0.2:99");
+        assert_eq!(refreshed(&moved, &["10.0.0.2", "127.0.0.1"]), given);
+
+        let named = resolve(&[], "lo:99", "").with_data_path("lo").unwrap();
+        assert_eq!(refreshed(&named, &[]), named);
+        let named = refreshed(&named, &["10.0.0.2"]);
+        assert_eq!((named.listen, named.addr), (moved.addr, moved.addr));
+        assert_eq!(named.data_path, Some(moved.addr.ip()));
     }
 }
 
