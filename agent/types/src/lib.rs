@@ -8,6 +8,7 @@
 
 pub mod backup;
 pub mod container;
+pub mod data_path;
 pub mod image;
 pub mod image_copies;
 pub mod machine;

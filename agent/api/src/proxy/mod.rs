@@ -33,12 +33,13 @@ use skep_types::stack::{MARKER_PATH, RELAY_DEPLOY_PATH, RELAY_IMAGES_PATH};
 const SIGNED_BUNDLE_ROUTES: [&str; 3] = [MARKER_PATH, RELAY_DEPLOY_PATH, RELAY_IMAGES_PATH];
 
 /// Routes that a worker with `read` access may GET.
-const READ_ONLY_ROUTES: [&str; 11] = [
+const READ_ONLY_ROUTES: [&str; 12] = [
     "/events",
     "/nodes",
     "/nodes/{id}",
     "/services",
     "/services/{id}",
+    "/skep/v1/data-path/echo",
     "/skep/v1/networks",
     "/skep/v1/overview",
     "/skep/v1/vitals",

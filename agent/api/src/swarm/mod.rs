@@ -6,6 +6,7 @@
 mod backup;
 pub(crate) mod catalog;
 mod cluster;
+mod data_path;
 mod logs;
 mod machines;
 mod node_status;
@@ -36,6 +37,7 @@ pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
     logs::routes(router);
     node_status::routes(router);
     router.with_target(RouteTarget::AnyNode, machines::routes);
+    router.with_target(RouteTarget::AnyNode, data_path::routes);
     router.with_target(RouteTarget::Leader, |router| {
         volumes::routes(router);
         nodes::routes(router);

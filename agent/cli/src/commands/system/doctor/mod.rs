@@ -4,6 +4,7 @@
 //! agent is down and covers what the agent cannot report. No other command does that, and `doctor`
 //! does it only when the client connects through a Unix socket.
 
+mod data_path;
 mod images;
 mod labels;
 mod machine;
@@ -206,6 +207,7 @@ fn check_members(findings: &mut Findings, inv: &Invocation, swarm: &SwarmInfo) {
         Ok(nodes) => {
             check_nodes(findings, &nodes);
             check_node_clocks(findings, &nodes);
+            data_path::check(findings, inv, swarm, &nodes);
             volumes::check(findings, inv, &nodes);
             images::check_copies(findings, inv, nodes.len());
             check_worker_access(findings, swarm, &nodes);
