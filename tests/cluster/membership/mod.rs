@@ -2,6 +2,8 @@
 
 pub(crate) mod address_change;
 pub(crate) mod backup;
+mod clock_steps;
+mod host_changes;
 mod join_leave;
 mod join_limits;
 mod limits;
