@@ -2,6 +2,7 @@
 //!
 //! Run these with `tests/run guest`, which builds the disk first.
 
+mod bare_switch;
 mod cards;
 mod package;
 mod shutdown;

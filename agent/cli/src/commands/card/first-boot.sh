@@ -38,6 +38,7 @@ Description=Install skep from the card
 RequiresMountsFor=$card
 # cloud-init sets the host's name and creates the users.
 After=cloud-config.target
+After=NetworkManager.service
 After=kernel-command-line.service
 StartLimitIntervalSec=infinity
 StartLimitBurst=5
@@ -71,6 +72,31 @@ blank_hook() {
     printf %s "$line" | dd of=/dev/fd/3 bs=4096 iflag=fullblock conv=notrunc,fsync status=none
 }
 
+# Lets boards reach each other on a switch without DHCP. NetworkManager 1.42 has no
+# fallback to a link-local address, so Ethernet gets one beside its lease.
+enable_link_local() {
+    [ -d "$root/etc/NetworkManager/conf.d" ] || return 0
+    conf=$root/etc/NetworkManager/conf.d/skep-link-local.conf
+    cat >"$conf.new" <<END
+# Written by skep card: take a link-local address, and never stop asking for a lease.
+[connection-skep-link-local]
+match-device=type:ethernet
+ipv4.link-local=3
+ipv4.dhcp-timeout=2147483647
+END
+    sync
+    mv -f "$conf.new" "$conf"
+    # A NetworkManager that starts later reads the file by itself.
+    if [ -z "$root" ] && nmcli general reload conf; then
+        LC_ALL=C nmcli -g DEVICE,TYPE,STATE device | while IFS=: read -r device type state; do
+            case $type:$state in ethernet:connecting* | ethernet:disconnected)
+                nmcli --wait 0 device connect "$device" || echo "$device was not activated"
+                ;;
+            esac
+        done
+    fi
+}
+
 install_release() {
     rm -rf "$work"
     mkdir -p "$work"
@@ -102,6 +128,7 @@ if [ "${1-}" != install ]; then
 fi
 
 if [ -e "$archive" ]; then
+    enable_link_local
     install_release
 elif [ ! -x "$root/usr/local/bin/skep" ]; then
     echo "$archive is missing: write the card again"
