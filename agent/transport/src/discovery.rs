@@ -99,10 +99,8 @@ async fn serve(
             }
         };
         let triggered = async {
-            trigger
-                .recv()
-                .await
-                .map_or(MdnsEvent::Ended, |()| MdnsEvent::Triggered)
+            let signal = trigger.recv().await;
+            signal.map_or(MdnsEvent::Ended, |()| MdnsEvent::Triggered)
         };
         let changed = async {
             changes.next().await;
