@@ -4,6 +4,7 @@
 //! and the clone of a multithreaded process may inherit a lock that is never released.
 
 mod daemon;
+mod heap;
 mod metrics;
 
 use std::ffi::{OsStr, OsString};

@@ -199,6 +199,7 @@ async fn serve(flags: Flags, provision: Option<Provision>) -> Result<()> {
     let engine_thread = engine_loop.start(messages, observations)?;
     swarm.send_description().await;
     swarm.start();
+    skep_base::threads::spawn(crate::heap::trim_periodically()).detach();
     storage_monitor::spawn(&handle, &executor, &facts.data_dir);
     let subsystems = Arc::new(Subsystems {
         condition: load_monitor::spawn(&handle, &swarm, &sharing, &executor, &images, facts.cpus),

@@ -85,6 +85,14 @@ impl Metrics {
 
     fn register(&self, registry: &mut Registry) {
         let counters = &self.0;
+        if let Some(bytes) = crate::heap::live_bytes() {
+            register_gauge(
+                registry,
+                "skep_heap_bytes",
+                "Bytes that the agent has allocated",
+                bytes as u64,
+            );
+        }
         registry.register(
             "skep_api_requests",
             "API requests by HTTP response status",
