@@ -147,6 +147,10 @@ impl Store {
 
     /// Evicts images if disk usage is above the threshold. Returns the bytes freed.
     pub fn tidy(&self) -> Result<u64> {
+        if let Some(policy) = self.inner.gc_policy.get() {
+            let users = (policy.in_use)().users;
+            lock(&self.inner.state).table.history.thin_out(&users);
+        }
         self.inner.evict_for(0)
     }
 }

@@ -58,6 +58,15 @@ impl UsageHistory {
         [images(true).collect(), images(false).collect()]
     }
 
+    /// Drops the users that are not among `users`, except one for each image. Otherwise each
+    /// removed service would stay for as long as its image.
+    pub(crate) fn thin_out(&mut self, users: &BTreeSet<String>) {
+        let mut seen = BTreeSet::new();
+        self.users.retain(|user, images| {
+            users.contains(user) || images.iter().filter(|it| seen.insert(**it)).count() > 0
+        });
+    }
+
     /// Drops the entries of images not in `images`, and users that have no images left.
     pub(crate) fn retain(&mut self, images: &BTreeSet<Digest>) {
         self.last.retain(|image, _| images.contains(image));
@@ -71,6 +80,14 @@ impl UsageHistory {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn removed_services_leave_one_entry_for_their_image() {
+        let (mut history, image) = (UsageHistory::default(), Digest::of(b"a"));
+        (0..100).for_each(|n| history.record_use(image, &n.to_string()));
+        history.thin_out(&["7".to_owned()].into());
+        assert_eq!(Vec::from_iter(history.users.keys()), ["0", "7"]);
+    }
 
     #[test]
     fn remembers_the_current_and_previous_image_of_each_user() {
