@@ -19,6 +19,7 @@
 //! peer, and a forged response wastes one dial attempt in three. Responses for unknown nodes
 //! are ignored, so memory is bounded. One socket serves IPv4 and IPv6.
 
+use crate::discovery_limits::SendLimits;
 use crate::{Shared, limits, random_byte};
 use simple_dns::rdata::{AAAA, PTR, RData, SRV};
 use simple_dns::{CLASS, Name, Packet, PacketFlag, QCLASS, QTYPE, Question, ResourceRecord, TYPE};
@@ -40,10 +41,6 @@ const TTL_SECS: u32 = 120;
 const MEMBERS_MAX: usize = 16;
 /// Maximum number of addresses listed in a response.
 const ADDRESSES_MAX: usize = 4;
-/// Minimum interval between this node's queries.
-const QUERY_INTERVAL: Duration = Duration::from_secs(10);
-/// Minimum interval between this node's responses.
-const RESPONSE_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before reopening the socket after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 
@@ -86,9 +83,7 @@ async fn serve(
     // A random query ID lets this node ignore its own queries.
     let id = u16::from_le_bytes([random_byte(), random_byte()]);
     let mut packet = [0; PACKET_MAX];
-    let mut last_query = None;
-    // One for each name, so that queries for one cannot suppress the responses for the other.
-    let mut last_responses = [None; 2];
+    let mut send_limits = SendLimits::default();
     let changes = AddressChanges::subscribe();
     join_groups(socket, &interfaces());
     loop {
@@ -112,28 +107,28 @@ async fn serve(
         let Some(tls_state) = shared.tls() else {
             continue;
         };
-        let cluster = tls_state.cluster.as_str();
+        let (cluster, now) = (tls_state.cluster.as_str(), Instant::now());
         match next {
             MdnsEvent::Ended => return None,
             MdnsEvent::Failed(error) => return Some(error),
-            MdnsEvent::Triggered if is_due(&mut last_query, QUERY_INTERVAL) => {
+            MdnsEvent::Triggered if send_limits.may_query(now) => {
                 log::debug!("sending an mDNS query for cluster members");
                 let question = build_query(cluster, id);
                 send(socket, &interfaces(), |_| question.clone()).await;
             }
             MdnsEvent::Triggered => {}
-            // The last query did not go out on the new link.
-            MdnsEvent::AddressChanged => last_query = None,
+            MdnsEvent::AddressChanged => send_limits.note_address_change(),
             MdnsEvent::Received(length, from) => {
                 let bytes = packet.get(..length).unwrap_or_default();
                 for (node, addr) in parse_response(bytes, cluster, from.ip().to_canonical()) {
                     shared.set_mdns_addr(&node, addr);
+                    send_limits.note_response(now, node);
                 }
                 let names = [Some(cluster), tls_state.join_digest.as_deref()];
-                for (name, last) in names.into_iter().zip(&mut last_responses) {
+                for (number, name) in names.into_iter().enumerate() {
                     if let Some(name) = name
                         && is_peer_query(bytes, name, id)
-                        && is_due(last, RESPONSE_INTERVAL)
+                        && send_limits.may_respond(now, number, names[1].is_some())
                     {
                         let port = shared.endpoint.local_addr().map_or(0, |addr| addr.port());
                         let response = |index| {
@@ -145,15 +140,6 @@ async fn serve(
             }
         }
     }
-}
-
-/// Rate limiter: returns true and updates `last` if `interval` has elapsed since then.
-fn is_due(last: &mut Option<Instant>, interval: Duration) -> bool {
-    let is_due = last.is_none_or(|last| last.elapsed() >= interval);
-    if is_due {
-        *last = Some(Instant::now());
-    }
-    is_due
 }
 
 /// Returns the global-scope IPv6 addresses of an interface.

@@ -37,6 +37,7 @@
 
 mod channel;
 mod discovery;
+mod discovery_limits;
 pub mod identity;
 mod join;
 mod limits;

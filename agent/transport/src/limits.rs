@@ -16,8 +16,10 @@ pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// A connection is idle after this many checks (30 s) without a packet. An idle connection is
 /// probed before a stream is opened on it, and while one is open.
 pub(crate) const IDLE_CHECKS: u32 = 15;
-/// Timeout for a handshake, from the first packet to the peer's confirmation.
+/// Timeout for the first answer in a handshake.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout for a whole handshake. Giving up on a peer that is merely busy would waste its work.
+pub(crate) const SLOW_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(12);
 /// Initial RTT estimate. A lost first packet is resent after three times this, instead of QUIC's
 /// default of one second.
 pub(crate) const INITIAL_RTT: Duration = Duration::from_millis(100);
@@ -28,8 +30,8 @@ pub(crate) const BACKOFF_MIN: Duration = Duration::from_millis(250);
 pub(crate) const BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// Number of failed dials after which a node is searched for with mDNS.
 pub(crate) const MDNS_AFTER_FAILURES: u32 = 2;
-/// Two connections made within this time count as a simultaneous dial from both sides. A later one
-/// means that its dialer has lost the first.
+/// A handshake that begins within this time of another's end counts as a simultaneous dial from both
+/// sides. A later one means that its dialer has lost the first.
 pub(crate) const SIMULTANEOUS_DIAL: Duration = Duration::from_secs(2);
 /// How long a replaced connection stays open for data in flight.
 pub(crate) const LINGER: Duration = Duration::from_secs(2);
@@ -116,8 +118,7 @@ pub(crate) const QUEUED_DATAGRAMS_MAX: usize = 4;
 pub(crate) const QUEUED_FRAMES_MAX: usize = 64;
 /// Received frames that are delivered together, if that many are waiting: two TCP packets of 64 kB.
 pub(crate) const FRAMES_BATCH_MAX: usize = 100;
-/// Outgoing frames that share an allocation. It stays below 32 kB, above which the allocator makes
-/// two system calls for each block.
+/// Outgoing frames that share an allocation. It is freed when the last of them has been sent.
 pub(crate) const FRAMES_PER_ALLOCATION: usize = 20;
 /// Frame datagrams covered by one ACK at high rates. Each ACK costs both sides a packet.
 pub(crate) const FRAMES_ACK_THRESHOLD: u32 = 10;

@@ -62,6 +62,7 @@ async fn handshake(
     permit: SlotPermit<{ limits::HANDSHAKES_MAX }>,
 ) {
     let from = socket::unmapped(incoming.remote_address());
+    let began = Instant::now();
     // The certificate to present is chosen when the first packet is accepted.
     let tls_state = shared.tls();
     let is_for_frames = frame_cid::is_frame_connection(&incoming);
@@ -82,7 +83,7 @@ async fn handshake(
         })
     };
     let timeout = async {
-        Timer::after(limits::HANDSHAKE_TIMEOUT).await;
+        Timer::after(limits::SLOW_HANDSHAKE_TIMEOUT).await;
         Err("no answer".into())
     };
     let evicted = async {
@@ -103,7 +104,7 @@ async fn handshake(
     let Some(chain) = tls::peer_chain(&connection) else {
         return join::serve_anonymous(&shared, &connection).await;
     };
-    match dial::new_link(connection, &chain, tls_state.leaf.clone(), false) {
+    match dial::new_link(connection, &chain, tls_state.leaf.clone(), false, began) {
         Ok(link) => shared.register(link).await,
         Err(error) => log::warn!("{from}: {error}"),
     }

@@ -108,6 +108,8 @@ pub(crate) struct Link {
     pub(crate) local_role: NodeRole,
     /// Whether this node dialed.
     pub(crate) dialed: bool,
+    /// When its handshake began.
+    pub(super) began: Instant,
     pub(crate) established: Instant,
     /// Number of open bidirectional streams and large messages in flight. A replaced connection
     /// stays open until it is zero.
@@ -145,6 +147,7 @@ pub(super) struct LinkParams {
     pub(super) local_cert: Arc<CertificateDer<'static>>,
     pub(super) local_role: NodeRole,
     pub(super) dialed: bool,
+    pub(super) began: Instant,
 }
 
 impl Link {
@@ -162,6 +165,7 @@ impl Link {
             local_cert: params.local_cert,
             local_role: params.local_role,
             dialed: params.dialed,
+            began: params.began,
             established: Instant::now(),
             streams: AtomicUsize::new(0),
             large_in: Semaphore::new(1),

@@ -8,6 +8,7 @@ use crate::identity::Certificate;
 use crate::{Event, Shared, limits, random_byte, tls};
 use quinn::{Connection, ConnectionError};
 use rustls::pki_types::CertificateDer;
+use skep_base::clock::with_timeout;
 use skep_base::error::{Error, Result};
 use skep_control::wire::{AnyStream, Contact};
 use smol::Timer;
@@ -107,11 +108,11 @@ async fn redial(shared: Arc<Shared>, peer: Arc<PeerEntry>) {
 async fn connect(shared: &Arc<Shared>, peer: &PeerEntry, address: SocketAddr) -> Result<Arc<Link>> {
     let tls_state = shared.tls();
     let tls_state = tls_state.ok_or_else(|| Error::unavailable("this node is in no cluster"))?;
-    let config = tls_state.client.clone();
+    let (config, began) = (tls_state.client.clone(), Instant::now());
     let connection = handshake(shared, config, address, peer.node.as_str()).await?;
     let chain = tls::peer_chain(&connection);
     let chain = chain.ok_or_else(|| Error::internal("the peer did not present a certificate"))?;
-    new_link(connection, &chain, tls_state.leaf.clone(), true)
+    new_link(connection, &chain, tls_state.leaf.clone(), true, began)
 }
 
 /// Creates a link from a connection whose certificates TLS has verified.
@@ -120,6 +121,7 @@ pub(crate) fn new_link(
     chain: &tls::PeerCertChain,
     local_cert: Arc<CertificateDer<'static>>,
     dialed: bool,
+    began: Instant,
 ) -> Result<Arc<Link>> {
     let certificate = Certificate::parse(&chain.leaf)?;
     Ok(Link::new(LinkParams {
@@ -129,6 +131,7 @@ pub(crate) fn new_link(
         local_role: Certificate::parse(&local_cert)?.role,
         local_cert,
         dialed,
+        began,
     }))
 }
 
@@ -141,29 +144,34 @@ pub(crate) async fn handshake(
     name: &str,
 ) -> Result<Connection> {
     let connecting = shared.endpoint.connect_with(config, address, name);
-    let connecting = connecting.map_err(|e| Error::unavailable(e.to_string()))?;
+    let mut connecting = connecting.map_err(|e| Error::unavailable(e.to_string()))?;
+    let no_answer = || Error::unavailable("no answer");
     let connected = async {
+        let answer = with_timeout(limits::HANDSHAKE_TIMEOUT, connecting.handshake_data()).await;
+        answer
+            .ok_or_else(no_answer)?
+            .map_err(|e| handshake_error(shared, name, &e))?;
         let connection = connecting
             .await
             .map_err(|e| handshake_error(shared, name, &e))?;
+        let finished = Instant::now();
         while connection.stats().frame_rx.handshake_done == 0 {
             if let Some(error) = connection.close_reason() {
                 return Err(handshake_error(shared, name, &error));
             }
-            Timer::after(CONFIRM_POLL_INTERVAL).await;
+            let pause = CONFIRM_POLL_MIN.max(finished.elapsed() / 2);
+            skep_base::reactor::Timer::at(Instant::now() + pause).await;
         }
         Ok(connection)
     };
-    or(connected, async {
-        Timer::after(limits::HANDSHAKE_TIMEOUT).await;
-        Err(Error::unavailable("no answer"))
-    })
-    .await
+    with_timeout(limits::SLOW_HANDSHAKE_TIMEOUT, connected)
+        .await
+        .ok_or_else(no_answer)?
 }
 
-/// Poll interval for HANDSHAKE_DONE. It arrives one round trip after the handshake, and quinn has
+/// First poll interval for HANDSHAKE_DONE. It arrives one round trip after the handshake, and quinn has
 /// no API to wait for it.
-const CONFIRM_POLL_INTERVAL: Duration = Duration::from_millis(2);
+const CONFIRM_POLL_MIN: Duration = Duration::from_millis(2);
 
 fn handshake_error(shared: &Shared, name: &str, error: &ConnectionError) -> Error {
     // If the queue is full, the next attempt sends the event again.

@@ -186,7 +186,7 @@ impl PeerEntry {
             }
             Some(old) => {
                 let simultaneous = new.dialed != old.dialed
-                    && old.established.elapsed() < limits::SIMULTANEOUS_DIAL;
+                    && new.began < old.established + limits::SIMULTANEOUS_DIAL;
                 let is_own_lower = *local_id < self.node;
                 if simultaneous && new.dialed != is_own_lower {
                     state.link = Some(old);

@@ -191,8 +191,14 @@ fn a_ca_distrusted_during_the_handshake_closes_the_connection() {
         let shared = &two.transport.0;
         let local_cert = shared.tls().expect("is a member").leaf.clone();
         let chain = crate::tls::peer_chain(&connection).expect("a certificate");
-        let link = crate::peer::dial::new_link(connection.clone(), &chain, local_cert, true)
-            .expect("a link");
+        let link = crate::peer::dial::new_link(
+            connection.clone(),
+            &chain,
+            local_cert,
+            true,
+            std::time::Instant::now(),
+        )
+        .expect("a link");
         shared.register(link).await;
         let reason = connection.close_reason().expect("is closed").to_string();
         assert!(reason.contains("closed"), "{reason}");
