@@ -165,6 +165,7 @@ impl Engine {
         let Some(gossip) = &mut self.gossip else {
             return false;
         };
+        self.worker.slowdown = gossip.slowdown();
         let (out, has_received) = (gossip.take(), gossip.take_received_changed());
         if out == GossipOutput::default() && !has_received {
             return false;

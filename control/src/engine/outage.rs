@@ -9,6 +9,9 @@ use crate::outages::OutageEnd;
 const LEADER_WAIT_MS: u64 = 6_000;
 /// The wait after recent stalls, in ms. Stalls of several managers may overlap.
 const STALLING_LEADER_WAIT_MS: u64 = 25_000;
+/// How much longer a silent node keeps its tasks for each step by which an overload has slowed
+/// gossip, in ms. Starting them elsewhere would add to the overload.
+const OVERLOAD_WAIT_MS: u64 = 5_000;
 /// Interval at which a postponed deadline is examined again, in ms.
 const POSTPONE_MS: u64 = 50;
 /// How long the nodes may boot later than a quorum of managers and keep their tasks, in ms. Covers
@@ -79,9 +82,10 @@ impl Engine {
         gossip.watch_for_return(now, node, &managers);
         // Wait only for nodes in the cluster state, because a member could invent others.
         let cluster = self.state.node(node).and(self.state.cluster());
-        let configured_ms = cluster.map_or(0, Cluster::patience_ms);
-        if configured_ms > 0 {
-            self.liveness.mark_stalled(node, now.plus(configured_ms));
+        let overload_ms = (gossip.slowdown() - 1) * OVERLOAD_WAIT_MS;
+        let wait_ms = cluster.map_or(0, |it| it.patience_ms().max(overload_ms));
+        if wait_ms > 0 {
+            self.liveness.mark_stalled(node, now.plus(wait_ms));
         }
     }
 

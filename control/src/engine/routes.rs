@@ -13,8 +13,14 @@ use crate::view::ClusterRoutes;
 /// the kernel update. After new routes, the next update waits for the estimated duration. This
 /// batches the changes of thousands of nodes and adds no delay in a small cluster.
 const ROUTE_ENTRIES_PER_MS: usize = 400;
-/// Maximum delay between route updates, in milliseconds. A caller retries within this time.
+/// Maximum delay between route updates without an overload, in milliseconds. A caller retries
+/// within this time.
 const THROTTLE_MS_MAX: u64 = 500;
+/// Each node beyond these adds to the delay, up to a part of the time for which a task that has left
+/// the load balancers keeps running.
+const UNBATCHED_NODES: usize = 12;
+const PAUSE_MS_PER_NODE: u64 = 3;
+const NODES_PAUSE_MS_MAX: u64 = 250;
 
 impl Engine {
     pub(super) fn update_routes(&mut self, now: Millis, effects: &mut AnyEffects) {
@@ -44,9 +50,20 @@ impl Engine {
         // agent.
         if has_changed || has_waited && self.node.is_none() {
             let routes = self.routing.routes().clone();
-            self.routes_throttled_until = now.plus(throttle_ms(routes.entry_count()));
+            let pause_ms = throttle_ms(routes.entry_count()).max(self.gossip_pause_ms());
+            self.routes_throttled_until = now.plus(pause_ms);
             effects.routes = Some(routes);
         }
+    }
+
+    /// Returns for how long to collect the changes of other nodes, in ms. Among many, each gossip
+    /// message brings one.
+    fn gossip_pause_ms(&self) -> u64 {
+        self.gossip.as_ref().map_or(0, |gossip| {
+            let members = gossip.members().count().saturating_sub(UNBATCHED_NODES) as u64;
+            (members * PAUSE_MS_PER_NODE).min(NODES_PAUSE_MS_MAX)
+                + (gossip.slowdown() - 1) * THROTTLE_MS_MAX
+        })
     }
 
     /// Returns true if the first routes after a restart should wait for the leader and the other

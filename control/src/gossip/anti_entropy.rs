@@ -16,7 +16,7 @@ use crate::wire::Contact;
 use foca::Member;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Interval between comparisons with a random neighbour, in ms.
+/// Interval between comparisons with a random partner, in ms.
 const IDLE_INTERVAL_MS: u64 = 30_000;
 /// The comparison interval within [`RECENT_MS`] of a change, in ms.
 const BUSY_INTERVAL_MS: u64 = 5_000;
@@ -26,23 +26,28 @@ const RECENT_MS: u64 = 20_000;
 const JOIN_SYNC_PEERS: usize = 6;
 /// Minimum interval between such comparisons on one node, in ms. Many members may come up at once.
 const JOIN_SYNC_GAP_MS: u64 = 250;
+/// A comparison with a trusted member waits this many ms for each member. The trusted members
+/// together then get at most 50 a second.
+const TRUSTED_MS_PER_MEMBER: u64 = 20;
 /// Maximum number of entries in a response. The rest follow in the next comparison.
 const ENTRIES_MAX: usize = 8_192;
 
 #[derive(Default)]
 pub(super) struct AntiEntropy {
     next_at: Option<Millis>,
+    /// When to compare with a trusted member.
+    trusted_at: Option<Millis>,
     changed_at: Option<Millis>,
     join_synced_at: Option<Millis>,
 }
 
 impl AntiEntropy {
     pub(super) fn due(&self) -> Option<Millis> {
-        self.next_at
+        self.next_at.into_iter().chain(self.trusted_at).min()
     }
 
     pub(super) fn stop(&mut self) {
-        self.next_at = None;
+        (self.next_at, self.trusted_at) = (None, None);
     }
 
     pub(super) fn record_change(&mut self, now: Millis) {
@@ -83,16 +88,38 @@ impl Gossip {
         }
     }
 
+    pub(super) fn sync_with_trusted_soon(&mut self, now: Millis) {
+        let wait_ms = TRUSTED_MS_PER_MEMBER * self.swim.len() as u64 * self.swim.slowdown();
+        self.anti_entropy
+            .trusted_at
+            .get_or_insert(now.plus(wait_ms));
+    }
+
     pub(super) fn sync_if_due(&mut self, now: Millis) {
+        if self
+            .anti_entropy
+            .trusted_at
+            .take_if(|at| *at <= now)
+            .is_some()
+        {
+            let mut trusted = self.trusted_members();
+            if !trusted.is_empty() {
+                let contact = trusted.swap_remove(self.random.below(trusted.len()));
+                self.send(
+                    contact,
+                    &GossipMessage::RootHash(root_hash(&self.bucket_hashes())),
+                );
+            }
+        }
         if self.anti_entropy.next_at.is_none_or(|at| at > now) {
             return;
         }
         self.anti_entropy.next_at = None;
-        let neighbours = self.swim.neighbours();
-        if neighbours.is_empty() {
+        let partners = self.swim.partners();
+        if partners.is_empty() {
             return;
         }
-        let contact = neighbours[self.random.below(neighbours.len())].contact();
+        let contact = partners[self.random.below(partners.len())].contact();
         self.drop_orphan_records();
         let interval = self.anti_entropy.interval_ms(now);
         let jitter = self.random.below(interval as usize / 4) as u64;

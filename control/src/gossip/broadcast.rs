@@ -233,7 +233,11 @@ impl Gossip {
         self.anti_entropy.record_change(now);
         if should_forward {
             let informed = BTreeSet::from([from.clone(), delta.node.clone()]);
-            self.queue_broadcast(now.plus(ROUND_INTERVAL_MS / 2), delta, informed);
+            self.queue_broadcast(
+                now.plus(ROUND_INTERVAL_MS * self.swim.slowdown() / 2),
+                delta,
+                informed,
+            );
         }
     }
 
@@ -313,13 +317,14 @@ impl Gossip {
     }
 
     fn queue_broadcast(&mut self, first: Millis, delta: Delta, informed: BTreeSet<NodeId>) {
-        // Three rounds reach about 50 nodes. Digest comparison repairs the remaining ones.
-        let mut rounds = 2;
-        let mut reached = FAN_OUT * FAN_OUT;
-        while reached < self.active.len() {
-            reached *= 2 * FAN_OUT;
-            rounds += 1;
-        }
+        // With three rounds, a node hears of a change from three in four of its partners, and with
+        // two from half of them. Digest comparison repairs a miss.
+        let is_small = self.active.len() <= FAN_OUT * FAN_OUT;
+        let rounds = if is_small || self.swim.slowdown() > 1 {
+            2
+        } else {
+            3
+        };
         let node = delta.node.clone();
         let broadcast = Broadcast {
             delta,
@@ -330,30 +335,20 @@ impl Gossip {
         self.broadcaster.round_at.get_or_insert(first);
     }
 
-    /// Forwards pending changes to a few neighbours that may lack them.
+    /// Forwards pending changes to a few partners that may lack them.
     fn forward_round(&mut self, now: Millis) {
-        let neighbours = self.swim.neighbours();
-        if neighbours.is_empty() {
+        let partners = self.swim.partners();
+        if partners.is_empty() {
             // A member that comes up later gets the changes through digest comparison.
             self.broadcaster.broadcasts.clear();
             return;
         }
-        // In a small cluster, try every neighbour in turn. In a large one, random picks soon find
-        // one that lacks the change.
-        let tries = neighbours.len().min(4 * FAN_OUT);
-        let is_small = neighbours.len() == tries;
-        let first = self.random.below(neighbours.len());
-        let mut informed = BTreeSet::new();
+        let first = self.random.below(partners.len());
         let mut messages = Vec::new();
-        for n in 0..tries {
-            let pick = if is_small {
-                (first + n) % neighbours.len()
-            } else {
-                self.random.below(neighbours.len())
-            };
-            let node = &neighbours[pick].node;
-            if informed.len() >= FAN_OUT || informed.contains(node) {
-                continue;
+        for partner in partners[first..].iter().chain(&partners[..first]) {
+            let node = &partner.node;
+            if messages.len() >= FAN_OUT {
+                break;
             }
             let (mut deltas, mut size) = (Vec::new(), 0);
             for broadcast in self.broadcaster.broadcasts.values_mut() {
@@ -363,11 +358,7 @@ impl Gossip {
                 }
             }
             if !deltas.is_empty() {
-                informed.insert(node.clone());
-                messages.push((
-                    neighbours[pick].contact(),
-                    GossipMessage::Updates(deltas).encode(),
-                ));
+                messages.push((partner.contact(), GossipMessage::Updates(deltas).encode()));
             }
         }
         self.out.messages.extend(messages);
@@ -376,7 +367,7 @@ impl Gossip {
             broadcast.rounds > 0
         });
         if !self.broadcaster.broadcasts.is_empty() {
-            self.broadcaster.round_at = Some(now.plus(ROUND_INTERVAL_MS));
+            self.broadcaster.round_at = Some(now.plus(ROUND_INTERVAL_MS * self.swim.slowdown()));
         }
     }
 }

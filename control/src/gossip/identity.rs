@@ -167,15 +167,23 @@ impl foca::Identity for Identity {
     }
 }
 
+/// An ID is converted this many digits at a time, because a datagram has up to forty IDs.
+const GROUP_LEN: usize = 5;
+const GROUP_BASE: u64 = 36_u64.pow(GROUP_LEN as u32);
+const _: () = assert!(ID_LEN.is_multiple_of(GROUP_LEN));
+
 fn pack(text: &str) -> Option<[u8; KEY_LEN]> {
     if text.len() != ID_LEN {
         return None;
     }
     let mut number = [0u8; KEY_LEN];
-    for digit in text.bytes() {
-        let mut carry = BASE36.iter().position(|known| *known == digit)?;
+    for group in text.as_bytes().chunks(GROUP_LEN) {
+        let mut carry = group.iter().try_fold(0, |sum, digit| {
+            let value = char::from(*digit).to_digit(36);
+            Some(sum * 36 + u64::from(value.filter(|_| !digit.is_ascii_uppercase())?))
+        })?;
         for byte in number.iter_mut().rev() {
-            carry += usize::from(*byte) * BASE36.len();
+            carry += u64::from(*byte) * GROUP_BASE;
             *byte = (carry % 256) as u8;
             carry /= 256;
         }
@@ -185,14 +193,17 @@ fn pack(text: &str) -> Option<[u8; KEY_LEN]> {
 
 fn unpack(mut number: [u8; KEY_LEN]) -> String {
     let mut digits = [0u8; ID_LEN];
-    for digit in digits.iter_mut().rev() {
+    for group in digits.chunks_mut(GROUP_LEN).rev() {
         let mut rest = 0;
         for byte in &mut number {
-            rest = rest * 256 + usize::from(*byte);
-            *byte = (rest / BASE36.len()) as u8;
-            rest %= BASE36.len();
+            rest = rest * 256 + u64::from(*byte);
+            *byte = (rest / GROUP_BASE) as u8;
+            rest %= GROUP_BASE;
         }
-        *digit = BASE36[rest];
+        for digit in group.iter_mut().rev() {
+            *digit = BASE36[(rest % 36) as usize];
+            rest /= 36;
+        }
     }
     digits.iter().map(|digit| char::from(*digit)).collect()
 }

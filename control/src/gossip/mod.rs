@@ -3,7 +3,8 @@
 //! Members probe each other with datagrams (`swim`). Each node publishes one record (`record`).
 //! Changes go at once to a few random members, which forward them for a few rounds (`broadcast`).
 //! Periodic digest comparisons with a random member repair missed updates (`anti_entropy`). In a
-//! large cluster, each node does all this with a fixed subset of the members (`neighbours`).
+//! large cluster, each node does all this with a fixed subset of the members (`neighbours`), and
+//! more slowly in an overload (`pace`).
 //!
 //! Invariants: a record is accepted only if its owner signed it, and a datagram only if its source
 //! matches the sender that the transport authenticated. Idle traffic does not grow with the
@@ -20,6 +21,7 @@ mod identity;
 mod message;
 mod nat;
 mod neighbours;
+mod pace;
 mod pings;
 mod record;
 mod suspicion;
@@ -522,9 +524,9 @@ impl Gossip {
             self.max_claimed = self.max_claimed.max(claim.incarnation.min(limit));
             self.schedule_renewal(now);
             // Fetch the record signed by that identity, which shows whether it is a clone.
-            let neighbours = self.swim.neighbours();
-            if is_other_boot && !neighbours.is_empty() {
-                let peer = neighbours[self.random.below(neighbours.len())].node.clone();
+            let partners = self.swim.partners();
+            if is_other_boot && !partners.is_empty() {
+                let peer = partners[self.random.below(partners.len())].node.clone();
                 self.request_records(now, &peer, vec![self.me.clone()]);
             }
         }

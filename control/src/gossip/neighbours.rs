@@ -1,7 +1,8 @@
 //! Limits the members that a node contacts on its own initiative, regardless of cluster size.
 //!
 //! Probing all members in turn would need a connection to each, or a handshake per probe. So
-//! probes, updates and digest comparisons go to the nearest [`NEIGHBOURS`] live members. The
+//! probes go to the nearest [`NEIGHBOURS`] live members, one at a time. Updates come in bursts, so
+//! they and the digest comparisons go only to the nearest of those, the node's *partners*. The
 //! distance is a hash of both IDs (rendezvous hashing: Thaler and Ravishankar, 1998). It is
 //! symmetric, so nodes mostly choose each other. The graph is random, so updates spread as fast as
 //! in a full mesh.
@@ -18,6 +19,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// Number of neighbours. Their connections take about 1 MB, and each carries a probe twice a
 /// minute, which keeps firewall state alive.
 pub(super) const NEIGHBOURS: usize = 64;
+/// Number of partners. A node that starts has to connect to them at once.
+pub(super) const PARTNERS: usize = 12;
 
 /// The distance of the farthest neighbour.
 ///
@@ -29,7 +32,7 @@ pub(super) struct ProbeRadius(Arc<AtomicU64>);
 #[derive(Default)]
 pub(super) struct Neighbours {
     pub(super) radius: ProbeRadius,
-    /// The cached neighbours. `None` if they must be recomputed.
+    /// The cached partners. `None` if they must be recomputed.
     cached: Option<Vec<Identity>>,
     includes_all: bool,
     cursor: usize,
@@ -48,7 +51,7 @@ impl Neighbours {
         }
     }
 
-    /// Returns the neighbours of `me` among the members that are up.
+    /// Returns the partners of `me` among the members that are up, and sets the radius.
     pub(super) fn select<'a>(
         &mut self,
         me: &Identity,
@@ -57,18 +60,20 @@ impl Neighbours {
         self.cached.get_or_insert_with(|| {
             let mut up: Vec<&Identity> = up.map(Member::id).collect();
             let mut radius = u64::MAX;
-            if !self.includes_all && up.len() > NEIGHBOURS {
+            if !self.includes_all && up.len() > PARTNERS {
                 let mut distances: Vec<u64> = up.iter().map(|id| distance(me, id)).collect();
                 distances.sort_unstable();
-                radius = distances[NEIGHBOURS - 1];
-                up.retain(|id| distance(me, id) <= radius);
+                if up.len() > NEIGHBOURS {
+                    radius = distances[NEIGHBOURS - 1];
+                }
+                up.retain(|id| distance(me, id) <= distances[PARTNERS - 1]);
             }
             self.radius.0.store(radius, Ordering::Relaxed);
             up.into_iter().cloned().collect()
         })
     }
 
-    /// Readdresses a gossip datagram that `foca` sends to a non-neighbour to the next neighbour in
+    /// Readdresses a gossip datagram that `foca` sends to another member to the next partner in
     /// turn. Returns `None` if the datagram should be sent unchanged.
     pub(super) fn redirect<'a>(
         &mut self,
@@ -80,11 +85,11 @@ impl Neighbours {
             return None;
         }
         let cursor = self.cursor;
-        let neighbours = self.select(&header.src, up);
-        if neighbours.contains(&header.dst) {
+        let partners = self.select(&header.src, up);
+        if partners.contains(&header.dst) {
             return None;
         }
-        header.dst = neighbours[cursor.checked_rem(neighbours.len())?].clone();
+        header.dst = partners[cursor.checked_rem(partners.len())?].clone();
         self.cursor = cursor.wrapping_add(1);
         let mut other = Vec::new();
         PostcardCodec.encode_header(&header, &mut other).ok()?;

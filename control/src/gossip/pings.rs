@@ -9,6 +9,7 @@
 
 use super::identity::Identity;
 use super::message::GossipMessage;
+use super::neighbours::PARTNERS;
 use super::swim::is_down;
 use super::{Gossip, NODES_MAX, PROBE_MS};
 use crate::model::{Millis, NodeId};
@@ -24,6 +25,9 @@ const TARGETS_MAX: usize = 128;
 /// An unknown node is pinged only while there are fewer ping targets than this in total, because a
 /// malicious member can invent unknown nodes.
 const UNKNOWN_TARGETS_MAX: usize = 32;
+/// In a large swarm, a node verifies this many claims at once, and then one in each interval.
+const VERIFY_BURST: u64 = 4;
+const VERIFY_INTERVAL_MS: u64 = 2_000;
 /// An untrusted member may raise this node's SWIM incarnation up to here. Near
 /// the end of its range the node could not refute a suspicion any more.
 const INCARNATION_MAX: foca::Incarnation = 10_000;
@@ -45,6 +49,8 @@ pub(super) struct Pings {
     witnessed_at: BTreeMap<NodeId, Millis>,
     /// One of these times has changed for a node that is down.
     has_changed: bool,
+    /// Each verification moves this on by its interval.
+    verifying_until: Millis,
     /// `None`: every member is trusted.
     trusted: Option<BTreeSet<NodeId>>,
 }
@@ -102,6 +108,11 @@ impl Gossip {
     /// Returns the minimum time from a node's failure until it is declared down, in ms.
     pub(crate) fn detection_ms(&self) -> u64 {
         PROBE_MS + self.swim.suspicion_ms()
+    }
+
+    /// Returns the factor by which an overload lengthens gossip's timeouts.
+    pub(crate) fn slowdown(&self) -> u64 {
+        self.swim.slowdown()
     }
 
     /// Returns when a node's last datagram arrived here or at a witness.
@@ -169,7 +180,7 @@ impl Gossip {
         }
         for target in self.pings.targets.values_mut() {
             if target.next_at <= now {
-                target.next_at = now.plus(PING_INTERVAL_MS);
+                target.next_at = now.plus(PING_INTERVAL_MS * self.swim.slowdown());
                 self.swim
                     .announce(now, Identity::placeholder(&target.contact));
             }
@@ -224,19 +235,45 @@ impl Gossip {
         }
         // Never at the claimed address if one is known: the dial would fail.
         let contact = self.contact(node).cloned();
-        match (claim.state(), contact) {
-            (State::Alive, Some(contact)) if is_newer => {
-                self.pings.start(now, contact, PING_INTERVAL_MS, false);
-            }
+        let (contact, duration_ms, is_suspect) = match (claim.state(), contact) {
+            _ if self.pings.targets.contains_key(node) => return,
+            (State::Alive, Some(contact)) if is_newer => (contact, PING_INTERVAL_MS, false),
             (State::Alive, None) if is_newer && self.pings.targets.len() < UNKNOWN_TARGETS_MAX => {
-                self.pings
-                    .start(now, claim.id().contact(), PING_INTERVAL_MS, false);
+                (claim.id().contact(), PING_INTERVAL_MS, false)
             }
             (State::Suspect | State::Down, Some(contact)) if self.is_up(node) => {
-                let duration_ms = self.swim.suspicion_ms();
-                self.pings.start(now, contact, duration_ms, true);
+                (contact, self.swim.suspicion_ms(), true)
             }
-            _ => {}
+            _ => return,
+        };
+        if self.may_verify(now) {
+            self.pings.start(now, contact, duration_ms, is_suspect);
         }
+    }
+
+    /// Limits the rate of verifications in a large swarm, where each member would otherwise connect
+    /// to every other at once. A comparison with a trusted member settles the remaining claims.
+    fn may_verify(&mut self, now: Millis) -> bool {
+        let is_trusted = self.pings.trusts(&self.me);
+        if is_trusted || self.swim.len() < PARTNERS || self.trusted_members().is_empty() {
+            return true;
+        }
+        let interval_ms = VERIFY_INTERVAL_MS * self.swim.slowdown();
+        let busy_until = self.pings.verifying_until.max(now).plus(interval_ms);
+        let is_allowed = busy_until.since(now) <= VERIFY_BURST * interval_ms;
+        match is_allowed {
+            true => self.pings.verifying_until = busy_until,
+            false => self.sync_with_trusted_soon(now),
+        }
+        is_allowed
+    }
+
+    /// Returns the trusted members that are up, unless all are trusted.
+    pub(super) fn trusted_members(&self) -> Vec<Contact> {
+        let trusted = self.pings.trusted.iter().flatten();
+        trusted
+            .filter_map(|it| self.active.get(it))
+            .cloned()
+            .collect()
     }
 }

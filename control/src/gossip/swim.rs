@@ -5,7 +5,8 @@
 //! against its peers. A second-hand report alone never marks a member down (see [`suspicion`]).
 
 use super::identity::{Identity, NodeKey, max_plausible};
-use super::neighbours::{NEIGHBOURS, Neighbours, ProbeRadius};
+use super::neighbours::{Neighbours, PARTNERS, ProbeRadius};
+use super::pace::Pace;
 use super::suspicion::{self, Suspicions};
 use crate::model::{Millis, NodeId};
 use crate::random::Random;
@@ -38,6 +39,8 @@ const DOWN_RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
 const GOSSIP_INTERVAL_MS: u64 = 100;
 /// A wake-up that is later than this means that the process was stalled, in ms.
 const LATE_MS_MAX: u64 = 150;
+/// Number of probes whose late answers are recognised.
+const UNANSWERED_MAX: usize = 16;
 /// The datagram format version, which is the first byte.
 const VERSION: u8 = 1;
 
@@ -73,6 +76,9 @@ pub(super) struct Swim {
     sized_for: usize,
     suspicions: Suspicions,
     neighbours: Neighbours,
+    pace: Pace,
+    /// The targets of the latest probes that have not answered, oldest first.
+    unanswered: Vec<NodeKey>,
     output: SwimOutput,
 }
 
@@ -82,6 +88,8 @@ impl Swim {
         Self {
             foca: Foca::new(me, config(1), RngAdapter(random), neighbours.radius.clone()),
             neighbours,
+            pace: Pace::default(),
+            unanswered: Vec::new(),
             runtime: AccumulatingRuntime::new(),
             timers: BTreeMap::new(),
             timer_seq: 0,
@@ -143,7 +151,10 @@ impl Swim {
             self.foca.handle_data(&data, &mut self.runtime)
         };
         self.drain(now, result);
-        if packet.is_ack {
+        // Only the first answer to a probe counts, so that no member can slow this node at will.
+        let key = packet.src.key;
+        if packet.is_ack && self.unanswered.contains(&key) {
+            self.unanswered.retain(|it| *it != key);
             self.cancel_indirect_probe(now, &packet.src);
         }
     }
@@ -162,8 +173,11 @@ impl Swim {
         if let Some(key) = pending.map(|(key, _)| *key)
             && let Some(timer) = self.timers.remove(&key)
         {
+            self.pace.note_punctual();
             let result = self.foca.handle_timer(timer, &mut self.runtime);
             self.drain(now, result);
+        } else {
+            self.pace.note_late();
         }
     }
 
@@ -185,9 +199,13 @@ impl Swim {
         now: Millis,
         members: &[Member<Identity>],
     ) -> Vec<Member<Identity>> {
-        let timeout_ms = suspicion_ms(self.sized_for);
+        let timeout_ms = self.suspicion_ms();
         let filtered = members.iter().map(|member| {
             let node = &member.id().node;
+            // Most updates need no search of the members.
+            if member.state() == State::Alive {
+                return member.clone();
+            }
             let is_own = *node == self.me().node;
             match self.member(node).filter(|known| !is_own && !is_down(known)) {
                 Some(_) => self.suspicions.downgrade(now, timeout_ms, member),
@@ -216,13 +234,19 @@ impl Swim {
 
     /// Returns how long a suspect has to refute the suspicion, in ms.
     pub(super) fn suspicion_ms(&self) -> u64 {
-        suspicion_ms(self.sized_for)
+        suspicion_ms(self.sized_for) * self.slowdown()
+    }
+
+    /// Returns the factor by which an overload lengthens gossip's intervals and timeouts.
+    pub(super) fn slowdown(&self) -> u64 {
+        self.pace.factor(self.len() + 1)
     }
 
     pub(super) fn wake(&mut self, now: Millis) {
         if let Some((first, _)) = self.timers.keys().next() {
             let late = now.since(*first);
             if late > LATE_MS_MAX {
+                self.pace.note_late();
                 self.suspicions.postpone(late);
                 let timers = std::mem::take(&mut self.timers).into_iter();
                 self.timers = timers
@@ -250,7 +274,8 @@ impl Swim {
 
     /// Retries the probe timer until `foca` picks a neighbour. See [`ProbeRadius`].
     fn probe(&mut self, timer: &Timer<Identity>) -> Result<(), foca::Error> {
-        self.neighbours();
+        // This brings the radius up to date.
+        self.partners();
         // Enough attempts for the rest of this round and all of the next.
         for _ in 0..=2 * self.len() {
             match self.foca.handle_timer(timer.clone(), &mut self.runtime) {
@@ -264,8 +289,8 @@ impl Swim {
         Ok(())
     }
 
-    /// Returns the members that this node contacts on its own initiative.
-    pub(super) fn neighbours(&mut self) -> &[Identity] {
+    /// Returns the members to which this node sends its updates.
+    pub(super) fn partners(&mut self) -> &[Identity] {
         self.neighbours
             .select(self.foca.identity(), self.foca.iter_members())
     }
@@ -338,6 +363,7 @@ impl Swim {
             return;
         };
         self.apply_members(now, vec![Member::down(id.clone())]);
+        self.cancel_removal(id.key);
         let result = self
             .foca
             .handle_timer(Timer::RemoveDown(id), &mut self.runtime);
@@ -372,6 +398,29 @@ impl Swim {
         self.foca.iter_membership_state().len()
     }
 
+    fn schedule(&mut self, now: Millis, after: Duration, timer: Timer<Identity>) {
+        match &timer {
+            Timer::RemoveDown(id) => self.cancel_removal(id.key),
+            Timer::SendIndirectProbe { probed_id, .. } => {
+                if self.unanswered.len() == UNANSWERED_MAX {
+                    self.unanswered.remove(0);
+                }
+                self.unanswered.push(probed_id.key);
+            }
+            _ => {}
+        }
+        self.timer_seq += 1;
+        let after_ms = u64::try_from(after.as_millis()).unwrap_or(u64::MAX);
+        let at = now.plus(after_ms.saturating_mul(self.slowdown()));
+        self.timers.insert((at, self.timer_seq), timer);
+    }
+
+    /// Drops the timer of a member's earlier outage. A flapping one would leave thousands.
+    fn cancel_removal(&mut self, key: NodeKey) {
+        self.timers
+            .retain(|_, it| !matches!(it, Timer::RemoveDown(id) if id.key == key));
+    }
+
     /// Collects the output of `foca`. Its errors are only logged: they concern a peer's invalid
     /// data or a state that it has already repaired.
     fn drain(&mut self, now: Millis, result: Result<(), foca::Error>) {
@@ -383,7 +432,7 @@ impl Swim {
             self.output.notifications.push(notification);
         }
         while let Some((to, data)) = self.runtime.to_send() {
-            let redirected = match self.foca.num_members() > NEIGHBOURS {
+            let redirected = match self.foca.num_members() > PARTNERS {
                 true => self.neighbours.redirect(&data, self.foca.iter_members()),
                 false => None,
             };
@@ -396,15 +445,13 @@ impl Swim {
             self.output.datagrams.push((to.contact(), bytes));
         }
         while let Some((after, timer)) = self.runtime.to_schedule() {
-            self.timer_seq += 1;
-            let after = u64::try_from(after.as_millis()).unwrap_or(u64::MAX);
-            self.timers.insert((now.plus(after), self.timer_seq), timer);
+            self.schedule(now, after, timer);
         }
         if self.gossip_at.is_none()
             && self.foca.updates_backlog() > 0
             && self.foca.num_members() > 0
         {
-            self.gossip_at = Some(now.plus(GOSSIP_INTERVAL_MS));
+            self.gossip_at = Some(now.plus(GOSSIP_INTERVAL_MS * self.slowdown()));
         }
         let members = self.foca.num_members() + 1;
         if members != self.sized_for {

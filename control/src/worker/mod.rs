@@ -213,6 +213,8 @@ pub struct Worker {
     limits: Option<crate::limits::NodeLimits>,
     /// The swarm has a catalogue config.
     is_catalog_in_use: bool,
+    /// The factor by which an overload has slowed gossip. 0 counts as 1.
+    pub(crate) slowdown: u64,
     out: WorkerOutput,
 }
 
@@ -459,6 +461,7 @@ impl Worker {
         };
         let before = run.observed().attempts.len();
         run.may_be_in_files = self.is_catalog_in_use;
+        run.slowdown = self.slowdown;
         run.drive(at, &self.node, &mut self.out.steps);
         for attempt in &run.observed().attempts[before.min(run.observed().attempts.len())..] {
             let task = attempt.task.clone();

@@ -41,3 +41,41 @@ fn a_node_contacts_only_its_neighbours_but_knows_all_members() {
     net.run(2 * 750 * NODES as u64);
     assert!(net.has_converged());
 }
+
+/// Every packet takes seconds, as when all nodes lack CPU time.
+#[test]
+fn an_overloaded_swarm_sends_less_and_keeps_its_members() {
+    let mut net = SimNetwork::cluster(32, 30);
+    net.run(30_000);
+    let mut sent_in_a_minute = |delay| {
+        net.delay = delay;
+        net.run(30_000);
+        for node in &mut net.nodes {
+            (node.sent, node.transitions) = (0, Vec::new());
+        }
+        net.run(60_000);
+        assert!(
+            net.nodes.iter().all(|it| it.transitions.is_empty()),
+            "{delay:?}"
+        );
+        net.nodes.iter().map(|it| it.sent).sum::<usize>()
+    };
+    let [idle, overloaded, _] = [(1, 5), (500, 2_000), (1, 5)].map(&mut sent_in_a_minute);
+    assert!(overloaded < 2 * idle, "{overloaded} bytes against {idle}");
+    net.crash(2);
+    net.run(6_500);
+    assert!(net.all_agree(&node_id(2), false));
+}
+
+#[test]
+fn restricted_workers_learn_all_members_without_connecting_to_all() {
+    let mut net = SimNetwork::cluster(33, NODES);
+    for n in 0..NODES {
+        net.with_gossip(n, |gossip, _| gossip.trust_only(Some([node_id(0)].into())));
+    }
+    assert!(net.wait(15_000, SimNetwork::has_converged).is_some());
+    let contacted: usize = net.nodes.iter().map(|it| it.contacted.len()).sum();
+    assert!(contacted < NODES * NODES * 2 / 3, "{contacted}");
+    (1..=20).for_each(|n| net.crash(n));
+    assert!(net.wait(60_000, SimNetwork::has_converged).is_some());
+}

@@ -64,6 +64,8 @@ pub(super) struct Run {
     stop_at: Option<Millis>,
     /// Other tasks may have it in their catalogue configs.
     pub(super) may_be_in_files: bool,
+    /// Other nodes take this many times as long to hear that the task stops.
+    pub(super) slowdown: u64,
     /// The ports that its image exposes.
     pub(super) exposed_ports: Vec<u16>,
     /// A catalogue config of the latest attempt has changed, and its service wants it replaced.
@@ -297,8 +299,8 @@ impl Run {
         let is_backend = self.observed.is_running() && !self.assigned.addresses.is_empty();
         let delay_ms = match (is_backend, self.may_be_in_files) {
             (false, _) => 0,
-            (true, false) => DRAIN_DELAY_MS,
-            (true, true) => CATALOG_DRAIN_DELAY_MS,
+            (true, false) => DRAIN_DELAY_MS * self.slowdown.max(1),
+            (true, true) => CATALOG_DRAIN_DELAY_MS * self.slowdown.max(1),
         };
         let stop_at = *self.stop_at.get_or_insert_with(|| {
             // Notify other nodes now, not only when the task has ended.
