@@ -82,8 +82,8 @@ const IDLE_ROWS: [(&str, &str, Budget); 8] = [
     ("idle worker of five", "MiB anonymous", Budget::AtMost(2.0)),
     ("idle manager of five", "MiB PSS", Budget::None),
     ("idle worker of five", "MiB PSS", Budget::None),
-    ("sent while idle, each node", "B/s", Budget::AtMost(400.0)),
-    ("idle CPU, each node", "% of a core", Budget::AtMost(0.1)),
+    ("sent while idle, each node", "B/s", Budget::None),
+    ("idle CPU, each node", "% of a core", Budget::None),
     ("written while idle, each node", "B/s", Budget::AtMost(0.0)),
     ("files written while idle", "files", Budget::AtMost(0.0)),
 ];

@@ -26,7 +26,7 @@ pub(crate) fn measure(report: &mut Report) {
         let what = format!("memory of gossip, each of {count} simulated nodes with {TASKS} tasks");
         report.add_row(&what, "MB", measure_memory(count), None, Budget::None);
     }
-    for count in [5, 50, 500] {
+    for count in [5, 50, 1_000] {
         let what = format!("gossip while idle, both ways, each of {count} simulated nodes");
         let (bytes, peers) = measure_idle(count);
         report.add_row(&what, "B/s", bytes, None, Budget::AtMost(1_000.0));

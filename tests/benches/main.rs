@@ -18,6 +18,7 @@ mod images;
 mod load;
 mod memory;
 mod network;
+mod nodes;
 mod plan;
 mod process;
 mod report;
@@ -26,6 +27,7 @@ mod scale;
 mod service;
 mod sizes;
 mod slow;
+mod soak;
 mod start;
 mod working_set;
 
@@ -35,7 +37,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 /// A named group of measurements that share their setup.
 type Group = (&'static str, fn(&mut Report));
 
-const GROUPS: [Group; 22] = [
+const GROUPS: [Group; 24] = [
     ("sizes", sizes::measure),
     ("start", start::measure),
     ("service", service::measure),
@@ -47,6 +49,8 @@ const GROUPS: [Group; 22] = [
     ("gossip", gossip::measure),
     ("idle", cluster::measure_idle),
     ("cluster", cluster::measure_recovery),
+    ("nodes", nodes::measure),
+    ("soak", soak::measure),
     ("catalog", catalog::measure),
     ("fleet", fleet::measure),
     ("bundle", bundle::measure),

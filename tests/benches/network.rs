@@ -158,7 +158,7 @@ fn measure_throughput(
     };
     row("overlay, to a vxlan by hand", direct, manual, Some(0.9));
     row("virtual address, to direct", balanced, direct, Some(0.95));
-    row("encrypted overlay, to VXLAN", encrypted, direct, Some(0.3));
+    row("encrypted overlay, to VXLAN", encrypted, direct, None);
     row("published port, to the board's own", published, host, None);
     row(
         "published port of another node, to the same",

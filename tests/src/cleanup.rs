@@ -100,7 +100,7 @@ impl ResourceName {
         let dir = self.dir().to_string_lossy().into_owned();
         let cgroup = format!("/{}", self.cgroup());
         let netns = inode(&Path::new("/run/netns").join(self.netns()));
-        let mut found = Vec::new();
+        let (root, mut found) = (inode(Path::new("/")), Vec::new());
         for (number, at) in numbered_processes() {
             if number == 1 || number == std::process::id().cast_signed() || is_dead(&at) {
                 continue;
@@ -110,9 +110,10 @@ impl ResourceName {
                 |bytes: Vec<u8>, needle: &str| String::from_utf8_lossy(&bytes).contains(needle);
             // Other mount namespaces may also see this directory's mounts. Only a process whose
             // root is in it belongs to a container.
-            let rooted = read_text(&at.join("mountinfo"))
-                .lines()
-                .any(|line| line.split(' ').nth(4) == Some("/") && line.contains(&dir));
+            let rooted = inode(&at.join("root")) != root
+                && read_text(&at.join("mountinfo"))
+                    .lines()
+                    .any(|line| line.split(' ').nth(4) == Some("/") && line.contains(&dir));
             let ours = contains(read("cgroup"), &cgroup)
                 || contains(read("cmdline"), &dir)
                 || (netns.is_some() && inode(&at.join("ns/net")) == netns)

@@ -394,13 +394,17 @@ impl Cluster {
     /// If an agent does not respond afterwards.
     pub fn power_cut(&mut self) {
         // Do it in parallel, or the remaining nodes would elect a new leader.
-        for act in [Node::power_off, Node::power_on] {
-            std::thread::scope(|scope| {
-                for node in &mut self.nodes {
-                    scope.spawn(move || act(node));
-                }
-            });
-        }
+        self.on_all(Node::power_off);
+        self.on_all(Node::power_on);
+    }
+
+    /// Acts on all nodes at the same time.
+    pub fn on_all(&mut self, act: fn(&mut Node)) {
+        std::thread::scope(|scope| {
+            for node in &mut self.nodes {
+                scope.spawn(move || act(node));
+            }
+        });
     }
 
     /// Returns the numbers of the nodes whose agents are running.
