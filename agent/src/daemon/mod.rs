@@ -199,7 +199,6 @@ async fn serve(flags: Flags, provision: Option<Provision>) -> Result<()> {
     let engine_thread = engine_loop.start(messages, observations)?;
     swarm.send_description().await;
     swarm.start();
-    skep_base::threads::spawn(crate::heap::trim_periodically()).detach();
     storage_monitor::spawn(&handle, &executor, &facts.data_dir);
     let subsystems = Arc::new(Subsystems {
         condition: load_monitor::spawn(&handle, &swarm, &sharing, &executor, &images, facts.cpus),
@@ -288,6 +287,7 @@ fn spawn_background_tasks(
     skep_base::threads::spawn(executor.stdio().clone().compress_logs()).detach();
     skep_base::threads::spawn(executor.networks().clone().watch_resolvers()).detach();
     skep_base::threads::spawn(stored_files::keep(node.clone())).detach();
+    skep_base::threads::spawn(crate::heap::trim_periodically()).detach();
     usb_stick::publish_settings(flags);
     collect_metrics::serve(metrics_server, node);
     bundle_watcher::watch(flags, node);
