@@ -72,6 +72,16 @@ blank_hook() {
     printf %s "$line" | dd of=/dev/fd/3 bs=4096 iflag=fullblock conv=notrunc,fsync status=none
 }
 
+# NetworkManager counts as started some seconds before it answers.
+reload_network_manager() {
+    for _ in $(seq 60); do
+        ! nmcli general reload conf || return 0
+        sleep 1
+    done
+    echo "NetworkManager was not reloaded: without DHCP, this board needs another boot"
+    return 1
+}
+
 # Lets boards reach each other on a switch without DHCP. NetworkManager 1.42 has no
 # fallback to a link-local address, so Ethernet gets one beside its lease.
 enable_link_local() {
@@ -87,7 +97,7 @@ END
     sync
     mv -f "$conf.new" "$conf"
     # A NetworkManager that starts later reads the file by itself.
-    if [ -z "$root" ] && nmcli general reload conf; then
+    if [ -z "$root" ] && systemctl -q is-active NetworkManager && reload_network_manager; then
         LC_ALL=C nmcli -g DEVICE,TYPE,STATE device | while IFS=: read -r device type state; do
             case $type:$state in ethernet:connecting* | ethernet:disconnected)
                 nmcli --wait 0 device connect "$device" || echo "$device was not activated"
