@@ -55,3 +55,17 @@ fn members_reconnect_after_each_step() {
         }
     }
 }
+
+#[test]
+fn a_connected_worker_renews_when_only_the_leaders_clock_steps() {
+    let cluster = founder_and_joiner();
+    cluster.join(1, "worker").ok();
+    wait_for_nodes(&cluster[1], 2);
+    cluster[0].step_clock(120 * DAY);
+    within(TIMEOUT, "the worker renews", || {
+        cluster[1]
+            .log()
+            .contains("has another certificate")
+            .then_some(())
+    });
+}

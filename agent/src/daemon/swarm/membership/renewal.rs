@@ -86,8 +86,12 @@ impl Swarm {
 
     /// Handles a rejection of this node's certificate as expired by an unidentified caller.
     pub(crate) async fn handle_caller_report(&self, from: SocketAddr) {
-        let has_leader = self.0.engine.view(|view| view.leader().is_some()).await;
-        if lock(&self.0.renewal).on_caller_report(monotonic(), from, has_leader) {
+        // The leader itself calls when its clock has stepped, while its old connection lives on.
+        let leader = self.0.engine.view(|view| view.leader()).await;
+        let has_other_leader = leader
+            .zip(self.transport())
+            .is_some_and(|(leader, transport)| !transport.addresses(&leader).contains(&from));
+        if lock(&self.0.renewal).on_caller_report(monotonic(), from, has_other_leader) {
             self.wake_renewal();
         }
     }
