@@ -1,4 +1,4 @@
-//! Extends the election and check-quorum timeouts on links that stall.
+//! Extends the election and check-quorum timeouts on links that stall, and in an overload.
 //!
 //! Leader and followers exchange a heartbeat every 400 ms, so each sees the
 //! stalls of its link. After a stall, a follower waits longer before it
@@ -21,6 +21,9 @@ const STALL_MS_MIN: u64 = 2 * HEARTBEAT_TICKS as u64 * TICK_MS;
 const STALL_FACTOR: u64 = 2;
 /// Maximum extension of a timeout, in ms.
 const EXTENSION_MS_MAX: u64 = 6_000;
+/// Further extension for each step by which an overload has slowed gossip, in ms. A new leader would
+/// be as slow, and would have to hear from every node again.
+const OVERLOAD_EXTENSION_MS: u64 = 3_000;
 /// Maximum size of `own_reads`. Reads pending when leadership is lost are never confirmed.
 const OWN_READS_MAX: usize = 64;
 /// A quorum read renews the lease if it is confirmed within this time, in ms.
@@ -41,6 +44,8 @@ pub(super) struct Timeouts {
     links: BTreeMap<u64, Link>,
     /// How long the current timeout has been extended, in ms.
     extended_ms: u64,
+    /// The extension that the current overload allows, in ms.
+    overload_ms: u64,
     /// This leader has missed a quorum check and has not been confirmed since.
     pub(super) is_unconfirmed: bool,
     /// The quorum read that would confirm this leader, and when it was sent.
@@ -84,7 +89,7 @@ impl Timeouts {
         let longest = links.filter_map(|it| it.stalls.longest_ms(self.now)).max();
         let allowed = (STALL_FACTOR * longest.unwrap_or(0)).min(EXTENSION_MS_MAX);
         self.extended_ms += TICK_MS;
-        self.extended_ms <= allowed
+        self.extended_ms <= allowed + self.overload_ms
     }
 }
 
@@ -93,6 +98,11 @@ impl Consensus {
     /// it renew the leases of fenced tasks, or plan.
     pub(crate) fn has_lease(&self) -> bool {
         self.is_leader() && !self.timeouts.is_unconfirmed
+    }
+
+    /// Sets the factor by which an overload has slowed gossip.
+    pub(crate) fn set_slowdown(&mut self, factor: u64) {
+        self.timeouts.overload_ms = factor.saturating_sub(1) * OVERLOAD_EXTENSION_MS;
     }
 
     /// Advances the clock by a tick, and marks the peers that are overdue.

@@ -166,6 +166,9 @@ impl Engine {
             return false;
         };
         self.worker.slowdown = gossip.slowdown();
+        if let Some(manager) = &mut self.manager {
+            manager.raft.set_slowdown(gossip.slowdown());
+        }
         let (out, has_received) = (gossip.take(), gossip.take_received_changed());
         if out == GossipOutput::default() && !has_received {
             return false;
