@@ -51,7 +51,7 @@ pub fn is_restored(run_dir: &Path) -> bool {
     )
 }
 
-/// Asks the RTC once: the answer is about the boot, and a read can be a transfer on an I2C bus.
+/// Reads the RTC only once: the result describes the boot, and a read can be an I2C transfer.
 fn has_time_from_rtc() -> bool {
     static ANSWER: std::sync::LazyLock<bool> = std::sync::LazyLock::new(|| {
         let read = |name| {

@@ -1,6 +1,6 @@
 //! `/skep/v1/data-path`: tests VXLAN in both directions between this node and others.
 //!
-//! Invariant: probes go only to the tunnel endpoints of members, whatever a request says.
+//! Invariant: probes go only to the tunnel endpoints of members, regardless of the request.
 
 use crate::http::request::Call;
 use crate::http::response::{self, Reply};

@@ -123,7 +123,7 @@ impl ImageFiles {
     }
 
     fn find(&self, path: &Path) -> Lookup {
-        // Each step counts, because a mount may hide a symlink that leads out of it.
+        // Check every ancestor, because a mount may cover a symlink that points outside it.
         let is_visible = |step| {
             let both = canonical(&self.root, step).zip(self.mounts.as_ref());
             both.is_some_and(|(step, mounts)| !mounts.iter().any(|it| step.starts_with(it)))

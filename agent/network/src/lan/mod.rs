@@ -123,7 +123,7 @@ impl Lan {
     }
 
     /// Returns something that a bridge on `subnet` would hide. A route to a wider block does not
-    /// count: like the default route, it does not say that the subnet is in use.
+    /// count: like the default route, it does not imply that the subnet is in use.
     pub(crate) fn overlap(&self, subnet: IpNet) -> Option<Overlap<'_>> {
         let lan = self.subnets.iter().find_map(|((link, _), lans)| {
             let lan = lans.iter().find(|lan| cidr::overlaps(**lan, subnet))?;

@@ -1,6 +1,6 @@
-//! Adds to the host's nftables table what tells a confined subnet from the LAN. No I/O.
+//! Builds the nftables rules that distinguish a confined subnet from the LAN. No I/O.
 //!
-//! An address does not say on which side it is, but its flow does. A packet is marked for the
+//! An address may exist on both, so the rules classify by flow. A packet is marked for the
 //! confined routes if it goes to a published port's backend, answers a container, or goes from a
 //! container to its gateway.
 //!

@@ -93,7 +93,7 @@ impl ImageSharing {
         Ok(())
     }
 
-    /// Sets the tag of `name` after a fetch of `fetched`. It asks the leader only now, because a
+    /// Sets the tag of `name` after a fetch of `fetched`. It queries the leader only now, because a
     /// user may have loaded that tag during the transfer.
     pub(super) async fn settle_tag(&self, name: &Reference, fetched: Digest) -> Result<()> {
         if name.tag.is_none() {

@@ -102,7 +102,7 @@ impl Clock {
         lock(&self.issuer).map(|(time, at)| (time + at.elapsed().as_secs()).min(TIME_MAX))
     }
 
-    /// Returns the time that the cluster has reached, whatever this node's clock says.
+    /// Returns the latest verified signing time, which is independent of this node's clock.
     pub(crate) fn proven(&self) -> u64 {
         self.observed.load(Ordering::Relaxed)
     }
