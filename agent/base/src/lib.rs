@@ -18,6 +18,7 @@ pub mod machine;
 pub mod mdns;
 pub mod mirror;
 pub mod mount_check;
+pub mod priority;
 pub mod provision;
 pub mod reactor;
 pub mod resolver;

@@ -86,6 +86,8 @@ pub(super) struct EngineLoop {
     are_networks_unchecked: bool,
     /// The lease of fenced tasks, as last sent to the executor.
     lease: Option<Millis>,
+    /// Whether the threads have a manager's CPU priority.
+    has_priority: bool,
 }
 
 impl EngineLoop {
@@ -116,6 +118,7 @@ impl EngineLoop {
             networks_paused_until: Millis::default(),
             are_networks_unchecked: false,
             lease: None,
+            has_priority: false,
         }
     }
 
@@ -209,12 +212,29 @@ impl EngineLoop {
         }
     }
 
+    /// Lets a manager's engine and QUIC run before the node's other work. The whole swarm waits for
+    /// them, and late heartbeats cost an election.
+    fn sync_priority(&mut self) {
+        let is_manager = self.engine.view().is_manager();
+        if std::mem::replace(&mut self.has_priority, is_manager) == is_manager {
+            return;
+        }
+        let apply = move || {
+            if let Err(error) = skep_base::priority::set_raised(is_manager) {
+                log::debug!("cannot change a thread's CPU priority: {error}");
+            }
+        };
+        apply();
+        skep_base::threads::spawn(async move { apply() }).detach();
+    }
+
     /// Runs one step of the engine at the current time, and applies its effects.
     fn step(&mut self, input: impl Into<AnyInput>) {
         let (started, wall) = (Instant::now(), skep_executor::now());
         let effects = self.engine.handle(monotonic(), wall, input.into());
         self.metrics.record_step(started.elapsed());
         self.sync_lease();
+        self.sync_priority();
         let AnyEffects {
             routes,
             steps,
