@@ -165,7 +165,7 @@ impl Engine {
         let Some(gossip) = &mut self.gossip else {
             return false;
         };
-        self.worker.slowdown = gossip.slowdown();
+        self.worker.slowdown = gossip.spread_factor();
         if let Some(manager) = &mut self.manager {
             manager.raft.set_slowdown(gossip.slowdown());
         }
@@ -261,12 +261,16 @@ impl Engine {
         let endpoints = assigned.filter_map(|it| {
             let observed = self.worker.seen(&it.id)?;
             let latest = observed.latest()?;
-            let container = latest.status.container.as_ref();
+            // Each change costs every node work, and none needs the steps of a preparation.
+            let (state, container) = match latest.status.state {
+                state if state < TaskState::Starting => (TaskState::Accepted, None),
+                state => (state, latest.status.container.as_ref()),
+            };
             let endpoint = Endpoint {
                 service: it.service.clone(),
                 slot: it.slot,
                 attempt: latest.number,
-                state: latest.status.state,
+                state,
                 health: latest.health,
                 container: container.map_or_else(ContainerId::default, |it| it.container.clone()),
                 addresses: task_addresses(it, latest),

@@ -50,18 +50,18 @@ impl AntiEntropy {
         (self.next_at, self.trusted_at) = (None, None);
     }
 
-    pub(super) fn record_change(&mut self, now: Millis) {
+    pub(super) fn record_change(&mut self, now: Millis, slowdown: u64) {
         self.changed_at = Some(now);
-        let soon = now.plus(BUSY_INTERVAL_MS);
+        let soon = now.plus(self.interval_ms(now, slowdown));
         if self.next_at.is_some_and(|at| at > soon) {
             self.next_at = Some(soon);
         }
     }
 
-    fn interval_ms(&self, now: Millis) -> u64 {
+    fn interval_ms(&self, now: Millis, slowdown: u64) -> u64 {
         let is_busy = self.changed_at.is_some_and(|at| now.since(at) < RECENT_MS);
         if is_busy {
-            BUSY_INTERVAL_MS
+            (BUSY_INTERVAL_MS * slowdown).min(RECENT_MS)
         } else {
             IDLE_INTERVAL_MS
         }
@@ -73,7 +73,7 @@ impl Gossip {
     /// was alone always does. This gives a new node the full state and reconciles the sides of a
     /// partition.
     pub(super) fn sync_with_new_member(&mut self, now: Millis, contact: Contact) {
-        self.anti_entropy.record_change(now);
+        self.anti_entropy.record_change(now, self.swim.slowdown());
         self.anti_entropy
             .next_at
             .get_or_insert(now.plus(BUSY_INTERVAL_MS));
@@ -121,7 +121,7 @@ impl Gossip {
         }
         let contact = partners[self.random.below(partners.len())].contact();
         self.drop_orphan_records();
-        let interval = self.anti_entropy.interval_ms(now);
+        let interval = self.anti_entropy.interval_ms(now, self.swim.slowdown());
         let jitter = self.random.below(interval as usize / 4) as u64;
         self.anti_entropy.next_at = Some(now.plus(interval - interval / 8 + jitter));
         let root = root_hash(&self.bucket_hashes());

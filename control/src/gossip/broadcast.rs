@@ -15,6 +15,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 const PUBLISH_INTERVAL_MS: u64 = 200;
 /// Interval between forwarding rounds, in ms.
 const ROUND_INTERVAL_MS: u64 = 100;
+/// While changes keep coming, rounds are one interval apart for each of this many members, so that
+/// a message carries more changes.
+const MEMBERS_PER_INTERVAL: u64 = 25;
+const INTERVALS_MAX: u64 = 4;
+/// After a quiet time, this many rounds follow each other at the normal interval.
+const BURST_ROUNDS: u64 = 6;
 /// Number of members that each round forwards to.
 const FAN_OUT: usize = 3;
 /// A delta covers the changes of this period, in ms, so that a peer that missed the previous delta
@@ -48,6 +54,8 @@ pub(super) struct Broadcaster {
     history: VecDeque<(u64, Millis, Vec<PartKey>)>,
     broadcasts: BTreeMap<NodeId, Broadcast>,
     round_at: Option<Millis>,
+    /// Each round moves this on by the interval of sustained changes.
+    busy_until: Millis,
     /// When each node's full record was last requested.
     requested_at: BTreeMap<NodeId, Millis>,
 }
@@ -65,6 +73,7 @@ impl Broadcaster {
             history: VecDeque::new(),
             broadcasts: BTreeMap::new(),
             round_at: None,
+            busy_until: Millis(0),
             requested_at: BTreeMap::new(),
         }
     }
@@ -230,14 +239,11 @@ impl Gossip {
         let node = delta.node.clone();
         self.records.insert(node.clone(), record);
         self.out.changed.insert(node);
-        self.anti_entropy.record_change(now);
+        self.anti_entropy.record_change(now, self.swim.slowdown());
         if should_forward {
             let informed = BTreeSet::from([from.clone(), delta.node.clone()]);
-            self.queue_broadcast(
-                now.plus(ROUND_INTERVAL_MS * self.swim.slowdown() / 2),
-                delta,
-                informed,
-            );
+            let first = self.next_round(now, ROUND_INTERVAL_MS / 2);
+            self.queue_broadcast(first, delta, informed);
         }
     }
 
@@ -278,7 +284,7 @@ impl Gossip {
         let earliest = self
             .broadcaster
             .published_at
-            .map(|at| at.plus(PUBLISH_INTERVAL_MS));
+            .map(|at| at.plus(PUBLISH_INTERVAL_MS * self.swim.slowdown()));
         let at = earliest.map_or(now, |at| at.max(now));
         self.broadcaster.publish_at.get_or_insert(at);
     }
@@ -312,7 +318,7 @@ impl Gossip {
         self.broadcaster.published_at = Some(now);
         let delta = self.broadcaster.delta(now, &self.me, &record, keys);
         self.records.insert(self.me.clone(), record);
-        self.anti_entropy.record_change(now);
+        self.anti_entropy.record_change(now, self.swim.slowdown());
         self.queue_broadcast(now, delta, BTreeSet::from([self.me.clone()]));
     }
 
@@ -362,13 +368,34 @@ impl Gossip {
             }
         }
         self.out.messages.extend(messages);
+        let busy_from = self.broadcaster.busy_until.max(now);
+        self.broadcaster.busy_until = busy_from.plus(ROUND_INTERVAL_MS * self.size_factor());
         self.broadcaster.broadcasts.retain(|_, broadcast| {
             broadcast.rounds -= 1;
             broadcast.rounds > 0
         });
         if !self.broadcaster.broadcasts.is_empty() {
-            self.broadcaster.round_at = Some(now.plus(ROUND_INTERVAL_MS * self.swim.slowdown()));
+            self.broadcaster.round_at = Some(self.next_round(now, ROUND_INTERVAL_MS));
         }
+    }
+
+    /// Returns the time of the next round, which normally follows after `wait_ms`.
+    fn next_round(&self, now: Millis, wait_ms: u64) -> Millis {
+        let sustained_ms = ROUND_INTERVAL_MS * self.size_factor();
+        let busy_ms = self.broadcaster.busy_until.since(now);
+        let owed_ms = busy_ms
+            .saturating_sub(BURST_ROUNDS * sustained_ms)
+            .min(sustained_ms);
+        now.plus(owed_ms.max(wait_ms * self.swim.slowdown()))
+    }
+
+    fn size_factor(&self) -> u64 {
+        ((self.active.len() as u64 + 1) / MEMBERS_PER_INTERVAL).clamp(1, INTERVALS_MAX)
+    }
+
+    /// Returns how many times as long a change may take to spread as in a small, idle swarm.
+    pub(crate) fn spread_factor(&self) -> u64 {
+        self.size_factor().max(self.swim.slowdown())
     }
 }
 

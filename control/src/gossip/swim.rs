@@ -77,8 +77,8 @@ pub(super) struct Swim {
     suspicions: Suspicions,
     neighbours: Neighbours,
     pace: Pace,
-    /// The targets of the latest probes that have not answered, oldest first.
-    unanswered: Vec<NodeKey>,
+    /// The targets of the latest probes that have not answered, with their times, oldest first.
+    unanswered: Vec<(NodeKey, Millis)>,
     output: SwimOutput,
 }
 
@@ -153,15 +153,21 @@ impl Swim {
         self.drain(now, result);
         // Only the first answer to a probe counts, so that no member can slow this node at will.
         let key = packet.src.key;
-        if packet.is_ack && self.unanswered.contains(&key) {
-            self.unanswered.retain(|it| *it != key);
-            self.cancel_indirect_probe(now, &packet.src);
+        let probe = self.unanswered.iter().rfind(|(target, _)| *target == key);
+        if let Some(&(_, sent_at)) = probe.filter(|_| packet.is_ack) {
+            self.unanswered.retain(|(target, _)| *target != key);
+            match self.cancel_indirect_probe(now, &packet.src) {
+                true => self
+                    .pace
+                    .note_answer(Duration::from_millis(now.since(sent_at)), PROBE_RTT),
+                false => self.pace.note_late(),
+            }
         }
     }
 
     /// Fires the indirect probe timer early for a member that has responded. No indirect probe is
-    /// needed then, and this saves a wake-up.
-    fn cancel_indirect_probe(&mut self, now: Millis, responder: &Identity) {
+    /// needed then, and this saves a wake-up. Returns false if the timer has fired already.
+    fn cancel_indirect_probe(&mut self, now: Millis, responder: &Identity) -> bool {
         let is_indirect_probe = |timer: &Timer<Identity>| match timer {
             Timer::SendIndirectProbe { probed_id, .. } => probed_id == responder,
             _ => false,
@@ -170,15 +176,13 @@ impl Swim {
             .timers
             .iter()
             .find(|(_, timer)| is_indirect_probe(timer));
-        if let Some(key) = pending.map(|(key, _)| *key)
-            && let Some(timer) = self.timers.remove(&key)
-        {
-            self.pace.note_punctual();
-            let result = self.foca.handle_timer(timer, &mut self.runtime);
-            self.drain(now, result);
-        } else {
-            self.pace.note_late();
-        }
+        let key = pending.map(|(key, _)| *key);
+        let Some(timer) = key.and_then(|key| self.timers.remove(&key)) else {
+            return false;
+        };
+        let result = self.foca.handle_timer(timer, &mut self.runtime);
+        self.drain(now, result);
+        true
     }
 
     /// Drops updates whose incarnation is so high that the member could never refute them.
@@ -405,7 +409,7 @@ impl Swim {
                 if self.unanswered.len() == UNANSWERED_MAX {
                     self.unanswered.remove(0);
                 }
-                self.unanswered.push(probed_id.key);
+                self.unanswered.push((probed_id.key, now));
             }
             _ => {}
         }

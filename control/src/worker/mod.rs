@@ -213,7 +213,7 @@ pub struct Worker {
     limits: Option<crate::limits::NodeLimits>,
     /// The swarm has a catalogue config.
     is_catalog_in_use: bool,
-    /// The factor by which an overload has slowed gossip. 0 counts as 1.
+    /// The factor by which the swarm's size or an overload slows gossip. 0 counts as 1.
     pub(crate) slowdown: u64,
     out: WorkerOutput,
 }

@@ -24,6 +24,8 @@ use std::time::{Duration, Instant};
 const PAUSE_FACTOR: u32 = 50;
 /// The longest pause. A client of a removed backend waits this much longer.
 const PAUSE_MAX: Duration = Duration::from_millis(250);
+/// The longest pause if single walks are slow, as on an overloaded node.
+const SLOW_PAUSE_MAX: Duration = Duration::from_secs(4);
 
 /// The worker's stack size. It can be small because dump replies are stored on the heap.
 const THREAD_STACK_BYTES: usize = 128 << 10;
@@ -152,7 +154,9 @@ impl ConntrackFlusher {
                     log::warn!("network: failed to flush a container's conntrack entries: {e}");
                 }
             }
-            std::thread::sleep((start.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX));
+            let pause = start.elapsed() * PAUSE_FACTOR;
+            let for_one_walk = pause / (tasks as u32 + 1);
+            std::thread::sleep(pause.min(for_one_walk.clamp(PAUSE_MAX, SLOW_PAUSE_MAX)));
         }
     }
 
