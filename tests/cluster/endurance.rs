@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 /// Rounds between two readings of the heap.
 const ROUNDS: usize = 50;
-/// Bounded buffers, such as the event log, are full after this many readings.
-const READINGS_MAX: usize = 10;
+/// Bounded buffers, such as the event log, are full after half this many readings.
+const READINGS_MAX: usize = 16;
 /// Covers the streams and threads that outlast a round.
 const READING_TIME: Duration = Duration::from_secs(3);
 
@@ -21,7 +21,8 @@ fn read_heaps(soak: &Soak) -> [usize; 2] {
     least
 }
 
-/// Repeats the work until each heap has grown by at most `bytes` a round over two readings.
+/// Repeats the work until each heap has grown by at most `bytes` a round while the rounds have
+/// doubled. A shorter span could lie between two reallocations of a vector that keeps growing.
 fn assert_levels_off(round: Round, bytes: usize) {
     let (mut soak, mut readings) = (Soak::start(), Vec::new());
     // The manager holds the Raft log since its last snapshot, which is otherwise up to 4 MiB.
@@ -29,9 +30,9 @@ fn assert_levels_off(round: Round, bytes: usize) {
         .skep(&["swarm", "update", "--snapshot-interval", "10"])
         .ok();
     let is_level = |readings: &[[usize; 2]], node: usize| {
-        readings
-            .windows(3)
-            .any(|it| it[2][node] <= it[0][node] + 2 * ROUNDS * bytes)
+        (2..=readings.len() / 2).any(|half| {
+            readings[2 * half - 1][node] <= readings[half - 1][node] + half * ROUNDS * bytes
+        })
     };
     while !(is_level(&readings, 0) && is_level(&readings, 1)) {
         assert!(
@@ -64,6 +65,11 @@ fn memory_levels_off_under_health_checks() {
 #[test]
 fn memory_levels_off_under_execs() {
     assert_levels_off(Soak::execs, NOISE);
+}
+
+#[test]
+fn memory_levels_off_under_reads() {
+    assert_levels_off(Soak::reads, NOISE);
 }
 
 #[test]

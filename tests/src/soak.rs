@@ -64,7 +64,10 @@ impl Soak {
         ] {
             skep(manager, &line).ok();
         }
-        Self { cluster, rounds: 0 }
+        let soak = Self { cluster, rounds: 0 };
+        let log = ["exec", &soak.pet(), "sh", "-c", "date > /proc/1/fd/1"];
+        soak.cluster[1].skep(&log).ok();
+        soak
     }
 
     /// Runs more rounds, and then prunes their images.
@@ -139,16 +142,21 @@ impl Soak {
         }
     }
 
+    /// Has Raft work without a write, as each heartbeat does.
+    pub fn reads(&mut self) {
+        for _ in 0..REPEATS {
+            skep(&self.cluster[1], "service ls").ok();
+        }
+    }
+
     pub fn dropped_streams(&mut self) {
-        let args = ["exec", &self.pet(), "sh", "-c", "date > /proc/1/fd/1"];
-        self.cluster[1].skep(&args).ok();
         self.drop_streams_of("pet");
     }
 
     pub fn reconnection(&mut self) {
         self.cluster[2].kill_agent();
         self.cluster[2].start_agent();
-        let line = format!("exec {} true", self.pet());
+        let line = format!("logs {}", self.pet());
         until("it reaches both nodes", || {
             (skep(&self.cluster[2], &line).code == 0).then_some(())
         });

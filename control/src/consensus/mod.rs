@@ -362,7 +362,11 @@ impl Consensus {
         match self.last_write > self.last_stored {
             true if deferred.is_empty() => {}
             true => self.deferred.push_back((self.last_write, deferred)),
-            false => self.outbox.extend(deferred),
+            false => {
+                self.outbox.extend(deferred);
+                // `raft` remembers each ready until it is reported, also that of a mere heartbeat.
+                self.raw.on_persist_ready(ready.number - self.ready_offset);
+            }
         }
         ready.sends = std::mem::take(&mut self.outbox);
         self.campaign_if_sole_voter();
