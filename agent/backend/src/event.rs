@@ -4,7 +4,7 @@
 //! stays bounded.
 
 use skep_control::model::{Labels, WallTime};
-use smol::channel::{Receiver, Sender, bounded};
+use smol::channel::{Receiver, Sender, unbounded};
 use smol::stream::Boxed;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -81,9 +81,9 @@ impl EventLog {
     pub fn publish(&self, event: Event) {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         // Drop watchers whose queue is full (too slow) or closed.
-        state
-            .watchers
-            .retain(|watcher| watcher.try_send(event.clone()).is_ok());
+        state.watchers.retain(|watcher| {
+            watcher.len() < WATCHER_LAG_MAX && watcher.try_send(event.clone()).is_ok()
+        });
         if state.past.len() == PAST_EVENTS_MAX {
             state.past.pop_front();
         }
@@ -105,7 +105,8 @@ impl EventLog {
         // Prune closed queues here too. A polling client leaves one behind per request, and an idle
         // node publishes no event that would remove them.
         state.watchers.retain(|watcher| !watcher.is_closed());
-        let (sender, receiver): (_, Receiver<Event>) = bounded(WATCHER_LAG_MAX);
+        // `publish` bounds it. A bounded channel would allocate all its slots now.
+        let (sender, receiver): (_, Receiver<Event>) = unbounded();
         state.watchers.push(sender);
         EventSubscription {
             past,
