@@ -16,6 +16,8 @@ pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// A connection is idle after this many checks (30 s) without a packet. An idle connection is
 /// probed before a stream is opened on it, and while one is open.
 pub(crate) const IDLE_CHECKS: u32 = 15;
+/// After this many checks (a minute), the next connection in turn carries a packet of the full size.
+pub(crate) const CHECKS_PER_MTU_CHECK: usize = 30;
 /// Timeout for the first answer in a handshake.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for a whole handshake. Giving up on a peer that is merely busy would waste its work.

@@ -185,6 +185,9 @@ pub enum Message {
 
 /// Number of [`Message`] variants that this version knows.
 const MESSAGE_KINDS: u32 = if cfg!(feature = "next") { 8 } else { 7 };
+/// The first byte of a frame that only fills a packet. No message gets this kind, so every version
+/// skips it.
+pub const PADDING_KIND: u8 = 127;
 
 /// The kinds of gossip message, given by the first byte, that belong to anti-entropy.
 const SYNC_KINDS: std::ops::RangeInclusive<u8> = 1..=7;

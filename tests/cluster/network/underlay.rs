@@ -183,8 +183,18 @@ fn overlay_traffic_uses_the_data_path_address_and_port() {
 /// Simulates a VPN whose routers drop large packets without sending ICMP errors.
 #[test]
 fn overlay_mtu_adapts_to_a_path_that_drops_large_packets() {
+    assert_overlay_mtu_adapts(1300, PMTU_TIMEOUT);
+}
+
+#[test]
+fn overlay_mtu_adapts_to_a_path_that_narrows_later() {
+    assert_overlay_mtu_adapts(1500, 3 * PMTU_TIMEOUT);
+}
+
+/// The path carries `first_mtu` bytes until the tasks run, and 1,300 from then on.
+fn assert_overlay_mtu_adapts(first_mtu: u32, timeout: Duration) {
     let cluster = Cluster::unjoined(2);
-    cluster[1].set_path_mtu(1300);
+    cluster[1].set_path_mtu(first_mtu);
     cluster.init();
     cluster.join(1, "worker").ok();
     cluster.wait_for_node(0, 1, "ready", |node| node.status == "Ready");
@@ -208,7 +218,8 @@ fn overlay_mtu_adapts_to_a_path_that_drops_large_packets() {
         let mut get = discovered[0].command(&[&args[..], &rest].concat());
         skep_tests::run(&mut get).code == 0
     };
-    within(PMTU_TIMEOUT, "a large page comes", || {
+    cluster[1].set_path_mtu(1300);
+    within(timeout, "a large page comes", || {
         downloads(&discovered[1], "large").then_some(())
     });
     // A network with an explicit MTU keeps it, even though it is too large.

@@ -20,13 +20,23 @@ use std::time::Instant;
 /// Runs the checks until the transport is dropped.
 pub(crate) async fn run(shared: Weak<Shared>, listen: SocketAddr) {
     let mut bound = listen;
-    loop {
+    for check in 1_usize.. {
         Timer::next_tick(limits::CHECK_INTERVAL).await;
         let Some(shared) = shared.upgrade() else {
             return;
         };
         let peers: Vec<_> = shared.members().peers.values().cloned().collect();
-        for link in peers.iter().filter_map(|peer| peer.link()) {
+        let links: Vec<_> = peers.iter().filter_map(|peer| peer.link()).collect();
+        if check.is_multiple_of(limits::CHECKS_PER_MTU_CHECK) {
+            // A check would keep an idle connection open.
+            let used: Vec<_> = links.iter().filter(|link| !link.is_idle()).collect();
+            if let Some(turn) = (check / limits::CHECKS_PER_MTU_CHECK).checked_rem(used.len()) {
+                let link = used[turn].clone();
+                skep_base::threads::spawn(async move { super::mtu_check::run(&link).await })
+                    .detach();
+            }
+        }
+        for link in links {
             check_link(&link);
             if link.has_moved() {
                 shared.frames.close_where(|node, _| *node == link.node);

@@ -10,6 +10,7 @@
 
 use quinn::MtuDiscoveryConfig;
 use std::net::IpAddr;
+use std::time::Duration;
 
 /// The Ethernet MTU in bytes, which is the upper bound of the search.
 const ETHERNET_MTU: u16 = 1500;
@@ -18,6 +19,8 @@ const HEADERS_V4: u16 = 28;
 const HEADERS_V6: u16 = 48;
 /// Precision of the search in bytes. It is enough to detect PPPoE, which takes 8.
 const PRECISION: u16 = 4;
+/// The wait for a new search after large packets were lost. It outlasts a stall of the link.
+const SEARCH_DELAY: Duration = Duration::from_secs(15);
 /// Lost probes needed to report a reduced MTU. QUIC gives up on a size after three, but that
 /// happens by chance on a lossy link, and the result affects all overlays.
 const LOST_PROBES_MIN: u64 = 6;
@@ -74,6 +77,7 @@ pub(crate) fn discovery_config() -> MtuDiscoveryConfig {
     // Over IPv6 the largest probes exceed the local MTU and count as lost.
     config
         .upper_bound(ETHERNET_MTU - HEADERS_V4)
+        .black_hole_cooldown(SEARCH_DELAY)
         .minimum_change(PRECISION);
     config
 }
