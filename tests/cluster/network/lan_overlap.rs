@@ -119,6 +119,47 @@ fn a_bridge_with_a_running_container_hides_no_lan() {
     assert_eq!(routing(), before);
 }
 
+#[test]
+fn a_bridge_neither_hides_nor_takes_a_route() {
+    let mut node = Node::start("one");
+    node.load("web1");
+    let own = node.address().to_string();
+    // The network's subnet, what the node gets, and a client that it then has to answer.
+    for (subnet, change, client) in [
+        (
+            "10.1.1.0/24",
+            "ip route add 10.1.0.0/16 dev eth0",
+            "10.1.1.77",
+        ),
+        (
+            "10.2.1.0/24",
+            "ip route add 10.2.0.0/16 dev eth0 table 52; ip rule add pref 5270 lookup 52",
+            "10.2.1.77",
+        ),
+        (
+            "10.3.0.0/24",
+            "ip addr add 10.3.5.4/16 dev eth0; ip route add 192.0.2.0/24 via 10.3.0.1 metric 7",
+            "10.3.0.1",
+        ),
+    ] {
+        skep(&node, &format!("network create --subnet {subnet} own")).ok();
+        skep(&node, "run -d --name web --network own -p 8000:8000 web:1").ok();
+        node.kill_agent();
+        node.run(&["sh", "-ec", change]).ok();
+        node.start_agent();
+        let lan = node.lan();
+        lan.run(&["ip", "addr", "add", client, "dev", "br0"]).ok();
+        succeeds(change, || {
+            lan.run(&["curl", "-sSfm2", "--interface", client, &url(&own)])
+        });
+        succeeds(change, || lan.run(&curl(&url(&own))));
+        skep(&node, "rm -f web").ok();
+        skep(&node, "network rm own").ok();
+    }
+    let route = node.run(&["ip", "route", "show", "192.0.2.0/24"]);
+    assert_eq!(route.ok(), "192.0.2.0/24 via 10.3.0.1 dev eth0 metric 7");
+}
+
 /// Starts two nodes, of which the second runs a published task on the overlay 10.0.1.0/24.
 fn swarm_with_a_task() -> Cluster {
     let cluster = Cluster::start(1, 1);

@@ -1,9 +1,9 @@
 //! Follows the node's LAN: decides which bridges are confined, and moves the default bridge.
 
-use super::NetworkController;
+use super::{NetworkController, warn_on_error};
 use crate::cidr;
 use crate::kernel::host_routes::Route;
-use crate::lan::{Confined, Overlap};
+use crate::lan::{Confined, Overlap, return_routes};
 use crate::plan::DesiredBridge;
 use crate::store::config::network_config;
 use ipnet::IpNet;
@@ -82,6 +82,17 @@ impl NetworkController {
                 bridge: bridge.name.clone(),
                 address: *address,
             }));
+        }
+        for new in confined
+            .iter()
+            .filter(|it| !self.confinement.subnets().contains(it))
+        {
+            // A route through a container, such as a VPN client, is not the LAN's.
+            let is_router = |gateway| !self.containers.addresses().contains(&gateway);
+            warn_on_error(
+                "the node's routes",
+                return_routes(&mut self.links, new, is_router),
+            );
         }
         self.confinement.set_subnets(confined);
         let bridges = bridges.iter();

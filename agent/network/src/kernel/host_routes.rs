@@ -92,6 +92,45 @@ impl Links {
             .map_err(|e| e.context(format!("cannot remove the route to {}", route.destination)))
     }
 
+    /// Has the kernel choose the link again for each route over `link` whose gateway `is_chosen`.
+    pub(crate) fn rebind_routes(
+        &mut self,
+        link: u32,
+        is_chosen: impl Fn(IpAddr) -> bool,
+    ) -> Result<()> {
+        const KEPT: [u16; 6] = [
+            libc::RTA_TABLE,
+            libc::RTA_DST,
+            libc::RTA_GATEWAY,
+            libc::RTA_PRIORITY,
+            libc::RTA_PREFSRC,
+            libc::RTA_METRICS,
+        ];
+        /// The part of `rtmsg` before its flags, which describe the old link.
+        const FIELD_BYTES: usize = 8;
+        let request = message(libc::RTM_GETROUTE, 0, &[], Attributes::default());
+        let replacements = self.0.dump_filtered(&request, |_, payload, _| {
+            parse_route(payload)
+                .filter(|it| it.link == link && it.gateway.is_some_and(&is_chosen))?;
+            let mut attributes = Attributes::default();
+            for kind in KEPT {
+                if let Some(value) = attribute(&payload[HEADER_BYTES..], kind) {
+                    attributes = attributes.bytes(kind, value);
+                }
+            }
+            Some(message(
+                libc::RTM_NEWROUTE,
+                flag::REPLACE,
+                &payload[..FIELD_BYTES],
+                attributes,
+            ))
+        })?;
+        match replacements.is_empty() {
+            true => Ok(()),
+            false => self.send(&replacements),
+        }
+    }
+
     /// Makes the node answer ARP or NDP for `address` on a link.
     pub(crate) fn add_neighbour_proxy(&mut self, link: &str, address: IpAddr) -> Result<()> {
         let mut header = vec![family(address.is_ipv4()), 0, 0, 0];

@@ -12,16 +12,19 @@
 mod routing;
 pub(crate) mod rules;
 
-pub(crate) use routing::Confinement;
+pub(crate) use routing::{Confinement, return_routes};
 
 use crate::cidr;
-use crate::kernel::host_routes::{Route, TABLE_MAIN};
+use crate::kernel::host_routes::{Route, TABLE_LOCAL};
 use crate::kernel::links::{Link, LinkSnapshot};
 use ipnet::IpNet;
 use skep_control::model::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
+
+/// A route with a shorter prefix stands for a default route, as the two halves that OpenVPN adds.
+const ROUTE_BITS_MIN: u8 = 8;
 
 /// A subnet of a bridge that overlaps the LAN.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,7 +62,7 @@ pub(crate) struct Lan {
     subnets: BTreeMap<(String, bool), Vec<IpNet>>,
     /// The indexes of the links other than loopback and skep's bridges.
     links: BTreeSet<u32>,
-    /// The destinations and gateways of the routes over those links.
+    /// The destinations and gateways of the routes over those links, also in a VPN's own table.
     routes: BTreeSet<IpNet>,
     nodes: BTreeMap<NodeId, IpAddr>,
     resolvers: Vec<IpAddr>,
@@ -87,9 +90,10 @@ impl Lan {
     pub(crate) fn set_routes(&mut self, routes: &[Route], resolvers: Vec<IpAddr>) -> bool {
         let routes: BTreeSet<IpNet> = routes
             .iter()
-            .filter(|route| route.table == TABLE_MAIN && self.links.contains(&route.link))
+            .filter(|route| route.table != TABLE_LOCAL && self.links.contains(&route.link))
             .flat_map(|route| [Some(route.destination), route.gateway.map(IpNet::from)])
             .flatten()
+            .filter(|prefix| prefix.prefix_len() >= ROUTE_BITS_MIN)
             .collect();
         let has_changed = routes != self.routes || resolvers != self.resolvers;
         (self.routes, self.resolvers) = (routes, resolvers);
@@ -117,19 +121,17 @@ impl Lan {
     /// Returns everything that a new subnet must avoid.
     pub(crate) fn prefixes(&self) -> impl Iterator<Item = IpNet> {
         let hosts = self.nodes.values().chain(&self.resolvers);
-        let routes = self.routes.iter().filter(|route| route.prefix_len() > 0);
-        let subnets = self.subnets.values().flatten().chain(routes).copied();
+        let subnets = self.subnets.values().flatten().chain(&self.routes).copied();
         subnets.chain(hosts.map(|host| IpNet::from(*host)))
     }
 
-    /// Returns something that a bridge on `subnet` would hide. A route to a wider block does not
-    /// count: like the default route, it does not imply that the subnet is in use.
+    /// Returns something that a bridge on `subnet` would hide.
     pub(crate) fn overlap(&self, subnet: IpNet) -> Option<Overlap<'_>> {
         let lan = self.subnets.iter().find_map(|((link, _), lans)| {
             let lan = lans.iter().find(|lan| cidr::overlaps(**lan, subnet))?;
             Some(Overlap::Subnet(link, *lan))
         });
-        let route = self.routes.iter().find(|it| subnet.contains(*it));
+        let route = self.routes.iter().find(|it| cidr::overlaps(**it, subnet));
         let node = self.nodes.values().find(|it| subnet.contains(*it));
         let resolver = self.resolvers.iter().find(|it| subnet.contains(*it));
         lan.or(route.copied().map(Overlap::Route))
@@ -163,8 +165,8 @@ mod tests {
         let ip = |text: &str| text.parse::<IpAddr>().unwrap();
         let mut lan = Lan::default();
         lan.set_links(&eth0(&["10.1.0.9/16", "fd00::9/64"]));
-        let routes = ["0.0.0.0/0", "10.0.0.0/8", "10.3.0.0/24"].map(|to| Route {
-            table: TABLE_MAIN,
+        let routes = ["0.0.0.0/0", "0.0.0.0/1", "10.3.0.0/24", "10.7.0.0/16"].map(|to| Route {
+            table: 52,
             destination: net(to),
             gateway: Some(ip("10.2.0.1")),
             link: 2,
@@ -182,6 +184,7 @@ mod tests {
             ("10.4.0.0/24", Some(Overlap::Resolver(ip("10.4.0.53")))),
             ("10.5.0.0/24", Some(Overlap::Node(ip("10.5.0.7")))),
             ("10.6.0.0/24", None),
+            ("10.7.1.0/24", Some(Overlap::Route(net("10.7.0.0/16")))),
         ] {
             assert_eq!(lan.overlap(net(subnet)), expected, "{subnet}");
         }

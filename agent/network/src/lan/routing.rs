@@ -10,6 +10,7 @@ use crate::plan::DesiredBridge;
 use ipnet::IpNet;
 use skep_base::error::Result;
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 /// The sysctls of a confined bridge for IPv4: directory, name and value.
 const SYSCTLS_V4: [(&str, &str, &str); 5] = [
@@ -100,12 +101,7 @@ impl Confinement {
         // Uncover the LAN first, in case a later step fails.
         for Confined { bridge, address } in &self.subnets {
             let link = links.index(bridge)?;
-            for route in &actual {
-                let is_shared = matches!(route.table, TABLE_LOCAL | TABLE_MAIN);
-                if is_shared && route.link == link && address.contains(&route.destination) {
-                    links.remove_route(route)?;
-                }
-            }
+            uncover(links, &actual, link, *address)?;
             let routes = [(address.trunc(), false), (address.addr().into(), true)];
             desired.extend(routes.map(|(destination, is_local)| Route {
                 table: TABLE_CONFINED,
@@ -140,6 +136,36 @@ impl Confinement {
         }
         Ok(())
     }
+}
+
+/// Removes a bridge's routes into its subnet from the tables that all packets use.
+fn uncover(links: &mut Links, routes: &[Route], link: u32, subnet: IpNet) -> Result<()> {
+    let hides = |it: &&Route| {
+        matches!(it.table, TABLE_LOCAL | TABLE_MAIN)
+            && it.link == link
+            && subnet.contains(&it.destination)
+    };
+    routes
+        .iter()
+        .filter(hides)
+        .try_for_each(|it| links.remove_route(it))
+}
+
+/// Moves the routes whose gateway `is_router` from a bridge that is about to be confined to the LAN.
+/// A route that was added without a device may have got the bridge, and would go with its address.
+pub(crate) fn return_routes(
+    links: &mut Links,
+    new: &Confined,
+    is_router: impl Fn(IpAddr) -> bool,
+) -> Result<()> {
+    let Ok(link) = links.index(&new.bridge) else {
+        return Ok(());
+    };
+    let routes = links.all_routes()?;
+    uncover(links, &routes, link, new.address)?;
+    links.rebind_routes(link, |gateway| {
+        new.address.contains(&gateway) && is_router(gateway)
+    })
 }
 
 /// Resets the IPv4 sysctls of a bridge that is no longer confined.
