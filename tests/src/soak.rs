@@ -10,6 +10,8 @@ const METRICS: &str = "127.0.0.1:9323";
 const ON_WORKER: &str = "--constraint node.hostname==n1";
 /// How often a round repeats work that takes only milliseconds.
 const REPEATS: usize = 5;
+/// The images take turns at this many tags. A swarm remembers 512, which is more than the rounds.
+const TAGS: usize = 20;
 const STACK: &str = "
 services:
   web:
@@ -102,13 +104,13 @@ impl Soak {
     /// If the stack's files cannot be written.
     pub fn deploy(&mut self) {
         let (manager, name) = (&self.cluster[0], format!("app{}", self.rounds));
-        let dir = manager.dir();
+        let (dir, tag) = (manager.dir(), format!("app:{}", self.rounds % TAGS));
         fs::write(dir.join("version"), &name).expect("write the version");
-        fs::write(dir.join("stack.yml"), STACK.replace("IMAGE", &name)).expect("write the stack");
+        fs::write(dir.join("stack.yml"), STACK.replace("IMAGE", &tag)).expect("write the stack");
         let pack = "cp base.tar image.tar; tar -rf image.tar version";
         run(Command::new("sh").args(["-ec", pack]).current_dir(&dir)).ok();
         let dir = dir.display();
-        skep(manager, &format!("import {dir}/image.tar {name}")).ok();
+        skep(manager, &format!("import {dir}/image.tar {tag}")).ok();
         skep(manager, &format!("stack deploy -c {dir}/stack.yml {name}")).ok();
         until("the stack runs", || {
             let services = skep(manager, &format!("stack services {name}")).out;
