@@ -18,8 +18,8 @@ const FAILOVERS: usize = 3;
 /// Timeout for one write attempt, after which the next manager is tried.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(400);
 const REPLICAS: u64 = 50;
-/// Time to wait after a change before the nodes count as idle.
-const SETTLE_TIME: Duration = Duration::from_secs(5);
+/// Time to wait after a change before the nodes count as idle, and have returned their free memory.
+const SETTLE_TIME: Duration = Duration::from_secs(12);
 
 /// A skep or Docker node.
 trait BenchNode {

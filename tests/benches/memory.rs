@@ -7,8 +7,8 @@ use skep_tests::Node;
 use std::fs;
 use std::time::Duration;
 
-/// Time to wait before measuring, so that threads without work have ended.
-const SETTLE_TIME: Duration = Duration::from_secs(3);
+/// Time to wait before measuring, so that threads without work have ended and free memory is returned.
+const SETTLE_TIME: Duration = Duration::from_secs(12);
 /// Length of the idle measurement. Long enough for timers to fire.
 const IDLE_DURATION: Duration = Duration::from_secs(20);
 
