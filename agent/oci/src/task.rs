@@ -2,8 +2,8 @@
 
 use skep_control::model::{
     Address, Argv, Config, ContainerCreate, DeviceMapping, Empty, EndpointSettings, HostConfig,
-    IPC_LABEL, Labels, LogConfig, NetworkAttachmentConfig, NetworkingConfig, PID_LABEL,
-    PortBinding, PortConfig, SECOND, ServiceSpec, is_privileged,
+    IPC_LABEL, Labels, LogConfig, NETWORK_MODE_LABEL, NetworkAttachmentConfig, NetworkingConfig,
+    OWNER_PREFIX, PID_LABEL, PortBinding, PortConfig, SECOND, ServiceSpec, is_privileged,
 };
 use std::collections::BTreeMap;
 
@@ -12,6 +12,9 @@ const STOP_GRACE_DEFAULT: i64 = 10 * SECOND;
 
 /// The label that holds the ID of a container's service.
 pub const SERVICE_ID_LABEL: &str = "com.docker.swarm.service.id";
+
+/// The label that holds its name.
+pub const SERVICE_NAME_LABEL: &str = "com.docker.swarm.service.name";
 
 /// The identifiers from which a task's container name and labels are built.
 #[derive(Clone, Copy, Debug)]
@@ -43,10 +46,7 @@ impl TaskIdentity<'_> {
             ("com.docker.swarm.task.name", self.container_name()),
             ("com.docker.swarm.node.id", self.node_id.to_owned()),
             (SERVICE_ID_LABEL, self.service_id.to_owned()),
-            (
-                "com.docker.swarm.service.name",
-                self.service_name.to_owned(),
-            ),
+            (SERVICE_NAME_LABEL, self.service_name.to_owned()),
         ] {
             labels.insert(key.to_owned(), value);
         }
@@ -83,7 +83,10 @@ pub fn container_create(
     ContainerCreate {
         config,
         host: host_config(spec),
-        networking: networking(spec, addresses),
+        networking: match joined_network(spec) {
+            Some(_) => NetworkingConfig::default(),
+            None => networking(spec, addresses),
+        },
     }
 }
 
@@ -147,7 +150,9 @@ fn host_config(spec: &ServiceSpec) -> HostConfig {
         isolation: container.isolation.clone(),
         extra_hosts: extra_hosts(&container.hosts),
         port_bindings: port_bindings(spec),
-        network_mode: network_mode(spec),
+        network_mode: joined_network(spec)
+            .cloned()
+            .unwrap_or_else(|| network_mode(spec)),
         pid_mode: label_value(PID_LABEL),
         ipc_mode: label_value(IPC_LABEL),
         privileged: is_privileged(&spec.labels),
@@ -250,6 +255,13 @@ fn networks(spec: &ServiceSpec) -> &[NetworkAttachmentConfig] {
         [] => &spec.networks,
         networks => networks,
     }
+}
+
+/// Returns the mode `service:NAME`, if the task has it. The executor finds that service's container.
+fn joined_network(spec: &ServiceSpec) -> Option<&String> {
+    spec.labels
+        .get(NETWORK_MODE_LABEL)
+        .filter(|mode| mode.starts_with(OWNER_PREFIX))
 }
 
 /// Returns `host` if the service uses the host network. That mode also gives the container the

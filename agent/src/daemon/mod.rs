@@ -19,6 +19,7 @@ mod engine_handle;
 mod engine_loop;
 mod flags;
 mod host;
+mod host_paths;
 mod image_sharing;
 mod load_monitor;
 mod logger;

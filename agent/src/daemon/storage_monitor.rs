@@ -17,6 +17,11 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// Starts the tasks, which run for the lifetime of the agent.
 pub(super) fn spawn(engine: &EngineHandle, executor: &Executor, data_dir: impl Into<PathBuf>) {
     threads::spawn(report_volumes(engine.clone(), executor.clone())).detach();
+    threads::spawn(super::host_paths::answer_queries(
+        engine.clone(),
+        executor.clone(),
+    ))
+    .detach();
     threads::spawn(probe_disk(engine.clone(), data_dir.into())).detach();
 }
 

@@ -16,6 +16,8 @@ pub enum AnyInput {
     DiskError(Option<String>),
     /// This node's named volumes. Sent at startup and on every change.
     Volumes(VolumeInventory),
+    /// The answers to [`View::path_queries`](crate::view::View::path_queries). Sent on every change.
+    Paths(PathInventory),
     /// A message from another node.
     Received(Peer, AnyMessage),
     /// A task's container was prepared, and its image exposes these ports.

@@ -315,6 +315,7 @@ impl Engine {
                 self.handle_request(at, ticket, operation, &mut effects);
             }
             AnyInput::DiskError(error) => self.set_disk_error(error),
+            AnyInput::Paths(paths) => self.set_paths(paths),
             AnyInput::Volumes(volumes) => self.set_volumes(volumes),
             AnyInput::Received(from, message) => self.on_received(at, from, message),
             AnyInput::Prepared(observation, ports) => {

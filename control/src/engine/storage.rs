@@ -1,4 +1,4 @@
-//! Carries the state of each node's disk, and the names of its volumes, to the leader.
+//! Carries the state of each node's disk, its volumes and its host paths to the leader.
 
 use super::leader::LeaderState;
 use super::*;
@@ -14,6 +14,10 @@ impl Engine {
 
     pub(super) fn set_volumes(&mut self, volumes: VolumeInventory) {
         self.change_storage(|storage| storage.volumes = Some(volumes));
+    }
+
+    pub(super) fn set_paths(&mut self, paths: PathInventory) {
+        self.change_storage(|storage| storage.paths = paths);
     }
 
     fn change_storage(&mut self, change: impl FnOnce(&mut NodeStorage)) {
@@ -47,7 +51,18 @@ impl LeaderState {
 }
 
 fn truncate(storage: &mut NodeStorage) {
-    if let Some(error) = &mut storage.disk_error {
+    let mut room = 0..HOST_PATHS_MAX;
+    storage
+        .paths
+        .retain(|path, _| path.len() < PATH_BYTES_MAX && room.next().is_some());
+    let reasons = storage
+        .paths
+        .values_mut()
+        .filter_map(|(_, state)| match state {
+            PathState::Unavailable(reason) => Some(reason),
+            _ => None,
+        });
+    for error in reasons.chain(&mut storage.disk_error) {
         error.truncate(error.floor_char_boundary(TEXT_BYTES_MAX));
         error.shrink_to_fit();
     }

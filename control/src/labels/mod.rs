@@ -50,8 +50,8 @@ enum Value {
     Boolean,
     /// One of these words, in any case.
     Word(&'static [&'static str]),
-    /// Only `host`, which the runtime reads as it is.
-    Host,
+    /// `service:NAME`, or one of these modes, which the runtime reads as they are.
+    Namespace(&'static [&'static str]),
     Count,
     Size,
     /// A duration above zero.
@@ -70,7 +70,16 @@ impl Value {
                 let is_valid = words.iter().any(|word| word.eq_ignore_ascii_case(text));
                 unless(is_valid, &format!("{}, or be left out", words.join(" or ")))
             }
-            Self::Host => unless(text == "host", "host, or be left out"),
+            Self::Namespace(modes) => {
+                let owner = text.strip_prefix(crate::model::OWNER_PREFIX);
+                let expected = [modes, &["service:NAME", "or be left out"]]
+                    .concat()
+                    .join(", ");
+                unless(
+                    modes.contains(&text) || owner.is_some_and(|it| !it.is_empty()),
+                    &expected,
+                )
+            }
             Self::Count => unless(text.parse::<usize>().is_ok(), "a whole number"),
             Self::Size => {
                 let is_valid = units::ram_in_bytes(text).is_ok_and(|bytes| bytes > 0);

@@ -64,8 +64,14 @@ pub const TABLE: &[Label] = &[
         .details("A list in the syntax of `run --device`, with commas. Tasks move when the devices move. Also `service create --device`, and `devices:` in stack files"),
     label(Service, PRIVILEGED_LABEL, "=true", "As run --privileged").requires(Value::Boolean)
         .details("Also `service create --privileged`, and `privileged:`"),
-    label(Service, PID_LABEL, "=host", "As run --pid host").requires(Value::Host),
-    label(Service, IPC_LABEL, "=host", "As run --ipc host").requires(Value::Host),
+    label(Service, PID_LABEL, "=host", "As run --pid host, or with service:NAME join that service's namespace").requires(Value::Namespace(&["host"])),
+    label(Service, IPC_LABEL, "=host", "As run --ipc host or shareable, or with service:NAME join that service's namespace").requires(Value::Namespace(&["host", "shareable"])),
+    label(Service, NETWORK_MODE_LABEL, "=service:vpn", "Run in the network namespace of that service's task, on its node").takes(Value::Namespace(&[]))
+        .details("The task restarts when that one does"),
+    label(Service, CREATE_DIRS_LABEL, "=/data", "Create the source of the bind mount with this target, unless a node has it")
+        .details("A list with commas. See [directories](compose.md#directories-on-the-nodes)"),
+    label(Service, COMPOSE_LABEL, "=true", "Keep the service's data, and order its updates, as Compose does").takes(Value::Boolean)
+        .details("[`--compose`](compose.md#the-switch) sets it"),
     label(Service, STICKY_LABEL, "=true", "Keep each task on the node that has its volumes").requires(Value::Boolean)
         .details("A replacement waits for that node. `false` overrides the swarm's label"),
     label(Service, RESCHEDULE_LABEL, "=10m", "Wait this long for a lost node before replacing its tasks").requires(Value::Duration)

@@ -4,6 +4,9 @@
 use super::*;
 use serde::{Deserializer, de};
 
+/// The logging drivers that nodes have.
+pub const LOG_DRIVERS: [&str; 6] = ["gelf", "journald", "json-file", "local", "none", "syslog"];
+
 /// A command line: JSON accepts one string or a list, as Docker's does.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(transparent)]

@@ -54,6 +54,7 @@ pub struct NodeStorage {
     pub disk_error: Option<String>,
     /// `None` if the node has not listed them.
     pub volumes: Option<VolumeInventory>,
+    pub paths: PathInventory,
 }
 
 impl NodeStorage {

@@ -12,6 +12,7 @@
 
 mod addresses;
 mod autopilot;
+mod host_paths;
 mod node_availability;
 mod nodes;
 mod orchestrator;
@@ -89,8 +90,10 @@ struct PlanPass<'a> {
     lost: BTreeSet<&'a AssignmentId>,
     /// The drafts of the volume records that this pass has read.
     volumes: BTreeMap<String, volumes::VolumeRecord>,
-    /// The single-replica services that mount each volume, computed on first use.
-    volume_users: Option<BTreeMap<&'a str, Vec<&'a Service>>>,
+    /// The drafts of all records of host paths.
+    paths: BTreeMap<&'a str, HostPath>,
+    /// The single-replica services that have each thing in common, computed on first use.
+    sharers: Option<BTreeMap<scheduler::data::Shared<'a>, Vec<&'a Service>>>,
     /// The node that this pass has chosen for each single-replica service.
     placed: BTreeMap<ServiceId, NodeId>,
     /// Node resource usage, computed on first use.
@@ -284,7 +287,8 @@ impl<'a> PlanPass<'a> {
             released: BTreeMap::new(),
             lost: BTreeSet::new(),
             volumes: BTreeMap::new(),
-            volume_users: None,
+            paths: BTreeMap::new(),
+            sharers: None,
             placed: BTreeMap::new(),
             created: Vec::new(),
             ended: BTreeSet::new(),
@@ -312,6 +316,7 @@ impl<'a> PlanPass<'a> {
         autopilot::plan(self);
         addresses::allocate_vips(self);
         volume_records::note_starts(self);
+        host_paths::review(self);
         orchestrator::cron::plan(self);
         orchestrator::plan(self);
         orchestrator::autoscale::plan(self);
@@ -322,6 +327,7 @@ impl<'a> PlanPass<'a> {
         self.plan.changes.extend(put);
         orchestrator::reaper::plan(self);
         volume_records::store(self);
+        host_paths::store(self);
     }
 
     /// Schedules a pass at `when` for everything that depends on nodes.
@@ -411,8 +417,8 @@ impl<'a> PlanPass<'a> {
         let service_index = loads.service_index(&service.id);
         let requirement = loads.requirement(service_index, &assignment);
         let result = match loads.fit_replacing(node, service_index, &requirement, &leaving) {
-            Ok(index) => self
-                .allocate_addresses(&assignment, &leaving)
+            Ok(index) => host_paths::claim(self, service, revision, loads.nodes[index].node)
+                .and_then(|()| self.allocate_addresses(&assignment, &leaving))
                 .map(|addresses| {
                     assignment.addresses = addresses.unwrap_or_default();
                     loads.with_released(&leaving, |loads| loads.bind(index, &mut assignment));

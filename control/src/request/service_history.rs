@@ -17,6 +17,15 @@ pub(super) fn record_update(
     current: &Service,
     service: &mut Service,
 ) -> Option<String> {
+    // As with `compose up`, a container that has failed for good gets another try.
+    if is_compose(&service.spec.labels)
+        && service.job.is_none()
+        && has_same_tasks(current, service)
+        && has_job_failed(context, current)
+    {
+        let count = &mut service.spec.task_template.force_update;
+        *count = count.wrapping_add(1);
+    }
     let keeps_tasks = has_same_tasks(current, service);
     let (old, new) = (settings(&current.spec), settings(&service.spec));
     let is_repeated = keeps_tasks && old == new;

@@ -33,6 +33,12 @@ pub struct RecordKind {
 /// Which nodes hold a local volume, under its name. The quota allows about 5,000 copies.
 pub(crate) const VOLUME: RecordKind = RecordKind::for_managers("local-volume", 1 << 20);
 
+/// Which nodes hold a host path, under that path. The quota allows about 1,500.
+pub(crate) const HOST_PATH: RecordKind = RecordKind {
+    is_sent_to_nodes: true,
+    ..RecordKind::for_managers("host-path", 192 << 10)
+};
+
 /// The swarm's latest upgrade, under the empty ID. Its quota allows 2 kB for each of 1,000 nodes.
 pub(crate) const UPGRADE: RecordKind = RecordKind::for_managers("upgrade", 2 << 20);
 
@@ -58,6 +64,7 @@ const KINDS: &[&RecordKind] = &[
     &STACK_CONTENT,
     &BUNDLE_PASSPHRASE,
     &VOLUME,
+    &HOST_PATH,
     &IMAGE_TAG,
     &UPGRADE,
     &JOIN_LEDGER,
@@ -75,6 +82,11 @@ impl RecordKind {
             is_sent_to_nodes: false,
             has_events: false,
         }
+    }
+
+    /// Reverses [`Self::key`].
+    pub(crate) fn id<'a>(&self, key: &'a FileId) -> Option<&'a str> {
+        split_key(key).and_then(|(kind, id)| (kind == self.name).then_some(id))
     }
 
     /// Returns the ID of the hidden secret that holds the record `id`.
@@ -111,6 +123,10 @@ pub trait Record: Serialize + DeserializeOwned {
 
 impl Record for ImageTag {
     const KIND: &'static RecordKind = &IMAGE_TAG;
+}
+
+impl Record for HostPath {
+    const KIND: &'static RecordKind = &HOST_PATH;
 }
 
 impl Record for Upgrade {
@@ -151,12 +167,8 @@ impl State {
     }
 
     fn record_files(&self, kind: &RecordKind) -> impl Iterator<Item = (&str, &StoredFile)> {
-        let name = kind.name;
         let files = self.files.range(kind.key("")..);
-        files.map_while(move |(key, file)| {
-            let (_, id) = split_key(key).filter(|(kind, _)| *kind == name)?;
-            Some((id, file.as_ref()))
-        })
+        files.map_while(|(key, file)| Some((kind.id(key)?, file.as_ref())))
     }
 
     /// Returns the change that stores a record, or `None` if it is stored already.

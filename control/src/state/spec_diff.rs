@@ -70,7 +70,14 @@ fn compare(old: &Revision, new: &Revision) -> Difference {
     let (mut old, new) = (normalized(old), &normalized(new));
     old.number = new.number;
     let host_access = |rev: &Revision| {
-        let labels = [DEVICES_LABEL, PID_LABEL, IPC_LABEL, STORE_LABEL];
+        let labels = [
+            DEVICES_LABEL,
+            PID_LABEL,
+            IPC_LABEL,
+            NETWORK_MODE_LABEL,
+            COMPOSE_LABEL,
+            STORE_LABEL,
+        ];
         let values = labels.map(|label| rev.service_labels.get(label).cloned());
         (values, is_privileged(&rev.service_labels))
     };

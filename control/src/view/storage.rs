@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::state::Change;
-use crate::state::records::{Record as _, VOLUME};
+use crate::state::records::{HOST_PATH, Record as _, VOLUME};
 use crate::volumes::{self, VolumeRecord};
 
 /// One node's copy of a local volume.
@@ -76,6 +76,25 @@ impl View<'_> {
         all.into_iter()
             .map(|((name, node), it)| VolumeLocation { name, node, ..it })
             .collect()
+    }
+
+    /// Returns the records that the leader has sent. The pointer changes when they do.
+    pub fn node_records(&self) -> &NodeRecords {
+        self.node_records
+    }
+
+    /// Returns the host paths that this node is to look for.
+    pub fn path_queries(&self) -> Vec<PathQuery> {
+        let queries = self.node_records.iter().filter_map(|(key, bytes)| {
+            let (path, record) = (HOST_PATH.id(key)?, HostPath::from_bytes(bytes)?);
+            let role = record.nodes.get(self.node?);
+            (record.is_used || role.is_some()).then(|| PathQuery {
+                path: path.to_owned(),
+                round: record.round,
+                creates: role == Some(&PathRole::Creating),
+            })
+        });
+        queries.collect()
     }
 
     /// Returns why a node that is ready starts no task.

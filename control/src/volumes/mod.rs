@@ -37,10 +37,23 @@ pub(crate) fn has_local(task: &TaskSpec) -> bool {
     local_mounts(task).next().is_some()
 }
 
-/// Returns true if the task can write to a directory of its node.
-pub(crate) fn has_writable_bind(task: &TaskSpec) -> bool {
-    let mut mounts = task.container_spec.mounts.iter();
+/// Returns true if the tasks may keep files on their node that no record knows of: in a directory
+/// of the node, or in a volume that the image declares.
+pub(crate) fn may_keep_files(service: &Service) -> bool {
+    let mut mounts = service.spec.task_template.container_spec.mounts.iter();
     mounts.any(|mount| matches!(mount.kind.as_str(), "bind" | "") && !mount.read_only)
+        || is_compose(&service.spec.labels) && is_single(service)
+}
+
+/// Returns true if the task has a mount in which Compose would keep data.
+pub(crate) fn has_data(task: &TaskSpec) -> bool {
+    /// Compose files often leave out their `ro`.
+    const TIME_ZONE_FILES: [&str; 2] = ["/etc/localtime", "/etc/timezone"];
+    let is_data = |it: &Mount| match it.kind.as_str() {
+        "volume" => it.source.is_empty(),
+        _ => binds_ordinary_path(it) && !it.read_only && !TIME_ZONE_FILES.contains(&&*it.source),
+    };
+    has_local(task) || task.container_spec.mounts.iter().any(is_data)
 }
 
 /// Returns the task's volumes, except those whose name changes with each attempt.
@@ -83,11 +96,14 @@ fn expand(mount: &Mount, revision: &Revision, slot: u64, digit: &str) -> Option<
     Some(spec.mounts.pop()?.source)
 }
 
-/// Returns true if the service's tasks wait for the nodes that they ran on, by its own label or by
+/// Returns true if the service's tasks wait for the nodes that they ran on, by its own labels or by
 /// the swarm's.
 pub(crate) fn is_sticky(state: &State, service: &Service) -> bool {
     let spec = &service.spec;
     label_bool(&spec.labels, STICKY_LABEL).unwrap_or_else(|| {
+        if is_compose(&spec.labels) {
+            return has_data(&spec.task_template) && !spec.mode.is_global();
+        }
         has_local(&spec.task_template)
             && !spec.mode.is_global()
             && state

@@ -30,6 +30,7 @@ pub(super) struct CreateRequest {
     pub(super) host_ports: Vec<PortConfig>,
     /// The task's secrets and configs.
     pub(super) files: Vec<RenderedFile>,
+    pub(super) kept_volumes: Option<mounts::KeptVolumes>,
     /// Whether the task's service is fenced.
     pub(super) is_fenced: bool,
 }
@@ -49,6 +50,7 @@ impl Executor {
             task: None,
             host_ports: Vec::new(),
             files: Vec::new(),
+            kept_volumes: None,
             is_fenced: false,
         };
         self.create_container(request)
@@ -87,6 +89,9 @@ impl Executor {
             &image::to_container_config(&image.config.config),
         );
         validate(&create)?;
+        if let Some(kept) = &request.kept_volumes {
+            kept.name_volumes(&mut create)?;
+        }
         self.fill_defaults(id, &mut create)?;
         let (path, args) = split_command(&create)?;
         let layers = self.0.images.layer_dirs(&image.id.to_string()).await?;

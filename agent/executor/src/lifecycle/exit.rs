@@ -14,6 +14,7 @@ use skep_base::disk;
 use skep_control::model::WallTime;
 use skep_shim::{ExitRecord, Shim, cgroup};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 /// Exit code of a container whose shim was killed. The container is then killed too.
@@ -32,10 +33,21 @@ impl Executor {
         let executor = self.clone();
         skep_base::threads::spawn(async move {
             let root = hold_task_root(&container).await;
-            let exit = match shim.wait().await {
+            let mut has_lost_owner = AtomicBool::new(false);
+            let follow_owners = async {
+                // Boxed, because few containers have one.
+                Box::pin(executor.stop_with_owners(&container, &has_lost_owner)).await;
+                std::future::pending().await
+            };
+            let mut exit = match smol::future::or(shim.wait(), follow_owners).await {
                 Some(record) => exit_from_record(&record),
                 None => executor.handle_lost_shim(&container).await,
             };
+            if *has_lost_owner.get_mut() {
+                // A clean exit would count as the task's completion.
+                exit.code = EXIT_TERMINATED;
+                exit.error = "the container whose namespace it had joined has exited".into();
+            }
             executor.handle_exit(container, exit, root).await;
         })
         .detach();

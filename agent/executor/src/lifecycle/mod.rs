@@ -8,6 +8,7 @@ mod exit;
 mod inspect;
 mod remove;
 mod restore;
+mod shared_namespaces;
 mod signal;
 mod start;
 mod start_check;
@@ -41,6 +42,7 @@ use skep_backend::EventLog;
 use skep_base::disk::{self, Durability};
 use skep_base::error::Result;
 use skep_control::model::Millis;
+use skep_control::model::{PathQuery, PathState};
 use skep_control::worker::Observation;
 use skep_network::Network;
 use smol::channel::Sender;
@@ -167,6 +169,12 @@ impl Executor {
 
     pub fn volumes(&self) -> &VolumeService {
         &self.0.volumes
+    }
+
+    /// Answers the leader's query about a host path. Blocks on the disk or on a file server.
+    pub fn look_up_path(&self, query: &PathQuery) -> PathState {
+        let found = self.0.mounts.look_up(query);
+        found.unwrap_or_else(|error| PathState::Unavailable(error.message))
     }
 
     pub fn fs(&self) -> &ContainerFs {

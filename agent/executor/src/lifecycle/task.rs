@@ -7,6 +7,7 @@ use super::start_check;
 use super::stop::StopOptions;
 use crate::container::{Container, Initiator};
 use crate::live_configs::Manifest;
+use crate::mounts::KeptVolumes;
 use crate::observations::{exit_observation, running_observation};
 use crate::secrets::RenderedFile;
 use skep_backend::RemoveOptions;
@@ -99,7 +100,12 @@ impl Executor {
         let manifest = Manifest::new(&context, &spec.env, &files);
         let container = match existing {
             Some(existing) => secrets.rewrite_files(existing, files).await?,
-            None => self.create_container(to_create_request(run, files)).await?,
+            None => {
+                let mut request = to_create_request(run, files);
+                self.resolve_owners(&context.task, &mut request.create.host)
+                    .await?;
+                self.create_container(request).await?
+            }
         };
         if self.0.images.cluster.is_successor(&context.task).await {
             let checked = container.clone();
@@ -280,6 +286,10 @@ fn to_create_request(run: TaskRun, files: Vec<RenderedFile>) -> CreateRequest {
         task: Some(run.task),
         host_ports,
         files,
+        kept_volumes: skep_control::model::is_compose(&run.service_labels).then(|| KeptVolumes {
+            service: run.service,
+            prefix: format!("{}.{}", run.service_name, run.slot),
+        }),
         is_fenced: skep_control::model::is_fenced(&run.service_labels),
     }
 }

@@ -4,8 +4,12 @@
 //! and `api_socket` is the socket that containers get in place of the agent's.
 
 pub(crate) mod api_socket;
+mod host_paths;
+mod kept_volumes;
 mod parse;
 mod sources;
+
+pub(crate) use kept_volumes::KeptVolumes;
 
 use crate::container::Container;
 use crate::container::index::ContainerIndex;

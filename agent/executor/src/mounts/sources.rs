@@ -170,19 +170,19 @@ fn is_in_use(path: &Path) -> bool {
 
 /// Returns whether `mount_point` is under `VOLATILE`. `/run/media` is an exception, because udisks
 /// mounts removable disks there.
-fn is_volatile(mount_point: &Path) -> bool {
+pub(super) fn is_volatile(mount_point: &Path) -> bool {
     VOLATILE.iter().any(|top| mount_point.starts_with(top))
         && !mount_point.starts_with("/run/media")
 }
 
-fn is_empty(directory: &Path) -> bool {
+pub(super) fn is_empty(directory: &Path) -> bool {
     match std::fs::read_dir(directory) {
         Ok(mut entries) => entries.next().is_none(),
         Err(_) => !directory.exists(),
     }
 }
 
-fn not_mounted(source: &Path, mount_point: &Path, remedy: &str) -> Error {
+pub(super) fn not_mounted(source: &Path, mount_point: &Path, remedy: &str) -> Error {
     Error::invalid(format!(
         "the disk of {} is not mounted at {}: mount it, or {remedy} to do without the disk",
         source.display(),

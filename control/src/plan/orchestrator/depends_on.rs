@@ -1,18 +1,38 @@
-//! Delays a service's first start until its dependencies are met.
+//! Delays a service's first start until its dependencies are met, and with Compose's meaning its
+//! updates too.
 //!
-//! Invariant: once any task of the service has been scheduled, dependencies are ignored. They never
-//! block recovery, moves or updates.
+//! Invariant: dependencies never block recovery, a move or a rollback.
 
 use crate::plan::*;
 use crate::state::dependencies::{find, has_started};
 
 /// Returns a message that names the first unmet dependency, if the service must wait.
 pub(crate) fn wait_reason(input: PlanInput<'_>, service: &Service) -> Option<String> {
+    let waits =
+        service.spec.labels.contains_key(DEPENDS_LABEL) && !has_started(input.state, service);
+    waits.then(|| first_unmet(input, service))?
+}
+
+/// Like `wait_reason`, for a task that would be the first of a new spec. Its predecessor runs on
+/// meanwhile.
+pub(crate) fn update_wait_reason(
+    input: PlanInput<'_>,
+    service: &Service,
+    task: &Assignment,
+) -> Option<String> {
+    let mut comparer = RevisionComparer::default();
+    let mut tasks = input.state.assignments_of(&service.id);
+    let waits = is_compose(&service.spec.labels)
+        && task.by_update
+        && task.revision == service.revision
+        && !service.update_state().is_some_and(UpdateState::is_rollback)
+        && !tasks.any(|it| it.node.is_some() && comparer.matches(input.state, service, it));
+    waits.then(|| first_unmet(input, service))?
+}
+
+fn first_unmet(input: PlanInput<'_>, service: &Service) -> Option<String> {
     // Stored labels were validated on submission.
     let dependencies = Dependency::all(&service.spec.labels).ok()?;
-    if dependencies.is_empty() || has_started(input.state, service) {
-        return None;
-    }
     let unmet = dependencies.iter().find_map(|dependency| {
         let condition = dependency.condition.as_str();
         let name = &dependency.service;
@@ -26,7 +46,11 @@ pub(crate) fn wait_reason(input: PlanInput<'_>, service: &Service) -> Option<Str
 }
 
 fn is_met(input: PlanInput<'_>, other: &Service, condition: Condition) -> bool {
-    let tasks = || input.state.assignments_of(&other.id);
+    let (mut comparer, is_compose) = (RevisionComparer::default(), is_compose(&other.spec.labels));
+    // The last release's set-up step says nothing of this one's.
+    let counts = |task: &&Assignment| !is_compose || comparer.matches(input.state, other, task);
+    let counted = Vec::from_iter(input.state.assignments_of(&other.id).filter(counts));
+    let tasks = || counted.iter().copied();
     let state_of = |task: &Assignment| {
         let observed = input
             .observed(task)
@@ -39,6 +63,7 @@ fn is_met(input: PlanInput<'_>, other: &Service, condition: Condition) -> bool {
             // A completed task also counts as started.
             (task.is_live() && (TaskState::Starting..=TaskState::Running).contains(&state))
                 || has_completed(input, task)
+                || is_compose && input.observed(task).is_some_and(Observed::has_started)
         }),
         // A task with a health check reaches `Running` only once it is healthy.
         Condition::Healthy => {

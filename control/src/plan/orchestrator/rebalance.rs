@@ -74,7 +74,7 @@ pub(super) fn candidate<'a>(
 pub(crate) fn is_enabled(state: &State, service: &Service) -> bool {
     let of_swarm = || {
         let is_enabled = label_bool(&state.cluster()?.spec.labels, REBALANCE_LABEL)?;
-        Some(is_enabled && !volumes::has_writable_bind(&service.spec.task_template))
+        Some(is_enabled && !volumes::may_keep_files(service))
     };
     label_bool(&service.spec.labels, REBALANCE_LABEL).or_else(of_swarm) == Some(true)
 }

@@ -5,6 +5,7 @@
 
 use super::{Slots, release};
 use crate::plan::scheduler::data::ties;
+use crate::plan::scheduler::namespaces::has_owner_left;
 use crate::plan::scheduler::node_usage::is_refused;
 use crate::plan::scheduler::sticky::is_home;
 use crate::plan::*;
@@ -26,10 +27,11 @@ pub(super) fn hand_back(pass: &mut PlanPass<'_>, service: &Service, slots: &mut 
         };
         let is_stuck = input.reaches.has_disk_error(node) && !observed.is_exhausted
             || has_history && is_refused(observed, input.now);
-        if !is_stuck || observed.is_active() || input.is_on_down_node(task) {
+        let is_left_behind = !observed.is_exhausted && has_owner_left(input, task);
+        if !(is_stuck || is_left_behind) || observed.is_active() || input.is_on_down_node(task) {
             continue;
         }
-        if !can_move(pass, service, task, &slot.all()) {
+        if !is_left_behind && !can_move(pass, service, task, &slot.all()) {
             pass.blocked.insert(service.id.clone());
             continue;
         }
@@ -72,7 +74,11 @@ fn can_move(
     leaving: &[&Assignment],
 ) -> bool {
     let input = pass.input;
-    let is_sticky = input.is_sticky(task);
+    let labels = &service.spec.labels;
+    if namespace_owners(labels).next().is_some() {
+        return false;
+    }
+    let is_sticky = input.is_sticky(task) || is_compose(labels) && volumes::may_keep_files(service);
     if is_sticky || volumes::has_local(&service.spec.task_template) {
         let slot = Vec::from_iter(input.state.assignments_in(&service.id, task.slot));
         let is_tied = ties(pass, service, task, &slot)
@@ -82,11 +88,18 @@ fn can_move(
             return false;
         }
     }
+    let revision = release::revision_after(input, service, task);
+    let lacks_path = |it: &&Node| host_paths::missing_on(pass, service, revision, it).is_err();
+    let lacking: BTreeSet<&NodeId> = input
+        .state
+        .nodes()
+        .filter(lacks_path)
+        .map(|it| &it.id)
+        .collect();
     pass.ensure_loads();
     let Some(loads) = &mut pass.loads else {
         return false;
     };
-    let revision = release::revision_after(input, service, task);
     let number = loads.service_index(&service.id);
     let requirement = loads.requirement(
         number,
@@ -104,6 +117,7 @@ fn can_move(
     loads.with_released(&leaving, |loads| {
         loads.nodes.iter().enumerate().any(|(index, load)| {
             Some(&load.node.id) != task.node.as_ref()
+                && !lacking.contains(&load.node.id)
                 && load.failure_penalty(number, revision) == 0
                 && loads.failed_filter(index, number, &requirement).is_none()
         })

@@ -143,8 +143,10 @@ impl UpdatePolicy {
                 && !volumes::is_sticky(state, service)
                 && !networks.any(|network| network.driver_opts.contains_key(ADDRESS_OPTION)),
             // Excludes `on-failure`: most servers use it, and one that exits with 0 would not even
-            // be restarted.
-            runs_once: condition == Some(RestartCondition::None),
+            // be restarted. In a Compose file, set-up steps have it too.
+            runs_once: condition == Some(RestartCondition::None)
+                || condition == Some(RestartCondition::OnFailure)
+                    && is_compose(&service.spec.labels),
         }
     }
 

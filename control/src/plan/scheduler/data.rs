@@ -14,7 +14,7 @@ use crate::volumes::User;
 pub(crate) enum Tie {
     /// Its slot last ran there.
     Own,
-    /// Another service uses one of its volumes there.
+    /// It has something in common with a service there.
     Shared,
 }
 
@@ -28,7 +28,8 @@ pub(crate) fn ties(
     let (input, state) = (pass.input, pass.input.state);
     let used = volumes::of_task(state, task);
     let is_sticky = volumes::is_sticky(state, service);
-    if used.is_empty() && !is_sticky {
+    let others = sharers(pass, service);
+    if used.is_empty() && !is_sticky && others.is_empty() {
         return Vec::new();
     }
     let latest = |is_chosen: &dyn Fn(&Assignment) -> bool| {
@@ -64,7 +65,7 @@ pub(crate) fn ties(
         };
         ties.extend(latest(&may_have_started).map(|node| (node, Tie::Own)));
     }
-    for other in sharers(pass, service) {
+    for other in &others {
         let is_placed = |it: &&Assignment| {
             it.is_live() && !pass.ended.contains(&it.id) && !input.is_on_unusable_node(it)
         };
@@ -75,39 +76,78 @@ pub(crate) fn ties(
         let nodes = stored.chain(pass.placed.get(&other.id));
         ties.extend(nodes.map(|node| (node.clone(), Tie::Shared)));
     }
+    // A task without volumes may start before those that must follow it, and have data.
+    for other in others.iter().filter(|_| used.is_empty()) {
+        for mount in volumes::local_mounts(&other.spec.task_template) {
+            let copies = pass.volume(&mount.source).used_copies();
+            ties.extend(copies.map(|copy| (copy.node.clone(), Tie::Shared)));
+        }
+    }
     ties.retain(|(node, _)| state.node(node).is_some());
     ties
 }
 
-/// Returns the other single-replica services with which this one shares a volume, directly or
-/// through one of them.
-pub(super) fn sharers<'a>(pass: &mut PlanPass<'a>, service: &Service) -> Vec<&'a Service> {
-    fn names(service: &Service) -> impl Iterator<Item = &str> {
-        let mounts = volumes::local_mounts(&service.spec.task_template);
-        let names = mounts.map(|mount| mount.source.as_str());
-        names.filter(|name| volumes::is_single(service) && !name.contains("{{"))
+/// What two services can have in common only on one node.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Shared<'a> {
+    Volume(&'a str),
+    HostPath(&'a str),
+    /// Those of the service with this name.
+    Namespaces(&'a str),
+}
+
+fn shared<'a>(pass: &PlanPass<'a>, service: &'a Service) -> Vec<Shared<'a>> {
+    let spec = &service.spec;
+    if !volumes::is_single(service) {
+        return Vec::new();
     }
-    let mut open: Vec<&str> = names(service).collect();
+    let names = volumes::local_mounts(&spec.task_template).map(|mount| mount.source.as_str());
+    let own = is_compose(&spec.labels).then_some(spec.name.as_str());
+    (names
+        .filter(|name| !name.contains("{{"))
+        .map(Shared::Volume))
+    .chain(
+        host_paths::shared_roots(pass, service)
+            .into_iter()
+            .map(Shared::HostPath),
+    )
+    .chain(
+        namespace_owners(&spec.labels)
+            .chain(own)
+            .map(Shared::Namespaces),
+    )
+    .collect()
+}
+
+/// Returns the other single-replica services with which this one has something in common, directly
+/// or through one of them.
+pub(super) fn sharers<'a>(pass: &mut PlanPass<'a>, service: &Service) -> Vec<&'a Service> {
+    let state = pass.input.state;
+    let mut open = state
+        .service(&service.id)
+        .map_or_else(Vec::new, |it| shared(pass, it));
     if open.is_empty() {
         return Vec::new();
     }
-    let state = pass.input.state;
-    let index = pass.volume_users.get_or_insert_with(|| {
-        let mut index: BTreeMap<&str, Vec<&Service>> = BTreeMap::new();
+    let index = pass.sharers.take().unwrap_or_else(|| {
+        let mut index: BTreeMap<Shared<'_>, Vec<&Service>> = BTreeMap::new();
         for service in state.services() {
-            names(service).for_each(|name| index.entry(name).or_default().push(service));
+            for key in shared(pass, service) {
+                index.entry(key).or_default().push(service);
+            }
         }
         index
     });
     let (mut visited, mut found) = (BTreeSet::new(), BTreeMap::new());
     while let Some(name) = open.pop() {
-        let users = index.get(name).filter(|_| visited.insert(name));
+        let users = index.get(&name).filter(|_| visited.insert(name));
         for other in users.into_iter().flatten().filter(|it| it.id != service.id) {
             if found.insert(&other.id, *other).is_none() {
-                open.extend(names(other));
+                open.extend(shared(pass, other));
             }
         }
     }
+    pass.sharers = Some(index);
     found.into_values().collect()
 }
 

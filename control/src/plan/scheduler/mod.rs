@@ -3,12 +3,15 @@
 pub(super) mod data;
 pub(super) mod filter;
 mod group;
+pub(super) mod namespaces;
 pub(super) mod node_usage;
 pub(super) mod rank;
 pub(super) mod sticky;
 
+use super::orchestrator::depends_on;
 use super::*;
 use group::Group;
+use host_paths::Obstacle;
 use node_usage::NodeLoads;
 use rank::Ranking;
 
@@ -47,7 +50,13 @@ pub(super) fn plan(pass: &mut PlanPass<'_>) {
 /// Schedules tasks of one revision.
 fn schedule_group<'a>(pass: &mut PlanPass<'a>, service: &'a Service, tasks: Vec<Unscheduled>) {
     let input = pass.input;
-    if let Some(reason) = super::orchestrator::depends_on::wait_reason(input, service) {
+    let reason = depends_on::wait_reason(input, service)
+        .or_else(|| depends_on::update_wait_reason(input, service, &tasks[0].task))
+        .or_else(|| {
+            let mut all = data::sharers(pass, service).into_iter().chain([service]);
+            all.find_map(|it| host_paths::unanswered(pass, it))
+        });
+    if let Some(reason) = reason {
         return tasks
             .into_iter()
             .for_each(|it| leave_pending(pass, it, reason.clone()));
@@ -59,7 +68,14 @@ fn schedule_group<'a>(pass: &mut PlanPass<'a>, service: &'a Service, tasks: Vec<
     let group = Group::new(input.state, &mut loads, service, &tasks[0].task);
     let mut rest = Vec::new();
     for mut waiting in tasks {
-        let Some(index) = data::home(pass, &mut loads, &group, &waiting.task) else {
+        let home = match namespaces::home(pass, &mut loads, &group, &waiting.task) {
+            Ok(home) => home.or_else(|| data::home(pass, &mut loads, &group, &waiting.task)),
+            Err(reason) => {
+                leave_pending(pass, waiting, reason);
+                continue;
+            }
+        };
+        let Some(index) = home else {
             rest.push(waiting);
             continue;
         };
@@ -81,17 +97,23 @@ fn leave_pending(pass: &mut PlanPass<'_>, waiting: Unscheduled, reason: String) 
 }
 
 /// Returns the nodes that fit. Where there is a choice, those are left out on which the revision
-/// keeps failing, or on which a service that shares a volume could not run.
+/// keeps failing, or on which a service that shares a volume could not run. Also returns why
+/// host paths exclude a node that fits otherwise.
 fn candidates(
     pass: &mut PlanPass<'_>,
     loads: &NodeLoads<'_>,
     group: &Group<'_>,
     failures: &mut BTreeMap<usize, FilterFailure>,
-) -> Vec<usize> {
-    let mut fitting = Vec::new();
+) -> (Vec<usize>, Option<Obstacle>) {
+    let (mut fitting, mut obstacles) = (Vec::new(), Vec::new());
+    let node = |index: &usize| loads.nodes[*index].node;
     for index in 0..loads.nodes.len() {
         match loads.failed_filter(index, group.index, &group.requirement) {
-            None => fitting.push(index),
+            None => match host_paths::missing_on(pass, group.service, group.revision, node(&index))
+            {
+                Ok(_) => fitting.push(index),
+                Err(obstacle) => obstacles.push(obstacle),
+            },
             Some(failure) => drop(failures.insert(index, failure)),
         }
     }
@@ -101,13 +123,24 @@ fn candidates(
         }
     };
     prefer(&|index| loads.nodes[*index].failure_penalty(group.index, group.revision) == 0);
-    for other in data::sharers(pass, group.service) {
+    let others = data::sharers(pass, group.service);
+    for other in &others {
         if let Some(revision) = pass.input.state.revision(&other.id, other.revision) {
             let requirement = Requirement::from_revision(revision);
-            prefer(&|index| requirement.may_run_on(loads.nodes[*index].node));
+            prefer(&|index| requirement.may_run_on(node(index)));
         }
+        prefer(&|index| host_paths::missing_on(pass, other, other.revision, node(index)).is_ok());
     }
-    fitting
+    for service in [group.service]
+        .into_iter()
+        .chain(others)
+        .filter(|_| !pass.paths.is_empty())
+    {
+        let affinity = |index: &usize| host_paths::affinity(pass, service, node(index));
+        let best = fitting.iter().map(affinity).max();
+        fitting.retain(|index| Some(affinity(index)) == best);
+    }
+    (fitting, obstacles.into_iter().min())
 }
 
 fn schedule_on_nodes(
@@ -126,7 +159,8 @@ fn schedule_on_nodes(
         leaving,
     );
     let mut failures = BTreeMap::new();
-    for index in candidates(pass, loads, group, &mut failures) {
+    let (fitting, obstacle) = candidates(pass, loads, group, &mut failures);
+    for index in fitting {
         ranking.add_candidate(index, &loads.nodes[index]);
     }
     let (mut unplaced, mut is_freeing) = (Vec::new(), group.is_freeing(pass));
@@ -142,6 +176,13 @@ fn schedule_on_nodes(
         }
         let previous = previous.filter(|index| {
             group.failure(input, loads, &waiting.task, *index).is_none()
+                && host_paths::missing_on(
+                    pass,
+                    group.service,
+                    group.revision,
+                    loads.nodes[*index].node,
+                )
+                .is_ok()
                 && best.is_none_or(|best| stays(&ranking, loads, group, *index, best))
         });
         let Some(index) = previous.or(best) else {
@@ -160,7 +201,8 @@ fn schedule_on_nodes(
     failures
         .into_values()
         .for_each(|failure| *counts.entry(failure).or_default() += 1);
-    let reason = explain(&counts, &group.requirement);
+    let mut reason = explain(&counts, &group.requirement);
+    reason.extend(obstacle.map(|it| format!(": {}", it.into_reason())));
     for waiting in unplaced {
         leave_pending(pass, waiting, reason.clone());
     }
@@ -176,8 +218,7 @@ fn stays(
     best: usize,
 ) -> bool {
     let [previous, best] = [previous, best].map(|index| ranking.merit(index, &loads.nodes[index]));
-    previous <= best
-        || previous.0 == best.0 && volumes::has_writable_bind(&group.service.spec.task_template)
+    previous <= best || previous.0 == best.0 && volumes::may_keep_files(group.service)
 }
 
 /// Makes a start-first task wait for its predecessor to stop, if only then it fits on the node at
@@ -219,7 +260,7 @@ fn make_stop_first(pass: &mut PlanPass<'_>, group: &Group<'_>, waiting: &mut Uns
     waiting.task = pass.created[index].clone();
 }
 
-/// Binds a task to the node at `index` and allocates its addresses. If there are none, records the
+/// Binds a task to the node at `index` and allocates its addresses. If it must wait, records the
 /// reason and returns false.
 fn assign(
     pass: &mut PlanPass<'_>,
@@ -228,6 +269,17 @@ fn assign(
     mut waiting: Unscheduled,
     index: usize,
 ) -> bool {
+    let node = loads.nodes[index].node;
+    if let Err(reason) = host_paths::claim(pass, group.service, group.revision, node) {
+        if host_paths::missing_on(pass, group.service, group.revision, node).is_ok() {
+            // It will run there once the directories exist, so the next tasks must reckon with it.
+            loads.bind(index, &mut waiting.task.clone());
+            pass.placed
+                .insert(group.service.id.clone(), node.id.clone());
+        }
+        leave_pending(pass, waiting, reason);
+        return false;
+    }
     let mut holders = group.predecessors(pass.input, &waiting.task);
     let is_start_first = waiting.task.desired == TaskState::Running;
     holders.retain(|old| {

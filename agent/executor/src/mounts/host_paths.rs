@@ -1,0 +1,53 @@
+//! Looks for a host path on this node, and creates it when the leader says so.
+
+use super::ContainerMounts;
+use super::sources::{is_empty, is_volatile, not_mounted};
+use skep_base::disk;
+use skep_base::error::Result;
+use skep_base::mount_check::{Mounts, resolve_symlinks};
+use skep_control::model::{PathQuery, PathState};
+use std::path::Path;
+
+/// An empty directory below these is taken for the mount point of a disk that is not there.
+const DISK_PARENTS: [&str; 3] = ["/mnt", "/media", "/run/media"];
+
+impl ContainerMounts {
+    pub(crate) fn look_up(&self, query: &PathQuery) -> Result<PathState> {
+        let path = resolve_symlinks(Path::new(&query.path));
+        self.sources.check_disks(vec![path.clone()], false)?;
+        if path
+            .try_exists()
+            .map_err(|e| disk::io_error("stat", &path, &e))?
+        {
+            return Ok(PathState::Present);
+        }
+        let parent = path.ancestors().find(|it| it.exists()).unwrap_or(&path);
+        let is_on_disk = Mounts::read()
+            .mount_point_of(parent)
+            .is_some_and(|it| it != "/" && !is_volatile(it));
+        let is_for_disks = DISK_PARENTS
+            .iter()
+            .any(|top| parent.starts_with(top) && parent != *top);
+        if is_for_disks && !is_on_disk && is_empty(parent) {
+            return Err(not_mounted(
+                &path,
+                parent,
+                "create a file in that directory",
+            ));
+        }
+        if !query.creates {
+            let parents = parent.components().count();
+            return Ok(PathState::Missing {
+                is_on_disk,
+                parents,
+            });
+        }
+        std::fs::create_dir_all(&path).map_err(|e| disk::io_error("mkdir", &path, &e))?;
+        // The leader would not have it created again after a power cut.
+        for dir in path.ancestors().take_while(|it| it.starts_with(parent)) {
+            disk::sync_dir(dir).map_err(|e| disk::io_error("sync", dir, &e))?;
+        }
+        log::info!("created the directory {}", path.display());
+        Ok(PathState::Present)
+    }
+}

@@ -1,0 +1,325 @@
+//! Finds the nodes that have a task's host paths, and has a node create those that none has.
+//!
+//! Every node reads the paths' records and reports what it finds.
+//!
+//! Invariants: a directory is created only when every node that is not down has reported it
+//! missing. One that a service has used is not created again while any service mounts it.
+
+use super::*;
+use PathRole::{Creating, Holding, Released};
+
+/// Why a task cannot start on a node now, the most useful reason first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Obstacle {
+    Here(String),
+    Elsewhere(String),
+}
+
+impl Obstacle {
+    pub(super) fn into_reason(self) -> String {
+        let (Self::Here(reason) | Self::Elsewhere(reason)) = self;
+        reason
+    }
+}
+
+/// Loads the records into the pass, and updates them from the services and the nodes' answers.
+pub(super) fn review(pass: &mut PlanPass<'_>) {
+    let (input, state) = (pass.input, pass.input.state);
+    pass.paths = state.records::<HostPath>().collect();
+    let scope = pass.scope.iter().filter_map(|id| state.service(id));
+    let scope = Vec::from_iter(scope.filter(|it| it.spec.labels.contains_key(CREATE_DIRS_LABEL)));
+    if pass.paths.is_empty() && scope.is_empty() {
+        return;
+    }
+    let used = state
+        .services()
+        .flat_map(|it| host_paths(&it.spec.labels, &it.spec.task_template));
+    let used: BTreeSet<&str> = used.map(|(path, _)| path).collect();
+    for path in &used {
+        pass.paths.entry(path).or_default();
+    }
+    for (path, record) in &mut pass.paths {
+        let is_used = used.contains(path);
+        if std::mem::replace(&mut record.is_used, is_used) != is_used {
+            record.round = state.version();
+        }
+        let round = record.round;
+        record.nodes.retain(|node, role| {
+            let found = answer(input, node, path, round);
+            *role = match (*role, found) {
+                _ if !is_used => Released,
+                (Creating, Some(PathState::Present)) => Holding,
+                (role, _) => role,
+            };
+            match role {
+                Holding => true,
+                Creating => {
+                    state.node(node).is_some() && input.reaches.of(node) != NodeLiveness::Down
+                }
+                Released => {
+                    state.node(node).is_some() && !matches!(found, Some(PathState::Missing { .. }))
+                }
+            }
+        });
+        record.is_created &= !record.nodes.is_empty();
+    }
+    scope
+        .into_iter()
+        .for_each(|service| adopt_tasks(pass, service));
+}
+
+/// Covers the tasks that got their node before their service had the label.
+fn adopt_tasks(pass: &mut PlanPass<'_>, service: &Service) {
+    let input = pass.input;
+    for task in input
+        .state
+        .assignments_of(&service.id)
+        .filter(|it| it.is_live())
+    {
+        let Some(node) = task.node.as_ref().and_then(|id| input.state.node(id)) else {
+            continue;
+        };
+        if input
+            .observed(task)
+            .map_or(input.is_on_down_node(task), Observed::has_started)
+        {
+            hold(pass, service, task.revision, &node.id);
+        }
+        if claim(pass, service, task.revision, node).is_err() {
+            pass.blocked.insert(service.id.clone());
+        }
+    }
+}
+
+/// Adds the changed records to the plan.
+pub(super) fn store(pass: &mut PlanPass<'_>) {
+    let state = pass.input.state;
+    for (path, record) in std::mem::take(&mut pass.paths) {
+        let change = match record.is_used || !record.nodes.is_empty() {
+            // `unanswered` tells the user of a full quota.
+            true => state.put_record(path, &record).unwrap_or_default(),
+            false => state.remove_record::<HostPath>(path),
+        };
+        pass.plan.changes.extend(change);
+    }
+}
+
+fn answer<'a>(
+    input: PlanInput<'a>,
+    node: &NodeId,
+    path: &str,
+    round: u64,
+) -> Option<&'a PathState> {
+    let (answered, found) = input.reaches.storage(node)?.paths.get(path)?;
+    (*answered == round).then_some(found)
+}
+
+/// Returns a revision's host paths that the nodes look for, each with whether it is writable.
+fn paths<'a>(pass: &PlanPass<'a>, service: &Service, revision: u64) -> Vec<(&'a str, bool)> {
+    let revision = pass.input.state.revision(&service.id, revision);
+    let mut all = revision.map_or_else(Vec::new, |it| host_paths(&service.spec.labels, &it.task));
+    all.retain(|(path, _)| pass.paths.get(path).is_some_and(|it| it.is_used));
+    all
+}
+
+/// Returns for which node's answer the service's tasks wait. The first to answer would get them all.
+pub(super) fn unanswered(pass: &PlanPass<'_>, service: &Service) -> Option<String> {
+    let (input, state) = (pass.input, pass.input.state);
+    paths(pass, service, service.revision)
+        .into_iter()
+        .find_map(|(path, _)| {
+            let record = &pass.paths[path];
+            let node = state.nodes().find(|it| {
+                input.reaches.of(&it.id) == NodeLiveness::Up
+                    && !input.reaches.is_older_version(&it.id)
+                    && answer(input, &it.id, path, record.round).is_none()
+            })?;
+            Some(
+                state
+                    .put_record(path, record)
+                    .map_or_else(|full| full.message, |_| waits_for(node, path)),
+            )
+        })
+}
+
+fn waits_for(node: &Node, path: &str) -> String {
+    format!("waits for {} to look for {path}", node.display_name())
+}
+
+/// Returns the topmost host path above each of the service's that at most one node has. Services
+/// with one of these in common must share a node.
+pub(super) fn shared_roots<'a>(pass: &PlanPass<'a>, service: &Service) -> Vec<&'a str> {
+    let is_scarce = |path: &&str| {
+        pass.paths.get(path).is_some_and(|record| {
+            let has = |it: &&Node| {
+                pass.input.reaches.is_older_version(&it.id)
+                    || answer(pass.input, &it.id, path, record.round) == Some(&PathState::Present)
+            };
+            record.is_used && pass.input.state.nodes().filter(has).nth(1).is_none()
+        })
+    };
+    let roots = paths(pass, service, service.revision)
+        .into_iter()
+        .filter_map(|(path, _)| {
+            let parents = path.match_indices('/').map(|(end, _)| &path[..end]);
+            parents.chain([path]).find(is_scarce)
+        });
+    roots.collect()
+}
+
+/// Returns the directories that `node` must create before a task can start there.
+pub(super) fn missing_on<'a>(
+    pass: &PlanPass<'a>,
+    service: &Service,
+    revision: u64,
+    node: &Node,
+) -> Result<Vec<&'a str>, Obstacle> {
+    let (mut missing, name) = (Vec::new(), node.display_name());
+    for (path, _) in paths(pass, service, revision) {
+        let record = &pass.paths[path];
+        let is_on_disk = match answer(pass.input, &node.id, path, record.round) {
+            Some(PathState::Present) => continue,
+            // Such a node can only try.
+            None if pass.input.reaches.is_older_version(&node.id) => continue,
+            None => return Err(Obstacle::Here(waits_for(node, path))),
+            Some(PathState::Unavailable(why)) => {
+                return Err(Obstacle::Here(format!("on {name}, {why}")));
+            }
+            Some(PathState::Missing { is_on_disk, .. }) => *is_on_disk,
+        };
+        match record.nodes.get(&node.id) {
+            Some(Creating) => {}
+            Some(_) if is_volatile_path(path) && record.is_created => {}
+            Some(_) => {
+                return Err(Obstacle::Here(format!(
+                    "bind source path {path} is gone from {name}: restore it, or create it there"
+                )));
+            }
+            None => check_others(pass, service, path, is_on_disk).map_err(Obstacle::Elsewhere)?,
+        }
+        missing.push(path);
+    }
+    Ok(missing)
+}
+
+/// Fails if some node has the path, or may have it.
+fn check_others(
+    pass: &PlanPass<'_>,
+    service: &Service,
+    path: &str,
+    is_on_disk: bool,
+) -> Result<(), String> {
+    let (input, record, spec) = (pass.input, &pass.paths[path], &service.spec);
+    if record.is_created
+        && (spec.mode.is_global() || label_bool(&spec.labels, STICKY_LABEL) == Some(false))
+    {
+        return Ok(());
+    }
+    let remedy = "copy it to a node that can run the task, or create it there";
+    for node in input.state.nodes() {
+        let (found, name) = (
+            answer(input, &node.id, path, record.round),
+            node.display_name(),
+        );
+        match found {
+            // All cards of a fleet may have the mount point, and one node the disk.
+            Some(PathState::Unavailable(why)) if !is_on_disk => {
+                return Err(format!("on {name}, {why}"));
+            }
+            _ if found == Some(&PathState::Present) || record.nodes.contains_key(&node.id) => {
+                return Err(format!("bind source path {path} is on {name}: {remedy}"));
+            }
+            None if input.reaches.is_older_version(&node.id) => {
+                return Err(format!(
+                    "bind source path {path} may be on {name}, whose skep is too old to tell: {remedy}"
+                ));
+            }
+            None if input.reaches.of(&node.id) != NodeLiveness::Down => {
+                return Err(waits_for(node, path));
+            }
+            _ => {}
+        }
+    }
+    match record.nodes.is_empty() {
+        true => Ok(()),
+        false => Err(format!(
+            "bind source path {path} was on a node that has been removed: {remedy}"
+        )),
+    }
+}
+
+/// Ranks a node for the service's paths: higher if its files were there, or else if more of the
+/// parent directories are.
+pub(super) fn affinity(
+    pass: &PlanPass<'_>,
+    service: &Service,
+    node: &Node,
+) -> (usize, usize, usize) {
+    let mut sum = (0, 0, 0_usize);
+    for (path, is_writable) in paths(pass, service, service.revision) {
+        let record = &pass.paths[path];
+        if record.nodes.contains_key(&node.id) {
+            sum.0 += usize::from(
+                is_writable
+                    && volumes::is_single(service)
+                    && (record.is_created || volumes::is_sticky(pass.input.state, service)),
+            );
+        } else if record.nodes.is_empty()
+            && let Some(PathState::Missing {
+                is_on_disk,
+                parents,
+            }) = answer(pass.input, &node.id, path, record.round)
+        {
+            (sum.1, sum.2) = (
+                sum.1 + usize::from(*is_on_disk),
+                sum.2.saturating_add(*parents),
+            );
+        }
+    }
+    sum
+}
+
+/// Records that a task is to run on `node`, and has the node create what is missing.
+///
+/// # Errors
+/// Says why the task cannot start there yet.
+pub(super) fn claim(
+    pass: &mut PlanPass<'_>,
+    service: &Service,
+    revision: u64,
+    node: &Node,
+) -> Result<(), String> {
+    let missing = missing_on(pass, service, revision, node).map_err(Obstacle::into_reason)?;
+    for path in &missing {
+        let record = pass.paths.entry(path).or_default();
+        record.is_created = true;
+        record.nodes.insert(node.id.clone(), Creating);
+        pass.input
+            .state
+            .put_record(path, record)
+            .map_err(|full| full.message)?;
+    }
+    if let Some(path) = missing.first() {
+        return Err(format!(
+            "waits for {} to create {path}",
+            node.display_name()
+        ));
+    }
+    if !pass.input.reaches.is_older_version(&node.id) {
+        hold(pass, service, revision, &node.id);
+    }
+    Ok(())
+}
+
+/// For a path without data, one node in the record is enough to keep it from being created.
+fn hold(pass: &mut PlanPass<'_>, service: &Service, revision: u64, node: &NodeId) {
+    let state = pass.input.state;
+    for (path, is_writable) in paths(pass, service, revision) {
+        let nodes = &mut pass.paths.entry(path).or_default().nodes;
+        nodes.retain(|id, _| state.node(id).is_some());
+        let is_noted = nodes.is_empty() || is_writable && volumes::is_sticky(state, service);
+        if nodes.get(node).map_or(is_noted, |role| *role == Released) {
+            nodes.insert(node.clone(), Holding);
+        }
+    }
+}
