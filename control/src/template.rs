@@ -293,6 +293,11 @@ impl Context for TemplateFunctions<'_> {
     }
 }
 
+/// Returns a template that expands to `text`.
+pub(crate) fn quote(text: &str) -> String {
+    text.replace("{{", r#"{{"{{"}}"#)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

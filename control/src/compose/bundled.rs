@@ -8,6 +8,10 @@ use super::{ComposeError, Stack, yaml};
 /// The top-level key of the [`BundleSettings`].
 const SETTINGS_KEY: &str = "x-skep-bundle";
 
+/// A top-level key that versions up to 0.2.0 refuse by its name. It marks a stack to which they would
+/// give another meaning.
+pub(super) const GUARD_KEY: &str = "needs-a-skep-newer-than-0.2.0";
+
 /// How a bundle asks to be deployed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -19,19 +23,13 @@ pub struct BundleSettings {
 }
 
 impl Stack {
-    /// Prints the stack for a bundle. `settings` replace any that it has.
-    pub fn to_bundle_yaml(&self, settings: &BundleSettings) -> String {
-        let entry = |key: &str, value: Value| Entry {
-            key: key.to_owned(),
-            node: value.into(),
-            ..Entry::default()
-        };
+    /// Returns the stack with extension fields for what its own fields do not print.
+    pub(super) fn lossless(&self) -> Self {
         let mut stack = self.clone();
         let ports = stack.services.values_mut().flat_map(|it| &mut it.ports.0);
         for port in ports.filter(|port| !port.host_ip.0.is_empty()) {
             // The field itself is never printed.
-            port.extensions
-                .add(&entry("host_ip", Value::text(&port.host_ip.0)));
+            port.extensions.set("host_ip", Value::text(&port.host_ip.0));
         }
         for service in stack
             .services
@@ -47,9 +45,16 @@ impl Stack {
                         Value::map([("soft", it.soft.print()), ("hard", it.hard.print())]),
                     )
                 });
-            service
-                .extensions
-                .add(&entry("ulimits", Value::map(limits)));
+            service.extensions.set("ulimits", Value::map(limits));
+        }
+        stack
+    }
+
+    /// Prints the stack for a bundle. `settings` replace any that it has.
+    pub fn to_bundle_yaml(&self, settings: &BundleSettings) -> String {
+        let mut stack = self.lossless();
+        if self.is_compose() {
+            stack.extensions.set(GUARD_KEY, Value::Bool(true));
         }
         stack.extensions.reset(&[SETTINGS_KEY.to_owned()]);
         if *settings != BundleSettings::default() {
@@ -61,7 +66,7 @@ impl Stack {
                     Value::Bool(settings.rollback_on_failure),
                 ),
             ]));
-            stack.extensions.add(&entry(SETTINGS_KEY, value));
+            stack.extensions.set(SETTINGS_KEY, value);
         }
         yaml::print::print_document::<true>(&stack.print())
     }

@@ -2,10 +2,11 @@
 //! stack equivalent if there is one, reported if it has no effect, and rejected if it cannot safely
 //! be ignored.
 
+use super::compose_merge::{is_blank, let_empty_values_override};
 use super::error::ComposeError;
 use super::section::{DroppedKeys, handle_unknown_key};
 use super::yaml::node::{Entry, MergeMode, Node, Value};
-use super::{extensions, security};
+use super::{Dialect, extensions, security};
 use std::collections::BTreeSet;
 
 /// Options that a swarm does not support. A deployment lists them in one warning, as Docker's
@@ -16,46 +17,31 @@ const UNSUPPORTED: &[&str] = &[
     "cgroup_parent",
     "domainname",
     "external_links",
-    "ipc",
     "links",
     "mac_address",
-    "network_mode",
-    "pid",
-    "restart",
     "userns_mode",
 ];
 
-/// Unsupported options that do work with the value `host`, which shares the node's namespace.
-const HOST_NAMESPACE_KEYS: &[&str] = &["ipc", "network_mode", "pid"];
-
 /// Options that have no effect and are not needed, each with its explanation.
-const DEPRECATED: &[(&str, &str)] = &[
-    (
-        "container_name",
-        "Setting the container name is not supported.",
-    ),
-    (
-        "expose",
-        "Exposing ports is unnecessary - services on the same network can access each other's containers on any port.",
-    ),
-];
+const DEPRECATED: &[(&str, &str)] = &[(
+    "expose",
+    "Exposing ports is unnecessary - services on the same network can access each other's containers on any port.",
+)];
 
 /// Keys that are rejected because ignoring them would deploy a different service, each with a
 /// suggested replacement.
-const FORBIDDEN: &[(&str, &str)] = &[
-    (
-        "volume_driver",
-        "define the volume under the top-level volumes, and its driver there",
-    ),
-    (
-        "volumes_from",
-        "define the volume under the top-level volumes, and name it in both services",
-    ),
-    ("cpu_quota", "set deploy.resources.limits.cpus"),
-    ("cpu_shares", "set deploy.resources"),
-    ("cpuset", "set deploy.resources"),
-    ("memswap_limit", "set deploy.resources.limits.memory"),
-];
+const FORBIDDEN: &[(&str, &str)] = &[(
+    "volume_driver",
+    "define the volume under the top-level volumes, and its driver there",
+)];
+
+/// Keys that take effect, but for which the released [`super::Service`] has no field.
+const KEPT: &[&str] = &["memswap_limit", "volumes_from"];
+
+/// Returns the extension field that holds one of the [`KEPT`] keys.
+pub(super) fn kept_key(key: &str) -> String {
+    format!("x-skep-{key}")
+}
 
 /// Service-level keys of Compose and of file format 2, each with its equivalent under `deploy`.
 const MOVED: &[(&str, &[&str])] = &[
@@ -80,25 +66,37 @@ pub struct Ineffective {
 }
 
 /// Rewrites one service into stack file syntax and records ineffective options in `ineffective`.
+/// `differences` gets the keys whose meaning depends on the dialect.
 pub(super) fn translate(
     service: &mut Node,
     defaults: extensions::ExtensionDefaults,
     ineffective: &mut Ineffective,
+    differences: &mut BTreeSet<String>,
 ) -> Result<(), ComposeError> {
     let Value::Map(entries) = &mut service.value else {
         return Ok(());
     };
+    let is_compose = defaults.dialect == Dialect::Compose;
     let has_networks = entries.iter().any(|entry| entry.key == "networks");
     let present = entries.iter();
     for entry in present.filter(|entry| entry.node.merge != MergeMode::Reset) {
         let is_key = |key: &&str| entry.key == *key;
-        let is_shared = HOST_NAMESPACE_KEYS.iter().any(is_key)
-            && matches!(&entry.node.value, Value::Text(mode) if mode == "host")
-            && !(has_networks && entry.key == "network_mode");
-        if !is_shared {
-            let unsupported = UNSUPPORTED.iter().filter(|key| is_key(key));
-            ineffective.unsupported.extend(unsupported);
+        let is_host = entry.node.value == Value::text("host");
+        match entry.key.as_str() {
+            "links" | "expose" if is_compose => continue,
+            // No container has a user namespace.
+            "userns_mode" if is_host => continue,
+            "network_mode" if is_host && has_networks => {
+                ineffective.unsupported.extend(["network_mode"])
+            }
+            "entrypoint" if is_blank(&entry.node.value) => {
+                differences.extend(["entrypoint (an empty one is ignored)".to_owned()])
+            }
+            _ => {}
         }
+        ineffective
+            .unsupported
+            .extend(UNSUPPORTED.iter().filter(|key| is_key(key)));
         ineffective
             .deprecated
             .extend(DEPRECATED.iter().filter(|(key, _)| is_key(key)));
@@ -120,15 +118,50 @@ pub(super) fn translate(
     for build in entries.iter_mut().filter(|entry| entry.key == "build") {
         if let Value::Text(context) = &build.node.value {
             build.node.value = Value::map([("context", Value::text(context))]);
+        } else if let Value::Map(options) = &mut build.node.value
+            && is_compose
+        {
+            let context = Entry {
+                node: Value::text(".").into(),
+                ..Entry::default()
+            };
+            insert_if_absent(options, &["context"], context);
         }
     }
+    for entry in entries.iter_mut().filter(|it| KEPT.contains(&&*it.key)) {
+        entry.key = kept_key(&entry.key);
+    }
+    quota_to_cpus(entries)?;
     for (key, path) in MOVED {
         if let Some(at) = entries.iter().position(|entry| entry.key == *key) {
             let moved = entries.remove(at);
             insert_if_absent(entries, path, moved);
         }
     }
-    extensions::translate(entries, defaults, &mut ineffective.dropped)
+    extensions::translate(entries, defaults, &mut ineffective.dropped)?;
+    if is_compose {
+        let_empty_values_override(entries);
+    }
+    Ok(())
+}
+
+/// Replaces `cpu_quota` and `cpu_period` with their ratio.
+fn quota_to_cpus(entries: &mut Vec<Entry>) -> Result<(), ComposeError> {
+    /// The kernel's default, in microseconds.
+    const PERIOD: i64 = 100_000;
+    let mut take = |key: &str| entries.extract_if(.., |it| it.key == key).last();
+    let number = |it: &Entry| it.node.integer().map_err(|problem| problem.within(&it.key));
+    let Some(mut quota) = take("cpu_quota") else {
+        return Ok(());
+    };
+    if quota.node.merge != MergeMode::Reset {
+        let period = take("cpu_period").as_ref().map(number).transpose()?;
+        let cpus =
+            number(&quota)?.max(0) as f64 / period.filter(|it| *it > 0).unwrap_or(PERIOD) as f64;
+        quota.node.value = Value::text(format!("{cpus:.3}"));
+    }
+    insert_if_absent(entries, &["cpus"], quota);
+    Ok(())
 }
 
 /// Converts devices from the long form to the short form, `SOURCE:TARGET:PERMISSIONS`.

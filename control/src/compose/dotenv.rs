@@ -6,7 +6,7 @@
 
 use super::encoding::{SAVE_AS_UTF8, UNDECODABLE};
 use super::error::{ComposeError, Position};
-use super::interpolate::{Grammar, Lookup, substitute};
+use super::interpolate::{Lookup, substitute};
 use std::collections::BTreeMap;
 
 /// Maximum total bytes of all values in one file, after substitution.
@@ -139,7 +139,7 @@ impl<'a> Parser<'a> {
         };
         let earlier = &self.file.variables;
         let lookup = |name: &str| (self.lookup)(name).or_else(|| earlier.get(name).cloned());
-        let expanded = substitute(&template, Grammar::Compose, &lookup)?;
+        let expanded = substitute(&template, super::Dialect::Compose, &lookup)?;
         let warnings = expanded
             .warnings()
             .map(|message| ComposeError::new(position, message));

@@ -1,12 +1,12 @@
 //! Reads the files that a service's `env_file` names.
 //!
 //! `docker stack` takes each value literally, while Compose reads the file as a
-//! `.env`. skep follows `docker stack`, warns where Compose would differ, and uses
-//! Compose's grammar for a file that only Compose accepts.
+//! `.env`. A file that only Compose accepts is read its way in both dialects.
 
 use super::dotenv;
 use super::encoding::{SAVE_AS_UTF8, UNDECODABLE};
 use super::interpolate::Lookup;
+use super::{Dialect, Reading};
 use std::collections::BTreeMap;
 
 /// Returns the file's variables. `is_raw` is set if the stack file requests literal values.
@@ -14,13 +14,13 @@ pub(super) fn read(
     (path, text): (&str, &str),
     is_raw: bool,
     lookup: Lookup<'_>,
-    warnings: &mut Vec<String>,
+    reading: &mut Reading,
 ) -> Result<BTreeMap<String, String>, String> {
     let parse_as_compose = || dotenv::parse(text, lookup).and_then(dotenv::DotEnv::reject_skipped);
     let variables: BTreeMap<String, String> = match parse_literal(text, lookup) {
         Ok(pairs) if is_raw => pairs.into_iter().collect(),
         Err(message) if is_raw => return Err(message),
-        Ok(pairs) => {
+        Ok(pairs) if reading.dialect == Dialect::Stack => {
             let literal: BTreeMap<String, String> = pairs.into_iter().collect();
             let other = parse_as_compose().map_or_else(|_| literal.clone(), |file| file.variables);
             let mut differing: Vec<&str> = (literal.keys().chain(other.keys()))
@@ -30,22 +30,24 @@ pub(super) fn read(
             differing.sort_unstable();
             differing.dedup();
             if !differing.is_empty() {
-                warnings.push(format!(
-                    "{path}: {} read literally, with any quotes, comments, spaces and $, as by \
-                     docker stack; Compose reads that differently. Remove those characters, or \
-                     confirm them with `env_file: [{{path: FILE, format: raw}}]`",
-                    differing.join(", ")
+                let names = differing.join(", ");
+                reading.differences.insert(format!(
+                    "env_file ({path}: {names} read literally, with any quotes, comments and $)"
                 ));
             }
             literal
         }
-        Err(message) => {
-            let file = parse_as_compose().map_err(|_| message)?;
+        literal => {
+            let file = parse_as_compose()
+                .map_err(|e| literal.err().unwrap_or_else(|| e.in_file(path).to_string()))?;
             let located = file
                 .warnings
                 .into_iter()
                 .map(|warning| warning.in_file(path));
-            warnings.extend(located.map(|problem| problem.to_string()));
+            reading
+                .remarks
+                .warnings
+                .extend(located.map(|problem| problem.to_string()));
             file.variables
         }
     };
@@ -115,24 +117,25 @@ mod tests {
 
     #[test]
     fn a_difference_from_compose_warns_without_showing_the_value() {
-        let mut warnings = Vec::new();
+        let mut reading = Reading::default();
         let file = ("a.env", "A=\"secret\"\nB=2\nC=3 # three");
         assert_eq!(
-            read(file, true, &home, &mut warnings).unwrap()["A"],
+            read(file, true, &home, &mut reading).unwrap()["A"],
             "\"secret\""
         );
-        assert!(warnings.is_empty());
+        assert!(reading.differences.is_empty());
         assert_eq!(
-            read(file, false, &home, &mut warnings).unwrap()["C"],
+            read(file, false, &home, &mut reading).unwrap()["C"],
             "3 # three"
         );
-        assert!(warnings[0].starts_with("a.env: A, C read literally"));
+        let warnings = Vec::from_iter(reading.differences);
+        assert!(warnings[0].contains("a.env: A, C read literally"));
         assert!(!warnings[0].contains("secret"));
     }
 
     #[test]
     fn a_file_that_only_compose_accepts_is_parsed_with_its_grammar() {
-        let read = |text: &str| read(("a.env", text), false, &home, &mut Vec::new());
+        let read = |text: &str| read(("a.env", text), false, &home, &mut Reading::default());
         assert_eq!(read("export A=\"a b\"").unwrap()["A"], "a b");
         assert_eq!(read("# \u{ffff}\nA=1").unwrap()["A"], "1");
         assert!(read("A=\u{ffff}").unwrap_err().contains("not UTF-8"));

@@ -1,10 +1,12 @@
 //! skep's extensions to the stack file format. The extra keys are translated to service labels, so
 //! the printed form of a file can be deployed with Docker's client and has the same meaning.
 
+use super::Dialect;
 use super::docker_keys::insert_if_absent;
 use super::error::{ComposeError, Position, closest_match};
 use super::model::Service;
 use super::section::{DroppedKeys, handle_unknown_key};
+use super::specs::swarm_name;
 use super::value::Dependency;
 use super::yaml::node::{Entry, MergeMode, Node, Value};
 use crate::labels::{CATCH_UP_LABEL, OVERLAP_LABEL, SCHEDULE_LABEL, ZONE_LABEL};
@@ -37,6 +39,7 @@ const SCHEDULE_KEYS: &[(&str, &str)] = &[
 /// File-level defaults, which a service can override.
 #[derive(Clone, Copy, Default)]
 pub(super) struct ExtensionDefaults {
+    pub(super) dialect: Dialect,
     /// Wait for all dependencies.
     waits: bool,
     /// Prefetch the image.
@@ -45,8 +48,14 @@ pub(super) struct ExtensionDefaults {
 
 impl ExtensionDefaults {
     /// Reads the defaults from the file's top-level entries.
-    pub(super) fn parse(top: &[Entry]) -> Result<Self, ComposeError> {
-        Self::default().overridden_by(top)
+    pub(super) fn parse(top: &[Entry], dialect: Dialect) -> Result<Self, ComposeError> {
+        let (waits, prefetches) = (dialect == Dialect::Compose, false);
+        Self {
+            dialect,
+            waits,
+            prefetches,
+        }
+        .overridden_by(top)
     }
 
     /// Returns these settings, overridden by `entries`.
@@ -57,6 +66,7 @@ impl ExtensionDefaults {
             own.map_or(Ok(otherwise), |own| own.node.boolean().map_err(problem))
         };
         Ok(Self {
+            dialect: self.dialect,
             waits: flag(DEPENDS_KEY, self.waits)?,
             prefetches: flag(PREFETCH_KEY, self.prefetches)?,
         })
@@ -80,7 +90,9 @@ pub(super) fn translate(
     dropped: &mut DroppedKeys,
 ) -> Result<(), ComposeError> {
     translate_schedule(service)?;
-    let ExtensionDefaults { waits, prefetches } = defaults.overridden_by(service)?;
+    let ExtensionDefaults {
+        waits, prefetches, ..
+    } = defaults.overridden_by(service)?;
     if prefetches {
         let position = service
             .first()
@@ -129,18 +141,13 @@ fn normalize_depends_on(
         let (condition, is_required) = parsed.map_err(|problem| problem.within(&entry.key))?;
         if waits {
             entry.node.value = Value::list([Value::text(condition), Value::Bool(is_required)]);
-        } else if condition != "started" {
-            // Ignoring start order needs no warning: Swarm restarts a task that started too early.
-            dropped.insert(format!(
-                "depends_on.condition (without {DEPENDS_KEY}: true)"
-            ));
         }
     }
     Ok(())
 }
 
 /// Sets a service's dependency label from the merged `depends_on` of all files, unless the label is
-/// set explicitly. `parse_condition` has all services of the stack.
+/// set explicitly. `known` has all services of the stack.
 pub(super) fn set_depends_label(service: &mut Service, known: &BTreeSet<String>) {
     let labels = &mut service.deploy.labels.0;
     if labels.contains_key(DEPENDS_LABEL) {
@@ -153,7 +160,7 @@ pub(super) fn set_depends_label(service: &mut Service, known: &BTreeSet<String>)
     let all =
         all.filter(|(dependency, _)| dependency.is_required || known.contains(&dependency.service));
     let all: Vec<String> = all
-        .map(|(dependency, condition)| format!("{}:{condition}", dependency.service))
+        .map(|(dependency, condition)| format!("{}:{condition}", swarm_name(&dependency.service)))
         .collect();
     if !all.is_empty() {
         labels.insert(DEPENDS_LABEL.to_owned(), all.join(","));
@@ -198,7 +205,11 @@ fn parse_dependency(
                 is_required = value.map_err(|problem| problem.within("required"))?;
             }
             key if key.starts_with("x-") => {}
-            _ => handle_unknown_key(stated, &["condition"], &["required", "restart"], dropped)?,
+            // Under its bare name, it would pass for the service's `restart`.
+            "restart" => dropped.extend(
+                (stated.node.boolean() != Ok(false)).then(|| "depends_on.restart".to_owned()),
+            ),
+            _ => handle_unknown_key(stated, &["condition"], &["required"], dropped)?,
         }
     }
     Ok((condition, is_required))
@@ -214,7 +225,7 @@ fn parse_condition(node: &Node) -> Result<&'static str, ComposeError> {
     })
 }
 
-/// Translates `deploy.translate_schedule`, a cron string or a map, into labels.
+/// Translates `deploy.schedule`, a cron string or a map, into labels.
 fn translate_schedule(service: &mut Vec<Entry>) -> Result<(), ComposeError> {
     let deploy = service.iter_mut().find(|entry| entry.key == "deploy");
     let Some(Value::Map(deploy)) = deploy.map(|entry| &mut entry.node.value) else {

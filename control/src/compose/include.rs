@@ -163,7 +163,7 @@ fn references(file: &File, context: &Surroundings) -> Result<Vec<FileReference>,
     let lookup = |name: &str| context.variable(name);
     // The warnings are collected when the whole file is read.
     let substitute = |node: &mut Node| match context.interpolates {
-        true => interpolate::interpolate(node, &lookup, &mut Vec::new()),
+        true => interpolate::interpolate(node, super::Dialect::Stack, &lookup, &mut Vec::new()),
         false => Ok(()),
     };
     let located = |problem: ComposeError| problem.in_file(&file.name);

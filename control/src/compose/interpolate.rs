@@ -1,9 +1,10 @@
 //! Substitutes variables in a stack file's values: `$NAME`, `${NAME}`, and the operators `:-`, `-`,
 //! `:?`, `?`, `:+` and `+`.
 //!
-//! Keys are not substituted, and `$$` is a literal dollar sign. Stack files follow the grammar of
-//! `docker stack`, and env files that of Compose.
+//! Keys are not substituted, and `$$` is a literal dollar sign. A `$` that starts no variable stays.
+//! In a default, `docker stack` substitutes only `${...}`, and Compose everything.
 
+use super::Dialect;
 use super::encoding::{SAVE_AS_UTF8, UNDECODABLE};
 use super::error::ComposeError;
 use super::yaml::node::{Node, Value};
@@ -17,24 +18,17 @@ const VALUE_BYTES_MAX: usize = 4 << 20;
 /// Returns the value of a variable, if it is set.
 pub(super) type Lookup<'a> = &'a dyn Fn(&str) -> Option<String>;
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Grammar {
-    /// A stray `$` is an error. In a default, only `${...}` is substituted.
-    Stack,
-    /// A stray `$` stays. A default is substituted like any other text.
-    Compose,
-}
-
 /// Substitutes the variables in every string value under `node`.
 pub(super) fn interpolate(
     node: &mut Node,
+    dialect: Dialect,
     lookup: Lookup<'_>,
     warnings: &mut Vec<ComposeError>,
 ) -> Result<(), ComposeError> {
     let position = node.position;
     match &mut node.value {
         Value::Text(text) if text.contains('$') => {
-            let expanded = substitute(text, Grammar::Stack, lookup);
+            let expanded = substitute(text, dialect, lookup);
             let expanded = expanded.map_err(|message| ComposeError::new(position, message))?;
             if expanded.text.contains(UNDECODABLE) {
                 let message = format!("uses a variable whose value in .env {SAVE_AS_UTF8}");
@@ -45,7 +39,7 @@ pub(super) fn interpolate(
                     .warnings()
                     .map(|message| ComposeError::new(position, message)),
             );
-            let by_compose = substitute(text, Grammar::Compose, lookup);
+            let by_compose = substitute(text, Dialect::Compose, lookup);
             if by_compose.is_ok_and(|other| other.text != expanded.text) {
                 let message = "a $ in this default is kept as it is, while Compose would substitute \
                     it: write ${NAME} for a variable";
@@ -55,12 +49,14 @@ pub(super) fn interpolate(
         }
         Value::List(items) => {
             for (number, item) in items.iter_mut().enumerate() {
-                interpolate(item, lookup, warnings).map_err(|p| p.within(number.to_string()))?;
+                interpolate(item, dialect, lookup, warnings)
+                    .map_err(|p| p.within(number.to_string()))?;
             }
         }
         Value::Map(entries) => {
             for entry in entries {
-                interpolate(&mut entry.node, lookup, warnings).map_err(|p| p.within(&entry.key))?;
+                interpolate(&mut entry.node, dialect, lookup, warnings)
+                    .map_err(|p| p.within(&entry.key))?;
             }
         }
         _ => {}
@@ -90,12 +86,12 @@ impl Expanded {
 /// Substitutes the variables in `text`.
 pub(super) fn substitute(
     text: &str,
-    grammar: Grammar,
+    dialect: Dialect,
     lookup: Lookup<'_>,
 ) -> Result<Expanded, String> {
     let mut substitution = Substitution {
         source: text,
-        grammar,
+        dialect,
         lookup,
         output: Expanded::default(),
     };
@@ -105,7 +101,7 @@ pub(super) fn substitute(
 
 struct Substitution<'a> {
     source: &'a str,
-    grammar: Grammar,
+    dialect: Dialect,
     lookup: Lookup<'a>,
     output: Expanded,
 }
@@ -116,7 +112,7 @@ impl Substitution<'_> {
         if depth > DEPTH_MAX {
             return Err(self.syntax_error());
         }
-        let is_literal = self.grammar == Grammar::Stack && depth > 0;
+        let is_literal = self.dialect == Dialect::Stack && depth > 0;
         let mut rest = text;
         while let Some((before, after)) = rest.split_once('$') {
             self.push(before)?;
@@ -132,11 +128,9 @@ impl Substitution<'_> {
             } else if let Some((name, after)) = split_name(after).filter(|_| !is_literal) {
                 self.push_variable(name)?;
                 after
-            } else if is_literal || self.grammar == Grammar::Compose {
+            } else {
                 self.push("$")?;
                 after
-            } else {
-                return Err(self.syntax_error());
             };
         }
         self.push(rest)
@@ -186,7 +180,7 @@ impl Substitution<'_> {
     /// Finds the brace that closes the one before `text`. Compose pairs all braces,
     /// within one line, and takes the line's last if they do not pair up.
     fn find_closing_brace(&self, text: &str) -> Option<usize> {
-        let is_compose = self.grammar == Grammar::Compose;
+        let is_compose = self.dialect == Dialect::Compose;
         let (mut depth, mut before, mut last) = (1, ' ', None);
         for (at, c) in text.char_indices() {
             match c {
@@ -235,7 +229,7 @@ mod tests {
             "EMPTY" => Some(String::new()),
             _ => None,
         };
-        substitute(text, Grammar::Stack, &lookup).map(|expanded| expanded.text)
+        substitute(text, Dialect::Stack, &lookup).map(|expanded| expanded.text)
     }
 
     #[test]
@@ -243,6 +237,7 @@ mod tests {
         for (text, expanded) in [
             ("x:$A-alpine", "x:1-alpine"),
             ("${A}${NONE}$EMPTY", "1"),
+            ("^/up$ $(date) $1 $", "^/up$ $(date) $1 $"),
             ("$$A $${A}", "$A ${A}"),
             ("${A:-b}${NONE:-b}${EMPTY:-b}", "1bb"),
             ("${A-b}${NONE-b}${EMPTY-b}", "1b"),
@@ -264,16 +259,7 @@ mod tests {
             expand("${NONE:?set it}"),
             Err("required variable NONE is missing a value: set it".into())
         );
-        for text in [
-            "$",
-            "a$ b",
-            "$1",
-            "${A",
-            "${}",
-            "${A!b}",
-            "${A:}",
-            "${NONE:-${}}",
-        ] {
+        for text in ["${A", "${}", "${A!b}", "${A:}", "${NONE:-${}}"] {
             let error = expand(text).expect_err(text);
             assert!(error.contains("escape any $ with another $"), "{error}");
         }

@@ -14,11 +14,15 @@
 //! | `interpolate`, `dotenv`, `envfile` | variables |
 //! | `include`, `select` | referenced files; selection of services |
 //! | `docker_keys`, `extensions` | Compose-only keys; skep's extensions |
-//! | `model`, `part` | the data model; parsing, merging and printing of each part |
+//! | `dialect`, `compose_merge` | the meaning of `docker stack` or of Compose |
+//! | `relations` | keys that name other services |
+//! | `model`, `section` | the data model; parsing, merging and printing of each part |
 //! | `resolve` | resolve what depends on the whole file and its environment |
 //! | `specs` | convert the stack to API specs |
 
 mod bundled;
+mod compose_merge;
+mod dialect;
 mod docker_keys;
 mod dotenv;
 mod encoding;
@@ -32,6 +36,7 @@ mod model;
 mod mounts;
 mod ports;
 mod references;
+mod relations;
 mod resolve;
 mod section;
 mod security;
@@ -46,6 +51,7 @@ pub mod yaml;
 #[doc(hidden)]
 pub use crate::deprecated::compose::*;
 pub use bundled::BundleSettings;
+pub use dialect::{Dialect, Header};
 pub use docker_keys::Ineffective;
 pub use encoding::decode;
 pub use error::{ComposeError, Position};
@@ -143,6 +149,15 @@ pub struct Remarks {
     pub ineffective: Ineffective,
 }
 
+/// The dialect in which files are being read, and what has been noticed so far.
+#[derive(Clone, Debug, Default)]
+struct Reading {
+    dialect: Dialect,
+    remarks: Remarks,
+    /// The keys whose meaning depends on the dialect.
+    differences: BTreeSet<String>,
+}
+
 /// One file's part of the stack.
 #[derive(Clone, Debug)]
 struct StackLayer {
@@ -158,7 +173,9 @@ pub struct Draft {
     files: Vec<StackLayer>,
     /// The files' syntax trees, used to locate errors.
     sources: Vec<(String, Node)>,
-    warnings: Remarks,
+    reading: Reading,
+    /// The user has chosen the dialect.
+    is_dialect_chosen: bool,
     inactive: BTreeSet<String>,
 }
 
@@ -175,9 +192,26 @@ pub struct Loaded {
 /// Parses stack files in order; the first file has no special role. The files that they include or
 /// extend must be in `files`: see [`with_included`].
 pub fn read(files: &[File], context: Surroundings) -> Result<Draft, ComposeError> {
-    let mut draft = read_all(files, context).map_err(|problem| with_cause(problem, files))?;
+    let has_switch = files
+        .iter()
+        .any(|file| file.text.contains(dialect::SWITCH_KEY));
+    let header = has_switch
+        .then(|| Header::read(files, &context))
+        .transpose()?;
+    read_as(files, context, header.and_then(|it| it.dialect))
+}
+
+/// Like [`read`], whichever dialect the files choose. `None` is that of `docker stack`, with a warning
+/// where Compose differs.
+pub fn read_as(
+    files: &[File],
+    context: Surroundings,
+    dialect: Option<Dialect>,
+) -> Result<Draft, ComposeError> {
+    let mut draft =
+        read_all(files, context, dialect).map_err(|problem| with_cause(problem, files))?;
     let fake_spaces = files.iter().filter_map(find_fake_space);
-    let warnings = &mut draft.warnings.warnings;
+    let warnings = &mut draft.reading.remarks.warnings;
     warnings.extend(fake_spaces.map(|problem| problem.to_string()));
     Ok(draft)
 }
@@ -195,15 +229,23 @@ fn with_cause(problem: ComposeError, files: &[File]) -> ComposeError {
     }
 }
 
-fn read_all(files: &[File], context: Surroundings) -> Result<Draft, ComposeError> {
+fn read_all(
+    files: &[File],
+    context: Surroundings,
+    dialect: Option<Dialect>,
+) -> Result<Draft, ComposeError> {
     let mut draft = Draft {
         files: Vec::new(),
         sources: Vec::new(),
-        warnings: Remarks::default(),
+        reading: Reading {
+            dialect: dialect.unwrap_or_default(),
+            ..Reading::default()
+        },
+        is_dialect_chosen: dialect.is_some(),
         inactive: BTreeSet::new(),
     };
     let mut bases = Bases::new();
-    let parsed = parse_all(files, &context, &mut draft.warnings)?;
+    let parsed = parse_all(files, &context, &mut draft.reading)?;
     for (file, root, selection) in parsed {
         draft.inactive.extend(selection.inactive.iter().cloned());
         let context = context.for_file(file);
@@ -219,14 +261,14 @@ fn read_all(files: &[File], context: Surroundings) -> Result<Draft, ComposeError
         let mut discarded = Remarks::default();
         let remarks = match file.is_base {
             true => &mut discarded,
-            false => &mut draft.warnings,
+            false => &mut draft.reading.remarks,
         };
         let stack = build_stack(file, &root, selection, &context, &bases, remarks);
         if file.is_base {
             let sources = [(file.name.clone(), root)];
             let located = |problem: ComposeError| problem.in_file(&file.name).locate(&sources);
             bases.insert(file.name.clone(), stack.map_err(located)?.services);
-            let dropped = &mut draft.warnings.ineffective.dropped;
+            let dropped = &mut draft.reading.remarks.ineffective.dropped;
             dropped.append(&mut discarded.ineffective.dropped);
             continue;
         }
@@ -282,11 +324,11 @@ fn build_stack(
 fn parse_all<'a>(
     files: &'a [File],
     context: &Surroundings,
-    remarks: &mut Remarks,
+    reading: &mut Reading,
 ) -> Result<Vec<(&'a File, Node, Selection)>, ComposeError> {
     let mut parsed: Vec<(&File, Node, Selection)> = Vec::new();
     for file in files {
-        let (root, selection) = parse(file, &context.for_file(file), remarks)
+        let (root, selection) = parse(file, &context.for_file(file), reading)
             .map_err(|problem| problem.in_file(&file.name))?;
         let earlier = parsed.iter_mut().skip(file.apart);
         for (_, _, earlier) in earlier.filter(|_| !file.is_base) {
@@ -301,7 +343,7 @@ fn parse_all<'a>(
         return Ok(parsed);
     }
     let names: Vec<&str> = inactive.iter().map(String::as_str).collect();
-    remarks.warnings.push(format!(
+    reading.remarks.warnings.push(format!(
         "left out, for none of their profiles is active (--profile, or {PROFILES}): {}",
         names.join(", ")
     ));
@@ -315,8 +357,9 @@ fn parse_all<'a>(
 fn parse(
     file: &File,
     context: &Surroundings,
-    remarks: &mut Remarks,
+    reading: &mut Reading,
 ) -> Result<(Node, Selection), ComposeError> {
+    let (dialect, remarks) = (reading.dialect, &mut reading.remarks);
     let mut selection = Selection::default();
     let (entries, more) = yaml::read::read_document(&file.text)?;
     let mut root = Node {
@@ -329,7 +372,7 @@ fn parse(
     let mut warnings = Vec::from_iter(more.map(|position| ComposeError::new(position, ignored)));
     if context.interpolates {
         let lookup = |name: &str| context.variable(name);
-        interpolate::interpolate(&mut root, &lookup, &mut warnings)?;
+        interpolate::interpolate(&mut root, dialect, &lookup, &mut warnings)?;
     }
     let located = warnings
         .into_iter()
@@ -338,14 +381,23 @@ fn parse(
         .warnings
         .extend(located.map(|warning| warning.to_string()));
     if let Value::Map(entries) = &mut root.value {
-        let defaults = extensions::ExtensionDefaults::parse(entries)?;
+        let defaults = extensions::ExtensionDefaults::parse(entries, dialect)?;
         // The included files were loaded earlier.
-        entries.retain(|entry| entry.key != "include");
+        entries.retain(|entry| !["include", bundled::GUARD_KEY].contains(&&*entry.key));
+        if dialect == Dialect::Compose {
+            // `Header` has the name, and Compose ignores the version.
+            entries.retain(|entry| !["name", "version"].contains(&&*entry.key));
+        }
         let services = section(entries, "services");
         selection = Selection::extract(services).map_err(|problem| problem.within("services"))?;
         for service in services {
-            docker_keys::translate(&mut service.node, defaults, &mut remarks.ineffective)
-                .map_err(|problem| problem.within(&service.key).within("services"))?;
+            docker_keys::translate(
+                &mut service.node,
+                defaults,
+                &mut remarks.ineffective,
+                &mut reading.differences,
+            )
+            .map_err(|problem| problem.within(&service.key).within("services"))?;
         }
     }
     selection
@@ -382,28 +434,33 @@ impl Draft {
     /// Merges the files into one stack. `read` has the text or the read error for each of
     /// [`Self::named_files`].
     pub fn finish(
-        self,
+        mut self,
         read: &BTreeMap<String, Result<String, String>>,
     ) -> Result<Loaded, ComposeError> {
-        let mut merged: Option<Stack> = None;
-        let mut remarks = self.warnings;
-        for layer in self.files {
-            let mut stack = layer.stack;
-            for (service_name, service) in &mut stack.services {
-                let warnings = &mut remarks.warnings;
-                resolve::apply_referenced_files(service, &layer.context, read, warnings).map_err(
-                    |problem| {
-                        let problem = problem.within(service_name).within("services");
-                        problem.in_file(&layer.name).locate(&self.sources)
-                    },
-                )?;
-            }
-            match &mut merged {
-                Some(merged) => merged.merge_stack(stack),
-                None => merged = Some(stack),
-            }
+        let mut stack = self.merge(read)?;
+        let located = |problem: ComposeError| problem.locate(&self.sources);
+        let Reading {
+            dialect,
+            mut remarks,
+            differences,
+        } = self.reading;
+        relations::inherit_volumes(&mut stack).map_err(located)?;
+        if self.is_dialect_chosen {
+            stack.extensions.set(
+                dialect::SWITCH_KEY,
+                Value::Bool(dialect == Dialect::Compose),
+            );
+        } else {
+            stack.extensions.reset(&[dialect::SWITCH_KEY.to_owned()]);
+            remarks
+                .warnings
+                .extend(dialect::warning(&stack, differences));
         }
-        let mut stack = merged.unwrap_or_default();
+        if stack.is_compose() {
+            relations::order_starts(&mut stack).map_err(located)?;
+            remarks.unprintable.clear();
+        }
+        remarks.warnings.extend(specs::bridge_notes(&stack));
         let names = stack.services.keys().cloned().collect();
         for service in stack.services.values_mut() {
             extensions::set_depends_label(service, &names);
@@ -425,6 +482,43 @@ impl Draft {
             sources: self.sources,
             inactive: self.inactive,
         })
+    }
+
+    /// Merges the layers, with the files that their services name. Compose reads those after it has
+    /// merged, so that `environment` wins over the env files of a later layer.
+    fn merge(
+        &mut self,
+        read: &BTreeMap<String, Result<String, String>>,
+    ) -> Result<Stack, ComposeError> {
+        let (mut merged, count) = (None::<Stack>, self.files.len());
+        let is_compose = self.reading.dialect == Dialect::Compose;
+        for (index, layer) in self.files.drain(..).enumerate() {
+            let mut stack = layer.stack;
+            if let Some(mut earlier) = merged.take_if(|_| is_compose) {
+                compose_merge::merge(&mut earlier, stack);
+                stack = earlier;
+            }
+            let file = if is_compose { "" } else { &layer.name };
+            for (name, service) in stack
+                .services
+                .iter_mut()
+                .filter(|_| !is_compose || index + 1 == count)
+            {
+                resolve::apply_referenced_files(service, &layer.context, read, &mut self.reading)
+                    .map_err(|problem| {
+                    problem
+                        .within(name)
+                        .within("services")
+                        .in_file(file)
+                        .locate(&self.sources)
+                })?;
+            }
+            match &mut merged {
+                Some(merged) => merged.merge_stack(stack),
+                None => merged = Some(stack),
+            }
+        }
+        Ok(merged.unwrap_or_default())
     }
 }
 
@@ -460,9 +554,31 @@ impl Stack {
         self.configs.extend(over.configs);
     }
 
-    /// Prints the stack as YAML in long syntax, exactly as Docker's client does.
+    /// Gives each service that has `build` and no `image` the image that Compose builds for it.
+    /// Returns those images.
+    pub fn name_built_images(&mut self, project: &str) -> Vec<String> {
+        let built = self
+            .services
+            .iter_mut()
+            .filter(|(_, it)| it.image.is_empty() && !it.build.is_empty());
+        built
+            .map(|(name, service)| {
+                service.image = format!("{project}-{name}").to_lowercase();
+                service.image.clone()
+            })
+            .collect()
+    }
+
+    /// Prints the stack as YAML in long syntax, exactly as Docker's client does. One with Compose's
+    /// meaning is for skep alone, and loses nothing.
     pub fn to_yaml(&self) -> String {
-        let mut root = self.print();
+        if self.is_compose() {
+            return yaml::print::print_document::<true>(&self.lossless().print());
+        }
+        let mut stack = self.clone();
+        let mounts = stack.services.values_mut().flat_map(|it| &mut it.volumes.0);
+        mounts.for_each(|mount| mount.set_creates_source(false));
+        let mut root = stack.print();
         if let Value::Map(entries) = &mut root
             && self.services.is_empty()
         {

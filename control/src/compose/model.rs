@@ -90,7 +90,8 @@ record! {
     }
     ignored [
         "annotations", "attach", "blkio_config", "cgroup", "cpu_count", "cpu_percent", "cpu_period",
-        "cpu_rt_period", "cpu_rt_runtime", "develop", "device_cgroup_rules", "gpus", "mem_swappiness",
+        "cpu_rt_period", "cpu_rt_runtime", "cpu_shares", "cpuset", "pre_start",
+        "develop", "device_cgroup_rules", "gpus", "mem_swappiness",
         "models", "oom_kill_disable", "platform", "post_start", "pre_stop", "profiles", "provider",
         "pull_policy", "pull_refresh_after", "runtime", "storage_opt", "use_api_socket", "uts",
     ];
@@ -110,7 +111,8 @@ record! {
     }
     ignored [
         "additional_contexts", "cache_to", "dockerfile_inline", "entitlements", "isolation",
-        "no_cache", "platforms", "privileged", "provenance", "pull", "sbom", "secrets", "shm_size",
+        "no_cache", "no_cache_filter",
+        "platforms", "privileged", "provenance", "pull", "sbom", "secrets", "shm_size",
         "ssh", "tags", "ulimits",
     ];
 }

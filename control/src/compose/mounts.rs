@@ -26,9 +26,7 @@ record! {
     pub struct Bind {
         propagation: String = "propagation",
     }
-    // `create_host_path` would create an empty directory on whichever node runs the task. Without
-    // it, the task reports the missing path.
-    ignored ["create_host_path", "recursive", "selinux"];
+    ignored ["recursive", "selinux"];
 }
 
 record! {
@@ -58,6 +56,48 @@ record! {
     pub struct Cluster {}
 }
 
+/// Stands for `bind.create_host_path`, for which the released [`Bind`] has no field.
+const CREATE_KEY: &str = "x-skep-create_host_path";
+
+impl Mount {
+    /// Returns true for a bind mount whose source is to be created if no node has it.
+    pub fn creates_source(&self) -> bool {
+        self.kind == "bind" && self.extensions.get(CREATE_KEY).is_some()
+    }
+
+    pub fn set_creates_source(&mut self, creates: bool) {
+        match creates {
+            true => self.extensions.set(CREATE_KEY, Value::Bool(true)),
+            false => self.extensions.reset(&[CREATE_KEY.to_owned()]),
+        }
+    }
+
+    fn read_long_syntax(item: &Node, dropped: &mut DroppedKeys) -> Result<Self, ComposeError> {
+        let (mut item, mut creates) = (item.clone(), None);
+        if let Value::Map(entries) = &mut item.value
+            && let Some(bind) = entries.iter_mut().find(|it| it.key == "bind")
+            && let Value::Map(options) = &mut bind.node.value
+        {
+            creates = options
+                .extract_if(.., |it| it.key == "create_host_path")
+                .last();
+        }
+        let mut mount = Self::read(&item, dropped)?;
+        if mount.kind.is_empty() {
+            return Err(item.error("type is required: volume, bind, tmpfs, image or cluster"));
+        }
+        if let Some(entry) = creates {
+            mount.set_creates_source(
+                entry
+                    .node
+                    .boolean()
+                    .map_err(|it| it.within(entry.key).within("bind"))?,
+            );
+        }
+        Ok(mount)
+    }
+}
+
 /// All mounts of a service.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Mounts(pub Vec<Mount>);
@@ -69,12 +109,7 @@ impl Section for Mounts {
                 Value::Text(text) => {
                     parse_short_syntax(text).map_err(|message| item.error(message))
                 }
-                _ => Mount::read(item, dropped).and_then(|mount| match mount.kind.as_str() {
-                    "" => {
-                        Err(item.error("type is required: volume, bind, tmpfs, image or cluster"))
-                    }
-                    _ => Ok(mount),
-                }),
+                _ => Mount::read_long_syntax(item, dropped),
             };
             mount.map_err(|problem| problem.within(number.to_string()))
         };
@@ -133,6 +168,7 @@ fn parse_short_syntax(text: &str) -> Result<Mount, String> {
     }
     let is_path = is_path(&mount.source);
     mount.kind = if is_path { "bind" } else { "volume" }.to_owned();
+    mount.set_creates_source(is_path);
     Ok(mount)
 }
 

@@ -6,7 +6,7 @@ use super::model::{Content, Service, Stack};
 use super::section::Extensions;
 use super::value::{EnvFile, External, Scalar};
 use super::yaml::node::Node;
-use super::{Remarks, StackLayer, Surroundings, dotenv, encoding, envfile};
+use super::{Dialect, Reading, Remarks, StackLayer, Surroundings, dotenv, encoding, envfile};
 use std::collections::BTreeMap;
 
 /// The version of a file that specifies none.
@@ -106,7 +106,7 @@ pub(super) fn resolve_file(
                 protocol => protocol,
             };
             format!(
-                "ignoring IP-address ({}:{}:{}/{protocol}) service will listen on '0.0.0.0'",
+                "skep publishes {}:{}:{}/{protocol} at that address only, but the printed file lacks the address",
                 port.host_ip.0, port.published, port.target
             )
         }));
@@ -279,11 +279,11 @@ pub(super) fn apply_referenced_files(
     service: &mut Service,
     context: &Surroundings,
     contents: &FileContents,
-    warnings: &mut Vec<String>,
+    reading: &mut Reading,
 ) -> Result<(), ComposeError> {
-    apply_env_files(service, context, contents, warnings)
+    apply_env_files(service, context, contents, reading)
         .map_err(|error| error.within("env_file"))?;
-    apply_label_files(service, context, contents, warnings)
+    apply_label_files(service, context, contents, &mut reading.remarks.warnings)
         .map_err(|error| error.within("label_file"))?;
     load_seccomp_profiles(service, context, contents).map_err(|error| error.within("security_opt"))
 }
@@ -304,25 +304,30 @@ fn file_text<'a>(
     ))
 }
 
-/// Merges the service's `environment` over its env files. A variable with a missing or empty value
-/// gets the client's.
+/// Merges the service's `environment` over its env files. A variable without a value gets the
+/// client's. With `docker stack`, so does an empty one.
 fn apply_env_files(
     service: &mut Service,
     context: &Surroundings,
     contents: &FileContents,
-    warnings: &mut Vec<String>,
+    reading: &mut Reading,
 ) -> Result<(), ComposeError> {
+    let is_compose = reading.dialect == Dialect::Compose;
     let path_of = |file: &EnvFile| absolute_path(&context.folder, &file.path);
     let exists = |file: &EnvFile| matches!(contents.get(&path_of(file)), Some(Ok(_)));
     let files = &mut service.env_file.0;
     files.retain(|file| !file.is_optional || exists(file));
-    let mut environment = BTreeMap::new();
+    let mut environment: BTreeMap<String, Option<String>> = BTreeMap::new();
     for file in files {
         let path = path_of(file);
         let text = file_text(&path, file.position, contents)?;
-        let lookup = |name: &str| context.variable(name);
+        let earlier = |name: &str| {
+            let value = service.environment.0.get(name).or(environment.get(name));
+            value.filter(|_| is_compose)?.clone()
+        };
+        let lookup = |name: &str| context.variable(name).or_else(|| earlier(name));
         let lines =
-            envfile::read((&path, text), file.is_raw, &lookup, warnings).map_err(|message| {
+            envfile::read((&path, text), file.is_raw, &lookup, reading).map_err(|message| {
                 ComposeError::new(
                     file.position,
                     format!("invalid env file ({path}): {message}"),
@@ -332,7 +337,7 @@ fn apply_env_files(
     }
     environment.append(&mut service.environment.0);
     for (name, value) in &mut environment {
-        if value.as_ref().is_none_or(String::is_empty)
+        if value.as_ref().is_none_or(|it| it.is_empty() && !is_compose)
             && let Some(client_value) = context.variable(name)
         {
             *value = Some(client_value);

@@ -317,6 +317,12 @@ impl Extensions {
     pub(super) fn add(&mut self, entry: &super::yaml::node::Entry) {
         self.0.insert(entry.key.clone(), entry.node.value.clone());
     }
+    pub(super) fn set(&mut self, key: &str, value: Value) {
+        self.0.insert(key.to_owned(), value);
+    }
+    pub(super) fn get(&self, key: &str) -> Option<Node> {
+        self.0.get(key).cloned().map(Node::from)
+    }
     pub(super) fn merge_from(&mut self, over: Self) {
         for (name, over) in over.0 {
             merge_values(self.0.entry(name).or_default(), over);

@@ -487,7 +487,9 @@ impl Section for External {
         Ok(external)
     }
     fn merge_from(&mut self, over: Self) {
-        *self = over;
+        if over.is_external {
+            *self = over;
+        }
     }
     fn is_empty(&self) -> bool {
         !self.is_external

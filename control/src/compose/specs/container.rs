@@ -255,9 +255,6 @@ fn healthcheck(check: &Healthcheck) -> Result<HealthConfig, ComposeError> {
     let nanoseconds =
         |duration: Option<crate::compose::value::Duration>| duration.map_or(0, |d| d.0);
     if check.disable {
-        if !check.test.0.is_empty() {
-            return Err(invalid("test and disable can't be set at the same time"));
-        }
         return Ok(HealthConfig {
             test: vec!["NONE".to_owned()],
             ..HealthConfig::default()

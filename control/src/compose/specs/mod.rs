@@ -4,6 +4,7 @@
 //! identifies the stack. Secrets and configs are referenced by name; the caller fills in their IDs.
 
 mod address;
+mod compose;
 mod container;
 mod host_namespaces;
 mod mounts;
@@ -73,14 +74,22 @@ pub(super) fn build_specs(
     };
     let mut specs = Specs::default();
     for (name, service) in &stack.services {
-        let spec = builder.service(name, service);
+        let spec = builder.service(name, service).and_then(|mut spec| {
+            if stack.is_compose() {
+                builder.apply_compose(name, service, &mut spec)?;
+            }
+            Ok(spec)
+        });
         let spec = spec.map_err(|error| error.within(name).within("services"))?;
         specs.services.push(spec);
     }
+    compose::make_owners_sticky(&mut specs.services);
     let used_networks = stack.services.values().flat_map(|service| {
         let names = service.networks.0.keys().map(String::as_str);
-        let has_none =
-            service.networks.0.is_empty() && !host_namespaces::uses_host_network(service);
+        let has_mode = stack.is_compose() && !service.network_mode.is_empty();
+        let has_none = service.networks.0.is_empty()
+            && !has_mode
+            && !host_namespaces::uses_host_network(service);
         let default = has_none.then_some(DEFAULT_NETWORK);
         names.chain(default)
     });
@@ -113,6 +122,29 @@ pub(super) fn build_specs(
         }
     }
     Ok(specs)
+}
+
+/// Returns the name of a service in a swarm, which allows no dots.
+pub(super) fn swarm_name(service: &str) -> String {
+    service.replace('.', "-")
+}
+
+/// Returns a note for each network with the driver `bridge`, which would reach only one node.
+pub(super) fn bridge_notes(stack: &Stack) -> impl Iterator<Item = String> {
+    let bridges = stack
+        .networks
+        .iter()
+        .filter(|(_, it)| it.driver == "bridge" && !it.external.is_external);
+    bridges.map(|(name, network)| {
+        let options = network.driver_opts.0.keys().map(String::as_str);
+        let options = Vec::from_iter(options.filter(|it| *it != model::MTU_OPTION)).join(", ");
+        let rest = if options.is_empty() {
+            ""
+        } else {
+            ", which ignores the driver_opts "
+        };
+        format!("networks.{name}.driver: the bridge becomes an overlay{rest}{options}")
+    })
 }
 
 /// Returns an error whose position is found later from its path.
@@ -170,10 +202,12 @@ impl SpecBuilder<'_> {
             gateway: pool.gateway.clone(),
             aux_addresses: pool.aux_addresses.0.clone(),
         };
+        let (is_bridge, mut options) = (network.driver == "bridge", network.driver_opts.0.clone());
+        options.retain(|key, _| !is_bridge || key == model::MTU_OPTION);
         NetworkSpec {
             name: self.scoped_name(name, &network.name),
             driver: match network.driver.as_str() {
-                "" => "overlay".to_owned(),
+                "" | "bridge" => "overlay".to_owned(),
                 driver => driver.to_owned(),
             },
             enable_ipv4: network.enable_ipv4,
@@ -184,8 +218,10 @@ impl SpecBuilder<'_> {
                 config: network.ipam.config.iter().map(pool).collect(),
             },
             internal: network.internal,
-            attachable: network.attachable,
-            options: network.driver_opts.0.clone(),
+            attachable: network.attachable
+                || is_bridge
+                || self.stack.is_compose() && network.driver.is_empty(),
+            options,
             labels: self.labels(&network.labels),
             ..NetworkSpec::default()
         }
@@ -230,16 +266,19 @@ impl SpecBuilder<'_> {
         labels.insert(IMAGE_LABEL.to_owned(), service.image.clone());
         add_hardware_labels(service, &mut labels)?;
         host_namespaces::add_namespace_labels(service, &mut labels);
+        mounts::add_create_label(service, &mut labels);
+        let mut resources = rollout::resources(&deploy.resources).map_err(within_deploy)?;
+        rollout::add_compose_limits(service, &mut resources)?;
         let log_driver = service.logging.as_ref().map(|logging| model::Driver {
             name: logging.driver.clone(),
             options: logging.options.0.clone(),
         });
         Ok(ServiceSpec {
-            name: self.scoped_name(name, ""),
+            name: self.scoped_name(&swarm_name(name), ""),
             labels,
             task_template: model::TaskSpec {
                 container_spec: self.container(service)?,
-                resources: Some(rollout::resources(&deploy.resources).map_err(within_deploy)?),
+                resources: Some(resources),
                 restart_policy: rollout::restart_policy(service)?,
                 placement: Some(rollout::placement(&deploy.placement)),
                 networks: self.attachments(name, service)?,
@@ -277,7 +316,8 @@ impl SpecBuilder<'_> {
         Ok(())
     }
 
-    /// Returns a service's network attachments, with its short name as an alias.
+    /// Returns a service's network attachments, with its short name and its `container_name` as
+    /// aliases.
     fn attachments(
         &self,
         service_name: &str,
@@ -314,6 +354,9 @@ impl SpecBuilder<'_> {
             let mut aliases = attachment.aliases;
             if !PREDEFINED.contains(&target.as_str()) {
                 aliases.push(service_name.to_owned());
+                let other = &service.container_name;
+                aliases
+                    .extend((!other.is_empty() && !aliases.contains(other)).then(|| other.clone()));
             }
             attachments.push(NetworkAttachmentConfig {
                 target,

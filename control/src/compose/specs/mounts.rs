@@ -1,12 +1,13 @@
 //! Builds a service's mount specs.
 
 use super::{SpecBuilder, invalid, undefined};
+use crate::compose::compose_merge::keep_last;
 use crate::compose::error::ComposeError;
 use crate::compose::mounts::Mount;
 use crate::compose::{Service, Volume};
 use crate::format::units;
 use crate::model;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The mount point that `shm_size` applies to.
 const SHM_PATH: &str = "/dev/shm";
@@ -19,6 +20,7 @@ impl SpecBuilder<'_> {
                 .map_err(|error| error.within(index.to_string()).within("volumes"))
         };
         let mut mounts = mounts.map(mount).collect::<Result<Vec<_>, _>>()?;
+        keep_last(&mut mounts, |it| it.target.trim_end_matches('/').to_owned());
         mounts.extend(tmpfs_mounts(service)?);
         Ok(mounts)
     }
@@ -86,6 +88,18 @@ impl SpecBuilder<'_> {
             spec.driver_config = (driver != model::Driver::default()).then_some(driver);
         }
         spec
+    }
+}
+
+/// Names the bind mounts whose source the swarm may create. A label changes no running task.
+pub(super) fn add_create_label(service: &Service, labels: &mut model::Labels) {
+    let mounts = service.volumes.0.iter();
+    let created = mounts.filter(|it| it.creates_source() && model::is_ordinary_path(&it.source));
+    let targets: BTreeSet<&str> = created.map(|it| it.target.as_str()).collect();
+    if !targets.is_empty() {
+        labels
+            .entry(model::CREATE_DIRS_LABEL.to_owned())
+            .or_insert(Vec::from_iter(targets).join(","));
     }
 }
 

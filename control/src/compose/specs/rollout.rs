@@ -2,6 +2,7 @@
 
 use super::host_namespaces::uses_host_network;
 use super::invalid;
+use crate::compose::docker_keys::kept_key;
 use crate::compose::error::ComposeError;
 use crate::compose::model::{self, Deploy, Service};
 use crate::compose::value::Scalar;
@@ -11,6 +12,7 @@ use crate::model::{
     PortConfig, ReplicatedJob, ReplicatedService, ResourceRequirements, Resources,
     RestartCondition, RestartPolicy, ServiceMode, SpreadOver, UpdateConfig,
 };
+use std::collections::BTreeSet;
 
 pub(super) fn mode(deploy: &Deploy) -> Result<ServiceMode, ComposeError> {
     let replicas = deploy.replicas;
@@ -55,6 +57,17 @@ pub(super) fn endpoint_spec(service: &Service) -> EndpointSpec {
         false => &service.ports.0[..],
     };
     let mut ports: Vec<PortConfig> = published.iter().map(port).collect();
+    // Compose takes a port that is listed twice only once.
+    let mut seen = BTreeSet::new();
+    ports.retain(|it| {
+        it.published_port == 0
+            || seen.insert((
+                it.published_port,
+                it.target_port,
+                it.protocol().to_owned(),
+                it.host_ip.clone(),
+            ))
+    });
     ports.sort_by_key(|port| port.published_port);
     EndpointSpec {
         mode: service.deploy.endpoint_mode.to_ascii_lowercase(),
@@ -114,6 +127,31 @@ pub(super) fn resources(
         reservations: reservations.transpose().map_err(within)?,
         ..ResourceRequirements::default()
     })
+}
+
+/// Applies `memswap_limit`, which counts memory and swap together.
+pub(super) fn add_compose_limits(
+    service: &Service,
+    resources: &mut ResourceRequirements,
+) -> Result<(), ComposeError> {
+    const KEY: &str = "memswap_limit";
+    let Some(node) = service.extensions.get(&kept_key(KEY)) else {
+        return Ok(());
+    };
+    let memory = resources.limits.as_ref().map_or(0, |it| it.memory_bytes);
+    let text = node.scalar().unwrap_or_default();
+    resources.swap_bytes = match units::ram_in_bytes(&text) {
+        _ if text == "-1" => (memory > 0).then_some(-1),
+        Ok(0) => None,
+        Ok(both) if (1..=both).contains(&memory) => Some(both - memory),
+        _ => {
+            return Err(
+                invalid("must be -1, or a size of at least mem_limit, which must be set")
+                    .within(KEY),
+            );
+        }
+    };
+    Ok(())
 }
 
 fn nano_cpus(cpus: &Scalar) -> Result<i64, ComposeError> {

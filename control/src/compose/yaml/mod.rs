@@ -88,7 +88,20 @@ pub(super) fn parse(text: &str) -> Result<Document, ComposeError> {
     if may_have_tag_before_comma(text) {
         return parse_strict(text);
     }
-    parse_lenient(text).or_else(|syntax_error| parse_strict(text).map_err(|_| syntax_error))
+    parse_lenient(text)
+        .or_else(|syntax_error| parse_strict(text).map_err(|_| name_tab(text, syntax_error)))
+}
+
+/// The parser's message does not say that the character is a tab, which looks like spaces.
+fn name_tab(text: &str, error: ComposeError) -> ComposeError {
+    let line = text.lines().nth(error.position.line.saturating_sub(1));
+    match line.is_some_and(|it| it.trim_start_matches(' ').starts_with('\t')) {
+        true => ComposeError::new(
+            error.position,
+            "the line is indented with a tab, which YAML does not allow: use spaces",
+        ),
+        false => error,
+    }
 }
 
 /// libyaml-safer 0.3 panics on a tag that a comma ends, as in `[!!str, a]`.

@@ -19,9 +19,9 @@ use std::path::Path;
 
 pub(super) const COMMAND: Command = Command::new(
     &["bundle create"],
-    "[OPTIONS] STACKFILE [STACKFILE...]",
+    "[OPTIONS] [STACKFILE...]",
     "Write a stack and every image it needs into one file",
-    Arity::AtLeast(1),
+    Arity::Any,
     &[
         "\
 o output string Write to this file
@@ -36,6 +36,7 @@ o output string Write to this file
 . rollback-on-failure bool When deployed, have the leader roll the whole stack back if a service fails
 . sign string Sign with the minisign secret key in this file
 . with-secrets bool Include the stack's secrets, encrypted with a passphrase",
+        stack::PROJECT_FLAGS,
         passphrase::FLAGS,
     ],
     run,
@@ -62,9 +63,8 @@ fn run(inv: &Invocation) -> CliResult {
         "" => None,
         path => Some(Bundle::open(Path::new(path), &[])?),
     };
-    let loaded = stack::load(&inv.operands, &[], true)?;
-    stack::warn_ignored(&loaded);
-    let settings = settings(inv, base.as_ref())?;
+    let (project, settings) = load_project(inv, base.as_ref())?;
+    let loaded = project.loaded;
     let (specs, secrets) = stack_file::read_specs(&loaded, &settings, flags.bool("with-secrets"))?;
     stack::check::offline(specs.clone())?;
     let text = stack_file::print(&loaded.stack, &settings, &specs)?;
@@ -116,19 +116,26 @@ fn write_bundle(output: &str, recipe: &BundleOptions<'_>) -> CliResult {
     exit::print_line(&format!("{output}: {}", units::human_size(size as f64)))
 }
 
-/// Returns what the bundle records. A delta is for the stack of its base.
-fn settings(inv: &Invocation, base: Option<&Bundle>) -> CliResult<BundleSettings> {
+/// Reads the stack, and what the bundle records. A delta is for the stack of its base.
+fn load_project(
+    inv: &Invocation,
+    base: Option<&Bundle>,
+) -> CliResult<(stack::Project, BundleSettings)> {
     let mut settings = BundleSettings::default();
     settings.prune = inv.flags.bool("prune");
     settings.rollback_on_failure = inv.flags.bool("rollback-on-failure");
-    settings.stack = match (inv.flags.get("stack"), base) {
+    let requested = match (inv.flags.get("stack"), base) {
         (Some(name), _) => Some(name.to_owned()),
         (None, Some(base)) => StackFile::parse(base.stack()?)?.settings.stack,
         (None, None) => None,
     };
+    let mut project = stack::Project::load(inv, &inv.operands, requested, true)?;
+    stack::warn_ignored(&project.loaded);
+    settings.stack.clone_from(&project.name);
+    let name_of_file = || stack_file::name_of_file(Path::new(inv.flags.str("output")));
     // Under another name, it would remove all services of another stack.
     if settings.prune && settings.stack.is_none() {
-        let name = stack_file::name_of_file(Path::new(inv.flags.str("output")))?;
+        let name = name_of_file()?;
         exit::warn(&format!(
             "The bundle is for the stack {name}: --stack names another."
         ));
@@ -138,7 +145,14 @@ fn settings(inv: &Invocation, base: Option<&Bundle>) -> CliResult<BundleSettings
         .stack
         .as_deref()
         .map_or(Ok(()), stack::check_name)?;
-    Ok(settings)
+    if let Some(name) = settings.stack.clone().or_else(|| name_of_file().ok()) {
+        for image in project.loaded.stack.name_built_images(&name) {
+            exit::warn(&format!(
+                "Using the image {image}, which \"docker compose -p {name} build\" makes."
+            ));
+        }
+    }
+    Ok((project, settings))
 }
 
 fn open_sources<'a>(

@@ -4,7 +4,8 @@
 //! changes nothing.
 
 use super::{
-    FILE_FLAGS, check, load_from_flags, rollout, stack_path, stack_query, stepwise, warn_ignored,
+    FILE_FLAGS, PROJECT_FLAGS, Project, check, rollout, stack_path, stack_query, stepwise,
+    warn_ignored,
 };
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::percent_encode;
@@ -28,11 +29,12 @@ const PIN_BYTES: usize = 1 << 10;
 
 pub(super) const COMMAND: Command = Command::new(
     &["stack deploy", "stack up"],
-    "[OPTIONS] STACK",
+    "[OPTIONS] [STACK]",
     "Deploy a new stack or update an existing stack",
-    Arity::Exactly(1),
+    Arity::AtMost(1),
     &[
         FILE_FLAGS,
+        PROJECT_FLAGS,
         "\
 d detach bool Do not wait for the services to converge (the default)
 . prune bool Remove services that are no longer in the stack files
@@ -46,16 +48,23 @@ q quiet bool Suppress progress output
 
 fn run(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
-    let stack = &inv.operands[0];
-    super::check_name(stack)?;
+    inv.operands
+        .iter()
+        .try_for_each(|it| super::check_name(it))?;
     let resolve = flags.get("resolve-image").unwrap_or("always");
     if !["always", "changed", "never"].contains(&resolve) {
         return Err(Exit::failure(format!(
             "Invalid option {resolve} for flag --resolve-image"
         )));
     }
-    let loaded = load_from_flags(inv, true)?;
+    let Project {
+        mut loaded, name, ..
+    } = Project::from_flags(inv, true)?;
+    let stack = &name.ok_or_else(|| Exit::failure("the stack has no name: give one as the argument, or use --compose for the project's name"))?;
     warn_ignored(&loaded);
+    for image in loaded.stack.name_built_images(stack) {
+        check_built_image(inv, stack, &image)?;
+    }
     let specs = loaded.specs(stack);
     let mut specs = specs.map_err(|problem| Exit::failure(problem.to_string()))?;
     for file in &mut specs.files {
@@ -64,6 +73,7 @@ fn run(inv: &Invocation) -> CliResult {
     let mut options = DeployOptions::default();
     options.prune = flags.bool("prune");
     options.rollback_on_failure = flags.bool("rollback-on-failure");
+    options.rotate = loaded.stack.is_compose();
     options.source = "stack deploy".to_owned();
     let interrupt = Interrupt::install(!waits(inv))?;
     let mut deployment = Deployment::new(inv, stack, specs, None, options)?;
@@ -71,6 +81,23 @@ fn run(inv: &Invocation) -> CliResult {
         service::wait(inv, &name, flags.bool("quiet"), &interrupt)?;
     }
     Ok(())
+}
+
+fn check_built_image(inv: &Invocation, stack: &str, image: &str) -> CliResult {
+    let find = |kind: &str| {
+        inv.client
+            .get_text(&format!("/{kind}/{}:latest/json", percent_encode(image)))
+    };
+    match find("images") {
+        Err(error) if error.is_not_found() => find("distribution").map(drop).map_err(|_| {
+            Exit::failure(format!(
+                "no node has the image {image}, and skep does not build: run \"docker compose -p {stack} build\" \
+                 and \"docker save -o {image}.tar {image}\" with Docker, and then \"skep load -i {image}.tar\""
+            ))
+        }),
+        // Any other error recurs in the deploy.
+        _ => Ok(()),
+    }
 }
 
 /// A deploy waits only with an explicit `--detach=false`, as with Docker's client.
@@ -310,16 +337,17 @@ fn check_external_networks(inv: &Invocation, specs: &Specs) -> CliResult {
         let found = inv
             .client
             .get_as::<Network>(&format!("/networks/{}", percent_encode(name)));
+        let create = format!("\"skep network create -d overlay --attachable {name}\"");
         match found {
             Ok(Network { scope, .. }) if scope != "swarm" => {
                 return Err(Exit::failure(format!(
-                    "network {name:?} is declared as external, but it is not in the right scope: {scope:?} instead of \"swarm\""
+                    "network {name:?} is declared as external, but it is not in the right scope: {scope:?} instead of \"swarm\": remove it, and run {create}"
                 )));
             }
             Ok(_) => {}
             Err(error) if error.is_not_found() => {
                 return Err(Exit::failure(format!(
-                    "network {name:?} is declared as external, but could not be found. You need to create a swarm-scoped network before the stack is deployed"
+                    "network {name:?} is declared as external, but could not be found. You need to create a swarm-scoped network before the stack is deployed: run {create}"
                 )));
             }
             Err(error) => return Err(error.into()),

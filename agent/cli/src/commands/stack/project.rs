@@ -1,0 +1,220 @@
+//! Finds and reads a stack's files, with the environment and the files that they name.
+
+use crate::args::command::Invocation;
+use crate::opts::files;
+use crate::output::exit::{self, CliResult, Exit};
+use skep_control::compose::{
+    self, ComposeError, Dialect, FILE_BYTES_MAX, File, Header, Loaded, PROFILES, Surroundings,
+};
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+const FILES_VARIABLE: &str = "COMPOSE_FILE";
+const NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
+
+/// The flags of every command that reads stack files.
+pub(crate) const PROJECT_FLAGS: &str = "\
+. compose bool Give the files the meaning that Compose gives them
+. profile list Also include the services of this profile";
+
+/// A stack as read from its files.
+pub(crate) struct Project {
+    pub(crate) loaded: Loaded,
+    /// The absolute directory of the first file.
+    pub(crate) dir: PathBuf,
+    /// The requested name, or else the one that Compose gives the project if it has that meaning.
+    pub(crate) name: Option<String>,
+}
+
+fn to_exit(problem: ComposeError) -> Exit {
+    Exit::failure(problem.to_string())
+}
+
+impl Project {
+    /// Loads the files that the flags of a `stack` command name.
+    pub(super) fn from_flags(inv: &Invocation, interpolate: bool) -> CliResult<Self> {
+        let paths = [inv.flags.list("compose-file"), inv.flags.list("file")].concat();
+        Self::load(inv, &paths, inv.operands.first().cloned(), interpolate)
+    }
+
+    /// Loads the files, or the default ones, and prints any warnings.
+    pub(crate) fn load(
+        inv: &Invocation,
+        paths: &[String],
+        mut name: Option<String>,
+        interpolate: bool,
+    ) -> CliResult<Self> {
+        let is_compose = inv.flags.bool("compose");
+        // Docker's flag accepts comma-separated paths.
+        let mut paths: Vec<String> = paths
+            .iter()
+            .flat_map(|it| it.split(','))
+            .map(str::to_owned)
+            .collect();
+        if paths.is_empty() {
+            paths = default_files(is_compose)?;
+            exit::warn(&format!("Using {}", paths.join(", ")));
+        }
+        let files: Vec<File> = paths
+            .iter()
+            .map(|it| read_file(it))
+            .collect::<CliResult<_>>()?;
+        let (mut context, warnings) = surroundings(parent_dir(&paths[0])?)?;
+        print_warnings(&warnings);
+        context.interpolates = interpolate;
+        let (header, dir) = (
+            Header::read(&files, &context).map_err(to_exit)?,
+            PathBuf::from(&context.folder),
+        );
+        let dialect = is_compose.then_some(Dialect::Compose).or(header.dialect);
+        let variables = &mut context.environment;
+        let profiles = inv.flags.list("profile").join(",");
+        if dialect == Some(Dialect::Compose) {
+            let chosen = variables
+                .get(NAME_VARIABLE)
+                .filter(|it| !it.is_empty())
+                .cloned()
+                .or(header.name);
+            let of_dir = || Some(dir.file_name()?.to_string_lossy().into_owned());
+            name = name.or_else(|| project_name(&chosen.or_else(of_dir)?));
+            variables.extend(name.clone().map(|it| (NAME_VARIABLE.to_owned(), it)));
+            // In Compose, the flag replaces the variable.
+            variables.retain(|key, _| key != PROFILES || profiles.is_empty());
+        }
+        if !profiles.is_empty() {
+            *variables.entry(PROFILES.to_owned()).or_default() += &format!(",{profiles}");
+        }
+        let files = compose::with_included(files, &context, &mut read_text).map_err(to_exit)?;
+        let draft = compose::read_as(&files, context, dialect).map_err(to_exit)?;
+        let texts = draft
+            .named_files()
+            .map(|path| (path.clone(), read_text(&path)))
+            .collect();
+        let loaded = draft.finish(&texts).map_err(to_exit)?;
+        print_warnings(&loaded.remarks.warnings);
+        Ok(Self { loaded, dir, name })
+    }
+}
+
+fn print_warnings(warnings: &[String]) {
+    warnings
+        .iter()
+        .for_each(|it| exit::warn(&format!("WARNING: {it}")));
+}
+
+/// Keeps the characters that Compose allows in a project's name.
+fn project_name(text: &str) -> Option<String> {
+    let mut name = text.to_lowercase();
+    name.retain(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
+    Some(name.trim_start_matches(['-', '_']).to_owned()).filter(|it| !it.is_empty())
+}
+
+/// Returns the environment with the directory's `.env`, and the warnings about that file.
+fn surroundings(folder: String) -> CliResult<(Surroundings, Vec<String>)> {
+    let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
+    let dot_env = format!("{folder}/.env");
+    let mut context = Surroundings {
+        environment: std::env::vars_os()
+            .map(|(name, value)| (text(name), text(value)))
+            .collect(),
+        interpolates: true,
+        folder,
+    };
+    let warnings = match Path::new(&dot_env).is_file() {
+        true => context
+            .read_dot_env(&read_file(&dot_env)?)
+            .map_err(to_exit)?,
+        false => Vec::new(),
+    };
+    Ok((context, warnings))
+}
+
+/// Returns the files of `COMPOSE_FILE`, else the current directory's Compose file and its override
+/// file. Compose also takes the variable from `.env`, and searches the parent directories.
+fn default_files(is_compose: bool) -> CliResult<Vec<String>> {
+    let list = match is_compose {
+        true => surroundings(".".to_owned())?
+            .0
+            .environment
+            .remove(FILES_VARIABLE),
+        false => std::env::var(FILES_VARIABLE).ok(),
+    };
+    if let Some(list) = list.filter(|it| !it.is_empty()) {
+        return Ok(list.split(':').map(str::to_owned).collect());
+    }
+    let current = std::env::current_dir()?;
+    for dir in [Path::new("")]
+        .into_iter()
+        .chain(current.ancestors().skip(1).filter(|_| is_compose))
+    {
+        let find = |infix: &str| {
+            let stems = ["compose", "docker-compose"].into_iter();
+            let mut paths = stems.flat_map(|stem| {
+                ["yaml", "yml"].map(|end| dir.join(format!("{stem}{infix}.{end}")))
+            });
+            Some(
+                paths
+                    .find(|path| path.is_file())?
+                    .to_string_lossy()
+                    .into_owned(),
+            )
+        };
+        if let Some(main) = find("") {
+            return Ok([main].into_iter().chain(find(".override")).collect());
+        }
+    }
+    Err(Exit::failure(
+        "specify a Compose file (with --compose-file)",
+    ))
+}
+
+/// Returns the absolute directory of a stack file, the base for its relative paths.
+fn parent_dir(path: &str) -> CliResult<String> {
+    let path = std::path::absolute(path)?;
+    let mut dir = PathBuf::new();
+    for part in path.parent().unwrap_or(&path).components() {
+        match part {
+            // As the paths in the file are resolved.
+            std::path::Component::ParentDir => _ = dir.pop(),
+            part => dir.push(part),
+        }
+    }
+    Ok(dir.to_string_lossy().into_owned())
+}
+
+fn read_file(path: &str) -> CliResult<File> {
+    let (name, text) = match path {
+        "-" => ("standard input", read_bounded(io::stdin())),
+        path => (path, read_text(path)),
+    };
+    match text {
+        Ok(text) => Ok(File {
+            name: name.to_owned(),
+            text,
+            ..File::default()
+        }),
+        Err(reason) => Err(Exit::failure(format!("open {name}: {reason}"))),
+    }
+}
+
+fn read_text(path: &str) -> Result<String, String> {
+    std::fs::File::open(path)
+        .map_err(|e| files::error_text(&e))
+        .and_then(read_bounded)
+}
+
+/// Reads and decodes a text of at most [`FILE_BYTES_MAX`] bytes.
+fn read_bounded(reader: impl Read) -> Result<String, String> {
+    let mut bytes = Vec::new();
+    reader
+        .take(FILE_BYTES_MAX as u64 + 1)
+        .read_to_end(&mut bytes)
+        .map_err(|e| files::error_text(&e))?;
+    if bytes.len() > FILE_BYTES_MAX {
+        return Err(format!(
+            "a stack file or env file has at most {FILE_BYTES_MAX} bytes: keep data in files \
+             that the stack names under configs or secrets"
+        ));
+    }
+    Ok(compose::decode(&bytes))
+}

@@ -1,0 +1,131 @@
+//! Resolves the keys by which one service names another: `volumes_from` and, with Compose's meaning,
+//! `links` and the start order.
+
+use super::docker_keys::kept_key;
+use super::error::{ComposeError, Position};
+use super::model::{Service, Stack};
+use super::value::Dependency;
+use std::collections::{BTreeMap, BTreeSet};
+
+fn error(service: &str, key: &str, message: String) -> ComposeError {
+    ComposeError::new(Position::default(), message)
+        .within(key)
+        .within(service)
+        .within("services")
+}
+
+impl Stack {
+    /// Returns the service that `service:NAME` or `container:NAME` names.
+    pub(super) fn service_of(&self, reference: &str) -> Result<(&String, &Service), String> {
+        let found = match reference.split_once(':') {
+            Some(("service", name)) => self.services.get_key_value(name),
+            Some(("container", name)) => self
+                .services
+                .iter()
+                .find(|(_, it)| !name.is_empty() && it.container_name == name),
+            _ => {
+                return Err(format!(
+                    "cannot be {reference:?} in a swarm: name a service, or leave it out"
+                ));
+            }
+        };
+        found.ok_or_else(|| format!("names {reference}, which is no active service of this file: move that into the file"))
+    }
+}
+
+/// Gives each service the mounts of those that its `volumes_from` names.
+pub(super) fn inherit_volumes(stack: &mut Stack) -> Result<(), ComposeError> {
+    const KEY: &str = "volumes_from";
+    let mut sources: BTreeMap<String, Vec<(String, bool)>> = BTreeMap::new();
+    for (name, service) in &stack.services {
+        let list = service.extensions.get(&kept_key(KEY)).unwrap_or_default();
+        let within = |problem: ComposeError| problem.within(KEY).within(name).within("services");
+        for item in list.items().map_err(within)? {
+            let text = item.text().map_err(within)?;
+            let other = text
+                .strip_suffix(":ro")
+                .or(text.strip_suffix(":rw"))
+                .unwrap_or(text);
+            let prefix = if other.contains(':') { "" } else { "service:" };
+            let (other, _) = stack
+                .service_of(&format!("{prefix}{other}"))
+                .map_err(|e| error(name, KEY, e))?;
+            sources
+                .entry(name.clone())
+                .or_default()
+                .push((other.clone(), text.ends_with(":ro")));
+        }
+    }
+    for (name, (other, is_read_only)) in sources
+        .iter()
+        .flat_map(|(name, all)| all.iter().map(move |it| (name, it)))
+    {
+        let mut mounts = stack.services[other].volumes.0.clone();
+        mounts.retain(|it| it.kind != "tmpfs");
+        if mounts.is_empty()
+            || sources.contains_key(other)
+            || mounts.iter().any(|it| it.source.is_empty())
+        {
+            let message = format!(
+                "can share only the named volumes and paths that {other} lists itself: define the \
+                 volume under the top-level volumes, and name it in both services"
+            );
+            return Err(error(name, KEY, message));
+        }
+        let service = stack.services.entry(name.clone()).or_default();
+        service.extensions.reset(&[kept_key(KEY)]);
+        for mut mount in mounts {
+            mount.read_only |= is_read_only;
+            if service
+                .volumes
+                .0
+                .iter()
+                .all(|own| own.target != mount.target)
+            {
+                service.volumes.0.push(mount);
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Makes each link a dependency, drops those on services without replicas, and refuses a cycle.
+pub(super) fn order_starts(stack: &mut Stack) -> Result<(), ComposeError> {
+    let idle = stack
+        .services
+        .iter()
+        .filter(|(_, it)| it.deploy.replicas == Some(0));
+    let idle: BTreeSet<String> = idle.map(|(name, _)| name.clone()).collect();
+    for service in stack.services.values_mut() {
+        let linked = service.links.iter().map(|link| Dependency {
+            service: link.split(':').next().unwrap_or_default().to_owned(),
+            condition: Some("started".to_owned()),
+            is_required: true,
+        });
+        service.depends_on.0.splice(0..0, linked);
+        service
+            .depends_on
+            .0
+            .retain(|it| !idle.contains(&it.service));
+    }
+    let mut waiting: BTreeMap<&String, Vec<&String>> = BTreeMap::new();
+    for (name, service) in &stack.services {
+        let modes = [&service.network_mode, &service.pid.0, &service.ipc].into_iter();
+        let owners = modes.filter_map(|mode| Some(stack.service_of(mode).ok()?.0));
+        waiting.insert(
+            name,
+            owners
+                .chain(service.depends_on.0.iter().map(|it| &it.service))
+                .collect(),
+        );
+    }
+    while let Some(&first) = waiting.keys().next() {
+        let before: BTreeSet<&String> = waiting.keys().copied().collect();
+        waiting.retain(|_, others| others.iter().any(|it| before.contains(it)));
+        if waiting.len() == before.len() {
+            let message = "leads into a cycle, so the service would never start: remove one of the dependencies";
+            return Err(error(first, "depends_on", message.to_owned()));
+        }
+    }
+    Ok(())
+}
