@@ -2,6 +2,7 @@
 //!
 //! Run these with `tests/run tools`, which installs the programs from conda-forge.
 
+mod compose_keys;
 mod nomad;
 
 use serde_json::{Value, json};

@@ -196,7 +196,7 @@ fn alternative_hint(arg: &str) -> &'static str {
         "build" | "builder" | "buildx" => {
             "skep does not build images: build them elsewhere, then `load` or `pull` them.\n"
         }
-        "compose" => "`stack deploy` reads the same files.\n",
+        "compose" => "`stack deploy --compose` runs the same files.\n",
         "context" => {
             "`--context` uses the contexts that Docker's client made; `-H` names a node.\n"
         }
@@ -231,7 +231,7 @@ mod tests {
         };
         assert_eq!(
             message("compose"),
-            "skep: unknown command: skep compose\n`stack deploy` reads the same files.\n\n\
+            "skep: unknown command: skep compose\n`stack deploy --compose` runs the same files.\n\n\
              Run 'skep --help' for more information"
         );
         assert_eq!(

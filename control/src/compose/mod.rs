@@ -23,6 +23,8 @@
 mod bundled;
 mod compose_merge;
 mod dialect;
+#[cfg(test)]
+mod dialect_tests;
 mod docker_keys;
 mod dotenv;
 mod encoding;

@@ -489,7 +489,7 @@ fn reports_dropped_unsupported_and_deprecated_options() {
     let dropped: Vec<_> = diagnostics.ineffective.dropped.into_iter().collect();
     assert_eq!(dropped, ["name", "pull_policy"]);
     let unsupported: Vec<_> = diagnostics.ineffective.unsupported.into_iter().collect();
-    assert_eq!(unsupported, ["ipc", "links"]);
+    assert_eq!(unsupported, ["links"]);
     let deprecated = diagnostics.ineffective.deprecated.into_iter();
     assert_eq!(
         deprecated.map(|(word, _)| word).collect::<Vec<_>>(),
@@ -744,21 +744,10 @@ fn required_dependencies_must_be_in_the_stack() {
 }
 
 #[test]
-fn reports_depends_on_conditions_as_dropped_without_x_skep_depends() {
+fn checks_depends_on_without_x_skep_depends() {
     let file = |db: &str| {
         format!("services: {{web: {{image: web, depends_on: {{db: {db}}}}}, db: {{image: db}}}}")
     };
-    let dropped = |db: &str| {
-        let diagnostics = load(&[&file(db)]).expect("it is valid").remarks;
-        diagnostics
-            .ineffective
-            .dropped
-            .into_iter()
-            .collect::<Vec<_>>()
-    };
-    assert_eq!(dropped("{condition: service_started}"), [""; 0]);
-    let expected = ["depends_on.condition (without x-skep-depends: true)"];
-    assert_eq!(dropped("{condition: service_healthy}"), expected);
     let invalid = load_error(&file("{conditon: service_healthy}"));
     let why = "depends_on.db Additional property conditon is not allowed: did you mean condition?";
     assert!(invalid.contains(why), "{invalid}");

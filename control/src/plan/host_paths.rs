@@ -53,9 +53,8 @@ pub(super) fn review(pass: &mut PlanPass<'_>) {
             };
             match role {
                 Holding => true,
-                Creating => {
-                    state.node(node).is_some() && input.reaches.of(node) != NodeLiveness::Down
-                }
+                // One that is down may have created it, and would later offer an empty one.
+                Creating => state.node(node).is_some(),
                 Released => {
                     state.node(node).is_some() && !matches!(found, Some(PathState::Missing { .. }))
                 }

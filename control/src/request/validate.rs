@@ -383,7 +383,7 @@ mod tests {
             (
                 PID_LABEL,
                 "container:a",
-                "label skep.pid: must be host, or be left out",
+                "label skep.pid: must be host, service:NAME, or be left out",
             ),
             (
                 START_TIMEOUT_LABEL,

@@ -137,6 +137,8 @@ fn real_files_are_printed_as_dockers_client_prints_them() {
                 Some((_, message)) => message.trim_end_matches('"').replace("\\\"", "\""),
                 None => line.to_owned(),
             });
+        // skep does publish a port at its address.
+        let messages = messages.filter(|line| !line.starts_with("ignoring IP-address"));
         let missing: Vec<String> = messages.filter(|line| !output.err.contains(line)).collect();
         let expected_yaml = expected(name, "yml");
         let is_same = match expected_yaml.is_empty() {
@@ -175,7 +177,11 @@ fn real_files_become_the_services_that_dockers_client_makes() {
         let provided = stack.map_or_else(Vec::new, |stack| create_dependencies(&node, &stack));
         let [theirs, ours] = Client::BOTH.map(|client| {
             let output = deploy(&node, client, &dir, &files);
-            let objects = stack_objects(&node);
+            let mut objects = stack_objects(&node);
+            for service in objects["services"].as_array_mut().expect("a list") {
+                let labels = service["Labels"].as_object_mut().expect("it has labels");
+                labels.remove("skep.create-dirs");
+            }
             node.docker(&["stack", "rm", "real"]);
             (output, objects)
         });

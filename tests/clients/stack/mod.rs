@@ -269,6 +269,7 @@ fn our_files_become_the_specs_that_dockers_client_makes() {
                 .ports
                 .iter_mut()
                 .for_each(|port| port.host_ip.clear());
+            ours.labels.remove("skep.create-dirs");
             assert_eq!(ours, theirs, "{name}");
         }
     }

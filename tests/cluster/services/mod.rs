@@ -1,5 +1,6 @@
 //! Tests of scheduling, jobs, image distribution and service options.
 
+mod compose;
 mod extensions;
 mod image_copies;
 pub(crate) mod image_sharing;

@@ -39,6 +39,7 @@ mod agent;
 mod checker_tests;
 mod faults;
 mod force_new_cluster;
+mod host_paths;
 mod image_authorization;
 mod image_copies;
 mod liveness;

@@ -179,9 +179,9 @@ pub(super) fn restart_policy(service: &Service) -> Result<Option<RestartPolicy>,
     };
     let condition = match policy.condition.as_str() {
         "" => None,
-        "none" => Some(RestartCondition::None),
+        "none" | "no" => Some(RestartCondition::None),
         "on-failure" => Some(RestartCondition::OnFailure),
-        "any" => Some(RestartCondition::Any),
+        "any" | "always" | "unless-stopped" => Some(RestartCondition::Any),
         unknown => {
             let message = format!("unknown condition {unknown:?}: it is none, on-failure or any");
             let error = invalid(message)

@@ -6,6 +6,7 @@ mod drain;
 mod extensions;
 mod failover;
 mod handover;
+mod host_paths;
 mod jobs;
 mod node_availability;
 mod properties;

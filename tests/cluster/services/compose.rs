@@ -1,0 +1,210 @@
+//! Runs Compose files on two nodes, each of which has a `/srv` of its own.
+
+use serde_json::{Value, json};
+use skep_tests::{Client, Cluster, CmdOutput, run, until};
+use std::fs;
+use std::path::PathBuf;
+
+struct Project(Cluster);
+
+impl Project {
+    fn start() -> Self {
+        let mut cluster = Cluster::start(1, 1);
+        cluster.on_all(|node| {
+            let own = node.dir().join("srv");
+            fs::create_dir(&own).unwrap();
+            node.stop_agent();
+            node.set_private_mounts(&format!("mount --bind {} /srv", own.display()));
+            node.start_agent();
+        });
+        cluster.load("web1");
+        cluster.wait_for_node(0, 1, "ready", |node| node.status == "Ready");
+        Self(cluster)
+    }
+
+    fn srv(&self, node: usize, path: &str) -> PathBuf {
+        self.0[node].dir().join("srv").join(path)
+    }
+
+    /// Deploys from the directory `Shop`. A service without `build` runs the sample web server.
+    fn deploy(&self, flags: &str, mut file: Value) -> CmdOutput {
+        for service in file["services"].as_object_mut().unwrap().values_mut() {
+            if service["build"].is_null() {
+                service["image"] = json!("web:1");
+            }
+            service["stop_signal"] = json!("KILL");
+            service["deploy"]["update_config"] = json!({"monitor": "1s"});
+        }
+        let dir = self.0[0].dir().join("Shop");
+        fs::create_dir_all(&dir).unwrap();
+        fs::write(dir.join("compose.yaml"), file.to_string()).unwrap();
+        let mut command = self.0[0].client_command(Client::Skep);
+        run(command
+            .args(["stack", "deploy", "--detach=false"])
+            .args(flags.split(' '))
+            .current_dir(dir))
+    }
+
+    /// Returns the node and the container of a service's task, once that is another than `old`.
+    fn task(&self, service: &str, old: &str) -> (usize, String) {
+        until(&format!("{service} runs"), || {
+            self.0.running().find_map(|node| {
+                let id = self.0[node]
+                    .skep(&["ps", "-qf", &format!("name=shop_{service}")])
+                    .ok()
+                    .to_owned();
+                (!id.is_empty() && id != old).then_some((node, id))
+            })
+        })
+    }
+
+    fn sh(&self, service: &str, script: &str) -> CmdOutput {
+        let (node, id) = self.task(service, "");
+        self.0[node].skep(&["exec", &id, "sh", "-c", script])
+    }
+
+    fn kill(&self, service: &str) {
+        let (node, id) = self.task(service, "");
+        self.0[node].skep(&["kill", &id]).ok();
+        self.task(service, &id);
+    }
+
+    fn wait_for_reason(&self, service: &str, text: &str) {
+        until(text, || {
+            let shown =
+                self.0[0].skep(&["service", "ps", "--no-trunc", &format!("shop_{service}")]);
+            shown.out.contains(text).then_some(())
+        });
+    }
+}
+
+#[test]
+fn a_stack_gets_its_directories_on_the_node_that_has_its_file() {
+    let project = Project::start();
+    fs::write(project.srv(1, "app.conf"), "mine").unwrap();
+    let file = json!({"networks": {"default": {"driver": "bridge", "ipam": {"driver": "default"}}}, "services": {
+        "app": {"build": ".", "volumes": ["/srv/shop/data:/data"]},
+        "db": {"container_name": "the-db", "volumes": ["/srv/app.conf:/app.conf:ro", "/srv/shop/data:/data"]}}});
+    let refused = project.deploy("shop", file.clone());
+    assert!(
+        refused.code == 1 && refused.err.contains("skep load -i shop-app.tar"),
+        "{refused}"
+    );
+    project.0[1].skep(&["tag", "web:1", "shop-app"]).ok();
+    project.deploy("shop", file).ok();
+    until("the name answers", || {
+        (project
+            .sh("app", "wget -qO /data/page http://the-db:8000/")
+            .code
+            == 0)
+            .then_some(())
+    });
+    assert_eq!(
+        project.sh("db", "cat /app.conf /data/page").ok(),
+        "mineweb 1"
+    );
+
+    project.0[0]
+        .skep(&["node", "update", "--availability", "drain", "n1"])
+        .ok();
+    project.wait_for_reason("app", "/srv/shop/data is on n1");
+    assert_eq!(fs::read_dir(project.srv(0, "")).unwrap().count(), 0);
+}
+
+#[test]
+fn steps_run_once_and_in_order_in_each_release() {
+    let project = Project::start();
+    let file = |release: u8| {
+        let step = |name: &str, before: &str, after: &str| {
+            json!({"volumes": ["/srv/log:/log"],
+            "command": ["sh", "-ec", format!("{before}; echo {name}{release} >> /log/order; {after}")]})
+        };
+        let (mut setup, mut app) = (
+            step("setup", "sleep 1; test ! -e /log/fail", ""),
+            step("app", ":", "sleep 1d"),
+        );
+        let mut db = step("db", "sleep 1", "touch /tmp/up; sleep 1d");
+        db["healthcheck"] = json!({"test": "test -e /tmp/up", "interval": "200ms", "retries": 200});
+        setup["depends_on"] = json!({"db": {"condition": "service_healthy"}});
+        app["depends_on"] = json!({"setup": {"condition": "service_completed_successfully"}});
+        json!({"services": {"db": db, "setup": setup, "app": app, "seed": {"command": format!("echo {release}")}}})
+    };
+    let order = || project.sh("app", "echo $(cat /log/order)").ok().to_owned();
+    project.deploy("--compose", file(1)).ok();
+    project.deploy("--compose", file(1)).ok();
+    assert_eq!(order(), "db1 setup1 app1");
+    project.sh("app", "touch /log/fail").ok();
+    let failed = project.deploy("--compose", file(2));
+    assert!(
+        failed.code == 1 && failed.err.contains("shop_setup"),
+        "{failed}"
+    );
+    assert_eq!(order(), "db1 setup1 app1 db2");
+    project.sh("app", "rm /log/fail").ok();
+    project.deploy("--compose", file(2)).ok();
+    assert_eq!(order(), "db1 setup1 app1 db2 setup2 app2");
+}
+
+#[test]
+fn a_task_follows_the_namespaces_of_its_owner() {
+    let project = Project::start();
+    let file = |release: u8| {
+        json!({"x-skep-compose": true, "services": {
+        "vpn": {"environment": {"V": release}, "ipc": "shareable"},
+        "app": {"environment": {"V": release}, "command": "sleep 1d", "network_mode": "service:vpn", "ipc": "service:vpn"},
+        "lone": {"network_mode": "none"}}})
+    };
+    let check = |when: &str| {
+        until(when, || {
+            let [vpn, app] = ["vpn", "app"]
+                .map(|it| project.sh(it, "readlink /proc/self/ns/net; readlink /proc/self/ns/ipc"));
+            (vpn.code == 0 && vpn.out == app.out).then_some(())
+        });
+    };
+    project.deploy("shop", file(1)).ok();
+    assert_eq!(
+        project.sh("lone", "grep -c eth /proc/net/dev").out.trim(),
+        "0"
+    );
+    check("after the deploy");
+    project.kill("vpn");
+    check("after a crash");
+    project.deploy("shop", file(2)).ok();
+    check("after an update");
+    let (node, old) = project.task("vpn", "");
+    let elsewhere = format!("--constraint-add=node.hostname!=n{node}");
+    project.0[0]
+        .skep(&["service", "update", "-d", &elsewhere, "shop_vpn"])
+        .ok();
+    project.task("vpn", &old);
+    check("after a move");
+}
+
+#[test]
+fn anonymous_volumes_outlast_a_crash_and_an_update() {
+    let project = Project::start();
+    project.0[0]
+        .skep(&["create", "--name", "base", "web:1"])
+        .ok();
+    project.0[0]
+        .skep(&["commit", "-c", "VOLUME /declared", "base", "shop-app"])
+        .ok();
+    let file = |release: u8| json!({"services": {"app": {"build": ".", "environment": {"V": release}, "volumes": ["/listed"]}}});
+    project.deploy("--compose", file(1)).ok();
+    project
+        .sh("app", "echo a > /declared/f; echo b > /listed/f")
+        .ok();
+    project.kill("app");
+    project.deploy("--compose", file(2)).ok();
+    assert_eq!(
+        project
+            .sh("app", "echo $V $(cat /declared/f /listed/f)")
+            .ok(),
+        "2 a b"
+    );
+    let node = format!("n{}", project.task("app", "").0);
+    project.0[0]
+        .skep(&["node", "update", "--availability", "drain", &node])
+        .ok();
+    project.wait_for_reason("app", &format!("its volumes are on {node}"));
+}
