@@ -70,7 +70,7 @@ pub(crate) const CONTROL: &[Row] = &[
     ),
     (
         "compose",
-        &["labels", "model", "ipam", "format"],
+        &["labels", "model", "ipam", "format", "template", "volumes"],
         "it converts stack files without a cluster",
     ),
     (

@@ -114,20 +114,7 @@ pub(super) fn translate(
                 .map_err(|problem| problem.within("devices"))?;
         }
     }
-    // The short form of `build` is its context.
-    for build in entries.iter_mut().filter(|entry| entry.key == "build") {
-        if let Value::Text(context) = &build.node.value {
-            build.node.value = Value::map([("context", Value::text(context))]);
-        } else if let Value::Map(options) = &mut build.node.value
-            && is_compose
-        {
-            let context = Entry {
-                node: Value::text(".").into(),
-                ..Entry::default()
-            };
-            insert_if_absent(options, &["context"], context);
-        }
-    }
+    expand_build(entries, is_compose);
     for entry in entries.iter_mut().filter(|it| KEPT.contains(&&*it.key)) {
         entry.key = kept_key(&entry.key);
     }
@@ -143,6 +130,23 @@ pub(super) fn translate(
         let_empty_values_override(entries);
     }
     Ok(())
+}
+
+/// The short form of `build` is its context, which in Compose has a default.
+fn expand_build(entries: &mut [Entry], is_compose: bool) {
+    for build in entries.iter_mut().filter(|entry| entry.key == "build") {
+        if let Value::Text(context) = &build.node.value {
+            build.node.value = Value::map([("context", Value::text(context))]);
+        } else if let Value::Map(options) = &mut build.node.value
+            && is_compose
+        {
+            let context = Entry {
+                node: Value::text(".").into(),
+                ..Entry::default()
+            };
+            insert_if_absent(options, &["context"], context);
+        }
+    }
 }
 
 /// Replaces `cpu_quota` and `cpu_period` with their ratio.
