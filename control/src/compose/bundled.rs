@@ -53,7 +53,8 @@ impl Stack {
     /// Prints the stack for a bundle. `settings` replace any that it has.
     pub fn to_bundle_yaml(&self, settings: &BundleSettings) -> String {
         let mut stack = self.lossless();
-        if self.is_compose() {
+        let mut mounts = self.services.values().flat_map(|it| &it.volumes.0);
+        if self.is_compose() || mounts.any(|it| it.is_project()) {
             stack.extensions.set(GUARD_KEY, Value::Bool(true));
         }
         stack.extensions.reset(&[SETTINGS_KEY.to_owned()]);

@@ -37,6 +37,7 @@ mod merge_tags;
 mod model;
 mod mounts;
 mod ports;
+mod project_mounts;
 mod references;
 mod relations;
 mod resolve;

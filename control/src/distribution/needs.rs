@@ -31,18 +31,19 @@ pub fn needed_images(view: View<'_>, name_of: fn(&str) -> String) -> BTreeMap<St
     let mut found = BTreeMap::<String, NeededImage>::new();
     // Current specs are added first, so the first use of an image describes it.
     let mut add = |service: &str, task: &TaskSpec, is_current, runners: Vec<NodeId>| {
-        let reference = &task.container_spec.image;
-        let image = found.entry(name_of(reference));
-        let image = image.or_insert_with(|| NeededImage {
-            reference: reference.clone(),
-            service: service.to_owned(),
-            is_current,
-            ..NeededImage::default()
-        });
-        if !image.placements.contains(&task.placement) {
-            image.placements.push(task.placement.clone());
+        for reference in task.container_spec.images() {
+            let image = found.entry(name_of(reference));
+            let image = image.or_insert_with(|| NeededImage {
+                reference: reference.to_owned(),
+                service: service.to_owned(),
+                is_current,
+                ..NeededImage::default()
+            });
+            if !image.placements.contains(&task.placement) {
+                image.placements.push(task.placement.clone());
+            }
+            image.runners.extend(runners.iter().cloned());
         }
-        image.runners.extend(runners);
     };
     for spec in state.services().map(|service| &service.spec) {
         add(&spec.name, &spec.task_template, true, Vec::new());

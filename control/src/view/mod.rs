@@ -208,12 +208,12 @@ impl<'a> View<'a> {
     pub fn runs_image(&self, node: &NodeId, name: &str) -> bool {
         self.images_on(node).any(|image| image == name)
     }
-    /// Returns the image of each live task on `node`, spelled as in its service spec.
+    /// Returns the images of each live task on `node`, spelled as in its service spec.
     pub fn images_on(&self, node: &NodeId) -> impl Iterator<Item = &'a str> {
         let state = self.state;
         let live = state.assignments_on(node).filter(|it| it.is_live());
         let revisions = live.filter_map(|it| state.revision(&it.service, it.revision));
-        revisions.map(|revision| revision.task.container_spec.image.as_str())
+        revisions.flat_map(|revision| revision.task.container_spec.images())
     }
     /// Returns true if the node's labels let it fetch images that none of its tasks use.
     pub fn may_prefetch(&self, node: &NodeId) -> bool {
@@ -226,7 +226,7 @@ impl<'a> View<'a> {
             let before = service.previous_spec.iter();
             before.chain([&service.spec])
         });
-        let mut images = specs.map(|spec| &spec.task_template.container_spec.image);
+        let mut images = specs.flat_map(|spec| spec.task_template.container_spec.images());
         images.any(|image| image.ends_with(digest))
     }
     /// Returns the description and contact of each node that is eligible for `placement`. The

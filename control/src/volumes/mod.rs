@@ -29,7 +29,8 @@ pub(crate) fn local_mounts(task: &TaskSpec) -> impl Iterator<Item = &Mount> {
             .and_then(|it| it.driver_config.as_ref());
         let is_local =
             driver.is_none_or(|it| VolumeBacking::of(&it.options) == VolumeBacking::Local);
-        mount.kind == "volume" && !mount.source.is_empty() && is_local
+        let is_image = mount.project().is_some_and(|it| it.is_immutable);
+        mount.kind == "volume" && !mount.source.is_empty() && is_local && !is_image
     })
 }
 

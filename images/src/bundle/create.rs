@@ -120,6 +120,10 @@ impl<'a> BundlePlan<'a> {
             let within = |e: Error| e.within(source.name());
             if let Some(target) = source.find(&name).map_err(within)? {
                 images.push(resolve_image(source.as_ref(), source_index, target).map_err(within)?);
+                // The other sources would ask a registry for it.
+                if text.starts_with(super::project::REPOSITORY) {
+                    break;
+                }
             }
         }
         if images.is_empty() {

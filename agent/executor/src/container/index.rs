@@ -76,17 +76,19 @@ impl ContainerIndex {
         states
     }
 
-    /// Returns the image that each container uses.
+    /// Returns the images that each container uses.
     pub(crate) fn image_uses(&self) -> Vec<skep_images::ImageUse> {
         let mut uses = Vec::new();
         for container in self.all() {
             let inner = container.lock();
+            let used = |image| skep_images::ImageUse {
+                image,
+                container: container.id.0.clone(),
+                running: inner.state.is_running(),
+            };
+            uses.extend(super::project_images::ids(&inner.record.create).map(used));
             match inner.record.image_id.parse() {
-                Ok(image) => uses.push(skep_images::ImageUse {
-                    image,
-                    container: container.id.0.clone(),
-                    running: inner.state.is_running(),
-                }),
+                Ok(image) => uses.push(used(image)),
                 Err(error) => log::error!("container {}: image id: {error}", container.id),
             }
         }

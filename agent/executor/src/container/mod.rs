@@ -3,6 +3,7 @@
 
 pub(crate) mod index;
 pub(crate) mod names;
+pub(crate) mod project_images;
 pub(crate) mod record;
 pub(crate) mod record_log;
 

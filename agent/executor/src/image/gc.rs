@@ -3,6 +3,7 @@
 use super::Images;
 use super::pull::Puller;
 use crate::container::index::ContainerIndex;
+use crate::container::project_images;
 use crate::container::record::Status;
 use skep_control::distribution::copies::Removal;
 use skep_images::{Digest, InUse, Store};
@@ -81,6 +82,9 @@ impl ImageGc {
                 in_use
                     .images
                     .extend(inner.record.image_id.parse::<Digest>());
+                in_use
+                    .images
+                    .extend(project_images::ids(&inner.record.create));
             }
             let labels = &inner.record.create.config.labels;
             in_use.users.extend(labels.get(SERVICE_ID_LABEL).cloned());

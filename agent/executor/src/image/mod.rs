@@ -45,7 +45,7 @@ impl Images {
     /// Resolves an image name. Also returns a hold that protects the image from removal until the
     /// container's record does. For a task, a missing image is fetched from other nodes. A user
     /// gets an error and must pull it.
-    async fn resolve_image(
+    pub(crate) async fn resolve_image(
         &self,
         name: &str,
         platform: Option<&str>,

@@ -89,6 +89,7 @@ impl Executor {
             &image::to_container_config(&image.config.config),
         );
         validate(&create)?;
+        let _holds = self.fetch_project_files(&mut create, task).await?;
         if let Some(kept) = &request.kept_volumes {
             kept.name_volumes(&mut create)?;
         }

@@ -6,6 +6,7 @@ mod commit;
 mod create;
 mod exit;
 mod inspect;
+mod project_files;
 mod remove;
 mod restore;
 mod shared_namespaces;

@@ -84,6 +84,9 @@ impl Executor {
 
     /// Mounts a container's volumes, and opens its log.
     async fn reach_servers(&self, container: &Container, is_new: bool) -> Result<logs::Options> {
+        let updated = self.update_project_volumes(container);
+        self.explain(container, "the project's files", updated)
+            .await?;
         let (executor, record) = (self.clone(), container.lock().record.clone());
         let mounted = skep_base::threads::unblock(move || {
             executor

@@ -9,6 +9,7 @@ use crate::fs::rootfs::{self, Root};
 use rustix::fs::OFlags;
 use skep_base::disk;
 use skep_base::error::{Error, Result};
+use skep_control::model::ContainerCreate;
 use skep_shim::create::host_info::{read_in_root, unknown_sysctl};
 use std::fs::{self, Metadata};
 use std::os::fd::{AsFd, AsRawFd};
@@ -39,13 +40,7 @@ pub(super) fn check(container: &Container) -> Result<()> {
     let Ok(root) = rootfs::open_image(&layers) else {
         return Ok(());
     };
-    let read = |file| read_in_root(&path_of(&root), file);
-    skep_oci::resolve_user(
-        &config.user,
-        &host.group_add,
-        &read("etc/passwd"),
-        &read("etc/group"),
-    )?;
+    user(&root, &record.create)?;
     let image = ImageFiles::new(root, &record);
     let workdir = Path::new("/").join(&config.working_dir);
     if matches!(image.find(&workdir), Lookup::Found(it) if !it.is_dir()) {
@@ -55,6 +50,18 @@ pub(super) fn check(container: &Container) -> Result<()> {
         )));
     }
     check_program(&image, &record, &workdir)
+}
+
+/// Returns the IDs of the container's user and group in the image at `root`.
+pub(super) fn user(root: &Root, create: &ContainerCreate) -> Result<(u32, u32)> {
+    let read = |file| read_in_root(&path_of(root), file);
+    let user = skep_oci::resolve_user(
+        &create.config.user,
+        &create.host.group_add,
+        &read("etc/passwd"),
+        &read("etc/group"),
+    )?;
+    Ok((user.uid, user.gid))
 }
 
 fn check_space(dir: &Path) -> Result<()> {

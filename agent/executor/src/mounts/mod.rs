@@ -32,7 +32,7 @@ use std::sync::Arc;
 
 /// Sets up and releases the mounts of containers. Calls block on the disk or on a file server.
 pub(crate) struct ContainerMounts {
-    volumes: Arc<Volumes>,
+    pub(crate) volumes: Arc<Volumes>,
     sources: BindSources,
     containers: ContainerIndex,
     events: Events,
@@ -343,6 +343,6 @@ fn requested_options(record: &Record) -> impl Iterator<Item = (&String, &Labels)
     record.create.host.mounts.iter().filter_map(|mount| {
         let driver = mount.volume_options.as_ref()?.driver_config.as_ref()?;
         let has_options = !mount.source.is_empty() && !driver.options.is_empty();
-        has_options.then_some((&mount.source, &driver.options))
+        (has_options && mount.project().is_none()).then_some((&mount.source, &driver.options))
     })
 }

@@ -1,9 +1,11 @@
 //! Parses a container's mounts from `-v`, `--mount` and the image's volumes. No I/O.
 
+use crate::container::project_images;
 use crate::container::record::MountRecord;
 use crate::paths::clean_path;
 use skep_base::error::{Error, Result};
 use skep_control::model::{ContainerCreate, Labels, Mount};
+use skep_images::bundle::PROJECT_CONTENT;
 use std::collections::BTreeSet;
 use std::path::{Component, Path};
 
@@ -245,7 +247,25 @@ fn parse_volume_mount(mount: &Mount, mounted: MountRecord) -> Result<MountReques
     if !mount.source.is_empty() {
         crate::volumes::check_name(&mount.source)?;
     }
-    let options = mount.volume_options.clone().unwrap_or_default();
+    let mut options = mount.volume_options.clone().unwrap_or_default();
+    match mount.project() {
+        Some(project) if project.is_immutable => {
+            let source = project_images::layer(mount).unwrap_or_default().to_owned();
+            return Ok(MountRequest {
+                mount: MountRecord {
+                    kind: "bind".into(),
+                    source,
+                    subpath: PROJECT_CONTENT.into(),
+                    writable: false,
+                    ..mounted
+                },
+                must_exist: true,
+                ..MountRequest::default()
+            });
+        }
+        Some(project) => (options.subpath, options.driver_config) = (project.path.into(), None),
+        None => {}
+    }
     let driver = options.driver_config.unwrap_or_default();
     if options.subpath.starts_with('/')
         || Path::new(&options.subpath)

@@ -8,6 +8,7 @@
 
 mod copy;
 mod options;
+mod project;
 pub(crate) mod service;
 
 use options::DeviceMount;

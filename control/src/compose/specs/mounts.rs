@@ -49,6 +49,14 @@ impl SpecBuilder<'_> {
             ..model::Mount::default()
         };
         match kind {
+            "volume" if mount.is_project() => {
+                spec.source = self.scoped_name(&mount.source, "");
+                spec.volume_options = Some(model::VolumeOptions {
+                    no_copy: true,
+                    driver_config: Some(mount.project_driver()?),
+                    ..self.volume_options(mount, &Volume::default())
+                });
+            }
             // An anonymous volume is created and removed with its task.
             "volume" if !mount.source.is_empty() => {
                 let volume = self.volume(&mount.source)?;

@@ -4,7 +4,7 @@ use super::stack_file::{self, StackFile};
 use super::{KEY_BYTES_MAX, node, passphrase};
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::credentials;
-use crate::commands::stack;
+use crate::commands::stack::{self, project_files};
 use crate::opts::files;
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::units;
@@ -12,7 +12,9 @@ use crate::term::prompt;
 use indicatif::{ProgressBar, ProgressStyle};
 use skep_control::compose::BundleSettings;
 use skep_images::Platform;
-use skep_images::bundle::{Archive, Bundle, BundleOptions, SecretKey, Source, create};
+use skep_images::bundle::{
+    Archive, Bundle, BundleOptions, ProjectImages, SecretKey, Source, create,
+};
 use skep_images::registry::{Login, Proxies, Registries, Remote};
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -32,6 +34,7 @@ o output string Write to this file
 . base string Include only what has changed since this earlier bundle
 . uncompressed bool Store layers uncompressed: the file is larger, and images use less disk space on the nodes
 . stack string Deploy as this stack, whatever the file is called
+. project-files bool Pack the files that services mount from the project, up to 128 MiB (default true)
 . prune bool When deployed, remove the stack's services that the bundle does not name
 . rollback-on-failure bool When deployed, have the leader roll the whole stack back if a service fails
 . sign string Sign with the minisign secret key in this file
@@ -63,7 +66,8 @@ fn run(inv: &Invocation) -> CliResult {
         "" => None,
         path => Some(Bundle::open(Path::new(path), &[])?),
     };
-    let (project, settings) = load_project(inv, base.as_ref())?;
+    let (mut project, settings) = load_project(inv, base.as_ref())?;
+    let packed = pack_project(inv, &mut project)?;
     let loaded = project.loaded;
     let (specs, secrets) = stack_file::read_specs(&loaded, &settings, flags.bool("with-secrets"))?;
     stack::check::offline(specs.clone())?;
@@ -81,8 +85,12 @@ fn run(inv: &Invocation) -> CliResult {
         .values()
         .map(|s| s.image.clone())
         .collect();
-    let images: Vec<String> = images.into_iter().collect();
-    let sources = open_sources(inv, &images)?;
+    let mut images: Vec<String> = images.into_iter().collect();
+    let mut sources = open_sources(inv, &images)?;
+    if !packed.names().is_empty() {
+        images.extend(packed.names());
+        sources.insert(0, Box::new(packed));
+    }
     let spool = format!("{output}.{}.new", std::process::id());
     let recipe = BundleOptions {
         stack: text.as_bytes(),
@@ -97,6 +105,20 @@ fn run(inv: &Invocation) -> CliResult {
         comment: &format!("timestamp:{}\tfile:index.json", now()),
     };
     write_bundle(output, &recipe)
+}
+
+fn pack_project(inv: &Invocation, project: &mut stack::Project) -> CliResult<ProjectImages> {
+    let flags = &inv.flags;
+    if !flags.bool_or(project_files::FLAG, true) {
+        return Ok(ProjectImages::default());
+    }
+    let archives = flags
+        .list("from")
+        .iter()
+        .filter(|it| !["socket", "registry"].contains(&it.as_str()));
+    let archives = archives.map(|it| it.split_once(':').map_or(it.as_str(), |(_, path)| path));
+    let named = ["output", "base", "sign", "passphrase-file"].map(|it| flags.str(it));
+    project_files::carry(project, &Vec::from_iter(archives.chain(named)))
 }
 
 fn write_bundle(output: &str, recipe: &BundleOptions<'_>) -> CliResult {

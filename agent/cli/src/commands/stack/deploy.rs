@@ -4,8 +4,8 @@
 //! changes nothing.
 
 use super::{
-    FILE_FLAGS, PROJECT_FLAGS, Project, check, rollout, stack_path, stack_query, stepwise,
-    warn_ignored,
+    FILE_FLAGS, PROJECT_FLAGS, Project, check, project_files, rollout, stack_path, stack_query,
+    stepwise, warn_ignored,
 };
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::percent_encode;
@@ -37,6 +37,7 @@ pub(super) const COMMAND: Command = Command::new(
         PROJECT_FLAGS,
         "\
 d detach bool Do not wait for the services to converge (the default)
+. project-files bool Send the files that services mount from the project (default: with --compose, unless the node sees them)
 . prune bool Remove services that are no longer in the stack files
 q quiet bool Suppress progress output
 . resolve-image string When to resolve image digests: always, changed or never (default always)
@@ -57,11 +58,14 @@ fn run(inv: &Invocation) -> CliResult {
             "Invalid option {resolve} for flag --resolve-image"
         )));
     }
-    let Project {
-        mut loaded, name, ..
-    } = Project::from_flags(inv, true)?;
-    let stack = &name.ok_or_else(|| Exit::failure("the stack has no name: give one as the argument, or use --compose for the project's name"))?;
-    warn_ignored(&loaded);
+    let mut project = Project::from_flags(inv, true)?;
+    let stack = &project.name.clone().ok_or_else(|| Exit::failure("the stack has no name: give one as the argument, or use --compose for the project's name"))?;
+    warn_ignored(&project.loaded);
+    let travels = project_files::should_travel(inv, &project, stack)?;
+    let images = travels
+        .then(|| project_files::carry(&mut project, &[]))
+        .transpose()?;
+    let mut loaded = project.loaded;
     for image in loaded.stack.name_built_images(stack) {
         check_built_image(inv, stack, &image)?;
     }
@@ -77,6 +81,10 @@ fn run(inv: &Invocation) -> CliResult {
     options.source = "stack deploy".to_owned();
     let interrupt = Interrupt::install(!waits(inv))?;
     let mut deployment = Deployment::new(inv, stack, specs, None, options)?;
+    if let Some(images) = images.filter(|it| !it.names().is_empty()) {
+        deployment.dry_run()?;
+        project_files::upload(inv, images)?;
+    }
     for name in deployment.run(resolve, &interrupt)? {
         service::wait(inv, &name, flags.bool("quiet"), &interrupt)?;
     }
@@ -135,6 +143,18 @@ impl<'a> Deployment<'a> {
             Err(error) => return Err(error.into()),
         };
         check_external_networks(inv, &specs)?;
+        let mut mounts = specs
+            .services
+            .iter()
+            .flat_map(|it| &it.task_template.container_spec.mounts);
+        if is_atomic {
+            project_files::check_data_stays(inv, stack, &specs.services)?;
+        } else if mounts.any(|it| it.project().is_some()) {
+            return Err(Exit::failure(
+                "the project's files need access to the swarm, and a skep newer than 0.2.0 on its nodes: \
+                 upgrade them, or copy the files there and use --project-files=false",
+            ));
+        }
         let mut this = Self {
             inv,
             stack,

@@ -8,6 +8,7 @@ mod deploy;
 mod history;
 mod list;
 mod project;
+pub(super) mod project_files;
 mod rollout;
 mod stepwise;
 

@@ -1,0 +1,198 @@
+//! Turns the bind mounts of a project's files into project mounts, whose content travels as images.
+//!
+//! Invariants: nothing outside the project directory is packed. A path's volume depends only on its
+//! first component, unless the project directory itself needs a volume.
+
+mod pack;
+mod swarm;
+
+pub(super) use swarm::{check_data_stays, should_travel, upload};
+
+use super::Project;
+use crate::output::exit::{self, CliResult};
+use crate::output::units::human_size;
+use pack::Packer;
+use skep_base::mount_check::resolve_symlinks;
+use skep_control::compose::Mount;
+use skep_control::model::{PROJECT_DRIVER, ProjectMount, is_ordinary_path};
+use skep_images::Digest;
+use skep_images::bundle::ProjectImages;
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+pub(crate) const FLAG: &str = "project-files";
+/// Every node has its own, so nobody expects them to travel.
+const NODE_PATHS: [&str; 12] = [
+    "/",
+    "/etc/group",
+    "/etc/hostname",
+    "/etc/localtime",
+    "/etc/machine-id",
+    "/etc/os-release",
+    "/etc/passwd",
+    "/etc/timezone",
+    "/lib/modules",
+    "/run/dbus",
+    "/run/udev",
+    "/tmp",
+];
+/// The most characters of a file's name that its volume's name repeats.
+const NAME_CHARS_MAX: usize = 64;
+
+/// Rewrites the project's mounts, says what travels and what does not, and returns the content.
+/// `own_files` are the command's inputs and outputs, which are not packed.
+pub(crate) fn carry(project: &mut Project, own_files: &[&str]) -> CliResult<ProjectImages> {
+    let (root, stack) = (fs::canonicalize(&project.dir)?, &mut project.loaded.stack);
+    let mut packer = Packer::new(&root);
+    let mut mounts = Vec::new();
+    let all = stack.services.values_mut().flat_map(|it| &mut it.volumes.0);
+    for mount in all.filter(|it| it.kind == "bind" && is_ordinary_path(&it.source)) {
+        match locate(mount, &root, &project.dir) {
+            Ok(path) => mounts.push((path, mount)),
+            Err(reason) => leave_on_node(mount, &reason, &project.dir, &mut packer),
+        }
+    }
+    let secrets = stack
+        .secrets
+        .values()
+        .map(|it| (Path::new(&it.file), "it is a secret of the stack"));
+    let own = own_files
+        .iter()
+        .map(|it| (Path::new(it), "this command reads or writes it"));
+    for (path, reason) in secrets
+        .chain(own)
+        .chain([(&*root.join(".env"), "it may hold passwords")])
+    {
+        packer
+            .private
+            .extend(fs::canonicalize(path).map(|it| (it, reason)));
+    }
+    for (path, mount) in &mounts {
+        let packs = mount
+            .packs_content()
+            .map_err(|e| format!("mount of {}: {e}", shown(path)))?;
+        *packer.mounted.entry(root.join(path)).or_insert(true) &= packs;
+    }
+    // Check the limits before any content is read.
+    let mut listings = BTreeMap::new();
+    for (path, _) in &mounts {
+        if !listings.contains_key(path) {
+            listings.insert(path.clone(), packer.list(path)?);
+        }
+    }
+    let (mut images, mut names) = (ProjectImages::default(), BTreeMap::new());
+    for (path, listing) in &listings {
+        if let Some(layer) = listing.to_tar()? {
+            names.insert(path, images.add(layer)?);
+        }
+        let (path, size) = (shown(path), human_size(listing.bytes as f64));
+        exit::warn(&match listing.files {
+            0 => format!("Directory {path}: starts empty, and stays on its node"),
+            1 => format!("Packed {path}: 1 file, {size}"),
+            files => format!("Packed {path}: {files} files, {size}"),
+        });
+    }
+    for (path, reason) in &packer.left_out {
+        exit::warn(&format!("Not packed: {path}: {reason}"));
+    }
+    let written: Vec<PathBuf> = mounts
+        .iter()
+        .filter(|(_, it)| !it.read_only)
+        .map(|(path, _)| path.clone())
+        .collect();
+    let is_immutable = |path: &PathBuf| {
+        listings[path].files > 0
+            && !written
+                .iter()
+                .any(|it| it.starts_with(path) || path.starts_with(it))
+    };
+    let is_whole = listings
+        .keys()
+        .any(|it| it.as_os_str().is_empty() && !is_immutable(it));
+    for (path, mount) in mounts {
+        let (text, image) = (path.to_string_lossy(), names.get(&path).map(String::as_str));
+        let volume = volume_name(if is_whole { "" } else { &text });
+        mount.set_project(volume, ProjectMount::new(&text, image, is_immutable(&path)));
+    }
+    Ok(images)
+}
+
+/// Returns a source's path within the project, or why it cannot travel. `root` is `dir` without
+/// symbolic links.
+fn locate(mount: &Mount, root: &Path, dir: &Path) -> Result<PathBuf, String> {
+    let source = resolve_symlinks(Path::new(&mount.source));
+    let path = match source.strip_prefix(root) {
+        Ok(path) if root.parent().is_some() && !path.iter().any(|it| it == "..") => path,
+        Err(_) if Path::new(&mount.source).starts_with(dir) => {
+            return Err("it leads out of the project".into());
+        }
+        _ => return Err("it is outside the project".into()),
+    };
+    if mount
+        .bind
+        .as_ref()
+        .is_some_and(|it| !["", "private", "rprivate"].contains(&&*it.propagation))
+    {
+        return Err("it shares mounts with the node".into());
+    }
+    if source.ancestors().any(Path::is_symlink) {
+        return Err("it is behind a broken symbolic link".into());
+    }
+    let may_be_missing = mount.creates_source() || mount.packs_content().is_ok_and(|packs| !packs);
+    let found = match fs::metadata(&source) {
+        Ok(it) if it.is_dir() => Ok(()),
+        Ok(it) if it.is_file() => fs::File::open(&source).map(drop),
+        Ok(_) => return Err(pack::SPECIAL_FILE.into()),
+        Err(e) if e.kind() == ErrorKind::NotFound && may_be_missing => Ok(()),
+        Err(e) => Err(e),
+    };
+    found
+        .map(|()| path.to_owned())
+        .map_err(|e| pack::unreadable(&e))
+}
+
+/// Names a source that stays a path of the node. No empty directory may stand in for its content.
+fn leave_on_node(mount: &mut Mount, reason: &str, dir: &Path, packer: &mut Packer<'_>) {
+    let source = PathBuf::from(&mount.source);
+    if NODE_PATHS.iter().any(|it| Path::new(it) == source) {
+        return;
+    }
+    let has_content = fs::read_dir(&source).map_or_else(
+        |e| e.kind() != ErrorKind::NotFound,
+        |mut all| all.next().is_some(),
+    );
+    if has_content || dir.parent().is_some() && source.starts_with(dir) {
+        mount.set_creates_source(false);
+    }
+    let outcome = match mount.creates_source() {
+        true => "it is created if no node has it",
+        false => "a node must have this path",
+    };
+    packer
+        .left_out
+        .insert(mount.source.clone(), format!("{reason}; {outcome}"));
+}
+
+/// Spells a path within the project as a stack file does.
+fn shown(path: &Path) -> String {
+    format!("./{}", path.display())
+}
+
+/// Returns the name of a path's volume, without the stack's.
+fn volume_name(path: &str) -> String {
+    let top = path.split('/').next().unwrap_or_default();
+    let plain = top
+        .chars()
+        .filter(|c| c.is_ascii_alphanumeric() || "_.-".contains(*c));
+    let plain: String = plain.take(NAME_CHARS_MAX).collect();
+    match top {
+        "" => PROJECT_DRIVER.to_owned(),
+        _ if plain == top => format!("{PROJECT_DRIVER}.{top}"),
+        _ => format!(
+            "{PROJECT_DRIVER}.{plain}-{}",
+            Digest::of(top.as_bytes()).short()
+        ),
+    }
+}

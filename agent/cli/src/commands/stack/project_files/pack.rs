@@ -1,0 +1,192 @@
+//! Lists a mounted file or directory, and writes it as a tar archive.
+//!
+//! Invariants: no symbolic link is followed. The archive depends only on names, content, modes and
+//! owners, so an unchanged project restarts no service.
+
+use super::shown;
+use crate::opts::files::error_text;
+use crate::output::exit::CliResult;
+use skep_images::Digest;
+use skep_images::bundle::PROJECT_CONTENT;
+use std::collections::BTreeMap;
+use std::fs::{self, File, Metadata};
+use std::io::{self, Read};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use tar::{Builder, EntryType, Header};
+
+/// The most content of all mounts together. The client holds it in memory.
+const BYTES_MAX: u64 = 128 << 20;
+/// The most files and directories. A node keeps a record of each.
+const ENTRIES_MAX: usize = 20_000;
+/// Modification times lie in the years from 2001 to 2018.
+const MTIME_MIN: u64 = 1_000_000_000;
+const MTIME_RANGE: u64 = 1 << 29;
+pub(super) const SPECIAL_FILE: &str = "it is a socket, a pipe or a device";
+
+pub(super) fn unreadable(error: &io::Error) -> String {
+    format!("it cannot be read ({})", error_text(error))
+}
+
+pub(super) struct Packer<'a> {
+    root: &'a Path,
+    /// The mounts' sources, each with whether its content is packed.
+    pub(super) mounted: BTreeMap<PathBuf, bool>,
+    /// What is packed only if a mount names it, and why.
+    pub(super) private: BTreeMap<PathBuf, &'static str>,
+    /// What was not packed, and why.
+    pub(super) left_out: BTreeMap<String, String>,
+    bytes: u64,
+    entries: usize,
+}
+
+/// The content of one mount.
+#[derive(Default)]
+pub(super) struct Listing {
+    /// Each entry by its name in the archive.
+    entries: BTreeMap<PathBuf, (PathBuf, Metadata)>,
+    pub(super) files: usize,
+    pub(super) bytes: u64,
+}
+
+impl<'a> Packer<'a> {
+    pub(super) fn new(root: &'a Path) -> Self {
+        Self {
+            root,
+            mounted: BTreeMap::new(),
+            private: BTreeMap::new(),
+            left_out: BTreeMap::new(),
+            bytes: 0,
+            entries: 0,
+        }
+    }
+
+    /// Lists what is to be packed of a path within the project.
+    pub(super) fn list(&mut self, top: &Path) -> CliResult<Listing> {
+        let mut listing = Listing::default();
+        let source = self.root.join(top);
+        if source.is_file() && self.mounted.get(&source) == Some(&false) {
+            return Err(format!(
+                "{} is a file, and x-skep-pack is for directories: remove the key",
+                shown(top)
+            )
+            .into());
+        }
+        let mut open = Vec::from_iter(
+            source
+                .exists()
+                .then(|| (source, PathBuf::from(PROJECT_CONTENT))),
+        );
+        while let Some((path, name)) = open.pop() {
+            let (metadata, children) = match self.inspect(&path) {
+                Ok(found) => found,
+                Err(reason) => {
+                    self.leave_out(&path, reason);
+                    continue;
+                }
+            };
+            open.extend(children.iter().map(|it| (path.join(it), name.join(it))));
+            if metadata.is_symlink()
+                && !fs::canonicalize(&path).is_ok_and(|it| it.starts_with(self.root))
+            {
+                self.leave_out(
+                    &path,
+                    "its target is not in the project, so only the link travels".into(),
+                );
+            }
+            let bytes = if metadata.is_file() {
+                metadata.len()
+            } else {
+                0
+            };
+            (self.bytes, self.entries) = (self.bytes + bytes, self.entries + 1);
+            if self.bytes > BYTES_MAX || self.entries > ENTRIES_MAX {
+                return Err(format!(
+                    "with {}, the project's files exceed the limit of {} MiB or {ENTRIES_MAX} files (at {}): keep large \
+                     files in an image, or give a data directory's mount \"x-skep-pack: false\" to start it empty",
+                    shown(top), BYTES_MAX >> 20, path.display()
+                ).into());
+            }
+            listing.files += usize::from(!metadata.is_dir());
+            listing.bytes += bytes;
+            listing.entries.insert(name, (path, metadata));
+        }
+        Ok(listing)
+    }
+
+    fn leave_out(&mut self, path: &Path, reason: String) {
+        self.left_out
+            .insert(shown(path.strip_prefix(self.root).unwrap_or(path)), reason);
+    }
+
+    /// Returns an entry's metadata and the names in it, or why it is not packed.
+    fn inspect(&self, path: &Path) -> Result<(Metadata, Vec<PathBuf>), String> {
+        let name = path.file_name().unwrap_or_default().to_str();
+        let reason = match (self.mounted.get(path), name) {
+            (Some(true), _) => None,
+            (Some(false), _) => Some("its mount has x-skep-pack: false"),
+            (_, None) => Some("its name is not UTF-8"),
+            (_, Some(".git" | ".gitignore" | ".gitkeep")) => Some("it belongs to Git"),
+            (_, Some(name)) if name.ends_with(".skep") && path.is_file() => Some("it is a bundle"),
+            (_, Some(name)) if name.starts_with(".wh.") => Some("images reserve such names"),
+            _ => self.private.get(path).copied(),
+        };
+        reason.map_or(Ok(()), Err)?;
+        let metadata = fs::symlink_metadata(path).map_err(|e| unreadable(&e))?;
+        let children = match metadata.file_type() {
+            it if it.is_dir() => fs::read_dir(path)
+                .and_then(|all| all.map(|it| Ok(it?.file_name().into())).collect()),
+            it if it.is_file() => File::open(path).map(|_| Vec::new()),
+            it if it.is_symlink() => Ok(Vec::new()),
+            _ => return Err(SPECIAL_FILE.into()),
+        };
+        Ok((metadata, children.map_err(|e| unreadable(&e))?))
+    }
+}
+
+impl Listing {
+    /// Returns `None` if not even a directory was listed.
+    pub(super) fn to_tar(&self) -> CliResult<Option<Vec<u8>>> {
+        let mut tar = Builder::new(Vec::new());
+        for (name, (path, metadata)) in &self.entries {
+            append(&mut tar, name, path, metadata)
+                .map_err(|e| format!("failed to pack {}: {e}", path.display()))?;
+        }
+        Ok((!self.entries.is_empty()).then_some(tar.into_inner()?))
+    }
+}
+
+fn append(
+    tar: &mut Builder<Vec<u8>>,
+    name: &Path,
+    path: &Path,
+    metadata: &Metadata,
+) -> io::Result<()> {
+    let (mut header, mut bytes) = (Header::new_gnu(), Vec::new());
+    if metadata.is_file() {
+        File::open(path)?
+            .take(metadata.len() + 1)
+            .read_to_end(&mut bytes)?;
+        if bytes.len() as u64 != metadata.len() {
+            return Err(io::Error::other(
+                "it changed meanwhile: stop the program that writes it",
+            ));
+        }
+    }
+    header.set_size(bytes.len() as u64);
+    header.set_mode(metadata.mode() & if metadata.is_dir() { 0o3777 } else { 0o777 });
+    header.set_uid(metadata.uid().into());
+    header.set_gid(metadata.gid().into());
+    // Web servers make their ETag of the time and the size, so the time must follow the content.
+    header.set_mtime(MTIME_MIN + Digest::of(&bytes).start() % MTIME_RANGE);
+    if metadata.is_symlink() {
+        header.set_entry_type(EntryType::Symlink);
+        return tar.append_link(&mut header, name, fs::read_link(path)?);
+    }
+    header.set_entry_type(if metadata.is_dir() {
+        EntryType::Directory
+    } else {
+        EntryType::Regular
+    });
+    tar.append_data(&mut header, name, bytes.as_slice())
+}

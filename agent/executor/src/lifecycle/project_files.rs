@@ -1,0 +1,130 @@
+//! Fetches the images of a container's project mounts when it is created, and updates its project
+//! volumes when it starts. By then, a stop-first update has stopped the task before it.
+
+use super::{Executor, start_check};
+use crate::container::{Container, project_images};
+use crate::fs::rootfs;
+use skep_base::error::{Error, Result};
+use skep_base::threads::{BackgroundDrop, unblock};
+use skep_control::model::{ContainerCreate, TaskId};
+use skep_images::Hold;
+use skep_images::bundle::PROJECT_CONTENT;
+use std::path::{Path, PathBuf};
+
+/// The most files that one message names.
+const NAMED_FILES_MAX: usize = 10;
+
+impl Executor {
+    /// Returns holds that protect the images until the container's record does.
+    pub(super) async fn fetch_project_files(
+        &self,
+        create: &mut ContainerCreate,
+        task: Option<&TaskId>,
+    ) -> Result<Vec<BackgroundDrop<Hold>>> {
+        let mut holds = Vec::new();
+        for mount in &mut create.host.mounts {
+            let Some(name) = mount.project().and_then(|it| it.image) else {
+                continue;
+            };
+            let what = format!("the project's files for {}", mount.target);
+            let found = self.0.images.resolve_image(name, None, task);
+            let found = self.0.observer.explain(task, &what, found).await;
+            let (image, hold) = found.map_err(|e| {
+                e.context(format!(
+                    "failed to get {what}, which a new deploy brings again"
+                ))
+            })?;
+            holds.push(BackgroundDrop::new(hold));
+            match self
+                .0
+                .images
+                .layer_dirs(&image.id.to_string())
+                .await?
+                .as_slice()
+            {
+                [layer] => project_images::set(mount, &image.id, layer),
+                _ => {
+                    return Err(Error::invalid(format!(
+                        "image {name} does not hold {what}: deploy the stack again"
+                    )));
+                }
+            }
+        }
+        Ok(holds)
+    }
+
+    pub(super) async fn update_project_volumes(&self, container: &Container) -> Result<()> {
+        let create = {
+            let create = &container.lock().record.create;
+            create
+                .host
+                .mounts
+                .iter()
+                .any(|it| it.project().is_some())
+                .then(|| Box::new(create.clone()))
+        };
+        let Some(create) = create else {
+            return Ok(());
+        };
+        for id in project_images::ids(&create).collect::<Vec<_>>() {
+            // Unpacks a layer that was lost since the container's creation.
+            self.0.images.layer_dirs(&id.to_string()).await?;
+        }
+        self.0.images.load_layers(container).await?;
+        let (executor, layers) = (self.clone(), container.lock().layers.clone());
+        let held_back = unblock(move || executor.write_project_files(&create, &layers)).await?;
+        if !held_back.is_empty() {
+            let named = held_back
+                .iter()
+                .take(NAMED_FILES_MAX)
+                .map(|it| format!("./{}", it.display()));
+            let (files, count) = (
+                Vec::from_iter(named).join(", "),
+                held_back.len().to_string(),
+            );
+            log::warn!(
+                "container {}: held back {count} of the project's files, because the application has written there: \
+                 {files}: to take the release's, delete the application's and restart the service",
+                container.lock().record.name
+            );
+            self.0.events.emit(
+                container,
+                "files_held_back",
+                &[("files", files), ("count", count)],
+            );
+        }
+        Ok(())
+    }
+
+    /// Returns the files that were held back. Blocks.
+    fn write_project_files(
+        &self,
+        create: &ContainerCreate,
+        layers: &[PathBuf],
+    ) -> Result<Vec<PathBuf>> {
+        // An unknown user fails the start.
+        let user = || {
+            rootfs::open_image(layers)
+                .and_then(|root| start_check::user(&root, create))
+                .unwrap_or_default()
+        };
+        let mounts = create
+            .host
+            .mounts
+            .iter()
+            .filter_map(|it| Some((it, it.project()?)));
+        let mut mounts = Vec::from_iter(mounts.filter(|(_, it)| !it.is_immutable));
+        mounts.sort_by_key(|(_, it)| it.path);
+        let mut held_back = Vec::new();
+        for (mount, project) in mounts {
+            let source = project_images::layer(mount).map(|it| Path::new(it).join(PROJECT_CONTENT));
+            held_back.extend(self.0.mounts.volumes.update_project(
+                &mount.source,
+                project.path.as_ref(),
+                source.as_deref(),
+                &user,
+            )?);
+        }
+        Ok(held_back)
+    }
+}

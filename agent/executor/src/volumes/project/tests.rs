@@ -1,0 +1,152 @@
+//! Tests what a release does to a volume in which the application has been at work.
+
+use super::*;
+
+/// Applies `PATH=TEXT`, `PATH>TARGET` and `-PATH`.
+fn edit(dir: &Path, edits: &str) {
+    fs::create_dir_all(dir).unwrap();
+    for word in edits.split_whitespace() {
+        if let Some((path, text)) = word.split_once('=') {
+            fs::create_dir_all(dir.join(path).parent().unwrap()).unwrap();
+            fs::write(dir.join(path), text).unwrap();
+        } else if let Some((path, target)) = word.split_once('>') {
+            symlink(target, dir.join(path)).unwrap();
+        } else {
+            let path = dir.join(&word[1..]);
+            fs::remove_file(&path)
+                .or_else(|_| fs::remove_dir_all(&path))
+                .unwrap();
+        }
+    }
+}
+
+fn show(dir: &Path) -> String {
+    let all = list(&Inode::open(dir).unwrap(), "".as_ref()).unwrap();
+    let words = all.into_iter().filter_map(|(path, it)| match it.content {
+        Content::Dir => None,
+        Content::Link(target) => Some(format!("{}>{}", path.display(), target.display())),
+        Content::File { .. } => Some(format!(
+            "{}={}",
+            path.display(),
+            fs::read_to_string(dir.join(&path)).unwrap()
+        )),
+    });
+    Vec::from_iter(words).join(" ")
+}
+
+fn volume() -> tempfile::TempDir {
+    let dir = tempfile::tempdir().unwrap();
+    edit(&dir.path().join(DATA), "");
+    dir
+}
+
+fn update(dir: &Path, top: &str, release: &str) -> io::Result<String> {
+    let held_back = Update::open(dir, top.as_ref())?.run(Some(&dir.join(release)), &|| (0, 0))?;
+    Ok(Vec::from_iter(
+        held_back
+            .iter()
+            .map(|it| it.strip_prefix(top).unwrap().to_str().unwrap()),
+    )
+    .join(" "))
+}
+
+#[test]
+fn a_release_changes_only_what_the_application_left_alone() {
+    for (first, application, second, expected, held_back) in [
+        ("a=1 d/b=1", "", "a=2 c=2", "a=2 c=2", ""),
+        (
+            "a=1 b=1",
+            "a=x db=\0",
+            "a=2 b=2 c=2",
+            "a=x b=2 c=2 db=\0",
+            "a",
+        ),
+        ("a=1 b=1", "a=x -b", "a=1 b=1", "a=x", ""),
+        ("a=1 d/b=1", "a=x d/c=x", "", "a=x d/c=x", ""),
+        ("a=1", "b=x", "a=1 b=2", "a=1 b=x", "b"),
+        ("a=1 d/b=1", "", "a/b=2 d=2", "a/b=2 d=2", ""),
+        ("", "d/a=x", "b=2", "d/a=x", "b"),
+        ("a=1", "d/a=x", "a=2 d/b=2", "a=2 d/a=x", "d/b"),
+        (
+            "PG_VERSION=1 d/a=1",
+            "",
+            "PG_VERSION=1 d/b=2",
+            "PG_VERSION=1 d/a=1",
+            "d/b",
+        ),
+        ("db=\0a", "db-wal=\0", "db=\0b", "db=\0a db-wal=\0", "db"),
+        ("d/png=\0a", "log=x", "d/png=\0b", "d/png=\0b log=x", ""),
+        (
+            "d/a=1",
+            "-d d>../../out",
+            "d/a=2 d/b=2",
+            "d>../../out",
+            "d/a d/b",
+        ),
+        ("a=1", "-a a>../../out/a", "a=2", "a>../../out/a", "a"),
+        ("d>../../out", "", "d/a=2", "d/a=2", ""),
+    ] {
+        let volume = volume();
+        let (dir, case) = (volume.path(), [first, application, second]);
+        for (name, edits) in [("1", first), ("2", second), ("out", "a=1")] {
+            edit(&dir.join(name), edits);
+        }
+        assert_eq!(update(dir, "top", "1").unwrap(), "", "{case:?}");
+        edit(&dir.join("_data/top"), application);
+        for _ in 0..2 {
+            assert_eq!(update(dir, "top", "2").unwrap(), held_back, "{case:?}");
+            assert_eq!(show(&dir.join("_data/top")), expected, "{case:?}");
+        }
+        assert_eq!(show(&dir.join("out")), "a=1", "{case:?}");
+    }
+}
+
+#[test]
+fn an_interrupted_update_is_completed() {
+    const FILES: &str = "a=1 db/PG_VERSION=1 db/b=\0";
+    for done in 0..=5 {
+        let volume = volume();
+        let (dir, top) = (volume.path(), Path::new("top"));
+        edit(&dir.join("1"), FILES);
+        let (mut cut, files) = (
+            Update::open(dir, top).unwrap(),
+            Inode::open(&dir.join("1")).unwrap(),
+        );
+        let changes = plan::plan(&cut.data, &cut.ledger, top, &list(&files, top).unwrap())
+            .unwrap()
+            .changes;
+        cut.prepare(&files, &changes).unwrap();
+        cut.commit(&changes.into_iter().take(done).collect())
+            .unwrap();
+        assert_eq!(update(dir, "top", "1").unwrap(), "");
+        assert_eq!(show(&dir.join("_data/top")), FILES);
+        assert_eq!(Update::open(dir, top).unwrap().stored.written.len(), 5);
+    }
+}
+
+#[test]
+fn no_mounted_path_leaves_the_volume() {
+    let volume = volume();
+    let (dir, out) = (volume.path(), volume.path().join("out"));
+    edit(dir, "1/a=1 out/b=1 _data/link>../out");
+    for top in [
+        "../out",
+        "new/../../out",
+        "link/d",
+        "link/d/e",
+        out.to_str().unwrap(),
+    ] {
+        assert!(
+            !update(dir, top, "1").is_ok_and(|held_back| held_back.is_empty()),
+            "{top}"
+        );
+        assert_eq!(fs::read_dir(&out).unwrap().count(), 1, "{top}");
+    }
+}
+
+#[test]
+fn the_stored_ledger_stays_readable() {
+    let stored = r#"{"written":{"a":{"content":"Dir","mode":493,"owner":[0,1]},"a/b":{"content":{"File":{"size":1,"digest":"sha256:HEX","is_binary":false}},"mode":420,"owner":[0,0]}},"pending":{"c":null,"d":{"content":{"Link":"a"},"mode":511,"owner":[0,0]}},"mounted":["a"],"sources":{"a":"/layer"}}"#.replace("HEX", &"0".repeat(64));
+    let ledger: Ledger = serde_json::from_str(&stored).unwrap();
+    assert_eq!(serde_json::to_string(&ledger).unwrap(), stored);
+}

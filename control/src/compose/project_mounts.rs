@@ -1,0 +1,58 @@
+//! How a stack file, such as a bundle's, writes a [`ProjectMount`].
+
+use super::error::ComposeError;
+use super::mounts::Mount;
+use super::section::{DroppedKeys, Section};
+use super::value::Pairs;
+use super::yaml::node::Value;
+use crate::model::{
+    Driver, PROJECT_DRIVER, PROJECT_IMAGE_OPTION, PROJECT_IMMUTABLE_OPTION, PROJECT_PATH_OPTION,
+    ProjectMount,
+};
+
+/// Has the driver's options.
+const PROJECT_KEY: &str = "x-skep-project";
+/// With `false`, the client's content of the directory stays behind.
+const PACK_KEY: &str = "x-skep-pack";
+
+impl Mount {
+    /// Turns a bind mount into a project mount. `volume` lacks the stack's name.
+    pub fn set_project(&mut self, volume: String, project: ProjectMount<'_>) {
+        self.set_creates_source(false);
+        (self.kind, self.source, self.bind) = ("volume".to_owned(), volume, None);
+        let options = [
+            (PROJECT_PATH_OPTION, Some(project.path)),
+            (PROJECT_IMAGE_OPTION, project.image),
+            (
+                PROJECT_IMMUTABLE_OPTION,
+                project.is_immutable.then_some("true"),
+            ),
+        ];
+        let options = options
+            .into_iter()
+            .filter_map(|(key, it)| Some((key, Value::text(it?))));
+        self.extensions.set(PROJECT_KEY, Value::map(options));
+    }
+
+    /// Returns false if the stack file says that the source's content must not be packed.
+    pub fn packs_content(&self) -> Result<bool, ComposeError> {
+        let packs = self
+            .extensions
+            .get(PACK_KEY)
+            .map_or(Ok(true), |it| it.boolean());
+        packs.map_err(|problem| problem.within(PACK_KEY))
+    }
+
+    pub(super) fn is_project(&self) -> bool {
+        self.extensions.get(PROJECT_KEY).is_some()
+    }
+
+    pub(super) fn project_driver(&self) -> Result<Driver, ComposeError> {
+        let node = self.extensions.get(PROJECT_KEY).unwrap_or_default();
+        let options = Pairs::read(&node, &mut DroppedKeys::default());
+        Ok(Driver {
+            name: PROJECT_DRIVER.to_owned(),
+            options: options.map_err(|problem| problem.within(PROJECT_KEY))?.0,
+        })
+    }
+}
