@@ -1,0 +1,280 @@
+//! Tests how the files that services mount from their project reach the nodes.
+
+use skep_tests::{Client, Cluster, CmdOutput, Node, dir_contains, run, until};
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::{PermissionsExt, chown, symlink};
+use std::os::unix::net::UnixListener;
+use std::path::{Path, PathBuf};
+
+const SLEEPER: &str = "image: busybox, command: [sleep, 1d], stop_signal: KILL, restart: always";
+
+pub(super) fn skep_in(node: &Node, dir: &Path, command: &str) -> CmdOutput {
+    run(node
+        .client_command(Client::Skep)
+        .current_dir(dir)
+        .args(command.split_whitespace()))
+}
+
+/// Waits for a running container of the service, and returns its node and its ID.
+pub(super) fn container(cluster: &Cluster, service: &str) -> (usize, String) {
+    let filter = format!("label=com.docker.swarm.service.name={service}");
+    until(&format!("{service} runs"), || {
+        cluster.running().find_map(|number| {
+            Some((
+                number,
+                cluster[number]
+                    .skep(&["ps", "-q", "-f", &filter])
+                    .out
+                    .lines()
+                    .next()?
+                    .to_owned(),
+            ))
+        })
+    })
+}
+
+/// Waits until a script succeeds in the service's container and prints these words.
+fn prints(cluster: &Cluster, service: &str, script: &str, words: &str) {
+    until(&format!("{script} prints {words}"), || {
+        let (number, id) = container(cluster, service);
+        let output = cluster[number].skep(&["exec", &id, "sh", "-ec", script]);
+        (output.code == 0 && output.out.split_whitespace().eq(words.split_whitespace()))
+            .then_some(())
+    });
+}
+
+/// Writes files of the project `shop`, and returns its directory.
+fn write(node: &Node, files: &[(&str, &str)]) -> PathBuf {
+    let dir = node.dir().join("shop");
+    for (path, text) in files {
+        fs::create_dir_all(dir.join(path).parent().unwrap()).unwrap();
+        fs::write(dir.join(path), format!("{text}\n")).unwrap();
+    }
+    dir
+}
+
+#[test]
+fn a_remote_deploy_updates_files_and_keeps_what_the_application_wrote() {
+    let mut cluster = Cluster::unjoined(2);
+    let stack = format!(
+        "services:
+  app: {{{SLEEPER}, user: '1000', volumes: [./conf:/conf, ./var/data:/data, ./run.sh:/run.sh]}}
+  web: {{{SLEEPER}, volumes: ['./site:/site:ro']}}"
+    );
+    let dir = write(
+        &cluster[0],
+        &[
+            ("compose.yaml", &stack),
+            ("conf/a", "a1"),
+            ("conf/b", "b1"),
+            ("site/page", "p1"),
+            ("run.sh", "#!/bin/sh\necho r1"),
+        ],
+    );
+    fs::set_permissions(dir.join("run.sh"), Permissions::from_mode(0o755)).unwrap();
+    chown(dir.join("conf/b"), Some(1000), None).unwrap();
+    cluster[0].stop_agent();
+    cluster[0].set_private_mounts(&format!("mount -t tmpfs none {}", dir.display()));
+    cluster[0].start_agent();
+    cluster.init();
+    cluster.join(1, "worker").ok();
+    cluster[0].load("busybox");
+    let skep =
+        |cluster: &Cluster, command: &str| skep_in(&cluster[0], &dir, command).ok().to_owned();
+    let set = |cluster: &Cluster, number, to| {
+        skep(
+            cluster,
+            &format!("node update --availability {to} {}", cluster.id_of(number)),
+        )
+    };
+    set(&cluster, 0, "pause");
+    skep(&cluster, "stack deploy --compose");
+    prints(
+        &cluster,
+        "shop_app",
+        "echo own >/conf/b; echo d >/data/d; /run.sh",
+        "r1",
+    );
+    let web = container(&cluster, "shop_web");
+    set(&cluster, 0, "active");
+
+    write(
+        &cluster[0],
+        &[
+            ("conf/a", "a2"),
+            ("conf/b", "b2"),
+            ("site/page", "p1"),
+            ("run.sh", "#!/bin/sh\necho r2"),
+            ("var/data/pc", "pc"),
+        ],
+    );
+    skep(&cluster, "stack deploy --compose");
+    let all = "cat /conf/* /data/*; /run.sh; touch /data/d /data";
+    prints(&cluster, "shop_app", all, "a2 own d r2");
+    assert!(cluster[1].log().contains("./conf/b, ./var/data/pc"));
+    assert_eq!(container(&cluster, "shop_web"), web);
+
+    for number in 0..2 {
+        cluster[number].skep(&["image", "prune", "-af"]).ok();
+    }
+    prints(
+        &cluster,
+        "shop_web",
+        "cat /site/page; ! touch /site/page",
+        "p1",
+    );
+    skep(&cluster, "stack rollback shop");
+    prints(&cluster, "shop_app", all, "a1 own d r1");
+    cluster[1].reboot();
+    prints(&cluster, "shop_app", all, "a1 own d r1");
+
+    set(&cluster, 1, "drain");
+    cluster.wait_for_tasks(0, "shop_web", 1, &[1]);
+    prints(&cluster, "shop_web", "cat /site/page", "p1");
+    assert_eq!(skep(&cluster, "ps -aq -f name=shop_app").trim(), "");
+}
+
+#[test]
+fn a_bundle_names_what_it_leaves_out() {
+    let cluster = Cluster::start(1, 0);
+    let node = &cluster[0];
+    node.load("busybox");
+    let stack = format!("services:
+  app: {{{SLEEPER}, volumes: ['./:/app', {{type: bind, source: ./big, target: /big, x-skep-pack: false}}]}}
+  other: {{{SLEEPER}, volumes: [../outside:/outside, ./link:/link]}}
+secrets: {{key: {{file: key}}}}");
+    let private = [
+        ".env",
+        ".git/config",
+        "key",
+        "../outside/file",
+        "big/file",
+        "out/bundle",
+    ];
+    write(node, &private.map(|it| (it, "PRIVATE=hunter2")));
+    let dir = write(
+        node,
+        &[
+            ("compose.yaml", &stack),
+            ("page", "packed"),
+            ("../passphrase", "open sesame"),
+        ],
+    );
+    symlink("../outside", dir.join("link")).unwrap();
+    UnixListener::bind(dir.join("socket")).unwrap();
+    File::create(dir.join("big/video"))
+        .unwrap()
+        .set_len(1 << 30)
+        .unwrap();
+    let create = || {
+        skep_in(
+            node,
+            &dir,
+            "bundle create --stack shop -o out/bundle --with-secrets --passphrase-file ../passphrase",
+        )
+    };
+    let created = create();
+    created.ok();
+    for name in [
+        ".env",
+        ".git",
+        "key",
+        "outside",
+        "link",
+        "socket",
+        "big",
+        "out/bundle",
+    ] {
+        let is_named =
+            |line: &str| line.starts_with("Not packed") && line.contains(&format!("/{name}: "));
+        assert!(created.err.lines().any(is_named), "{name}: {}", created.err);
+    }
+    for (text, is_there) in [
+        ("hunter2", false),
+        ("create_host_path", false),
+        ("newer-than-0.2.0", true),
+    ] {
+        assert_eq!(dir_contains(&dir.join("out"), text), is_there, "{text}");
+    }
+    skep_in(
+        node,
+        &dir,
+        "bundle deploy out/bundle --passphrase-file ../passphrase",
+    )
+    .ok();
+    prints(
+        &cluster,
+        "shop_app",
+        "echo own >/big/own; cat /app/page /app/big/*",
+        "packed own",
+    );
+    fs::rename(dir.join("big/video"), dir.join("video")).unwrap();
+    assert!(create().fails().contains("128 MiB"));
+}
+
+#[test]
+fn no_deploy_moves_a_stack_to_other_data() {
+    let cluster = Cluster::start(1, 0);
+    let node = &cluster[0];
+    node.load("busybox");
+    let mount = |mounts: &str| {
+        write(
+            node,
+            &[(
+                "compose.yaml",
+                &format!(
+                    "x-skep-compose: true\nservices: {{app: {{{SLEEPER}, volumes: [{mounts}]}}}}"
+                ),
+            )],
+        )
+    };
+    let dir = mount("./var/data:/data");
+    let skep = |command| skep_in(node, &dir, command);
+    let remove = || {
+        skep("service rm shop_app").ok();
+        until("the task is gone", || {
+            skep("ps -aq").out.trim().is_empty().then_some(())
+        });
+    };
+    skep("bundle create -o shop.skep").ok();
+    skep("stack deploy").ok();
+    prints(&cluster, "shop_app", "touch /data/in-place", "");
+    assert!(dir.join("var/data/in-place").exists());
+    assert!(
+        skep("bundle deploy shop.skep")
+            .fails()
+            .contains("--project-files=false")
+    );
+
+    remove();
+    assert!(
+        skep("bundle deploy shop.skep")
+            .exits(0)
+            .err
+            .contains("is new")
+    );
+    prints(&cluster, "shop_app", "touch /data/own; ls /data", "own");
+    assert!(
+        skep("stack deploy --project-files=false")
+            .fails()
+            .contains("--project-files=true")
+    );
+    until("the swarm knows the volume", || {
+        skep("bundle deploy shop.skep")
+            .err
+            .find("is new")
+            .is_none()
+            .then_some(())
+    });
+
+    remove();
+    mount("./:/all");
+    assert!(
+        skep("stack deploy")
+            .fails()
+            .contains("whole project directory")
+    );
+    mount("./var:/parent");
+    skep("stack deploy").ok();
+    prints(&cluster, "shop_app", "ls /parent/data", "own");
+}
