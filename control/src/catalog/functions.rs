@@ -9,8 +9,8 @@ use std::ops::RangeInclusive;
 #[rustfmt::skip]
 pub(super) const FUNCTIONS: &[(RangeInclusive<usize>, &[&str])] = &[
     (0..=0, &["routes", "scratch"]),
-    (0..=1, &["node", "nodes", "services"]),
-    (1..=2, &["executeTemplate", "loop", "service"]),
+    (0..=1, &["node", "nodes", "nomadServices", "services"]),
+    (1..=2, &["executeTemplate", "loop", "nomadService", "service"]),
     (1..=1, &[
         "base64Decode", "base64Encode", "base64URLDecode", "base64URLEncode", "byKey", "byTag",
         "env", "explode", "key", "keyExists", "ls", "mustEnv", "parseBool", "parseFloat",

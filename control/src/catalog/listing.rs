@@ -123,7 +123,7 @@ fn reload(service: &Service) -> Reload {
     Reload::from_labels(&service.spec.labels).unwrap_or_default()
 }
 
-fn is_catalog_config(file: &StoredFile) -> bool {
+pub(crate) fn is_catalog_config(file: &StoredFile) -> bool {
     let driver = file.spec.templating.as_ref();
     driver.is_some_and(|driver| driver.name == DRIVER)
 }

@@ -1,4 +1,4 @@
-//! The functions that read the catalogue: services, nodes, routes and the `services/` tree.
+//! The functions that read the catalogue: services, nodes, routes and keys.
 //!
 //! Invariant: a service name, a task ID and a node name that reach a template have only letters,
 //! digits and `-._`, whatever another node has claimed.
@@ -8,6 +8,8 @@ use super::route::{Route, is_word};
 use super::{Catalog, Health, Instance, Node, Service, labels};
 use crate::format::golang::STEP_BYTES;
 use crate::format::json::Value;
+use crate::model::Labels;
+use crate::template::TaskContext;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
@@ -163,10 +165,19 @@ pub(super) struct Index<'a> {
     node_names: BTreeSet<(String, &'a str)>,
     /// The ID of the reader's node.
     local: &'a str,
+    /// The labels of the reader's service, whose metadata are keys.
+    own_labels: &'a Labels,
+    /// True if the template has no use for a service without a port.
+    uses_ports: bool,
 }
 
 impl<'a> Index<'a> {
-    pub(super) fn new(catalog: &'a Catalog, local: &'a str) -> Self {
+    pub(super) fn new(
+        catalog: &'a Catalog,
+        local: &'a str,
+        reader: &'a TaskContext,
+        uses_ports: bool,
+    ) -> Self {
         let listed = catalog.nodes.iter().filter(|node| is_name(&node.id));
         let mut nodes: BTreeMap<_, _> = listed
             .map(|node| (node.id.as_str(), (node, Vec::new())))
@@ -198,7 +209,11 @@ impl<'a> Index<'a> {
             }
         }
         let node_names = nodes.iter().map(|(id, it)| (node_name(it.0), *id));
+        // The catalogue has the current labels, but only of a service on a swarm network.
+        let own = services.get(reader.service_name.as_str());
         Self {
+            own_labels: own.map_or(&reader.service_labels, |it| &it.0.labels),
+            uses_ports,
             services,
             node_names: node_names.collect(),
             nodes,
@@ -215,8 +230,10 @@ impl<'a> Index<'a> {
     ) -> Result<Option<Value>, String> {
         let query = || arguments.text(0).and_then(local_query);
         Ok(Some(match name {
-            "services" => query().and_then(|_| self.services(work))?,
-            "service" => self.service(arguments.text(0)?, arguments.text(1)?, work)?,
+            "services" | "nomadServices" => self.services(query()?, work)?,
+            "service" | "nomadService" => {
+                self.service(arguments.text(0)?, arguments.text(1)?, work)?
+            }
             "nodes" => {
                 query()?;
                 let sorted = self.node_names.iter();
@@ -233,8 +250,8 @@ impl<'a> Index<'a> {
                 pairs
             }
             "key" => self.key(query()?, work)?.ok_or(
-                "the key does not exist: the only keys are services/NAME/ID, so use keyOrDefault \
-                 or env for others",
+                "the key does not exist: give this service the label skep.meta.KEY=VALUE, or use \
+                 keyOrDefault",
             )?,
             "keyExists" => self.key(query()?, work)?.is_some().into(),
             "keyOrDefault" => {
@@ -245,13 +262,18 @@ impl<'a> Index<'a> {
         }))
     }
 
-    fn services(&self, work: &Work) -> Outcome {
+    fn services(&self, query: &str, work: &Work) -> Outcome {
         let mut list = Vec::new();
         for (name, (service, instances)) in &self.services {
             let mut tags: BTreeSet<_> = labels::tags(&service.labels).collect();
             for located in instances {
                 spend_on_labels(located, work)?;
                 tags.extend(labels::tags(&located.node.labels));
+            }
+            // A proxy refuses its whole file for one backend with port 0.
+            let is_portless = !instances.is_empty() && instances.iter().all(|it| it.port == 0);
+            if is_portless && self.uses_ports && query != "any" {
+                continue;
             }
             list.push(work.keep(record(SERVICE, [(*name).into(), strings(tags)]))?);
         }
@@ -350,13 +372,16 @@ impl<'a> Index<'a> {
         Ok(Value::List(list))
     }
 
-    /// Returns the entries of the `services/` key-value tree, for one service or for all.
+    /// Returns the reader's own keys, and those below `services/` for one service or for all.
     fn keys(&self, only: Option<&str>, work: &Work) -> Result<Vec<(String, Value)>, String> {
         let services: Vec<_> = match only {
             Some(name) => self.services.get(name).into_iter().collect(),
             None => self.services.values().collect(),
         };
-        let mut keys = Vec::new();
+        work.spend(1, label_bytes(self.own_labels))?;
+        let own = labels::service_meta(self.own_labels).filter(|it| !it.0.starts_with("services/"));
+        let mut keys: Vec<(String, Value)> = own.map(|(k, v)| (k.to_owned(), v.into())).collect();
+        work.spend(keys.len(), STEP_BYTES)?;
         for (service, instances) in services {
             work.spend(1 + instances.len(), 4 * STEP_BYTES)?;
             for located in instances.iter().filter(|it| it.is_serving()) {
@@ -392,7 +417,7 @@ impl<'a> Index<'a> {
     }
 }
 
-fn label_bytes(labels: &crate::model::Labels) -> usize {
+fn label_bytes(labels: &Labels) -> usize {
     labels.iter().map(|(k, v)| k.len() + v.len()).sum()
 }
 

@@ -15,6 +15,7 @@ mod patterns;
 pub mod reload;
 mod render;
 mod route;
+mod route_check;
 #[cfg(test)]
 mod tests;
 mod text;
@@ -25,6 +26,7 @@ use std::net::IpAddr;
 
 pub use labels::{check_labels, used_labels};
 pub use render::{CatalogTemplate, OUTPUT_BYTES_MAX};
+pub use route_check::route_warnings;
 
 /// The name of the template driver.
 pub const DRIVER: &str = "catalog";

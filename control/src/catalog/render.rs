@@ -17,7 +17,11 @@ const WORK_BYTES_MAX: usize = 48 << 20;
 
 /// A parsed template.
 #[derive(Debug)]
-pub struct CatalogTemplate(Template);
+pub struct CatalogTemplate {
+    template: Template,
+    /// True if the source mentions the port of a task.
+    uses_ports: bool,
+}
 
 impl CatalogTemplate {
     /// Parses a template.
@@ -27,7 +31,10 @@ impl CatalogTemplate {
     pub fn parse(source: &str) -> Result<Self, String> {
         let names = FUNCTIONS.iter().flat_map(|(_, names)| names.iter());
         let parsed = Template::parse(source, &names.copied().collect::<Vec<_>>());
-        parsed.map(Self).map_err(|error| plain(&error))
+        Ok(Self {
+            template: parsed.map_err(|error| plain(&error))?,
+            uses_ports: source.contains(".Port") || source.contains(".Endpoint"),
+        })
     }
 
     /// Renders the template.
@@ -46,7 +53,7 @@ impl CatalogTemplate {
     ) -> Result<String, String> {
         let local = reader.task.node.to_string();
         let rendering = Rendering {
-            index: Index::new(catalog, &local),
+            index: Index::new(catalog, &local, reader.task, self.uses_ports),
             env: reader.env,
             work: Work::new(work),
             patterns: RefCell::default(),
@@ -54,7 +61,7 @@ impl CatalogTemplate {
         };
         let labels = reader.task.service_labels.iter();
         let data = reader.task.data(&map(labels.map(|(k, v)| (k, v.as_str()))));
-        let rendered = self.0.execute_within(&data, &rendering, &mut work);
+        let rendered = self.template.execute_within(&data, &rendering, &mut work);
         rendered.map_err(|error| plain(&error.to_string()))
     }
 }

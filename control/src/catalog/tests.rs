@@ -228,6 +228,26 @@ fn a_tasks_own_image_gives_its_port_last() {
 }
 
 #[test]
+#[rustfmt::skip]
+fn published_templates_get_ports_keys_and_nomads_names() {
+    let mut catalog = catalog();
+    let keys = [("skep.meta.lb/max", "9"), ("skep.meta.services/db/t", "forged")];
+    catalog.services.push(Service { exposed: Vec::new(), ..service("router", &keys) });
+    for (source, expected) in [
+        ("{{range services}}{{range service .Name}}{{.Port}} {{end}}{{end}}", "80 8080 8080 81 "),
+        ("{{range nomadServices}}{{range nomadService .Name}}{{.Port}} {{end}}{{end}}", "80 8080 8080 81 "),
+        (r#"{{range services "any"}}{{range service .Name}}{{.Port}} {{end}}{{end}}"#, "80 0 8080 8080 81 "),
+        ("{{range services}}{{.Name}} {{end}}", "db router web web.old "),
+        (r#"{{range service "router"}}{{.Endpoint}}{{end}}"#, "10.0.0.9:0"),
+        (r#"{{key "/lb/max"}} {{range ls "lb"}}{{.Key}}={{.Value}}{{end}}"#, "9 max=9"),
+        // Another service's metadata is no key.
+        (r#"{{keyExists "tier"}} {{key "services/db/t"}}"#, "false 10.0.0.9:80"),
+    ] {
+        assert_eq!(render(source, &catalog).as_deref(), Ok(expected), "{source}");
+    }
+}
+
+#[test]
 fn bad_labels_are_refused() {
     let long = "a".repeat(254);
     let routes = [

@@ -442,7 +442,7 @@ impl Engine {
             Operation::Stack(request) => stack::evaluate(&mut context, evidence, *request),
             request => request::evaluate(&mut context, request),
         };
-        match outcome {
+        match outcome.map(|it| request::with_route_warnings(&self.state, it)) {
             Err(error) => effects.answers.push((ticket, Err(error))),
             // There is nothing to commit, so a quorum read must confirm leadership instead.
             Ok(accepted) if accepted.changes.is_empty() => {

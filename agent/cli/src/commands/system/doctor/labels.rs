@@ -3,12 +3,14 @@
 
 use super::{Findings, Severity};
 use crate::args::command::Invocation;
+use skep_control::catalog;
 use skep_control::labels::{self, Scope};
 use skep_control::model::{DEVICES_LABEL, Labels};
 use skep_types::node::Node;
 use skep_types::secret::Secret;
 use skep_types::service::Service;
 use skep_types::system::SwarmInfo;
+use std::collections::BTreeSet;
 
 /// Only managers run this check, because a worker may not be allowed to list the objects.
 pub(super) fn check(findings: &mut Findings, inv: &Invocation, swarm: &SwarmInfo, nodes: &[Node]) {
@@ -35,17 +37,26 @@ fn check_objects(
     findings: &mut Findings,
     inv: &Invocation,
 ) -> Result<(), crate::client::RequestError> {
-    for Service { spec, .. } in inv.client.get_as::<Vec<Service>>("/services")? {
-        for warning in labels::service_warnings(&spec) {
+    let services = inv.client.get_as::<Vec<Service>>("/services")?;
+    let specs: Vec<_> = services.iter().map(|it| &it.spec).collect();
+    for spec in &specs {
+        for warning in labels::service_warnings(spec) {
             let text = format!("service {}: {warning}", spec.name);
             findings.add(Severity::Warning, "label", &text);
         }
     }
+    let mut templates = BTreeSet::new();
     for noun in ["secret", "config"] {
-        for Secret { spec, .. } in inv.client.get_as::<Vec<Secret>>(&format!("/{noun}s"))? {
+        for Secret { id, spec, .. } in inv.client.get_as::<Vec<Secret>>(&format!("/{noun}s"))? {
             let object = format!("{noun} {}", spec.name);
             report(findings, &object, Scope::File, &spec.labels);
+            if spec.templating.is_some_and(|it| it.name == catalog::DRIVER) {
+                templates.insert(id);
+            }
         }
+    }
+    for warning in catalog::route_warnings(&specs, &|id| templates.contains(id), &|_| true) {
+        findings.add(Severity::Warning, "route", &warning);
     }
     Ok(())
 }
