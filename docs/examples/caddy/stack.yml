@@ -4,9 +4,8 @@
 # services on the network edge. See docs/catalog.md.
 services:
   router:
-    image: caddy:2-alpine
-    # Caddy 2.6 reloads on no signal, so a shell turns HUP into `caddy reload`. It tries again
-    # because Caddy may still be starting.
+    image: caddy:2.11-alpine
+    # A shell turns HUP into `caddy reload`. It tries again because Caddy may still be starting.
     command:
       - sh
       - -c
@@ -17,8 +16,10 @@ services:
         caddy=$$!
         trap 'kill $$caddy' TERM
         while kill -0 $$caddy 2>/dev/null; do wait $$caddy; done
-    # A reload replaces Caddy's socket. This moves waiting connections to the new one (Linux 5.14).
     sysctls:
+      # Close a connection whose data is not acknowledged after 25 s, instead of 15 minutes.
+      net.ipv4.tcp_retries2: 6
+      # A reload replaces Caddy's socket. This moves waiting connections to the new one (Linux 5.14).
       net.ipv4.tcp_migrate_req: 1
     configs:
       - source: router
@@ -37,6 +38,8 @@ configs:
   router:
     file: Caddyfile.tmpl
     template_driver: catalog
+    labels:
+      skep.rotate: "true"
 
 networks:
   edge:

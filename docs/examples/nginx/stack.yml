@@ -4,8 +4,15 @@
 # services on the network edge. See docs/catalog.md.
 services:
   router:
-    image: nginx:stable-alpine
+    image: nginx:1.30-alpine
     command: [nginx, -g, "daemon off;"]
+    sysctls:
+      # Close a connection whose data is not acknowledged after 25 s, instead of 15 minutes.
+      net.ipv4.tcp_retries2: 6
+      # Notice after 10 s that the node of a task that owes an answer has died.
+      net.ipv4.tcp_keepalive_time: 4
+      net.ipv4.tcp_keepalive_intvl: 1
+      net.ipv4.tcp_keepalive_probes: 6
     configs:
       - source: router
         target: /etc/nginx/nginx.conf
@@ -23,6 +30,8 @@ configs:
   router:
     file: nginx.conf.tmpl
     template_driver: catalog
+    labels:
+      skep.rotate: "true"
 
 networks:
   edge:

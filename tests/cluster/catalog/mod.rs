@@ -1,5 +1,7 @@
 //! Configs that are rendered from the service catalogue, and the edge routers that use them.
 
 mod delivery;
+mod example;
 mod routers;
+mod traffic;
 mod under_load;

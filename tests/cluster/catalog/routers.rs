@@ -1,7 +1,8 @@
-//! The example stacks of `docs/examples`, with Debian's HAProxy, nginx and Caddy in place of the
-//! official images.
+//! The example stacks of `docs/examples`, on one node: which service gets a request, and the
+//! warnings about routes that cannot work.
 
-use skep_tests::{Node, root, within};
+use super::example::Example;
+use skep_tests::{Node, within};
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(90);
@@ -38,23 +39,19 @@ fn create_site(node: &Node, name: &str, route: &str, replicas: usize) {
     node.skep(&args).ok();
 }
 
-fn routes_by_host_and_path(proxy: &str, image: &str) {
+fn routes_by_host_and_path(sample: &str) {
     let node = Node::start("one");
     node.load("web1");
-    node.load(proxy);
-    node.skep(&["tag", &format!("{proxy}:sample"), image]).ok();
     node.skep(&["swarm", "init"]).ok();
-    node.skep(&["node", "update", "--label-add", "edge=true", "one"])
-        .ok();
-    let stack = root().join(format!("docs/examples/{proxy}/stack.yml"));
-    node.skep(&["stack", "deploy", "-c", stack.to_str().unwrap(), "edge"])
-        .ok();
+    Example::prepare(sample, &node, &[&node]).deploy(&node, &["stack.yml"]);
     wait_for(&node, "shop.lan", "/", "404");
     let router = node
         .skep(&["ps", "-qf", "name=edge_router"])
         .ok()
         .to_owned();
 
+    // Not a valid international name.
+    create_site(&node, "typo", "xn--0.lan", 0);
     create_site(&node, "shop", "shop.lan,*.shop.lan", 1);
     create_site(&node, "api", "shop.lan/api:8000,/api/a", 1);
     create_site(&node, "idle", "idle.lan", 0);
@@ -89,15 +86,58 @@ fn routes_by_host_and_path(proxy: &str, image: &str) {
 
 #[test]
 fn haproxy_routes_by_host_and_path() {
-    routes_by_host_and_path("haproxy", "haproxy:lts-alpine");
+    routes_by_host_and_path("haproxy");
 }
 
 #[test]
-fn nginx_routes_by_host_and_path() {
-    routes_by_host_and_path("nginx", "nginx:stable-alpine");
+fn current_nginx_routes_by_host_and_path() {
+    routes_by_host_and_path("nginx-current");
 }
 
 #[test]
-fn caddy_routes_by_host_and_path() {
-    routes_by_host_and_path("caddy", "caddy:2-alpine");
+fn current_caddy_routes_by_host_and_path() {
+    routes_by_host_and_path("caddy-current");
+}
+
+#[test]
+fn current_haproxy_routes_by_host_and_path() {
+    routes_by_host_and_path("haproxy-current");
+}
+
+#[test]
+fn a_route_that_cannot_work_is_warned_of() {
+    let node = Node::start("one");
+    node.load("web1");
+    node.skep(&["swarm", "init"]).ok();
+    let run = |args: &str| {
+        let output = node.skep(&args.split(' ').collect::<Vec<_>>());
+        format!("{}{}", output.out, output.err)
+    };
+    // The router is created after the service that it serves.
+    let stack = "
+services:
+  app: {image: 'web:1', deploy: {replicas: 0, labels: [skep.route=shop.lan]}}
+  lost: {image: 'web:1', networks: [back], deploy: {replicas: 0, labels: [skep.route=lost.lan]}}
+  router: {image: 'web:1', configs: [routes], deploy: {replicas: 0}}
+networks: {back: {}}
+configs: {routes: {file: routes.tmpl, template_driver: catalog}}
+";
+    let file = node.dir().join("stack.yml");
+    std::fs::write(&file, stack).unwrap();
+    std::fs::write(node.dir().join("routes.tmpl"), "{{routes}}").unwrap();
+    let lost = "service s_lost shares no network with a router";
+    let said = run(&format!("stack deploy -d -c {} s", file.display()));
+    assert!(said.contains(lost), "{said}");
+    assert_eq!(said.matches("shares no network").count(), 1, "{said}");
+
+    let taken = "services aaa and s_app both have the route shop.lan";
+    let said = run(
+        "service create -d --name aaa --replicas 0 --network s_default -l skep.route=shop.lan web:1",
+    );
+    assert!(said.contains(taken) && !said.contains(lost), "{said}");
+    let said = run("doctor");
+    assert!(said.contains(taken) && said.contains(lost), "{said}");
+    run("service rm aaa");
+    let said = run("service update -d --network-add s_default s_lost") + &run("doctor");
+    assert!(!said.contains(taken) && !said.contains(lost), "{said}");
 }

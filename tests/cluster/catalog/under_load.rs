@@ -1,7 +1,8 @@
 //! Runs the example routers on two edge nodes. No request may fail while the backends are scaled
 //! and updated, and the file must follow the backends while the only manager is down.
 
-use skep_tests::{Background, Cluster, Node, Task, root, within};
+use super::example::Example;
+use skep_tests::{Background, Cluster, Node, Task, within};
 use std::collections::BTreeSet;
 use std::fs;
 use std::process::Command;
@@ -19,17 +20,17 @@ const PACING_SCRIPT: &str = "function delay() return 20 end";
 
 #[test]
 fn haproxy_loses_no_request_and_needs_no_manager() {
-    follows_the_backends("haproxy", "haproxy:lts-alpine");
+    follows_the_backends("haproxy");
 }
 
 #[test]
 fn nginx_loses_no_request_and_needs_no_manager() {
-    follows_the_backends("nginx", "nginx:stable-alpine");
+    follows_the_backends("nginx");
 }
 
-fn follows_the_backends(proxy: &str, image: &str) {
+fn follows_the_backends(proxy: &str) {
     let mut cluster = Cluster::start(1, 2);
-    deploy(&cluster, proxy, image);
+    deploy(&cluster, proxy);
     wait_for_backends(&cluster, 3);
     let loads = EDGES.map(|edge| start_load(&cluster[edge]));
     for replicas in [5, 3] {
@@ -85,27 +86,20 @@ fn run(node: &Node, args: &str) {
     node.skep(&args.split_whitespace().collect::<Vec<_>>()).ok();
 }
 
-fn deploy(cluster: &Cluster, proxy: &str, image: &str) {
-    for sample in BTreeSet::from([proxy, "nginx"]) {
-        cluster.load(sample);
-    }
-    for edge in EDGES {
-        run(&cluster[edge], &format!("tag {proxy}:sample {image}"));
-        run(
-            &cluster[0],
-            &format!("node update --label-add edge=true n{edge}"),
-        );
-    }
-    let stack = root().join(format!("docs/examples/{proxy}/stack.yml"));
-    let args = [
-        "stack",
-        "deploy",
-        "-d",
-        "-c",
-        stack.to_str().unwrap(),
-        "edge",
-    ];
-    cluster[0].docker(&args).ok();
+fn deploy(cluster: &Cluster, proxy: &str) {
+    cluster.load("nginx");
+    let example = Example::prepare(proxy, &cluster[0], &EDGES.map(|edge| &cluster[edge]));
+    let stack = example.dir.join("stack.yml");
+    cluster[0]
+        .docker(&[
+            "stack",
+            "deploy",
+            "-d",
+            "-c",
+            stack.to_str().unwrap(),
+            "edge",
+        ])
+        .ok();
     run(&cluster[0], SERVICE);
 }
 
