@@ -66,15 +66,7 @@ pub(crate) fn ties(
         ties.extend(latest(&may_have_started).map(|node| (node, Tie::Own)));
     }
     for other in &others {
-        let is_placed = |it: &&Assignment| {
-            it.is_live() && !pass.ended.contains(&it.id) && !input.is_on_unusable_node(it)
-        };
-        let stored = state
-            .assignments_of(&other.id)
-            .filter(is_placed)
-            .filter_map(|it| it.node.as_ref());
-        let nodes = stored.chain(pass.placed.get(&other.id));
-        ties.extend(nodes.map(|node| (node.clone(), Tie::Shared)));
+        ties.extend(nodes_of(pass, other).map(|node| (node.clone(), Tie::Shared)));
     }
     // A task without volumes may start before those that must follow it, and have data.
     for other in others.iter().filter(|_| used.is_empty()) {
@@ -85,6 +77,41 @@ pub(crate) fn ties(
     }
     ties.retain(|(node, _)| state.node(node).is_some());
     ties
+}
+
+/// Returns the usable nodes that have a live task of the service, or get one in this pass.
+pub(super) fn nodes_of<'a>(
+    pass: &'a PlanPass<'_>,
+    service: &'a Service,
+) -> impl Iterator<Item = &'a NodeId> {
+    let is_placed = |it: &&Assignment| {
+        it.is_live() && !pass.ended.contains(&it.id) && !pass.input.is_on_unusable_node(it)
+    };
+    let stored = pass
+        .input
+        .state
+        .assignments_of(&service.id)
+        .filter(is_placed);
+    stored
+        .filter_map(|it| it.node.as_ref())
+        .chain(pass.placed.get(&service.id))
+}
+
+/// Returns the other services of a Compose file that keep data, if this one does. They should start
+/// on one node, because a later release may mount the data of several in one service.
+pub(super) fn siblings<'a>(state: &'a State, service: &Service) -> Vec<&'a Service> {
+    let keeps_data = |it: &Service| {
+        is_compose(&it.spec.labels) && volumes::is_single(it) && volumes::is_sticky(state, it)
+    };
+    let stack = service
+        .spec
+        .labels
+        .get(STACK_LABEL)
+        .filter(|_| keeps_data(service));
+    let is_sibling = |it: &&Service| {
+        it.id != service.id && it.spec.labels.get(STACK_LABEL) == stack && keeps_data(it)
+    };
+    stack.map_or_else(Vec::new, |_| state.services().filter(is_sibling).collect())
 }
 
 /// What two services can have in common only on one node.
@@ -221,7 +248,7 @@ fn spare_copy(
 
 /// Returns why the task must wait for the node at `index`, which has its data.
 pub(super) fn wait_reason(
-    pass: &PlanPass<'_>,
+    pass: &mut PlanPass<'_>,
     loads: &mut NodeLoads<'_>,
     group: &Group<'_>,
     task: &Assignment,
@@ -235,6 +262,25 @@ pub(super) fn wait_reason(
         return Some(format!("its volumes are on {name}: {reason}"));
     }
     let used = volumes::of_task(state, task);
+    for volume in used
+        .iter()
+        .filter(|_| input.is_sticky(task) && volumes::is_single(group.service))
+    {
+        let (record, volume) = (pass.volume(&volume.name), &volume.name);
+        let is_here = record.copy_on(&node.id).is_some()
+            || input
+                .reaches
+                .storage(&node.id)
+                .is_some_and(|it| it.backing(volume).is_some());
+        let mut holders = record.used_copies().filter_map(|it| state.node(&it.node));
+        // Services that are pinned to different nodes are meant to have a copy each.
+        if let Some(other) = holders.find(|it| !is_here && group.requirement.may_run_on(it)) {
+            return Some(format!(
+                "it must run on {name}, but volume {volume} is on {}: move that volume, or use one service for each node",
+                other.display_name()
+            ));
+        }
+    }
     let is_in_the_way = |old: &Assignment| {
         // A task that is `Ready` waits for its own slot anyway.
         let is_own = old.service == task.service

@@ -53,7 +53,12 @@ fn schedule_group<'a>(pass: &mut PlanPass<'a>, service: &'a Service, tasks: Vec<
     let reason = depends_on::wait_reason(input, service)
         .or_else(|| depends_on::update_wait_reason(input, service, &tasks[0].task))
         .or_else(|| {
-            let mut all = data::sharers(pass, service).into_iter().chain([service]);
+            let others = [
+                data::sharers(pass, service),
+                data::siblings(input.state, service),
+            ]
+            .concat();
+            let mut all = others.into_iter().chain([service]);
             all.find_map(|it| host_paths::unanswered(pass, it))
         });
     if let Some(reason) = reason {
@@ -117,30 +122,46 @@ fn candidates(
             Some(failure) => drop(failures.insert(index, failure)),
         }
     }
-    let mut prefer = |is_preferred: &dyn Fn(&usize) -> bool| {
-        if fitting.iter().any(is_preferred) {
-            fitting.retain(is_preferred);
-        }
+    keep_best(&mut fitting, |index| {
+        loads.nodes[*index].failure_penalty(group.index, group.revision) == 0
+    });
+    let (state, sharers) = (pass.input.state, data::sharers(pass, group.service));
+    let has_paths = |it: &Service, index: &usize| {
+        host_paths::missing_on(pass, it, it.revision, node(index)).is_ok()
     };
-    prefer(&|index| loads.nodes[*index].failure_penalty(group.index, group.revision) == 0);
-    let others = data::sharers(pass, group.service);
-    for other in &others {
-        if let Some(revision) = pass.input.state.revision(&other.id, other.revision) {
+    for other in &sharers {
+        if let Some(revision) = state.revision(&other.id, other.revision) {
             let requirement = Requirement::from_revision(revision);
-            prefer(&|index| requirement.may_run_on(node(index)));
+            keep_best(&mut fitting, |index| requirement.may_run_on(node(index)));
         }
-        prefer(&|index| host_paths::missing_on(pass, other, other.revision, node(index)).is_ok());
+        keep_best(&mut fitting, |index| has_paths(other, index));
     }
     for service in [group.service]
         .into_iter()
-        .chain(others)
+        .chain(sharers)
         .filter(|_| !pass.paths.is_empty())
     {
-        let affinity = |index: &usize| host_paths::affinity(pass, service, node(index));
-        let best = fitting.iter().map(affinity).max();
-        fitting.retain(|index| Some(affinity(index)) == best);
+        keep_best(&mut fitting, |index| {
+            host_paths::affinity(pass, service, node(index))
+        });
+    }
+    for other in data::siblings(state, group.service) {
+        keep_best(&mut fitting, |index| {
+            let is_there = data::nodes_of(pass, other).any(|id| *id == node(index).id);
+            (
+                is_there,
+                has_paths(other, index),
+                host_paths::affinity(pass, other, node(index)),
+            )
+        });
     }
     (fitting, obstacles.into_iter().min())
+}
+
+/// Keeps the nodes with the highest merit.
+fn keep_best<T: Ord>(nodes: &mut Vec<usize>, merit: impl Fn(&usize) -> T) {
+    let best = nodes.iter().map(&merit).max();
+    nodes.retain(|index| Some(merit(index)) == best);
 }
 
 fn schedule_on_nodes(

@@ -220,3 +220,28 @@ fn a_rebalancing_swarm_spreads_to_late_boards_what_has_no_data() {
     assert_eq!(cluster.per_node("web"), [1; 3]);
     assert_eq!(cluster.per_node("db"), [3]);
 }
+
+#[test]
+fn a_later_service_gets_all_of_a_projects_volumes_or_waits() {
+    for is_split in [false, true] {
+        let mut cluster = TestCluster::new(3);
+        let services: [(&str, &[&str]); 3] =
+            [("one", &["a"]), ("two", &["b"]), ("backup", &["a", "b"])];
+        for (number, (name, volumes)) in (1..).zip(services) {
+            cluster.create(name, 1, |spec| {
+                spec.labels.insert(COMPOSE_LABEL.into(), "true".into());
+                spec.labels.insert(STACK_LABEL.into(), "shop".into());
+                volumes.iter().for_each(|volume| mount(spec, volume));
+                if is_split && name != "backup" {
+                    pin(spec, number);
+                }
+            });
+            cluster.settle();
+        }
+        assert_eq!(cluster.running("backup"), usize::from(!is_split));
+        assert_eq!(
+            cluster.unplaced().concat().contains("volume b is on n0002"),
+            is_split
+        );
+    }
+}
