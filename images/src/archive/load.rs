@@ -62,8 +62,8 @@ pub(crate) fn commit_images(
     contents: &ArchiveContents,
     progress: &mut dyn FnMut(LoadProgress),
 ) -> Result<Vec<LoadedImage>> {
-    let mut staged = read_layout(inner, lease, contents)?;
-    read_docker_manifest(inner, lease, contents, &mut staged)?;
+    let (mut staged, artifacts) = read_layout(inner, lease, contents)?;
+    read_docker_manifest(inner, lease, contents, &artifacts, &mut staged)?;
     if staged.is_empty() {
         return Err(Error::invalid(
             "invalid archive: it contains no image: neither a usable index.json nor a manifest.json",
@@ -194,23 +194,26 @@ pub(crate) fn unpack_variant(
     Ok(())
 }
 
-/// Reads `index.json`, where each entry is an image manifest or an index of variants.
+/// Reads `index.json`, where each entry is an image manifest or an index of variants. Also returns
+/// the configs of the entries that are neither, such as signatures.
 fn read_layout(
     inner: &StoreInner,
     lease: &mut Lease,
     contents: &ArchiveContents,
-) -> Result<Vec<StagedImage>> {
+) -> Result<(Vec<StagedImage>, BTreeSet<Digest>)> {
     let Some(index) = contents.find("index.json") else {
-        return Ok(Vec::new());
+        return Ok(Default::default());
     };
     let index = Index::parse(&inner.blobs.read_document(&index.digest)?)
         .map_err(|e| e.within("index.json"))?;
     let mut staged: Vec<StagedImage> = Vec::new();
-    for descriptor in index
-        .manifests
-        .iter()
-        .filter(|descriptor| descriptor.is_image())
-    {
+    let mut artifacts = BTreeSet::new();
+    for descriptor in &index.manifests {
+        let manifest = stored_manifest(&inner.blobs, descriptor);
+        if !descriptor.is_image() || manifest.as_ref().is_some_and(Manifest::is_artifact) {
+            artifacts.extend(manifest.map(|manifest| manifest.config.digest));
+            continue;
+        }
         let name = annotated_name(descriptor, None)?;
         let same = |image: &&mut StagedImage| image.record.target.digest == descriptor.digest;
         if let Some(existing) = staged.iter_mut().find(same) {
@@ -223,7 +226,15 @@ fn read_layout(
             names: name.into_iter().collect(),
         });
     }
-    Ok(staged)
+    Ok((staged, artifacts))
+}
+
+/// Returns `None` if the blob is missing or is no manifest.
+fn stored_manifest(blobs: &BlobStore, descriptor: &Descriptor) -> Option<Manifest> {
+    match Document::parse(&blobs.read_document(&descriptor.digest).ok()?).ok()? {
+        Document::Manifest(manifest) => Some(manifest),
+        Document::Index(_) => None,
+    }
 }
 
 /// Returns the image name from an index entry's annotations. The OCI annotation may be a bare tag,
@@ -263,6 +274,7 @@ fn read_docker_manifest(
     inner: &StoreInner,
     lease: &mut Lease,
     contents: &ArchiveContents,
+    artifacts: &BTreeSet<Digest>,
     staged: &mut Vec<StagedImage>,
 ) -> Result<()> {
     let Some(file) = contents.find("manifest.json") else {
@@ -287,6 +299,7 @@ fn read_docker_manifest(
         let is_match = |image: &&mut StagedImage| image.record.variants.iter().any(|v| v.id == id);
         let existing = match staged.iter_mut().find(is_match) {
             Some(existing) => existing,
+            None if artifacts.contains(&id) => continue,
             None => {
                 let target = write_manifest(inner, lease, contents, &entry)?;
                 let record = build_record(inner, lease, &target)?;
@@ -455,7 +468,10 @@ impl ManifestWalker<'_> {
                 Ok(or_default(index.media_type, OCI_INDEX))
             }
             Document::Manifest(manifest) => {
-                self.add_variant(descriptor, &manifest).map_err(within)?;
+                match depth > 0 && manifest.is_artifact() {
+                    true => self.keep_attestation(descriptor),
+                    false => self.add_variant(descriptor, &manifest).map_err(within)?,
+                }
                 Ok(or_default(manifest.media_type, OCI_MANIFEST))
             }
         }
@@ -545,11 +561,7 @@ impl ManifestWalker<'_> {
         if self.check_blob(descriptor).is_err() {
             return;
         }
-        let document = self
-            .blobs
-            .read_document(&descriptor.digest)
-            .and_then(|bytes| Document::parse(&bytes));
-        let Ok(Document::Manifest(manifest)) = document else {
+        let Some(manifest) = stored_manifest(self.blobs, descriptor) else {
             return;
         };
         let blobs: Vec<&Descriptor> = manifest.layers.iter().chain([&manifest.config]).collect();

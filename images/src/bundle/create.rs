@@ -127,7 +127,8 @@ impl<'a> BundlePlan<'a> {
             }
         }
         if images.is_empty() {
-            let sources: Vec<String> = self.options.sources.iter().map(|s| s.name()).collect();
+            let mut sources: Vec<String> = self.options.sources.iter().map(|s| s.name()).collect();
+            sources.dedup();
             return Err(Error::not_found(format!(
                 "it is not in {}",
                 sources.join(", ")
@@ -408,6 +409,7 @@ fn resolve_image(
                 let images: Vec<Descriptor> = images.collect();
                 pending.extend(images.into_iter().rev());
             }
+            Document::Manifest(manifest) if manifest.is_artifact() => {}
             Document::Manifest(manifest) => {
                 let digest = manifest.config.digest;
                 let config = source.open(&digest)?;

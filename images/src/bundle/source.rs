@@ -45,6 +45,8 @@ pub struct Archive {
     files: Files,
     /// Images by name.
     images: Vec<(Reference, Descriptor)>,
+    /// Images without a name, which is how Docker saves `NAME@DIGEST`.
+    unnamed: Vec<Descriptor>,
     /// Paths of the blobs that are not at their standard OCI layout path.
     blob_paths: BTreeMap<Digest, String>,
     /// Manifests generated for a legacy archive, which has none.
@@ -71,6 +73,7 @@ impl Archive {
             path: path.into(),
             files,
             images: Vec::new(),
+            unnamed: Vec::new(),
             blob_paths: BTreeMap::new(),
             generated_manifests: BTreeMap::new(),
         };
@@ -78,7 +81,7 @@ impl Archive {
         if archive.images.is_empty() {
             archive.read_legacy_manifest().map_err(add_context)?;
         }
-        match archive.images.is_empty() {
+        match archive.images.is_empty() && archive.unnamed.is_empty() {
             true => Err(add_context(Error::invalid(
                 "it has no image with a name: neither in an index.json nor in a manifest.json",
             ))),
@@ -97,6 +100,8 @@ impl Archive {
         for desc in index.manifests.into_iter().filter(Descriptor::is_image) {
             if let Some(name) = annotated_name(&desc, base.as_deref())? {
                 self.images.push((name, desc));
+            } else {
+                self.unnamed.push(desc);
             }
         }
         Ok(())
@@ -155,11 +160,13 @@ impl Source for Archive {
             Some(digest) => link.digest == digest,
             None => known.repository() == name.repository() && known.tag == name.tag,
         };
-        Ok(self
-            .images
-            .iter()
-            .find(matches_name)
-            .map(|(_, link)| link.clone()))
+        let named = self.images.iter().find(matches_name).map(|(_, link)| link);
+        let unnamed = || {
+            self.unnamed
+                .iter()
+                .find(|it| Some(it.digest) == name.digest)
+        };
+        Ok(named.or_else(unnamed).cloned())
     }
 
     fn open(&self, blob: &Digest) -> Result<Option<Box<dyn Read + '_>>> {

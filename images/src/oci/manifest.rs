@@ -24,6 +24,10 @@ pub(crate) const NAME_ANNOTATION: &str = "io.containerd.image.name";
 /// OCI's annotation for a name or only a tag.
 pub(crate) const REF_NAME_ANNOTATION: &str = "org.opencontainers.image.ref.name";
 
+/// containerd's annotation on a referrer, such as a signature: the digest of what it describes.
+const SUBJECT_ANNOTATION: &str = "io.containerd.manifest.subject";
+const DOCKER_CONFIG: &str = "application/vnd.docker.container.image.v1+json";
+
 /// Docker's limit on the number of layers. overlayfs allows 500, but fewer fit in the mount
 /// options.
 pub(crate) const LAYERS_MAX: usize = 127;
@@ -71,10 +75,11 @@ impl Descriptor {
         !self.is_attestation() && !self.media_type.starts_with(SKEP_MEDIA_TYPE_PREFIX)
     }
 
-    /// Returns true for an attestation, such as BuildKit's provenance.
+    /// Returns true for an attestation, such as BuildKit's provenance, or a signature.
     pub(crate) fn is_attestation(&self) -> bool {
         let unknown = |p: &Platform| p.os == "unknown" && p.architecture == "unknown";
         self.platform.as_ref().is_some_and(unknown)
+            || self.annotations.contains_key(SUBJECT_ANNOTATION)
             || self
                 .annotations
                 .get("vnd.docker.reference.type")
@@ -163,6 +168,20 @@ impl Document {
 }
 
 impl Manifest {
+    /// Returns true if this describes no file system. Some signatures and attestations have an
+    /// image's config, and differ only in their layers.
+    pub(crate) fn is_artifact(&self) -> bool {
+        let config = self.config.media_type.as_str();
+        let is_foreign = config.starts_with("application/vnd.")
+            && ![OCI_CONFIG, DOCKER_CONFIG].contains(&config);
+        let is_empty = self.config.digest == Digest::of(b"{}");
+        is_foreign
+            || self
+                .layers
+                .iter()
+                .any(|layer| is_empty || layer.media_type.ends_with("json"))
+    }
+
     fn parse(bytes: &[u8]) -> Result<Self> {
         let manifest: Self = serde_json::from_slice(bytes)
             .map_err(|e| Error::invalid(format!("not a manifest: {e}")))?;

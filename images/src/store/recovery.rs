@@ -68,7 +68,7 @@ fn record_from_manifest(blobs: &BlobStore, digest: Digest) -> Option<ImageRecord
             .all(|layer| blobs.size(&layer.digest) == Some(layer.size));
     let platform = config.platform();
     // BuildKit's attestations look like images with an unknown platform.
-    if !is_complete || platform.os == "unknown" {
+    if !is_complete || manifest.is_artifact() || platform.os == "unknown" {
         return None;
     }
     let media_type = match manifest.media_type.as_str() {

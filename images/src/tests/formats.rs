@@ -388,3 +388,58 @@ fn concurrent_loads_share_layers_safely() {
     assert_eq!(store.disk_usage().unwrap().blobs_size, 0);
     assert_eq!(store.disk_usage().unwrap().layers_size, 0);
 }
+
+#[test]
+fn attestations_and_signatures_are_not_taken_for_images() {
+    let (host, payload) = (Platform::host().to_string(), b"{\"predicate\":1}");
+    let like_image = image_config(&host, vec![Digest::of(payload)]);
+    for (has_subject, config, config_type, layer_type) in [
+        (true, &like_image[..], "", ""),
+        (false, b"{}", "", ""),
+        (
+            false,
+            b"{\"a\":1}",
+            "application/vnd.cncf.notary.signature",
+            "",
+        ),
+        (false, &like_image, "", "application/vnd.in-toto+json"),
+    ] {
+        for is_nested in [false, true] {
+            let mut layout = LayoutBuilder::default();
+            let mut image = layout.image(&host, &uncompressed_layers(&[hello_layer()]));
+            let (mut config, mut layer) = (layout.blob(config), layout.blob(payload));
+            (config["mediaType"], layer["mediaType"]) = (json!(config_type), json!(layer_type));
+            let mut other = layout.blob(
+                json!({"config": config, "layers": [layer]})
+                    .to_string()
+                    .as_bytes(),
+            );
+            if has_subject {
+                other["annotations"] = json!({"io.containerd.manifest.subject": image["digest"]});
+            }
+            match is_nested {
+                true => {
+                    image = layout.blob(json!({"manifests": [other, image]}).to_string().as_bytes())
+                }
+                false => layout.index.push(other),
+            }
+            layout.name(image, "signed:1");
+            let (_dir, store) = store();
+            assert_eq!(load(&store, &layout.tar()).unwrap().len(), 1);
+            assert_eq!(store.distribution("signed:1").unwrap().platforms.len(), 1);
+        }
+    }
+}
+
+#[test]
+fn an_image_saved_without_a_name_is_found_by_its_digest() {
+    use crate::bundle::{Archive, Source};
+    let (dir, mut layout) = (tempfile::tempdir().unwrap(), LayoutBuilder::default());
+    let image = layout.image("linux/arm64", &uncompressed_layers(&[hello_layer()]));
+    let pinned = format!("web@{}", image["digest"].as_str().unwrap());
+    layout.index.push(image);
+    layout.write(dir.path());
+    let archive = Archive::open(dir.path()).unwrap();
+    let has = |name: &str| archive.find(&name.parse().unwrap()).unwrap().is_some();
+    assert!(has(&pinned) && !has("web:1"));
+}
