@@ -78,6 +78,16 @@ impl Host {
         Self::parse(explicit, tls_files(top)).map_err(Exit::failure)
     }
 
+    /// Returns the sockets of Docker and of rootless Docker, if this is the agent's default socket.
+    pub(crate) fn docker_fallbacks(&self) -> Vec<Self> {
+        if self.to_string() != DEFAULT_HOST {
+            return Vec::new();
+        }
+        let dirs = std::iter::once("/var/run".to_owned()).chain(env_var("XDG_RUNTIME_DIR"));
+        dirs.map(|dir| Self::Unix(format!("{dir}/docker.sock")))
+            .collect()
+    }
+
     /// Parses a host URL. TCP uses TLS if `files` is set.
     fn parse(text: &str, files: Option<PemFiles>) -> Result<Self, String> {
         let text = text.trim();

@@ -86,7 +86,7 @@ fn run(inv: &Invocation) -> CliResult {
         .map(|s| s.image.clone())
         .collect();
     let mut images: Vec<String> = images.into_iter().collect();
-    let mut sources = open_sources(inv, &images)?;
+    let mut sources = open_sources(inv, &images, &platforms)?;
     if !packed.names().is_empty() {
         images.extend(packed.names());
         sources.insert(0, Box::new(packed));
@@ -180,15 +180,22 @@ fn load_project(
 fn open_sources<'a>(
     inv: &'a Invocation,
     images: &[String],
+    platforms: &[Platform],
 ) -> CliResult<Vec<Box<dyn Source + 'a>>> {
     let values = inv.flags.list("from");
-    let socket = || node::source(inv, images, inv.flags.str("output"));
+    let socket = || {
+        node::sources(
+            inv.client.host(),
+            images,
+            platforms,
+            inv.flags.str("output"),
+        )
+    };
     if values.is_empty() {
-        return Ok(vec![socket()?]);
+        return socket();
     }
     let source = |text: &String| -> CliResult<Box<dyn Source + 'a>> {
         let path = match text.split_once(':') {
-            None if text == "socket" => return socket(),
             // The archive format is detected from its content.
             Some(("docker-archive" | "oci-archive" | "oci-layout" | "oci", path)) => path,
             None if text == "registry" => {
@@ -201,7 +208,14 @@ fn open_sources<'a>(
         };
         Ok(Box::new(Archive::open(Path::new(path))?))
     };
-    values.iter().map(source).collect()
+    let mut sources = Vec::new();
+    for text in values {
+        match text.as_str() {
+            "socket" => sources.extend(socket()?),
+            _ => sources.push(source(text)?),
+        }
+    }
+    Ok(sources)
 }
 
 /// Returns the user's credentials for a registry. Warns and returns `None` if they are unreadable.

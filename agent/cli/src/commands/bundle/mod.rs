@@ -5,6 +5,7 @@
 
 mod create;
 mod deploy;
+mod dockerd;
 mod node;
 pub(super) mod passphrase;
 pub(super) mod preflight;

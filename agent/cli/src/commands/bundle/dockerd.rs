@@ -1,0 +1,116 @@
+//! A dockerd as the image source for a bundle. It cannot serve single blobs, so its images are first
+//! saved to unlinked files.
+
+use super::node::not_found_to_none;
+use crate::client::{Client, Query, RequestBody};
+use crate::output::exit::{CliResult, Exit};
+use hyper::Method;
+use skep_images::bundle::{Archive, Source};
+use skep_images::{Descriptor, Digest, Platform, Reference, Result};
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::os::fd::AsRawFd as _;
+
+/// The first API version in which `/images/get` takes a platform.
+const PLATFORM_VERSION: (u32, u32) = (1, 48);
+
+/// Saves those of `images` that dockerd has, next to `output`.
+pub(super) fn sources<'a>(
+    client: &Client,
+    images: &[String],
+    platforms: &[Platform],
+    output: &str,
+) -> CliResult<Vec<Box<dyn Source + 'a>>> {
+    let name = format!("the Docker daemon at {}", client.host());
+    let can_select = !platforms.is_empty() && client.api_version()? >= PLATFORM_VERSION;
+    let (mut archives, mut whole) = (Vec::new(), Vec::new());
+    for image in images {
+        // Without a tag, dockerd would save every tag of the repository.
+        let reference = image.parse::<Reference>()?.tagged();
+        let image = reference.familiar();
+        if not_found_to_none(client.get_text(&format!("/images/{image}/json")))?.is_none() {
+            continue;
+        }
+        // A single variant lacks the index that a digest names.
+        if !can_select || reference.digest.is_some() {
+            whole.push(image);
+            continue;
+        }
+        for platform in platforms {
+            let platform = serde_json::json!(platform).to_string();
+            let query = Query::new()
+                .with("names", &image)
+                .with("platform", platform);
+            match client.request(
+                Method::GET,
+                &query.append_to("/images/get"),
+                RequestBody::Empty,
+            ) {
+                Ok(saved) => archives.push(Some(spool(saved, &name, output)?)),
+                // dockerd wants an exact match, but an older variant may run on the platform too.
+                Err(error) if error.status.is_some() => whole.push(image.clone()),
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+    whole.dedup();
+    if !whole.is_empty() {
+        let query = whole
+            .iter()
+            .fold(Query::new(), |query, image| query.with("names", image));
+        let saved = client.request(
+            Method::GET,
+            &query.append_to("/images/get"),
+            RequestBody::Empty,
+        );
+        let saved = saved.map_err(|e| Exit::failure(format!(
+            "{name} cannot save {}: {}: give \"docker pull\" and this command the same --platform, or use --from registry", whole.join(", "), e.message)))?;
+        archives.push(Some(spool(saved, &name, output)?));
+    }
+    if archives.is_empty() {
+        archives.push(None);
+    }
+    let source = |archive| {
+        Box::new(DockerdArchive {
+            name: name.clone(),
+            archive,
+        }) as Box<dyn Source>
+    };
+    Ok(archives.into_iter().map(source).collect())
+}
+
+fn spool(mut saved: impl Read, name: &str, output: &str) -> CliResult<Archive> {
+    let path = format!("{output}.{}.saved", std::process::id());
+    let file = File::create_new(&path).and_then(|mut file| {
+        fs::remove_file(&path)?;
+        io::copy(&mut saved, &mut file).map(|_| file)
+    });
+    let file = file.map_err(|e| {
+        Exit::failure(format!(
+            "failed to write the image saved by {name} to a temporary file next to {output}: {e}"
+        ))
+    })?;
+    Archive::open(format!("/proc/self/fd/{}", file.as_raw_fd()).as_ref())
+        .map_err(|e| Exit::failure(format!("invalid image archive from {name}: {e}")))
+}
+
+/// An archive saved from dockerd.
+struct DockerdArchive {
+    name: String,
+    /// `None` if dockerd has none of the images.
+    archive: Option<Archive>,
+}
+
+impl Source for DockerdArchive {
+    fn find(&self, name: &Reference) -> Result<Option<Descriptor>> {
+        self.archive.as_ref().map_or(Ok(None), |it| it.find(name))
+    }
+
+    fn open(&self, blob: &Digest) -> Result<Option<Box<dyn Read + '_>>> {
+        self.archive.as_ref().map_or(Ok(None), |it| it.open(blob))
+    }
+
+    fn name(&self) -> String {
+        self.name.clone()
+    }
+}
