@@ -1,6 +1,8 @@
 //! Fills the unset fields of a container's configuration from its image, by Docker's rules.
 
+use crate::process::variable_name;
 use skep_control::model::Config;
+use std::collections::HashSet;
 
 /// Merges the image's configuration into the user's.
 pub fn merge(user: &mut Config, image: &Config) {
@@ -50,14 +52,10 @@ pub fn merge(user: &mut Config, image: &Config) {
 
 /// Appends the image's variables after the user's, except those that the user has set.
 fn merge_env(user: &mut Vec<String>, image: &[String]) {
-    let key = |variable: &str| variable.split('=').next().unwrap_or_default().to_owned();
-    let inherited = image
-        .iter()
-        .filter(|theirs| !user.iter().any(|ours| key(ours) == key(theirs)))
-        .cloned();
-    let mut merged: Vec<String> = user.clone();
-    merged.extend(inherited);
-    *user = merged;
+    let set: HashSet<&str> = user.iter().map(|it| variable_name(it)).collect();
+    let inherited = image.iter().filter(|it| !set.contains(variable_name(it)));
+    let inherited: Vec<String> = inherited.cloned().collect();
+    user.extend(inherited);
 }
 
 /// Merges entrypoint and command. A user-specified entrypoint does not inherit the image's command.

@@ -7,7 +7,7 @@ use oci_spec::runtime::{
 };
 use skep_base::error::{Error, Result};
 use skep_control::model::{Config, HostConfig, Ulimit};
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 /// The default `PATH`.
 pub const DEFAULT_PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -32,20 +32,26 @@ pub(crate) fn args(config: &Config, init: bool) -> Result<Vec<String>> {
 }
 
 /// Applies `variables` to `base`. `K=V` replaces a variable in place, and a bare `K` removes it.
-pub(super) fn overlay_env(base: Vec<String>, variables: &[String]) -> Vec<String> {
-    let key = |variable: &str| variable.split('=').next().unwrap_or_default().to_owned();
-    let mut env = base;
-    for variable in variables {
-        let name = key(variable);
-        if !variable.contains('=') {
-            env.retain(|old| key(old) != name);
-        } else if let Some(old) = env.iter_mut().find(|old| key(old) == name) {
-            old.clone_from(variable);
-        } else {
-            env.push(variable.clone());
+pub(super) fn overlay_env(base: &[String], variables: &[String]) -> Vec<String> {
+    let mut env: Vec<Option<&String>> = Vec::new();
+    let mut positions = HashMap::new();
+    for variable in base.iter().chain(variables) {
+        let name = variable_name(variable);
+        if variable.contains('=') {
+            let at = *positions.entry(name).or_insert(env.len());
+            match env.get_mut(at) {
+                Some(old) => *old = Some(variable),
+                None => env.push(Some(variable)),
+            }
+        } else if let Some(old) = positions.remove(name).and_then(|at| env.get_mut(at)) {
+            *old = None;
         }
     }
-    env
+    env.into_iter().flatten().cloned().collect()
+}
+
+pub(crate) fn variable_name(variable: &str) -> &str {
+    variable.split_once('=').map_or(variable, |(name, _)| name)
 }
 
 /// Returns the environment, in the same order as dockerd.
@@ -54,7 +60,7 @@ pub(crate) fn env(config: &Config, hostname: &str, home: &str) -> Vec<String> {
     if config.tty {
         base.push("TERM=xterm".to_owned());
     }
-    let mut env = overlay_env(base, &config.env);
+    let mut env = overlay_env(&base, &config.env);
     env.retain(|variable| variable != "HOME=");
     if !env.iter().any(|v| v.starts_with("HOME=")) {
         env.push(format!("HOME={home}"));
@@ -165,6 +171,8 @@ pub struct ExecConfig<'a> {
     pub working_dir: &'a str,
     /// If empty, the container's user is used.
     pub user: &'a str,
+    /// The container's `--user`.
+    pub container_user: &'a str,
     /// The container's `--group-add`.
     pub group_add: &'a [String],
     pub privileged: bool,
@@ -192,8 +200,11 @@ pub fn exec_process(
             .filter_map(|v| v.strip_prefix("HOME="))
             .any(|home| home != default_home);
         if !is_explicit {
-            env = overlay_env(env, &[format!("HOME={}", identity.home)]);
+            env = overlay_env(&env, &[format!("HOME={}", identity.home)]);
         }
+        process.set_user(spec_user(&identity));
+    } else if let Ok(identity) = user::resolve(exec.container_user, exec.group_add, passwd, group) {
+        // The accounts may have changed since the start. If the user is gone, its IDs still serve.
         process.set_user(spec_user(&identity));
     }
     if exec.tty && !env.iter().any(|v| v.starts_with("TERM=")) {
@@ -209,7 +220,7 @@ pub fn exec_process(
     let sets = capability_sets(capabilities, has_temporary_capabilities(init));
     process
         .set_args(Some(exec.args.to_vec()))
-        .set_env(Some(overlay_env(env, exec.env)))
+        .set_env(Some(overlay_env(&env, exec.env)))
         .set_terminal(Some(exec.tty))
         .set_capabilities(Some(sets));
     if !exec.working_dir.is_empty() {
@@ -259,6 +270,18 @@ mod tests {
         );
     }
 
+    /// With a scan for each variable, this would run for hours.
+    #[test]
+    fn a_long_environment_is_merged_without_a_scan_for_each_variable() {
+        let config = |range: std::ops::Range<u32>| Config {
+            env: range.map(|n| format!("V{n}=x")).collect(),
+            ..Config::default()
+        };
+        let mut user = config(0..100_000);
+        crate::merge::merge(&mut user, &config(50_000..150_000));
+        assert_eq!(overlay_env(&[], &user.env), config(0..150_000).env);
+    }
+
     #[test]
     fn an_exec_inherits_and_overrides() {
         let init: Process = serde_json::from_value(json!({
@@ -270,6 +293,7 @@ mod tests {
         let added = strings(&["A=2"]);
         let mut exec = ExecConfig {
             group_add: &[],
+            container_user: "www",
             args: &command,
             env: &added,
             tty: true,

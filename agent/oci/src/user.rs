@@ -78,12 +78,8 @@ pub fn resolve(user: &str, extra: &[String], passwd: &str, group: &str) -> Resul
     for name in extra {
         identity.groups.push(find_group(name, group)?);
     }
-    let mut seen = Vec::new();
-    identity.groups.retain(|gid| {
-        let new = !seen.contains(gid);
-        seen.push(*gid);
-        new
-    });
+    let mut seen = std::collections::HashSet::new();
+    identity.groups.retain(|gid| seen.insert(*gid));
     Ok(identity)
 }
 

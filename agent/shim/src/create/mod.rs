@@ -269,6 +269,8 @@ pub(crate) struct ExecContext<'a> {
     /// PID of the container's init process.
     pub(crate) init_pid: i32,
     pub(crate) spec: &'a ExecSpec,
+    /// The container's `--user`.
+    pub(crate) user: &'a str,
     /// The container's `--group-add`.
     pub(crate) group_add: &'a [String],
     /// Used in the names of this exec's files in the bundle.
@@ -350,16 +352,13 @@ fn start_exec(
         tty: exec.tty,
         working_dir: &exec.working_dir,
         user: &exec.user,
+        container_user: context.user,
         group_add: context.group_add,
         privileged: exec.privileged,
         available: cgroup::bounding_set(),
     };
-    let (passwd, group) = if exec.user.is_empty() {
-        Default::default()
-    } else {
-        let read = |path| host_info::read_in_root(&root, path);
-        (read("etc/passwd"), read("etc/group"))
-    };
+    let read = |path| host_info::read_in_root(&root, path);
+    let (passwd, group) = (read("etc/passwd"), read("etc/group"));
     let (process, capabilities) = skep_oci::exec_process(init, &exec_config, &passwd, &group)?;
     if !exec.working_dir.is_empty() {
         let dir = &exec.working_dir;

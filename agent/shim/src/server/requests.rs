@@ -115,6 +115,7 @@ impl Monitor {
             bundle: &self.bundle,
             init_pid: self.started.pid,
             spec: &spec,
+            user: &self.user,
             group_add: &self.group_add,
             number,
         };
