@@ -149,7 +149,8 @@ fn check_remote_container(cluster: &Cluster, local: usize, remote: usize, client
     let container = run(&["inspect", "--format", "{{.Id}} {{.Name}}", name]);
     let (id, full) = container.ok().split_once(' ').expect("two words");
     let task = full.rsplit('.').next().expect("a task id");
-    for other in [id, &id[..12], full, task] {
+    let task = matches!(client, Client::Skep).then_some(task);
+    for other in [id, &id[..12], full].into_iter().chain(task) {
         let found = run(&[
             "inspect",
             "--type",

@@ -1,6 +1,8 @@
 //! Tests of scheduling, jobs, image distribution and service options.
 
 mod compose;
+mod docker_clients;
+mod docker_images;
 mod extensions;
 mod image_copies;
 pub(crate) mod image_sharing;

@@ -160,7 +160,8 @@ fn validate_and_fill(create: &mut ContainerCreate, info: &NodeInfo) -> Result<Ve
     Ok(warnings)
 }
 
-fn apply_defaults(host: &mut HostConfig, info: &NodeInfo) {
+/// Fills in the fields that dockerd never reports empty.
+pub(super) fn fill_unset(host: &mut HostConfig, has_cgroup_v2: bool) {
     let fill = |field: &mut String, value: &str| {
         if field.is_empty() {
             *field = value.to_owned();
@@ -169,24 +170,25 @@ fn apply_defaults(host: &mut HostConfig, info: &NodeInfo) {
     fill(&mut host.log_config.kind, "json-file");
     fill(&mut host.restart_policy.name, "no");
     fill(&mut host.ipc_mode, "private");
+    fill(&mut host.network_mode, "default");
     fill(&mut host.runtime, "runc");
-    let cgroup_namespace = if info.cgroup_version >= 2 {
-        "private"
-    } else {
-        "host"
-    };
+    let cgroup_namespace = if has_cgroup_v2 { "private" } else { "host" };
     fill(&mut host.cgroupns_mode, cgroup_namespace);
     if host.shm_size == 0 {
         host.shm_size = SHM_BYTES_DEFAULT;
     }
+    if host.console_size.len() != 2 {
+        host.console_size = vec![0, 0];
+    }
+}
+
+fn apply_defaults(host: &mut HostConfig, info: &NodeInfo) {
+    fill_unset(host, info.cgroup_version >= 2);
     if host.memory > 0 && host.memory_swap == 0 {
         host.memory_swap = host.memory.saturating_mul(2);
     }
     host.memory_swappiness = host.memory_swappiness.filter(|value| *value != -1);
     host.pids_limit = host.pids_limit.filter(|limit| *limit > 0);
-    if host.console_size.len() != 2 {
-        host.console_size = vec![0, 0];
-    }
 }
 
 /// Normalizes `80` to `80/tcp` in both the exposed ports and the port bindings.

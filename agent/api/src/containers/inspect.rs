@@ -1,21 +1,58 @@
 //! `GET /containers/{id}/json`: `docker inspect` for a container.
 
+use super::create::fill_unset;
 use crate::http::request::Call;
 use crate::http::response::{self, Reply};
 use skep_backend::{
     Backend, Container, ContainerState, ContainerStatus, Health, MountPoint, NetworkState,
 };
-use skep_base::error::Result;
+use skep_base::error::{Error, Result};
 use skep_control::model::{ContainerCreate, HostConfig};
 use skep_types::container::{self as body, ContainerInspect};
+use std::sync::OnceLock;
 
 /// The storage driver that containers report.
 const DRIVER: &str = "overlay2";
 
 pub(super) async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
     let size = call.query.flag("size");
-    let container = call.node.container(call.param("id"), size).await?;
+    let name = call.param("id");
+    let mut container = call.node.container(name, size).await?;
+    // `docker inspect` looks for a task only after a 404 here. Released nodes forward without `strict`,
+    // and their clients need the container for `exec TASK`.
+    let is_strict = !call.origin.is_node() || call.query.flag("strict");
+    if is_strict && !call.query.flag("task") && is_task_id(name, &container) {
+        return Err(Error::not_found(format!(
+            "No such container: {name}: that is a task, whose container is {}",
+            container.name
+        )));
+    }
+    // A task's container is stored without the defaults.
+    fill_unset(&mut container.create.host, has_cgroup_v2(&call.node).await);
     Ok(response::json(&inspect_body(container)))
+}
+
+/// Returns whether `name` found the container only as the ID of its task, or a prefix of that.
+fn is_task_id(name: &str, container: &Container) -> bool {
+    let name = name.strip_prefix('/').unwrap_or(name);
+    let task = container
+        .create
+        .config
+        .labels
+        .get("com.docker.swarm.task.id");
+    task.is_some_and(|task| task.starts_with(name))
+        && container.name != name
+        && !container.id.as_str().starts_with(name)
+}
+
+/// Asks only once, because `info` visits every container.
+async fn has_cgroup_v2<B: Backend>(node: &B) -> bool {
+    static IS_V2: OnceLock<bool> = OnceLock::new();
+    if let Some(is_v2) = IS_V2.get() {
+        return *is_v2;
+    }
+    let version = node.info().await.cgroup_version;
+    *IS_V2.get_or_init(|| version >= 2)
 }
 
 fn inspect_body(c: Container) -> ContainerInspect {

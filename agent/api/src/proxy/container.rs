@@ -24,9 +24,23 @@ pub(super) async fn handle<B: Backend>(
     request: RawRequest,
 ) -> Result<Reply> {
     match remote_node(&node, &request).await? {
-        Some(contact) => forward(&node, &contact, request).await,
+        Some(contact) => forward(&node, &contact, with_strict_inspect(request)).await,
         None => handler(request.into_call(node)).await,
     }
+}
+
+/// Has the container's node answer an inspect as it would for a client of its own.
+fn with_strict_inspect(mut request: RawRequest) -> RawRequest {
+    let (path, query) = (
+        request.head.uri.path(),
+        request.head.uri.query().unwrap_or_default(),
+    );
+    if path.ends_with("/json")
+        && let Ok(uri) = format!("{path}?strict=1&{query}").parse()
+    {
+        request.head.uri = uri;
+    }
+    request
 }
 
 /// Returns the container's node. `None` means that it is local or unknown, and the local handler

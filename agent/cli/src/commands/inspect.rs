@@ -85,7 +85,8 @@ pub(super) fn inspect_type(inv: &Invocation, kind: &str) -> CliResult {
     };
     let scope = scope(*typed);
     print_each(inv, &inv.operands, |name| {
-        fetch(inv, prefix, name, suffix, scope)
+        let query = Query::new().flag("task", kind == "container");
+        fetch(inv, prefix, name, suffix, query, scope)
     })
 }
 
@@ -102,13 +103,14 @@ fn fetch(
     prefix: &str,
     name: &str,
     suffix: &str,
+    query: Query,
     scope: Scope,
 ) -> RequestResult<(String, Scope)> {
     let query = match prefix {
-        "/containers/" => Query::new().flag("size", inv.flags.bool("size")),
-        "/images/" => super::image::with_platform(inv, Query::new()),
-        "/networks/" if inv.flags.bool("verbose") => Query::new().with("verbose", "true"),
-        _ => Query::new(),
+        "/containers/" => query.flag("size", inv.flags.bool("size")),
+        "/images/" => super::image::with_platform(inv, query),
+        "/networks/" if inv.flags.bool("verbose") => query.with("verbose", "true"),
+        _ => query,
     };
     // Slashes in an image name are part of the path.
     let name = percent_encode(name)
@@ -141,7 +143,7 @@ fn run(inv: &Invocation) -> CliResult {
 /// Returns the first object of any type with this name.
 fn fetch_any_type(inv: &Invocation, name: &str) -> RequestResult<(String, Scope)> {
     for (_, prefix, suffix, typed) in KINDS {
-        match fetch(inv, prefix, name, suffix, scope(*typed)) {
+        match fetch(inv, prefix, name, suffix, Query::new(), scope(*typed)) {
             // Try the next type: not found, not in a swarm, or not supported by this daemon.
             Err(RequestError {
                 status: Some(400 | 404 | 406 | 501 | 503),

@@ -32,7 +32,7 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
     let (client, name) = (&inv.client, &inv.operands[0]);
     let request = create_request(inv)?;
     // Like Docker's client, report a missing container before a missing terminal.
-    client.get_text(&path(name, "/json"))?;
+    client.get_text(&path(name, "/json?task=1"))?;
     check_terminal(request.attach_stdin, request.tty)?;
     let IdResponse { id } = client.post_as(&path(name, "/exec"), &request)?;
     if id.is_empty() {

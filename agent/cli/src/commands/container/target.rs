@@ -46,8 +46,9 @@ pub(super) fn path(name: &str, rest: &str) -> String {
     format!("/containers/{}{rest}", percent_encode(name))
 }
 
+/// `name` may also be the ID of the container's task.
 pub(super) fn inspect(client: &Client, name: &str) -> RequestResult<ContainerInspect> {
-    client.get_as(&path(name, "/json"))
+    client.get_as(&path(name, "/json?task=1"))
 }
 
 /// Posts a request without a body and decodes the response.
