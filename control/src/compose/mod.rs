@@ -22,6 +22,7 @@
 
 mod bundled;
 mod compose_merge;
+mod copies;
 mod dialect;
 #[cfg(test)]
 mod dialect_tests;
@@ -248,6 +249,7 @@ fn read_all(
         inactive: BTreeSet::new(),
     };
     let mut bases = Bases::new();
+    let copies = &mut copies::Copies::default();
     let parsed = parse_all(files, &context, &mut draft.reading)?;
     for (file, root, selection) in parsed {
         draft.inactive.extend(selection.inactive.iter().cloned());
@@ -266,7 +268,7 @@ fn read_all(
             true => &mut discarded,
             false => &mut draft.reading.remarks,
         };
-        let stack = build_stack(file, &root, selection, &context, &bases, remarks);
+        let stack = build_stack(file, &root, selection, &context, &bases, copies, remarks);
         if file.is_base {
             let sources = [(file.name.clone(), root)];
             let located = |problem: ComposeError| problem.in_file(&file.name).locate(&sources);
@@ -294,11 +296,12 @@ fn build_stack(
     selection: Selection,
     context: &Surroundings,
     bases: &Bases,
+    copies: &mut copies::Copies,
     remarks: &mut Remarks,
 ) -> Result<Stack, ComposeError> {
     let mut stack = Stack::read(root, &mut remarks.ineffective.dropped)?;
     let dir = &context.folder;
-    let selected = selection.apply(&mut stack, bases, dir);
+    let selected = selection.apply(&mut stack, bases, dir, copies);
     selected.map_err(|problem| problem.within("services"))?;
     resolve::resolve_file(&mut stack, context, remarks)?;
     if file.folder.is_none() {
@@ -495,6 +498,7 @@ impl Draft {
     ) -> Result<Stack, ComposeError> {
         let (mut merged, count) = (None::<Stack>, self.files.len());
         let is_compose = self.reading.dialect == Dialect::Compose;
+        let mut copies = copies::Copies::default();
         for (index, layer) in self.files.drain(..).enumerate() {
             let mut stack = layer.stack;
             if let Some(mut earlier) = merged.take_if(|_| is_compose) {
@@ -508,13 +512,14 @@ impl Draft {
                 .filter(|_| !is_compose || index + 1 == count)
             {
                 resolve::apply_referenced_files(service, &layer.context, read, &mut self.reading)
+                    .and_then(|()| copies.add_resolved(service))
                     .map_err(|problem| {
-                    problem
-                        .within(name)
-                        .within("services")
-                        .in_file(file)
-                        .locate(&self.sources)
-                })?;
+                        problem
+                            .within(name)
+                            .within("services")
+                            .in_file(file)
+                            .locate(&self.sources)
+                    })?;
             }
             match &mut merged {
                 Some(merged) => merged.merge_stack(stack),

@@ -1,5 +1,6 @@
 //! Selects the services of active profiles and resolves `extends`, within a file and across files.
 
+use super::copies::Copies;
 use super::error::{ComposeError, Position, closest_match};
 use super::merge_tags::KeyPath;
 use super::model::{Service, Stack};
@@ -13,8 +14,6 @@ pub(super) type Bases = BTreeMap<String, BTreeMap<String, Service>>;
 
 /// Maximum number of services in one chain of `extends`.
 const CHAIN_MAX: usize = 1_000;
-/// Maximum bytes that `extends` may copy within one file, as estimated by [`size_of_service`].
-const COPIED_BYTES_MAX: usize = 64 << 20;
 
 /// The `profiles` and `extends` settings of a file's services, by service name.
 #[derive(Debug, Default)]
@@ -90,13 +89,14 @@ impl Selection {
         stack: &mut Stack,
         bases: &Bases,
         dir: &str,
+        copies: &mut Copies,
     ) -> Result<(), ComposeError> {
         let mut scope = ExtendsScope {
             local: &stack.services,
             bases,
             dir,
             merged: BTreeMap::new(),
-            copied_bytes: 0,
+            copies,
         };
         for name in self.bases.keys() {
             for link in self.unmerged_chain(&scope, name)?.into_iter().rev() {
@@ -168,12 +168,8 @@ impl Selection {
                 "the limit \"chain of extends\" is {CHAIN_MAX} services"
             ));
         }
-        scope.copied_bytes += size_of_service(parent);
-        if scope.copied_bytes > COPIED_BYTES_MAX {
-            let limit_mib = COPIED_BYTES_MAX >> 20;
-            return fail(format!(
-                "the limit \"copied by extends\" is {limit_mib} MiB: split the stack"
-            ));
+        if let Err(message) = scope.copies.add("extends", parent) {
+            return fail(message);
         }
         let mut service = parent.clone();
         for path in &self.replaced {
@@ -189,11 +185,6 @@ impl Selection {
         scope.merged.insert(name.to_owned(), (service, depth));
         Ok(())
     }
-}
-
-/// Estimates a service's memory by the length of its debug text, in bytes.
-fn size_of_service(service: &Service) -> usize {
-    format!("{service:?}").len()
 }
 
 /// Returns the services that are in no active profile, considering all files. `active` is a
@@ -231,7 +222,7 @@ struct ExtendsScope<'a> {
     dir: &'a str,
     /// The services merged so far, each with the length of its chain.
     merged: BTreeMap<String, (Service, usize)>,
-    copied_bytes: usize,
+    copies: &'a mut Copies,
 }
 
 impl Base {

@@ -225,4 +225,9 @@ fn extends_cannot_exhaust_the_clients_stack_or_memory() {
     config("{image: web}", 20_000, |n| n - 1).fails_with("limit \"chain of extends\"");
     let large = format!("{{image: web, hostname: {}}}", "x".repeat(500_000));
     config(&large, 10_000, |_| 0).fails_with("limit \"copied by extends\"");
+    let variables = Vec::from_iter((0..10_000).map(|n| format!("V{n}=x")));
+    let many = format!("{{image: web, environment: [{}]}}", variables.join(","));
+    config(&many, 100, |_| 0).fails_with("limit \"copied by extends\"");
+    fs::write(node.dir().join("many.env"), variables.join("\n")).unwrap();
+    config("{image: web, env_file: many.env}", 100, |_| 0).fails_with("limit \"copied by env_file");
 }
