@@ -166,7 +166,7 @@ pub(crate) const CONTROL: &[Row] = &[
         "stack",
         &[
             "model", "error", "calendar", "template", "liveness", "state", "request", "plan",
-            "view",
+            "view", "ipam",
         ],
         "it combines requests, and judges their outcome",
     ),

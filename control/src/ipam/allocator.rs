@@ -270,7 +270,10 @@ impl<'a> Allocator<'a> {
         if endpoint.is_some_and(|endpoint| endpoint.mode == "dnsrr") {
             return Ok(Vec::new());
         }
-        let networks = attached_overlays(self.state, &service.spec.task_template, &service.ports);
+        let mut networks =
+            addressed_networks(self.state, &service.spec.task_template, &service.ports);
+        // On a macvlan network, a VIP would hide a host of the LAN.
+        networks.retain(|network| !network.spec.is_self_contained_macvlan());
         // For a service with a fixed address, take the VIP from the top of the range: services
         // created later will probably request the neighbouring addresses.
         let (state, mut top_ips) = (self.state, Vec::new());
@@ -299,7 +302,7 @@ impl<'a> Allocator<'a> {
         &mut self,
         revision: &Revision,
     ) -> Result<Vec<Address>, AllocationError> {
-        let networks = attached_overlays(self.state, &revision.task, &revision.ports);
+        let networks = addressed_networks(self.state, &revision.task, &revision.ports);
         let attachments = revision.task.networks.iter();
         let requests: Vec<(NetworkId, IpAddr)> = attachments
             .flat_map(|item| {
@@ -355,9 +358,9 @@ fn ingress_network(state: &State) -> Option<&Network> {
     state.networks().find(|network| network.spec.ingress)
 }
 
-/// Returns the overlay networks on which a task needs addresses. The ingress network is first, if
+/// Returns the networks on which a task needs addresses. The ingress network is first, if
 /// the task publishes ingress ports.
-fn attached_overlays<'a>(
+fn addressed_networks<'a>(
     state: &'a State,
     task: &TaskSpec,
     ports: &[PortConfig],
@@ -367,7 +370,7 @@ fn attached_overlays<'a>(
     let named = task.networks.iter();
     let named = named.filter_map(|item| state.network(&NetworkId::from(item.target.as_str())));
     let mut all: Vec<&Network> = ingress.into_iter().collect();
-    for network in named.filter(|network| network.is_overlay()) {
+    for network in named.filter(|it| it.is_overlay() || it.spec.is_self_contained_macvlan()) {
         if !all.iter().any(|other| other.id == network.id) {
             all.push(network);
         }
@@ -377,7 +380,7 @@ fn attached_overlays<'a>(
 
 /// Returns true if the leader gives addresses to the tasks of `revision`.
 pub(crate) fn needs_addresses(state: &State, revision: &Revision) -> bool {
-    let networks = attached_overlays(state, &revision.task, &revision.ports);
+    let networks = addressed_networks(state, &revision.task, &revision.ports);
     let mut configs = networks
         .iter()
         .flat_map(|network| &network.spec.ipam.config);

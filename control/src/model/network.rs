@@ -72,6 +72,12 @@ pub struct NetworkConfigReference {
 }
 
 impl NetworkSpec {
+    /// Returns true for a macvlan network without `config_from`. In a swarm, it is the same on every
+    /// node, and the leader assigns its tasks' addresses.
+    pub fn is_self_contained_macvlan(&self) -> bool {
+        self.driver == "macvlan" && self.settings_of().is_none()
+    }
+
     /// Returns the name of the `config_from` network, if any.
     pub fn settings_of(&self) -> Option<&str> {
         let name = self.config_from.as_ref().map(|from| from.network.as_str());

@@ -10,6 +10,7 @@ mod ipam;
 mod join;
 mod join_limits;
 mod limits;
+mod macvlan;
 mod names;
 mod network;
 mod node;

@@ -5,7 +5,6 @@ use crate::ipam::allocator;
 use crate::ipam::subnet::Subnet;
 use std::net::SocketAddr;
 
-/// The driver of swarm networks that are configured separately on each node.
 const MACVLAN: &str = "macvlan";
 
 /// Creates the ingress network, with a subnet outside the nodes' `lans`.
@@ -101,16 +100,19 @@ fn lans(context: &Context<'_>) -> Vec<Subnet> {
     super::ipam::lans(addrs.map(|addr| addr.ip()).chain(data_paths))
 }
 
-/// Accepts only overlay without `--config-from`, or macvlan with it.
+/// Accepts only overlay without `--config-from`, or macvlan with it or with settings of its own.
 fn check_driver(spec: &NetworkSpec) -> Result<(), ApiError> {
     let message = match (spec.driver.as_str(), spec.settings_of()) {
         ("" | "overlay", None) | (MACVLAN, Some(_)) => return Ok(()),
         ("" | "overlay", Some(_)) => {
             "an overlay network is the same on every node: give it its settings, and no --config-from".to_owned()
         }
-        (MACVLAN, None) => {
-            "a swarm-scoped macvlan network is configured on each node: create its settings there with \"network create --config-only\", and name them with --config-from".to_owned()
-        }
+        (MACVLAN, None) => match super::macvlan::check_settings(spec) {
+            Ok(()) => return Ok(()),
+            Err((key, problem)) => format!(
+                "{key} {problem}. For settings that differ between nodes, use \"network create --config-only\" on each, and --config-from"
+            ),
+        },
         (driver, _) => format!(
             "network driver {driver} is not supported for a network of the swarm: use overlay or macvlan"
         ),
@@ -188,7 +190,7 @@ fn complete(
     }
     spec.enable_ipv4 = Some(true);
     spec.enable_ipv6.get_or_insert(false);
-    if spec.driver == MACVLAN {
+    if spec.settings_of().is_some() {
         // Each node configures its own addresses for it.
         return Ok(());
     }

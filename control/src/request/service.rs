@@ -206,6 +206,7 @@ fn prepare(
             &spec.mode,
             spec.update_config.as_ref(),
         )?;
+        super::macvlan::check_attachment(&network.spec, attachment)?;
         attachment.target = network.id.0.clone();
     }
     let mut ports = spec.endpoint_spec.iter().flat_map(|it| &it.ports);

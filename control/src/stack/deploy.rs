@@ -95,6 +95,8 @@ fn apply(transaction: &mut Transaction<'_, '_>, mut deploy: StackDeploy) -> Resu
     for (kind, spec) in deploy.files {
         files::put(transaction, (stack, options.rotate), kind, spec)?;
     }
+    addresses::skip_taken(transaction, &mut deploy.services);
+    addresses::reserve(transaction, &deploy.services);
     transaction.release_ports(&deploy.services);
     for mut spec in deploy.services {
         files::resolve(transaction.state(), &mut spec);

@@ -13,6 +13,7 @@
 //! - Every object passes the same validation as in a request of its own.
 //! - The last revision that worked stays in the history, and an automatic rollback returns to it.
 
+mod addresses;
 mod content;
 mod deploy;
 mod files;

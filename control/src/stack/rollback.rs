@@ -85,6 +85,7 @@ fn restore(
     for file in &wanted.files {
         files::restore(transaction, stack, file);
     }
+    addresses::reserve(transaction, &wanted.services);
     transaction.release_ports(&wanted.services);
     let has_failed = history.status() == Some(RevisionStatus::Failed);
     for mut spec in wanted.services.iter().cloned() {

@@ -46,7 +46,7 @@ impl<'a, 'b> Transaction<'a, 'b> {
     }
 
     /// Applies changes to the copy only.
-    fn assume(&mut self, changes: Vec<Change>) {
+    pub(super) fn assume(&mut self, changes: Vec<Change>) {
         let index = self.state.version() + 1;
         self.state.apply(index, self.context.wall, changes);
     }
@@ -81,7 +81,9 @@ impl<'a, 'b> Transaction<'a, 'b> {
     /// Creates a network, unless the stack has it.
     pub(super) fn add_network(&mut self, stack: &str, spec: NetworkSpec) -> Result<(), ApiError> {
         let existing = self.state.network_named(&spec.name);
-        if existing.is_some_and(|it| belongs_to(&it.spec.labels, stack)) {
+        if let Some(existing) = existing.filter(|it| belongs_to(&it.spec.labels, stack)) {
+            let warning = addresses::unapplied_warning(&existing.spec, &spec);
+            self.report.warnings.extend(warning);
             return Ok(());
         }
         let object = format!("network {}", spec.name);

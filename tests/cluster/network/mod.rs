@@ -2,10 +2,12 @@
 
 mod connectivity;
 mod dns;
+mod fixed_addresses;
 mod flooding;
 mod ingress;
 mod ipv6;
 mod lan_overlap;
+mod macvlan;
 mod overlay;
 pub(crate) mod overlay_quic;
 mod reverse_proxies;

@@ -146,9 +146,7 @@ impl NetworkController {
         let netns = self.netns_dir.create(&container)?;
         setup::prepare(&netns)?;
         self.reconcile_for(&container)?;
-        let target = macvlan::without_macvlan(&self.catalog, &sandbox).into_owned();
-        let host_binding = self.host_binding(&target, &request.mode);
-        sandbox.ports = self.ports.reserve(&request, &target, host_binding)?;
+        self.reserve_ports(&request, &mut sandbox)?;
         self.render_etc_files(&request, &mut sandbox);
         self.containers.insert(request, sandbox.clone());
         self.refresh_resolver(&container)?;
@@ -157,6 +155,19 @@ impl NetworkController {
         self.reconcile_return_routes(false);
         self.balancer.apply_vips(&self.containers)?;
         Ok(sandbox)
+    }
+
+    /// Reserves the ports of a container that has none yet, if one of its networks can publish them.
+    pub(super) fn reserve_ports(
+        &mut self,
+        request: &AttachRequest,
+        sandbox: &mut Sandbox,
+    ) -> Result<()> {
+        let target = macvlan::without_macvlan(&self.catalog, sandbox).into_owned();
+        let host_binding = self.host_binding(&target, &request.mode);
+        let reserved = self.ports.reserve(request, &target, host_binding);
+        sandbox.ports = reserved.inspect_err(|_| self.ports.release(&request.container))?;
+        Ok(())
     }
 
     /// Creates an endpoint on `host` or `none`, which has an ID but no address.
@@ -182,6 +193,7 @@ impl NetworkController {
         request: &AttachRequest,
     ) -> Result<EndpointSettings> {
         let record = self.catalog.find(network)?.clone();
+        let settings = &*macvlan::with_assigned_address(&record.spec, settings)?;
         self.wait_for_addresses(record.id.as_str(), settings);
         let settings = &*macvlan::with_parent_mac(&mut self.links, &record, settings)?;
         if record.vni == 0 {

@@ -89,6 +89,12 @@ impl NetworkController {
         };
         attached.sandbox = sandbox.clone();
         let request = attached.request.clone();
+        if !sandbox.publishes_ports() {
+            self.reserve_ports(&request, &mut sandbox)?;
+            if let Some(attached) = self.containers.get_mut(container) {
+                attached.sandbox.ports.clone_from(&sandbox.ports);
+            }
+        }
         self.reconcile_for(container)?;
         if let Some(attached) = self.containers.get(container) {
             attached.set_default_routes()?;

@@ -260,6 +260,7 @@ impl NetworkController {
         let overlaps = self.lan_overlaps().into_iter();
         let overlapping = IpNet::aggregate(&overlaps.map(|(_, subnet, _)| subnet).collect());
         crate::lan::rules::extend(&mut ruleset, self.confinement.subnets(), &overlapping);
+        macvlan::masquerade_clients(&mut ruleset, &self.catalog, &self.containers);
         firewall::exempt_loopback(&mut ruleset, self.ports.shared_with_loopback());
         Firewall::open()?.apply(&ruleset)?;
         if self.firewall_warning.take().is_some() {

@@ -3,8 +3,12 @@
 //! Invariant: a parent link that skep created is marked with [`PARENT_ALIAS_PREFIX`] and removed
 //! with its network. The operator's links are used unchanged.
 
+mod assigned;
+mod published;
 mod reconcile;
 
+pub(crate) use assigned::with_assigned_address;
+pub(crate) use published::masquerade_clients;
 pub(crate) use reconcile::{Macvlan, with_parent_mac, without_macvlan};
 
 use crate::kernel::links::{Link, Links, encode_message, set_alias};

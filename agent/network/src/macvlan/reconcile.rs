@@ -181,7 +181,7 @@ fn desired_macvlans(
     desired
 }
 
-fn parent_of(catalog: &Catalog, endpoint: &EndpointSettings) -> Option<Parent> {
+pub(super) fn parent_of(catalog: &Catalog, endpoint: &EndpointSettings) -> Option<Parent> {
     parent(catalog.get(&endpoint.network_id)?)
 }
 

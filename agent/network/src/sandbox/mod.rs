@@ -73,6 +73,10 @@ pub struct Sandbox {
 }
 
 impl Sandbox {
+    pub(crate) fn publishes_ports(&self) -> bool {
+        self.ports.values().any(|bindings| !bindings.is_empty())
+    }
+
     /// Returns whether any of the sandbox's networks provides DNS names.
     pub(crate) fn has_dns(&self, catalog: &Catalog) -> bool {
         let known = self

@@ -72,6 +72,7 @@ pub(super) fn build_specs(
         stack,
         inactive,
     };
+    address::check_macvlan(stack)?;
     let mut specs = Specs::default();
     for (name, service) in &stack.services {
         let spec = builder.service(name, service).and_then(|mut spec| {
@@ -210,6 +211,13 @@ impl SpecBuilder<'_> {
                 "" | "bridge" => "overlay".to_owned(),
                 driver => driver.to_owned(),
             },
+            // `network create` would make a macvlan network on one node.
+            scope: if network.driver == "macvlan" {
+                "swarm"
+            } else {
+                ""
+            }
+            .to_owned(),
             enable_ipv4: network.enable_ipv4,
             enable_ipv6: network.enable_ipv6.then_some(true),
             ipam: model::Ipam {

@@ -148,7 +148,7 @@ fn pool_exhaustion_is_reported_with_dockers_message() {
 }
 
 #[test]
-fn macvlan_requires_config_from_and_overlay_rejects_it() {
+fn macvlan_without_settings_requires_config_from_and_overlay_rejects_it() {
     let mut node = TestNode::with_swarm();
     let from = |spec: &mut NetworkSpec, driver: &str| {
         spec.driver = driver.into();

@@ -1,0 +1,106 @@
+//! Keeps a stack's fixed addresses apart from those that the leader chooses.
+
+use super::transaction::Transaction;
+use super::*;
+use crate::ipam::allocator::requested_ips;
+use crate::ipam::subnet::Subnet;
+use std::net::IpAddr;
+
+/// Keeps the virtual IPs that this transaction allocates off the fixed addresses of `specs`.
+pub(super) fn reserve(transaction: &mut Transaction<'_, '_>, specs: &[ServiceSpec]) {
+    let state = transaction.state();
+    let mut free: BTreeMap<NetworkId, BTreeSet<IpAddr>> = BTreeMap::new();
+    for (network, ip) in specs.iter().flat_map(|spec| requests(state, spec)) {
+        if !state.is_address_used(&network, ip) {
+            free.entry(network).or_default().insert(ip);
+        }
+    }
+    let placeholders = free.into_iter().map(|(network, ips)| {
+        let address = |ip| Address {
+            network: network.clone(),
+            ip,
+            prefix_len: 0,
+        };
+        let addresses = ips.into_iter().map(address).collect();
+        Change::PutAttachment(Box::new(Attachment {
+            network,
+            addresses,
+            ..Attachment::default()
+        }))
+    });
+    let placeholders = Vec::from_iter(placeholders);
+    if !placeholders.is_empty() {
+        transaction.assume(placeholders);
+    }
+}
+
+fn requests<'a>(
+    state: &'a State,
+    spec: &'a ServiceSpec,
+) -> impl Iterator<Item = (NetworkId, IpAddr)> {
+    spec.task_template
+        .networks
+        .iter()
+        .flat_map(move |attachment| {
+            requested_ips(attachment).filter_map(move |ip| {
+                Some((state.find_network(&attachment.target).ok()?.id.clone(), ip))
+            })
+        })
+}
+
+/// Lets a service keep its dynamic address on an overlay, with a warning, if the leader has given
+/// away the one that it now requests. Released versions ignored addresses within `ip_range`, and
+/// such a service must not stop to wait for one.
+pub(super) fn skip_taken(transaction: &mut Transaction<'_, '_>, specs: &mut [ServiceSpec]) {
+    let state = transaction.state();
+    let fixed = state.services_with_fixed_address();
+    let fixed: BTreeSet<_> = fixed.flat_map(|it| requests(state, &it.spec)).collect();
+    let mut warnings = Vec::new();
+    for spec in specs {
+        let Some(current) = state.service_named(&spec.name) else {
+            continue;
+        };
+        for attachment in &mut spec.task_template.networks {
+            let Some(network) = state
+                .network_named(&attachment.target)
+                .filter(|it| it.is_overlay())
+            else {
+                continue;
+            };
+            let mut before = current.spec.task_template.networks.iter();
+            let is_dynamic = before
+                .any(|it| it.target == network.id.as_str() && requested_ips(it).next().is_none());
+            let taken = requested_ips(attachment).find(|ip| {
+                state.is_address_used(&network.id, *ip)
+                    && !fixed.contains(&(network.id.clone(), *ip))
+            });
+            if let Some(ip) = taken.filter(|_| is_dynamic) {
+                attachment.driver_opts.remove(ADDRESS_OPTION);
+                let family = if ip.is_ipv4() { 4 } else { 6 };
+                warnings.push(format!(
+                    "service {}: ipv{family}_address {ip} is ignored because it is in use on network {}: choose another, or remove the stack and deploy it again",
+                    spec.name, network.spec.name
+                ));
+            }
+        }
+    }
+    transaction.report.warnings.extend(warnings);
+}
+
+/// Returns a warning if a macvlan network exists with other settings than the file has.
+pub(super) fn unapplied_warning(existing: &NetworkSpec, wanted: &NetworkSpec) -> Option<String> {
+    let has = |new: &IpamConfig| {
+        existing.ipam.config.iter().any(|old| {
+            Subnet::parse(&old.subnet) == Subnet::parse(&new.subnet)
+                && old.ip_range == new.ip_range
+                && old.aux_addresses == new.aux_addresses
+                && (new.gateway.is_empty() || old.gateway == new.gateway)
+        })
+    };
+    let is_same = existing.driver == wanted.driver
+        && existing.options == wanted.options
+        && wanted.ipam.config.iter().all(has);
+    let is_macvlan = existing.is_self_contained_macvlan() || wanted.is_self_contained_macvlan();
+    (is_macvlan && !is_same).then(|| format!(
+        "network {} keeps its driver, driver_opts and ipam: to change them, remove the stack and deploy it again", wanted.name))
+}
