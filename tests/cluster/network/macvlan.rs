@@ -34,7 +34,7 @@ fn a_bundle_gives_services_their_addresses_on_the_lan() {
             .err
             .clone()
     };
-    let network = NETWORK.replace("/24", "/24, ip_range: 10.77.0.200/31");
+    let network = NETWORK.replace("/24", "/24, ip_range: 10.77.0.200/31") + ", attachable: true";
     for (number, host) in [(1, "n1"), (0, "n0")] {
         assert!(!deploy(&network, host).contains("keeps its driver"));
         until("the task is on its node", || {

@@ -21,10 +21,9 @@ fn a_task_id_names_the_task_on_every_node() {
     };
     let expected = host_config(plain.ok());
     for task in skep(&cluster[0], "service ps -q web").lines() {
-        for (node, client) in [0, 1]
-            .into_iter()
-            .flat_map(|n| Client::BOTH.map(|it| (&cluster[n], it)))
-        {
+        // Docker's client looks for tasks only on a manager.
+        for (number, client) in [(0, Client::Docker), (0, Client::Skep), (1, Client::Skep)] {
+            let node = &cluster[number];
             let id = node.client(
                 client,
                 &[
