@@ -7,6 +7,7 @@
 use super::created_for;
 use crate::kernel::links::{LinkOp, LinkSnapshot, Links, set_alias};
 use crate::kernel::netns::run_in_netns;
+use crate::kernel::sysctl;
 use crate::plan::veth_alias;
 use crate::sandbox::containers::{AttachedContainer, Containers};
 use crate::sandbox::{Sandbox, setup};
@@ -211,6 +212,14 @@ fn create_macvlan(
         .ok_or_else(|| Error::internal("network: the endpoint has no MAC address"))?;
     links.add_macvlan(&desired.parent, &name, mac, netns)?;
     socket.send(&[set_alias(&name, alias)])?;
+    // The address may come from another node. Without a gratuitous ARP, switches keep sending its
+    // frames there.
+    run_in_netns(netns, || {
+        if let Err(e) = sysctl::set(&format!("net/ipv4/conf/{name}/arp_notify"), "1") {
+            log::warn!("network: failed to announce {}: {e}", endpoint.ip_address);
+        }
+        Ok(())
+    })?;
     setup::configure(netns, &name, endpoint, &[])
 }
 
