@@ -53,8 +53,8 @@ fn write(node: &Node, files: &[(&str, &str)]) -> PathBuf {
     dir
 }
 
-#[test]
-fn a_remote_deploy_updates_files_and_keeps_what_the_application_wrote() {
+/// Returns a swarm, and a project that its manager does not see.
+fn remote_project() -> (Cluster, PathBuf) {
     let mut cluster = Cluster::unjoined(2);
     let stack = format!(
         "services:
@@ -79,6 +79,12 @@ fn a_remote_deploy_updates_files_and_keeps_what_the_application_wrote() {
     cluster.init();
     cluster.join(1, "worker").ok();
     cluster[0].load("busybox");
+    (cluster, dir)
+}
+
+#[test]
+fn a_remote_deploy_updates_files_and_keeps_what_the_application_wrote() {
+    let (mut cluster, dir) = remote_project();
     let skep =
         |cluster: &Cluster, command: &str| skep_in(&cluster[0], &dir, command).ok().to_owned();
     let set = |cluster: &Cluster, number, to| {
@@ -134,11 +140,7 @@ fn a_remote_deploy_updates_files_and_keeps_what_the_application_wrote() {
     assert_eq!(skep(&cluster, "ps -aq -f name=shop_app").trim(), "");
 }
 
-#[test]
-fn a_bundle_names_what_it_leaves_out() {
-    let cluster = Cluster::start(1, 0);
-    let node = &cluster[0];
-    node.load("busybox");
+fn project_with_private_files(node: &Node) -> PathBuf {
     let stack = format!("services:
   app: {{{SLEEPER}, volumes: ['./:/app', {{type: bind, source: ./big, target: /big, x-skep-pack: false}}]}}
   other: {{{SLEEPER}, volumes: [../outside:/outside, ./link:/link]}}
@@ -166,6 +168,15 @@ secrets: {{key: {{file: key}}}}");
         .unwrap()
         .set_len(1 << 30)
         .unwrap();
+    dir
+}
+
+#[test]
+fn a_bundle_names_what_it_leaves_out() {
+    let cluster = Cluster::start(1, 0);
+    let node = &cluster[0];
+    node.load("busybox");
+    let dir = project_with_private_files(node);
     let create = || {
         skep_in(
             node,

@@ -87,12 +87,7 @@ pub(crate) fn carry(project: &mut Project, own_files: &[&str]) -> CliResult<Proj
         if let Some(layer) = listing.to_tar()? {
             names.insert(path, images.add(layer)?);
         }
-        let (path, size) = (shown(path), human_size(listing.bytes as f64));
-        exit::warn(&match listing.files {
-            0 => format!("Directory {path}: starts empty, and stays on its node"),
-            1 => format!("Packed {path}: 1 file, {size}"),
-            files => format!("Packed {path}: {files} files, {size}"),
-        });
+        print_packed(path, listing);
     }
     for (path, reason) in &packer.left_out {
         exit::warn(&format!("Not packed: {path}: {reason}"));
@@ -117,6 +112,15 @@ pub(crate) fn carry(project: &mut Project, own_files: &[&str]) -> CliResult<Proj
         mount.set_project(volume, ProjectMount::new(&text, image, is_immutable(&path)));
     }
     Ok(images)
+}
+
+fn print_packed(path: &Path, listing: &pack::Listing) {
+    let (path, size) = (shown(path), human_size(listing.bytes as f64));
+    exit::warn(&match listing.files {
+        0 => format!("Directory {path}: starts empty, and stays on its node"),
+        1 => format!("Packed {path}: 1 file, {size}"),
+        files => format!("Packed {path}: {files} files, {size}"),
+    });
 }
 
 /// Returns a source's path within the project, or why it cannot travel. `root` is `dir` without
