@@ -83,6 +83,23 @@ fn remote_project() -> (Cluster, PathBuf) {
 }
 
 #[test]
+fn no_directory_stands_in_for_files_that_stay_on_the_client() {
+    let (cluster, dir) = remote_project();
+    let deployed = skep_in(&cluster[0], &dir, "stack deploy shop");
+    assert!(
+        deployed.code == 0 && deployed.err.contains("/run.sh is not sent"),
+        "{deployed}"
+    );
+    let label = r#"{{index .Spec.Labels "skep.create-dirs"}}"#;
+    assert_eq!(
+        cluster[0]
+            .skep(&["service", "inspect", "-f", label, "shop_app"])
+            .ok(),
+        "/data"
+    );
+}
+
+#[test]
 fn a_remote_deploy_updates_files_and_keeps_what_the_application_wrote() {
     let (mut cluster, dir) = remote_project();
     let skep =

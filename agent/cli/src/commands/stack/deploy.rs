@@ -61,10 +61,7 @@ fn run(inv: &Invocation) -> CliResult {
     let mut project = Project::from_flags(inv, true)?;
     let stack = &project.name.clone().ok_or_else(|| Exit::failure("the stack has no name: give one as the argument, or use --compose for the project's name"))?;
     warn_ignored(&project.loaded);
-    let travels = project_files::should_travel(inv, &project, stack)?;
-    let images = travels
-        .then(|| project_files::carry(&mut project, &[]))
-        .transpose()?;
+    let images = project_files::prepare_deploy(inv, &mut project, stack)?;
     let mut loaded = project.loaded;
     for image in loaded.stack.name_built_images(stack) {
         check_built_image(inv, stack, &image)?;

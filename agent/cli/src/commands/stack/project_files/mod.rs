@@ -6,7 +6,7 @@
 mod pack;
 mod swarm;
 
-pub(super) use swarm::{check_data_stays, should_travel, upload};
+pub(super) use swarm::{check_data_stays, prepare_deploy, upload};
 
 use super::Project;
 use crate::output::exit::{self, CliResult};
@@ -163,11 +163,7 @@ fn leave_on_node(mount: &mut Mount, reason: &str, dir: &Path, packer: &mut Packe
     if NODE_PATHS.iter().any(|it| Path::new(it) == source) {
         return;
     }
-    let has_content = fs::read_dir(&source).map_or_else(
-        |e| e.kind() != ErrorKind::NotFound,
-        |mut all| all.next().is_some(),
-    );
-    if has_content || dir.parent().is_some() && source.starts_with(dir) {
+    if has_content(&source) || dir.parent().is_some() && source.starts_with(dir) {
         mount.set_creates_source(false);
     }
     let outcome = match mount.creates_source() {
@@ -177,6 +173,16 @@ fn leave_on_node(mount: &mut Mount, reason: &str, dir: &Path, packer: &mut Packe
     packer
         .left_out
         .insert(mount.source.clone(), format!("{reason}; {outcome}"));
+}
+
+/// Returns true if this machine has files at the path that a node is unlikely to have too.
+fn has_content(source: &Path) -> bool {
+    let listed = fs::read_dir(source);
+    NODE_PATHS.iter().all(|it| Path::new(it) != source)
+        && listed.map_or_else(
+            |e| e.kind() != ErrorKind::NotFound,
+            |mut all| all.next().is_some(),
+        )
 }
 
 /// Spells a path within the project as a stack file does.

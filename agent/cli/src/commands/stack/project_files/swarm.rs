@@ -3,14 +3,14 @@
 //! Invariant: a deploy that would move a service between the project directory and a project
 //! volume, or between two of those, is refused.
 
-use super::{FLAG, volume_name};
+use super::{FLAG, carry, has_content, volume_name};
 use crate::args::command::Invocation;
 use crate::client::{RequestBody, host::Host};
 use crate::commands::stack::{Project, stack_query};
 use crate::output::exit::{self, CliResult};
 use crate::output::progress;
 use hyper::Method;
-use skep_control::model::{Mount, ServiceSpec};
+use skep_control::model::{Mount, ServiceSpec, is_ordinary_path};
 use skep_images::bundle::ProjectImages;
 use skep_types::service::Service;
 use skep_types::system::Info;
@@ -21,8 +21,41 @@ use std::os::unix::{fs::MetadataExt, net::UnixStream};
 use std::path::Path;
 use std::{fs, io};
 
+/// Returns the files that `stack deploy` must send, if they travel. Otherwise it keeps an empty
+/// directory from standing in for files that only the client has.
+pub(crate) fn prepare_deploy(
+    inv: &Invocation,
+    project: &mut Project,
+    stack: &str,
+) -> CliResult<Option<ProjectImages>> {
+    if should_travel(inv, project, stack)? {
+        return carry(project, &[]).map(Some);
+    }
+    let mounts = project
+        .loaded
+        .stack
+        .services
+        .values_mut()
+        .flat_map(|it| &mut it.volumes.0);
+    let own = Vec::from_iter(mounts.filter(|it| {
+        it.creates_source() && is_ordinary_path(&it.source) && has_content(it.source.as_ref())
+    }));
+    if !own.is_empty() && !node_sees(inv, &project.dir)? {
+        for mount in own {
+            mount.set_creates_source(false);
+            if Path::new(&mount.source).starts_with(&project.dir) {
+                exit::warn(&format!(
+                    "WARNING: {} is not sent, so a node must have that path: --{FLAG} sends it",
+                    mount.source
+                ));
+            }
+        }
+    }
+    Ok(None)
+}
+
 /// Returns true if `stack deploy` sends the files, and false if it binds them in place.
-pub(crate) fn should_travel(inv: &Invocation, project: &Project, stack: &str) -> CliResult<bool> {
+fn should_travel(inv: &Invocation, project: &Project, stack: &str) -> CliResult<bool> {
     let mut mounts = project
         .loaded
         .stack
