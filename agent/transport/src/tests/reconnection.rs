@@ -160,6 +160,15 @@ fn ca_rotation_under_traffic_loses_no_message() {
             }
         });
         wait_until(|| is_renewed(&one, &two) && is_renewed(&two, &one)).await;
+        // Dropping the old CA would close a replaced connection with its last message in flight.
+        let peer = one.transport.0.members().peers[&two.contact().node].clone();
+        let open = || {
+            peer.state()
+                .links()
+                .filter(|it| it.connection.close_reason().is_none())
+                .count()
+        };
+        wait_until(|| open() == 1).await;
         for node in both {
             node.transport
                 .set_trust(&trust(&[&new], &[]))
