@@ -12,7 +12,7 @@ pub(crate) mod connection;
 pub(crate) mod dial;
 pub(crate) mod handshake_slots;
 pub(crate) mod liveness;
-mod mtu_check;
+pub(crate) mod mtu_check;
 
 use crate::channel::send_queue::{Frame, PushResult, Queue};
 use crate::limits;

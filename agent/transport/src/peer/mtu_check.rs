@@ -13,12 +13,17 @@ use skep_control::wire::{Channel, PADDING_KIND};
 const PACKETS_MAX: usize = 16;
 
 /// Sends packets of the full size until one arrives.
-pub(super) async fn run(link: &Link) -> Result<(), FrameError> {
+pub(crate) async fn run(link: &Link) -> Result<(), FrameError> {
     for _ in 0..PACKETS_MAX {
         let before = link.connection.stats().path;
         let send = async {
             let mut stream = channels::open_uni(link, Channel::Gossip).await?;
-            codec::write(&mut stream, &vec![PADDING_KIND; before.current_mtu.into()]).await?;
+            let padding = codec::encode(&(PADDING_KIND, vec![0_u8; before.current_mtu.into()]));
+            codec::write(
+                &mut stream,
+                &padding.ok_or(FrameError::Malformed("padding"))?,
+            )
+            .await?;
             let _ = stream.finish();
             stream
                 .stopped()

@@ -147,3 +147,17 @@ fn assignments_are_sent_when_terminals_use_all_bidirectional_streams() {
         assert_eq!(next_message(&mut receive).await, reported(1));
     });
 }
+
+#[test]
+fn an_mtu_check_keeps_the_connection_and_delivers_nothing() {
+    smol::future::block_on(async {
+        let (_, manager, worker) = connected_pair([NodeRole::Manager, NodeRole::Worker]).await;
+        let link = worker.link_to(&manager).expect("connected");
+        for number in 1..=3 {
+            crate::peer::mtu_check::run(&link).await.expect("arrives");
+            worker.transport.send(&manager.contact(), report(number));
+            assert_eq!(manager.received().await.1, report(number));
+        }
+        assert_eq!(link.connection.close_reason(), None);
+    });
+}
