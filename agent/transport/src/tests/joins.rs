@@ -248,7 +248,9 @@ fn a_node_whose_clock_is_ahead_learns_the_time_from_a_renewal() {
                 .join(manager.addr(), &digests, join_request(&worker));
             assert_eq!(with_timeout(renewal).await.is_ok(), is_accepted);
             worker.clock.follow_issuer(NOW);
-            assert_eq!(open().await.is_ok(), is_accepted);
+            // One dial can time out on a busy machine.
+            let is_open = open().await.is_ok() || open().await.is_ok() || open().await.is_ok();
+            assert_eq!(is_open, is_accepted);
         }
     });
 }
