@@ -212,10 +212,9 @@ impl HealthMonitor {
             if !container.lock().state.is_running() {
                 return;
             }
-            if container.lock().state.status == Status::Paused {
+            let Some(probe) = probe_thawed(container, check, shim, &mut pending).await else {
                 continue;
-            }
-            let probe = run_probe(check, shim, &mut pending).await;
+            };
             if !container.lock().state.is_running() {
                 return;
             }
@@ -304,6 +303,32 @@ fn parse_start_time(stat: &str) -> Option<Duration> {
     let (_, fields) = stat.rsplit_once(')')?;
     let ticks: u64 = fields.split_whitespace().nth(19)?.parse().ok()?;
     Some(Duration::from_millis(ticks.saturating_mul(TICK_MS)))
+}
+
+/// Runs a probe, unless the container is paused. One that fails during a volume's freeze does not
+/// count, and is repeated while freezes wait. So frequent freezes cannot hide a hung container.
+async fn probe_thawed(
+    container: &Container,
+    check: &HealthCheck,
+    shim: &Shim,
+    pending: &mut PendingProbe,
+) -> Option<Probe> {
+    let is_paused = || container.lock().state.status == Status::Paused;
+    if is_paused() {
+        return None;
+    }
+    let start = Instant::now();
+    let probe = run_probe(check, shim, pending).await;
+    if probe.exit_code == 0 || !container.was_frozen_after(start) {
+        return Some(probe);
+    }
+    let _thawed = container.keep_thawed().await;
+    // The container may have been restarted meanwhile.
+    let is_same_run = container.lock().shim.as_ref().map(Shim::pid) == Some(shim.pid());
+    if !is_same_run {
+        return None;
+    }
+    Some(run_probe(check, shim, pending).await).filter(|_| !is_paused())
 }
 
 /// Runs one probe.

@@ -70,6 +70,7 @@ pub use io::exec::ExecSessions;
 pub use io::stats::StatsReader;
 pub use io::stdio::ContainerStdio;
 pub use lifecycle::Executor;
+pub use lifecycle::freeze::Frozen;
 pub use mounts::api_socket::StableApiSocket;
 pub use network::NetworkService;
 pub use paths::Settings;

@@ -48,6 +48,7 @@ mod sys;
 pub mod systemd_scope;
 
 pub use client::fd_store::{dup_via_pidfd, stored_listeners};
+pub use client::freeze::FreezeHold;
 pub use client::{Attachment, Shim, Stdin, connect, is_alive, launch};
 pub use entry::{INIT_NAME, main, remove_stale_files};
 pub use exit_record::ExitRecord;

@@ -2,7 +2,9 @@
 //!
 //! The launch uses the shim's fd 0: one request, one response, EOF. Everything else uses the
 //! control socket, a `SOCK_SEQPACKET` Unix socket with one message per packet, so no framing is
-//! needed. Each connection carries one request. Attach and exec turn the connection into a stream:
+//! needed. Each connection carries one request, or a freeze and its thaw.
+//!
+//! Attach and exec turn the connection into a stream:
 //! packets to the shim are raw stdin, a write shutdown is EOF, and packets from the shim are a tag
 //! byte followed by data.
 //!
@@ -180,6 +182,14 @@ pub(crate) enum Request {
     Exec(ExecSpec),
     /// Response: [`Response::ExecExited`], when the exec exits.
     ExecWait { exec: String },
+    /// Keeps the container frozen until that millisecond of `CLOCK_BOOTTIME`, or until the
+    /// connection closes. Response: [`Response::Held`] or [`Response::FreezerError`]. A shim up to
+    /// 0.2.0 responds to this and the following requests with [`Response::Failed`].
+    Freeze { until: u64 },
+    /// Follows `Freeze` on its connection, and ends that hold. Response: [`Response::Held`].
+    Thaw,
+    /// Ends all holds. Response: [`Response::Done`].
+    EndFreeze,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -191,6 +201,9 @@ pub(crate) enum Response {
     Failed(StartFailure),
     Exited(ExitRecord),
     ExecExited(i32),
+    /// Whether the container is frozen or, for a thaw, has stayed frozen.
+    Held(bool),
+    FreezerError(String),
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! The in-memory representation of a container: its record, its state, its waiters, and the locks
 //! that serialize operations on it.
 
+pub(crate) mod freeze_turns;
 pub(crate) mod index;
 pub(crate) mod names;
 pub(crate) mod project_images;
@@ -70,6 +71,7 @@ pub(super) struct ContainerInner {
     pub(crate) is_restarting: bool,
     /// A start is in progress, so the volumes that it has mounted are in use.
     pub(crate) is_starting: bool,
+    freezes: freeze_turns::FreezeTurns,
     exit_waiters: Vec<Sender<ContainerExit>>,
     removal_waiters: Vec<Sender<ContainerExit>>,
 }

@@ -111,6 +111,8 @@ impl ContainerFs {
     ) -> Result<()> {
         let container = self.container_with_layers(name_or_id).await?;
         self.events.emit(&container, "extract-to-dir", &[]);
+        let mounts = container.lock().record.mounts.clone();
+        let writing = self.writes.begin(&mounts, "`cp` is writing to it").await;
         let (fs, path, name_or_id) = (self.clone(), path.to_owned(), name_or_id.to_owned());
         let put = move |body: &mut dyn io::Read| {
             let location = fs.resolve_path(&container, &path)?;
@@ -133,6 +135,7 @@ impl ContainerFs {
         skep_base::threads::unblock(move || {
             let mut body = smol::io::BlockOn::new(body);
             let done = put(&mut body);
+            drop(writing);
             if done.is_err() {
                 // Drain the body, or a client that is still sending would not get the error.
                 let mut rest = io::Read::take(body, DRAIN_BYTES_MAX);

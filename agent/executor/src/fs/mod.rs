@@ -4,6 +4,7 @@ pub(crate) mod archive;
 mod diff;
 mod extract;
 pub(crate) mod rootfs;
+pub(crate) mod writes;
 
 use crate::container::index::ContainerIndex;
 use crate::events::Events;
@@ -17,6 +18,7 @@ pub struct ContainerFs {
     images: Images,
     events: Events,
     paths: Paths,
+    pub(crate) writes: writes::Writes,
 }
 
 impl ContainerFs {
@@ -31,6 +33,7 @@ impl ContainerFs {
             images,
             events,
             paths,
+            writes: writes::Writes::default(),
         }
     }
 }

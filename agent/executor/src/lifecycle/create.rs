@@ -139,6 +139,9 @@ impl Executor {
             .0
             .mounts
             .create_mounts(record.id.as_str(), &record.create)?;
+        let writes = &self.0.fs.writes;
+        let writing = writes.begin(&record.mounts, "a container is being created with it");
+        let _writing = smol::future::block_on(writing);
         self.0.mounts.apply_volume_options(&record)?;
         record.files = self.0.secrets.write_files(record.id.as_str(), files)?;
         self.0.mounts.populate_volumes(&record.mounts, &layers)?;

@@ -5,6 +5,7 @@
 mod commit;
 mod create;
 mod exit;
+pub(crate) mod freeze;
 mod inspect;
 mod project_files;
 mod remove;

@@ -5,6 +5,7 @@
 
 use super::Executor;
 use super::exit::exit_from_record;
+use super::freeze::settle_freezer;
 use super::stop::thaw;
 use crate::container::record::{Record, State, Status};
 use crate::container::{Container, state_path};
@@ -221,6 +222,10 @@ impl Executor {
             None
         });
         let group = self.0.paths.cgroup(&container.lock().record);
+        // The previous agent's freeze of a volume must not be taken for a user's pause.
+        if let Err(error) = settle_freezer(&shim).await {
+            log::warn!("container {id}: {error}");
+        }
         let (marker, container_id) = (self.pause_marker(container), container.id.clone());
         let frozen = skep_base::threads::unblock(move || {
             // The previous agent froze the container temporarily, and nothing else would thaw it.

@@ -43,6 +43,9 @@ impl Executor {
         initiator: Initiator,
     ) -> Result<()> {
         container.lock().state.check_start()?;
+        let (writes, what) = (&self.0.fs.writes, "a container is starting with it");
+        let writing = writes.begin(&container.lock().record.mounts, what);
+        let _writing = writing.await;
         // Do this before taking a start permit: an unreachable log server blocks for seconds, and a
         // file server for minutes.
         container.lock().is_starting = true;

@@ -1,6 +1,7 @@
 //! Stops, kills, restarts and pauses containers.
 
 use super::Executor;
+use super::freeze::settle_freezer;
 use super::signal::{self, KILL, TERM};
 use crate::container::record::Status;
 use crate::container::{Container, Initiator};
@@ -255,6 +256,12 @@ impl Executor {
 
     async fn pause_container(&self, container: &Arc<Container>, is_temporary: bool) -> Result<()> {
         let _guard = container.op_lock.lock().await;
+        // The end of a volume's freeze would undo the pause.
+        let _thawed = container.keep_thawed().await;
+        let shim = container.lock().shim.clone();
+        if let Some(shim) = shim {
+            settle_freezer(&shim).await?;
+        }
         container.lock().state.pause(container.id.as_str())?;
         let group = self.0.paths.cgroup(&container.lock().record);
         let marker = self.pause_marker(container);
@@ -292,6 +299,9 @@ impl Executor {
             .state
             .clone()
             .unpause(container.id.as_str())?;
+        let (writes, what) = (&self.0.fs.writes, "its container is being unpaused");
+        let writing = writes.begin(&container.lock().record.mounts, what);
+        let _writing = writing.await;
         self.thaw(container).await?;
         // If the container was killed and has exited in the meantime, there is nothing to save.
         if container

@@ -121,8 +121,8 @@ pub fn available_cpuset(name: &str) -> String {
     list.trim().to_owned()
 }
 
-/// Freezes or thaws the cgroup and waits until the kernel has done so.
-pub fn freeze(cgroup: &Path, frozen: bool) -> Result<()> {
+/// Tells the kernel to freeze or thaw the cgroup.
+pub(crate) fn set_freezer(cgroup: &Path, frozen: bool) -> Result<()> {
     let dir = controller_dir(cgroup, "freezer");
     if !dir.exists() {
         // The cgroup is removed after its last process exits.
@@ -137,12 +137,18 @@ pub fn freeze(cgroup: &Path, frozen: bool) -> Result<()> {
             if frozen { "FROZEN" } else { "THAWED" },
         )?;
     }
+    Ok(())
+}
+
+/// Freezes or thaws the cgroup and waits until the kernel has done so.
+pub fn freeze(cgroup: &Path, frozen: bool) -> Result<()> {
+    set_freezer(cgroup, frozen)?;
     let deadline = Instant::now() + SETTLE_TIMEOUT;
     while is_frozen(cgroup) != frozen {
         if Instant::now() > deadline {
             return Err(Error::internal(format!(
                 "timed out changing the freezer state of {}",
-                dir.display()
+                controller_dir(cgroup, "freezer").display()
             )));
         }
         std::thread::sleep(Duration::from_millis(1));

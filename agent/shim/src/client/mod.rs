@@ -4,6 +4,7 @@
 //! agent launched. After a shim exits, its result is on disk ([`ExitRecord`]).
 
 pub(crate) mod fd_store;
+pub(crate) mod freeze;
 
 use crate::control_socket::dial;
 use crate::exit_record::ExitRecord;

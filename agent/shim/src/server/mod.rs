@@ -10,6 +10,7 @@
 
 mod connection;
 pub(crate) mod fencing;
+mod freeze;
 mod requests;
 pub(crate) mod stdio;
 
@@ -123,6 +124,7 @@ pub(crate) struct Monitor {
     pub(super) last_id: u64,
     pub(super) error: String,
     pub(super) lease: Option<LeaseWatchdog>,
+    freeze: freeze::Freeze,
 }
 
 impl Monitor {
@@ -169,6 +171,7 @@ impl Monitor {
             last_id: CONTAINER,
             error,
             lease: launch.lease.clone().map(LeaseWatchdog::new),
+            freeze: freeze::Freeze::default(),
         }
     }
 
@@ -187,7 +190,8 @@ impl Monitor {
         rootfs::unmount_namespace_files();
         let mut buffer = vec![0; BUFFER_BYTES];
         loop {
-            let timeout = self.enforce_lease();
+            let timeouts = [self.enforce_lease(), self.advance_freeze()];
+            let timeout = timeouts.into_iter().flatten().min();
             for (token, ready) in self.poll(timeout) {
                 match token {
                     Token::Children => {
@@ -234,7 +238,7 @@ impl Monitor {
             let streams = || self.clients.iter().filter(|c| c.is_attached_to(number));
             let log = self.log.as_ref().filter(|_| number == CONTAINER);
             let log_is_full = log.is_some_and(logs::Writer::is_full);
-            if !log_is_full && streams().all(|c| !c.is_blocked()) {
+            if !log_is_full && !self.freeze.is_active && streams().all(|c| !c.is_blocked()) {
                 for (source, fd) in process.session.outputs() {
                     fds.push(PollFd::from_borrowed_fd(fd, PollFlags::IN));
                     tokens.push(Token::Output(number, source));

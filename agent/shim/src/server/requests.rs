@@ -24,10 +24,14 @@ impl Monitor {
             Ok(request) => self.dispatch(id, request),
             Err(e) => Some(failed(format!("shim {}: request: {e}", self.id))),
         };
-        if let (Some(response), Some(client)) =
-            (response, self.clients.iter_mut().find(|c| c.id == id))
-        {
-            client.respond(&response);
+        if let Some(response) = response {
+            self.respond(id, &response);
+        }
+    }
+
+    pub(super) fn respond(&mut self, id: u64, response: &Response) {
+        if let Some(client) = self.clients.iter_mut().find(|c| c.id == id) {
+            client.respond(response);
         }
     }
 
@@ -62,7 +66,20 @@ impl Monitor {
                 client.state = ClientState::Streaming(CONTAINER, attach);
                 return Some(Response::Done);
             }
+            Request::Exec(spec) if self.freeze.is_active => self.freeze.defer_exec(id, spec),
+            Request::Exec(_) if cgroup::is_frozen(&self.cgroup) => {
+                return Some(failed(format!(
+                    "Container {} is paused, unpause the container before exec",
+                    self.id
+                )));
+            }
             Request::Exec(spec) => return self.start_exec(id, spec).err().map(failed),
+            Request::Freeze { until } => return self.hold_frozen(id, until),
+            Request::Thaw => return Some(self.release_hold(id)),
+            Request::EndFreeze => {
+                self.end_freeze();
+                return Some(Response::Done);
+            }
             Request::ExecWait { exec } => {
                 let finished = self.finished.oldest_ordered();
                 if let Some((_, code)) = finished.rev().find(|(id, _)| *id == exec) {
@@ -80,7 +97,8 @@ impl Monitor {
         None
     }
 
-    pub(super) fn signal(&self, signal: i32, all: bool) -> Response {
+    pub(super) fn signal(&mut self, signal: i32, all: bool) -> Response {
+        self.end_freeze();
         let pids = if all {
             cgroup::pids(&self.cgroup).unwrap_or_default()
         } else {
@@ -98,13 +116,7 @@ impl Monitor {
         Response::Done
     }
 
-    fn start_exec(&mut self, client: u64, spec: ExecSpec) -> Result<(), String> {
-        if cgroup::is_frozen(&self.cgroup) {
-            return Err(format!(
-                "Container {} is paused, unpause the container before exec",
-                self.id
-            ));
-        }
+    pub(super) fn start_exec(&mut self, client: u64, spec: ExecSpec) -> Result<(), String> {
         if self.starting.is_empty() {
             self.early_exits.clear();
         }
@@ -199,7 +211,7 @@ impl Monitor {
     }
 }
 
-fn failed(message: String) -> Response {
+pub(super) fn failed(message: String) -> Response {
     Response::Failed(StartFailure {
         exit_code: 128,
         message,

@@ -1,0 +1,130 @@
+//! Tracks what may write to a directory of the host, other than a running container: a container's
+//! creation, start or unpause, `cp`, and an import.
+//!
+//! Invariant: a [`Watch`] is intact only if no [`Writing`] has touched its directories since it
+//! began.
+
+use crate::container::record::MountRecord;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+/// Interval between checks for the end of an exclusive write, which is a rename and a sync.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Some directories, with all that is below them.
+#[derive(Clone)]
+pub(crate) struct Trees {
+    pub(crate) roots: Vec<PathBuf>,
+    /// A mount of a directory above one counts too.
+    pub(crate) with_parents: bool,
+}
+
+impl Trees {
+    pub(crate) fn reached_by(&self, path: &Path) -> bool {
+        let mut roots = self.roots.iter();
+        roots.any(|root| path.starts_with(root) || self.with_parents && root.starts_with(path))
+    }
+
+    pub(crate) fn mounted_by(&self, mount: &MountRecord) -> bool {
+        mount.kind != "tmpfs" && self.reached_by(mount.source.as_ref())
+    }
+}
+
+/// Cheap to clone.
+#[derive(Clone, Default)]
+pub(crate) struct Writes(Arc<Mutex<State>>);
+
+#[derive(Default)]
+struct State {
+    last_id: u64,
+    /// The paths of each [`Writing`], and what it does.
+    writers: BTreeMap<u64, (Vec<PathBuf>, &'static str)>,
+    exclusive: BTreeMap<u64, Trees>,
+    /// The watches that are intact.
+    watches: BTreeMap<u64, Trees>,
+}
+
+/// A write in progress.
+pub(crate) struct Writing(Writes, u64);
+
+pub(crate) struct Watch(Writes, u64);
+
+impl State {
+    fn add_writer(&mut self, paths: Vec<PathBuf>, what: &'static str) -> u64 {
+        let watches = &mut self.watches;
+        watches.retain(|_, trees| !paths.iter().any(|it| trees.reached_by(it)));
+        self.last_id += 1;
+        self.writers.insert(self.last_id, (paths, what));
+        self.last_id
+    }
+}
+
+impl Writes {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Announces a write through a container's mounts. Copy-up also fills a read-only volume.
+    pub(crate) fn begin(
+        &self,
+        mounts: &[MountRecord],
+        what: &'static str,
+    ) -> impl Future<Output = Writing> + use<> {
+        let is_written =
+            |it: &&MountRecord| it.kind == "volume" || it.kind == "bind" && it.writable;
+        let written = mounts.iter().filter(is_written);
+        let paths = Vec::from_iter(written.map(|it| PathBuf::from(&it.source)));
+        let writes = self.clone();
+        async move {
+            loop {
+                if let Some(writing) = writes.try_begin(&paths, what) {
+                    return writing;
+                }
+                smol::Timer::after(POLL_INTERVAL).await;
+            }
+        }
+    }
+
+    fn try_begin(&self, paths: &[PathBuf], what: &'static str) -> Option<Writing> {
+        let mut state = self.state();
+        let is_reached = |trees: &Trees| paths.iter().any(|it| trees.reached_by(it));
+        let is_free = !state.exclusive.values().any(is_reached);
+        is_free.then(|| Writing(self.clone(), state.add_writer(paths.to_vec(), what)))
+    }
+
+    /// Starts to watch `trees`. The error names a write that is in progress.
+    pub(crate) fn watch(&self, trees: &Trees) -> Result<Watch, &'static str> {
+        let mut state = self.state();
+        for (paths, what) in state.writers.values() {
+            if paths.iter().any(|it| trees.reached_by(it)) {
+                return Err(what);
+            }
+        }
+        state.last_id += 1;
+        let id = state.last_id;
+        state.watches.insert(id, trees.clone());
+        Ok(Watch(self.clone(), id))
+    }
+}
+
+impl Watch {
+    pub(crate) fn is_intact(&self) -> bool {
+        self.0.state().watches.contains_key(&self.1)
+    }
+}
+
+impl Drop for Watch {
+    fn drop(&mut self) {
+        self.0.state().watches.remove(&self.1);
+    }
+}
+
+impl Drop for Writing {
+    fn drop(&mut self) {
+        let mut state = self.0.state();
+        state.writers.remove(&self.1);
+        state.exclusive.remove(&self.1);
+    }
+}
