@@ -1,0 +1,270 @@
+//! Finds and puts the changed blocks of one file.
+//!
+//! The hashes of the replica's blocks are in a sparse file, 1/256 of the file's size.
+//!
+//! Invariant: they are used only if they add up to the hash in the replica's manifest.
+
+use super::{sender::Sender, volume::Volume};
+use crate::blocks::{
+    self, BLOCK, CHUNK_BLOCKS, CHUNK_BYTES, ChunkHashes, HOLE, HOLES, Hash, UNKNOWN,
+};
+use crate::disk::{self, Context};
+use crate::manifest::{Id, Origin, Record, State};
+use crate::wire::{Change, Reply, Request, unexpected};
+use std::sync::atomic::Ordering::Relaxed;
+use std::{fs::File, io, os::unix::fs::FileExt, path::PathBuf, time::Instant};
+
+const ROW_BYTES: u64 = size_of::<ChunkHashes>() as u64;
+
+/// Work that a pause leaves for after the thaw.
+pub(super) enum Deferred {
+    /// A reflink of a file at the instant.
+    Clone(Id, State, File),
+    /// The pause ended within this file, so the replica has a mixture whose hash is to be found.
+    Interrupted(Id, State),
+}
+
+/// The block hashes of a file, with a row for each chunk.
+struct Table {
+    path: PathBuf,
+    file: File,
+}
+
+impl Table {
+    fn open(path: PathBuf) -> io::Result<Self> {
+        Ok(Self {
+            file: disk::open_rw(&path)?,
+            path,
+        })
+    }
+
+    fn next(&self, chunk: u64) -> io::Result<Option<u64>> {
+        blocks::next_data(&self.file, chunk, ROW_BYTES).on("read", &self.path)
+    }
+
+    fn get(&self, chunk: u64) -> io::Result<ChunkHashes> {
+        let mut row = HOLES;
+        blocks::read_padded(&self.file, row.as_flattened_mut(), chunk * ROW_BYTES)
+            .on("read", &self.path)?;
+        Ok(row)
+    }
+
+    fn set(&self, chunk: u64, row: &[u8]) -> io::Result<()> {
+        self.file
+            .write_all_at(row, chunk * ROW_BYTES)
+            .on("write", &self.path)
+    }
+
+    fn truncate(&self, chunks: u64) -> io::Result<()> {
+        if self.file.metadata()?.len() > chunks * ROW_BYTES {
+            self.file
+                .set_len(chunks * ROW_BYTES)
+                .on("truncate", &self.path)?;
+        }
+        Ok(())
+    }
+
+    fn content(&self, sender: &mut Sender) -> io::Result<Hash> {
+        let (mut content, mut from) = (HOLE, 0);
+        while let Some(chunk) = self.next(from)? {
+            sender.tick()?;
+            (content, from) = (blocks::extend(content, chunk, &self.get(chunk)?), chunk + 1);
+        }
+        Ok(content)
+    }
+
+    /// Has the replica read its copy, and stores the hashes.
+    fn fetch(&self, sender: &mut Sender, request: &Request) -> io::Result<()> {
+        let start = Instant::now();
+        self.truncate(0)?;
+        let mut reply = sender.ask(request)?;
+        while let Reply::Data(chunk) = reply {
+            if chunk > blocks::FILE_BYTES_MAX / CHUNK_BYTES
+                || sender.wire.data.len() as u64 != ROW_BYTES
+            {
+                break;
+            }
+            self.set(chunk, &sender.wire.data)?;
+            reply = sender.reply()?;
+        }
+        sender.cost.avoidable += start.elapsed();
+        matches!(reply, Reply::Ok)
+            .then_some(())
+            .ok_or_else(unexpected)
+    }
+}
+
+struct Diff<'d, 'v, 's> {
+    volume: &'d mut Volume<'v>,
+    sender: &'d mut Sender<'s>,
+    file: &'d File,
+    id: Id,
+    size: u64,
+    buffer: &'d mut [u8],
+}
+
+/// Puts the differences, and `state` with the file's hash. Returns false if a pause prevents that.
+pub(super) fn run(
+    volume: &mut Volume,
+    sender: &mut Sender,
+    file: &File,
+    id: Id,
+    state: State,
+    buffer: &mut [u8],
+) -> io::Result<bool> {
+    let (old, sent) = (volume.index.get(id).state, volume.outcome.sent);
+    let mut diff = Diff {
+        volume,
+        sender,
+        file,
+        id,
+        size: state.size,
+        buffer,
+    };
+    // Of a small file, only the hash of the whole is kept.
+    let small = (old.size <= CHUNK_BYTES && old.content != UNKNOWN).then(|| {
+        let mut row = HOLES;
+        row[..(old.size as usize).div_ceil(BLOCK)].fill(UNKNOWN);
+        row
+    });
+    let content = match small {
+        Some(row) if state.size <= CHUNK_BYTES => {
+            let new = diff.read(0)?;
+            let content = blocks::extend(HOLE, 0, &new);
+            if content != old.content {
+                diff.put(0, &row, &new)?;
+            }
+            content
+        }
+        _ => {
+            let Some(table) = diff.table(old.content, small)? else {
+                return Ok(false);
+            };
+            let result = diff.compare(&table);
+            if result.is_err() && volume.outcome.sent != sent {
+                let size = state.size.max(old.size);
+                volume.deferred.push(Deferred::Interrupted(
+                    id,
+                    State {
+                        stamp: 0,
+                        size,
+                        ..state
+                    },
+                ));
+            }
+            result?
+        }
+    };
+    let state = State { content, ..state };
+    match volume.outcome.sent == sent {
+        true => volume.set_state(sender, id, state)?,
+        false => volume.record(sender, Record::State(id, state, Origin::Primary))?,
+    }
+    Ok(true)
+}
+
+pub(super) fn finish_deferred(volume: &mut Volume, sender: &mut Sender) -> io::Result<()> {
+    // An interrupted file is the last, and the replica expects its state next.
+    while let Some(deferred) = volume.deferred.pop() {
+        match deferred {
+            Deferred::Clone(id, state, file) => {
+                let buffer = &mut vec![0; blocks::CHUNK];
+                run(volume, sender, &file, id, state, buffer)
+                    .on("copy a file of", &volume.source.data)?;
+            }
+            Deferred::Interrupted(id, state) => {
+                let content = Table::open(volume.hashes_path(id))?.content(sender)?;
+                volume.record(
+                    sender,
+                    Record::State(id, State { content, ..state }, Origin::Primary),
+                )?;
+            }
+        }
+    }
+    Ok(())
+}
+
+impl Diff<'_, '_, '_> {
+    /// Returns the hashes of the replica's copy, unless they would have to be fetched in a pause.
+    fn table(&mut self, content: Hash, small: Option<ChunkHashes>) -> io::Result<Option<Table>> {
+        let table = Table::open(self.volume.hashes_path(self.id))?;
+        if let Some(row) = small {
+            table.truncate(0)?;
+            table.set(0, row.as_flattened())?;
+        } else if table.content(self.sender)? != content {
+            if self.sender.is_paused() {
+                return Ok(None);
+            }
+            table.fetch(self.sender, &Request::Hashes(self.volume.number, self.id))?;
+        }
+        Ok(Some(table))
+    }
+
+    /// Compares each chunk that has data on either side, and returns the file's hash.
+    fn compare(&mut self, table: &Table) -> io::Result<Hash> {
+        let chunks = self.size.div_ceil(CHUNK_BYTES);
+        let (mut content, mut from) = (HOLE, 0);
+        loop {
+            let mut next = table.next(from)?;
+            if next != Some(from) {
+                let here = blocks::next_data(self.file, from, CHUNK_BYTES)?;
+                next = here
+                    .filter(|chunk| *chunk < chunks)
+                    .into_iter()
+                    .chain(next)
+                    .min();
+            }
+            let Some(chunk) = next else { break };
+            self.sender.tick()?;
+            let (old, new) = (table.get(chunk)?, self.read(chunk)?);
+            if old != new {
+                self.put(chunk, &old, &new)?;
+                table.set(chunk, new.as_flattened())?;
+            }
+            (content, from) = (blocks::extend(content, chunk, &new), chunk + 1);
+        }
+        match chunks {
+            0 | 1 => disk::remove_file(&table.path)?,
+            _ => table.truncate(chunks)?,
+        }
+        Ok(content)
+    }
+
+    fn length(&self, chunk: u64) -> usize {
+        self.size
+            .saturating_sub(chunk * CHUNK_BYTES)
+            .min(CHUNK_BYTES) as usize
+    }
+
+    /// Reads a chunk into the buffer, and hashes it.
+    fn read(&mut self, chunk: u64) -> io::Result<ChunkHashes> {
+        let length = self.length(chunk);
+        let padded = &mut self.buffer[..length.next_multiple_of(BLOCK)];
+        blocks::read_padded(self.file, &mut padded[..length], chunk * CHUNK_BYTES)?;
+        padded[length..].fill(0);
+        self.sender.progress.read.fetch_add(length as u64, Relaxed);
+        Ok(self.volume.index.hasher.chunk(padded))
+    }
+
+    /// Puts the blocks of the buffer that differ.
+    fn put(&mut self, chunk: u64, old: &ChunkHashes, new: &ChunkHashes) -> io::Result<()> {
+        let actions: [u8; CHUNK_BLOCKS] = std::array::from_fn(|block| match new[block] {
+            hash if hash == old[block] => blocks::KEEP,
+            HOLE => blocks::PUNCH,
+            _ => blocks::WRITE,
+        });
+        for (action, range) in blocks::runs(&actions) {
+            let (id, offset) = (self.id, chunk * CHUNK_BYTES + range.start as u64);
+            if action == blocks::WRITE {
+                let data = &self.buffer[range.start..range.end.min(self.length(chunk))];
+                self.volume
+                    .put(self.sender, Change::Write { id, offset }, data)?;
+            } else {
+                let blocks = (range.len() / BLOCK) as u8;
+                self.volume
+                    .put(self.sender, Change::Punch { id, offset, blocks }, &[])?;
+            }
+        }
+        Ok(())
+    }
+}

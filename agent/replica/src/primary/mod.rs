@@ -1,0 +1,302 @@
+//! The primary's side of a round: when to pass over the volumes, to freeze, and to commit.
+//!
+//! Invariant: only a complete pass during which no writer ran is committed.
+
+mod diff;
+mod pass;
+mod sender;
+mod stamps;
+mod volume;
+
+use crate::disk::{self, ensure};
+use crate::wire::{Reply, Request, VERSION, VOLUMES_MAX, Wire, unexpected};
+use crate::{Check, Epoch, Outcome, Pause, Progress, RoundError};
+use sender::{Cost, Sender};
+use std::io::{self, Read, Write};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+use volume::{Verified, Volume};
+
+/// The most freezes in a round.
+const TRIES_MAX: u32 = 3;
+/// The most passes that try to catch up before a freeze.
+const PASSES_MAX: u32 = 4;
+/// A pass this short leaves too little behind to be worth another.
+const SHORT_PASS: Duration = Duration::from_millis(100);
+/// After each further overrun, one more round leaves its pause unused, up to this many. A round
+/// with better chances uses it.
+const BACKOFF_ROUNDS_MAX: u32 = 7;
+/// The longest pause that is used. The stream is silent during it.
+const PAUSE_MAX: Duration = Duration::from_secs(90);
+
+/// The primary's state for one volume and one replica node.
+pub struct Source {
+    name: String,
+    data: PathBuf,
+    state: PathBuf,
+    epoch: Epoch,
+    verified: Option<Verified>,
+    backoff: Option<Backoff>,
+    pub(crate) recent: Duration,
+}
+
+impl Source {
+    /// `state` is a directory of its own on the file system of `data`. It must be kept for as long
+    /// as the replica has a round of `epoch`. This does no I/O.
+    pub fn new(name: &str, data: &Path, state: &Path, epoch: Epoch) -> Self {
+        Self {
+            name: name.to_owned(),
+            data: data.to_owned(),
+            state: state.to_owned(),
+            epoch,
+            verified: None,
+            backoff: None,
+            recent: stamps::RECENT,
+        }
+    }
+}
+
+/// The conditions under which a last pass did not fit.
+#[derive(Clone, Copy)]
+struct Backoff {
+    allowed: Duration,
+    estimate: Duration,
+    bytes: u64,
+    /// The rounds to leave out, and how many of them have passed.
+    rounds: u32,
+    skipped: u32,
+}
+
+/// How a freeze ended.
+enum Attempt {
+    Instant { at: Instant, wall_nanos: i64 },
+    TooShort(Backoff),
+    Disturbed,
+}
+
+struct Round<'a> {
+    volumes: Vec<Volume<'a>>,
+    sender: Sender<'a>,
+    paused: Duration,
+}
+
+/// Sends one round of several volumes: one freeze, and one atomic commit on the replica.
+pub fn send_round(
+    sources: &mut [Source],
+    stream: &mut (impl Read + Write),
+    pause: &mut dyn Pause,
+    check: Check,
+    progress: &Progress,
+) -> Result<Outcome, RoundError> {
+    Round::start(sources, Sender::new(Wire::new(stream), progress))?.run(pause, check)
+}
+
+impl<'a> Round<'a> {
+    fn start(sources: &'a mut [Source], mut sender: Sender<'a>) -> Result<Self, RoundError> {
+        ensure(
+            sources.len() <= VOLUMES_MAX,
+            "tasks can share at most 64 replicated volumes",
+        )?;
+        let names = sources
+            .iter()
+            .map(|source| (source.name.clone(), source.epoch));
+        sender.wire.send(&Request::Version(VERSION), &[])?;
+        let summaries = match sender.ask(&Request::Hello(names.collect()))? {
+            Reply::Hello(summaries) if summaries.len() == sources.len() => summaries,
+            _ => return Err(unexpected().into()),
+        };
+        let volumes = (0..).zip(sources).zip(summaries);
+        let volumes =
+            volumes.map(|((number, source), summary)| Volume::new(number, source, summary));
+        Ok(Self {
+            volumes: volumes.collect::<Result<_, _>>()?,
+            sender,
+            paused: Duration::ZERO,
+        })
+    }
+
+    fn run(mut self, pause: &mut dyn Pause, check: Check) -> Result<Outcome, RoundError> {
+        let mut instant = Instant::now();
+        let mut is_idle = check == Check::Timestamps;
+        for volume in &mut self.volumes {
+            is_idle = is_idle && volume.is_untouched(&mut self.sender)?;
+        }
+        if !is_idle {
+            for volume in &mut self.volumes {
+                volume.load(&mut self.sender, check)?;
+            }
+            let cost = self.pass(check)?;
+            if cost.is_disturbed || self.volumes.iter().any(|volume| volume.is_changed) {
+                instant = self.reach_instant(pause, cost)?;
+            }
+            for volume in &mut self.volumes {
+                volume.remember(&mut self.sender)?;
+            }
+        }
+        self.sender.confirm(&Request::Done)?;
+        let volumes = self
+            .volumes
+            .into_iter()
+            .map(|volume| volume.outcome)
+            .collect();
+        Ok(Outcome {
+            instant,
+            paused: self.paused,
+            volumes,
+        })
+    }
+
+    /// Passes over all volumes while their writers run.
+    fn pass(&mut self, check: Check) -> io::Result<Cost> {
+        let start = Instant::now();
+        self.sender.cost = Cost::default();
+        for volume in &mut self.volumes {
+            pass::run(volume, &mut self.sender, check, false)?;
+        }
+        Ok(Cost {
+            elapsed: start.elapsed(),
+            ..std::mem::take(&mut self.sender.cost)
+        })
+    }
+
+    /// Repeats passes for as long as they get shorter.
+    fn catch_up(&mut self, mut cost: Cost) -> io::Result<Cost> {
+        let mut before = Duration::MAX;
+        for _ in 0..PASSES_MAX {
+            if cost.elapsed < SHORT_PASS || cost.elapsed > before / 3 * 2 {
+                break;
+            }
+            before = cost.elapsed;
+            cost = self.pass(Check::Timestamps)?;
+        }
+        Ok(cost)
+    }
+
+    /// Freezes until a pass is an instant, and commits that.
+    fn reach_instant(
+        &mut self,
+        pause: &mut dyn Pause,
+        mut cost: Cost,
+    ) -> Result<Instant, RoundError> {
+        let backoff = self.volumes.iter().find_map(|volume| volume.source.backoff);
+        let mut overrun = None;
+        for tries in 0..if backoff.is_some() { 1 } else { TRIES_MAX } {
+            if overrun.is_some() {
+                // Files that were written only once need no reading when they are no longer recent.
+                self.sender.sleep(self.volumes[0].source.recent)?;
+            }
+            if tries > 0 {
+                cost = self.pass(Check::Timestamps)?;
+            }
+            cost = self.catch_up(cost)?;
+            match self.attempt(pause, &cost, backoff)? {
+                Attempt::Instant { at, wall_nanos } => {
+                    self.commit(wall_nanos)?;
+                    return Ok(at);
+                }
+                Attempt::TooShort(conditions) => overrun = Some(conditions),
+                Attempt::Disturbed => {}
+            }
+        }
+        self.sender.confirm(&Request::GiveUp)?;
+        for volume in &mut self.volumes {
+            volume.source.backoff = overrun;
+        }
+        let Some(overrun) = overrun else {
+            let text = "the volume was in use during every pause; if this lasts, stop what writes to it from outside its containers";
+            return Err(io::Error::other(text).into());
+        };
+        let (needed, files) = (cost.in_pause().max(overrun.allowed * 3 / 2), cost.files);
+        if self.sender.cost.bytes > cost.bytes {
+            cost = std::mem::take(&mut self.sender.cost);
+        }
+        Err(RoundError::PauseTooShort {
+            needed,
+            largest: cost.largest.1,
+            bytes: cost.bytes,
+            files,
+        })
+    }
+
+    /// Freezes once. Only that reveals the time allowed, so a hopeless attempt thaws at once.
+    fn attempt(
+        &mut self,
+        pause: &mut dyn Pause,
+        cost: &Cost,
+        backoff: Option<Backoff>,
+    ) -> io::Result<Attempt> {
+        self.sender.confirm(&Request::Freezing)?;
+        let at = Instant::now();
+        let deadline = pause.freeze()?.map(|deadline| deadline.min(at + PAUSE_MAX));
+        let wall_nanos = disk::wall_nanos();
+        let allowed = deadline.map_or(Duration::MAX, |deadline| {
+            deadline.saturating_duration_since(at)
+        });
+        let now = Backoff {
+            allowed,
+            estimate: cost.in_pause(),
+            bytes: cost.bytes,
+            rounds: backoff.map_or(0, |last| BACKOFF_ROUNDS_MAX.min(last.rounds + 1)),
+            skipped: 0,
+        };
+        let refusal = match backoff {
+            // The estimate was taken in competition with the writers, so it gets a margin.
+            _ if now.estimate / 2 > allowed => Some(Backoff { rounds: 0, ..now }),
+            Some(last) if last.skipped < last.rounds && !now.is_better_than(&last) => {
+                Some(Backoff {
+                    skipped: last.skipped + 1,
+                    ..last
+                })
+            }
+            _ => None,
+        };
+        self.sender
+            .begin_pause(deadline, &self.volumes[0].source.state);
+        let mut result = Ok(());
+        if refusal.is_none() {
+            let last_pass = |volume| pass::run(volume, &mut self.sender, Check::Timestamps, true);
+            result = self.volumes.iter_mut().try_for_each(last_pass);
+        }
+        let has_held = pause.thaw();
+        let is_late = at.elapsed() >= allowed;
+        if deadline.is_some() {
+            self.paused = self.paused.max(at.elapsed().min(allowed));
+        }
+        let has_overrun = self.sender.has_overrun();
+        if !has_overrun {
+            result?;
+        }
+        self.sender.end_pause()?;
+        for volume in &mut self.volumes {
+            diff::finish_deferred(volume, &mut self.sender)?;
+        }
+        Ok(match refusal {
+            Some(conditions) => Attempt::TooShort(conditions),
+            None if has_overrun || (is_late && !has_held) => Attempt::TooShort(now),
+            None if !has_held || self.sender.cost.is_disturbed => Attempt::Disturbed,
+            None => Attempt::Instant { at, wall_nanos },
+        })
+    }
+
+    fn commit(&mut self, wall_nanos: i64) -> io::Result<()> {
+        self.sender.tick()?;
+        let offer = || self.volumes.iter_mut().map(Volume::offer).collect();
+        let rounds = self.sender.wire.during(offer)?;
+        let Reply::Committed(written) = self.sender.ask(&Request::Commit { rounds, wall_nanos })?
+        else {
+            return Err(unexpected());
+        };
+        for (volume, written) in self.volumes.iter_mut().zip(written) {
+            volume.outcome.written = written;
+        }
+        Ok(())
+    }
+}
+
+impl Backoff {
+    fn is_better_than(&self, last: &Self) -> bool {
+        self.allowed > last.allowed * 5 / 4
+            || self.estimate < last.estimate / 2
+            || self.bytes < last.bytes / 2
+    }
+}

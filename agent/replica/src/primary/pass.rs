@@ -1,0 +1,264 @@
+//! One pass: compares a volume with what its replica has, and puts the differences.
+//!
+//! An inode keeps its ID when it is renamed. An unknown inode takes the ID that its name had, so a
+//! replaced file, an import and a new primary send only differences.
+
+use super::diff::{self, Deferred};
+use super::stamps::{self, Stamps};
+use super::{sender::Sender, volume::Volume};
+use crate::blocks::{CHUNK, CHUNK_BYTES, FILE_BYTES_MAX, HOLE};
+use crate::manifest::{Id, Origin, ROOT, Record, State};
+use crate::walk::{Entry, walk};
+use crate::{Check, attributes::Attributes, disk, index::IdSet};
+use rustix::fs::{CWD, FileType, OFlags};
+use std::{fs::File, io, os::unix::ffi::OsStrExt, time::Instant};
+
+/// The most damaged paths that a round reports.
+const DAMAGED_MAX: usize = 20;
+/// A smaller file is read faster than it is cloned.
+const CLONE_BYTES_MIN: u64 = 1 << 20;
+/// The most clones of a volume in a pause. Each holds a descriptor.
+const CLONES_MAX: usize = 128;
+
+struct Pass<'p, 'v, 's> {
+    volume: &'p mut Volume<'v>,
+    sender: &'p mut Sender<'s>,
+    check: Check,
+    stamps: Stamps,
+    seen: IdSet,
+    surviving: Option<IdSet>,
+    next_free: Id,
+    buffer: Vec<u8>,
+}
+
+/// Makes a pass. `is_last` says that no writer runs.
+pub(super) fn run(
+    volume: &mut Volume,
+    sender: &mut Sender,
+    check: Check,
+    is_last: bool,
+) -> io::Result<()> {
+    let (data, stamps) = (volume.source.data.clone(), Stamps::new(volume.source)?);
+    (volume.outcome.files, volume.outcome.bytes, volume.stamp_sum) = (0, 0, Some(0));
+    volume
+        .index
+        .links
+        .values_mut()
+        .for_each(|link| link.is_seen = false);
+    let (seen, buffer) = (IdSet::default(), vec![0; CHUNK]);
+    let mut pass = Pass {
+        volume,
+        sender,
+        check,
+        stamps,
+        seen,
+        surviving: None,
+        next_free: ROOT + 1,
+        buffer,
+    };
+    let is_complete = walk(&data, &mut |entry| pass.visit(entry))?;
+    pass.sender.cost.is_disturbed |= !is_complete;
+    pass.finish(is_last)
+}
+
+impl Pass<'_, '_, '_> {
+    fn visit(&mut self, entry: &Entry) -> io::Result<Option<Id>> {
+        self.sender.tick()?;
+        self.sender.cost.files += 1;
+        let name = entry.name.as_os_str().as_bytes();
+        let key = entry
+            .parent
+            .map(|parent| self.volume.index.link_key(parent, name));
+        let linked = key
+            .and_then(|key| self.volume.index.links.get_mut(&key))
+            .map(|link| {
+                link.is_seen = true;
+                link.child
+            });
+        let id = self.identify(entry, linked)?;
+        let is_usable = match self.seen.contains(id) {
+            // A directory is met twice only if it moved.
+            true => entry.kind() != FileType::Directory,
+            false => self.update(entry, id)?,
+        };
+        if !is_usable {
+            self.sender.cost.is_disturbed = true;
+            return Ok(None);
+        }
+        if self.seen.insert(id) && id != ROOT {
+            self.volume.outcome.files += 1;
+            self.volume.outcome.bytes += entry.size();
+        }
+        self.volume.stamp_sum =
+            stamps::add(self.volume.stamp_sum, self.volume.index.get(id).state.stamp);
+        if let Some(parent) = entry.parent.filter(|_| linked != Some(id)) {
+            self.volume.record(
+                self.sender,
+                Record::Link {
+                    parent,
+                    name: name.to_vec(),
+                    child: id,
+                },
+            )?;
+        }
+        Ok(Some(id))
+    }
+
+    fn identify(&mut self, entry: &Entry, linked: Option<Id>) -> io::Result<Id> {
+        if entry.parent.is_none() {
+            return Ok(ROOT);
+        }
+        let index = &self.volume.index;
+        let fits = |id: &Id| *id != ROOT && index.get(*id).kind == Some(entry.kind());
+        if let Some(id) = self.volume.find(entry.identity).filter(fits) {
+            return Ok(id);
+        }
+        if let Some(id) = linked.filter(fits).filter(|id| !self.seen.contains(*id)) {
+            // A large file that was renamed, such as a rotated log, is worth a search.
+            if index.get(id).state.size > CHUNK_BYTES && self.surviving.is_none() {
+                self.surviving = Some(self.volume.surviving(self.sender)?);
+            }
+            if !self.surviving.as_ref().is_some_and(|ids| ids.contains(id)) {
+                return Ok(id);
+            }
+        }
+        while !index.get(self.next_free).is_free() {
+            self.next_free += 1;
+        }
+        Ok(self.next_free)
+    }
+
+    /// Brings an inode up to date. Returns false if that must wait for the next pass.
+    fn update(&mut self, entry: &Entry, id: Id) -> io::Result<bool> {
+        let (old, stamp) = (self.volume.index.get(id), self.stamps.of(entry));
+        let looks_unchanged = stamp != 0 && stamp == old.state.stamp;
+        if looks_unchanged && self.check == Check::Timestamps {
+            self.volume.bind(id, entry.identity);
+            return Ok(true);
+        }
+        let Some(inode) = entry.pin()? else {
+            return Ok(false);
+        };
+        let attributes = Attributes::read(&inode, &entry.stat)?;
+        if old.is_free() || self.volume.index.hash_attributes(&attributes)? != old.attributes {
+            self.volume
+                .record(self.sender, Record::Attributes(id, attributes))?;
+        }
+        self.volume.bind(id, entry.identity);
+        let state = State {
+            identity: entry.identity,
+            stamp,
+            size: entry.size(),
+            content: HOLE,
+        };
+        if old.state.identity != entry.identity && !old.is_free() {
+            self.volume.restamped.insert(id);
+        }
+        if entry.kind() != FileType::RegularFile {
+            return self.volume.set_state(self.sender, id, state).map(|()| true);
+        }
+        disk::ensure(state.size <= FILE_BYTES_MAX, "it exceeds 16 TiB; remove it")?;
+        if old.is_free() && state.size > CHUNK_BYTES {
+            // With its identity on the replica, an interrupted copy can resume.
+            self.volume.set_state(
+                self.sender,
+                id,
+                State {
+                    stamp: 0,
+                    size: 0,
+                    ..state
+                },
+            )?;
+        }
+        // A frozen process cannot give up its lease.
+        let flags = if self.sender.is_paused() {
+            OFlags::NONBLOCK
+        } else {
+            OFlags::RDONLY
+        };
+        let file = match disk::open_at(CWD, &disk::path_of(&inode), flags) {
+            Err(rustix::io::Errno::WOULDBLOCK) => return Ok(false),
+            other => other?,
+        };
+        let cost = &mut self.sender.cost;
+        cost.bytes = cost.bytes.saturating_add(state.size);
+        if state.size > cost.largest.0 {
+            cost.largest = (state.size, entry.path.to_owned());
+        }
+        let is_done = self.read(&file, id, state)?;
+        let differs =
+            looks_unchanged && self.volume.index.get(id).state.content != old.state.content;
+        let is_damaged = old.origin == Origin::Damage || (differs && has_same_ctime(&file, entry)?);
+        if is_damaged && self.volume.outcome.damaged.len() < DAMAGED_MAX {
+            self.volume
+                .outcome
+                .damaged
+                .push(entry.path.display().to_string());
+        }
+        Ok(is_done)
+    }
+
+    fn read(&mut self, file: &File, id: Id, mut state: State) -> io::Result<bool> {
+        let is_worth_cloning = state.size >= CLONE_BYTES_MIN && self.stamps.expects_reflinks();
+        let (start, avoidable) = (Instant::now(), self.sender.cost.avoidable);
+        if self.sender.is_paused() {
+            // A pause does not wait for writeback, and without that the stamp proves nothing.
+            state.stamp = 0;
+            if is_worth_cloning && self.volume.deferred.len() < CLONES_MAX {
+                let clone = disk::temporary(&self.volume.source.state)?;
+                if rustix::fs::ioctl_ficlone(&clone, file).is_ok() {
+                    self.volume.deferred.push(Deferred::Clone(id, state, clone));
+                    self.volume.stamp_sum = None;
+                    return Ok(true);
+                }
+            }
+        } else if state.stamp != 0 || is_worth_cloning {
+            // Cloning waits for dirty pages, so it gains from this too.
+            self.stamps.write_back(file)?;
+            self.sender.cost.avoidable += start.elapsed();
+        }
+        let is_done = diff::run(self.volume, self.sender, file, id, state, &mut self.buffer)?;
+        if is_worth_cloning {
+            self.sender.cost.avoidable = avoidable + start.elapsed();
+        }
+        Ok(is_done)
+    }
+
+    /// Removes what the pass did not find, and sends the new stamps of a changed volume.
+    fn finish(self, is_last: bool) -> io::Result<()> {
+        let Self {
+            volume,
+            sender,
+            seen,
+            ..
+        } = self;
+        let gone = volume.index.links.iter().filter(|(_, link)| !link.is_seen);
+        for key in gone.map(|(key, _)| *key).collect::<Vec<_>>() {
+            volume.record(sender, Record::Unlink(key))?;
+        }
+        // While writers run, a pass can miss a file that is being moved.
+        let is_certain = is_last && !sender.cost.is_disturbed;
+        for id in volume.index.ids().filter(|id| !seen.contains(*id)) {
+            let inode = volume.index.get(id);
+            if inode.kind.is_some() && (is_certain || !(inode.is_committed || is_last)) {
+                volume.remove(sender, id)?;
+            }
+        }
+        if volume.is_changed {
+            let restamped = std::mem::take(&mut volume.restamped);
+            for id in volume.index.ids().filter(|id| restamped.contains(*id)) {
+                let inode = volume.index.get(id);
+                if inode.origin == Origin::Primary {
+                    volume.record(sender, Record::State(id, inode.state, Origin::Primary))?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+fn has_same_ctime(file: &File, entry: &Entry) -> io::Result<bool> {
+    use std::os::unix::fs::MetadataExt;
+    let (now, then) = (file.metadata()?, entry.stat.stx_ctime);
+    Ok((now.ctime(), now.ctime_nsec()) == (then.tv_sec, then.tv_nsec.into()))
+}

@@ -1,0 +1,91 @@
+//! Pauses that are too short, that do not hold, or that are long work for the stream.
+
+use super::*;
+use std::os::unix::fs::MetadataExt;
+
+#[test]
+fn failed_pauses_commit_nothing_and_take_bounded_space() {
+    let mut pair = Pair::new();
+    let db = pair.path("a/db");
+    patch(&db, 0, MB);
+    pair.sync();
+    let tree = pair.copies();
+    for _ in 0..20 {
+        patch(&db, 0, 1);
+        let before_freeze = Box::new(|| patch(&db, 0, MB));
+        assert_fails(
+            pair.round_with(Writers {
+                before_freeze,
+                holds: false,
+                ..Writers::default()
+            }),
+            "in use during every pause",
+        );
+    }
+    pair.assert_holds(&tree);
+    let sizes = trees::paths(&pair.replica)
+        .into_iter()
+        .map(|path| path.metadata().unwrap().blocks() * 512);
+    assert!(sizes.sum::<u64>() < 2 * MB + 100_000);
+    assert!(pair.path("state/a/manifest").metadata().unwrap().len() < 4000);
+    assert!(pair.sync().sent < 1000);
+}
+
+#[test]
+fn a_hopeless_pause_is_reported_and_not_used() {
+    let mut pair = Pair::new();
+    pair.sources[0].recent = Duration::from_millis(200);
+    let db = pair.path("a/db");
+    patch(&db, 0, 4 * MB);
+    let brief = || Writers {
+        allowed: Some(Duration::ZERO),
+        ..Writers::default()
+    };
+    assert_fails(pair.round_with(brief()), "raise max-pause");
+    pair.sources[0].recent = Duration::from_secs(3600);
+    assert_fails(
+        pair.round_with(brief()),
+        "5 MB that keep changing, above all \"db\"",
+    );
+    assert_eq!(
+        (
+            pair.trace.freezes.load(Relaxed),
+            pair.trace.read_in_pause.load(Relaxed)
+        ),
+        (1, 0)
+    );
+    assert_eq!(pair.store.list()["a"], None);
+    assert!(pair.sync().sent < 1000);
+}
+
+#[test]
+fn the_buffer_limits_only_a_real_pause() {
+    let mut pair = Pair::new();
+    let db = pair.path("a/db");
+    for (allowed, freezes) in [(Writers::default().allowed, 2), (None, 1)] {
+        patch(&db, 0, 1);
+        let once = std::sync::Once::new();
+        let before_freeze = Box::new(|| once.call_once(|| patch(&db, 0, 66 * MB)));
+        let outcome = pair
+            .round_with(Writers {
+                before_freeze,
+                allowed,
+                ..Writers::default()
+            })
+            .unwrap();
+        assert_eq!(pair.trace.freezes.load(Relaxed), freezes);
+        assert!(outcome.volumes[0].sent < 67 * MB);
+        pair.assert_holds(&originals(&pair.primary));
+    }
+}
+
+#[test]
+fn long_work_keeps_the_stream_alive() {
+    let (mut near, mut far) = UnixStream::pair().unwrap();
+    far.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+    let mut frame = [1; 8];
+    wire::Wire::new(&mut near)
+        .during(|| far.read_exact(&mut frame))
+        .unwrap();
+    assert_eq!(frame, [0; 8]);
+}
