@@ -24,6 +24,8 @@ mod dispatcher;
 pub mod distribution;
 pub mod engine;
 pub mod error;
+#[doc(hidden)]
+pub mod floating;
 pub mod format;
 pub mod gossip;
 mod ipam;

@@ -89,6 +89,11 @@ pub(crate) const CONTROL: &[Row] = &[
         "it only reads the cluster state and gossip, and renders them",
     ),
     (
+        "floating",
+        &["labels", "model", "state", "wire", "gossip", "stalls"],
+        "it elects from gossip alone, and only reads the cluster state",
+    ),
+    (
         "outages",
         &["model", "gossip", "stalls"],
         "it decides from gossip alone",
@@ -106,8 +111,8 @@ pub(crate) const CONTROL: &[Row] = &[
     (
         "request",
         &[
-            "labels", "catalog", "model", "error", "random", "calendar", "template", "wire",
-            "liveness", "state", "ipam", "format", "limits",
+            "floating", "labels", "catalog", "model", "error", "random", "calendar", "template",
+            "wire", "liveness", "state", "ipam", "format", "limits",
         ],
         "it validates requests against the cluster state",
     ),
@@ -134,6 +139,7 @@ pub(crate) const CONTROL: &[Row] = &[
     (
         "view",
         &[
+            "floating",
             "volumes",
             "catalog",
             "request",
@@ -173,6 +179,7 @@ pub(crate) const CONTROL: &[Row] = &[
     (
         "engine",
         &[
+            "floating",
             "stack",
             "catalog",
             "access",

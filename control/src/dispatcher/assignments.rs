@@ -253,6 +253,9 @@ impl AffectedNodes {
                 self.cluster_info |= is_manager(node)
                     || state.node(&node.id).is_some_and(is_manager)
                     || state.is_removed(&node.id);
+                // A drained node hands its floating addresses over.
+                let before = state.node(&node.id).map(|it| it.spec.availability);
+                self.cluster_info |= before.unwrap_or_default() != node.spec.availability;
                 self.node_records.nodes.insert(node.id.clone());
             }
             Change::RemoveNode(node) => {

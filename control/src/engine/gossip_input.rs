@@ -135,6 +135,7 @@ impl Engine {
                     gossip.datagram(at.now, &from.node, &bytes);
                     gossip.comes_from(&from.node, from.addr.ip());
                 }
+                self.floating.on_datagram(at.now);
                 if self.outages.on_datagram(at.now) {
                     self.update_deadlines(at.now);
                 }
@@ -156,6 +157,7 @@ impl Engine {
             self.start_gossip(at.now);
         }
         if self.gossip.is_some() && std::mem::take(&mut self.is_record_stale) {
+            self.floating.touch();
             let (own, addenda) = (self.own_record_body(), self.own_addenda());
             if let Some(gossip) = &mut self.gossip {
                 gossip.set_addenda(at.now, addenda);
@@ -173,6 +175,12 @@ impl Engine {
         if out == GossipOutput::default() && !has_received {
             return false;
         }
+        let (up, down) = (
+            out.up.iter().map(|it| &it.node),
+            out.down.iter().map(|it| &it.0),
+        );
+        self.floating
+            .on_changed(out.changed.iter().chain(up).chain(down));
         let datagrams = out.datagrams.into_iter();
         effects
             .datagrams
@@ -253,6 +261,7 @@ impl Engine {
             managers: self.vouched_managers(),
             exposed_ports: self.worker.exposed_ports(),
             listing_stamp: self.own_listing_stamp(),
+            floating_claims: self.floating.encode_claims(),
         }
     }
 
@@ -386,7 +395,7 @@ impl Engine {
         endpoints
     }
 
-    fn local_endpoints(&self, node: &NodeId) -> NodeRouteInfo {
+    pub(super) fn local_endpoints(&self, node: &NodeId) -> NodeRouteInfo {
         let mut endpoints = NodeRouteInfo::default();
         for assigned in self.worker.assigned() {
             let Some(observed) = self.worker.seen(&assigned.id) else {

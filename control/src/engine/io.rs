@@ -18,6 +18,8 @@ pub enum AnyInput {
     Volumes(VolumeInventory),
     /// The answers to [`View::path_queries`](crate::view::View::path_queries). Sent on every change.
     Paths(PathInventory),
+    /// What the agent knows about floating addresses and mDNS names.
+    Lan(crate::floating::LanInput),
     /// A message from another node.
     Received(Peer, AnyMessage),
     /// A task's container was prepared, and its image exposes these ports.

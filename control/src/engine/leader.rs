@@ -129,7 +129,8 @@ impl LeaderState {
         self.directory_throttled_until = now.plus(pause_ms.min(DIRECTORY_PAUSE_MS_MAX));
         self.is_directory_stale = false;
         shared.version = self.shared_info.version;
-        let records = state.records_for_nodes().map(NodeRecords::new);
+        let records = state.records_for_nodes();
+        let records = records.map(|it| crate::floating::Plan::of(state).add_to(it));
         if shared != self.shared_info || records != self.shared_records {
             self.shared_records = records;
             shared.version = state.version();
@@ -425,7 +426,8 @@ impl Engine {
         }
         if rebuilds || dirty.nodes.contains(own) {
             let own_info = leader.info_for(own);
-            self.node_records = leader.shared_records.clone().unwrap_or_default();
+            let records = leader.shared_records.clone().unwrap_or_default();
+            self.set_node_records(records);
             // A single node restarts from the cluster state. Persist cluster info when there are
             // other nodes, so that the node log shows this if the cluster state is damaged.
             let has_peers = |info: &ClusterInfo| info.managers.len() > 1;

@@ -6,6 +6,7 @@
 
 mod autolock;
 mod catalog;
+mod floating;
 mod gossip_input;
 mod io;
 mod leader;
@@ -233,6 +234,7 @@ pub struct Engine {
     restrictions: Option<Restrictions>,
     /// The records that a leader has sent since this node started.
     node_records: NodeRecords,
+    floating: crate::floating::Election,
     /// Since when this node has received messages only from managers that it does not know.
     orphaned_since: Option<Millis>,
     /// A leader has sent this node an update since startup.
@@ -315,6 +317,7 @@ impl Engine {
                 self.handle_request(at, ticket, operation, &mut effects);
             }
             AnyInput::DiskError(error) => self.set_disk_error(error),
+            AnyInput::Lan(input) => self.floating.handle(now, input),
             AnyInput::Paths(paths) => self.set_paths(paths),
             AnyInput::Volumes(volumes) => self.set_volumes(volumes),
             AnyInput::Received(from, message) => self.on_received(at, from, message),
@@ -350,6 +353,7 @@ impl Engine {
             Input::Removed => self.on_removed(at),
             Input::Stopping => {
                 self.is_stopping = true;
+                self.floating.touch();
                 self.waiting.expedite(now);
                 self.worker.renew_before_end();
                 self.transfer_leadership();
@@ -401,6 +405,7 @@ impl Engine {
             node: self.node.as_ref().filter(|_| self.is_in_cluster()),
             cluster_info: self.cluster_info.as_deref(),
             node_records: &self.node_records,
+            floating: &self.floating,
             access: self
                 .restrictions
                 .as_ref()
@@ -513,7 +518,7 @@ impl Engine {
             let worked = self.collect_worker_output();
             let has_membership_changes =
                 self.sync_raft_membership() || self.advance_leave(at, effects);
-            let has_gossip_changes = self.process_gossip(at, effects);
+            let has_gossip_changes = self.process_gossip(at, effects) | self.elect_holders(at.now);
             if !committed && !worked && !has_membership_changes && !has_gossip_changes {
                 break;
             }
@@ -554,6 +559,7 @@ impl Engine {
             self.liveness.next_deadline(),
             self.leave_deadline(),
             self.routes_due(),
+            self.floating.due(),
             self.waiting.info_write_due,
             self.gossip.as_ref().and_then(Gossip::due),
         ];

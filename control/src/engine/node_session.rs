@@ -164,7 +164,7 @@ impl Engine {
                     self.has_leader_update = true;
                     // A leader of a released version sends none, which removes none.
                     if let Some(records) = records {
-                        self.node_records = records;
+                        self.set_node_records(records);
                     }
                     self.apply_cluster_info(at.now, *cluster_info, true);
                 }

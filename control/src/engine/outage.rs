@@ -96,6 +96,9 @@ impl Engine {
         let Some(recovery) = self.outages.end(now, node, incarnation) else {
             return;
         };
+        if recovery.is_remote_stall {
+            self.floating.on_stall(now, node, recovery.silence_ms);
+        }
         let is_member = self.state.node(node).is_some();
         let is_pair = is_pair && self.state.nodes().nth(2).is_none();
         if let Some(leader) = self.leader_state_mut().filter(|_| is_member) {

@@ -110,7 +110,7 @@ impl Engine {
         self.node = None;
         self.member = None;
         self.cluster_info = None;
-        self.node_records = NodeRecords::default();
+        self.set_node_records(NodeRecords::default());
         self.restrictions = None;
         self.last_trust = None;
         self.known_leader = KnownLeader::default();
@@ -163,7 +163,7 @@ impl Engine {
         }
         self.worker.leave(at);
         self.cluster_info = None;
-        self.node_records = NodeRecords::default();
+        self.set_node_records(NodeRecords::default());
         self.restrictions = None;
         self.has_leader_update = false;
         self.known_leader = KnownLeader::default();

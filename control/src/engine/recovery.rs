@@ -68,6 +68,7 @@ impl Engine {
             is_trust_stale: cluster_info.is_some(),
             restrictions: cluster_info.as_deref().and_then(Restrictions::decode),
             node_records: NodeRecords::default(),
+            floating: Default::default(),
             orphaned_since: None,
             cluster_info,
             has_leader_update: false,

@@ -118,6 +118,19 @@ impl Gossip {
         }
     }
 
+    /// Sets [`Addenda::floating_claims`] alone.
+    pub(crate) fn set_floating_claims(&mut self, now: Millis, claims: Vec<u8>) {
+        if self.broadcaster.addenda.floating_claims != claims && !self.has_left {
+            self.broadcaster.addenda.floating_claims = claims;
+            self.schedule_publish(now);
+        }
+    }
+
+    /// Returns whether `record` was signed by the process that now runs on `node`.
+    pub(crate) fn is_from_current_start(&self, node: &NodeId, record: &Record) -> bool {
+        record.stamp.epoch & u64::from(u32::MAX) == u64::from(self.boot_id(node))
+    }
+
     /// Publishes and forwards changes if either is due.
     pub(super) fn broadcast_if_due(&mut self, now: Millis) {
         if self.broadcaster.publish_at.is_some_and(|at| at <= now) {

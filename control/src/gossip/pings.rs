@@ -105,6 +105,27 @@ impl Gossip {
             .map_or(0, |member| member.id().boot_id)
     }
 
+    /// Returns the members that have missed a probe, and are not down yet.
+    pub(crate) fn suspects(&self) -> BTreeSet<NodeId> {
+        let suspects = self
+            .swim
+            .all_members()
+            .filter(|it| it.state() == State::Suspect);
+        let reported = self.pings.targets.iter().filter(|(_, it)| it.is_suspect);
+        let all = suspects
+            .map(|it| &it.id().node)
+            .chain(reported.map(|it| it.0));
+        all.cloned().collect()
+    }
+
+    /// Asks a node for a datagram.
+    pub(crate) fn ping(&mut self, now: Millis, node: &NodeId) {
+        if let Some(to) = self.contact(node).map(Identity::placeholder) {
+            self.swim.announce(now, to);
+            self.process_swim_output(now);
+        }
+    }
+
     /// Returns the minimum time from a node's failure until it is declared down, in ms.
     pub(crate) fn detection_ms(&self) -> u64 {
         PROBE_MS + self.swim.suspicion_ms()

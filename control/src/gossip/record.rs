@@ -134,6 +134,8 @@ pub(crate) struct Addenda {
     pub(crate) exposed_ports: BTreeMap<AssignmentId, Vec<u16>>,
     /// The leader's stamp of the catalogue's listing, if the swarm has a catalogue config.
     pub(crate) listing_stamp: Option<u64>,
+    /// The node's encoded claims to floating addresses and mDNS names. Empty if there are none.
+    pub(crate) floating_claims: Vec<u8>,
 }
 
 impl Addenda {
@@ -146,6 +148,9 @@ impl Addenda {
         }
         if let Some(stamp) = self.listing_stamp {
             put(LISTING_STAMP, postcard::to_allocvec(&stamp));
+        }
+        if !self.floating_claims.is_empty() {
+            put(FLOATING_CLAIMS, Ok(self.floating_claims.clone()));
         }
         for (id, ports) in &self.exposed_ports {
             if let Some(part) = parts.get_mut(&PartKey(ENDPOINT, id.to_string())) {
@@ -175,6 +180,7 @@ const LINK_MTU: u8 = 13;
 const LISTENERS: u8 = 14;
 const MANAGERS: u8 = 15;
 const LISTING_STAMP: u8 = 16;
+const FLOATING_CLAIMS: u8 = 20;
 #[cfg(feature = "next")]
 const NEXT: u8 = 200;
 
@@ -377,6 +383,11 @@ impl Record {
     /// Returns [`Addenda::listing_stamp`].
     pub(crate) fn listing_stamp(&self) -> Option<u64> {
         self.part(LISTING_STAMP).and_then(decode_part)
+    }
+
+    /// Returns [`Addenda::floating_claims`].
+    pub(crate) fn floating_claims(&self) -> Option<&[u8]> {
+        self.part(FLOATING_CLAIMS)
     }
 
     /// Returns [`Addenda::exposed_ports`].

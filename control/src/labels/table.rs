@@ -5,11 +5,13 @@ use super::{Label, Value};
 use crate::limits::MEMORY_LABEL;
 use crate::model::*;
 
+pub const ADDRESS_LABEL: &str = "skep.address";
 pub const AUTOPILOT_LABEL: &str = "skep.autopilot";
 pub const BALANCE_LABEL: &str = "skep.balance";
 pub const BUNDLE_KEYS_LABEL: &str = "skep.bundle.keys";
 pub const CATCH_UP_LABEL: &str = "skep.schedule.catch-up";
 pub const JOIN_PREFIX: &str = "skep.join.";
+pub const MDNS_LABEL: &str = "skep.mdns";
 pub const META_PREFIX: &str = "skep.meta.";
 pub const OVERLAP_LABEL: &str = "skep.schedule.overlap";
 pub const PORT_LABEL: &str = "skep.port";
@@ -86,6 +88,9 @@ pub const TABLE: &[Label] = &[
         .details("The default for jobs"),
     label(Service, BALANCE_LABEL, "=local", "Prefer tasks on the caller's own node").takes(Value::Word(&["local"])),
     label(Service, PUBLISH_LABEL, "8080=eth0", "Publish a port at one interface or address only"),
+    label(Service, ADDRESS_LABEL, "=192.168.1.50", "Publish the ports at this LAN address too, which moves to a living node")
+        .details("See [addresses](addresses.md), also for the next one"),
+    label(Service, MDNS_LABEL, "=shop", "Make shop.local resolve to that address, or to a living node"),
     label(Service, REBALANCE_LABEL, "=true", "Move running tasks to nodes that join").takes(Value::Boolean)
         .details("`false` overrides the swarm's label"),
     label(Service, AUTOSCALE_PREFIX, "max=6", "Scale by load, with .min, and .cpu (percent) or .rps (connections a second)")

@@ -3,6 +3,7 @@
 use super::ports::{FreePorts, OtherPorts};
 use super::*;
 use crate::calendar::is_scheduled;
+use crate::floating;
 use crate::ipam::allocator::{self, Allocator};
 use crate::labels;
 use crate::state::not_found;
@@ -43,6 +44,7 @@ pub(super) fn create(context: &mut Context<'_>, mut spec: ServiceSpec) -> Outcom
 
 fn accept_revision(state: &State, mut service: Service, mut warnings: Vec<String>) -> Accepted {
     warnings.extend(labels::service_warnings(&service.spec));
+    warnings.extend(floating::validate::warning(state, &service.spec));
     warnings.extend(super::ports::unreachable_warning(state, &service));
     if state.is_global_nowhere(&service.spec) {
         let name = &service.spec.name;
@@ -186,6 +188,7 @@ fn prepare(
         spec.task_template.networks = std::mem::take(&mut spec.networks);
     }
     super::validate::service(&spec, before)?;
+    floating::validate::check_in(state, &spec, before).map_err(ApiError::invalid)?;
     spec.labels = labels::for_managers(&spec.labels);
     super::secret::check_references(state, &spec.task_template.container_spec)?;
     for attachment in &mut spec.task_template.networks {

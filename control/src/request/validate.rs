@@ -80,6 +80,7 @@ pub(super) fn service(spec: &ServiceSpec, before: Option<&ServiceSpec>) -> Resul
     }
     endpoint(spec.endpoint_spec.as_ref(), &spec.labels)?;
     label_values(&spec.labels)?;
+    crate::floating::validate::check(spec, before).map_err(ApiError::invalid)?;
     mode(&spec.mode)?;
     catalog_labels(spec, before).map_err(ApiError::invalid)?;
     label_modes(spec)

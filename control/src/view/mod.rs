@@ -12,6 +12,7 @@ use crate::catalog::listing::{Listing, Scope};
 use crate::discovery::Routes;
 use crate::error::{ApiError, upgrade_message};
 pub use crate::error::{LOCKED, NOT_A_MANAGER};
+use crate::floating;
 use crate::gossip::{Gossip, NatMapping, Record};
 use crate::liveness::Liveness;
 use crate::model::constraint::{Constraint, Eligibility};
@@ -111,6 +112,7 @@ pub struct View<'a> {
     /// The last cluster info that this node received.
     pub(crate) cluster_info: Option<&'a ClusterInfo>,
     pub(crate) node_records: &'a NodeRecords,
+    pub(crate) floating: &'a floating::Election,
     pub(crate) leader_wait_ms: u64,
     /// Decoded from that cluster info.
     pub(crate) access: WorkerAccess,
@@ -130,6 +132,18 @@ pub struct View<'a> {
 }
 
 impl<'a> View<'a> {
+    /// Returns who holds each floating address and mDNS name, or why nobody does. It works on every
+    /// node, and without a leader.
+    pub fn floating_addresses(&self) -> &'a [floating::Status] {
+        self.floating.statuses()
+    }
+
+    /// Returns what this node's agent has to do for them.
+    #[doc(hidden)]
+    pub fn election(&self) -> &'a floating::Election {
+        self.floating
+    }
+
     /// Returns a record of a kind that the leader sends to every node. A node has none between its
     /// start and the leader's first message.
     #[doc(hidden)]

@@ -29,6 +29,7 @@
 //! | `membership` | scenarios of renewal, CA rotation and removal |
 //! | `image_authorization` | scenarios of workers that request images |
 //! | `image_copies` | the copies of needed images, under losses and removals |
+//! | `floating` | the holder of a floating address |
 //! | `wifi` | link stalls and failover times |
 //!
 //! Invariant: the seed determines everything that is sent.
@@ -38,6 +39,7 @@ mod admin;
 mod agent;
 mod checker_tests;
 mod faults;
+mod floating;
 mod force_new_cluster;
 mod host_paths;
 mod image_authorization;

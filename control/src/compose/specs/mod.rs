@@ -281,11 +281,18 @@ impl SpecBuilder<'_> {
             name: logging.driver.clone(),
             options: logging.options.0.clone(),
         });
+        let mut container_spec = self.container(service)?;
+        // Compose files have their labels on the container, where a change would replace the tasks.
+        for name in [crate::labels::ADDRESS_LABEL, crate::labels::MDNS_LABEL] {
+            if let Some((name, value)) = container_spec.labels.remove_entry(name) {
+                labels.entry(name).or_insert(value);
+            }
+        }
         Ok(ServiceSpec {
             name: self.scoped_name(&swarm_name(name), ""),
             labels,
             task_template: model::TaskSpec {
-                container_spec: self.container(service)?,
+                container_spec,
                 resources: Some(resources),
                 restart_policy: rollout::restart_policy(service)?,
                 placement: Some(rollout::placement(&deploy.placement)),

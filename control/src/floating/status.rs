@@ -1,0 +1,99 @@
+//! Tells users who holds a target, or why nobody does.
+
+use super::plan::Labelled;
+use super::{Claim, Link, Role, Station, Target};
+use crate::gossip::Gossip;
+use crate::model::NodeId;
+use std::net::IpAddr;
+
+/// The state of a floating address or an mDNS name, as one node knows it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Status {
+    pub target: Target,
+    /// The names of the services that ask for it.
+    pub services: Vec<String>,
+    pub holder: Option<NodeId>,
+    /// The foreign machine that uses it.
+    pub conflict: Option<Station>,
+    /// A node is about to take it.
+    pub is_pending: bool,
+    /// Names the holder, or says why there is none and what to do.
+    pub message: String,
+}
+
+impl Status {
+    /// `address` is the one that a name goes with. `claims` includes this node's.
+    pub(super) fn new(
+        gossip: &Gossip,
+        (target, address): (&Target, Option<IpAddr>),
+        services: &[&Labelled],
+        claims: &[(&NodeId, &Claim)],
+        has_task: bool,
+    ) -> Self {
+        let hostname = |node: &NodeId| match gossip.record(node) {
+            Some(record) => record.description().hostname.escape_debug().to_string(),
+            None => node.to_string(),
+        };
+        let (mut holder, mut conflict, mut prober, mut failure) = (None, None, None, None);
+        for (node, claim) in claims {
+            match (claim.role, &claim.link) {
+                (Role::Holding(term), _) => holder = holder.max(Some((term, *node))),
+                (Role::Probing(Some(station)), _) => conflict = Some(station),
+                (Role::Probing(None), _) => prober = Some(*node),
+                (_, Link::Failed(reason)) => failure = Some((*node, reason)),
+                _ => {}
+            }
+        }
+        let message = if let Some((_, node)) = holder {
+            format!("held by {}", hostname(node))
+        } else if let Some(station) = conflict {
+            let remedy = match target {
+                Target::Address(_) => "choose a free address outside the DHCP pool",
+                Target::Name(_) => "choose another name",
+            };
+            format!("conflict with the machine at {station}, which uses it too: {remedy}")
+        } else if let Some(node) = prober {
+            format!(
+                "{} is checking that no other machine uses it",
+                hostname(node)
+            )
+        } else if let Some((node, reason)) = failure.filter(|_| has_task) {
+            format!(
+                "{} cannot hold it: {}",
+                hostname(node),
+                reason.escape_debug()
+            )
+        } else if let Some(address) = address {
+            format!("no node holds its address {address}")
+        } else if !claims.iter().any(|(_, it)| it.link != Link::Missing) {
+            match target {
+                Target::Address(_) => {
+                    "no node has a link in its subnet: choose an address of the nodes' LAN"
+                }
+                Target::Name(_) => "no node has an Ethernet or Wi-Fi link with an address",
+            }
+            .to_owned()
+        } else if has_task {
+            "no node on its LAN reaches a healthy task: see `service ps`".to_owned()
+        } else {
+            "no node holds it, because there is no healthy task: see `service ps`".to_owned()
+        };
+        Self {
+            target: target.clone(),
+            services: services.iter().map(|it| it.name.clone()).collect(),
+            holder: holder.map(|(_, node)| node.clone()),
+            conflict: conflict.filter(|_| holder.is_none()),
+            is_pending: holder.is_none() && conflict.is_none() && prober.is_some(),
+            message,
+        }
+    }
+
+    pub(super) fn log_change(&self, before: Option<&Self>) {
+        if self.conflict.is_some() && before.is_none_or(|it| it.conflict.is_none()) {
+            log::warn!("{}: {}", self.target, self.message);
+        } else if self.holder.as_ref() != before.and_then(|it| it.holder.as_ref()) {
+            log::info!("{}: {}", self.target, self.message);
+        }
+    }
+}
