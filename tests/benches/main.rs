@@ -4,6 +4,7 @@
 //! Run them with `tests/bench [GROUP...]`. No timing is asserted, because timings on two shared
 //! cores are too noisy. Judge the results by their ratios.
 
+mod address;
 mod api;
 mod bundle;
 mod catalog;
@@ -37,7 +38,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 /// A named group of measurements that share their setup.
 type Group = (&'static str, fn(&mut Report));
 
-const GROUPS: [Group; 24] = [
+const GROUPS: [Group; 25] = [
     ("sizes", sizes::measure),
     ("start", start::measure),
     ("service", service::measure),
@@ -55,6 +56,7 @@ const GROUPS: [Group; 24] = [
     ("fleet", fleet::measure),
     ("bundle", bundle::measure),
     ("network", network::measure),
+    ("address", address::measure),
     ("endpoints", network::measure_endpoints),
     ("load", load::measure),
     ("slow", slow::measure),

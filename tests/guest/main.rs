@@ -4,6 +4,7 @@
 
 mod bare_switch;
 mod cards;
+mod floating;
 mod package;
 mod shutdown;
 mod system;

@@ -19,6 +19,7 @@
 //! The harness runs the skep binary and does not use the product's crates. The exception
 //! is [`FakeCluster`], which drives an engine directly.
 
+mod avahi;
 mod background;
 mod cleanup;
 mod clock;
@@ -58,6 +59,7 @@ pub const OOM_ARGS: [&str; 7] = [
     "/dev/zero",
 ];
 
+pub use avahi::Avahi;
 pub use background::Background;
 pub use cluster::{Cluster, NodeRow};
 pub use docker_swarm::DockerSwarm;

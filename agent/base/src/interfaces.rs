@@ -1,5 +1,6 @@
 //! The addresses of the host's interfaces, which come and go while the agent runs.
 
+use crate::floating;
 use rustix::net::netlink::SocketAddrNetlink;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use smol::{Async, Timer};
@@ -42,7 +43,7 @@ pub fn is_self_assigned(ip: IpAddr) -> bool {
     matches!(ip, IpAddr::V4(ip) if ip.is_link_local())
 }
 
-/// Lists the host's addresses, except IPv6 link-local ones.
+/// Lists the host's addresses, except IPv6 link-local ones and services' floating ones.
 pub fn addresses() -> Vec<HostAddress> {
     let mut addrs = Vec::new();
     let mut list: *mut libc::ifaddrs = std::ptr::null_mut();
@@ -74,6 +75,12 @@ pub fn addresses() -> Vec<HostAddress> {
     }
     // SAFETY: `list` came from `getifaddrs`, and no reference into it remains.
     unsafe { libc::freeifaddrs(list) };
+    let full: [IpAddr; 2] = [[0xff_u8; 4].into(), [0xff_u8; 16].into()];
+    let may_float = |it: &HostAddress| full.contains(&it.netmask) && !it.ip.is_loopback();
+    if addrs.iter().any(may_float) {
+        let floating = floating::addresses();
+        addrs.retain(|it| !may_float(it) || !floating.contains(&it.ip));
+    }
     addrs
 }
 
@@ -142,9 +149,13 @@ impl AddressChanges {
             Timer::after(FALLBACK_INTERVAL).await;
             return;
         };
-        let discard = |fd: &OwnedFd| rustix::io::read(fd, &mut [0_u8]).map_err(io::Error::from);
+        let discard = |fd: &OwnedFd| -> io::Result<_> {
+            let mut message = [0; floating::NOTIFICATION_BYTES];
+            rustix::io::read(fd, &mut message)?;
+            Ok(floating::address_in(&message))
+        };
         // An error means that the queue overflowed, which is a change too.
-        let _ = socket.read_with(discard).await;
+        while let Ok(Some(_floating)) = socket.read_with(discard).await {}
         let _ = (0..BATCH_MAX).try_for_each(|_| discard(socket.get_ref()).map(drop));
     }
 }

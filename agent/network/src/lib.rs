@@ -13,6 +13,7 @@
 //! | Modules | Role |
 //! |---|---|
 //! | `controller` | Calls the parts below in the right order. [`Network`] is its async handle. |
+//! | `floating` | Services' floating addresses and mDNS names. It runs apart from the controller. |
 //! | `dns` | The embedded resolver of each container. |
 //! | `service` | Load balancing and the routing mesh. |
 //! | `overlay`, `ports`, `macvlan`, `forwarding` | Tunnels, host ports, macvlan, IP forwarding. |
@@ -26,6 +27,7 @@ mod cidr;
 mod controller;
 mod dns;
 mod firewall;
+mod floating;
 mod forwarding;
 mod ipam;
 mod kernel;
@@ -42,6 +44,7 @@ mod store;
 #[cfg(test)]
 mod tests;
 
+pub use floating::Responder;
 pub use overlay::Underlay;
 pub use overlay::userspace::{Forwarders, FrameSender};
 pub use sandbox::etc_files::check_names;

@@ -26,6 +26,7 @@ use std::sync::Arc;
 pub(super) struct Node(pub(super) Arc<Subsystems>);
 
 pub(super) struct Subsystems {
+    pub(super) floating: super::floating::Floating,
     pub(super) condition: super::load_monitor::ConditionReporter,
     pub(super) executor: Executor,
     pub(super) images: skep_images::Store,

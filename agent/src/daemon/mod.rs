@@ -18,6 +18,7 @@ mod endpoint;
 mod engine_handle;
 mod engine_loop;
 mod flags;
+mod floating;
 mod host;
 mod host_paths;
 mod image_sharing;
@@ -202,6 +203,7 @@ async fn serve(flags: Flags, provision: Option<Provision>) -> Result<()> {
     swarm.start();
     storage_monitor::spawn(&handle, &executor, &facts.data_dir);
     let subsystems = Arc::new(Subsystems {
+        floating: floating::Floating::start(&handle, &flags.data_dir),
         condition: load_monitor::spawn(&handle, &swarm, &sharing, &executor, &images, facts.cpus),
         executor,
         images,
@@ -239,6 +241,7 @@ async fn shut_down(
     log::info!("stopping; containers {}", shutdown_text(drains));
     drop(stop);
     smol::future::zip(serving, subsystems.swarm.prepare_exit(!drains)).await;
+    subsystems.floating.hand_over().await;
     subsystems.swarm.close().await;
     // Stop the engine first, so that it does not see the containers' exits as failures.
     subsystems.engine.send(Message::Stop).await;

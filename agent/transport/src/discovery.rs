@@ -145,7 +145,12 @@ async fn serve(
 /// Returns the global-scope IPv6 addresses of an interface.
 fn global_addresses(index: u32) -> Vec<Ipv6Addr> {
     let text = std::fs::read_to_string("/proc/self/net/if_inet6").unwrap_or_default();
-    parse_if_inet6(&text, index)
+    let (mut all, floating) = (
+        parse_if_inet6(&text, index),
+        skep_base::floating::addresses(),
+    );
+    all.retain(|ip| !floating.contains(&IpAddr::V6(*ip)));
+    all
 }
 
 fn parse_if_inet6(text: &str, index: u32) -> Vec<Ipv6Addr> {

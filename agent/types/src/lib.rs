@@ -6,6 +6,7 @@
 //! The client also talks to dockerd and to other versions of skep, so every struct has
 //! `#[serde(default)]` and ignores unknown fields.
 
+pub mod address;
 pub mod backup;
 pub mod container;
 pub mod data_path;

@@ -24,7 +24,7 @@ fn probe_command(protocol: &str, host: &str, port: u16) -> String {
     format!("exec 3<>/dev/{protocol}/{host}/{port} && {lines}")
 }
 
-fn probe(
+pub(super) fn probe(
     protocol: &str,
     host: &str,
     port: u16,

@@ -3,6 +3,7 @@
 mod connectivity;
 mod dns;
 mod fixed_addresses;
+mod floating;
 mod flooding;
 mod ingress;
 mod ipv6;

@@ -3,6 +3,7 @@
 //! Reads copy data from the engine's cluster state and serialize it outside the engine. The engine
 //! validates all changes.
 
+mod addresses;
 mod backup;
 pub(crate) mod catalog;
 mod cluster;
@@ -31,6 +32,7 @@ pub use backup::position_of;
 pub(crate) use cluster::summary;
 
 pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
+    addresses::routes(router);
     backup::routes(router);
     catalog::routes(router);
     cluster::routes(router);

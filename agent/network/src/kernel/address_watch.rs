@@ -3,6 +3,7 @@
 //! IPv6 is left to the periodic scan, because every router advertisement causes a report.
 
 use rtnetlink::sys::{Socket, SocketAddr, protocols::NETLINK_ROUTE};
+use skep_base::floating;
 use smol::Async;
 use std::io;
 
@@ -25,15 +26,20 @@ impl AddressWatch {
 
     /// Waits until an address has changed since the last call.
     pub(crate) async fn changed(&self) {
-        if let Some(socket) = &self.0
+        while let Some(socket) = &self.0
             && socket.readable().await.is_ok()
         {
+            let (mut report, mut has_changed) = ([0; floating::NOTIFICATION_BYTES], false);
             for _ in 0..REPORTS_MAX {
-                if rustix::io::read(socket, &mut [0u8; 1]).is_err() {
-                    break;
+                match rustix::io::read(socket, &mut report) {
+                    Ok(length) => has_changed |= !floating::is_renewal(&report[..length]),
+                    Err(rustix::io::Errno::AGAIN) => break,
+                    Err(_) => has_changed = true,
                 }
             }
-            return;
+            if has_changed {
+                return;
+            }
         }
         std::future::pending().await
     }

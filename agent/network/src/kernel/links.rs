@@ -48,6 +48,7 @@ pub(crate) struct Link {
     pub(crate) port_kind: Option<BridgePortKind>,
     pub(crate) mtu: u32,
     pub(crate) is_up: bool,
+    pub(crate) has_carrier: bool,
     pub(crate) mac: [u8; 6],
     /// `None` if the link is not a VXLAN device.
     pub(crate) vxlan: Option<Vxlan>,
@@ -532,6 +533,7 @@ fn parse_link(message: LinkMessage) -> Link {
     let mut link = Link {
         index: message.header.index,
         is_up: message.header.flags.contains(LinkFlags::Up),
+        has_carrier: message.header.flags.contains(LinkFlags::LowerUp),
         ..Link::default()
     };
     for attribute in message.attributes {

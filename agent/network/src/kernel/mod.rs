@@ -7,6 +7,7 @@ pub(crate) mod conntrack;
 pub(crate) mod conntrack_flush;
 pub(crate) mod fdb;
 pub(crate) mod fib_rules;
+pub(crate) mod floating;
 pub(crate) mod host_routes;
 pub(crate) mod limits;
 pub(crate) mod links;

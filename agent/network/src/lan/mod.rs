@@ -82,6 +82,13 @@ impl Lan {
         }
         self.subnets
             .retain(|(name, _), _| snapshot.link(name).is_some());
+        // A floating address outlasts the lease for a moment, and says nothing new about the LAN.
+        current.retain(|key, new| {
+            let old = self.subnets.get(key).map_or(&[][..], Vec::as_slice);
+            let is_host = |it: &IpNet| it.prefix_len() == it.max_prefix_len();
+            !new.iter()
+                .all(|it| is_host(it) && old.iter().any(|old| !is_host(old) && old.contains(it)))
+        });
         self.subnets.extend(current);
         self.links = names.into_keys().collect();
     }

@@ -11,6 +11,7 @@
 use crate::kernel::nft::Protocol;
 use crate::kernel::{host_routes, tcp};
 use rustix::net::{AddressFamily, Shutdown, SocketFlags, SocketType, sockopt};
+use skep_base::datagram::{self, Arrival};
 use smol::channel::{Receiver, Sender, bounded};
 use smol::future::{or, try_zip};
 use smol::lock::Semaphore;
@@ -68,7 +69,12 @@ impl UserlandProxy {
     /// Starts proxying on a bound TCP or UDP socket.
     pub(super) fn start(protocol: Protocol, socket: OwnedFd) -> io::Result<Self> {
         let socket = if protocol == Protocol::Udp {
-            Socket::Udp(Async::new(UdpSocket::from(socket))?)
+            let socket = UdpSocket::from(socket);
+            // A client accepts replies only from the address that it has asked.
+            if socket.local_addr()?.is_ipv6() {
+                datagram::report_arrivals(&socket)?;
+            }
+            Socket::Udp(Async::new(socket)?)
         } else {
             rustix::net::listen(&socket, BACKLOG)?;
             Socket::Tcp(Async::new(TcpListener::from(socket))?)
@@ -216,7 +222,7 @@ async fn serve_udp(socket: &Arc<Socket>, targets: &Targets, shutdown: &Receiver<
     let Socket::Udp(port) = &**socket else {
         return;
     };
-    let mut flows: BTreeMap<SocketAddr, Arc<ProxyFlow>> = BTreeMap::new();
+    let mut flows: BTreeMap<Arrival, Arc<ProxyFlow>> = BTreeMap::new();
     loop {
         let Ok((datagram, client)) = port.read_with(recv_datagram).await else {
             Timer::after(ERROR_BACKOFF).await;
@@ -244,9 +250,9 @@ async fn serve_udp(socket: &Arc<Socket>, targets: &Targets, shutdown: &Receiver<
 }
 
 /// Receives one datagram. Allocates the buffer per call, so an idle socket holds none.
-fn recv_datagram(socket: &UdpSocket) -> io::Result<(Vec<u8>, SocketAddr)> {
+fn recv_datagram(socket: &UdpSocket) -> io::Result<(Vec<u8>, Arrival)> {
     let mut datagram = vec![0; DATAGRAM_MAX];
-    let (length, from) = socket.recv_from(&mut datagram)?;
+    let (length, from) = datagram::receive(socket, &mut datagram)?;
     datagram.truncate(length);
     Ok((datagram, from))
 }
@@ -267,7 +273,7 @@ fn open_flow(targets: &Targets) -> io::Result<Arc<ProxyFlow>> {
 }
 
 /// Forwards a container's replies to the client until the flow's idle timeout.
-async fn forward_replies(socket: Arc<Socket>, flow: Arc<ProxyFlow>, client: SocketAddr) {
+async fn forward_replies(socket: Arc<Socket>, flow: Arc<ProxyFlow>, client: Arrival) {
     let Socket::Udp(port) = &*socket else {
         return;
     };
@@ -285,7 +291,9 @@ async fn forward_replies(socket: Arc<Socket>, flow: Arc<ProxyFlow>, client: Sock
             None => {}
             Some(Ok((datagram, _))) => {
                 *flow.last_active() = Instant::now();
-                let _ = port.send_to(&datagram, client).await;
+                let _ = port
+                    .write_with(|port| datagram::reply(port, &datagram, &client))
+                    .await;
             }
             // The container's port is closed. The next datagram may go to another backend.
             Some(Err(_)) => return,

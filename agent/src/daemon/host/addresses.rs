@@ -63,7 +63,9 @@ pub(crate) fn source_for(remote: SocketAddr) -> Option<IpAddr> {
     }
     socket.connect(remote).ok()?;
     let ip = socket.local_addr().ok()?.ip();
-    (!ip.is_unspecified() && !is_link_local(ip)).then_some(ip)
+    // The kernel falls back on a floating address while the interface has no other.
+    let is_floating = || skep_base::floating::addresses().contains(&ip);
+    (!ip.is_unspecified() && !is_link_local(ip) && !is_floating()).then_some(ip)
 }
 
 /// Prefers a stable IPv6 source address. With privacy extensions, the temporary address changes

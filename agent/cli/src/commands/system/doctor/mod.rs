@@ -4,6 +4,7 @@
 //! agent is down and covers what the agent cannot report. No other command does that, and `doctor`
 //! does it only when the client connects through a Unix socket.
 
+mod addresses;
 mod data_path;
 mod images;
 mod labels;
@@ -203,6 +204,7 @@ fn check_swarm(findings: &mut Findings, swarm: &SwarmInfo) {
 
 /// Checks the nodes of an active swarm, or only its managers if no leader responds.
 fn check_members(findings: &mut Findings, inv: &Invocation, swarm: &SwarmInfo) {
+    addresses::check(findings, inv);
     match inv.client.get_as::<Vec<Node>>("/nodes") {
         Ok(nodes) => {
             check_nodes(findings, &nodes);

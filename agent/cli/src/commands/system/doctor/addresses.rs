@@ -1,0 +1,24 @@
+//! Shows who holds each floating address and mDNS name, or why nobody does.
+
+use super::{Findings, Severity};
+use crate::args::command::Invocation;
+use skep_types::address::{ADDRESSES_ROUTE, FloatingAddress};
+
+pub(super) fn check(findings: &mut Findings, inv: &Invocation) {
+    // An older agent lacks the route.
+    let all = inv.client.get_as::<Vec<FloatingAddress>>(ADDRESSES_ROUTE);
+    for it in all.unwrap_or_default() {
+        let severity = match it.state.as_str() {
+            "held" => Severity::Pass,
+            "pending" => Severity::Warning,
+            _ => Severity::Problem,
+        };
+        let text = format!(
+            "{} of {}: {}",
+            it.address,
+            it.services.join(", "),
+            it.message
+        );
+        findings.add(severity, "address", &text);
+    }
+}

@@ -1,0 +1,87 @@
+//! Performs the duty for one floating address.
+
+use super::neighbour::NeighbourSocket;
+use super::uplinks::Uplink;
+use crate::kernel::floating::LIFETIME_SECS;
+use crate::kernel::links::Links;
+use skep_base::error::Result;
+use skep_control::floating::Duty;
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+/// Interval of probes, announcements and renewals.
+const TICK: Duration = Duration::from_secs(1);
+/// A series lasts until the previous holder's address has expired.
+const ANNOUNCEMENTS: u32 = LIFETIME_SECS + 2;
+/// A holder probes once in this many ticks, to find a machine that took the address silently.
+const CHECK_TICKS: u64 = 10;
+
+pub(super) struct Address {
+    ip: IpAddr,
+    pub(super) socket: NeighbourSocket,
+    pub(super) due: Instant,
+    /// The current series of announcements. `None` while the address is not in the kernel.
+    series: Option<u32>,
+    announcements_left: u32,
+    ticks: u64,
+}
+
+impl Address {
+    pub(super) fn open(ip: IpAddr, uplink: &Uplink, now: Instant) -> Result<Self> {
+        let socket = NeighbourSocket::open(ip, uplink.index, uplink.mac)?;
+        Ok(Self {
+            ip,
+            socket,
+            due: now,
+            series: None,
+            announcements_left: 0,
+            ticks: 0,
+        })
+    }
+
+    pub(super) fn perform(&mut self, links: &mut Links, duty: Duty, now: Instant) -> Result<()> {
+        let Duty::Hold { series, is_split } = duty else {
+            self.release(links);
+            if self.tick(now) {
+                self.socket.probe()?;
+            }
+            return Ok(());
+        };
+        if self.series.replace(series) != Some(series) {
+            self.announcements_left = if series == 0 { 0 } else { ANNOUNCEMENTS };
+            (self.due, self.ticks) = (now, 0);
+        }
+        if !self.tick(now) {
+            return Ok(());
+        }
+        links.renew_floating(self.socket.link, self.ip)?;
+        // A stalled link refuses packets, which is no reason to give the address up.
+        if (self.announcements_left > 0 || is_split && series > 0) && self.socket.announce().is_ok()
+        {
+            self.announcements_left = self.announcements_left.saturating_sub(1);
+        }
+        if self.ticks.is_multiple_of(CHECK_TICKS) {
+            let _ = self.socket.probe();
+        }
+        Ok(())
+    }
+
+    fn tick(&mut self, now: Instant) -> bool {
+        let is_due = self.due <= now;
+        if is_due {
+            (self.due, self.ticks) = (now + TICK, self.ticks + 1);
+        }
+        is_due
+    }
+
+    pub(super) fn release(&mut self, links: &mut Links) {
+        if self.series.take().is_some()
+            && let Err(error) = links.remove_floating(self.socket.link, self.ip)
+        {
+            log::debug!(
+                "network: {} is gone already, or will expire: {error}",
+                self.ip
+            );
+        }
+    }
+}
