@@ -18,3 +18,4 @@ mod metrics;
 mod network;
 mod security;
 mod services;
+mod volumes;

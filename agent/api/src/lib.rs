@@ -17,6 +17,7 @@ mod swarm;
 mod system;
 mod time;
 mod unsupported;
+mod volume_transfer;
 mod volumes;
 
 use http::router::{RouteTarget, Router};
@@ -49,6 +50,7 @@ fn router<B: Backend>() -> Router<B> {
     router.with_target(RouteTarget::AnyNode, |router| {
         events::routes(router);
         proxy::routes(router);
+        volume_transfer::routes(router);
     });
     router
 }

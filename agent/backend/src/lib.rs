@@ -20,6 +20,7 @@ mod stream;
 mod swarm;
 mod unlock;
 mod volume;
+mod volume_export;
 
 pub use container::*;
 pub use drivers::{LOG_DRIVERS, NETWORK_DRIVERS, unknown_log_driver};
@@ -33,6 +34,7 @@ pub use stream::*;
 pub use swarm::*;
 pub use unlock::*;
 pub use volume::*;
+pub use volume_export::*;
 
 use skep_base::error::Result;
 use skep_control::distribution::copies::Removal;
@@ -278,6 +280,20 @@ pub trait Backend: Clone + Send + Sync + 'static {
     /// Creates a volume, with a generated name if the name is empty. Succeeds if a volume with the
     /// same name and driver exists.
     fn volume_create(&self, create: VolumeCreate) -> later!(Result<Volume>);
+    /// Streams one instant of a volume as a tar. No pause of its containers exceeds `max_pause`.
+    fn volume_export(
+        &self,
+        name: &str,
+        max_pause: std::time::Duration,
+    ) -> later!(Result<ExportStream>);
+    /// Creates a volume from a tar, or with `force` replaces an unused one's files. Without an
+    /// archive, only checks that it would begin.
+    fn volume_import(
+        &self,
+        name: &str,
+        force: bool,
+        archive: Option<Box<dyn std::io::Read + Send>>,
+    ) -> later!(Result<()>);
     /// Removes a volume. Fails with 409 if it is in use, or with 404 if it is missing and `force`
     /// is not set.
     fn volume_remove(&self, name: &str, force: bool) -> later!(Result<()>);

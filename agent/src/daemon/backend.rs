@@ -464,6 +464,23 @@ impl Backend for Node {
         self.executor().volumes().create(create).await
     }
 
+    async fn volume_export(
+        &self,
+        name: &str,
+        max_pause: std::time::Duration,
+    ) -> Result<skep_backend::ExportStream> {
+        self.executor().export_volume(name, max_pause).await
+    }
+
+    async fn volume_import(
+        &self,
+        name: &str,
+        force: bool,
+        archive: Option<Box<dyn std::io::Read + Send>>,
+    ) -> Result<()> {
+        self.executor().import_volume(name, force, archive).await
+    }
+
     async fn volume_remove(&self, name: &str, force: bool) -> Result<()> {
         self.executor().volumes().remove(name, force).await
     }

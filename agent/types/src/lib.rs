@@ -24,6 +24,7 @@ pub mod system;
 pub mod task;
 pub mod upgrade;
 pub mod volume;
+pub mod volume_transfer;
 
 mod go_json;
 

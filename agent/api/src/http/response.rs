@@ -18,7 +18,7 @@ pub(crate) const JSON: &str = "application/json";
 pub(super) const TAR: &str = "application/x-tar";
 pub(super) const TEXT: &str = "text/plain; charset=utf-8";
 pub(super) const RAW_STREAM: &str = "application/vnd.docker.raw-stream";
-pub(super) const MULTIPLEXED_STREAM: &str = "application/vnd.docker.multiplexed-stream";
+pub(crate) const MULTIPLEXED_STREAM: &str = "application/vnd.docker.multiplexed-stream";
 
 pub(crate) type Reply = Response<Body>;
 

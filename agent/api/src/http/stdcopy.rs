@@ -30,7 +30,7 @@ pub(super) fn error_frame(error: &Error) -> Vec<u8> {
     )
 }
 
-fn frame_with_type(stream: u8, bytes: &[u8]) -> Vec<u8> {
+pub(crate) fn frame_with_type(stream: u8, bytes: &[u8]) -> Vec<u8> {
     let mut frame = Vec::with_capacity(HEADER_BYTES + bytes.len());
     frame.extend_from_slice(&header(stream, bytes.len()));
     frame.extend_from_slice(bytes);

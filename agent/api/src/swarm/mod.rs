@@ -20,7 +20,7 @@ mod spec;
 mod stacks;
 mod tasks;
 pub(crate) mod upgrade;
-mod volumes;
+pub(crate) mod volumes;
 
 use crate::http::router::{RouteTarget, Router};
 use serde_json::Value;

@@ -13,7 +13,11 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
 }
 
 async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
-    let locations = read_state(&call.node, |view| {
+    Ok(response::json(&locations(&call.node).await?))
+}
+
+pub(crate) async fn locations<B: Backend>(node: &B) -> Result<Vec<Location>> {
+    let locations = read_state(node, |view| {
         let all = view.volume_locations().into_iter().filter_map(|it| {
             Some(Location {
                 hostname: view.state().node(&it.node)?.description.hostname.clone(),
@@ -25,5 +29,5 @@ async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
         });
         Ok(all.collect::<Vec<_>>())
     });
-    Ok(response::json(&locations.await?))
+    locations.await
 }

@@ -22,6 +22,8 @@ skep image prefetch web:3
 skep card --from raspios-lite.img.xz --provision fleet/member -o member.img
 skep network create -d overlay --attachable front
 skep volume create -o type=nfs -o o=addr=nas.local -o device=:/export/data data
+skep volume export shop_db -o shop_db.tar
+skep volume import --node pi2 shop_db shop_db.tar
 skep swarm init --advertise-addr 192.168.1.20
 skep swarm init --restore swarm.backup
 skep swarm backup -o swarm.backup

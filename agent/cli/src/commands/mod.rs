@@ -27,6 +27,7 @@ mod task;
 mod ui;
 mod upgrade;
 mod volume;
+mod volume_transfer;
 
 use crate::args::command::Command;
 
@@ -113,6 +114,7 @@ const TABLES: &[&[Command]] = &[
     login::COMMANDS,
     &[card::COMMAND],
     network::COMMANDS,
+    volume_transfer::COMMANDS,
     volume::COMMANDS,
     system::COMMANDS,
     swarm::COMMANDS,

@@ -31,7 +31,7 @@ impl NodeVolumes {
         Self::warn(
             listed,
             node,
-            "Services now start elsewhere without that data: scale them to 0 while you restore it",
+            "Services now start elsewhere without that data: scale them to 0 while you restore it with `volume import`",
         );
     }
 

@@ -71,16 +71,22 @@ pub(crate) fn write_private(output: &str, write: impl FnOnce(&mut File) -> CliRe
     skep_base::disk::sync_dir(&dir).map_err(|e| Exit::failure(format!("{output}: {e}")))
 }
 
-fn write_with_mode(
-    output: &str,
-    mode: u32,
-    write: impl FnOnce(&mut File) -> CliResult,
-) -> CliResult {
+/// Fails if a rename to `output` would replace anything but a regular file.
+pub(crate) fn check_output(output: &str) -> CliResult {
     if std::fs::metadata(output).is_ok_and(|metadata| !metadata.is_file()) {
         return Err(Exit::failure(format!(
             "invalid output path: {output:?} must be a regular file: redirect standard output to anything else"
         )));
     }
+    Ok(())
+}
+
+fn write_with_mode(
+    output: &str,
+    mode: u32,
+    write: impl FnOnce(&mut File) -> CliResult,
+) -> CliResult {
+    check_output(output)?;
     let partial = format!("{output}.{}.partial", std::process::id());
     let with_path = |e: io::Error| Exit::failure(format!("{output}: {e}"));
     let mut options = File::options();

@@ -110,6 +110,15 @@ impl Writes {
 }
 
 impl Watch {
+    /// If the watch is intact, begins a write for which all others wait.
+    pub(crate) fn into_exclusive(self, what: &'static str) -> Option<Writing> {
+        let mut state = self.0.state();
+        let trees = state.watches.remove(&self.1)?;
+        let id = state.add_writer(trees.roots.clone(), what);
+        state.exclusive.insert(id, trees);
+        Some(Writing(self.0.clone(), id))
+    }
+
     pub(crate) fn is_intact(&self) -> bool {
         self.0.state().watches.contains_key(&self.1)
     }

@@ -17,6 +17,8 @@ mod start_check;
 mod stop;
 mod task;
 mod update;
+mod volume_export;
+mod volume_import;
 
 use crate::cluster_requests::{ClusterClient, ClusterRequest};
 use crate::container::index::ContainerIndex;

@@ -10,6 +10,7 @@ mod copy;
 mod options;
 mod project;
 pub(crate) mod service;
+pub(crate) mod transfer;
 
 use options::DeviceMount;
 use serde::{Deserialize, Serialize};
@@ -36,7 +37,7 @@ const RECORD: &str = "record";
 /// A volume that is being deleted is renamed to `.<name>` plus this suffix.
 const REMOVED_SUFFIX: &str = ".removed";
 const LOST_REMEDY: &str =
-    "the volume's files are gone: restore them from a backup, or look in lost+found";
+    "the volume's files are gone: restore them with `volume import`, or look in lost+found";
 
 /// A volume's stored record.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

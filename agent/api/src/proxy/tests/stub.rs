@@ -483,6 +483,21 @@ impl Backend for Stub {
     async fn volume_create(&self, _create: VolumeCreate) -> Result<Volume> {
         unsupported()
     }
+    async fn volume_export(
+        &self,
+        _name: &str,
+        _max_pause: std::time::Duration,
+    ) -> Result<skep_backend::ExportStream> {
+        unsupported()
+    }
+    async fn volume_import(
+        &self,
+        _name: &str,
+        _force: bool,
+        _archive: Option<Box<dyn std::io::Read + Send>>,
+    ) -> Result<()> {
+        unsupported()
+    }
     async fn volume_remove(&self, _name: &str, _force: bool) -> Result<()> {
         unsupported()
     }

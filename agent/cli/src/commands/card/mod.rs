@@ -4,7 +4,6 @@
 //! Invariant: the input is only read, and the output differs from it only inside the FAT partition.
 
 mod copy;
-mod draft;
 mod fat;
 mod hook;
 mod imager;
@@ -16,9 +15,9 @@ mod system;
 mod tests;
 
 use crate::args::command::{Arity, Command, Invocation};
+use crate::output::draft::Draft;
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::units::human_size;
-use draft::Draft;
 use fat::Fat;
 use imager::InitFormat;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};

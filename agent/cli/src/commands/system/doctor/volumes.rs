@@ -17,7 +17,7 @@ pub(super) fn check(findings: &mut Findings, inv: &Invocation, nodes: &[Node]) {
     for Node { id, .. } in nodes.iter().filter(|node| node.status.state == "down") {
         if let Some((hostname, names)) = volumes.of(id.as_str()) {
             let text = format!(
-                "{hostname} is down, and holds {names}: if it is lost, restore them on another node before `node rm`"
+                "{hostname} is down, and holds {names}: if it is lost, restore them on another node with `volume import --node` before `node rm`"
             );
             findings.add(Severity::Warning, "volume", &text);
         }
@@ -25,7 +25,7 @@ pub(super) fn check(findings: &mut Findings, inv: &Invocation, nodes: &[Node]) {
     for location in &volumes.0 {
         for warning in &location.warnings {
             let text = format!(
-                "on {}, {warning}. Restore the data. Then run `volume rm {}` on the node that has the other copy, or without one `service update --force`",
+                "on {}, {warning}. Scale the service to 0, and restore the data with `volume export` and `volume import`. Then run `volume rm {}` on the node that has the other copy, or without one `service update --force`",
                 location.hostname, location.name
             );
             findings.add(Severity::Warning, "volume", &text);

@@ -10,15 +10,15 @@ use std::rc::Rc;
 
 /// The file has no name while it is written, so that even `kill -9` leaves nothing behind. Where
 /// the file system cannot do that, it has a temporary name, which dropping the draft removes.
-pub(super) struct Draft {
-    pub(super) file: Rc<File>,
+pub(crate) struct Draft {
+    pub(crate) file: Rc<File>,
     path: PathBuf,
     temporary: PathBuf,
     has_name: bool,
 }
 
 impl Draft {
-    pub(super) fn create(path: &Path, mode: u32) -> io::Result<Self> {
+    pub(crate) fn create(path: &Path, mode: u32) -> io::Result<Self> {
         let temporary = path.with_added_extension(format!("{}.partial", std::process::id()));
         let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
         let unnamed = rustix::fs::open(parent(path), flags, Mode::from_raw_mode(mode));
@@ -37,7 +37,7 @@ impl Draft {
     }
 
     /// Makes the file durable under its name, replacing what was there.
-    pub(super) fn publish(mut self) -> io::Result<()> {
+    pub(crate) fn publish(mut self) -> io::Result<()> {
         self.file.sync_all()?;
         if !self.has_name {
             let file = format!("/proc/self/fd/{}", self.file.as_raw_fd());

@@ -1,0 +1,244 @@
+//! The routes that export and import the volume of any node. The receiving node finds the holder,
+//! and relays the stream. The holder refuses a restricted worker, as for every route.
+
+use crate::http::request::Call;
+use crate::http::response::{self, MULTIPLEXED_STREAM, Reply};
+use crate::http::router::Router;
+use crate::http::stdcopy::frame_with_type;
+use crate::images::blocking_io::TimeoutReader;
+use crate::proxy;
+use skep_backend::{Backend, ExportItem};
+use skep_base::error::{Error, Kind, Result};
+use skep_control::engine::Contact;
+use skep_control::model::NodeId;
+use skep_types::node::Node;
+use skep_types::volume::{LOCATIONS_PATH, Location};
+use skep_types::volume_transfer::{DATA_STREAM, ExportStatus, Holder, STATUS_STREAM};
+use skep_units::percent_encode;
+use smol::stream::StreamExt as _;
+use std::time::Duration;
+
+/// Timeout for the head of the holder's response.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// The default and the maximum of an export's `maxPauseMs`.
+const PAUSE_MS_DEFAULT: i64 = 5_000;
+const PAUSE_MS_MAX: i64 = 3_600_000;
+
+pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
+    router.get("/skep/v1/volumes/{name}/holder", holder);
+    router.get("/skep/v1/volumes/{name}/export", export);
+    router.post("/skep/v1/volumes/{name}/import", import);
+}
+
+/// Names the node, and fails if it would refuse the export or, with `import`, the import.
+async fn holder<B: Backend>(call: Call<B>) -> Result<Reply> {
+    let (node, name) = (&call.node, call.param("name"));
+    let (is_import, force) = (call.query.flag("import"), call.query.flag("force"));
+    let (mut holder, contact) = find(&call).await?;
+    match contact {
+        Some(contact) => {
+            let uri = uri(name, &format!("holder?import={is_import}&force={force}"));
+            let checked = proxy::get_json::<B, Holder>(node, &contact, &uri, TIMEOUT).await;
+            holder.wait_reason = checked.map_err(|e| remote_error(&holder, e))?.wait_reason;
+        }
+        None if is_import => match node.volume_import(name, force, None).await {
+            Err(error) if error.kind == Kind::Unavailable => holder.wait_reason = error.message,
+            checked => checked?,
+        },
+        None => drop(node.volume(name).await?),
+    }
+    if is_import && !call.origin.is_node() {
+        let mut used = copies(node, name).await;
+        used.retain(|it| !it.services.is_empty());
+        if used.iter().all(|it| it.node_id != holder.node_id) {
+            holder.warnings.extend(used.iter().map(|it| format!(
+                "{} will keep to the volume on {host}. If that node is lost, run `node rm {host}`. Otherwise remove the service, run `volume rm {name}` on {host}, and deploy again",
+                it.services.join(" and "), host = it.hostname
+            )));
+        }
+    }
+    Ok(response::json(&holder))
+}
+
+async fn export<B: Backend>(call: Call<B>) -> Result<Reply> {
+    let (node, name) = (&call.node, call.param("name"));
+    let pause_ms = call.query.number("maxPauseMs")?.unwrap_or(PAUSE_MS_DEFAULT);
+    if !(1..=PAUSE_MS_MAX).contains(&pause_ms) {
+        return Err(Error::invalid(
+            "the maximum pause must be between 1ms and 1h",
+        ));
+    }
+    if let (holder, Some(contact)) = find(&call).await? {
+        let uri = uri(name, &format!("export?maxPauseMs={pause_ms}"));
+        let relayed = async {
+            proxy::get(node, &contact, &uri, TIMEOUT)
+                .await?
+                .into_stream()
+                .await
+        };
+        let chunks = relayed.await.map_err(|e| remote_error(&holder, e))?;
+        return Ok(response::streaming(
+            MULTIPLEXED_STREAM,
+            chunks.map(|it| it.map(Vec::from)),
+        ));
+    }
+    let items = node
+        .volume_export(name, Duration::from_millis(pause_ms.unsigned_abs()))
+        .await?;
+    Ok(response::streaming(
+        MULTIPLEXED_STREAM,
+        items.map(|it| Ok(frame(it))),
+    ))
+}
+
+fn frame(item: Result<ExportItem>) -> Vec<u8> {
+    let mut body = ExportStatus::default();
+    match item {
+        Ok(ExportItem::Data(bytes)) => return frame_with_type(DATA_STREAM, &bytes),
+        Ok(ExportItem::Progress {
+            status,
+            current,
+            total,
+        }) => {
+            (body.status, body.current, body.total) = (status.to_owned(), current, total);
+        }
+        Ok(ExportItem::Done { paused }) => {
+            body.done = true;
+            body.pause_ms = paused.as_millis().try_into().unwrap_or(u64::MAX);
+        }
+        Err(error) => body.error = error.message,
+    }
+    frame_with_type(STATUS_STREAM, &response::json_line(&body))
+}
+
+async fn import<B: Backend>(call: Call<B>) -> Result<Reply> {
+    let (node, name) = (call.node.clone(), call.param("name").to_owned());
+    let force = call.query.flag("force");
+    if let (holder, Some(contact)) = find(&call).await? {
+        let uri = uri(&name, &format!("import?force={force}"));
+        let relayed = proxy::post_stream(call, &contact, &uri).await;
+        return relayed.map_err(|e| remote_error(&holder, e));
+    }
+    let archive = Box::new(TimeoutReader(call.into_reader()));
+    node.volume_import(&name, force, Some(archive)).await?;
+    Ok(response::no_content())
+}
+
+fn uri(name: &str, route: &str) -> String {
+    format!("{LOCATIONS_PATH}/{}/{route}", percent_encode(name))
+}
+
+fn remote_error(holder: &Holder, error: Error) -> Error {
+    // Only the text tells a missing route from a missing volume.
+    let error = match error.kind {
+        Kind::NotFound if error.message == "page not found" => {
+            Error::not_implemented("its skep is too old to export or import volumes: upgrade it")
+        }
+        Kind::Unavailable => {
+            Error::unavailable(format!("{error}: try again, or choose another with --node"))
+        }
+        _ => error,
+    };
+    error.context(format!("node {}", holder.hostname))
+}
+
+/// Returns the requested node, or else the only one with the volume, or else this one. There is no
+/// contact for this one.
+async fn find<B: Backend>(call: &Call<B>) -> Result<(Holder, Option<Contact>)> {
+    let (node, name) = (&call.node, call.param("name"));
+    let own_id = node.view(|view| view.node_id().filter(|_| view.is_member()).cloned());
+    let own = (
+        own_id.await.unwrap_or_default().0,
+        node.info().await.hostname,
+    );
+    let (node_id, hostname) = match call.query.text("node") {
+        _ if call.origin.is_node() => own.clone(),
+        "" => only_holder(node, name, &own).await?,
+        wanted if wanted == "self" || wanted == own.0 => own.clone(),
+        wanted => match find_node(node, wanted).await {
+            // A manager rejects an ambiguous name as invalid. A worker may be unable to ask one.
+            Err(error) if wanted == own.1 && error.kind != Kind::Invalid => own.clone(),
+            found => found?,
+        },
+    };
+    let mut contact = None;
+    if node_id != own.0 {
+        let id = NodeId::from(node_id.as_str());
+        let unknown = || {
+            Error::unavailable(format!(
+                "node {hostname} has no known address: try a manager"
+            ))
+        };
+        contact = Some(
+            node.view(move |view| view.contact(&id))
+                .await
+                .ok_or_else(unknown)?,
+        );
+    }
+    Ok((
+        Holder {
+            node_id,
+            hostname,
+            ..Holder::default()
+        },
+        contact,
+    ))
+}
+
+/// A node's ID and host name.
+type Named = (String, String);
+
+async fn only_holder<B: Backend>(node: &B, name: &str, own: &Named) -> Result<Named> {
+    let mut all = copies(node, name).await;
+    if all.iter().all(|it| it.node_id != own.0) && node.volume(name).await.is_ok() {
+        let (node_id, hostname) = own.clone();
+        all.push(Location {
+            node_id,
+            hostname,
+            ..Location::default()
+        });
+    }
+    if all.len() > 1 {
+        let names = all.iter().map(|it| match it.services.is_empty() {
+            true => it.hostname.clone(),
+            false => format!("{} (used by {})", it.hostname, it.services.join(" and ")),
+        });
+        return Err(Error::conflict(format!(
+            "several nodes have a volume {name}: {}: choose one with --node",
+            Vec::from_iter(names).join(", ")
+        )));
+    }
+    Ok(all
+        .pop()
+        .map_or_else(|| own.clone(), |it| (it.node_id, it.hostname)))
+}
+
+/// Asks the leader. Without its answer, a manager knows the copies that tasks have used.
+async fn copies<B: Backend>(node: &B, name: &str) -> Vec<Location> {
+    let mut all: Vec<Location> = match proxy::get_json_from_leader(node, LOCATIONS_PATH).await {
+        Ok(Some(all)) => all,
+        _ => crate::swarm::volumes::locations(node)
+            .await
+            .unwrap_or_default(),
+    };
+    all.retain(|it| it.name == name);
+    all
+}
+
+async fn find_node<B: Backend>(node: &B, wanted: &str) -> Result<Named> {
+    let uri = format!("/nodes/{}", percent_encode(wanted));
+    if !node.view(|view| view.is_manager()).await
+        && let Some(found) = proxy::get_json_from_leader::<B, serde_json::Value>(node, &uri).await?
+    {
+        let found: Node =
+            skep_types::decode(found).map_err(|e| Error::internal(format!("{uri}: {e}")))?;
+        return Ok((found.id.to_string(), found.description.hostname));
+    }
+    let wanted = wanted.to_owned();
+    let found = node.view(move |view| {
+        view.managed()?;
+        view.find_node(&wanted)
+            .map(|it| (it.id.to_string(), it.description.hostname.clone()))
+    });
+    Ok(found.await?)
+}

@@ -1,0 +1,258 @@
+//! `volume export` and `volume import`, which move the volume of any node as a tar.
+//!
+//! Invariant: an output file gets its name only after the node has confirmed the archive.
+
+use crate::args::command::{Arity, Command, Invocation};
+use crate::client::{Query, RequestBody, percent_encode, stdcopy};
+use crate::opts::files;
+use crate::output::draft::Draft;
+use crate::output::exit::{self, CliResult, Exit};
+use crate::output::meter::Meter;
+use crate::term;
+use hyper::Method;
+use skep_images::Writeback;
+use skep_types::volume::{LOCATIONS_PATH, Location};
+use skep_types::volume_transfer::{DATA_STREAM, ExportStatus, Holder};
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::os::fd::AsFd as _;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// Maximum size of a frame. A node sends about 128 KiB in each.
+const FRAME_BYTES_MAX: usize = 4 << 20;
+/// How long, and at which interval, an import waits for the leader to hear of a new volume.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(15);
+const REPORT_INTERVAL: Duration = Duration::from_millis(100);
+/// The same for a container that is being stopped.
+const STOP_TIMEOUT: Duration = Duration::from_secs(300);
+const STOP_INTERVAL: Duration = Duration::from_millis(500);
+
+pub(super) const COMMANDS: &[Command] = &[
+    Command::new(
+        &["volume export"],
+        "[OPTIONS] VOLUME",
+        "Export one instant of a volume as a tar archive",
+        Arity::Exactly(1),
+        &["\
+. max-pause duration Longest pause of the containers that write to the volume (default 5s)
+. node string Node whose volume to export, if several have one of that name
+o output string Write to a file instead of standard output
+q quiet bool Do not show progress"],
+        export,
+    ),
+    Command::new(
+        &["volume import"],
+        "[OPTIONS] VOLUME FILE|-",
+        "Create or restore a volume from a tar archive",
+        Arity::Exactly(2),
+        &["\
+f force bool Replace the files of a volume that is not in use
+. node string Node to import on (default: the one that has the volume, or else this one)
+q quiet bool Do not show progress"],
+        import,
+    ),
+];
+
+fn path(inv: &Invocation, route: &str, query: Query) -> String {
+    let name = percent_encode(&inv.operands[0]);
+    query.append_to(&format!("{LOCATIONS_PATH}/{name}/{route}"))
+}
+
+fn find_holder(inv: &Invocation, query: Query) -> CliResult<Holder> {
+    if inv.operands[0].is_empty() {
+        return Err(Exit::failure("the volume's name is empty"));
+    }
+    let query = query.with_nonempty("node", inv.flags.str("node"));
+    match inv.client.get_as(&path(inv, "holder", query)) {
+        // Only the text tells a missing route from a missing volume.
+        Err(error) if error.is_not_found() && error.message == "page not found" => {
+            Err(Exit::failure(format!(
+                "the daemon at {} is not skep, or too old to export or import volumes: upgrade it",
+                inv.client.host()
+            )))
+        }
+        found => Ok(found?),
+    }
+}
+
+fn export(inv: &Invocation) -> CliResult {
+    let (name, quiet) = (&inv.operands[0], inv.flags.bool("quiet"));
+    let output = inv.flags.str("output");
+    let with_path = |e: io::Error| Exit::failure(format!("{output}: {}", files::error_text(&e)));
+    let draft = match output {
+        "" | "-" if term::stdout_is_terminal() => {
+            return Err(Exit::failure(
+                "cowardly refusing to save to a terminal. Use the -o flag or redirect",
+            ));
+        }
+        "" | "-" => None,
+        _ => {
+            files::check_output(output)?;
+            // A symlink, such as /dev/stdout, stays.
+            let target = std::fs::canonicalize(output).unwrap_or_else(|_| output.into());
+            Some(Draft::create(&target, 0o600).map_err(with_path)?)
+        }
+    };
+    let Holder {
+        node_id, hostname, ..
+    } = find_holder(inv, Query::new())?;
+    let mut query = Query::new().with("node", node_id);
+    if let Some(nanos) = inv.flags.duration("max-pause") {
+        query = query.with("maxPauseMs", (nanos / 1_000_000).to_string());
+    }
+    let mut response =
+        inv.client
+            .request(Method::GET, &path(inv, "export", query), RequestBody::Empty)?;
+    let (mut meter, mut writeback) = (Meter::new(quiet), Writeback::default());
+    let received = match &draft {
+        Some(draft) => {
+            let file = Arc::new(draft.file.try_clone()?);
+            receive(&mut response, &mut writeback.writer(&file), &mut meter)
+        }
+        None => {
+            let mut stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+            receive(&mut response, &mut stdout, &mut meter)
+        }
+    };
+    let size = meter.finish();
+    let pause = match received {
+        Ok(0) => String::new(),
+        Ok(ms) => format!(", with a pause of {ms} ms"),
+        Err(error) => {
+            return Err(Exit::failure(format!(
+                "failed to export volume {name} from {hostname}: {error}"
+            )));
+        }
+    };
+    draft.map(Draft::publish).transpose().map_err(with_path)?;
+    if !quiet {
+        exit::warn(&format!(
+            "Exported volume {name} from {hostname}: {size}{pause}"
+        ));
+    }
+    Ok(())
+}
+
+/// Returns the pause in milliseconds. Writes only whole frames, which end where any tar notices a
+/// cut.
+fn receive(from: &mut impl Read, to: &mut dyn Write, meter: &mut Meter) -> Result<u64, String> {
+    let lost = |error: io::Error| format!("the connection was lost ({error}): export again");
+    let mut bytes = Vec::new();
+    loop {
+        let frame = stdcopy::next_frame(from).map_err(lost)?;
+        let frame = frame.ok_or_else(|| lost(io::ErrorKind::UnexpectedEof.into()))?;
+        if frame.length > FRAME_BYTES_MAX {
+            return Err(format!("the daemon sent a frame of {} bytes", frame.length));
+        }
+        bytes.resize(frame.length, 0);
+        from.read_exact(&mut bytes).map_err(lost)?;
+        if frame.stream == DATA_STREAM {
+            to.write_all(&bytes)
+                .map_err(|e| format!("cannot write the archive: {}", files::error_text(&e)))?;
+            meter.advance(bytes.len() as u64);
+            continue;
+        }
+        match serde_json::from_slice::<ExportStatus>(&bytes) {
+            Ok(it) if !it.error.is_empty() => return Err(it.error),
+            Ok(it) if it.done => return Ok(it.pause_ms),
+            Ok(it) => meter.set(&it.status, it.current, it.total),
+            Err(error) => return Err(format!("invalid progress from daemon: {error}")),
+        }
+    }
+}
+
+fn import(inv: &Invocation) -> CliResult {
+    let (name, source) = (&inv.operands[0], inv.operands[1].as_str());
+    let file = match source {
+        "-" if term::stdin_is_terminal() => {
+            return Err(Exit::failure(
+                "standard input is a terminal: name a file, or redirect",
+            ));
+        }
+        "-" => File::from(io::stdin().as_fd().try_clone_to_owned()?),
+        path => files::open(path)?,
+    };
+    let meta = file.metadata()?;
+    if meta.is_dir() {
+        return Err(Exit::failure(format!(
+            "{source} is a directory: run `tar -C {source} -c . | {} volume import {name} -`",
+            inv.program
+        )));
+    }
+    let query = Query::new().flag("force", inv.flags.bool("force"));
+    let holder = wait_until_unused(inv, &query.clone().flag("import", true))?;
+    let mut meter = Meter::new(inv.flags.bool("quiet"));
+    meter.set("Sending", 0, meta.len());
+    let body = RequestBody::Tar(Box::new(Upload(file, meter.clone())));
+    let sent = inv.client.request(
+        Method::POST,
+        &path(inv, "import", query.with("node", &holder.node_id)),
+        body,
+    );
+    if sent.is_ok() {
+        wait_for_report(inv, &holder, &mut meter);
+    }
+    let size = meter.finish();
+    sent?;
+    if !inv.flags.bool("quiet") {
+        exit::warn(&format!(
+            "Imported volume {name} on {}: {size}",
+            holder.hostname
+        ));
+    }
+    for warning in &holder.warnings {
+        exit::warn(&format!("WARNING: {warning}"));
+    }
+    Ok(())
+}
+
+fn wait_until_unused(inv: &Invocation, query: &Query) -> CliResult<Holder> {
+    let (start, mut shown) = (Instant::now(), String::new());
+    loop {
+        let holder = find_holder(inv, query.clone())?;
+        if holder.wait_reason.is_empty() {
+            return Ok(holder);
+        }
+        if holder.wait_reason != shown {
+            shown = holder.wait_reason;
+            exit::warn(&format!("Waiting: {shown}"));
+        }
+        if start.elapsed() > STOP_TIMEOUT {
+            return Err(Exit::failure(format!("{shown}: import again after that")));
+        }
+        std::thread::sleep(STOP_INTERVAL);
+    }
+}
+
+/// Waits until the leader knows the volume, so that the next deploy finds it. Returns at once if
+/// this client cannot ask a leader, and then it cannot deploy either.
+fn wait_for_report(inv: &Invocation, holder: &Holder, meter: &mut Meter) {
+    let is_it = |it: &Location| it.name == inv.operands[0] && it.node_id == holder.node_id;
+    let start = Instant::now();
+    while let Ok(all) = inv.client.get_as::<Vec<Location>>(LOCATIONS_PATH)
+        && !all.iter().any(is_it)
+    {
+        if start.elapsed() > REPORT_TIMEOUT {
+            return exit::warn(
+                "WARNING: the leader does not list the volume: constrain its service to this node",
+            );
+        }
+        meter.set("Waiting for the leader", meter.bytes(), 0);
+        std::thread::sleep(REPORT_INTERVAL);
+    }
+}
+
+struct Upload(File, Meter);
+
+impl Read for Upload {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.0.read(buffer)?;
+        match count {
+            0 if buffer.is_empty() => {}
+            0 => self.1.set("Waiting for the node's disk", self.1.bytes(), 0),
+            _ => self.1.advance(count as u64),
+        }
+        Ok(count)
+    }
+}

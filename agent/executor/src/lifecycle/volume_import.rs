@@ -1,0 +1,89 @@
+//! Replaces a volume's files with those of an archive.
+//!
+//! Invariant: no container has used the volume from the start of the import to its end. One that
+//! has exited does not count, and sees the new files when it next starts.
+
+use super::Executor;
+use super::volume_export::transfer_permit;
+use crate::container::record::Status;
+use crate::fs::writes::{Trees, Watch};
+use skep_base::error::{Error, Result};
+use skep_base::threads::unblock;
+use std::io::{self, Read};
+
+const REMEDY: &str = "stop its containers, or scale their services to 0, and import again";
+
+impl Executor {
+    /// Imports `archive`. Without one, only checks that an import could begin.
+    ///
+    /// # Errors
+    /// `Unavailable` if a container that mounts the volume is being stopped.
+    pub async fn import_volume(
+        &self,
+        name: &str,
+        force: bool,
+        archive: Option<Box<dyn Read + Send>>,
+    ) -> Result<()> {
+        let (executor, name, permit) = (self.clone(), name.to_owned(), transfer_permit()?);
+        unblock(move || {
+            let (volumes, _permit) = (&executor.0.mounts.volumes, permit);
+            crate::volumes::check_name(&name)?;
+            let watch = executor.watch_unused(&name)?;
+            volumes.check_replaceable(&name, force)?;
+            let Some(archive) = archive else { return Ok(()); };
+            let staged = volumes.stage(archive).map_err(|e| staging_error(&name, &e))?;
+            let writing = watch.into_exclusive("an import is replacing its files").ok_or_else(|| {
+                Error::conflict(format!("volume {name} came into use during the import, and keeps its files: {REMEDY}"))
+            })?;
+            let is_new = volumes.install(&name, &staged, force)?;
+            // Containers need not wait for the removal of the old files.
+            drop(writing);
+            if is_new {
+                executor.0.events.emit_volume_event(&name, "create");
+            }
+            executor.0.events.emit_volume_event(&name, "import");
+            Ok(())
+        })
+        .await
+    }
+
+    fn watch_unused(&self, name: &str) -> Result<Watch> {
+        let in_use =
+            |why: &str| Error::conflict(format!("volume {name} is in use: {why}: {REMEDY}"));
+        // A container that mounts a directory above the volume sees the exchange.
+        let trees = Trees {
+            roots: vec![self.0.mounts.volumes.path(name)],
+            with_parents: false,
+        };
+        let watch = self.0.fs.writes.watch(&trees).map_err(in_use)?;
+        for container in self.0.containers.all() {
+            let inner = container.lock();
+            let is_live = inner.shim.is_some()
+                || inner.state.is_running()
+                || inner.state.status == Status::Restarting;
+            if is_live && inner.record.mounts.iter().any(|it| trees.mounted_by(it)) {
+                let user = &inner.record.name;
+                // `service scale` returns before its tasks have stopped. A stop holds this lock.
+                return Err(match container.op_lock.try_lock() {
+                    Some(_) => in_use(&format!("container {user} mounts it")),
+                    None => Error::unavailable(format!(
+                        "volume {name} is in use until container {user} has stopped"
+                    )),
+                });
+            }
+        }
+        Ok(watch)
+    }
+}
+
+fn staging_error(name: &str, error: &io::Error) -> Error {
+    use io::ErrorKind::{InvalidData, InvalidInput, StorageFull, UnexpectedEof};
+    let message = format!("nothing was imported into volume {name}: {error}");
+    match error.kind() {
+        InvalidData | InvalidInput | UnexpectedEof => Error::invalid(message),
+        StorageFull => Error::internal(format!(
+            "{message}: the node needs room for the new files beside the old ones"
+        )),
+        _ => Error::internal(message),
+    }
+}

@@ -1,0 +1,134 @@
+//! A volume's files as a tar archive, in both directions. All calls block.
+//!
+//! | module | job |
+//! |---|---|
+//! | `entry`, `acl` | one file's metadata, and lists of them on the disk |
+//! | `walk`, `snapshot`, `tar_writer` | read a tree, keep one instant of it, and encode it |
+//! | `tar_reader`, `unpack` | decode an untrusted archive, and build its tree |
+//! | `scratch` | temporary directories beside the volumes |
+//!
+//! Invariant: an import changes a volume with one rename, after all its files are durable.
+
+mod acl;
+mod entry;
+mod scratch;
+mod snapshot;
+mod tar_reader;
+mod tar_writer;
+mod unpack;
+mod walk;
+
+pub(crate) use scratch::Scratch;
+pub(crate) use snapshot::Snapshot;
+pub(crate) use tar_writer::TarWriter;
+
+use super::{DATA, RECORD, Volume, Volumes, check_name, read_record};
+use rustix::fs::{CWD, RenameFlags};
+use skep_base::error::{Error, Result};
+use skep_base::mount_check::{Mounts, resolve_symlinks};
+use skep_base::{damage, disk, mirror};
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::path::PathBuf;
+use std::sync::PoisonError;
+
+/// The directory in a [`Scratch`] that has the layout of a volume's.
+const STAGED: &str = "volume";
+
+impl Volumes {
+    pub(crate) fn scratch(&self) -> io::Result<Scratch> {
+        Scratch::create(&self.root)
+    }
+
+    /// Returns the directory with a volume's files.
+    pub(crate) fn export_source(&self, name: &str) -> Result<PathBuf> {
+        if self.get(name)?.options.is_empty() {
+            return Ok(self.path(name));
+        }
+        let bound = self.bound_directory(name).map(|it| resolve_symlinks(&it));
+        let bound = bound.filter(|it| !self.root.starts_with(it));
+        let bound = bound.ok_or_else(|| mounts_other_storage(name))?;
+        if let Some(disk) = Mounts::read().missing_mount(&bound) {
+            return Err(Error::conflict(format!(
+                "the disk of volume {name} is not mounted at {}: mount it",
+                disk.display()
+            )));
+        }
+        Ok(bound)
+    }
+
+    /// Fails if an import must not replace the volume's files, whoever uses them.
+    pub(crate) fn check_replaceable(&self, name: &str, force: bool) -> Result<()> {
+        check_name(name)?;
+        if self.get(name).is_ok_and(|it| !it.options.is_empty()) {
+            return Err(mounts_other_storage(name));
+        }
+        match fs::read_dir(self.path(name)).map(|mut all| all.next().is_some()) {
+            Ok(true) if !force => Err(Error::conflict(format!(
+                "volume {name} has files, which the import would delete: add --force, or choose another name"
+            ))),
+            Err(e) if e.kind() != io::ErrorKind::NotFound => {
+                Err(disk::io_error("read", &self.path(name), &e))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Unpacks an archive, which may be compressed, and makes its files durable.
+    pub(crate) fn stage(&self, archive: impl Read) -> io::Result<Scratch> {
+        let mut scratch = self.scratch()?;
+        let data = scratch.path(STAGED).join(DATA);
+        fs::create_dir_all(&data)?;
+        // Opened first, because `syncfs` reports the write errors since then.
+        let root = File::open(&data)?;
+        unpack::unpack(&mut skep_images::decompress(archive)?, &root, &mut scratch)?;
+        rustix::fs::syncfs(&root)?;
+        Ok(scratch)
+    }
+
+    /// Gives a volume the staged files, and leaves its old ones in `scratch`. Returns true if the
+    /// volume is new. The caller keeps containers away from it.
+    pub(crate) fn install(&self, name: &str, scratch: &Scratch, force: bool) -> Result<bool> {
+        let _changing = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
+        self.check_replaceable(name, force)?;
+        let (staged, dir) = (scratch.path(STAGED), self.root.join(name));
+        let (is_new, has_dir) = (self.get(name).is_err(), dir.exists());
+        let mut volume = Volume {
+            name: name.to_owned(),
+            created: crate::time::now(),
+            ..Volume::default()
+        };
+        if !has_dir {
+            volume = self.get(name).unwrap_or(volume);
+            mirror::write(&staged.join(RECORD), &volume)?;
+        } else if is_new {
+            // A volume that has lost its files may still have its labels.
+            volume = read_record(name, &dir.join(RECORD)).unwrap_or(volume);
+            volume.options.clear();
+            mirror::write(&dir.join(RECORD), &volume)?;
+        }
+        let (from, to, parent) = match has_dir {
+            true => (staged.join(DATA), dir.join(DATA), &dir),
+            false => (staged, dir.clone(), &self.root),
+        };
+        let flags = match to.exists() {
+            true => RenameFlags::EXCHANGE,
+            false => RenameFlags::empty(),
+        };
+        rustix::fs::renameat_with(CWD, &from, CWD, &to, flags)
+            .map_err(|e| disk::io_error("replace", &to, &e.into()))?;
+        if is_new {
+            self.state().volumes.insert(name.to_owned(), volume);
+        }
+        damage::forget(&dir.join(DATA));
+        self.announce_change();
+        disk::sync_dir(parent).map_err(|e| disk::io_error("sync", parent, &e))?;
+        Ok(is_new)
+    }
+}
+
+fn mounts_other_storage(name: &str) -> Error {
+    Error::invalid(format!(
+        "volume {name} mounts the storage that its driver options name: run tar there"
+    ))
+}

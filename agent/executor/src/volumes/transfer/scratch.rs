@@ -1,0 +1,73 @@
+//! A temporary directory on the volumes' disk, which only root can enter.
+//!
+//! Invariants: its name is that of a half-deleted volume, so the next agent removes it after a
+//! crash. Writes to it fail before they fill the disk, which running applications need.
+
+use crate::volumes::REMOVED_SUFFIX;
+use skep_base::disk;
+use skep_images::Writeback;
+use std::fs::{DirBuilder, File};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, FileExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+/// One in this many of the disk's blocks stays free, up to [`RESERVE_BYTES_MAX`].
+const RESERVE_PARTS: u64 = 20;
+const RESERVE_BYTES_MAX: u64 = 128 << 20;
+/// The inodes that stay free.
+const RESERVE_INODES: u64 = 256;
+
+pub(crate) struct Scratch {
+    dir: PathBuf,
+    writeback: Writeback,
+}
+
+impl Scratch {
+    pub(super) fn create(volumes: &Path) -> io::Result<Self> {
+        let id = crate::id::random_id().map_err(io::Error::other)?;
+        let dir = volumes.join(format!(".{id}{REMOVED_SUFFIX}"));
+        DirBuilder::new().mode(0o700).create(&dir)?;
+        Ok(Self {
+            dir,
+            writeback: Writeback::default(),
+        })
+    }
+
+    pub(super) fn path(&self, name: &str) -> PathBuf {
+        self.dir.join(name)
+    }
+
+    /// Fails unless the disk has room for another file of `bytes`.
+    pub(super) fn check_room(&self, bytes: u64) -> io::Result<()> {
+        let disk = rustix::fs::statvfs(&self.dir)?;
+        let reserve = RESERVE_BYTES_MAX.min(disk.f_blocks * disk.f_frsize / RESERVE_PARTS);
+        let lacks_inodes = disk.f_files > 0 && disk.f_favail < RESERVE_INODES;
+        if lacks_inodes || disk.f_bavail * disk.f_frsize < reserve.saturating_add(bytes) {
+            return Err(io::Error::new(
+                io::ErrorKind::StorageFull,
+                "no space left on device",
+            ));
+        }
+        Ok(())
+    }
+
+    pub(super) fn write_at(&mut self, file: &Arc<File>, bytes: &[u8], at: u64) -> io::Result<()> {
+        self.check_room(bytes.len() as u64)?;
+        file.write_all_at(bytes, at)?;
+        self.writeback.wrote(file, bytes.len())
+    }
+
+    /// Waits for the writes, and closes their files.
+    pub(super) fn finish_writes(&mut self) -> io::Result<()> {
+        self.writeback.finish()
+    }
+}
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        if let Err(error) = disk::remove_tree(&self.dir) {
+            log::warn!("{}", disk::io_error("remove", &self.dir, &error));
+        }
+    }
+}

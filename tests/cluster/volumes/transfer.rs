@@ -1,0 +1,439 @@
+//! `volume export` and `volume import`, with GNU tar as the other side.
+
+use super::{files_of, sh, shell};
+use rustix::fs::{XattrFlags, lgetxattr, llistxattr, lsetxattr};
+use skep_tests::{Cluster, Lan, Node, until};
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::{Read, Write};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::process::{Child, Stdio};
+use std::sync::Arc;
+
+const TREE: &str = r#"
+    long=$(printf 'n%.0s' {1..150})
+    mkdir -p dir/$long empty
+    head -c 300001 /dev/urandom > dir/$long/$'\xff\n'; ln dir/$long/* dir/$long/twin
+    echo 1 > $'\xfe'; touch .wh.file .wh..wh..opq; mknod whiteout c 0 0; mkfifo fifo
+    echo 2 > file; chown 3000000:70 file; chmod 6755 file; ln file dir/link
+    ln -s /$long symlink; chown -h 5:6 symlink
+    truncate -s 3M hole dir/$long/holes
+    for at in {1..30}; do echo x | dd of=dir/$long/holes bs=64K seek=$at conv=notrunc; done
+    echo x | dd of=tail bs=1M seek=2
+    touch -d '1960-01-01 00:00:00.25' tail; chown 7:8 .; chmod 2750 ."#;
+/// `u::rwx,u:4106:r-x,g::r-x,m::r-x,o::r-x`. The ID contains a newline.
+const ACL: &[u8] = b"\x02\0\0\0\x01\0\x07\0\xff\xff\xff\xff\x02\0\x05\0\x0a\x10\0\0\
+    \x04\0\x05\0\xff\xff\xff\xff\x10\0\x05\0\xff\xff\xff\xff\x20\0\x05\0\xff\xff\xff\xff";
+const CAPABILITY: &[u8] = b"\x01\0\0\x02\0\x04\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
+
+/// Describes a tree. `xattrs` is the prefix of the attributes that count, or `None` for a format
+/// that has neither those nor nanoseconds.
+fn describe(root: &Path, xattrs: Option<&str>) -> Vec<String> {
+    let (mut open, mut lines) = (vec![root.to_owned()], Vec::new());
+    while let Some(path) = open.pop() {
+        let meta = path.symlink_metadata().unwrap();
+        if meta.is_dir() {
+            open.extend(fs::read_dir(&path).unwrap().map(|it| it.unwrap().path()));
+        }
+        let (mut names, mut value) = ([0_u8; 1024], [0_u8; 1024]);
+        let length = llistxattr(&path, &mut names[..]).unwrap();
+        let names = str::from_utf8(&names[..length])
+            .unwrap()
+            .split_terminator('\0');
+        let names = names.filter(|name| xattrs.is_some_and(|it| name.starts_with(it)));
+        let attributes = BTreeMap::from_iter(names.map(|name| {
+            let length = lgetxattr(&path, name, &mut value[..]).unwrap();
+            (name, value[..length].to_vec())
+        }));
+        let has_holes = meta.blocks() * 1024 < meta.len();
+        let content = meta
+            .is_file()
+            .then(|| (crc32c::crc32c(&fs::read(&path).unwrap()), has_holes));
+        let numbers = (
+            meta.mode(),
+            meta.uid(),
+            meta.gid(),
+            meta.nlink(),
+            meta.rdev(),
+        );
+        let time = (meta.mtime(), xattrs.map(|_| meta.mtime_nsec()));
+        let (name, link) = (path.strip_prefix(root), path.read_link().ok());
+        lines.push(format!(
+            "{name:?} {numbers:?} {time:?} {link:?} {content:?} {attributes:?}"
+        ));
+    }
+    lines.sort();
+    lines
+}
+
+#[test]
+fn every_kind_of_file_survives_skep_and_gnu_tar() {
+    let node = Node::start("one");
+    node.load("busybox");
+    sh(
+        &node,
+        &format!("skep volume create data; cd $V/data/_data; {TREE}"),
+    )
+    .ok();
+    let source = files_of(&node, "data");
+    for (path, name, value) in [
+        (".", "user.a=%", &b"\n\0\xff"[..]),
+        ("file", "security.capability", CAPABILITY),
+        ("tail", "user.large", &[7; 1000]),
+        ("symlink", "trusted.empty", b""),
+        ("hole", "system.posix_acl_access", ACL),
+        ("empty", "system.posix_acl_default", ACL),
+    ] {
+        lsetxattr(source.join(path), name, value, XattrFlags::empty()).unwrap();
+    }
+    let check = |script: &str, xattrs| {
+        sh(&node, &format!("set -o pipefail; {script}")).ok();
+        let (copy, original) = (
+            describe(&files_of(&node, "copy"), xattrs),
+            describe(&source, xattrs),
+        );
+        assert_eq!(copy.len(), original.len(), "{script}");
+        for (copy, original) in copy.iter().zip(&original) {
+            assert_eq!(copy, original, "{script}");
+        }
+        sh(&node, "skep volume rm copy").ok();
+    };
+    for (flags, xattrs) in [
+        ("--format=gnu -z", None),
+        ("--acls", Some("system.")),
+        ("--xattrs", Some("")),
+        ("--xattrs --sparse-version=0.0", Some("")),
+        ("--xattrs --sparse-version=0.1 -J", Some("")),
+    ] {
+        check(
+            &format!("tar -C $V/data/_data -cS {flags} . | skep volume import copy -"),
+            xattrs,
+        );
+    }
+    let untar = "skep volume create copy; skep volume export data | tar -x -C $V/copy/_data";
+    check(&format!("{untar} --xattrs --xattrs-include='*'"), Some(""));
+    check(&format!("{untar} --acls"), Some("system."));
+    // The files in it must not inherit this.
+    lsetxattr(
+        source.join("dir"),
+        "system.posix_acl_default",
+        ACL,
+        XattrFlags::empty(),
+    )
+    .unwrap();
+    for before in ["true", "skep run -d -v data:/data busybox sleep 1d"] {
+        check(
+            &format!("{before}; skep volume export data -o a.tar; skep volume import copy a.tar"),
+            Some(""),
+        );
+    }
+}
+
+/// Returns a node with a small disk, a volume with the file `old`, and `new.tar`.
+fn node_with_volume() -> Node {
+    let mut node = Node::prepare(&Arc::new(Lan::new()), "one");
+    node.use_disk(64);
+    node.boot();
+    node.load("busybox");
+    sh(
+        &node,
+        "skep volume create --label a=b data; touch $V/data/_data/old $V/data/state
+        head -c 1M /dev/urandom > new; tar -b1 -cf new.tar new; sync -f $V",
+    )
+    .ok();
+    node
+}
+
+#[track_caller]
+fn assert_holds(node: &Node, file: &str) {
+    assert_eq!(
+        sh(node, "echo $(ls -A $V) $(ls -A $V/data/_data)").ok(),
+        format!("data {file}")
+    );
+}
+
+/// Starts an import, which lasts until its input is closed.
+fn begin_import(node: &Node) -> Child {
+    let mut command = shell(node, "skep volume import -f data -");
+    let mut child = command
+        .stdin(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let archive = fs::read(node.dir().join("new.tar")).unwrap();
+    child.stdin.as_mut().unwrap().write_all(&archive).unwrap();
+    until("the import has begun", || {
+        (sh(node, "ls $V/.*.removed/*/_data/new").code == 0).then_some(())
+    });
+    child
+}
+
+#[track_caller]
+fn assert_fails(child: Child, text: &str) -> Vec<u8> {
+    let output = child.wait_with_output().unwrap();
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && error.contains(text), "{error}");
+    output.stdout
+}
+
+#[test]
+fn an_import_replaces_all_files_or_none() {
+    let mut node = node_with_volume();
+    sh(&node, "mkdir outside; ln -s $PWD/outside link; touch outside/kept; ln new twin; truncate -s 70M big").ok();
+    for (archive, error) in [
+        ("true", "truncated"),
+        ("head -c 70000 new.tar", "truncated"),
+        ("head -c -1024 new.tar", "truncated"),
+        ("gzip < new.tar | head -c -4", "nothing was imported"),
+        ("cat new.tar new.tar", "data follows its end"),
+        ("cat new", "not a tar archive"),
+        ("cat big", "not a tar archive"),
+        ("tar -c new big", "no space left"),
+        ("tar -cP --transform 's,^,../,' new", "outside the volume"),
+        (
+            "tar -c --transform 's,^new,link/new,' link new",
+            "outside the volume",
+        ),
+        (
+            "tar -c --transform 's,^new,link/kept,RS' link new twin",
+            "outside the volume",
+        ),
+    ] {
+        for volume in ["data", "other"] {
+            sh(
+                &node,
+                &format!("{archive} | skep volume import -f {volume} -"),
+            )
+            .fails_with(error);
+        }
+        assert_holds(&node, "old");
+    }
+    assert_eq!(sh(&node, "ls outside").ok(), "kept");
+    sh(&node, "skep volume import data new.tar").fails_with("add --force");
+    sh(&node, "skep volume import ../up new.tar").fails_with("invalid characters");
+
+    let import = begin_import(&node);
+    sh(
+        &node,
+        "skep run -d --name reader -v data:/data:ro busybox sleep 1d",
+    )
+    .ok();
+    assert_fails(import, "came into use");
+    sh(&node, "skep volume import -f data new.tar").fails_with("container reader mounts it");
+    sh(&node, "skep kill reader").ok();
+    let import = begin_import(&node);
+    node.reboot();
+    assert_fails(import, "");
+    assert_holds(&node, "old");
+
+    sh(&node, "skep volume import -f data new.tar").ok();
+    assert_holds(&node, "new");
+    sh(
+        &node,
+        "skep start reader; skep exec reader cat /data/new | cmp - new; ls $V/data/state",
+    )
+    .ok();
+    assert_eq!(sh(&node, "skep volume ls -qf label=a=b").ok(), "data");
+}
+
+/// Starts an export whose client stalls after the returned bytes.
+fn begin_export(node: &Node) -> (Child, Vec<u8>) {
+    let mut command = shell(node, "skep volume export --max-pause 1m data");
+    let mut child = command
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut start = vec![0; 512];
+    child
+        .stdout
+        .as_mut()
+        .unwrap()
+        .read_exact(&mut start)
+        .unwrap();
+    (child, start)
+}
+
+#[test]
+fn a_failed_export_leaves_nothing_that_looks_complete() {
+    let mut node = node_with_volume();
+    sh(
+        &node,
+        "cd $V/data/_data; head -c 8M /dev/urandom | split -b 128K",
+    )
+    .ok();
+    let assert_cut = |node: &Node, (export, start): (Child, Vec<u8>), error| {
+        fs::write(
+            node.dir().join("cut.tar"),
+            [start, assert_fails(export, error)].concat(),
+        )
+        .unwrap();
+        sh(node, "tar -t < <(cat cut.tar)").fails_with("Unexpected EOF");
+    };
+    for writer in [
+        "skep create --name app -v data:/data busybox sleep 1d",
+        "skep cp new app:/data",
+        "skep volume export data | skep volume import -f data -",
+        "skep start app; skep pause app",
+        "skep unpause app",
+    ] {
+        let export = begin_export(&node);
+        sh(&node, writer).ok();
+        assert_cut(&node, export, "wrote to it meanwhile");
+    }
+    // The application runs while the client stalls.
+    let export = begin_export(&node);
+    sh(&node, "skep exec app touch /data/later").ok();
+    node.kill_agent();
+    assert_cut(&node, export, "connection was lost");
+    node.start_agent();
+    assert_eq!(sh(&node, "ls -A $V").ok(), "data");
+
+    sh(
+        &node,
+        "mkdir out; echo good > out/a.tar; head -c 22M /dev/urandom > $V/data/_data/big",
+    )
+    .ok();
+    sh(&node, "skep volume export data -o out/a.tar").fails_with("no space for a temporary copy");
+    sh(&node, "skep volume export none -o out/a.tar").fails_with("no such volume");
+    assert_eq!(
+        sh(&node, "echo $(ls -A out) $(cat out/*) $(ls -A $V)").ok(),
+        "a.tar good data"
+    );
+    sh(
+        &node,
+        "skep pause app; skep volume export data -o out/a.tar; tar -tf out/a.tar ./big",
+    )
+    .ok();
+}
+
+#[test]
+fn an_export_is_one_instant_of_files_that_keep_changing() {
+    let node = Node::start("one");
+    node.load("busybox");
+    sh(
+        &node,
+        "skep volume create data; cd $V/data/_data
+        for f in a b c; do head -c 4M /dev/urandom > $f; done
+        skep run -d -v data:/data -w /data busybox sh -c \
+            'n=0; while :; do n=$((n+1)); for f in a b c; do echo $n 1<>$f; done; : > ready; done'",
+    )
+    .ok();
+    until("the writer runs", || {
+        files_of(&node, "data").join("ready").exists().then_some(())
+    });
+    let exports = sh(
+        &node,
+        "for n in 1 2 3 4; do skep volume export data -o $n.tar & done; wait
+        for n in 1 2 3 4; do tar -xf $n.tar ./a ./b ./c; echo $(head -qn1 a b c); done",
+    );
+    assert_eq!(exports.ok().lines().count(), 4);
+    for line in exports.lines() {
+        let rows = Vec::from_iter(line.split(' ').map(|it| it.parse::<u64>().unwrap()));
+        assert!(
+            rows.iter().rev().is_sorted() && rows[0] - rows[2] <= 1,
+            "{line}"
+        );
+    }
+}
+
+fn task_rows(node: &Node) -> String {
+    until("the task runs", || {
+        let output = sh(node, "skep exec $(skep ps -q) cat /data/rows");
+        (output.code == 0).then(|| output.ok().to_owned())
+    })
+}
+
+#[test]
+fn a_services_volume_is_restored_through_a_manager() {
+    let mut cluster = Cluster::start(1, 2);
+    cluster.load("busybox");
+    let manager = &cluster[0];
+    sh(manager, "echo good > rows; tar -c rows | skep volume import --node n1 data -
+        skep service create -d --name db -l skep.sticky=true --stop-grace-period 4s --mount src=data,dst=/data busybox sleep 1d").ok();
+    assert_eq!(task_rows(&cluster[1]), "good");
+    sh(manager, "skep volume export data -o a.tar").ok();
+    sh(&cluster[1], "echo bad > $V/data/_data/rows").ok();
+    sh(manager, "skep volume import -f data a.tar").fails_with("node n1: volume data is in use");
+    sh(manager, "skep service scale -d db=0").ok();
+    until("the task is being stopped", || {
+        sh(&cluster[1], "skep events --since 10m --until 0s")
+            .out
+            .contains("container kill")
+            .then_some(())
+    });
+    sh(
+        manager,
+        "skep volume import -f data a.tar; skep service scale -d db=1",
+    )
+    .ok();
+    assert_eq!(task_rows(&cluster[1]), "good");
+    sh(
+        manager,
+        "head -c 20M /dev/zero | skep volume import --node n1 other -",
+    )
+    .fails_with("not a tar archive");
+
+    let worker = &cluster[2];
+    sh(worker, "skep volume export data --node n1 -o a.tar").ok();
+    for access in ["read", "none"] {
+        sh(
+            manager,
+            &format!("skep swarm update --worker-access {access}"),
+        )
+        .ok();
+        until("the worker is restricted", || {
+            let export = sh(worker, "skep volume export data --node n1 -o b.tar");
+            export
+                .err
+                .contains(&format!("--worker-access {access}"))
+                .then_some(())
+        });
+        for (method, route) in [("GET", "data/export"), ("POST", "other/import")] {
+            let reply = worker.api(method, &format!("/skep/v1/volumes/{route}?node=n1"), None);
+            assert_eq!(reply.status, 403, "{}", reply.text);
+        }
+        sh(
+            worker,
+            "skep volume import -f own a.tar; skep volume export own --node n2 -o b.tar",
+        )
+        .ok();
+    }
+
+    cluster[1].power_off();
+    let manager = &cluster[0];
+    let import = sh(manager, "skep volume import --node n2 data a.tar");
+    assert!(
+        import.code == 0 && import.err.contains("`node rm n1`"),
+        "{import}"
+    );
+    sh(manager, "skep volume export data -o b.tar").fails_with("n1 (used by db)");
+    sh(manager, "skep node rm -f n1").ok();
+    assert_eq!(task_rows(&cluster[2]), "good");
+}
+
+#[test]
+#[ignore = "needs the released binary: tests/run upgrade"]
+fn a_released_agent_and_its_shims_get_a_clear_error() {
+    let mut cluster =
+        Cluster::start_with_binary(Lan::new(), &skep_tests::skep_released_0_2(), 1, 1);
+    cluster[1].load("busybox");
+    sh(
+        &cluster[1],
+        "skep run -d --name app -v data:/data busybox sleep 1d",
+    )
+    .ok();
+    let export = "skep volume export data --node n1 -o a.tar";
+    sh(&cluster[0], export).fails_with("too old to export");
+    for (number, error) in [(0, "node n1: its skep is too old"), (1, "restart it once")] {
+        cluster[number].upgrade(&skep_tests::skep());
+        until(error, || {
+            sh(&cluster[0], export).err.contains(error).then_some(())
+        });
+    }
+    for remedy in ["skep pause app", "skep restart -t 0 app"] {
+        sh(&cluster[1], remedy).ok();
+        sh(&cluster[0], export).ok();
+    }
+}
