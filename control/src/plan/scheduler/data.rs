@@ -276,7 +276,7 @@ pub(super) fn wait_reason(
         // Services that are pinned to different nodes are meant to have a copy each.
         if let Some(other) = holders.find(|it| !is_here && group.requirement.may_run_on(it)) {
             return Some(format!(
-                "it must run on {name}, but volume {volume} is on {}: move that volume, or use one service for each node",
+                "it must run on {name}, but volume {volume} is on {}: move that volume with `volume export` and `volume import`, or use one service for each node",
                 other.display_name()
             ));
         }
