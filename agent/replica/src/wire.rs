@@ -118,8 +118,8 @@ pub(crate) struct Wire<'a> {
     stream: BufReader<&'a mut dyn Stream>,
     output: Vec<u8>,
     last_write: Instant,
-    /// The data of the last frame received.
-    pub(crate) data: Vec<u8>,
+    input: Vec<u8>,
+    input_length: usize,
     pub(crate) is_broken: bool,
 }
 
@@ -129,7 +129,8 @@ impl<'a> Wire<'a> {
             stream: BufReader::with_capacity(BUFFER_BYTES, stream),
             output: Vec::new(),
             last_write: Instant::now(),
-            data: Vec::new(),
+            input: Vec::new(),
+            input_length: 0,
             is_broken: false,
         }
     }
@@ -173,11 +174,19 @@ impl<'a> Wire<'a> {
             length as usize <= CHUNK,
             "the other node sent a frame that is too long",
         )?;
-        self.data.resize(length as usize, 0);
+        self.input_length = length as usize;
+        if self.input.len() < self.input_length {
+            self.input = vec![0; self.input_length];
+        }
         self.stream
-            .read_exact(&mut self.data)
+            .read_exact(&mut self.input[..self.input_length])
             .map_err(|error| self.broken(error))?;
-        Ok(&self.data)
+        Ok(self.data())
+    }
+
+    /// The data of the last frame received.
+    pub(crate) fn data(&self) -> &[u8] {
+        &self.input[..self.input_length]
     }
 
     pub(crate) fn receive<T: DeserializeOwned>(&mut self) -> io::Result<T> {

@@ -80,11 +80,11 @@ impl Table {
         let mut reply = sender.ask(request)?;
         while let Reply::Data(chunk) = reply {
             if chunk > blocks::FILE_BYTES_MAX / CHUNK_BYTES
-                || sender.wire.data.len() as u64 != ROW_BYTES
+                || sender.wire.data().len() as u64 != ROW_BYTES
             {
                 break;
             }
-            self.set(chunk, &sender.wire.data)?;
+            self.set(chunk, sender.wire.data())?;
             reply = sender.reply()?;
         }
         sender.cost.avoidable += start.elapsed();

@@ -21,7 +21,7 @@ use volume::{Verified, Volume};
 const TRIES_MAX: u32 = 3;
 /// The most passes that try to catch up before a freeze.
 const PASSES_MAX: u32 = 4;
-/// A pass this short leaves too little behind to be worth another.
+/// A pass that copied this briefly leaves too little behind to be worth another.
 const SHORT_PASS: Duration = Duration::from_millis(100);
 /// After each further overrun, one more round leaves its pause unused, up to this many. A round
 /// with better chances uses it.
@@ -163,10 +163,10 @@ impl<'a> Round<'a> {
     fn catch_up(&mut self, mut cost: Cost) -> io::Result<Cost> {
         let mut before = Duration::MAX;
         for _ in 0..PASSES_MAX {
-            if cost.elapsed < SHORT_PASS || cost.elapsed > before / 3 * 2 {
+            if cost.copying < SHORT_PASS || cost.copying > before / 3 * 2 {
                 break;
             }
-            before = cost.elapsed;
+            before = cost.copying;
             cost = self.pass(Check::Timestamps)?;
         }
         Ok(cost)
@@ -185,7 +185,8 @@ impl<'a> Round<'a> {
                 // Files that were written only once need no reading when they are no longer recent.
                 self.sender.sleep(self.volumes[0].source.recent)?;
             }
-            if tries > 0 {
+            // A round's first pass may have met cold caches, which spoils its estimate.
+            if tries > 0 || backoff.is_some() {
                 cost = self.pass(Check::Timestamps)?;
             }
             cost = self.catch_up(cost)?;

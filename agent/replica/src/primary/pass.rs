@@ -136,6 +136,20 @@ impl Pass<'_, '_, '_> {
             self.volume.bind(id, entry.identity);
             return Ok(true);
         }
+        let start = Instant::now();
+        let result = self.copy(entry, id, stamp, looks_unchanged);
+        self.sender.cost.copying += start.elapsed();
+        result
+    }
+
+    fn copy(
+        &mut self,
+        entry: &Entry,
+        id: Id,
+        stamp: u64,
+        looks_unchanged: bool,
+    ) -> io::Result<bool> {
+        let old = self.volume.index.get(id);
         let Some(inode) = entry.pin()? else {
             return Ok(false);
         };

@@ -28,6 +28,8 @@ pub(super) struct Cost {
     pub(super) elapsed: Duration,
     /// The part of that which a pause would not spend.
     pub(super) avoidable: Duration,
+    /// The part spent on inodes that looked changed. Only that can shrink in another pass.
+    pub(super) copying: Duration,
     pub(super) files: u64,
     /// The size of the files that it read, and the largest of them.
     pub(super) bytes: u64,

@@ -163,10 +163,10 @@ impl<'a> Volume<'a> {
             verify,
         })?;
         while let Reply::Data(offset @ ..=0xffff_ffff) = reply {
-            file.write_all_at(&sender.wire.data, offset)
+            file.write_all_at(sender.wire.data(), offset)
                 .on("write", &path)?;
             writeback
-                .wrote(&file, sender.wire.data.len())
+                .wrote(&file, sender.wire.data().len())
                 .on("write", &path)?;
             reply = sender.reply()?;
         }

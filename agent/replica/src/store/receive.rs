@@ -142,7 +142,7 @@ impl Session<'_> {
                 Request::Change(volume, change) => {
                     let (stage, replica) =
                         member(&mut self.members, volume)?.open(&mut self.wire)?;
-                    stage.change(replica, &change, &self.wire.data)?;
+                    stage.change(replica, &change, self.wire.data())?;
                     // The primary may be waiting behind thousands of changes.
                     self.wire.keep_alive()?;
                     self.is_primary_sending = false;

@@ -172,7 +172,8 @@ impl<'a> Replica<'a> {
     pub(super) fn remove_unlisted(&self, index: &Index) -> io::Result<()> {
         let mut unlisted = ids_in(&self.files())?.into_iter().filter(|id| {
             let inode = index.get(*id);
-            !inode.is_file() && !(inode.is_committed && inode.kind.is_none())
+            let is_removal_staged = inode.is_committed && inode.kind.is_none();
+            !inode.is_file() && !is_removal_staged
         });
         unlisted.try_for_each(|id| disk::remove_file(&self.file(id)))
     }

@@ -238,7 +238,9 @@ impl Stage {
     fn record(&mut self, replica: &mut Replica, record: &Record) -> io::Result<()> {
         match *record {
             Record::State(id, state, _) if self.index.get(id).is_file() => {
-                if self.current.is_some() || disk::size_of(&replica.file(id))? != Some(state.size) {
+                let differs =
+                    self.current.is_some() || disk::size_of(&replica.file(id))? != Some(state.size);
+                if differs {
                     self.writer(replica, id)?
                         .finish(state.size.min(FILE_BYTES_MAX))?;
                 }

@@ -46,11 +46,8 @@ impl Disk {
     fn with(create_image: impl FnOnce(&Path)) -> Self {
         use rustix::mount::{MountFlags, MountPropagationFlags as Flags};
         // SAFETY: the call takes no pointers, and affects only this thread's view of mounts.
-        assert_eq!(
-            unsafe { libc::unshare(libc::CLONE_NEWNS) },
-            0,
-            "this test needs root"
-        );
+        let result = unsafe { libc::unshare(libc::CLONE_NEWNS) };
+        assert_eq!(result, 0, "this test needs root");
         rustix::mount::mount_change("/", Flags::PRIVATE | Flags::REC).unwrap();
         let dir = tempfile::tempdir().unwrap();
         rustix::mount::mount("none", dir.path(), "tmpfs", MountFlags::empty(), None).unwrap();

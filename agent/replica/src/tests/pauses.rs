@@ -89,3 +89,40 @@ fn long_work_keeps_the_stream_alive() {
         .unwrap();
     assert_eq!(frame, [0; 8]);
 }
+
+#[test]
+fn a_round_locks_only_its_volumes_and_thaws_when_cancelled() {
+    let mut pair = Pair::new();
+    pair.sync();
+    patch(&pair.path("a/file"), 0, 8);
+    let (store, trace) = (&pair.store, Trace::default());
+    std::thread::scope(|scope| {
+        let (mut near, mut far) = UnixStream::pair().unwrap();
+        scope.spawn(move || store.receive_round(&mut far, &|_, _| Ok(())).unwrap_err());
+        let before_freeze = Box::new(|| {
+            scope.spawn(|| store.remove("a").unwrap());
+            store.remove("b").unwrap();
+            assert_eq!(store.list()["a"].unwrap().round, 1);
+            trace.progress.is_cancelled.store(true, Relaxed);
+        });
+        let pause = &mut Freezer(
+            Writers {
+                before_freeze,
+                ..Writers::default()
+            },
+            &trace,
+            0,
+        );
+        assert_fails(
+            send_round(
+                &mut pair.sources[..1],
+                &mut near,
+                pause,
+                Check::Timestamps,
+                &trace.progress,
+            ),
+            "cancelled",
+        );
+    });
+    assert!(store.list().is_empty() && !trace.is_frozen.load(Relaxed));
+}
