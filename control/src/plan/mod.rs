@@ -23,7 +23,6 @@ mod volume_records;
 pub use crate::deprecated::plan::*;
 pub use crate::state::spec_diff::RevisionComparer;
 pub use node_availability::{LivenessTracker, NodeLiveness};
-#[doc(hidden)]
 pub use planner::Planner;
 
 use crate::format::units;
