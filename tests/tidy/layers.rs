@@ -119,8 +119,8 @@ pub(crate) const CONTROL: &[Row] = &[
     (
         "plan",
         &[
-            "volumes", "labels", "catalog", "model", "random", "calendar", "state", "ipam",
-            "format", "limits",
+            "error", "volumes", "labels", "catalog", "model", "random", "calendar", "state",
+            "ipam", "format", "limits",
         ],
         "it is a function from desired and observed state to changes",
     ),

@@ -20,6 +20,8 @@ pub enum AnyInput {
     Paths(PathInventory),
     /// What the agent knows about floating addresses and mDNS names.
     Lan(crate::floating::LanInput),
+    /// This node's copies of replicated volumes. Sent at startup and on every change.
+    Copies(crate::model::replication::CopyReports),
     /// A message from another node.
     Received(Peer, AnyMessage),
     /// A task's container was prepared, and its image exposes these ports.

@@ -438,9 +438,10 @@ impl Engine {
             liveness: &self.liveness,
             now: at.now,
         };
-        let outcome = match request {
-            Operation::Stack(request) => stack::evaluate(&mut context, evidence, *request),
-            request => request::evaluate(&mut context, request),
+        let outcome = match (request, &manager.leader_state) {
+            (Operation::Stack(request), _) => stack::evaluate(&mut context, evidence, *request),
+            (Operation::Volume(request), Some(leader)) => leader.evaluate_volume(context, &request),
+            (request, _) => request::evaluate(&mut context, request),
         };
         match outcome.map(|it| request::with_route_warnings(&self.state, it)) {
             Err(error) => effects.answers.push((ticket, Err(error))),

@@ -318,6 +318,7 @@ impl Engine {
             }
             AnyInput::DiskError(error) => self.set_disk_error(error),
             AnyInput::Lan(input) => self.floating.handle(now, input),
+            AnyInput::Copies(copies) => self.set_copies(copies),
             AnyInput::Paths(paths) => self.set_paths(paths),
             AnyInput::Volumes(volumes) => self.set_volumes(volumes),
             AnyInput::Received(from, message) => self.on_received(at, from, message),

@@ -2,6 +2,9 @@
 
 use super::leader::LeaderState;
 use super::*;
+use crate::model::replication::{self, CopyReports, VolumeRequest};
+use crate::plan::{self, PlanInput};
+use crate::request::{Accepted, Context};
 use std::sync::Arc;
 
 /// Maximum length of a disk error and of a volume's name, in bytes.
@@ -20,6 +23,10 @@ impl Engine {
         self.change_storage(|storage| storage.paths = paths);
     }
 
+    pub(super) fn set_copies(&mut self, copies: CopyReports) {
+        self.change_storage(|storage| storage.copies = Some(copies));
+    }
+
     fn change_storage(&mut self, change: impl FnOnce(&mut NodeStorage)) {
         let mut storage = NodeStorage::clone(&self.storage);
         change(&mut storage);
@@ -36,6 +43,29 @@ impl Engine {
 }
 
 impl LeaderState {
+    /// Evaluates a request about replicated volumes, with what the nodes have reported of them.
+    pub(super) fn evaluate_volume(
+        &self,
+        context: Context<'_>,
+        request: &VolumeRequest,
+    ) -> Result<Accepted<AnyReply>, ApiError> {
+        let input = PlanInput {
+            state: context.state,
+            seen: context.observed,
+            usage: &self.usage,
+            reaches: &self.liveness,
+            described: &self.descriptions,
+            leader: context.node,
+            now: context.time.now,
+            wall: context.wall,
+        };
+        let (changes, reply) = plan::evaluate_volume_request(input, context.random, request)?;
+        Ok(Accepted {
+            changes,
+            reply: AnyReply::Volume(reply),
+        })
+    }
+
     /// Records what came with a node's description. Versions up to 0.2.0 send `None`.
     pub(super) fn set_storage(&mut self, node: &NodeId, mut storage: Option<Arc<NodeStorage>>) {
         match &mut storage {
@@ -50,7 +80,47 @@ impl LeaderState {
     }
 }
 
+/// Converts the times in a node's report from its clock to the leader's.
+pub(super) fn rebase(
+    mut storage: Arc<NodeStorage>,
+    theirs: Millis,
+    ours: Millis,
+) -> Arc<NodeStorage> {
+    for (_, copy) in Arc::make_mut(&mut storage).copies.iter_mut().flatten() {
+        copy.rebase(theirs, ours);
+    }
+    storage
+}
+
+fn truncate_copies(copies: &mut CopyReports) {
+    /// Leaves room for a path and a remedy.
+    const ERROR_BYTES_MAX: usize = 600;
+    /// Counts volumes and their replicas.
+    const ENTRIES_MAX: usize = 2_048;
+    let mut room = 0..ENTRIES_MAX;
+    copies.retain(|name, copy| {
+        replication::check_name(name).is_ok() && room.nth(copy.links.len()).is_some()
+    });
+    for copy in copies.values_mut() {
+        copy.links.retain(|node, _| node.as_str().len() <= ID_LEN);
+        let links = copy.links.values_mut().flat_map(|link| {
+            [
+                link.fault.as_mut().map(|it| &mut it.1),
+                link.prepared.as_mut().and_then(|it| it.1.as_mut().err()),
+            ]
+        });
+        for error in links
+            .flatten()
+            .chain(copy.error.as_mut().map(|it| &mut it.1))
+        {
+            error.truncate(error.floor_char_boundary(ERROR_BYTES_MAX));
+            error.shrink_to_fit();
+        }
+    }
+}
+
 fn truncate(storage: &mut NodeStorage) {
+    storage.copies.iter_mut().for_each(truncate_copies);
     let mut room = 0..HOST_PATHS_MAX;
     storage
         .paths

@@ -32,6 +32,8 @@ mod network;
 mod node;
 mod observed;
 mod project_mount;
+#[doc(hidden)]
+pub mod replication;
 pub(crate) mod serde_bytes;
 mod service;
 mod signal;

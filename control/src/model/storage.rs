@@ -55,6 +55,8 @@ pub struct NodeStorage {
     /// `None` if the node has not listed them.
     pub volumes: Option<VolumeInventory>,
     pub paths: PathInventory,
+    /// Its copies of replicated volumes. `None` until it has read them.
+    pub copies: Option<replication::CopyReports>,
 }
 
 impl NodeStorage {

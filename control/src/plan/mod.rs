@@ -17,6 +17,7 @@ mod node_availability;
 mod nodes;
 mod orchestrator;
 mod planner;
+mod replication;
 mod scheduler;
 mod volume_records;
 
@@ -24,6 +25,7 @@ pub use crate::deprecated::plan::*;
 pub use crate::state::spec_diff::RevisionComparer;
 pub use node_availability::{LivenessTracker, NodeLiveness};
 pub use planner::Planner;
+pub(crate) use replication::requests::evaluate as evaluate_volume_request;
 
 use crate::format::units;
 use crate::ipam::allocator::{AllocationError, Allocator};
@@ -89,6 +91,8 @@ struct PlanPass<'a> {
     lost: BTreeSet<&'a AssignmentId>,
     /// The drafts of the volume records that this pass has read.
     volumes: BTreeMap<String, volumes::VolumeRecord>,
+    /// The replicated volumes that this pass creates.
+    replicated: BTreeSet<String>,
     /// The drafts of all records of host paths.
     paths: BTreeMap<&'a str, HostPath>,
     /// The single-replica services that have each thing in common, computed on first use.
@@ -246,12 +250,14 @@ impl PlanInput<'_> {
     fn is_sticky(&self, assignment: &Assignment) -> bool {
         let service = self.state.service(&assignment.service);
         service.is_some_and(|it| volumes::is_sticky(self.state, it))
+            && !self.has_lost_primary(assignment)
     }
 
-    /// Returns true if the task must leave a drained node.
+    /// Returns true if the task must leave a drained node, and does not wait for a volume's move.
     fn is_draining(&self, assignment: &Assignment) -> bool {
         let node = assignment.node.as_ref().and_then(|id| self.state.node(id));
         node.is_some_and(|node| node.spec.availability == Availability::Drain)
+            && self.volume_move(assignment).is_none()
             && !self
                 .observed(assignment)
                 .is_some_and(|observed| observed.is_exhausted)
@@ -286,6 +292,7 @@ impl<'a> PlanPass<'a> {
             released: BTreeMap::new(),
             lost: BTreeSet::new(),
             volumes: BTreeMap::new(),
+            replicated: BTreeSet::new(),
             paths: BTreeMap::new(),
             sharers: None,
             placed: BTreeMap::new(),
@@ -416,7 +423,8 @@ impl<'a> PlanPass<'a> {
         let service_index = loads.service_index(&service.id);
         let requirement = loads.requirement(service_index, &assignment);
         let result = match loads.fit_replacing(node, service_index, &requirement, &leaving) {
-            Ok(index) => host_paths::claim(self, service, revision, loads.nodes[index].node)
+            Ok(index) => replication::tasks::claim(self, &assignment, loads.nodes[index].node)
+                .and_then(|()| host_paths::claim(self, service, revision, loads.nodes[index].node))
                 .and_then(|()| self.allocate_addresses(&assignment, &leaving))
                 .map(|addresses| {
                     assignment.addresses = addresses.unwrap_or_default();

@@ -51,6 +51,7 @@ pub struct Planner {
     unchecked: BTreeSet<NodeId>,
     /// A service, a node or one of its volumes may have been removed.
     are_volumes_stale: bool,
+    volume_timers: super::replication::Timers,
 }
 
 impl Planner {
@@ -112,6 +113,13 @@ impl Planner {
                 };
             }
             self.unchecked.pop_first();
+        }
+        let changes = super::replication::review(input, random, &mut self.volume_timers);
+        if !changes.is_empty() {
+            return Plan {
+                changes,
+                ..Plan::default()
+            };
         }
         let scope: BTreeSet<&ServiceId> = input
             .state
@@ -218,7 +226,11 @@ impl Planner {
         }
         let throttle = Some(self.throttled_until).filter(|_| self.has_events);
         let due = self.settled.values().filter_map(|entry| entry.due);
-        plan.wake_at = due.chain(self.nodes_due).chain(throttle).min();
+        plan.wake_at = due
+            .chain(self.nodes_due)
+            .chain(self.volume_timers.due)
+            .chain(throttle)
+            .min();
         plan
     }
 }

@@ -151,6 +151,8 @@ pub enum Operation {
     Stack(Box<stack::StackRequest>),
     /// Records the latest load of a fully qualified tag.
     TagImage(String, ImageTag),
+    /// Shows or changes a replicated volume.
+    Volume(replication::VolumeRequest),
 }
 
 impl From<Request> for Operation {
@@ -209,6 +211,7 @@ pub enum AnyReply {
     /// The ID of the object that the operation stored in a record.
     Stored(String),
     Stack(Box<stack::StackReport>),
+    Volume(replication::VolumeReply),
 }
 
 impl From<RequestReply> for AnyReply {
@@ -222,7 +225,7 @@ impl AnyReply {
     pub fn into_released(self) -> RequestReply {
         match self {
             Self::Released(reply) => reply,
-            Self::Stored(_) | Self::Stack(_) => RequestReply::Done,
+            Self::Stored(_) | Self::Stack(_) | Self::Volume(_) => RequestReply::Done,
         }
     }
 }
@@ -266,6 +269,7 @@ pub(crate) fn evaluate(context: &mut Context<'_>, operation: Operation) -> Outco
         Operation::TagImage(tag, load) => image_tag::evaluate(context.state, tag, &load)?,
         Operation::Restore(_) => return Err(swarm::already_in_swarm()),
         Operation::Stack(_) => return Err(ApiError::internal("a stack is not a single request")),
+        Operation::Volume(_) => return Err(ApiError::unavailable(crate::error::NOT_THE_LEADER)),
         Operation::Upgrade(request) => upgrade::evaluate(context, *request)?,
     };
     limits::check(context.state, &accepted.changes)?;

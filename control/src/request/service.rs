@@ -43,6 +43,7 @@ pub(super) fn create(context: &mut Context<'_>, mut spec: ServiceSpec) -> Outcom
 }
 
 fn accept_revision(state: &State, mut service: Service, mut warnings: Vec<String>) -> Accepted {
+    warnings.extend(replication_warnings(state, &service.spec));
     warnings.extend(labels::service_warnings(&service.spec));
     warnings.extend(floating::validate::warning(state, &service.spec));
     warnings.extend(super::ports::unreachable_warning(state, &service));
@@ -130,11 +131,29 @@ fn rollback_spec(state: &State, service: &Service) -> Result<ServiceSpec, ApiErr
     prepare(state, spec.clone(), Some(spec))
 }
 
+/// Warns of replicated volumes that would not do what the spec suggests.
+fn replication_warnings(state: &State, spec: &ServiceSpec) -> Vec<String> {
+    let warnings = spec
+        .task_template
+        .container_spec
+        .mounts
+        .iter()
+        .filter_map(|mount| {
+            let warning = replication::Options::of(mount)?
+                .ok()?
+                .failover_warning(state.nodes_managing().count())?;
+            Some(format!("volume {}: {warning}", mount.source))
+        });
+    warnings.collect()
+}
+
 /// Warns of volumes whose driver options change, because nodes cannot always apply the change.
 fn volume_warnings(before: &ServiceSpec, after: &ServiceSpec) -> Vec<String> {
     let options = |spec: &ServiceSpec| -> BTreeMap<String, Labels> {
         let mounts = spec.task_template.container_spec.mounts.iter();
-        let named = mounts.filter(|it| it.kind == "volume" && !it.source.is_empty());
+        let named = mounts.filter(|it| {
+            it.kind == "volume" && !it.source.is_empty() && replication::Options::of(it).is_none()
+        });
         let pairs = named.map(|mount| {
             let driver = mount.volume_options.clone().and_then(|it| it.driver_config);
             (mount.source.clone(), driver.unwrap_or_default().options)

@@ -72,6 +72,11 @@ pub(super) fn service(spec: &ServiceSpec, before: Option<&ServiceSpec>) -> Resul
         template::check(spec).map_err(ApiError::invalid)?;
         no_control_chars(&spec.task_template.container_spec)?;
     }
+    if before.is_none_or(|it| {
+        it.task_template.container_spec.mounts != spec.task_template.container_spec.mounts
+    }) {
+        replication::check_mounts(spec).map_err(ApiError::invalid)?;
+    }
     let ports = |spec: &ServiceSpec| spec.endpoint_spec.as_ref().map_or(0, |it| it.ports.len());
     if ports(spec) > PORTS_MAX.max(before.map_or(0, ports)) {
         return Err(ApiError::invalid(format!(

@@ -39,6 +39,13 @@ pub(crate) const HOST_PATH: RecordKind = RecordKind {
     ..RecordKind::for_managers("host-path", 192 << 10)
 };
 
+/// The nodes and the epoch of a replicated volume, under its name.
+pub(crate) const REPLICATED_VOLUME: RecordKind = RecordKind {
+    affects_plans: true,
+    is_sent_to_nodes: true,
+    ..RecordKind::for_managers("replicated-volume", 512 << 10)
+};
+
 /// The swarm's latest upgrade, under the empty ID. Its quota allows 2 kB for each of 1,000 nodes.
 pub(crate) const UPGRADE: RecordKind = RecordKind::for_managers("upgrade", 2 << 20);
 
@@ -65,6 +72,7 @@ const KINDS: &[&RecordKind] = &[
     &BUNDLE_PASSPHRASE,
     &VOLUME,
     &HOST_PATH,
+    &REPLICATED_VOLUME,
     &IMAGE_TAG,
     &UPGRADE,
     &JOIN_LEDGER,
@@ -127,6 +135,10 @@ impl Record for ImageTag {
 
 impl Record for HostPath {
     const KIND: &'static RecordKind = &HOST_PATH;
+}
+
+impl Record for replication::ReplicatedVolume {
+    const KIND: &'static RecordKind = &REPLICATED_VOLUME;
 }
 
 impl Record for Upgrade {

@@ -7,6 +7,10 @@ impl State {
     pub(crate) fn revise_service(&self, mut service: Service) -> Vec<Change> {
         let mut changes = Vec::new();
         let mut next = build_revision(&service);
+        if self.fails_over(&next.task) {
+            next.service_labels
+                .insert(FENCE_LABEL.to_owned(), true.to_string());
+        }
         let current = self.revision(&service.id, service.revision);
         if current.is_none_or(|current| !is_equivalent(current, &next)) {
             // Choose a number above every revision that an assignment still uses.
@@ -18,6 +22,23 @@ impl State {
         }
         changes.push(Change::PutService(Box::new(service)));
         changes
+    }
+
+    /// Returns true if the task mounts a volume with `failover: auto`.
+    fn fails_over(&self, task: &TaskSpec) -> bool {
+        task.container_spec.mounts.iter().any(|mount| {
+            let stored = || Some(self.replicated_volume(&mount.source)?.options);
+            let declared = replication::Options::of(mount).and_then(Result::ok);
+            declared
+                .or_else(stored)
+                .is_some_and(|it| it.is_auto_failover)
+        })
+    }
+
+    /// Returns the record of a replicated volume that has not been removed.
+    pub(crate) fn replicated_volume(&self, name: &str) -> Option<replication::ReplicatedVolume> {
+        self.record(name)
+            .filter(|it: &replication::ReplicatedVolume| !it.is_removed)
     }
 
     /// Names a secret, config or network that an earlier task template uses and that has been

@@ -17,7 +17,8 @@ const ISOLATION_MS: u64 = 2_000;
 
 /// Returns the event for a change, if it has one.
 pub(crate) fn event_for_change(before: &State, change: &Change, time: WallTime) -> Option<Event> {
-    if let Some(event) = super::storage::separation_event(before, change, time) {
+    let of_volume = super::storage::separation_event(before, change, time);
+    if let Some(event) = of_volume.or_else(|| super::storage::primary_event(before, change, time)) {
         return Some(event);
     }
     if let Some(record) = before.record_change(change) {

@@ -1,8 +1,9 @@
 //! Shows which nodes hold which volumes, and which cannot write to their disks.
 
 use super::*;
+use crate::model::replication::ReplicatedVolume;
 use crate::state::Change;
-use crate::state::records::{HOST_PATH, Record as _, VOLUME};
+use crate::state::records::{HOST_PATH, REPLICATED_VOLUME, Record as _, VOLUME};
 use crate::volumes::{self, VolumeRecord};
 
 /// One node's copy of a local volume.
@@ -15,6 +16,8 @@ pub struct VolumeLocation {
     pub services: BTreeSet<String>,
     /// One for each task that runs with this copy and has left its data on another node.
     pub warnings: BTreeSet<String>,
+    /// It is the primary of a replicated volume.
+    pub is_replicated: bool,
 }
 
 impl View<'_> {
@@ -46,6 +49,26 @@ impl View<'_> {
                         .filter(|it| state.service_named(it).is_some()),
                 );
             }
+        }
+        for (name, record) in state
+            .records::<ReplicatedVolume>()
+            .filter(|it| !it.1.is_removed)
+        {
+            let is_former = |node: &NodeId| {
+                let copy = self
+                    .storage
+                    .and_then(|it| it.get(node)?.copies.as_ref()?.get(name));
+                copy.is_some_and(|it| it.held.primary.is_some())
+            };
+            all.retain(|(other, node), _| other != name || !is_former(node));
+            let users = state.services().filter(|it| {
+                volumes::local_mounts(&it.spec.task_template).any(|mount| mount.source == name)
+            });
+            let location = all.entry((name.to_owned(), record.primary)).or_default();
+            location.is_replicated = true;
+            location
+                .services
+                .extend(users.map(|it| it.spec.name.clone()));
         }
         for task in state
             .assignments()
@@ -81,6 +104,20 @@ impl View<'_> {
     /// Returns the records that the leader has sent. The pointer changes when they do.
     pub fn node_records(&self) -> &NodeRecords {
         self.node_records
+    }
+
+    /// Returns the swarm's replicated volumes by name, on any node.
+    #[doc(hidden)]
+    pub fn replicated_volumes(&self) -> BTreeMap<String, ReplicatedVolume> {
+        let records = self.node_records.iter();
+        records
+            .filter_map(|(key, bytes)| {
+                Some((
+                    REPLICATED_VOLUME.id(key)?.to_owned(),
+                    ReplicatedVolume::from_bytes(bytes)?,
+                ))
+            })
+            .collect()
     }
 
     /// Returns the host paths that this node is to look for.
@@ -128,6 +165,33 @@ pub(super) fn separation_event(before: &State, change: &Change, time: WallTime) 
     Some(Event {
         kind: "volume",
         action: "diverge",
+        id: name.to_owned(),
+        attributes: attributes
+            .map(|(key, value)| (key.to_owned(), value))
+            .into(),
+        time,
+    })
+}
+
+/// Returns the event of a change that gives a replicated volume's primary to another node.
+pub(super) fn primary_event(before: &State, change: &Change, time: WallTime) -> Option<Event> {
+    let Change::PutFile(file) = change else {
+        return None;
+    };
+    let name = REPLICATED_VOLUME.id(&file.id)?;
+    let (old, new) = (
+        before.replicated_volume(name)?,
+        ReplicatedVolume::from_bytes(&file.spec.data)?,
+    );
+    let attributes = [
+        ("name", name.to_owned()),
+        ("node", new.primary.to_string()),
+        ("from", old.primary_name),
+        ("to", new.primary_name),
+    ];
+    (old.primary != new.primary).then(|| Event {
+        kind: "volume",
+        action: new.moved_by.map_or("promote", |_| "move"),
         id: name.to_owned(),
         attributes: attributes
             .map(|(key, value)| (key.to_owned(), value))

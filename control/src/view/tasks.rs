@@ -222,6 +222,19 @@ impl View<'_> {
             };
             status.err = of_node.or_else(of_slot).unwrap_or_default();
         }
+        let is_stranded = task.is_live()
+            && task
+                .node
+                .as_ref()
+                .is_some_and(|it| self.liveness.is_down(it));
+        if is_stranded
+            && let Some((name, record)) = crate::volumes::replicated(self.state, task).pop()
+        {
+            status.err = format!(
+                "volume {name}: its primary is on {}, which is down: see `skep volume ps {name}`",
+                record.primary_name
+            );
+        }
         for (volume, separation) in crate::volumes::separations(self.state, task) {
             let separator = if status.err.is_empty() { "" } else { "; " };
             status.err += &format!("{separator}{}", separation.message(&volume));

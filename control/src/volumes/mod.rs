@@ -1,13 +1,14 @@
 //! Which local volumes a task uses, and the record of the nodes that hold them.
 //!
-//! Each node that has a volume of some name has a *copy*. Copies are independent: skep moves no
-//! data between them. A *user* is a slot of a service, known by the service's name, so that it
+//! Each node that has a volume of some name has a *copy*. Copies of a local volume are
+//! independent. A *user* is a slot of a service, known by the service's name, so that it
 //! outlasts `stack rm`.
 
 mod record;
 
 pub(crate) use record::{Separation, User, VolumeRecord};
 
+use crate::model::replication::{Options, ReplicatedVolume};
 use crate::model::*;
 use crate::state::State;
 use crate::template::TaskContext;
@@ -58,17 +59,39 @@ pub(crate) fn has_data(task: &TaskSpec) -> bool {
 }
 
 /// Returns the task's volumes, except those whose name changes with each attempt.
+pub(crate) fn mounted<'a>(
+    state: &'a State,
+    task: &Assignment,
+) -> impl Iterator<Item = (&'a Mount, TaskVolume)> + use<'a> {
+    let (revision, slot) = (state.revision(&task.service, task.revision), task.slot);
+    revision.into_iter().flat_map(move |revision| {
+        local_mounts(&revision.task).filter_map(move |mount| {
+            let name = expand(mount, revision, slot, "0")?;
+            let is_per_slot = expand(mount, revision, slot + 1, "0")? != name;
+            (expand(mount, revision, slot, "1")? == name)
+                .then_some((mount, TaskVolume { name, is_per_slot }))
+        })
+    })
+}
+
+/// Returns those of the task's volumes that are not replicated, or not yet.
 pub(crate) fn of_task(state: &State, task: &Assignment) -> Vec<TaskVolume> {
-    let Some(revision) = state.revision(&task.service, task.revision) else {
-        return Vec::new();
-    };
-    let volumes = local_mounts(&revision.task).filter_map(|mount| {
-        let name = expand(mount, revision, task.slot, "0")?;
-        let is_per_slot = expand(mount, revision, task.slot + 1, "0")? != name;
-        (expand(mount, revision, task.slot, "1")? == name)
-            .then_some(TaskVolume { name, is_per_slot })
-    });
-    volumes.collect()
+    let all = mounted(state, task).map(|(_, volume)| volume);
+    all.filter(|it| state.replicated_volume(&it.name).is_none())
+        .collect()
+}
+
+/// Returns the task's replicated volumes, whether or not its mounts name the driver.
+pub(crate) fn replicated(state: &State, task: &Assignment) -> Vec<(String, ReplicatedVolume)> {
+    let all = mounted(state, task).map(|(_, volume)| volume.name);
+    all.filter_map(|name| state.replicated_volume(&name).map(|record| (name, record)))
+        .collect()
+}
+
+/// Returns true if the service mounts a volume that is replicated, or is to be.
+pub(crate) fn has_replicated(state: &State, service: &Service) -> bool {
+    local_mounts(&service.spec.task_template)
+        .any(|it| Options::of(it).is_some() || state.replicated_volume(&it.source).is_some())
 }
 
 /// Expands a volume's name for a task whose ID repeats `digit`. The node's part stays a template,
@@ -97,10 +120,13 @@ fn expand(mount: &Mount, revision: &Revision, slot: u64, digit: &str) -> Option<
     Some(spec.mounts.pop()?.source)
 }
 
-/// Returns true if the service's tasks wait for the nodes that they ran on, by its own labels or by
-/// the swarm's.
+/// Returns true if the service's tasks wait for the nodes that they ran on, by its own labels, by
+/// the swarm's or for a replicated volume.
 pub(crate) fn is_sticky(state: &State, service: &Service) -> bool {
     let spec = &service.spec;
+    if has_replicated(state, service) {
+        return true;
+    }
     label_bool(&spec.labels, STICKY_LABEL).unwrap_or_else(|| {
         if is_compose(&spec.labels) {
             return has_data(&spec.task_template) && !spec.mode.is_global();

@@ -119,6 +119,8 @@ pub enum AnyStream {
     Frames,
     Image,
     Exchange(Channel),
+    /// One round of replicated volumes, from their primary to a replica.
+    Round,
 }
 
 impl From<StreamKind> for AnyStream {
@@ -142,9 +144,12 @@ impl AnyStream {
             Self::Join => true,
             Self::Messages(Channel::Consensus) => role == Some(NodeRole::Manager),
             Self::Exchange(channel) => channel.has_answers() && role.is_some(),
-            Self::Messages(_) | Self::Api | Self::File | Self::Frames | Self::Image => {
-                role.is_some()
-            }
+            Self::Messages(_)
+            | Self::Api
+            | Self::File
+            | Self::Frames
+            | Self::Image
+            | Self::Round => role.is_some(),
         }
     }
 }

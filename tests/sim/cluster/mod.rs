@@ -28,6 +28,7 @@
 //! | `agent` | the agent's loop that renews certificates and detects removal |
 //! | `membership` | scenarios of renewal, CA rotation and removal |
 //! | `image_authorization` | scenarios of workers that request images |
+//! | `replication` | replicated volumes, under moves and failures |
 //! | `image_copies` | the copies of needed images, under losses and removals |
 //! | `floating` | the holder of a floating address |
 //! | `wifi` | link stalls and failover times |
@@ -52,6 +53,7 @@ mod operators;
 mod owner;
 mod params;
 mod releases;
+mod replication;
 mod rollouts;
 mod safety;
 mod slow_disks;

@@ -127,9 +127,11 @@ impl SpecBuilder<'_> {
                 .get(&mount.source)
                 .map_or("", |it| &it.driver);
             let message = match mount.kind.as_str() {
-                "volume" if !["", "local"].contains(&driver) => format!(
-                    "needs the volume driver {driver}, but there are no plugins: use local, with driver_opts"
-                ),
+                "volume" if !["", "local", crate::model::replication::DRIVER].contains(&driver) => {
+                    format!(
+                        "needs the volume driver {driver}, but there are no plugins: use local, with driver_opts, or replicated"
+                    )
+                }
                 "bind" if !mount.source.starts_with('/') => format!(
                     "has the source {}, which no node can have: use a path of Linux",
                     mount.source

@@ -29,6 +29,7 @@ pub(super) fn may_return(
         && !service.spec.mode.is_job()
         && !service.spec.mode.is_global()
         && !input.is_sticky(task)
+        && !input.has_lost_primary(task)
         && !input.is_fenced(task)
 }
 

@@ -176,6 +176,12 @@ fn may_stay(
         // The task has finished for good, so the node's state does not matter.
         return true;
     }
+    if volumes::replicated(input.state, assignment)
+        .iter()
+        .any(|(_, it)| it.primary != *id || it.is_stopping())
+    {
+        return false;
+    }
     match node.spec.availability {
         _ if liveness == NodeLiveness::Down
             && !waits_for_node(input, service, node, assignment) =>

@@ -75,7 +75,7 @@ fn can_move(
 ) -> bool {
     let input = pass.input;
     let labels = &service.spec.labels;
-    if namespace_owners(labels).next().is_some() {
+    if namespace_owners(labels).next().is_some() || volumes::has_replicated(input.state, service) {
         return false;
     }
     let is_sticky = input.is_sticky(task) || is_compose(labels) && volumes::may_keep_files(service);

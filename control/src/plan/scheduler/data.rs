@@ -265,6 +265,7 @@ pub(super) fn wait_reason(
     for volume in used
         .iter()
         .filter(|_| input.is_sticky(task) && volumes::is_single(group.service))
+        .filter(|_| label_bool(&group.service.spec.labels, STICKY_LABEL) != Some(false))
     {
         let (record, volume) = (pass.volume(&volume.name), &volume.name);
         let is_here = record.copy_on(&node.id).is_some()
@@ -288,9 +289,8 @@ pub(super) fn wait_reason(
             && task.desired != TaskState::Ready;
         (is_own && !old.is_live() || state.service(&old.service).is_none())
             && input.is_alive(old)
-            && volumes::of_task(state, old)
-                .iter()
-                .any(|it| used.contains(it))
+            && volumes::mounted(state, old)
+                .any(|(_, it)| volumes::mounted(state, task).any(|(_, own)| own == it))
     };
     let is_in_use = state.assignments_on(&node.id).any(is_in_the_way);
     is_in_use

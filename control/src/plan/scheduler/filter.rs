@@ -78,7 +78,7 @@ impl Requirement {
     }
 
     /// Like `may_stay_on`, and the node also has a platform of the task's image.
-    pub(super) fn may_run_on(&self, node: &Node) -> bool {
+    pub(crate) fn may_run_on(&self, node: &Node) -> bool {
         self.may_stay_on(node) && self.eligibility.supports_platform(node)
     }
 

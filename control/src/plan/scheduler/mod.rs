@@ -73,8 +73,8 @@ fn schedule_group<'a>(pass: &mut PlanPass<'a>, service: &'a Service, tasks: Vec<
     let group = Group::new(input.state, &mut loads, service, &tasks[0].task);
     let mut rest = Vec::new();
     for mut waiting in tasks {
-        let home = match namespaces::home(pass, &mut loads, &group, &waiting.task) {
-            Ok(home) => home.or_else(|| data::home(pass, &mut loads, &group, &waiting.task)),
+        let home = match home(pass, &mut loads, &group, &waiting.task) {
+            Ok(home) => home,
             Err(reason) => {
                 leave_pending(pass, waiting, reason);
                 continue;
@@ -94,6 +94,20 @@ fn schedule_group<'a>(pass: &mut PlanPass<'a>, service: &'a Service, tasks: Vec<
         schedule_on_nodes(pass, &mut loads, &group, rest);
     }
     pass.loads = Some(loads);
+}
+
+/// Returns the index of the node on which the task must run, if there is one, or what it waits for.
+fn home(
+    pass: &mut PlanPass<'_>,
+    loads: &mut NodeLoads<'_>,
+    group: &Group<'_>,
+    task: &Assignment,
+) -> Result<Option<usize>, String> {
+    let primary = replication::tasks::home(pass.input, task)?.and_then(|it| loads.node_index(&it));
+    let owner = namespaces::home(pass, loads, group, task)?;
+    Ok(owner
+        .or(primary)
+        .or_else(|| data::home(pass, loads, group, task)))
 }
 
 fn leave_pending(pass: &mut PlanPass<'_>, waiting: Unscheduled, reason: String) {
@@ -126,6 +140,11 @@ fn candidates(
         loads.nodes[*index].failure_penalty(group.index, group.revision) == 0
     });
     let (state, sharers) = (pass.input.state, data::sharers(pass, group.service));
+    if volumes::has_replicated(state, group.service) {
+        keep_best(&mut fitting, |index| {
+            !pass.input.reaches.is_older_version(&node(index).id)
+        });
+    }
     let has_paths = |it: &Service, index: &usize| {
         host_paths::missing_on(pass, it, it.revision, node(index)).is_ok()
     };
@@ -291,9 +310,11 @@ fn assign(
     index: usize,
 ) -> bool {
     let node = loads.nodes[index].node;
-    if let Err(reason) = host_paths::claim(pass, group.service, group.revision, node) {
+    let claimed = host_paths::claim(pass, group.service, group.revision, node);
+    if let Err(reason) = claimed.and_then(|()| replication::tasks::claim(pass, &waiting.task, node))
+    {
         if host_paths::missing_on(pass, group.service, group.revision, node).is_ok() {
-            // It will run there once the directories exist, so the next tasks must reckon with it.
+            // It will run there once its directories and volumes exist, so the next tasks must reckon with it.
             loads.bind(index, &mut waiting.task.clone());
             pass.placed
                 .insert(group.service.id.clone(), node.id.clone());

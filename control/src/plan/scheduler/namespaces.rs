@@ -72,7 +72,9 @@ pub(super) fn home(
         .and_then(|(id, _)| input.state.node(id));
     let node = match own {
         Some(own) if nodes.contains(&&own.id) => &own.id,
-        Some(own) if input.is_sticky(task) => {
+        Some(own)
+            if input.is_sticky(task) && !volumes::has_replicated(input.state, group.service) =>
+        {
             return Err(format!(
                 "its data is on {}, but it joins a namespace of service {first}: constrain that to the same node",
                 own.display_name()

@@ -1,0 +1,221 @@
+//! The options of the volume driver `replicated`.
+
+use crate::model::*;
+use serde::{Deserialize, Serialize};
+use std::ops::RangeInclusive;
+
+pub const DRIVER: &str = "replicated";
+
+/// Each replica costs the primary a pause in each interval.
+const COPIES_MAX: usize = 5;
+const NANOS_PER_MS: i64 = 1_000_000;
+const YEAR_MS: u64 = 365 * 24 * 3_600_000;
+/// Leaves room in a file name for `.diverged-N`.
+const NAME_BYTES_MAX: usize = 200;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Options {
+    /// Counts the primary.
+    pub copies: usize,
+    pub interval_ms: u64,
+    pub max_pause_ms: u64,
+    pub is_auto_failover: bool,
+    pub max_loss_ms: u64,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self {
+            copies: 2,
+            interval_ms: 60_000,
+            max_pause_ms: 1_000,
+            is_auto_failover: false,
+            max_loss_ms: 300_000,
+        }
+    }
+}
+
+impl Options {
+    /// Parses the driver options of the volume `name`.
+    ///
+    /// # Errors
+    /// Names the option and the values that it takes.
+    pub fn parse(name: &str, given: &Labels) -> Result<Self, String> {
+        let mut options = Self::default();
+        for (key, value) in given {
+            options.set(key, value).map_err(|remedy| {
+                format!("volume {name}: invalid driver option {key}={value:?}: {remedy}")
+            })?;
+        }
+        Ok(options)
+    }
+
+    fn set(&mut self, key: &str, value: &str) -> Result<(), String> {
+        match key {
+            "copies" => {
+                let count = value
+                    .parse()
+                    .ok()
+                    .filter(|it| (1..=COPIES_MAX).contains(it));
+                self.copies =
+                    count.ok_or(format!("use 1 to {COPIES_MAX}, which counts the primary"))?;
+            }
+            "interval" => self.interval_ms = parse_ms(value, 100..=YEAR_MS)?,
+            "max-pause" => self.max_pause_ms = parse_ms(value, 1..=90_000)?,
+            "max-loss" => self.max_loss_ms = parse_ms(value, 1..=YEAR_MS)?,
+            "failover" if ["manual", "auto"].contains(&value) => {
+                self.is_auto_failover = value == "auto"
+            }
+            "failover" => return Err("use manual or auto".into()),
+            _ => {
+                return Err(
+                    "the options are copies, interval, max-pause, failover and max-loss".into(),
+                );
+            }
+        }
+        Ok(())
+    }
+
+    pub fn to_labels(self) -> Labels {
+        let failover = if self.is_auto_failover {
+            "auto"
+        } else {
+            "manual"
+        };
+        let pairs = [
+            ("copies", self.copies.to_string()),
+            ("interval", duration(self.interval_ms)),
+            ("max-pause", duration(self.max_pause_ms)),
+            ("failover", failover.to_owned()),
+            ("max-loss", duration(self.max_loss_ms)),
+        ];
+        pairs.map(|(key, value)| (key.to_owned(), value)).into()
+    }
+
+    /// Returns the options that keep the promises of all.
+    pub fn strictest(all: impl IntoIterator<Item = Self>) -> Option<Self> {
+        all.into_iter().reduce(|one, other| Self {
+            copies: one.copies.max(other.copies),
+            interval_ms: one.interval_ms.min(other.interval_ms),
+            max_pause_ms: one.max_pause_ms.min(other.max_pause_ms),
+            is_auto_failover: one.is_auto_failover && other.is_auto_failover,
+            max_loss_ms: one.max_loss_ms.min(other.max_loss_ms),
+        })
+    }
+
+    /// Returns the options of a mount that names the driver.
+    pub fn of(mount: &Mount) -> Option<Result<Self, String>> {
+        let driver = mount.volume_options.as_ref()?.driver_config.as_ref()?;
+        (driver.name == DRIVER).then(|| Self::parse(&mount.source, &driver.options))
+    }
+
+    /// Returns why an automatic failover could not be relied on.
+    pub(crate) fn failover_warning(self, managers: usize) -> Option<String> {
+        let reason = match () {
+            () if !self.is_auto_failover => return None,
+            () if self.copies < 2 => "a replica: set copies to 2 or more",
+            () if managers < 3 => {
+                "three managers, or a manager's failure ends the quorum and stops the tasks: add managers"
+            }
+            () if self.max_loss_ms <= self.interval_ms => {
+                "a max-loss that is longer than the interval"
+            }
+            () => return None,
+        };
+        Some(format!("failover=auto needs {reason}"))
+    }
+}
+
+fn parse_ms(text: &str, range: RangeInclusive<u64>) -> Result<u64, String> {
+    let ms = skep_units::parse_duration(text)
+        .ok()
+        .and_then(|nanos| u64::try_from(nanos / NANOS_PER_MS).ok());
+    ms.filter(|it| range.contains(it)).ok_or_else(|| {
+        format!(
+            "use a duration from {} to {}",
+            duration(*range.start()),
+            duration(*range.end())
+        )
+    })
+}
+
+/// Prints milliseconds as Go prints a duration.
+pub fn duration(ms: u64) -> String {
+    skep_units::duration(
+        i64::try_from(ms)
+            .unwrap_or(i64::MAX)
+            .saturating_mul(NANOS_PER_MS),
+    )
+}
+
+/// Prints a lag, rounded up to seconds.
+pub fn lag_text(ms: u64) -> String {
+    duration(ms.div_ceil(1_000).saturating_mul(1_000))
+}
+
+/// # Errors
+/// A replicated volume cannot have this name.
+pub fn check_name(name: &str) -> Result<(), String> {
+    let is_valid = (2..=NAME_BYTES_MAX).contains(&name.len())
+        && name.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && name
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c));
+    is_valid.then_some(()).ok_or_else(|| {
+        format!("invalid name {name:?} for a replicated volume: use 2 to {NAME_BYTES_MAX} characters of [a-zA-Z0-9][a-zA-Z0-9_.-]")
+    })
+}
+
+/// Validates the mounts of a service that name the driver.
+pub(crate) fn check_mounts(spec: &ServiceSpec) -> Result<(), String> {
+    for mount in &spec.task_template.container_spec.mounts {
+        let name = &mount.source;
+        if Options::of(mount).transpose()?.is_none() {
+            continue;
+        } else if spec.mode.is_global() {
+            return Err(format!(
+                "volume {name} is replicated, so all its tasks run on one node: a global service needs a local volume"
+            ));
+        } else if !name.contains("{{") {
+            check_name(name)?;
+        } else if [".Node", ".Task.ID", ".Task.Name"]
+            .iter()
+            .any(|it| name.contains(it))
+        {
+            return Err(format!(
+                "volume {name} is replicated, so its name must not change with the node or the task: use .Service or .Task.Slot"
+            ));
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn options_round_trip_and_mistakes_are_named() {
+        let options = Options {
+            copies: 3,
+            max_pause_ms: 250,
+            is_auto_failover: true,
+            ..Options::default()
+        };
+        assert_eq!(Options::parse("data", &options.to_labels()), Ok(options));
+        for (key, value) in [
+            ("copies", "0"),
+            ("copies", "two"),
+            ("interval", "60"),
+            ("interval", "-1s"),
+            ("max-pause", "0s"),
+            ("failover", "yes"),
+            ("max_loss", "1m"),
+            ("device", "/dev/sda"),
+        ] {
+            let error = Options::parse("data", &[(key.into(), value.into())].into()).unwrap_err();
+            assert!(error.contains(&format!("{key}={value:?}")), "{error}");
+        }
+    }
+}

@@ -1,0 +1,142 @@
+//! Promotes a replica when the primary's node is down.
+//!
+//! Invariant: without a user's order, that needs `failover: auto`, an expired lease for every task
+//! on the old primary, and a replica whose lag is known and within `max-loss`.
+
+use super::*;
+
+pub(super) fn review(pass: &mut PlanPass<'_>, group: &mut Group<'_>, timers: &mut Timers) {
+    let input = pass.input;
+    let Some(since) = input.reaches.down_since(&group.first().primary) else {
+        return;
+    };
+    if timers.has_passed(input.now, since.plus(delay_ms(group)))
+        && let Ok(node) = successor(pass, group, since)
+    {
+        log::warn!(
+            "volume {} fails over from {} to {}",
+            group.name(),
+            group.first().primary_name,
+            node.display_name()
+        );
+        for (name, record) in &mut group.volumes {
+            promote(pass, name, record, node);
+        }
+    }
+}
+
+/// Returns how long the primary's node must have been down, in milliseconds.
+pub(super) fn delay_ms(group: &Group<'_>) -> u64 {
+    group.reschedule_ms().max(FENCE_LEASE_MS + FENCE_MARGIN_MS)
+}
+
+/// Returns the node that takes over from a primary that is down `since`, or why none does.
+pub(super) fn successor<'a>(
+    pass: &mut PlanPass<'a>,
+    group: &Group<'_>,
+    since: Millis,
+) -> Result<&'a Node, String> {
+    let (input, options) = (pass.input, group.options());
+    if !options.is_auto_failover {
+        return Err("failover is manual".into());
+    }
+    unfenced(input, group).map_or(Ok(()), Err)?;
+    let replicas = group
+        .first()
+        .replicas
+        .iter()
+        .filter_map(|it| input.state.node(it));
+    let mut known = Vec::from_iter(
+        replicas.filter_map(|it| Some((group.synced(input, &it.id)?.lag_at(since), it))),
+    );
+    known.sort_by_key(|it| it.0);
+    let mut first = None;
+    for (loss_ms, node) in known {
+        let excess = (loss_ms > options.max_loss_ms).then(|| {
+            format!(
+                "the replica on {} lagged by {}, more than max-loss",
+                node.display_name(),
+                lag_text(loss_ms)
+            )
+        });
+        let Some(obstacle) = excess.or_else(|| group.obstacle(pass, node)) else {
+            return Ok(node);
+        };
+        first.get_or_insert(obstacle);
+    }
+    Err(first.unwrap_or_else(|| "no replica's lag is known".into()))
+}
+
+/// Names a service whose task would keep running on a primary that is cut off.
+pub(super) fn unfenced(input: PlanInput<'_>, group: &Group<'_>) -> Option<String> {
+    let (state, primary) = (input.state, &group.first().primary);
+    let mounts = |task: &Assignment| {
+        volumes::mounted(state, task)
+            .any(|(_, volume)| group.volumes.iter().any(|it| it.0 == volume.name))
+    };
+    // A new leader has no report from a node that is down. A task with a successor there has stopped.
+    let is_replaced = |task: &Assignment| {
+        state
+            .assignments_in(&task.service, task.slot)
+            .any(|it| it.born > task.born && it.desired != TaskState::Ready)
+    };
+    let may_run = |task: &Assignment| {
+        task.desired != TaskState::Complete
+            && input.is_alive(task)
+            && (task.is_live() || !is_replaced(task))
+    };
+    let task = state
+        .assignments_on(primary)
+        .find(|it| !input.is_fenced(it) && mounts(it) && may_run(it))?;
+    let service = &state.revision(&task.service, task.revision)?.service_name;
+    Some(format!(
+        "a task of service {service} is not fenced: give it the label {FENCE_LABEL}=true"
+    ))
+}
+
+/// Begins an epoch with whatever `node` has. Returns `None` if that is nothing.
+pub(super) fn promote(
+    pass: &mut PlanPass<'_>,
+    name: &str,
+    record: &mut ReplicatedVolume,
+    node: &Node,
+) -> Option<Origin> {
+    let input = pass.input;
+    let held = input
+        .copy(&node.id, name)
+        .map(|it| it.held)
+        .unwrap_or_default();
+    let has_local = input.reaches.storage(&node.id)?.backing(name) == Some(VolumeBacking::Local);
+    let origin = match held
+        .replica
+        .filter(|it| it.epoch.volume == record.epoch.volume)
+    {
+        Some(position) if held.primary.is_none() => Origin::Replica(position),
+        // While the first copy is under way, a local volume of that name is not what the user means.
+        _ if held.primary.is_some() || has_local && !held.has_replica => Origin::Directory,
+        _ => return None,
+    };
+    begin_epoch(pass, name, record, node, origin);
+    Some(origin)
+}
+
+/// Corrects records that a restore of the swarm has set back. Returns true if there were any.
+pub(super) fn follow_later_epoch(input: PlanInput<'_>, group: &mut Group<'_>) -> bool {
+    let mut has_changed = false;
+    for (name, record) in &mut group.volumes {
+        let marks = record.nodes().filter_map(|it| {
+            Some((
+                input.state.node(it)?,
+                input.copy(it, name)?.held.primary?.epoch,
+            ))
+        });
+        let later: Option<(&Node, Epoch)> = marks
+            .filter(|it| it.1.is_after(record.epoch))
+            .max_by_key(|it| it.1.number);
+        if let Some((node, epoch)) = later {
+            set_primary(input.state, record, node);
+            (record.epoch, has_changed) = (epoch, true);
+        }
+    }
+    has_changed
+}

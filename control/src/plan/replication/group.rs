@@ -1,0 +1,220 @@
+//! The volumes that share their rounds, replicas and moves, and the tasks that mount them.
+
+use super::*;
+use crate::error::ApiError;
+
+/// How long a node may be down before its copy is replaced, in milliseconds. A reboot takes less.
+const RESCHEDULE_MS: u64 = 120_000;
+
+/// A service that mounts a volume of the group.
+#[derive(Clone)]
+pub(super) struct User<'a> {
+    pub(super) service: &'a Service,
+    /// A task as the service would create it now.
+    pub(super) next: Assignment,
+}
+
+#[derive(Default)]
+pub(super) struct Group<'a> {
+    /// The drafts of the records. There is at least one, and all have the same primary.
+    pub(super) volumes: Vec<(&'a str, ReplicatedVolume)>,
+    pub(super) users: Vec<User<'a>>,
+    /// The volumes for which a service names the driver.
+    pub(super) declared: BTreeSet<&'a str>,
+}
+
+/// Returns one user for each set of volumes that the service's slots mount.
+fn users<'a>(state: &State, service: &'a Service) -> impl Iterator<Item = User<'a>> + use<'a> {
+    let mut slots = BTreeSet::from([1]);
+    if volumes::local_mounts(&service.spec.task_template).any(|it| it.source.contains("{{")) {
+        slots.extend(
+            state
+                .assignments_of(&service.id)
+                .filter(|it| it.is_live())
+                .map(|it| it.slot),
+        );
+    }
+    slots.into_iter().map(move |slot| {
+        let next = Assignment {
+            service: service.id.clone(),
+            revision: service.revision,
+            slot,
+            ..Assignment::default()
+        };
+        User { service, next }
+    })
+}
+
+impl<'a> Group<'a> {
+    /// Groups the volumes, and gives them the options that their services declare.
+    pub(super) fn all(state: &'a State, records: BTreeMap<&'a str, ReplicatedVolume>) -> Vec<Self> {
+        let mut keys: BTreeMap<&str, &str> = records.keys().map(|it| (*it, *it)).collect();
+        let mut mounts: BTreeMap<&str, Vec<(User<'a>, Option<Options>)>> = BTreeMap::new();
+        let services = state
+            .services()
+            .filter(|it| volumes::has_local(&it.spec.task_template));
+        for user in services.flat_map(|it| users(state, it)) {
+            let mut first_on: BTreeMap<&NodeId, &str> = BTreeMap::new();
+            for (mount, volume) in volumes::mounted(state, &user.next) {
+                let Some((name, record)) = records.get_key_value(volume.name.as_str()) else {
+                    continue;
+                };
+                mounts
+                    .entry(name)
+                    .or_default()
+                    .push((user.clone(), Options::of(mount).and_then(Result::ok)));
+                let pair = [
+                    keys[name],
+                    keys[*first_on.entry(&record.primary).or_insert(name)],
+                ];
+                keys.values_mut()
+                    .filter(|it| pair.contains(it))
+                    .for_each(|it| *it = pair[0].min(pair[1]));
+            }
+        }
+        let mut groups: BTreeMap<(String, NodeId), Self> = BTreeMap::new();
+        for (name, mut record) in records {
+            let mounts = mounts.remove(name).unwrap_or_default();
+            // A group outlasts `stack rm`.
+            if !mounts.is_empty() {
+                keys[name].clone_into(&mut record.group);
+            }
+            let group = groups
+                .entry((record.group.clone(), record.primary.clone()))
+                .or_default();
+            if let Some(options) = Options::strictest(mounts.iter().filter_map(|it| it.1)) {
+                record.options = options;
+                group.declared.insert(name);
+            }
+            group.users.extend(mounts.into_iter().map(|it| it.0));
+            group.volumes.push((name, record));
+        }
+        groups.into_values().collect()
+    }
+
+    pub(super) fn name(&self) -> &'a str {
+        self.volumes[0].0
+    }
+
+    pub(super) fn first(&self) -> &ReplicatedVolume {
+        &self.volumes[0].1
+    }
+
+    pub(super) fn records(&mut self) -> impl Iterator<Item = &mut ReplicatedVolume> {
+        self.volumes.iter_mut().map(|it| &mut it.1)
+    }
+
+    pub(super) fn options(&self) -> Options {
+        Options::strictest(self.volumes.iter().map(|it| it.1.options)).unwrap_or_default()
+    }
+
+    pub(super) fn replicas(&self) -> BTreeSet<NodeId> {
+        self.volumes
+            .iter()
+            .flat_map(|it| it.1.replicas.clone())
+            .collect()
+    }
+
+    pub(super) fn changes(&self, state: &State) -> Result<Vec<Change>, ApiError> {
+        self.volumes
+            .iter()
+            .filter_map(|(name, record)| state.put_record(name, record).transpose())
+            .collect()
+    }
+
+    /// Returns true if the primary's node is up and has every volume.
+    pub(super) fn is_served(&self, input: PlanInput<'_>) -> bool {
+        let has = |(name, record): &(&str, ReplicatedVolume)| {
+            record.origin.is_none() && input.primary_copy(name, record).is_some()
+        };
+        input.is_up(&self.first().primary) && self.volumes.iter().all(has)
+    }
+
+    /// Returns the oldest instant among the replicas on `node`, if all are known.
+    pub(super) fn synced(&self, input: PlanInput<'_>, node: &NodeId) -> Option<Synced> {
+        self.volumes
+            .iter()
+            .map(|(name, record)| input.synced(name, record, node))
+            .min()?
+    }
+
+    /// Returns how long to wait for a node that is down, in milliseconds.
+    pub(super) fn reschedule_ms(&self) -> u64 {
+        let labels = self
+            .users
+            .iter()
+            .filter_map(|it| it.service.spec.labels.get(RESCHEDULE_LABEL));
+        let longest = labels
+            .filter_map(|text| units::parse_duration(text).ok())
+            .max();
+        longest.map_or(RESCHEDULE_MS, |nanos| Millis(0).plus_nanos(nanos).0)
+    }
+
+    /// Returns true if the placement of every service allows the node.
+    pub(super) fn allows(&self, state: &State, node: &Node) -> bool {
+        let mut revisions = self
+            .users
+            .iter()
+            .filter_map(|it| state.revision(&it.service.id, it.service.revision));
+        revisions.all(|it| Requirement::from_revision(it).may_run_on(node))
+    }
+
+    /// Returns why the group's tasks could not start on `node` with all their data.
+    pub(super) fn obstacle(&self, pass: &mut PlanPass<'_>, node: &Node) -> Option<String> {
+        let (input, host) = (pass.input, node.display_name());
+        if input.reaches.is_older_version(&node.id) {
+            return Some(format!("the skep of {host} is too old: upgrade it"));
+        } else if !input.is_up(&node.id) {
+            return Some(format!("{host} is not reachable"));
+        } else if !node.takes_tasks() {
+            return Some(format!(
+                "{host} takes no tasks: set its availability to active"
+            ));
+        } else if input.reaches.has_disk_error(&node.id) {
+            return Some(format!("the disk of {host} is full or read-only"));
+        }
+        pass.ensure_loads();
+        self.users.iter().find_map(|user| {
+            let reason = self
+                .local_data(pass, user)
+                .or_else(|| misfit(pass, user, node))?;
+            Some(format!(
+                "service {} cannot run on {host}: {reason}",
+                user.service.spec.name
+            ))
+        })
+    }
+
+    fn local_data(&self, pass: &mut PlanPass<'_>, user: &User<'_>) -> Option<String> {
+        let (state, primary) = (pass.input.state, &self.first().primary);
+        if state.node(primary).is_none()
+            || label_bool(&user.service.spec.labels, STICKY_LABEL) == Some(false)
+        {
+            return None;
+        }
+        let mut local = volumes::of_task(state, &user.next).into_iter();
+        let left = local.find(|it| {
+            pass.volume(&it.name)
+                .used_copies()
+                .any(|copy| copy.node == *primary)
+        })?;
+        Some(format!(
+            "its local volume {} would stay behind: replicate that too, or accept an empty one with the label {STICKY_LABEL}=false",
+            left.name
+        ))
+    }
+}
+
+fn misfit(pass: &mut PlanPass<'_>, user: &User<'_>, node: &Node) -> Option<String> {
+    let User { service, next } = user;
+    if let Err(obstacle) = host_paths::missing_on(pass, service, next.revision, node) {
+        return Some(obstacle.into_reason());
+    }
+    let loads = pass.loads.as_mut()?;
+    let index = loads.service_index(&service.id);
+    let requirement = loads.requirement(index, next);
+    let failure = loads
+        .fit_replacing(&node.id, index, &requirement, &[])
+        .err()?;
+    Some(explain(&FailureCounts::from([(failure, 1)]), &requirement))
+}

@@ -1,0 +1,196 @@
+//! The leader's decisions about replicated volumes: where the copies are, and when an epoch ends.
+//!
+//! Volumes that a task mounts together form a *group*. A pass that changes a record changes nothing
+//! else, so the other stages read the records from the state.
+
+mod creation;
+mod failover;
+mod group;
+mod moves;
+mod replicas;
+pub(crate) mod requests;
+mod status;
+pub(super) mod tasks;
+
+use super::*;
+use crate::model::replication::{
+    CopyReport, Epoch, Fault, LinkReport, Move, Options, Origin, Position, ReplicatedVolume,
+    Synced, lag_text,
+};
+use group::Group;
+
+/// What the planner remembers between passes.
+#[derive(Debug, Default)]
+pub(super) struct Timers {
+    /// When a group whose move has failed may try again.
+    retries: BTreeMap<String, Millis>,
+    /// When to review the groups if no event occurs first.
+    pub(super) due: Option<Millis>,
+}
+
+impl Timers {
+    /// Returns true if `time` has come, and otherwise schedules a review for it.
+    fn has_passed(&mut self, now: Millis, time: Millis) -> bool {
+        if time > now {
+            self.due = self.due.into_iter().chain([time]).min();
+        }
+        time <= now
+    }
+}
+
+impl<'a> PlanInput<'a> {
+    fn is_up(&self, node: &NodeId) -> bool {
+        self.reaches.of(node) == NodeLiveness::Up
+            && self
+                .reaches
+                .storage(node)
+                .is_some_and(|it| it.copies.is_some())
+    }
+
+    /// Returns what a node last reported of its copy.
+    fn copy(&self, node: &NodeId, volume: &str) -> Option<&'a CopyReport> {
+        self.reaches.storage(node)?.copies.as_ref()?.get(volume)
+    }
+
+    fn copies(self, volume: &str) -> impl Iterator<Item = (&'a Node, &'a CopyReport)> {
+        self.state
+            .nodes()
+            .filter_map(move |node| Some((node, self.copy(&node.id, volume)?)))
+    }
+
+    /// Returns what the primary last reported of the replica on `node`.
+    fn link(
+        &self,
+        volume: &str,
+        record: &ReplicatedVolume,
+        node: &NodeId,
+    ) -> Option<&'a LinkReport> {
+        self.primary_copy(volume, record)?.links.get(node)
+    }
+
+    fn primary_copy(&self, volume: &str, record: &ReplicatedVolume) -> Option<&'a CopyReport> {
+        self.copy(&record.primary, volume).filter(|it| {
+            it.held
+                .primary
+                .is_some_and(|mark| mark.epoch == record.epoch)
+        })
+    }
+
+    /// Returns why `node` could not take its step in the record's epoch.
+    fn step_error(
+        &self,
+        volume: &str,
+        record: &ReplicatedVolume,
+        node: &NodeId,
+    ) -> Option<&'a str> {
+        let (epoch, error) = self.copy(node, volume)?.error.as_ref()?;
+        (*epoch == record.epoch).then_some(error)
+    }
+
+    /// Returns when the primary of this epoch last had exactly the content of the replica on `node`.
+    fn synced(&self, volume: &str, record: &ReplicatedVolume, node: &NodeId) -> Option<Synced> {
+        let copy = self.copy(node, volume)?;
+        let position = copy.held.replica.filter(|it| it.epoch == record.epoch)?;
+        let sent = self.link(volume, record, node).and_then(|it| it.committed);
+        sent.filter(|(round, _)| position.includes(*round))
+            .map(|(_, time)| time)
+            .max(copy.synced)
+    }
+
+    fn node_name(&self, node: &NodeId) -> String {
+        self.state
+            .node(node)
+            .map_or(node.as_str(), Node::display_name)
+            .to_owned()
+    }
+}
+
+/// Returns the changes of records that are due.
+pub(super) fn review(
+    input: PlanInput<'_>,
+    random: &mut Random,
+    timers: &mut Timers,
+) -> Vec<Change> {
+    timers.due = None;
+    timers.retries.retain(|_, time| *time > input.now);
+    let mut changes = Vec::new();
+    let mut records: BTreeMap<&str, ReplicatedVolume> = input.state.records().collect();
+    if records.is_empty() {
+        return changes;
+    }
+    for (name, record) in records.extract_if(.., |_, it| it.is_removed) {
+        if creation::is_deleted(input, name, &record) {
+            changes.extend(input.state.remove_record::<ReplicatedVolume>(name));
+        }
+    }
+    let mut pass = scratch_pass(input, random);
+    let mut counts = replicas::Counts::of(records.values());
+    for mut group in Group::all(input.state, records) {
+        if let Some(name) = creation::failed_adoption(input, &group) {
+            changes.extend(input.state.remove_record::<ReplicatedVolume>(name));
+            continue;
+        }
+        changes.extend(creation::establish(input, &mut group));
+        if !failover::follow_later_epoch(input, &mut group) {
+            moves::review(&mut pass, &mut group, timers);
+            failover::review(&mut pass, &mut group, timers);
+            replicas::review(input, &mut group, &mut counts, timers);
+        }
+        match group.changes(input.state) {
+            Ok(more) => changes.extend(more),
+            Err(error) => log::error!(
+                "cannot record the copies of volume {}: {}",
+                group.name(),
+                error.message
+            ),
+        }
+    }
+    changes
+}
+
+/// Returns a pass that can tell where a task would fit. Its plan is discarded.
+fn scratch_pass<'a>(input: PlanInput<'a>, random: &'a mut Random) -> PlanPass<'a> {
+    let mut pass = PlanPass::new(input, BTreeSet::new(), random);
+    host_paths::review(&mut pass);
+    pass
+}
+
+/// Gives the volume's primary to `node`. The previous node becomes a replica.
+fn begin_epoch(
+    pass: &mut PlanPass<'_>,
+    name: &str,
+    record: &mut ReplicatedVolume,
+    node: &Node,
+    origin: Origin,
+) {
+    // After a restore of the swarm, the nodes may know later epochs than the record.
+    let known = record
+        .nodes()
+        .chain([&node.id])
+        .filter_map(|it| pass.input.copy(it, name)?.held.epoch());
+    let latest = known
+        .filter(|it| it.is_after(record.epoch))
+        .map(|it| it.number)
+        .max();
+    record.epoch.number = latest.unwrap_or(record.epoch.number).saturating_add(1);
+    record.epoch.id = pass.random.next_u64();
+    set_primary(pass.input.state, record, node);
+    record.origin = Some(origin);
+}
+
+fn set_primary(state: &State, record: &mut ReplicatedVolume, node: &Node) {
+    record
+        .replicas
+        .insert(std::mem::replace(&mut record.primary, node.id.clone()));
+    record
+        .replicas
+        .retain(|it| *it != node.id && state.node(it).is_some());
+    record.released.clear();
+    record.primary_name = node.display_name().to_owned();
+    (
+        record.origin,
+        record.moving,
+        record.moved_by,
+        record.failed_move,
+    ) = (None, None, None, None);
+}

@@ -1,0 +1,184 @@
+//! Planned moves: copy the bulk, stop the tasks, send the last round, begin a new epoch.
+//!
+//! Invariant: the new epoch begins only with the round that the primary has sealed. Until the new
+//! primary exists, any failure leaves the volume on its old node.
+
+use super::*;
+
+/// The pause before a drain tries a failed move again, in milliseconds.
+const RETRY_MS: u64 = 30_000;
+
+pub(super) fn review(pass: &mut PlanPass<'_>, group: &mut Group<'_>, timers: &mut Timers) {
+    let input = pass.input;
+    let failure = match group.volumes.iter().find_map(|it| it.1.moving.clone()) {
+        Some(moving) => advance(pass, group, &moving)
+            .err()
+            .map(|error| (moving.to, error)),
+        None => take_back(pass, group),
+    };
+    if let Some((to, mut error)) = failure {
+        /// Keeps the record small.
+        const ERROR_BYTES_MAX: usize = 500;
+        error.truncate(error.floor_char_boundary(ERROR_BYTES_MAX));
+        log::warn!(
+            "volume {} did not move to {}: {error}",
+            group.name(),
+            input.node_name(&to)
+        );
+        timers
+            .retries
+            .insert(group.name().to_owned(), input.now.plus(RETRY_MS));
+        for record in group.records() {
+            (record.moving, record.failed_move) = (None, Some((to.clone(), error.clone())));
+        }
+    }
+    let retry = timers.retries.get(group.name()).copied();
+    if must_leave(input, group)
+        && retry.is_none_or(|time| timers.has_passed(input.now, time))
+        && let Ok(node) = target(pass, group)
+    {
+        begin(pass, group, node);
+    }
+}
+
+/// Returns true if the primary's node is drained or excluded, and no move is under way.
+pub(super) fn must_leave(input: PlanInput<'_>, group: &Group<'_>) -> bool {
+    let is_unfit = |node: &Node| match node.spec.availability {
+        Availability::Drain => true,
+        Availability::Pause => false,
+        Availability::Active => !group.allows(input.state, node),
+    };
+    group.first().moving.is_none()
+        && group.is_served(input)
+        && input
+            .state
+            .node(&group.first().primary)
+            .is_some_and(is_unfit)
+}
+
+/// Returns the best node to move to, or why none fits.
+pub(super) fn target<'a>(pass: &mut PlanPass<'a>, group: &Group<'_>) -> Result<&'a Node, String> {
+    let (input, record) = (pass.input, group.first());
+    let mut nodes = Vec::from_iter(input.state.nodes().filter(|it| it.id != record.primary));
+    nodes.sort_by_cached_key(|node| {
+        let has_failed = record
+            .failed_move
+            .as_ref()
+            .is_some_and(|it| it.0 == node.id);
+        (has_failed, std::cmp::Reverse(group.synced(input, &node.id)))
+    });
+    let mut first = None;
+    for node in nodes {
+        let Some(obstacle) = group.obstacle(pass, node) else {
+            return Ok(node);
+        };
+        first.get_or_insert(obstacle);
+    }
+    Err(first.unwrap_or_else(|| "the swarm has no other node".into()))
+}
+
+pub(super) fn begin(pass: &mut PlanPass<'_>, group: &mut Group<'_>, to: &Node) {
+    set(
+        group,
+        &Move {
+            id: pass.random.next_u64(),
+            to: to.id.clone(),
+            is_stopping: false,
+        },
+    );
+}
+
+fn set(group: &mut Group<'_>, moving: &Move) {
+    for record in group.records() {
+        record.replicas.insert(moving.to.clone());
+        record.released.remove(&moving.to);
+        (record.moving, record.failed_move) = (Some(moving.clone()), None);
+    }
+}
+
+/// Returns the node, unless it is down or removed.
+fn living<'a>(input: PlanInput<'a>, id: &NodeId) -> Result<&'a Node, String> {
+    let node = input
+        .state
+        .node(id)
+        .filter(|_| input.reaches.of(id) != NodeLiveness::Down);
+    node.ok_or_else(|| format!("{} went down", input.node_name(id)))
+}
+
+fn advance(pass: &mut PlanPass<'_>, group: &mut Group<'_>, moving: &Move) -> Result<(), String> {
+    let input = pass.input;
+    let (from, to) = (
+        living(input, &group.first().primary)?,
+        living(input, &moving.to)?,
+    );
+    // A volume may have joined the group since.
+    set(group, moving);
+    if !input.is_up(&from.id) || !input.is_up(&to.id) {
+        return Ok(());
+    } else if !group.is_served(input) {
+        return Err(format!("{} does not have the volume", from.display_name()));
+    }
+    let (mut is_prepared, mut rounds) = (true, Vec::new());
+    for (name, record) in &group.volumes {
+        let prepared = input
+            .link(name, record, &to.id)
+            .and_then(|it| it.prepared.clone());
+        is_prepared &= prepared
+            .filter(|it| it.0 == moving.id)
+            .map(|it| it.1)
+            .transpose()?
+            .is_some();
+        let seal = input
+            .primary_copy(name, record)
+            .and_then(|it| it.held.primary?.seal);
+        rounds.extend(seal.filter(|it| it.move_id == moving.id).map(|it| it.round));
+    }
+    if !moving.is_stopping && is_prepared {
+        group.obstacle(pass, to).map_or(Ok(()), Err)?;
+        set(
+            group,
+            &Move {
+                is_stopping: true,
+                ..moving.clone()
+            },
+        );
+    } else if moving.is_stopping && rounds.len() == group.volumes.len() {
+        for ((name, record), round) in group.volumes.iter_mut().zip(rounds) {
+            let origin = Origin::Replica(Position {
+                epoch: record.epoch,
+                round,
+            });
+            begin_epoch(pass, name, record, to, origin);
+            record.moved_by = Some(moving.id);
+        }
+    }
+    Ok(())
+}
+
+/// Returns the group to its sealed primaries if the target has failed before it had its own.
+fn take_back(pass: &mut PlanPass<'_>, group: &mut Group<'_>) -> Option<(NodeId, String)> {
+    let (input, first) = (pass.input, group.first());
+    let (id, to) = (first.origin.and(first.moved_by)?, first.primary.clone());
+    let mut errors = group
+        .volumes
+        .iter()
+        .filter_map(|(name, record)| input.step_error(name, record, &to));
+    let error = living(input, &to)
+        .err()
+        .or_else(|| errors.next().map(str::to_owned))?;
+    let is_sealed = |node: &NodeId, name: &str| {
+        input
+            .copy(node, name)
+            .and_then(|it| it.held.primary?.seal)
+            .is_some_and(|it| it.move_id == id)
+    };
+    let from = first
+        .replicas
+        .iter()
+        .find(|node| input.is_up(node) && group.volumes.iter().all(|it| is_sealed(node, it.0)));
+    let from = input.state.node(from?)?;
+    for (name, record) in &mut group.volumes {
+        begin_epoch(pass, name, record, from, Origin::Directory);
+    }
+    Some((to, error))
+}

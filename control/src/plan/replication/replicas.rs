@@ -1,0 +1,151 @@
+//! Chooses the nodes of a group's replicas.
+//!
+//! Invariant: a replica is released only while the primary and enough other replicas are up and
+//! current, and never if it may be newer than the primary.
+
+use super::*;
+
+/// The failed rounds in a row after which a replica is replaced.
+const FAILURES_MAX: u32 = 5;
+/// How long a round may take beyond two intervals before its replica counts as lagging, in ms.
+const ROUND_MS: u64 = 30_000;
+
+/// The number of copies on each node.
+pub(super) struct Counts(BTreeMap<NodeId, usize>);
+
+impl Counts {
+    pub(super) fn of<'a>(records: impl Iterator<Item = &'a ReplicatedVolume>) -> Self {
+        let mut counts = BTreeMap::new();
+        for node in records.flat_map(ReplicatedVolume::nodes) {
+            *counts.entry(node.clone()).or_default() += 1;
+        }
+        Self(counts)
+    }
+}
+
+fn link<'a>(input: PlanInput<'a>, group: &Group<'_>, node: &NodeId) -> Option<&'a LinkReport> {
+    input.link(group.name(), group.first(), node)
+}
+
+pub(super) fn is_current(input: PlanInput<'_>, group: &Group<'_>, node: &NodeId) -> bool {
+    let lag_max = 2 * group.options().interval_ms + ROUND_MS;
+    input.is_up(node)
+        && link(input, group, node).is_none_or(|it| it.fault.is_none())
+        && group
+            .synced(input, node)
+            .is_some_and(|it| it.lag_at(input.now) <= lag_max)
+}
+
+fn keeps_failing(input: PlanInput<'_>, group: &Group<'_>, node: &NodeId) -> bool {
+    link(input, group, node).is_some_and(|it| {
+        it.failures >= FAILURES_MAX && matches!(it.fault, Some((Fault::Other, _)))
+    })
+}
+
+pub(super) fn review(
+    input: PlanInput<'_>,
+    group: &mut Group<'_>,
+    counts: &mut Counts,
+    timers: &mut Timers,
+) {
+    let state = input.state;
+    let mut replicas = Vec::from_iter(group.replicas().iter().filter_map(|it| state.node(it)));
+    let mut released =
+        BTreeSet::from_iter(group.volumes.iter().flat_map(|it| it.1.released.clone()));
+    let mut is_complete = false;
+    if group.is_served(input) && group.first().moving.is_none() {
+        let wanted = group.options().copies.saturating_sub(1);
+        let mut sound = replicas.clone();
+        sound.retain(|it| is_sound(input, group, it, timers));
+        sound
+            .sort_by_cached_key(|it| (!group.allows(state, it), !is_current(input, group, &it.id)));
+        sound.truncate(wanted);
+        is_complete =
+            sound.len() == wanted && sound.iter().all(|it| is_current(input, group, &it.id));
+        if is_complete {
+            let is_surplus = |node: &mut &Node| {
+                sound.iter().all(|it| it.id != node.id) && may_release(input, group, &node.id)
+            };
+            released.extend(replicas.extract_if(.., is_surplus).map(|it| it.id.clone()));
+        }
+        // If the fault is the primary's, every further replica would fail too.
+        let failing = replicas
+            .iter()
+            .filter(|it| keeps_failing(input, group, &it.id))
+            .count();
+        let could_be_better = sound.iter().any(|it| !group.allows(state, it));
+        if (sound.len() < wanted || could_be_better)
+            && failing <= wanted
+            && let Some(node) = candidate(input, group, counts)
+            && (sound.len() < wanted || group.allows(state, node))
+        {
+            *counts.0.entry(node.id.clone()).or_default() += group.volumes.len();
+            replicas.push(node);
+        }
+    }
+    let mut replicas = BTreeSet::from_iter(replicas.into_iter().map(|it| it.id.clone()));
+    released.retain(|it| state.node(it).is_some() && !replicas.contains(it));
+    // While the others are in doubt, a replica that has not been deleted yet is kept.
+    let is_kept = |node: &NodeId| {
+        !is_complete
+            && group
+                .volumes
+                .iter()
+                .any(|it| input.copy(node, it.0).is_some())
+    };
+    replicas.extend(released.extract_if(.., is_kept));
+    for record in group.records() {
+        record.replicas.clone_from(&replicas);
+        record.released.clone_from(&released);
+    }
+}
+
+/// Returns true if the replica on `node` needs no replacement.
+fn is_sound(input: PlanInput<'_>, group: &Group<'_>, node: &Node, timers: &mut Timers) -> bool {
+    let id = &node.id;
+    if node.spec.availability == Availability::Drain {
+        return false;
+    }
+    let Some(since) = input.reaches.down_since(id) else {
+        return !input.reaches.has_disk_error(id)
+            && !input.reaches.is_older_version(id)
+            && !keeps_failing(input, group, id);
+    };
+    let had_copy = group.synced(input, id).is_some()
+        || link(input, group, id).is_some_and(|it| it.committed.is_some());
+    had_copy && !timers.has_passed(input.now, since.plus(group.reschedule_ms()))
+}
+
+fn may_release(input: PlanInput<'_>, group: &Group<'_>, node: &NodeId) -> bool {
+    let is_covered = |(name, record): &(&str, ReplicatedVolume)| {
+        let held = input.copy(node, name).and_then(|it| it.held.replica);
+        let sent = input.link(name, record, node).and_then(|it| it.committed);
+        held.is_none_or(|held| {
+            record.epoch.is_after(held.epoch) || sent.is_some_and(|it| it.0.includes(held))
+        })
+    };
+    // One that keeps failing stays listed, or it would be chosen again.
+    input.is_up(node) && !keeps_failing(input, group, node) && group.volumes.iter().all(is_covered)
+}
+
+/// Returns the best node for another replica. A restricted worker gets no data that it could not mount.
+fn candidate<'a>(input: PlanInput<'a>, group: &Group<'_>, counts: &Counts) -> Option<&'a Node> {
+    let (state, taken) = (input.state, group.replicas());
+    let is_restricted = state.cluster()?.worker_access() != WorkerAccess::Full;
+    let free = state
+        .nodes()
+        .filter(|it| it.id != group.first().primary && !taken.contains(&it.id));
+    let able = free.filter(|it| {
+        input.is_up(&it.id) && it.takes_tasks() && !input.reaches.has_disk_error(&it.id)
+    });
+    let trusted = able.filter(|it| {
+        !is_restricted || it.spec.role == NodeRole::Manager || group.allows(state, it)
+    });
+    trusted.min_by_key(|it| {
+        (
+            !group.allows(state, it),
+            input.reaches.held_until(&it.id, input.now).is_some(),
+            counts.0.get(&it.id),
+        )
+    })
+}

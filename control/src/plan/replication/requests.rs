@@ -1,0 +1,211 @@
+//! Validates a client's request about replicated volumes, by the planner's own rules.
+
+use super::*;
+use crate::error::ApiError;
+use crate::model::replication::{VolumeReply, VolumeRequest};
+
+/// Returns the changes for a request, and its reply.
+pub(crate) fn evaluate<'a>(
+    input: PlanInput<'a>,
+    random: &'a mut Random,
+    request: &'a VolumeRequest,
+) -> Result<(Vec<Change>, VolumeReply), ApiError> {
+    use VolumeRequest::{Create, Move, Promote, Remove, Show};
+    let (state, mut pass, mut reply) = (
+        input.state,
+        scratch_pass(input, random),
+        VolumeReply::default(),
+    );
+    let mut records = known(input);
+    let name = match request {
+        Show { name: None } => {
+            for group in Group::all(state, records) {
+                reply.volumes.extend(
+                    group
+                        .volumes
+                        .iter()
+                        .map(|(name, record)| status::of(&mut pass, &group, name, record)),
+                );
+            }
+            return Ok((Vec::new(), reply));
+        }
+        Create {
+            name,
+            node,
+            options,
+            labels,
+        } => {
+            let options = Options::parse(name, options).map_err(ApiError::invalid)?;
+            if state.replicated_volume(name).is_none() {
+                let record = creation::first_record(
+                    &mut pass,
+                    name,
+                    state.find_node(node.as_str(), None)?,
+                    options,
+                    labels.clone(),
+                );
+                records.insert(name, record.map_err(ApiError::invalid)?);
+            }
+            name
+        }
+        Show { name: Some(name) } | Move { name, .. } | Promote { name, .. } | Remove { name } => {
+            name
+        }
+    };
+    let mut group = Group::all(state, records).into_iter().find(|group| group.volumes.iter().any(|it| it.0 == name)).ok_or_else(|| {
+        ApiError::not_found(format!("no such replicated volume: {name}: `skep volume ps` lists those with the driver replicated"))
+    })?;
+    let refused = |action: &str, reason| {
+        ApiError::conflict(format!("cannot {action} volume {name}: {reason}"))
+    };
+    match request {
+        Move { node, .. } => begin_move(&mut pass, &mut group, state.find_node(node, None)?)
+            .map_err(|it| refused("move", it))?,
+        Promote { node, .. } => {
+            reply.consequences = promote(&mut pass, &mut group, name, state.find_node(node, None)?)
+                .map_err(|it| refused("promote", it))?
+        }
+        Remove { .. } => remove(input, &mut group, name).map_err(|it| refused("remove", it))?,
+        Show { .. } | Create { .. } => {}
+    }
+    let named = group.volumes.iter().filter(|it| it.0 == name);
+    reply
+        .volumes
+        .extend(named.map(|(name, record)| status::of(&mut pass, &group, name, record)));
+    match request {
+        Show { .. }
+        | Promote {
+            is_dry_run: true, ..
+        } => Ok((Vec::new(), reply)),
+        _ => Ok((group.changes(state)?, reply)),
+    }
+}
+
+/// Returns the stored records, and those that the nodes' copies imply.
+fn known(input: PlanInput<'_>) -> BTreeMap<&str, ReplicatedVolume> {
+    let mut records: BTreeMap<&str, ReplicatedVolume> = input.state.records().collect();
+    records.retain(|_, it| !it.is_removed);
+    let reports = input
+        .state
+        .nodes()
+        .filter_map(|it| input.reaches.storage(&it.id)?.copies.as_ref());
+    for name in reports.flat_map(BTreeMap::keys) {
+        if !records.contains_key(name.as_str()) {
+            records.extend(creation::recovered(input, name).map(|it| (name.as_str(), it)));
+        }
+    }
+    records
+}
+
+/// A move to the primary's own node cancels the one that is under way.
+fn begin_move(pass: &mut PlanPass<'_>, group: &mut Group<'_>, to: &Node) -> Result<(), String> {
+    let input = pass.input;
+    if !group.is_served(input) {
+        let mut reasons = group
+            .volumes
+            .iter()
+            .filter_map(|(name, record)| tasks::unavailable(input, name, record));
+        return Err(reasons.next().unwrap_or_default());
+    }
+    if group.first().primary == to.id {
+        group
+            .records()
+            .for_each(|it| (it.moving, it.failed_move) = (None, None));
+    } else if group
+        .first()
+        .moving
+        .as_ref()
+        .is_none_or(|it| it.to != to.id)
+    {
+        group.obstacle(pass, to).map_or(Ok(()), Err)?;
+        moves::begin(pass, group, to);
+    }
+    Ok(())
+}
+
+/// Returns the consequences.
+fn promote(
+    pass: &mut PlanPass<'_>,
+    group: &mut Group<'_>,
+    named: &str,
+    node: &Node,
+) -> Result<Vec<String>, String> {
+    let (input, host) = (pass.input, node.display_name());
+    if !input.is_up(&node.id) {
+        return Err(format!("{host} is not reachable"));
+    }
+    let (mut losses, mut notes) = (Vec::new(), Vec::new());
+    if group.first().primary != node.id {
+        let old = &group.first().primary_name;
+        notes.push(match group.is_served(input) {
+            true => format!("{old} is up, so `skep volume move` would lose nothing. Its data will be kept there as {named}.diverged-N."),
+            false => format!("If {old} returns with its data, that is kept there as {named}.diverged-N. If it is only cut off, tasks that are not fenced run there until then."),
+        });
+        notes.extend(
+            group
+                .obstacle(pass, node)
+                .map(|it| format!("The tasks will wait, because {it}.")),
+        );
+    }
+    for (name, record) in &mut group.volumes {
+        let before = record.clone();
+        losses.push(match failover::promote(pass, name, record, node) {
+            Some(Origin::Replica(_)) => loss(input, name, &before, node),
+            Some(_) => format!("The directory of {name} on {host} will overwrite all replicas: what only they have will be lost."),
+            None if *name == named => return Err(format!("{host} has no complete copy: see `skep volume ps {name}`")),
+            None => format!("{host} has no copy of {name}, which stays on {}: the tasks that mount it will wait.", before.primary_name),
+        });
+    }
+    Ok([losses, notes].concat())
+}
+
+fn loss(input: PlanInput<'_>, name: &str, record: &ReplicatedVolume, node: &Node) -> String {
+    let synced = input.synced(name, record, &node.id);
+    let changed = input
+        .copy(&node.id, name)
+        .map(|it| it.changed)
+        .filter(|it| !it.is_never());
+    let mut age = match (synced, changed) {
+        (Some(synced), _) => format!("lags by {}", lag_text(synced.lag_at(input.now))),
+        (None, Some(time)) => {
+            format!("has an unknown lag, and last changed at {time} by the primary's clock")
+        }
+        (None, None) => "has an unknown lag".to_owned(),
+    };
+    if let Some((synced, since)) = synced.zip(input.reaches.down_since(&record.primary)) {
+        age += &format!(
+            " ({} when {} went down)",
+            lag_text(synced.lag_at(since)),
+            record.primary_name
+        );
+    }
+    let newer = record
+        .replicas
+        .iter()
+        .find(|it| input.synced(name, record, it) > synced);
+    let newer = newer.map(|it| {
+        format!(
+            " The replica on {} is newer, and will be overwritten.",
+            input.node_name(it)
+        )
+    });
+    format!(
+        "The replica of {name} on {} {age}: later writes will be lost.{}",
+        node.display_name(),
+        newer.unwrap_or_default()
+    )
+}
+
+fn remove(input: PlanInput<'_>, group: &mut Group<'_>, name: &str) -> Result<(), String> {
+    let state = input.state;
+    let live = state.assignments().filter(|it| it.is_live());
+    let mut tasks = group.users.iter().map(|it| &it.next).chain(live);
+    let task = tasks.find(|task| volumes::mounted(state, task).any(|it| it.1.name == name));
+    if let Some(service) = task.and_then(|it| state.service(&it.service)) {
+        return Err(format!("volume is in use by service {}", service.spec.name));
+    }
+    for (_, record) in group.volumes.iter_mut().filter(|it| it.0 == name) {
+        (record.is_removed, record.moving) = (true, None);
+    }
+    Ok(())
+}

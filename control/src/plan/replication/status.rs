@@ -1,0 +1,183 @@
+//! Shows a volume's copies, and says what is wrong with them.
+
+use super::*;
+use crate::model::replication::{CopyState, CopyStatus, VolumeStatus, diverged_from};
+
+pub(super) fn of(
+    pass: &mut PlanPass<'_>,
+    group: &Group<'_>,
+    name: &str,
+    record: &ReplicatedVolume,
+) -> VolumeStatus {
+    let input = pass.input;
+    let is_listed = |node: &NodeId| record.nodes().chain(&record.released).any(|it| it == node);
+    let unlisted = input
+        .copies(name)
+        .filter(|(node, copy)| copy.held.epoch().is_some() && !is_listed(&node.id));
+    let nodes = record.nodes().chain(unlisted.map(|(node, _)| &node.id));
+    let mut status = VolumeStatus {
+        name: name.to_owned(),
+        epoch: record.epoch.number,
+        copies: nodes
+            .map(|node| copy(input, group, name, record, node))
+            .collect(),
+        unavailable: tasks::unavailable(input, name, record),
+        moving_to: record.moving.as_ref().map(|it| it.to.clone()),
+        move_error: record.failed_move.as_ref().map(|it| it.1.clone()),
+        warnings: Vec::new(),
+    };
+    let mut warnings = match group.is_served(input) {
+        true => [
+            copy_warnings(group, &status),
+            takeover_warnings(pass, group),
+        ]
+        .concat(),
+        false => Vec::from_iter(outage_warning(pass, group, &status)),
+    };
+    for node in input.state.nodes() {
+        let host = node.display_name();
+        let volumes = input
+            .reaches
+            .storage(&node.id)
+            .into_iter()
+            .flat_map(|it| it.volumes.iter().flatten());
+        warnings.extend(volumes.filter(|it| diverged_from(it.0) == Some(name)).map(|(aside, _)| {
+            format!("{host} had data that the primary may lack, and keeps it as the local volume {aside}: export what you need, and remove it there")
+        }));
+        if input
+            .copy(&node.id, name)
+            .and_then(|it| it.held.epoch())
+            .is_some_and(|it| it.is_after(record.epoch))
+        {
+            warnings.push(format!("{host} has a copy that is newer than the swarm's state: promote the node that had the primary last"));
+        }
+    }
+    status.warnings = warnings;
+    status
+}
+
+fn copy(
+    input: PlanInput<'_>,
+    group: &Group<'_>,
+    name: &str,
+    record: &ReplicatedVolume,
+    node: &NodeId,
+) -> CopyStatus {
+    let (is_primary, link) = (*node == record.primary, input.link(name, record, node));
+    let held = input.copy(node, name).and_then(|it| it.held.replica);
+    let state = match () {
+        () if input.state.node(node).is_none() => CopyState::Lost,
+        () if !input.is_up(node) => CopyState::Down,
+        () if is_primary && record.origin.is_some() => CopyState::Preparing,
+        () if is_primary => input
+            .primary_copy(name, record)
+            .map_or(CopyState::Lost, |_| CopyState::Ready),
+        () if replicas::is_current(input, group, node) => CopyState::Ready,
+        () => held.map_or(CopyState::Preparing, |_| CopyState::Lagging),
+    };
+    let sent = link
+        .and_then(|it| it.committed)
+        .filter(|_| state == CopyState::Down);
+    let synced = input.synced(name, record, node).or(sent.map(|it| it.1));
+    let fault = link.and_then(|it| Some(it.fault.as_ref()?.1.as_str()));
+    let (role, hostname) = match is_primary {
+        true => ("primary", record.primary_name.clone()),
+        false if record.replicas.contains(node) => ("replica", input.node_name(node)),
+        false => ("unlisted", input.node_name(node)),
+    };
+    CopyStatus {
+        node_id: node.clone(),
+        hostname,
+        role: role.to_owned(),
+        state,
+        lag_ms: synced.map(|it| it.lag_at(input.now)),
+        progress: link.and_then(|it| it.progress),
+        totals: link.map(|it| it.totals).unwrap_or_default(),
+        error: input
+            .step_error(name, record, node)
+            .or(fault)
+            .unwrap_or_default()
+            .to_owned(),
+    }
+}
+
+fn copy_warnings(group: &Group<'_>, status: &VolumeStatus) -> Vec<String> {
+    let wanted = group.options().copies;
+    let count = |is_counted: fn(CopyState) -> bool| {
+        status
+            .copies
+            .iter()
+            .filter(|it| is_counted(it.state))
+            .count()
+    };
+    let is_short = count(|it| it == CopyState::Ready) < wanted;
+    let behind = status.copies.iter().filter(|it| {
+        it.state != CopyState::Down
+            && (!it.error.is_empty() || is_short && it.state != CopyState::Ready)
+    });
+    let mut warnings = Vec::from_iter(behind.map(|it| {
+        let lag = match it.lag_ms {
+            _ if it.state == CopyState::Preparing => "is not complete".to_owned(),
+            Some(ms) => format!("lags by {}", lag_text(ms)),
+            None => "has an unknown lag".to_owned(),
+        };
+        let reason = if it.error.is_empty() {
+            "a round is under way"
+        } else {
+            &it.error
+        };
+        format!("the copy on {} {lag}: {reason}", it.hostname)
+    }));
+    let living = count(|it| it != CopyState::Down);
+    if living < wanted {
+        warnings.push(format!("it has {living} of {wanted} copies on nodes that are up: add an active node that its services may run on, or lower copies"));
+    }
+    warnings
+}
+
+/// Warns of what would stop a drain or a failover, before the primary's node fails.
+fn takeover_warnings(pass: &mut PlanPass<'_>, group: &Group<'_>) -> Vec<String> {
+    let (input, options, record) = (pass.input, group.options(), group.first());
+    let mut warnings =
+        Vec::from_iter(options.failover_warning(input.state.nodes_managing().count()));
+    if moves::must_leave(input, group) {
+        let reason = moves::target(pass, group)
+            .err()
+            .or(record.failed_move.clone().map(|it| it.1));
+        warnings.extend(reason.map(|it| format!("it cannot leave {}: {it}", record.primary_name)));
+    }
+    if options.is_auto_failover {
+        let replicas = record
+            .replicas
+            .iter()
+            .filter(|it| input.is_up(it))
+            .filter_map(|it| input.state.node(it));
+        let obstacle = replicas.map(|it| group.obstacle(pass, it)).min().flatten();
+        warnings.extend(
+            failover::unfenced(input, group)
+                .or(obstacle)
+                .map(|it| format!("it would not fail over: {it}")),
+        );
+    }
+    warnings
+}
+
+fn outage_warning(
+    pass: &mut PlanPass<'_>,
+    group: &Group<'_>,
+    status: &VolumeStatus,
+) -> Option<String> {
+    let (input, reason) = (pass.input, status.unavailable.clone()?);
+    let Some(since) = input.reaches.down_since(&group.first().primary) else {
+        return Some(reason);
+    };
+    let left = lag_text(since.plus(failover::delay_ms(group)).since(input.now));
+    Some(match failover::successor(pass, group, since) {
+        Ok(node) => format!(
+            "its primary on {} is down: it fails over to {} in {left}",
+            group.first().primary_name,
+            node.display_name()
+        ),
+        Err(why) => format!("{reason} ({why})"),
+    })
+}

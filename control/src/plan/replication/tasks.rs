@@ -1,0 +1,112 @@
+//! Keeps the tasks that mount a replicated volume on its primary's node.
+
+use super::*;
+
+impl PlanInput<'_> {
+    /// Returns true if a volume of the task has its primary on another node.
+    pub(in crate::plan) fn has_lost_primary(&self, task: &Assignment) -> bool {
+        task.node.as_ref().is_some_and(|node| {
+            volumes::replicated(self.state, task)
+                .iter()
+                .any(|it| it.1.primary != *node)
+        })
+    }
+
+    /// Returns the move of one of the task's volumes.
+    pub(in crate::plan) fn volume_move(&self, task: &Assignment) -> Option<Move> {
+        volumes::replicated(self.state, task)
+            .into_iter()
+            .find_map(|it| it.1.moving)
+    }
+}
+
+/// Returns why no task can start with the volume now.
+pub(super) fn unavailable(
+    input: PlanInput<'_>,
+    name: &str,
+    record: &ReplicatedVolume,
+) -> Option<String> {
+    let (node, host) = (&record.primary, &record.primary_name);
+    let remedy = format!("choose a copy with `skep volume promote {name} NODE`");
+    let copy = input.primary_copy(name, record);
+    Some(if input.state.node(node).is_none() {
+        format!("its primary was on {host}, which is not in the swarm: {remedy}")
+    } else if input.reaches.of(node) == NodeLiveness::Down {
+        format!("its primary is on {host}, which is down: bring that node back, or {remedy}")
+    } else if input.reaches.is_older_version(node) {
+        format!("its primary is on {host}, whose skep is too old: upgrade it")
+    } else if let Some(moving) = record.moving.as_ref().filter(|it| it.is_stopping) {
+        format!(
+            "it is moving from {host} to {}",
+            input.node_name(&moving.to)
+        )
+    } else if let Some(error) = input.step_error(name, record, node) {
+        format!("on {host}: {error}")
+    } else if record.origin.is_some() || !input.is_up(node) || copy.is_some_and(|it| !it.is_open) {
+        format!("waits for {host} to prepare it")
+    } else if copy.is_none() {
+        format!("{host} has lost its primary: {remedy}")
+    } else {
+        return None;
+    })
+}
+
+/// Returns the node on which the task must run, if it mounts a replicated volume.
+///
+/// # Errors
+/// Says what the task waits for.
+pub(in crate::plan) fn home(
+    input: PlanInput<'_>,
+    task: &Assignment,
+) -> Result<Option<NodeId>, String> {
+    let all = volumes::replicated(input.state, task);
+    for (name, record) in &all {
+        let (other, first) = &all[0];
+        if let Some(reason) = unavailable(input, name, record) {
+            return Err(format!("volume {name}: {reason}"));
+        } else if record.primary != first.primary {
+            let (here, there) = (&record.primary_name, &first.primary_name);
+            return Err(format!(
+                "volume {name} is on {here}, but volume {other} is on {there}: run `skep volume move {name} {there}`"
+            ));
+        }
+    }
+    Ok(all.into_iter().next().map(|it| it.1.primary))
+}
+
+/// Creates the replicated volumes of a task that is to run on `node`.
+///
+/// # Errors
+/// Says why the task cannot start there yet.
+pub(in crate::plan) fn claim(
+    pass: &mut PlanPass<'_>,
+    task: &Assignment,
+    node: &Node,
+) -> Result<(), String> {
+    let (input, state) = (pass.input, pass.input.state);
+    if let Some(primary) = home(input, task)?.filter(|it| *it != node.id) {
+        return Err(format!(
+            "its replicated volumes are on {}",
+            input.node_name(&primary)
+        ));
+    }
+    let mut result = Ok(());
+    for (mount, volume) in volumes::mounted(state, task) {
+        let name = volume.name;
+        if let Some(options) = Options::of(mount).transpose()?
+            && state.replicated_volume(&name).is_none()
+            && !pass.replicated.contains(&name)
+        {
+            let labels = mount.volume_options.clone().unwrap_or_default().labels;
+            let record = creation::first_record(pass, &name, node, options, labels)?;
+            pass.plan
+                .changes
+                .extend(state.put_record(&name, &record).map_err(|it| it.message)?);
+            pass.replicated.insert(name.clone());
+        }
+        if pass.replicated.contains(&name) {
+            result = Err(format!("volume {name} is being created"));
+        }
+    }
+    result
+}
