@@ -16,6 +16,7 @@ mod link_faults;
 mod membership;
 mod metrics;
 mod network;
+mod replication;
 mod security;
 mod services;
 mod volumes;

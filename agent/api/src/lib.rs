@@ -13,6 +13,7 @@ mod ignored;
 mod images;
 mod networks;
 mod proxy;
+mod replication;
 mod swarm;
 mod system;
 mod time;
@@ -43,6 +44,7 @@ fn router<B: Backend>() -> Router<B> {
     containers::exec::routes(&mut router);
     swarm::routes(&mut router);
     swarm::upgrade::routes(&mut router);
+    replication::routes(&mut router);
     images::routes(&mut router);
     networks::routes(&mut router);
     networks::attachments::routes(&mut router);

@@ -1,10 +1,12 @@
-//! The `/volumes` routes: named volumes of this node.
+//! The `/volumes` routes: named volumes of this node, and the swarm's replicated ones.
 
 use crate::http::request::Call;
 use crate::http::response::{self, Reply, created, no_content};
 use crate::http::router::Router;
+use crate::replication;
 use skep_backend::{Backend, Volume, VolumeCreate};
 use skep_base::error::{Error, Kind, Result};
+use skep_control::model::replication::{DRIVER, diverged_from};
 use skep_types::volume::{self, CreateRequest, ListResponse, PruneResponse, UsageData};
 
 pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
@@ -19,11 +21,12 @@ async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
     let filters = call.filters(&["dangling", "driver", "label", "name"])?;
     let dangling = filters.flag("dangling")?;
     let mut volumes = call.node.volumes(false).await;
+    replication::add_to(&call.node, &mut volumes);
     volumes.retain(|volume| {
         filters.matches_exact("driver", &volume.driver)
             && filters.matches_labels("label", &volume.labels)
             && filters.matches_pattern("name", &volume.name)
-            && dangling.is_none_or(|dangling| dangling == (volume.users == 0))
+            && dangling.is_none_or(|dangling| dangling == is_dangling(volume))
     });
     volumes.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(response::json(&ListResponse {
@@ -45,18 +48,31 @@ async fn create<B: Backend>(mut call: Call<B>) -> Result<Reply> {
         labels: body.labels,
         options: body.driver_opts,
     };
-    Ok(created(&volume_body(
-        call.node.volume_create(volume).await?,
-    )))
+    let volume = match replication::find(&call.node, &volume.name).await {
+        _ if volume.driver == DRIVER => replication::create(&call.node, volume).await?,
+        Ok(existing) if existing.driver == DRIVER => existing,
+        _ => call.node.volume_create(volume).await?,
+    };
+    Ok(created(&volume_body(volume)))
 }
 
 async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
-    Ok(response::json(&volume_body(
-        call.node.volume(call.param("name")).await?,
-    )))
+    let mut body = volume_body(replication::find(&call.node, call.param("name")).await?);
+    if body.driver == DRIVER {
+        body.status = Some(replication::status(&call.node, &body.name).await);
+    }
+    Ok(response::json(&body))
+}
+
+/// Replicated volumes, and what was set aside from them, are removed only by name.
+fn is_dangling(volume: &Volume) -> bool {
+    volume.users == 0 && volume.driver != DRIVER && diverged_from(&volume.name).is_none()
 }
 
 async fn remove<B: Backend>(call: Call<B>) -> Result<Reply> {
+    if replication::remove(&call.node, call.param("name")).await? {
+        return Ok(no_content());
+    }
     call.node
         .volume_remove(call.param("name"), call.query.flag("force"))
         .await?;
@@ -70,7 +86,7 @@ async fn prune<B: Backend>(call: Call<B>) -> Result<Reply> {
     let all = filters.flag("all")?.unwrap_or(call.version < 42);
     let (mut removed, mut reclaimed) = (Vec::new(), 0);
     for volume in call.node.volumes(true).await {
-        let is_prunable = volume.users == 0
+        let is_prunable = is_dangling(&volume)
             && (all || volume.anonymous)
             && filters.matches_labels("label", &volume.labels)
             && filters.excludes_labels("label!", &volume.labels);
@@ -103,12 +119,18 @@ pub(crate) async fn usage_list<B: Backend>(node: &B) -> Vec<volume::Volume> {
 fn volume_body(volume: Volume) -> volume::Volume {
     volume::Volume {
         created_at: volume.created,
+        scope: if volume.driver == DRIVER {
+            "global"
+        } else {
+            "local"
+        }
+        .to_owned(),
         driver: volume.driver,
         labels: volume.labels,
         mountpoint: volume.mountpoint,
         name: volume.name,
         options: volume.options,
-        scope: "local".to_owned(),
+        status: None,
         usage_data: volume.size.map(|size| UsageData {
             ref_count: volume.users as i64,
             size,

@@ -39,12 +39,14 @@ pub use volume_export::*;
 use skep_base::error::Result;
 use skep_control::distribution::copies::Removal;
 use skep_control::engine::{Contact, Operation, RequestReply, View};
+use skep_control::model::replication::{ReplicatedVolume, VolumeReply, VolumeRequest};
 use skep_control::model::stack::{StackReport, StackRequest};
 use skep_control::model::{
     Cluster, Config, ContainerCreate, ContainerId, EndpointSettings, HostRestartPolicy, Network,
     NetworkId, NetworkSpec, TlsDescription, UpgradeOrder, UpgradeReport, WallTime,
 };
 use skep_types::image_copies::ImageCopies;
+use skep_types::replication::SyncedCopy;
 use std::collections::BTreeMap;
 use std::future::Future;
 
@@ -163,6 +165,15 @@ pub trait Backend: Clone + Send + Sync + 'static {
     fn takes_worker_bundles(&self) -> bool;
     /// Verifies and deploys a bundle, and returns the client's output when its rollout has ended.
     fn deploy_worker_bundle(&self, bundle: WorkerBundle) -> later!(Result<String>);
+
+    // ---- replicated volumes
+
+    /// Returns the swarm's replicated volumes as this node knows them, also without a leader.
+    fn replicated_volumes(&self) -> BTreeMap<String, ReplicatedVolume>;
+    /// Shows or changes a replicated volume, on the leader.
+    fn change_volume(&self, request: VolumeRequest) -> later!(Result<VolumeReply>);
+    /// Sends a round to each replica of this node's primary. `verifies` compares every byte.
+    fn sync_volume(&self, name: &str, verifies: bool) -> later!(Result<Vec<SyncedCopy>>);
 
     // ---- containers
 

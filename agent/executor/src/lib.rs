@@ -75,4 +75,5 @@ pub use mounts::api_socket::StableApiSocket;
 pub use network::NetworkService;
 pub use paths::Settings;
 pub use time::now;
+pub use volumes::primary::{Primaries, Writer};
 pub use volumes::service::VolumeService;

@@ -10,6 +10,7 @@ use skep_base::error::Result;
 use skep_control::distribution::copies::Removal;
 use skep_control::engine::Operation;
 use skep_control::engine::{Contact, Request, RequestReply, View};
+use skep_control::model::replication::{ReplicatedVolume, VolumeReply, VolumeRequest};
 use skep_control::model::stack::{StackReport, StackRequest};
 use skep_control::model::{
     Cluster, Config, ContainerCreate, ContainerId, EndpointSettings, Network, NetworkId,
@@ -18,6 +19,7 @@ use skep_control::model::{
 use skep_executor::Executor;
 use skep_images::registry::Transfer;
 use skep_types::image_copies::ImageCopies;
+use skep_types::replication::SyncedCopy;
 use smol::channel::Sender;
 use std::sync::Arc;
 
@@ -40,6 +42,7 @@ pub(super) struct Subsystems {
     pub(super) write_error: super::engine_loop::log_writer::WriteError,
     pub(super) provision: Option<super::Provision>,
     pub(super) bundle_relay: super::stacks::BundleRelay,
+    pub(super) replication: super::Replication,
     pub(super) installer: super::upgrade::Installer,
 }
 
@@ -450,6 +453,23 @@ impl Backend for Node {
             .networks()
             .disconnect(network, container, force)
             .await
+    }
+
+    async fn change_volume(&self, request: VolumeRequest) -> Result<VolumeReply> {
+        match self.0.engine.operate(Operation::Volume(request)).await? {
+            skep_control::engine::AnyReply::Volume(reply) => Ok(reply),
+            other => Err(skep_base::error::Error::internal(format!(
+                "unexpected reply {other:?}"
+            ))),
+        }
+    }
+
+    async fn sync_volume(&self, name: &str, verifies: bool) -> Result<Vec<SyncedCopy>> {
+        self.0.replication.sync(name, verifies).await
+    }
+
+    fn replicated_volumes(&self) -> std::collections::BTreeMap<String, ReplicatedVolume> {
+        self.0.replication.records()
     }
 
     async fn volumes(&self, sizes: bool) -> Vec<Volume> {

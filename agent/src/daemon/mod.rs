@@ -27,6 +27,7 @@ mod logger;
 mod mutex;
 mod provision;
 mod recovery;
+mod replication;
 mod secrets;
 mod shutdown;
 mod stacks;
@@ -51,6 +52,7 @@ use engine_loop::log_writer::LogWriter;
 use image_sharing::ImageSharing;
 use provision::Provision;
 use recovery::open_engine;
+use replication::Replication;
 use secrets::SecretTransfer;
 use skep_api::Server;
 use skep_backend::{EventLog, NodeInfo, PeerStream};
@@ -177,16 +179,17 @@ async fn serve(flags: Flags, provision: Option<Provision>) -> Result<()> {
         api_socket,
     )
     .await?;
+    let (handle, messages) = EngineHandle::new();
+    let replication = Replication::open(&handle, Endpoint::default(), &executor);
     let adopted = executor.adopt().await?;
     executor.start_image_gc(flags.image_gc_high_threshold);
-    let (handle, messages) = EngineHandle::new();
     let identity = Identity::open(&flags.data_dir)?;
     let (mut engine, logs) = open_engine(&flags, &identity, &executor, adopted, &handle).await?;
     let installer = upgrade::Installer::open(&flags, &mut engine);
     let log_writer = LogWriter::start(logs, handle.clone(), metrics.clone())?;
     let (peers, from_peers) = smol::channel::bounded(PEER_STREAMS_MAX);
     let description = host::info::describe(&facts);
-    let services = peer_services(&flags, &handle, peers, &executor, &images).await;
+    let services = peer_services(&flags, &handle, peers, &executor, &images, &replication).await;
     let (endpoint, sharing) = (services.endpoint.clone(), services.image_sharing.clone());
     let swarm = Swarm::new(&flags, handle.clone(), description, identity, services);
     let write_error = log_writer.error();
@@ -201,7 +204,6 @@ async fn serve(flags: Flags, provision: Option<Provision>) -> Result<()> {
     let engine_thread = engine_loop.start(messages, observations)?;
     swarm.send_description().await;
     swarm.start();
-    storage_monitor::spawn(&handle, &executor, &facts.data_dir);
     let subsystems = Arc::new(Subsystems {
         floating: floating::Floating::start(&handle, &flags.data_dir),
         condition: load_monitor::spawn(&handle, &swarm, &sharing, &executor, &images, facts.cpus),
@@ -218,6 +220,7 @@ async fn serve(flags: Flags, provision: Option<Provision>) -> Result<()> {
         provision,
         bundle_relay: stacks::BundleRelay::new(&flags),
         installer,
+        replication,
     });
     let node = Node(subsystems.clone());
     spawn_background_tasks(&flags, metrics_server, fetch_rx, &node);
@@ -263,9 +266,11 @@ async fn peer_services(
     streams: Sender<PeerStream>,
     executor: &Executor,
     images: &skep_images::Store,
+    replication: &Replication,
 ) -> swarm::PeerServices {
-    let endpoint = Endpoint::default();
+    let endpoint = replication.endpoint();
     swarm::PeerServices {
+        replication: replication.clone(),
         streams,
         forwarders: executor.network().forwarders().await,
         image_sharing: ImageSharing::new(flags, engine.clone(), endpoint.clone(), images.clone()),
@@ -292,6 +297,8 @@ fn spawn_background_tasks(
     skep_base::threads::spawn(executor.networks().clone().watch_resolvers()).detach();
     skep_base::threads::spawn(stored_files::keep(node.clone())).detach();
     skep_base::threads::spawn(crate::heap::trim_periodically()).detach();
+    storage_monitor::spawn(handle, executor, &node.0.facts.data_dir);
+    node.0.replication.start();
     usb_stick::publish_settings(flags);
     collect_metrics::serve(metrics_server, node);
     bundle_watcher::watch(flags, node);

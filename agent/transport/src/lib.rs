@@ -92,6 +92,8 @@ pub enum Event {
     File { from: Peer, stream: Stream },
     /// A node sends an image request.
     Image { from: Peer, stream: Stream },
+    /// A node sends a round of replicated volumes.
+    Round { from: Peer, stream: Stream },
     /// A node requests to join or to renew its certificate.
     Join {
         /// The request's source address, which is the node's own UDP port.

@@ -16,6 +16,7 @@ pub mod machine;
 pub mod network;
 pub mod node;
 pub mod overview;
+pub mod replication;
 pub mod secret;
 pub mod service;
 pub mod stack;

@@ -17,6 +17,9 @@ pub struct Volume {
     #[serde(serialize_with = "null_if_empty")]
     pub options: Labels,
     pub scope: String,
+    /// What the driver reports. Present only for a replicated volume.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub status: Option<serde_json::Value>,
     /// Present only in `GET /system/df`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub usage_data: Option<UsageData>,
@@ -37,6 +40,8 @@ pub struct Location {
     pub services: Vec<String>,
     /// The tasks that run with this copy and have left their data on another node.
     pub warnings: Vec<String>,
+    /// It is the primary of a replicated volume.
+    pub is_replicated: bool,
 }
 
 /// A volume's disk usage. dockerd reports -1 for a value that it does not know.

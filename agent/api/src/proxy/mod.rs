@@ -33,7 +33,7 @@ use skep_types::stack::{MARKER_PATH, RELAY_DEPLOY_PATH, RELAY_IMAGES_PATH};
 const SIGNED_BUNDLE_ROUTES: [&str; 3] = [MARKER_PATH, RELAY_DEPLOY_PATH, RELAY_IMAGES_PATH];
 
 /// Routes that a worker with `read` access may GET.
-const READ_ONLY_ROUTES: [&str; 12] = [
+const READ_ONLY_ROUTES: [&str; 13] = [
     "/events",
     "/nodes",
     "/nodes/{id}",
@@ -42,6 +42,7 @@ const READ_ONLY_ROUTES: [&str; 12] = [
     "/skep/v1/data-path/echo",
     "/skep/v1/networks",
     "/skep/v1/overview",
+    "/skep/v1/replicated-volumes",
     "/skep/v1/vitals",
     "/swarm",
     "/tasks",

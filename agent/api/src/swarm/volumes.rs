@@ -21,6 +21,7 @@ pub(crate) async fn locations<B: Backend>(node: &B) -> Result<Vec<Location>> {
         let all = view.volume_locations().into_iter().filter_map(|it| {
             Some(Location {
                 hostname: view.state().node(&it.node)?.description.hostname.clone(),
+                is_replicated: it.is_replicated,
                 name: it.name,
                 node_id: it.node.0,
                 services: it.services.into_iter().collect(),

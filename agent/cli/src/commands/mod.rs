@@ -28,6 +28,7 @@ mod ui;
 mod upgrade;
 mod volume;
 mod volume_transfer;
+mod volume_copies;
 
 use crate::args::command::Command;
 
@@ -116,6 +117,7 @@ const TABLES: &[&[Command]] = &[
     network::COMMANDS,
     volume_transfer::COMMANDS,
     volume::COMMANDS,
+    volume_copies::COMMANDS,
     system::COMMANDS,
     swarm::COMMANDS,
     &[upgrade::COMMAND],

@@ -24,6 +24,11 @@ impl NodeVolumes {
             node,
             "A sticky service waits until the node is active again, and any other starts elsewhere without that data",
         );
+        Self::warn_of_primaries(
+            listed,
+            node,
+            "keep that node on until `skep volume ps` shows that it has moved",
+        );
     }
 
     /// Warns of the volumes that a node held before its removal.
@@ -33,11 +38,31 @@ impl NodeVolumes {
             node,
             "Services now start elsewhere without that data: scale them to 0 while you restore it with `volume import`",
         );
+        Self::warn_of_primaries(
+            listed,
+            node,
+            "its tasks wait until you choose a replica with `skep volume promote`",
+        );
+    }
+
+    fn warn_of_primaries(listed: &RequestResult<Self>, node: &str, advice: &str) {
+        let all = listed.iter().flat_map(|it| &it.0);
+        for Location { name, hostname, .. } in
+            all.filter(|it| it.node_id == node && it.is_replicated)
+        {
+            exit::warn(&format!(
+                "WARNING: the primary of volume {name} is on {hostname}: {advice}"
+            ));
+        }
     }
 
     /// Returns a node's host name and a list of its volumes, if it has any.
     pub(super) fn of(&self, node: &str) -> Option<(&str, String)> {
-        let own = || self.0.iter().filter(|it| it.node_id == node);
+        let own = || {
+            self.0
+                .iter()
+                .filter(|it| it.node_id == node && !it.is_replicated)
+        };
         let names = own().map(|it| match it.services.is_empty() {
             true => it.name.clone(),
             false => format!("{} (used by {})", it.name, it.services.join(" and ")),

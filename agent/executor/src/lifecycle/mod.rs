@@ -171,6 +171,14 @@ impl Executor {
         &self.0.networks
     }
 
+    pub fn primaries(&self) -> crate::Primaries {
+        crate::Primaries::new(
+            self.0.mounts.volumes.clone(),
+            self.0.containers.clone(),
+            self.0.events.clone(),
+        )
+    }
+
     pub fn volumes(&self) -> &VolumeService {
         &self.0.volumes
     }

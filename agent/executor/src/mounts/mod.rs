@@ -23,7 +23,7 @@ use crate::volumes::{Volume, Volumes};
 use api_socket::StableApiSocket;
 use parse::{MountRequest, missing_source, parse};
 use skep_base::error::{Error, Kind, Result};
-use skep_control::model::{ContainerCreate, Labels};
+use skep_control::model::{ContainerCreate, Labels, replication};
 use skep_oci::BindMount;
 use sources::BindSources;
 use std::os::fd::OwnedFd;
@@ -118,7 +118,9 @@ impl ContainerMounts {
             }
         }
         match request.volume_driver.as_str() {
-            "" | "local" => Ok(()),
+            driver @ ("" | "local" | replication::DRIVER) => self
+                .volumes
+                .check_open(&request.mount.name, driver == replication::DRIVER),
             other => Err(Error::not_found(format!(
                 "error looking up volume plugin {other}: plugin \"{other}\" not found"
             ))),
@@ -134,7 +136,7 @@ impl ContainerMounts {
                     mounted.name = random_id()?;
                 }
                 let is_new = self.volumes.get(&mounted.name).is_err();
-                self.volumes.create(Volume {
+                let volume = Volume {
                     name: mounted.name.clone(),
                     created: now(),
                     labels: match mounted.anonymous {
@@ -146,7 +148,11 @@ impl ContainerMounts {
                     },
                     options: request.volume_options,
                     anonymous: mounted.anonymous,
-                })?;
+                    primary: None,
+                };
+                if request.volume_driver != replication::DRIVER {
+                    self.volumes.create(volume)?;
+                }
                 if is_new {
                     self.events.emit_volume_event(&mounted.name, "create");
                 }
@@ -231,6 +237,10 @@ impl ContainerMounts {
         self.sources.prepare_sources(record, is_new)?;
         let volumes = record.mounts.iter().filter(|mount| mount.kind == "volume");
         for mount in volumes {
+            let mut requested = record.create.host.mounts.iter();
+            let is_replicated = requested
+                .any(|it| it.source == mount.name && replication::Options::of(it).is_some());
+            self.volumes.check_open(&mount.name, is_replicated)?;
             self.volumes.mount(&mount.name)?;
         }
         Ok(())
@@ -342,7 +352,9 @@ pub(crate) fn validate(create: &ContainerCreate) -> Result<()> {
 fn requested_options(record: &Record) -> impl Iterator<Item = (&String, &Labels)> {
     record.create.host.mounts.iter().filter_map(|mount| {
         let driver = mount.volume_options.as_ref()?.driver_config.as_ref()?;
-        let has_options = !mount.source.is_empty() && !driver.options.is_empty();
+        let has_options = !mount.source.is_empty()
+            && !driver.options.is_empty()
+            && driver.name != replication::DRIVER;
         (has_options && mount.project().is_none()).then_some((&mount.source, &driver.options))
     })
 }

@@ -3,11 +3,12 @@
 //! `volumes/<name>/` holds the data in `_data` and a record of labels and options. The IDs of the
 //! containers that use each volume are kept in memory. Calls block on the disk.
 //!
-//! Invariants: only [`Volumes::remove`] deletes data, never while the volume is in use, and never
+//! Invariants: data is never deleted while a running container uses it, and never
 //! through a mount. A record that is damaged beyond repair loses labels and options, but no data.
 
 mod copy;
 mod options;
+pub(crate) mod primary;
 mod project;
 pub(crate) mod service;
 pub(crate) mod transfer;
@@ -17,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use skep_base::disk::{self, Durability};
 use skep_base::error::{Error, Result};
 use skep_base::{damage, mirror};
+use skep_control::model::replication::Mark;
 use skep_control::model::{Labels, WallTime};
 use smol::channel::{Receiver, Sender, bounded};
 use std::collections::{BTreeMap, BTreeSet};
@@ -50,6 +52,9 @@ pub(crate) struct Volume {
     pub(crate) options: Labels,
     /// Created for a mount without a volume name, and removed with its container.
     pub(crate) anonymous: bool,
+    /// Set for the primary of a replicated volume.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) primary: Option<Mark>,
 }
 
 /// All volumes of a node.
@@ -73,6 +78,8 @@ struct State {
     locks: BTreeMap<String, VolumeLock>,
     /// Volume → containers, running or not, that mount it.
     users: BTreeMap<String, BTreeSet<String>>,
+    /// Why no container may start with a replicated volume on this node.
+    refusals: BTreeMap<String, String>,
 }
 
 impl Volumes {
@@ -99,10 +106,12 @@ impl Volumes {
                 }
                 continue;
             }
-            let volume = read_record(&name, &dir.join(RECORD));
+            let volume = read_record(&name, &dir.join(RECORD)).unwrap_or_default();
             let volume = Volume {
                 name: name.clone(),
-                ..volume.unwrap_or_default()
+                // The rename alone sets a primary aside.
+                primary: volume.primary.filter(|_| volume.name == name),
+                ..volume
             };
             state.volumes.insert(name, volume);
         }
@@ -173,7 +182,7 @@ impl Volumes {
         let (path, lock) = (self.path(name), self.volume_lock(name));
         let _guard = lock.lock().unwrap_or_else(PoisonError::into_inner);
         let mut volume = self.get(name)?;
-        if volume.options == *options {
+        if volume.options == *options || volume.primary.is_some() {
             return Ok(());
         }
         DeviceMount::parse(options).map_err(|e| e.context(format!("volume {name}")))?;
@@ -226,7 +235,8 @@ impl Volumes {
     /// Registers a container as a user of a volume, which prevents its removal.
     pub(crate) fn acquire(&self, name: &str, container: &str) -> Result<()> {
         let mut state = self.state();
-        if !state.volumes.contains_key(name) {
+        // A stopped container outlasts its volume's move.
+        if !state.volumes.contains_key(name) && !state.refusals.contains_key(name) {
             return Err(Error::not_found(format!("get {name}: no such volume")));
         }
         state
@@ -253,12 +263,16 @@ impl Volumes {
 
     /// Deletes a volume and its data.
     pub(crate) fn remove(&self, name: &str) -> Result<()> {
+        self.delete(name, false)
+    }
+
+    fn delete(&self, name: &str, ignores_users: bool) -> Result<()> {
         let changing = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
         let mut state = self.state();
         if !state.volumes.contains_key(name) {
             return Err(Error::not_found(format!("get {name}: no such volume")));
         }
-        if let Some(users) = state.users.get(name) {
+        if let Some(users) = state.users.get(name).filter(|_| !ignores_users) {
             let users: Vec<&str> = users.iter().map(String::as_str).collect();
             return Err(Error::conflict(format!(
                 "remove {name}: volume is in use - [{}]",

@@ -6,7 +6,7 @@ use crate::id::random_id;
 use crate::time::now;
 use skep_backend::VolumeCreate;
 use skep_base::error::{Error, Kind, Result};
-use skep_control::model::{VolumeFacts, VolumeInventory};
+use skep_control::model::{VolumeFacts, VolumeInventory, replication};
 use std::sync::Arc;
 
 /// Lists, creates and removes volumes for the API. Cheap to clone.
@@ -75,6 +75,7 @@ impl VolumeService {
             labels,
             options: create.options,
             anonymous,
+            primary: None,
         };
         let service = self.clone();
         skep_base::threads::unblock(move || {
@@ -104,7 +105,10 @@ impl VolumeService {
     fn to_api_volume(&self, volume: Volume, size: bool) -> skep_backend::Volume {
         let volumes = &self.volumes;
         skep_backend::Volume {
-            driver: "local".into(),
+            driver: volume
+                .primary
+                .map_or("local", |_| replication::DRIVER)
+                .into(),
             mountpoint: volumes.path(&volume.name).to_string_lossy().into_owned(),
             created: volume.created,
             users: volumes.users(&volume.name).len(),

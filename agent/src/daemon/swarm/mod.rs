@@ -64,6 +64,7 @@ struct Shared {
     forwarders: Forwarders,
     image_sharing: ImageSharing,
     secret_transfer: SecretTransfer,
+    replication: super::Replication,
     joining: Mutex<membership::join::JoinState>,
     removal: Mutex<RemovalDetector>,
     renewal: Mutex<RenewalSchedule>,
@@ -89,6 +90,7 @@ pub(super) struct PeerServices {
     pub(super) forwarders: Forwarders,
     pub(super) image_sharing: ImageSharing,
     pub(super) secret_transfer: SecretTransfer,
+    pub(super) replication: super::Replication,
 }
 
 impl Swarm {
@@ -118,6 +120,7 @@ impl Swarm {
             forwarders: services.forwarders,
             image_sharing: services.image_sharing,
             secret_transfer: services.secret_transfer,
+            replication: services.replication,
             joining: Mutex::default(),
             removal: Mutex::default(),
             renewal: Mutex::default(),

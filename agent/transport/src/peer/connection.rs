@@ -370,6 +370,11 @@ async fn serve(
             let from = link.peer();
             shared.emit(Event::Image { from, stream }).await;
         }
+        Ok(AnyStream::Round) => {
+            let stream = Stream::new(send, receive, guard);
+            let from = link.peer();
+            shared.emit(Event::Round { from, stream }).await;
+        }
         Ok(AnyStream::Join) => {
             let from = link.remote();
             if let Err(error) = join::serve(shared, from, &mut send, &mut receive).await {

@@ -203,6 +203,9 @@ pub(crate) async fn open(shared: &Arc<Shared>, to: &Contact, kind: AnyStream) ->
         let guard = StreamGuard::new(link.clone());
         let streams = link.connection.open_bi().await;
         let (mut send, receive) = streams.map_err(|e| unreachable(&e.to_string()))?;
+        if kind == AnyStream::Round {
+            let _ = send.set_priority(limits::IMAGE_PRIORITY);
+        }
         let hello = codec::write_hello(&mut send, link.version, kind).await;
         hello.map_err(|error| unreachable(&error.to_string()))?;
         Ok(Stream::new(send, receive, guard))

@@ -9,12 +9,14 @@ use skep_control::engine::Operation;
 use skep_control::engine::{
     Config, Contact, Engine, LogKey, Recovered, Request, RequestReply, View,
 };
+use skep_control::model::replication::{ReplicatedVolume, VolumeReply, VolumeRequest};
 use skep_control::model::stack::{StackReport, StackRequest};
 use skep_control::model::{
     Cluster, ContainerCreate, ContainerId, EndpointSettings, Millis, NetworkId, NetworkSpec,
     TlsDescription, WallTime, WorkerAccess,
 };
 use skep_types::image_copies::ImageCopies;
+use skep_types::replication::SyncedCopy;
 use smol::channel::{Sender, bounded};
 use smol::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use smol::net::unix::UnixStream;
@@ -472,6 +474,15 @@ impl Backend for Stub {
         _container: &str,
         _force: bool,
     ) -> Result<()> {
+        unsupported()
+    }
+    fn replicated_volumes(&self) -> std::collections::BTreeMap<String, ReplicatedVolume> {
+        Default::default()
+    }
+    async fn change_volume(&self, _: VolumeRequest) -> Result<VolumeReply> {
+        unsupported()
+    }
+    async fn sync_volume(&self, _: &str, _: bool) -> Result<Vec<SyncedCopy>> {
         unsupported()
     }
     async fn volumes(&self, _sizes: bool) -> Vec<Volume> {

@@ -196,6 +196,7 @@ async fn dispatch_events(swarm: Swarm, events: Receiver<Event>) {
                 skep_base::threads::spawn(swarm.0.image_sharing.clone().serve_image(from, stream))
                     .detach();
             }
+            Event::Round { from, stream } => swarm.0.replication.receive(from.node, stream),
             Event::Join {
                 from,
                 request,

@@ -1,4 +1,4 @@
-//! Finds tasks that run without their data, and volumes on nodes that are down.
+//! Finds tasks that run without their data, volumes on nodes that are down, and replicas that lag.
 
 use super::{Findings, Severity};
 use crate::args::command::Invocation;
@@ -14,6 +14,7 @@ pub(super) fn check(findings: &mut Findings, inv: &Invocation, nodes: &[Node]) {
             return findings.add(Severity::Warning, "volume", &text);
         }
     };
+    check_replicas(findings, inv);
     for Node { id, .. } in nodes.iter().filter(|node| node.status.state == "down") {
         if let Some((hostname, names)) = volumes.of(id.as_str()) {
             let text = format!(
@@ -30,5 +31,24 @@ pub(super) fn check(findings: &mut Findings, inv: &Invocation, nodes: &[Node]) {
             );
             findings.add(Severity::Warning, "volume", &text);
         }
+    }
+}
+
+fn check_replicas(findings: &mut Findings, inv: &Invocation) {
+    let warnings = match crate::commands::volume_copies::get(inv, "") {
+        Ok(all) => Vec::from_iter(all.iter().flat_map(|volume| {
+            volume
+                .warnings
+                .iter()
+                .map(|it| format!("{}: {it}", volume.name))
+        })),
+        // The leader is too old to have any.
+        Err(error) if error.is_not_found() => return,
+        Err(error) => vec![format!(
+            "failed to list the replicated volumes: {error}: try again on a manager"
+        )],
+    };
+    for text in warnings {
+        findings.add(Severity::Warning, "volume", &text);
     }
 }

@@ -1,0 +1,230 @@
+//! The volumes that are primaries of replicated volumes. Calls block on the disk, unless they say
+//! otherwise.
+//!
+//! Invariant: a primary appears, leaves and is set aside by one rename.
+
+use super::{DATA, RECORD, Volume, Volumes};
+use crate::container::index::ContainerIndex;
+use crate::events::Events;
+use crate::time::now;
+use skep_base::error::{Error, Result};
+use skep_base::{damage, disk, mirror};
+use skep_control::model::Labels;
+use skep_control::model::replication::{DIVERGED, Mark};
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, PoisonError};
+use std::{fs, io};
+
+/// Lies beside the volumes, so that hard links work when those have a disk of their own.
+const REPLICATION_DIR: &str = ".replication";
+/// In a volume's directory: what its primary remembers of each replica.
+const ROUNDS_DIR: &str = "rounds";
+
+impl Volumes {
+    /// Fails if nothing may write to the volume on this node. `is_replicated`: the mount names that driver.
+    pub(crate) fn check_open(&self, name: &str, is_replicated: bool) -> Result<()> {
+        let state = self.state();
+        let reason = match (
+            state.refusals.get(name),
+            state.volumes.get(name).and_then(|it| it.primary),
+        ) {
+            (Some(reason), _) => reason,
+            (None, Some(mark)) if is_replicated && mark.seal.is_some() => {
+                "it is moving to another node"
+            }
+            (None, None) if is_replicated => {
+                "this node does not have it: see `skep volume ps`, or create it with `volume create --driver replicated`"
+            }
+            (None, _) => return Ok(()),
+        };
+        Err(Error::conflict(format!(
+            "replicated volume {name}: {reason}"
+        )))
+    }
+}
+
+/// A container that runs or starts with a volume.
+pub struct Writer {
+    pub name: String,
+    pub is_task: bool,
+}
+
+#[derive(Clone)]
+pub struct Primaries {
+    volumes: Arc<Volumes>,
+    containers: ContainerIndex,
+    events: Events,
+}
+
+impl Primaries {
+    pub(crate) fn new(volumes: Arc<Volumes>, containers: ContainerIndex, events: Events) -> Self {
+        Self {
+            volumes,
+            containers,
+            events,
+        }
+    }
+
+    /// Returns the directory for replicas and records. It may not exist.
+    pub fn replication_dir(&self) -> PathBuf {
+        self.volumes.root.join(REPLICATION_DIR)
+    }
+
+    pub fn data_dir(&self, name: &str) -> PathBuf {
+        self.volumes.path(name)
+    }
+
+    pub fn rounds_dir(&self, name: &str) -> PathBuf {
+        self.volumes.root.join(name).join(ROUNDS_DIR)
+    }
+
+    /// Returns the marks by name. Does not block.
+    pub fn marks(&self) -> BTreeMap<String, Mark> {
+        let state = self.volumes.state();
+        state
+            .volumes
+            .values()
+            .filter_map(|it| it.primary.map(|mark| (it.name.clone(), mark)))
+            .collect()
+    }
+
+    /// Does not block.
+    pub fn exists(&self, name: &str) -> bool {
+        self.volumes.state().volumes.contains_key(name)
+    }
+
+    /// Returns true if a container, running or not, mounts the volume. Does not block.
+    pub fn has_users(&self, name: &str) -> bool {
+        self.volumes.state().users.contains_key(name)
+    }
+
+    /// Sets the volumes with which no container may start, and why. Does not block.
+    pub fn set_refusals(&self, refusals: BTreeMap<String, String>) {
+        self.volumes.state().refusals = refusals;
+    }
+
+    /// Does not block. While the volume has a refusal, no writer is added.
+    pub fn writers(&self, name: &str) -> Vec<Writer> {
+        let users = self.volumes.users(name).into_iter().filter_map(|id| {
+            let container = self.containers.find(&id).ok()?;
+            let (name, inner) = (container.name(), container.lock());
+            (inner.is_starting || inner.state.is_running()).then(|| Writer {
+                name,
+                is_task: inner.record.task.is_some(),
+            })
+        });
+        users.collect()
+    }
+
+    /// Makes a volume a primary, in place. Creates it if it does not exist.
+    pub fn mark(&self, name: &str, mark: Mark, labels: &Labels) -> Result<()> {
+        let volumes = &self.volumes;
+        if !self.exists(name) {
+            return self.install(name, Some(mark), labels, |data| fs::create_dir(data));
+        }
+        let _changing = volumes
+            .changing
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let volume = Volume {
+            primary: Some(mark),
+            ..volumes.get(name)?
+        };
+        if !volume.options.is_empty() {
+            return Err(Error::invalid(format!(
+                "the local volume {name} mounts a device or a directory, which cannot be replicated: export it, and import it under another name"
+            )));
+        }
+        mirror::write(&volumes.root.join(name).join(RECORD), &volume)?;
+        volumes.state().volumes.insert(name.to_owned(), volume);
+        Ok(())
+    }
+
+    /// Creates a volume from the directory that `build` makes.
+    pub fn install(
+        &self,
+        name: &str,
+        primary: Option<Mark>,
+        labels: &Labels,
+        build: impl FnOnce(&Path) -> io::Result<()>,
+    ) -> Result<()> {
+        let staged = self.replication_dir().join("staged").join(name);
+        let _ = disk::remove_tree(&staged);
+        fs::create_dir_all(&staged).map_err(|e| disk::io_error("mkdir", &staged, &e))?;
+        let volume = Volume {
+            name: name.to_owned(),
+            created: now(),
+            labels: labels.clone(),
+            primary,
+            ..Volume::default()
+        };
+        let built = build(&staged.join(DATA))
+            .map_err(Error::from)
+            .and_then(|()| mirror::write(&staged.join(RECORD), &volume));
+        built
+            .and_then(|()| self.rename(&staged, volume))
+            .inspect_err(|_| drop(disk::remove_tree(&staged)))
+    }
+
+    /// Makes the directory `from` the new `volume`.
+    fn rename(&self, from: &Path, volume: Volume) -> Result<()> {
+        let (volumes, name) = (&self.volumes, volume.name.clone());
+        let _changing = volumes
+            .changing
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let dir = volumes.root.join(&name);
+        if !self.exists(&name)
+            && fs::symlink_metadata(dir.join(DATA))
+                .is_err_and(|e| e.kind() == io::ErrorKind::NotFound)
+        {
+            // What is left of a volume whose files were lost.
+            let _ = disk::remove_tree(&dir);
+        }
+        fs::rename(from, &dir).map_err(|e| disk::io_error("rename", from, &e))?;
+        damage::forget(&dir);
+        let mut state = volumes.state();
+        state
+            .volumes
+            .retain(|other, _| volumes.root.join(other) != from);
+        state.volumes.insert(name.clone(), volume);
+        drop(state);
+        volumes.announce_change();
+        self.events.emit_volume_event(&name, "create");
+        disk::sync_dir(&volumes.root).map_err(|e| disk::io_error("sync", &volumes.root, &e))
+    }
+
+    /// Returns the first free `NAME.diverged-N`.
+    pub fn diverged_name(&self, name: &str) -> String {
+        let mut names = (1..=u32::MAX).map(|number| format!("{name}{DIVERGED}{number}"));
+        names
+            .find(|it| !self.volumes.root.join(it).exists())
+            .unwrap_or_default()
+    }
+
+    /// Turns a volume without writers into a local one, and returns its new name.
+    pub fn set_aside(&self, name: &str) -> Result<String> {
+        let aside = self.diverged_name(name);
+        // Without the stack's labels, no clean-up of the stack selects it.
+        let volume = Volume {
+            name: aside.clone(),
+            primary: None,
+            labels: Labels::new(),
+            ..self.volumes.get(name)?
+        };
+        self.rename(&self.volumes.root.join(name), volume.clone())?;
+        let _ = disk::remove_tree(&self.rounds_dir(&aside));
+        if let Err(error) = mirror::write(&self.volumes.root.join(&aside).join(RECORD), &volume) {
+            log::warn!("volume {aside} keeps its labels: {error}");
+        }
+        Ok(aside)
+    }
+
+    /// Deletes a volume without writers, durably.
+    pub fn delete(&self, name: &str) -> Result<()> {
+        let root = &self.volumes.root;
+        self.volumes.delete(name, true)?;
+        disk::sync_dir(root).map_err(|e| disk::io_error("sync", root, &e))
+    }
+}

@@ -1,0 +1,245 @@
+//! Sends one round, and records its result for the leader.
+
+use super::pipe::Pipe;
+use super::sender::Link;
+use super::*;
+use skep_control::engine::Contact;
+use skep_control::model::replication::{Fault, LinkReport, duration};
+use skep_control::wire::AnyStream;
+use skep_executor::Frozen;
+use skep_replica::{Check, Outcome, Pause, RoundError, Source};
+use smol::future::{block_on, or};
+use std::io;
+use std::sync::atomic::Ordering::Relaxed;
+
+/// Interval between the reports of a long round.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+const DAY: Duration = Duration::from_secs(24 * 3_600);
+
+pub(super) type Failed = (Fault, String);
+
+/// The rounds of one link.
+pub(super) struct Rounds {
+    pub(super) node: Replication,
+    pub(super) link: Arc<Link>,
+    sources: Vec<Source>,
+    /// When the latest round began and ended.
+    pub(super) latest: Option<(Instant, Instant)>,
+    /// The bytes that the replica has written for each volume since then.
+    recent: Option<(Instant, Vec<u64>)>,
+}
+
+struct Freezer {
+    executor: Executor,
+    link: Arc<Link>,
+    limit: Duration,
+    frozen: Option<(Frozen, Instant)>,
+}
+
+impl Pause for Freezer {
+    fn freeze(&mut self) -> io::Result<Option<Instant>> {
+        let names = Vec::from_iter(self.link.volumes.keys().cloned());
+        let frozen = block_on(self.executor.freeze_volumes(&names, self.limit))
+            .map_err(|it| io::Error::other(it.message))?;
+        let deadline = frozen.deadline();
+        self.frozen = Some((
+            frozen,
+            deadline
+                .and_then(|it| it.checked_sub(self.limit))
+                .unwrap_or_else(Instant::now),
+        ));
+        Ok(deadline)
+    }
+
+    fn thaw(&mut self) -> bool {
+        self.frozen.take().is_some_and(|(frozen, since)| {
+            let (has_paused, has_held) = (frozen.deadline().is_some(), block_on(frozen.thaw()));
+            for report in lock(&self.link.reports).iter_mut().filter(|_| has_paused) {
+                report.totals.pauses += 1;
+                report.totals.last_pause_ms = millis(since.elapsed().min(self.limit));
+            }
+            has_held
+        })
+    }
+}
+
+impl Rounds {
+    pub(super) fn new(node: Replication, link: Arc<Link>) -> Self {
+        let primaries = &node.0.primaries;
+        let sources = link.volumes.iter().map(|(name, epoch)| {
+            Source::new(
+                name,
+                &primaries.data_dir(name),
+                &primaries.rounds_dir(name).join(link.to.as_str()),
+                replica_epoch(*epoch),
+            )
+        });
+        Self {
+            sources: sources.collect(),
+            node,
+            link,
+            latest: None,
+            recent: None,
+        }
+    }
+
+    pub(super) fn report(&self, change: impl FnMut(&mut LinkReport)) {
+        lock(&self.link.reports).iter_mut().for_each(change);
+        self.node.wake();
+    }
+
+    /// Returns the replica's node, if it is up.
+    pub(super) async fn contact(&mut self) -> Option<Contact> {
+        let to = self.link.to.clone();
+        self.node
+            .0
+            .engine
+            .view(move |view| view.contact(&to).filter(|_| view.is_up(&to)))
+            .await
+    }
+
+    pub(super) async fn round(&mut self, check: Check) -> Result<Arc<Outcome>, Failed> {
+        let began = Instant::now();
+        let result = self.send(check).await;
+        self.latest = Some((began, Instant::now()));
+        let (names, to) = (
+            Vec::from_iter(self.link.volumes.keys().cloned()).join(", "),
+            &self.link.to,
+        );
+        let has_failed_before = lock(&self.link.reports)[0].fault.is_some();
+        match &result {
+            Err((_, error)) if !has_failed_before && !self.link.is_cancelled() => {
+                log::warn!("volume {names}: the replica on node {to} lags: {error}")
+            }
+            Ok(_) if has_failed_before => {
+                log::info!("volume {names}: the replica on node {to} is current again")
+            }
+            _ => {}
+        }
+        if let Ok(outcome) = &result {
+            self.count(outcome);
+        }
+        self.report(|it| {
+            (it.fault, it.progress) = (result.as_ref().err().cloned(), None);
+            it.failures = if result.is_ok() {
+                0
+            } else {
+                it.failures.saturating_add(1)
+            };
+        });
+        result.map(Arc::new)
+    }
+
+    async fn connect(&mut self) -> Result<Pipe> {
+        let both = self.contact().await.zip(self.node.0.endpoint.transport());
+        let (contact, transport) =
+            both.ok_or_else(|| Error::unavailable("its node is not reachable"))?;
+        Ok(Pipe::new(
+            transport.open_stream(&contact, AnyStream::Round).await?,
+        ))
+    }
+
+    async fn send(&mut self, check: Check) -> Result<Outcome, Failed> {
+        let (node, link, limit_ms) = (
+            self.node.clone(),
+            self.link.clone(),
+            self.duty().0.max_pause_ms,
+        );
+        let cancelled = async {
+            let _ = link.cancellation.1.recv().await;
+            Err(Error::unavailable("the volume's nodes have changed"))
+        };
+        let opened = or(cancelled, async {
+            Ok((node.0.rounds.acquire().await, self.connect().await?))
+        })
+        .await;
+        let (_permit, mut pipe) = opened.map_err(|it| (Fault::Other, it.message))?;
+        *lock(&link.breaker) = Some(pipe.breaker.clone());
+        let counters = [&link.progress.read, &link.progress.sent];
+        counters.iter().for_each(|it| it.store(0, Relaxed));
+        let mut freezer = Freezer {
+            executor: node.0.executor.clone(),
+            link: link.clone(),
+            limit: Duration::from_millis(limit_ms),
+            frozen: None,
+        };
+        let (mut sources, shared) = (std::mem::take(&mut self.sources), link.clone());
+        let mut sending = threads::unblock(move || {
+            (
+                skep_replica::send_round(
+                    &mut sources,
+                    &mut pipe,
+                    &mut freezer,
+                    check,
+                    &shared.progress,
+                ),
+                sources,
+            )
+        });
+        loop {
+            if let Some((result, sources)) =
+                clock::with_timeout(PROGRESS_INTERVAL, &mut sending).await
+            {
+                (self.sources, *lock(&link.breaker)) = (sources, None);
+                return result.map_err(|error| explain(error, limit_ms));
+            }
+            self.report(|it| it.progress = Some(counters.map(|it| it.load(Relaxed)).into()));
+        }
+    }
+
+    fn count(&mut self, outcome: &Outcome) {
+        let mut reports = lock(&self.link.reports);
+        for (index, ((name, epoch), sent)) in
+            self.link.volumes.iter().zip(&outcome.volumes).enumerate()
+        {
+            let LinkReport {
+                committed, totals, ..
+            } = &mut reports[index];
+            *committed = Some((
+                Position {
+                    epoch: *epoch,
+                    round: sent.round,
+                },
+                synced_at(outcome.instant),
+            ));
+            totals.sent_bytes += sent.sent;
+            totals.written_bytes += sent.written;
+            if let Some((since, written)) = &mut self.recent {
+                written[index] += sent.written;
+                totals.written_bytes_per_day =
+                    Some((written[index] as f64 * DAY.div_duration_f64(since.elapsed())) as u64);
+            }
+            if !sent.damaged.is_empty() {
+                log::warn!(
+                    "volume {name}: the replica on node {} differed, and is repaired: {:?}",
+                    self.link.to,
+                    sent.damaged
+                );
+            }
+        }
+        let (since, written) = self
+            .recent
+            .get_or_insert_with(|| (Instant::now(), vec![0; reports.len()]));
+        // Earlier days count half as much with each day.
+        if since.elapsed() > 2 * DAY {
+            *since += since.elapsed() / 2;
+            written.iter_mut().for_each(|it| *it /= 2);
+        }
+    }
+}
+
+fn explain(error: RoundError, limit_ms: u64) -> Failed {
+    match error {
+        RoundError::PauseTooShort { .. } => (
+            Fault::PauseTooShort,
+            format!("with max-pause={}, {error}", duration(limit_ms)),
+        ),
+        RoundError::PrimaryIsOlder { volume } => {
+            let message = format!(
+                "it is newer than the primary, whose disk seems to have been restored: choose the copy to keep with `skep volume promote {volume} NODE`"
+            );
+            (Fault::PrimaryIsOlder, message)
+        }
+        RoundError::Io(error) => (Fault::Other, error.to_string()),
+    }
+}

@@ -1,0 +1,269 @@
+//! Decides when the primaries of one group send a round to one replica.
+
+use super::pipe::Breaker;
+use super::round::{Failed, Rounds};
+use super::*;
+use skep_control::model::replication::{Fault, LinkReport, Mark, Move, Options, Seal};
+use skep_replica::{Check, Outcome, Progress};
+use smol::future::or;
+use std::sync::atomic::Ordering;
+
+/// Interval between the rounds that compare every byte.
+const VERIFY_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
+/// The pause after a failed round. It doubles, up to the volume's interval.
+const BACKOFF_MIN: Duration = Duration::from_secs(1);
+const BACKOFF_DOUBLINGS_MAX: u32 = 6;
+/// The attempts at each round of a move.
+const MOVE_ATTEMPTS: usize = 3;
+
+/// A client's order for a round.
+pub(super) type Order = (Check, Sender<Result<Arc<Outcome>, Failed>>);
+
+pub(super) struct Link {
+    pub(super) to: NodeId,
+    pub(super) volumes: BTreeMap<String, Epoch>,
+    /// In the order of `volumes`.
+    pub(super) reports: Mutex<Vec<LinkReport>>,
+    /// One for each client that waits.
+    pub(super) orders: Mutex<Vec<Order>>,
+    pub(super) progress: Progress,
+    pub(super) breaker: Mutex<Option<Breaker>>,
+    wake: (Sender<()>, Receiver<()>),
+    /// Closed when the link is cancelled.
+    pub(super) cancellation: (Sender<()>, Receiver<()>),
+}
+
+impl Link {
+    pub(super) fn wake(&self) {
+        let _ = self.wake.0.try_send(());
+    }
+
+    fn cancel(&self) {
+        self.progress.is_cancelled.store(true, Ordering::Relaxed);
+        self.cancellation.0.close();
+        self.wake();
+        if let Some(breaker) = &*lock(&self.breaker) {
+            breaker.end("the volume's nodes have changed");
+        }
+    }
+
+    pub(super) fn is_cancelled(&self) -> bool {
+        self.cancellation.0.is_closed()
+    }
+}
+
+impl Replication {
+    /// Keeps one link for each group and replica, and adds their reports.
+    pub(super) fn update_senders(&self, table: &mut Table, reports: &mut CopyReports) {
+        let mut wanted: BTreeMap<(&str, &NodeId), BTreeMap<String, Epoch>> = BTreeMap::new();
+        for (name, record) in &table.orders.volumes {
+            if record.origin.is_none()
+                && reports
+                    .get(name)
+                    .is_some_and(|it| it.held.is_primary(record))
+                && !table.busy.contains(name)
+            {
+                for to in &record.replicas {
+                    wanted
+                        .entry((&record.group, to))
+                        .or_default()
+                        .insert(name.clone(), record.epoch);
+                }
+            }
+        }
+        for link in &table.senders {
+            if !wanted
+                .iter()
+                .any(|((_, to), volumes)| **to == link.to && *volumes == link.volumes)
+            {
+                link.cancel();
+                continue;
+            }
+            for (name, report) in link.volumes.keys().zip(&*lock(&link.reports)) {
+                reports
+                    .entry(name.clone())
+                    .or_default()
+                    .links
+                    .insert(link.to.clone(), report.clone());
+            }
+        }
+        for ((_, to), volumes) in wanted {
+            if table
+                .senders
+                .iter()
+                .any(|it| it.to == *to && volumes.keys().any(|name| it.volumes.contains_key(name)))
+            {
+                continue;
+            }
+            let link = Arc::new(Link {
+                to: to.clone(),
+                reports: Mutex::new(vec![LinkReport::default(); volumes.len()]),
+                volumes,
+                orders: Mutex::default(),
+                progress: Progress::default(),
+                breaker: Mutex::default(),
+                wake: bounded(1),
+                cancellation: bounded(1),
+            });
+            table.senders.push(link.clone());
+            threads::spawn(Rounds::new(self.clone(), link).run()).detach();
+        }
+    }
+}
+
+impl Rounds {
+    /// Returns the group's options, and its move to this link's replica.
+    pub(super) fn duty(&self) -> (Options, Option<Move>) {
+        let table = lock(&self.node.0.table);
+        let records = || {
+            self.link
+                .volumes
+                .keys()
+                .filter_map(|it| table.orders.volumes.get(it))
+        };
+        let moving = records()
+            .map(|it| it.moving.as_ref())
+            .reduce(|one, other| one.filter(|_| one == other));
+        (
+            Options::strictest(records().map(|it| it.options)).unwrap_or_default(),
+            moving.flatten().filter(|it| it.to == self.link.to).cloned(),
+        )
+    }
+
+    async fn run(mut self) {
+        let (link, mut verified, mut last_move) = (self.link.clone(), Instant::now(), None);
+        while !link.is_cancelled() {
+            let (options, moving) = self.duty();
+            if let Some(moving) = moving.filter(|it| last_move.as_ref() != Some(it)) {
+                let result = self.advance(&moving).await;
+                self.report(|it| it.prepared = Some((moving.id, result.clone())));
+                last_move = Some(moving);
+                continue;
+            }
+            let orders = std::mem::take(&mut *lock(&link.orders));
+            if orders.is_empty()
+                && !or(
+                    async { link.wake.1.recv().await.is_err() },
+                    self.until_due(options),
+                )
+                .await
+            {
+                continue;
+            }
+            let verifies = verified.elapsed() > VERIFY_INTERVAL
+                || orders.iter().any(|it| it.0 == Check::Contents);
+            if verifies {
+                verified = Instant::now();
+            }
+            let result = self
+                .round(if verifies {
+                    Check::Contents
+                } else {
+                    Check::Timestamps
+                })
+                .await;
+            for (_, reply) in orders.into_iter().filter(|_| !link.is_cancelled()) {
+                let _ = reply.try_send(result.clone());
+            }
+        }
+        lock(&self.node.0.table)
+            .senders
+            .retain(|it| !Arc::ptr_eq(it, &link));
+        lock(&link.orders).clear();
+        self.node.wake();
+    }
+
+    /// Waits until a round is due and the replica's node is up. Returns true.
+    async fn until_due(&mut self, options: Options) -> bool {
+        let interval = Duration::from_millis(options.interval_ms);
+        if let Some((began, ended)) = self.latest {
+            let report = lock(&self.link.reports)[0].clone();
+            smol::Timer::at(match report.fault {
+                Some((Fault::Other, _)) => {
+                    ended
+                        + (BACKOFF_MIN
+                            * (1 << report.failures.saturating_sub(1).min(BACKOFF_DOUBLINGS_MAX)))
+                        .min(interval.max(BACKOFF_MIN))
+                }
+                Some(_) => ended + interval,
+                // Rounds that take longer than the interval leave the disk some rest.
+                None => (began + interval).max(ended + interval / 4),
+            })
+            .await;
+        }
+        if self.contact().await.is_none() {
+            self.report(|it| (it.fault, it.failures) = (None, 0));
+            let to = self.link.to.clone();
+            self.node
+                .0
+                .engine
+                .wait_for(move |view| view.is_up(&to).then_some(()))
+                .await;
+        }
+        true
+    }
+
+    /// Does the primary's part in one stage of a move.
+    async fn advance(&mut self, moving: &Move) -> Result<(), String> {
+        self.wait_for_writers(moving).await?;
+        let check = if moving.is_stopping {
+            Check::Timestamps
+        } else {
+            Check::Contents
+        };
+        let mut result = self.round(check).await;
+        for _ in 1..MOVE_ATTEMPTS {
+            if matches!(result, Err((Fault::Other, _))) && !self.link.is_cancelled() {
+                smol::Timer::after(BACKOFF_MIN).await;
+                result = self.round(check).await;
+            }
+        }
+        match result {
+            // The last round needs no pause.
+            Ok(_) | Err((Fault::PauseTooShort, _)) if !moving.is_stopping => Ok(()),
+            Ok(outcome) => self.seal(moving.id, outcome).await.map_err(|it| it.message),
+            Err((_, message)) => Err(message),
+        }
+    }
+
+    async fn wait_for_writers(&mut self, moving: &Move) -> Result<(), String> {
+        while !self.link.is_cancelled() && self.duty().1.is_some_and(|it| it.id == moving.id) {
+            let writers = Vec::from_iter(
+                self.link
+                    .volumes
+                    .keys()
+                    .flat_map(|it| self.node.0.primaries.writers(it)),
+            );
+            if let Some(writer) = writers.iter().find(|it| !it.is_task) {
+                return Err(format!(
+                    "container {} uses it and belongs to no service: stop that container",
+                    writer.name
+                ));
+            } else if writers.is_empty() || !moving.is_stopping {
+                return Ok(());
+            }
+            smol::Timer::after(POLL).await;
+        }
+        Err("the move was cancelled".into())
+    }
+
+    async fn seal(&mut self, move_id: u64, outcome: Arc<Outcome>) -> Result<()> {
+        let (primaries, link) = (self.node.0.primaries.clone(), self.link.clone());
+        threads::unblock(move || {
+            link.volumes
+                .iter()
+                .zip(&outcome.volumes)
+                .try_for_each(|((name, epoch), sent)| {
+                    let mark = Mark {
+                        epoch: *epoch,
+                        seal: Some(Seal {
+                            move_id,
+                            round: sent.round,
+                        }),
+                    };
+                    primaries.mark(name, mark, &BTreeMap::new())
+                })
+        })
+        .await
+    }
+}

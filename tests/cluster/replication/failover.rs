@@ -1,0 +1,129 @@
+//! The primary's node dies, is cut off, loses the volume or returns from an old image.
+
+use super::*;
+
+#[test]
+fn a_promotion_states_its_loss_and_the_old_primary_keeps_its_data() {
+    let mut cluster = start(1, 2, "interval: 1h");
+    let replica = copies(&cluster, 0, 2)[1];
+    let synced = wait_for_writes(&cluster[1]);
+    skep(&cluster[2], "volume sync shop_log").ok();
+    let written = wait_for_writes(&cluster[1]);
+    cluster[1].power_off();
+    wait_for_text(&cluster[0], "doctor", "skep volume promote shop_data");
+    wait_for_text(
+        &cluster[0],
+        "service ps --no-trunc shop_db",
+        "which is down",
+    );
+    promote(&cluster, 0, 2 - replica).fails_with("has no complete copy");
+    let asked = skep(
+        &cluster[0],
+        &format!("volume promote shop_data {}", cluster[replica].hostname()),
+    );
+    asked.fails_with("nothing was promoted");
+    assert!(asked.out.contains("lags by"), "{}", asked.out);
+    assert!(!files(&cluster[replica], DATA).exists());
+
+    skep(&cluster[0], "service scale -d shop_db=0").ok();
+    promote(&cluster, 0, replica).ok();
+    let [data, log] = [DATA, "shop_log"].map(|it| rows(&cluster[replica], it));
+    assert!(
+        (synced..written).contains(&data) && (log..=log + 1).contains(&data),
+        "{data} {log}"
+    );
+    skep(&cluster[0], "service scale -d shop_db=1").ok();
+    wait_for_writes(&cluster[replica]);
+    assert_eq!(copies(&cluster, 0, 2), [replica, 2 - replica]);
+
+    cluster[1].power_on();
+    wait_for_text(&cluster[0], "volume ps", "shop_data.diverged-1");
+    skep(&cluster[1], "system prune -af --volumes").ok();
+    skep(&cluster[1], "volume prune -af").ok();
+    assert!(rows(&cluster[1], "shop_data.diverged-1") >= written);
+    assert_eq!(cluster.container_count(1, "shop_db"), 0);
+    skep(&cluster[1], "volume rm shop_data.diverged-1").ok();
+}
+
+#[test]
+fn an_isolated_primary_stops_before_a_replica_takes_over() {
+    let cluster = start(3, 0, "interval: 1s, failover: auto");
+    let replica = copies(&cluster, 0, 2)[1];
+    cluster[1].disconnect();
+    within(PATIENCE, "the failover", || {
+        files(&cluster[replica], DATA).exists().then_some(())
+    });
+    let written = rows(&cluster[1], DATA);
+    wait_for_writes(&cluster[replica]);
+    cluster[1].reconnect();
+    wait_for_text(&cluster[0], "volume ps", "shop_data.diverged-1");
+    assert_eq!(rows(&cluster[1], "shop_data.diverged-1"), written);
+}
+
+#[test]
+fn an_older_or_missing_primary_overwrites_nothing() {
+    let mut cluster = start(1, 1, "interval: 1s");
+    let dir = cluster[1].data_dir().join("volumes");
+    let while_off = |cluster: &mut Cluster, script: &str| {
+        cluster[1].power_off();
+        skep_tests::run(
+            std::process::Command::new("sh")
+                .args(["-ec", script])
+                .current_dir(&dir),
+        )
+        .ok();
+        cluster[1].power_on();
+    };
+    while_off(&mut cluster, "mkdir ../image; cp -a shop_* ../image");
+    for (script, warning) in [
+        ("rm -r shop_*; mv ../image/* .", "newer than the primary"),
+        ("rm -r shop_data", "has lost its primary"),
+    ] {
+        wait_for_writes(&cluster[1]);
+        fs::write(files(&cluster[1], DATA).join("late"), script).unwrap();
+        (0..3).for_each(|_| wait_for_text(&cluster[0], "volume sync shop_data", ": current"));
+        while_off(&mut cluster, script);
+        wait_for_text(&cluster[0], "volume ps", warning);
+        skep(&cluster[0], "volume sync shop_data").fails();
+        assert_eq!(files(&cluster[1], DATA).exists(), script.contains("image"));
+        promote(&cluster, 0, 0).ok();
+        assert_eq!(
+            fs::read_to_string(files(&cluster[0], DATA).join("late")).unwrap(),
+            script
+        );
+        move_to(&cluster, 0, 1).ok();
+    }
+}
+
+#[test]
+fn rounds_need_no_manager_and_a_replica_outlives_its_swarm() {
+    let mut cluster = start(1, 2, "interval: 1s, copies: 3");
+    copies(&cluster, 0, 3);
+    cluster[0].power_off();
+    cluster[1].power_cycle();
+    let synced = wait_for_writes(&cluster[1]);
+    within(PATIENCE, "a round", || {
+        skep(&cluster[1], "volume sync shop_data")
+            .out
+            .contains(": current")
+            .then_some(())
+    });
+    cluster[1].power_off();
+
+    let survivor = &cluster[2];
+    skep(survivor, "swarm leave --force").ok();
+    skep(
+        survivor,
+        &format!("swarm init --advertise-addr {}", survivor.address()),
+    )
+    .ok();
+    deploy(survivor, &replicated(""), "").ok();
+    wait_for_text(
+        survivor,
+        "service ps --no-trunc shop_db",
+        "skep volume promote",
+    );
+    promote(&cluster, 2, 2).ok();
+    assert!(rows(survivor, DATA) >= synced);
+    wait_for_writes(survivor);
+}
