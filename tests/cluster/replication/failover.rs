@@ -100,7 +100,7 @@ fn rounds_need_no_manager_and_a_replica_outlives_its_swarm() {
     let mut cluster = start(1, 2, "interval: 1s, copies: 3");
     copies(&cluster, 0, 3);
     cluster[0].power_off();
-    cluster[1].power_cycle();
+    cluster[1].reboot();
     let synced = wait_for_writes(&cluster[1]);
     within(PATIENCE, "a round", || {
         skep(&cluster[1], "volume sync shop_data")

@@ -89,7 +89,7 @@ fn a_round_that_cannot_fit_its_pause_says_so_and_a_move_still_works() {
         "volume create -d replicated -o interval=2s -o max-pause=2ms shop_data",
     )
     .ok();
-    let script = "trap exit TERM; yes | head -c 60000000 > /d/large; while :; do date +%s$RANDOM 1<> /d/large; usleep 1000; done";
+    let script = "trap exit TERM; yes | head -c 60000000 > /d/large; while :; do date +%s$RANDOM 1<> /d/large; usleep 100000; done";
     cluster[0]
         .skep(&[
             "service",

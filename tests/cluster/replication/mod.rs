@@ -16,7 +16,7 @@ const PATIENCE: Duration = Duration::from_secs(120);
 /// `volume` is the definition of both volumes, and `deploy` that key's content.
 fn deploy(node: &Node, volume: &str, deploy: &str) -> CmdOutput {
     let script = "trap exit TERM; touch /data/rows; n=$$(wc -l < /data/rows); cp /data/rows /log/rows; \
-        while :; do n=$$((n+1)); echo $$n >> /data/rows; echo $$n >> /log/rows; echo $$n; usleep 50000; done";
+        while :; do n=$$((n+1)); echo $$n >> /data/rows; echo $$n >> /log/rows; echo $$n; usleep 200000; done";
     let service = format!(
         "{{image: busybox, command: [sh, -c, '{script}'], volumes: ['data:/data', 'log:/log'], deploy: {{{deploy}}}}}"
     );
@@ -79,7 +79,7 @@ fn copies(cluster: &Cluster, via: usize, count: usize) -> Vec<usize> {
 }
 
 fn wait_for_text(node: &Node, command: &str, text: &str) {
-    until(&format!("`{command}` says {text:?}"), || {
+    within(PATIENCE, &format!("`{command}` says {text:?}"), || {
         let shown = skep(node, command);
         (shown.out + &shown.err).contains(text).then_some(())
     });

@@ -27,8 +27,8 @@ mod task;
 mod ui;
 mod upgrade;
 mod volume;
-mod volume_transfer;
 mod volume_copies;
+mod volume_transfer;
 
 use crate::args::command::Command;
 

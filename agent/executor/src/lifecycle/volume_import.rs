@@ -28,6 +28,7 @@ impl Executor {
         unblock(move || {
             let (volumes, _permit) = (&executor.0.mounts.volumes, permit);
             crate::volumes::check_name(&name)?;
+            volumes.check_open(&name, false)?;
             let watch = executor.watch_unused(&name)?;
             volumes.check_replaceable(&name, force)?;
             let Some(archive) = archive else { return Ok(()); };
@@ -35,6 +36,7 @@ impl Executor {
             let writing = watch.into_exclusive("an import is replacing its files").ok_or_else(|| {
                 Error::conflict(format!("volume {name} came into use during the import, and keeps its files: {REMEDY}"))
             })?;
+            volumes.check_open(&name, false)?;
             let is_new = volumes.install(&name, &staged, force)?;
             // Containers need not wait for the removal of the old files.
             drop(writing);
