@@ -112,7 +112,7 @@ fn a_round_that_cannot_fit_its_pause_says_so_and_a_move_still_works() {
             .ok()
             .filter(|it| it.len() == 60_000_000)
     });
-    wait_for_text(&cluster[0], "doctor", "raise max-pause");
+    wait_for_text(&cluster[0], "doctor", "with max-pause=2ms");
     skep(&cluster[0], "volume sync shop_data").fails_with("max-pause");
     move_to(&cluster, 0, 1).ok();
 }

@@ -34,12 +34,14 @@ struct Freezer {
     link: Arc<Link>,
     limit: Duration,
     frozen: Option<(Frozen, Instant)>,
+    has_failed: bool,
 }
 
 impl Pause for Freezer {
     fn freeze(&mut self) -> io::Result<Option<Instant>> {
         let names = Vec::from_iter(self.link.volumes.keys().cloned());
         let frozen = block_on(self.executor.freeze_volumes(&names, self.limit))
+            .inspect_err(|_| self.has_failed = true)
             .map_err(|it| io::Error::other(it.message))?;
         let deadline = frozen.deadline();
         self.frozen = Some((
@@ -162,26 +164,25 @@ impl Rounds {
             link: link.clone(),
             limit: Duration::from_millis(limit_ms),
             frozen: None,
+            has_failed: false,
         };
         let (mut sources, shared) = (std::mem::take(&mut self.sources), link.clone());
         let mut sending = threads::unblock(move || {
-            (
-                skep_replica::send_round(
-                    &mut sources,
-                    &mut pipe,
-                    &mut freezer,
-                    check,
-                    &shared.progress,
-                ),
-                sources,
-            )
+            let result = skep_replica::send_round(
+                &mut sources,
+                &mut pipe,
+                &mut freezer,
+                check,
+                &shared.progress,
+            );
+            (result.map_err(|error| explain(error, &freezer)), sources)
         });
         loop {
             if let Some((result, sources)) =
                 clock::with_timeout(PROGRESS_INTERVAL, &mut sending).await
             {
                 (self.sources, *lock(&link.breaker)) = (sources, None);
-                return result.map_err(|error| explain(error, limit_ms));
+                return result;
             }
             self.report(|it| it.progress = Some(counters.map(|it| it.load(Relaxed)).into()));
         }
@@ -228,18 +229,21 @@ impl Rounds {
     }
 }
 
-fn explain(error: RoundError, limit_ms: u64) -> Failed {
+fn explain(error: RoundError, freezer: &Freezer) -> Failed {
     match error {
-        RoundError::PauseTooShort { .. } => (
-            Fault::PauseTooShort,
-            format!("with max-pause={}, {error}", duration(limit_ms)),
-        ),
         RoundError::PrimaryIsOlder { volume } => {
             let message = format!(
                 "it is newer than the primary, whose disk seems to have been restored: choose the copy to keep with `skep volume promote {volume} NODE`"
             );
             (Fault::PrimaryIsOlder, message)
         }
-        RoundError::Io(error) => (Fault::Other, error.to_string()),
+        RoundError::Io(error) if !freezer.has_failed => (Fault::Other, error.to_string()),
+        _ => (
+            Fault::PauseTooShort,
+            format!(
+                "with max-pause={}, {error}",
+                duration(millis(freezer.limit))
+            ),
+        ),
     }
 }
