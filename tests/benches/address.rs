@@ -86,16 +86,20 @@ fn time_move(
     })
 }
 
-/// Takes a node's port out of the switch, or puts it back. Its link stays up.
+/// Makes the switch pass or drop a node's frames. Its link stays up.
 fn set_switched(node: &Node, number: usize, is_switched: bool) {
-    let master = if is_switched {
-        "master br0"
+    let port = number + 2;
+    let cut = format!(
+        "table bridge cut {{ \
+         chain pre {{ type filter hook prerouting priority 0; iifname p{port} drop; }}; \
+         chain post {{ type filter hook postrouting priority 0; oifname p{port} drop; }}; }}"
+    );
+    let rules = if is_switched {
+        "delete table bridge cut"
     } else {
-        "nomaster"
+        &cut
     };
-    node.lan()
-        .run(&["sh", "-c", &format!("ip link set p{} {master}", number + 2)])
-        .ok();
+    node.lan().run(&["nft", rules]).ok();
 }
 
 /// Returns the times of the failover, and from the holder's return until there is only one.
@@ -147,10 +151,11 @@ pub(crate) fn measure(report: &mut Report) {
         daemons[n] = Some(keepalived(&cluster[n]));
     }
     cluster[3].power_off();
+    std::thread::sleep(SETTLE);
     for round in 0..ROUNDS {
         for (address, times) in [(OURS, &mut ours), (THEIRS, &mut theirs)] {
             // Faults come at every phase of the two protocols' timers.
-            std::thread::sleep(SETTLE + Duration::from_secs(1) * round / ROUNDS);
+            std::thread::sleep(Duration::from_secs(1) * round / ROUNDS);
             let [failover, healed] = partition(&mut cluster, address);
             eprintln!("{address}: moved in {failover:?}, one holder in {healed:?}");
             times[0].push(failover);

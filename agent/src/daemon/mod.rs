@@ -164,8 +164,7 @@ async fn serve(flags: Flags, provision: Option<Provision>) -> Result<()> {
     let api_socket = open_container_socket(&flags, &mut server);
     let metrics_server = flags.metrics_addr.map(metrics::Server::bind).transpose()?;
     let metrics = Metrics::default();
-    let facts = host::info::read(&flags)?;
-    log_startup(&facts);
+    let facts = host::info::read(&flags).inspect(log_startup)?;
     let images = open_images(&flags).await?;
     let events = EventLog::default();
     let (observation_tx, observations) = smol::channel::bounded(OBSERVATIONS_MAX);

@@ -175,12 +175,7 @@ impl Engine {
         if out == GossipOutput::default() && !has_received {
             return false;
         }
-        let (up, down) = (
-            out.up.iter().map(|it| &it.node),
-            out.down.iter().map(|it| &it.0),
-        );
-        self.floating
-            .on_changed(out.changed.iter().chain(up).chain(down));
+        self.floating.on_gossip(&out);
         let datagrams = out.datagrams.into_iter();
         effects
             .datagrams

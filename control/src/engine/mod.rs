@@ -361,6 +361,9 @@ impl Engine {
             }
             Input::BackSoon => {
                 self.is_back_soon = true;
+                // The handover goes out in the same record, which is published at once.
+                self.floating.touch();
+                self.elect_holders(now);
                 self.is_record_stale = true;
                 self.waiting.expedite(now);
                 self.worker.renew_before_end();

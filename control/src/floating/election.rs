@@ -6,7 +6,7 @@ use super::peers::{Peer, Peers};
 use super::plan::Labelled;
 use super::seat::{Seat, Situation};
 use super::*;
-use crate::gossip::Gossip;
+use crate::gossip::{Gossip, GossipOutput};
 use crate::model::dirty_nodes::DirtyNodes;
 use crate::model::{Millis, NodeId, ServiceId};
 use crate::wire::NodeRecords;
@@ -142,10 +142,12 @@ impl Election {
         self.is_stale |= self.is_active();
     }
 
-    /// Notes that the records or the liveness of these nodes have changed.
-    pub(crate) fn on_changed<'a>(&mut self, nodes: impl Iterator<Item = &'a NodeId>) {
+    /// Notes whose record or liveness has changed.
+    pub(crate) fn on_gossip(&mut self, out: &GossipOutput) {
         if self.is_active() {
-            self.unread.nodes.extend(nodes.cloned());
+            let up = out.up.iter().map(|it| &it.node);
+            let nodes = out.down.iter().map(|it| &it.0).chain(up);
+            self.unread.nodes.extend(nodes.chain(&out.changed).cloned());
         }
     }
 
@@ -241,51 +243,27 @@ impl Election {
     ) {
         let is_trusted = |node: &NodeId| services.iter().any(|it| (local.is_trusted)(node, &it.id));
         let address = self.plan.as_ref().and_then(|it| it.address_of(target));
+        let counts = |node: &NodeId| address.is_some() || is_trusted(node);
+        let claims = self.peers.claims_to(target).filter(|it| counts(it.0));
+        let is_split = claims
+            .clone()
+            .any(|(node, it)| !gossip.is_up(node) && it.link.is_usable());
+        let (mut others, doubted): (Vec<_>, Vec<_>) =
+            claims.partition(|it| self.peers.answers(it.0));
+        let silent = doubted.into_iter().find(|it| seat.awaits(it.0, it.1));
         let may_stall = local.has_stalls || seat.claim.link == Link::Wireless;
-        let awaited = seat
-            .previous
-            .as_ref()
-            .filter(|_| seat.claim.role == Role::Standby);
-        let (mut others, mut silent, mut is_split) = (Vec::new(), None, false);
-        for (node, peer) in self
-            .peers
-            .all
-            .iter()
-            .filter(|it| address.is_some() || is_trusted(it.0))
-        {
-            let Some(claim) = peer.claims.targets.get(target) else {
-                continue;
-            };
-            is_split |= !gossip.is_up(node) && claim.link.is_usable();
-            if peer.doubted_at.is_none() {
-                others.push((node, claim));
-            } else if awaited.is_some_and(|it| it.0 == *node) && claim.role.term().is_some() {
-                silent = Some(node);
-                let is_lost = self
-                    .peers
-                    .is_lost(now, gossip, (node, &claim.link), may_stall);
-                others.extend((!is_lost).then_some((node, claim)));
-            }
-        }
+        others.extend(silent.filter(|it| !self.peers.is_lost(now, gossip, *it, may_stall)));
         let is_served = |it: &Labelled| self.peers.is_served(gossip, local, &it.id);
         let is_reached =
             |it: &&Labelled| local.serves.contains(&it.id) || !it.is_local && is_served(it);
-        let holds = |ip| {
-            matches!(
-                self.duties.get(&Target::Address(ip)),
-                Some(Duty::Hold { .. })
-            )
-        };
+        let duty = |ip| self.duties.get(&Target::Address(ip));
+        let holds = |ip| matches!(duty(ip), Some(Duty::Hold { .. }));
         let situation = Situation {
             now,
             me: local.me,
             target,
             // A name with an address goes with it, and has no election.
-            others: if address.is_some() {
-                Vec::new()
-            } else {
-                others.clone()
-            },
+            others: address.map_or_else(|| others.clone(), |_| Vec::new()),
             is_eligible: address.map_or_else(|| is_trusted(local.me), holds),
             has_task: address.is_some() || services.iter().any(is_reached),
             is_inherited: self.survey.inherited.remove(target),
@@ -293,7 +271,7 @@ impl Election {
         };
         seat.advance(&situation);
         let own = &seat.claim;
-        if let Some(holder) = silent.filter(|_| own.role == Role::Standby) {
+        if let Some((holder, _)) = silent.filter(|_| own.role == Role::Standby) {
             seat.due = seat.due.into_iter().chain([now.plus(PING_MS)]).min();
             if situation.ahead_of(own).count() <= WITNESSES {
                 let answering = self.peers.all.iter().filter(|it| it.1.doubted_at.is_none());
@@ -302,19 +280,17 @@ impl Election {
             }
         }
         let is_shared = services.iter().any(|it| !it.is_local && is_served(it));
-        let relieves =
-            |it: &Claim| it.fitness > own.fitness && (is_shared || it.fitness.local_services > 0);
+        let can_serve = |it: &Claim| is_shared || it.fitness.local_services > 0;
+        let relieves = |it: &Claim| it.fitness > own.fitness && can_serve(it);
         self.is_handing_over |= own.role.term().is_some() && situation.ahead_of(own).any(relieves);
         self.duties
             .extend(seat.duty(now, is_split).map(|duty| (target.clone(), duty)));
-        others.extend((address.is_some() || is_trusted(local.me)).then_some((local.me, own)));
+        others.extend(counts(local.me).then_some((local.me, own)));
         let has_task = services.iter().any(|it| is_served(it));
-        self.statuses.push(Status::new(
-            gossip,
-            (target, address),
-            services,
-            &others,
-            has_task,
-        ));
+        let mut usable = others.iter().filter(|it| it.1.link.is_usable());
+        let has_candidate = address.is_none() && usable.any(|it| can_serve(it.1));
+        let prospects = (has_task, has_candidate);
+        let status = Status::new(gossip, (target, address), services, &others, prospects);
+        self.statuses.push(status);
     }
 }

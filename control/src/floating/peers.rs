@@ -2,7 +2,7 @@
 //!
 //! Invariant: silence counts only while gossip doubts the node too, so one broken path moves nothing.
 
-use super::{Claims, Link, Local, Plan, TARGETS_MAX};
+use super::{Claim, Claims, Link, Local, Plan, TARGETS_MAX, Target};
 use crate::gossip::Gossip;
 use crate::model::{Millis, NodeId, ServiceId};
 use crate::stalls::{STALL_MS_MAX, Stalls};
@@ -80,6 +80,18 @@ impl Peers {
         }
     }
 
+    pub(super) fn claims_to(
+        &self,
+        target: &Target,
+    ) -> impl Iterator<Item = (&NodeId, &Claim)> + Clone {
+        let all = self.all.iter();
+        all.filter_map(move |(node, it)| Some((node, it.claims.targets.get(target)?)))
+    }
+
+    pub(super) fn answers(&self, node: &NodeId) -> bool {
+        self.all.get(node).is_some_and(|it| it.doubted_at.is_none())
+    }
+
     /// Returns whether this node, or one that is up, has a healthy task of `service`.
     pub(super) fn is_served(
         &self,
@@ -119,12 +131,12 @@ impl Peers {
             > 1
     }
 
-    /// Returns whether the holder `node` on `link` is lost. `may_stall` describes this node's link.
+    /// Returns whether the holder `node` is lost. `may_stall` describes this node's link.
     pub(super) fn is_lost(
         &self,
         now: Millis,
         gossip: &Gossip,
-        (node, link): (&NodeId, &Link),
+        (node, claim): (&NodeId, &Claim),
         may_stall: bool,
     ) -> bool {
         let Some((peer, since)) = self.all.get(node).and_then(|it| Some((it, it.doubted_at?)))
@@ -133,7 +145,7 @@ impl Peers {
         };
         let was_there = |it: &&Peer| it.doubted_at.is_none_or(|at| since.since(at) < SILENCE_MS);
         let is_alone = self.is_alone(now);
-        let stalls = *link == Link::Wireless || peer.stalls.longest_ms(now).is_some();
+        let stalls = claim.link == Link::Wireless || peer.stalls.longest_ms(now).is_some();
         let wait_ms = if stalls || is_alone && may_stall {
             STALLING_MS
         } else if is_alone && self.all.values().filter(was_there).count() > 1 {

@@ -64,6 +64,11 @@ impl Situation<'_> {
             .map(|(_, claim)| *claim)
     }
 
+    fn is_probed_ahead_of(&self, own: &Claim) -> bool {
+        self.ahead_of(own)
+            .any(|it| matches!(it.role, Role::Probing(_)))
+    }
+
     /// Returns the other holder that prevails, and its term.
     fn holder(&self) -> Option<(&NodeId, &Claim, u64)> {
         let holders = self
@@ -83,6 +88,7 @@ pub(super) struct Seat {
     pub(super) due: Option<Millis>,
     series: u32,
     has_rival: bool,
+    is_retry: bool,
     probes_from: Millis,
     vacant_since: Option<Millis>,
     open_since: Option<Millis>,
@@ -128,9 +134,21 @@ impl Seat {
         }
     }
 
+    /// Returns whether this node stands by for `node`, which held the target when last heard.
+    pub(super) fn awaits(&self, node: &NodeId, claim: &Claim) -> bool {
+        let is_previous = self.previous.as_ref().is_some_and(|it| it.0 == *node);
+        is_previous && self.claim.role == Role::Standby && claim.role.term().is_some()
+    }
+
     /// Leaves the target to a machine that uses it, and probes again later.
     pub(super) fn back_off(&mut self, now: Millis, foreign: Option<Station>) {
-        self.enter(Role::Probing(foreign));
+        if now < self.probes_from {
+            return;
+        }
+        // After a start, the holder answers before gossip has said that it is a member.
+        let is_certain = self.is_retry || self.claim.role.term().is_some();
+        self.enter(Role::Probing(foreign.filter(|_| is_certain)));
+        self.is_retry = true;
         self.probes_from = now.plus(RETRY_MS);
     }
 
@@ -163,10 +181,8 @@ impl Seat {
 
     fn stand_by(&mut self, it: &Situation<'_>) {
         let holder = it.holder();
-        let is_probed = it
-            .others
-            .iter()
-            .any(|(_, it)| matches!(it.role, Role::Probing(_)));
+        // The first claim to arrive need not be the best candidate's.
+        let is_probed = holder.is_none() && it.is_probed_ahead_of(&self.claim);
         let is_disputed = it
             .others
             .iter()
@@ -181,7 +197,7 @@ impl Seat {
         }
         let is_open = match holder {
             Some((_, claim, _)) => claim.fitness < self.claim.fitness,
-            None => !is_probed || self.previous.is_some(),
+            None => !(is_probed || is_disputed) || self.previous.is_some(),
         };
         let is_open = is_open && it.has_task && self.claim.fitness.is_staying;
         let Some(since) = track(&mut self.open_since, it.now, is_open) else {
@@ -207,9 +223,7 @@ impl Seat {
     }
 
     fn probe(&mut self, it: &Situation<'_>) {
-        let is_second = it
-            .ahead_of(&self.claim)
-            .any(|it| matches!(it.role, Role::Probing(_)));
+        let is_second = it.is_probed_ahead_of(&self.claim);
         if it.holder().is_some() || is_second || !it.has_task || !self.claim.fitness.is_staying {
             return self.enter(Role::Standby);
         }

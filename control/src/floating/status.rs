@@ -29,7 +29,7 @@ impl Status {
         (target, address): (&Target, Option<IpAddr>),
         services: &[&Labelled],
         claims: &[(&NodeId, &Claim)],
-        has_task: bool,
+        (has_task, has_candidate): (bool, bool),
     ) -> Self {
         let hostname = |node: &NodeId| match gossip.record(node) {
             Some(record) => record.description().hostname.escape_debug().to_string(),
@@ -58,6 +58,8 @@ impl Status {
                 "{} is checking that no other machine uses it",
                 hostname(node)
             )
+        } else if has_candidate {
+            "a node is about to take it".to_owned()
         } else if let Some((node, reason)) = failure.filter(|_| has_task) {
             format!(
                 "{} cannot hold it: {}",
@@ -84,7 +86,9 @@ impl Status {
             services: services.iter().map(|it| it.name.clone()).collect(),
             holder: holder.map(|(_, node)| node.clone()),
             conflict: conflict.filter(|_| holder.is_none()),
-            is_pending: holder.is_none() && conflict.is_none() && prober.is_some(),
+            is_pending: holder.is_none()
+                && conflict.is_none()
+                && (prober.is_some() || has_candidate),
             message,
         }
     }

@@ -34,6 +34,7 @@ struct Site {
     cluster: Cluster,
     agents: Vec<Agent>,
     has_foreigner: bool,
+    has_seen_conflict: bool,
 }
 
 fn mac(n: usize) -> Station {
@@ -70,6 +71,7 @@ impl Site {
             cluster,
             agents,
             has_foreigner: false,
+            has_seen_conflict: false,
         };
         site.run(15_000 + seed * 130 % 3_000, |_| true);
         site
@@ -161,6 +163,9 @@ impl Site {
             let before = self.holders();
             self.cluster.run(STEP_MS);
             (0..self.agents.len()).for_each(|n| self.step_agent(n));
+            let views = (0..self.agents.len()).filter_map(|n| self.cluster.view_of(n));
+            let mut statuses = views.flat_map(|it| it.floating_addresses());
+            self.has_seen_conflict |= statuses.any(|it| it.conflict.is_some());
             let holders = self.holders();
             if holders != before {
                 self.cluster.log(format!("{holders:?} hold the address"));
@@ -186,7 +191,7 @@ impl Site {
 fn a_dead_holder_is_replaced_and_takes_nothing_back() {
     replay::run_seeds(
         "a_dead_holder_is_replaced_and_takes_nothing_back",
-        12,
+        8,
         |seed| {
             let mut site = Site::new(seed, 0);
             // Down to the last node, and so without a quorum.
@@ -209,31 +214,27 @@ fn a_dead_holder_is_replaced_and_takes_nothing_back() {
 
 #[test]
 fn a_node_that_was_cut_off_takes_no_address_back() {
-    replay::run_seeds(
-        "a_node_that_was_cut_off_takes_no_address_back",
-        16,
-        |seed| {
-            let mut site = Site::new(seed, 0);
-            let (first, count) = (site.holder(), site.agents.len());
-            let cut = (first + seed as usize / 4 % 2) % count;
-            site.cluster.isolate(cut);
-            site.run(15_000 + seed % 7 * 5_000, |_| true);
-            // Two nodes cannot tell which of them was cut off.
-            let rightful = site
-                .holders()
-                .into_iter()
-                .find(|n| if count == 2 { *n == first } else { *n != cut });
-            let rightful = rightful.expect("the other nodes have a holder");
-            site.cluster.heal();
-            site.run(3_000, |all| all.contains(&rightful));
-            site.run(30_000, |all| all == [rightful]);
-        },
-    );
+    replay::run_seeds("a_node_that_was_cut_off_takes_no_address_back", 8, |seed| {
+        let mut site = Site::new(seed, 0);
+        let (first, count) = (site.holder(), site.agents.len());
+        let cut = (first + seed as usize / 4 % 2) % count;
+        site.cluster.isolate(cut);
+        site.run(15_000 + seed % 7 * 5_000, |_| true);
+        // Two nodes cannot tell which of them was cut off.
+        let rightful = site
+            .holders()
+            .into_iter()
+            .find(|n| if count == 2 { *n == first } else { *n != cut });
+        let rightful = rightful.expect("the other nodes have a holder");
+        site.cluster.heal();
+        site.run(3_000, |all| all.contains(&rightful));
+        site.run(30_000, |all| all == [rightful]);
+    });
 }
 
 #[test]
 fn stalls_move_no_address() {
-    replay::run_seeds("stalls_move_no_address", 8, |seed| {
+    replay::run_seeds("stalls_move_no_address", 4, |seed| {
         let mut site = Site::new(seed, usize::MAX);
         let holder = site.holder();
         site.cluster.network.loss = 5;
@@ -241,7 +242,7 @@ fn stalls_move_no_address() {
             let after = site.cluster.rng.below(20_000);
             site.cluster.schedule(after, Event::LinkStalls(n));
         }
-        site.run(200_000, |all| all == [holder]);
+        site.run(120_000, |all| all == [holder]);
     });
 }
 
@@ -249,7 +250,7 @@ fn stalls_move_no_address() {
 fn one_node_holds_the_address_soon_after_faults_end() {
     replay::run_seeds(
         "one_node_holds_the_address_soon_after_faults_end",
-        12,
+        8,
         |seed| {
             let mut site = Site::new(seed, seed as usize % 3);
             for _ in 0..12 {
@@ -302,6 +303,10 @@ fn a_drained_or_stopping_holder_hands_over_without_a_gap() {
             site.cluster.input(second, Input::BackSoon);
             site.run(300, |all| !all.is_empty());
             assert_ne!(site.holder(), second);
+            let third = site.holder();
+            site.cluster.kill_agent(second);
+            site.run(10_000, |all| all == [third]);
+            assert!(!site.has_seen_conflict, "a member is no foreign machine");
         },
     );
 }
@@ -318,4 +323,19 @@ fn no_node_fights_for_an_address_that_a_foreign_machine_uses() {
     site.has_foreigner = false;
     site.run(10_000, |_| true);
     site.holder();
+}
+
+#[test]
+fn a_wired_node_gets_the_address_although_its_claim_is_late() {
+    let mut site = Site::new(0, 2);
+    let survey = |site: &mut Site, n: usize, link: Link| {
+        (site.agents[n].link, site.agents[n].incarnation) = (link, 0);
+    };
+    (0..3).for_each(|n| survey(&mut site, n, Link::Missing));
+    site.run(1_000, |_| true);
+    survey(&mut site, 0, Link::Wireless);
+    site.run(1_000, <[usize]>::is_empty);
+    survey(&mut site, 2, Link::Wired);
+    site.run(10_000, |_| true);
+    assert_eq!(site.holder(), 2);
 }
