@@ -68,6 +68,20 @@ impl ResourceName {
         }
     }
 
+    /// Sends SIGSTOP to all of the node's processes, also to those that they start meanwhile.
+    pub(crate) fn stop_processes(&self) {
+        let mut stopped = Vec::new();
+        crate::until("the node's processes are stopped", || {
+            let mut pids = self.processes();
+            pids.retain(|pid| !stopped.contains(pid));
+            for pid in &pids {
+                let _ = kill_process(*pid, Signal::STOP);
+                stopped.push(*pid);
+            }
+            pids.is_empty().then_some(())
+        });
+    }
+
     /// Removes the limit of the node's disk, because a process that waits for a write does not act
     /// on SIGKILL.
     pub(crate) fn unthrottle(&self) {

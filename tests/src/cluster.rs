@@ -398,6 +398,16 @@ impl Cluster {
         self.on_all(Node::power_on);
     }
 
+    /// Returns several nodes, to act on them at the same time.
+    ///
+    /// # Panics
+    /// If a number is repeated or unknown.
+    pub fn nodes_mut<const N: usize>(&mut self, numbers: [usize; N]) -> [&mut Node; N] {
+        self.nodes
+            .get_disjoint_mut(numbers)
+            .expect("distinct nodes")
+    }
+
     /// Acts on all nodes at the same time.
     pub fn on_all(&mut self, act: fn(&mut Node)) {
         std::thread::scope(|scope| {

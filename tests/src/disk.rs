@@ -1,15 +1,18 @@
-//! A small ext4 disk for a node's data directory, which can be slow, full or read-only.
+//! A small ext4 disk for a node's data directory, which can be slow, full or read-only, and can
+//! lose its unsynced writes.
 //!
 //! Invariant: the disk keeps its files and its speed across a power cut. It is checked and mounted
 //! again at once, so that a test can edit the files of a node that is off.
 
-use crate::loop_device::LoopDevice;
-use crate::node::Node;
+use crate::loop_device::{LoopDevice, READS, WRITES};
+use crate::node::{Node, signal};
 use crate::program::run;
 use crate::wait::until;
+use rustix::process::Signal;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::PathBuf;
 use std::process::Command;
 
@@ -19,6 +22,9 @@ pub(crate) const MKFS_OPTIONS: &str = "-q -m 0 -i 16384 -E lazy_itable_init=0,la
 const FILL_SIZES: [usize; 2] = [64 << 10, 1 << 10];
 /// e2fsck's highest exit code for a file system that it has repaired.
 const FSCK_REPAIRED: i32 = 1;
+/// `EXT4_IOC_SHUTDOWN`, and its flag for writing neither data nor the journal.
+const SHUTDOWN: u32 = 0x8004_587d;
+const NO_LOG_FLUSH: u32 = 2;
 
 /// A node's disk.
 pub(crate) struct Disk {
@@ -57,6 +63,41 @@ impl Node {
             Some(_) => self.apply_disk_throttle(),
             None => disk.device.unthrottle(),
         }
+    }
+
+    /// Limits the rate at which the running agent reads the disk, until `throttle_disk(None)` or a
+    /// power cut.
+    ///
+    /// # Panics
+    /// If the node has no disk or no agent.
+    pub fn throttle_disk_reads(&self, bytes_per_second: u64) {
+        self.device()
+            .throttle(READS, bytes_per_second, Some(self.agent_pid()));
+    }
+
+    /// Like `power_off`, and what has not reached the disk is lost.
+    ///
+    /// # Panics
+    /// If the node has no disk.
+    pub fn pull_plug(&mut self) {
+        assert!(
+            self.disk.is_some(),
+            "this would shut down the machine's disk"
+        );
+        // No process may see the disk fail. Nor may one end yet: unmounting an overlay syncs the disk.
+        if self.has_agent() {
+            signal(self.agent_pid(), Signal::STOP);
+        }
+        self.name.stop_processes();
+        let root = File::open(self.data_dir()).expect("open the data directory");
+        let mounted = root.metadata().expect("stat the data directory").dev();
+        let device = fs::metadata(self.device().path()).expect("stat the disk");
+        assert_eq!(mounted, device.rdev(), "the node's disk is not mounted");
+        // SAFETY: the descriptor is open, and the request reads one `u32`.
+        let result = unsafe { libc::ioctl(root.as_raw_fd(), SHUTDOWN as _, &NO_LOG_FLUSH) };
+        assert_eq!(result, 0, "shut down ext4: {}", io::Error::last_os_error());
+        drop(root);
+        self.power_off();
     }
 
     /// Uses up the disk's free blocks.
@@ -114,7 +155,7 @@ impl Node {
     pub(crate) fn apply_disk_throttle(&self) {
         if let Some(rate) = self.disk.as_ref().and_then(|disk| disk.bytes_per_second) {
             let agent = self.has_agent().then(|| self.agent_pid());
-            self.device().throttle(rate, agent);
+            self.device().throttle(WRITES, rate, agent);
         }
     }
 

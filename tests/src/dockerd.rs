@@ -5,7 +5,7 @@ use crate::background::Background;
 use crate::cleanup::{self, ResourceName};
 use crate::disk::MKFS_OPTIONS;
 use crate::lan::{BridgePort, Lan, netns_command};
-use crate::loop_device::LoopDevice;
+use crate::loop_device::{LoopDevice, WRITES};
 use crate::program::{CmdOutput, run, run_with_timeout};
 use crate::separation;
 use crate::wait::until;
@@ -174,8 +174,11 @@ impl Dockerd {
     /// # Panics
     /// If it has no disk.
     pub fn throttle_disk(&self, bytes_per_second: u64) {
-        self.disk()
-            .throttle(bytes_per_second, self.daemon.as_ref().map(Child::id));
+        self.disk().throttle(
+            WRITES,
+            bytes_per_second,
+            self.daemon.as_ref().map(Child::id),
+        );
     }
 
     /// Returns a counter of the bytes that have reached its disk.

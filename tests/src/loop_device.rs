@@ -1,4 +1,4 @@
-//! The loop device behind a node's disk, and the limit on its write rate.
+//! The loop device behind a node's disk, and the limits on its speed.
 //!
 //! Invariant: a device stays attached for as long as it has a limit, also after a killed run. So no
 //! other user of loop devices inherits the limit. A device is found by its backing file, which lets
@@ -10,8 +10,17 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The limits of cgroup v1's root, which apply to writeback too.
-const V1_LIMITS: &str = "/sys/fs/cgroup/blkio/blkio.throttle.write_bps_device";
+/// A limit's file in cgroup v1's root, which applies to writeback too, and its key in cgroup v2.
+type Limit = (&'static str, &'static str);
+
+pub(crate) const READS: Limit = (
+    "/sys/fs/cgroup/blkio/blkio.throttle.read_bps_device",
+    "rbps",
+);
+pub(crate) const WRITES: Limit = (
+    "/sys/fs/cgroup/blkio/blkio.throttle.write_bps_device",
+    "wbps",
+);
 const V2_ROOT: &str = "/sys/fs/cgroup";
 /// The unit of the kernel's block statistics, in bytes.
 const SECTOR_BYTES: u64 = 512;
@@ -51,14 +60,19 @@ impl LoopDevice {
         format!("/dev/{}", self.name)
     }
 
-    /// Limits writes. On cgroup v2 this holds for the node's cgroup, into which `agent` moves.
-    pub(crate) fn throttle(&self, bytes_per_second: u64, agent: Option<u32>) {
+    /// Sets a limit. On cgroup v2 this holds for the node's cgroup, into which `agent` moves.
+    pub(crate) fn throttle(
+        &self,
+        (v1_file, v2_key): Limit,
+        bytes_per_second: u64,
+        agent: Option<u32>,
+    ) {
         let write = |path: &Path, text: &str| {
             fs::write(path, text).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
         };
         let number = self.attribute("dev");
-        if Path::new(V1_LIMITS).exists() {
-            write(V1_LIMITS.as_ref(), &format!("{number} {bytes_per_second}"));
+        if Path::new(v1_file).exists() {
+            write(v1_file.as_ref(), &format!("{number} {bytes_per_second}"));
             return;
         }
         // Writeback is charged to a cgroup only if it has both controllers.
@@ -66,20 +80,22 @@ impl LoopDevice {
         write(&controllers, "+io +memory");
         let leaf = self.cgroup.join("agent");
         fs::create_dir_all(&leaf).expect("create the agent's cgroup");
-        let limit = format!("{number} wbps={bytes_per_second}");
+        let limit = format!("{number} {v2_key}={bytes_per_second}");
         write(&self.cgroup.join("io.max"), &limit);
         if let Some(pid) = agent {
             write(&leaf.join("cgroup.procs"), &pid.to_string());
         }
     }
 
-    /// Removes the limit, if there is one. The writes that it held back proceed.
+    /// Removes the limits, if there are any. The requests that they held back proceed.
     pub(crate) fn unthrottle(&self) {
         let number = self.attribute("dev");
-        // Only one of the two files exists.
-        drop(fs::write(V1_LIMITS, format!("{number} 0")));
-        let limit = format!("{number} wbps=max");
-        drop(fs::write(self.cgroup.join("io.max"), limit));
+        for (v1_file, v2_key) in [READS, WRITES] {
+            // Only one of the two files exists.
+            drop(fs::write(v1_file, format!("{number} 0")));
+            let limit = format!("{number} {v2_key}=max");
+            drop(fs::write(self.cgroup.join("io.max"), limit));
+        }
     }
 
     /// Returns the device's count of bytes written.

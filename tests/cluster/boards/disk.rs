@@ -81,6 +81,25 @@ fn a_full_disk_takes_writes_again_when_it_is_freed() {
 }
 
 #[test]
+fn a_pulled_plug_loses_only_unsynced_writes() {
+    let mut node = node_with_disk();
+    let [synced, unsynced] = ["synced", "unsynced"].map(|name| node.data_dir().join(name));
+    // Any process of the machine may sync all disks in between.
+    until("a write is lost", || {
+        fs::write(&synced, "data").unwrap();
+        drop(fs::remove_file(&unsynced));
+        run(Command::new("sync").arg("-f").arg(&synced)).ok();
+        fs::write(&unsynced, "data").unwrap();
+        node.pull_plug();
+        assert_eq!(fs::read(&synced).unwrap(), b"data");
+        fs::read(&unsynced)
+            .unwrap_or_default()
+            .is_empty()
+            .then_some(())
+    });
+}
+
+#[test]
 fn a_read_only_disk_recovers_at_the_next_boot_with_its_files() {
     let mut node = node_with_disk();
     node.boot();
