@@ -7,6 +7,7 @@ mod apps;
 mod boards;
 mod catalog;
 mod compat;
+mod databases;
 mod endurance;
 mod failover;
 mod fleet;

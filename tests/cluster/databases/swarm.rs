@@ -1,0 +1,198 @@
+//! Three managers that run both databases, and what they report about the copies.
+
+use super::ledger::{Ledger, now};
+use serde_json::{Value, json};
+use skep_tests::{Client, Cluster, CmdOutput, within};
+use std::fs;
+use std::time::Duration;
+
+pub(super) const NODES: usize = 3;
+/// Both databases are on it. It shares its rounds with `db_wal`, which has PostgreSQL's WAL.
+pub(super) const VOLUME: &str = "db_data";
+/// Covers a failover and a new copy on a busy machine.
+pub(super) const PATIENCE: Duration = Duration::from_secs(180);
+const DISK_MEGABYTES: u64 = 600;
+const LOG_LINES_SHOWN: usize = 30;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Setup {
+    pub(super) copies: usize,
+    pub(super) is_auto: bool,
+    /// SQLite's journal mode.
+    pub(super) journal: &'static str,
+}
+
+pub(super) struct Swarm {
+    pub(super) cluster: Cluster,
+    pub(super) setup: Setup,
+    pub(super) ledgers: [Ledger; 2],
+    /// The node that takes the commands.
+    pub(super) via: usize,
+}
+
+/// One answer of the leader.
+pub(super) struct Status {
+    /// The primary is first.
+    pub(super) copies: Vec<VolumeCopy>,
+    /// Tasks can start, and no move is under way.
+    is_steady: bool,
+}
+
+pub(super) struct VolumeCopy {
+    pub(super) node: usize,
+    pub(super) state: String,
+    /// By its reported lag, it has all that was written before this time.
+    pub(super) synced: Option<f64>,
+}
+
+impl Swarm {
+    pub(super) fn start(setup: Setup) -> Self {
+        let cluster = Cluster::start_on_disks(NODES, DISK_MEGABYTES);
+        cluster.load("sql");
+        let dir = cluster[0].dir().join("ledger");
+        fs::create_dir(&dir).unwrap();
+        fs::write(dir.join("writer.sh"), include_str!("writer.sh")).unwrap();
+        let ledgers = ["postgres", "sqlite"].map(|name| Ledger::create(&dir, name));
+        let ledger = format!("{}:/ledger", dir.display());
+        let service = |name: &str, volumes: &[&str]| {
+            json!({
+                "image": "sql:sample",
+                "command": ["sh", "/ledger/writer.sh", name],
+                "environment": {"NODE": "{{.Node.Hostname}}", "JOURNAL": setup.journal},
+                "volumes": volumes,
+                "deploy": {
+                    "labels": {"skep.reschedule-after": "10s"},
+                    "restart_policy": {"delay": "0s"},
+                },
+            })
+        };
+        let failover = if setup.is_auto { "auto" } else { "manual" };
+        let volume = json!({"driver": "replicated", "driver_opts": {
+            "copies": setup.copies, "failover": failover, "interval": "1s", "max-pause": "5s",
+        }});
+        let stack = json!({
+            "services": {
+                "postgres": service("postgres", &["data:/data", "wal:/wal", &ledger]),
+                "sqlite": service("sqlite", &["data:/data", &ledger]),
+            },
+            "volumes": {"data": volume, "wal": volume},
+        });
+        let deploy = ["stack", "deploy", "-d", "-c", "-", "db"];
+        cluster[0]
+            .client_with_input(Client::Skep, &deploy, stack.to_string().as_bytes())
+            .ok();
+        let mut swarm = Self {
+            cluster,
+            setup,
+            ledgers,
+            via: 0,
+        };
+        swarm.settle();
+        // A copy from the middle of `initdb` is no database.
+        swarm.retry(&format!("volume sync {VOLUME}"));
+        swarm
+    }
+
+    pub(super) fn skep(&self, command: &str) -> CmdOutput {
+        self.cluster[self.via].skep(&Vec::from_iter(command.split(' ')))
+    }
+
+    /// Repeats a command that may meet an election, or a node that is not back yet.
+    pub(super) fn retry(&self, command: &str) {
+        within(PATIENCE, command, || {
+            let output = self.skep(command);
+            assert!(!output.err.contains("differed"), "{output}");
+            if output.code != 0 {
+                eprintln!("repeating `{command}`: {}", output.err.trim());
+            }
+            (output.code == 0).then_some(())
+        });
+    }
+
+    /// Returns `None` while there is no leader.
+    pub(super) fn status(&self) -> Option<Status> {
+        let (asked, path) = (now(), format!("/skep/v1/replicated-volumes?name={VOLUME}"));
+        let reply = self.cluster[self.via].api("GET", &path, None).json;
+        let volume = &reply["Volumes"][0];
+        let copy = |copy: &Value| {
+            Some(VolumeCopy {
+                node: self.cluster.number_of(copy["Hostname"].as_str()?)?,
+                state: copy["State"].as_str()?.to_owned(),
+                synced: copy["LagMs"].as_f64().map(|lag| asked - lag / 1e3),
+            })
+        };
+        Some(Status {
+            copies: volume["Copies"]
+                .as_array()?
+                .iter()
+                .map(copy)
+                .collect::<Option<_>>()?,
+            is_steady: volume["Unavailable"].is_null() && volume["MovingTo"].is_null(),
+        })
+    }
+
+    /// Returns the runs of both databases on `node`, if they have committed after `time`.
+    pub(super) fn writers(&mut self, node: usize, time: f64) -> Option<[String; 2]> {
+        self.ledgers.iter_mut().for_each(Ledger::update);
+        let writer = |it: &Ledger| it.writer(self.cluster[node].hostname(), time);
+        Some([writer(&self.ledgers[0])?, writer(&self.ledgers[1])?])
+    }
+
+    /// Waits until all nodes are up, both databases commit, and each replica has had a new round.
+    pub(super) fn settle(&mut self) -> (Status, [String; 2]) {
+        let began = now();
+        within(
+            PATIENCE,
+            "the databases write and the copies are ready",
+            || {
+                std::thread::sleep(Duration::from_millis(250));
+                let status = self.status()?;
+                let writers = self.writers(status.copies[0].node, began)?;
+                let is_settled = status.is_steady
+                    && status.copies.len() == self.setup.copies
+                    && status.copies.iter().all(|it| it.state == "Ready")
+                    && status.copies[1..].iter().all(|it| it.synced > Some(began))
+                    && self.has_all_managers();
+                is_settled.then_some((status, writers))
+            },
+        )
+    }
+
+    fn has_all_managers(&self) -> bool {
+        let listed = self
+            .skep("node ls --format {{.Status}}:{{.ManagerStatus}}")
+            .out;
+        let is_up = |line: &&str| ["Ready:Leader", "Ready:Reachable"].contains(line);
+        listed.lines().filter(is_up).count() == NODES
+    }
+
+    /// Waits until a former primary has set both volumes aside, and removes them.
+    pub(super) fn remove_diverged(&self, node: usize) {
+        let node = &self.cluster[node];
+        let listed = within(PATIENCE, "the old primary keeps its data aside", || {
+            std::thread::sleep(Duration::from_millis(250));
+            let listed = node.skep(&["volume", "ls", "-q", "--filter", "name=diverged"]);
+            (listed.lines().len() == 2).then_some(listed)
+        });
+        node.skep(&[&["volume", "rm"], &listed.lines()[..]].concat())
+            .ok();
+    }
+}
+
+impl Drop for Swarm {
+    fn drop(&mut self) {
+        if !std::thread::panicking() {
+            return;
+        }
+        for command in ["node ls", "volume ps", "stack ps --no-trunc db"] {
+            eprintln!("{}", self.skep(command));
+        }
+        for Ledger { name, .. } in &self.ledgers {
+            let path = self.cluster[0].dir().join(format!("ledger/{name}.log"));
+            let log = fs::read_to_string(path).unwrap_or_default();
+            let lines = Vec::from_iter(log.lines());
+            let tail = &lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..];
+            eprintln!("-- the end of {name}'s log\n{}", tail.join("\n"));
+        }
+    }
+}
