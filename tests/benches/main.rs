@@ -30,6 +30,7 @@ mod sizes;
 mod slow;
 mod soak;
 mod start;
+mod volumes;
 mod working_set;
 
 use report::Report;
@@ -38,7 +39,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 /// A named group of measurements that share their setup.
 type Group = (&'static str, fn(&mut Report));
 
-const GROUPS: [Group; 25] = [
+const GROUPS: [Group; 26] = [
     ("sizes", sizes::measure),
     ("start", start::measure),
     ("service", service::measure),
@@ -60,6 +61,7 @@ const GROUPS: [Group; 25] = [
     ("endpoints", network::measure_endpoints),
     ("load", load::measure),
     ("slow", slow::measure),
+    ("volumes", volumes::measure),
     ("requests", requests::measure),
     ("images", images::measure),
     ("crowds", full_size::measure),
