@@ -1,6 +1,8 @@
 # The sample voting app: one page takes votes, another shows the count, and
 # nothing that takes votes reaches what is counted. All of it is small scripts on
 # redis:sample (see cross/samples), which has redis and the tools of busybox.
+# The votes and the address outlive any one of three managers. Set VOTING_ADDRESS
+# to a free address in the nodes' subnet.
 services:
   vote:
     image: redis:sample
@@ -12,6 +14,8 @@ services:
     deploy:
       replicas: 3
       restart_policy: {delay: 0s}
+      labels: &address
+        skep.address: ${VOTING_ADDRESS:-10.213.0.50}
   redis:
     image: redis:sample
     command: [redis-server, --protected-mode, "no"]
@@ -24,8 +28,12 @@ services:
     stop_signal: KILL
   db:
     image: redis:sample
-    command: [redis-server, --protected-mode, "no"]
+    command: [redis-server, --protected-mode, "no", --appendonly, "yes", --appendfsync, always]
     networks: [back]
+    volumes: [votes:/data]
+    deploy:
+      # The default of 2m waits for a board that only reboots.
+      labels: {skep.reschedule-after: 10s}
   result:
     image: redis:sample
     command: [sh, /serve]
@@ -33,8 +41,15 @@ services:
     networks: [back]
     ports: ["8080:80"]
     stop_signal: KILL
+    deploy:
+      labels: *address
 
 networks: {front: {}, back: {}}
+
+volumes:
+  votes:
+    driver: replicated
+    driver_opts: {interval: 5s, failover: auto}
 
 configs:
   # What a config brings cannot be run where it lies.
@@ -52,11 +67,12 @@ configs:
       cats | dogs) redis-cli -h redis RPUSH votes "$$QUERY_STRING" >/dev/null && echo "One more for $$QUERY_STRING." ;;
       esac
       echo '<a href="/cgi-bin/index.cgi?cats">cats</a> or <a href="/cgi-bin/index.cgi?dogs">dogs</a>?'
+  # A node that loses power closes no connection, hence the timeouts.
   work:
     content: |
       while :; do
-          vote=$$(redis-cli -h redis --raw BLPOP votes 1 | tail -n 1)
-          [ -z "$$vote" ] || redis-cli -h db INCR "$$vote"
+          vote=$$(timeout 5 redis-cli -h redis --raw BLPOP votes 1 | tail -n 1)
+          [ -z "$$vote" ] || timeout 5 redis-cli -h db INCR "$$vote"
       done
   result:
     content: |
