@@ -156,30 +156,10 @@ pub(crate) fn each_name(
 }
 
 /// Removes a quiet directory of any depth, if it exists. It follows no link.
-pub fn remove_tree(top: &Path) -> io::Result<()> {
-    let is_dir = |path: &Path| path.symlink_metadata().is_ok_and(|found| found.is_dir());
-    if !is_dir(top) {
-        return remove_file(top);
-    }
-    loop {
-        match fs::remove_dir(top) {
-            Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => {}
-            other => return other.on("remove", top),
-        }
-        // Grandchildren move up, so that neither paths nor the stack grow with the depth.
-        each_name(&open(top)?, |name| {
-            let child = top.join(name);
-            if !is_dir(&child) {
-                return remove_file(&child);
-            }
-            each_name(&open(&child)?, |name| match child.join(name) {
-                path if is_dir(&path) => {
-                    fs::rename(&path, top.join(random()?.to_string())).on("remove", &path)
-                }
-                path => remove_file(&path),
-            })?;
-            fs::remove_dir(&child).on("remove", &child)
-        })?;
+pub(crate) fn remove_tree(top: &Path) -> io::Result<()> {
+    match top.symlink_metadata().is_ok_and(|found| found.is_dir()) {
+        true => skep_base::disk::remove_tree(top).on("remove", top),
+        false => remove_file(top),
     }
 }
 

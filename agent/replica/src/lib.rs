@@ -22,7 +22,6 @@ mod tests;
 mod walk;
 mod wire;
 
-pub use disk::remove_tree;
 pub use primary::{Source, send_round};
 pub use store::Store;
 

@@ -253,7 +253,7 @@ impl Pair {
             .iter()
             .for_each(|name| self.store.build_tree(name, &built.join(name)).unwrap());
         let copies = originals(&built);
-        remove_tree(&built).unwrap();
+        crate::disk::remove_tree(&built).unwrap();
         copies
     }
 

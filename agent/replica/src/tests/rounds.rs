@@ -166,7 +166,7 @@ fn a_move_reverses_the_direction_without_copying() {
         assert!(!old.store.list().contains_key(name));
         for _ in 0..2 {
             old.store.take_tree(name, &old.path(name), epoch).unwrap();
-            remove_tree(&old.path(name)).unwrap();
+            crate::disk::remove_tree(&old.path(name)).unwrap();
         }
     }
     assert_eq!(originals(&new.primary), tree);

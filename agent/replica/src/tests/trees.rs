@@ -140,7 +140,7 @@ impl Random {
             7 => fs::hard_link(old, new)?,
             8 | 9 => fs::rename(old, new)?,
             10 => rustix::fs::renameat_with(CWD, old, CWD, self.pick(&all), RenameFlags::EXCHANGE)?,
-            11 | 12 if old != top => remove_tree(&old)?,
+            11 | 12 if old != top => crate::disk::remove_tree(&old)?,
             13 => std::os::unix::fs::lchown(old, Some(size as u32), Some(offset as u32))?,
             14 if !old.is_symlink() => {
                 rustix::fs::chmod(old, Mode::from_raw_mode(self.below(0o10000) as u32))?
