@@ -91,7 +91,9 @@ fn copy(
         role: role.to_owned(),
         state,
         lag_ms: synced.map(|it| it.lag_at(input.now)),
-        progress: link.and_then(|it| it.progress),
+        progress: link
+            .and_then(|it| it.progress)
+            .filter(|_| input.is_up(node) && input.is_up(&record.primary)),
         totals: link.map(|it| it.totals).unwrap_or_default(),
         error: input
             .step_error(name, record, node)

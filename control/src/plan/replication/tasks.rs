@@ -42,7 +42,9 @@ pub(super) fn unavailable(
         )
     } else if let Some(error) = input.step_error(name, record, node) {
         format!("on {host}: {error}")
-    } else if record.origin.is_some() || !input.is_up(node) || copy.is_some_and(|it| !it.is_open) {
+    } else if !input.is_up(node) {
+        format!("its primary is on {host}, which does not answer")
+    } else if record.origin.is_some() || copy.is_some_and(|it| !it.is_open) {
         format!("waits for {host} to prepare it")
     } else if copy.is_none() {
         format!("{host} has lost its primary: {remedy}")
