@@ -184,16 +184,21 @@ pub(crate) async fn create<B: Backend>(node: &B, create: VolumeCreate) -> Result
     check_name(&name).map_err(Error::invalid)?;
     let own = node.view(|view| view.node_id().cloned()).await;
     let own = own.ok_or_else(|| Error::unavailable(format!("create {name}: a replicated volume needs a swarm: run `swarm init` or `swarm join` first")))?;
-    let mut reply = ask_leader(
-        node,
-        VolumeRequest::Create {
-            name: name.clone(),
-            node: own,
-            options,
-            labels,
-        },
-    )
-    .await?;
+    let request = VolumeRequest::Create {
+        name: name.clone(),
+        node: own,
+        options,
+        labels,
+    };
+    let mut reply = loop {
+        match ask_leader(node, request.clone()).await {
+            // A node has just joined, or still deletes an earlier volume of this name.
+            Err(error) if error.kind == Kind::Conflict && began.elapsed() < NODE_TIMEOUT => {
+                smol::Timer::after(POLL).await
+            }
+            reply => break reply?,
+        };
+    };
     loop {
         let found = match reply.volumes.pop().and_then(|it| it.unavailable) {
             Some(reason) => Err(Error::unavailable(format!(

@@ -508,10 +508,8 @@ impl Engine {
         if !wants_full {
             if let Some(description) = &report.description {
                 leader.accept_description(id, description);
-                leader.set_storage(
-                    id,
-                    storage.map(|it| super::storage::rebase(it, report.now, now)),
-                );
+                let storage = storage.map(|it| super::storage::rebase(it, report.now, now));
+                leader.set_storage(id, storage);
             }
             if leader.cert_roles.insert(id.clone(), from.role).is_none() {
                 leader.dirty_liveness.nodes.insert(id.clone());

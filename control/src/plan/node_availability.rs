@@ -70,6 +70,8 @@ impl NodeRecord {
 #[derive(Clone, Debug, Default)]
 pub struct LivenessTracker {
     records: BTreeMap<NodeId, NodeRecord>,
+    /// The nodes that have reported copies of replicated volumes.
+    holders: BTreeSet<NodeId>,
     /// Counts changes.
     version: u64,
 }
@@ -144,7 +146,21 @@ impl LivenessTracker {
         let record = self.records.entry(node.clone()).or_default();
         record.version = self.version;
         record.is_older_version = storage.is_none();
+        match storage
+            .iter()
+            .flat_map(|it| &it.copies)
+            .any(|it| !it.is_empty())
+        {
+            true => self.holders.insert(node.clone()),
+            false => self.holders.remove(node),
+        };
         record.storage = storage;
+    }
+
+    pub(crate) fn holders(&self) -> impl Iterator<Item = (&NodeId, &replication::CopyReports)> {
+        self.holders
+            .iter()
+            .filter_map(|node| Some((node, self.storage(node)?.copies.as_ref()?)))
     }
 
     pub(crate) fn storage(&self, node: &NodeId) -> Option<&NodeStorage> {
@@ -163,6 +179,7 @@ impl LivenessTracker {
 
     /// Drops a removed node.
     pub fn forget(&mut self, node: &NodeId) {
+        self.holders.remove(node);
         self.version += u64::from(self.records.remove(node).is_some());
     }
 

@@ -50,26 +50,7 @@ impl View<'_> {
                 );
             }
         }
-        for (name, record) in state
-            .records::<ReplicatedVolume>()
-            .filter(|it| !it.1.is_removed)
-        {
-            let is_former = |node: &NodeId| {
-                let copy = self
-                    .storage
-                    .and_then(|it| it.get(node)?.copies.as_ref()?.get(name));
-                copy.is_some_and(|it| it.held.primary.is_some())
-            };
-            all.retain(|(other, node), _| other != name || !is_former(node));
-            let users = state.services().filter(|it| {
-                volumes::local_mounts(&it.spec.task_template).any(|mount| mount.source == name)
-            });
-            let location = all.entry((name.to_owned(), record.primary)).or_default();
-            location.is_replicated = true;
-            location
-                .services
-                .extend(users.map(|it| it.spec.name.clone()));
-        }
+        self.locate_primaries(&mut all);
         for task in state
             .assignments()
             .filter(|task| task.desired <= TaskState::Complete)
@@ -99,6 +80,31 @@ impl View<'_> {
         all.into_iter()
             .map(|((name, node), it)| VolumeLocation { name, node, ..it })
             .collect()
+    }
+
+    /// Lists each replicated volume on the node of its current primary.
+    fn locate_primaries(&self, all: &mut BTreeMap<(String, NodeId), VolumeLocation>) {
+        let state = self.state;
+        for (name, record) in state
+            .records::<ReplicatedVolume>()
+            .filter(|it| !it.1.is_removed)
+        {
+            let is_former = |node: &NodeId| {
+                let copy = self
+                    .storage
+                    .and_then(|it| it.get(node)?.copies.as_ref()?.get(name));
+                copy.is_some_and(|it| it.held.primary.is_some())
+            };
+            all.retain(|(other, node), _| other != name || !is_former(node));
+            let users = state.services().filter(|it| {
+                volumes::local_mounts(&it.spec.task_template).any(|mount| mount.source == name)
+            });
+            let location = all.entry((name.to_owned(), record.primary)).or_default();
+            location.is_replicated = true;
+            location
+                .services
+                .extend(users.map(|it| it.spec.name.clone()));
+        }
     }
 
     /// Returns the records that the leader has sent. The pointer changes when they do.

@@ -117,7 +117,8 @@ fn rounds_need_no_manager_and_a_replica_outlives_its_swarm() {
         &format!("swarm init --advertise-addr {}", survivor.address()),
     )
     .ok();
-    deploy(survivor, &replicated(""), "").ok();
+    skep(survivor, "run -v shop_data:/d busybox true").fails_with("only a replica");
+    deploy(survivor, "{}", "").ok();
     wait_for_text(
         survivor,
         "service ps --no-trunc shop_db",
@@ -126,4 +127,40 @@ fn rounds_need_no_manager_and_a_replica_outlives_its_swarm() {
     promote(&cluster, 2, 2).ok();
     assert!(rows(survivor, DATA) >= synced);
     wait_for_writes(survivor);
+}
+
+#[test]
+fn a_swarm_that_is_restored_to_before_the_adoption_follows_the_data() {
+    let cluster = Cluster::start(1, 1);
+    cluster.load("busybox");
+    let (manager, dir) = (&cluster[0], cluster[0].dir().display().to_string());
+    skep(&cluster[1], "volume create shop_data").ok();
+    until("the leader knows it", || {
+        manager.api("GET", "/skep/v1/volumes", None).json[0]
+            .as_object()
+            .map(drop)
+    });
+    deploy(manager, "{}", "").ok();
+    wait_for_writes(&cluster[1]);
+    fs::write(format!("{dir}/phrase"), "open sesame, please").unwrap();
+    let backup = format!("{dir}/backup --passphrase-file {dir}/phrase");
+    skep(manager, &format!("swarm backup -o {backup}")).ok();
+    deploy(manager, &replicated(""), "").ok();
+    copies(&cluster, 0, 2);
+    move_to(&cluster, 0, 0).ok();
+    assert_eq!(copies(&cluster, 0, 2), [0, 1]);
+    wait_for_writes(manager);
+
+    skep(manager, "swarm leave --force").ok();
+    skep(
+        manager,
+        &format!(
+            "swarm init --advertise-addr {} --restore {backup}",
+            manager.address()
+        ),
+    )
+    .ok();
+    wait_for_text(manager, "volume sync shop_data", ": current");
+    wait_for_writes(manager);
+    assert!(!files(&cluster[1], DATA).exists());
 }

@@ -116,3 +116,31 @@ fn a_round_that_cannot_fit_its_pause_says_so_and_a_move_still_works() {
     skep(&cluster[0], "volume sync shop_data").fails_with("max-pause");
     move_to(&cluster, 0, 1).ok();
 }
+
+#[test]
+fn a_full_replica_is_replaced_and_gives_its_space_back() {
+    let mut cluster = Cluster::unjoined(3);
+    cluster[1].stop_agent();
+    cluster[1].use_disk(32);
+    cluster[1].start_agent();
+    cluster.init();
+    cluster.join(1, "worker").ok();
+    skep(
+        &cluster[0],
+        "volume create -d replicated -o interval=1s shop_data",
+    )
+    .ok();
+    assert_eq!(copies(&cluster, 0, 2), [0, 1]);
+    fs::write(
+        files(&cluster[0], DATA).join("large"),
+        "precious".repeat(5 << 20),
+    )
+    .unwrap();
+    skep(&cluster[0], "volume sync shop_data").fails_with("disk is full");
+    move_to(&cluster, 0, 1).fails_with("full");
+    cluster.join(2, "worker").ok();
+    assert_eq!(copies(&cluster, 0, 2), [0, 2]);
+    until("the space is free", || {
+        (!dir_contains(&cluster[1].data_dir().join("volumes"), "precious")).then_some(())
+    });
+}

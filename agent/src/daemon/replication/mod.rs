@@ -219,7 +219,10 @@ impl Replication {
                 has_replica: replicas.contains_key(name),
                 replica: replica.map(position),
             };
-            let refusal = volumes.get(name).and_then(|it| held.refusal(node, it));
+            let refusal = volumes.get(name).map_or_else(
+                || held.refusal_without_record(),
+                |it| held.refusal(node, it),
+            );
             let refusal = refusal.or_else(|| {
                 table
                     .busy

@@ -150,7 +150,7 @@ impl Holdings {
             Some("it is being removed".into())
         } else if record.primary != *own {
             Some(format!(
-                "its primary is on {}: run the container there, or use `skep volume move`",
+                "its primary is on {}: use that node, or see `skep volume ps`",
                 record.primary_name
             ))
         } else if record.is_stopping() {
@@ -159,6 +159,15 @@ impl Holdings {
             (!self.is_primary(record))
                 .then(|| "this node does not have its data: see `skep volume ps`".into())
         }
+    }
+
+    /// Like `refusal`, where the swarm has no record of the volume.
+    pub fn refusal_without_record(&self) -> Option<String> {
+        let is_closed = self.replica.is_some() && (!self.has_directory || self.primary.is_some());
+        is_closed.then(|| {
+            "this node has only a replica: in a swarm, use `skep volume promote` or `volume rm`"
+                .into()
+        })
     }
 
     /// Returns true if the node `own` takes a round that `sender` sends in `epoch`.

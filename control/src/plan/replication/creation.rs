@@ -11,7 +11,7 @@ const VOLUMES_MAX: usize = 256;
 
 /// Returns the record that the nodes' copies imply, for a volume that the swarm does not know: it
 /// was founded again, or restored from an older backup.
-pub(super) fn recovered(input: PlanInput<'_>, name: &str) -> Option<ReplicatedVolume> {
+fn recovered(input: PlanInput<'_>, name: &str) -> Option<ReplicatedVolume> {
     let removed = input
         .state
         .record::<ReplicatedVolume>(name)
@@ -31,10 +31,57 @@ pub(super) fn recovered(input: PlanInput<'_>, name: &str) -> Option<ReplicatedVo
         replicas: holders.map(|it| it.0.id.clone()).collect(),
         ..ReplicatedVolume::default()
     };
+    record.options.copies = record.options.copies.max(record.replicas.len());
     if mark.is_some_and(|it| it.epoch == epoch) {
         set_primary(input.state, &mut record, node);
     }
     Some(record)
+}
+
+/// Returns the implied records of the volumes that are not among `stored`.
+pub(super) fn orphans<'a>(
+    input: PlanInput<'a>,
+    stored: &BTreeMap<&str, ReplicatedVolume>,
+) -> BTreeMap<&'a str, ReplicatedVolume> {
+    let names = input
+        .reaches
+        .holders()
+        .flat_map(|it| it.1.keys())
+        .map(String::as_str);
+    let unknown = names.filter(|name| stored.get(name).is_none_or(|it| it.is_removed));
+    unknown
+        .filter_map(|name| Some((name, recovered(input, name)?)))
+        .collect()
+}
+
+/// Returns true if a task mounts the orphan `name`. It must get that data, whatever driver it names,
+/// unless it still has the local volume that it ran with.
+pub(super) fn is_needed(input: PlanInput<'_>, name: &str) -> bool {
+    let state = input.state;
+    let local: VolumeRecord = state.record(name).unwrap_or_default();
+    let has_local = local.used_copies().any(|copy| {
+        let listed = input
+            .reaches
+            .storage(&copy.node)
+            .filter(|it| it.volumes.is_some());
+        let is_same = listed.is_none_or(|it| {
+            !it.lacks(name)
+                && copy
+                    .created
+                    .is_none_or(|time| it.created(name) == Some(time))
+        });
+        is_same
+            && state.node(&copy.node).is_some()
+            && input.copy(&copy.node, name).is_none()
+            && local.separations.iter().all(|it| it.from != it.to)
+    });
+    let services = state
+        .services()
+        .filter(|it| volumes::has_local(&it.spec.task_template) && !it.spec.mode.is_global());
+    !has_local
+        && services
+            .flat_map(|it| group::users(state, it))
+            .any(|user| volumes::mounted(state, &user.next).any(|it| it.1.name == name))
 }
 
 /// Returns the first record of a volume: on the node that has its data, or else on `preferred`.
@@ -106,6 +153,12 @@ fn replication_is_possible(pass: &PlanPass<'_>, name: &str) -> Result<(), String
             "the limit \"replicated volumes\" is {VOLUMES_MAX}: remove one before adding {name}"
         ));
     }
+    all_have_reported(input, name)
+}
+
+/// Fails while a node that is not down may have data under this name, unknown to the leader.
+pub(super) fn all_have_reported(input: PlanInput<'_>, name: &str) -> Result<(), String> {
+    let state = input.state;
     let removed = state.record::<ReplicatedVolume>(name);
     let is_awaited = |node: &&Node| {
         let is_deleting = removed
@@ -131,11 +184,11 @@ pub(super) fn establish(input: PlanInput<'_>, group: &mut Group<'_>) -> Vec<Chan
     if !group.volumes.iter().all(is_made) {
         return Vec::new();
     }
-    let made = group
+    group.records().for_each(|it| it.origin = None);
+    group
         .volumes
-        .iter_mut()
-        .filter_map(|(name, record)| record.origin.take().map(|_| *name));
-    made.filter_map(|name| input.state.remove_record::<VolumeRecord>(name))
+        .iter()
+        .filter_map(|it| input.state.remove_record::<VolumeRecord>(it.0))
         .collect()
 }
 

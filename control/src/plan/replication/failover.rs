@@ -124,14 +124,13 @@ pub(super) fn promote(
 pub(super) fn follow_later_epoch(input: PlanInput<'_>, group: &mut Group<'_>) -> bool {
     let mut has_changed = false;
     for (name, record) in &mut group.volumes {
-        let marks = record.nodes().filter_map(|it| {
-            Some((
-                input.state.node(it)?,
-                input.copy(it, name)?.held.primary?.epoch,
-            ))
-        });
+        let is_unknown = record.primary == NodeId::default();
+        let marks = input
+            .copies(name)
+            .filter(|(node, _)| is_unknown || record.nodes().any(|it| *it == node.id));
         let later: Option<(&Node, Epoch)> = marks
-            .filter(|it| it.1.is_after(record.epoch))
+            .filter_map(|(node, copy)| Some((node, copy.held.primary?.epoch)))
+            .filter(|it| it.1.is_after(record.epoch) || is_unknown && it.1 == record.epoch)
             .max_by_key(|it| it.1.number);
         if let Some((node, epoch)) = later {
             set_primary(input.state, record, node);

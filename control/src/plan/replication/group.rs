@@ -24,7 +24,10 @@ pub(super) struct Group<'a> {
 }
 
 /// Returns one user for each set of volumes that the service's slots mount.
-fn users<'a>(state: &State, service: &'a Service) -> impl Iterator<Item = User<'a>> + use<'a> {
+pub(super) fn users<'a>(
+    state: &State,
+    service: &'a Service,
+) -> impl Iterator<Item = User<'a>> + use<'a> {
     let mut slots = BTreeSet::from([1]);
     if volumes::local_mounts(&service.spec.task_template).any(|it| it.source.contains("{{")) {
         slots.extend(

@@ -53,9 +53,9 @@ impl<'a> PlanInput<'a> {
     }
 
     fn copies(self, volume: &str) -> impl Iterator<Item = (&'a Node, &'a CopyReport)> {
-        self.state
-            .nodes()
-            .filter_map(move |node| Some((node, self.copy(&node.id, volume)?)))
+        self.reaches
+            .holders()
+            .filter_map(move |(node, copies)| Some((self.state.node(node)?, copies.get(volume)?)))
     }
 
     /// Returns what the primary last reported of the replica on `node`.
@@ -115,6 +115,9 @@ pub(super) fn review(
     timers.retries.retain(|_, time| *time > input.now);
     let mut changes = Vec::new();
     let mut records: BTreeMap<&str, ReplicatedVolume> = input.state.records().collect();
+    let mut orphans = creation::orphans(input, &records);
+    orphans.retain(|name, _| creation::is_needed(input, name));
+    records.extend(orphans);
     if records.is_empty() {
         return changes;
     }

@@ -62,9 +62,15 @@ pub(super) fn review(
         sound.truncate(wanted);
         is_complete =
             sound.len() == wanted && sound.iter().all(|it| is_current(input, group, &it.id));
+        let could_be_better = sound.iter().any(|it| !group.allows(state, it));
         if is_complete {
+            // One that keeps failing stays listed if it would be chosen again at once.
+            let is_preferred =
+                |node: &Node| could_be_better && keeps_failing(input, group, &node.id);
             let is_surplus = |node: &mut &Node| {
-                sound.iter().all(|it| it.id != node.id) && may_release(input, group, &node.id)
+                sound.iter().all(|it| it.id != node.id)
+                    && !is_preferred(node)
+                    && may_release(input, group, &node.id)
             };
             released.extend(replicas.extract_if(.., is_surplus).map(|it| it.id.clone()));
         }
@@ -73,7 +79,6 @@ pub(super) fn review(
             .iter()
             .filter(|it| keeps_failing(input, group, &it.id))
             .count();
-        let could_be_better = sound.iter().any(|it| !group.allows(state, it));
         if (sound.len() < wanted || could_be_better)
             && failing <= wanted
             && let Some(node) = candidate(input, group, counts)
@@ -124,8 +129,7 @@ fn may_release(input: PlanInput<'_>, group: &Group<'_>, node: &NodeId) -> bool {
             record.epoch.is_after(held.epoch) || sent.is_some_and(|it| it.0.includes(held))
         })
     };
-    // One that keeps failing stays listed, or it would be chosen again.
-    input.is_up(node) && !keeps_failing(input, group, node) && group.volumes.iter().all(is_covered)
+    input.is_up(node) && group.volumes.iter().all(is_covered)
 }
 
 /// Returns the best node for another replica. A restricted worker gets no data that it could not mount.
@@ -145,6 +149,8 @@ fn candidate<'a>(input: PlanInput<'a>, group: &Group<'_>, counts: &Counts) -> Op
         (
             !group.allows(state, it),
             input.reaches.held_until(&it.id, input.now).is_some(),
+            group.first().released.contains(&it.id),
+            input.copy(&it.id, group.name()).is_none(),
             counts.0.get(&it.id),
         )
     })

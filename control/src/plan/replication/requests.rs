@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::error::ApiError;
-use crate::model::replication::{VolumeReply, VolumeRequest};
+use crate::model::replication::{VolumeReply, VolumeRequest, VolumeStatus};
 
 /// Returns the changes for a request, and its reply.
 pub(crate) fn evaluate<'a>(
@@ -11,21 +11,12 @@ pub(crate) fn evaluate<'a>(
     request: &'a VolumeRequest,
 ) -> Result<(Vec<Change>, VolumeReply), ApiError> {
     use VolumeRequest::{Create, Move, Promote, Remove, Show};
-    let (state, mut pass, mut reply) = (
-        input.state,
-        scratch_pass(input, random),
-        VolumeReply::default(),
-    );
-    let mut records = known(input);
+    let (state, mut pass) = (input.state, scratch_pass(input, random));
+    let (mut records, mut reply) = (known(input), VolumeReply::default());
     let name = match request {
         Show { name: None } => {
             for group in Group::all(state, records) {
-                reply.volumes.extend(
-                    group
-                        .volumes
-                        .iter()
-                        .map(|(name, record)| status::of(&mut pass, &group, name, record)),
-                );
+                reply.volumes.extend(show(&mut pass, &group));
             }
             return Ok((Vec::new(), reply));
         }
@@ -37,13 +28,9 @@ pub(crate) fn evaluate<'a>(
         } => {
             let options = Options::parse(name, options).map_err(ApiError::invalid)?;
             if state.replicated_volume(name).is_none() {
-                let record = creation::first_record(
-                    &mut pass,
-                    name,
-                    state.find_node(node.as_str(), None)?,
-                    options,
-                    labels.clone(),
-                );
+                creation::all_have_reported(input, name).map_err(ApiError::conflict)?;
+                let node = state.find_node(node.as_str(), None)?;
+                let record = creation::first_record(&mut pass, name, node, options, labels.clone());
                 records.insert(name, record.map_err(ApiError::invalid)?);
             }
             name
@@ -52,9 +39,7 @@ pub(crate) fn evaluate<'a>(
             name
         }
     };
-    let mut group = Group::all(state, records).into_iter().find(|group| group.volumes.iter().any(|it| it.0 == name)).ok_or_else(|| {
-        ApiError::not_found(format!("no such replicated volume: {name}: `skep volume ps` lists those with the driver replicated"))
-    })?;
+    let mut group = find(Group::all(state, records), name)?;
     let refused = |action: &str, reason| {
         ApiError::conflict(format!("cannot {action} volume {name}: {reason}"))
     };
@@ -68,10 +53,8 @@ pub(crate) fn evaluate<'a>(
         Remove { .. } => remove(input, &mut group, name).map_err(|it| refused("remove", it))?,
         Show { .. } | Create { .. } => {}
     }
-    let named = group.volumes.iter().filter(|it| it.0 == name);
-    reply
-        .volumes
-        .extend(named.map(|(name, record)| status::of(&mut pass, &group, name, record)));
+    reply.volumes = show(&mut pass, &group);
+    reply.volumes.retain(|it| it.name == *name);
     match request {
         Show { .. }
         | Promote {
@@ -81,19 +64,26 @@ pub(crate) fn evaluate<'a>(
     }
 }
 
+fn find<'a>(groups: Vec<Group<'a>>, name: &str) -> Result<Group<'a>, ApiError> {
+    let found = groups
+        .into_iter()
+        .find(|group| group.volumes.iter().any(|it| it.0 == name));
+    found.ok_or_else(|| ApiError::not_found(format!("no such replicated volume: {name}: `skep volume ps` lists those with the driver replicated")))
+}
+
+fn show(pass: &mut PlanPass<'_>, group: &Group<'_>) -> Vec<VolumeStatus> {
+    group
+        .volumes
+        .iter()
+        .map(|(name, record)| status::of(pass, group, name, record))
+        .collect()
+}
+
 /// Returns the stored records, and those that the nodes' copies imply.
 fn known(input: PlanInput<'_>) -> BTreeMap<&str, ReplicatedVolume> {
     let mut records: BTreeMap<&str, ReplicatedVolume> = input.state.records().collect();
     records.retain(|_, it| !it.is_removed);
-    let reports = input
-        .state
-        .nodes()
-        .filter_map(|it| input.reaches.storage(&it.id)?.copies.as_ref());
-    for name in reports.flat_map(BTreeMap::keys) {
-        if !records.contains_key(name.as_str()) {
-            records.extend(creation::recovered(input, name).map(|it| (name.as_str(), it)));
-        }
-    }
+    records.extend(creation::orphans(input, &records));
     records
 }
 
@@ -152,7 +142,7 @@ fn promote(
         losses.push(match failover::promote(pass, name, record, node) {
             Some(Origin::Replica(_)) => loss(input, name, &before, node),
             Some(_) => format!("The directory of {name} on {host} will overwrite all replicas: what only they have will be lost."),
-            None if *name == named => return Err(format!("{host} has no complete copy: see `skep volume ps {name}`")),
+            None if *name == named => return Err(format!("{host} has no complete copy: see `skep volume ps {name}`. If no node has one, remove its services, run `volume rm`, import an export, and deploy again")),
             None => format!("{host} has no copy of {name}, which stays on {}: the tasks that mount it will wait.", before.primary_name),
         });
     }

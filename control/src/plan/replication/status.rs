@@ -34,6 +34,9 @@ pub(super) fn of(
         .concat(),
         false => Vec::from_iter(outage_warning(pass, group, &status)),
     };
+    if input.state.replicated_volume(name).is_none() {
+        warnings.push(format!("these copies are from an earlier state of the swarm, and get no rounds: to use them, run `volume create --driver replicated {name}`"));
+    }
     for node in input.state.nodes() {
         let host = node.display_name();
         let volumes = input
