@@ -66,7 +66,8 @@ async fn sync<B: Backend>(call: Call<B>) -> Result<Reply> {
     );
     let unknown = || {
         Error::not_found(format!(
-            "no such replicated volume: {name}: `skep volume ps` lists those with the driver replicated"
+            "no such replicated volume: {name}: `skep volume ps` lists those with the driver \
+             replicated"
         ))
     };
     let record = node.replicated_volumes().remove(name).ok_or_else(unknown)?;
@@ -183,7 +184,12 @@ pub(crate) async fn create<B: Backend>(node: &B, create: VolumeCreate) -> Result
     ) = (create, Instant::now());
     check_name(&name).map_err(Error::invalid)?;
     let own = node.view(|view| view.node_id().cloned()).await;
-    let own = own.ok_or_else(|| Error::unavailable(format!("create {name}: a replicated volume needs a swarm: run `swarm init` or `swarm join` first")))?;
+    let own = own.ok_or_else(|| {
+        Error::unavailable(format!(
+            "create {name}: a replicated volume needs a swarm: run `swarm init` or `swarm join` \
+             first"
+        ))
+    })?;
     let request = VolumeRequest::Create {
         name: name.clone(),
         node: own,
@@ -256,7 +262,8 @@ pub(crate) async fn remove<B: Backend>(node: &B, name: &str) -> Result<bool> {
     }
     if users > 0 {
         return Err(Error::conflict(format!(
-            "remove {name}: volume is in use by containers on its primary's node: remove them or their services first"
+            "remove {name}: volume is in use by containers on its primary's node: remove them or \
+             their services first"
         )));
     }
     ask_leader(
@@ -270,7 +277,8 @@ pub(crate) async fn remove<B: Backend>(node: &B, name: &str) -> Result<bool> {
     while find(node, name).await.is_ok() {
         if began.elapsed() > NODE_TIMEOUT {
             return Err(Error::internal(format!(
-                "volume {name} is removed from the swarm, but this node has not deleted its copy: see its log"
+                "volume {name} is removed from the swarm, but this node has not deleted its copy: \
+                 see its log"
             )));
         }
         smol::Timer::after(POLL).await;

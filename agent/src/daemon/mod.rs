@@ -163,10 +163,9 @@ async fn serve(flags: Flags, provision: Option<Provision>) -> Result<()> {
     let mut server = Server::bind(&flags.api_hosts(), flags.tls_files().as_ref())?;
     let api_socket = open_container_socket(&flags, &mut server);
     let metrics_server = flags.metrics_addr.map(metrics::Server::bind).transpose()?;
-    let metrics = Metrics::default();
+    let (metrics, events) = (Metrics::default(), EventLog::default());
     let facts = host::info::read(&flags).inspect(log_startup)?;
     let images = open_images(&flags).await?;
-    let events = EventLog::default();
     let (observation_tx, observations) = smol::channel::bounded(OBSERVATIONS_MAX);
     let (fetch_tx, fetch_rx) = smol::channel::bounded(FETCH_REQUESTS_MAX);
     let executor = open_executor(

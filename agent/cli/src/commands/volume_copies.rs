@@ -65,7 +65,8 @@ pub(super) const COMMANDS: &[Command] = &[
 
 const LISTING: Listing = Listing {
     row_type: "formatter.volumeCopyContext",
-    columns: "{{.Name}}\\t{{.Node}}\\t{{.Role}}\\t{{.State}}\\t{{.Lag}}\\t{{.DailyWrites}}\\t{{.Pause}}",
+    columns: "{{.Name}}\\t{{.Node}}\\t{{.Role}}\\t{{.State}}\\t{{.Lag}}\\t{{.DailyWrites}}\\t{{.\
+              Pause}}",
     quiet: "{{.Name}}",
     headers: &[
         ("Name", "VOLUME"),
@@ -194,11 +195,20 @@ fn sync(inv: &Invocation, verifies: bool) -> CliResult {
         let host = copy.map_or(replica.node_id.as_str(), |it| &it.hostname);
         let content = format!("{} files, {}", replica.files, size(replica.bytes));
         match &replica.error {
-            Some(_) if current >= wanted && copy.is_some_and(|it| it.state == CopyState::Down) => exit::warn(&format!("{host}: down, and replaced")),
+            Some(_) if current >= wanted && copy.is_some_and(|it| it.state == CopyState::Down) => {
+                exit::warn(&format!("{host}: down, and replaced"))
+            }
             Some(error) => failures.push(format!("the replica on {host} is not current: {error}")),
-            None if verifies && !replica.repaired.is_empty() => failures.push(format!("the replica on {host} differed in {:?}, and now matches the primary: check the disks of both", replica.repaired)),
+            None if verifies && !replica.repaired.is_empty() => failures.push(format!(
+                "the replica on {host} differed in {:?}, and now matches the primary: check the \
+                 disks of both",
+                replica.repaired
+            )),
             None if verifies => exit::print_line(&format!("{host}: identical ({content})"))?,
-            None => exit::print_line(&format!("{host}: current ({content}; {} sent)", size(replica.sent_bytes)))?,
+            None => exit::print_line(&format!(
+                "{host}: current ({content}; {} sent)",
+                size(replica.sent_bytes)
+            ))?,
         }
     }
     if replicas.len() < wanted.max(1) {

@@ -31,11 +31,20 @@ impl Executor {
             volumes.check_open(&name, false)?;
             let watch = executor.watch_unused(&name)?;
             volumes.check_replaceable(&name, force)?;
-            let Some(archive) = archive else { return Ok(()); };
-            let staged = volumes.stage(archive).map_err(|e| staging_error(&name, &e))?;
-            let writing = watch.into_exclusive("an import is replacing its files").ok_or_else(|| {
-                Error::conflict(format!("volume {name} came into use during the import, and keeps its files: {REMEDY}"))
-            })?;
+            let Some(archive) = archive else {
+                return Ok(());
+            };
+            let staged = volumes
+                .stage(archive)
+                .map_err(|e| staging_error(&name, &e))?;
+            let writing = watch
+                .into_exclusive("an import is replacing its files")
+                .ok_or_else(|| {
+                    Error::conflict(format!(
+                        "volume {name} came into use during the import, and keeps its files: \
+                         {REMEDY}"
+                    ))
+                })?;
             volumes.check_open(&name, false)?;
             let is_new = volumes.install(&name, &staged, force)?;
             // Containers need not wait for the removal of the old files.

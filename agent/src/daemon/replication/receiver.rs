@@ -75,7 +75,8 @@ impl Replication {
             while !self.admit(from, &breaker, name, control_epoch(epoch)) {
                 if began.elapsed() > ADMISSION_WAIT {
                     return Err(format!(
-                        "it is not ready to be a replica of {name} in this epoch: check that both nodes reach a manager"
+                        "it is not ready to be a replica of {name} in this epoch: check that both \
+                         nodes reach a manager"
                     ));
                 }
                 std::thread::sleep(POLL);

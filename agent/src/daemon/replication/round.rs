@@ -233,7 +233,8 @@ fn explain(error: RoundError, freezer: &Freezer) -> Failed {
     match error {
         RoundError::PrimaryIsOlder { volume } => {
             let message = format!(
-                "it is newer than the primary, whose disk seems to have been restored: choose the copy to keep with `skep volume promote {volume} NODE`"
+                "it is newer than the primary, whose disk seems to have been restored: choose the \
+                 copy to keep with `skep volume promote {volume} NODE`"
             );
             (Fault::PrimaryIsOlder, message)
         }

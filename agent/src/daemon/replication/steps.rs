@@ -104,7 +104,8 @@ impl Replication {
             Step::SetAside => {
                 let aside = primaries.set_aside(name)?;
                 log::warn!(
-                    "volume {name}: this node's data is not that of epoch {number}, and is kept as volume {aside}"
+                    "volume {name}: this node's data is not that of epoch {number}, and is kept \
+                     as volume {aside}"
                 );
             }
             Step::SetReplicaAside => {
@@ -114,14 +115,16 @@ impl Replication {
                 })?;
                 store.remove(name)?;
                 log::warn!(
-                    "volume {name}: this node's replica has another history, and is kept as volume {aside}"
+                    "volume {name}: this node's replica has another history, and is kept as \
+                     volume {aside}"
                 );
             }
             Step::RemovePrimary => primaries.delete(name)?,
             Step::RemoveReplica => store.remove(name)?,
             Step::Fail => {
                 return Err(Error::not_found(
-                    "the copy that was to become the primary is gone: choose another with `skep volume promote`",
+                    "the copy that was to become the primary is gone: choose another with `skep \
+                     volume promote`",
                 ));
             }
         }

@@ -116,7 +116,8 @@ impl Options {
             () if !self.is_auto_failover => return None,
             () if self.copies < 2 => "a replica: set copies to 2 or more",
             () if managers < 3 => {
-                "three managers, or a manager's failure ends the quorum and stops the tasks: add managers"
+                "three managers, or a manager's failure ends the quorum and stops the tasks: add \
+                 managers"
             }
             () if self.max_loss_ms <= self.interval_ms => {
                 "a max-loss that is longer than the interval"
@@ -163,7 +164,10 @@ pub fn check_name(name: &str) -> Result<(), String> {
             .chars()
             .all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c));
     is_valid.then_some(()).ok_or_else(|| {
-        format!("invalid name {name:?} for a replicated volume: use 2 to {NAME_BYTES_MAX} characters of [a-zA-Z0-9][a-zA-Z0-9_.-]")
+        format!(
+            "invalid name {name:?} for a replicated volume: use 2 to {NAME_BYTES_MAX} characters \
+             of [a-zA-Z0-9][a-zA-Z0-9_.-]"
+        )
     })
 }
 
@@ -175,7 +179,8 @@ pub(crate) fn check_mounts(spec: &ServiceSpec) -> Result<(), String> {
             continue;
         } else if spec.mode.is_global() {
             return Err(format!(
-                "volume {name} is replicated, so all its tasks run on one node: a global service needs a local volume"
+                "volume {name} is replicated, so all its tasks run on one node: a global service \
+                 needs a local volume"
             ));
         } else if !name.contains("{{") {
             check_name(name)?;
@@ -184,7 +189,8 @@ pub(crate) fn check_mounts(spec: &ServiceSpec) -> Result<(), String> {
             .any(|it| name.contains(it))
         {
             return Err(format!(
-                "volume {name} is replicated, so its name must not change with the node or the task: use .Service or .Task.Slot"
+                "volume {name} is replicated, so its name must not change with the node or the \
+                 task: use .Service or .Task.Slot"
             ));
         }
     }

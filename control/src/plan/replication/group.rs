@@ -202,7 +202,8 @@ impl<'a> Group<'a> {
                 .any(|copy| copy.node == *primary)
         })?;
         Some(format!(
-            "its local volume {} would stay behind: replicate that too, or accept an empty one with the label {STICKY_LABEL}=false",
+            "its local volume {} would stay behind: replicate that too, or accept an empty one \
+             with the label {STICKY_LABEL}=false",
             left.name
         ))
     }

@@ -68,7 +68,12 @@ fn find<'a>(groups: Vec<Group<'a>>, name: &str) -> Result<Group<'a>, ApiError> {
     let found = groups
         .into_iter()
         .find(|group| group.volumes.iter().any(|it| it.0 == name));
-    found.ok_or_else(|| ApiError::not_found(format!("no such replicated volume: {name}: `skep volume ps` lists those with the driver replicated")))
+    found.ok_or_else(|| {
+        ApiError::not_found(format!(
+            "no such replicated volume: {name}: `skep volume ps` lists those with the driver \
+             replicated"
+        ))
+    })
 }
 
 fn show(pass: &mut PlanPass<'_>, group: &Group<'_>) -> Vec<VolumeStatus> {
@@ -128,8 +133,14 @@ fn promote(
     if group.first().primary != node.id {
         let old = &group.first().primary_name;
         notes.push(match group.is_served(input) {
-            true => format!("{old} is up, so `skep volume move` would lose nothing. Its data will be kept there as {named}.diverged-N."),
-            false => format!("If {old} returns with its data, that is kept there as {named}.diverged-N. If it is only cut off, tasks that are not fenced run there until then."),
+            true => format!(
+                "{old} is up, so `skep volume move` would lose nothing. Its data will be kept \
+                 there as {named}.diverged-N."
+            ),
+            false => format!(
+                "If {old} returns with its data, that is kept there as {named}.diverged-N. If it \
+                 is only cut off, tasks that are not fenced run there until then."
+            ),
         });
         notes.extend(
             group
@@ -141,9 +152,21 @@ fn promote(
         let before = record.clone();
         losses.push(match failover::promote(pass, name, record, node) {
             Some(Origin::Replica(_)) => loss(input, name, &before, node),
-            Some(_) => format!("The directory of {name} on {host} will overwrite all replicas: what only they have will be lost."),
-            None if *name == named => return Err(format!("{host} has no complete copy: see `skep volume ps {name}`. If no node has one, remove its services, run `volume rm`, import an export, and deploy again")),
-            None => format!("{host} has no copy of {name}, which stays on {}: the tasks that mount it will wait.", before.primary_name),
+            Some(_) => format!(
+                "The directory of {name} on {host} will overwrite all replicas: what only they \
+                 have will be lost."
+            ),
+            None if *name == named => {
+                return Err(format!(
+                    "{host} has no complete copy: see `skep volume ps {name}`. If no node has \
+                     one, remove its services, run `volume rm`, import an export, and deploy again"
+                ));
+            }
+            None => format!(
+                "{host} has no copy of {name}, which stays on {}: the tasks that mount it will \
+                 wait.",
+                before.primary_name
+            ),
         });
     }
     Ok([losses, notes].concat())

@@ -35,7 +35,10 @@ pub(super) fn of(
         false => Vec::from_iter(outage_warning(pass, group, &status)),
     };
     if input.state.replicated_volume(name).is_none() {
-        warnings.push(format!("these copies are from an earlier state of the swarm, and get no rounds: to use them, run `volume create --driver replicated {name}`"));
+        warnings.push(format!(
+            "these copies are from an earlier state of the swarm, and get no rounds: to use them, \
+             run `volume create --driver replicated {name}`"
+        ));
     }
     for node in input.state.nodes() {
         let host = node.display_name();
@@ -44,15 +47,23 @@ pub(super) fn of(
             .storage(&node.id)
             .into_iter()
             .flat_map(|it| it.volumes.iter().flatten());
-        warnings.extend(volumes.filter(|it| diverged_from(it.0) == Some(name)).map(|(aside, _)| {
-            format!("{host} had data that the primary may lack, and keeps it as the local volume {aside}: export what you need, and remove it there")
-        }));
+        warnings.extend(volumes.filter(|it| diverged_from(it.0) == Some(name)).map(
+            |(aside, _)| {
+                format!(
+                    "{host} had data that the primary may lack, and keeps it as the local volume \
+                     {aside}: export what you need, and remove it there"
+                )
+            },
+        ));
         if input
             .copy(&node.id, name)
             .and_then(|it| it.held.epoch())
             .is_some_and(|it| it.is_after(record.epoch))
         {
-            warnings.push(format!("{host} has a copy that is newer than the swarm's state: promote the node that had the primary last"));
+            warnings.push(format!(
+                "{host} has a copy that is newer than the swarm's state: promote the node that \
+                 had the primary last"
+            ));
         }
     }
     status.warnings = warnings;
@@ -135,7 +146,10 @@ fn copy_warnings(group: &Group<'_>, status: &VolumeStatus) -> Vec<String> {
     }));
     let living = count(|it| it != CopyState::Down);
     if living < wanted {
-        warnings.push(format!("it has {living} of {wanted} copies on nodes that are up: add an active node that its services may run on, or lower copies"));
+        warnings.push(format!(
+            "it has {living} of {wanted} copies on nodes that are up: add an active node that its \
+             services may run on, or lower copies"
+        ));
     }
     warnings
 }

@@ -69,7 +69,8 @@ pub(in crate::plan) fn home(
         } else if record.primary != first.primary {
             let (here, there) = (&record.primary_name, &first.primary_name);
             return Err(format!(
-                "volume {name} is on {here}, but volume {other} is on {there}: run `skep volume move {name} {there}`"
+                "volume {name} is on {here}, but volume {other} is on {there}: run `skep volume \
+                 move {name} {there}`"
             ));
         }
     }
