@@ -69,9 +69,10 @@ fn idle(pair: &Pair, report: &mut Report) {
 }
 
 fn database(pair: &Pair, report: &mut Report) {
-    let volume = pair.volume("database");
-    volume.sql(CREATE);
-    first_copy(&volume, "100 MB", report);
+    let volumes = ["db1", "db2", "db3"].map(|name| pair.volume(name));
+    volumes.iter().for_each(|it| it.sql(CREATE));
+    first_copy(&volumes, "100 MB", report);
+    let [.., volume] = volumes;
     volume.mount();
     for flags in [&[][..], &["--inplace", "-B4096"]] {
         volume.sql(UPDATE);
@@ -127,8 +128,9 @@ fn database(pair: &Pair, report: &mut Report) {
     planned_move(&volume, report);
 }
 
-fn first_copy(volume: &Volume<'_>, what: &str, report: &mut Report) {
-    let pair = volume.pair;
+/// Reports the median copy of volumes that are alike, and the peak of memory.
+fn first_copy(volumes: &[Volume<'_>], what: &str, report: &mut Report) {
+    let pair = volumes[0].pair;
     let agents = [0, 1].map(|it| PathBuf::from(format!("/proc/{}", pair.cluster[it].agent_pid())));
     sleep(REST);
     let before = agents.each_ref().map(|it| anonymous(it));
@@ -143,11 +145,18 @@ fn first_copy(volume: &Volume<'_>, what: &str, report: &mut Report) {
             }
         }
     };
-    let (ours, peer) = repeat_during(Duration::from_millis(40), sample, || {
-        (
-            pair.cost(|| volume.replicate("1h")),
-            pair.cost(|| volume.rsync(&[])),
-        )
+    let costs: (Vec<_>, Vec<_>) = repeat_during(Duration::from_millis(40), sample, || {
+        let both = |it: &Volume<'_>| {
+            (
+                pair.cost(|| it.replicate("1h")),
+                pair.cost(|| it.rsync(&[])),
+            )
+        };
+        volumes.iter().map(both).unzip()
+    });
+    let [ours, peer] = [costs.0, costs.1].map(|mut costs| {
+        costs.sort_by_key(|it| it.time);
+        costs.remove(costs.len() / 2)
     });
     let label = |figure| format!("first copy of {what}: {figure}");
     report.add_time(
@@ -227,7 +236,7 @@ fn many_files(pair: &Pair, report: &mut Report) {
         fs::create_dir(&dir).unwrap();
         (0..1000).for_each(|it| write_noise(&dir.join(it.to_string()), 1000));
     }
-    first_copy(&volume, "100,000 files", report);
+    first_copy(std::slice::from_ref(&volume), "100,000 files", report);
     volume.mount();
     let pause = volume.busy_pause(ROUNDS, || write_noise(&volume.dir.join("file"), 1000));
     report.add_time(
@@ -246,8 +255,9 @@ fn reflinks(report: &mut Report) {
     let paths = [node.dir().join("xfs.img"), node.data_dir().join("volumes")];
     run(Command::new("sh").args(["-ec", script]).args(paths)).ok();
     node.start_agent();
-    pair.cluster
-        .wait_for_node(0, 1, "ready", |it| it.status == "Ready");
+    // Once a task runs on it, the leader has heard from the new agent.
+    pair.skep("service create -d --name first --constraint node.hostname==n0 busybox sleep 1d");
+    pair.cluster.wait_for_tasks(0, "first", 1, &[]);
     let volume = pair.volume("xfs");
     volume.sql(CREATE);
     volume.replicate("1h");
