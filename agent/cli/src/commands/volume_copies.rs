@@ -65,8 +65,8 @@ pub(super) const COMMANDS: &[Command] = &[
 
 const LISTING: Listing = Listing {
     row_type: "formatter.volumeCopyContext",
-    columns: "{{.Name}}\\t{{.Node}}\\t{{.Role}}\\t{{.State}}\\t{{.Lag}}\\t{{.DailyWrites}}\\t{{.\
-              Pause}}",
+    columns: "{{.Name}}\\t{{.Node}}\\t{{.Role}}\\t{{.State}}\\t{{.Lag}}\\t{{.DailyWrites}}\\t\
+              {{.Pause}}",
     quiet: "{{.Name}}",
     headers: &[
         ("Name", "VOLUME"),
