@@ -216,14 +216,19 @@ pub fn io_error(action: &str, path: &Path, error: &io::Error) -> Error {
     Error::internal(format!("{action} {}: {reason}", path.display()))
 }
 
-/// Returns whether the file system of a directory rejects all writes.
+/// The file in a data directory that its agent locks.
+pub const LOCK_FILE: &str = "lock";
+
+/// Returns whether the file system of a data directory rejects all writes.
 ///
-/// After an error, ext4 does so while its mount flags still show `rw`. Removing a nonexistent
-/// extended attribute detects this without writing any data.
-pub fn is_read_only(directory: &Path) -> bool {
+/// After an error, ext4 does so while its mount flags still show `rw`. Opening an existing file for
+/// writing detects this. An attempt at any change would cost a block of the journal.
+pub fn is_read_only(data_dir: &Path) -> bool {
+    use rustix::fs::{Mode, OFlags, open};
     use rustix::io::Errno;
-    let removed = rustix::fs::removexattr(directory, "user.skep.probe");
-    matches!(removed, Err(Errno::ROFS | Errno::IO))
+    let flags = OFlags::WRONLY | OFlags::CLOEXEC;
+    let opened = open(data_dir.join(LOCK_FILE), flags, Mode::empty());
+    matches!(opened, Err(Errno::ROFS | Errno::IO))
 }
 
 #[cfg(test)]

@@ -196,7 +196,7 @@ pub fn preserve_damaged(dir: &Path) -> Result<()> {
 
 /// Locks the data directory against other agents until the returned file is dropped.
 pub fn lock(data_dir: &Path) -> Result<File> {
-    let path = data_dir.join("lock");
+    let path = data_dir.join(crate::disk::LOCK_FILE);
     let file = File::create(&path).or_else(|e| match e.kind() {
         // On a worn-out disk, running containers must still be listable and stoppable.
         ErrorKind::ReadOnlyFilesystem => {
