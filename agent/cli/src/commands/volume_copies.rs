@@ -198,6 +198,8 @@ fn sync(inv: &Invocation, verifies: bool) -> CliResult {
             Some(_) if current >= wanted && copy.is_some_and(|it| it.state == CopyState::Down) => {
                 exit::warn(&format!("{host}: down, and replaced"))
             }
+            // The leader has released a surplus replica during the round.
+            Some(_) if current >= wanted.max(1) && copy.is_none() && !copies.is_empty() => {}
             Some(error) => failures.push(format!("the replica on {host} is not current: {error}")),
             None if verifies && !replica.repaired.is_empty() => failures.push(format!(
                 "the replica on {host} differed in {:?}, and now matches the primary: check the \
