@@ -71,7 +71,9 @@ async fn events<B: Backend>(call: Call<B>) -> Result<Reply> {
     let is_trusted = call.origin.is_trusted();
     let local = all
         .filter(move |event| {
-            is_trusted || !matches!(event.kind, EventKind::Secret | EventKind::Config)
+            // The action of an exec quotes its command.
+            let is_exec = event.action.starts_with("exec_");
+            is_trusted || !(is_exec || matches!(event.kind, EventKind::Secret | EventKind::Config))
         })
         .filter(move |event| (event.swarm || !only_swarm) && matches_filters(&filters, event))
         .map(|event| Ok(response::json_line(&event_body(event))));

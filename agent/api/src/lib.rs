@@ -6,6 +6,7 @@
 //! Invariant: no client input can terminate the process, and each client, however slow, uses a
 //! bounded amount of memory.
 
+mod access;
 mod containers;
 mod events;
 mod http;
@@ -49,6 +50,7 @@ fn router<B: Backend>() -> Router<B> {
     networks::routes(&mut router);
     networks::attachments::routes(&mut router);
     volumes::routes(&mut router);
+    router.with_target(RouteTarget::Leader, access::keys::routes);
     router.with_target(RouteTarget::AnyNode, |router| {
         events::routes(router);
         proxy::routes(router);

@@ -29,6 +29,9 @@ async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
             && dangling.is_none_or(|dangling| dangling == is_dangling(volume))
     });
     volumes.sort_by(|a, b| a.name.cmp(&b.name));
+    if !call.origin.is_trusted() {
+        volumes.iter_mut().for_each(|it| it.options.clear());
+    }
     Ok(response::json(&ListResponse {
         volumes: volumes.into_iter().map(volume_body).collect(),
         warnings: Vec::new(),
@@ -60,6 +63,8 @@ async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
     let mut body = volume_body(replication::find(&call.node, call.param("name")).await?);
     if body.driver == DRIVER {
         body.status = Some(replication::status(&call.node, &body.name).await);
+    } else if !call.origin.is_trusted() {
+        body.options.clear();
     }
     Ok(response::json(&body))
 }

@@ -1,6 +1,7 @@
 //! Swarm types for the API: the leader's location, peer streams and join requests.
 
 use skep_control::engine::Contact;
+use skep_control::model::access_key::AccessKey;
 use skep_control::model::{NodeId, WorkerAccess};
 use smol::io::{AsyncRead, AsyncWrite};
 
@@ -28,7 +29,12 @@ pub struct PeerStream {
     pub stream: Box<dyn Duplex>,
     /// The peer's API access level.
     pub access: WorkerAccess,
+    /// Only a manager is believed about the client for which it forwards.
+    pub is_manager: bool,
 }
+
+/// A stream to this node's API from a client that has shown this key.
+pub type KeyStream = (AccessKey, smol::net::unix::UnixStream);
 
 /// Incoming peer streams.
 pub type PeerStreams = smol::channel::Receiver<PeerStream>;

@@ -10,6 +10,8 @@
 //! Durations are in nanoseconds and sizes in bytes, as in the API.
 
 mod access;
+#[doc(hidden)]
+pub mod access_key;
 mod assignment;
 mod autoscale;
 mod boolean;

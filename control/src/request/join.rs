@@ -47,6 +47,7 @@ pub(super) fn evaluate(context: &mut Context<'_>, join: NodeJoin) -> Outcome {
         Some(token) => {
             let role = token_role(cluster, token)?;
             check_unique_key(context, &join)?;
+            super::access_keys::check_node(context.state, &join.node)?;
             let node = admitted_node(existing, &join, role);
             let mut changes = vec![Change::PutNode(Box::new(node))];
             // A member that gains no role, as when it retries, could as well renew without a token.

@@ -4,6 +4,7 @@
 //! Invariant: a rejected request changes nothing. This module is independent of HTTP: the API maps
 //! [`Kind`] to a status code.
 
+mod access_keys;
 mod attach;
 mod image_tag;
 mod ipam;
@@ -153,6 +154,8 @@ pub enum Operation {
     TagImage(String, ImageTag),
     /// Shows or changes a replicated volume.
     Volume(replication::VolumeRequest),
+    /// Creates or revokes a client's key.
+    Access(access_key::AccessRequest),
 }
 
 impl From<Request> for Operation {
@@ -267,6 +270,7 @@ pub(crate) fn evaluate(context: &mut Context<'_>, operation: Operation) -> Outco
             Accepted { changes, reply }
         }
         Operation::TagImage(tag, load) => image_tag::evaluate(context.state, tag, &load)?,
+        Operation::Access(request) => access_keys::evaluate(context.state, request)?,
         Operation::Restore(_) => return Err(swarm::already_in_swarm()),
         Operation::Stack(_) => return Err(ApiError::internal("a stack is not a single request")),
         Operation::Volume(_) => return Err(ApiError::unavailable(crate::error::NOT_THE_LEADER)),

@@ -94,6 +94,7 @@ pub(crate) fn new_cluster(
     let mut spec = with_defaults(init.spec.clone());
     // The labels are public, so the token must not stay in them.
     let preset_token = spec.labels.remove(PRESET_TOKEN_LABEL);
+    let first_key = super::access_keys::take_first(&mut spec.labels, node)?;
     check(&spec)?;
     let availability = availability(init)?;
     let data_path_port = match init.data_path_port {
@@ -144,6 +145,7 @@ pub(crate) fn new_cluster(
         Change::PutNetwork(Box::new(ingress)),
     ];
     changes.extend(lock);
+    changes.extend(first_key);
     Ok(changes)
 }
 
@@ -369,19 +371,23 @@ pub(super) fn rotate_ca(context: &mut Context<'_>, rotate: CaRotate) -> Outcome 
         return Err(ApiError::internal("invalid CA digest length"));
     }
     cluster.ca_key_pem = rotate.ca_key_pem;
+    let mut lineage = None;
     if rotate.ca_cert_pem != cluster.ca_cert_pem {
         let before = std::mem::replace(&mut cluster.ca_cert_pem, rotate.ca_cert_pem);
         cluster.ca_certs_retiring.insert(0, before);
         cluster.ca_certs_retiring.truncate(RETIRING_MAX);
         if !rotate.ca_cross_pem.is_empty() {
+            lineage = super::access_keys::record_rotation(context.state, &rotate.ca_cross_pem);
             cluster.ca_crosses_pem.insert(0, rotate.ca_cross_pem);
             cluster.ca_crosses_pem.truncate(RETIRING_MAX);
         }
         cluster.worker_token = new_token(&rotate.ca_digest, context.random);
         cluster.manager_token = new_token(&rotate.ca_digest, context.random);
     }
+    let mut changes = vec![Change::PutCluster(Box::new(cluster))];
+    changes.extend(lineage);
     Ok(Accepted {
-        changes: vec![Change::PutCluster(Box::new(cluster))],
+        changes,
         reply: RequestReply::Done,
     })
 }

@@ -65,11 +65,19 @@ pub(crate) const STACK_CONTENT: RecordKind = RecordKind::for_managers("stack-rev
 pub(crate) const BUNDLE_PASSPHRASE: RecordKind =
     RecordKind::for_managers("bundle-passphrase", 32 << 10);
 
+/// Clients' keys, under their IDs. The quota allows about 800.
+const ACCESS_KEY: RecordKind = RecordKind::for_managers("access-key", 128 << 10);
+
+/// The cross-signed certificates of past CA rotations, under the empty ID.
+const CA_LINEAGE: RecordKind = RecordKind::for_managers("ca-lineage", 48 << 10);
+
 /// Every kind that this version knows.
 const KINDS: &[&RecordKind] = &[
     &STACK,
     &STACK_CONTENT,
     &BUNDLE_PASSPHRASE,
+    &ACCESS_KEY,
+    &CA_LINEAGE,
     &VOLUME,
     &HOST_PATH,
     &REPLICATED_VOLUME,
@@ -131,6 +139,14 @@ pub trait Record: Serialize + DeserializeOwned {
 
 impl Record for ImageTag {
     const KIND: &'static RecordKind = &IMAGE_TAG;
+}
+
+impl Record for access_key::AccessKey {
+    const KIND: &'static RecordKind = &ACCESS_KEY;
+}
+
+impl Record for access_key::CaLineage {
+    const KIND: &'static RecordKind = &CA_LINEAGE;
 }
 
 impl Record for HostPath {

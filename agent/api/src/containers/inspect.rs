@@ -27,6 +27,9 @@ pub(super) async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
             container.name
         )));
     }
+    if !call.origin.is_trusted() {
+        crate::swarm::redact::container(&mut container);
+    }
     // A task's container is stored without the defaults.
     fill_unset(&mut container.create.host, has_cgroup_v2(&call.node).await);
     Ok(response::json(&inspect_body(container)))

@@ -53,6 +53,11 @@ pub(super) async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
     if let Ok(limit @ 1..) = usize::try_from(limit) {
         containers.truncate(limit);
     }
+    if !call.origin.is_trusted() {
+        containers
+            .iter_mut()
+            .for_each(crate::swarm::redact::container);
+    }
     Ok(response::json(&summaries(&call.node, &containers).await))
 }
 

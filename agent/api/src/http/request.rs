@@ -6,6 +6,7 @@
 use super::body::{RequestBody, copy_into};
 use super::filters::Filters;
 use super::query::Query;
+use crate::access::Caller;
 use hyper::body::Bytes;
 use hyper::header::HeaderValue;
 use hyper::http::request::Parts;
@@ -44,12 +45,15 @@ const REGISTRY_AUTH: &str = "x-registry-auth";
 /// The source of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
-    /// A client on one of this node's sockets.
+    /// A client on one of this node's sockets, or with an admin's key.
     Client,
+    /// A client with a reader's or an operator's key.
+    RestrictedClient,
     /// Another node, forwarding for its client. The request is never forwarded again, so nodes with
     /// different views of the cluster cannot create a loop.
     Peer,
-    /// Like `Peer`, but read-only and without access to secrets.
+    /// Like `Peer`, but without access to secrets: a reading worker, or a manager that forwards
+    /// for a `RestrictedClient`.
     ReadOnlyPeer,
     /// Like `Peer`, but limited to the requests that the node's own containers need.
     LimitedPeer,
@@ -58,7 +62,7 @@ pub(crate) enum Origin {
 impl Origin {
     /// Returns true if the request comes from another node.
     pub(crate) fn is_node(self) -> bool {
-        self != Self::Client
+        !matches!(self, Self::Client | Self::RestrictedClient)
     }
 
     /// Returns whether the caller may see tokens, secrets and environment variables.
@@ -73,6 +77,7 @@ pub(super) type Params = Vec<(&'static str, String)>;
 /// A request that has not yet been assigned to the node that handles it.
 pub(crate) struct RawRequest {
     pub(crate) origin: Origin,
+    pub(crate) caller: Caller,
     /// Minor API version.
     pub(super) version: u16,
     pub(super) params: Params,
@@ -86,6 +91,7 @@ impl RawRequest {
         Call {
             node,
             origin: self.origin,
+            caller: self.caller,
             peer: self.head.extensions.get::<NodeId>().cloned(),
             socket: self.head.extensions.get::<UnixStream>().cloned(),
             query: Query::parse(self.head.uri.query()),
@@ -101,6 +107,7 @@ impl RawRequest {
     pub(crate) fn with_body(&self, body: Bytes) -> Self {
         Self {
             origin: self.origin,
+            caller: self.caller.clone(),
             version: self.version,
             params: self.params.clone(),
             head: self.head.clone(),
@@ -119,6 +126,7 @@ impl RawRequest {
 pub(crate) struct Call<B> {
     pub(crate) node: B,
     pub(crate) origin: Origin,
+    pub(crate) caller: Caller,
     /// The requesting node, if it is not this one.
     pub(crate) peer: Option<NodeId>,
     /// The socket of a local client.

@@ -199,6 +199,12 @@ fn match_segments(parts: &[Segment], segments: &[String]) -> Option<Params> {
 
 #[cfg(test)]
 impl<B> Router<B> {
+    pub(crate) fn declared(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.routes
+            .iter()
+            .map(|it| (it.method.as_str(), it.pattern))
+    }
+
     /// Lists the routes as `METHOD /path`, without the names of parameters.
     pub(crate) fn patterns(&self) -> impl Iterator<Item = String> {
         self.routes.iter().map(|route| {

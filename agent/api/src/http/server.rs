@@ -10,6 +10,7 @@ use super::lenient_uri::EscapingStream;
 use super::request::{HEAD_BYTES_MAX, Origin, RawRequest};
 use super::response::{self, Reply};
 use super::router::Router;
+use crate::access::{self, Caller, FromManager, RESTRICTED_HEADER, RESTRICTED_PREFIX};
 use crate::proxy::{self, RemoteExecs};
 use crate::{API_VERSION, API_VERSION_MIN};
 use hyper::Request;
@@ -19,7 +20,7 @@ use hyper::http::Extensions;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use rustix::fs::{CWD, Gid, Mode, chmod, chownat};
-use skep_backend::{Backend, PeerStreams};
+use skep_backend::{Backend, KeyStream, PeerStreams};
 use skep_base::error::{Error, Result};
 use skep_base::tls::{self, PemFiles};
 use skep_control::model::WorkerAccess;
@@ -61,14 +62,27 @@ enum Listener {
     /// The path, if any, is unlinked when the listener stops.
     Unix(UnixListener, Option<PathBuf>),
     Tls(tls::Listener),
+    Keys(Receiver<KeyStream>),
 }
 
 impl Listener {
-    async fn accept(&self) -> std::io::Result<UnixStream> {
-        match self {
-            Self::Unix(listener, _) => Ok(listener.accept().await?.0),
-            Self::Tls(listener) => listener.accept().await?.try_into(),
-        }
+    /// Returns a connection and its caller, unless that is the socket's user.
+    async fn accept(&self) -> std::io::Result<(UnixStream, Option<Caller>)> {
+        Ok(match self {
+            Self::Unix(listener, path) => {
+                let caller = path.is_none().then(|| Caller::local("a container"));
+                (listener.accept().await?.0, caller)
+            }
+            Self::Tls(listener) => {
+                let stream = listener.accept().await?.try_into()?;
+                (stream, Some(Caller::local("a TLS client")))
+            }
+            Self::Keys(streams) => {
+                let (key, stream) = streams.recv().await.map_err(std::io::Error::other)?;
+                let (name, role) = (key.name, key.role);
+                (stream, Some(Caller::Key { name, role }))
+            }
+        })
     }
 }
 
@@ -86,7 +100,7 @@ impl Server {
     pub fn paths(&self) -> Vec<PathBuf> {
         let path = |socket: &Socket| match &socket.listener {
             Listener::Unix(_, path) => path.clone(),
-            Listener::Tls(_) => None,
+            Listener::Tls(_) | Listener::Keys(_) => None,
         };
         self.sockets.iter().filter_map(path).collect()
     }
@@ -100,6 +114,14 @@ impl Server {
             });
         }
         Ok(())
+    }
+
+    /// Adds the streams of clients that have shown an access key.
+    pub fn add_key_streams(&mut self, streams: Receiver<KeyStream>) {
+        self.sockets.push(Socket {
+            host: "clients with access keys".to_owned(),
+            listener: Listener::Keys(streams),
+        });
     }
 
     /// Serves the sockets and the streams from `peers` until `stop` receives a value or closes.
@@ -120,6 +142,7 @@ impl Server {
                 let limiter = match socket.listener {
                     Listener::Unix(..) => limiter.clone(),
                     Listener::Tls(_) => ConnectionLimiter::new(TCP_CONNECTIONS_MAX),
+                    Listener::Keys(_) => ConnectionLimiter::new(CONNECTIONS_MAX),
                 };
                 skep_base::threads::spawn(accept_loop(socket, app.clone(), limiter, closed.clone()))
             })
@@ -249,15 +272,20 @@ async fn accept_loop<B: Backend>(
         };
         match next.or(shutdown).await {
             None => break,
-            Some((Ok(stream), permit)) => {
+            Some((Ok((stream, caller)), permit)) => {
                 is_logged = false;
                 let disconnected = wait_for_disconnect(stream.clone());
                 let mut extensions = Extensions::new();
                 extensions.insert(stream.clone());
                 permit.mark(&mut extensions);
                 let (app, closed) = (app.clone(), closed.clone());
-                let connection = serve_connection(stream, Origin::Client, extensions, app, closed);
                 skep_base::threads::spawn(async move {
+                    extensions.insert(match caller {
+                        Some(caller) => caller,
+                        None => Caller::of_socket(&stream).await,
+                    });
+                    let connection =
+                        serve_connection(stream, Origin::Client, extensions, app, closed);
                     connection.or(disconnected).await;
                     drop(permit);
                 })
@@ -300,6 +328,10 @@ async fn accept_peers<B: Backend>(peers: PeerStreams, app: Arc<App<B>>, closed: 
         };
         let (app, closed) = (app.clone(), closed.clone());
         let mut extensions = Extensions::new();
+        if peer.is_manager {
+            extensions.insert(FromManager);
+        }
+        extensions.insert(Caller::Node(peer.node.clone()));
         extensions.insert(peer.node);
         permit.mark(&mut extensions);
         let connection = serve_connection(peer.stream, origin, extensions, app, closed);
@@ -368,6 +400,7 @@ async fn handle_request<B: Backend>(
 ) -> Reply {
     let line = format!("{} {}", request.method(), request.uri());
     let node = app.node.clone();
+    let is_restricted = request.uri().path().starts_with(RESTRICTED_PREFIX);
     let mut reply = match dispatch(app, origin, request).await {
         Ok(reply) => reply,
         Err(error) => {
@@ -377,6 +410,9 @@ async fn handle_request<B: Backend>(
     };
     node.record_response(reply.status().as_u16());
     let headers = reply.headers_mut();
+    if is_restricted {
+        headers.insert(RESTRICTED_HEADER, HeaderValue::from_static("true"));
+    }
     headers.insert("Api-Version", HeaderValue::from_static(API_VERSION));
     headers.insert("Docker-Experimental", HeaderValue::from_static("false"));
     headers.insert("Ostype", HeaderValue::from_static("linux"));
@@ -392,7 +428,11 @@ async fn dispatch<B: Backend>(
     origin: Origin,
     mut request: Request<Incoming>,
 ) -> Result<Reply> {
-    let (version, path) = split_version(request.uri().path());
+    let path = request.uri().path();
+    let inner = path
+        .strip_prefix(RESTRICTED_PREFIX)
+        .filter(|_| origin.is_node());
+    let (version, path) = split_version(inner.unwrap_or(path));
     let Some(mut route) = app.router.find(request.method(), path) else {
         return Err(Error::not_found("page not found"));
     };
@@ -404,20 +444,27 @@ async fn dispatch<B: Backend>(
         .headers()
         .contains_key(UPGRADE)
         .then(|| hyper::upgrade::on(&mut request));
-    let (head, body) = request.into_parts();
-    let raw = RawRequest {
+    let (mut head, body) = request.into_parts();
+    let caller = head.extensions.remove();
+    let mut raw = RawRequest {
         origin,
+        caller: caller.ok_or_else(|| Error::internal("the connection has no caller"))?,
         version,
         params: std::mem::take(&mut route.params),
         head,
         body: RequestBody::new(body),
         upgrade,
     };
+    access::authorize(&mut raw, route.pattern)?;
+    let is_restricted = raw.origin == Origin::RestrictedClient;
     // Run the handler in its own task. hyper drops this future when the client disconnects, which
     // could leave a half-created container.
     let (done, result) = smol::channel::bounded(1);
     skep_base::threads::spawn(async move {
-        let reply = proxy::handle(app.node.clone(), &app.execs, route, raw).await;
+        let mut reply = proxy::handle(app.node.clone(), &app.execs, route, raw).await;
+        if is_restricted {
+            reply = reply.and_then(access::explain_older_node);
+        }
         // Sending fails if the client has disconnected.
         let _ = done.try_send(reply);
     })

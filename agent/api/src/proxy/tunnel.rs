@@ -2,6 +2,7 @@
 //!
 //! Invariant: dropping a response closes its connection, so the other node stops too.
 
+use crate::access::CALLER_HEADER;
 use crate::http::body::RequestBody;
 use crate::http::hijack::UpgradedIo;
 use crate::http::request::{self, JSON_BYTES_MAX};
@@ -70,6 +71,9 @@ impl RequestHead {
         if let Some(protocol) = self.headers.get(UPGRADE).filter(|_| upgrade) {
             headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
             headers.insert(UPGRADE, protocol.clone());
+        }
+        if headers.contains_key(CALLER_HEADER) {
+            headers.append(CONNECTION, HeaderValue::from_static(CALLER_HEADER));
         }
         request
     }
@@ -253,7 +257,8 @@ pub(crate) async fn post_stream<B: Backend>(
     to: &Contact,
     uri: &str,
 ) -> Result<Reply> {
-    let head = RequestHead::new(Method::POST, uri)?;
+    let mut head = RequestHead::new(Method::POST, uri)?;
+    call.caller.write(&mut head.headers);
     forward(&call.node, to, &head, streaming_body(call.body), None).await
 }
 

@@ -92,7 +92,10 @@ async fn prune<B: Backend>(call: Call<B>) -> Result<Reply> {
 async fn update<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     let version = call.query.version()?;
     let spec: NodeSpec = call.json().await?;
-    let node = call.param("id").to_owned();
+    let mut node = call.param("id").to_owned();
+    if !call.origin.is_trusted() {
+        node = super::operator::node_update(&call.node, node, version, &spec).await?;
+    }
     call.node
         .request(Request::NodeUpdate {
             node,

@@ -1,6 +1,7 @@
-//! Redacts the parts of specs that a worker with `read` access must not see.
+//! Redacts the parts of specs that readers, operators and workers with `read` access must not see.
 
-use skep_control::model::{Service, Task, TaskSpec};
+use skep_backend::Container;
+use skep_control::model::{Mount, Service, Task, TaskSpec};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -40,12 +41,32 @@ fn task_spec(task: &mut TaskSpec) {
     if let Some(health) = &mut container.healthcheck {
         health.test.clear();
     }
-    let volumes = container
-        .mounts
+    mounts(&mut container.mounts);
+    if let Some(driver) = &mut task.log_driver {
+        driver.options.clear();
+    }
+}
+
+/// Clears the same places as [`task_spec`], and the output of health checks.
+pub(crate) fn container(container: &mut Container) {
+    container.path.clear();
+    container.args.clear();
+    let config = &mut container.create.config;
+    config.env.clear();
+    config.on_build.clear();
+    (config.cmd, config.entrypoint, config.healthcheck) = (None, None, None);
+    container.create.host.log_config.config.clear();
+    mounts(&mut container.create.host.mounts);
+    if let Some(health) = &mut container.state.health {
+        health.log.clear();
+    }
+}
+
+fn mounts(mounts: &mut [Mount]) {
+    let volumes = mounts
         .iter_mut()
-        .filter_map(|mount| mount.volume_options.as_mut());
-    let drivers = volumes.filter_map(|options| options.driver_config.as_mut());
-    for driver in drivers.chain(&mut task.log_driver) {
+        .filter_map(|it| it.volume_options.as_mut());
+    for driver in volumes.filter_map(|options| options.driver_config.as_mut()) {
         driver.options.clear();
     }
 }

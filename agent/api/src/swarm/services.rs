@@ -185,11 +185,18 @@ async fn update<B: Backend>(mut call: Call<B>) -> Result<Reply> {
             )));
         }
     };
-    let (spec, mut warnings) = read_spec(&mut call).await?;
+    let (mut spec, mut warnings) = read_spec(&mut call).await?;
     if !rollback {
         check_image_reference(&spec)?;
     }
-    let service = call.param("id").to_owned();
+    let mut service = call.param("id").to_owned();
+    if !call.origin.is_trusted() {
+        if rollback || call.login()?.is_some() {
+            return Err(super::operator::service_refusal(&service));
+        }
+        (service, spec) =
+            super::operator::service_update(&call.node, service, version, &spec).await?;
+    }
     let image = match rollback {
         // A rollback uses the previous image, which is not known here.
         true => String::new(),
@@ -203,7 +210,8 @@ async fn update<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     };
     let request = with_login(&call, &image, request)?;
     if let RequestReply::Service { warnings: more, .. } = call.node.request(request).await? {
-        warnings.extend(more);
+        // They may quote the parts of the spec that are redacted.
+        warnings.extend(more.into_iter().filter(|_| call.origin.is_trusted()));
     }
     let warnings = (!warnings.is_empty()).then_some(warnings);
     Ok(response::json(&UpdateResponse { warnings }))

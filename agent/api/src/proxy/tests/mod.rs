@@ -189,6 +189,7 @@ fn peers_may_use_only_the_swarm_routes_that_their_access_allows() {
             let stream = PeerStream {
                 node: "n1".into(),
                 stream: Box::new(other),
+                is_manager: false,
                 access: if is_limited {
                     WorkerAccess::None
                 } else {

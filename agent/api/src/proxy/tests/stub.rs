@@ -179,6 +179,7 @@ impl Backend for Stub {
                 let stream = PeerStream {
                     node: self.0.name.as_str().into(),
                     stream: Box::new(remote),
+                    is_manager: true,
                     access: WorkerAccess::Full,
                 };
                 assert!(listener.send(stream).await.is_ok());

@@ -160,7 +160,8 @@ async fn dispatch_events(swarm: Swarm, events: Receiver<Event>) {
                 swarm.send_input(AnyInput::Received(from, message)).await;
             }
             Event::Api { from, stream } => {
-                let access = match swarm.role_of(&from).await {
+                let role = swarm.role_of(&from).await;
+                let access = match role {
                     NodeRole::Manager => WorkerAccess::Full,
                     NodeRole::Worker => {
                         let no_worker_requests = swarm.0.flags.no_worker_requests;
@@ -171,6 +172,7 @@ async fn dispatch_events(swarm: Swarm, events: Receiver<Event>) {
                     node: from.node.clone(),
                     stream: Box::new(stream),
                     access,
+                    is_manager: role == NodeRole::Manager,
                 };
                 // If the queue is full, drop the stream. The peer sees it close, and other events
                 // are not delayed.

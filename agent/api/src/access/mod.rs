@@ -1,0 +1,102 @@
+//! Decides whether a request's sender may use its route.
+//!
+//! Invariant: a reader's or an operator's request is forwarded under [`RESTRICTED_PREFIX`]. A node
+//! that knows no roles, and would serve it with the forwarding manager's rights, has no such path.
+
+mod caller;
+pub(crate) mod keys;
+mod table;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use caller::{CALLER_HEADER, Caller};
+
+use crate::http::request::{Origin, RawRequest};
+use crate::http::response::Reply;
+use hyper::StatusCode;
+use skep_base::error::{Error, Result};
+use table::{ROWS, Row, Workers};
+
+pub(crate) const RESTRICTED_PREFIX: &str = "/skep/v1/restricted";
+/// Marks the response to a request under that prefix, from a node that understood it.
+pub(crate) const RESTRICTED_HEADER: &str = "skep-restricted";
+
+/// Marks the requests of a connection from a manager.
+#[derive(Clone, Copy)]
+pub(crate) struct FromManager;
+
+/// Settles who the caller is, refuses what it may not do, and prepares the head for forwarding.
+pub(crate) fn authorize(request: &mut RawRequest, pattern: &str) -> Result<()> {
+    let head = &mut request.head;
+    if let (Caller::Node(node), Some(FromManager)) = (&request.caller, head.extensions.get())
+        && let Some(caller) = Caller::read(&head.headers, node)
+    {
+        request.caller = caller;
+    }
+    request.caller.write(&mut head.headers);
+    let (method, path) = (head.method.as_str(), head.uri.path());
+    check(method, path, pattern, request.origin, &request.caller)
+        .map_err(|reason| Error::forbidden(format!("{method} {path} is refused {reason}")))?;
+    if !request.caller.is_restricted() {
+        return Ok(());
+    }
+    if request.origin.is_node() {
+        request.origin = Origin::ReadOnlyPeer;
+        return Ok(());
+    }
+    request.origin = Origin::RestrictedClient;
+    let query = head.uri.query().unwrap_or_default();
+    let uri = format!("{RESTRICTED_PREFIX}{path}?{query}").parse();
+    head.uri = uri.map_err(|e| Error::invalid(format!("invalid path: {e}")))?;
+    Ok(())
+}
+
+fn check(
+    method: &str,
+    path: &str,
+    pattern: &str,
+    origin: Origin,
+    caller: &Caller,
+) -> Result<(), String> {
+    let is_match = |row: &&Row| row.method == method && row.pattern == pattern;
+    let row = ROWS
+        .iter()
+        .find(is_match)
+        .ok_or("because its route declares no role")?;
+    if path.starts_with(RESTRICTED_PREFIX) && !caller.is_restricted() {
+        return Err("because this node cannot tell the role of its key".into());
+    }
+    if let Caller::Key { name, role } = caller
+        && *role < row.role
+    {
+        return Err(format!(
+            "for key {name}, which has the role {}: use a key with the role {}",
+            role.as_str(),
+            row.role.as_str()
+        ));
+    }
+    let is_own = path.starts_with(pattern.trim_end_matches("{id}"));
+    let setting = match (origin, row.workers) {
+        (Origin::Client | Origin::RestrictedClient | Origin::Peer, _) | (_, Workers::Any) => {
+            return Ok(());
+        }
+        (_, Workers::Own | Workers::ReadOrOwn) if is_own => return Ok(()),
+        (Origin::ReadOnlyPeer, Workers::Read | Workers::ReadOrOwn) => return Ok(()),
+        (Origin::ReadOnlyPeer, _) => "--worker-access read",
+        (Origin::LimitedPeer, _) => "--worker-access none, or --no-worker-requests",
+    };
+    Err(format!(
+        "for clients of workers ({setting}): send the request to a manager's own socket"
+    ))
+}
+
+/// Explains the `page not found` of a node that does not know [`RESTRICTED_PREFIX`].
+pub(crate) fn explain_older_node(reply: Reply) -> Result<Reply> {
+    if reply.status() != StatusCode::NOT_FOUND || reply.headers().contains_key(RESTRICTED_HEADER) {
+        return Ok(reply);
+    }
+    Err(Error::unavailable(
+        "the node that must answer runs an older skep, which knows no roles: finish the swarm's \
+         upgrade, or use an admin key",
+    ))
+}

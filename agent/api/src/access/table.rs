@@ -1,0 +1,238 @@
+//! Every route, with the least role that may use it. A route without a row is refused.
+
+use skep_control::model::access_key::Role;
+
+/// The least `--worker-access` with which a worker may use a route on another node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Workers {
+    Full,
+    Read,
+    /// Like `Full`, but any agent may ask for its own needs. Its paths have no API version.
+    Own,
+    /// Like `Read`, with the same exception.
+    ReadOrOwn,
+    /// Any worker, because a bundle's signature authorizes the change.
+    Any,
+}
+
+pub(super) struct Row {
+    pub(super) method: &'static str,
+    pub(super) pattern: &'static str,
+    pub(super) role: Role,
+    pub(super) workers: Workers,
+    #[cfg(test)]
+    pub(super) section: &'static str,
+    #[cfg(test)]
+    pub(super) summary: &'static str,
+}
+
+macro_rules! rows {
+    ($($section:literal { $($method:ident $pattern:literal $role:ident $workers:ident $summary:literal;)* })*) => {
+        &[$($(Row {
+            method: stringify!($method),
+            pattern: $pattern,
+            role: Role::$role,
+            workers: Workers::$workers,
+            #[cfg(test)]
+            section: $section,
+            #[cfg(test)]
+            summary: $summary,
+        },)*)*]
+    };
+}
+
+/// A handler of a route below `Admin` must redact its response unless `Origin::is_trusted`.
+pub(super) static ROWS: &[Row] = rows! {
+    "The node" {
+        GET "/_ping" Reader Full "Check that the agent answers";
+        HEAD "/_ping" Reader Full "The same, without a body";
+        GET "/version" Reader Full "Show the agent's version";
+        GET "/info" Reader Full "Describe the node";
+        GET "/system/df" Reader Full "Show the disk usage";
+        GET "/events" Reader Read "Stream events";
+        POST "/auth" Admin Full "Check a registry login";
+    }
+    "The swarm" {
+        GET "/swarm" Reader ReadOrOwn "Inspect the swarm";
+        POST "/swarm/init" Admin Full "Create a swarm";
+        POST "/swarm/join" Admin Full "Join a swarm";
+        POST "/swarm/leave" Admin Full "Leave the swarm";
+        POST "/swarm/update" Admin Full "Change settings, tokens or the CA";
+        POST "/swarm/unlock" Admin Full "Unlock a manager";
+        GET "/swarm/unlockkey" Admin Full "Show the unlock key";
+        GET "/skep/v1/swarm/join-tokens/{role}" Admin Full "Show what is left of a token's limits";
+        GET "/skep/v1/swarm/backup" Admin Full "Download a backup";
+        GET "/skep/v1/swarm/backup/images" Admin Full "List the images that a backup needs";
+        POST "/skep/v1/swarm/backup/images" Admin Full "Fetch one of them to this manager";
+        POST "/skep/v1/swarm/backup/archive" Admin Full "Download a backup's images";
+        POST "/skep/v1/swarm/restore" Admin Full "Restore a backup";
+        GET "/skep/v1/swarm/position" Reader Own "Show this node's log position";
+        GET "/skep/v1/swarm/position/leader" Reader Full "Show the leader's log position";
+        GET "/skep/v1/overview" Reader Read "Stream nodes, services and tasks";
+        GET "/skep/v1/addresses" Reader Full "List floating addresses";
+        GET "/skep/v1/catalog" Admin Own "Get the catalogue for a node's tasks";
+        GET "/skep/v1/data-path" Reader Full "Test the overlay's path to each node";
+        GET "/skep/v1/data-path/echo" Reader Read "Take part in that test";
+    }
+    "Access keys" {
+        GET "/skep/v1/access" Admin Full "List access keys";
+        POST "/skep/v1/access" Admin Full "Register an access key";
+        DELETE "/skep/v1/access/{name}" Admin Full "Revoke an access key";
+    }
+    "Nodes" {
+        GET "/nodes" Reader Read "List nodes";
+        GET "/nodes/{id}" Reader Read "Inspect a node";
+        POST "/nodes/{id}/update" Operator Full "Update a node; an operator only its availability";
+        DELETE "/nodes/{id}" Admin Full "Remove a node";
+        GET "/skep/v1/nodes" Reader Full "List the nodes as this one sees them";
+        POST "/skep/v1/nodes/prune" Admin Full "Remove the workers that are down";
+        GET "/skep/v1/nodes/{id}/report" Reader Full "Describe a node's machine";
+        GET "/skep/v1/vitals" Reader Read "Measure nodes' machines";
+    }
+    "Upgrades" {
+        GET "/skep/v1/upgrade" Reader Full "Show the upgrade's progress";
+        POST "/skep/v1/upgrade" Admin Full "Start an upgrade";
+        POST "/skep/v1/upgrade/archives/{digest}" Admin Full "Upload a release archive";
+        POST "/skep/v1/upgrade/verify" Admin Full "Verify a release's signature";
+        POST "/skep/v1/upgrade/resume" Admin Full "Resume the upgrade";
+        POST "/skep/v1/upgrade/cancel" Admin Full "Cancel the upgrade";
+        POST "/skep/v1/upgrade/order" Admin Full "Tell a node to upgrade";
+    }
+    "Services and tasks" {
+        GET "/services" Reader Read "List services";
+        POST "/services/create" Admin Full "Create a service";
+        GET "/services/{id}" Reader Read "Inspect a service";
+        POST "/services/{id}/update" Operator Full "Update a service; an operator only scales or restarts";
+        DELETE "/services/{id}" Admin Full "Remove a service";
+        GET "/services/{id}/logs" Operator Full "Stream a service's logs";
+        GET "/tasks" Reader Read "List tasks";
+        GET "/tasks/{id}" Reader Read "Inspect a task";
+        GET "/tasks/{id}/logs" Operator Full "Stream a task's log";
+        GET "/skep/v1/services/{id}/logs" Operator Full "List the sources of a service's logs";
+        GET "/skep/v1/tasks/{id}/logs" Operator Full "List the source of a task's log";
+        GET "/skep/v1/containers/{id}/logs" Operator Full "Stream one such source";
+        GET "/skep/v1/places/{id}" Reader Full "Find the node of a task or container";
+    }
+    "Stacks and bundles" {
+        GET "/skep/v1/stacks/{name}" Reader Full "Show a stack's revisions and progress";
+        POST "/skep/v1/stacks/{name}/deploy" Admin Full "Deploy a stack";
+        POST "/skep/v1/stacks/{name}/rollback" Admin Full "Roll a stack back";
+        POST "/skep/v1/bundles" Admin Full "Load a bundle";
+        POST "/skep/v1/bundles/secrets/check" Admin Full "Check that a bundle's secrets decrypt";
+        GET "/skep/v1/bundles/marker" Admin Any "Ask whether a bundle was deployed";
+        POST "/skep/v1/bundles/relay/images" Admin Any "Load a signed bundle's images";
+        POST "/skep/v1/bundles/relay/deploy" Admin Any "Deploy a signed bundle";
+        POST "/skep/v1/blobs/missing" Admin Full "Ask which blobs an upload must contain";
+        POST "/skep/v1/blobs/begun" Admin Full "Ask where an upload resumes";
+        GET "/skep/v1/blobs/{digest}" Admin Full "Download a blob";
+    }
+    "Secrets and configs" {
+        GET "/secrets" Admin Full "List secrets";
+        POST "/secrets/create" Admin Full "Create a secret";
+        GET "/secrets/{id}" Admin Full "Inspect a secret";
+        POST "/secrets/{id}/update" Admin Full "Change a secret's labels";
+        DELETE "/secrets/{id}" Admin Full "Remove a secret";
+        GET "/configs" Admin Full "List configs";
+        POST "/configs/create" Admin Full "Create a config";
+        GET "/configs/{id}" Admin Full "Inspect a config";
+        POST "/configs/{id}/update" Admin Full "Change a config's labels";
+        DELETE "/configs/{id}" Admin Full "Remove a config";
+    }
+    "Containers" {
+        GET "/containers/json" Reader Full "List containers";
+        POST "/containers/create" Admin Full "Create a container";
+        POST "/containers/prune" Admin Full "Remove stopped containers";
+        GET "/containers/{id}/json" Reader Full "Inspect a container";
+        GET "/containers/{id}/stats" Reader Full "Stream a container's resource usage";
+        GET "/containers/{id}/logs" Operator Full "Stream a container's log";
+        GET "/containers/{id}/top" Admin Full "List a container's processes";
+        GET "/containers/{id}/changes" Admin Full "List a container's changed files";
+        GET "/containers/{id}/export" Admin Full "Download a container's file system";
+        HEAD "/containers/{id}/archive" Admin Full "Describe a path in a container";
+        GET "/containers/{id}/archive" Admin Full "Copy files out of a container";
+        PUT "/containers/{id}/archive" Admin Full "Copy files into a container";
+        POST "/containers/{id}/start" Admin Full "Start a container";
+        POST "/containers/{id}/stop" Admin Full "Stop a container";
+        POST "/containers/{id}/restart" Admin Full "Restart a container";
+        POST "/containers/{id}/kill" Admin Full "Send a container a signal";
+        POST "/containers/{id}/pause" Admin Full "Freeze a container";
+        POST "/containers/{id}/unpause" Admin Full "Thaw a container";
+        POST "/containers/{id}/rename" Admin Full "Rename a container";
+        POST "/containers/{id}/update" Admin Full "Change a container's limits";
+        POST "/containers/{id}/wait" Admin Full "Wait for a container's exit";
+        POST "/containers/{id}/attach" Admin Full "Attach to a container";
+        POST "/containers/{id}/resize" Admin Full "Resize a container's terminal";
+        DELETE "/containers/{id...}" Admin Full "Remove a container or a link";
+        POST "/containers/{id}/exec" Admin Full "Create an exec";
+        POST "/exec/{id}/start" Admin Full "Start an exec";
+        POST "/exec/{id}/resize" Admin Full "Resize an exec's terminal";
+        GET "/exec/{id}/json" Admin Full "Inspect an exec";
+    }
+    "Images" {
+        GET "/images/json" Reader Full "List images";
+        GET "/images/{name...}/json" Admin Full "Inspect an image";
+        GET "/images/{name...}/history" Admin Full "Show an image's history";
+        GET "/images/{name...}/get" Admin Full "Save an image";
+        GET "/images/get" Admin Full "Save several images";
+        GET "/images/search" Admin Full "Search a registry";
+        POST "/images/create" Admin Full "Pull or import an image";
+        POST "/images/load" Admin Full "Load images";
+        POST "/images/prune" Admin Full "Remove unused images";
+        POST "/images/{name...}/tag" Admin Full "Tag an image";
+        POST "/images/{name...}/push" Admin Full "Push an image";
+        DELETE "/images/{name...}" Admin Full "Remove an image";
+        POST "/commit" Admin Full "Create an image from a container";
+        GET "/distribution/{name...}/json" Admin Full "Resolve an image's digest";
+        GET "/skep/v1/images/copies" Reader Full "List the copies of the swarm's images";
+        POST "/skep/v1/images/prefetch" Admin Full "Send images to nodes";
+        POST "/skep/v1/images/verify" Admin Full "Verify this node's images";
+    }
+    "Networks" {
+        GET "/networks" Reader Full "List networks";
+        POST "/networks/create" Admin Full "Create a network";
+        POST "/networks/prune" Admin Full "Remove unused networks";
+        GET "/networks/{id}" Reader Full "Inspect a network";
+        DELETE "/networks/{id}" Admin Full "Remove a network";
+        POST "/networks/{id}/connect" Admin Full "Connect a container";
+        POST "/networks/{id}/disconnect" Admin Full "Disconnect a container";
+        GET "/skep/v1/networks" Reader ReadOrOwn "List the swarm's networks";
+        POST "/skep/v1/networks" Admin Full "Create a swarm network";
+        DELETE "/skep/v1/networks/{id}" Admin Full "Remove a swarm network";
+        POST "/skep/v1/attachments" Admin Own "Allocate a container's overlay address";
+        DELETE "/skep/v1/attachments/{id}" Admin Own "Release that address";
+    }
+    "Volumes" {
+        GET "/volumes" Reader Full "List volumes";
+        POST "/volumes/create" Admin Full "Create a volume";
+        POST "/volumes/prune" Admin Full "Remove unused volumes";
+        GET "/volumes/{name}" Reader Full "Inspect a volume";
+        DELETE "/volumes/{name}" Admin Full "Remove a volume";
+        GET "/skep/v1/volumes" Reader Full "List which nodes hold which volumes";
+        GET "/skep/v1/volumes/{name}/holder" Admin Full "Find the node for an export or import";
+        GET "/skep/v1/volumes/{name}/export" Admin Full "Download a volume";
+        POST "/skep/v1/volumes/{name}/import" Admin Full "Upload a volume";
+        GET "/skep/v1/replicated-volumes" Reader Read "Show replicated volumes";
+        POST "/skep/v1/replicated-volumes" Admin Full "Change a replicated volume";
+        POST "/skep/v1/replicated-volumes/sync" Admin Full "Update or verify its replicas";
+        GET "/skep/v1/replicated-volumes/users" Reader Full "Count its containers on this node";
+    }
+    "Docker's routes for what skep lacks" {
+        POST "/build" Admin Full "Not supported";
+        POST "/build/prune" Admin Full "Does nothing";
+        POST "/session" Admin Full "Not supported";
+        POST "/grpc" Admin Full "Not supported";
+        GET "/containers/{id}/attach/ws" Admin Full "Not supported";
+        PUT "/volumes/{name}" Admin Full "Not supported";
+        GET "/plugins" Reader Full "An empty list";
+        GET "/plugins/{name...}/json" Reader Full "Never found";
+        DELETE "/plugins/{name...}" Admin Full "Never found";
+        GET "/plugins/privileges" Admin Full "Not supported";
+        POST "/plugins/pull" Admin Full "Not supported";
+        POST "/plugins/create" Admin Full "Not supported";
+        POST "/plugins/{name...}/enable" Admin Full "Not supported";
+        POST "/plugins/{name...}/disable" Admin Full "Not supported";
+        POST "/plugins/{name...}/upgrade" Admin Full "Not supported";
+        POST "/plugins/{name...}/push" Admin Full "Not supported";
+        POST "/plugins/{name...}/set" Admin Full "Not supported";
+    }
+};

@@ -1,0 +1,92 @@
+//! Compares the table of routes with the router and the manual, and tests who is believed.
+
+use super::*;
+use crate::proxy::tests::stub::Stub;
+use skep_control::model::access_key::Role;
+use std::collections::BTreeSet;
+
+#[test]
+fn each_route_has_one_row_and_a_route_without_one_is_refused() {
+    let router = crate::router::<Stub>();
+    let routes: BTreeSet<_> = router.declared().collect();
+    let rows: BTreeSet<_> = ROWS.iter().map(|it| (it.method, it.pattern)).collect();
+    let unmatched: Vec<_> = routes.symmetric_difference(&rows).collect();
+    assert!(unmatched.is_empty(), "{unmatched:?}");
+    assert_eq!(rows.len(), ROWS.len());
+    assert!(
+        check(
+            "GET",
+            "/new",
+            "/new",
+            Origin::Client,
+            &Caller::local("root")
+        )
+        .is_err()
+    );
+}
+
+#[test]
+fn readers_only_read_and_get_all_that_a_reading_worker_gets() {
+    for row in ROWS {
+        let is_safe = matches!(row.method, "GET" | "HEAD");
+        let is_read = matches!(row.workers, Workers::Read | Workers::ReadOrOwn);
+        match row.role {
+            Role::Reader => assert!(is_safe, "{}", row.pattern),
+            _ => assert!(!is_read, "{}", row.pattern),
+        }
+    }
+}
+
+#[test]
+fn a_restricted_request_never_gets_the_rights_of_the_node_that_forwards_it() {
+    let (path, node) = (
+        format!("{RESTRICTED_PREFIX}/swarm"),
+        Caller::Node("n1".into()),
+    );
+    assert!(check("GET", &path, "/swarm", Origin::Peer, &node).is_err());
+}
+
+#[test]
+fn a_header_that_an_older_manager_passed_on_is_ignored() {
+    let (name, role) = ("ann".into(), Role::Operator);
+    let (key, mut headers) = (Caller::Key { name, role }, hyper::HeaderMap::new());
+    headers.insert(CALLER_HEADER, "admin bob".parse().unwrap());
+    assert_eq!(Caller::read(&headers, &"n1".into()), None);
+    key.write(&mut headers);
+    headers.insert("connection", CALLER_HEADER.parse().unwrap());
+    assert_eq!(Caller::read(&headers, &"n1".into()), Some(key));
+}
+
+const INTRODUCTION: &str = "\
+# Routes
+
+<!-- Generated from agent/api/src/access/table.rs by its tests, with SKEP_WRITE_DOCS=1. -->
+
+The agent serves the Docker Engine API, and its own routes under `/skep/v1/`. *Role* is the least
+role of an [access key](../access.md) that may use a route. A node's own socket may use them all.
+";
+
+#[test]
+fn the_manual_lists_the_table() {
+    let mut page = INTRODUCTION.to_owned();
+    for rows in ROWS.chunk_by(|a, b| a.section == b.section) {
+        page += &format!("\n## {}\n\n", rows[0].section);
+        page += "| route | role | purpose |\n|---|---|---|\n";
+        for row in rows {
+            let (route, role) = ([row.method, row.pattern].join(" "), row.role.as_str());
+            page += &format!("| `{route}` | {role} | {} |\n", row.summary);
+        }
+    }
+    let path = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../../docs/reference/routes.md"
+    );
+    if std::env::var_os("SKEP_WRITE_DOCS").is_some() {
+        std::fs::write(path, &page).unwrap();
+    }
+    let is_current = std::fs::read_to_string(path).is_ok_and(|it| it == page);
+    assert!(
+        is_current,
+        "{path} is outdated: run this test with SKEP_WRITE_DOCS=1"
+    );
+}
