@@ -39,11 +39,7 @@ fn main() -> ExitCode {
         Role::Shim => skep_shim::main(&args),
         Role::Client => {
             daemon::run_upgraded_client();
-            skep_cli::main(
-                args,
-                <daemon::Flags as clap::CommandFactory>::command,
-                daemon::create_fleet_keys,
-            )
+            skep_cli::main(args, daemon::create_fleet_keys)
         }
     }
 }

@@ -36,6 +36,7 @@ pub mod registry;
 pub mod release;
 mod staging;
 mod store;
+mod text_file;
 mod unpack;
 mod writeback;
 
@@ -57,6 +58,7 @@ pub use store::{
     Blob, Damage, DiskUsage, Distribution, Hold, Image, ImageSummary, ImageUse, ImportOptions,
     InUse, LayerStep, LoadProgress, LoadedImage, PinnedBlob, PruneReport, Removed, Store, Verified,
 };
+pub use text_file::read_text;
 pub use unpack::extract;
 pub use writeback::Writeback;
 

@@ -63,8 +63,8 @@ impl PemFiles {
 type CertAndKey = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
 fn load_cert_and_key(cert: &Path, key: &Path) -> io::Result<CertAndKey> {
-    let text = std::fs::read(key).map_err(|e| file_error(key, e))?;
-    let secret = PrivateKeyDer::from_pem_slice(&text).map_err(|e| file_error(key, e))?;
+    let text = skep_images::read_text(key).map_err(|e| file_error(key, e))?;
+    let secret = PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|e| file_error(key, e))?;
     Ok((load_certificates(cert)?, secret))
 }
 
@@ -131,8 +131,8 @@ impl ClientTlsOptions {
 }
 
 fn load_certificates(path: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
-    let text = std::fs::read(path).map_err(|e| file_error(path, e))?;
-    let found = CertificateDer::pem_slice_iter(&text).collect::<Result<Vec<_>, _>>();
+    let text = skep_images::read_text(path).map_err(|e| file_error(path, e))?;
+    let found = CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>();
     let found = found.map_err(|e| file_error(path, e))?;
     match found.is_empty() {
         true => Err(file_error(path, "there is no certificate in it")),

@@ -33,15 +33,12 @@ use skep_control::format::json;
 
 /// Runs the client with the process's arguments, the program name first.
 /// Must be called before any thread exists: attaching masks signals.
-/// `agent` describes the flags of `skep agent`, for completion and man pages.
 /// `create_keys` generates a CA and a join token, for `fleet init`.
 pub fn main(
     args: Vec<OsString>,
-    agent: fn() -> clap::Command,
     create_keys: fn() -> skep_base::error::Result<skep_base::provision::FleetKeys>,
 ) -> ExitCode {
     let _ = commands::fleet::CREATE_KEYS.set(create_keys);
-    let _ = commands::AGENT.set(agent);
     let mut argv = args.into_iter().map(|a| a.to_string_lossy().into_owned());
     let program = argv
         .next()

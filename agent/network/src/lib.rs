@@ -49,7 +49,7 @@ pub use overlay::Underlay;
 pub use overlay::userspace::{Forwarders, FrameSender};
 pub use sandbox::etc_files::check_names;
 pub use sandbox::{AttachRequest, LiveContainer, Sandbox};
-pub use store::default_bridge::BridgeAddress;
+use skep_units::BridgeAddress;
 
 use controller::NetworkController;
 use kernel::address_watch::AddressWatch;

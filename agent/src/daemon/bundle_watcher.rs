@@ -11,7 +11,6 @@
 //!   may next be plugged into another node.
 
 use super::backend::Node;
-use super::flags::Flags;
 use rustix::fs::{Access, access};
 use serde::{Deserialize, Serialize};
 use skep_backend::{Backend as _, Event, EventKind, Leadership};
@@ -20,6 +19,7 @@ use skep_control::format::units::natural_key;
 use skep_control::model::{ClusterId, Labels};
 use skep_images::Digest;
 use skep_images::bundle::Bundle;
+use skep_provision::flags::Flags;
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs;

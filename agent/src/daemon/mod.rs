@@ -17,7 +17,6 @@ mod collect_metrics;
 mod endpoint;
 mod engine_handle;
 mod engine_loop;
-mod flags;
 mod floating;
 mod host;
 mod host_paths;
@@ -37,7 +36,6 @@ mod swarm;
 mod upgrade;
 mod usb_stick;
 
-pub(crate) use flags::Flags;
 pub(crate) use provision::create_fleet_keys;
 pub(crate) use upgrade::run_upgraded_client;
 
@@ -65,6 +63,7 @@ use skep_control::engine::Input;
 use skep_executor::{ClusterRequest, Executor, Settings, StableApiSocket};
 use skep_images::registry::{Proxies, Registries};
 use skep_network::Network;
+use skep_provision::flags::Flags;
 use skep_transport::identity::Identity;
 use smol::channel::{Receiver, Sender};
 use smol::stream::StreamExt as _;

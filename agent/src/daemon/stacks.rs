@@ -3,7 +3,6 @@
 
 use super::backend::Node;
 use super::bundle_watcher::{self, Client};
-use super::flags::Flags;
 use skep_backend::WorkerBundle;
 use skep_base::disk::{self, Durability, io_error};
 use skep_base::error::{Error, Result};
@@ -13,6 +12,7 @@ use skep_control::model::ClusterId;
 use skep_control::model::stack::{BundlePassphrase, StackReport, StackRequest};
 use skep_control::request::AnyReply;
 use skep_images::bundle::Bundle;
+use skep_provision::flags::Flags;
 use smol::lock::Semaphore;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -11,24 +11,7 @@ pub(super) const SAVE_AS_UTF8: &str = "is not UTF-8: save the file as UTF-8";
 /// Invalid bytes become U+FFFF, and are refused later where they matter: Compose
 /// accepts them in the comments of an env file.
 pub fn decode(bytes: &[u8]) -> String {
-    let utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| -> String {
-        let (units, odd) = rest.as_chunks();
-        let chars = char::decode_utf16(units.iter().copied().map(unit));
-        let chars = chars.map(|c| c.unwrap_or(UNDECODABLE));
-        chars.chain(odd.iter().map(|_| UNDECODABLE)).collect()
-    };
-    match bytes {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        _ => {
-            let mut text = String::with_capacity(bytes.len());
-            for chunk in bytes.utf8_chunks() {
-                text += chunk.valid();
-                text.extend(chunk.invalid().first().map(|_| UNDECODABLE));
-            }
-            text
-        }
-    }
+    skep_units::text::transcode(bytes, UNDECODABLE)
 }
 
 /// Returns the line and column of a byte offset.

@@ -1,11 +1,14 @@
 //! Parses and formats values in Docker's syntax: sizes, durations, CPU shares, CIDR blocks and URL
-//! escapes. Also sorts names that contain numbers. No I/O.
+//! escapes. Also sorts names that contain numbers, and decodes text files. No I/O.
 //!
 //! This is a crate of its own because `skep-control` and `skep-images` both need it, and neither
 //! depends on the other.
 
+mod bridge;
 mod net;
+pub mod text;
 
+pub use bridge::BridgeAddress;
 pub use net::{parse_cidr, percent_decode, percent_encode};
 
 /// Nanoseconds in a second.

@@ -83,6 +83,7 @@ impl SecretKey {
             [b'E', b'd', b'S', b'c', b'B', b'2', derivation @ ..] => {
                 let (salt, limits) = derivation.split_at(32);
                 let params = scrypt_params(limits).ok_or_else(invalid)?;
+                check_memory(&params)?;
                 let mut stream = vec![0; key.len()];
                 scrypt::scrypt(password()?.as_bytes(), salt, &params, &mut stream)
                     .map_err(|_| invalid())?;
@@ -121,6 +122,22 @@ impl SecretKey {
             STANDARD.encode(global_signature)
         )
     }
+}
+
+/// Fails if scrypt would not get its memory, in which case it aborts the process.
+fn check_memory(params: &scrypt::Params) -> Result<()> {
+    let bytes = (128 * u64::from(params.r())) << params.log_n();
+    let mut probe = Vec::<u8>::new();
+    let reserved = probe.try_reserve_exact(usize::try_from(bytes).unwrap_or(usize::MAX));
+    // The compiler may otherwise assume that an unused allocation succeeds.
+    std::hint::black_box(&probe);
+    reserved.map_err(|_| {
+        Error::invalid(format!(
+            "unlocking this key needs {} MiB of memory: sign on a larger machine, or remove the \
+             key's password there with \"minisign -C -W\"",
+            bytes >> 20
+        ))
+    })
 }
 
 /// A parsed but unverified `.minisig` file.

@@ -96,7 +96,9 @@ impl TlsConfigs {
             return Ok(builder.with_no_client_auth());
         };
         let key = certificate.with_extension("key");
-        let secret = PrivateKeyDer::from_pem_file(&key).map_err(|e| {
+        let text = crate::read_text(&key).map_err(rustls::pki_types::pem::Error::Io);
+        let secret = text.and_then(|text| PrivateKeyDer::from_pem_slice(text.as_bytes()));
+        let secret = secret.map_err(|e| {
             let name = certificate.display();
             invalid(
                 &key,
@@ -146,8 +148,8 @@ fn invalid(path: &Path, reason: &dyn std::fmt::Display) -> Error {
 }
 
 fn load_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
-    let text = fs::read(path).map_err(|e| invalid(path, &e))?;
-    let all: Result<_, _> = CertificateDer::pem_slice_iter(&text).collect();
+    let text = crate::read_text(path).map_err(|e| invalid(path, &e))?;
+    let all: Result<_, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
     all.map_err(|e| invalid(path, &e))
 }
 

@@ -80,6 +80,6 @@ pub(super) fn endpoint(name: &str) -> CliResult<Option<(String, Option<PemFiles>
 }
 
 fn read_json(path: &Path) -> CliResult<Value> {
-    let text = files::read(&path.to_string_lossy(), FILE_BYTES_MAX)?;
-    Value::parse(&text).map_err(|e| Exit::failure(format!("{}: {e}", path.display())))
+    let text = files::read_text(&path.to_string_lossy(), FILE_BYTES_MAX)?;
+    Value::parse(text.as_bytes()).map_err(|e| Exit::failure(format!("{}: {e}", path.display())))
 }

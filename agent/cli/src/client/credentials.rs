@@ -35,10 +35,10 @@ impl Config {
         let value = match path.exists() {
             false => Value::Map(Vec::new()),
             true => {
-                let text = files::read(&path.to_string_lossy(), CONFIG_BYTES_MAX)?;
+                let text = files::read_text(&path.to_string_lossy(), CONFIG_BYTES_MAX)?;
                 let invalid =
                     |e: serde_json::Error| Exit::failure(format!("{}: {e}", path.display()));
-                Value::parse(&text).map_err(invalid)?
+                Value::parse(text.as_bytes()).map_err(invalid)?
             }
         };
         Ok(Self { path, value })

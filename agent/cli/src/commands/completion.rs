@@ -162,10 +162,7 @@ fn flag_names(table: &[Flag]) -> Vec<Candidate> {
 }
 
 fn agent_flags() -> Vec<Candidate> {
-    let agent = commands::AGENT
-        .get()
-        .map(|describe| describe())
-        .unwrap_or_default();
+    let agent = <skep_provision::flags::Flags as clap::CommandFactory>::command();
     let flags = agent.get_arguments().filter_map(|flag| {
         let about = flag.get_help().map(ToString::to_string).unwrap_or_default();
         Some((format!("--{}", flag.get_long()?), about))

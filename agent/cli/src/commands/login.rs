@@ -62,8 +62,7 @@ fn login(inv: &Invocation) -> CliResult {
     }
     let password = match from_stdin {
         true => {
-            let bytes = files::read("-", PASSWORD_BYTES_MAX)?;
-            let text = String::from_utf8_lossy(&bytes);
+            let text = files::read_text("-", PASSWORD_BYTES_MAX)?;
             text.trim_end_matches(['\r', '\n']).to_owned()
         }
         false => password.to_owned(),

@@ -117,10 +117,7 @@ fn command_page(name: &str, command: &Command) -> Roff {
 fn agent_page() -> Roff {
     let mut page = new_page("agent", "Run this machine as a node", "[OPTIONS]");
     page.control("SH", ["OPTIONS"]);
-    let agent = commands::AGENT
-        .get()
-        .map(|describe| describe())
-        .unwrap_or_default();
+    let agent = <skep_provision::flags::Flags as clap::CommandFactory>::command();
     for flag in agent.get_arguments() {
         let value = flag
             .get_value_names()

@@ -138,9 +138,6 @@ pub(crate) fn all() -> impl Iterator<Item = &'static Command> {
     TABLES.iter().flat_map(|table| table.iter())
 }
 
-/// Describes the flags of `skep agent`, which the client does not parse itself.
-pub(crate) static AGENT: std::sync::OnceLock<fn() -> clap::Command> = std::sync::OnceLock::new();
-
 /// Lists the subcommands of `group` with their descriptions. An empty name lists the top-level
 /// commands and groups.
 pub(crate) fn subcommands(group: &str) -> impl Iterator<Item = (&'static str, &'static str)> {

@@ -5,7 +5,7 @@ use super::{backup, bundle, join_limits};
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::{Query, RequestBody, RequestError, percent_encode};
 use crate::json::Value;
-use crate::opts::{files, parse_external_ca};
+use crate::opts::parse_external_ca;
 use crate::output::exit::{self, CliResult, Exit};
 use crate::term::prompt;
 use hyper::Method;
@@ -16,7 +16,6 @@ use skep_control::request::SwarmInit;
 use skep_types::node::{ManagerStatus, Node, role_name};
 use skep_types::swarm::{JoinRequest, Swarm, UnlockKey};
 use skep_types::system::Info;
-use std::io;
 
 const SPEC_FLAGS: &str = "\
 # Swarm
@@ -480,7 +479,7 @@ fn ca(inv: &Invocation) -> CliResult {
     }
     let pem = |flag: &str| match flags.get(flag) {
         None => Ok(String::new()),
-        Some(path) => io::read_to_string(files::open(path)?).map_err(Exit::from),
+        Some(path) => skep_images::read_text(path).map_err(|e| format!("{path}: {e}")),
     };
     let (cert, key) = (pem("ca-cert")?, pem("ca-key")?);
     let spec = swarm.raw.at_mut("Spec");

@@ -30,6 +30,11 @@ pub(crate) fn read(path: &str, limit: u64) -> CliResult<Vec<u8>> {
     Ok(bytes)
 }
 
+/// Like [`read`], for text that any editor may have saved.
+pub(crate) fn read_text(path: &str, limit: u64) -> CliResult<String> {
+    Ok(skep_units::text::decode(&read(path, limit)?))
+}
+
 /// Formats an OS error like Go: in lowercase and without Rust's `(os error N)` suffix.
 pub(crate) fn error_text(e: &io::Error) -> String {
     let text = e.to_string();

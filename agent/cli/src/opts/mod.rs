@@ -28,7 +28,7 @@ pub(crate) fn parse_external_ca(text: &str, trust_root: &str) -> Result<External
             "protocol" => return Err(format!("unrecognized external CA protocol {value}")),
             "url" => url = value.to_owned(),
             "cacert" => {
-                cert = std::fs::read_to_string(value)
+                cert = skep_images::read_text(value)
                     .map_err(|e| format!("unable to read CA cert for external CA: {e}"))?;
             }
             _ => {
@@ -52,12 +52,12 @@ pub(crate) fn parse_external_ca(text: &str, trust_root: &str) -> Result<External
 
 /// Checks that a certificate or key file is readable and in PEM format.
 fn check_pem_file(path: &str) -> Result<(), String> {
-    let text = std::fs::read(path).map_err(|e| {
+    let text = skep_images::read_text(path).map_err(|e| {
         let reason = e.to_string().to_lowercase();
         let reason = reason.split(" (os error").next().unwrap_or_default();
         format!("open {path}: {reason}")
     })?;
-    match text.starts_with(b"-----BEGIN ") {
+    match text.starts_with("-----BEGIN ") {
         true => Ok(()),
         false => Err("file contents must be in PEM format".to_owned()),
     }

@@ -106,10 +106,13 @@ fn parse_env_file(
     bytes: &[u8],
     lookup: &dyn Fn(&str) -> Option<String>,
 ) -> Result<Vec<String>, String> {
-    let text = std::str::from_utf8(bytes)
-        .map_err(|_| format!("env file {path} contains invalid utf8 bytes"))?;
+    const INVALID: char = '\u{ffff}';
+    let text = skep_units::text::transcode(bytes, INVALID);
+    if text.contains(INVALID) {
+        return Err(format!("env file {path} contains invalid utf8 bytes"));
+    }
     let mut entries = Vec::new();
-    for line in text.strip_prefix('\u{feff}').unwrap_or(text).lines() {
+    for line in text.lines() {
         let line = line.trim_start();
         if line.is_empty() || line.starts_with('#') {
             continue;

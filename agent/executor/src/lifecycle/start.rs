@@ -456,12 +456,12 @@ fn seccomp_profile(create: &ContainerCreate) -> Result<Option<String>> {
                 let path = path.display();
                 Error::invalid(format!("opening seccomp profile ({path}) failed: {reason}"))
             };
-            let mut text = String::new();
+            let mut bytes = Vec::new();
             let read = File::open(path)
-                .and_then(|file| file.take(PROFILE_BYTES_MAX + 1).read_to_string(&mut text));
+                .and_then(|file| file.take(PROFILE_BYTES_MAX + 1).read_to_end(&mut bytes));
             match read.map_err(|e| failed(e.to_string()))? as u64 > PROFILE_BYTES_MAX {
                 true => Err(failed(format!("larger than {PROFILE_BYTES_MAX} bytes"))),
-                false => Ok(Some(text)),
+                false => Ok(Some(skep_units::text::decode(&bytes))),
             }
         }
     }

@@ -1,15 +1,14 @@
 //! Static facts about the node, read once from the kernel and passed to the API and the engine.
 
-use crate::daemon::Flags;
 use skep_backend::{Controllers, NodeInfo};
-use skep_base::error::{Error, Result};
+use skep_base::error::Result;
 use skep_base::{disk, mirror};
 use skep_control::labels::{self, Scope};
 use skep_control::model::{
-    DiscreteResource, EngineDescription, GenericResource, Labels, NamedResource, NodeDescription,
-    Platform, PluginDescription, Resources,
+    EngineDescription, NodeDescription, Platform, PluginDescription, Resources,
 };
 use skep_oci::KernelFeatures;
+use skep_provision::flags::{Flags, parse_generic_resources, parse_labels};
 use std::fs;
 use std::path::Path;
 
@@ -120,44 +119,6 @@ fn load_or_create_id(dir: &Path) -> Result<String> {
     Ok(id)
 }
 
-/// Parses generic resources. `slot=3` is a discrete resource, and `gpu=uuid-1` is a named one.
-pub(crate) fn parse_generic_resources(pairs: &[String]) -> Result<Vec<GenericResource>> {
-    let parsed = pairs.iter().map(|pair| {
-        let found = pair.split_once('=');
-        let Some((kind, value)) =
-            found.filter(|(kind, value)| !kind.is_empty() && !value.is_empty())
-        else {
-            return Err(Error::invalid(format!(
-                "--node-generic-resource {pair}: expected KIND=COUNT or KIND=NAME"
-            )));
-        };
-        let (kind, mut resource) = (kind.to_owned(), GenericResource::default());
-        match value.parse::<i64>() {
-            Ok(value) => resource.discrete_resource_spec = Some(DiscreteResource { kind, value }),
-            Err(_) => {
-                let value = value.to_owned();
-                resource.named_resource_spec = Some(NamedResource { kind, value });
-            }
-        }
-        Ok(resource)
-    });
-    parsed.collect()
-}
-
-pub(crate) fn parse_labels(pairs: &[String]) -> Result<Labels> {
-    let mut labels = Labels::new();
-    for pair in pairs {
-        let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-        if key.is_empty() {
-            return Err(Error::invalid(format!(
-                "--label {pair}: the key is missing"
-            )));
-        }
-        labels.insert(key.to_owned(), value.to_owned());
-    }
-    Ok(labels)
-}
-
 /// Returns the host's total memory in bytes.
 fn total_memory() -> i64 {
     let text = fs::read_to_string("/proc/meminfo").unwrap_or_default();
@@ -209,7 +170,7 @@ fn setup_warnings(controllers: Controllers, filesystem: &str) -> Vec<String> {
     }
     if filesystem == OVERLAY {
         warnings.push(
-            "WARNING: The data directory is on overlayfs, as on a host with a read-only root: containers cannot start, and a reboot loses all data; mount another file system there"
+            "WARNING: The data directory is on overlayfs, as on a host with a read-only root: containers cannot start, and a reboot loses all data; mount another file system there, and change overlayroot=tmpfs to overlayroot=tmpfs:recurse=0 if cmdline.txt has it"
                 .to_owned(),
         );
     }
@@ -241,19 +202,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parses_discrete_and_named_generic_resources() {
-        let of = |pair: &str| parse_generic_resources(&[pair.to_owned()]);
-        let counted = of("slot=3").unwrap()[0].discrete_resource_spec.clone();
-        assert_eq!(
-            counted.map(|of| (of.kind, of.value)),
-            Some(("slot".into(), 3))
-        );
-        let named = of("gpu=uuid-1").unwrap()[0].named_resource_spec.clone();
-        assert_eq!(named.map(|of| of.value), Some("uuid-1".into()));
-        assert!(of("gpu").is_err() && of("=1").is_err() && of("gpu=").is_err());
-    }
-
-    #[test]
     fn warnings_include_a_remedy() {
         let all = Controllers {
             memory: true,
@@ -266,19 +214,6 @@ mod tests {
             warnings[0].contains("cgroup_enable=memory on the "),
             "{warnings:?}"
         );
-    }
-
-    #[test]
-    fn labels_need_a_key() {
-        let labels_of = |pair: &str| parse_labels(&[pair.to_owned()]);
-        assert_eq!(
-            labels_of("a=b=c")
-                .expect("fine")
-                .get("a")
-                .map(String::as_str),
-            Some("b=c")
-        );
-        assert!(labels_of("=b").is_err());
     }
 
     #[test]

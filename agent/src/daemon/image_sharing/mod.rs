@@ -38,7 +38,6 @@ mod tags;
 
 use super::endpoint::Endpoint;
 use super::engine_handle::EngineHandle;
-use super::flags::Flags;
 use rate_limit::RateLimiter;
 use skep_control::distribution::authorization::{ApprovalCache, Authorizer};
 use skep_control::distribution::copies::Keepers;
@@ -46,6 +45,7 @@ use skep_control::distribution::pull_lease::PullCoordinator;
 use skep_control::model::{NodeId, WorkerAccess};
 use skep_executor::FetchEvent;
 use skep_images::{Digest, Store};
+use skep_provision::flags::Flags;
 use smol::channel::Sender;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, Weak};

@@ -4,7 +4,7 @@
 //! nothing that it shares with that machine.
 
 use crate::daemon::host::addresses::is_container_interface;
-use serde::{Deserialize, Serialize};
+use skep_provision::hostname::BoardId;
 use std::ffi::CStr;
 use std::fs;
 use std::io::{self, Write as _};
@@ -12,75 +12,20 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 const SERIAL_FILE: &str = "/sys/firmware/devicetree/base/serial-number";
-/// Characters of `{serial}`. On a Raspberry Pi up to model 4, only the last eight differ.
-const SERIAL_CHARS: usize = 8;
-/// Characters of `{mac}`. The first six digits of an address name its vendor.
-const MAC_CHARS: usize = 6;
-/// Maximum length of a DNS label.
-const NAME_CHARS_MAX: usize = 63;
 /// Maximum number of interface addresses that are searched for a MAC address.
 const ADDRESSES_MAX: usize = 4096;
 /// The address under which Debian lists the host's own name in /etc/hosts.
 const OWN_ADDRESS: &str = "127.0.1.1";
 
-/// A valid host name in which `{serial}` and `{mac}` may stand for the board's own.
-#[derive(Debug)]
-pub(super) struct Pattern(String);
-
-impl Pattern {
-    pub(super) fn parse(text: &str) -> Result<Self, String> {
-        let pattern = Self(text.to_owned());
-        let name = pattern.fill(&BoardId::new(None, "0123456789ab"));
-        let is_valid = (1..=NAME_CHARS_MAX).contains(&name.len())
-            && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
-            && name.trim_matches('-') == name;
-        is_valid.then_some(pattern).ok_or_else(|| {
-            format!(
-                "{text:?} gives no valid name: use {{serial}}, {{mac}}, letters, digits and inner \
-                 hyphens, for at most {NAME_CHARS_MAX} characters"
-            )
-        })
-    }
-
-    pub(super) fn fill(&self, board: &BoardId) -> String {
-        let name = self.0.replace("{serial}", &board.serial);
-        name.replace("{mac}", &board.mac)
-    }
-}
-
-/// The values of a pattern's placeholders.
-#[derive(Clone, PartialEq, Serialize, Deserialize)]
-pub(super) struct BoardId {
-    serial: String,
-    mac: String,
-}
-
-impl BoardId {
-    /// Reads the hardware's identifiers. A board without a MAC address gets a random one here.
-    pub(super) fn read() -> Self {
-        let mac = mac_address().unwrap_or_else(|| {
-            let mut bytes = [0; 6];
-            let _ = rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty());
-            bytes
-        });
-        let mac = mac.map(|byte| format!("{byte:02x}")).concat();
-        Self::new(fs::read_to_string(SERIAL_FILE).ok(), &mac)
-    }
-
-    /// The MAC address stands in for a serial number that is missing or all zeros.
-    fn new(serial: Option<String>, mac: &str) -> Self {
-        let end = |text: &str, count: usize| {
-            let mut text = text.to_ascii_lowercase();
-            text.retain(|c| c.is_ascii_alphanumeric());
-            text.split_off(text.len().saturating_sub(count))
-        };
-        let serial = serial.map(|serial| end(&serial, SERIAL_CHARS));
-        let serial = serial.filter(|serial| serial.contains(|c| c != '0'));
-        Self {
-            serial: serial.unwrap_or_else(|| end(mac, SERIAL_CHARS)),
-            mac: end(mac, MAC_CHARS),
-        }
-    }
+/// Reads the hardware's identifiers. A board without a MAC address gets a random one here.
+pub(super) fn read_board_id() -> BoardId {
+    let mac = mac_address().unwrap_or_else(|| {
+        let mut bytes = [0; 6];
+        let _ = rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty());
+        bytes
+    });
+    let mac = mac.map(|byte| format!("{byte:02x}")).concat();
+    BoardId::new(fs::read_to_string(SERIAL_FILE).ok(), &mac)
 }
 
 /// Returns the MAC address of the first interface by name, which puts Ethernet before Wi-Fi. sysfs
@@ -214,30 +159,6 @@ fn with_own_name(hosts: &str, name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_pattern_is_filled_from_the_serial_number_or_else_the_mac_address() {
-        let pattern = Pattern::parse("pi-{serial}-{mac}").unwrap();
-        let name = |serial: Option<&str>| {
-            pattern.fill(&BoardId::new(serial.map(str::to_owned), "dca632112233"))
-        };
-        assert_eq!(name(Some("10000000ABCDEF12\0")), "pi-abcdef12-112233");
-        for missing in [None, Some("0000000000000000\0"), Some("")] {
-            assert_eq!(name(missing), "pi-32112233-112233");
-        }
-        for bad in [
-            "",
-            "a b",
-            "-a",
-            "a-",
-            "a.b",
-            "{id}",
-            "a\n",
-            &"{serial}".repeat(8),
-        ] {
-            assert!(Pattern::parse(bad).is_err(), "{bad}");
-        }
-    }
 
     #[test]
     fn a_node_in_namespaces_changes_only_what_is_its_own() {

@@ -6,7 +6,6 @@
 use super::problems::Topic;
 use super::record::Stage;
 use super::{FILE_BYTES_MAX, Shared, read_text};
-use crate::daemon::flags::Flags;
 use crate::daemon::host::info::{OVERLAY, filesystem_type};
 use crate::daemon::swarm::Swarm;
 use serde::{Deserialize, Serialize};
@@ -15,6 +14,7 @@ use skep_base::error::{Error, Result};
 use skep_base::provision::{FOUNDER_FILE, FleetKeys, PASSPHRASE_FILE, TOKEN_FILE};
 use skep_base::threads::unblock;
 use skep_images::Digest;
+use skep_provision::flags::Flags;
 use skep_transport::identity::{JoinToken, RootCa};
 use std::fs;
 use std::io::{self, ErrorKind, Write as _};

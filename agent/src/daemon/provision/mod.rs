@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   when            modules                           what they do
-//!   at each start   settings, agent_flags, hostname   apply skep.toml
+//!   at each start   skep_provision, hostname          apply skep.toml
 //!   once            keys, enrol, deploy               import keys, create or join the swarm, deploy
 //!   on the founder  second_founder                    detect a duplicate founder node
 //! ```
@@ -13,7 +13,6 @@
 //! - `record` holds the progress. Every step can be repeated after a power cut, and no step is
 //!   repeated once it is recorded.
 
-mod agent_flags;
 mod deploy;
 mod enrol;
 mod hostname;
@@ -21,27 +20,24 @@ mod keys;
 mod problems;
 mod record;
 mod second_founder;
-mod settings;
 
 pub(crate) use keys::create_fleet_keys;
 
 use super::backend::Node;
-use super::flags::Flags;
 use problems::{Problems, Topic};
 use record::{Progress, Stage};
-use settings::Settings;
 use skep_base::error::Result;
 use skep_base::provision::SETTINGS_FILE;
 use skep_control::engine::RequestReply;
+use skep_provision::flags::Flags;
+use skep_provision::hostname::BoardId;
+use skep_provision::settings::{self, Settings};
+use skep_provision::{FILE_BYTES_MAX, agent_flags, check_settings, read_text};
 use std::ffi::OsString;
-use std::fs::File;
-use std::io::{self, Read as _};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 const DEFAULT_DIR: &str = "/boot/firmware/skep";
-/// Maximum size of a settings or key file. Real ones have about 1 kB.
-const FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// A cloneable handle to this node's provisioning.
 #[derive(Clone)]
@@ -65,7 +61,7 @@ impl Provision {
         let dir = flags.provision.clone().or_else(default)?;
         let problems = Problems::new(&dir);
         let progress = Progress::open(&flags.data_dir);
-        let (applied, is_current) = match check_settings(&dir, args) {
+        let (applied, is_current) = match check_settings(&dir, args, check_ports) {
             Ok((text, settings)) => {
                 if let Err(error) = progress.update(|it| it.settings = text).await {
                     log::warn!("no copy of {SETTINGS_FILE} is kept: {error}");
@@ -81,7 +77,7 @@ impl Provision {
                 (settings::parse(&progress.get().settings).0, false)
             }
         };
-        if let (Some(merged), _) = agent_flags::merge(args, &applied.flags) {
+        if let (Some(merged), _) = agent_flags::merge(args, &applied.flags, check_ports) {
             *flags = merged;
             log::set_max_level(flags.log_level);
         }
@@ -103,40 +99,22 @@ impl Provision {
     }
 }
 
-/// Returns the text of `skep.toml` and its settings, or a line for each mistake.
-fn check_settings(dir: &Path, args: &[OsString]) -> Result<(String, Settings), Vec<String>> {
-    let path = dir.join(SETTINGS_FILE);
-    let text = read_text(&path).map_err(|e| vec![format!("{}: {e}", path.display())])?;
-    let (settings, mut mistakes) = settings::parse(&text);
-    mistakes.extend(agent_flags::merge(args, &settings.flags).1);
-    if mistakes.is_empty() {
-        return Ok((text, settings));
-    }
-    mistakes.sort_by_key(|mistake| mistake.line);
-    let lines = mistakes.iter().take(settings::MISTAKES_MAX);
-    let lines = lines.map(|it| format!("{}, line {}: {}", path.display(), it.line, it.message));
-    Err(lines.collect())
-}
-
-/// Reads a small text file that any editor may have saved.
-fn read_text(path: &Path) -> io::Result<String> {
-    // Opening a FIFO would block.
-    let metadata = std::fs::metadata(path)?;
-    if !metadata.is_file() || metadata.len() > FILE_BYTES_MAX {
-        let message = format!("not a text file of at most {FILE_BYTES_MAX} bytes");
-        return Err(io::Error::other(message));
-    }
-    let mut bytes = Vec::new();
-    File::open(path)?
-        .take(FILE_BYTES_MAX)
-        .read_to_end(&mut bytes)?;
-    Ok(settings::decode(&bytes))
+/// Tries to open the ports that `flags` name.
+fn check_ports(flags: &Flags) -> Result<()> {
+    let mut hosts = flags.hosts.clone();
+    hosts.retain(|host| host.starts_with("tcp://"));
+    let _api = skep_api::Server::bind(&hosts, flags.tls_files().as_ref())?;
+    flags
+        .metrics_addr
+        .map(crate::metrics::Server::bind)
+        .transpose()?;
+    Ok(())
 }
 
 /// Returns the board's identifiers as they were at the first start, so that its name never changes.
-async fn board_id(progress: &Progress) -> hostname::BoardId {
+async fn board_id(progress: &Progress) -> BoardId {
     let board = progress.get().board;
-    let board = board.unwrap_or_else(hostname::BoardId::read);
+    let board = board.unwrap_or_else(hostname::read_board_id);
     if let Err(error) = progress.update(|it| it.board = Some(board.clone())).await {
         log::warn!("this node's name may change at its next start: {error}");
     }

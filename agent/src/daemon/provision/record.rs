@@ -1,12 +1,12 @@
 //! `DATA/provision`: how far this node's provisioning has come.
 
-use super::hostname::BoardId;
 use super::keys::Keys;
 use crate::daemon::mutex::lock;
 use serde::{Deserialize, Serialize};
 use skep_base::error::Result;
 use skep_base::mirror;
 use skep_control::model::ClusterId;
+use skep_provision::hostname::BoardId;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 

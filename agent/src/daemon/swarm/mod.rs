@@ -26,7 +26,6 @@ pub(super) use membership::unattended::Enrolment;
 
 use super::endpoint::Endpoint;
 use super::engine_handle::{EngineHandle, Message};
-use super::flags::Flags;
 use super::image_sharing::ImageSharing;
 use super::mutex::lock;
 use super::secrets::SecretTransfer;
@@ -37,6 +36,7 @@ use skep_control::membership::removal::RemovalDetector;
 use skep_control::membership::renewal::RenewalSchedule;
 use skep_control::model::{Labels, NodeDescription};
 use skep_network::Forwarders;
+use skep_provision::flags::Flags;
 use skep_transport::identity::{Identity, Membership};
 use smol::channel::{Receiver, Sender, bounded};
 use std::sync::{Arc, Mutex};

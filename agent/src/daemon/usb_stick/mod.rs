@@ -12,13 +12,13 @@
 mod partition;
 
 use super::bundle_watcher::{self as bundles, Client};
-use super::flags::{Flags, UsbBundles};
 use partition::Mounted;
 use serde::{Deserialize, Serialize};
 use skep_base::disk::{self, Durability, io_error};
 use skep_base::error::{Error, Result};
 use skep_cli::SwarmSummary;
 use skep_control::model::ClusterId;
+use skep_provision::flags::{Flags, UsbBundles};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -227,12 +227,12 @@ fn registry_login(domain: &str) -> Option<Login> {
 }
 
 fn read_secret_key(path: &str) -> CliResult<SecretKey> {
-    let text = files::read(path, KEY_BYTES_MAX)?;
+    let text = files::read_text(path, KEY_BYTES_MAX)?;
     let mut password = || {
         let entered = prompt::read_password(&format!("Password of {path}: "));
         entered.map_err(|exit| skep_images::Error::invalid(exit.message))
     };
-    let key = SecretKey::parse(&String::from_utf8_lossy(&text), &mut password);
+    let key = SecretKey::parse(&text, &mut password);
     key.map_err(|e| Exit::failure(format!("{path}: {e}")))
 }
 

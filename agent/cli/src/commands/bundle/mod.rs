@@ -129,8 +129,8 @@ pub(super) fn parse_keys(values: &[String]) -> CliResult<Vec<PublicKey>> {
         if let Ok(key) = text.parse() {
             return Ok(key);
         }
-        let file = files::read(text, KEY_BYTES_MAX)?;
-        let key = String::from_utf8_lossy(&file).parse::<PublicKey>();
+        let file = files::read_text(text, KEY_BYTES_MAX)?;
+        let key = file.parse::<PublicKey>();
         key.map_err(|e| Exit::failure(format!("{text}: {e}")))
     };
     values.iter().map(read).collect()

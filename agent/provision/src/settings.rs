@@ -12,7 +12,7 @@ use toml_span::Value;
 use toml_span::value::ValueInner;
 
 /// Maximum number of mistakes that are reported.
-pub(super) const MISTAKES_MAX: usize = 20;
+pub(crate) const MISTAKES_MAX: usize = 20;
 /// Maximum number of manager addresses. Each costs a lookup and a handshake in every round.
 const ADDRESSES_MAX: usize = 16;
 /// Maximum number of labels and agent flags. The command line is parsed again for each.
@@ -22,46 +22,32 @@ const TOKEN_EXPIRES_LABEL: &str = "skep.join.worker.expires-after";
 const TOKEN_USES_LABEL: &str = "skep.join.worker.uses";
 
 #[derive(Debug, Default)]
-pub(super) struct Settings {
-    pub(super) hostname: Option<Pattern>,
-    pub(super) manager_addresses: Vec<String>,
+pub struct Settings {
+    pub hostname: Option<Pattern>,
+    pub manager_addresses: Vec<String>,
     /// The labels and the agent's flags. `agent_flags` checks them.
-    pub(super) flags: Vec<FlagSetting>,
+    pub flags: Vec<FlagSetting>,
     /// The labels that the founder gives to the swarm.
-    pub(super) swarm_labels: Labels,
+    pub swarm_labels: Labels,
 }
 
 /// One use of a flag of the agent.
 #[derive(Debug)]
-pub(super) struct FlagSetting {
-    pub(super) line: usize,
-    pub(super) name: String,
+pub struct FlagSetting {
+    pub line: usize,
+    pub name: String,
     /// `true` and `false` stand for a switch that is on or off.
-    pub(super) value: String,
+    pub value: String,
 }
 
 #[derive(Debug)]
-pub(super) struct Mistake {
-    pub(super) line: usize,
-    pub(super) message: String,
-}
-
-/// Decodes UTF-8 or UTF-16, drops the byte order mark and turns CRLF into LF.
-pub(super) fn decode(bytes: &[u8]) -> String {
-    let utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = rest.as_chunks().0.iter().copied().map(unit).collect();
-        String::from_utf16_lossy(&units)
-    };
-    let text = match bytes {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, rest @ ..] | rest => String::from_utf8_lossy(rest).into_owned(),
-    };
-    text.replace("\r\n", "\n")
+pub struct Mistake {
+    pub line: usize,
+    pub message: String,
 }
 
 /// Returns the settings that are correct, and the mistakes.
-pub(super) fn parse(text: &str) -> (Settings, Vec<Mistake>) {
+pub fn parse(text: &str) -> (Settings, Vec<Mistake>) {
     let mut parser = Parser {
         text,
         settings: Settings::default(),
@@ -249,6 +235,7 @@ fn addresses(value: &Value<'_>) -> Checked<Vec<String>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use skep_units::text::decode;
 
     const GOOD: &str = "# caf\u{e9}\nhostname = \"pi-{mac}\"\n\
         manager-addresses = [\"10.0.0.1\", \"[fd00::1]:99\", \"a.local:2377\"]\n\

@@ -4,28 +4,34 @@
 //! because a board without an agent can be reached by nobody.
 
 use super::settings::{FlagSetting, Mistake};
-use crate::daemon::flags::Flags;
-use crate::daemon::host::info;
-use crate::metrics;
+use crate::flags::{Flags, parse_generic_resources, parse_labels};
 use clap::parser::ValueSource;
 use clap::{ArgAction, ArgMatches, CommandFactory as _, Parser as _};
-use skep_api::Server;
-use skep_base::error::Result;
+use skep_base::error::{Error, Result};
 use skep_images::registry::Registries;
 use std::ffi::OsString;
+use std::net::{IpAddr, SocketAddr};
+
+/// Checks what only the node itself can, such as that a port is free.
+pub type HostCheck = fn(&Flags) -> Result<()>;
 
 /// Flags that are in use before `skep.toml` is read, or that `--stop-containers` must see too.
-const COMMAND_LINE_ONLY: [&str; 5] = [
+const COMMAND_LINE_ONLY: [&str; 6] = [
     "data-dir",
     "run-dir",
     "cgroup-parent",
     "provision",
+    "deploy-stick",
     "stop-containers",
 ];
 
 /// Returns the flags of `args` with the usable `settings`, if there are any, and the mistakes. A
 /// flag on the command line wins, except that repeatable flags add up.
-pub(super) fn merge(args: &[OsString], settings: &[FlagSetting]) -> (Option<Flags>, Vec<Mistake>) {
+pub fn merge(
+    args: &[OsString],
+    settings: &[FlagSetting],
+    on_host: HostCheck,
+) -> (Option<Flags>, Vec<Mistake>) {
     let (mut merged, mut mistakes) = (None, Vec::new());
     let command = Flags::command();
     let (Ok(given), Ok(own)) = (
@@ -34,6 +40,7 @@ pub(super) fn merge(args: &[OsString], settings: &[FlagSetting]) -> (Option<Flag
     ) else {
         return (merged, mistakes);
     };
+    let check = |flags: &Flags| check(flags).and_then(|()| on_host(flags));
     // If the command line itself is at fault, the agent says so when it starts.
     let is_checkable = check(&own).is_ok();
     let mut settings: Vec<&FlagSetting> = settings.iter().collect();
@@ -102,13 +109,23 @@ fn first_line(error: &clap::Error) -> String {
 
 /// Tries those steps of the agent's start that a flag's value can fail.
 fn check(flags: &Flags) -> Result<()> {
-    info::parse_labels(&flags.labels)?;
-    info::parse_generic_resources(&flags.generic_resources)?;
+    parse_labels(&flags.labels)?;
+    parse_generic_resources(&flags.generic_resources)?;
     Registries::new(&flags.registry_mirrors, &flags.insecure_registries)?;
-    let mut hosts = flags.hosts.clone();
-    hosts.retain(|host| host.starts_with("tcp://"));
-    let _api = Server::bind(&hosts, flags.tls_files().as_ref())?;
-    flags.metrics_addr.map(metrics::Server::bind).transpose()?;
+    for address in flags
+        .hosts
+        .iter()
+        .filter_map(|it| it.strip_prefix("tcp://"))
+    {
+        if flags.tls_files().is_none() {
+            return Err(Error::invalid(
+                "TCP requires --tlscacert, --tlscert and --tlskey",
+            ));
+        }
+        if address.parse::<IpAddr>().is_err() && address.parse::<SocketAddr>().is_err() {
+            return Err(Error::invalid("use tcp://IP:PORT"));
+        }
+    }
     Ok(())
 }
 
@@ -119,7 +136,7 @@ mod tests {
 
     fn merge_text(command_line: &str, text: &str) -> (Option<Flags>, Vec<Mistake>) {
         let args: Vec<OsString> = command_line.split(' ').map(OsString::from).collect();
-        merge(&args, &settings::parse(text).0.flags)
+        merge(&args, &settings::parse(text).0.flags, |_| Ok(()))
     }
 
     #[test]
@@ -131,7 +148,7 @@ mod tests {
         assert!(mistakes.is_empty(), "{mistakes:?}");
         let flags = flags.unwrap();
         assert_eq!(flags.log_level, log::LevelFilter::Warn);
-        assert_eq!(info::parse_labels(&flags.labels).unwrap()["rack"], "2");
+        assert_eq!(parse_labels(&flags.labels).unwrap()["rack"], "2");
         assert_eq!(flags.insecure_registries, ["a", "--b"]);
         assert_eq!(flags.data_path_port, 4790);
         assert!(flags.json_logs && !flags.no_vxlan);
