@@ -11,6 +11,9 @@ use crate::limits::SwarmLimits;
 use crate::plan::scheduler::node_usage::is_refused;
 use crate::plan::*;
 
+/// Runs that a scheduled job keeps, the current one included, if the task history is unlimited.
+const RUNS_MAX: usize = ATTEMPTS_MAX;
+
 /// The slots and nodes of the current run that need no new task.
 #[derive(Default)]
 struct Run {
@@ -117,10 +120,13 @@ fn may_finish(input: PlanInput<'_>, service: &Service, task: &Assignment) -> boo
 /// Records completed tasks and stops the tasks of earlier runs.
 fn observe(pass: &mut PlanPass<'_>, service: &Service, mut run: Run) -> Run {
     let input = pass.input;
-    let homes = home_assignments(input, service);
+    let (homes, recent) = (
+        home_assignments(input, service),
+        recent_runs(input, service),
+    );
     for assignment in input.state.assignments_of(&service.id) {
         if assignment.revision != service.revision {
-            match homes.contains(&assignment.id) {
+            match homes.contains(&assignment.id) || recent.contains(&assignment.revision) {
                 _ if may_finish(input, service, assignment) => {}
                 true => pass.end(assignment, TaskState::Shutdown),
                 false => pass.end(assignment, TaskState::Remove),
@@ -145,6 +151,19 @@ fn observe(pass: &mut PlanPass<'_>, service: &Service, mut run: Run) -> Run {
         run.nodes.extend(assignment.node.clone());
     }
     run
+}
+
+/// Returns the revisions of the earlier runs that a scheduled job keeps, with their logs.
+fn recent_runs(input: PlanInput<'_>, service: &Service) -> Vec<u64> {
+    if !is_scheduled(&service.spec.labels) {
+        return Vec::new();
+    }
+    let limit = input.state.cluster().map_or(0, Cluster::history_limit);
+    let limit = usize::try_from(limit).unwrap_or(RUNS_MAX).min(RUNS_MAX);
+    let tasks = input.state.assignments_of(&service.id);
+    let earlier = tasks.filter(|it| it.revision != service.revision);
+    let runs: BTreeSet<u64> = earlier.map(|it| it.revision).collect();
+    Vec::from_iter(runs.into_iter().rev().take(limit.saturating_sub(1)))
 }
 
 /// Returns the assignments that record which nodes hold a sticky job's volumes for the next run.
@@ -210,10 +229,13 @@ fn plan_replicated(
     }
 }
 
-/// Removes the tasks of earlier runs. The current run's results stay available.
+/// Removes the tasks of earlier runs, except a scheduled job's recent ones.
 pub(super) fn reap(pass: &mut PlanPass<'_>, service: &Service) {
     let input = pass.input;
-    let homes = home_assignments(input, service);
+    let (homes, recent) = (
+        home_assignments(input, service),
+        recent_runs(input, service),
+    );
     for assignment in input.state.assignments_of(&service.id) {
         let observed = input.observed(assignment);
         let has_completed =
@@ -233,7 +255,10 @@ pub(super) fn reap(pass: &mut PlanPass<'_>, service: &Service) {
         if super::reaper::is_gone(input, assignment) {
             let id = assignment.id.clone();
             pass.plan.changes.push(Change::RemoveAssignment(id));
-        } else if !input.is_alive(assignment) && !is_needed {
+        } else if !input.is_alive(assignment)
+            && !is_needed
+            && !recent.contains(&assignment.revision)
+        {
             pass.end(assignment, TaskState::Remove);
         }
     }

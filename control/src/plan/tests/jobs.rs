@@ -118,3 +118,26 @@ fn a_global_job_runs_once_on_each_existing_and_new_node() {
     cluster.settle();
     assert_eq!(cluster.completed("prune"), 3);
 }
+
+#[test]
+fn a_scheduled_job_keeps_its_last_five_runs() {
+    for outcome in [TaskState::Complete, TaskState::Failed] {
+        let mut cluster = TestCluster::new(2);
+        cluster.wall = WallTime(1_800_000_000 * SECOND);
+        cluster.create("backup", 0, |spec| {
+            let schedule = "* * * * *".to_owned();
+            spec.labels.insert("skep.schedule".into(), schedule);
+            job(1, 1)(spec);
+        });
+        for run in 1..=8 {
+            cluster.wall.0 += 60 * SECOND;
+            cluster.now = cluster.now.plus(60_000);
+            cluster.plan();
+            cluster.settle();
+            assert_eq!(cluster.completed("backup"), 0, "an earlier run counts");
+            assert_eq!(cluster.end_all("backup", outcome), 1);
+            cluster.settle();
+            assert_eq!(cluster.state.assignments().count(), run.min(5));
+        }
+    }
+}
