@@ -1,5 +1,6 @@
 //! `GET /events`: streams past and live events of this node and its swarm, one JSON value per line.
 
+use crate::history::{self, Told};
 use crate::http::filters::Filters;
 use crate::http::query::percent_encode;
 use crate::http::request::Call;
@@ -15,6 +16,7 @@ use skep_types::system::{self, Actor};
 use smol::future::FutureExt as _;
 use smol::stream::{Stream, StreamExt};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -22,6 +24,9 @@ use std::time::Duration;
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 /// Longest line accepted from another node. An event is a few kilobytes.
 const LINE_BYTES_MAX: usize = 1 << 20;
+
+/// A client that asks for no more of the past than this has rounded the present to a second.
+const LIVE_NANOS: i64 = 2 * SECOND;
 
 const FILTERS: &[&str] = &[
     "config",
@@ -57,26 +62,30 @@ async fn events<B: Backend>(call: Call<B>) -> Result<Reply> {
             call.query.text("until")
         )));
     }
-    let events = call.node.events(since);
-    let past: Vec<Event> = events
-        .past
-        .into_iter()
-        .filter(|event| until.is_none_or(|until| event.time <= until))
-        .collect();
-    let live = end_at(events.live, until);
-    let all = smol::stream::iter(past).chain(live);
+    let (events, now) = (call.node.events(since), time::now());
+    let is_requested = |event: &Event| until.is_none_or(|until| event.time <= until);
+    let mut past = Vec::from_iter(events.past.into_iter().filter(is_requested).map(event_body));
     let wants_swarm = filters.matches_any("scope", |value| value == "swarm");
     // Other nodes get only swarm events; they have their own local events.
     let only_swarm = call.origin.is_node();
     let is_trusted = call.origin.is_trusted();
-    let local = all
+    let live = end_at(events.live, until).map(event_body);
+    let mut told = Arc::<Told>::default();
+    if let Some(since) = since.filter(|it| !only_swarm && needs_history(&filters, *it, now)) {
+        let end = until.map_or(now, |until| until.min(now));
+        let histories = history::gather(&call, now, since, Some(end)).await;
+        told = Arc::new(histories.merge_into(&mut past, end));
+    }
+    let known = told.clone();
+    let local = smol::stream::iter(past)
+        .chain(live.filter(move |event| !known.contains(event)))
         .filter(move |event| {
             // The action of an exec quotes its command.
             let is_exec = event.action.starts_with("exec_");
-            is_trusted || !(is_exec || matches!(event.kind, EventKind::Secret | EventKind::Config))
+            is_trusted || !(is_exec || matches!(&*event.kind, "secret" | "config"))
         })
-        .filter(move |event| (event.swarm || !only_swarm) && matches_filters(&filters, event))
-        .map(|event| Ok(response::json_line(&event_body(event))));
+        .filter(move |it| (it.scope == "swarm" || !only_swarm) && matches_filters(&filters, it))
+        .map(|event| Ok(response::json_line(&event)));
     let swarm = call.node.info().await.swarm;
     let is_worker = swarm.state == SwarmState::Active && !swarm.manager;
     if only_swarm || !is_worker || !wants_swarm {
@@ -91,12 +100,22 @@ async fn events<B: Backend>(call: Call<B>) -> Result<Reply> {
         lines: None,
         buffer: Vec::new(),
         tracker: NodeEventTracker::default(),
+        told,
     };
     let remote = smol::stream::unfold(watch, |mut watch| async {
         let line = watch.next_line().await?;
         Some((Ok(line), watch))
     });
     Ok(response::streaming(response::JSON, merge(local, remote)))
+}
+
+/// Returns false where asking every node for its history would only delay the live events.
+fn needs_history(filters: &Filters, since: WallTime, now: WallTime) -> bool {
+    now.0.saturating_sub(since.0) > LIVE_NANOS
+        && filters.matches_exact("scope", "swarm")
+        && filters.matches_any("type", |kind| !matches!(kind, "container" | "image"))
+        && !filters.contains("container")
+        && !filters.contains("image")
 }
 
 /// Merges two streams and ends when both have ended. The merge in `smol::stream` never ends and
@@ -142,6 +161,7 @@ struct LeaderWatch<B> {
     /// Received bytes that have not yet been returned as a line.
     buffer: Vec<u8>,
     tracker: NodeEventTracker,
+    told: Arc<Told>,
 }
 
 impl<B: Backend> LeaderWatch<B> {
@@ -179,7 +199,7 @@ impl<B: Backend> LeaderWatch<B> {
         if event.time_nano != 0 {
             self.since = Some(WallTime(event.time_nano.saturating_add(1)));
         }
-        self.tracker.record(&event)
+        self.tracker.record(&event) && !self.told.contains(&event)
     }
 
     async fn connect(&mut self) -> Option<()> {
@@ -250,42 +270,54 @@ fn end_at(live: smol::stream::Boxed<Event>, until: Option<WallTime>) -> smol::st
     let timer = smol::Timer::after(Duration::from_nanos(remaining));
     Box::pin(smol::stream::unfold(
         (live, timer),
-        |(mut live, mut timer)| async {
+        move |(mut live, mut timer)| async move {
             let end = async {
                 (&mut timer).await;
                 None
             };
-            let event = end.or(live.next()).await?;
+            // Events may have queued up while the history was read.
+            let event = live
+                .next()
+                .or(end)
+                .await
+                .filter(|it| it.time <= until || time::now() < until)?;
             Some((event, (live, timer)))
         },
     ))
 }
 
-fn matches_filters(filters: &Filters, event: &Event) -> bool {
+fn matches_filters(filters: &Filters, event: &system::Event) -> bool {
     let kind = event.kind.as_str();
-    let name = event.attributes.get("name").map_or("", String::as_str);
+    let name = event
+        .actor
+        .attributes
+        .get("name")
+        .map_or("", String::as_str);
     // A filter named after an event type selects that type and one object of it.
     let matches_kind = |key: &str, test: &dyn Fn(&str) -> bool| {
         !filters.contains(key) || kind == key && filters.matches_any(key, test)
     };
-    let object = |value: &str| event.id.starts_with(value) || name == value;
+    let object = |value: &str| event.actor.id.starts_with(value) || name == value;
     let image = |value: &str| {
-        let event_image = event.attributes.get("image").map_or(name, String::as_str);
+        let event_image = event
+            .actor
+            .attributes
+            .get("image")
+            .map_or(name, String::as_str);
         let bare = |reference: &str| without_tag(reference).to_owned();
-        event.id == value
+        event.actor.id == value
             || event_image == value
             || bare(event_image) == value
-            || bare(&event.id) == value
+            || bare(&event.actor.id) == value
     };
     // The image filter applies to both container and image events.
     let matches_image = !filters.contains("image")
-        || matches!(event.kind, EventKind::Image | EventKind::Container)
-            && filters.matches_any("image", image);
+        || matches!(kind, "image" | "container") && filters.matches_any("image", image);
     let action = event.action.split(':').next().unwrap_or("");
     filters.matches_any("event", |value| value == event.action || value == action)
         && filters.matches_exact("type", kind)
-        && filters.matches_exact("scope", scope(event))
-        && filters.matches_labels("label", &event.attributes)
+        && filters.matches_exact("scope", &event.scope)
+        && filters.matches_labels("label", &event.actor.attributes)
         && matches_image
         && [
             "config",
@@ -357,8 +389,9 @@ mod tests {
 
     #[test]
     fn filters() {
-        let is_match =
-            |raw: &str| matches_filters(&Filters::parse(raw, FILTERS).unwrap(), &event());
+        let is_match = |raw: &str| {
+            matches_filters(&Filters::parse(raw, FILTERS).unwrap(), &event_body(event()))
+        };
         for yes in [
             "",
             r#"{"type":["container"]}"#,

@@ -9,6 +9,7 @@
 mod access;
 mod containers;
 mod events;
+mod history;
 mod http;
 mod ignored;
 mod images;
@@ -46,6 +47,7 @@ fn router<B: Backend>() -> Router<B> {
     swarm::routes(&mut router);
     swarm::upgrade::routes(&mut router);
     replication::routes(&mut router);
+    history::routes(&mut router);
     images::routes(&mut router);
     networks::routes(&mut router);
     networks::attachments::routes(&mut router);

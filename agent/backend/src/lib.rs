@@ -7,6 +7,7 @@
 //! Invariants: the types are plain data, and a snapshot is a copy that never changes. Streams are
 //! pull-based, so a container's output is read no faster than the client consumes it.
 
+pub mod caller;
 mod container;
 mod drivers;
 pub mod endpoint_options;
@@ -45,6 +46,7 @@ use skep_control::model::{
     Cluster, Config, ContainerCreate, ContainerId, EndpointSettings, HostRestartPolicy, Network,
     NetworkId, NetworkSpec, TlsDescription, UpgradeOrder, UpgradeReport, WallTime,
 };
+use skep_types::history::{HistoryQuery, NodeHistory};
 use skep_types::image_copies::ImageCopies;
 use skep_types::replication::SyncedCopy;
 use std::collections::BTreeMap;
@@ -108,6 +110,8 @@ pub trait Backend: Clone + Send + Sync + 'static {
     fn images_in_use(&self) -> later!(Vec<skep_images::ImageUse>);
     /// Returns the retained events from `since` on, and a stream of future events.
     fn events(&self, since: Option<WallTime>) -> EventSubscription;
+    /// Reads this node's history, which survives restarts.
+    fn history(&self, query: HistoryQuery) -> later!(Result<NodeHistory>);
     /// Counts an API response with this HTTP status.
     fn record_response(&self, status: u16);
     /// Publishes an event. The image routes use it for pull, load, tag and others.

@@ -16,6 +16,7 @@ pub fn vitals(data_dir: &str) -> Vitals {
     let (busy_ticks, total_ticks) = parse_ticks(&read("/proc/stat"));
     let (memory_used, memory_total) = memory();
     Vitals {
+        uptime: crate::clock::monotonic().0 / 1000,
         load_average: load_average(),
         busy_ticks,
         total_ticks,

@@ -33,6 +33,7 @@ pub(super) struct Subsystems {
     pub(super) executor: Executor,
     pub(super) images: skep_images::Store,
     pub(super) events: EventLog,
+    pub(super) history: super::history::History,
     pub(super) engine: EngineHandle,
     pub(super) facts: NodeInfo,
     pub(super) swarm: Swarm,
@@ -170,11 +171,19 @@ impl Backend for Node {
         self.0.events.watch(since)
     }
 
+    async fn history(
+        &self,
+        query: skep_types::history::HistoryQuery,
+    ) -> Result<skep_types::history::NodeHistory> {
+        self.0.history.read(query).await
+    }
+
     fn record_response(&self, status: u16) {
         self.0.metrics.record_response(status);
     }
 
     fn publish(&self, event: Event) {
+        self.0.history.record_bundle(&event);
         self.0.events.publish(event);
     }
 

@@ -20,7 +20,8 @@ pub(super) type Watcher = Box<dyn FnMut(View<'_>) -> bool + Send>;
 /// A message to the engine loop.
 pub(super) enum Message {
     Input(AnyInput),
-    Request(Operation, ReplySender),
+    /// With the name of its caller.
+    Request(Operation, String, ReplySender),
     View(ViewFn),
     Watch(Watcher),
     /// Supplies the Raft log keys and the node key to an engine that does not have them yet.
@@ -73,7 +74,8 @@ impl EngineHandle {
     /// Like `request`, for an operation whose reply has no released form.
     pub(super) async fn operate(&self, operation: Operation) -> Result<AnyReply> {
         let (reply_tx, reply) = bounded(1);
-        self.send(Message::Request(operation, reply_tx)).await;
+        let request = Message::Request(operation, skep_backend::caller::current(), reply_tx);
+        self.send(request).await;
         reply.recv().await.map_err(|_| stopping_error())?
     }
 

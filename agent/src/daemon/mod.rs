@@ -18,6 +18,7 @@ mod endpoint;
 mod engine_handle;
 mod engine_loop;
 mod floating;
+mod history;
 mod host;
 mod host_paths;
 mod image_sharing;
@@ -165,17 +166,9 @@ async fn serve(flags: Flags, provision: Option<Provision>) -> Result<()> {
     let (metrics, events) = (Metrics::default(), EventLog::default());
     let facts = host::info::read(&flags).inspect(log_startup)?;
     let images = open_images(&flags).await?;
-    let (observation_tx, observations) = smol::channel::bounded(OBSERVATIONS_MAX);
+    let (seen_tx, observations) = smol::channel::bounded(OBSERVATIONS_MAX);
     let (fetch_tx, fetch_rx) = smol::channel::bounded(FETCH_REQUESTS_MAX);
-    let executor = open_executor(
-        &flags,
-        &images,
-        &events,
-        observation_tx,
-        fetch_tx,
-        api_socket,
-    )
-    .await?;
+    let executor = open_executor(&flags, &images, &events, seen_tx, fetch_tx, api_socket).await?;
     let (handle, messages) = EngineHandle::new();
     let replication = Replication::open(&handle, Endpoint::default(), &executor);
     let adopted = executor.adopt().await?;
@@ -190,12 +183,13 @@ async fn serve(flags: Flags, provision: Option<Provision>) -> Result<()> {
     let (endpoint, sharing) = (services.endpoint.clone(), services.image_sharing.clone());
     let swarm = Swarm::new(&flags, handle.clone(), description, identity, services);
     let write_error = log_writer.error();
+    let history = history::History::start(&flags.data_dir, &flags.run_dir, &facts.hostname);
     let engine_loop = EngineLoop::new(
         engine,
         log_writer,
         swarm.clone(),
         executor.clone(),
-        events.clone(),
+        (events.clone(), history.clone()),
         metrics.clone(),
     );
     let engine_thread = engine_loop.start(messages, observations)?;
@@ -207,6 +201,7 @@ async fn serve(flags: Flags, provision: Option<Provision>) -> Result<()> {
         executor,
         images,
         events,
+        history,
         engine: handle,
         facts,
         swarm,
@@ -246,6 +241,7 @@ async fn shut_down(
     // Stop the engine first, so that it does not see the containers' exits as failures.
     subsystems.engine.send(Message::Stop).await;
     let _ = skep_base::threads::unblock(move || engine_thread.join()).await;
+    subsystems.history.stop(&subsystems.facts.hostname).await;
     if drains {
         subsystems.executor.stop_all().await;
     }

@@ -10,6 +10,7 @@ pub mod address;
 pub mod backup;
 pub mod container;
 pub mod data_path;
+pub mod history;
 pub mod image;
 pub mod image_copies;
 pub mod machine;

@@ -12,6 +12,8 @@ pub const VITALS_NODES_MAX: usize = 16;
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Vitals {
+    /// Seconds since the boot. 0 if the node does not tell.
+    pub uptime: u64,
     /// Over one minute.
     pub load_average: f64,
     /// Clock ticks of all CPUs since boot. Two measurements give the use between them.

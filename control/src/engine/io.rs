@@ -12,6 +12,8 @@ pub enum AnyInput {
     Released(Input),
     /// A client's request. Its reply carries the same ticket.
     Operation(Ticket, Operation),
+    /// Like `Operation`, with the name of its caller for the history.
+    Ordered(Ticket, Operation, String),
     /// Why the data directory cannot be written, or `None` when it can again.
     DiskError(Option<String>),
     /// This node's named volumes. Sent at startup and on every change.
@@ -47,6 +49,8 @@ pub struct AnyEffects {
     pub stored: u64,
     pub answers: Vec<(Ticket, Result<AnyReply, ApiError>)>,
     pub events: Vec<Event>,
+    /// What to append to this node's history.
+    pub history: Vec<crate::view::HistoryEvent>,
     pub sends: Vec<(Contact, AnyMessage)>,
     pub datagrams: Vec<Datagram>,
     pub trust: Option<Trust>,

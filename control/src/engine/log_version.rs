@@ -14,17 +14,20 @@ use super::*;
 use crate::error::upgrade_message;
 use crate::state;
 
-/// Decodes a log entry. `max_version` is the newest version that this node supports.
+/// Decodes a log entry, and the caller's name that may follow it. `max_version` is the newest
+/// version that this node supports.
 ///
 /// # Errors
 /// Returns the required version. An entry that claims a supported version but fails to decode is
 /// treated as requiring `reads + 1`.
-pub(super) fn decode_entry(data: &[u8], max_version: u16) -> Result<Proposal, u16> {
+pub(super) fn decode_entry(data: &[u8], max_version: u16) -> Result<(Proposal, &str), u16> {
     let (required, bytes) = state::split_marker(data);
-    match required <= max_version {
-        true => postcard::from_bytes(bytes).map_err(|_| max_version.saturating_add(1)),
-        false => Err(required),
+    if required > max_version {
+        return Err(required);
     }
+    let (proposal, rest) =
+        postcard::take_from_bytes(bytes).map_err(|_| max_version.saturating_add(1))?;
+    Ok((proposal, postcard::from_bytes(rest).unwrap_or_default()))
 }
 
 /// Decodes a snapshot of the cluster state, with the same errors as `decode_entry`.

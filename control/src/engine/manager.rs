@@ -35,6 +35,8 @@ pub(super) type Reply = Option<(Ticket, AnyReply)>;
 
 /// A queued request.
 pub(super) struct QueuedRequest {
+    /// Empty if no client ordered it.
+    caller: String,
     ticket: Ticket,
     request: Operation,
     queued_at: Millis,
@@ -253,8 +255,17 @@ impl Engine {
         manager.requests.push_back(QueuedRequest {
             ticket,
             request,
+            caller: String::new(),
             queued_at: at.now,
         });
+    }
+
+    /// Notes who ordered the latest request, if that was queued.
+    pub(super) fn name_caller(&mut self, ticket: Ticket, caller: String) {
+        let last = self.manager.as_mut().and_then(|it| it.requests.back_mut());
+        if let Some(queued) = last.filter(|it| it.ticket == ticket) {
+            queued.caller = caller;
+        }
     }
 
     /// Rejects queued requests once another leader is known or they have waited `REQUEST_WAIT_MS`.
@@ -391,12 +402,10 @@ impl Engine {
         let (Some(node), Some(manager)) = (&self.node, &mut self.manager) else {
             return false;
         };
-        let Some(QueuedRequest {
-            ticket, request, ..
-        }) = manager.requests.pop_front()
-        else {
+        let Some(queued) = manager.requests.pop_front() else {
             return false;
         };
+        let (ticket, request) = (queued.ticket, queued.request);
         let (gossip, condition) = (&self.gossip, &self.condition);
         let data_paths = || {
             let records = gossip.iter().flat_map(|gossip| gossip.records());
@@ -451,7 +460,7 @@ impl Engine {
             }
             Ok(accepted) => {
                 let reply = Some((ticket, accepted.reply));
-                self.propose(at, accepted.changes, reply, effects);
+                self.propose_for(&queued.caller, at, accepted.changes, reply, effects);
             }
         }
         true

@@ -313,6 +313,10 @@ impl Engine {
         self.tick_raft(now);
         match input {
             AnyInput::Released(input) => self.handle_released(at, input, &mut effects),
+            AnyInput::Ordered(ticket, operation, caller) => {
+                self.handle_request(at, ticket, operation, &mut effects);
+                self.name_caller(ticket, caller);
+            }
             AnyInput::Operation(ticket, operation) => {
                 self.handle_request(at, ticket, operation, &mut effects);
             }
@@ -519,7 +523,7 @@ impl Engine {
             self.renew_lease(at);
             self.confirm_own_starts(at);
             let committed = self.run_manager(at, effects);
-            let worked = self.collect_worker_output();
+            let worked = self.collect_worker_output(effects);
             let has_membership_changes =
                 self.sync_raft_membership() || self.advance_leave(at, effects);
             let has_gossip_changes = self.process_gossip(at, effects) | self.elect_holders(at.now);

@@ -11,6 +11,7 @@ use crate::consensus::{
 use crate::dispatcher::assignments::{AffectedNodes, managers};
 use crate::state::Change;
 use crate::view::events::event_for_change;
+use crate::view::history::{Commit, HistoryEvent, Witness};
 use crate::wal::writer::encode;
 use crate::wire::ManagerEntry;
 
@@ -64,6 +65,8 @@ impl Engine {
         let events = manager
             .node_events
             .poll(time, &self.state, leader, node_state);
+        let noticed = |it: &Event| HistoryEvent::new(it.clone(), Witness::Managers);
+        effects.history.extend(events.iter().map(noticed));
         effects.events.extend(events);
     }
 
@@ -262,7 +265,7 @@ impl Engine {
         if self.required_log_version.is_some() {
             return;
         }
-        let (wall, changes) =
+        let ((wall, changes), caller) =
             match super::log_version::decode_entry(&committed.data, self.max_log_version) {
                 Ok(proposal) => proposal,
                 Err(required) => return self.suspend_for_upgrade(required),
@@ -270,10 +273,13 @@ impl Engine {
         let manager = self.manager.as_ref();
         let is_new = manager.is_some_and(|it| !it.raft.was_found(index));
         if is_new {
-            let events = changes
-                .iter()
-                .filter_map(|change| event_for_change(&self.state, change, wall));
-            effects.events.extend(events);
+            let commit = Commit {
+                before: &self.state,
+                time: wall,
+                caller,
+                is_own: own.is_some(),
+            };
+            emit_events(&commit, &changes, effects);
         }
         for change in &changes {
             affected.add_change(&self.state, change);
@@ -323,6 +329,18 @@ impl Engine {
         reply: Reply,
         effects: &mut AnyEffects,
     ) {
+        self.propose_for("", at, changes, reply, effects);
+    }
+
+    /// The caller's name follows the proposal in its entry, where released managers ignore it.
+    pub(super) fn propose_for(
+        &mut self,
+        caller: &str,
+        at: Moment,
+        changes: Vec<Change>,
+        reply: Reply,
+        effects: &mut AnyEffects,
+    ) {
         let required = crate::state::required_version(&changes);
         let outdated = self.outdated_managers(required);
         if !outdated.is_empty() {
@@ -342,7 +360,10 @@ impl Engine {
             return;
         };
         let proposal: Proposal = (at.wall, changes);
-        let entry = crate::state::add_marker(required, encode(&proposal));
+        let mut entry = crate::state::add_marker(required, encode(&proposal));
+        if !caller.is_empty() {
+            entry.extend(encode(&caller));
+        }
         match manager.raft.propose(entry) {
             Ok(number) => manager.proposal = Some((number, reply)),
             Err(e) => {
@@ -358,6 +379,14 @@ impl Engine {
                 }
             }
         }
+    }
+}
+
+fn emit_events(commit: &Commit<'_>, changes: &[Change], effects: &mut AnyEffects) {
+    for change in changes {
+        let event = event_for_change(commit.before, change, commit.time);
+        effects.events.extend(event);
+        effects.history.extend(commit.events(change));
     }
 }
 

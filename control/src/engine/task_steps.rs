@@ -10,6 +10,7 @@
 //! and reports their exits, so that other nodes can take over.
 
 use super::*;
+use crate::view::history::task_failures;
 
 /// Maximum time that a restarted agent delays its routes for the leader and the other nodes, in
 /// milliseconds. In a measurement, the last of four nodes took 5 s. The network drops the previous
@@ -65,7 +66,7 @@ impl crate::view::OwnTasks for Engine {
 
 impl Engine {
     /// Collects the worker's records, steps and status changes. Returns true if anything changed.
-    pub(super) fn collect_worker_output(&mut self) -> bool {
+    pub(super) fn collect_worker_output(&mut self, effects: &mut AnyEffects) -> bool {
         let out = self.worker.take();
         let has_changed = !out.changed.is_empty() || !out.records.is_empty();
         let ended: BTreeSet<AssignmentId> = out
@@ -94,7 +95,7 @@ impl Engine {
                     .unpersisted_exits
                     .insert(id, self.waiting.required_writes);
             } else if !self.waiting.unpersisted_exits.contains_key(&id) {
-                self.publish_status(id);
+                self.publish_status(id, effects);
             }
         }
         let (done, is_broken) = (
@@ -111,7 +112,7 @@ impl Engine {
             self.publish_load(id);
         }
         for id in durable {
-            self.publish_status(id);
+            self.publish_status(id, effects);
         }
         if has_changed && let Some(manager) = &mut self.manager {
             manager.replan();
@@ -134,7 +135,7 @@ impl Engine {
     }
 
     /// Publishes a local assignment's state to the reporter, the planner and the view.
-    fn publish_status(&mut self, id: AssignmentId) {
+    fn publish_status(&mut self, id: AssignmentId, effects: &mut AnyEffects) {
         self.reporter.mark_observed(&id);
         if let Some(leader) = self
             .manager
@@ -143,9 +144,11 @@ impl Engine {
         {
             leader.planner.saw(&self.state, &id);
         }
-        match self.worker.seen(&id) {
-            Some(observed) => {
-                self.observed.insert(id, observed.clone());
+        match self.worker.assignment(&id).zip(self.worker.seen(&id)) {
+            Some((task, observed)) => {
+                let before = self.observed.insert(id, observed.clone());
+                let failures = task_failures(task, before.as_ref(), observed);
+                effects.history.extend(failures);
             }
             None => {
                 self.observed.remove(&id);

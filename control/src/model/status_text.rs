@@ -21,6 +21,9 @@ pub(crate) const OUTDATED_MESSAGE: &str = "waiting to be replaced: a config has 
 /// Prefix of the autoscaling reason, which follows the update's result in the status message.
 pub const SCALED_PREFIX: &str = "scaled from ";
 
+/// Part of the message of an update that the leader paused or rolled back. A task's ID follows.
+const TASK_CAUSE: &str = "due to failure or early termination of task";
+
 /// Parts of the errors that a retry on the same node is unlikely to cure.
 const NODE_ERRORS: [&str; 6] = [
     "bind source path does not exist",
@@ -93,6 +96,11 @@ impl<'a> UpdateMessage<'a> {
 }
 
 impl UpdateStatus {
+    /// Returns true if a task's failure led to this status.
+    pub(crate) fn blames_task(&self) -> bool {
+        self.message.contains(TASK_CAUSE)
+    }
+
     /// Returns the reason for the current replica count if the autoscaler set it.
     pub fn scaled(&self) -> Option<&str> {
         UpdateMessage::parse(&self.message).scaled

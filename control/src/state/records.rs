@@ -100,6 +100,11 @@ impl RecordKind {
         }
     }
 
+    /// Returns true if these records only follow other changes, so that the history omits them.
+    pub(crate) fn is_bookkeeping(&self) -> bool {
+        [&STACK, &STACK_CONTENT, &VOLUME, &HOST_PATH, &JOIN_LEDGER].contains(&self)
+    }
+
     /// Reverses [`Self::key`].
     pub(crate) fn id<'a>(&self, key: &'a FileId) -> Option<&'a str> {
         split_key(key).and_then(|(kind, id)| (kind == self.name).then_some(id))
@@ -174,6 +179,16 @@ pub(crate) enum RecordAction {
     Create,
     Update,
     Remove,
+}
+
+impl RecordAction {
+    pub(crate) fn as_str(self) -> &'static str {
+        match self {
+            Self::Create => "create",
+            Self::Update => "update",
+            Self::Remove => "remove",
+        }
+    }
 }
 
 impl State {

@@ -3,7 +3,6 @@
 
 use crate::model::dirty_nodes::DirtyNodes;
 use crate::model::*;
-use crate::state::records::RecordAction;
 use crate::state::{Change, State};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,11 +23,7 @@ pub(crate) fn event_for_change(before: &State, change: &Change, time: WallTime) 
     if let Some(record) = before.record_change(change) {
         return record.kind.has_events.then(|| Event {
             kind: record.kind.name,
-            action: match record.action {
-                RecordAction::Create => "create",
-                RecordAction::Update => "update",
-                RecordAction::Remove => "remove",
-            },
+            action: record.action.as_str(),
             id: record.id.to_owned(),
             attributes: name_attribute(record.id),
             time,

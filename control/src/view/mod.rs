@@ -2,9 +2,11 @@
 //! task statuses from gossip.
 
 pub(crate) mod events;
+pub(crate) mod history;
 mod storage;
 mod tasks;
 
+pub use history::{HistoryEvent, Witness};
 pub use storage::VolumeLocation;
 
 use crate::catalog::feed::Feed;
@@ -358,6 +360,10 @@ impl<'a> View<'a> {
     /// Returns true if this node considers `node` reachable.
     pub fn is_up(&self, node: &NodeId) -> bool {
         self.liveness.is_up(node)
+    }
+    /// Returns true if `node` is known to be down. After a start, others are neither up nor down.
+    pub fn is_down(&self, node: &NodeId) -> bool {
+        self.liveness.is_down(node)
     }
     /// Returns a node's address: the last observed one, else the one in the cluster state or the
     /// cluster info.

@@ -322,6 +322,10 @@ impl Worker {
         Some(self.runs.get(id)?.assigned().desired)
     }
 
+    pub(crate) fn assignment(&self, id: &AssignmentId) -> Option<&NodeAssignment> {
+        self.runs.get(id).map(Run::assigned)
+    }
+
     /// Returns all assignments that this node still tracks.
     pub fn assigned(&self) -> impl Iterator<Item = &NodeAssignment> {
         self.runs.values().map(Run::assigned)

@@ -3,6 +3,7 @@
 mod chaos;
 mod damage;
 mod disks;
+mod history;
 mod live_restore;
 mod node_loss;
 mod power_failures;

@@ -68,6 +68,8 @@ pub(super) static ROWS: &[Row] = rows! {
         POST "/skep/v1/swarm/restore" Admin Full "Restore a backup";
         GET "/skep/v1/swarm/position" Reader Own "Show this node's log position";
         GET "/skep/v1/swarm/position/leader" Reader Full "Show the leader's log position";
+        GET "/skep/v1/history" Reader Full "Merge the histories of all nodes";
+        GET "/skep/v1/history/node" Reader Read "Read one node's history";
         GET "/skep/v1/overview" Reader Read "Stream nodes, services and tasks";
         GET "/skep/v1/addresses" Reader Full "List floating addresses";
         GET "/skep/v1/catalog" Admin Own "Get the catalogue for a node's tasks";

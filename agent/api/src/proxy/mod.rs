@@ -32,6 +32,24 @@ pub(crate) async fn handle<B: Backend>(
     route: RouteMatch<B>,
     request: RawRequest,
 ) -> Result<Reply> {
+    // Naming the caller waits for the engine, so only what the history may record does it.
+    let is_recorded = !request.head.method.is_safe()
+        && !["/containers", "/exec"]
+            .iter()
+            .any(|it| route.pattern.starts_with(it));
+    let caller = match is_recorded {
+        true => request.caller.describe(&node).await,
+        false => String::new(),
+    };
+    skep_backend::caller::scope(caller, Box::pin(dispatch(node, execs, route, request))).await
+}
+
+async fn dispatch<B: Backend>(
+    node: B,
+    execs: &RemoteExecs,
+    route: RouteMatch<B>,
+    request: RawRequest,
+) -> Result<Reply> {
     let RouteMatch {
         handler, target, ..
     } = route;

@@ -12,6 +12,7 @@ pub(super) mod log_writer;
 
 use super::clock::monotonic;
 use super::engine_handle::{Message, ReplySender, stopping_error};
+use super::history::History;
 use super::swarm::Swarm;
 use crate::metrics::Metrics;
 use block_on::block_until;
@@ -69,6 +70,7 @@ pub(super) struct EngineLoop {
     log_writer: LogWriter,
     swarm: Swarm,
     events: EventLog,
+    history: History,
     metrics: Metrics,
     batches: Sender<Batch>,
     executor: Executor,
@@ -96,7 +98,7 @@ impl EngineLoop {
         log_writer: LogWriter,
         swarm: Swarm,
         executor: Executor,
-        events: EventLog,
+        (events, history): (EventLog, History),
         metrics: Metrics,
     ) -> Self {
         let (batches, batch_rx) = bounded(BATCHES_MAX);
@@ -106,6 +108,7 @@ impl EngineLoop {
             log_writer,
             swarm,
             events,
+            history,
             metrics,
             batches,
             executor,
@@ -151,7 +154,9 @@ impl EngineLoop {
             let next = block_until(message.or(observed), self.next_wake());
             match next.unwrap_or(Message::input(Input::Wake)) {
                 Message::Input(input) => self.step(input),
-                Message::Request(request, reply_tx) => self.submit(request, reply_tx),
+                Message::Request(request, caller, reply_tx) => {
+                    self.submit(request, caller, reply_tx)
+                }
                 Message::View(read) => read(self.engine.view()),
                 Message::Watch(watcher) => self.watchers.push(watcher),
                 Message::Unlock(keys, node, reply_tx) => {
@@ -169,7 +174,7 @@ impl EngineLoop {
 
     /// Gives a request to the engine, unless its change would wait for a failing disk and then take
     /// effect long after the caller has given up.
-    fn submit(&mut self, request: Operation, reply_tx: ReplySender) {
+    fn submit(&mut self, request: Operation, caller: String, reply_tx: ReplySender) {
         if let Some(error) = self.log_writer.refusal()
             && self.engine.view().is_leader()
         {
@@ -178,7 +183,7 @@ impl EngineLoop {
         self.last_ticket += 1;
         let ticket = Ticket(self.last_ticket);
         self.pending.insert(ticket, reply_tx);
-        self.step(AnyInput::Operation(ticket, request));
+        self.step(AnyInput::Ordered(ticket, request, caller));
     }
 
     fn unlock(&mut self, keys: &LogKeys, node: Arc<NodeKey>) -> Result<()> {
@@ -242,6 +247,7 @@ impl EngineLoop {
             stored,
             answers,
             events,
+            history,
             sends,
             datagrams,
             trust,
@@ -274,6 +280,7 @@ impl EngineLoop {
         }
         self.swarm.apply_effects(sends, datagrams, trust);
         self.swarm.queue_key_changes(lock, rekeyed);
+        self.history.record_all(history);
         for (ticket, reply) in answers {
             if let Some(reply_tx) = self.pending.remove(&ticket) {
                 let _ = reply_tx.try_send(reply.map_err(Error::from));

@@ -130,6 +130,12 @@ impl Backend for Stub {
             live: Box::pin(smol::stream::empty()),
         }
     }
+    async fn history(
+        &self,
+        _: skep_types::history::HistoryQuery,
+    ) -> Result<skep_types::history::NodeHistory> {
+        unsupported()
+    }
     fn publish(&self, _event: Event) {}
     fn record_response(&self, _status: u16) {}
     async fn request(&self, request: impl Into<Operation> + Send) -> Result<RequestReply> {

@@ -1,0 +1,198 @@
+//! Decides what goes into a node's history, and who caused it.
+//!
+//! Invariant: text that may quote a spec is in [`HistoryEvent::error`], never in an attribute.
+
+use super::events::event_for_change;
+use crate::model::stack::{RevisionStatus, StackHistory};
+use crate::model::*;
+use crate::state::records::{Record, STACK};
+use crate::state::{Change, State};
+use serde::{Deserialize, Serialize};
+
+const AUTOMATIC_ROLLBACK: &str = "automatic rollback";
+
+/// Which nodes record an event. A timeline shows their copies once.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum Witness {
+    /// Every manager, from the Raft log and with the leader's time.
+    Log,
+    /// Every manager, when it notices.
+    Managers,
+    /// One node.
+    #[default]
+    #[serde(other)]
+    Node,
+}
+
+/// An event that is worth keeping across restarts.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct HistoryEvent {
+    pub event: Event,
+    pub witness: Witness,
+    /// May be empty. The values of `specs` must be removed from it before it is stored.
+    pub error: String,
+    pub specs: Vec<TaskSpec>,
+}
+
+impl HistoryEvent {
+    pub(crate) fn new(event: Event, witness: Witness) -> Self {
+        Self {
+            event,
+            witness,
+            error: String::new(),
+            specs: Vec::new(),
+        }
+    }
+
+    fn named(kind: &'static str, action: &'static str, name: &str, time: WallTime) -> Self {
+        let event = Event {
+            kind,
+            action,
+            id: name.to_owned(),
+            attributes: Labels::new(),
+            time,
+        };
+        Self::new(event, Witness::Log).with("name", name)
+    }
+
+    fn with(mut self, key: &str, value: &str) -> Self {
+        if !value.is_empty() {
+            self.event.attributes.insert(key.into(), value.into());
+        }
+        self
+    }
+}
+
+/// An entry of the Raft log that is about to be applied.
+pub(crate) struct Commit<'a> {
+    pub(crate) before: &'a State,
+    pub(crate) time: WallTime,
+    /// Empty for the leader's own changes, and for all those of a released leader.
+    pub(crate) caller: &'a str,
+    /// This node proposed it.
+    pub(crate) is_own: bool,
+}
+
+impl Commit<'_> {
+    pub(crate) fn events(&self, change: &Change) -> Vec<HistoryEvent> {
+        if let Change::PutFile(file) = change
+            && let Some(stack) = STACK.id(&file.id)
+        {
+            let after = StackHistory::from_bytes(&file.spec.data).unwrap_or_default();
+            return self.stack_events(stack, &after);
+        }
+        let event = match event_for_change(self.before, change, self.time) {
+            Some(event) => self.explain(HistoryEvent::new(event, Witness::Log), change),
+            None => self.order(change),
+        };
+        Vec::from_iter(event.map(|it| it.with("by", self.caller)))
+    }
+
+    /// Adds the cause to one of Docker's events.
+    fn explain(&self, event: HistoryEvent, change: &Change) -> Option<HistoryEvent> {
+        let status = match change {
+            Change::PutService(after) if self.starts_scheduled_run(after) => {
+                // Only a node's own events are folded, and a job may run every minute.
+                let mut run = HistoryEvent::named("job", "run", &after.spec.name, self.time);
+                run.witness = Witness::Node;
+                return self.is_own.then(|| run.with("by", "scheduler"));
+            }
+            Change::PutService(after) => after.update_status.as_ref(),
+            Change::SetUpdateStatus { status, .. } => Some(status),
+            _ => None,
+        };
+        let has = |key| event.event.attributes.contains_key(key);
+        Some(match status.filter(|_| has("updatestate.new")) {
+            _ if has("reason") => event.with("by", "autoscaler"),
+            // A rollback on request has no task to blame.
+            Some(it) if it.state == UpdateState::RollbackStarted && it.blames_task() => {
+                let event = event.with("message", &it.message);
+                event.with("by", AUTOMATIC_ROLLBACK)
+            }
+            Some(it) => event.with("message", &it.message),
+            None => event,
+        })
+    }
+
+    fn starts_scheduled_run(&self, after: &Service) -> bool {
+        let old = self.before.service(&after.id);
+        self.caller.is_empty() && old.is_some_and(|it| it.job != after.job && it.spec == after.spec)
+    }
+
+    /// Describes a caller's change for which Docker has no event.
+    fn order(&self, change: &Change) -> Option<HistoryEvent> {
+        let (kind, action, name) = match self.before.record_change(change) {
+            _ if self.caller.is_empty() => return None,
+            Some(it) if !it.kind.is_bookkeeping() => (it.kind.name, it.action.as_str(), it.id),
+            None if matches!(change, Change::PutCluster(_)) => ("swarm", "update", ""),
+            _ => return None,
+        };
+        Some(HistoryEvent::named(kind, action, name, self.time))
+    }
+
+    /// Returns the outcome of the stack's last rollout and the start of its next, if they are new.
+    fn stack_events(&self, stack: &str, after: &StackHistory) -> Vec<HistoryEvent> {
+        let old: StackHistory = self.before.record(stack).unwrap_or_default();
+        let event = |action, revision: u64| {
+            HistoryEvent::named("stack", action, stack, self.time)
+                .with("revision", &revision.to_string())
+        };
+        let mut events = Vec::new();
+        if let (Some(was), Some(now)) = (old.current(), after.revision(old.rollout.revision))
+            && ![was.status, RevisionStatus::Deploying].contains(&now.status)
+        {
+            let mut outcome = event(now.status.as_str(), now.number);
+            if !now.message.is_empty() {
+                let services = self.before.stack_services(stack);
+                let content = self.before.stack_content(stack, now.number);
+                let specs = services.flat_map(|it| it.previous_spec.iter().chain([&it.spec]));
+                let specs = specs.chain(content.iter().flat_map(|it| &it.services));
+                outcome.specs = specs.map(|it| it.task_template.clone()).collect();
+                outcome.error.clone_from(&now.message);
+            }
+            events.push(outcome);
+        }
+        let rollout = |it: &StackHistory| (it.rollout.revision, it.rollout.since);
+        if let Some(current) = after.current().filter(|_| rollout(&old) != rollout(after)) {
+            let start = match after.rollout.rolled_back_from {
+                Some(_) => event("rollback", current.number).with("by", AUTOMATIC_ROLLBACK),
+                None => event("deploy", current.number).with("source", &current.source),
+            };
+            events.push(start.with("by", self.caller));
+        }
+        events
+    }
+}
+
+/// Returns the attempts that have failed since `before`, and since the agent started.
+pub(crate) fn task_failures(
+    task: &NodeAssignment,
+    before: Option<&Observed>,
+    now: &Observed,
+) -> Vec<HistoryEvent> {
+    let known = before.and_then(|it| it.attempts.iter().rfind(|it| it.has_failed()));
+    let failures = now.attempts.iter().filter(|it| {
+        it.has_failed()
+            && it.ended != Some(Millis(0))
+            && it.number > known.map_or(0, |it| it.number)
+    });
+    let events = failures.map(
+        |Attempt {
+             task: id, status, ..
+         }| {
+            let mut failure =
+                HistoryEvent::named("task", "fail", &task.service_name, status.timestamp);
+            (failure.event.id, failure.witness) = (id.to_string(), Witness::Node);
+            failure.specs.push(task.task.clone());
+            failure.error = match status.has_expansion_error() {
+                true => "expanding a template failed".to_owned(),
+                false => status.err.clone(),
+            };
+            failure
+        },
+    );
+    events.collect()
+}
