@@ -143,18 +143,23 @@ fn links_in_the_docs_resolve_and_the_readme_lists_every_page() {
     let root = source::root();
     let readme = fs::read_to_string(root.join("README.md")).expect("README.md can be read");
     let (mut pages, mut violations) = (vec![root.join("README.md")], Vec::new());
-    for entry in fs::read_dir(root.join("docs")).expect("docs can be read") {
+    let list = |dir| fs::read_dir(root.join(dir)).expect("docs can be read");
+    for entry in list("docs").chain(list("docs/reference")) {
         let entry = entry.expect("an entry can be read");
         // `docs/examples` holds files that pages link to.
         if entry.path().is_dir() {
             continue;
         }
-        let name = entry.file_name().to_string_lossy().into_owned();
+        let path = entry.path();
+        let name = path
+            .strip_prefix(&root)
+            .expect("it is below")
+            .to_string_lossy();
         if name.ends_with(".png") {
             continue;
         }
-        if !readme.contains(&format!("](docs/{name}) |")) {
-            violations.push(format!("docs/{name}: add it to the README's table"));
+        if !readme.contains(&format!("]({name}) |")) {
+            violations.push(format!("{name}: add it to the README's table"));
         }
         pages.push(entry.path());
     }

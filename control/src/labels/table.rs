@@ -1,4 +1,4 @@
-//! Every `skep.*` label. A test compares the tables in `docs/services.md` with this one.
+//! Every `skep.*` label. A test generates `docs/reference/labels.md` from this table.
 
 use super::Scope::{self, Engine, File, Node, Service, Swarm};
 use super::{Label, Value};

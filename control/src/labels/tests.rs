@@ -156,10 +156,11 @@ fn the_manual_has_the_table() {
             others += &format!("| {} | `{example}` | {text} |\n", scope.describe().0);
         }
     }
-    let page = include_str!("../../../docs/services.md");
-    let has_both = [&services, &others].map(|table| page.contains(&format!("{table}\n")));
-    assert!(
-        has_both == [true; 2],
-        "put these tables into docs/services.md:\n\n{services}\n{others}"
+    let page = format!(
+        "# Labels\n\n[Services](#labels) says how to set them.\n\n\
+         ## Of services\n\n{services}\n## Of other objects\n\n{others}"
     );
+    // The table's links are relative to docs/services.md.
+    let page = page.replace("](#", "](services.md#").replace("](", "](../");
+    skep_compat::check_reference("labels.md", &page);
 }

@@ -206,3 +206,18 @@ mod tests {
         names("no/such-list", []);
     }
 }
+
+/// Compares a page of `docs/reference` with the text that the code's tables give. With
+/// `SKEP_WRITE_DOCS` set, writes the page.
+pub fn check_reference(name: &str, text: &str) {
+    let path = format!("{}/../../docs/reference/{name}", env!("CARGO_MANIFEST_DIR"));
+    let text = format!("{text}\n<!-- Generated: run the unit tests with SKEP_WRITE_DOCS=1. -->\n");
+    if std::env::var_os("SKEP_WRITE_DOCS").is_some() {
+        std::fs::write(&path, &text).expect("the page is writable");
+    }
+    let is_current = std::fs::read_to_string(&path).is_ok_and(|page| page == text);
+    assert!(
+        is_current,
+        "docs/reference/{name} is outdated: run this test with SKEP_WRITE_DOCS=1"
+    );
+}

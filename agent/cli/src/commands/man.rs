@@ -1,7 +1,7 @@
 //! Writes man pages from the same tables as `--help`.
 
 use crate::args::command::{Arity, Command, Invocation};
-use crate::args::flags::{self, Flag};
+use crate::args::flags;
 use crate::args::{examples, help};
 use crate::commands;
 use crate::opts::files;
@@ -36,7 +36,7 @@ fn write_all(inv: &Invocation) -> CliResult {
         .map_err(failed)
     };
     let mut top = index_page("", "A container orchestrator for fleets of small machines");
-    add_options(&mut top, &flags::table(&[help::GLOBAL_FLAGS]));
+    add_options(&mut top, client_options(&[help::GLOBAL_FLAGS]));
     write("", &top)?;
     write("agent", &agent_page())?;
     for group in super::GROUPS {
@@ -102,7 +102,7 @@ fn index_page(group: &str, about: &str) -> Roff {
 
 fn command_page(name: &str, command: &Command) -> Roff {
     let mut page = new_page(name, command.about, command.operands);
-    add_options(&mut page, &flags::table(command.flags));
+    add_options(&mut page, client_options(command.flags));
     for (title, body) in examples::sections(command) {
         page.control("SH", [title.to_uppercase().as_str()])
             .control("nf", []);
@@ -116,9 +116,21 @@ fn command_page(name: &str, command: &Command) -> Roff {
 
 fn agent_page() -> Roff {
     let mut page = new_page("agent", "Run this machine as a node", "[OPTIONS]");
-    page.control("SH", ["OPTIONS"]);
+    add_options(&mut page, agent_options());
+    page
+}
+
+/// An option's names, its value and its description.
+type Entry = [String; 3];
+
+fn entry(short: Option<char>, long: &str, value: &str, about: &str) -> Entry {
+    let short = short.map(|it| format!("-{it}, ")).unwrap_or_default();
+    [format!("{short}--{long}"), value.into(), about.into()]
+}
+
+fn agent_options() -> Vec<Entry> {
     let agent = <skep_provision::flags::Flags as clap::CommandFactory>::command();
-    for flag in agent.get_arguments() {
+    Vec::from_iter(agent.get_arguments().map(|flag| {
         let value = flag
             .get_value_names()
             .filter(|_| flag.get_action().takes_values());
@@ -129,34 +141,88 @@ fn agent_page() -> Roff {
         if let Some(default) = flag.get_default_values().first() {
             about += &format!(" (default {})", default.to_string_lossy());
         }
-        add_option(
-            &mut page,
-            (flag.get_short(), flag.get_long().unwrap_or_default()),
+        entry(
+            flag.get_short(),
+            flag.get_long().unwrap_or_default(),
             value,
             &about,
-        );
-    }
-    page
+        )
+    }))
 }
 
-fn add_options(page: &mut Roff, table: &[Flag]) {
-    page.control("SH", ["OPTIONS"]);
-    for flag in table {
+fn client_options(blocks: &[&'static str]) -> Vec<Entry> {
+    Vec::from_iter(flags::table(blocks).iter().map(|flag| {
         let kind = Some(help::display_kind(flag.kind)).filter(|kind| *kind != "bool");
-        add_option(
-            page,
-            (flag.short, flag.long),
-            kind.unwrap_or_default(),
-            flag.about,
-        );
+        entry(flag.short, flag.long, kind.unwrap_or_default(), flag.about)
+    }))
+}
+
+fn add_options(page: &mut Roff, options: Vec<Entry>) {
+    page.control("SH", ["OPTIONS"]);
+    for [names, value, about] in options {
+        page.control("TP", [])
+            .text([bold(names), roman(" "), italic(value)]);
+        page.text([roman(about)]);
     }
 }
 
-fn add_option(page: &mut Roff, (short, long): (Option<char>, &str), value: &str, about: &str) {
-    let short = short
-        .map(|letter| format!("-{letter}, "))
-        .unwrap_or_default();
-    page.control("TP", [])
-        .text([bold(format!("{short}--{long}")), roman(" "), italic(value)]);
-    page.text([roman(about)]);
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn section(name: &str, operands: &str, about: &str, options: Vec<Entry>) -> String {
+        let usage = format!("{name} {operands}");
+        let mut text = format!("\n## {name}\n\n    {}\n\n{about}.\n", usage.trim_end());
+        let rows =
+            options
+                .iter()
+                .filter(|it| !it[0].ends_with("--help"))
+                .map(|[names, value, about]| {
+                    let escape = |it: &str| it.trim_end().replace('|', "\\|");
+                    format!(
+                        "| `{}` | {} |\n",
+                        escape(&format!("{names} {value}")),
+                        escape(about).replace('<', "&lt;")
+                    )
+                });
+        let rows = String::from_iter(rows);
+        if !rows.is_empty() {
+            text += &format!("\n| option | meaning |\n|---|---|\n{rows}");
+        }
+        text
+    }
+
+    #[test]
+    fn the_manual_has_the_reference() {
+        let mut page = "# Commands\n\n`--help` and the man pages also have examples.\n".to_owned();
+        let global = client_options(&[help::GLOBAL_FLAGS]);
+        page += &section(
+            "skep",
+            "[OPTIONS] COMMAND",
+            "These options come before the command",
+            global,
+        );
+        page += &section(
+            "skep agent",
+            "[OPTIONS]",
+            "Run this machine as a node",
+            agent_options(),
+        );
+        let mut all = Vec::from_iter(commands::all());
+        all.sort_by_key(|it| it.names[0]);
+        for command in all {
+            let about = match &command.names[1..] {
+                [] => command.about.to_owned(),
+                others => format!("{}. Also `{}`", command.about, others.join("`, `")),
+            };
+            let name = format!("skep {}", command.names[0]);
+            page += &section(
+                &name,
+                command.operands,
+                &about,
+                client_options(command.flags),
+            );
+        }
+        skep_compat::check_reference("commands.md", &page);
+    }
 }
