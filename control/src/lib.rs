@@ -28,6 +28,8 @@ pub mod error;
 pub mod floating;
 pub mod format;
 pub mod gossip;
+#[doc(hidden)]
+pub mod health;
 mod ipam;
 #[doc(hidden)]
 pub mod labels;

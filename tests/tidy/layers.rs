@@ -177,6 +177,11 @@ pub(crate) const CONTROL: &[Row] = &[
         "it combines requests, and judges their outcome",
     ),
     (
+        "health",
+        &["model", "calendar", "view", "stack", "distribution"],
+        "it runs beside the engine, and only reads the cluster state",
+    ),
+    (
         "engine",
         &[
             "floating",

@@ -255,6 +255,7 @@ impl Engine {
         Addenda {
             managers: self.vouched_managers(),
             exposed_ports: self.worker.exposed_ports(),
+            machine_faults: self.machine_faults,
             listing_stamp: self.own_listing_stamp(),
             floating_claims: self.floating.encode_claims(),
         }

@@ -16,6 +16,8 @@ pub enum AnyInput {
     Ordered(Ticket, Operation, String),
     /// Why the data directory cannot be written, or `None` when it can again.
     DiskError(Option<String>),
+    /// What is wrong with this machine. Sent on every change.
+    Machine(health::MachineFaults),
     /// This node's named volumes. Sent at startup and on every change.
     Volumes(VolumeInventory),
     /// The answers to [`View::path_queries`](crate::view::View::path_queries). Sent on every change.

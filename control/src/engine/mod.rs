@@ -221,6 +221,7 @@ pub struct Engine {
     listen_addr: String,
     description: NodeDescription,
     condition: Condition,
+    machine_faults: health::MachineFaults,
     storage: std::sync::Arc<NodeStorage>,
     names: Vec<ContainerNames>,
     state: State,
@@ -321,6 +322,10 @@ impl Engine {
                 self.handle_request(at, ticket, operation, &mut effects);
             }
             AnyInput::DiskError(error) => self.set_disk_error(error),
+            AnyInput::Machine(faults) => {
+                self.machine_faults = faults;
+                self.is_record_stale = true;
+            }
             AnyInput::Lan(input) => self.floating.handle(now, input),
             AnyInput::Copies(copies) => self.set_copies(copies),
             AnyInput::Paths(paths) => self.set_paths(paths),
@@ -406,6 +411,7 @@ impl Engine {
             liveness: &self.liveness,
             storage: self.leader_state().map(|leader| &leader.storage),
             all_routes: self,
+            volumes: self,
             stored_files: self.worker.stored_files(),
             own_tasks: self,
             catalog: self,

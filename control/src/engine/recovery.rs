@@ -52,6 +52,7 @@ impl Engine {
             listen_addr: config.listen_addr,
             description: NodeDescription::default(),
             condition: Condition::default(),
+            machine_faults: Default::default(),
             storage: Arc::default(),
             names: Vec::new(),
             state: State::default(),

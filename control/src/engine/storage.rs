@@ -42,6 +42,33 @@ impl Engine {
     }
 }
 
+impl crate::view::VolumeStatuses for Engine {
+    fn statuses(&self) -> Vec<replication::VolumeStatus> {
+        let has_any = self
+            .state
+            .records::<replication::ReplicatedVolume>()
+            .next()
+            .is_some();
+        let (Some(leader), Some(node), true) = (self.leader_state(), &self.node, has_any) else {
+            return Vec::new();
+        };
+        let input = PlanInput {
+            state: &self.state,
+            seen: &self.observed,
+            usage: &leader.usage,
+            reaches: &leader.liveness,
+            described: &leader.descriptions,
+            leader: node,
+            now: self.now,
+            wall: self.state.time(),
+        };
+        // Showing creates no ID.
+        let (request, mut random) = (VolumeRequest::Show { name: None }, Random::new([0; 32]));
+        let shown = plan::evaluate_volume_request(input, &mut random, &request);
+        shown.map(|(_, reply)| reply.volumes).unwrap_or_default()
+    }
+}
+
 impl LeaderState {
     /// Evaluates a request about replicated volumes, with what the nodes have reported of them.
     pub(super) fn evaluate_volume(

@@ -134,6 +134,7 @@ pub(crate) struct Addenda {
     pub(crate) exposed_ports: BTreeMap<AssignmentId, Vec<u16>>,
     /// The leader's stamp of the catalogue's listing, if the swarm has a catalogue config.
     pub(crate) listing_stamp: Option<u64>,
+    pub(crate) machine_faults: health::MachineFaults,
     /// The node's encoded claims to floating addresses and mDNS names. Empty if there are none.
     pub(crate) floating_claims: Vec<u8>,
 }
@@ -145,6 +146,9 @@ impl Addenda {
         };
         if !self.managers.is_empty() {
             put(MANAGERS, postcard::to_allocvec(&self.managers));
+        }
+        if self.machine_faults != health::MachineFaults::default() {
+            put(MACHINE_FAULTS, postcard::to_allocvec(&self.machine_faults));
         }
         if let Some(stamp) = self.listing_stamp {
             put(LISTING_STAMP, postcard::to_allocvec(&stamp));
@@ -181,6 +185,7 @@ const LISTENERS: u8 = 14;
 const MANAGERS: u8 = 15;
 const LISTING_STAMP: u8 = 16;
 const FLOATING_CLAIMS: u8 = 20;
+const MACHINE_FAULTS: u8 = 21;
 #[cfg(feature = "next")]
 const NEXT: u8 = 200;
 
@@ -376,6 +381,12 @@ impl Record {
     /// Returns the managers that its owner vouches for.
     pub(crate) fn managers(&self) -> Vec<NodeId> {
         self.part(MANAGERS)
+            .and_then(decode_part)
+            .unwrap_or_default()
+    }
+
+    pub(crate) fn machine_faults(&self) -> health::MachineFaults {
+        self.part(MACHINE_FAULTS)
             .and_then(decode_part)
             .unwrap_or_default()
     }

@@ -12,6 +12,8 @@
 mod access;
 #[doc(hidden)]
 pub mod access_key;
+#[doc(hidden)]
+pub mod alerts;
 mod assignment;
 mod autoscale;
 mod boolean;
@@ -26,6 +28,8 @@ pub(crate) mod dirty_nodes;
 mod event;
 mod fence;
 mod file;
+#[doc(hidden)]
+pub mod health;
 mod host_path;
 mod id;
 mod image_tag;
@@ -34,6 +38,8 @@ mod network;
 mod node;
 mod observed;
 mod project_mount;
+#[doc(hidden)]
+pub mod redaction;
 #[doc(hidden)]
 pub mod replication;
 pub(crate) mod serde_bytes;

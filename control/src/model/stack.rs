@@ -135,6 +135,9 @@ pub struct StackRollout {
     pub rollback_on_failure: bool,
     /// For a rollback, the revision that it left.
     pub rolled_back_from: Option<u64>,
+    /// The leader began this rollback, and no user has accepted it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_automatic: bool,
     /// The networks to remove once the tasks have left them.
     pub spare_networks: BTreeSet<String>,
 }

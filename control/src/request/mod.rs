@@ -5,6 +5,7 @@
 //! [`Kind`] to a status code.
 
 mod access_keys;
+mod alerts;
 mod attach;
 mod image_tag;
 mod ipam;
@@ -154,6 +155,8 @@ pub enum Operation {
     TagImage(String, ImageTag),
     /// Shows or changes a replicated volume.
     Volume(replication::VolumeRequest),
+    /// Changes where alerts go, or records which were sent.
+    Alerts(crate::model::alerts::AlertRequest),
     /// Creates or revokes a client's key.
     Access(access_key::AccessRequest),
 }
@@ -271,6 +274,7 @@ pub(crate) fn evaluate(context: &mut Context<'_>, operation: Operation) -> Outco
         }
         Operation::TagImage(tag, load) => image_tag::evaluate(context.state, tag, &load)?,
         Operation::Access(request) => access_keys::evaluate(context.state, request)?,
+        Operation::Alerts(request) => alerts::evaluate(context.state, request)?,
         Operation::Restore(_) => return Err(swarm::already_in_swarm()),
         Operation::Stack(_) => return Err(ApiError::internal("a stack is not a single request")),
         Operation::Volume(_) => return Err(ApiError::unavailable(crate::error::NOT_THE_LEADER)),

@@ -25,8 +25,8 @@ mod supervisor;
 mod transaction;
 
 pub use offline::{check, escape_templates};
-pub(crate) use progress::Evidence;
 pub use progress::progress;
+pub(crate) use progress::{CRASHES_MIN, Evidence, STABLE_MS, run_ms};
 pub(crate) use supervisor::Supervisor;
 
 use crate::error::ApiError;

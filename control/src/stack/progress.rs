@@ -11,10 +11,10 @@ use crate::view::View;
 use ServicePhase::*;
 
 /// This many failures in a row are a crash loop. Fewer are common while a database starts.
-const CRASHES_MIN: u32 = 3;
+pub(crate) const CRASHES_MIN: u32 = 3;
 /// A task that has run for this many ms has worked, however it ends. One that exits with 0 and
 /// restarts after as long is periodic.
-const STABLE_MS: u64 = 60_000;
+pub(crate) const STABLE_MS: u64 = 60_000;
 
 /// What the leader knows of the tasks.
 #[derive(Clone, Copy)]
@@ -48,13 +48,7 @@ pub(super) struct Survey {
 
 /// Returns the progress of each service of a stack. Only the leader knows the tasks.
 pub fn progress(view: View<'_>, stack: &str) -> BTreeMap<String, ServiceProgress> {
-    let evidence = Evidence {
-        state: view.state,
-        observed: view.observed,
-        unplaced: view.pending,
-        liveness: view.liveness,
-        now: view.leader_time.map(|it| it.now).unwrap_or_default(),
-    };
+    let evidence = Evidence::of(view);
     let assess = |it: &Service| (it.spec.name.clone(), evidence.assess(it, u64::MAX).progress);
     view.state.stack_services(stack).map(assess).collect()
 }
@@ -68,7 +62,17 @@ fn millis(nanos: i64) -> u64 {
     Millis(0).plus_nanos(nanos).0
 }
 
-impl Evidence<'_> {
+impl<'a> Evidence<'a> {
+    pub(crate) fn of(view: View<'a>) -> Self {
+        Self {
+            state: view.state,
+            observed: view.observed,
+            unplaced: view.pending,
+            liveness: view.liveness,
+            now: view.leader_time.map(|it| it.now).unwrap_or_default(),
+        }
+    }
+
     /// # Errors
     /// Names a service that was changed or removed by hand, and so tells nothing of the revision.
     pub(super) fn survey(
@@ -162,7 +166,7 @@ impl Evidence<'_> {
     }
 
     /// Returns the tasks of the current spec for each slot, oldest first.
-    fn slots(&self, service: &Service, since: u64) -> Vec<Vec<&Assignment>> {
+    pub(crate) fn slots(&self, service: &Service, since: u64) -> Vec<Vec<&Assignment>> {
         let mut comparer = RevisionComparer::default();
         let mut slots = BTreeMap::<_, Vec<&Assignment>>::new();
         for task in self.state.assignments_of(&service.id) {
@@ -258,7 +262,7 @@ impl Evidence<'_> {
         (count, last)
     }
 
-    fn attempts(&self, task: &Assignment) -> &[Attempt] {
+    pub(crate) fn attempts(&self, task: &Assignment) -> &[Attempt] {
         self.observed.get(&task.id).map_or(&[], |it| &it.attempts)
     }
 
@@ -276,7 +280,7 @@ impl Evidence<'_> {
     }
 
     /// Returns whether the service's first start waits for a scheduled job, maybe for weeks.
-    fn awaits_job(self, service: &Service) -> bool {
+    pub(crate) fn awaits_job(self, service: &Service) -> bool {
         let labels = &service.spec.labels;
         let stack = labels.get(STACK_LABEL).map_or("", |it| it);
         let is_scheduled_job = |Dependency { service, .. }: &Dependency| {
@@ -296,7 +300,7 @@ fn has_exited(attempt: &Attempt) -> bool {
 }
 
 /// Returns how long an ended attempt ran, in ms.
-fn run_ms(attempt: &Attempt) -> u64 {
+pub(crate) fn run_ms(attempt: &Attempt) -> u64 {
     let times = attempt.ended.zip(attempt.running_since);
     times.map_or(0, |(ended, since)| ended.since(since))
 }

@@ -17,7 +17,7 @@ pub(super) fn requested(
     if target != history.record.rollout.revision {
         history.interrupt(evidence);
     }
-    run(transaction, history, target)
+    run(transaction, history, target, false)
 }
 
 fn unknown_revision(stack: &str, what: &str) -> ApiError {
@@ -31,6 +31,7 @@ pub(super) fn run(
     transaction: &mut Transaction<'_, '_>,
     mut history: History<'_>,
     target: u64,
+    is_automatic: bool,
 ) -> Result<(), ApiError> {
     let (stack, from) = (history.stack, history.record.rollout.revision);
     let Some(wanted) = history.contents.get(&target) else {
@@ -40,7 +41,10 @@ pub(super) fn run(
     let before = content::capture(transaction.state(), stack);
     if target == from && before.services == wanted.services {
         transaction.report.revision = Some(target);
-        return Ok(());
+        return match std::mem::take(&mut history.record.rollout.is_automatic) {
+            true => history.store(transaction),
+            false => Ok(()),
+        };
     }
     restore(transaction, &history, &before, wanted).map_err(|error| {
         ApiError::invalid(format!("cannot return to revision {target}: {error}"))
@@ -58,6 +62,7 @@ pub(super) fn run(
         services: deploy::unproven_services(&history, &before, &after),
         rollback_on_failure: false,
         rolled_back_from: Some(from),
+        is_automatic,
         spare_networks: spare.map(|it| it.name.clone()).collect(),
     };
     history.contents.insert(target, after);

@@ -249,6 +249,6 @@ fn roll_back(context: &mut Context<'_>, history: History<'_>) -> Result<Vec<Chan
     let target = history.automatic_target();
     let target = target.ok_or_else(|| ApiError::invalid("no other revision has worked"))?;
     let mut transaction = Transaction::new(context);
-    rollback::run(&mut transaction, history, target)?;
+    rollback::run(&mut transaction, history, target, true)?;
     Ok(transaction.finish().0)
 }

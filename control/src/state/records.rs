@@ -55,6 +55,13 @@ const IMAGE_TAG: RecordKind = RecordKind::for_managers("image-tag", 320 << 10);
 /// What each join token has used of its limits, under the name of its role.
 pub(crate) const JOIN_LEDGER: RecordKind = RecordKind::for_managers("join-token", 4 << 10);
 
+/// Where alerts go, and which were sent, each under the empty ID.
+const ALERT_SETTINGS: RecordKind = RecordKind::for_managers("alert-settings", 16 << 10);
+const ALERT_LEDGER: RecordKind = RecordKind::for_managers("alert-ledger", 512 << 10);
+
+/// Marks a rollback as automatic, under the service's ID. The quota allows about 900.
+const AUTOMATIC_ROLLBACK: RecordKind = RecordKind::for_managers("automatic-rollback", 64 << 10);
+
 /// Each stack's history, under its name.
 pub(crate) const STACK: RecordKind = RecordKind::for_managers("stack", 2 << 20);
 
@@ -78,6 +85,9 @@ const KINDS: &[&RecordKind] = &[
     &BUNDLE_PASSPHRASE,
     &ACCESS_KEY,
     &CA_LINEAGE,
+    &ALERT_SETTINGS,
+    &ALERT_LEDGER,
+    &AUTOMATIC_ROLLBACK,
     &VOLUME,
     &HOST_PATH,
     &REPLICATED_VOLUME,
@@ -152,6 +162,18 @@ impl Record for access_key::AccessKey {
 
 impl Record for access_key::CaLineage {
     const KIND: &'static RecordKind = &CA_LINEAGE;
+}
+
+impl Record for alerts::AlertSettings {
+    const KIND: &'static RecordKind = &ALERT_SETTINGS;
+}
+
+impl Record for alerts::Ledger {
+    const KIND: &'static RecordKind = &ALERT_LEDGER;
+}
+
+impl Record for health::AutomaticRollback {
+    const KIND: &'static RecordKind = &AUTOMATIC_ROLLBACK;
 }
 
 impl Record for HostPath {

@@ -77,6 +77,11 @@ pub(crate) trait ClusterRoutes {
     fn routes(&self) -> Routes;
 }
 
+/// Provides the replicated volumes and their copies, on the leader.
+pub(crate) trait VolumeStatuses {
+    fn statuses(&self) -> Vec<replication::VolumeStatus>;
+}
+
 /// Provides what this node was told of its own tasks.
 pub(crate) trait OwnTasks {
     fn desired_state(&self, task: &TaskId) -> Option<TaskState>;
@@ -106,6 +111,7 @@ pub struct View<'a> {
     /// What the nodes have reported of their disks. `None` unless this node is the leader.
     pub(crate) storage: Option<&'a BTreeMap<NodeId, Arc<NodeStorage>>>,
     pub(crate) all_routes: &'a dyn ClusterRoutes,
+    pub(crate) volumes: &'a dyn VolumeStatuses,
     pub(crate) stored_files: &'a BTreeSet<FileId>,
     pub(crate) own_tasks: &'a dyn OwnTasks,
     pub(crate) catalog: &'a dyn CatalogSource,

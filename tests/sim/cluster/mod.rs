@@ -30,6 +30,7 @@
 //! | `image_authorization` | scenarios of workers that request images |
 //! | `replication` | replicated volumes, under moves and failures |
 //! | `image_copies` | the copies of needed images, under losses and removals |
+//! | `alerts` | what a webhook receives of failures and stalls |
 //! | `floating` | the holder of a floating address |
 //! | `wifi` | link stalls and failover times |
 //!
@@ -38,6 +39,7 @@
 mod address_change;
 mod admin;
 mod agent;
+mod alerts;
 mod checker_tests;
 mod faults;
 mod floating;

@@ -85,7 +85,7 @@ pub(crate) struct Operators {
 }
 
 impl Operators {
-    fn register(&mut self, n: usize, subject: Subject) -> u64 {
+    pub(super) fn register(&mut self, n: usize, subject: Subject) -> u64 {
         self.tickets += 1;
         let ticket = self.tickets;
         match subject.clone() {

@@ -86,7 +86,7 @@ impl Cluster {
         self.now - start
     }
 
-    fn power_off_permanently(&mut self, n: usize) {
+    pub(super) fn power_off_permanently(&mut self, n: usize) {
         self.nodes[n].is_kept_off = true;
         self.power_off(n);
     }

@@ -52,6 +52,8 @@ pub struct VolumeStatus {
     pub unavailable: Option<String>,
     pub moving_to: Option<NodeId>,
     pub move_error: Option<String>,
+    /// Why it has fewer current copies than it should. The warnings say so too.
+    pub shortfall: Option<String>,
     /// Each says what is wrong and what to do.
     pub warnings: Vec<String>,
 }

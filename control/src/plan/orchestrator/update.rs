@@ -439,6 +439,7 @@ fn apply_failure_action(
         service.ports = restore_ports(&service, pass.input.state);
         let message = format!("update rolled back {cause}");
         service.update_status = Some(new_status(pass, UpdateState::RollbackStarted, &message));
+        mark_as_automatic(pass, &service.id);
         let changes = pass.input.state.revise_service(service);
         pass.plan.changes.extend(changes);
         return;
@@ -450,6 +451,22 @@ fn apply_failure_action(
         (UpdateState::Paused, format!("update paused {cause}"))
     };
     set_status(pass, service, state, message, WallTime::NEVER);
+}
+
+/// Records that no user ordered the rollback that begins now, and removes outdated records.
+fn mark_as_automatic(pass: &mut PlanPass<'_>, id: &ServiceId) {
+    use crate::model::health::AutomaticRollback;
+    let (state, changes) = (pass.input.state, &mut pass.plan.changes);
+    for (other, _) in state.records::<AutomaticRollback>() {
+        if state.service(&other.into()).is_none() {
+            changes.extend(state.remove_record::<AutomaticRollback>(other));
+        }
+    }
+    let record = AutomaticRollback {
+        started_at: pass.input.wall,
+    };
+    // A full quota must not stop the rollback.
+    changes.extend(state.put_record(id.as_str(), &record).ok().flatten());
 }
 
 /// Recomputes the published ports from the restored spec, keeping dynamically allocated ones.

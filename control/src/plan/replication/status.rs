@@ -24,16 +24,17 @@ pub(super) fn of(
         unavailable: tasks::unavailable(input, name, record),
         moving_to: record.moving.as_ref().map(|it| it.to.clone()),
         move_error: record.failed_move.as_ref().map(|it| it.1.clone()),
+        shortfall: None,
         warnings: Vec::new(),
     };
     let mut warnings = match group.is_served(input) {
-        true => [
-            copy_warnings(group, &status),
-            takeover_warnings(pass, group),
-        ]
-        .concat(),
+        true => copy_warnings(group, &status),
         false => Vec::from_iter(outage_warning(pass, group, &status)),
     };
+    status.shortfall = (!warnings.is_empty()).then(|| warnings.join("; "));
+    if group.is_served(input) {
+        warnings.extend(takeover_warnings(pass, group));
+    }
     if input.state.replicated_volume(name).is_none() {
         warnings.push(format!(
             "these copies are from an earlier state of the swarm, and get no rounds: to use them, \

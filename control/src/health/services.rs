@@ -1,0 +1,368 @@
+//! Finds the conditions of services and stacks, from the tasks that the leader knows.
+
+use super::*;
+use crate::calendar::is_scheduled;
+use crate::model::health::AutomaticRollback;
+use crate::model::redaction::public_error;
+use crate::model::stack::StackHistory;
+use crate::stack::{CRASHES_MIN, Evidence, STABLE_MS, run_ms};
+
+/// Time for a task to start before it is missing, in ms, unless it has an error.
+const START_MS: u64 = 60_000;
+/// A failure after a run of this many ms is not part of a crash loop.
+const CRASH_RUN_MS: u64 = 600_000;
+/// The same for an exit with 0, which may be a periodic task's way to work.
+const EXIT_RUN_MS: u64 = 10_000;
+/// Time for a task that has failed once to restart by the default policy, in ms.
+const RESTART_MS: u64 = 10_000;
+
+/// `earlier` returns what this or the previous leader last found.
+pub(super) fn find(
+    now: Millis,
+    view: View<'_>,
+    waiting: &mut BTreeMap<AssignmentId, Millis>,
+    earlier: &dyn Fn(&Key) -> Option<Condition>,
+) -> Vec<Finding> {
+    let state = view.state();
+    let is_waiting = |it: &&Assignment| {
+        it.is_live() && !view.observed.get(&it.id).is_some_and(Observed::is_running)
+    };
+    let since = |it: &Assignment| (it.id.clone(), waiting.get(&it.id).copied().unwrap_or(now));
+    *waiting = state.assignments().filter(is_waiting).map(since).collect();
+    let (evidence, mut all) = (Evidence::of(view), Vec::new());
+    for service in state.services() {
+        let object = Object(ObjectType::Service, service.id.as_str(), &service.spec.name);
+        let judge = Judge {
+            now,
+            view,
+            evidence,
+            service,
+            object,
+        };
+        all.extend(judge.update());
+        all.extend(match service.spec.mode.is_job() {
+            true => judge.job(earlier),
+            false => judge.crash_loop().or_else(|| judge.missing(waiting)),
+        });
+    }
+    all.extend(
+        state
+            .records()
+            .filter_map(|(name, history)| stack(view, name, &history)),
+    );
+    all
+}
+
+fn stack(view: View<'_>, name: &str, history: &StackHistory) -> Option<Finding> {
+    let rollout = &history.rollout;
+    let (failed, current) = (
+        rollout.rolled_back_from.filter(|_| rollout.is_automatic)?,
+        rollout.revision,
+    );
+    view.state().stack_services(name).next()?;
+    Some(Object(ObjectType::Stack, name, name).warning(
+        Kind::UpdateFailed,
+        format!("revision {failed} of {name} failed, and was rolled back to {current}"),
+        format!(
+            "see `skep stack history {name}`, then deploy again, or accept it with `skep stack \
+             rollback {name} {current}`"
+        ),
+    ))
+}
+
+struct Judge<'a> {
+    now: Millis,
+    view: View<'a>,
+    evidence: Evidence<'a>,
+    service: &'a Service,
+    object: Object<'a>,
+}
+
+impl Judge<'_> {
+    fn name(&self) -> &str {
+        &self.service.spec.name
+    }
+
+    fn advice(&self) -> String {
+        format!(
+            "see `skep service ps {0}` and `skep service logs {0}`",
+            self.name()
+        )
+    }
+
+    fn update(&self) -> Option<Finding> {
+        let (name, id, state) = (self.name(), &self.service.id, self.service.update_state()?);
+        let record = || self.view.state().record::<AutomaticRollback>(id.as_str());
+        let (what, remedy) = match state {
+            UpdateState::Paused => (
+                "is paused",
+                format!("correct it, or run `skep service rollback {name}`"),
+            ),
+            UpdateState::RollbackPaused => ("its rollback failed too", self.advice()),
+            _ if state.is_rollback() && record()?.describes(self.service) => (
+                "was rolled back",
+                format!("correct it, or accept that with `skep service update --force {name}`"),
+            ),
+            _ => return None,
+        };
+        let tasks = self.view.tasks_of(id);
+        let failed = tasks
+            .iter()
+            .filter(|it| it.status.state.is_terminal() && !it.status.err.is_empty());
+        let error = failed
+            .max_by_key(|it| (it.revision.number, it.attempt))
+            .map(|it| format!(": {}", reason(it)));
+        let summary = format!(
+            "the update of {name} failed, and {what}{}",
+            error.unwrap_or_default()
+        );
+        Some(
+            self.object
+                .warning(Kind::UpdateFailed, summary, remedy)
+                .critical_if(state.is_paused()),
+        )
+    }
+
+    /// Returns whether the service's tasks exit with 0 and restart much later, by design.
+    fn is_periodic(&self) -> bool {
+        let delay = self
+            .service
+            .spec
+            .task_template
+            .restart_policy
+            .as_ref()
+            .and_then(|it| it.delay);
+        Millis(0).plus_nanos(delay.unwrap_or(0)).0 >= STABLE_MS
+    }
+
+    fn is_crash(&self, attempt: &Attempt) -> bool {
+        match attempt.status.state {
+            TaskState::Complete => !self.is_periodic() && run_ms(attempt) < EXIT_RUN_MS,
+            TaskState::Failed => attempt.has_failed() && run_ms(attempt) < CRASH_RUN_MS,
+            _ => false,
+        }
+    }
+
+    fn crash_loop(&self) -> Option<Finding> {
+        let tasks = self.view.state().assignments_of(&self.service.id);
+        tasks
+            .flat_map(|it| self.evidence.attempts(it))
+            .find(|it| self.is_crash(it))?;
+        let slots = self.evidence.slots(self.service, 0);
+        let (count, last) = slots
+            .iter()
+            .filter_map(|it| self.crashes(it))
+            .max_by_key(|it| it.0)?;
+        let error = match public_error(&last.status, &self.service.spec.task_template) {
+            error if error.is_empty() => {
+                "it exits with 0, but is expected to keep running".to_owned()
+            }
+            error => error,
+        };
+        let summary = format!(
+            "a task of {} has failed {count} times in a row: {error}",
+            self.name()
+        );
+        Some(
+            self.object
+                .critical(Kind::CrashLoop, summary, self.advice()),
+        )
+    }
+
+    /// Returns the number of crashes in a slot that loops, and the last one.
+    fn crashes(&self, slot: &[&Assignment]) -> Option<(u32, &Attempt)> {
+        let current = self
+            .view
+            .observed
+            .get(&slot.last().filter(|it| it.is_live())?.id)?;
+        let (mut count, mut last) = (0_u32, None);
+        for task in slot {
+            // The node drops old attempts, but their numbers remain.
+            let mut number = 0;
+            for attempt in self.evidence.attempts(task) {
+                if self.is_crash(attempt) {
+                    count = count.saturating_add(attempt.number.saturating_sub(number));
+                    last = Some(attempt);
+                } else if attempt.status.state.is_terminal() && attempt.may_have_run() {
+                    count = 0;
+                }
+                number = attempt.number;
+            }
+        }
+        let last = last.filter(|_| count >= CRASHES_MIN && !current.is_exhausted)?;
+        let since = current.outlasts_at(0);
+        let has_recovered =
+            since.is_some_and(|it| self.now.since(it) >= STABLE_MS + 2 * run_ms(last));
+        (!has_recovered).then_some((count, last))
+    }
+
+    /// Returns each slot's tasks, newest first, if the slot is wanted.
+    fn slots(&self) -> Vec<Vec<Task>> {
+        let mut slots = BTreeMap::<_, Vec<Task>>::new();
+        for task in self.view.tasks_of(&self.service.id) {
+            let key = (task.slot, task.node.clone().filter(|_| task.slot == 0));
+            // The task of a global service that does not fit has no assignment.
+            let assignment = self.view.state().assignment(&task.assignment);
+            if assignment.is_none_or(|it| it.desired <= TaskState::Complete) {
+                slots.entry(key).or_default().push(task);
+            }
+        }
+        slots.into_values().collect()
+    }
+
+    fn missing(&self, waiting: &BTreeMap<AssignmentId, Millis>) -> Option<Finding> {
+        let (view, service, name) = (self.view, self.service, self.name());
+        if view.state().is_global_nowhere(&service.spec) {
+            let summary = format!("{name} runs on no node, because none meets its constraints");
+            return Some(self.object.warning(
+                Kind::ReplicasMissing,
+                summary,
+                "label a node, or change the constraints".into(),
+            ));
+        }
+        let counts = view.counts(service);
+        let has_waiting = view
+            .state()
+            .assignments_of(&service.id)
+            .any(|it| waiting.contains_key(&it.id));
+        if counts.running >= counts.desired && !has_waiting || self.evidence.awaits_job(service) {
+            return None;
+        }
+        let mut slots = self.slots();
+        // A global service is not expected on a node that is down.
+        slots.retain(|it| {
+            it[0].slot != 0
+                || !it[0]
+                    .node
+                    .as_ref()
+                    .is_some_and(|id| view.liveness.is_down(id))
+        });
+        let wanted = if service.spec.mode.is_global() {
+            slots.len() as u64
+        } else {
+            counts.desired
+        };
+        let unfilled = ((slots.len() as u64) < wanted)
+            .then(|| (RESTART_MS, "a task waits for its node".to_owned()));
+        let (delay_ms, reason) = slots
+            .iter()
+            .filter_map(|it| self.vacancy(it, waiting))
+            .chain(unfilled)
+            .min()?;
+        let summary = format!(
+            "{name} runs {} of {wanted} replicas: {reason}",
+            counts.running
+        );
+        let finding = self
+            .object
+            .warning(Kind::ReplicasMissing, summary, self.advice());
+        Some(finding.critical_if(counts.running == 0).after(delay_ms))
+    }
+
+    /// Returns how long to wait before a slot counts as missing, and why it is.
+    fn vacancy(
+        &self,
+        slot: &[Task],
+        waiting: &BTreeMap<AssignmentId, Millis>,
+    ) -> Option<(u64, String)> {
+        let task = slot
+            .first()
+            .filter(|_| slot.iter().all(|it| it.status.state != TaskState::Running))?;
+        let (is_final, ended) = (
+            self.view.is_final(task),
+            slot.iter().find(|it| it.status.state.is_terminal()),
+        );
+        let is_late = waiting
+            .get(&task.assignment)
+            .is_none_or(|it| self.now.since(*it) >= START_MS);
+        let is_stranded = task
+            .node
+            .as_ref()
+            .is_some_and(|it| self.view.liveness.is_down(it));
+        let has_dependencies =
+            Dependency::all(&self.service.spec.labels).is_ok_and(|it| !it.is_empty());
+        let is_refused = task.node.is_none() && !task.status.err.is_empty() && !has_dependencies;
+        match ended {
+            _ if is_stranded && !is_final => Some((0, reason(task))),
+            Some(it) if it.status.state == TaskState::Complete => {
+                (is_late && !is_final && !self.is_periodic()).then(|| (0, reason(task)))
+            }
+            Some(it) if is_final => Some((
+                0,
+                format!(
+                    "{}, and its restart policy allows no further attempt",
+                    reason(it)
+                ),
+            )),
+            Some(it) if it.status.state == TaskState::Rejected => Some((0, reason(it))),
+            Some(it) if it.status.error() != Some(TaskError::NodeDown) => {
+                Some((RESTART_MS, reason(it)))
+            }
+            _ => (is_late || is_refused).then(|| (0, reason(task))),
+        }
+    }
+
+    /// A scheduled job stays failed until a run succeeds.
+    fn job(&self, earlier: &dyn Fn(&Key) -> Option<Condition>) -> Option<Finding> {
+        let (service, name, mut slots) = (self.service, self.name(), self.slots());
+        slots.retain_mut(|slot| {
+            slot.retain(|it| it.revision.number == service.revision);
+            slot.first()
+                .is_some_and(|it| it.status.state != TaskState::Complete)
+        });
+        slots.retain(|it| {
+            self.view
+                .state()
+                .assignment(&it[0].assignment)
+                .is_none_or(Assignment::is_live)
+        });
+        let failed = |text: String| {
+            self.object.critical(
+                Kind::JobFailed,
+                format!("the job {name} {text}"),
+                self.advice(),
+            )
+        };
+        let tasks = || slots.iter().flatten();
+        if let Some(task) =
+            tasks().find(|it| matches!(it.status.state, TaskState::Failed | TaskState::Rejected))
+        {
+            return Some(failed(format!("has failed: {}", reason(task))));
+        }
+        let is_scheduled = is_scheduled(&service.spec.labels);
+        let before = earlier(&(Kind::JobFailed, service.id.to_string()))
+            .filter(|it| it.severity == Severity::Critical);
+        if let Some(condition) = before.filter(|_| is_scheduled && !slots.is_empty()) {
+            return Some(Finding {
+                condition,
+                delay_ms: 0,
+            });
+        }
+        let leader = self.view.state().node(self.view.node_id()?)?;
+        let cause =
+            match leader.description.engine.labels.get(CLOCK_LABEL) {
+                Some(clock) if is_scheduled && clock == CLOCK_UNSET => {
+                    "the leader's clock is not set".to_owned()
+                }
+                _ if self.evidence.awaits_job(service) => return None,
+                _ => reason(tasks().find(|it| {
+                    it.status.state <= TaskState::Assigned && !it.status.err.is_empty()
+                })?),
+            };
+        Some(
+            failed(format!("cannot run: {cause}"))
+                .critical_if(false)
+                .after(RESTART_MS),
+        )
+    }
+}
+
+fn reason(task: &Task) -> String {
+    match public_error(&task.status, &task.revision.task) {
+        error if !error.is_empty() => error,
+        _ if task.status.state == TaskState::Starting => {
+            "a task has not passed its health check".to_owned()
+        }
+        _ => format!("a task is {}", task.status.state.as_str()),
+    }
+}

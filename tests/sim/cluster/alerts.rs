@@ -1,0 +1,186 @@
+//! Runs `skep_control::health` on every node, and checks what the webhook receives.
+
+use super::wifi::cluster_with_service;
+use super::{Cluster, Event};
+use crate::replay::run_seeds;
+use crate::single_node::random_spec;
+use skep_control::engine::{AnyInput, Operation, Request, Ticket};
+use skep_control::health::{AlertRequest, INTERVAL_MS, Monitor, Notifier};
+use skep_control::model::WallTime;
+
+const STEP_MS: u64 = 500;
+const NOTHING: [&str; 0] = [];
+
+struct Site {
+    cluster: Cluster,
+    agents: Vec<(Monitor, Notifier)>,
+    has_uplink: bool,
+    steps: u64,
+    truncated: u64,
+}
+
+impl Site {
+    fn new(seed: u64) -> Self {
+        let mut site = Self {
+            cluster: cluster_with_service(seed, 3, 2),
+            agents: Vec::from_iter((0..5).map(|_| Default::default())),
+            has_uplink: true,
+            steps: seed,
+            truncated: 0,
+        };
+        let request = AlertRequest::Configure {
+            webhook: Some("hook".into()),
+            heartbeat: None,
+        };
+        site.submit(site.leader(), Operation::Alerts(request));
+        assert_eq!(site.run(30_000), NOTHING);
+        site
+    }
+
+    fn leader(&self) -> usize {
+        self.cluster.leader().expect("there is a quorum")
+    }
+
+    fn submit(&mut self, n: usize, operation: Operation) {
+        let ticket = self
+            .cluster
+            .operators
+            .register(n, super::operators::Subject::Other);
+        self.cluster
+            .input(n, AnyInput::Operation(Ticket(ticket), operation));
+    }
+
+    fn power_on(&mut self, n: usize) {
+        self.agents[n] = Default::default();
+        self.cluster.nodes[n].is_kept_off = false;
+        self.cluster.start(n);
+    }
+
+    /// Returns each message as its status and the names of its alerts.
+    fn run(&mut self, ms: u64) -> Vec<String> {
+        let mut received = Vec::new();
+        for _ in 0..ms / STEP_MS {
+            self.cluster.run(STEP_MS);
+            self.steps += 1;
+            let n = (self.steps * 3 % (INTERVAL_MS / STEP_MS)) as usize;
+            if let Some(request) = self.tick(n, &mut received) {
+                self.submit(n, Operation::Alerts(request));
+            }
+        }
+        received
+    }
+
+    fn tick(&mut self, n: usize, received: &mut Vec<String>) -> Option<AlertRequest> {
+        let ((monitor, notifier), cluster) = (self.agents.get_mut(n)?, &self.cluster);
+        let (view, now) = (cluster.view_of(n)?, cluster.nodes[n].clock(cluster.now));
+        monitor.assess(now, view, &[]);
+        notifier.advance(now, WallTime(cluster.now as i64 * 1_000_000), view, monitor);
+        while let Some(message) = notifier.next_message(now) {
+            notifier.on_outcome(now, &message, self.has_uplink);
+            let json = message.to_json();
+            let names = json["alerts"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .map(|it| &it["labels"]["alertname"]);
+            let words = [&json["status"]]
+                .into_iter()
+                .chain(names)
+                .map(|it| it.as_str().unwrap());
+            received.extend(self.has_uplink.then(|| Vec::from_iter(words).join(" ")));
+            self.truncated = json["truncatedAlerts"].as_u64().unwrap();
+        }
+        notifier.unsaved()
+    }
+
+    fn reboot_leader(&mut self) -> Vec<String> {
+        let leader = self.leader();
+        self.cluster.power_off_permanently(leader);
+        let received = self.run(5_000);
+        self.power_on(leader);
+        [received, self.run(90_000)].concat()
+    }
+}
+
+#[test]
+fn a_dead_board_is_one_message_within_a_minute_and_a_stall_is_none() {
+    run_seeds(
+        "a_dead_board_is_one_message_within_a_minute_and_a_stall_is_none",
+        12,
+        |seed| {
+            let mut site = Site::new(seed);
+            for n in (0..5).filter(|_| seed % 2 == 1) {
+                site.cluster
+                    .schedule(n as u64 * 3_000, Event::LinkStalls(n));
+            }
+            assert_eq!(site.run(300_000), NOTHING);
+            let leader = site.cluster.leader().unwrap_or(0);
+            let dead = [leader, (leader + 1) % 3, 4][seed as usize % 3];
+            site.cluster.power_off_permanently(dead);
+            assert_eq!(site.run(60_000), ["firing NodeDown"]);
+            assert_eq!(site.run(120_000), NOTHING);
+            site.power_on(dead);
+            assert_eq!(site.run(180_000), ["resolved NodeDown"]);
+        },
+    );
+}
+
+#[test]
+fn the_queue_outlives_its_leader_and_a_new_leader_repeats_nothing() {
+    run_seeds(
+        "the_queue_outlives_its_leader_and_a_new_leader_repeats_nothing",
+        4,
+        |seed| {
+            let mut site = Site::new(seed);
+            site.has_uplink = false;
+            for _ in 0..3 {
+                site.cluster.power_off_permanently(4);
+                site.run(60_000);
+                site.power_on(4);
+                site.run(60_000);
+            }
+            site.reboot_leader();
+            site.has_uplink = true;
+            assert_eq!(site.run(40_000), ["firing NodeDown", "resolved NodeDown"]);
+            let spec = random_spec("broken", 1, "bad", &mut site.cluster.rng);
+            site.submit(site.leader(), Request::ServiceCreate(Box::new(spec)).into());
+            assert_eq!(site.run(120_000), ["firing ReplicasMissing"]);
+            assert_eq!(site.reboot_leader(), NOTHING);
+        },
+    );
+}
+
+#[test]
+fn the_last_manager_reports_the_lost_quorum_and_its_return() {
+    run_seeds(
+        "the_last_manager_reports_the_lost_quorum_and_its_return",
+        6,
+        |seed| {
+            let mut site = Site::new(seed);
+            let dead = [seed as usize % 3, (seed as usize + 1) % 3];
+            dead.iter()
+                .for_each(|n| site.cluster.power_off_permanently(*n));
+            assert_eq!(site.run(60_000), ["firing NoQuorum NodeDown NodeDown"]);
+            dead.iter().for_each(|n| site.power_on(*n));
+            assert_eq!(site.run(120_000), ["resolved NoQuorum NodeDown NodeDown"]);
+        },
+    );
+}
+
+#[test]
+fn a_full_queue_counts_the_rest_and_still_takes_a_dead_board() {
+    let mut site = Site::new(0);
+    for number in 0..140 {
+        let mut spec = random_spec(&format!("s{number}"), 1, "ok", &mut site.cluster.rng);
+        spec.task_template
+            .placement
+            .get_or_insert_default()
+            .constraints
+            .push("node.id==none".into());
+        site.submit(site.leader(), Request::ServiceCreate(Box::new(spec)).into());
+        site.cluster.run(100);
+    }
+    assert_eq!((site.run(60_000).len(), site.truncated), (1, 12));
+    site.cluster.power_off_permanently(4);
+    assert_eq!(site.run(60_000), ["firing NodeDown"]);
+}
