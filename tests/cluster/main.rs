@@ -12,6 +12,7 @@ mod endurance;
 mod failover;
 mod fleet;
 mod harness;
+mod health;
 mod install;
 mod link_faults;
 mod membership;

@@ -29,6 +29,7 @@ pub use http::server::Server;
 pub use networks::attachments::release_orphaned_addresses;
 use skep_backend::Backend;
 pub use swarm::catalog::fetch_listing;
+pub use swarm::conditions::fetch_conditions;
 pub use swarm::position_of;
 pub use swarm::upgrade::{send_upgrade_order, verify_release};
 

@@ -170,6 +170,13 @@ pub trait Backend: Clone + Send + Sync + 'static {
     /// Verifies and deploys a bundle, and returns the client's output when its rollout has ended.
     fn deploy_worker_bundle(&self, bundle: WorkerBundle) -> later!(Result<String>);
 
+    // ---- health
+
+    /// Judges the swarm now, with what this node knows. Fails unless it is a manager.
+    fn conditions(&self, with_counts: bool) -> later!(Result<skep_types::condition::Conditions>);
+    /// Calls the webhook and the heartbeat URL, and returns a line for each.
+    fn test_alerts(&self) -> later!(Result<Vec<String>>);
+
     // ---- replicated volumes
 
     /// Returns the swarm's replicated volumes as this node knows them, also without a leader.

@@ -1,7 +1,8 @@
-//! Measures this machine on request: its load, sensors, disk and kernel.
+//! Measures this machine: its load, sensors, disk and kernel.
 
 use crate::{disk, kernel, wifi};
 use rustix::fs::StatVfsMountFlags;
+use skep_control::health::Reading;
 use skep_types::machine::{Disk, Machine, Vitals, Wifi};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -25,6 +26,20 @@ pub fn vitals(data_dir: &str) -> Vitals {
         disk: measure_disk(data_dir),
         temperature: temperature(Path::new(THERMAL)),
         undervoltage: undervoltage(Path::new(HWMON)),
+    }
+}
+
+/// Measures what the machine's faults are judged from. Blocks.
+pub fn reading(data_dir: &str) -> Reading {
+    let disk = measure_disk(data_dir).unwrap_or_default();
+    let stat = rustix::fs::statvfs(data_dir);
+    Reading {
+        disk_bytes: disk.used.saturating_add(disk.free),
+        free_bytes: disk.free,
+        // Btrfs has no fixed number of inodes, and reports 0.
+        refuses_writes: stat.is_ok_and(|it| it.f_files > 0 && it.f_ffree == 0),
+        is_read_only: disk.read_only,
+        celsius: temperature(Path::new(THERMAL)),
     }
 }
 
@@ -126,10 +141,27 @@ fn temperature(zones: &Path) -> Option<f64> {
     Some(f64::from(hottest) / 1000.0)
 }
 
-/// Reads the Raspberry Pi's undervoltage alarm, which covers the last two seconds.
 fn undervoltage(sensors: &Path) -> Option<bool> {
-    let sensor = entries(sensors).find(|it| read(it.join("name")).trim() == "rpi_volt")?;
-    Some(read(sensor.join("in0_lcrit_alarm")).trim() == "1")
+    VoltageAlarm::find_in(sensors)?.is_raised()
+}
+
+/// The Raspberry Pi's undervoltage alarm, which covers the last two seconds.
+pub struct VoltageAlarm(PathBuf);
+
+impl VoltageAlarm {
+    pub fn find() -> Option<Self> {
+        Self::find_in(Path::new(HWMON))
+    }
+
+    fn find_in(sensors: &Path) -> Option<Self> {
+        let sensor = entries(sensors).find(|it| read(it.join("name")).trim() == "rpi_volt")?;
+        Some(Self(sensor.join("in0_lcrit_alarm")))
+    }
+
+    /// Does not block: the driver answers from memory.
+    pub fn is_raised(&self) -> Option<bool> {
+        Some(fs::read_to_string(&self.0).ok()?.trim() == "1")
+    }
 }
 
 #[cfg(test)]

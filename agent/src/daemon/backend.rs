@@ -40,6 +40,7 @@ pub(super) struct Subsystems {
     pub(super) endpoint: Endpoint,
     pub(super) image_sharing: ImageSharing,
     pub(super) metrics: Metrics,
+    pub(super) health: super::health::Health,
     pub(super) write_error: super::engine_loop::log_writer::WriteError,
     pub(super) provision: Option<super::Provision>,
     pub(super) bundle_relay: super::stacks::BundleRelay,
@@ -206,6 +207,14 @@ impl Backend for Node {
 
     async fn leader(&self) -> Leadership {
         self.0.swarm.leader().await
+    }
+
+    async fn conditions(&self, with_counts: bool) -> Result<skep_types::condition::Conditions> {
+        super::health::report(self, with_counts).await
+    }
+
+    async fn test_alerts(&self) -> Result<Vec<String>> {
+        super::health::test(self).await
     }
 
     async fn leader_timeout(&self) -> std::time::Duration {

@@ -24,16 +24,23 @@ async fn snapshot(node: &Node) -> Snapshot {
         kernel_version,
         cpus,
         memory,
+        data_dir,
         ..
     } = node.0.facts.clone();
+    let mut swarm = node.0.engine.view(swarm_metrics).await;
+    if let Some(manager) = swarm.as_mut().and_then(|it| it.manager.as_mut()) {
+        manager.health = skep_api::fetch_conditions(node, true).await.ok();
+    }
     Snapshot {
+        vitals: skep_base::threads::unblock(move || skep_base::machine::vitals(&data_dir)).await,
+        voltage_dips: node.0.health.voltage_dips(),
         hostname: node.0.swarm.hostname(),
         architecture: machine,
         kernel: kernel_version,
         cpus: u64::from(cpus),
         memory_bytes: u64::try_from(memory).unwrap_or(0),
         containers: node.0.executor.count_by_state(),
-        swarm: node.0.engine.view(swarm_metrics).await,
+        swarm,
     }
 }
 
@@ -47,24 +54,18 @@ fn swarm_metrics(view: View<'_>) -> Option<SwarmMetrics> {
 
 fn manager_metrics(view: View<'_>) -> ManagerMetrics {
     let state = view.state();
-    let mut managed = ManagerMetrics {
+    let nodes = state.nodes().map(|it| {
+        (
+            it.id.to_string(),
+            it.description.hostname.clone(),
+            view.node_status(it).state,
+        )
+    });
+    ManagerMetrics {
         is_leader: view.is_leader(),
+        nodes: nodes.collect(),
+        services: state.services().count() as u64,
         networks: state.networks().count() as u64,
-        ..ManagerMetrics::default()
-    };
-    for node in state.nodes() {
-        let state = view.node_status(node).state.as_str();
-        *managed.nodes.entry(state).or_default() += 1;
+        health: None,
     }
-    for task in view.tasks() {
-        *managed.tasks.entry(task.status.state.as_str()).or_default() += 1;
-    }
-    for service in state.services() {
-        let counts = view.counts(service);
-        let name = service.spec.name.clone();
-        managed
-            .services
-            .insert(name, (counts.desired, counts.running));
-    }
-    managed
 }

@@ -18,6 +18,7 @@ mod endpoint;
 mod engine_handle;
 mod engine_loop;
 mod floating;
+mod health;
 mod history;
 mod host;
 mod host_paths;
@@ -208,6 +209,7 @@ async fn serve(flags: Flags, provision: Option<Provision>) -> Result<()> {
         endpoint,
         image_sharing: sharing,
         metrics,
+        health: health::Health::default(),
         write_error,
         provision,
         bundle_relay: stacks::BundleRelay::new(&flags),
@@ -290,7 +292,8 @@ fn spawn_background_tasks(
     skep_base::threads::spawn(executor.networks().clone().watch_resolvers()).detach();
     skep_base::threads::spawn(stored_files::keep(node.clone())).detach();
     skep_base::threads::spawn(crate::heap::trim_periodically()).detach();
-    storage_monitor::spawn(handle, executor, &node.0.facts.data_dir);
+    storage_monitor::spawn(handle, executor);
+    health::start(node);
     node.0.replication.start();
     usb_stick::publish_settings(flags);
     collect_metrics::serve(metrics_server, node);

@@ -6,11 +6,14 @@
 //!
 //! Invariants:
 //! - Updating a counter costs one atomic operation, whether or not it is scraped.
-//! - Service names are the only label values of unbounded cardinality.
+//! - The names and IDs of the swarm's objects are the only label values of unbounded cardinality.
 //! - The output contains no secrets, since the endpoint is unauthenticated.
 
+mod health;
 mod page;
 mod serve;
+#[cfg(test)]
+mod tests;
 
 pub(crate) use page::{ManagerMetrics, Snapshot, SwarmMetrics};
 pub(crate) use serve::Server;

@@ -1,13 +1,15 @@
 //! Renders the counters and a state snapshot in the OpenMetrics text format.
 
-use super::Metrics;
-use prometheus_client::encoding::EncodeLabelSet;
+use super::{Metrics, health};
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 use skep_base::error::{Error, Result};
+use skep_control::model::NodeState;
+use skep_types::condition::Conditions;
+use skep_types::machine::Vitals;
 use std::collections::BTreeMap;
 
 /// The node's state at the time of a scrape.
@@ -18,6 +20,8 @@ pub(crate) struct Snapshot {
     pub(crate) kernel: String,
     pub(crate) cpus: u64,
     pub(crate) memory_bytes: u64,
+    pub(crate) vitals: Vitals,
+    pub(crate) voltage_dips: u64,
     /// Container counts for Docker's three states: `running`, `paused`, `stopped`.
     pub(crate) containers: BTreeMap<&'static str, u64>,
     /// `None` outside of a swarm.
@@ -37,24 +41,15 @@ pub(crate) struct SwarmMetrics {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ManagerMetrics {
     pub(crate) is_leader: bool,
-    /// Node counts by state.
-    pub(crate) nodes: BTreeMap<&'static str, u64>,
-    /// Task counts by state.
-    pub(crate) tasks: BTreeMap<&'static str, u64>,
-    /// Desired and running replica counts by service name.
-    pub(crate) services: BTreeMap<String, (u64, u64)>,
+    /// Each node's ID, name and state.
+    pub(crate) nodes: Vec<(String, String, NodeState)>,
+    pub(crate) services: u64,
     pub(crate) networks: u64,
+    pub(crate) health: Option<Conditions>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct StateLabels {
-    state: &'static str,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct ServiceLabels {
-    service: String,
-}
+/// The names and values of one series' labels.
+pub(super) type Labels = Vec<(&'static str, String)>;
 
 impl Metrics {
     /// Renders the current metrics.
@@ -62,6 +57,7 @@ impl Metrics {
         let mut registry = Registry::default();
         self.register(&mut registry);
         register_engine(&mut registry, snapshot);
+        health::register_machine(&mut registry, snapshot);
         if let Some(swarm) = &snapshot.swarm {
             register_node(&mut registry, swarm);
         }
@@ -142,11 +138,15 @@ fn register_engine(registry: &mut Registry, snapshot: &Snapshot) {
         "Memory of the machine",
         snapshot.memory_bytes,
     );
-    register_by_state(
+    register_gauges(
         registry,
         "engine_daemon_container_states_containers",
         "Containers by state",
-        &snapshot.containers,
+        snapshot
+            .containers
+            .iter()
+            .map(|(state, count)| (label("state", state), *count))
+            .collect(),
     );
 }
 
@@ -169,23 +169,38 @@ fn register_manager(registry: &mut Registry, manager: &ManagerMetrics) {
         "Whether this manager is the Raft leader",
         manager.is_leader.into(),
     );
-    register_by_state(
+    let states = [
+        NodeState::Unknown,
+        NodeState::Down,
+        NodeState::Ready,
+        NodeState::Disconnected,
+    ];
+    let count = |state| manager.nodes.iter().filter(|it| it.2 == state).count() as u64;
+    register_gauges(
         registry,
         "swarm_manager_nodes",
         "Nodes of the swarm by state",
-        &manager.nodes,
+        states
+            .map(|it| (label("state", it.as_str()), count(it)))
+            .into(),
     );
-    register_by_state(
+    let nodes = manager.nodes.iter().map(|(id, name, state)| {
+        (
+            [label("node", name), label("node_id", id)].concat(),
+            u64::from(*state == NodeState::Ready),
+        )
+    });
+    register_gauges(
         registry,
-        "swarm_manager_tasks_total",
-        "Tasks of the swarm by state",
-        &manager.tasks,
+        "skep_node_up",
+        "Whether a node is ready",
+        nodes.collect(),
     );
     register_gauge(
         registry,
         "swarm_manager_services_total",
         "Services of the swarm",
-        manager.services.len() as u64,
+        manager.services,
     );
     register_gauge(
         registry,
@@ -193,128 +208,57 @@ fn register_manager(registry: &mut Registry, manager: &ManagerMetrics) {
         "Networks of the swarm",
         manager.networks,
     );
-    let (desired, running) = (Family::default(), Family::default());
-    for (name, (desired_count, running_count)) in &manager.services {
-        let service = ServiceLabels {
-            service: name.clone(),
-        };
-        set_gauge(&desired, &service, *desired_count);
-        set_gauge(&running, &service, *running_count);
+    if let Some(report) = &manager.health {
+        health::register_swarm(registry, report);
     }
-    registry.register(
-        "skep_service_replicas_desired",
-        "Desired replicas of a service",
-        desired,
-    );
-    registry.register(
-        "skep_service_replicas_running",
-        "Running replicas of a service",
-        running,
-    );
 }
 
-fn register_by_state(
+pub(super) fn label(name: &'static str, value: &str) -> Labels {
+    vec![(name, value.to_owned())]
+}
+
+pub(super) fn register_gauges(
     registry: &mut Registry,
     name: &str,
     help: &str,
-    counts: &BTreeMap<&'static str, u64>,
+    series: Vec<(Labels, u64)>,
 ) {
-    let family = Family::default();
-    for (state, count) in counts {
-        set_gauge(&family, &StateLabels { state }, *count);
+    let family = Family::<Labels, Gauge>::default();
+    for (labels, value) in series {
+        family.get_or_create(&labels).set(saturating_i64(value));
     }
     registry.register(name, help, family);
 }
 
-fn register_gauge(registry: &mut Registry, name: &str, help: &str, value: u64) {
+pub(super) fn register_gauge(registry: &mut Registry, name: &str, help: &str, value: u64) {
     let gauge: Gauge = Gauge::default();
     gauge.set(saturating_i64(value));
     registry.register(name, help, gauge);
 }
 
-fn set_gauge<L>(family: &Family<L, Gauge>, labels: &L, value: u64)
-where
-    L: Clone + Eq + std::hash::Hash,
-{
-    family.get_or_create(labels).set(saturating_i64(value));
+/// Converts a page to Prometheus's text format 0.0.4. The samples are the same, but its comments
+/// have their whole names, it has no type `info`, and only its counters may end in `_total`.
+pub(super) fn to_classic(page: &str) -> String {
+    let (mut classic, mut help) = (String::new(), "");
+    for line in page.lines() {
+        let comment = |prefix| line.strip_prefix(prefix)?.split_once(' ');
+        if let Some((_, text)) = comment("# HELP ") {
+            help = text;
+        } else if let Some((name, kind)) = comment("# TYPE ") {
+            let (suffix, kind) = match kind {
+                "counter" => ("_total", kind),
+                "info" => ("_info", "gauge"),
+                _ if name.ends_with("_total") => ("", "untyped"),
+                _ => ("", kind),
+            };
+            classic += &format!("# HELP {name}{suffix} {help}\n# TYPE {name}{suffix} {kind}\n");
+        } else {
+            classic.extend([line, "\n"]);
+        }
+    }
+    classic
 }
 
 fn saturating_i64(value: u64) -> i64 {
     i64::try_from(value).unwrap_or(i64::MAX)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use std::time::Duration;
-
-    #[test]
-    fn exports_docker_and_skep_metric_names() {
-        let metrics = Metrics::default();
-        metrics.record_response(200);
-        metrics.record_response(200);
-        metrics.record_response(503);
-        metrics.record_step(Duration::from_micros(20));
-        metrics.record_write("node", 4096);
-        metrics.record_sync();
-        let snapshot = Snapshot {
-            hostname: "one".into(),
-            cpus: 2,
-            containers: [("paused", 0), ("running", 3), ("stopped", 1)].into(),
-            swarm: Some(SwarmMetrics {
-                node_id: "n1".into(),
-                manager: Some(ManagerMetrics {
-                    is_leader: true,
-                    nodes: [("ready", 1)].into(),
-                    tasks: [("running", 3)].into(),
-                    services: [("web".to_owned(), (5, 3))].into(),
-                    networks: 1,
-                }),
-                ..SwarmMetrics::default()
-            }),
-            ..Snapshot::default()
-        };
-        let page = metrics.render(&snapshot).expect("is text");
-        for line in [
-            "engine_daemon_engine_cpus_cpus 2",
-            "engine_daemon_container_states_containers{state=\"running\"} 3",
-            "swarm_node_manager 1",
-            "swarm_manager_leader 1",
-            "swarm_manager_nodes{state=\"ready\"} 1",
-            "swarm_manager_tasks_total{state=\"running\"} 3",
-            "skep_service_replicas_desired{service=\"web\"} 5",
-            "skep_service_replicas_running{service=\"web\"} 3",
-            "skep_api_requests_total{code=\"200\"} 2",
-            "skep_engine_step_seconds_count 1",
-            "skep_log_written_bytes_total{log=\"node\"} 4096",
-            "skep_log_syncs_total 1",
-            "# EOF",
-        ] {
-            assert!(page.lines().any(|one| one == line), "{line} in\n{page}");
-        }
-        assert!(page.contains("engine_daemon_engine_info{version="));
-        assert!(page.contains("swarm_node_info{swarm_id=\"\",node_id=\"n1\"} 1"));
-    }
-
-    #[test]
-    fn worker_omits_manager_metrics_and_labels_are_escaped() {
-        let metrics = Metrics::default();
-        let mut snapshot = Snapshot::default();
-        assert!(
-            !metrics
-                .render(&snapshot)
-                .expect("is text")
-                .contains("swarm_manager")
-        );
-        let manager = ManagerMetrics {
-            services: [("a\"b\nc".to_owned(), (1, 0))].into(),
-            ..ManagerMetrics::default()
-        };
-        snapshot.swarm = Some(SwarmMetrics {
-            manager: Some(manager),
-            ..SwarmMetrics::default()
-        });
-        let page = metrics.render(&snapshot).expect("is text");
-        assert!(page.contains("{service=\"a\\\"b\\nc\"} 1"), "{page}");
-    }
 }

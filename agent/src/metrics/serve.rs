@@ -3,7 +3,7 @@
 use super::{Metrics, Snapshot};
 use http_body_util::Full;
 use hyper::body::{Bytes, Incoming};
-use hyper::header::CONTENT_TYPE;
+use hyper::header::{ACCEPT, CONTENT_TYPE};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
@@ -28,7 +28,8 @@ const HEAD_BYTES_MAX: usize = 16 << 10;
 const CONNECTION_LIFETIME_MAX: Duration = Duration::from_secs(120);
 /// Pause after a failed accept (no descriptors left), so as not to spin.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
-/// The `Content-Type` of the response.
+/// The `Content-Type` of the response, unless the client asks for OpenMetrics.
+const CLASSIC_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 const OPENMETRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 /// A bound socket, not yet served.
@@ -104,8 +105,15 @@ async fn respond(
     metrics: &Metrics,
     snapshot: impl Future<Output = Snapshot>,
 ) -> Response<Full<Bytes>> {
+    let mut accepted = request
+        .headers()
+        .get_all(ACCEPT)
+        .iter()
+        .filter_map(|it| it.to_str().ok());
+    let is_classic = !accepted.any(|it| it.contains("application/openmetrics-text"));
     let (status, text) = match (request.method(), request.uri().path()) {
         (&Method::GET | &Method::HEAD, "/metrics") => match metrics.render(&snapshot.await) {
+            Ok(page) if is_classic => (StatusCode::OK, super::page::to_classic(&page)),
             Ok(page) => (StatusCode::OK, page),
             Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
         },
@@ -113,6 +121,7 @@ async fn respond(
         _ => (StatusCode::NOT_FOUND, "ask for /metrics\n".to_owned()),
     };
     let kind = match status {
+        StatusCode::OK if is_classic => CLASSIC_TYPE,
         StatusCode::OK => OPENMETRICS_TYPE,
         _ => "text/plain; charset=utf-8",
     };

@@ -134,7 +134,7 @@ impl Client {
         block_on(self.exchange(req, on_progress)).map_err(|e| e.within(name))
     }
 
-    async fn exchange(
+    pub(super) async fn exchange(
         &self,
         mut req: HttpRequest,
         on_progress: &mut UploadProgress<'_>,

@@ -23,6 +23,7 @@ mod repository;
 mod source;
 mod tls;
 mod url;
+mod webhook;
 
 #[doc(hidden)]
 pub use crate::deprecated::registry::*;
@@ -35,6 +36,8 @@ pub use pull::{Progress, Pulled, Step, Transfer};
 pub use push::Pushed;
 pub use source::Remote;
 pub use tls::{insecure_verifier, system_ca_bundle};
+#[doc(hidden)]
+pub use webhook::Webhook;
 
 use crate::error::{Error, Kind, Result};
 use crate::oci::reference::{DEFAULT_DOMAIN, Reference};

@@ -72,6 +72,9 @@ pub(super) static ROWS: &[Row] = rows! {
         GET "/skep/v1/history/node" Reader Read "Read one node's history";
         GET "/skep/v1/overview" Reader Read "Stream nodes, services and tasks";
         GET "/skep/v1/addresses" Reader Full "List floating addresses";
+        GET "/skep/v1/conditions" Reader Read "List what is wrong with the swarm";
+        POST "/skep/v1/alerts" Admin Full "Set the webhook and the heartbeat URL";
+        POST "/skep/v1/alerts/test" Operator Full "Send a test alert and a heartbeat";
         GET "/skep/v1/catalog" Admin Own "Get the catalogue for a node's tasks";
         GET "/skep/v1/data-path" Reader Full "Test the overlay's path to each node";
         GET "/skep/v1/data-path/echo" Reader Read "Take part in that test";

@@ -7,6 +7,7 @@ mod addresses;
 mod backup;
 pub(crate) mod catalog;
 mod cluster;
+pub(crate) mod conditions;
 mod data_path;
 mod logs;
 mod machines;
@@ -37,6 +38,7 @@ pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
     backup::routes(router);
     catalog::routes(router);
     cluster::routes(router);
+    conditions::routes(router);
     logs::routes(router);
     node_status::routes(router);
     router.with_target(RouteTarget::AnyNode, machines::routes);

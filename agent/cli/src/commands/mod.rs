@@ -1,5 +1,6 @@
 //! The list of all CLI commands and command groups.
 
+mod alert;
 mod backup;
 mod backup_file;
 mod backup_images;
@@ -41,6 +42,11 @@ pub(crate) struct Group {
 }
 
 pub(crate) const GROUPS: &[Group] = &[
+    Group {
+        name: "alert",
+        about: "See what is wrong with the swarm, and test its alerts",
+        needs_swarm: true,
+    },
     Group {
         name: "bundle",
         about: "Work with bundles: a stack and its images in one file",
@@ -120,6 +126,7 @@ const TABLES: &[&[Command]] = &[
     volume_copies::COMMANDS,
     system::COMMANDS,
     swarm::COMMANDS,
+    alert::COMMANDS,
     &[upgrade::COMMAND],
     &[backup::COMMAND],
     service::COMMANDS,

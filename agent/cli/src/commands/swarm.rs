@@ -1,7 +1,7 @@
 //! The `swarm` commands: init, join, leave, update, tokens, unlock keys and the CA.
 
 use super::document::{self, Document};
-use super::{backup, bundle, join_limits};
+use super::{alert, backup, bundle, join_limits};
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::{Query, RequestBody, RequestError, percent_encode};
 use crate::json::Value;
@@ -94,6 +94,7 @@ pub(super) const COMMANDS: &[Command] = &[
 . bundle-key list Accept only bundles signed by this minisign public key or key file; repeatable (\"\" accepts any bundle)
 . rebalance bool Move replicas that keep no data on their node to nodes that join (true|false)
 . sticky bool Make services with a named local volume wait for the node that has it (true|false)",
+            alert::URL_FLAGS,
         ],
         update,
     )
@@ -366,6 +367,7 @@ fn leave(inv: &Invocation) -> CliResult {
 }
 
 fn update(inv: &Invocation) -> CliResult {
+    let alert_urls = alert::parse_urls(inv)?;
     let mut swarm = Document::<Swarm>::get(&inv.client, "/swarm")?;
     let spec = swarm.raw.at_mut("Spec");
     apply_flags(inv, spec, &swarm.typed.tls_info.trust_root)?;
@@ -393,6 +395,9 @@ fn update(inv: &Invocation) -> CliResult {
         }
     }
     submit_update(inv, &swarm, "")?;
+    if let Some(urls) = alert_urls {
+        alert::store_urls(inv, &urls)?;
+    }
     exit::warn_of_labels(Scope::Swarm, &swarm.typed.spec.labels);
     exit::print_line("Swarm updated.")?;
     if inv.flags.bool("autolock") && !swarm.typed.spec.encryption_config.auto_lock_managers {

@@ -84,7 +84,6 @@ impl History {
     }
 
     /// Records that a condition of the object `name` has begun or ended.
-    #[allow(dead_code)]
     pub(super) fn record_condition(&self, kind: &str, name: &str, summary: &str, has_begun: bool) {
         let mut entry = self.entry("condition", if has_begun { "begin" } else { "end" }, name);
         entry.set("condition", kind);

@@ -10,7 +10,7 @@ use crate::daemon::mutex::lock;
 use skep_base::error::{Error, Kind, Result};
 use skep_base::reactor::Timer;
 use skep_base::threads::{spawn, unblock};
-use skep_control::distribution::copies::{Keepers, Order, Outcome};
+use skep_control::distribution::copies::{Keepers, Order, Outcome, Status};
 use skep_control::distribution::needs::needed_images;
 use skep_control::engine::{Contact, View};
 use skep_control::model::{NodeId, WorkerAccess};
@@ -54,6 +54,13 @@ impl ImageSharing {
                 .then(|| work(&mut slot.get_or_insert_with(new).1, view, access))
         });
         read.await
+    }
+
+    /// Runs `read` on the copies of the needed images, which only the leader knows.
+    pub(crate) fn read_copies(&self, view: View<'_>, read: impl FnOnce(&[Status<'_>])) {
+        let mut slot = lock(&self.0.keepers);
+        let keepers = slot.as_mut().filter(|_| view.is_leader());
+        read(&keepers.map(|(_, it)| it.statuses(view)).unwrap_or_default());
     }
 
     /// Maintains the copies whenever this node is the leader. Never returns.

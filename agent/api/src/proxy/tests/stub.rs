@@ -323,6 +323,14 @@ impl Backend for Stub {
         None
     }
 
+    async fn conditions(&self, _: bool) -> Result<skep_types::condition::Conditions> {
+        Ok(Default::default())
+    }
+
+    async fn test_alerts(&self) -> Result<Vec<String>> {
+        Ok(Vec::new())
+    }
+
     async fn image_copies(&self) -> Vec<ImageCopies> {
         Vec::new()
     }

@@ -1,6 +1,6 @@
 //! Shows who holds each floating address and mDNS name, or why nobody does.
 
-use super::{Findings, Severity};
+use super::{Findings, Kind, Severity};
 use crate::args::command::Invocation;
 use skep_types::address::{ADDRESSES_ROUTE, FloatingAddress};
 
@@ -9,6 +9,7 @@ pub(super) fn check(findings: &mut Findings, inv: &Invocation) {
     let all = inv.client.get_as::<Vec<FloatingAddress>>(ADDRESSES_ROUTE);
     for it in all.unwrap_or_default() {
         let severity = match it.state.as_str() {
+            _ if findings.has(Kind::AddressConflict, &it.address) => continue,
             "held" => Severity::Pass,
             "pending" => Severity::Warning,
             _ => Severity::Problem,

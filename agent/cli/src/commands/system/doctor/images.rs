@@ -1,6 +1,6 @@
-//! Has the node verify its images, and finds needed images with too few copies in the swarm.
+//! Has the node verify its images, and says whether the swarm has copied them yet.
 
-use super::{Findings, Severity};
+use super::{Findings, Kind, Severity};
 use crate::args::command::Invocation;
 use skep_control::distribution::copies::COPIES_MIN;
 use skep_types::image_copies::{COPIES_PATH, ImageCopies, VERIFY_PATH};
@@ -28,23 +28,19 @@ pub(super) fn check_copies(findings: &mut Findings, inv: &Invocation, nodes: usi
 }
 
 fn report(findings: &mut Findings, images: &[ImageCopies]) {
-    let is_scarce = |image: &&ImageCopies| image.nodes.len() < COPIES_MIN;
-    for image in images.iter().filter(is_scarce) {
-        let state = match image.nodes.first() {
-            Some(node) => format!("{node} has the only copy of"),
-            None => "no node that is up has confirmed a copy of".to_owned(),
-        };
-        let advice = match &image.error {
-            Some(error) => error,
-            None if image.is_pending => "the leader is asking nodes for one",
-            None if image.nodes.is_empty() => "load it, or `image prefetch` it from its registry",
-            None => "start or join another node, or label a restricted worker skep.prefetch=true",
-        };
-        let text = format!("{state} {}: {advice}", image.label());
-        findings.add(Severity::Warning, "image", &text);
-    }
-    if !images.iter().any(|image| is_scarce(&image)) {
-        let text = "every image that a service needs is on several nodes";
-        findings.add(Severity::Pass, "image", text);
-    }
+    let text = match images.iter().find(|it| it.nodes.len() < COPIES_MIN) {
+        _ if findings
+            .conditions
+            .iter()
+            .any(|it| it.kind == Kind::LastImageCopy) =>
+        {
+            return;
+        }
+        Some(image) => format!(
+            "the leader is having {} copied to more nodes",
+            image.label()
+        ),
+        None => "every image that a service needs is on several nodes".to_owned(),
+    };
+    findings.add(Severity::Pass, "image", &text);
 }

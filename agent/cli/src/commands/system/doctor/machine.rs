@@ -1,11 +1,10 @@
 //! `doctor`'s checks of a machine: kernel, disk, power supply and Wi-Fi.
 
-use super::{Findings, Severity};
+use super::{Findings, Kind, Severity};
 use crate::output::units;
+use skep_control::health::low_space_bytes;
 use skep_types::machine::{Disk, Machine};
 
-/// Free space, in bytes, below which `doctor` warns: an image would barely fit.
-const FREE_MIN: u64 = 500_000_000;
 /// The kernel modules that skep uses, with the severity and the consequence of each one's absence.
 const MODULES: [(&str, Severity, &str); 5] = [
     ("overlay", Severity::Problem, "no container can start"),
@@ -30,10 +29,17 @@ pub(super) fn check(findings: &mut Findings, machine: &Machine, is_disk_reported
         let text = "no container can start before Linux 5.12: upgrade the kernel";
         findings.add(Severity::Problem, "kernel", text);
     }
-    if let Some(disk) = machine.disk.as_ref().filter(|_| !is_disk_reported) {
+    let is_listed = [Kind::DiskFull, Kind::DiskReadOnly]
+        .iter()
+        .any(|it| findings.has(*it, &findings.node));
+    if let Some(disk) = machine
+        .disk
+        .as_ref()
+        .filter(|_| !is_disk_reported && !is_listed)
+    {
         check_disk(findings, disk);
     }
-    if machine.undervoltage == Some(true) {
+    if machine.undervoltage == Some(true) && !findings.has(Kind::Undervoltage, &findings.node) {
         let text = "the voltage is too low: the node is throttled and may corrupt its SD card; use a stronger power supply or a better cable";
         findings.add(Severity::Warning, "power", text);
     }
@@ -96,7 +102,7 @@ fn check_disk(findings: &mut Findings, disk: &Disk) {
         let text =
             format!("{dir} is read-only, possibly after errors on a worn SD card: check `dmesg`");
         findings.add(Severity::Problem, "disk", &text);
-    } else if disk.free < FREE_MIN {
+    } else if disk.free < low_space_bytes(disk.used.saturating_add(disk.free)) {
         let text = format!("{size} free in {dir}: run `system prune -a` to remove unused data");
         findings.add(Severity::Warning, "disk", &text);
     } else {

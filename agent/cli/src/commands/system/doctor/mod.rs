@@ -5,6 +5,7 @@
 //! does it only when the client connects through a Unix socket.
 
 mod addresses;
+mod conditions;
 mod data_path;
 mod images;
 mod labels;
@@ -21,6 +22,7 @@ use crate::output::exit::{self, CliResult, Exit};
 use crate::output::table;
 use crate::output::time::Timestamp;
 use skep_control::model::{CLOCK_LABEL, CLOCK_UNSET, WORKER_ACCESS_LABEL, WorkerAccess};
+use skep_types::condition::{Condition, Kind};
 use skep_types::machine::NodeReport;
 use skep_types::node::{GossipStatus, Node};
 use skep_types::system::{Info, ManagerAddress, SwarmInfo};
@@ -46,9 +48,19 @@ enum Severity {
 struct Findings {
     text: String,
     has_problem: bool,
+    /// The swarm's conditions, which `text` has and no other check repeats.
+    conditions: Vec<Condition>,
+    /// The ID of the node that is examined.
+    node: String,
 }
 
 impl Findings {
+    fn has(&self, kind: Kind, id: &str) -> bool {
+        self.conditions
+            .iter()
+            .any(|it| it.kind == kind && it.object_id == id)
+    }
+
     fn add(&mut self, severity: Severity, subject: &str, text: &str) {
         let label = match severity {
             Severity::Pass => "ok",
@@ -204,6 +216,8 @@ fn check_swarm(findings: &mut Findings, swarm: &SwarmInfo) {
 
 /// Checks the nodes of an active swarm, or only its managers if no leader responds.
 fn check_members(findings: &mut Findings, inv: &Invocation, swarm: &SwarmInfo) {
+    findings.node = swarm.node_id.to_string();
+    conditions::check(findings, inv);
     addresses::check(findings, inv);
     match inv.client.get_as::<Vec<Node>>("/nodes") {
         Ok(nodes) => {
@@ -216,13 +230,34 @@ fn check_members(findings: &mut Findings, inv: &Invocation, swarm: &SwarmInfo) {
             labels::check(findings, inv, swarm, &nodes);
         }
         Err(error) => {
+            // This endpoint works without a leader, and on every worker.
+            let peers = inv.client.get_as::<Vec<GossipStatus>>("/skep/v1/nodes");
+            if error.status == Some(403) {
+                return name_managers(findings, swarm, &peers.unwrap_or_default());
+            }
             findings.add(Severity::Problem, "swarm", &error.to_string());
-            // This endpoint works without a leader.
-            if let Ok(peers) = inv.client.get_as::<Vec<GossipStatus>>("/skep/v1/nodes") {
+            if let Ok(peers) = peers {
                 check_managers(findings, &swarm.remote_managers, &peers);
             }
         }
     }
+}
+
+/// Reports a worker that reaches the leader, but may not read the swarm.
+fn name_managers(findings: &mut Findings, swarm: &SwarmInfo, peers: &[GossipStatus]) {
+    let names = swarm.remote_managers.iter().map(|manager| {
+        let peer = peers.iter().find(|it| it.id.as_str() == manager.node_id);
+        format!(
+            "{} at {}",
+            peer.map_or(&manager.node_id, |it| &it.hostname),
+            manager.addr
+        )
+    });
+    let text = format!(
+        "this worker reaches the leader. To check the whole swarm, run `doctor` on a manager: {}",
+        Vec::from_iter(names).join(", ")
+    );
+    findings.add(Severity::Pass, "swarm", &text);
 }
 
 /// Checks the state of each node, and warns about an even number of managers.
@@ -230,9 +265,8 @@ fn check_nodes(findings: &mut Findings, nodes: &[Node]) {
     let mut managers = 0;
     for node in nodes {
         managers += usize::from(node.spec.role == "manager");
-        match old_entry(node, nodes) {
-            Some(text) => findings.add(Severity::Problem, "node", &text),
-            None => check_node(findings, node),
+        if !findings.has(Kind::NodeDown, node.id.as_str()) {
+            check_node(findings, node);
         }
     }
     let text = format!("nodes: {}, managers: {managers}", nodes.len());
@@ -245,23 +279,6 @@ fn check_nodes(findings: &mut Findings, nodes: &[Node]) {
         );
         findings.add(Severity::Warning, "swarm", &text);
     }
-}
-
-/// Describes a node that is down while another of its name is up, as after a board got a new card.
-fn old_entry(node: &Node, nodes: &[Node]) -> Option<String> {
-    let (name, id) = (&node.description.hostname, &node.id);
-    let is_successor = |it: &Node| it.description.hostname == *name && it.status.state == "ready";
-    if node.status.state != "down" || !nodes.iter().any(is_successor) {
-        return None;
-    }
-    let demote = match node.spec.role.as_str() {
-        "manager" => format!("`node demote {id}` and "),
-        _ => String::new(),
-    };
-    Some(format!(
-        "{name} at {} is down, and another node of that name is ready: if the board has a new card, remove its old entry with {demote}`node rm {id}`",
-        node.status.addr
-    ))
 }
 
 fn check_node(findings: &mut Findings, node: &Node) {
@@ -353,7 +370,9 @@ fn check_managers(findings: &mut Findings, managers: &[ManagerAddress], peers: &
         let text = format!(
             "manager {name} does not answer: check that it is running and that UDP traffic to and from {addr} is allowed"
         );
-        findings.add(Severity::Problem, "node", &text);
+        if !findings.has(Kind::NodeDown, id) {
+            findings.add(Severity::Problem, "node", &text);
+        }
         lost += 1;
     }
     // If this node is only isolated, forcing a new cluster would create a second swarm.
@@ -362,7 +381,11 @@ fn check_managers(findings: &mut Findings, managers: &[ManagerAddress], peers: &
         findings.add(Severity::Warning, "network", text);
     }
     // A surviving majority soon elects a leader without help.
-    if lost > 0 && lost * 2 >= managers.len() {
+    let is_advised = findings
+        .conditions
+        .iter()
+        .any(|it| it.kind == Kind::NoQuorum);
+    if lost > 0 && lost * 2 >= managers.len() && !is_advised {
         let text = "if those managers are permanently lost, run `swarm init --force-new-cluster` on one remaining manager";
         findings.add(Severity::Warning, "swarm", text);
     }

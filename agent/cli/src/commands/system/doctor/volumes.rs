@@ -8,6 +8,8 @@ use skep_types::node::Node;
 pub(super) fn check(findings: &mut Findings, inv: &Invocation, nodes: &[Node]) {
     let volumes = match NodeVolumes::get(inv) {
         Ok(volumes) => volumes,
+        // A restricted worker may not ask.
+        Err(error) if error.status == Some(403) => return,
         Err(error) => {
             let text =
                 format!("failed to list the swarm's volumes: {error}: try again on a manager");
@@ -35,11 +37,19 @@ pub(super) fn check(findings: &mut Findings, inv: &Invocation, nodes: &[Node]) {
 }
 
 fn check_replicas(findings: &mut Findings, inv: &Invocation) {
+    let is_listed = |name: &str, text: &str| {
+        let mut all = findings
+            .conditions
+            .iter()
+            .filter(|it| it.object_name == name);
+        all.any(|it| format!("{}: {}", it.summary, it.remedy).contains(text))
+    };
     let warnings = match crate::commands::volume_copies::get(inv, "") {
         Ok(all) => Vec::from_iter(all.iter().flat_map(|volume| {
             volume
                 .warnings
                 .iter()
+                .filter(|text| !is_listed(&volume.name, text))
                 .map(|it| format!("{}: {it}", volume.name))
         })),
         // The leader is too old to have any.

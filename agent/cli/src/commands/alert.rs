@@ -1,0 +1,103 @@
+//! The `alert` commands, and the flags of `swarm update` that say where alerts go.
+
+use crate::args::command::{Arity, Command, Invocation};
+use crate::client::RequestError;
+use crate::output::exit::{self, CliResult, Exit};
+use crate::output::format::{Listing, Row};
+use skep_images::registry::Webhook;
+use skep_types::condition::{ALERT_TEST_PATH, ALERTS_PATH, AlertUrls, CONDITIONS_PATH, Conditions};
+
+pub(super) const COMMANDS: &[Command] = &[
+    Command::new(
+        &["alert ls", "alert list"],
+        "[OPTIONS]",
+        "List what is wrong with the swarm now",
+        Arity::Exactly(0),
+        &[". format string Format output using a template, table TEMPLATE, or json"],
+        list,
+    ),
+    Command::new(
+        &["alert test"],
+        "",
+        "Have the leader send a test alert and a heartbeat",
+        Arity::Exactly(0),
+        &[],
+        test,
+    ),
+];
+
+pub(super) const URL_FLAGS: &str = "\
+# Alerts
+. alert-heartbeat string The leader requests this URL every minute (\"\" removes it)
+. alert-webhook string Post alerts to this URL as Alertmanager's JSON (\"\" removes it)";
+
+const LISTING: Listing = Listing {
+    row_type: "formatter.conditionContext",
+    columns: "{{.Severity}}\\t{{.Kind}}\\t{{.Object}}\\t{{.Summary}}",
+    quiet: "{{.Kind}}",
+    headers: &[
+        ("Severity", "SEVERITY"),
+        ("Kind", "CONDITION"),
+        ("Type", "TYPE"),
+        ("Object", "OBJECT"),
+        ("Summary", "SUMMARY"),
+        ("Remedy", "REMEDY"),
+    ],
+};
+
+fn explain(error: RequestError) -> Exit {
+    match error.is_not_found() {
+        true => {
+            Exit::failure("this node or its leader is too old for alerts: run `skep swarm upgrade`")
+        }
+        false => error.into(),
+    }
+}
+
+fn list(inv: &Invocation) -> CliResult {
+    let report: Conditions = inv.client.get_as(CONDITIONS_PATH).map_err(explain)?;
+    let rows = Vec::from_iter(report.conditions.iter().map(|it| {
+        Row::new()
+            .with("Severity", it.severity.as_str())
+            .with("Kind", it.kind.to_string())
+            .with("Type", it.object_type.as_str())
+            .with("Object", it.object_name.as_str())
+            .with("Summary", it.summary.as_str())
+            .with("Remedy", it.remedy.as_str())
+            .build()
+    }));
+    LISTING.print(
+        &LISTING.resolve_format(inv.flags.str("format"), false),
+        &rows,
+    )?;
+    for warning in report.warnings() {
+        exit::warn(&format!("WARNING: {warning}"));
+    }
+    Ok(())
+}
+
+fn test(inv: &Invocation) -> CliResult {
+    exit::warn("Waiting for the leader to call the URLs");
+    let lines: Vec<String> = inv.client.post_as(ALERT_TEST_PATH, &()).map_err(explain)?;
+    exit::print_line(&lines.join("\n"))
+}
+
+/// Returns the checked URLs of `swarm update`, if it names any.
+pub(super) fn parse_urls(inv: &Invocation) -> CliResult<Option<AlertUrls>> {
+    let parse = |flag: &str| {
+        let url = inv.flags.get(flag).map(str::trim);
+        match url.filter(|it| !it.is_empty()).map(Webhook::parse) {
+            Some(Err(error)) => Err(Exit::failure(format!("--{flag}: {error}"))),
+            _ => Ok(url.map(str::to_owned)),
+        }
+    };
+    let (webhook, heartbeat) = (parse("alert-webhook")?, parse("alert-heartbeat")?);
+    Ok((webhook.is_some() || heartbeat.is_some()).then_some(AlertUrls { webhook, heartbeat }))
+}
+
+pub(super) fn store_urls(inv: &Invocation, urls: &AlertUrls) -> CliResult {
+    inv.client
+        .post(ALERTS_PATH, Some(serde_json::json!(urls)))
+        .map(drop)
+        .map_err(explain)
+}

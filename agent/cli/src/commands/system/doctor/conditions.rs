@@ -1,0 +1,58 @@
+//! Shows the swarm's conditions, and where its alerts go.
+
+use super::{Findings, Severity};
+use crate::args::command::Invocation;
+use skep_types::condition::{self, CONDITIONS_PATH, Conditions};
+
+pub(super) fn check(findings: &mut Findings, inv: &Invocation) {
+    let report = match inv.client.get_as::<Conditions>(CONDITIONS_PATH) {
+        Ok(report) => report,
+        // A restricted worker may not ask.
+        Err(error) if error.status == Some(403) => return,
+        Err(error) => {
+            let reason = match error.is_not_found() {
+                true => "this node or its leader is too old: run `swarm upgrade`".to_owned(),
+                false => error.to_string(),
+            };
+            return findings.add(
+                Severity::Warning,
+                "service",
+                &format!("not checked: {reason}"),
+            );
+        }
+    };
+    for it in &report.conditions {
+        let severity = match it.severity {
+            condition::Severity::Critical => Severity::Problem,
+            _ => Severity::Warning,
+        };
+        findings.add(
+            severity,
+            it.object_type.as_str(),
+            &format!("{}: {}", it.summary, it.remedy),
+        );
+    }
+    if report.conditions.is_empty() && !report.is_partial {
+        findings.add(
+            Severity::Pass,
+            "health",
+            "no node, service, volume or image is in trouble",
+        );
+    }
+    for warning in report.warnings() {
+        findings.add(Severity::Warning, "health", &warning);
+    }
+    for (name, receiver) in [
+        ("alerts", &report.webhook),
+        ("heartbeats", &report.heartbeat),
+    ] {
+        if let Some(receiver) = receiver.as_ref().filter(|it| it.error.is_none()) {
+            findings.add(
+                Severity::Pass,
+                "health",
+                &format!("{name} go to {}", receiver.origin),
+            );
+        }
+    }
+    findings.conditions = report.conditions;
+}

@@ -1,0 +1,134 @@
+//! Runs `skep_control::health` beside the engine: on every manager at its interval, and whenever a
+//! client asks.
+
+mod delivery;
+mod sensors;
+
+pub(super) use delivery::test;
+
+use super::backend::Node;
+use super::mutex::lock;
+use skep_base::clock;
+use skep_base::error::Result;
+use skep_base::reactor::Timer;
+use skep_base::threads::spawn;
+use skep_control::engine::{Operation, View};
+use skep_control::health::{AlertSettings, INTERVAL_MS, Kind, Monitor, Notifier, Sensors};
+use skep_types::condition::Conditions;
+use smol::Task;
+use std::sync::Mutex;
+use std::time::Duration;
+
+#[derive(Default)]
+pub(super) struct Health {
+    monitor: Mutex<Monitor>,
+    notifier: Mutex<Notifier>,
+    sensors: Mutex<Sensors>,
+    webhook: delivery::LastCall,
+    heartbeat: delivery::LastCall,
+}
+
+impl Health {
+    /// Returns how often the voltage has become too low since the agent started.
+    pub(super) fn voltage_dips(&self) -> u64 {
+        lock(&self.sensors).dips()
+    }
+}
+
+/// Starts the tasks, which run for the lifetime of the agent.
+pub(super) fn start(node: &Node) {
+    spawn(sensors::run(node.clone())).detach();
+    spawn(run(node.clone())).detach();
+}
+
+/// Judges the swarm, and runs `read` on the result.
+async fn assess<T: Send + 'static>(
+    node: &Node,
+    read: impl FnOnce(&Health, &Monitor, View<'_>) -> T + Send + 'static,
+) -> T {
+    let parts = node.0.clone();
+    let assessed = node.0.engine.view(move |view| {
+        let mut monitor = lock(&parts.health.monitor);
+        parts.image_sharing.read_copies(view, |images| {
+            monitor.assess(clock::monotonic(), view, images)
+        });
+        read(&parts.health, &monitor, view)
+    });
+    assessed.await
+}
+
+pub(super) async fn report(node: &Node, with_counts: bool) -> Result<Conditions> {
+    let report = assess(node, move |health, monitor, view| {
+        view.managed()?;
+        let settings: AlertSettings = view.state().record("").unwrap_or_default();
+        Ok(Conditions {
+            conditions: monitor.conditions(),
+            is_partial: !view.is_leader(),
+            webhook: health.webhook.describe(&settings.webhook),
+            heartbeat: health.heartbeat.describe(&settings.heartbeat),
+            queued: lock(&health.notifier).queued(),
+            counts: with_counts.then(|| monitor.counts(view)).flatten(),
+        })
+    });
+    report.await
+}
+
+async fn run(node: Node) {
+    // A slow server or disk delays neither the others nor the next assessment.
+    let (mut sending, mut beating, mut saving) = (None, None, None);
+    loop {
+        Timer::next_tick(Duration::from_millis(INTERVAL_MS)).await;
+        let assessed = assess(&node, |health, monitor, view| {
+            let mut notifier = lock(&health.notifier);
+            (
+                notifier.advance(clock::monotonic(), skep_executor::now(), view, monitor),
+                view.is_manager(),
+            )
+        });
+        let (changes, is_manager) = assessed.await;
+        for (condition, is_firing) in changes {
+            // The history has every outage already, with its exact times.
+            if condition.kind != Kind::NodeDown {
+                node.0.history.record_condition(
+                    &condition.kind.to_string(),
+                    &condition.object_name,
+                    &condition.summary,
+                    is_firing,
+                );
+            }
+            match is_firing {
+                true => log::warn!("{}: {}", condition.kind, condition.summary),
+                false => log::info!("{} of {} has ended", condition.kind, condition.object_name),
+            }
+        }
+        if !is_manager {
+            node.0
+                .engine
+                .wait_for(|view| view.is_manager().then_some(()))
+                .await;
+            continue;
+        }
+        start_unless_running(&mut saving, save(node.clone()));
+        start_unless_running(&mut sending, delivery::send_alerts(node.clone()));
+        start_unless_running(&mut beating, delivery::send_heartbeat(node.clone()));
+    }
+}
+
+fn start_unless_running(
+    task: &mut Option<Task<()>>,
+    work: impl Future<Output = ()> + Send + 'static,
+) {
+    if task.as_ref().is_none_or(Task::is_finished) {
+        *task = Some(spawn(work));
+    }
+}
+
+/// Stores which alerts were sent. After a failure, the next interval tries again.
+async fn save(node: Node) {
+    let Some(request) = lock(&node.0.health.notifier).unsaved() else {
+        return;
+    };
+    if let Err(error) = node.0.engine.request(Operation::Alerts(request)).await {
+        log::debug!("failed to store which alerts were sent: {error}");
+    }
+}

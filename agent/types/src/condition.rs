@@ -1,0 +1,65 @@
+//! The routes that list the swarm's conditions, and say where alerts go.
+
+use serde::{Deserialize, Serialize};
+pub use skep_control::health::{Condition, Kind, ObjectType, Severity, TaskCounts};
+
+/// `GET` returns [`Conditions`]. `counts=1` adds the task counts.
+pub const CONDITIONS_PATH: &str = "/skep/v1/conditions";
+/// `POST` takes [`AlertUrls`].
+pub const ALERTS_PATH: &str = "/skep/v1/alerts";
+/// `POST` has the leader call the URLs. It returns a line for each.
+pub const ALERT_TEST_PATH: &str = "/skep/v1/alerts/test";
+
+/// The leader's judgement of the swarm, or that of a manager that has no leader.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Conditions {
+    /// Worst first.
+    pub conditions: Vec<Condition>,
+    /// No leader has judged the services, volumes and images.
+    pub is_partial: bool,
+    pub webhook: Option<Receiver>,
+    pub heartbeat: Option<Receiver>,
+    /// The alerts that the webhook has yet to accept.
+    pub queued: usize,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub counts: Option<TaskCounts>,
+}
+
+/// The server of a webhook or a heartbeat URL.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Receiver {
+    /// The scheme, host and port. The rest of the URL is secret.
+    pub origin: String,
+    /// Why the last request failed.
+    pub error: Option<String>,
+}
+
+impl Conditions {
+    /// Says what the list lacks, and why the owner may not be told of it.
+    pub fn warnings(&self) -> Vec<String> {
+        let receivers = [("webhook", &self.webhook), ("heartbeat", &self.heartbeat)];
+        let failures = receivers.into_iter().filter_map(|(name, receiver)| {
+            let Receiver { origin, error } = receiver.as_ref()?;
+            Some(format!(
+                "the {name} at {origin} fails, and is retried: {}: check the uplink, or correct \
+                 `swarm update --alert-{name}`",
+                error.as_ref()?
+            ))
+        });
+        let partial = "services, volumes and images are not judged, because no leader of this \
+                       version answers";
+        failures
+            .chain(self.is_partial.then(|| partial.to_owned()))
+            .collect()
+    }
+}
+
+/// `None` keeps a URL, and an empty one removes it.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct AlertUrls {
+    pub webhook: Option<String>,
+    pub heartbeat: Option<String>,
+}

@@ -1,0 +1,144 @@
+//! A swarm reports to a webhook and a heartbeat URL on its LAN. The simulation checks the times.
+
+use super::*;
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use serde_json::Value;
+use skep_tests::{Cluster, Lan};
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::os::fd::AsFd;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::{Arc, Mutex};
+
+const URLS: &str = "--alert-webhook http://ann:pw@10.77.0.1:9000/hook-s3cret --alert-heartbeat http://10.77.0.1:9000/beat-s3cret";
+
+/// A server at the LAN's gateway.
+#[derive(Default)]
+struct Receiver {
+    /// The head and body of each accepted request.
+    requests: Mutex<Vec<(String, Value)>>,
+    is_down: AtomicBool,
+}
+
+impl Receiver {
+    fn start(lan: &Lan) -> Arc<Self> {
+        let netns = std::fs::File::open(lan.netns_path()).unwrap();
+        let bound = std::thread::spawn(move || {
+            move_into_link_name_space(netns.as_fd(), Some(LinkNameSpaceType::Network)).unwrap();
+            TcpListener::bind("10.77.0.1:9000").unwrap()
+        });
+        let (listener, receiver) = (bound.join().unwrap(), Arc::new(Self::default()));
+        let shared = receiver.clone();
+        std::thread::spawn(move || {
+            listener
+                .incoming()
+                .flatten()
+                .for_each(|it| drop(shared.serve(it)))
+        });
+        receiver
+    }
+
+    fn serve(&self, mut stream: TcpStream) -> std::io::Result<()> {
+        stream.set_read_timeout(Some(Duration::from_secs(5)))?;
+        let (mut reader, mut head) = (BufReader::new(&stream), String::new());
+        while reader.read_line(&mut head)? > 2 {}
+        let length = head
+            .lines()
+            .find_map(|it| it.strip_prefix("content-length: ")?.parse().ok());
+        let mut body = vec![0; length.unwrap_or(0)];
+        reader.read_exact(&mut body)?;
+        if self.is_down.load(SeqCst) {
+            return stream.write_all(b"HTTP/1.1 503 Down\r\ncontent-length: 0\r\n\r\n");
+        }
+        self.requests
+            .lock()
+            .unwrap()
+            .push((head, serde_json::from_slice(&body).unwrap_or_default()));
+        stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n")
+    }
+
+    fn wait_for(&self, start: &str, count: usize) -> Vec<(String, Value)> {
+        within(TIMEOUT, &format!("{count} times {start}"), || {
+            let mut all = self.requests.lock().unwrap().clone();
+            all.retain(|it| it.0.starts_with(start));
+            (all.len() >= count).then_some(all)
+        })
+    }
+
+    /// Checks that the webhook got exactly one alert, and then its end.
+    fn expect_episode(&self, name: &str, instance: &str) {
+        let [firing, resolved] = self.wait_for("POST /hook-s3cret", 2).try_into().unwrap();
+        for ((head, body), status) in [(&firing, "firing"), (&resolved, "resolved")] {
+            assert!(head.contains("authorization: Basic YW5uOnB3"), "{head}");
+            let (alert, labels) = (&body["alerts"][0], &body["commonLabels"]);
+            let found = [
+                &body["version"],
+                &body["status"],
+                &alert["status"],
+                &labels["alertname"],
+                &labels["instance"],
+            ];
+            assert_eq!(found, ["4", status, status, name, instance], "{body}");
+            assert_eq!(
+                alert["endsAt"] == "0001-01-01T00:00:00Z",
+                status == "firing"
+            );
+            assert_eq!(
+                alert["fingerprint"].as_str().unwrap(),
+                firing.1["alerts"][0]["fingerprint"]
+            );
+        }
+    }
+}
+
+#[test]
+fn the_urls_are_checked_tested_and_never_shown() {
+    let cluster = Cluster::start(2, 0);
+    let (node, receiver) = (&cluster[1], Receiver::start(cluster[0].lan()));
+    skep(node, "alert test").fails_with("has no webhook");
+    skep(node, "swarm update --alert-webhook nas/hook").fails_with("--alert-webhook: invalid URL");
+    skep(node, &format!("swarm update {URLS}")).ok();
+    receiver.wait_for("GET /beat-s3cret", 1);
+    skep(node, "alert test").ok();
+    receiver.expect_episode("Test", "swarm");
+    receiver.is_down.store(true, SeqCst);
+    skep(node, "alert test").fails_with("http://10.77.0.1:9000 failed: it answered 503");
+    assert!(skep(node, "doctor").out.contains("it answered 503"));
+    let shown = [
+        "alert test",
+        "alert ls",
+        "doctor",
+        "info",
+        "secret ls",
+        "events --since 1h --until 0s",
+    ]
+    .map(|it| skep(node, it).to_string());
+    let shown = shown.concat() + &node.api("GET", "/swarm", None).text + &cluster[0].log();
+    assert!(
+        !shown.contains("s3cret") && !shown.contains("ann:pw"),
+        "{shown}"
+    );
+    skep(node, "swarm update --alert-webhook= --alert-heartbeat=").ok();
+    skep(node, "alert test").fails_with("has no webhook");
+}
+
+#[test]
+fn a_dead_leader_is_one_message_and_its_return_waits_for_the_uplink() {
+    let mut cluster = Cluster::start(3, 0);
+    let receiver = Receiver::start(cluster[0].lan());
+    skep(&cluster[0], &format!("swarm update {URLS}")).ok();
+    let (leader, began) = (cluster.leader(), std::time::Instant::now());
+    cluster[leader].power_off();
+    receiver.wait_for("POST", 1);
+    println!("the alert took {:?}", began.elapsed());
+    receiver.is_down.store(true, SeqCst);
+    cluster[leader].power_on();
+    within(TIMEOUT, "the webhook fails", || {
+        skep(&cluster[leader], "alert ls")
+            .err
+            .contains("the webhook at")
+            .then_some(())
+    });
+    receiver.is_down.store(false, SeqCst);
+    receiver.expect_episode("NodeDown", cluster[leader].hostname());
+}
