@@ -1,68 +1,18 @@
 //! The entry point of the single binary that serves as agent, client and per-container shim.
-//!
-//! The role is chosen here, before any thread exists. The shim clones the container's init process,
-//! and the clone of a multithreaded process may inherit a lock that is never released.
+//! On macOS and Windows it is only the client.
 
+#[cfg(target_os = "linux")]
 mod daemon;
+#[cfg(target_os = "linux")]
 mod heap;
+#[cfg(target_os = "linux")]
 mod metrics;
+#[cfg(target_os = "linux")]
+mod role;
 
-use std::ffi::{OsStr, OsString};
-use std::path::Path;
-use std::process::ExitCode;
-
-/// The role of this process, selected by its executable name and first argument.
-#[derive(Debug, PartialEq, Eq)]
-enum Role {
-    Agent,
-    Shim,
-    Client,
-}
-
-fn select_role(argv0: Option<&OsStr>, first: Option<&OsStr>) -> Role {
-    let name = argv0.and_then(|path| Path::new(path).file_name());
-    match first.and_then(OsStr::to_str) {
-        _ if name == Some(OsStr::new("docker")) => Role::Client,
-        _ if name == Some(OsStr::new(skep_shim::INIT_NAME)) => Role::Shim,
-        Some("agent") => Role::Agent,
-        Some("shim") => Role::Shim,
-        _ => Role::Client,
-    }
-}
-
-fn main() -> ExitCode {
-    let args: Vec<OsString> = std::env::args_os().collect();
-    let first = args.get(1).map(OsString::as_os_str);
-    skep_images::registry::set_resolver(skep_base::resolver::resolve_host);
-    match select_role(args.first().map(OsString::as_os_str), first) {
-        Role::Agent => daemon::main(args.get(1..).unwrap_or_default()),
-        Role::Shim => skep_shim::main(&args),
-        Role::Client => {
-            daemon::run_upgraded_client();
-            skep_cli::main(args, daemon::create_fleet_keys)
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn role_for(argv0: &str, first: Option<&str>) -> Role {
-        select_role(Some(OsStr::new(argv0)), first.map(OsStr::new))
-    }
-
-    #[test]
-    fn executable_name_and_first_argument_select_the_role() {
-        assert_eq!(role_for("/usr/bin/skep", Some("agent")), Role::Agent);
-        assert_eq!(role_for("skep", Some("shim")), Role::Shim);
-        assert_eq!(role_for("/sbin/docker-init", Some("--")), Role::Shim);
-        assert_eq!(role_for("skep", Some("ps")), Role::Client);
-        assert_eq!(role_for("skep", None), Role::Client);
-        assert_eq!(
-            role_for("/usr/local/bin/docker", Some("agent")),
-            Role::Client
-        );
-        assert_eq!(select_role(None, None), Role::Client);
+fn main() -> std::process::ExitCode {
+    cfg_select! {
+        target_os = "linux" => role::run(),
+        _ => skep_cli::main(std::env::args_os().collect()),
     }
 }

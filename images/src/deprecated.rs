@@ -5,6 +5,7 @@
 //! alias cannot construct a tuple struct or import an enum's variants.
 
 #[rustfmt::skip]
+#[cfg(target_os = "linux")]
 pub(crate) mod root {
     #[deprecated] pub use crate::OciLayout as Layout;
     #[deprecated] pub use crate::LoadedImage as Loaded;
@@ -18,6 +19,7 @@ pub(crate) mod root {
 
 #[rustfmt::skip]
 pub(crate) mod bundle {
+    #[cfg(target_os = "linux")]
     #[deprecated] pub use crate::bundle::FetchLayer as Bring;
     #[deprecated] pub use crate::bundle::BundleImage as Listed;
     #[deprecated] pub use crate::bundle::BundleOptions as Recipe;

@@ -6,6 +6,8 @@
 //! | `oci/` | names, documents, and the `-c` instructions of an import or commit; no I/O |
 //! | `compression`, `limits` | decompression and input size limits |
 //! | `pipeline` | reads a stream on one thread and consumes it on another |
+//! | `tar_reader`, `chunker` | read a tar with bounded memory; cut a stream into chunks |
+//! | `oci_layout` | turns an OCI layout directory into an archive |
 //! | `writeback` | bounds the dirty data of bulk writes |
 //! | `staging/` | stores an arriving tar so that unpacking writes nothing twice |
 //! | `unpack/` | extracts an untrusted tar into a directory, for a layer or for `cp` |
@@ -22,31 +24,48 @@
 //!
 //! The crate is independent of tasks, containers, clusters and the API. All calls block, so
 //! async callers must run them on a blocking thread pool.
+//!
+//! The store, and all that uses it, needs Linux. On macOS and Windows the crate creates and reads
+//! bundles and release archives.
 
+// The portable modules also hold what only the store calls.
+#![cfg_attr(not(target_os = "linux"), allow(dead_code))]
+
+#[cfg(target_os = "linux")]
 mod archive;
 pub mod bundle;
+#[cfg(target_os = "linux")]
 mod chunked;
+mod chunker;
 mod compression;
 mod deprecated;
 mod error;
 mod limits;
 mod oci;
+mod oci_layout;
 mod pipeline;
 pub mod registry;
 pub mod release;
+#[cfg(target_os = "linux")]
 mod staging;
+#[cfg(target_os = "linux")]
 mod store;
+mod sys;
+mod tar_reader;
 mod text_file;
+#[cfg(target_os = "linux")]
 mod unpack;
+#[cfg(target_os = "linux")]
 mod writeback;
 
-pub use archive::OciLayout;
+#[cfg(target_os = "linux")]
 pub use chunked::{
     CHUNK_BYTES_MAX, Fetch, Offer, PART_BYTES, Partial, UNCOMPRESSED_RATIO_MAX, chunks_bytes_max,
     listed_bytes, named_in, unpacked,
 };
 pub use compression::decompress;
 #[doc(hidden)]
+#[cfg(target_os = "linux")]
 pub use deprecated::root::*;
 pub use error::{Error, Kind, Result};
 pub use oci::config::{ContainerDefaults, Empty, Healthcheck, HistoryStep, ImageConfig, RootFs};
@@ -54,12 +73,16 @@ pub use oci::digest::Digest;
 pub use oci::manifest::Descriptor;
 pub use oci::platform::Platform;
 pub use oci::reference::{DEFAULT_DOMAIN, DEFAULT_TAG, Reference};
+pub use oci_layout::OciLayout;
+#[cfg(target_os = "linux")]
 pub use store::{
     Blob, Damage, DiskUsage, Distribution, Hold, Image, ImageSummary, ImageUse, ImportOptions,
     InUse, LayerStep, LoadProgress, LoadedImage, PinnedBlob, PruneReport, Removed, Store, Verified,
 };
 pub use text_file::read_text;
+#[cfg(target_os = "linux")]
 pub use unpack::extract;
+#[cfg(target_os = "linux")]
 pub use writeback::Writeback;
 
 #[cfg(test)]

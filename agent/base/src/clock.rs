@@ -7,7 +7,8 @@ use crate::disk::{self, Durability};
 use rustix::time::{ClockId, clock_gettime};
 use skep_control::model::Millis;
 use std::path::Path;
-use std::time::Duration;
+
+pub use crate::timeout::{with_timeout, with_timeout_or_else};
 
 /// Files from which fake-hwclock and systemd-timesyncd restore the time at boot.
 const SAVED_TIME_FILES: [&str; 2] = ["/etc/fake-hwclock.data", "/var/lib/systemd/timesync/clock"];
@@ -82,27 +83,6 @@ fn was_set(record: &Path, boot_time: i64, is_synchronized: bool) -> bool {
         log::warn!("{error}");
     }
     unset.is_none()
-}
-
-/// Runs `future` with a timeout. Returns `None` if the timeout expires first.
-pub fn with_timeout<T>(
-    timeout: Duration,
-    future: impl Future<Output = T>,
-) -> impl Future<Output = Option<T>> {
-    with_timeout_or_else(timeout, async { Some(future.await) }, || None)
-}
-
-/// Runs `future` with a timeout. Returns the result of `expired` if the timeout expires first. Not
-/// an `async fn`, because that would store the future twice.
-pub fn with_timeout_or_else<T>(
-    timeout: Duration,
-    future: impl Future<Output = T>,
-    expired: impl FnOnce() -> T,
-) -> impl Future<Output = T> {
-    smol::future::or(future, async move {
-        smol::Timer::after(timeout).await;
-        expired()
-    })
 }
 
 #[cfg(test)]

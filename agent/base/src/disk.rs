@@ -1,18 +1,17 @@
-//! Atomic writes of small files, and removal of directory trees that containers created.
+//! Atomic writes of small files.
 //!
 //! A record is a header line with a version and a checksum, followed by JSON. It is written to a
 //! temporary file beside the target and then renamed, so it is never seen half written.
 
 use crate::error::{Error, Result};
-use rustix::fs::{AtFlags, Dir, Mode, OFlags};
-use rustix::io::Errno;
 use serde::{Serialize, de::DeserializeOwned};
-use std::ffi::CStr;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
-use std::os::fd::OwnedFd;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
+
+pub use crate::files::sync_dir;
+#[cfg(target_os = "linux")]
+pub use crate::tree::remove_tree;
 
 /// The durability guarantee of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,13 +28,6 @@ const MAGIC: &str = "skep-record-1";
 /// Maximum record size in bytes. The API limits a container request to 4 MiB, so skep never writes
 /// a larger record.
 const RECORD_BYTES_MAX: u64 = 16 << 20;
-/// Maximum recursion depth of a removal. Each level uses two file descriptors and some stack.
-const DEPTH_MAX: usize = 64;
-/// Flags for opening a directory that is to be emptied.
-const DIR_FLAGS: OFlags = OFlags::RDONLY
-    .union(OFlags::DIRECTORY)
-    .union(OFlags::NOFOLLOW)
-    .union(OFlags::CLOEXEC);
 /// File mode of records. Environment variables in them may hold secrets.
 const RECORD_MODE: u32 = 0o600;
 
@@ -56,22 +48,12 @@ pub fn write(path: &Path, bytes: &[u8], durability: Durability) -> Result<()> {
 }
 
 fn write_temp(temp_path: &Path, bytes: &[u8], durability: Durability) -> io::Result<()> {
-    let mut file = fs::OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(RECORD_MODE)
-        .open(temp_path)?;
+    let mut file = crate::files::create(temp_path, RECORD_MODE)?;
     file.write_all(bytes)?;
     if durability == Durability::Synced {
         file.sync_data()?;
     }
     Ok(())
-}
-
-/// Fsyncs a directory, which makes its entries durable.
-pub fn sync_dir(dir: &Path) -> io::Result<()> {
-    File::open(dir)?.sync_all()
 }
 
 /// Atomically writes a record to `path`.
@@ -155,60 +137,11 @@ pub fn wipe(path: &Path) -> Result<()> {
     removed.map_err(|e| failed(&e))
 }
 
-/// Removes a directory tree of any depth. A container can create a tree deep enough to exhaust this
-/// process's descriptors or stack, so directories below `DEPTH_MAX` are first moved to the top of
-/// the tree.
-pub fn remove_tree(path: &Path) -> io::Result<()> {
-    let top = rustix::fs::open(path, DIR_FLAGS, Mode::empty())?;
-    let mut moved = 0;
-    loop {
-        let before = moved;
-        empty_dir(&top, &top, 0, &mut moved)?;
-        if moved == before {
-            return fs::remove_dir(path);
-        }
-    }
-}
-
-fn empty_dir(dir: &OwnedFd, top: &OwnedFd, depth: usize, moved: &mut u64) -> io::Result<()> {
-    for entry in Dir::read_from(dir)? {
-        let entry = entry?;
-        let name = entry.file_name();
-        if matches!(name.to_bytes(), b"." | b"..") {
-            continue;
-        }
-        match rustix::fs::unlinkat(dir, name, AtFlags::empty()) {
-            Ok(()) | Err(Errno::NOENT) => continue,
-            Err(Errno::ISDIR | Errno::PERM) => {}
-            Err(e) => return Err(e.into()),
-        }
-        if depth == DEPTH_MAX {
-            move_up(dir, name, top, moved)?;
-            continue;
-        }
-        let inner = rustix::fs::openat(dir, name, DIR_FLAGS, Mode::empty())?;
-        empty_dir(&inner, top, depth + 1, moved)?;
-        rustix::fs::unlinkat(dir, name, AtFlags::REMOVEDIR)?;
-    }
-    Ok(())
-}
-
-fn move_up(dir: &OwnedFd, name: &CStr, top: &OwnedFd, moved: &mut u64) -> io::Result<()> {
-    loop {
-        *moved += 1;
-        match rustix::fs::renameat(dir, name, top, format!(".deep-{moved}")) {
-            // The name is left over from an interrupted removal.
-            Err(Errno::EXIST | Errno::NOTEMPTY) => {}
-            done => return Ok(done?),
-        }
-    }
-}
-
 /// Formats an I/O error as Docker's daemon would.
 pub fn io_error(action: &str, path: &Path, error: &io::Error) -> Error {
     let text = error.to_string();
-    let reason = match error.raw_os_error().map(Errno::from_raw_os_error) {
-        Some(Errno::DQUOT) => "disk quota exceeded".to_owned(),
+    let reason = match error.raw_os_error() {
+        Some(_) if error.kind() == io::ErrorKind::QuotaExceeded => "disk quota exceeded".to_owned(),
         // Go's wording: the system's error text in lower case.
         Some(_) => text.split(" (os error").next().unwrap_or("").to_lowercase(),
         None => text,
@@ -223,6 +156,7 @@ pub const LOCK_FILE: &str = "lock";
 ///
 /// After an error, ext4 does so while its mount flags still show `rw`. Opening an existing file for
 /// writing detects this. An attempt at any change would cost a block of the journal.
+#[cfg(target_os = "linux")]
 pub fn is_read_only(data_dir: &Path) -> bool {
     use rustix::fs::{Mode, OFlags, open};
     use rustix::io::Errno;
@@ -234,6 +168,8 @@ pub fn is_read_only(data_dir: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tree::*;
+    use rustix::fs::Mode;
 
     #[test]
     fn a_record_round_trips() {

@@ -3,32 +3,69 @@
 //! | Topic | Modules |
 //! |---|---|
 //! | Errors | [`error`]: a message, and a kind that maps to an HTTP status |
-//! | Disk | [`disk`]: atomic writes; [`mirror`]: records with a copy; [`storage`]: the engine's logs, the data directory's lock; [`damage`]: the list of damaged files |
+//! | Disk | [`disk`]: atomic writes; [`files`]: private files on each system; [`mirror`]: records with a copy; [`storage`]: the engine's logs, the data directory's lock; [`damage`]: the list of damaged files |
 //! | Process | [`threads`]: the executor and the blocking pool; [`reactor`]: its timers and sockets |
 //! | Network | [`tls`]: the API over TCP, log servers; [`resolver`], [`mdns`]: host names; [`datagram`]: replies on a wildcard socket; [`vxlan_probe`]: tests the data path |
 //! | Host probes | [`clock`], [`interfaces`], [`floating`], [`kernel`], [`machine`], [`mount_check`], [`wifi`] |
 
+#[cfg(target_os = "linux")]
 pub mod clock;
 pub mod damage;
+#[cfg(target_os = "linux")]
 pub mod datagram;
 pub mod disk;
 pub mod error;
+pub mod files;
+#[cfg(target_os = "linux")]
 pub mod floating;
+#[cfg(target_os = "linux")]
 pub mod interfaces;
+#[cfg(target_os = "linux")]
 pub mod kernel;
+#[cfg(target_os = "linux")]
 pub mod machine;
+#[cfg(target_os = "linux")]
 pub mod mdns;
+#[cfg(target_os = "linux")]
 pub mod mirror;
+#[cfg(target_os = "linux")]
 pub mod mount_check;
+#[cfg(target_os = "linux")]
 pub mod priority;
 pub mod provision;
+#[cfg(target_os = "linux")]
 pub mod reactor;
+#[cfg(target_os = "linux")]
 pub mod resolver;
+#[cfg(target_os = "linux")]
 pub mod storage;
+#[cfg(target_os = "linux")]
 pub mod threads;
+mod timeout;
 pub mod tls;
+#[cfg(target_os = "linux")]
+mod tree;
+#[cfg(target_os = "linux")]
 pub mod vxlan_probe;
+#[cfg(target_os = "linux")]
 pub mod wifi;
+
+/// Timeouts.
+#[cfg(not(target_os = "linux"))]
+pub mod clock {
+    pub use crate::timeout::{with_timeout, with_timeout_or_else};
+}
+
+/// The system's resolver, which knows `.local` names on macOS and Windows.
+#[cfg(not(target_os = "linux"))]
+pub mod resolver {
+    use std::net::{SocketAddr, ToSocketAddrs as _};
+
+    /// Resolves `HOST:PORT`. Blocks.
+    pub fn resolve_address(text: &str) -> std::io::Result<Vec<SocketAddr>> {
+        text.to_socket_addrs().map(Vec::from_iter)
+    }
+}
 
 /// The version that this binary reports.
 pub const VERSION: &str = match cfg!(feature = "next") {

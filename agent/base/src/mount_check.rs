@@ -3,6 +3,7 @@
 //! Without its disk, a mount point is an empty directory on the SD card. A container would start on
 //! it, and a later mount would hide its data.
 
+use crate::files::resolve_symlinks;
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
@@ -40,14 +41,6 @@ impl Mounts {
         let mut entries = self.fstab.iter().map(PathBuf::as_path);
         entries.find(|point| path.starts_with(point) && !self.is_mounted(point))
     }
-}
-
-/// Returns a path with its symbolic links resolved, as far as it exists.
-pub fn resolve_symlinks(path: &Path) -> PathBuf {
-    let mut ancestors = path.ancestors();
-    let real =
-        ancestors.find_map(|top| Some(top.canonicalize().ok()?.join(path.strip_prefix(top).ok()?)));
-    real.map_or_else(|| path.to_owned(), |real| real.components().collect())
 }
 
 /// Returns the second field of each line of a table in the format of fstab(5).

@@ -14,6 +14,7 @@ mod commands;
 mod opts;
 mod output;
 mod swarm_query;
+mod sys;
 mod term;
 
 pub use commands::bundle::{decrypt_bundle_secrets, stack_of_bundle};
@@ -33,23 +34,18 @@ use skep_control::format::json;
 
 /// Runs the client with the process's arguments, the program name first.
 /// Must be called before any thread exists: attaching masks signals.
-/// `create_keys` generates a CA and a join token, for `fleet init`.
-pub fn main(
-    args: Vec<OsString>,
-    create_keys: fn() -> skep_base::error::Result<skep_base::provision::FleetKeys>,
-) -> ExitCode {
-    let _ = commands::fleet::CREATE_KEYS.set(create_keys);
+pub fn main(args: Vec<OsString>) -> ExitCode {
     let mut argv = args.into_iter().map(|a| a.to_string_lossy().into_owned());
     let program = argv
         .next()
         .map_or_else(|| "skep".to_owned(), |path| program_name(&path));
     let argv: Vec<String> = argv.collect();
-    output::exit::report(run(&program, &argv))
+    sys::with_terminal(|| output::exit::report(run(&program, &argv)))
 }
 
 fn program_name(path: &str) -> String {
-    match path.rsplit('/').next() {
-        Some("docker") => "docker".to_owned(),
+    match path.rsplit(std::path::is_separator).next() {
+        Some("docker" | "docker.exe") => "docker".to_owned(),
         _ => "skep".to_owned(),
     }
 }
@@ -143,7 +139,7 @@ fn add_hints(program: &str, client: &Client, mut exit: Exit) -> Exit {
             exit.message = exit.message.replace(&theirs, &ours);
         }
     }
-    if client.is_unreachable() && !exit.message.is_empty() {
+    if sys::HAS_AGENT && client.is_unreachable() && !exit.message.is_empty() {
         exit.message += "\nStart it with `systemctl start skep` or `skep agent`. `skep doctor` checks why it does not run.";
     }
     exit
@@ -192,6 +188,9 @@ fn alternative_hint(arg: &str) -> &'static str {
     match arg {
         "build" | "builder" | "buildx" => {
             "skep does not build images: build them elsewhere, then `load` or `pull` them.\n"
+        }
+        "agent" if !sys::HAS_AGENT => {
+            "Nodes run on Linux. On this system, skep is only the client.\n"
         }
         "compose" => "`stack deploy --compose` runs the same files.\n",
         "context" => {

@@ -38,7 +38,6 @@ mod swarm;
 mod upgrade;
 mod usb_stick;
 
-pub(crate) use provision::create_fleet_keys;
 pub(crate) use upgrade::run_upgraded_client;
 
 use crate::metrics::{self, Metrics};
@@ -58,9 +57,9 @@ use skep_api::Server;
 use skep_backend::{EventLog, NodeInfo, PeerStream};
 use skep_base::clock;
 use skep_base::error::Result;
-use skep_base::mount_check::{Mounts, resolve_symlinks};
 use skep_base::reactor::Timer;
 use skep_base::storage;
+use skep_base::{files::resolve_symlinks, mount_check::Mounts};
 use skep_control::engine::Input;
 use skep_executor::{ClusterRequest, Executor, Settings, StableApiSocket};
 use skep_images::registry::{Proxies, Registries};

@@ -253,13 +253,21 @@ pub(super) fn expand_home(path: &str, context: &Surroundings) -> String {
     }
 }
 
-/// Resolves `path` relative to `dir`. An absolute path is returned unchanged.
+/// Resolves `path` relative to `dir`. A path that starts with a slash is returned unchanged. Only
+/// if `dir` is a Windows path may `path` have a drive or backslashes, which become slashes.
 pub(super) fn absolute_path(dir: &str, path: &str) -> String {
     if path.starts_with('/') {
         return path.to_owned();
     }
+    let is_windows = is_windows_absolute(dir);
+    let whole = match is_windows && is_windows_absolute(path) {
+        true => path.to_owned(),
+        false => format!("{dir}/{path}"),
+    };
+    // `C:`, or the two backslashes before a server's name.
+    let (root, rest) = whole.split_at(if is_windows { 2 } else { 0 });
     let mut parts: Vec<&str> = Vec::new();
-    for part in dir.split('/').chain(path.split('/')) {
+    for part in rest.split(|c| c == '/' || is_windows && c == '\\') {
         match part {
             "" | "." => {}
             ".." => {
@@ -268,7 +276,8 @@ pub(super) fn absolute_path(dir: &str, path: &str) -> String {
             part => parts.push(part),
         }
     }
-    format!("/{}", parts.join("/"))
+    let slash = if root == "\\\\" { "" } else { "/" };
+    format!("{root}{slash}{}", parts.join("/"))
 }
 
 /// The contents of each file, or its read error, by path.
@@ -396,4 +405,21 @@ fn load_seccomp_profiles(
         option.profile = Some(text.to_owned());
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn paths_resolve_by_the_rules_of_their_directory() {
+        for (dir, path, expected) in [
+            ("/a/b", r"../c\d", r"/a/c\d"),
+            (r"C:\a\b", r"..\c/d", "C:/a/c/d"),
+            ("C:/a", "../../b", "C:/b"),
+            ("C:/a", r"D:\b", "D:/b"),
+            ("C:/a", "/srv", "/srv"),
+            (r"\\nas\share", "./b", r"\\nas/share/b"),
+        ] {
+            assert_eq!(super::absolute_path(dir, path), expected);
+        }
+    }
 }

@@ -1,7 +1,7 @@
 //! Creates an image from a tar stream. `import` turns a root file system into a single-layer image.
 //! `commit` adds a container's changes on top of its image's layers.
 
-use super::load::{build_record, layer_type, store_manifest};
+use super::load::{build_record, store_manifest};
 use crate::compression::{Compression, Decoder, to_layer_stream};
 use crate::error::{Error, Result};
 use crate::oci::config::{ContainerDefaults, HistoryStep, ImageConfig};
@@ -10,6 +10,7 @@ use crate::oci::digest::{Digest, HashingReader};
 use crate::oci::manifest::{Descriptor, Document, Manifest, OCI_CONFIG, OCI_MANIFEST};
 use crate::oci::platform::Platform;
 use crate::oci::reference::Reference;
+use crate::oci::saved::layer_type;
 use crate::store::{
     ImportOptions, LayerRef, Lease, StoreInner, chain_ids, find_by_id, lock, now, record_layers,
 };

@@ -6,8 +6,8 @@ use crate::compression::Decoder;
 use crate::error::{Error, Result};
 use crate::oci::digest::Digest;
 use crate::store::{Lease, StoreInner, StoredBlob};
+use crate::tar_reader::{TarLimits, drain, for_each_entry};
 use crate::unpack::safe_root::normalize_name;
-use crate::unpack::tar_reader::{TarLimits, drain, for_each_entry};
 use std::{collections::BTreeMap, io::Read};
 
 /// Maximum number of links followed to find one file. Archives of old Docker versions never chain

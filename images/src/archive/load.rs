@@ -3,22 +3,20 @@
 //! atomically.
 
 use super::ingest::{self, ArchiveContents};
-use crate::compression::Compression;
 use crate::error::{Error, Result};
-use crate::oci::config::{ImageConfig, null_as_default};
+use crate::oci::config::ImageConfig;
 use crate::oci::digest::Digest;
 use crate::oci::manifest::{
-    Descriptor, Document, INDEX_ENTRIES_MAX, Index, LAYERS_MAX, Manifest, NAME_ANNOTATION,
-    OCI_CONFIG, OCI_INDEX, OCI_LAYER, OCI_LAYER_GZIP, OCI_LAYER_ZSTD, OCI_MANIFEST,
-    REF_NAME_ANNOTATION,
+    Descriptor, Document, INDEX_ENTRIES_MAX, Index, LAYERS_MAX, Manifest, OCI_CONFIG, OCI_INDEX,
+    OCI_LAYER, OCI_MANIFEST,
 };
 use crate::oci::platform::Platform;
 use crate::oci::reference::Reference;
+use crate::oci::saved::{DockerManifestEntry, annotated_name, layer_type, parse_name};
 use crate::store::{
     BlobStore, ImageRecord, ImageTable, LayerRef, Lease, LoadProgress, LoadedImage, StoreInner,
     Variant, chain_ids, now, record_layers,
 };
-use serde::Deserialize;
 use std::{
     collections::{BTreeMap, BTreeSet},
     io::Read,
@@ -32,17 +30,6 @@ const NESTING_MAX: usize = 4;
 struct StagedImage {
     record: ImageRecord,
     names: Vec<Reference>,
-}
-
-/// One entry of Docker's `manifest.json`.
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub(crate) struct DockerManifestEntry {
-    pub(crate) config: String,
-    #[serde(default, deserialize_with = "null_as_default")]
-    pub(crate) repo_tags: Vec<String>,
-    #[serde(default, deserialize_with = "null_as_default")]
-    pub(crate) layers: Vec<String>,
 }
 
 pub(crate) fn load_stream(
@@ -237,37 +224,6 @@ fn stored_manifest(blobs: &BlobStore, descriptor: &Descriptor) -> Option<Manifes
     }
 }
 
-/// Returns the image name from an index entry's annotations. The OCI annotation may be a bare tag,
-/// in which case `base` (the layout directory's name) supplies the repository.
-pub(crate) fn annotated_name(
-    descriptor: &Descriptor,
-    base: Option<&str>,
-) -> Result<Option<Reference>> {
-    let annotation = |key| descriptor.annotations.get(key).map(String::as_str);
-    let text = match (
-        annotation(NAME_ANNOTATION),
-        annotation(REF_NAME_ANNOTATION),
-        base,
-    ) {
-        (Some(name), _, _) => name.to_owned(),
-        (None, Some(name), _) if name.contains([':', '/']) => name.to_owned(),
-        (None, Some(tag), Some(base)) => format!("{base}:{tag}"),
-        _ => return Ok(None),
-    };
-    parse_name(&text).map(Some)
-}
-
-fn parse_name(text: &str) -> Result<Reference> {
-    let name: Reference = text
-        .parse()
-        .map_err(|e: Error| e.within(format_args!("invalid tag {text:?}")))?;
-    Ok(Reference {
-        digest: None,
-        ..name
-    }
-    .tagged())
-}
-
 /// Reads `manifest.json`. Adds its tags to the images found in the OCI layout, and generates
 /// manifests for images that the layout does not have.
 fn read_docker_manifest(
@@ -365,14 +321,6 @@ pub(super) fn store_manifest(lease: &mut Lease, manifest: &Manifest) -> Result<D
     let bytes = serde_json::to_vec(manifest).map_err(|e| Error::internal(e.to_string()))?;
     let stored = lease.write(&mut bytes.as_slice(), None)?;
     Ok(Descriptor::new(OCI_MANIFEST, stored.digest, stored.size))
-}
-
-pub(crate) fn layer_type(compression: Compression) -> &'static str {
-    match compression {
-        Compression::Plain => OCI_LAYER,
-        Compression::Gzip => OCI_LAYER_GZIP,
-        Compression::Zstd => OCI_LAYER_ZSTD,
-    }
 }
 
 /// Collects all blobs that `target` references. Incomplete variants are skipped, but it is an error

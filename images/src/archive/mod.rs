@@ -5,12 +5,10 @@
 mod import;
 mod ingest;
 mod load;
-mod oci_layout;
 mod save;
 
 pub(crate) use ingest::ArchiveContents;
-pub(crate) use load::{DockerManifestEntry, annotated_name, commit_images, layer_type};
-pub use oci_layout::OciLayout;
+pub(crate) use load::commit_images;
 pub(crate) use save::variant_blobs;
 
 use crate::error::{Error, Result};

@@ -11,7 +11,7 @@ use crate::oci::manifest::{
 use crate::oci::platform::Platform;
 use crate::oci::reference::Reference;
 use crate::store::{Blob, BlobStore, Image, Lease, Store, StoreInner, find_image, lock};
-use crate::unpack::tar_reader::BLOCK_BYTES;
+use crate::tar_reader::BLOCK_BYTES;
 use serde::Serialize;
 use std::{
     collections::{BTreeMap, BTreeSet},

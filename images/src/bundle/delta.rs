@@ -12,11 +12,14 @@
 //!
 //! Numbers are big-endian. The caller must verify the rebuilt layer against its digest.
 
-use crate::chunked::for_each_chunk;
+use crate::chunker::for_each_chunk;
+#[cfg(target_os = "linux")]
 use crate::compression::Decoder;
 use crate::error::{Error, Result};
+#[cfg(target_os = "linux")]
 use crate::limits::Limits;
 use crate::oci::digest::{Digest, HashingReader};
+#[cfg(target_os = "linux")]
 use crate::store::Blob;
 use flate2::{Compression, write::GzEncoder};
 use std::{
@@ -224,6 +227,7 @@ impl Delta {
 }
 
 /// A reader that rebuilds a layer from a delta.
+#[cfg(target_os = "linux")]
 pub(super) struct DeltaReader<'a> {
     decoder: Decoder<&'a mut dyn Read>,
     layers: Vec<Blob>,
@@ -232,6 +236,7 @@ pub(super) struct DeltaReader<'a> {
     remaining: u64,
 }
 
+#[cfg(target_os = "linux")]
 impl<'a> DeltaReader<'a> {
     /// Reads the delta's header and calls `open` for each layer that it refers to.
     pub(super) fn new(
@@ -282,6 +287,7 @@ impl<'a> DeltaReader<'a> {
     }
 }
 
+#[cfg(target_os = "linux")]
 impl Read for DeltaReader<'_> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         if buf.is_empty() || !self.advance()? {

@@ -5,14 +5,14 @@ use super::create::tar_header;
 use super::reader::{BundleParser, ParsedEntry, Role};
 use super::source::FileRange;
 use super::{PublicKey, REMAINDER_DIR, SECRETS_TYPE, STACK_TYPE, UNCOMPRESSED_ANNOTATION};
-use crate::archive::annotated_name;
 use crate::compression::{self, decompress};
 use crate::error::{Error, Result};
 use crate::oci::config::ImageConfig;
 use crate::oci::digest::{Digest, HashingReader};
 use crate::oci::manifest::{Descriptor, Document, INDEX_ENTRIES_MAX};
 use crate::oci::platform::Platform;
-use crate::unpack::tar_reader::{BLOCK_BYTES, BlockReader, header_error};
+use crate::oci::saved::annotated_name;
+use crate::tar_reader::{BLOCK_BYTES, BlockReader, header_error};
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::File,

@@ -11,7 +11,7 @@ use crate::error::{Error, Result};
 use crate::oci::digest::Digest;
 use crate::oci::manifest::Descriptor;
 use crate::store::{Blob, Lease, LoadProgress, LoadedImage, Store, StoreInner};
-use crate::unpack::tar_reader::{TarLimits, drain, for_each_entry};
+use crate::tar_reader::{TarLimits, drain, for_each_entry};
 use std::{
     cell::Cell,
     io::{self, Read},

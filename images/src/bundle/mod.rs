@@ -23,6 +23,7 @@
 pub mod create;
 mod delta;
 mod file;
+#[cfg(target_os = "linux")]
 mod import;
 mod project;
 mod reader;
@@ -34,6 +35,7 @@ mod variant;
 pub use crate::deprecated::bundle::*;
 pub use create::{BundleOptions, create};
 pub use file::{Bundle, BundleImage};
+#[cfg(target_os = "linux")]
 pub use import::{FetchLayer, Received, Step};
 pub use project::{PROJECT_CONTENT, ProjectImages};
 pub(crate) use sign::Signature;

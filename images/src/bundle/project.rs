@@ -4,13 +4,13 @@
 //! Invariant: an image's digest depends on its layer alone.
 
 use super::{BLOB_DIR, INDEX_FILE, LAYOUT_FILE, Source};
-use crate::archive::layer_type;
 use crate::compression::Compression;
 use crate::error::{Error, Result};
 use crate::oci::digest::{Digest, HashingReader};
 use crate::oci::manifest::{Descriptor, Index, Manifest, OCI_CONFIG, OCI_INDEX, OCI_MANIFEST};
 use crate::oci::platform::Platform;
 use crate::oci::reference::Reference;
+use crate::oci::saved::layer_type;
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 

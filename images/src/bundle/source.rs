@@ -2,7 +2,6 @@
 //! reads, or any other [`Source`] of blobs by digest. Files are read in place, without unpacking or
 //! copying.
 
-use crate::archive::{DockerManifestEntry, annotated_name, layer_type};
 use crate::compression::Compression;
 use crate::error::{Error, Result};
 use crate::oci::digest::{Digest, HashingReader};
@@ -10,11 +9,11 @@ use crate::oci::manifest::{
     DOCUMENT_BYTES_MAX, Descriptor, INDEX_ENTRIES_MAX, Index, Manifest, OCI_CONFIG, OCI_MANIFEST,
 };
 use crate::oci::reference::Reference;
+use crate::oci::saved::{DockerManifestEntry, annotated_name, layer_type};
 use std::{
     collections::BTreeMap,
     fs::File,
     io::{self, Read},
-    os::unix::fs::FileExt,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -298,7 +297,7 @@ fn resolve_symlink(name: &str, link: &str) -> String {
     path.join("/")
 }
 
-/// A byte range of a file, read without changing the file's position.
+/// A byte range of a file, read regardless of the file's position.
 pub(super) struct FileRange {
     file: Arc<File>,
     offset: u64,
@@ -327,9 +326,11 @@ impl Read for FileRange {
         if max_len == 0 {
             return Ok(0);
         }
-        let count = self
-            .file
-            .read_at(buf.get_mut(..max_len).unwrap_or_default(), self.offset)?;
+        let count = crate::sys::read_at(
+            &self.file,
+            buf.get_mut(..max_len).unwrap_or_default(),
+            self.offset,
+        )?;
         if count == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }

@@ -2,21 +2,15 @@
 //! after an insertion or deletion.
 
 use super::sample::Sample;
+use crate::chunker::{CHUNK_BYTES, CHUNK_BYTES_MAX, for_each_chunk};
 use crate::error::{Error, Result};
 use crate::limits::COPY_BUFFER_BYTES;
 use crate::oci::digest::{Digest, HashingReader};
-use crate::pipeline::for_each_block;
 use crate::store::Blob;
-use fastcdc::v2020::FastCDC;
 use std::collections::BTreeMap;
 use std::io::Read;
 use std::ops::Range;
 
-/// Maximum chunk size.
-pub const CHUNK_BYTES_MAX: usize = 64 << 10;
-/// Minimum, average and maximum chunk size. A small file in a package spans one or two chunks, and
-/// each chunk costs about 20 bytes in the chunk list.
-pub(super) const CHUNK_BYTES: [usize; 3] = [2 << 10, 8 << 10, CHUNK_BYTES_MAX];
 /// Size of a part, the range of a blob that one request covers. A chunk belongs to the part in
 /// which it starts.
 pub const PART_BYTES: u64 = 1 << 20;
@@ -25,35 +19,6 @@ pub const PART_BYTES: u64 = 1 << 20;
 const HASH_BYTES: usize = 16;
 /// Size of a chunk list entry: the hash and the length.
 const ENTRY_BYTES: usize = HASH_BYTES + 4;
-
-/// Receives a chunk's byte offset and its content.
-type ChunkVisitor<'a> = dyn FnMut(u64, &[u8]) -> Result<()> + Send + 'a;
-
-/// Splits a stream into chunks, and passes them to `visit` in order.
-///
-/// The crate's `StreamCDC` finds the same chunks, but it allocates each one, and then moves the
-/// rest of its 64 kB buffer.
-pub(crate) fn for_each_chunk(reader: &mut dyn Read, visit: &mut ChunkVisitor<'_>) -> Result<()> {
-    let [min, avg, max] = CHUNK_BYTES;
-    let mut pending: Vec<u8> = Vec::with_capacity(COPY_BUFFER_BYTES + max);
-    let mut offset = 0_u64;
-    // Appends `block`, and cuts off chunks while at least `lookahead` bytes remain.
-    let mut cut = |block: &[u8], lookahead: usize| -> Result<()> {
-        pending.extend_from_slice(block);
-        let mut start = 0;
-        while pending.len() - start >= lookahead {
-            let (_, end) = FastCDC::new(&pending, min, avg, max).cut(start, pending.len() - start);
-            let chunk = pending.get(start..end).unwrap_or_default();
-            visit(offset + start as u64, chunk)?;
-            start = end;
-        }
-        pending.drain(..start);
-        offset += start as u64;
-        Ok(())
-    };
-    for_each_block(reader, &mut |block| cut(block, max))?;
-    cut(&[], 1)
-}
 
 /// Returns the number of parts in a blob of `size` bytes.
 pub(super) fn part_count(size: u64) -> u32 {

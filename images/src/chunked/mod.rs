@@ -18,8 +18,9 @@ mod fetch;
 mod partial;
 mod sample;
 
-pub use chunks::{CHUNK_BYTES_MAX, PART_BYTES, chunks_bytes_max, listed_bytes};
-pub(crate) use chunks::{ChunkList, for_each_chunk};
+pub use crate::chunker::CHUNK_BYTES_MAX;
+pub(crate) use chunks::ChunkList;
+pub use chunks::{PART_BYTES, chunks_bytes_max, listed_bytes};
 pub use fetch::{Fetch, UNCOMPRESSED_RATIO_MAX, named_in, unpacked};
 pub(crate) use partial::PartialRegistry;
 pub use partial::{Offer, Partial};

@@ -8,8 +8,9 @@
 //! ```
 
 use super::chunks::{
-    Chunk, ChunkHash, ChunkList, PART_BYTES, chunk_hash, count_matching, for_each_chunk, part_count,
+    Chunk, ChunkHash, ChunkList, PART_BYTES, chunk_hash, count_matching, part_count,
 };
+use crate::chunker::for_each_chunk;
 use crate::error::{Error, Result};
 use crate::oci::digest::{Digest, HashingReader};
 use crate::staging::{self, StagedFile};

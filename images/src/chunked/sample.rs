@@ -1,7 +1,8 @@
 //! A sample of a layer's chunks, used to find similar layers regardless of image names. Chunks are
 //! selected by their length, so the others need no hashing.
 
-use super::chunks::{CHUNK_BYTES, Chunk, ChunkHash};
+use super::chunks::{Chunk, ChunkHash};
+use crate::chunker::CHUNK_BYTES;
 use crate::oci::digest::Digest;
 use std::collections::BTreeSet;
 

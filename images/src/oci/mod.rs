@@ -6,3 +6,4 @@ pub(crate) mod digest;
 pub(crate) mod manifest;
 pub(crate) mod platform;
 pub(crate) mod reference;
+pub(crate) mod saved;

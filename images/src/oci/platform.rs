@@ -38,8 +38,7 @@ impl Platform {
     /// Returns this node's native architecture in the naming of `uname -m`.
     #[must_use]
     pub fn machine() -> String {
-        let kernel = rustix::system::uname();
-        let kernel = kernel.machine().to_string_lossy();
+        let kernel = crate::sys::machine();
         effective_arch(std::env::consts::ARCH, &kernel).to_owned()
     }
 

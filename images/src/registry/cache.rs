@@ -2,7 +2,7 @@
 //! the registry's rate limit again.
 
 use crate::oci::digest::Digest;
-use crate::store::lock;
+use std::sync::PoisonError;
 use std::{
     collections::VecDeque,
     sync::{Arc, Mutex},
@@ -19,7 +19,7 @@ type Entry = (Digest, Vec<u8>);
 
 impl ManifestCache {
     pub(super) fn get(&self, digest: &Digest) -> Option<Vec<u8>> {
-        let entries = lock(&self.0);
+        let entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let found = entries.iter().find(|(key, _)| key == digest);
         found.map(|(_, text)| text.clone())
     }
@@ -28,7 +28,7 @@ impl ManifestCache {
         if text.len() > BYTES_MAX {
             return;
         }
-        let mut entries = lock(&self.0);
+        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         entries.retain(|(key, _)| *key != digest);
         entries.push_back((digest, text.to_vec()));
         while entries.iter().map(|(_, text)| text.len()).sum::<usize>() > BYTES_MAX {

@@ -110,7 +110,8 @@ async fn lookup_host(host: &str, port: u16) -> Result<Vec<SocketAddr>> {
         return Ok(vec![(ip, port).into()]);
     }
     let is_local = host == "localhost" || host.trim_end_matches('.').ends_with(".local");
-    if !is_local && !can_reach_nameserver() && !is_in_hosts_file(host) {
+    if cfg!(target_os = "linux") && !is_local && !can_reach_nameserver() && !is_in_hosts_file(host)
+    {
         return Err(Error::internal("network is unreachable"));
     }
     let resolved = resolve_on_thread(host.to_owned(), port).await;

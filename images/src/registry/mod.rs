@@ -17,7 +17,9 @@ mod ciphers;
 mod dial;
 mod http;
 mod proxy;
+#[cfg(target_os = "linux")]
 mod pull;
+#[cfg(target_os = "linux")]
 mod push;
 mod repository;
 mod source;
@@ -32,7 +34,9 @@ pub use ciphers::CipherPreference;
 pub use dial::{Resolver, is_in_hosts_file, set_resolver};
 pub use http::post_json;
 pub use proxy::Proxies;
+#[cfg(target_os = "linux")]
 pub use pull::{Progress, Pulled, Step, Transfer};
+#[cfg(target_os = "linux")]
 pub use push::Pushed;
 pub use source::Remote;
 pub use tls::{insecure_verifier, system_ca_bundle};

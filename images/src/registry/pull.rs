@@ -2,6 +2,7 @@
 //! failure, complete and partial layers are kept for a retry. The image is committed atomically at
 //! the end.
 
+use super::source::tag_or_digest;
 use super::{Login, REQUEST_TIMEOUT, RESOLVE_TIMEOUT, RegistryFailure, Session};
 use crate::archive::{self, ArchiveContents};
 use crate::error::{Error, Result};
@@ -377,14 +378,6 @@ fn no_match_error(wanted: &Platform) -> Error {
     Error::not_found(format!(
         "no matching manifest for {wanted} in the manifest list entries"
     ))
-}
-
-/// Returns the digest or tag to request from the registry.
-pub(super) fn tag_or_digest(name: &Reference) -> String {
-    match (&name.digest, &name.tag) {
-        (Some(digest), _) => digest.to_string(),
-        (None, tag) => tag.clone().unwrap_or_default(),
-    }
 }
 
 /// Rewords a registry error to match Docker's pull error messages.

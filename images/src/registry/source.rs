@@ -1,7 +1,6 @@
 //! Registries as an image source for bundles. Only manifests and indexes are cached; other blobs
 //! are streamed.
 
-use super::pull::tag_or_digest;
 use super::{Login, REQUEST_TIMEOUT, Registries, Session};
 use crate::bundle::Source;
 use crate::error::{Kind, Result};
@@ -130,5 +129,13 @@ impl Source for Remote<'_> {
 
     fn name(&self) -> String {
         "any registry".to_owned()
+    }
+}
+
+/// Returns the digest or tag to request from the registry.
+pub(super) fn tag_or_digest(name: &Reference) -> String {
+    match (&name.digest, &name.tag) {
+        (Some(digest), _) => digest.to_string(),
+        (None, tag) => tag.clone().unwrap_or_default(),
     }
 }

@@ -78,6 +78,12 @@ impl TlsConfigs {
             digests: BTreeSet::new(),
         };
         if !self.skip_verify {
+            #[cfg(windows)]
+            if system_ca_bundle().is_none() {
+                roots
+                    .store
+                    .add_parsable_certificates(crate::sys::root_certificates());
+            }
             for path in system_ca_bundle()
                 .into_iter()
                 .chain(self.cert_files(authority, "crt"))
@@ -111,6 +117,9 @@ impl TlsConfigs {
 
     /// Lists the files with an extension in the registry's directory, sorted.
     fn cert_files(&self, authority: &str, extension: &str) -> Vec<PathBuf> {
+        if cfg!(windows) && !self.certs_dir.is_absolute() {
+            return Vec::new();
+        }
         // A URL authority contains no slash.
         let entries = fs::read_dir(self.certs_dir.join(authority));
         let paths = entries
@@ -130,7 +139,8 @@ pub fn system_ca_bundle() -> Option<PathBuf> {
     let from_env = env::var_os("SSL_CERT_FILE").filter(|path| !path.is_empty());
     let defaults = || {
         let mut defaults = CA_BUNDLE_PATHS.iter().map(PathBuf::from);
-        defaults.find(|path| path.exists())
+        // On Windows, any user can create `\etc`.
+        defaults.find(|path| path.is_absolute() && path.exists())
     };
     from_env.map(PathBuf::from).or_else(defaults)
 }

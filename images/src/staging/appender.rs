@@ -3,7 +3,7 @@
 //! Invariant: a header is read before any byte after it is placed.
 
 use super::file::StagedFile;
-use crate::unpack::tar_reader::BLOCK_BYTES;
+use crate::tar_reader::BLOCK_BYTES;
 use std::{fs::File, io, os::unix::fs::FileExt, path::Path, sync::Arc};
 use tar::Header;
 

@@ -3,7 +3,7 @@
 //! Invariant: bodies are in order, do not overlap, and are bounded in number.
 
 use crate::store::Blob;
-use crate::unpack::tar_reader::BLOCK_BYTES;
+use crate::tar_reader::BLOCK_BYTES;
 use std::io;
 use tar::Header;
 

@@ -13,7 +13,7 @@ use crate::oci::digest::{Digest, Hasher, HashingReader};
 use crate::oci::manifest::DOCUMENT_BYTES_MAX;
 use crate::pipeline::for_each_block;
 use crate::staging::{self, Appender, StagedFile};
-use crate::unpack::{tar_reader::drain, tar_split};
+use crate::{tar_reader::drain, unpack::tar_split};
 use rustix::fs::{CWD, RenameFlags};
 use std::{
     collections::BTreeSet,

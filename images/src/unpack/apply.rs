@@ -6,10 +6,10 @@
 use super::dedup::DedupSources;
 use super::entry::{Access, Overwrite, Target, node_type, timestamps};
 use super::safe_root::{PathComponents, RootDir, join_components, normalize_name};
-use super::tar_reader::EntryHeader;
 use crate::Writeback;
 use crate::error::{Error, Kind, Result};
 use crate::limits::{COPY_BUFFER_BYTES, DEFERRED_BYTES_MAX};
+use crate::tar_reader::EntryHeader;
 use rustix::{
     fs::{AtFlags, Dir, FileType, Mode, XattrFlags},
     io::Errno,

@@ -16,10 +16,10 @@
 use super::apply::is_allowed_xattr;
 use super::reflink::ReflinkSource;
 use super::safe_root::RootDir;
-use super::tar_reader::EntryHeader;
 use crate::error::Result;
 use crate::limits::COPY_BUFFER_BYTES;
 use crate::staging::StagedFile;
+use crate::tar_reader::EntryHeader;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags};
 use std::{
     collections::BTreeSet,

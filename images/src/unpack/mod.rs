@@ -11,7 +11,6 @@ mod entry;
 pub mod extract;
 mod reflink;
 pub(crate) mod safe_root;
-pub(crate) mod tar_reader;
 pub(crate) mod tar_split;
 pub(crate) mod verify;
 
@@ -19,6 +18,7 @@ use crate::chunked::ChunkList;
 use crate::error::Result;
 use crate::limits::Limits;
 use crate::oci::digest::Digest;
+use crate::tar_reader::{TarLimits, drain, for_each_entry};
 use apply::LayerWriter;
 use dedup::DedupSources;
 use safe_root::{RootDir, join_components, normalize_name};
@@ -27,7 +27,6 @@ use std::{
     io::{self, Read},
     path::{Path, PathBuf},
 };
-use tar_reader::{TarLimits, drain, for_each_entry};
 use tar_split::TarSplitWriter;
 
 /// The result of unpacking a layer.

@@ -4,10 +4,10 @@
 //! the layer mounted.
 
 use super::safe_root::{PathComponents, RootDir, join_components, normalize_name};
-use super::tar_reader::{EntryHeader, TarLimits, drain, for_each_entry};
 use crate::Writeback;
 use crate::error::Result;
 use crate::limits::Limits;
+use crate::tar_reader::{EntryHeader, TarLimits, drain, for_each_entry};
 use rustix::fs::{AtFlags, FileType, Mode, OFlags};
 use std::ffi::OsString;
 use std::fs::{self, File, Metadata};

@@ -31,7 +31,7 @@ pub(super) fn config_directory() -> PathBuf {
             .filter(|value| !value.is_empty())
             .map(PathBuf::from)
     };
-    let from_home = || PathBuf::from(std::env::var_os("HOME").unwrap_or_default()).join(".docker");
+    let from_home = || std::env::home_dir().unwrap_or_default().join(".docker");
     CONFIG_FLAG
         .get()
         .cloned()

@@ -9,9 +9,8 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
 use skep_images::registry::Login;
 use skep_images::{DEFAULT_DOMAIN, Reference};
-use std::fs::{self, Permissions};
+use std::fs;
 use std::io::Write as _;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
@@ -150,8 +149,7 @@ impl Config {
         if let Some(dir) = self.path.parent() {
             fs::create_dir_all(dir)?;
         }
-        files::write_atomic(&self.path.to_string_lossy(), |file| {
-            file.set_permissions(Permissions::from_mode(0o600))?;
+        files::write_private(&self.path.to_string_lossy(), |file| {
             Ok(file.write_all(indent(&self.value.to_json()).as_bytes())?)
         })
     }

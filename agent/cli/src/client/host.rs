@@ -1,15 +1,14 @@
 //! Selects the node's API address and connects to it.
 
-use std::net::TcpStream;
-use std::os::fd::OwnedFd;
-use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
+use super::connection::Connection;
 use super::context;
 use crate::args::flags::Flags;
 use crate::output::exit::{self, Exit};
-use skep_base::tls::{self, PemFiles};
+use crate::sys;
+use skep_base::tls::PemFiles;
 
 /// The agent's default socket.
 const DEFAULT_HOST: &str = "unix:///run/skep/skep.sock";
@@ -21,6 +20,7 @@ const DEFAULT_TLS_PORT: u16 = 2376;
 /// The address of a node's API.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Host {
+    /// A Unix socket, or on Windows a named pipe.
     Unix(String),
     Tcp(String),
     /// TCP with TLS.
@@ -78,14 +78,16 @@ impl Host {
         Self::parse(explicit, tls_files(top)).map_err(Exit::failure)
     }
 
-    /// Returns the sockets of Docker and of rootless Docker, if this is the agent's default socket.
+    pub(crate) fn is_default(&self) -> bool {
+        self.to_string() == DEFAULT_HOST
+    }
+
+    /// Returns Docker's sockets, if this is the agent's default socket.
     pub(crate) fn docker_fallbacks(&self) -> Vec<Self> {
-        if self.to_string() != DEFAULT_HOST {
+        if !self.is_default() {
             return Vec::new();
         }
-        let dirs = std::iter::once("/var/run".to_owned()).chain(env_var("XDG_RUNTIME_DIR"));
-        dirs.map(|dir| Self::Unix(format!("{dir}/docker.sock")))
-            .collect()
+        sys::docker_sockets().into_iter().map(Self::Unix).collect()
     }
 
     /// Parses a host URL. TCP uses TLS if `files` is set.
@@ -94,6 +96,12 @@ impl Host {
         let (scheme, rest) = text.split_once("://").unwrap_or(("tcp", text));
         match scheme {
             "unix" if rest.is_empty() => Self::parse(DEFAULT_HOST, None),
+            "unix" if cfg!(windows) && text != DEFAULT_HOST => Err(format!(
+                "cannot use {text} on Windows: use skep://, ssh://, tcp:// or npipe://"
+            )),
+            "npipe" if cfg!(windows) && rest.starts_with(sys::PIPE_PREFIX) => {
+                Ok(Self::Unix(rest.to_owned()))
+            }
             "unix" => Ok(Self::Unix(rest.to_owned())),
             "tcp" | "http" => {
                 let address = rest.split('/').next().unwrap_or(rest);
@@ -179,28 +187,18 @@ impl Host {
         }
     }
 
-    /// Connects to the host. TCP and ssh connections are also returned as a `UnixStream`, because
-    /// reads, writes and shutdown work the same on all of them.
-    pub(crate) fn connect(&self) -> std::io::Result<UnixStream> {
+    /// Connects to the host. Blocks.
+    pub(crate) fn connect(&self) -> std::io::Result<Connection> {
         match self {
-            Self::Unix(path) => UnixStream::connect(path),
-            Self::Tcp(address) => {
-                TcpStream::connect(&*skep_base::resolver::resolve_address(address)?)
-                    .map(|s| UnixStream::from(OwnedFd::from(s)))
-            }
-            Self::Tls(address, files) => {
-                let host_name = self.to_string();
-                tls::dial(address, files, move |e| {
-                    exit::warn(&format!("{host_name}: {e}"))
-                })
-            }
+            Self::Unix(path) => Connection::socket(sys::connect_local(path)?),
+            Self::Tcp(address) => Connection::tcp(address),
+            Self::Tls(address, files) => Connection::tls(address, files),
             Self::Ssh {
                 user,
                 host,
                 port,
                 socket,
             } => {
-                let (ours, theirs) = UnixStream::pair()?;
                 let mut ssh = Command::new("ssh");
                 ssh.args(["-o", "ConnectTimeout=30", "-T"]);
                 if let Some(user) = user {
@@ -214,12 +212,10 @@ impl Host {
                     ssh.args(["--host", &format!("unix://{socket}")]);
                 }
                 ssh.args(["system", "dial-stdio"]);
-                ssh.stdin(Stdio::from(OwnedFd::from(theirs.try_clone()?)));
-                ssh.stdout(Stdio::from(OwnedFd::from(theirs)));
-                let mut child = ssh.spawn()?;
+                let (mut child, socket) = sys::spawn_connected(ssh)?;
                 // A command that runs for days must not collect zombies.
                 std::thread::Builder::new().spawn(move || child.wait())?;
-                Ok(ours)
+                Connection::socket(socket)
             }
         }
     }
@@ -228,6 +224,9 @@ impl Host {
 impl std::fmt::Display for Host {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
+            Self::Unix(path) if cfg!(windows) && path.starts_with(sys::PIPE_PREFIX) => {
+                write!(f, "npipe://{path}")
+            }
             Self::Unix(path) => write!(f, "unix://{path}"),
             Self::Tcp(address) | Self::Tls(address, _) => write!(f, "tcp://{address}"),
             Self::Ssh { host, .. } => write!(f, "ssh://{host}"),

@@ -2,6 +2,7 @@
 //! negotiates the API version with `/_ping`, reads bodies as blocking streams, and hijacks
 //! connections for attach and exec.
 
+pub(crate) mod connection;
 pub(crate) mod context;
 pub(crate) mod credentials;
 pub(crate) mod filters;
@@ -10,7 +11,6 @@ mod persistent;
 pub(crate) mod stdcopy;
 
 use std::io::{self, Read};
-use std::os::unix::net::UnixStream;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -27,6 +27,8 @@ use smol_hyper::rt::FuturesIo;
 
 use crate::json::Value;
 use crate::output::exit::Exit;
+use crate::sys::{self, Socket};
+use connection::Connection;
 use host::Host;
 pub(crate) use persistent::Download;
 
@@ -44,7 +46,6 @@ const REGISTRY_AUTH: HeaderName = HeaderName::from_static("x-registry-auth");
 const ERROR_BODY_BYTES_MAX: u64 = 64 * 1024;
 
 type Body = UnsyncBoxBody<Bytes, io::Error>;
-type Stream = smol::Async<UnixStream>;
 
 /// The cause of a failed request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -321,11 +322,7 @@ impl Client {
     }
 
     /// Sends an upgrade request. Returns the raw stream and the bytes already read from it.
-    pub(crate) fn hijack(
-        &self,
-        path: &str,
-        body: RequestBody,
-    ) -> RequestResult<(UnixStream, Vec<u8>)> {
+    pub(crate) fn hijack(&self, path: &str, body: RequestBody) -> RequestResult<(Socket, Vec<u8>)> {
         let path = self.versioned(path)?;
         let (mut headers, body) = encode_body(body);
         headers.push((CONNECTION, "Upgrade".to_owned()));
@@ -351,15 +348,12 @@ impl Client {
                 .await
                 .map_err(|e| upgrade_error(&e))?;
             let parts = upgraded
-                .downcast::<FuturesIo<Stream>>()
+                .downcast::<FuturesIo<Connection>>()
                 .map_err(|_| upgrade_error(&"unexpected connection type"))?;
             let stream = parts
                 .io
                 .into_inner()
-                .into_inner()
-                .map_err(|e| upgrade_error(&e))?;
-            stream
-                .set_nonblocking(false)
+                .into_blocking()
                 .map_err(|e| upgrade_error(&e))?;
             Ok((stream, parts.read_buf.to_vec()))
         })
@@ -392,7 +386,6 @@ impl Client {
             }
         };
         let stream = stream.map_err(|e| self.connect_error(&e))?;
-        let stream = smol::Async::new(stream).map_err(|e| self.connect_error(&e))?;
         let (sender, connection) = hyper::client::conn::http1::handshake(FuturesIo::new(stream))
             .await
             .map_err(|e| RequestError::local(e.to_string()))?;
@@ -441,6 +434,12 @@ impl Client {
             (io::ErrorKind::InvalidData, _) => (
                 RequestErrorKind::Other,
                 format!("error during connect: {host}: {e}"),
+            ),
+            _ if !sys::HAS_AGENT && host.is_default() => (
+                RequestErrorKind::Unreachable,
+                "No fleet is selected, and this system cannot be a node: name one with \
+                 -H skep://NAME or SKEP_HOST."
+                    .to_owned(),
             ),
             (io::ErrorKind::PermissionDenied, Host::Unix(path)) => (
                 RequestErrorKind::PermissionDenied,

@@ -12,17 +12,10 @@ use skep_base::error::Result;
 use skep_base::provision::{self, FleetKeys, MANAGERS, MANAGERS_DEFAULT};
 use skep_images::bundle::{Bundle, PublicKey};
 use std::collections::BTreeMap;
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
 
-/// Generates a CA and a token. The code belongs to the transport, which this crate cannot import.
-pub(crate) static CREATE_KEYS: OnceLock<fn() -> Result<FleetKeys>> = OnceLock::new();
-
-/// Only the user may enter the directories, because they hold keys.
-const DIR_MODE: u32 = 0o700;
 const PASSPHRASE_BYTES_MAX: u64 = 4 << 10;
 const ROLES: [&str; 2] = ["founder", "member"];
 
@@ -174,8 +167,7 @@ fn check_bundles(
 
 /// Writes both directories under temporary names first, so that a failure leaves neither.
 fn write(dir: &Path, fleet: &Fleet) -> Result<()> {
-    let missing = || skep_base::error::Error::internal("this program cannot generate keys");
-    let keys = CREATE_KEYS.get().ok_or_else(missing)?()?;
+    let keys = skep_ca::create_fleet_keys()?;
     fs::create_dir_all(dir).map_err(|e| io_error("mkdir", dir, &e))?;
     let partial = ROLES.map(|role| dir.join(format!("{role}.{}.partial", std::process::id())));
     let written = fill(&partial, fleet, &keys).and_then(|()| {
@@ -197,7 +189,7 @@ fn fill([founder, member]: &[PathBuf; 2], fleet: &Fleet, keys: &FleetKeys) -> Re
         disk::write(&dir.join(name), text.as_bytes(), Durability::Synced)
     };
     for (dir, more) in [(founder, fleet.swarm_settings.as_str()), (member, "")] {
-        let created = DirBuilder::new().mode(DIR_MODE).create(dir);
+        let created = crate::sys::create_private_dir(dir);
         created.map_err(|e| io_error("mkdir", dir, &e))?;
         put(
             dir,

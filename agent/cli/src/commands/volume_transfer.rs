@@ -8,15 +8,12 @@ use crate::opts::files;
 use crate::output::draft::Draft;
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::meter::Meter;
-use crate::term;
+use crate::{sys, term};
 use hyper::Method;
-use skep_images::Writeback;
 use skep_types::volume::{LOCATIONS_PATH, Location};
 use skep_types::volume_transfer::{DATA_STREAM, ExportStatus, Holder};
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::fd::AsFd as _;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Maximum size of a frame. A node sends about 128 KiB in each.
@@ -104,14 +101,18 @@ fn export(inv: &Invocation) -> CliResult {
     let mut response =
         inv.client
             .request(Method::GET, &path(inv, "export", query), RequestBody::Empty)?;
-    let (mut meter, mut writeback) = (Meter::new(quiet), Writeback::default());
+    let mut meter = Meter::new(quiet);
     let received = match &draft {
+        #[cfg(not(target_os = "linux"))]
+        Some(draft) => receive(&mut response, &mut &*draft.file, &mut meter),
+        #[cfg(target_os = "linux")]
         Some(draft) => {
-            let file = Arc::new(draft.file.try_clone()?);
+            let mut writeback = skep_images::Writeback::default();
+            let file = std::sync::Arc::new(draft.file.try_clone()?);
             receive(&mut response, &mut writeback.writer(&file), &mut meter)
         }
         None => {
-            let mut stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+            let mut stdout = sys::unbuffered(io::stdout())?;
             receive(&mut response, &mut stdout, &mut meter)
         }
     };
@@ -170,7 +171,7 @@ fn import(inv: &Invocation) -> CliResult {
                 "standard input is a terminal: name a file, or redirect",
             ));
         }
-        "-" => File::from(io::stdin().as_fd().try_clone_to_owned()?),
+        "-" => sys::unbuffered(io::stdin())?,
         path => files::open(path)?,
     };
     let meta = file.metadata()?;

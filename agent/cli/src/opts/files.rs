@@ -2,12 +2,10 @@
 
 use crate::client::stdcopy;
 use crate::output::exit::{CliResult, Exit};
-use rustix::fs::{Advice, fadvise};
+use crate::sys;
 use std::fs::File;
 use std::io::{self, Read, Seek as _};
 use std::num::NonZeroU64;
-use std::os::fd::AsFd as _;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
 /// Bytes of a download after which the client starts their writeback.
@@ -47,18 +45,20 @@ pub(crate) fn error_text(e: &io::Error) -> String {
 pub(crate) fn write_to(from: &mut impl io::Read, output: &str) -> CliResult {
     if output.is_empty() {
         // Not through `Stdout`, which splits each write at its last newline.
-        let mut stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+        let mut stdout = sys::unbuffered(io::stdout())?;
         return Ok(stdcopy::copy(from, &mut stdout)?);
     }
     write_atomic(output, |file| {
         loop {
             let start = file.stream_position()?;
             stdcopy::copy(&mut from.by_ref().take(WRITEBACK_BYTES), file)?;
-            let Some(length) = NonZeroU64::new(file.stream_position()? - start) else {
+            let length = NonZeroU64::new(file.stream_position()? - start);
+            if length.is_none() {
                 return Ok(());
-            };
+            }
             // This starts the writes without waiting, so that little is left for the final fsync.
-            let _ = fadvise(&*file, start, Some(length), Advice::DontNeed);
+            #[cfg(target_os = "linux")]
+            let _ = rustix::fs::fadvise(&*file, start, length, rustix::fs::Advice::DontNeed);
         }
     })
 }
@@ -94,9 +94,7 @@ fn write_with_mode(
     check_output(output)?;
     let partial = format!("{output}.{}.partial", std::process::id());
     let with_path = |e: io::Error| Exit::failure(format!("{output}: {e}"));
-    let mut options = File::options();
-    options.read(true).write(true).create_new(true).mode(mode);
-    let mut file = options.open(&partial).map_err(with_path)?;
+    let mut file = sys::create_new(partial.as_ref(), mode).map_err(with_path)?;
     let written = write(&mut file).and_then(|()| {
         file.sync_all()?;
         Ok(std::fs::rename(&partial, output)?)

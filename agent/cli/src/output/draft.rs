@@ -1,10 +1,7 @@
 //! An output file that gets its name only when it is complete.
 
-use rustix::fs::{AtFlags, CWD, Mode, OFlags};
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::AsRawFd;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
@@ -20,14 +17,9 @@ pub(crate) struct Draft {
 impl Draft {
     pub(crate) fn create(path: &Path, mode: u32) -> io::Result<Self> {
         let temporary = path.with_added_extension(format!("{}.partial", std::process::id()));
-        let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
-        let unnamed = rustix::fs::open(parent(path), flags, Mode::from_raw_mode(mode));
-        let has_name = unnamed.is_err();
-        let file = unnamed.map(File::from).or_else(|_| {
-            let mut options = File::options();
-            options.read(true).write(true).create_new(true).mode(mode);
-            options.open(&temporary)
-        })?;
+        let unnamed = create_unnamed(parent(path), mode);
+        let has_name = unnamed.is_none();
+        let file = unnamed.map_or_else(|| crate::sys::create_new(&temporary, mode), Ok)?;
         Ok(Self {
             file: Rc::new(file),
             path: path.to_owned(),
@@ -39,7 +31,10 @@ impl Draft {
     /// Makes the file durable under its name, replacing what was there.
     pub(crate) fn publish(mut self) -> io::Result<()> {
         self.file.sync_all()?;
+        #[cfg(target_os = "linux")]
         if !self.has_name {
+            use rustix::fs::{AtFlags, CWD};
+            use std::os::fd::AsRawFd as _;
             let file = format!("/proc/self/fd/{}", self.file.as_raw_fd());
             rustix::fs::linkat(CWD, file, CWD, &self.temporary, AtFlags::SYMLINK_FOLLOW)?;
             self.has_name = true;
@@ -56,6 +51,18 @@ impl Drop for Draft {
             let _ = fs::remove_file(&self.temporary);
         }
     }
+}
+
+#[cfg(target_os = "linux")]
+fn create_unnamed(dir: &Path, mode: u32) -> Option<File> {
+    use rustix::fs::{Mode, OFlags, open};
+    let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
+    Some(open(dir, flags, Mode::from_raw_mode(mode)).ok()?.into())
+}
+
+#[cfg(not(target_os = "linux"))]
+fn create_unnamed(_dir: &Path, _mode: u32) -> Option<File> {
+    None
 }
 
 fn parent(path: &Path) -> &Path {

@@ -27,7 +27,7 @@ pub(crate) fn show_on_stderr(from: impl Read, quiet: bool) -> CliResult {
 }
 
 fn show_with(from: impl Read, quiet: bool, print: impl Fn(&str) -> CliResult) -> CliResult {
-    let mut bars = (!quiet && rustix::termios::isatty(std::io::stdout())).then(Bars::default);
+    let mut bars = (!quiet && crate::term::stdout_is_terminal()).then(Bars::default);
     let mut from = BufReader::new(from);
     loop {
         let mut line = Vec::new();

@@ -82,7 +82,8 @@ impl Timestamp {
                 let seconds = number / 100 * 3600 + number % 100 * 60;
                 if *sign == b'-' { -seconds } else { seconds }
             }
-            None => local_zone(naive).map_or(0, |(offset, _)| offset.local_minus_utc().into()),
+            None => crate::sys::local_zone(naive)
+                .map_or(0, |(offset, _)| offset.local_minus_utc().into()),
         };
         Some(Self {
             seconds: naive - offset,
@@ -131,7 +132,7 @@ impl Timestamp {
 
     /// Converts to local time. Also returns the zone's name.
     fn local(self) -> (DateTime<FixedOffset>, String) {
-        match local_zone(self.seconds) {
+        match crate::sys::local_zone(self.seconds) {
             Some((offset, name)) => (self.utc().with_timezone(&offset), name),
             None => (self.utc().fixed_offset(), "UTC".to_owned()),
         }
@@ -166,30 +167,6 @@ impl Timestamp {
     pub(crate) fn ansi_c(self) -> String {
         self.utc().format("%a %b %e %H:%M:%S %Y").to_string()
     }
-}
-
-/// Returns the local zone's UTC offset and name at a time in seconds since 1970. It uses the C
-/// library, because chrono does not know the name.
-fn local_zone(seconds: i64) -> Option<(FixedOffset, String)> {
-    // The type is inferred because `time_t` is about to change for musl.
-    let seconds = seconds as _;
-    // SAFETY: all-zero is a valid `tm`: integers and a null name.
-    let mut tm: libc::tm = unsafe { std::mem::zeroed() };
-    // SAFETY: both pointers are to live values of the right type.
-    let result = unsafe { libc::localtime_r(&seconds, &mut tm) };
-    if result.is_null() {
-        return None;
-    }
-    let name = if tm.tm_zone.is_null() {
-        "UTC".to_owned()
-    } else {
-        // SAFETY: the pointer is not null, so it points to a zone name that the C library keeps for
-        // the lifetime of the process.
-        unsafe { std::ffi::CStr::from_ptr(tm.tm_zone) }
-            .to_string_lossy()
-            .into_owned()
-    };
-    Some((FixedOffset::east_opt(tm.tm_gmtoff as i32)?, name))
 }
 
 #[cfg(test)]

@@ -1,28 +1,22 @@
 //! Terminal handling: raw mode (always restored), window size and detach keys.
 
 pub(crate) mod prompt;
-pub(crate) mod signals;
 
-use std::io::{self, Read};
+use std::io::{self, IsTerminal as _, Read};
 use std::sync::Mutex;
 
-use rustix::termios::{self, OptionalActions, Termios};
+use crate::sys::TerminalMode;
+pub(crate) use crate::sys::{signals, terminal_size as size};
 
 /// The terminal settings from before raw mode, so that a panic or signal can restore them.
-static SAVED_TERMIOS: Mutex<Option<Termios>> = Mutex::new(None);
+static SAVED_MODE: Mutex<Option<TerminalMode>> = Mutex::new(None);
 
 pub(crate) fn stdin_is_terminal() -> bool {
-    termios::isatty(io::stdin())
+    io::stdin().is_terminal()
 }
 
 pub(crate) fn stdout_is_terminal() -> bool {
-    termios::isatty(io::stdout())
-}
-
-/// Returns the rows and columns of the terminal on standard output, if there is one.
-pub(crate) fn size() -> Option<(u16, u16)> {
-    let size = termios::tcgetwinsize(io::stdout()).ok()?;
-    (size.ws_row > 0 || size.ws_col > 0).then_some((size.ws_row, size.ws_col))
+    io::stdout().is_terminal()
 }
 
 /// A guard that keeps the terminal in raw mode until it is dropped.
@@ -34,10 +28,9 @@ impl RawModeGuard {
         if !stdin_is_terminal() {
             return Ok(None);
         }
-        let original = termios::tcgetattr(io::stdin())?;
-        let mut raw = original.clone();
-        raw.make_raw();
-        if let Ok(mut saved) = SAVED_TERMIOS.lock() {
+        let original = TerminalMode::current()?;
+        let raw = original.clone().raw();
+        if let Ok(mut saved) = SAVED_MODE.lock() {
             *saved = Some(original);
         }
         let hook = std::panic::take_hook();
@@ -45,7 +38,7 @@ impl RawModeGuard {
             restore();
             hook(info);
         }));
-        termios::tcsetattr(io::stdin(), OptionalActions::Now, &raw)?;
+        raw.apply()?;
         Ok(Some(Self(())))
     }
 }
@@ -58,10 +51,10 @@ impl Drop for RawModeGuard {
 
 /// Restores the terminal settings, if they were changed.
 pub(crate) fn restore() {
-    if let Ok(mut saved) = SAVED_TERMIOS.try_lock()
+    if let Ok(mut saved) = SAVED_MODE.try_lock()
         && let Some(original) = saved.take()
     {
-        let _ = termios::tcsetattr(io::stdin(), OptionalActions::Now, &original);
+        let _ = original.apply();
     }
 }
 

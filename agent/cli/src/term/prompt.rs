@@ -2,9 +2,8 @@
 
 use std::io::{self, BufRead, Write};
 
-use rustix::termios::{self, LocalModes, OptionalActions};
-
 use crate::output::exit::{self, CliResult, Exit};
+use crate::sys::TerminalMode;
 
 /// Prompts for confirmation unless `force` is set. Declining exits with status 0.
 pub(crate) fn confirm(force: bool, warning: &str) -> CliResult {
@@ -28,18 +27,18 @@ pub(crate) fn read_secret(prompt: &str) -> CliResult<String> {
 /// Like `read_secret`, but keeps leading and trailing whitespace.
 pub(crate) fn read_password(prompt: &str) -> CliResult<String> {
     let stdin = io::stdin();
-    let saved = termios::tcgetattr(&stdin).ok();
+    let saved = super::stdin_is_terminal()
+        .then(TerminalMode::current)
+        .transpose()?;
     if let Some(saved) = &saved {
         io::stdout().write_all(prompt.as_bytes())?;
         io::stdout().flush()?;
-        let mut silent = saved.clone();
-        silent.local_modes.remove(LocalModes::ECHO);
-        termios::tcsetattr(&stdin, OptionalActions::Now, &silent).map_err(io::Error::from)?;
+        saved.clone().without_echo().apply()?;
     }
     let mut line = String::new();
     let read = stdin.lock().read_line(&mut line);
     if let Some(saved) = &saved {
-        let _ = termios::tcsetattr(&stdin, OptionalActions::Now, saved);
+        let _ = saved.apply();
         exit::print_line("")?;
     }
     read?;

@@ -4,7 +4,7 @@ use super::ContainerMounts;
 use super::sources::{is_empty, is_volatile, not_mounted};
 use skep_base::disk;
 use skep_base::error::Result;
-use skep_base::mount_check::{Mounts, resolve_symlinks};
+use skep_base::{files::resolve_symlinks, mount_check::Mounts};
 use skep_control::model::{PathQuery, PathState};
 use std::path::Path;
 

@@ -11,7 +11,7 @@ use crate::daemon::swarm::Swarm;
 use serde::{Deserialize, Serialize};
 use skep_base::disk::{self, io_error};
 use skep_base::error::{Error, Result};
-use skep_base::provision::{FOUNDER_FILE, FleetKeys, PASSPHRASE_FILE, TOKEN_FILE};
+use skep_base::provision::{FOUNDER_FILE, PASSPHRASE_FILE, TOKEN_FILE};
 use skep_base::threads::unblock;
 use skep_images::Digest;
 use skep_provision::flags::Flags;
@@ -19,7 +19,6 @@ use skep_transport::identity::{JoinToken, RootCa};
 use std::fs;
 use std::io::{self, ErrorKind, Write as _};
 use std::path::Path;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 /// The line at which the key begins in the founder's file.
 const KEY_START: &str = "-----BEGIN PRIVATE KEY-----";
@@ -37,16 +36,6 @@ pub(super) struct Keys {
 pub(super) struct CaPem {
     pub(super) certificate: String,
     pub(super) key: String,
-}
-
-/// Generates the CA and the worker token of a swarm that does not exist yet.
-pub(crate) fn create_fleet_keys() -> Result<FleetKeys> {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    let ca = RootCa::create(now.map_or(0, |since| since.as_secs()))?;
-    Ok(FleetKeys {
-        founder_pem: [ca.certificate_pem(), ca.key_pem()].concat(),
-        worker_token: JoinToken::create(&ca)?.text,
-    })
 }
 
 /// Moves the keys from the card into the record, and reports why if that fails.
@@ -196,7 +185,7 @@ mod tests {
     fn write_card(name: &str) -> (PathBuf, JoinToken) {
         let dir = std::env::temp_dir().join(format!("skep-card-{name}-{}", std::process::id()));
         fs::create_dir(&dir).unwrap();
-        let keys = create_fleet_keys().unwrap();
+        let keys = skep_ca::create_fleet_keys().unwrap();
         let token = format!("\u{feff}{}\r\n", keys.worker_token);
         fs::write(dir.join(TOKEN_FILE), token).unwrap();
         fs::write(
@@ -235,7 +224,7 @@ mod tests {
     #[test]
     fn the_files_of_two_fleets_do_not_mix() {
         let (dir, _) = write_card("mixed");
-        let other = create_fleet_keys().unwrap();
+        let other = skep_ca::create_fleet_keys().unwrap();
         fs::write(dir.join(TOKEN_FILE), other.worker_token).unwrap();
         let error = read_card(&dir, "").err().unwrap();
         assert!(error.message.contains("another fleet"), "{error}");

@@ -21,8 +21,6 @@ mod problems;
 mod record;
 mod second_founder;
 
-pub(crate) use keys::create_fleet_keys;
-
 use super::backend::Node;
 use problems::{Problems, Topic};
 use record::{Progress, Stage};

@@ -8,8 +8,6 @@
 //! peers would accept it for both client and server authentication. A wrong signing profile
 //! therefore cannot lock a node out.
 
-use super::ca::{IssuedCert, parse_csr, role_ou};
-use super::certificate::{self, Certificate, parse_pem_certs};
 use super::{Clock, Membership, NodeKey, RootCa};
 use pem::{EncodeConfig, LineEnding, Pem};
 use rustls::client::WebPkiServerVerifier;
@@ -20,6 +18,8 @@ use rustls::{ClientConfig, RootCertStore};
 use serde_json::{Value, json};
 use skep_base::error::{Error, Result};
 use skep_base::tls::provider;
+use skep_ca::ca::{IssuedCert, parse_csr, role_ou};
+use skep_ca::certificate::{self, Certificate, parse_pem_certs};
 use skep_control::model::{ClusterId, ExternalCa, NodeRole};
 use std::fmt::Display;
 use std::sync::Arc;

@@ -1,6 +1,6 @@
 //! The node's private key, which is generated once and kept for the node's lifetime.
 
-use super::base36;
+use super::node_id;
 use rcgen::{CertificateParams, KeyPair, PublicKeyData, SigningKey};
 use ring::signature::{ED25519, UnparsedPublicKey};
 use rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use skep_base::error::{Error, Result};
 use skep_base::mirror;
 use skep_control::gossip::Keys;
-use skep_control::model::{ID_LEN, NodeId};
+use skep_control::model::NodeId;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -20,15 +20,6 @@ pub struct NodeKey(KeyPair);
 struct KeyRecord {
     /// PKCS #8, PEM.
     key: String,
-}
-
-/// Derives a node ID from a raw public key: the last 25 base-36 digits of its SHA-256, read as a
-/// number. IDs are uniformly distributed to within one part in 2^126.
-pub(crate) fn node_id(public: &[u8]) -> NodeId {
-    let mut digest = [0; 32];
-    digest.copy_from_slice(ring::digest::digest(&ring::digest::SHA256, public).as_ref());
-    let digits = base36::encode(digest);
-    NodeId(digits[base36::DIGEST_DIGITS - ID_LEN..].to_owned())
 }
 
 impl NodeKey {

@@ -1,7 +1,7 @@
 //! The node's identity and credentials.
 //!
-//! Owns the node's permanent key, its certificate and membership record, the creation of CAs
-//! and certificates, join tokens, and the clock used to validate certificates. It does not
+//! Owns the node's permanent key, its certificate and membership record, and the clock used to
+//! validate certificates. CAs, certificates and join tokens come from `skep_ca`. It does not
 //! handle connections or decide which nodes are members.
 //!
 //! **Invariant:** the key is the identity. A [`NodeId`] is derived from the public key, and a
@@ -18,25 +18,18 @@
 //!
 //! The first three have a copy each: see [`mirror`].
 
-mod base36;
-mod ca;
-mod certificate;
 mod clock;
 mod external;
 mod key;
-mod pkcs8;
 #[cfg(test)]
 mod tests;
-mod token;
 mod vault;
 
-pub use ca::RootCa;
-pub use certificate::{Certificate, TlsInfo, digest, parse_pem_certs};
 pub use clock::Clock;
 pub use external::ExternalCaClient;
-pub(crate) use key::node_id;
 pub use key::{GossipKeys, NodeKey};
-pub use token::JoinToken;
+pub(crate) use skep_ca::node_id;
+pub use skep_ca::{Certificate, JoinToken, RootCa, TlsInfo, digest, parse_pem_certs};
 pub use vault::{Vault, wrong_key_error};
 
 use serde::{Deserialize, Serialize};

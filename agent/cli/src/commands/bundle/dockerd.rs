@@ -4,12 +4,12 @@
 use super::node::not_found_to_none;
 use crate::client::{Client, Query, RequestBody};
 use crate::output::exit::{CliResult, Exit};
+use crate::sys::ScratchFile;
 use hyper::Method;
 use skep_images::bundle::{Archive, Source};
 use skep_images::{Descriptor, Digest, Platform, Reference, Result};
-use std::fs::{self, File};
 use std::io::{self, Read};
-use std::os::fd::AsRawFd as _;
+use std::path::Path;
 
 /// The first API version in which `/images/get` takes a platform.
 const PLATFORM_VERSION: (u32, u32) = (1, 48);
@@ -80,17 +80,14 @@ pub(super) fn sources<'a>(
 }
 
 fn spool(mut saved: impl Read, name: &str, output: &str) -> CliResult<Archive> {
-    let path = format!("{output}.{}.saved", std::process::id());
-    let file = File::create_new(&path).and_then(|mut file| {
-        fs::remove_file(&path)?;
-        io::copy(&mut saved, &mut file).map(|_| file)
-    });
+    let file = ScratchFile::create(&Path::new(output).with_file_name(""))
+        .and_then(|mut it| io::copy(&mut saved, &mut it.file).map(|_| it));
     let file = file.map_err(|e| {
         Exit::failure(format!(
             "failed to write the image saved by {name} to a temporary file next to {output}: {e}"
         ))
     })?;
-    Archive::open(format!("/proc/self/fd/{}", file.as_raw_fd()).as_ref())
+    Archive::open(&file.path)
         .map_err(|e| Exit::failure(format!("invalid image archive from {name}: {e}")))
 }
 

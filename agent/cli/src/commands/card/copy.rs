@@ -2,9 +2,9 @@
 
 use super::{WithPath, partitions, progress};
 use crate::output::exit::{CliResult, Exit};
+use crate::sys::FileExt;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, ErrorKind, Read};
-use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 /// The unit of copying. A block of zeros is left as a hole.

@@ -7,12 +7,12 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use serde::Serialize;
 use skep_images::release::Arch;
 use std::io;
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 const EXTENSION: &str = "rpi-imager-manifest";
 const ESCAPED_IN_URL: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'/')
+    .remove(b':')
     .remove(b'.')
     .remove(b'-')
     .remove(b'_');
@@ -92,7 +92,8 @@ pub(super) fn manifest(
         Arch::Amd64 => ("x86-64 machine", &["amd64"]),
     };
     let path = std::path::absolute(image)?;
-    let url = percent_encode(path.as_os_str().as_bytes(), ESCAPED_IN_URL);
+    let url = crate::sys::url_path(&path);
+    let url = percent_encode(&url, ESCAPED_IN_URL);
     let today = super::now();
     let (year, month, day) = (today.year(), today.month(), today.day());
     let manifest = Manifest {

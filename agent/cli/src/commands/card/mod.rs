@@ -27,7 +27,6 @@ use release::Release;
 use skep_images::release::Arch;
 use std::fs;
 use std::io::Write;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 use system::System;
@@ -161,9 +160,8 @@ fn check_output(output: &Path, options: &Options, provision: &Provision) -> CliR
     }
     let provisioned = provision.entries.iter().map(|entry| &entry.source);
     let inputs = [&options.from, &options.binary].into_iter();
-    let inputs = inputs.chain(&options.release).chain(provisioned);
-    let mut inputs = inputs.filter_map(|input| fs::metadata(input).ok());
-    match inputs.any(|input| (input.dev(), input.ino()) == (existing.dev(), existing.ino())) {
+    let mut inputs = inputs.chain(&options.release).chain(provisioned);
+    match inputs.any(|input| crate::sys::is_same_file(input, output)) {
         true => refuse("this is also an input: choose another name for the output"),
         false => Ok(()),
     }

@@ -1,8 +1,8 @@
 //! Reads a disk image's MBR or GPT, and confines reads and writes to one partition.
 
+use crate::sys::FileExt;
 use std::fs::File;
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::FileExt;
 use std::rc::Rc;
 
 const SECTOR_BYTES: u64 = 512;

@@ -61,6 +61,12 @@ impl Release {
         if let Some(path) = paths.find(|path| path.exists()) {
             return Self::open(&path);
         }
+        if !crate::sys::HAS_AGENT {
+            return Err(Exit::failure(format!(
+                "the card needs skep for Linux: put {name} into the current directory, or name it \
+                 with --release"
+            )));
+        }
         let program = read(binary)?;
         if Arch::of_elf(&program) != Some(arch) {
             return Err(Exit::failure(format!(

@@ -3,7 +3,6 @@
 
 use std::io::{self, Write};
 use std::net::Shutdown;
-use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
@@ -17,6 +16,7 @@ use crate::args::command::Invocation;
 use crate::client::host::Host;
 use crate::client::{Client, Query, RequestBody, Response, percent_encode, stdcopy};
 use crate::output::exit::{self, CliResult, Exit};
+use crate::sys::{self, Socket};
 use crate::term::signals::{self, Signals};
 use crate::term::{self, DetachReader, RawModeGuard};
 
@@ -65,14 +65,14 @@ pub(super) struct Attachment {
     output: Option<JoinHandle<io::Result<()>>>,
     input: Option<JoinHandle<()>>,
     detached: Arc<AtomicBool>,
-    stream: UnixStream,
+    stream: Socket,
     raw: Option<RawModeGuard>,
 }
 
 impl Attachment {
     /// Starts copying between the user's stdio and a hijacked connection.
     pub(super) fn start(
-        (stream, buffered): (UnixStream, Vec<u8>),
+        (stream, buffered): (Socket, Vec<u8>),
         streams: &StreamOptions,
     ) -> CliResult<Self> {
         let keys = term::parse_detach_keys(&streams.detach_keys)?;
@@ -134,7 +134,7 @@ impl Attachment {
 
     /// Closes the connection without waiting for pending data.
     pub(super) fn abort(self) {
-        let _ = self.stream.shutdown(Shutdown::Both);
+        sys::disconnect(&self.stream);
         if let Some(output) = self.output {
             let _ = output.join();
         }
@@ -143,7 +143,7 @@ impl Attachment {
 
 /// Copies stdin until EOF or until the user detaches. EOF only half-closes the connection, so
 /// output continues.
-fn send_input(mut to: UnixStream, keys: Option<Vec<u8>>, detached: &AtomicBool) {
+fn send_input(mut to: Socket, keys: Option<Vec<u8>>, detached: &AtomicBool) {
     let stdin = io::stdin();
     match keys {
         Some(keys) => {
@@ -151,7 +151,7 @@ fn send_input(mut to: UnixStream, keys: Option<Vec<u8>>, detached: &AtomicBool) 
             let _ = stdcopy::copy(&mut input, &mut to);
             if input.detached {
                 detached.store(true, Ordering::SeqCst);
-                let _ = to.shutdown(Shutdown::Both);
+                sys::disconnect(&to);
                 return;
             }
         }
@@ -162,13 +162,7 @@ fn send_input(mut to: UnixStream, keys: Option<Vec<u8>>, detached: &AtomicBool) 
     let _ = to.shutdown(Shutdown::Write);
 }
 
-fn copy_output(
-    buffered: Vec<u8>,
-    from: UnixStream,
-    out: bool,
-    err: bool,
-    tty: bool,
-) -> io::Result<()> {
+fn copy_output(buffered: Vec<u8>, from: Socket, out: bool, err: bool, tty: bool) -> io::Result<()> {
     use std::io::Read;
     let mut from = io::Cursor::new(buffered).chain(from);
     if tty {
@@ -230,7 +224,7 @@ pub(super) fn handle_signals(mut signals: Signals, host: &Host, targets: SignalT
     std::thread::spawn(move || {
         let client = Client::new(host);
         while let Ok(signal) = signals.next() {
-            if signal == libc::SIGWINCH {
+            if signal == signals::SIGWINCH {
                 if let Some(resize) = &targets.resize {
                     send_size(&client, resize);
                 }
@@ -239,7 +233,7 @@ pub(super) fn handle_signals(mut signals: Signals, host: &Host, targets: SignalT
                 let _ = client.post(&path(id, &query.append_to("/kill")), None);
             } else if matches!(
                 signal,
-                libc::SIGHUP | libc::SIGINT | libc::SIGQUIT | libc::SIGTERM
+                signals::SIGHUP | signals::SIGINT | signals::SIGQUIT | signals::SIGTERM
             ) {
                 term::restore();
                 std::process::exit(128 + signal);

@@ -1,7 +1,5 @@
 //! Container commands that need only one API call per container.
 
-use std::io;
-
 use hyper::Method;
 use skep_control::model::PortBinding;
 use skep_types::container::{
@@ -213,7 +211,7 @@ pub(super) fn commit(inv: &Invocation) -> CliResult {
 
 pub(super) fn export(inv: &Invocation) -> CliResult {
     let output = inv.flags.str("output");
-    if output.is_empty() && rustix::termios::isatty(io::stdout()) {
+    if output.is_empty() && crate::term::stdout_is_terminal() {
         return Err(Exit::failure(
             "cowardly refusing to save to a terminal. Use the -o flag or redirect",
         ));

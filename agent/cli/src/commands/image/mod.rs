@@ -199,7 +199,7 @@ fn load(inv: &Invocation) -> CliResult {
     let input = inv.flags.str("input");
     let mut packing = None;
     let tar: Box<dyn io::Read + Send> = if input.is_empty() {
-        if rustix::termios::isatty(io::stdin()) {
+        if crate::term::stdin_is_terminal() {
             return Err(Exit::failure(
                 "requested load from stdin, but stdin is empty",
             ));
@@ -212,7 +212,7 @@ fn load(inv: &Invocation) -> CliResult {
     } else {
         Box::new(open(input)?)
     };
-    let is_terminal = rustix::termios::isatty(io::stdout());
+    let is_terminal = crate::term::stdout_is_terminal();
     let quiet = inv.flags.bool("quiet") || !is_terminal;
     let query = with_platforms(
         inv,
@@ -252,7 +252,7 @@ fn images(inv: &Invocation) -> CliResult {
 
 fn save(inv: &Invocation) -> CliResult {
     let output = inv.flags.str("output");
-    if output.is_empty() && rustix::termios::isatty(io::stdout()) {
+    if output.is_empty() && crate::term::stdout_is_terminal() {
         return Err(Exit::failure(
             "cowardly refusing to save to a terminal. Use the -o flag or redirect",
         ));

@@ -18,7 +18,7 @@ use super::target::path;
 use crate::args::command::Invocation;
 use crate::output::exit::{CliResult, Exit};
 use crate::output::format::short_id;
-use crate::term::signals::Signals;
+use crate::term::signals::{SIGINT, Signals};
 
 /// Poll interval for the service's state.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -104,12 +104,12 @@ impl Interrupt {
         if detach {
             return Ok(Self(pressed));
         }
-        let mut signals = Signals::block(&[libc::SIGINT])?;
+        let mut signals = Signals::block(&[SIGINT])?;
         let flag = Arc::clone(&pressed);
         std::thread::spawn(move || {
             while signals.next().is_ok() {
                 if flag.swap(true, Ordering::SeqCst) {
-                    std::process::exit(128 + libc::SIGINT);
+                    std::process::exit(128 + SIGINT);
                 }
             }
         });

@@ -120,6 +120,14 @@ fn surroundings(folder: String) -> CliResult<(Surroundings, Vec<String>)> {
         interpolates: true,
         folder,
     };
+    if cfg!(windows)
+        && let Some(home) = std::env::home_dir()
+    {
+        context
+            .environment
+            .entry("HOME".to_owned())
+            .or_insert(text(home.into()));
+    }
     let warnings = match Path::new(&dot_env).is_file() {
         true => context
             .read_dot_env(&read_file(&dot_env)?)
@@ -140,7 +148,9 @@ fn default_files(is_compose: bool) -> CliResult<Vec<String>> {
         false => std::env::var(FILES_VARIABLE).ok(),
     };
     if let Some(list) = list.filter(|it| !it.is_empty()) {
-        return Ok(list.split(':').map(str::to_owned).collect());
+        return Ok(std::env::split_paths(&list)
+            .map(|it| it.display().to_string())
+            .collect());
     }
     let current = std::env::current_dir()?;
     for dir in [Path::new("")]

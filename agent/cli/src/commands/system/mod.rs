@@ -175,7 +175,11 @@ fn version(inv: &Invocation) -> CliResult {
             Err(_) => default.clone(),
         },
         default_api_version: default,
-        os: "linux",
+        os: if cfg!(target_os = "macos") {
+            "darwin"
+        } else {
+            std::env::consts::OS
+        },
         arch: ARCHITECTURE,
         context: "default",
     };
@@ -391,6 +395,7 @@ fn dial_stdio(inv: &Invocation) -> CliResult {
     let unreachable =
         |e: io::Error| Exit::failure(format!("failed to open the raw stream connection: {e}"));
     let stream = inv.client.host().connect().map_err(unreachable)?;
+    let stream = stream.into_blocking()?;
     let mut up = stream.try_clone()?;
     std::thread::spawn(move || {
         let _ = stdcopy::copy(&mut io::stdin().lock(), &mut up);

@@ -127,8 +127,7 @@ impl Access {
         if let Ok(ip) = name.trim_matches(['[', ']']).parse::<IpAddr>() {
             return ip.to_canonical().is_loopback() || !self.is_loopback();
         }
-        let system = rustix::system::uname();
-        let machine = system.nodename().to_string_lossy().to_ascii_lowercase();
+        let machine = crate::sys::hostname().to_ascii_lowercase();
         let is_machine = name == machine || name.strip_suffix(".local") == Some(&machine);
         name == "localhost"
             || is_machine && !self.is_loopback()

@@ -2,9 +2,10 @@
 //! the checks, the progress and the errors are that command's.
 
 use super::reply::{self, Refusal, Reply};
-use super::{REQUEST_TIMEOUT, access, within};
+use super::{REQUEST_TIMEOUT, within};
 use crate::client::host::Host;
 use crate::commands::stack;
+use crate::sys::{self, ScratchFile};
 use http_body_util::BodyExt as _;
 use hyper::StatusCode;
 use hyper::body::{Body as _, Incoming};
@@ -13,13 +14,9 @@ use smol::channel::Sender;
 use smol::io::AsyncWriteExt as _;
 use smol::lock::SemaphoreGuardArc;
 use smol::stream::StreamExt as _;
-use std::fs::{self, File};
 use std::io::{self, BufRead as _, BufReader, Read as _};
-use std::os::fd::AsRawFd as _;
-use std::os::unix::fs::OpenOptionsExt as _;
-use std::os::unix::process::CommandExt as _;
-use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::path::Path;
+use std::process::Stdio;
 
 /// An upload must leave this much of the disk free.
 const FREE_BYTES_MIN: u64 = 64 << 20;
@@ -43,8 +40,7 @@ pub(super) async fn deploy(
     permit: SemaphoreGuardArc,
 ) -> Result<Reply, Refusal> {
     stack::check_name(name).map_err(|exit| Refusal::new(StatusCode::BAD_REQUEST, exit.message))?;
-    // Not /tmp, which is often in memory.
-    let directory = std::env::var_os("TMPDIR").map_or("/var/tmp".into(), PathBuf::from);
+    let directory = sys::temp_dir();
     let file = receive(&directory, body).await.map_err(|e| {
         let text = format!(
             "Failed to store the bundle in {}: {e}. TMPDIR names another directory.",
@@ -67,28 +63,15 @@ pub(super) async fn deploy(
     Ok(reply::stream("application/x-ndjson", lines))
 }
 
-/// Creates a file without a name, which no way of ending this process leaves behind.
-fn unlinked_file(directory: &Path) -> io::Result<File> {
-    let name = access::random_text().map_err(|exit| io::Error::other(exit.message))?;
-    let path = directory.join(format!("skep-ui-{name}"));
-    let mut options = File::options();
-    options.read(true).write(true).create_new(true).mode(0o600);
-    let file = options.open(&path)?;
-    fs::remove_file(&path)?;
-    Ok(file)
-}
-
-async fn receive(directory: &Path, mut body: Incoming) -> io::Result<File> {
-    let file = unlinked_file(directory)?;
-    let disk = rustix::fs::fstatvfs(&file)?;
-    let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-    let mut room = free.saturating_sub(FREE_BYTES_MIN);
-    let mut writer = smol::Unblock::new(file);
+async fn receive(directory: &Path, mut body: Incoming) -> io::Result<ScratchFile> {
+    let scratch = ScratchFile::create(directory)?;
+    let mut room = sys::free_bytes(directory)?.saturating_sub(FREE_BYTES_MIN);
+    let mut writer = smol::Unblock::new(scratch.file.try_clone()?);
     loop {
         let next = within(REQUEST_TIMEOUT, async { Ok(body.frame().await) }).await;
         let Some(frame) = next.map_err(|_| io::Error::other("the upload has stalled"))? else {
             writer.flush().await?;
-            return Ok(writer.into_inner().await);
+            return Ok(scratch);
         };
         let data = frame.map_err(io::Error::other)?.into_data();
         let data = data.unwrap_or_default();
@@ -101,10 +84,15 @@ async fn receive(directory: &Path, mut body: Incoming) -> io::Result<File> {
 }
 
 /// Runs the command to its end, and returns the last message. Blocks.
-fn run(host: &Host, bundle: &File, name: &str, progress: &Sender<Message>) -> io::Result<Message> {
-    let path = format!("/proc/{}/fd/{}", std::process::id(), bundle.as_raw_fd());
-    let mut command = Command::new("/proc/self/exe");
-    host.pass_to(command.arg0("skep"));
+fn run(
+    host: &Host,
+    bundle: &ScratchFile,
+    name: &str,
+    progress: &Sender<Message>,
+) -> io::Result<Message> {
+    let path = bundle.path.display().to_string();
+    let mut command = sys::this_program()?;
+    host.pass_to(&mut command);
     command.args(["bundle", "deploy", "--", &path, name]);
     command.stdin(Stdio::null());
     let command = command.stdout(Stdio::piped()).stderr(Stdio::piped());

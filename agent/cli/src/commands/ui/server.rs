@@ -32,9 +32,10 @@ pub(super) async fn serve(listener: TcpListener, app: Arc<App>) -> io::Result<()
     // Accepted sockets inherit these options.
     sockopt::set_tcp_nodelay(&listener, true)?;
     sockopt::set_socket_keepalive(&listener, true)?;
-    sockopt::set_tcp_keepidle(&listener, STALL_TIMEOUT / 2)?;
-    sockopt::set_tcp_keepintvl(&listener, STALL_TIMEOUT / 2)?;
-    // An emulator may lack this option.
+    // An emulator may lack the others.
+    let _ = sockopt::set_tcp_keepidle(&listener, STALL_TIMEOUT / 2);
+    let _ = sockopt::set_tcp_keepintvl(&listener, STALL_TIMEOUT / 2);
+    #[cfg(target_os = "linux")]
     let _ = sockopt::set_tcp_user_timeout(&listener, STALL_TIMEOUT.as_millis() as u32);
     let listener = Async::new(listener)?;
     let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));

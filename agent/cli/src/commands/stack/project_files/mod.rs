@@ -11,8 +11,9 @@ pub(super) use swarm::{check_data_stays, prepare_deploy, upload};
 use super::Project;
 use crate::output::exit::{self, CliResult};
 use crate::output::units::human_size;
+use crate::sys;
 use pack::Packer;
-use skep_base::mount_check::resolve_symlinks;
+use skep_base::files::resolve_symlinks;
 use skep_control::compose::Mount;
 use skep_control::model::{PROJECT_DRIVER, ProjectMount, is_ordinary_path};
 use skep_images::Digest;
@@ -48,10 +49,11 @@ pub(crate) fn carry(project: &mut Project, own_files: &[&str]) -> CliResult<Proj
     let mut packer = Packer::new(&root);
     let mut mounts = Vec::new();
     let all = stack.services.values_mut().flat_map(|it| &mut it.volumes.0);
-    for mount in all.filter(|it| it.kind == "bind" && is_ordinary_path(&it.source)) {
+    let is_file = |path: &str| is_ordinary_path(path) || sys::is_windows_path(path);
+    for mount in all.filter(|it| it.kind == "bind" && is_file(&it.source)) {
         match locate(mount, &root, &project.dir) {
             Ok(path) => mounts.push((path, mount)),
-            Err(reason) => leave_on_node(mount, &reason, &project.dir, &mut packer),
+            Err(reason) => leave_on_node(mount, &reason, &project.dir, &mut packer)?,
         }
     }
     let secrets = stack
@@ -107,7 +109,10 @@ pub(crate) fn carry(project: &mut Project, own_files: &[&str]) -> CliResult<Proj
         .keys()
         .any(|it| it.as_os_str().is_empty() && !is_immutable(it));
     for (path, mount) in mounts {
-        let (text, image) = (path.to_string_lossy(), names.get(&path).map(String::as_str));
+        let (text, image) = (
+            sys::with_slashes(&path),
+            names.get(&path).map(String::as_str),
+        );
         let volume = volume_name(if is_whole { "" } else { &text });
         mount.set_project(volume, ProjectMount::new(&text, image, is_immutable(&path)));
     }
@@ -126,6 +131,10 @@ fn print_packed(path: &Path, listing: &pack::Listing) {
 /// Returns a source's path within the project, or why it cannot travel. `root` is `dir` without
 /// symbolic links.
 fn locate(mount: &Mount, root: &Path, dir: &Path) -> Result<PathBuf, String> {
+    if !Path::new(&mount.source).is_absolute() {
+        // On Windows, `/srv` would be looked up on the current drive.
+        return Err("it is outside the project".into());
+    }
     let source = resolve_symlinks(Path::new(&mount.source));
     let path = match source.strip_prefix(root) {
         Ok(path) if root.parent().is_some() && !path.iter().any(|it| it == "..") => path,
@@ -158,10 +167,23 @@ fn locate(mount: &Mount, root: &Path, dir: &Path) -> Result<PathBuf, String> {
 }
 
 /// Names a source that stays a path of the node. No empty directory may stand in for its content.
-fn leave_on_node(mount: &mut Mount, reason: &str, dir: &Path, packer: &mut Packer<'_>) {
+fn leave_on_node(
+    mount: &mut Mount,
+    reason: &str,
+    dir: &Path,
+    packer: &mut Packer<'_>,
+) -> CliResult {
+    if sys::is_windows_path(&mount.source) {
+        return Err(format!(
+            "cannot mount {}: {reason}, and no node has a Windows path: name a file of the \
+             project, a volume or a path on the node",
+            mount.source
+        )
+        .into());
+    }
     let source = PathBuf::from(&mount.source);
     if NODE_PATHS.iter().any(|it| Path::new(it) == source) {
-        return;
+        return Ok(());
     }
     if has_content(&source) || dir.parent().is_some() && source.starts_with(dir) {
         mount.set_creates_source(false);
@@ -173,12 +195,14 @@ fn leave_on_node(mount: &mut Mount, reason: &str, dir: &Path, packer: &mut Packe
     packer
         .left_out
         .insert(mount.source.clone(), format!("{reason}; {outcome}"));
+    Ok(())
 }
 
 /// Returns true if this machine has files at the path that a node is unlikely to have too.
 fn has_content(source: &Path) -> bool {
     let listed = fs::read_dir(source);
-    NODE_PATHS.iter().all(|it| Path::new(it) != source)
+    source.is_absolute()
+        && NODE_PATHS.iter().all(|it| Path::new(it) != source)
         && listed.map_or_else(
             |e| e.kind() != ErrorKind::NotFound,
             |mut all| all.next().is_some(),
@@ -187,7 +211,7 @@ fn has_content(source: &Path) -> bool {
 
 /// Spells a path within the project as a stack file does.
 fn shown(path: &Path) -> String {
-    format!("./{}", path.display())
+    format!("./{}", sys::with_slashes(path))
 }
 
 /// Returns the name of a path's volume, without the stack's.

@@ -5,13 +5,13 @@
 
 use super::shown;
 use crate::opts::files::error_text;
-use crate::output::exit::CliResult;
+use crate::output::exit::{self, CliResult};
+use crate::sys;
 use skep_images::Digest;
 use skep_images::bundle::PROJECT_CONTENT;
 use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use tar::{Builder, EntryType, Header};
 
@@ -127,6 +127,7 @@ impl<'a> Packer<'a> {
             (Some(false), _) => Some("its mount has x-skep-pack: false"),
             (_, None) => Some("its name is not UTF-8"),
             (_, Some(".git" | ".gitignore" | ".gitkeep")) => Some("it belongs to Git"),
+            (_, Some(".DS_Store")) if cfg!(target_os = "macos") => Some("it belongs to the Finder"),
             (_, Some(name)) if name.ends_with(".skep") && path.is_file() => Some("it is a bundle"),
             (_, Some(name)) if name.starts_with(".wh.") => Some("images reserve such names"),
             _ => self.private.get(path).copied(),
@@ -174,9 +175,17 @@ fn append(
         }
     }
     header.set_size(bytes.len() as u64);
-    header.set_mode(metadata.mode() & if metadata.is_dir() { 0o3777 } else { 0o777 });
-    header.set_uid(metadata.uid().into());
-    header.set_gid(metadata.gid().into());
+    let first_line = bytes.split(|it| *it == b'\n').next().unwrap_or_default();
+    if first_line.starts_with(b"#!") && first_line.ends_with(b"\r") {
+        exit::warn(&format!(
+            "WARNING: Linux cannot run the script {}, whose lines end with CRLF: save it with LF",
+            path.file_name().unwrap_or_default().display()
+        ));
+    }
+    let [mode, uid, gid] = sys::mode_and_owner(metadata, &bytes);
+    header.set_mode(mode & if metadata.is_dir() { 0o3777 } else { 0o777 });
+    header.set_uid(uid.into());
+    header.set_gid(gid.into());
     // Web servers make their ETag of the time and the size, so the time must follow the content.
     header.set_mtime(MTIME_MIN + Digest::of(&bytes).start() % MTIME_RANGE);
     if metadata.is_symlink() {

@@ -9,6 +9,7 @@ use crate::client::{RequestBody, host::Host};
 use crate::commands::stack::{Project, stack_query};
 use crate::output::exit::{self, CliResult};
 use crate::output::progress;
+use crate::sys;
 use hyper::Method;
 use skep_control::model::{Mount, ServiceSpec, is_ordinary_path};
 use skep_images::bundle::ProjectImages;
@@ -16,8 +17,6 @@ use skep_types::service::Service;
 use skep_types::system::Info;
 use skep_types::volume::{LOCATIONS_PATH, Location};
 use std::collections::BTreeSet;
-use std::os::fd::AsRawFd;
-use std::os::unix::{fs::MetadataExt, net::UnixStream};
 use std::path::Path;
 use std::{fs, io};
 
@@ -88,39 +87,19 @@ fn node_sees(inv: &Invocation, dir: &Path) -> CliResult<bool> {
     };
     // The socket may be forwarded, or mounted into a container.
     let info: Info = inv.client.get_as("/info")?;
-    if matches!(fs::exists(&info.docker_root_dir), Ok(false)) {
+    if !sys::HAS_AGENT || matches!(fs::exists(&info.docker_root_dir), Ok(false)) {
         return Ok(false);
     }
-    let identity = |path: &Path| fs::metadata(path).map(|it| (it.dev(), it.ino())).ok();
     // Only root may look through the agent's root directory.
-    let root = peer_pid(socket)
+    let root = sys::peer_pid(socket)
         .map(|pid| format!("/proc/{pid}/root"))
         .filter(|it| Path::new(it).exists());
     let dir = fs::canonicalize(dir)?;
-    Ok(root
-        .is_none_or(|root| identity(format!("{root}{}", dir.display()).as_ref()) == identity(&dir)))
-}
-
-/// rustix cannot represent the PID 0 of a peer in another namespace.
-fn peer_pid(socket: &str) -> Option<libc::pid_t> {
-    let stream = UnixStream::connect(socket).ok()?;
-    let mut peer = libc::ucred {
-        pid: 0,
-        uid: 0,
-        gid: 0,
-    };
-    let mut size = size_of_val(&peer) as libc::socklen_t;
-    // SAFETY: the socket is open, and `peer` has room for `size` bytes.
-    let result = unsafe {
-        libc::getsockopt(
-            stream.as_raw_fd(),
-            libc::SOL_SOCKET,
-            libc::SO_PEERCRED,
-            (&raw mut peer).cast(),
-            &raw mut size,
-        )
-    };
-    (result == 0).then_some(peer.pid)
+    Ok(
+        root.is_none_or(|root| {
+            sys::is_same_file(format!("{root}{}", dir.display()).as_ref(), &dir)
+        }),
+    )
 }
 
 /// Returns the stack's project volumes on all nodes. They outlast `stack rm`.

@@ -30,6 +30,7 @@ use skep_types::system::{Info, ManagerAddress, SwarmInfo};
 /// The default port for traffic between nodes.
 const PORT: u16 = 2377;
 /// The agent's default data directory.
+#[cfg(target_os = "linux")]
 const DEFAULT_DATA_DIR: &str = "/var/lib/skep";
 /// The start of 2025, in seconds since 1970. This predates skep, so a clock that shows an earlier
 /// time was never set.
@@ -74,10 +75,11 @@ impl Findings {
     }
 }
 
+#[cfg_attr(not(target_os = "linux"), allow(unused_variables, unused_assignments))]
 pub(super) fn run(inv: &Invocation) -> CliResult {
     let mut findings = Findings::default();
     let host = inv.client.host();
-    let is_local = matches!(host, Host::Unix(_));
+    let is_local = crate::sys::HAS_AGENT && matches!(host, Host::Unix(_));
     images::verify(&mut findings, inv);
     let info = inv.client.get_as::<Info>("/info");
     let mut is_disk_reported = false;
@@ -94,6 +96,7 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
         }
         Err(error) => report_unreachable_agent(&mut findings, error, is_local),
     }
+    #[cfg(target_os = "linux")]
     if is_local {
         let data_dir = info
             .as_ref()

@@ -11,11 +11,11 @@ use skep_control::model::{ClusterId, NodeId, NodeRole};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 /// Certificates are backdated by this many seconds to allow for clock skew, as in Swarm.
-pub(super) const BACKDATE: u64 = 3600;
+pub const BACKDATE: u64 = 3600;
 
 /// The organizational units (OU) of the two roles, the same as in Swarm.
-pub(super) const WORKER_OU: &str = "swarm-worker";
-pub(super) const MANAGER_OU: &str = "swarm-manager";
+pub const WORKER_OU: &str = "swarm-worker";
+pub const MANAGER_OU: &str = "swarm-manager";
 /// The OID of Ed25519 (RFC 8410).
 const ED25519_OID: &str = "1.3.101.112";
 /// Maximum number of certificates in one PEM text. Valid input has only a leaf and its issuer, or
@@ -25,10 +25,10 @@ const CERTIFICATES_MAX: usize = 8;
 /// The fields of a node certificate. Times are in seconds since 1970.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Certificate {
-    pub(crate) node: NodeId,
+    pub node: NodeId,
     pub role: NodeRole,
-    pub(crate) cluster: ClusterId,
-    pub(crate) not_before: u64,
+    pub cluster: ClusterId,
+    pub not_before: u64,
     pub not_after: u64,
     /// Jitter for the renewal time. It is derived from the certificate, so it is stable across
     /// reads.
@@ -47,7 +47,7 @@ pub struct TlsInfo {
 }
 
 impl Certificate {
-    pub(crate) fn parse(der: &CertificateDer<'_>) -> Result<Self> {
+    pub fn parse(der: &CertificateDer<'_>) -> Result<Self> {
         let certificate = parse_x509(der)?;
         let key = certificate.public_key();
         if key.algorithm.algorithm.to_id_string() != ED25519_OID {
@@ -134,16 +134,16 @@ pub fn digest(certificate: &CertificateDer<'_>) -> String {
 }
 
 /// Returns whether the certificate is a CA certificate.
-pub(super) fn is_ca(der: &CertificateDer<'_>) -> Result<bool> {
+pub fn is_ca(der: &CertificateDer<'_>) -> Result<bool> {
     Ok(parse_x509(der)?.is_ca())
 }
 
 /// Returns the certificate's DER `SubjectPublicKeyInfo`.
-pub(super) fn public_key(der: &CertificateDer<'_>) -> Result<Vec<u8>> {
+pub fn public_key(der: &CertificateDer<'_>) -> Result<Vec<u8>> {
     Ok(parse_x509(der)?.public_key().raw.to_vec())
 }
 
-pub(super) fn parse_x509<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>> {
+pub fn parse_x509<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>> {
     match X509Certificate::from_der(der) {
         Ok((&[], certificate)) => Ok(certificate),
         Ok(_) => Err(bad_certificate("trailing data after the certificate")),

@@ -1,5 +1,5 @@
 //! The cluster's CA: the certificate that signs node certificates, and its key, unless only
-//! external servers have that (see `external`).
+//! external servers have that.
 //!
 //! A rotation has three steps: trust both the old and the new CA, reissue all certificates from the
 //! new one, then trust only the new one. A node that was off when the rotation began trusts only
@@ -50,7 +50,7 @@ pub struct RootCa {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IssuedCert {
     /// The node whose key was certified.
-    pub(crate) node: NodeId,
+    pub node: NodeId,
     /// The node's certificate followed by the CA's, as PEM.
     pub chain_pem: String,
 }
@@ -153,7 +153,7 @@ impl RootCa {
     }
 
     /// Returns a DER CSR for this CA's subject and key, so that an external CA can cross-sign it.
-    pub(super) fn csr(&self) -> Result<Vec<u8>> {
+    pub fn csr(&self) -> Result<Vec<u8>> {
         let mut params = CertificateParams::default();
         params.distinguished_name = subject(&self.der)?;
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -162,7 +162,7 @@ impl RootCa {
     }
 
     /// Returns whether `other` is a CA certificate with this CA's subject and key.
-    pub(super) fn is_cross_cert(&self, other: &CertificateDer<'_>) -> Result<bool> {
+    pub fn is_cross_cert(&self, other: &CertificateDer<'_>) -> Result<bool> {
         let (own, other) = (
             certificate::parse_x509(&self.der)?,
             certificate::parse_x509(other)?,
@@ -228,7 +228,7 @@ fn new_issuer(der: &CertificateDer<'_>, key: KeyPair) -> Result<Issuer<'static, 
 }
 
 /// Returns the organizational unit (OU) that encodes a role.
-pub(super) fn role_ou(role: NodeRole) -> &'static str {
+pub fn role_ou(role: NodeRole) -> &'static str {
     match role {
         NodeRole::Worker => WORKER_OU,
         NodeRole::Manager => MANAGER_OU,
@@ -255,7 +255,7 @@ fn subject(der: &CertificateDer<'_>) -> Result<DistinguishedName> {
     Ok(name)
 }
 
-pub(super) fn parse_csr(request: &[u8]) -> Result<CertificateSigningRequestParams> {
+pub fn parse_csr(request: &[u8]) -> Result<CertificateSigningRequestParams> {
     if request.len() > CSR_BYTES_MAX {
         return Err(Error::invalid(format!(
             "a signing request of {} bytes is larger than {CSR_BYTES_MAX}",
@@ -288,8 +288,7 @@ fn set_validity(params: &mut CertificateParams, now: u64, lifetime: u64) {
 
 fn random_serial() -> Result<SerialNumber> {
     let mut bytes = [0_u8; SERIAL_BYTES];
-    rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())
-        .map_err(|e| Error::internal(format!("no randomness: {e}")))?;
+    crate::fill_random(&mut bytes)?;
     // Make the number positive and of fixed length.
     bytes[0] = (bytes[0] & 0x7f) | 0x40;
     Ok(SerialNumber::from_slice(&bytes))

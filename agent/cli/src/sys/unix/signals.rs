@@ -1,10 +1,9 @@
-//! Reads signals from a signalfd. They are blocked in all threads, and one thread reads them in
-//! order.
+//! Receives signals. They are blocked in all threads, and one thread takes them in order.
 
-use std::fs::File;
-use std::io::{self, Read};
-use std::mem::{MaybeUninit, size_of};
-use std::os::fd::FromRawFd;
+use std::io;
+use std::mem::MaybeUninit;
+
+pub(crate) use libc::{SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGWINCH};
 
 /// The signals to forward to a container, and SIGWINCH.
 const FORWARDED: &[i32] = &[
@@ -24,18 +23,22 @@ const FORWARDED: &[i32] = &[
     libc::SIGVTALRM,
     libc::SIGXCPU,
     libc::SIGXFSZ,
+    #[cfg(target_os = "linux")]
     libc::SIGSYS,
+    #[cfg(target_os = "linux")]
     libc::SIGPWR,
+    #[cfg(target_os = "linux")]
     libc::SIGIO,
+    #[cfg(target_os = "linux")]
     libc::SIGSTKFLT,
 ];
 
-/// A signalfd.
-pub(crate) struct Signals(File);
+/// A set of blocked signals.
+pub(crate) struct Signals(libc::sigset_t);
 
 impl Signals {
-    /// Blocks the signals in this thread and in those that it spawns later, and opens a signalfd
-    /// for them. Must be called before any other thread exists.
+    /// Blocks the signals in this thread and in those that it spawns later.
+    /// Must be called before any other thread exists.
     pub(crate) fn block(signals: &[i32]) -> io::Result<Self> {
         let mut set = MaybeUninit::<libc::sigset_t>::uninit();
         // SAFETY: sigemptyset fills the set it is given; the pointer is valid.
@@ -50,13 +53,14 @@ impl Signals {
         if errno != 0 {
             return Err(io::Error::from_raw_os_error(errno));
         }
-        // SAFETY: the set is initialised; -1 requests a new descriptor.
-        let fd = unsafe { libc::signalfd(-1, set.as_ptr(), libc::SFD_CLOEXEC) };
-        if fd < 0 {
-            return Err(io::Error::last_os_error());
+        if cfg!(target_os = "macos") {
+            // There, a signal that is ignored by default is discarded even while it is blocked.
+            extern "C" fn keep(_: i32) {}
+            // SAFETY: the handler does nothing.
+            unsafe { libc::signal(SIGWINCH, keep as *const () as libc::sighandler_t) };
         }
-        // SAFETY: the descriptor was just created and has no other owner.
-        Ok(Self(unsafe { File::from_raw_fd(fd) }))
+        // SAFETY: the set was initialised above.
+        Ok(Self(unsafe { set.assume_init() }))
     }
 
     /// Blocks all signals that can be forwarded to a container, and SIGWINCH.
@@ -66,11 +70,12 @@ impl Signals {
 
     /// Waits for the next signal.
     pub(crate) fn next(&mut self) -> io::Result<i32> {
-        let mut info = [0_u8; size_of::<libc::signalfd_siginfo>()];
-        self.0.read_exact(&mut info)?;
-        // The signal number is the first field, in native byte order.
-        let [a, b, c, d, ..] = info;
-        i32::try_from(u32::from_ne_bytes([a, b, c, d])).map_err(io::Error::other)
+        let mut signal = 0;
+        // SAFETY: both pointers are to live values of the right type.
+        match unsafe { libc::sigwait(&self.0, &mut signal) } {
+            0 => Ok(signal),
+            errno => Err(io::Error::from_raw_os_error(errno)),
+        }
     }
 }
 

@@ -1,191 +1,29 @@
-//! Mutual TLS for the Docker API over TCP, and TLS client settings for log servers.
+//! Accepts the API's clients over mutual TLS.
 //!
 //! A proxy thread copies data between each TLS connection and a local Unix stream. The rest of the
 //! program sees only that stream.
 //!
 //! Invariant: no data passes before the peer is authenticated.
 
+use super::{HANDSHAKE_TIMEOUT, PemFiles, file_error, provider};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::net::sockopt;
-use rustls::crypto::CryptoProvider;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::WebPkiClientVerifier;
-use rustls::{
-    ClientConfig, ClientConnection, Connection, RootCertStore, ServerConfig, ServerConnection,
-};
-use serde::{Deserialize, Serialize};
+use rustls::{Connection, ServerConfig, ServerConnection};
 use skep_images::registry::CipherPreference;
 use smol::Async;
-use std::fmt::Display;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(20);
 /// TCP keepalive idle time and interval, to detect clients whose host has disappeared.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// Bytes copied at a time: the size of a TLS record.
 const CHUNK_BYTES: usize = 16 << 10;
-
-/// The PEM files for one side of a mutual TLS connection.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PemFiles {
-    /// The CA that signed the peer's certificate.
-    pub ca: PathBuf,
-    /// This side's certificate, followed by any intermediates.
-    pub cert: PathBuf,
-    pub key: PathBuf,
-}
-
-impl PemFiles {
-    fn roots(&self) -> io::Result<RootCertStore> {
-        let mut roots = RootCertStore::empty();
-        for certificate in load_certificates(&self.ca)? {
-            roots
-                .add(certificate)
-                .map_err(|e| file_error(&self.ca, e))?;
-        }
-        Ok(roots)
-    }
-
-    fn cert_and_key(&self) -> io::Result<CertAndKey> {
-        load_cert_and_key(&self.cert, &self.key)
-    }
-}
-
-/// A certificate chain and its private key.
-type CertAndKey = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
-
-fn load_cert_and_key(cert: &Path, key: &Path) -> io::Result<CertAndKey> {
-    let text = skep_images::read_text(key).map_err(|e| file_error(key, e))?;
-    let secret = PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|e| file_error(key, e))?;
-    Ok((load_certificates(cert)?, secret))
-}
-
-/// How a client verifies a server. All files are PEM.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ClientTlsOptions {
-    /// The host name or IP address that the server's certificate must match.
-    pub name: String,
-    /// The trusted CAs. `None` disables certificate verification.
-    pub ca: Option<PathBuf>,
-    /// The client certificate and key, used if the server requests them.
-    #[serde(rename = "own")]
-    pub client_cert: Option<(PathBuf, PathBuf)>,
-}
-
-impl ClientTlsOptions {
-    /// Reads the files and builds the client configuration.
-    pub fn config(&self) -> io::Result<Arc<ClientConfig>> {
-        let builder = ClientConfig::builder_with_provider(provider())
-            .with_safe_default_protocol_versions()
-            .map_err(io::Error::other)?;
-        let builder = match &self.ca {
-            None => builder
-                .dangerous()
-                .with_custom_certificate_verifier(skep_images::registry::insecure_verifier()),
-            Some(ca) => {
-                let mut roots = RootCertStore::empty();
-                // Skip unparsable certificates; fail only if none is usable.
-                if roots.add_parsable_certificates(load_certificates(ca)?).0 == 0 {
-                    return Err(file_error(ca, "no usable CA certificate in this file"));
-                }
-                builder.with_root_certificates(roots)
-            }
-        };
-        let config = match &self.client_cert {
-            None => builder.with_no_client_auth(),
-            Some((cert, key)) => {
-                let (certificates, secret) = load_cert_and_key(cert, key)?;
-                let config = builder.with_client_auth_cert(certificates, secret);
-                config.map_err(|e| file_error(key, e))?
-            }
-        };
-        Ok(Arc::new(config))
-    }
-
-    /// Creates the client's TLS state for a new connection.
-    pub fn new_connection(&self, config: Arc<ClientConfig>) -> io::Result<ClientConnection> {
-        let name = ServerName::try_from(self.name.clone()).map_err(io::Error::other)?;
-        ClientConnection::new(config, name).map_err(io::Error::other)
-    }
-
-    /// Verifies the server at `address` with a handshake. Blocks; `timeout` is the timeout for the
-    /// connect and for each read.
-    pub fn check(&self, address: SocketAddr, timeout: Duration) -> io::Result<()> {
-        let mut tls = self.new_connection(self.config()?)?;
-        let mut socket = TcpStream::connect_timeout(&address, timeout)?;
-        socket.set_read_timeout(Some(timeout))?;
-        while tls.is_handshaking() {
-            tls.complete_io(&mut socket)?;
-        }
-        tls.send_close_notify();
-        tls.write_tls(&mut socket).map(drop)
-    }
-}
-
-fn load_certificates(path: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
-    let text = skep_images::read_text(path).map_err(|e| file_error(path, e))?;
-    let found = CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>();
-    let found = found.map_err(|e| file_error(path, e))?;
-    match found.is_empty() {
-        true => Err(file_error(path, "there is no certificate in it")),
-        false => Ok(found),
-    }
-}
-
-fn file_error(path: &Path, reason: impl Display) -> io::Error {
-    io::Error::new(
-        ErrorKind::InvalidData,
-        format!("{}: {reason}", path.display()),
-    )
-}
-
-/// Returns the cryptography for a TLS or QUIC connection, with this CPU's fastest cipher first.
-pub fn provider() -> Arc<CryptoProvider> {
-    CipherPreference::detect().provider()
-}
-
-/// The certificate of a server that asks for no client certificate.
-pub struct ServerIdentity {
-    pub config: Arc<ServerConfig>,
-    certificate: CertificateDer<'static>,
-}
-
-impl ServerIdentity {
-    /// Reads a certificate chain and its key from PEM files.
-    pub fn load(cert: &Path, key: &Path) -> io::Result<Self> {
-        let (certificates, secret) = load_cert_and_key(cert, key)?;
-        // `load_certificates` returns at least one.
-        let certificate = certificates[0].clone();
-        let mut config = ServerConfig::builder_with_provider(provider())
-            .with_safe_default_protocol_versions()
-            .map_err(io::Error::other)?
-            .with_no_client_auth()
-            .with_single_cert(certificates, secret)
-            .map_err(|e| file_error(key, e))?;
-        CipherPreference::detect().apply_to(&mut config);
-        Ok(Self {
-            config: Arc::new(config),
-            certificate,
-        })
-    }
-
-    /// Returns whether the certificate is valid for a host name.
-    pub fn has_name(&self, name: &str) -> bool {
-        let parsed = rustls::server::ParsedCertificate::try_from(&self.certificate);
-        match (parsed, ServerName::try_from(name)) {
-            (Ok(parsed), Ok(name)) => rustls::client::verify_server_name(&parsed, &name).is_ok(),
-            _ => false,
-        }
-    }
-}
 
 /// A TCP listener that requires a valid client certificate.
 pub struct Listener {
@@ -229,33 +67,6 @@ impl Listener {
         let on_error = move |e: io::Error| log::info!("refused a client at {from}: {e}");
         spawn_proxy(Connection::Server(tls), outer.into_inner()?, on_error)
     }
-}
-
-/// Connects to `HOST:PORT` and returns the plaintext stream. `on_error` is called if the server
-/// later rejects this client. Certificate errors have the kind `InvalidData`.
-pub fn dial(
-    address: &str,
-    files: &PemFiles,
-    on_error: impl FnOnce(io::Error) + Send + 'static,
-) -> io::Result<UnixStream> {
-    let (certificates, key) = files.cert_and_key()?;
-    let config = ClientConfig::builder_with_provider(provider())
-        .with_safe_default_protocol_versions()
-        .map_err(io::Error::other)?
-        .with_root_certificates(files.roots()?)
-        .with_client_auth_cert(certificates, key)
-        .map_err(|e| file_error(&files.key, e))?;
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    let host = host.trim_matches(['[', ']']).to_owned();
-    let name = ServerName::try_from(host).map_err(io::Error::other)?;
-    let tls = ClientConnection::new(Arc::new(config), name).map_err(io::Error::other)?;
-    let mut tls = Connection::Client(tls);
-    let mut outer = TcpStream::connect(&*crate::resolver::resolve_address(address)?)?;
-    outer.set_read_timeout(Some(HANDSHAKE_TIMEOUT))?;
-    while tls.is_handshaking() {
-        tls.complete_io(&mut outer)?;
-    }
-    spawn_proxy(tls, outer, on_error)
 }
 
 /// Starts a proxy thread for a TLS connection and returns the plaintext stream. The thread runs
@@ -446,7 +257,14 @@ fn unless_blocked(result: io::Result<usize>) -> io::Result<Option<usize>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tls::*;
     use skep_compat::SelfSigned;
+
+    fn dial(address: &str, files: &PemFiles) -> io::Result<UnixStream> {
+        let name = ServerName::try_from("127.0.0.1").unwrap();
+        let tls = ClientConnection::new(files.client_config()?, name).unwrap();
+        spawn_proxy(tls.into(), TcpStream::connect(address)?, |e| panic!("{e}"))
+    }
 
     /// Returns a listener, its address, and credentials that it accepts.
     fn listener(pem: &SelfSigned) -> (Listener, String, PemFiles) {
@@ -525,7 +343,7 @@ mod tests {
             client.read_to_end(&mut sent).expect("reads to EOF");
             client.write_all(&sent).expect("answers");
         });
-        let mut server = dial(&address, &files, |e| panic!("{e}")).expect("dials");
+        let mut server = dial(&address, &files).expect("dials");
         // More than all socket buffers on the path can hold.
         let sent: Vec<u8> = (0..8_u32 << 20).map(|n| (n % 251) as u8).collect();
         server.write_all(&sent).expect("speaks");
@@ -547,7 +365,7 @@ mod tests {
             "keepalive must be enabled to detect silent clients"
         );
         let accepted = thread::spawn(move || smol::block_on(listener.accept()).expect("accepts"));
-        let mut server = dial(&address, &files, |e| panic!("{e}")).expect("dials");
+        let mut server = dial(&address, &files).expect("dials");
         let mut client = accepted.join().expect("ends");
         // The client reads everything and then closes cleanly, as Go's clients do.
         client.write_all(b"x").expect("answers");

@@ -19,8 +19,7 @@ impl JoinToken {
     /// Creates a token with a random secret, for a swarm that will have `ca` as its CA.
     pub fn create(ca: &RootCa) -> Result<Self> {
         let mut bytes = [0; 32];
-        rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())
-            .map_err(|e| Error::internal(format!("no randomness: {e}")))?;
+        crate::fill_random(&mut bytes)?;
         // The least significant digits are evenly distributed.
         let secret = base36::encode(bytes).split_off(DIGEST_DIGITS - ID_LEN);
         format!("SWMTKN-1-{}-{secret}", ca.digest()).parse()

@@ -1,10 +1,10 @@
 //! Formats 256-bit numbers in base 36, as Swarm does for digests.
 
 /// The number of base-36 digits needed for 256 bits.
-pub(super) const DIGEST_DIGITS: usize = 50;
+pub const DIGEST_DIGITS: usize = 50;
 
 /// Formats a digest as 50 base-36 digits, most significant first, padded with zeros.
-pub(super) fn encode(digest: [u8; 32]) -> String {
+pub fn encode(digest: [u8; 32]) -> String {
     const DIGITS: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
     let mut number = digest;
     let mut text = [b'0'; DIGEST_DIGITS];

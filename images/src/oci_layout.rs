@@ -1,8 +1,8 @@
 //! Converts an OCI layout directory into an archive that a node can load.
 
-use super::load::annotated_name;
 use crate::error::{Error, Result};
 use crate::oci::manifest::{DOCUMENT_BYTES_MAX, Index, NAME_ANNOTATION};
+use crate::oci::saved::annotated_name;
 use std::{
     fs::{self, File},
     io::{self, Read, Write},

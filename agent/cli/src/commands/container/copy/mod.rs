@@ -3,17 +3,16 @@
 //! Invariant: archives from a container are untrusted. No entry is written outside the destination,
 //! whatever its name or link target.
 
+#[cfg_attr(target_os = "linux", path = "linux.rs")]
+#[cfg_attr(not(target_os = "linux"), path = "portable.rs")]
+mod extract;
+
 use std::fs;
-use std::io::{self, Read};
-use std::os::fd::AsFd;
+use std::io::{self, IsTerminal as _, Read};
 use std::path::{Component, Path, PathBuf};
 
 use base64::Engine as _;
 use hyper::Method;
-use rustix::fs::{Mode, OFlags};
-use skep_images::extract::{
-    EntryError, ExtractError, Options, Overwrite, Owner, Symlinks, extract,
-};
 use skep_types::container::PathStat;
 
 use super::target::path as container_path;
@@ -22,6 +21,8 @@ use crate::client::{Query, RequestBody, RequestResult};
 use crate::opts::files::error_text;
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::units;
+use crate::sys;
+use extract::unpack;
 
 pub(super) const FLAGS: &str = "\
 a archive bool Keep user and group ids
@@ -39,9 +40,9 @@ struct Stat {
     link_target: String,
 }
 
-/// Splits `CONTAINER:PATH`. An operand that starts with a slash or a dot is a local path.
+/// Splits `CONTAINER:PATH`. An operand that starts with a slash, a dot or a drive is a local path.
 fn split_operand(operand: &str) -> (Option<&str>, &str) {
-    if operand.starts_with('/') || operand.starts_with('.') {
+    if operand.starts_with(['/', '.']) || sys::is_windows_path(operand) {
         return (None, operand);
     }
     match operand.split_once(':') {
@@ -65,13 +66,17 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
         ((Some(_), _), (Some(_), _)) => {
             return Err(Exit::failure("copying between containers is not supported"));
         }
-        ((Some(container), from), (None, to)) => copy_from_container(inv, container, from, to)?,
-        ((None, from), (Some(container), to)) => copy_to_container(inv, container, from, to)?,
+        ((Some(container), from), (None, to)) => {
+            copy_from_container(inv, container, from, &sys::with_slashes(to))?
+        }
+        ((None, from), (Some(container), to)) => {
+            copy_to_container(inv, container, &sys::with_slashes(from), to)?
+        }
         ((None, _), (None, _)) => {
             return Err(Exit::failure("must specify at least one container source"));
         }
     };
-    let is_terminal = rustix::termios::isatty(io::stderr());
+    let is_terminal = io::stderr().is_terminal();
     if let Some(bytes) = bytes
         && is_terminal
         && !inv.flags.bool("quiet")
@@ -250,52 +255,6 @@ impl Destination {
         }
         Some(path)
     }
-}
-
-/// Extracts an archive into the destination.
-fn unpack(tar: &mut impl Read, destination: &Destination, keep_owner: bool) -> CliResult {
-    let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let root =
-        rustix::fs::open(&destination.root, flags, Mode::empty()).map_err(io::Error::from)?;
-    let warn = |name: &Path| {
-        let name = name.display();
-        exit::warn(&format!(
-            "WARNING: {name} is a device or pipe and was not copied"
-        ));
-    };
-    let options = Options {
-        dir: Path::new("/"),
-        map_name: &|name| destination.rebase(name),
-        symlinks: Symlinks::Beneath,
-        overwrite: Overwrite::SameKind,
-        owner: if keep_owner {
-            Owner::Archive
-        } else {
-            Owner::Process
-        },
-        skip_nodes: Some(&warn),
-        entries_max: usize::MAX,
-    };
-    extract(root.as_fd(), tar, &options).map_err(|error| {
-        Exit::failure(match error {
-            ExtractError::Archive(e) => format!("cannot read archive: {e}"),
-            ExtractError::Entry(name, error) => entry_message(destination, &name, &error),
-        })
-    })
-}
-
-fn entry_message(destination: &Destination, name: &Path, error: &EntryError) -> String {
-    let reason = match error {
-        EntryError::NameOutside => "its path is outside the destination",
-        EntryError::SymlinkOutside => "it would leave the destination through a link",
-        EntryError::NoLinkSource => "its link target is not in the archive",
-        EntryError::Io(e) => {
-            let root = destination.root.canonicalize().unwrap_or_default();
-            let path = root.join(destination.rebase(name).unwrap_or_default());
-            return format!("{}: {e}", path.display());
-        }
-    };
-    format!("refusing archive entry {}: {reason}", name.display())
 }
 
 fn copy_to_container(

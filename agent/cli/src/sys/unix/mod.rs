@@ -1,0 +1,91 @@
+//! Linux and macOS: files, the process and the time zone.
+
+pub(crate) mod signals;
+mod socket;
+mod terminal;
+
+pub(crate) use socket::*;
+pub(crate) use std::os::unix::fs::FileExt;
+pub(crate) use terminal::*;
+
+use chrono::FixedOffset;
+use std::fs::{self, File, Metadata};
+use std::io;
+use std::os::fd::AsFd;
+use std::os::unix::{fs::MetadataExt as _, process::CommandExt as _};
+use std::path::Path;
+use std::process::Command;
+
+pub(crate) fn hostname() -> String {
+    let system = rustix::system::uname();
+    let name = system.nodename().to_string_lossy();
+    name.trim_end_matches(".local").to_owned()
+}
+
+/// Returns a command that runs this program, on Linux even if its file was replaced.
+pub(crate) fn this_program() -> io::Result<Command> {
+    let mut command = match cfg!(target_os = "linux") {
+        true => Command::new("/proc/self/exe"),
+        false => Command::new(std::env::current_exe()?),
+    };
+    command.arg0("skep");
+    Ok(command)
+}
+
+/// Returns standard input or output without its buffer.
+pub(crate) fn unbuffered(stream: impl AsFd) -> io::Result<File> {
+    Ok(stream.as_fd().try_clone_to_owned()?.into())
+}
+
+pub(crate) fn free_bytes(dir: &Path) -> io::Result<u64> {
+    let disk = rustix::fs::statvfs(dir)?;
+    Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
+}
+
+/// Returns whether both paths lead to one existing file.
+pub(crate) fn is_same_file(one: &Path, other: &Path) -> bool {
+    let identity = |path| fs::metadata(path).map(|it| (it.dev(), it.ino())).ok();
+    identity(one).is_some_and(|it| Some(it) == identity(other))
+}
+
+/// Returns the mode, user and group that a file with this content gets on a node.
+pub(crate) fn mode_and_owner(metadata: &Metadata, _content: &[u8]) -> [u32; 3] {
+    if super::HAS_AGENT {
+        return [metadata.mode(), metadata.uid(), metadata.gid()];
+    }
+    let of_link = if metadata.is_symlink() { 0o777 } else { 0 };
+    [
+        metadata.mode() | of_link,
+        super::FIRST_USER,
+        super::FIRST_USER,
+    ]
+}
+
+/// Returns what follows `file://` in the URL of an absolute path, not yet escaped.
+pub(crate) fn url_path(path: &Path) -> Vec<u8> {
+    path.as_os_str().as_encoded_bytes().to_vec()
+}
+
+/// Returns the local zone's UTC offset and name at a time in seconds since 1970. It uses the C
+/// library, because chrono does not know the name.
+pub(crate) fn local_zone(seconds: i64) -> Option<(FixedOffset, String)> {
+    // The type is inferred because `time_t` is about to change for musl.
+    let seconds = seconds as _;
+    // SAFETY: all-zero is a valid `tm`: integers and a null name.
+    let mut tm: libc::tm = unsafe { std::mem::zeroed() };
+    // SAFETY: both pointers are to live values of the right type.
+    let result = unsafe { libc::localtime_r(&seconds, &mut tm) };
+    if result.is_null() {
+        return None;
+    }
+    let name = if tm.tm_zone.is_null() {
+        "UTC".to_owned()
+    } else {
+        // SAFETY: the pointer is not null, so it points to a zone name that the C library keeps for
+        // the lifetime of the process.
+        unsafe { std::ffi::CStr::from_ptr(tm.tm_zone) }
+            .to_string_lossy()
+            .into_owned()
+    };
+    Some((FixedOffset::east_opt(tm.tm_gmtoff as i32)?, name))
+}

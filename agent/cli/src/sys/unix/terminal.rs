@@ -1,0 +1,43 @@
+//! The terminal's modes and size.
+
+use rustix::termios::{self, LocalModes, OptionalActions, Termios};
+use std::io;
+
+/// The settings of the terminal on standard input.
+#[derive(Clone)]
+pub(crate) struct TerminalMode(Termios);
+
+impl TerminalMode {
+    pub(crate) fn current() -> io::Result<Self> {
+        Ok(Self(termios::tcgetattr(io::stdin())?))
+    }
+
+    pub(crate) fn raw(mut self) -> Self {
+        self.0.make_raw();
+        self
+    }
+
+    pub(crate) fn without_echo(mut self) -> Self {
+        self.0.local_modes.remove(LocalModes::ECHO);
+        self
+    }
+
+    pub(crate) fn apply(&self) -> io::Result<()> {
+        Ok(termios::tcsetattr(
+            io::stdin(),
+            OptionalActions::Now,
+            &self.0,
+        )?)
+    }
+}
+
+/// Returns the rows and columns of the terminal on standard output, if there is one.
+pub(crate) fn terminal_size() -> Option<(u16, u16)> {
+    let size = termios::tcgetwinsize(io::stdout()).ok()?;
+    (size.ws_row > 0 || size.ws_col > 0).then_some((size.ws_row, size.ws_col))
+}
+
+/// Runs `work` while the terminal takes UTF-8 and escape sequences.
+pub(crate) fn with_terminal<T>(work: impl FnOnce() -> T) -> T {
+    work()
+}

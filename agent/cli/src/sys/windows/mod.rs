@@ -1,0 +1,104 @@
+//! Windows: files, the process and the time zone.
+
+mod pipe;
+pub(crate) mod signals;
+mod socket;
+mod terminal;
+
+pub(crate) use pipe::*;
+pub(crate) use socket::*;
+pub(crate) use terminal::*;
+
+use chrono::FixedOffset;
+use skep_base::files::{check, wide};
+use std::fs::{self, File, Metadata};
+use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
+use std::os::windows::io::AsHandle;
+use std::path::Path;
+use std::process::Command;
+use std::ptr::{null, null_mut};
+use windows_sys::Win32::Storage::FileSystem::GetDiskFreeSpaceExW;
+use windows_sys::Win32::System::Time::{
+    FileTimeToSystemTime, SystemTimeToFileTime, SystemTimeToTzSpecificLocalTime,
+};
+
+/// A `FILETIME` counts these from 1601.
+const TICKS_PER_SECOND: i64 = 10_000_000;
+const SECONDS_BEFORE_1970: i64 = 11_644_473_600;
+
+/// Unlike on Unix, these move the file's position.
+pub(crate) trait FileExt {
+    fn read_exact_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()>;
+    fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
+}
+
+impl FileExt for File {
+    fn read_exact_at(mut self: &Self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
+        self.seek(SeekFrom::Start(offset))?;
+        self.read_exact(bytes)
+    }
+
+    fn write_all_at(mut self: &Self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        self.seek(SeekFrom::Start(offset))?;
+        self.write_all(bytes)
+    }
+}
+
+pub(crate) fn hostname() -> String {
+    std::env::var("COMPUTERNAME").unwrap_or_default()
+}
+
+pub(crate) fn this_program() -> io::Result<Command> {
+    std::env::current_exe().map(Command::new)
+}
+
+pub(crate) fn unbuffered(stream: impl AsHandle) -> io::Result<File> {
+    Ok(stream.as_handle().try_clone_to_owned()?.into())
+}
+
+pub(crate) fn free_bytes(dir: &Path) -> io::Result<u64> {
+    let (name, mut free) = (wide(&dir.join("")), 0);
+    // SAFETY: the name is terminated, and the other results are optional.
+    check(unsafe { GetDiskFreeSpaceExW(name.as_ptr(), &mut free, null_mut(), null_mut()) })?;
+    Ok(free)
+}
+
+pub(crate) fn is_same_file(one: &Path, other: &Path) -> bool {
+    fs::canonicalize(one).is_ok_and(|it| Some(it) == fs::canonicalize(other).ok())
+}
+
+/// Windows has no execute bit, so programs are known by their first bytes.
+pub(crate) fn mode_and_owner(metadata: &Metadata, content: &[u8]) -> [u32; 3] {
+    let is_program = content.starts_with(b"#!") || content.starts_with(b"\x7fELF");
+    let mode = match metadata.file_type() {
+        it if it.is_symlink() => 0o777,
+        it if it.is_dir() || is_program => 0o755,
+        _ => 0o644,
+    };
+    [mode, super::FIRST_USER, super::FIRST_USER]
+}
+
+pub(crate) fn url_path(path: &Path) -> Vec<u8> {
+    let path = super::with_slashes(path);
+    match path.strip_prefix("//") {
+        Some(on_server) => on_server.into(),
+        None => format!("/{path}").into(),
+    }
+}
+
+/// Windows has no abbreviations for its zones, so the name is the offset.
+pub(crate) fn local_zone(seconds: i64) -> Option<(FixedOffset, String)> {
+    let ticks = seconds
+        .checked_add(SECONDS_BEFORE_1970)?
+        .checked_mul(TICKS_PER_SECOND)?;
+    let (mut utc, mut local, mut local_ticks) = (Default::default(), Default::default(), 0_i64);
+    // SAFETY: a `FILETIME` is a little-endian 64-bit integer, and a null zone is the current one.
+    let is_converted = unsafe {
+        FileTimeToSystemTime((&raw const ticks).cast(), &mut utc) != 0
+            && SystemTimeToTzSpecificLocalTime(null(), &utc, &mut local) != 0
+            && SystemTimeToFileTime(&local, (&raw mut local_ticks).cast()) != 0
+    };
+    let east = is_converted.then(|| (local_ticks - ticks) / TICKS_PER_SECOND)?;
+    let offset = FixedOffset::east_opt(east as i32)?;
+    Some((offset, offset.to_string().replace(':', "")))
+}
