@@ -73,9 +73,18 @@ export async function assertMarkupIsText(page, selector) {
   assert.doesNotMatch(await page.textContent("main"), /[\p{Cc}\u202a-\u202e\u2066-\u2069]/u);
 }
 
+/** Saves a picture of the page, if SKEP_SCREENSHOTS names a directory. */
+async function photograph(page, screen) {
+  const name = (await page.title()).split(" ")[0].replace(/\W/g, "");
+  const dir = process.env.SKEP_SCREENSHOTS;
+  if (dir) await page.screenshot({ path: `${dir}/${name}-${screen}.png`, fullPage: true });
+}
+
 export async function assertFitsPhone(page) {
+  await photograph(page, "desktop");
   await page.setViewportSize(PHONE);
   await frames(page);
+  await photograph(page, "phone");
   const excess = await page.evaluate(() => document.documentElement.scrollWidth - innerWidth);
   assert.ok(excess <= 0, `${page.url()} is ${excess} px too wide`);
   await page.setViewportSize(DESKTOP);

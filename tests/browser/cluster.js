@@ -12,8 +12,10 @@ function skep(...args) {
 const replicas = () => skep("service", "inspect", "-f", "{{.Spec.Mode.Replicated.Replicas}}", "shop_web");
 const availability = () => skep("node", "inspect", "-f", "{{.Spec.Availability}}", "n1");
 
+const go = (page, tab) => page.getByRole("navigation").getByRole("link", { name: tab }).click();
+
 async function open(page, tab, name) {
-  await page.getByRole("navigation").getByRole("link", { name: tab }).click();
+  await go(page, tab);
   await page.getByRole("heading", { name, exact: true }).click();
   await see(page, "h1", name);
 }
@@ -36,7 +38,7 @@ async function aDroppedBundleIsDeployed(page) {
   await drop(page, "shop.skep", readFileSync(setting("SKEP_BUNDLE")));
   await button(page.getByRole("dialog", { name: "Deploy shop.skep?" }), "Deploy").click();
   await see(page, ".notice", "Deployed shop");
-  await page.getByRole("link", { name: "Services" }).click();
+  await go(page, "Services");
   await page.getByRole("region", { name: "shop" }).getByText("1 of 1 running").waitFor();
   assert.equal(skep("stack", "ls", "--format", "{{.Name}}"), "shop");
 }
@@ -69,6 +71,84 @@ async function aServiceIsRolledBackAndRestarted(page) {
   assert.equal(skep("service", "inspect", "-f", "{{.Spec.TaskTemplate.ForceUpdate}}", "shop_web"), "1");
 }
 
+async function aStackReturnsToARevision(page) {
+  const input = "services: {web: {image: 'web:1', stop_signal: KILL, deploy: {replicas: 2}}}";
+  execFileSync(setting("SKEP_BIN"), ["stack", "deploy", "--detach=true", "-c", "-", "shop"], { input });
+  await page.getByRole("link", { name: "History" }).click();
+  await see(page, ".revision", /stack deploy.*Current/);
+  await assertFitsPhone(page);
+  await button(page, "Roll back to 1").click();
+  await button(page.getByRole("dialog", { name: "Roll back shop to revision 1?" }), "Roll back").click();
+  await see(page, ".revision", /Revision 1.*Current/);
+  assert.equal(replicas(), "1");
+}
+
+/** Starts what later steps wait for. */
+function servicesBreak() {
+  const create = (flags, script, ...more) => skep("service", "create", "-d", "--constraint", "node.hostname==n0",
+    "--stop-signal", "KILL", "--name", ...flags.split(" "), ...more, "busybox", "sh", "-c", script);
+  create("sick --restart-condition none --health-interval 1s --health-retries 1 -e KEY=hunter2", "sleep 1d",
+    "--health-cmd", `echo '${MARKUP}' $KEY; exit 3`);
+  create("backup --mode replicated-job --restart-condition none --mount source=dumps,target=/dumps", "exit 2");
+  create("chatty --replicas 2 -e SLOT={{.Task.Slot}}", "echo FATAL $SLOT; seq 600; sleep 1d");
+  skep("volume", "create", "--driver", "replicated", "data");
+}
+
+async function oldLinesAreFoundAndDownloaded(page) {
+  const search = async (result) => {
+    await button(page, "Search").click();
+    await see(page, ".note", result);
+  };
+  await open(page, "Services", "chatty");
+  for (const slot of [1, 2]) await see(page, ".log-line", new RegExp(`^\\d{4}-\\d\\d-\\d\\d .* chatty.${slot}@n0 600$`));
+  assert.equal(await page.inputValue("[name=task]"), "");
+  await search("Found 1,202 lines. These are the last 1,000.");
+  const [download] = await Promise.all([page.waitForEvent("download"), page.getByRole("link", { name: "Download" }).click()]);
+  assert.equal(download.suggestedFilename(), "chatty.log");
+  assert.equal(readFileSync(await download.path(), "utf8").match(/Z chatty\.\d@n0 \| /g).length, 1202);
+  await page.fill("[name=text]", "fatal");
+  await search("Found 2 lines.");
+  await page.selectOption("[name=task]", { index: 2 });
+  await search("Found 1 line.");
+  await see(page, ".log-line", "FATAL 2");
+  await assertFitsPhone(page);
+  for (const [name, year, lines] of [["since", 2200, 0], ["since", 2001, 1], ["until", 2002, 0]]) {
+    await page.fill(`[name=${name}]`, `${year}-01-01T00:00`);
+    await search(`Found ${lines} line`);
+  }
+  await button(page, "Back to the live lines").click();
+  await see(page, "#log", "600");
+}
+
+async function deadServicesAreCountedAndExplained(page) {
+  await go(page, "Fleet");
+  for (const kind of [/Replicas missing.*sick/, "Job failed"]) await see(page, ".conditions li", kind);
+  await see(page, ".summary", "Services in trouble2 of");
+  await page.getByRole("link", { name: "Services in trouble" }).click();
+  await see(page, ".service", /backup.*non-zero exit \(2\).*Job failed/);
+  assert.deepEqual(await page.locator(".service h3").allTextContents(), ["backup", "sick"]);
+  await open(page, "Services", "sick");
+  await assertMarkupIsText(page, ".check");
+  assert.doesNotMatch(await page.textContent("main"), /hunter2/);
+  await assertFitsPhone(page);
+}
+
+async function volumesShowTheirCopies(page) {
+  await go(page, "Volumes");
+  await see(page, "[aria-label=data] tr", /ReadyReplica\d+ \w+ behind/);
+  await see(page, "[aria-label=dumps] tr", "n0ReadyLocal");
+  await assertFitsPhone(page);
+}
+
+async function theTimelineTellsWhatHappened(page) {
+  await go(page, "Timeline");
+  const events = ["Node n2 went down", /backup had a task fail.*exit \(2\)/, /shop began a rollback.*by root on n0/];
+  for (const text of events) await see(page, ".timeline li", text);
+  await see(page, ".banner", "Events of n2 are missing: it is down.");
+  await assertFitsPhone(page);
+  await go(page, "Fleet");
+}
+
 async function aWaitingTaskSaysWhy(page) {
   skep("service", "create", "-d", "--name", "picky", "--constraint", "node.labels.gpu==yes", "web:1");
   await open(page, "Services", "picky");
@@ -82,7 +162,7 @@ async function markupStaysText(page) {
   const flags = ["-d", "--name", "loud", "--label", `com.docker.stack.namespace=${MARKUP}`];
   skep("service", "create", ...flags, "--constraint", "node.hostname==n0", "busybox", "sh", "-c", script, MARKUP);
   skep("node", "update", "--label-add", `note=${MARKUP}`, "n1");
-  await page.getByRole("navigation").getByRole("link", { name: "Services" }).click();
+  await go(page, "Services");
   await assertMarkupIsText(page, "h2");
   await assertFitsPhone(page);
   await open(page, "Services", "loud");
@@ -95,6 +175,7 @@ async function markupStaysText(page) {
 async function aNodeShowsFindingsAndGraphs(page) {
   await page.reload();
   await see(page, "h1", "n1");
+  await see(page, ".facts", "Uptime");
   await page.getByRole("list", { name: "Findings" }).waitFor();
   await page.getByRole("img", { name: /^CPU: \d+% now/ }).waitFor();
   await assertFitsPhone(page);
@@ -128,12 +209,14 @@ async function aDeadNodesTileChanges(page) {
   console.log("request: power off n2");
   await tile(page, "n2").getByText("Down", { exact: true }).waitFor();
   assert.equal(await page.locator(".tile h2").first().textContent(), "n2");
+  await see(page, ".conditions li", /Node down.*n2/);
   await assertFitsPhone(page);
 }
 
 async function anUnreachableSwarmIsMarkedStale(page) {
   console.log("request: kill n0");
-  await see(page, ".banner", "The swarm is out of reach");
+  await see(page, ".banner", "n0 does not answer");
+  assert.doesNotMatch(await page.textContent(".banners"), /docker/i);
   await see(page, "main[data-stale] .tile", "n1");
 }
 
@@ -141,14 +224,20 @@ const steps = [
   anEmptySwarmNamesTheNextCommand,
   aFileThatIsNoBundleIsRefused,
   aDroppedBundleIsDeployed,
+  servicesBreak,
+  aStackReturnsToARevision,
   aServiceIsScaled,
   aServiceIsRolledBackAndRestarted,
   aWaitingTaskSaysWhy,
+  oldLinesAreFoundAndDownloaded,
+  deadServicesAreCountedAndExplained,
+  volumesShowTheirCopies,
   markupStaysText,
   aNodeShowsFindingsAndGraphs,
   drainAsksFirstByKeyboard,
   aDeadNodesTileChanges,
+  theTimelineTellsWhatHappened,
   anUnreachableSwarmIsMarkedStale,
 ];
-// Chromium logs the responses to the file that is no bundle and for the removed service's logs.
-await drive(setting("SKEP_LINK"), steps, /status of (400|404)/);
+// Chromium logs the responses to the file that is no bundle, about removed objects, and to a reader.
+await drive(setting("SKEP_LINK"), steps, /status of (400|404|409)/);

@@ -14,6 +14,10 @@ const lines = (from, to) => Array.from({ length: to - from }, (_, at) => line(fr
 const first = { events: [swarm], logs: [...lines(50, 100), ...lines(0, 50)] };
 const server = await serve(first);
 
+const trouble = (Kind, ObjectType, ObjectID, Summary) => ({
+  health: { conditions: [{ Kind, Severity: "warning", ObjectType, ObjectID, ObjectName: "", Summary, Remedy: "" }], note: "" },
+});
+
 /** Sends an update, waits for `shown`, and returns the number of changes to the document. */
 async function mutationsOf(page, update, shown) {
   await page.evaluate(() => {
@@ -40,10 +44,10 @@ async function oneChangeTouchesOneTile(page) {
 
 async function updatesKeepFocusAndTypedText(page) {
   await page.focus("[href$=node42]");
-  server.send("events", { nodes: [{ ...swarm.nodes[42], undervoltage: true }] });
+  server.send("events", trouble("Undervoltage", "node", "node42", "too low"));
   await see(page, "li:first-child > .tile:focus", "Undervoltage");
   await page.fill("[type=search]", "pi49 work");
-  server.send("events", { nodes: [{ ...swarm.nodes[499], temperature: 83 }] });
+  server.send("events", trouble("Overheating", "node", "node499", "Hot: 83"));
   await see(page, "li:first-child > .tile", "Hot: 83");
   assert.equal(await page.inputValue("input:focus"), "pi49 work");
   assert.equal(await page.locator(".tile").count(), 11);
@@ -52,6 +56,33 @@ async function updatesKeepFocusAndTypedText(page) {
   await page.goBack();
   await see(page, "h1", "Fleet");
   assert.equal(await page.inputValue("[type=search]"), "pi49 work");
+}
+
+async function onlyConditionsAreTrouble(page) {
+  const nodes = [{ ...swarm.nodes[9], temperature: 99, memory: 1, load: 9, undervoltage: true }];
+  server.send("events", { nodes, ...trouble("CrashLoop", "service", "service14", MARKUP) });
+  await see(page, ".summary", "Nodes in trouble0 of 500Services in trouble1 of 20");
+  await assertMarkupIsText(page, ".conditions");
+  await page.goto(`${server.url}#/services`);
+  assert.match(await page.locator(".service").first().textContent(), /stack3_web14.*Crash loop/);
+  server.send("events", { health: { conditions: null, note: "It is too old." } });
+  await see(page, ".banner", "Trouble is not shown. It is too old.");
+  await page.goBack();
+  await see(page, ".summary", "Services in trouble– of 20");
+  server.send("events", swarm);
+}
+
+async function aLongTimelineIsBoundedAndStaysText(page) {
+  await page.goto(`${server.url}#/timeline`);
+  await see(page, ".banner", "The stand-in refuses.");
+  const event = (_, at) => ({ time: at * 1e6, kind: "task", action: "fail", attributes: { name: `web${at}.`, error: MARKUP } });
+  assert.equal(await page.getByLabel("Period").inputValue(), "24");
+  first.timeline = { events: Array.from({ length: 4000 }, event), gaps: [] };
+  await page.getByLabel("Period").selectOption("All that is kept");
+  await assertMarkupIsText(page, ".timeline");
+  assert.equal(await page.locator(".timeline li").count(), 200);
+  await page.fill("[type=search]", "web0.");
+  await see(page, ".timeline", "Service web0. had a task fail");
 }
 
 async function logsAreBoundedAndWaitForTheReader(page) {
@@ -109,7 +140,7 @@ async function eachStateIsExplained(page) {
   await see(page, "main[data-stale] [aria-disabled]", "Restart");
   enter({ readOnly: "It has no TLS." });
   await see(page, ".banner", "Read-only. It has no TLS.");
-  assert.equal(await page.locator(".button").count(), 0);
+  assert.equal(await page.locator(":not(.search) > .button").count(), 0);
   enter({ state: "no-swarm", message: "Run `skep swarm init`." }, { reset: true });
   await see(page, ".command", "skep swarm init");
   server.refusal = 503;
@@ -125,6 +156,8 @@ async function eachStateIsExplained(page) {
 const steps = [
   oneChangeTouchesOneTile,
   updatesKeepFocusAndTypedText,
+  onlyConditionsAreTrouble,
+  aLongTimelineIsBoundedAndStaysText,
   logsAreBoundedAndWaitForTheReader,
   aHiddenTabClosesItsStreams,
   aFailedActionShowsItsError,

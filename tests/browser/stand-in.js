@@ -15,6 +15,7 @@ export function generate(nodeCount, serviceCount, replicas) {
     id: `node${at}`, name: `pi${at}`, address: `10.0.${at >> 8}.${at & 255}`, role: at < 3 ? "manager" : "worker",
     leader: at === 0, state: "ready", message: "", availability: "active", version: "1.0.0", platform: "linux/aarch64",
     cpus: 4, memoryTotal: 2 ** 32, labels: {}, load: (at % 7) / 10, memory: 0.2 + (at % 5) / 10,
+    uptime: 9e8,
     diskUsed: 2 ** 33, diskTotal: 2 ** 35, temperature: 45 + (at % 20), undervoltage: false, lastContact: null,
   }));
   const services = times(serviceCount, (at) => ({
@@ -26,10 +27,11 @@ export function generate(nodeCount, serviceCount, replicas) {
     slot: (at % replicas) + 1, image: "web:1", state: "running", desired: "running", message: "started", error: "",
     upToDate: true, since: Date.now() - 5_400_000,
   }));
-  return { reset: true, swarm: { state: "ok", message: "", host: "ssh://pi0", readOnly: null }, nodes, services, tasks };
+  const swarm = { state: "ok", message: "", host: "ssh://pi0", readOnly: null };
+  return { reset: true, swarm, health: { conditions: [], note: "" }, nodes, services, tasks };
 }
 
-/** Serves the page on loopback. `first` holds the messages with which each kind of stream starts. */
+/** Serves the page on loopback. `first` holds the messages with which each kind of stream starts, and the queries' answers. */
 export async function serve(first) {
   const streams = { events: new Set(), logs: new Set() };
   const event = (message) => `data: ${JSON.stringify(message)}\n\n`;
@@ -45,8 +47,10 @@ export async function serve(first) {
     if (readdirSync(ASSETS).includes(name)) {
       response.writeHead(200, { "Content-Type": TYPES[name.split(".").at(-1)], "Content-Security-Policy": POLICY });
       response.end(readFileSync(new URL(name, ASSETS)));
-    } else if (standIn.refusal || !streams[name]) {
+    } else if (standIn.refusal || !first[name]) {
       response.writeHead(standIn.refusal ?? 503).end(JSON.stringify({ message: "The stand-in refuses." }));
+    } else if (!streams[name]) {
+      response.end(JSON.stringify(first[name]));
     } else {
       response.writeHead(200, { "Content-Type": "text/event-stream" }).write(`:\n\n${first[name].map(event).join("")}`);
       streams[name].add(response);

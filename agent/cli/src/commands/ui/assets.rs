@@ -26,12 +26,17 @@ const FILES: &[(&str, &[u8])] = embed![
     "model.js",
     "node.js",
     "notices.js",
+    "search.js",
     "service.js",
     "services.js",
     "shell.js",
+    "stack.js",
     "status.js",
     "style.css",
     "tasks.js",
+    "timeline.js",
+    "trouble.js",
+    "volumes.js",
     "widgets.js",
 ];
 

@@ -2,7 +2,7 @@
 //!
 //! Invariant: shortly after the last page has closed, no request runs and no connection is open.
 
-use super::model::{NodeDetail, Swarm, SwarmState, Update};
+use super::model::{Health, NodeDetail, Swarm, SwarmState, Update};
 use super::state::State;
 use super::{measure, reply, watch};
 use crate::args::command::Invocation;
@@ -31,7 +31,7 @@ pub(super) struct Hub {
 struct Audience {
     pages: Vec<Page>,
     /// Dropping the tasks stops them.
-    work: Option<[Task<()>; 3]>,
+    work: Option<[Task<()>; 4]>,
 }
 
 struct Page {
@@ -88,6 +88,7 @@ impl Hub {
             smol::spawn(self.clone().stop_when_unwatched()).detach();
             [
                 smol::spawn(watch::run(self.clone())),
+                smol::spawn(measure::health(self.clone())),
                 smol::spawn(measure::fleet(self.clone())),
                 smol::spawn(measure::nodes_in_view(self.clone())),
             ]
@@ -108,6 +109,7 @@ impl Hub {
                 // The next page must not take what is known now for current.
                 state.set_condition(SwarmState::Connecting, "");
                 state.forget_vitals();
+                state.health = Health::default();
                 state.take_update();
                 return;
             }

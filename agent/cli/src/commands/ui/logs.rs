@@ -2,7 +2,7 @@
 
 use super::hub::Hub;
 use super::reply::{self, Reply};
-use super::{REQUEST_TIMEOUT, milliseconds, within};
+use super::{REQUEST_TIMEOUT, milliseconds, reason, within};
 use crate::client::{Download, RequestError, RequestResult, stdcopy};
 use crate::commands::service::{parse_details, target};
 use crate::output::format::short_id;
@@ -17,49 +17,56 @@ use std::time::{Duration, Instant};
 const PAST_LINES: u64 = 200;
 /// Past lines of each task of a large or global service.
 const PAST_LINES_MIN: u64 = 5;
-/// The rest of a longer line is dropped.
-const LINE_BYTES_MAX: usize = 16 << 10;
+/// The rest of a longer line is dropped, also from a search and a download.
+const LINE_BYTES_MAX: usize = 1 << 20;
+/// What a page gets of a line.
+const SHOWN_CHARS_MAX: usize = 4000;
 /// A task's first line may arrive before the news of the task. It waits this long for its name.
 const NAME_TIMEOUT: Duration = Duration::from_millis(1500);
 const NAME_INTERVAL: Duration = Duration::from_millis(50);
 
+/// The parameters of every request for logs.
+pub(super) const LOGS: &str = "/logs?stdout=1&stderr=1&timestamps=1&details=1";
+
 #[derive(Serialize)]
-#[serde(untagged)]
-enum Message {
-    Line {
-        time: i64,
-        task: String,
-        node: String,
-        stream: &'static str,
-        text: String,
-    },
-    End {
-        end: String,
-    },
+pub(super) struct Line {
+    pub(super) time: i64,
+    pub(super) task: String,
+    pub(super) node: String,
+    stream: &'static str,
+    pub(super) text: String,
+}
+
+impl Line {
+    pub(super) fn shortened(mut self) -> Self {
+        if let Some((end, _)) = self.text.char_indices().nth(SHOWN_CHARS_MAX) {
+            self.text = format!("{}…", &self.text[..end]);
+        }
+        self
+    }
 }
 
 pub(super) fn follow(hub: Arc<Hub>, service: &str, permit: SemaphoreGuardArc) -> Reply {
-    let reader = Reader {
-        hub,
-        service: skep_units::percent_decode(service),
-        download: None,
-        is_tty: false,
-        next_wait: Instant::now(),
-        _permit: permit,
-    };
-    let events = smol::stream::unfold(Some(reader), |reader| async {
+    let events = smol::stream::unfold(Some(Reader::new(hub, service, permit)), |reader| async {
         let mut reader = reader?;
+        let end = |text: &str| (reply::event(&serde_json::json!({"end": text})), None);
+        if reader.download.is_none()
+            && let Err(error) = within(REQUEST_TIMEOUT, reader.open(None)).await
+        {
+            return Some(end(reason(&error)));
+        }
         Some(match reader.next().await {
-            Ok(line) => (reply::event(&line), Some(reader)),
-            Err(error) => (reply::event(&Message::End { end: error.message }), None),
+            Ok(Some(line)) => (reply::event(&line.shortened()), Some(reader)),
+            Ok(None) => end("The logs have ended."),
+            Err(error) => end(reason(&error)),
         })
     });
     reply::stream(reply::EVENT_STREAM, events)
 }
 
-struct Reader {
+pub(super) struct Reader {
     hub: Arc<Hub>,
-    service: String,
+    pub(super) service: String,
     download: Option<Download>,
     /// The logs of a service with a terminal have no frames.
     is_tty: bool,
@@ -75,7 +82,19 @@ impl Drop for Reader {
 }
 
 impl Reader {
-    async fn open(&mut self) -> RequestResult<Download> {
+    pub(super) fn new(hub: Arc<Hub>, service: &str, permit: SemaphoreGuardArc) -> Self {
+        Self {
+            hub,
+            service: skep_units::percent_decode(service),
+            download: None,
+            is_tty: false,
+            next_wait: Instant::now(),
+            _permit: permit,
+        }
+    }
+
+    /// Requests `path`, or else follows the latest lines. Returns the service's name.
+    pub(super) async fn open(&mut self, path: Option<String>) -> RequestResult<String> {
         let client = self.hub.client();
         let Service { spec, .. } = client
             .fetch::<Service>(&target::path(&self.service, ""))
@@ -83,20 +102,18 @@ impl Reader {
         self.is_tty = spec.task_template.container_spec.tty;
         let replicas = spec.mode.replicated.and_then(|mode| mode.replicas);
         let tail = (PAST_LINES / replicas.unwrap_or(10).max(1)).max(PAST_LINES_MIN);
-        let query = format!("/logs?follow=1&stdout=1&stderr=1&timestamps=1&details=1&tail={tail}");
-        client.open(&target::path(&self.service, &query)).await
+        let latest = || target::path(&self.service, &format!("{LOGS}&follow=1&tail={tail}"));
+        self.download = Some(client.open(&path.unwrap_or_else(latest)).await?);
+        Ok(spec.name)
     }
 
-    async fn next(&mut self) -> RequestResult<Message> {
-        let mut download = match self.download.take() {
-            Some(download) => download,
-            None => within(REQUEST_TIMEOUT, self.open()).await?,
+    /// Returns `None` at the end.
+    pub(super) async fn next(&mut self) -> RequestResult<Option<Line>> {
+        let (stream, line) = match &mut self.download {
+            None => return Ok(None),
+            Some(download) if self.is_tty => (1, download.line().await?),
+            Some(download) => read_frame(download).await?,
         };
-        let (stream, line) = match self.is_tty {
-            true => (1, download.line().await?),
-            false => read_frame(&mut download).await?,
-        };
-        self.download = Some(download);
         let line = String::from_utf8_lossy(&line[..line.len().min(LINE_BYTES_MAX)]);
         let line = line.trim_end_matches(['\r', '\n']);
         let mut parts = line.splitn(3, ' ');
@@ -106,21 +123,21 @@ impl Reader {
             .filter(|_| stream != 3)
         else {
             // Anything else is the node's own error.
-            return Err(RequestError::local(match line {
-                "" => "The logs have ended.",
-                error => error,
-            }));
+            return match line {
+                "" => Ok(None),
+                error => Err(RequestError::local(error)),
+            };
         };
         let details = parse_details(parts.next().unwrap_or_default());
         let id = details.get("com.docker.swarm.task.id");
         let (task, node) = self.names(id.map_or("", String::as_str)).await;
-        Ok(Message::Line {
+        Ok(Some(Line {
             time: milliseconds(time),
             task,
             node,
             stream: if stream == 2 { "stderr" } else { "stdout" },
             text: parts.next().unwrap_or_default().to_owned(),
-        })
+        }))
     }
 
     /// Returns the names of a task and its node.

@@ -1,9 +1,11 @@
-//! Polls the nodes' vitals while a page is open: round-robin, and displayed nodes more often.
+//! Polls the swarm's conditions and the nodes' vitals while a page is open. Nodes take turns, and
+//! displayed ones get more.
 
 use super::hub::Hub;
-use super::model::SwarmState;
-use super::{REQUEST_TIMEOUT, now, within};
+use super::model::{Health, SwarmState};
+use super::{REQUEST_TIMEOUT, now, reason, within};
 use crate::client::{Query, percent_encode};
+use skep_types::condition::{CONDITIONS_PATH, Conditions};
 use skep_types::machine::{NodeReport, VITALS_NODES_MAX, Vitals};
 use skep_types::node::GossipStatus;
 use smol::Timer;
@@ -23,6 +25,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(6);
 /// Nodes gossip their load once a minute.
 const GOSSIP_INTERVAL: Duration = Duration::from_secs(60);
 
+const NO_CONDITIONS: &str = "Trouble is not shown, because the node that -H names has a version of skep that does not judge it. Upgrade it with `skep swarm upgrade`.";
 const TOO_OLD: &str = "This node, or the one that -H names, has a version of skep that sends no findings or measurements. Upgrade it, or run `skep doctor` there.";
 const FORBIDDEN: &str =
     "A restricted worker may not ask other nodes for their findings. Name a manager with -H.";
@@ -59,6 +62,33 @@ fn candidates(hub: &Hub, are_in_view: bool) -> Vec<String> {
     let ready = state.ready_nodes();
     let chosen = ready.filter(|id| in_view.contains(*id) == are_in_view);
     chosen.cloned().collect()
+}
+
+pub(super) async fn health(hub: Arc<Hub>) {
+    loop {
+        if !matches!(
+            hub.state().condition(),
+            SwarmState::Ok | SwarmState::NoLeader
+        ) {
+            Timer::after(IDLE_INTERVAL).await;
+            continue;
+        }
+        let answer = hub.client().fetch::<Conditions>(CONDITIONS_PATH);
+        let (note, conditions) = match within(REQUEST_TIMEOUT, answer).await {
+            Ok(all) => (all.warnings().join("; "), Some(all.conditions)),
+            Err(error) if error.is_not_found() => (NO_CONDITIONS.to_owned(), None),
+            // A node that is out of reach leaves its last known state.
+            Err(error) => {
+                let known = hub.state().health.conditions.clone();
+                (
+                    reason(&error).to_owned(),
+                    known.filter(|_| error.status.is_none()),
+                )
+            }
+        };
+        hub.change(|state| state.health = Health { conditions, note });
+        Timer::after(VIEW_INTERVAL).await;
+    }
 }
 
 pub(super) async fn fleet(hub: Arc<Hub>) {

@@ -1,5 +1,5 @@
 //! `ui`: serves the dashboard. It is a client of the public API, and no proxy: the page gets only
-//! the members that `model` lists, and can do only what `routes` lists.
+//! the members that `model` and `queries` list, and can do only what `routes` lists.
 //!
 //! `server` accepts connections, and `access` decides who may do what. While a page is open,
 //! `watch` and `measure` feed `state`, whose changes `hub` sends to every page.
@@ -11,8 +11,10 @@ mod hub;
 mod logs;
 mod measure;
 mod model;
+mod queries;
 mod reply;
 mod routes;
+mod search;
 mod server;
 mod state;
 mod watch;
@@ -100,4 +102,17 @@ fn now() -> i64 {
 
 fn milliseconds(time: crate::output::time::Timestamp) -> i64 {
     time.seconds * 1000 + i64::from(time.nanoseconds / 1_000_000)
+}
+
+/// Formats milliseconds since 1970 as a parameter of the API.
+fn api_time(milliseconds: i64) -> String {
+    let time = milliseconds.max(1);
+    format!("{}.{:03}000000", time / 1000, time % 1000)
+}
+
+/// Returns an error's message as the node has worded it.
+fn reason(error: &RequestError) -> &str {
+    error
+        .message
+        .trim_start_matches("Error response from daemon: ")
 }

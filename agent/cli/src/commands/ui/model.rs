@@ -5,6 +5,7 @@
 
 use serde::Serialize;
 use skep_control::model::{Labels, STACK_LABEL};
+use skep_types::condition::Condition;
 use skep_types::overview::{TaskSummary, hide_values};
 use skep_types::{node, service, system};
 
@@ -17,6 +18,8 @@ pub(super) struct Update {
     pub(super) reset: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) swarm: Option<Swarm>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) health: Option<Health>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) nodes: Vec<Node>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -56,6 +59,12 @@ pub(super) struct Swarm {
 }
 
 #[derive(Clone, Default, PartialEq, Serialize)]
+pub(super) struct Health {
+    pub(super) conditions: Option<Vec<Condition>>,
+    pub(super) note: String,
+}
+
+#[derive(Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Node {
     pub(super) id: String,
@@ -77,6 +86,7 @@ pub(super) struct Node {
     pub(super) disk_total: Option<u64>,
     pub(super) temperature: Option<f64>,
     pub(super) undervoltage: Option<bool>,
+    pub(super) uptime: Option<u64>,
     pub(super) last_contact: Option<i64>,
 }
 

@@ -1,5 +1,6 @@
 //! The dashboard's HTTP responses, and the headers that each one has.
 
+use crate::client::RequestError;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Full, StreamBody};
 use hyper::body::{Bytes, Frame};
@@ -14,7 +15,7 @@ use std::convert::Infallible;
 pub(super) type Reply = Response<UnsyncBoxBody<Bytes, Infallible>>;
 
 pub(super) const EVENT_STREAM: &str = "text/event-stream";
-const TEXT: &str = "text/plain; charset=utf-8";
+pub(super) const TEXT: &str = "text/plain; charset=utf-8";
 
 const SECURITY_HEADERS: [(&str, &str); 7] = [
     (
@@ -53,6 +54,16 @@ impl Refusal {
         *reply.status_mut() = self.status;
         reply
     }
+}
+
+impl From<RequestError> for Refusal {
+    fn from(error: RequestError) -> Self {
+        Self::new(StatusCode::CONFLICT, super::reason(&error))
+    }
+}
+
+pub(super) fn json(value: &serde_json::Value) -> Reply {
+    whole("application/json", json_line(value))
 }
 
 pub(super) fn empty(status: StatusCode) -> Reply {
@@ -101,4 +112,11 @@ pub(super) fn parameter(head: &Parts, name: &str) -> Option<String> {
     let mut pairs = head.uri.query()?.split('&');
     let value = pairs.find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))?;
     Some(skep_units::percent_decode(&value.replace('+', " ")))
+}
+
+/// Returns a numeric parameter, unless it is absent or empty.
+pub(super) fn number(head: &Parts, name: &str) -> Result<Option<i64>, Refusal> {
+    let text = parameter(head, name).filter(|it| !it.is_empty());
+    let invalid = |_| Refusal::new(StatusCode::BAD_REQUEST, format!("{name} must be a number."));
+    text.map(|it| it.parse().map_err(invalid)).transpose()
 }

@@ -3,10 +3,10 @@
 use super::access::{Access, Admission};
 use super::hub::Hub;
 use super::reply::{self, Refusal, Reply};
-use super::{REQUEST_TIMEOUT, assets, bundle, logs, within};
+use super::{REQUEST_TIMEOUT, assets, bundle, logs, queries, search, within};
 use crate::args::command::Invocation;
 use crate::client::RequestError;
-use crate::commands::{node, service};
+use crate::commands::{node, service, stack};
 use crate::output::exit::CliResult;
 use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Incoming;
@@ -20,7 +20,7 @@ use std::sync::Arc;
 const ACTION_BYTES_MAX: usize = 1024;
 /// Each log stream holds a connection to the node, and one from there to each task's node.
 const LOG_STREAMS_MAX: usize = 8;
-/// Each action holds a thread and a connection to the node.
+/// Each action or query holds a connection to the node, and an action also a thread.
 const ACTIONS_MAX: usize = 8;
 /// Each bundle is stored whole on this machine's disk.
 const DEPLOYMENTS_MAX: usize = 1;
@@ -67,6 +67,29 @@ impl App {
                 let permit = permit(&self.log_streams, "Too many pages are showing logs.")?;
                 Ok(logs::follow(self.hub.clone(), id, permit))
             }
+            (&Method::GET, ["api", "services", id, verb @ ("search" | "download")]) => {
+                let permit = permit(&self.log_streams, "Too many pages are reading logs.")?;
+                let reader = logs::Reader::new(self.hub.clone(), id, permit);
+                search::respond(reader, head, *verb == "download").await
+            }
+            (&Method::GET, ["api", rest @ ..]) => {
+                let _permit = permit(
+                    &self.actions,
+                    "Too many requests are waiting for the swarm.",
+                )?;
+                let answer = queries::answer(&self.hub, rest, reply::number(head, "hours")?);
+                let answer = within(REQUEST_TIMEOUT, answer).await;
+                self.hub.release_connections();
+                Ok(reply::json(&answer?.ok_or_else(not_found)?))
+            }
+            (&Method::POST, ["api", "stacks", name, "rollback"]) => {
+                let revision = reply::number(head, "revision")?.ok_or_else(not_found)?;
+                let roll_back = move |inv: &Invocation, name: &str| {
+                    let path = stack::stack_path(name, &format!("/rollback?revision={revision}"));
+                    Ok(inv.client.post(&path, None).map(drop)?)
+                };
+                self.act(name, Box::new(roll_back)).await
+            }
             (&Method::POST, ["api", "services", id, "scale"]) => {
                 let count = read_replicas(body).await?;
                 let scale = move |inv: &Invocation, id: &str| service::scale_one(inv, id, count);
@@ -102,15 +125,8 @@ impl App {
             drop(permit);
             result.map_err(|exit| RequestError::local(hub.state().hide_values(&id, &exit.message)))
         });
-        match within(REQUEST_TIMEOUT, done).await {
-            Ok(()) => Ok(reply::empty(StatusCode::NO_CONTENT)),
-            Err(error) => {
-                let message = error
-                    .message
-                    .trim_start_matches("Error response from daemon: ");
-                Err(Refusal::new(StatusCode::CONFLICT, message))
-            }
-        }
+        within(REQUEST_TIMEOUT, done).await?;
+        Ok(reply::empty(StatusCode::NO_CONTENT))
     }
 }
 

@@ -2,6 +2,7 @@
 
 use super::model::{self, Finding, NodeDetail, NodeEvent, Sample, Swarm, SwarmState, Update};
 use crate::commands::system::doctor;
+use skep_control::model::STACK_LABEL;
 use skep_types::machine::{NodeReport, Vitals};
 use skep_types::node::{GossipStatus, Load, Node};
 use skep_types::overview::Changes;
@@ -18,6 +19,7 @@ const LOAD_SCALE: f64 = 16.0;
 
 #[derive(Default)]
 pub(super) struct State {
+    pub(super) health: model::Health,
     swarm: Swarm,
     members: BTreeMap<String, Member>,
     services: BTreeMap<String, Service>,
@@ -29,6 +31,7 @@ pub(super) struct State {
 
 #[derive(Default)]
 struct Shown {
+    health: model::Health,
     swarm: Swarm,
     nodes: BTreeMap<String, model::Node>,
     services: BTreeMap<String, model::Service>,
@@ -219,6 +222,31 @@ impl State {
         }
     }
 
+    /// Like `hide_values`, for all services of a stack.
+    pub(super) fn hide_stack_values(&self, stack: &str, text: &str) -> String {
+        let is_member = |it: &&Service| {
+            it.spec
+                .labels
+                .get(STACK_LABEL)
+                .is_some_and(|it| it == stack)
+        };
+        let members = self.services.values().filter(is_member);
+        members.fold(text.to_owned(), |text, it| {
+            model::hide_service_values(it, &text)
+        })
+    }
+
+    /// Returns the managers other than `id` that were up when last seen, with their addresses.
+    pub(super) fn other_managers(&self, id: &str) -> Vec<String> {
+        let nodes = self
+            .members
+            .values()
+            .filter(|it| it.is_ready())
+            .map(|it| &it.node);
+        let others = nodes.filter(|it| it.spec.role == "manager" && it.id.as_str() != id);
+        Vec::from_iter(others.map(|it| format!("{} ({})", it.description.hostname, it.status.addr)))
+    }
+
     pub(super) fn detail(&self, id: &str) -> Option<NodeDetail> {
         let member = self.members.get(id)?;
         let (report, note) = match &member.report {
@@ -244,6 +272,7 @@ impl State {
     pub(super) fn snapshot(&self) -> Update {
         Update {
             reset: true,
+            health: Some(self.shown.health.clone()),
             swarm: Some(self.shown.swarm.clone()),
             nodes: self.shown.nodes.values().cloned().collect(),
             services: self.shown.services.values().cloned().collect(),
@@ -258,6 +287,10 @@ impl State {
         if self.shown.swarm != self.swarm {
             self.shown.swarm = self.swarm.clone();
             update.swarm = Some(self.swarm.clone());
+        }
+        if self.shown.health != self.health {
+            self.shown.health = self.health.clone();
+            update.health = Some(self.health.clone());
         }
         let nodes = self.members.iter().map(|(id, it)| (id.clone(), it.tile()));
         (update.nodes, update.removed_nodes) = compare(&mut self.shown.nodes, nodes.collect());
@@ -307,6 +340,7 @@ impl Member {
         } else if let Some(vitals) = &self.vitals {
             tile.load = Some(rounded(vitals.load_average / tile.cpus.max(1) as f64));
             tile.memory = part(vitals.memory_used, vitals.memory_total);
+            tile.uptime = (vitals.uptime > 0).then(|| (vitals.uptime / 60).saturating_mul(60_000));
             let disk = vitals.disk.as_ref();
             tile.disk_used = disk.map(|it| it.used);
             tile.disk_total = disk.map(|it| it.used.saturating_add(it.free));
@@ -382,6 +416,18 @@ mod tests {
         assert_eq!(update(&mut state)["nodes"][0]["lastContact"], 3);
         state.set_condition(SwarmState::NoSwarm, "left");
         assert_eq!(update(&mut state)["removedServices"], json!(["s"]));
+    }
+
+    #[test]
+    fn only_other_managers_that_were_up_are_suggested() {
+        let nodes = [("a", "manager", "ready"), ("b", "manager", "ready"), ("c", "manager", "down"), ("d", "worker", "ready")];
+        let nodes = nodes.map(|(id, role, state)| {
+            let (status, name) = (json!({"State": state, "Addr": "10.0.0.2"}), json!({"Hostname": id}));
+            json!({"ID": id, "Spec": {"Role": role}, "Status": status, "Description": name})
+        });
+        let mut state = State::default();
+        state.replace(skep_types::decode(json!({"Nodes": nodes})).unwrap(), 0);
+        assert_eq!(state.other_managers("a"), ["b (10.0.0.2)"]);
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use super::hub::Hub;
 use super::model::SwarmState;
-use super::{REQUEST_TIMEOUT, now, within};
+use super::{REQUEST_TIMEOUT, now, reason, within};
 use crate::client::{Download, RequestError, RequestResult, decode};
 use skep_types::node::GossipStatus;
 use skep_types::overview::{Changes, TaskSummary, public_error};
@@ -37,16 +37,19 @@ const FORBIDDEN: &str =
 
 pub(super) async fn run(hub: Arc<Hub>) {
     let mut pause = RETRY_MIN;
+    let mut node = (String::new(), hub.client().host().to_string());
     loop {
         let set = |state, message: &str| hub.change(|it| it.set_condition(state, message));
         let slow = async {
             Timer::after(SLOW_ANSWER).await;
-            set(SwarmState::Unreachable, "The node does not answer.");
+            set(SwarmState::Unreachable, &unreachable(&hub, &node, ""));
             std::future::pending().await
         };
         let info = within(REQUEST_TIMEOUT, hub.client().fetch::<Info>("/info"));
-        match info.or(slow).await {
-            Ok(Info { swarm, .. }) => {
+        let info = info.or(slow).await;
+        match info {
+            Ok(Info { swarm, name, .. }) => {
+                node = (swarm.node_id.clone(), name);
                 pause = RETRY_MIN;
                 match swarm.local_node_state.as_str() {
                     "active" => follow_member(&hub, &swarm).await,
@@ -58,12 +61,33 @@ pub(super) async fn run(hub: Arc<Hub>) {
             }
             Err(error) => {
                 hub.client().close_connections();
-                set(SwarmState::Unreachable, &error.message);
+                match error.status {
+                    Some(401 | 403) => set(SwarmState::Forbidden, reason(&error)),
+                    _ => set(
+                        SwarmState::Unreachable,
+                        &unreachable(&hub, &node, &error.message),
+                    ),
+                }
                 pause = (pause * 2).min(RETRY_MAX);
             }
         }
         Timer::after(pause).await;
     }
+}
+
+/// Names the node that does not answer, and those that might.
+fn unreachable(hub: &Hub, (id, name): &(String, String), error: &str) -> String {
+    let advice = match hub.state().other_managers(id).join(", ") {
+        others if others.is_empty() => "Check its power, its network and its agent.".to_owned(),
+        others => format!("The swarm may be well: `skep -H` can name another manager: {others}."),
+    };
+    // The client copies a message of Docker's, which would send the user to the wrong program.
+    let cause = if error.contains("Docker daemon") {
+        ""
+    } else {
+        error
+    };
+    format!("{name} does not answer. {advice} {cause}")
 }
 
 /// Follows the swarm of an active node until that fails.

@@ -1,4 +1,4 @@
-// The buttons that change a service or a node, with the questions that they ask first.
+// The buttons that change a service, a stack or a node, with the questions that they ask first.
 
 import { post } from "./connection.js";
 import { ask } from "./dialog.js";
@@ -10,8 +10,8 @@ import { actionButton } from "./widgets.js";
 /** @import { Node, Scale, Service } from "./api.js" */
 
 /**
- * @param {"services" | "nodes"} kind
- * @param {Service | Node} object
+ * @param {"services" | "nodes" | "stacks"} kind
+ * @param {{id: string, name: string}} object
  * @param {string} action The last part of the route.
  * @param {{verb: string, done: string, body?: Scale}} request
  */
@@ -100,4 +100,17 @@ export function nodeActions(node) {
       ? actionButton("play", "Activate", () => activate(node))
       : actionButton("drain", "Drain", () => drain(node)),
   ];
+}
+
+/**
+ * @param {string} name
+ * @param {number} revision
+ */
+export function stackAction(name, revision) {
+  return isWritable() && actionButton("undo", `Roll back to ${revision}`, async () => {
+    const text = "Its services, configs and secrets will return to that revision. The data in volumes stays as it is.";
+    if (!(await agrees(`Roll back ${name} to revision ${revision}?`, text, "Roll back"))) return;
+    const done = `Rolling back ${name}`;
+    await perform("stacks", { id: name, name }, `rollback?revision=${revision}`, { verb: "roll back", done });
+  });
 }

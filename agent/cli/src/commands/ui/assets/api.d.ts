@@ -4,6 +4,13 @@
 //
 //   GET  api/events[?node=ID]          server-sent events, each an `Update`
 //   GET  api/services/ID/logs          server-sent events, each a `LogMessage`
+//   GET  api/services/ID/search        `LogSearch`; takes `text`, `task`, `since` and `until`
+//   GET  api/services/ID/download      the same lines as a file, however many
+//   GET  api/tasks/ID/check            `Check`, or null
+//   GET  api/timeline?hours=N          `Timeline`; all of it without `hours`
+//   GET  api/volumes                   `Volume[]`
+//   GET  api/stacks/NAME               `Revision[]`, oldest first
+//   POST api/stacks/NAME/rollback?revision=N
 //   POST api/services/ID/scale         body: `Scale`
 //   POST api/services/ID/restart
 //   POST api/services/ID/rollback
@@ -28,6 +35,7 @@ export interface Update {
   /** Forget all nodes, services and tasks before applying this update. */
   reset?: true;
   swarm?: Swarm;
+  health?: Health;
   /** New and changed objects, each one whole. */
   nodes?: Node[];
   services?: Service[];
@@ -52,6 +60,25 @@ export interface Swarm {
   host: string;
   /** Why the server refuses every POST, or null if it accepts them. */
   readOnly: string | null;
+}
+
+/** The swarm's own judgement. The page has no other. */
+export interface Health {
+  /** Worst first. Null until the node has told them. */
+  conditions: Condition[] | null;
+  /** Why they are unknown or incomplete, or why alerts fail. May be empty. */
+  note: string;
+}
+
+export interface Condition {
+  /** Such as `CrashLoop`. */
+  Kind: string;
+  Severity: "critical" | "warning";
+  ObjectType: "swarm" | "node" | "service" | "stack" | "volume" | "image" | "address";
+  ObjectID: string;
+  ObjectName: string;
+  Summary: string;
+  Remedy: string;
 }
 
 export interface Node {
@@ -80,6 +107,8 @@ export interface Node {
   /** Degrees Celsius. */
   temperature: number | null;
   undervoltage: boolean | null;
+  /** Milliseconds since the boot, in whole minutes. */
+  uptime: number | null;
   /** For a node that is not ready: when it was last heard, if known. A ready one is in contact. */
   lastContact: number | null;
 }
@@ -182,3 +211,60 @@ export interface LogLine {
 
 /** The last one is `done` or `error`. The rollout itself then shows in the services. */
 export type DeployMessage = { progress: string } | { done: string } | { error: string };
+
+export interface LogSearch {
+  /** Oldest first. Of too many, the first ones if `since` was given, and else the last ones. */
+  lines: LogLine[];
+  matches: number;
+  /** Why lines are missing. May be empty. */
+  note: string;
+}
+
+/** The latest run of a task's health check. */
+export interface Check {
+  time: number;
+  code: number;
+  output: string;
+}
+
+export interface Timeline {
+  /** Oldest first. */
+  events: Happening[];
+  /** A node's name, and why its entries are missing. */
+  gaps: [string, string][];
+}
+
+/** An event of docs/history.md. */
+export interface Happening {
+  time: number;
+  kind: string;
+  action: string;
+  attributes: Record<string, string>;
+}
+
+export interface Volume {
+  name: string;
+  services: string[];
+  /** Why it is unavailable, and the like. */
+  notes: string[];
+  copies: Copy[];
+}
+
+export interface Copy {
+  node: string;
+  role: "local" | "primary" | "replica" | "unlisted";
+  /** Null for a local volume. */
+  state: "Preparing" | "Ready" | "Lagging" | "Down" | "Lost" | null;
+  /** Milliseconds. */
+  lag: number | null;
+  error: string;
+}
+
+export interface Revision {
+  number: number;
+  time: number;
+  source: string;
+  status: "deploying" | "deployed" | "failed" | "interrupted";
+  message: string;
+  current: boolean;
+}

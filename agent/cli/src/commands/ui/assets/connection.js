@@ -1,7 +1,7 @@
-// Requests to `skep ui`: streams that reconnect by themselves, and actions.
+// Requests to `skep ui`: streams that reconnect by themselves, queries, and actions.
 
 import { errorText } from "./format.js";
-import { apply, disconnect } from "./model.js";
+import { apply, disconnect, redraw } from "./model.js";
 
 /** @import { Failure, Update } from "./api.js" */
 
@@ -43,6 +43,48 @@ async function request(path, init) {
 export async function post(path, body = {}) {
   const headers = { "Content-Type": "application/json" };
   await request(path, { method: "POST", headers, body: JSON.stringify(body) });
+}
+
+/**
+ * The answer to a GET, which is kept current while a view keeps asking for it.
+ * @template T
+ */
+export class Query {
+  /** The last answer, also after an error. @type {T | null} */
+  value = null;
+  error = "";
+  #path = "";
+  #dueAt = 0;
+  #attempt = new AbortController();
+
+  /**
+   * @param {string} path
+   * @param {number} interval The pause between an answer and the next request. Milliseconds.
+   */
+  ask(path, interval) {
+    if (path !== this.#path) this.close();
+    this.#path = path;
+    if (performance.now() >= this.#dueAt) void this.#load(interval);
+    return this.value;
+  }
+
+  /** @param {number} interval */
+  async #load(interval) {
+    this.#dueAt = Infinity;
+    const { signal } = (this.#attempt = new AbortController());
+    const outcome = await request(this.#path, { signal }).then((response) => response.json()).then(
+      (value) => ({ value, error: "" }), (error) => ({ error: errorText(error) }));
+    if (signal.aborted) return;
+    Object.assign(this, outcome);
+    this.#dueAt = performance.now() + interval;
+    redraw();
+  }
+
+  /** Cancels the request, and forgets the answer. */
+  close = () => {
+    this.#attempt.abort();
+    [this.value, this.error, this.#dueAt] = [null, "", 0];
+  };
 }
 
 /**

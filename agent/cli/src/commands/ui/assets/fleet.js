@@ -4,7 +4,8 @@ import { h, memo } from "./dom.js";
 import { UNKNOWN, byName, celsius, count, number } from "./format.js";
 import { icon } from "./icons.js";
 import { groupBy, model } from "./model.js";
-import { RANK, isCurrent, isJob, isTrouble, nodeStatus, nodeTroubles, roleName, serviceStatus } from "./status.js";
+import { RANK, conditionStatus, conditionsOf, isCurrent, isJob, nodeStatus, roleName } from "./status.js";
+import { troubleCard } from "./trouble.js";
 import {
   badge, createFilter, emptyState, heading, lastContact, meters, noServices, statusLine, urlOf,
 } from "./widgets.js";
@@ -28,6 +29,7 @@ export function fleetView() {
     return [
       heading("Fleet", { tools: filter.field }),
       summary(entries),
+      troubleCard(model.health.conditions ?? []),
       h("ul.tiles", { "aria-label": "Nodes" }, shown.map(tile)),
       shown.length === 0 && emptyState("search", "h2", "No node matches",
         h("p", {}, "The filter searches names, addresses, roles, states, versions, labels and services.")),
@@ -42,8 +44,8 @@ export function fleetView() {
  * @param {Task[]} tasks
  */
 function describe(node, tasks) {
-  const troubles = nodeTroubles(node);
-  const { tone } = troubles[0] ?? nodeStatus(node);
+  const troubles = conditionsOf("node", node).map(conditionStatus);
+  const { tone } = nodeStatus(node);
   const services = [...new Set(tasks.flatMap((task) => model.services.get(task.service)?.name ?? []))].sort();
   return { node, troubles, tone, rank: node.state === "down" ? -1 : RANK[tone], tasks: tasks.length, services };
 }
@@ -51,30 +53,29 @@ function describe(node, tasks) {
 /** @param {Entry} entry */
 function searchTerms({ node, troubles, services }) {
   const labels = Object.entries(node.labels).map(([name, value]) => `${name}=${value}`);
-  const states = [nodeStatus(node), ...troubles].map((status) => status.text);
+  const states = [nodeStatus(node).text, ...troubles.map((status) => `trouble ${status.text}`)];
   return [node.name, node.address, node.role, roleName(node), node.version, ...states, ...labels, ...services];
 }
 
 /** @param {Entry[]} entries */
 function summary(entries) {
   const services = [...model.services.values()];
-  const tasks = groupBy(model.tasks.values(), (task) => task.service);
-  const failing = services.filter((service) => isTrouble(serviceStatus(service, tasks.get(service.id) ?? []).tone));
+  const failing = services.filter((service) => conditionsOf("service", service).length > 0);
   const lasting = services.filter((service) => !isJob(service));
   const sum = (/** @type {"running" | "desired"} */ field) => lasting.reduce((all, one) => all + one[field], 0);
   const ready = entries.filter(({ node }) => node.state === "ready");
-  const troubled = entries.filter(({ tone }) => isTrouble(tone));
-  /** @type {(label: string, value: number, total: number, isBad?: boolean) => ReturnType<typeof h>} */
-  const figure = (label, value, total, isBad) =>
+  const troubled = entries.filter(({ troubles }) => troubles.length > 0);
+  /** @type {(label: string, value: number, total: number, href?: string) => ReturnType<typeof h>} */
+  const figure = (label, value, total, href) =>
     h("div", {},
-      h("dt", {}, label),
-      h("dd", {}, h("b", {}, number(value)), ` of ${number(total)}`,
-        isBad && h("span", { "data-tone": "warning" }, icon("warning"))));
+      h("dt", {}, href && value > 0 ? h("a", { href }, label) : label),
+      h("dd", {}, h("b", {}, href && !model.health.conditions ? UNKNOWN : number(value)), ` of ${number(total)}`,
+        href && value > 0 && h("span", { "data-tone": "warning" }, icon("warning"))));
   return h("dl.summary", {},
     figure("Nodes ready", ready.length, entries.length),
     figure("Tasks running", sum("running"), sum("desired")),
-    figure("Nodes in trouble", troubled.length, entries.length, troubled.length > 0),
-    figure("Services in trouble", failing.length, services.length, failing.length > 0));
+    figure("Nodes in trouble", troubled.length, entries.length, "#/?q=trouble"),
+    figure("Services in trouble", failing.length, services.length, "#/services?q=trouble"));
 }
 
 /** @param {Entry} entry */
@@ -82,12 +83,13 @@ function tile({ node, troubles, tone, tasks, services }) {
   const names = services.slice(0, NAMES_MAX).join(", ");
   const contact = lastContact(node);
   const isReady = node.state === "ready";
-  return memo(node.id, [node, tasks, names, contact], () =>
+  return memo(node.id, [node, tasks, names, contact, model.health], () =>
     h("li", {},
       h("a.tile", { href: urlOf("nodes", node.id), "data-tone": tone },
         h("div.tile-head", {}, h("h2", { title: node.name }, node.name), badge(nodeStatus(node))),
         h("p.line", {}, [roleName(node), node.address, node.version && `v${node.version}`].filter(Boolean).join(" · ")),
-        troubles.length > 0 && h("p.troubles", {}, troubles.map(statusLine)),
+        troubles.length > 0 &&
+          h("p.troubles", {}, troubles.map(({ tone, reason }) => statusLine({ tone, text: reason }))),
         meters(node),
         h("p.line", {}, h("b", {}, tasks > 0 ? count(tasks, "task") : "No tasks"), names && ` · ${names}`),
         h("p.tile-foot", {},

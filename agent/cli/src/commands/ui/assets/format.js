@@ -11,6 +11,8 @@ const CONTROLS = /[\x00-\x08\x0b-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2
 const CLOCK_SET_AFTER = Date.UTC(2020, 0);
 const COLLATOR = new Intl.Collator("en", { numeric: true });
 const CLOCK = new Intl.DateTimeFormat("en-GB", { timeStyle: "medium" });
+/** Swedish dates are those of ISO 8601. */
+const DAY = new Intl.DateTimeFormat("sv-SE", { dateStyle: "short" });
 
 /** Stands for a value that is not known. */
 export const UNKNOWN = "–";
@@ -84,6 +86,16 @@ export function ago(time) {
  */
 export function clock(time) {
   return Number.isNaN(new Date(time).getTime()) ? UNKNOWN : CLOCK.format(time);
+}
+
+/** @param {number} time */
+export function day(time) {
+  return Number.isNaN(new Date(time).getTime()) ? UNKNOWN : DAY.format(time);
+}
+
+/** @param {number} time */
+export function dated(time) {
+  return `${day(time)} ${clock(time)}`;
 }
 
 /** @param {string} text */

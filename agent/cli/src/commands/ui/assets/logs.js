@@ -2,17 +2,17 @@
 
 import { follow } from "./connection.js";
 import { h, memo } from "./dom.js";
-import { clock, count } from "./format.js";
+import { count, dated } from "./format.js";
 import { icon } from "./icons.js";
 import { redraw } from "./model.js";
+import { createSearch } from "./search.js";
 import { card } from "./widgets.js";
 
-/** @import { LogLine, LogMessage } from "./api.js" */
+/** @import { LogLine, LogMessage, Task } from "./api.js" */
 /** @typedef {LogLine & {serial: number}} Line */
 
-/** The lines that the page keeps, and the characters of each. */
+/** The lines that the page keeps. */
 const LINES_MAX = 1000;
-const LINE_CHARS_MAX = 4000;
 /** This close to the end counts as at the end: scroll positions are fractional. Pixels. */
 const END_SLACK_PX = 8;
 /** How long a stream's error is shown. A retry that fails too renews it. Milliseconds. */
@@ -50,11 +50,9 @@ class LogBuffer {
     this.#firstAt ??= performance.now();
     if (message.time <= (this.#known.get(source) ?? -Infinity)) return;
     this.#known.delete(source);
-    const whole = message.text.replace(/\r?\n?$/, "");
-    const text = whole.length > LINE_CHARS_MAX ? `${whole.slice(0, LINE_CHARS_MAX)}…` : whole;
     const isBacklog = performance.now() - this.#firstAt < BACKLOG_MS;
     const before = this.lines.findLastIndex((line) => !isBacklog || line.time <= message.time);
-    this.lines.splice(before + 1, 0, { ...message, text, serial: ++this.received });
+    this.lines.splice(before + 1, 0, { ...message, serial: ++this.received });
     if (this.lines.length > LINES_MAX) this.lines.shift();
     redraw();
   };
@@ -67,6 +65,8 @@ class LogBuffer {
 
 /** @param {string} service The service's ID. */
 export function createLogs(service) {
+  const path = `api/services/${encodeURIComponent(service)}`;
+  const search = createSearch(path);
   const buffer = new LogBuffer();
   /** @type {(() => void) | null} */
   let stop = null;
@@ -92,20 +92,26 @@ export function createLogs(service) {
     pane()?.focus({ preventScroll: true });
     redraw();
   };
-  const render = () => {
+  const render = (/** @type {Task[]} */ tasks) => {
+    const found = search.result();
+    if (found) {
+      return card("Logs", h("button.plain", { type: "reset", form: "search" }, "Back to the live lines"), search.form(tasks),
+        h("div.log", { key: "found", tabindex: 0 }, found.lines.map((line, at) => logLine(line, at))),
+        h("p.note", { role: "status" }, found.note));
+    }
     isFollowing = !isReading();
     if (isFollowing) [shown, seen] = [[...buffer.lines], buffer.received];
     const unseen = buffer.received - seen;
     const paused = h("button.plain", { onclick: resume }, icon("down"),
       unseen > 0 ? `Follow (${count(unseen, "new line")})` : "Follow");
-    return card("Logs", isFollowing ? !buffer.note && "Following" : paused,
+    return card("Logs", isFollowing ? !buffer.note && "Following" : paused, search.form(tasks),
       h("div.log", { id: "log", role: "log", "aria-live": "off", "aria-label": "Log lines", tabindex: 0, onscroll: redraw },
-        shown.map(logLine),
-        shown.length === 0 && h("p.note", {}, "No task has written a line yet.")),
+        shown.map((line) => logLine(line, line.serial)),
+        shown.length === 0 && !buffer.note && h("p.note", {}, "No task has written a line yet.")),
       buffer.note && h("p.note", {}, buffer.note));
   };
   const rendered = () => {
-    stop ??= follow(`api/services/${encodeURIComponent(service)}/logs`, buffer);
+    stop ??= follow(`${path}/logs`, buffer);
     const element = pane();
     if (!element || !isFollowing) return;
     element.scrollTop = element.scrollHeight;
@@ -114,16 +120,20 @@ export function createLogs(service) {
   const close = () => {
     stop?.();
     stop = null;
+    search.close();
   };
   return { render, rendered, close };
 }
 
-/** @param {Line} line */
-function logLine(line) {
+/**
+ * @param {LogLine} line
+ * @param {number} key
+ */
+function logLine(line, key) {
   const source = line.node ? `${line.task}@${line.node}` : line.task;
-  return memo(String(line.serial), [line], () =>
+  return memo(String(key), [line], () =>
     h("div.log-line", {},
-      h("time", {}, clock(line.time)), " ",
+      h("time", {}, dated(line.time)), " ",
       h("span.source", { title: source }, source), " ",
       h("span.text", { "data-stream": line.stream, title: line.stream === "stderr" && "Standard error" }, line.text)));
 }

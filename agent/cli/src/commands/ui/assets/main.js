@@ -10,9 +10,26 @@ import { nodeView } from "./node.js";
 import { serviceView } from "./service.js";
 import { servicesView } from "./services.js";
 import { hasObjects, shell } from "./shell.js";
+import { stackView } from "./stack.js";
+import { timelineView } from "./timeline.js";
+import { volumesView } from "./volumes.js";
+
+/** @import { View } from "./widgets.js" */
 
 /** How often texts such as "5 s ago" are refreshed. Milliseconds. */
 const TICK_MS = 1000;
+
+/** @typedef {{section: string, list: () => View, single?: (id: string) => View}} Place */
+/** @type {Place} */
+const FLEET = { section: "fleet", list: fleetView, single: nodeView };
+/** By the first part of the fragment. @type {Map<string, Place>} */
+const PLACES = new Map([
+  ["nodes", FLEET],
+  ["services", { section: "services", list: servicesView, single: serviceView }],
+  ["stacks", { section: "services", list: servicesView, single: stackView }],
+  ["volumes", { section: "volumes", list: volumesView }],
+  ["timeline", { section: "timeline", list: timelineView }],
+]);
 
 const show = mount(document.getElementById("app") ?? document.body);
 /** The scroll position that Back restores in each list. @type {Map<string, number>} */
@@ -20,12 +37,10 @@ const scrolled = new Map();
 let route = openRoute();
 
 function openRoute() {
-  const [, kind, id] = /^#\/(nodes|services)(?:\/([\w-]+))?/.exec(location.hash) ?? [];
+  const [, kind = "", id] = /^#\/(\w+)(?:\/([^/?]+))?/.exec(location.hash) ?? [];
   watch(kind === "nodes" ? id : undefined);
-  /** @type {"fleet" | "services"} */
-  const section = kind === "services" ? "services" : "fleet";
-  const [list, single] = kind === "services" ? [servicesView, serviceView] : [fleetView, nodeView];
-  return { view: id ? single(id) : list(), section, list: id ? null : section, key: `view ${performance.now()}` };
+  const { section, list, single } = PLACES.get(kind) ?? FLEET;
+  return { view: id && single ? single(id) : list(), section, list: id ? null : section, key: `view ${performance.now()}` };
 }
 
 function draw() {

@@ -1,12 +1,16 @@
 // What the page knows about the swarm, and the request to draw it again.
 
-/** @import { Node, NodeDetail, Service, Swarm, Task, Update } from "./api.js" */
+/** @import { Condition, Health, Node, NodeDetail, Service, Swarm, Task, Update } from "./api.js" */
 
 export const model = {
   /** The state of the stream from `skep ui`. @type {"connecting" | "open" | "lost" | "ended"} */
   link: "connecting",
   /** @type {Swarm} */
   swarm: { state: "connecting", message: "", host: "", readOnly: null },
+  /** @type {Health} */
+  health: { conditions: null, note: "" },
+  /** The conditions by the type and ID of their object. @type {Map<string, Condition[]>} */
+  troubles: new Map(),
   /** When the objects stopped being current, if this page saw it. @type {number | null} */
   staleSince: null,
   /** An object is replaced and never changed, so `===` detects a change. @type {Map<string, Node>} */
@@ -57,6 +61,10 @@ export function apply(update) {
   merge(model.services, update.services, update.removedServices);
   merge(model.tasks, update.tasks, update.removedTasks);
   model.swarm = update.swarm ?? model.swarm;
+  if (update.health) {
+    model.health = update.health;
+    model.troubles = groupBy(update.health.conditions ?? [], (one) => `${one.ObjectType} ${one.ObjectID}`);
+  }
   model.detail = update.detail ?? model.detail;
   model.link = "open";
   changed(wasLive);

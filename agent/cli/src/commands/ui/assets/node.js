@@ -2,13 +2,14 @@
 
 import { nodeActions } from "./actions.js";
 import { h } from "./dom.js";
-import { bytes, capitalized, celsius, clock, count } from "./format.js";
+import { bytes, capitalized, celsius, count, dated, duration } from "./format.js";
 import { graph } from "./graph.js";
 import { icon } from "./icons.js";
 import { model } from "./model.js";
-import { RANK, isCurrent, nodeStatus, nodeTroubles, roleName } from "./status.js";
+import { RANK, conditionsOf, isCurrent, nodeStatus, roleName } from "./status.js";
 import { createTaskTable } from "./tasks.js";
-import { backLink, card, emptyState, facts, heading, lastContact, meters, prose, statusLine } from "./widgets.js";
+import { troubleCard } from "./trouble.js";
+import { backLink, card, emptyState, facts, heading, lastContact, meters, prose, timelineLink } from "./widgets.js";
 
 /** @import { Node, NodeDetail } from "./api.js" */
 /** @import { View } from "./widgets.js" */
@@ -34,9 +35,10 @@ export function nodeView(id) {
     const samples = detail?.samples ?? [];
     return [
       heading(node.name, { back: backLink("#/", "Fleet"), status: nodeStatus(node), tools: nodeActions(node) }),
+      troubleCard(conditionsOf("node", node)),
       overview(node),
       h("div.pair", {}, graph("CPU", samples, "cpu", isReady), graph("Memory", samples, "memory", isReady)),
-      h("div.pair", {}, findings(detail), events(detail)),
+      h("div.pair", {}, findings(detail), events(node, detail)),
       taskTable(tasks, count(tasks.filter(isCurrent).length, "task")),
     ];
   };
@@ -45,18 +47,18 @@ export function nodeView(id) {
 
 /** @param {Node} node */
 function overview(node) {
-  const troubles = nodeTroubles(node);
   const labels = Object.entries(node.labels).map(([name, value]) => h("li", {}, value ? `${name}=${value}` : name));
   const isReady = node.state === "ready";
   return h("div.card.overview", {},
-    troubles.length > 0 && h("p.troubles", {}, troubles.map(statusLine)),
     meters(node),
     facts([
       ["Role", roleName(node)],
       ["Address", node.address],
       ["Version", node.version],
       ["Platform", node.platform],
-      ["Last contact", capitalized(lastContact(node))],
+      node.uptime === null
+        ? ["Last contact", capitalized(lastContact(node))]
+        : ["Uptime", node.uptime > 0 ? duration(node.uptime) : "Under a minute"],
       ["Processor", count(node.cpus, "core")],
       ["Memory", bytes(node.memoryTotal)],
       ["Disk", node.diskTotal !== null && bytes(node.diskTotal)],
@@ -80,11 +82,14 @@ function findings(detail) {
     rows.length > 0 && h("ul.entries", { tabindex: 0, "aria-label": "Findings" }, rows));
 }
 
-/** @param {NodeDetail | null} detail */
-function events(detail) {
+/**
+ * @param {Node} node
+ * @param {NodeDetail | null} detail
+ */
+function events(node, detail) {
   const rows = (detail?.events ?? []).toReversed().map(({ time, text }) =>
-    h("li", { key: `${time} ${text}` }, h("time", {}, clock(time)), h("p", { title: text }, text.replace(IDS, ""))));
-  return card("Recent events", null,
+    h("li", { key: `${time} ${text}` }, h("time", {}, dated(time)), h("p", { title: text }, text.replace(IDS, ""))));
+  return card("Recent events", timelineLink(node.name),
     rows.length > 0
       ? h("ul.entries", { tabindex: 0, "aria-label": "Events" }, rows)
       : h("p.note", {}, "No recent events."));

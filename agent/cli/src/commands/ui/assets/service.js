@@ -1,17 +1,21 @@
 // The view of one service: its rollout, tasks and logs, and the actions on it.
 
 import { serviceActions } from "./actions.js";
+import { Query } from "./connection.js";
 import { h } from "./dom.js";
-import { capitalized, count, imageName, number } from "./format.js";
+import { capitalized, count, dated, imageName, number } from "./format.js";
 import { createLogs } from "./logs.js";
 import { model } from "./model.js";
 import { taskCount } from "./services.js";
-import { rolloutStatus, serviceStatus } from "./status.js";
-import { createTaskTable } from "./tasks.js";
-import { backLink, bar, card, emptyState, facts, heading } from "./widgets.js";
+import { conditionsOf, rolloutStatus, serviceStatus } from "./status.js";
+import { createTaskTable, taskName } from "./tasks.js";
+import { troubleCard } from "./trouble.js";
+import { backLink, bar, card, emptyState, facts, heading, urlOf } from "./widgets.js";
 
-/** @import { Service } from "./api.js" */
+/** @import { Check, Service, Task } from "./api.js" */
 /** @import { View } from "./widgets.js" */
+
+const CHECK_REFRESH_MS = 5000;
 
 /**
  * @param {string} id
@@ -20,6 +24,8 @@ import { backLink, bar, card, emptyState, facts, heading } from "./widgets.js";
 export function serviceView(id) {
   const logs = createLogs(id);
   const taskTable = createTaskTable("service");
+  /** @type {Query<Check>} */
+  const check = new Query();
   const render = () => {
     const service = model.services.get(id);
     if (!service) {
@@ -30,16 +36,18 @@ export function serviceView(id) {
     const status = serviceStatus(service, tasks);
     return [
       heading(service.name, { back: backLink("#/services", "Services"), status, tools: serviceActions(service) }),
+      troubleCard(conditionsOf("service", service)),
       h("div.card", {}, facts([
         ["Image", imageName(service.image)],
-        ["Stack", service.stack],
+        ["Stack", service.stack && h("a", { href: urlOf("stacks", service.stack) }, service.stack)],
         ["Mode", capitalized(service.mode.replace("-", " "))],
         ["Ports", service.ports.join(", ")],
         ["Last rollout", service.rollout && (rolloutStatus(service)?.text ?? outcome(service))],
       ])),
       rollout(service),
       taskTable(tasks, taskCount(service)),
-      logs.render(),
+      failedCheck(tasks, check),
+      logs.render(tasks),
     ];
   };
   const rendered = () => (model.services.has(id) ? logs.rendered() : logs.close());
@@ -58,4 +66,21 @@ function rollout(service) {
   const { done, message } = service.rollout;
   return card("Rollout", `${number(done)} of ${count(service.desired, "task")} replaced`,
     h("div.rollout", {}, bar(done / Math.max(service.desired, 1), status.tone), h("p", {}, capitalized(message))));
+}
+
+/**
+ * The output of the check that last ended a task, or that keeps one from running.
+ * @param {Task[]} tasks
+ * @param {Query<Check>} query
+ */
+function failedCheck(tasks, query) {
+  const newest = tasks.toSorted((a, b) => b.since - a.since);
+  const ended = newest.find((task) => task.error.includes("healthy"));
+  const task = ended ?? newest.findLast((task) => task.state === "starting");
+  if (!task) return null;
+  const check = query.ask(`api/tasks/${encodeURIComponent(task.id)}/check`, CHECK_REFRESH_MS);
+  if (!check?.code) return ended && card("Health check", null, h("p.note", {}, query.error || "No output yet."));
+  return card("Health check", `Exit code ${check.code}`,
+    h("div.check", {},
+      h("p.detail", {}, `${taskName(task)}, ${dated(check.time)}`), h("pre", {}, check.output.trim() || "It printed nothing.")));
 }

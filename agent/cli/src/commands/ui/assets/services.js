@@ -1,9 +1,9 @@
-// The list of services, grouped by stack.
+// The list of services, grouped by stack, trouble first.
 
 import { h, memo } from "./dom.js";
-import { byName, capitalized, count, imageName, number } from "./format.js";
+import { byName, count, imageName, number } from "./format.js";
 import { groupBy, model } from "./model.js";
-import { isJob, rolloutStatus, serviceStatus } from "./status.js";
+import { RANK, conditionsOf, isJob, rolloutStatus, serviceStatus } from "./status.js";
 import { badge, bar, card, createFilter, emptyState, heading, noServices, urlOf } from "./widgets.js";
 
 /** @import { Service } from "./api.js" */
@@ -14,19 +14,19 @@ import { badge, bar, card, createFilter, emptyState, heading, noServices, urlOf 
 export function servicesView() {
   const filter = createFilter("Filter services");
   const render = () => {
-    const tasks = groupBy(model.tasks.values(), (task) => task.service);
-    const entries = [...model.services.values()]
-      .sort(byName)
-      .map((service) => ({ service, status: serviceStatus(service, tasks.get(service.id) ?? []) }))
-      .filter(({ service, status }) =>
-        filter.matches(() => [service.name, service.stack, imageName(service.image), status.text, ...service.ports]));
+    const entries = describe([...model.services.values()]).filter(({ service, status }) =>
+      filter.matches(() => [service.name, service.stack, imageName(service.image), status.text, ...service.ports,
+        conditionsOf("service", service).length > 0 ? "trouble" : ""]));
     const stacks = [...groupBy(entries, ({ service }) => service.stack)];
-    stacks.sort(([a], [b]) => Number(a === "") - Number(b === "") || a.localeCompare(b));
+    stacks.sort(([a, [worstOfA]], [b, [worstOfB]]) =>
+      rank(worstOfA) - rank(worstOfB) || Number(a === "") - Number(b === "") || a.localeCompare(b));
     return [
       heading("Services", { tools: filter.field }),
       stacks.map(([stack, members]) =>
         h("div", { key: `stack ${stack}` },
-          card(stack || "Outside any stack", count(members.length, "service"), h("ul.rows", {}, members.map(row))))),
+          card(stack || "Outside any stack",
+            [count(members.length, "service"), stack && [" · ", h("a", { href: urlOf("stacks", stack) }, "History")]],
+            h("ul.rows", {}, members.map(row))))),
       model.services.size === 0
         ? noServices()
         : entries.length === 0 && emptyState("search", "h2", "No service matches",
@@ -34,6 +34,26 @@ export function servicesView() {
     ];
   };
   return { title: () => "Services", render };
+}
+
+/**
+ * Only trouble moves a service, so that the list is still during a rollout.
+ * @param {Entry | undefined} entry
+ */
+function rank(entry) {
+  return Math.min(RANK[entry?.status.tone ?? "ok"], RANK.busy);
+}
+
+/** @param {Service[]} services */
+function describe(services) {
+  const tasks = groupBy(model.tasks.values(), (task) => task.service);
+  const entries = services.map((service) => ({ service, status: serviceStatus(service, tasks.get(service.id) ?? []) }));
+  return entries.sort((a, b) => rank(a) - rank(b) || byName(a.service, b.service));
+}
+
+/** @param {Service[]} services */
+export function serviceRows(services) {
+  return h("ul.rows", {}, describe(services).map(row));
 }
 
 /**
@@ -55,7 +75,7 @@ function row({ service, status }) {
         h("div.name", {},
           h("h3.line", {}, service.name),
           h("p.line", {}, [imageName(service.image), ...service.ports].join(" · "))),
-        h("p.reason", {}, capitalized(status.reason)),
+        h("p.reason", {}, status.reason),
         h("div.progress", {}, progress,
           !isJob(service) && bar((done ?? service.running) / Math.max(service.desired, 1), status.tone)),
         badge(status))));

@@ -2,7 +2,7 @@
 
 import { deployButton, dropTarget } from "./bundle.js";
 import { h } from "./dom.js";
-import { ago } from "./format.js";
+import { ago, capitalized } from "./format.js";
 import { icon } from "./icons.js";
 import { isLive, model } from "./model.js";
 import { notices } from "./notices.js";
@@ -18,11 +18,11 @@ import { command, emptyState, prose, statusLine } from "./widgets.js";
 const CONDITIONS = {
   ok: { tone: "ok", text: "Live", title: "The swarm has no nodes" },
   connecting: { tone: "busy", text: "Connecting", title: "Connecting to the swarm" },
-  unreachable: { tone: "problem", text: "Out of reach", title: "The swarm is out of reach" },
+  unreachable: { tone: "problem", text: "Out of reach", title: "The dashboard's node is out of reach" },
   "no-leader": { tone: "warning", text: "No leader", title: "The swarm has no leader" },
   "no-swarm": { tone: "idle", text: "No swarm", title: "This node is not in a swarm", next: "skep swarm init" },
   locked: { tone: "warning", text: "Locked", title: "The swarm is locked", next: "skep swarm unlock" },
-  forbidden: { tone: "warning", text: "No access", title: "This node may not read the swarm" },
+  forbidden: { tone: "warning", text: "No access", title: "The dashboard may not read the swarm" },
   lost: {
     tone: "problem",
     text: "Disconnected",
@@ -45,7 +45,7 @@ export function hasObjects() {
 
 /**
  * @param {View} view
- * @param {"fleet" | "services"} section
+ * @param {string} section
  * @param {string} key Differs between views, so that they share no elements.
  */
 export function shell(view, section, key) {
@@ -54,10 +54,13 @@ export function shell(view, section, key) {
   // A node that is still joining is in no swarm either, and must not be told to create one.
   const next = condition.next && advice.includes(condition.next) && condition.next;
   const { readOnly } = model.swarm;
+  const { conditions, note } = model.health;
   return [
     topBar(section, condition),
     h("div.banners", { role: "status" },
       hasObjects() && !isLive() && banner(condition.tone, condition.tone, condition.title, advice),
+      isLive() && note &&
+        banner("idle", "warning", conditions ? "Trouble may go unnoticed" : "Trouble is not shown", capitalized(note)),
       hasObjects() && readOnly !== null && banner("idle", "lock", "Read-only", readOnly)),
     hasObjects() && !isLive() && h("p.stale", {}, "This is the last known state",
       model.staleSince === null ? "." : `. It was current ${ago(model.staleSince)}.`),
@@ -72,7 +75,7 @@ export function shell(view, section, key) {
 }
 
 /**
- * @param {"fleet" | "services"} section
+ * @param {string} section
  * @param {Condition} condition
  */
 function topBar(section, condition) {
@@ -85,7 +88,9 @@ function topBar(section, condition) {
       h("span.brand", {}, h("img", { src: "icon.svg", alt: "", width: 26, height: 26 }), "skep"),
       h("nav", { "aria-label": "Views" },
         tab("#/", "fleet", "Fleet", section === "fleet"),
-        tab("#/services", "stack", "Services", section === "services")),
+        tab("#/services", "stack", "Services", section === "services"),
+        tab("#/volumes", "volume", "Volumes", section === "volumes"),
+        tab("#/timeline", "busy", "Timeline", section === "timeline")),
       h("span.host", { title: host }, host.startsWith("unix:") ? "Local socket" : host),
       statusLine(condition),
       deployButton()));

@@ -1,36 +1,40 @@
-// Judges nodes, services and tasks: what is trouble, and how the page words it.
+// Words the states of nodes, services and tasks.
+//
+// Invariant: a node or a service counts as in trouble only if the swarm has a condition for it.
 
-import { capitalized, celsius, percent } from "./format.js";
+import { capitalized } from "./format.js";
+import { model } from "./model.js";
 
-/** @import { Node, Service, Task } from "./api.js" */
+/** @import { Condition, Node, Service, Task } from "./api.js" */
 /** @typedef {"problem" | "warning" | "busy" | "idle" | "ok"} Tone */
 /** @typedef {{tone: Tone, text: string}} Status */
 
 /** Trouble sorts first. @type {Record<Tone, number>} */
 export const RANK = { problem: 0, warning: 1, busy: 2, idle: 3, ok: 4 };
 
-/** From which value a measurement is a warning, and from which a problem. */
-const LIMITS = {
-  load: { warning: 2, problem: Infinity },
-  memory: { warning: 0.9, problem: 0.97 },
-  disk: { warning: 0.9, problem: 0.97 },
-  // A Raspberry Pi slows down from 80 °C.
-  temperature: { warning: 75, problem: 80 },
-};
-
 /**
- * @param {keyof typeof LIMITS} measure
- * @param {number | null} value
- * @returns {Tone}
+ * Turns `CrashLoop` into "Crash loop".
+ * @param {string} kind
  */
-export function level(measure, value) {
-  if (value === null || value < LIMITS[measure].warning) return "ok";
-  return value < LIMITS[measure].problem ? "warning" : "problem";
+export function kindName(kind) {
+  return kind.replace(/\B[A-Z]/g, (letter) => ` ${letter.toLowerCase()}`);
 }
 
-/** @param {Tone} tone */
-export function isTrouble(tone) {
-  return tone === "problem" || tone === "warning";
+/**
+ * @param {Condition} condition
+ * @returns {Status & {reason: string}}
+ */
+export function conditionStatus({ Kind, Severity, Summary }) {
+  return { tone: Severity === "critical" ? "problem" : "warning", text: kindName(Kind), reason: Summary };
+}
+
+/**
+ * What is wrong with an object, worst first.
+ * @param {"node" | "service" | "stack"} type
+ * @param {{id: string}} object
+ */
+export function conditionsOf(type, { id }) {
+  return model.troubles.get(`${type} ${id}`) ?? [];
 }
 
 /** @param {Node} node */
@@ -48,32 +52,12 @@ export function roleName(node) {
  * @returns {Status}
  */
 export function nodeStatus(node) {
-  if (node.state === "down") return { tone: "problem", text: "Down" };
-  if (node.state !== "ready") return { tone: "warning", text: capitalized(node.state) };
+  const [worst] = conditionsOf("node", node).map(conditionStatus);
+  if (node.state !== "ready") return { tone: worst?.tone ?? (node.state === "down" ? "problem" : "idle"), text: capitalized(node.state) };
+  if (worst) return worst;
   if (node.availability === "drain") return { tone: "idle", text: "Drained" };
   if (node.availability === "pause") return { tone: "idle", text: "Paused" };
   return { tone: "ok", text: "Ready" };
-}
-
-/**
- * What is wrong with a node, worst first.
- * @param {Node} node
- * @returns {Status[]}
- */
-export function nodeTroubles(node) {
-  if (node.state !== "ready") {
-    return [{ tone: nodeStatus(node).tone, text: capitalized(node.message || "not in contact") }];
-  }
-  const disk = diskPart(node);
-  /** @type {Status[]} */
-  const checks = [
-    { tone: node.undervoltage ? "problem" : "ok", text: "Undervoltage" },
-    { tone: level("temperature", node.temperature), text: `Hot: ${celsius(node.temperature)}` },
-    { tone: level("disk", disk), text: `Disk ${percent(disk)} full` },
-    { tone: level("memory", node.memory), text: "Low on memory" },
-    { tone: level("load", node.load), text: "Overloaded" },
-  ];
-  return checks.filter((check) => isTrouble(check.tone)).sort((a, b) => RANK[a.tone] - RANK[b.tone]);
 }
 
 /**
@@ -125,9 +109,9 @@ export function explainer(tasks) {
 /** @type {Partial<Record<string, Status>>} */
 const ROLLOUTS = {
   updating: { tone: "busy", text: "Updating" },
-  paused: { tone: "problem", text: "Update paused" },
+  paused: { tone: "idle", text: "Update paused" },
   rollback_started: { tone: "busy", text: "Rolling back" },
-  rollback_paused: { tone: "problem", text: "Rollback paused" },
+  rollback_paused: { tone: "idle", text: "Rollback paused" },
 };
 
 /**
@@ -149,18 +133,23 @@ export function isJob(service) {
  * @returns {Status & {reason: string}}
  */
 export function serviceStatus(service, tasks) {
-  const reason = tasks.filter(isCurrent).map(explainer(tasks)).find(Boolean) ?? "";
+  const [worst] = conditionsOf("service", service);
+  if (worst) return conditionStatus(worst);
+  const current = tasks.filter(isCurrent);
+  const lastError = () => tasks.toSorted((a, b) => b.since - a.since)[0]?.error;
+  const reason = (current.length > 0 ? current.map(explainer(tasks)).find(Boolean) : lastError()) ?? "";
   /** @type {(tone: Tone, text: string) => Status & {reason: string}} */
   const status = (tone, text) => ({ tone, text, reason });
   const rollout = rolloutStatus(service);
   if (rollout) return status(rollout.tone, rollout.text);
   if (isJob(service)) {
     if (service.running > 0) return status("busy", "Running");
-    if (reason) return status("warning", "Incomplete");
+    if (reason) return status("idle", "Incomplete");
     if (tasks.some((task) => taskStatus(task).tone === "busy")) return status("busy", "Starting");
     return service.completed > 0 ? status("ok", "Completed") : status("idle", "Idle");
   }
   if (service.desired === 0) return status("idle", service.replicas === 0 ? "Stopped" : "No tasks");
-  if (!reason) return service.running >= service.desired ? status("ok", "Running") : status("busy", "Starting");
-  return service.running > 0 ? status("warning", "Degraded") : status("problem", "Not running");
+  if (service.running >= service.desired) return status("ok", "Running");
+  const isPending = current.some((task) => task.state !== "running");
+  return isPending ? status("busy", reason ? "Waiting" : "Starting") : status("idle", "Incomplete");
 }

@@ -4,7 +4,7 @@ import { h } from "./dom.js";
 import { UNKNOWN, ago, capitalized, count, imageName, number } from "./format.js";
 import { model, redraw } from "./model.js";
 import { RANK, explainer, isCurrent, taskStatus } from "./status.js";
-import { card, statusLine, urlOf } from "./widgets.js";
+import { card, statusLine, table, urlOf } from "./widgets.js";
 
 /** @import { Task } from "./api.js" */
 /** @import { Content } from "./dom.js" */
@@ -34,19 +34,17 @@ export function createTaskTable(owner) {
     const current = tasks.filter(isCurrent).map((task) => ({ task, rank: RANK[taskStatus(task).tone] }));
     current.sort((a, b) => a.rank - b.rank || a.task.slot - b.task.slot || (a.task.id < b.task.id ? -1 : 1));
     const history = tasks.filter((task) => !isCurrent(task)).sort((a, b) => b.since - a.since);
-    const listed = [...current.map(({ task }) => task), ...(showsHistory ? history : [])];
+    const listed = [...current.map(({ task }) => task), ...(showsHistory || current.length === 0 ? history : [])];
     const explain = explainer(tasks);
     const columns = ["Task", "State", owner === "service" ? "Node" : "Image", "Since", "Details"];
     return card("Tasks", summary,
       listed.length === 0
         ? h("p.note", {}, `This ${owner} has no current tasks.`)
-        : h("table.tasks", {},
-          h("thead", {}, h("tr", {}, columns.map((name) => h("th", { scope: "col" }, name)))),
-          h("tbody", {}, listed.slice(0, limit).map((task) => row(task, owner, explain(task))))),
+        : table(columns, listed.slice(0, limit).map((task) => row(task, owner, explain(task)))),
       h("footer", {},
         listed.length > limit &&
           h("button.plain", { onclick: showMore }, `Show more (${number(listed.length - limit)} left)`),
-        history.length > 0 &&
+        history.length > 0 && current.length > 0 &&
           h("button.plain", { onclick: toggleHistory },
             `${showsHistory ? "Hide" : "Show"} ${count(history.length, "earlier task")}`)));
   };
@@ -58,9 +56,8 @@ export function createTaskTable(owner) {
  * @param {string} reason
  */
 function row(task, owner, reason) {
-  const service = model.services.get(task.service);
   const node = model.nodes.get(task.node);
-  const name = `${service?.name ?? task.service}${task.slot ? `.${task.slot}` : ""}`;
+  const name = taskName(task);
   const status = taskStatus(task);
   const outdated = isCurrent(task) && !task.upToDate ? `Earlier definition (${imageName(task.image)})` : "";
   const details = reason || (status.tone === "busy" && task.message !== task.state ? task.message : outdated);
@@ -71,4 +68,9 @@ function row(task, owner, reason) {
     h("td", {}, owner === "service" ? nodeLink : imageName(task.image)),
     h("td", {}, ago(task.since)),
     h("td", { "data-reason": reason !== "" }, capitalized(details)));
+}
+
+/** @param {Task} task */
+export function taskName(task) {
+  return `${model.services.get(task.service)?.name ?? task.service}${task.slot ? `.${task.slot}` : ""}`;
 }

@@ -1,10 +1,10 @@
 // The small parts that several views share.
 
 import { h } from "./dom.js";
-import { UNKNOWN, ago, percent } from "./format.js";
+import { UNKNOWN, ago, capitalized, percent } from "./format.js";
 import { icon } from "./icons.js";
 import { isLive, model, redraw } from "./model.js";
-import { diskPart, level } from "./status.js";
+import { diskPart } from "./status.js";
 
 /** @import { Node } from "./api.js" */
 /** @import { Content } from "./dom.js" */
@@ -22,7 +22,7 @@ import { diskPart, level } from "./status.js";
 export const NOT_LIVE = "The swarm cannot accept changes now.";
 
 /**
- * @param {"nodes" | "services"} kind
+ * @param {"nodes" | "services" | "stacks"} kind
  * @param {string} id
  */
 export function urlOf(kind, id) {
@@ -53,13 +53,12 @@ export function bar(part, tone) {
  * @param {Node} node
  */
 export function meters(node) {
-  /** @type {(label: string, measure: "load" | "memory" | "disk", value: number | null) => Content} */
-  const meter = (label, measure, value) => {
+  /** @type {(label: string, value: number | null) => Content} */
+  const meter = (label, value) => {
     const part = node.state === "ready" ? value : null;
-    return h("div.meter", {}, h("span", {}, label), " ", h("b", {}, percent(part)), bar(part ?? 0, level(measure, part)));
+    return h("div.meter", {}, h("span", {}, label), " ", h("b", {}, percent(part)), bar(part ?? 0, "ok"));
   };
-  return h("div.meters", {},
-    meter("Load", "load", node.load), meter("Memory", "memory", node.memory), meter("Disk", "disk", diskPart(node)));
+  return h("div.meters", {}, meter("Load", node.load), meter("Memory", node.memory), meter("Disk", diskPart(node)));
 }
 
 /** @param {Node} node */
@@ -110,6 +109,30 @@ export function backLink(href, label) {
 export function card(title, aside, ...body) {
   return h("section.card", { "aria-label": title },
     h("header", {}, h("h2", {}, title), h("span.aside", {}, aside)), body);
+}
+
+/**
+ * Five columns: a name, a state, two short values, and details.
+ * @param {string[]} columns
+ * @param {Content} rows
+ */
+export function table(columns, rows) {
+  return h("table.tasks", {},
+    h("thead", {}, h("tr", {}, columns.map((name) => h("th", { scope: "col" }, name)))), h("tbody", {}, rows));
+}
+
+/**
+ * Says why a query has no current answer.
+ * @param {{value: unknown, error: string}} query
+ */
+export function queryNote({ value, error }) {
+  if (error) return h("div.banner", { "data-tone": "warning" }, icon("warning"), h("p", {}, prose(capitalized(error))));
+  return value === null && h("p.note", {}, "Asking the swarm…");
+}
+
+/** @param {string} name */
+export function timelineLink(name) {
+  return h("a", { href: `#/timeline?q=${encodeURIComponent(name)}` }, "Timeline");
 }
 
 /** @param {[string, Content][]} pairs */

@@ -1,0 +1,125 @@
+//! What a view asks for while it is shown: the timeline, volumes, a stack's revisions, and the
+//! output of a health check. As in `model`, each member is copied by name.
+
+use super::hub::Hub;
+use super::model::NANOS_PER_MILLI;
+use super::{api_time, now};
+use crate::client::{RequestError, RequestResult, percent_encode};
+use crate::commands::stack::stack_path;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use skep_control::model::replication::VolumeReply;
+use skep_types::container::ContainerInspect;
+use skep_types::history::{TIMELINE_PATH, Timeline};
+use skep_types::overview::hide_values;
+use skep_types::replication;
+use skep_types::stack::Stack;
+use skep_types::task::Task;
+use skep_types::volume::{LOCATIONS_PATH, Location};
+use skep_units::percent_decode;
+use std::collections::BTreeSet;
+
+const HOUR_MS: i64 = 3_600_000;
+const TOO_OLD: &str =
+    "This needs a skep newer than 0.2.0 on the leader and on the node that -H names.";
+
+/// Returns `None` if `path` is no query.
+pub(super) async fn answer(
+    hub: &Hub,
+    path: &[&str],
+    hours: Option<i64>,
+) -> RequestResult<Option<Value>> {
+    Ok(Some(match path {
+        ["timeline"] => timeline(hub, hours).await?,
+        ["volumes"] => volumes(hub).await?,
+        ["stacks", name] => revisions(hub, &percent_decode(name)).await?,
+        ["tasks", id, "check"] => check(hub, &percent_decode(id)).await?,
+        _ => return Ok(None),
+    }))
+}
+
+/// Gets a route that the released versions lack.
+async fn fetch<T: DeserializeOwned + Default>(hub: &Hub, path: &str) -> RequestResult<T> {
+    match hub.client().fetch(path).await {
+        Err(error) if error.is_not_found() => Err(RequestError::local(TOO_OLD)),
+        result => result,
+    }
+}
+
+async fn timeline(hub: &Hub, hours: Option<i64>) -> RequestResult<Value> {
+    let since = hours.map_or(0, |it| now().saturating_sub(it.saturating_mul(HOUR_MS)));
+    let path = format!(
+        "{TIMELINE_PATH}?now={}&since={}",
+        api_time(now()),
+        api_time(since)
+    );
+    let Timeline { events, gaps } = fetch(hub, &path).await?;
+    let events = Value::from_iter(events.iter().map(|it| {
+        let (time, attributes) = (it.time_nano / NANOS_PER_MILLI, &it.actor.attributes);
+        json!({"time": time, "kind": it.kind, "action": it.action, "attributes": attributes})
+    }));
+    let gaps = Value::from_iter(gaps.iter().map(|it| json!([it.node, it.reason])));
+    Ok(json!({"events": events, "gaps": gaps}))
+}
+
+async fn volumes(hub: &Hub) -> RequestResult<Value> {
+    let VolumeReply { volumes, .. } = fetch(hub, replication::PATH).await?;
+    let locations: Vec<Location> = fetch(hub, LOCATIONS_PATH).await?;
+    let names = volumes.iter().map(|it| &it.name);
+    let names = BTreeSet::from_iter(names.chain(locations.iter().map(|it| &it.name)));
+    Ok(Value::from_iter(names.into_iter().map(|name| {
+        let places = || locations.iter().filter(|it| it.name == *name);
+        let services = BTreeSet::from_iter(places().flat_map(|it| &it.services));
+        let mut notes = BTreeSet::from_iter(places().flat_map(|it| &it.warnings));
+        let mut copies = Vec::new();
+        if let Some(volume) = volumes.iter().find(|it| it.name == *name) {
+            notes.extend(volume.warnings.iter().chain(&volume.unavailable));
+            copies.extend(volume.copies.iter().map(|it| {
+                let (node, lag, error) = (&it.node_id, it.lag_ms, &it.error);
+                json!({"node": node, "role": it.role, "state": it.state, "lag": lag, "error": error})
+            }));
+        }
+        copies.extend(places().filter(|it| !it.is_replicated).map(|it| {
+            json!({"node": it.node_id, "role": "local", "state": null, "lag": null, "error": ""})
+        }));
+        json!({"name": name, "services": services, "notes": notes, "copies": copies})
+    })))
+}
+
+async fn revisions(hub: &Hub, stack: &str) -> RequestResult<Value> {
+    let Stack { history, .. } = fetch(hub, &stack_path(stack, "")).await?;
+    Ok(Value::from_iter(history.revisions.iter().map(|it| {
+        json!({
+            "number": it.number,
+            "time": it.created_at.0 / NANOS_PER_MILLI,
+            "source": it.source,
+            "status": it.status.as_str(),
+            "message": hub.state().hide_stack_values(stack, &it.message),
+            "current": it.number == history.rollout.revision,
+        })
+    })))
+}
+
+async fn check(hub: &Hub, id: &str) -> RequestResult<Value> {
+    let client = hub.client();
+    let task: Task = client
+        .fetch(&format!("/tasks/{}", percent_encode(id)))
+        .await?;
+    let Some(status) = &task.status.container_status else {
+        return Ok(Value::Null);
+    };
+    let path = format!("/containers/{}/json", percent_encode(&status.container_id));
+    let container: ContainerInspect = client.fetch(&path).await?;
+    let health = container.state.health.unwrap_or_default();
+    match health.log.last() {
+        Some(probe) => Ok(json!({
+            "time": probe.end.0 / NANOS_PER_MILLI,
+            "code": probe.exit_code,
+            "output": hide_values(&probe.output, &task.spec),
+        })),
+        None if health.failing_streak == 0 => Ok(Value::Null),
+        None => Err(RequestError::local(
+            "The output of a check needs an admin's key.",
+        )),
+    }
+}

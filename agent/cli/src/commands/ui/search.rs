@@ -1,0 +1,110 @@
+//! Reads the whole of a service's logs for the lines of one text, task and period.
+//!
+//! Invariant: memory is bounded however long the logs are, and a result that lacks lines says so.
+
+use super::logs::{LOGS, Line, Reader};
+use super::model::NANOS_PER_MILLI;
+use super::reply::{self, Refusal, Reply};
+use super::{REQUEST_TIMEOUT, api_time, reason, within};
+use crate::client::{RequestResult, percent_encode};
+use crate::commands::service::target;
+use hyper::header::{CONTENT_DISPOSITION, HeaderValue};
+use hyper::http::request::Parts;
+use serde_json::json;
+use skep_control::model::WallTime;
+use std::collections::VecDeque;
+
+/// The matches that a page gets.
+const MATCHES_MAX: usize = 1000;
+
+struct Search {
+    reader: Reader,
+    /// In lower case.
+    text: String,
+}
+
+pub(super) async fn respond(
+    mut reader: Reader,
+    head: &Parts,
+    is_download: bool,
+) -> Result<Reply, Refusal> {
+    let mut path = match reply::parameter(head, "task") {
+        Some(task) => format!("/tasks/{}{LOGS}", percent_encode(&task)),
+        None => target::path(&reader.service, LOGS),
+    };
+    for name in ["since", "until"] {
+        if let Some(time) = reply::number(head, name)? {
+            path += &format!("&{name}={}", api_time(time));
+        }
+    }
+    let name = within(REQUEST_TIMEOUT, reader.open(Some(path))).await?;
+    let text = reply::parameter(head, "text")
+        .unwrap_or_default()
+        .to_lowercase();
+    let search = Search { reader, text };
+    Ok(match is_download {
+        true => search.download(&name),
+        false => search.list(reply::number(head, "since")?.is_some()).await,
+    })
+}
+
+impl Search {
+    async fn next(&mut self) -> RequestResult<Option<Line>> {
+        loop {
+            match within(REQUEST_TIMEOUT, self.reader.next()).await? {
+                Some(line) if !line.text.to_lowercase().contains(&self.text) => {}
+                found => return Ok(found),
+            }
+        }
+    }
+
+    async fn list(mut self, keeps_first: bool) -> Reply {
+        let (mut lines, mut matches) = (VecDeque::new(), 0);
+        let note = loop {
+            match self.next().await {
+                Ok(Some(line)) => lines.push_back(line.shortened()),
+                Ok(None) => break String::new(),
+                Err(error) => break reason(&error).to_owned(),
+            }
+            matches += 1;
+            if matches > MATCHES_MAX {
+                lines.remove(if keeps_first { MATCHES_MAX } else { 0 });
+            }
+        };
+        reply::json(&json!({"lines": lines, "matches": matches, "note": note}))
+    }
+
+    fn download(self, service: &str) -> Reply {
+        let lines = smol::stream::unfold(Some(self), |search| async {
+            let mut search = search?;
+            Some(match search.next().await.transpose()? {
+                Ok(it) => {
+                    let time = WallTime(it.time.saturating_mul(NANOS_PER_MILLI));
+                    let line = format!("{time} {}@{} | {}\n", it.task, it.node, it.text);
+                    (line.into(), Some(search))
+                }
+                Err(error) => (format!("INCOMPLETE: {}\n", reason(&error)).into(), None),
+            })
+        });
+        let mut reply = reply::stream(reply::TEXT, lines);
+        reply
+            .headers_mut()
+            .insert(CONTENT_DISPOSITION, attachment(service));
+        reply
+    }
+}
+
+fn attachment(service: &str) -> HeaderValue {
+    let name = service.replace(|c: char| !c.is_ascii_alphanumeric() && c != '-', "_");
+    let value = HeaderValue::from_str(&format!("attachment; filename=\"{name}.log\""));
+    value.unwrap_or(HeaderValue::from_static("attachment"))
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn no_name_escapes_from_the_header() {
+        let header = super::attachment("../a-1\"\r\nX: é.exe");
+        assert_eq!(header, r#"attachment; filename="___a-1___X____exe.log""#);
+    }
+}
