@@ -1,8 +1,9 @@
 //! Decides what goes into a node's history, and who caused it.
 //!
-//! Invariant: text that may quote a spec is in [`HistoryEvent::error`], never in an attribute.
+//! Invariant: no event quotes the environment values or the arguments of a spec.
 
 use super::events::event_for_change;
+use crate::model::redaction::{hide_values, public_error};
 use crate::model::stack::{RevisionStatus, StackHistory};
 use crate::model::*;
 use crate::state::records::{Record, STACK};
@@ -32,19 +33,11 @@ pub enum Witness {
 pub struct HistoryEvent {
     pub event: Event,
     pub witness: Witness,
-    /// May be empty. The values of `specs` must be removed from it before it is stored.
-    pub error: String,
-    pub specs: Vec<TaskSpec>,
 }
 
 impl HistoryEvent {
     pub(crate) fn new(event: Event, witness: Witness) -> Self {
-        Self {
-            event,
-            witness,
-            error: String::new(),
-            specs: Vec::new(),
-        }
+        Self { event, witness }
     }
 
     fn named(kind: &'static str, action: &'static str, name: &str, time: WallTime) -> Self {
@@ -150,8 +143,8 @@ impl Commit<'_> {
                 let content = self.before.stack_content(stack, now.number);
                 let specs = services.flat_map(|it| it.previous_spec.iter().chain([&it.spec]));
                 let specs = specs.chain(content.iter().flat_map(|it| &it.services));
-                outcome.specs = specs.map(|it| it.task_template.clone()).collect();
-                outcome.error.clone_from(&now.message);
+                let hide = |text: String, it: &ServiceSpec| hide_values(&text, &it.task_template);
+                outcome = outcome.with("error", &specs.fold(now.message.clone(), hide));
             }
             events.push(outcome);
         }
@@ -179,20 +172,11 @@ pub(crate) fn task_failures(
             && it.ended != Some(Millis(0))
             && it.number > known.map_or(0, |it| it.number)
     });
-    let events = failures.map(
-        |Attempt {
-             task: id, status, ..
-         }| {
-            let mut failure =
-                HistoryEvent::named("task", "fail", &task.service_name, status.timestamp);
-            (failure.event.id, failure.witness) = (id.to_string(), Witness::Node);
-            failure.specs.push(task.task.clone());
-            failure.error = match status.has_expansion_error() {
-                true => "expanding a template failed".to_owned(),
-                false => status.err.clone(),
-            };
-            failure
-        },
-    );
+    let events = failures.map(|it| {
+        let (name, time) = (&task.service_name, it.status.timestamp);
+        let mut failure = HistoryEvent::named("task", "fail", name, time);
+        (failure.event.id, failure.witness) = (it.task.to_string(), Witness::Node);
+        failure.with("error", &public_error(&it.status, &task.task))
+    });
     events.collect()
 }

@@ -19,7 +19,6 @@ use skep_base::error::Result;
 use skep_base::threads::{spawn, unblock};
 use skep_control::view::HistoryEvent;
 use skep_types::history::{Entry, HistoryQuery, NodeHistory};
-use skep_types::overview::hide_values;
 use smol::channel::{Receiver, Sender, bounded};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -107,8 +106,6 @@ impl History {
             let mut entry = self.entry(it.event.kind, it.event.action, &it.event.id);
             (entry.attributes, entry.witness) = (it.event.attributes, it.witness);
             entry.time = it.event.time.0;
-            let hide = |text: String, spec| hide_values(&text, spec);
-            entry.set("error", &it.specs.iter().fold(it.error, hide));
             self.push(entry);
         }
     }

@@ -420,9 +420,17 @@ mod tests {
 
     #[test]
     fn only_other_managers_that_were_up_are_suggested() {
-        let nodes = [("a", "manager", "ready"), ("b", "manager", "ready"), ("c", "manager", "down"), ("d", "worker", "ready")];
+        let nodes = [
+            ("a", "manager", "ready"),
+            ("b", "manager", "ready"),
+            ("c", "manager", "down"),
+            ("d", "worker", "ready"),
+        ];
         let nodes = nodes.map(|(id, role, state)| {
-            let (status, name) = (json!({"State": state, "Addr": "10.0.0.2"}), json!({"Hostname": id}));
+            let (status, name) = (
+                json!({"State": state, "Addr": "10.0.0.2"}),
+                json!({"Hostname": id}),
+            );
             json!({"ID": id, "Spec": {"Role": role}, "Status": status, "Description": name})
         });
         let mut state = State::default();
