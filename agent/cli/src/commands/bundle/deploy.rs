@@ -72,7 +72,7 @@ fn run(inv: &Invocation) -> CliResult {
         flags.bool_or("rollback-on-failure", file.settings.rollback_on_failure);
     // An unattended deploy has no operator to rename an edited file.
     options.rotate = true;
-    options.source = format!("bundle {file_name}");
+    options.source = std::env::var(super::SOURCE_VARIABLE).unwrap_or(format!("bundle {file_name}"));
     let mut deployment = Deployment::new(inv, &name, specs, sealed, options)?;
     deployment.dry_run()?;
     upload_bundle(inv, &bundle)?;

@@ -28,6 +28,9 @@ const KEY_BYTES_MAX: u64 = 4 << 10;
 const KEY_FLAGS: &str =
     ". key list Require a signature by this minisign public key, or by the key in this file";
 
+/// Names the origin of a bundle whose file has no name of its own, for the stack's history.
+pub(super) const SOURCE_VARIABLE: &str = "SKEP_BUNDLE_SOURCE";
+
 pub(super) const COMMANDS: &[Command] = &[
     create::COMMAND,
     deploy::COMMAND,

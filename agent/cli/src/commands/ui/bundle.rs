@@ -4,6 +4,7 @@
 use super::reply::{self, Refusal, Reply};
 use super::{REQUEST_TIMEOUT, within};
 use crate::client::host::Host;
+use crate::commands::bundle::SOURCE_VARIABLE;
 use crate::commands::stack;
 use crate::sys::{self, ScratchFile};
 use http_body_util::BodyExt as _;
@@ -94,6 +95,7 @@ fn run(
     let mut command = sys::this_program()?;
     host.pass_to(&mut command);
     command.args(["bundle", "deploy", "--", &path, name]);
+    command.env(SOURCE_VARIABLE, "bundle from the dashboard");
     command.stdin(Stdio::null());
     let command = command.stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn()?;
