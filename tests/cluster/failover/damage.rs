@@ -41,6 +41,8 @@ fn own_files(node: &Node) -> BTreeMap<String, PathBuf> {
             let meta = entry.metadata().expect("exists");
             match parts[..] {
                 [top] if IMAGE_STORE.contains(&top) => {}
+                // Nothing depends on it or can repair it: a damaged line is skipped.
+                ["history"] => {}
                 // What the application has written.
                 ["volumes", _, "_data"] | ["tasks", _, "upper" | "work"] => {}
                 ["tasks", _, log] if log.starts_with("log") => {}
