@@ -239,5 +239,5 @@ const steps = [
   theTimelineTellsWhatHappened,
   anUnreachableSwarmIsMarkedStale,
 ];
-// Chromium logs the responses to the file that is no bundle, about removed objects, and to a reader.
+// Chromium logs the responses to the file that is no bundle, and about removed objects.
 await drive(setting("SKEP_LINK"), steps, /status of (400|404|409)/);

@@ -69,6 +69,8 @@ async function onlyConditionsAreTrouble(page) {
   await see(page, ".banner", "Trouble is not shown. It is too old.");
   await page.goBack();
   await see(page, ".summary", "Services in trouble– of 20");
+  server.send("events", { health: { conditions: [], partial: true, note: "" } });
+  await see(page, ".summary", "Nodes in trouble0 of 500Services in trouble– of 20");
   server.send("events", swarm);
 }
 

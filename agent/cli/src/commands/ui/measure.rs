@@ -74,19 +74,24 @@ pub(super) async fn health(hub: Arc<Hub>) {
             continue;
         }
         let answer = hub.client().fetch::<Conditions>(CONDITIONS_PATH);
-        let (note, conditions) = match within(REQUEST_TIMEOUT, answer).await {
-            Ok(all) => (all.warnings().join("; "), Some(all.conditions)),
-            Err(error) if error.is_not_found() => (NO_CONDITIONS.to_owned(), None),
-            // A node that is out of reach leaves its last known state.
-            Err(error) => {
-                let known = hub.state().health.conditions.clone();
-                (
-                    reason(&error).to_owned(),
-                    known.filter(|_| error.status.is_none()),
-                )
-            }
+        let answer = within(REQUEST_TIMEOUT, answer).await;
+        let unknown = |note: &str| Health {
+            note: note.to_owned(),
+            ..Health::default()
         };
-        hub.change(|state| state.health = Health { conditions, note });
+        hub.change(|state| match answer {
+            Ok(all) => {
+                state.health = Health {
+                    note: all.warnings().join("; "),
+                    partial: all.is_partial,
+                    conditions: Some(all.conditions),
+                };
+            }
+            Err(error) if error.is_not_found() => state.health = unknown(NO_CONDITIONS),
+            Err(error) if error.status.is_some() => state.health = unknown(reason(&error)),
+            // A node that is out of reach leaves its last known state.
+            Err(_) => "The node has not answered.".clone_into(&mut state.health.note),
+        });
         Timer::after(VIEW_INTERVAL).await;
     }
 }

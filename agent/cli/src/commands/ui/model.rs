@@ -61,6 +61,7 @@ pub(super) struct Swarm {
 #[derive(Clone, Default, PartialEq, Serialize)]
 pub(super) struct Health {
     pub(super) conditions: Option<Vec<Condition>>,
+    pub(super) partial: bool,
     pub(super) note: String,
 }
 

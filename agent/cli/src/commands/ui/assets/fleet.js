@@ -65,17 +65,18 @@ function summary(entries) {
   const sum = (/** @type {"running" | "desired"} */ field) => lasting.reduce((all, one) => all + one[field], 0);
   const ready = entries.filter(({ node }) => node.state === "ready");
   const troubled = entries.filter(({ troubles }) => troubles.length > 0);
-  /** @type {(label: string, value: number, total: number, href?: string) => ReturnType<typeof h>} */
+  const { conditions, partial } = model.health;
+  /** @type {(label: string, value: number | null, total: number, href?: string) => ReturnType<typeof h>} */
   const figure = (label, value, total, href) =>
     h("div", {},
-      h("dt", {}, href && value > 0 ? h("a", { href }, label) : label),
-      h("dd", {}, h("b", {}, href && !model.health.conditions ? UNKNOWN : number(value)), ` of ${number(total)}`,
-        href && value > 0 && h("span", { "data-tone": "warning" }, icon("warning"))));
+      h("dt", {}, href && Boolean(value) ? h("a", { href }, label) : label),
+      h("dd", {}, h("b", {}, value === null ? UNKNOWN : number(value)), ` of ${number(total)}`,
+        href && Boolean(value) && h("span", { "data-tone": "warning" }, icon("warning"))));
   return h("dl.summary", {},
     figure("Nodes ready", ready.length, entries.length),
     figure("Tasks running", sum("running"), sum("desired")),
-    figure("Nodes in trouble", troubled.length, entries.length, "#/?q=trouble"),
-    figure("Services in trouble", failing.length, services.length, "#/services?q=trouble"));
+    figure("Nodes in trouble", conditions && troubled.length, entries.length, "#/?q=trouble"),
+    figure("Services in trouble", conditions && !partial ? failing.length : null, services.length, "#/services?q=trouble"));
 }
 
 /** @param {Entry} entry */

@@ -8,7 +8,7 @@ export const model = {
   /** @type {Swarm} */
   swarm: { state: "connecting", message: "", host: "", readOnly: null },
   /** @type {Health} */
-  health: { conditions: null, note: "" },
+  health: { conditions: null, partial: false, note: "" },
   /** The conditions by the type and ID of their object. @type {Map<string, Condition[]>} */
   troubles: new Map(),
   /** When the objects stopped being current, if this page saw it. @type {number | null} */
