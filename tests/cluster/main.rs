@@ -18,6 +18,7 @@ mod link_faults;
 mod membership;
 mod metrics;
 mod network;
+mod remote;
 mod replication;
 mod security;
 mod services;

@@ -398,6 +398,11 @@ impl Node {
         Background::start(&mut netns_command(&self.port.netns, args))
     }
 
+    /// Returns a command that runs in the node's network namespace.
+    pub fn in_netns(&self, args: &[&str]) -> Command {
+        netns_command(&self.port.netns, args)
+    }
+
     /// Returns the node's LAN.
     pub fn lan(&self) -> &Arc<Lan> {
         &self.lan

@@ -121,7 +121,9 @@ fn run_command(
         operands: parsed.operands,
         client: Client::new(host),
     };
-    (command.run)(&invocation).map_err(|exit| add_hints(program, &invocation.client, exit))
+    let result = (command.run)(&invocation);
+    client::fleets::disconnect();
+    result.map_err(|exit| add_hints(program, &invocation.client, exit))
 }
 
 /// Rewrites Docker's messages, which the API keeps, to name `skep` commands, because the node may
@@ -139,7 +141,11 @@ fn add_hints(program: &str, client: &Client, mut exit: Exit) -> Exit {
             exit.message = exit.message.replace(&theirs, &ours);
         }
     }
-    if sys::HAS_AGENT && client.is_unreachable() && !exit.message.is_empty() {
+    if sys::HAS_AGENT
+        && client.is_unreachable()
+        && !matches!(client.host(), Host::Fleet(_))
+        && !exit.message.is_empty()
+    {
         exit.message += "\nStart it with `systemctl start skep` or `skep agent`. `skep doctor` checks why it does not run.";
     }
     exit

@@ -6,6 +6,7 @@ use skep_base::provision::{MANAGERS, MANAGERS_DEFAULT, check_token_lifetime};
 use skep_control::labels::{AUTOPILOT_LABEL, BUNDLE_KEYS_LABEL, REBALANCE_LABEL};
 use skep_control::model::Labels;
 use skep_control::model::STICKY_LABEL;
+use skep_control::model::access_key::{AccessKey, FIRST_KEY_LABEL};
 use skep_images::bundle::PublicKey;
 use std::net::{IpAddr, SocketAddr};
 use toml_span::Value;
@@ -163,6 +164,10 @@ impl Parser<'_> {
                 let keys: Checked<Vec<String>> = list(value).iter().map(parse).collect();
                 (BUNDLE_KEYS_LABEL, keys?.join(" "))
             }
+            "admin-key" if AccessKey::is_valid_id(string(value)?) => {
+                (FIRST_KEY_LABEL, string(value)?.to_owned())
+            }
+            "admin-key" => return Err("expected the 25 characters that fleet init wrote".into()),
             "token-expires" => {
                 check_token_lifetime(string(value)?)?;
                 (TOKEN_EXPIRES_LABEL, string(value)?.to_owned())
@@ -174,7 +179,7 @@ impl Parser<'_> {
                 (TOKEN_USES_LABEL, uses.to_string())
             }
             _ => {
-                let known = "managers, bundle-keys, token-expires or token-uses";
+                let known = "managers, admin-key, bundle-keys, token-expires or token-uses";
                 return Err(format!("unknown key in [swarm]: expected {known}"));
             }
         };

@@ -23,6 +23,7 @@ mod history;
 mod host;
 mod host_paths;
 mod image_sharing;
+mod key_clients;
 mod load_monitor;
 mod logger;
 mod mutex;
@@ -179,7 +180,8 @@ async fn serve(flags: Flags, provision: Option<Provision>) -> Result<()> {
     let log_writer = LogWriter::start(logs, handle.clone(), metrics.clone())?;
     let (peers, from_peers) = smol::channel::bounded(PEER_STREAMS_MAX);
     let description = host::info::describe(&facts);
-    let services = peer_services(&flags, &handle, peers, &executor, &images, &replication).await;
+    let api = (peers, key_clients::KeyClients::new(&handle, &mut server));
+    let services = peer_services(&flags, &handle, api, &executor, &images, &replication).await;
     let (endpoint, sharing) = (services.endpoint.clone(), services.image_sharing.clone());
     let swarm = Swarm::new(&flags, handle.clone(), description, identity, services);
     let write_error = log_writer.error();
@@ -257,7 +259,7 @@ async fn shut_down(
 async fn peer_services(
     flags: &Flags,
     engine: &EngineHandle,
-    streams: Sender<PeerStream>,
+    (streams, key_clients): (Sender<PeerStream>, key_clients::KeyClients),
     executor: &Executor,
     images: &skep_images::Store,
     replication: &Replication,
@@ -266,6 +268,7 @@ async fn peer_services(
     swarm::PeerServices {
         replication: replication.clone(),
         streams,
+        key_clients,
         forwarders: executor.network().forwarders().await,
         image_sharing: ImageSharing::new(flags, engine.clone(), endpoint.clone(), images.clone()),
         secret_transfer: SecretTransfer::new(engine.clone(), endpoint.clone()),

@@ -7,7 +7,8 @@
 //! addresses. Nothing is sent while all members are reachable.
 //!
 //! Managers also respond when CLUSTER is the digest of their CA, which is all that a node with a
-//! join token knows of its swarm. `manager_search` sends those queries.
+//! join token knows of its swarm. `manager_search` sends those queries. Clients ask for
+//! [`ANY_MANAGER`], and also get the response at their own port.
 //!
 //! ```text
 //!   PTR  CLUSTER._sub._skep._udp.local → NODE._skep._udp.local
@@ -22,10 +23,11 @@
 use crate::discovery_limits::SendLimits;
 use crate::{Shared, limits, random_byte};
 use simple_dns::rdata::{AAAA, PTR, RData, SRV};
-use simple_dns::{CLASS, Name, Packet, PacketFlag, QCLASS, QTYPE, Question, ResourceRecord, TYPE};
+use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, ResourceRecord};
 use skep_base::interfaces::AddressChanges;
 use skep_base::mdns::{PACKET_MAX, PORT, join_groups, open, parse, send};
 use skep_control::model::NodeId;
+use skep_remote::mdns::{ANY_MANAGER, SERVICE, build_query, is_name, members, service_name};
 use smol::Timer;
 use smol::channel::Receiver;
 use smol::future::or;
@@ -37,8 +39,6 @@ use std::time::{Duration, Instant};
 
 /// TTL of the records in a response, in seconds.
 const TTL_SECS: u32 = 120;
-/// Maximum number of members read from one packet.
-const MEMBERS_MAX: usize = 16;
 /// Maximum number of addresses listed in a response.
 const ADDRESSES_MAX: usize = 4;
 /// Delay before reopening the socket after a failure.
@@ -80,8 +80,8 @@ async fn serve(
     socket: &UdpSocket,
     interfaces: fn() -> Vec<u32>,
 ) -> Option<io::Error> {
-    // A random query ID lets this node ignore its own queries.
-    let id = u16::from_le_bytes([random_byte(), random_byte()]);
+    // A random query ID lets this node ignore its own queries. A client's has 0.
+    let id = u16::from_le_bytes([random_byte(), random_byte()]).max(1);
     let mut packet = [0; PACKET_MAX];
     let mut send_limits = SendLimits::default();
     let changes = AddressChanges::subscribe();
@@ -124,21 +124,38 @@ async fn serve(
                     shared.set_mdns_addr(&node, addr);
                     send_limits.note_response(now, node);
                 }
-                let names = [Some(cluster), tls_state.join_digest.as_deref()];
+                let digest = tls_state.join_digest.as_deref();
+                let names = [Some(cluster), digest, digest.map(|_| ANY_MANAGER)];
                 for (number, name) in names.into_iter().enumerate() {
-                    if let Some(name) = name
-                        && is_peer_query(bytes, name, id)
-                        && send_limits.may_respond(now, number, names[1].is_some())
-                    {
-                        let port = shared.endpoint.local_addr().map_or(0, |addr| addr.port());
-                        let response = |index| {
-                            build_response(name, &shared.node, port, &global_addresses(index))
-                        };
+                    let Some(name) = name.filter(|name| is_peer_query(bytes, name, id)) else {
+                        continue;
+                    };
+                    let port = shared.endpoint.local_addr().map_or(0, |addr| addr.port());
+                    let response =
+                        |index| build_response(name, &shared.node, port, &global_addresses(index));
+                    if name == ANY_MANAGER && send_limits.may_respond_directly(now) {
+                        send_directly(socket, from, response).await;
+                    }
+                    if send_limits.may_respond(now, number, digest.is_some()) {
                         send(socket, &interfaces(), response).await;
                     }
                 }
             }
         }
+    }
+}
+
+async fn send_directly(
+    socket: &UdpSocket,
+    to: SocketAddr,
+    packet: impl Fn(u32) -> Option<Vec<u8>>,
+) {
+    let interface = match to {
+        SocketAddr::V4(_) => 0,
+        SocketAddr::V6(to) => to.scope_id(),
+    };
+    if let Some(packet) = packet(interface) {
+        let _ = socket.send_to(&packet, to).await;
     }
 }
 
@@ -168,20 +185,6 @@ fn parse_if_inet6(text: &str, index: u32) -> Vec<Ipv6Addr> {
         .filter_map(parse_line)
         .take(ADDRESSES_MAX)
         .collect()
-}
-
-fn service_name(cluster: &str) -> String {
-    format!("{cluster}._sub.{SERVICE}")
-}
-const SERVICE: &str = "_skep._udp.local";
-
-pub(crate) fn build_query(cluster: &str, id: u16) -> Option<Vec<u8>> {
-    let name = service_name(cluster);
-    let (kind, class) = (QTYPE::TYPE(TYPE::PTR), QCLASS::CLASS(CLASS::IN));
-    let mut packet = Packet::new_query(id);
-    let question = Question::new(Name::new(&name).ok()?, kind, class, false);
-    packet.questions.push(question);
-    packet.build_bytes_vec().ok()
 }
 
 fn build_response(
@@ -233,45 +236,7 @@ pub(crate) fn parse_response(
     cluster: &str,
     from: IpAddr,
 ) -> Vec<(NodeId, SocketAddr)> {
-    let Some(packet) = parse(bytes) else {
-        return Vec::new();
-    };
-    let service = service_name(cluster);
-    let is_ours = packet
-        .answers
-        .iter()
-        .any(|record| matches!(record.rdata, RData::PTR(_)) && is_name(&record.name, &service));
-    if !is_ours || !packet.has_flags(PacketFlag::RESPONSE) {
-        return Vec::new();
-    }
-    let of = |name: &Name<'_>| {
-        let mut answers = packet.answers.iter().filter(|record| record.name == *name);
-        answers.find_map(|record| match &record.rdata {
-            RData::AAAA(of) => Some(IpAddr::from(Ipv6Addr::from_bits(of.address))),
-            _ => None,
-        })
-    };
-    let place = |record: &ResourceRecord<'_>| match &record.rdata {
-        RData::SRV(place) => {
-            let name = record.name.to_string();
-            let node = name.strip_suffix(SERVICE)?.strip_suffix('.')?;
-            let ip = if from.is_ipv4() {
-                Some(from)
-            } else {
-                of(&record.name)
-            };
-            // An interface without an address sends from the unspecified address.
-            let ip = ip.filter(|ip| !ip.is_unspecified())?;
-            Some((NodeId::from(node), (ip, place.port).into()))
-        }
-        _ => None,
-    };
-    let members = packet.answers.iter().filter_map(place);
-    members.take(MEMBERS_MAX).collect()
-}
-
-fn is_name(name: &Name<'_>, text: &str) -> bool {
-    name.to_string().eq_ignore_ascii_case(text)
+    parse(bytes).map_or_else(Vec::new, |packet| members(&packet, cluster, from))
 }
 
 impl Shared {

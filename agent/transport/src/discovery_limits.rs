@@ -18,12 +18,16 @@ const CROWD_RESPONSE_INTERVAL: Duration = Duration::from_secs(120);
 /// This many members that have answered are a crowd, for [`CROWD_TIME`].
 const CROWD_MEMBERS: usize = 16;
 const CROWD_TIME: Duration = Duration::from_secs(600);
+/// Responses to clients' own ports in one [`RESPONSE_INTERVAL`].
+const DIRECT_RESPONSES_MAX: u32 = 32;
 
 #[derive(Default)]
 pub(crate) struct SendLimits {
     queried_at: Option<Instant>,
     /// One for each name, so that queries for one cannot suppress the responses for the other.
-    responded_at: [Option<Instant>; 2],
+    responded_at: [Option<Instant>; 3],
+    /// When the current interval of direct responses began, and how many it has had.
+    direct: (Option<Instant>, u32),
     responders: BTreeSet<NodeId>,
     crowd_until: Option<Instant>,
 }
@@ -39,14 +43,24 @@ impl SendLimits {
 
     /// Lifts the limits, because nothing has been sent from a new address.
     pub(crate) fn note_address_change(&mut self) {
-        (self.queried_at, self.responded_at) = (None, [None; 2]);
+        (self.queried_at, self.responded_at) = (None, [None; 3]);
     }
 
     pub(crate) fn may_query(&mut self, now: Instant) -> bool {
         is_due(&mut self.queried_at, now, QUERY_INTERVAL)
     }
 
-    /// Notes a query for the cluster (`name` 0) or for its managers (1). In a crowd, the first kind
+    pub(crate) fn may_respond_directly(&mut self, now: Instant) -> bool {
+        let (since, count) = &mut self.direct;
+        *count = if is_due(since, now, RESPONSE_INTERVAL) {
+            0
+        } else {
+            *count + 1
+        };
+        *count < DIRECT_RESPONSES_MAX
+    }
+
+    /// Notes a query for the cluster (`name` 0) or for managers (1, 2). In a crowd, the first kind
     /// counts as this node's own (RFC 6762, 7.3).
     pub(crate) fn may_respond(&mut self, now: Instant, name: usize, is_manager: bool) -> bool {
         let is_crowd = self.crowd_until.is_some_and(|until| now < until);

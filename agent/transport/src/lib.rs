@@ -16,6 +16,7 @@
 //! | `channel` | message framing and send queues |
 //! | `peer` | accepts, dials and drives the connection to each member |
 //! | `join` | requests a certificate on a connection that presents none |
+//! | `clients` | connections from clients with access keys |
 //! | `overlay_datagrams` | tunnels overlay frames on separate connections to the same port |
 //! | `discovery` | finds members by mDNS |
 //! | `limits` | timeouts and size limits |
@@ -36,6 +37,7 @@
 //! The transport neither interprets messages nor decides membership.
 
 mod channel;
+mod clients;
 mod discovery;
 mod discovery_limits;
 pub mod identity;
@@ -47,10 +49,12 @@ mod peer;
 mod quic;
 mod tls;
 
+pub use clients::{ClientConnection, ClientStream};
 pub use join::{Admission, JoinDecision, JoinError, JoinRequest, JoinResponder};
 pub use manager_search::{ManagerSearch, VerifiedAddr, verify_managers};
 pub use overlay_datagrams::FrameHandler;
 pub use peer::bidi_stream::Stream;
+pub use skep_remote::protocol::{Greeting, REVOKED};
 
 use channel::send_queue::PushResult;
 use identity::{Clock, Membership, NodeKey, node_id};
@@ -88,6 +92,8 @@ pub enum Event {
     Received { from: Peer, message: AnyMessage },
     /// A node opened an HTTP stream to this node's API.
     Api { from: Peer, stream: Stream },
+    /// A client with an access key has connected.
+    Client(ClientConnection),
     /// A node requests a secret or config for one of its tasks.
     File { from: Peer, stream: Stream },
     /// A node sends an image request.

@@ -75,11 +75,12 @@ pub(super) struct QuicConfigs {
     pub(crate) server: quinn::ServerConfig,
 }
 
-/// Whether a connection carries control traffic or overlay frames.
+/// Whether a connection carries control traffic, overlay frames or a client's requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Purpose {
     Control,
     Frames,
+    Client,
 }
 
 impl TlsState {
@@ -116,6 +117,22 @@ impl TlsState {
         let cas = (cas.0.clone(), cas.1.clone());
         let (cluster, chain) = (self.cluster.clone(), self.chain_pem.clone());
         Self::build(cluster, chain, cas, trust.removed.clone(), (key, clock)).map(Some)
+    }
+
+    /// Returns the configuration for a client with an access key, if this node is a manager. It is
+    /// built for each connection, so that it takes no memory in between.
+    pub(crate) fn for_clients(
+        &self,
+        key: &NodeKey,
+        clock: &Arc<Clock>,
+    ) -> Option<quinn::ServerConfig> {
+        self.join_digest.as_ref()?;
+        let server = rustls::ServerConfig::builder_with_details(provider(), clock.clone())
+            .with_protocol_versions(&[&rustls::version::TLS13])
+            .ok()?
+            .with_client_cert_verifier(Arc::new(skep_remote::protocol::KeyPossession))
+            .with_single_cert(vec![(*self.leaf).clone()], key.private());
+        server_config(server.ok()?, Purpose::Client).ok()
     }
 
     fn build(
@@ -446,8 +463,10 @@ fn check_chain_length(issuers: &[CertificateDer<'_>]) -> Result<(), rustls::Erro
 
 /// Returns the supported ALPN identifiers, newest first.
 fn alpn_protocols(purpose: Purpose) -> Vec<Vec<u8>> {
-    if purpose == Purpose::Frames {
-        return vec![ALPN_FRAMES.to_vec()];
+    match purpose {
+        Purpose::Frames => return vec![ALPN_FRAMES.to_vec()],
+        Purpose::Client => return vec![skep_remote::protocol::ALPN.to_vec()],
+        Purpose::Control => {}
     }
     let versions = (VERSION_MIN..=VERSION).rev();
     versions
@@ -515,6 +534,7 @@ fn server_config(mut tls: rustls::ServerConfig, purpose: Purpose) -> Result<quin
 /// Frame connections send fewer ACKs, because frames are never retransmitted.
 fn transport_config(purpose: Purpose) -> Result<TransportConfig> {
     let (idle, datagrams_in, datagrams_out) = match purpose {
+        Purpose::Client => return Ok(crate::clients::transport_config()),
         Purpose::Control => (
             limits::IDLE_TIMEOUT,
             limits::DATAGRAM_RECV_BUFFER,
@@ -542,7 +562,7 @@ fn transport_config(purpose: Purpose) -> Result<TransportConfig> {
         .max_concurrent_uni_streams(VarInt::from_u32(0))
         .max_concurrent_bidi_streams(limits::STREAMS_ANONYMOUS.into());
     match purpose {
-        Purpose::Control => config
+        Purpose::Control | Purpose::Client => config
             .mtu_discovery_config(Some(path_mtu::discovery_config()))
             .congestion_controller_factory(Arc::new(crate::quic::min_window::MinWindowCubic)),
         Purpose::Frames => {

@@ -191,7 +191,7 @@ async fn update<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     }
     let mut service = call.param("id").to_owned();
     if !call.origin.is_trusted() {
-        if rollback || call.login()?.is_some() {
+        if rollback || call.query.flag("changesRedacted") || call.login()?.is_some() {
             return Err(super::operator::service_refusal(&service));
         }
         (service, spec) =

@@ -20,6 +20,10 @@ skep push registry.lan/team/web:2
 skep login -u ann registry.lan
 skep image prefetch web:3
 skep card --from raspios-lite.img.xz --provision fleet/member -o member.img
+skep fleet status --wait 5m shop
+skep access import shop/admin.access
+skep access create ann --role operator -o ann.access
+skep proxy shop.sock
 skep network create -d overlay --attachable front
 skep volume create -o type=nfs -o o=addr=nas.local -o device=:/export/data data
 skep volume export shop_db -o shop_db.tar

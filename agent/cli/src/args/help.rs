@@ -7,7 +7,7 @@ use crate::output::exit::{self, CliResult, Exit};
 
 /// Flags accepted before the command name.
 pub(crate) const GLOBAL_FLAGS: &str = "\
-H host list The node to talk to: unix://PATH, tcp://HOST:PORT or ssh://[USER@]HOST (default $SKEP_HOST, $DOCKER_HOST, unix:///run/skep/skep.sock)
+H host list The node to talk to: skep://FLEET, unix://PATH, tcp://HOST:PORT or ssh://[USER@]HOST (default $SKEP_HOST, $DOCKER_HOST, unix:///run/skep/skep.sock)
 D debug bool Accepted, without effect
 l log-level string Accepted, without effect
 c context string The Docker context to use (default $DOCKER_CONTEXT, or the one of docker context use)

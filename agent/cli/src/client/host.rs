@@ -23,6 +23,8 @@ pub(crate) enum Host {
     /// A Unix socket, or on Windows a named pipe.
     Unix(String),
     Tcp(String),
+    /// Any manager of the fleet whose key was imported under this name.
+    Fleet(String),
     /// TCP with TLS.
     Tls(String, PemFiles),
     /// Connects by running `docker system dial-stdio` on the remote host.
@@ -103,6 +105,7 @@ impl Host {
                 Ok(Self::Unix(rest.to_owned()))
             }
             "unix" => Ok(Self::Unix(rest.to_owned())),
+            "skep" => Ok(Self::Fleet(rest.trim_end_matches('/').to_owned())),
             "tcp" | "http" => {
                 let address = rest.split('/').next().unwrap_or(rest);
                 let address = if address.is_empty() {
@@ -191,6 +194,7 @@ impl Host {
     pub(crate) fn connect(&self) -> std::io::Result<Connection> {
         match self {
             Self::Unix(path) => Connection::socket(sys::connect_local(path)?),
+            Self::Fleet(name) => super::fleets::connect(name),
             Self::Tcp(address) => Connection::tcp(address),
             Self::Tls(address, files) => Connection::tls(address, files),
             Self::Ssh {
@@ -229,6 +233,7 @@ impl std::fmt::Display for Host {
             }
             Self::Unix(path) => write!(f, "unix://{path}"),
             Self::Tcp(address) | Self::Tls(address, _) => write!(f, "tcp://{address}"),
+            Self::Fleet(name) => write!(f, "skep://{name}"),
             Self::Ssh { host, .. } => write!(f, "ssh://{host}"),
         }
     }

@@ -6,6 +6,7 @@ pub(crate) mod connection;
 pub(crate) mod context;
 pub(crate) mod credentials;
 pub(crate) mod filters;
+pub(crate) mod fleets;
 pub(crate) mod host;
 mod persistent;
 pub(crate) mod stdcopy;
@@ -430,6 +431,7 @@ impl Client {
     fn connect_error(&self, e: &io::Error) -> RequestError {
         let host = &self.host;
         let (kind, message) = match (e.kind(), host) {
+            (_, Host::Fleet(_)) => (RequestErrorKind::Unreachable, format!("{host}: {e}")),
             // A certificate error does not mean that the daemon is down.
             (io::ErrorKind::InvalidData, _) => (
                 RequestErrorKind::Other,
@@ -474,6 +476,7 @@ fn request_url(host: &Host, path: &str) -> String {
         Host::Unix(socket) => format!("http://{}{path}", percent_encode(socket)),
         Host::Tcp(address) => format!("http://{address}{path}"),
         Host::Tls(address, _) => format!("https://{address}{path}"),
+        Host::Fleet(_) => format!("{host}{path}"),
         // Docker's placeholder for a connection through a helper program.
         Host::Ssh { .. } => format!("http://docker.example.com{path}"),
     }

@@ -52,6 +52,10 @@ impl Client {
     }
 
     pub(super) fn keep_connection(&self, sender: SendRequest<Body>) {
+        // A new stream to a fleet is cheap, and never goes to a manager that has died.
+        if matches!(self.host, Host::Fleet(_)) {
+            return;
+        }
         if let Some(mut all) = self.connections().filter(|all| all.len() < CONNECTIONS_MAX) {
             all.push(sender);
         }

@@ -3,6 +3,7 @@
 //! Invariant: the command checks all its input before it writes, and never replaces the keys of an
 //! existing fleet.
 
+use super::access::fleet::{ADMIN_FILE, next_steps, write_admin_key};
 use super::bundle;
 use crate::args::command::{Arity, Command, Invocation};
 use crate::opts::files;
@@ -69,7 +70,10 @@ struct Fleet {
 fn init(inv: &Invocation) -> CliResult {
     let dir = Path::new(&inv.operands[0]);
     let [founder, member] = ROLES.map(|role| dir.join(role));
-    if let Some(path) = [&founder, &member].iter().find(|path| path.exists()) {
+    if let Some(path) = [&founder, &member, &dir.join(ADMIN_FILE)]
+        .iter()
+        .find(|path| path.exists())
+    {
         return Err(Exit::failure(format!(
             "{} exists and may hold a fleet's keys: remove it or choose another directory",
             path.display()
@@ -85,10 +89,11 @@ fn init(inv: &Invocation) -> CliResult {
     write(dir, &fleet).map_err(|error| Exit::failure(error.message))?;
     exit::print_line(&format!(
         "Wrote {}, for exactly one board, and {}, for all others.\n\
-         Both hold keys of the fleet: keep them private. Their settings are in {}.",
+         Both hold keys of the fleet: keep them private. Their settings are in {}.\n{}",
         founder.display(),
         member.display(),
-        provision::SETTINGS_FILE
+        provision::SETTINGS_FILE,
+        next_steps(dir)
     ))
 }
 
@@ -170,13 +175,15 @@ fn write(dir: &Path, fleet: &Fleet) -> Result<()> {
     let keys = skep_ca::create_fleet_keys()?;
     fs::create_dir_all(dir).map_err(|e| io_error("mkdir", dir, &e))?;
     let partial = ROLES.map(|role| dir.join(format!("{role}.{}.partial", std::process::id())));
-    let written = fill(&partial, fleet, &keys).and_then(|()| {
+    let admin = write_admin_key(dir, &keys.founder_pem)?;
+    let written = fill(&partial, fleet, &keys, &admin).and_then(|()| {
         for (from, role) in partial.iter().zip(ROLES) {
             fs::rename(from, dir.join(role)).map_err(|e| io_error("rename", from, &e))?;
         }
         disk::sync_dir(dir).map_err(|e| io_error("sync", dir, &e))
     });
     if written.is_err() {
+        let _ = fs::remove_file(dir.join(ADMIN_FILE));
         for path in &partial {
             let _ = fs::remove_dir_all(path);
         }
@@ -184,11 +191,17 @@ fn write(dir: &Path, fleet: &Fleet) -> Result<()> {
     written
 }
 
-fn fill([founder, member]: &[PathBuf; 2], fleet: &Fleet, keys: &FleetKeys) -> Result<()> {
+fn fill(
+    [founder, member]: &[PathBuf; 2],
+    fleet: &Fleet,
+    keys: &FleetKeys,
+    admin: &str,
+) -> Result<()> {
+    let swarm_settings = [&fleet.swarm_settings, admin].concat();
     let put = |dir: &Path, name: &str, text: &str| {
         disk::write(&dir.join(name), text.as_bytes(), Durability::Synced)
     };
-    for (dir, more) in [(founder, fleet.swarm_settings.as_str()), (member, "")] {
+    for (dir, more) in [(founder, swarm_settings.as_str()), (member, "")] {
         let created = crate::sys::create_private_dir(dir);
         created.map_err(|e| io_error("mkdir", dir, &e))?;
         put(

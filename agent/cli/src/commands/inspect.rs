@@ -142,6 +142,7 @@ fn run(inv: &Invocation) -> CliResult {
 
 /// Returns the first object of any type with this name.
 fn fetch_any_type(inv: &Invocation, name: &str) -> RequestResult<(String, Scope)> {
+    let mut refusal = None;
     for (_, prefix, suffix, typed) in KINDS {
         match fetch(inv, prefix, name, suffix, Query::new(), scope(*typed)) {
             // Try the next type: not found, not in a swarm, or not supported by this daemon.
@@ -149,10 +150,10 @@ fn fetch_any_type(inv: &Invocation, name: &str) -> RequestResult<(String, Scope)
                 status: Some(400 | 404 | 406 | 501 | 503),
                 ..
             }) => {}
+            // A reader may not inspect every type.
+            Err(error) if error.status == Some(403) => refusal = refusal.or(Some(error)),
             other => return other,
         }
     }
-    Err(RequestError::local(format!(
-        "Error: No such object: {name}"
-    )))
+    Err(refusal.unwrap_or_else(|| RequestError::local(format!("Error: No such object: {name}"))))
 }

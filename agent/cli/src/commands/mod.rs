@@ -1,5 +1,6 @@
 //! The list of all CLI commands and command groups.
 
+mod access;
 mod alert;
 mod backup;
 mod backup_file;
@@ -42,6 +43,11 @@ pub(crate) struct Group {
 }
 
 pub(crate) const GROUPS: &[Group] = &[
+    Group {
+        name: "access",
+        about: "Work with the keys that reach a swarm from other computers",
+        needs_swarm: true,
+    },
     Group {
         name: "alert",
         about: "See what is wrong with the swarm, and test its alerts",
@@ -135,6 +141,7 @@ const TABLES: &[&[Command]] = &[
     stack::COMMANDS,
     bundle::COMMANDS,
     fleet::COMMANDS,
+    access::COMMANDS,
     node::COMMANDS,
     &[ui::COMMAND],
     &[completion::COMMAND, man::COMMAND],

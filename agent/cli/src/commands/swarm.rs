@@ -343,6 +343,13 @@ fn join_token(inv: &Invocation) -> CliResult {
     let rotates = inv.flags.bool("rotate");
     // Request `/swarm` first in every case, so that its error is the one shown.
     let mut swarm = Document::<Swarm>::get(&inv.client, "/swarm")?;
+    if swarm.typed.join_tokens.is_none()
+        && matches!(inv.client.host(), crate::client::host::Host::Fleet(_))
+    {
+        return Err(Exit::failure(
+            "this key may not see join tokens: use a key with the role admin",
+        ));
+    }
     if join_limits::apply(inv, role, swarm.raw.at_mut("Spec"))? || rotates {
         submit_update(inv, &swarm, if rotates { rotate } else { "" })?;
         swarm = Document::get(&inv.client, "/swarm")?;

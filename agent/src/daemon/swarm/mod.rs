@@ -61,6 +61,7 @@ struct Shared {
     addresses: Mutex<Option<peer::advertise_addr::NodeAddrs>>,
     /// Passes other nodes' streams to this node's API server.
     streams: Sender<PeerStream>,
+    key_clients: super::key_clients::KeyClients,
     forwarders: Forwarders,
     image_sharing: ImageSharing,
     secret_transfer: SecretTransfer,
@@ -87,6 +88,7 @@ pub(super) struct PeerServices {
     pub(super) endpoint: Endpoint,
     /// Passes their streams to this node's API server.
     pub(super) streams: Sender<PeerStream>,
+    pub(super) key_clients: super::key_clients::KeyClients,
     pub(super) forwarders: Forwarders,
     pub(super) image_sharing: ImageSharing,
     pub(super) secret_transfer: SecretTransfer,
@@ -117,6 +119,7 @@ impl Swarm {
             endpoint: services.endpoint,
             addresses: Mutex::default(),
             streams: services.streams,
+            key_clients: services.key_clients,
             forwarders: services.forwarders,
             image_sharing: services.image_sharing,
             secret_transfer: services.secret_transfer,

@@ -4,7 +4,7 @@ use super::connection::{CloseCode, close, is_expiry};
 use super::dial;
 use super::handshake_slots::SlotPermit;
 use crate::quic::{frame_cid, socket};
-use crate::{Event, Shared, join, limits, lock, overlay_datagrams, tls};
+use crate::{Event, Shared, clients, join, limits, lock, overlay_datagrams, tls};
 use quinn::Incoming;
 use smol::Timer;
 use smol::future::or;
@@ -66,7 +66,17 @@ async fn handshake(
     // The certificate to present is chosen when the first packet is accepted.
     let tls_state = shared.tls();
     let is_for_frames = frame_cid::is_frame_connection(&incoming);
+    let is_client = incoming
+        .orig_dst_cid()
+        .starts_with(skep_remote::protocol::CID_PREFIX);
     let connecting = match &tls_state {
+        _ if is_client => match tls_state
+            .as_ref()
+            .and_then(|it| it.for_clients(&shared.key, &shared.clock))
+        {
+            Some(config) => incoming.accept_with(Arc::new(config)),
+            None => return incoming.refuse(),
+        },
         Some(tls_state) if is_for_frames => {
             incoming.accept_with(Arc::new(tls_state.frames.server.clone()))
         }
@@ -92,12 +102,18 @@ async fn handshake(
     };
     let connection = match or(or(connected, timeout), evicted).await {
         Ok(connection) => connection,
+        // A client dials all managers, and abandons those that are slower.
+        Err(_) if is_client => return,
         Err(reason) => return shared.log_anonymous(from, &format!("connection refused: {reason}")),
     };
     drop(permit);
     let Some(tls_state) = tls_state else {
         return close(&connection, CloseCode::Left, "this node left the cluster");
     };
+    if is_client {
+        clients::offer(&shared, connection).await;
+        return;
+    }
     if is_for_frames {
         return overlay_datagrams::register(&shared, connection);
     }

@@ -254,6 +254,7 @@ fn describe(event: &Event) -> String {
         Event::Api { .. } => "Api".into(),
         Event::File { .. } => "File".into(),
         Event::Image { .. } => "Image".into(),
+        Event::Client(_) => "Client".into(),
         Event::Round { .. } => "Round".into(),
         Event::Join { .. } => "Join".into(),
         Event::RejectedAsRemoved(node) => format!("Unwelcome({node})"),

@@ -29,7 +29,13 @@ impl Update {
 
     /// Sends the spec and prints the daemon's warnings.
     fn submit(&self, inv: &Invocation, rollback: bool, auth: Option<&str>) -> CliResult {
+        // These may leave no trace in the redacted spec that an operator has read.
+        let subtle = ["env-rm", "secret-rm", "config-rm", "args", "entrypoint"];
         let query = Query::new()
+            .flag(
+                "changesRedacted",
+                subtle.iter().any(|it| inv.flags.changed(it)),
+            )
             .with("registryAuthFrom", "spec")
             .with_nonempty("rollback", if rollback { "previous" } else { "" });
         let response = update_spec(inv, auth, &self.read, &query, &self.document.to_json()?)?;

@@ -183,6 +183,9 @@ async fn dispatch_events(swarm: Swarm, events: Receiver<Event>) {
                     );
                 }
             }
+            Event::Client(client) => {
+                skep_base::threads::spawn(swarm.0.key_clients.clone().serve(client)).detach();
+            }
             Event::File { from, stream } => {
                 skep_base::threads::spawn(
                     swarm

@@ -94,6 +94,9 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
                 check_members(&mut findings, inv, &info.swarm);
             }
         }
+        Err(error) if matches!(host, Host::Fleet(_)) => {
+            findings.add(Severity::Problem, "fleet", &error.message)
+        }
         Err(error) => report_unreachable_agent(&mut findings, error, is_local),
     }
     #[cfg(target_os = "linux")]
