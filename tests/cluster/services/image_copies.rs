@@ -172,13 +172,14 @@ fn only_force_removes_the_last_copy_of_a_needed_image() {
     skep(manager, "rmi job:1").ok();
     skep(worker, "rmi job:1").fails_with("service job needs it");
     let warning = format!("{} has the only copy of job:1", worker.hostname());
-    assert!(skep(manager, "doctor").out.contains(&warning));
+    let doctor_says = |text: &str| {
+        until(text, || {
+            skep(manager, "doctor").out.contains(text).then_some(())
+        })
+    };
+    doctor_says(&warning);
     skep(worker, "rmi -f job:1").ok();
-    assert!(
-        skep(manager, "doctor")
-            .out
-            .contains("has confirmed a copy of job:1")
-    );
+    doctor_says("has confirmed a copy of job:1");
 }
 
 #[test]

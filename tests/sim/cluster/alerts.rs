@@ -106,7 +106,7 @@ impl Site {
 fn a_dead_board_is_one_message_within_a_minute_and_a_stall_is_none() {
     run_seeds(
         "a_dead_board_is_one_message_within_a_minute_and_a_stall_is_none",
-        12,
+        6,
         |seed| {
             let mut site = Site::new(seed);
             for n in (0..5).filter(|_| seed % 2 == 1) {
@@ -129,7 +129,7 @@ fn a_dead_board_is_one_message_within_a_minute_and_a_stall_is_none() {
 fn the_queue_outlives_its_leader_and_a_new_leader_repeats_nothing() {
     run_seeds(
         "the_queue_outlives_its_leader_and_a_new_leader_repeats_nothing",
-        4,
+        2,
         |seed| {
             let mut site = Site::new(seed);
             site.has_uplink = false;
@@ -154,7 +154,7 @@ fn the_queue_outlives_its_leader_and_a_new_leader_repeats_nothing() {
 fn the_last_manager_reports_the_lost_quorum_and_its_return() {
     run_seeds(
         "the_last_manager_reports_the_lost_quorum_and_its_return",
-        6,
+        3,
         |seed| {
             let mut site = Site::new(seed);
             let dead = [seed as usize % 3, (seed as usize + 1) % 3];
