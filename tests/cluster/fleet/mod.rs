@@ -4,6 +4,7 @@ mod discovery;
 mod first_boot;
 mod releases;
 mod settings;
+mod tutorial;
 
 use skep_tests::{Node, within};
 use std::fs;

@@ -1,0 +1,124 @@
+//! Runs the files and commands of `docs/tutorial.md`, on a computer in the boards' LAN. A comment
+//! after a command is what it must print.
+
+use skep_tests::{CmdOutput, Fleet, Lan, Node, root, run_with_timeout, skep, within};
+use std::fs;
+use std::process::Command;
+use std::sync::Arc;
+use std::time::Duration;
+
+const TIMEOUT: Duration = Duration::from_secs(300);
+
+/// Makes an image with the layout of Raspberry Pi OS, and a release archive. Neither is booted.
+const DOWNLOADS: &str = "
+    mkdir -p root/bin root/etc root/lib/systemd/system-generators release/bin
+    cp /bin/sh root/bin/sh
+    touch root/lib/systemd/system-generators/systemd-run-generator release/install
+    echo 'PARTUUID=1-01 /boot/firmware vfat defaults 0 2' > root/etc/fstab
+    echo 'root=PARTUUID=1-02 rootwait' > cmdline.txt
+    truncate -s 140M os.img
+    printf 'start=2048, size=128M, type=c\\nsize=8M, type=L\\n' | sfdisk -q os.img
+    mkfs.vfat --offset 2048 os.img 131072
+    mcopy -i os.img@@1M cmdline.txt ::
+    mke2fs -qF -t ext4 -d root -E offset=$((129 << 20)),nodiscard os.img 8M
+    xz -0 < os.img > raspios-lite.img.xz
+    cp /bin/sh release/bin/skep
+    tar -czf skep_${VERSION}_$ARCH.tar.gz release";
+
+struct Site {
+    boards: Vec<Node>,
+    /// Stands in for the computer's Docker, which has pulled the image.
+    docker: Node,
+    computer: Fleet,
+    lan: Arc<Lan>,
+}
+
+impl Site {
+    fn shell(&self, line: &str) -> CmdOutput {
+        let arch = if cfg!(target_arch = "x86_64") {
+            "amd64"
+        } else {
+            "arm64"
+        };
+        let line = line
+            .replace("docker pull --platform linux/arm64", "skep image inspect")
+            .replace("arm64", arch);
+        let functions = r#"skep() { "$SKEP" "$@"; }; curl() { command curl -fsS --connect-timeout 2 -m 20 --noproxy '*' "$@"; }"#;
+        let mut command = Command::new("nsenter");
+        command.arg(format!("--net={}", self.lan.netns_path().display()));
+        command.args(["bash", "-ec", &format!("{functions}\n{line}")]);
+        command.envs([
+            ("SKEP", skep()),
+            ("SKEP_CONFIG", self.computer.path("config")),
+        ]);
+        command.envs([
+            ("VERSION", env!("CARGO_PKG_VERSION")),
+            ("ARCH", arch),
+            ("DOCKER_HOST", &self.docker.host()),
+        ]);
+        run_with_timeout(TIMEOUT, command.current_dir(self.computer.path("")))
+    }
+
+    /// Does what a section asks of the reader's hands.
+    fn act(&mut self, heading: &str) {
+        if heading == "Switch the boards on" {
+            for role in ["member", "founder", "member"] {
+                self.shell(&format!("rm -rf skep; mcopy -s -i {role}.img@@1M ::skep ."))
+                    .ok();
+                let mut board = self.computer.flash(&self.lan, "skep");
+                board.start_agent();
+                self.boards.push(board);
+            }
+        } else if heading == "Update" {
+            within(TIMEOUT, "there are three managers", || {
+                std::thread::sleep(Duration::from_secs(2));
+                let nodes = self.shell("skep -H skep://shop node ls").out;
+                (nodes.matches("Reachable").count() == 2).then_some(())
+            });
+        } else if heading == "Pull a plug" {
+            let runs_task = |board: &&mut Node| !board.skep(&["ps", "-q"]).ok().is_empty();
+            self.boards
+                .iter_mut()
+                .find(runs_task)
+                .expect("the shop runs")
+                .power_off();
+        }
+    }
+
+    fn type_in(&self, line: &str) {
+        let output = within(TIMEOUT, line, || {
+            let output = self.shell(line);
+            std::thread::sleep(Duration::from_millis(200));
+            (output.code == 0 || !line.starts_with("curl")).then_some(output)
+        });
+        println!("$ {line}\n{}{}", output.out, output.err);
+        let expected = line.split_once("  # ").map_or("", |it| it.1);
+        assert!(output.ok().contains(expected), "{output}");
+    }
+}
+
+#[test]
+fn every_command_of_the_tutorial_does_what_it_says() {
+    let mut site = Site {
+        boards: Vec::new(),
+        docker: Node::start("docker"),
+        computer: Fleet::prepare(),
+        lan: Arc::new(Lan::with_subnet([192, 168, 1])),
+    };
+    site.docker.load("python");
+    site.shell(&format!("skep tag python:sample python:3-slim{DOWNLOADS}"))
+        .ok();
+    let page = fs::read_to_string(root().join("docs/tutorial.md")).unwrap();
+    for pair in Vec::from_iter(page.split("```")).chunks_exact(2) {
+        let (prose, (language, code)) = (pair[0], pair[1].split_once('\n').unwrap());
+        prose
+            .lines()
+            .filter_map(|it| it.strip_prefix("## "))
+            .for_each(|it| site.act(it));
+        match language {
+            "sh" => code.lines().for_each(|it| site.type_in(it)),
+            _ => fs::write(site.computer.path(prose.rsplit('`').nth(1).unwrap()), code).unwrap(),
+        }
+    }
+    assert_eq!(site.boards.iter().filter(|it| it.has_agent()).count(), 2);
+}
