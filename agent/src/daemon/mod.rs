@@ -38,6 +38,7 @@ mod stored_files;
 mod swarm;
 mod upgrade;
 mod usb_stick;
+mod watchdog;
 
 pub(crate) use upgrade::run_upgraded_client;
 
@@ -234,7 +235,9 @@ async fn shut_down(
     (stop, serving): (smol::channel::Sender<()>, impl Future),
     engine_thread: std::thread::JoinHandle<()>,
 ) -> Result<()> {
+    let watchdog = watchdog::Watchdog::arm(&subsystems.engine);
     let is_upgrade = wait_for_exit(signals, &subsystems.installer).await;
+    drop(watchdog);
     let drains = !is_upgrade && (flags.drain_on_exit || shutdown::is_host_stopping().await);
     log::info!("stopping; containers {}", shutdown_text(drains));
     drop(stop);

@@ -107,6 +107,14 @@ END
     fi
 }
 
+# Lets the hardware reset a board whose kernel or systemd hangs. A shorter time would
+# also reset one with a slow card. The system's own files sort later, and win.
+enable_watchdog() {
+    conf=$root/etc/systemd/system.conf.d/10-skep-watchdog.conf
+    mkdir -p "${conf%/*}"
+    printf '# Written by skep card.\n[Manager]\nRuntimeWatchdogSec=1min\n' >"$conf"
+}
+
 install_release() {
     rm -rf "$work"
     mkdir -p "$work"
@@ -139,6 +147,7 @@ fi
 
 if [ -e "$archive" ]; then
     enable_link_local
+    enable_watchdog
     install_release
 elif [ ! -x "$root/usr/local/bin/skep" ]; then
     echo "$archive is missing: write the card again"

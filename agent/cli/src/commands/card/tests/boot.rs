@@ -97,6 +97,8 @@ impl Board {
         let expected = format!("{CMDLINE} cgroup_enable=memory{more_words}");
         assert_eq!(words.join(" "), expected, "{context}");
         assert_eq!(self.text(LINK_PATH), "", "{context}");
+        let watchdog = self.text("etc/systemd/system.conf.d/10-skep-watchdog.conf");
+        assert!(watchdog.ends_with("RuntimeWatchdogSec=1min\n"), "{context}");
         assert!(self.root.join("boot/firmware/skep/skep.toml").exists());
     }
 }
