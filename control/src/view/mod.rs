@@ -479,13 +479,23 @@ impl<'a> View<'a> {
             message: match self.unreadable_version(&node.id) {
                 0 => self
                     .disk_message(&node.id)
-                    .unwrap_or_else(|| self.liveness.message(&node.id)),
+                    .unwrap_or_else(|| self.liveness_message(&node.id)),
                 version => upgrade_message(version),
             },
             addr: addr.map_or_else(
                 || without_port(&node.addr).to_owned(),
                 |addr| addr.ip().to_string(),
             ),
+        }
+    }
+    /// Explains a node's state.
+    fn liveness_message(&self, node: &NodeId) -> String {
+        let may_wait = self.state.may_lack_members() && self.worker_access() != WorkerAccess::Full;
+        match may_wait && self.liveness.is_silent(node) {
+            true => "it does not answer the leader: after a restore, a restricted worker waits up \
+                to two minutes before it accepts the new manager; beyond that, check the network"
+                .into(),
+            false => self.liveness.message(node),
         }
     }
     /// Returns the log format version that a reachable manager reports being unable to read, or 0.

@@ -272,7 +272,7 @@ impl View<'_> {
         let name = self.state.node(id).map_or(id.as_str(), Node::display_name);
         let reason = match self.liveness.state(id) {
             NodeState::Ready => self.disk_message(id)?,
-            NodeState::Unknown => self.liveness.message(id),
+            NodeState::Unknown => self.liveness_message(id),
             _ => return Some(format!("waits for {name}, which is down")),
         };
         Some(format!("node {name}: {reason}"))

@@ -188,7 +188,7 @@ fn init(inv: &Invocation) -> CliResult {
     if inv.flags.changed("restore") {
         let id = backup::restore(inv, &init_body(inv)?)?;
         exit::print_line(&format!(
-            "Swarm restored: current node ({id}) is now its only manager.\n\nThe workers return by themselves. Remove the lost managers with '{} node rm'.",
+            "Swarm restored: current node ({id}) is now its only manager.\n\nThe workers return by themselves. Restricted ones, as in a fleet, wait up to two minutes\nbefore they accept a new manager. Remove the lost managers with '{} node rm'.",
             inv.program
         ))?;
         return print_unlock_command(inv, &fetch_unlock_key(inv)?);
