@@ -9,6 +9,7 @@ mod package;
 mod shutdown;
 mod system;
 mod upgrade;
+mod watchdog;
 
 use skep_tests::{GUEST_TIMEOUT, Guest, sample, within};
 

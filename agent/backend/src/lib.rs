@@ -68,6 +68,10 @@ pub trait Backend: Clone + Send + Sync + 'static {
 
     /// Returns the node's data for `info`, `version` and `ping`.
     fn info(&self) -> later!(NodeInfo);
+    /// Fails if this agent may not reboot its machine.
+    fn check_reboot(&self) -> Result<()>;
+    /// Resolves when an orderly reboot of the machine has started.
+    fn reboot(&self) -> later!(Result<()>);
     /// The image store; cheap to clone, but its calls block (use `unblock`).
     fn images(&self) -> &skep_images::Store;
     /// Resolves an image name to its latest load in the swarm, or else with a warning to another.

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | Errors | [`error`]: a message, and a kind that maps to an HTTP status |
 //! | Disk | [`disk`]: atomic writes; [`files`]: private files on each system; [`mirror`]: records with a copy; [`storage`]: the engine's logs, the data directory's lock; [`damage`]: the list of damaged files |
-//! | Process | [`threads`]: the executor and the blocking pool; [`reactor`]: its timers and sockets |
+//! | Process | [`threads`]: the executor and the blocking pool; [`reactor`]: its timers and sockets; [`log_ring`]: its latest log lines |
 //! | Network | [`tls`]: the API over TCP, log servers; [`resolver`], [`mdns`]: host names; [`datagram`]: replies on a wildcard socket; [`vxlan_probe`]: tests the data path |
 //! | Host probes | [`clock`], [`interfaces`], [`floating`], [`kernel`], [`machine`], [`mount_check`], [`wifi`] |
 
@@ -22,6 +22,7 @@ pub mod floating;
 pub mod interfaces;
 #[cfg(target_os = "linux")]
 pub mod kernel;
+pub mod log_ring;
 #[cfg(target_os = "linux")]
 pub mod machine;
 #[cfg(target_os = "linux")]

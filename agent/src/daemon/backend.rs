@@ -259,6 +259,18 @@ impl Backend for Node {
         self.0.swarm.unlock(key).await
     }
 
+    fn check_reboot(&self) -> Result<()> {
+        super::host::reboot::check()
+    }
+
+    async fn reboot(&self) -> Result<()> {
+        skep_base::threads::unblock(super::host::reboot::start).await?;
+        self.0
+            .history
+            .record("node", "reboot", &self.0.swarm.hostname());
+        Ok(())
+    }
+
     async fn upgrade_agent(&self, order: UpgradeOrder) -> Result<UpgradeReport> {
         // A task of its own, so that a lost connection cannot interrupt it halfway.
         let (node, (sender, report)) = (self.clone(), smol::channel::bounded(1));

@@ -1,6 +1,7 @@
 //! The agent's logger. It writes each record to standard error as one line in a single write, so
 //! that output from different threads never interleaves. It buffers nothing. Lines for the systemd
-//! journal have a priority prefix and no timestamp, because the journal adds its own.
+//! journal have a priority prefix and no timestamp, because the journal adds its own. A copy
+//! goes to `skep_base::log_ring`.
 
 use log::{Level, LevelFilter, Log, Metadata, Record};
 use skep_control::model::WallTime;
@@ -22,9 +23,11 @@ impl Log for StderrLogger {
         if !ours && record.level() > Level::Warn && log::max_level() < LevelFilter::Trace {
             return;
         }
+        let line = format_line(now(), record);
+        skep_base::log_ring::LOG.push(&line);
         let line = match self.is_journal {
             true => journal_line(record),
-            false => format_line(now(), record),
+            false => line,
         };
         // A failure to write to stderr cannot be reported anywhere.
         let _ = std::io::stderr().lock().write_all(line.as_bytes());

@@ -450,8 +450,25 @@ impl Engine {
         let outcome = match (request, &manager.leader_state) {
             (Operation::Stack(request), _) => stack::evaluate(&mut context, evidence, *request),
             (Operation::Volume(request), Some(leader)) => leader.evaluate_volume(context, &request),
+            (Operation::Reboot(node, step), _) => {
+                let boot_id = |id: &NodeId| gossip.as_ref().map_or(0, |it| it.boot_id(id));
+                request::reboot::evaluate(&context, manager.raft.voters(), &boot_id, &node, step)
+            }
             (request, _) => request::evaluate(&mut context, request),
         };
+        self.conclude(&queued.caller, at, ticket, outcome, effects);
+        true
+    }
+
+    /// Answers a refused request, or commits an accepted one.
+    fn conclude(
+        &mut self,
+        caller: &str,
+        at: Moment,
+        ticket: Ticket,
+        outcome: Result<request::Accepted<AnyReply>, ApiError>,
+        effects: &mut AnyEffects,
+    ) {
         match outcome.map(|it| request::with_route_warnings(&self.state, it)) {
             Err(error) => effects.answers.push((ticket, Err(error))),
             // There is nothing to commit, so a quorum read must confirm leadership instead.
@@ -460,10 +477,9 @@ impl Engine {
             }
             Ok(accepted) => {
                 let reply = Some((ticket, accepted.reply));
-                self.propose_for(&queued.caller, at, accepted.changes, reply, effects);
+                self.propose_for(caller, at, accepted.changes, reply, effects);
             }
         }
-        true
     }
 
     /// Lets a read that has waited `READ_WAIT_MS` pass the pending changes, none of which has been

@@ -100,6 +100,9 @@ impl Gossip {
 
     /// Returns the number that a node's process drew at its start.
     pub(crate) fn boot_id(&self, node: &NodeId) -> u32 {
+        if self.swim.me().node == *node {
+            return self.swim.me().boot_id;
+        }
         self.swim
             .member(node)
             .map_or(0, |member| member.id().boot_id)

@@ -17,6 +17,7 @@ mod names;
 mod network;
 mod node;
 mod ports;
+pub(crate) mod reboot;
 mod registry_auth;
 mod restore;
 mod routes;
@@ -36,6 +37,7 @@ pub use join_limits::{JOIN_RESTART_LABEL, JoinAllowance, JoinLabels};
 pub(crate) use join_limits::{LeaderTime, age_tokens, join_allowance};
 pub use network::check_mtu;
 pub(crate) use network::check_network;
+pub use reboot::RebootStep;
 pub use restore::SwarmRestore;
 pub(crate) use restore::demote_other_managers;
 pub(crate) use routes::with_route_warnings;
@@ -151,6 +153,8 @@ pub enum Operation {
     Upgrade(Box<UpgradeRequest>),
     /// Deploys or rolls back a whole stack.
     Stack(Box<stack::StackRequest>),
+    /// Asks for a manager's reboot, or withdraws it.
+    Reboot(NodeId, RebootStep),
     /// Records the latest load of a fully qualified tag.
     TagImage(String, ImageTag),
     /// Shows or changes a replicated volume.
@@ -277,7 +281,9 @@ pub(crate) fn evaluate(context: &mut Context<'_>, operation: Operation) -> Outco
         Operation::Alerts(request) => alerts::evaluate(context.state, request)?,
         Operation::Restore(_) => return Err(swarm::already_in_swarm()),
         Operation::Stack(_) => return Err(ApiError::internal("a stack is not a single request")),
-        Operation::Volume(_) => return Err(ApiError::unavailable(crate::error::NOT_THE_LEADER)),
+        Operation::Volume(_) | Operation::Reboot(..) => {
+            return Err(ApiError::unavailable(crate::error::NOT_THE_LEADER));
+        }
         Operation::Upgrade(request) => upgrade::evaluate(context, *request)?,
     };
     limits::check(context.state, &accepted.changes)?;

@@ -61,6 +61,8 @@ const ALERT_LEDGER: RecordKind = RecordKind::for_managers("alert-ledger", 512 <<
 
 /// Marks a rollback as automatic, under the service's ID. The quota allows about 900.
 const AUTOMATIC_ROLLBACK: RecordKind = RecordKind::for_managers("automatic-rollback", 64 << 10);
+/// The managers that are rebooting, under the empty ID.
+pub(crate) const REBOOTS: RecordKind = RecordKind::for_managers("reboots", 16 << 10);
 
 /// Each stack's history, under its name.
 pub(crate) const STACK: RecordKind = RecordKind::for_managers("stack", 2 << 20);
@@ -90,6 +92,7 @@ const KINDS: &[&RecordKind] = &[
     &AUTOMATIC_ROLLBACK,
     &VOLUME,
     &HOST_PATH,
+    &REBOOTS,
     &REPLICATED_VOLUME,
     &IMAGE_TAG,
     &UPGRADE,

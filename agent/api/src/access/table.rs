@@ -92,6 +92,9 @@ pub(super) static ROWS: &[Row] = rows! {
         GET "/skep/v1/nodes" Reader Full "List the nodes as this one sees them";
         POST "/skep/v1/nodes/prune" Admin Full "Remove the workers that are down";
         GET "/skep/v1/nodes/{id}/report" Reader Full "Describe a node's machine";
+        GET "/skep/v1/nodes/{id}/logs" Operator Full "Stream the log of a node's agent";
+        POST "/skep/v1/nodes/{id}/reboot" Operator Full "Reboot a node's machine";
+        POST "/skep/v1/reboots" Admin Full "Between managers: ask the leader before a reboot";
         GET "/skep/v1/vitals" Reader Read "Measure nodes' machines";
     }
     "Upgrades" {

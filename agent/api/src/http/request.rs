@@ -92,6 +92,11 @@ impl RawRequest {
             node,
             origin: self.origin,
             caller: self.caller,
+            is_from_manager: self
+                .head
+                .extensions
+                .get::<crate::access::FromManager>()
+                .is_some(),
             peer: self.head.extensions.get::<NodeId>().cloned(),
             socket: self.head.extensions.get::<UnixStream>().cloned(),
             query: Query::parse(self.head.uri.query()),
@@ -129,6 +134,8 @@ pub(crate) struct Call<B> {
     pub(crate) caller: Caller,
     /// The requesting node, if it is not this one.
     pub(crate) peer: Option<NodeId>,
+    /// Whether that node is a manager.
+    pub(crate) is_from_manager: bool,
     /// The socket of a local client.
     pub(super) socket: Option<UnixStream>,
     pub(crate) query: Query,

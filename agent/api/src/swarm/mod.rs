@@ -11,6 +11,7 @@ pub(crate) mod conditions;
 mod data_path;
 mod logs;
 mod machines;
+mod node_control;
 mod node_status;
 mod nodes;
 mod operator;
@@ -40,6 +41,7 @@ pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
     cluster::routes(router);
     conditions::routes(router);
     logs::routes(router);
+    node_control::routes(router);
     node_status::routes(router);
     router.with_target(RouteTarget::AnyNode, machines::routes);
     router.with_target(RouteTarget::AnyNode, data_path::routes);

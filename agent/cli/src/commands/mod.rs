@@ -19,6 +19,7 @@ mod login;
 mod man;
 mod network;
 mod node;
+mod node_control;
 mod node_volumes;
 mod secret;
 mod service;
@@ -143,6 +144,7 @@ const TABLES: &[&[Command]] = &[
     fleet::COMMANDS,
     access::COMMANDS,
     node::COMMANDS,
+    node_control::COMMANDS,
     &[ui::COMMAND],
     &[completion::COMMAND, man::COMMAND],
 ];

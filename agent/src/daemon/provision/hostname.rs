@@ -4,11 +4,11 @@
 //! nothing that it shares with that machine.
 
 use crate::daemon::host::addresses::is_container_interface;
+use crate::daemon::host::sharing::Sharing;
 use skep_provision::hostname::BoardId;
 use std::ffi::CStr;
 use std::fs;
 use std::io::{self, Write as _};
-use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 const SERIAL_FILE: &str = "/sys/firmware/devicetree/base/serial-number";
@@ -58,44 +58,6 @@ fn mac_address() -> Option<[u8; 6]> {
         libc::freeifaddrs(list);
     }
     found.into_iter().min().map(|(_, _, mac)| mac)
-}
-
-/// What this process shares with the machine's init process.
-#[derive(Clone, Copy)]
-struct Sharing {
-    network: bool,
-    hostname: bool,
-    etc: bool,
-}
-
-impl Sharing {
-    fn read() -> Self {
-        let shares = |process: &str, path: &str| {
-            let id = |process: &str| {
-                let metadata = fs::metadata(format!("/proc/{process}/{path}")).ok()?;
-                Some((metadata.dev(), metadata.ino()))
-            };
-            Some(id("self")? == id(process)?)
-        };
-        // A sandbox may hide init. What the parent does not share is then still this process's
-        // own. Anything unknown counts in the way that changes least.
-        let parent = std::os::unix::process::parent_id().to_string();
-        let is_shared = |path| shares("1", path).or_else(|| shares(&parent, path));
-        Self {
-            network: shares("1", "ns/net").unwrap_or(false),
-            hostname: is_shared("ns/uts").unwrap_or(true),
-            etc: is_shared("root/etc").unwrap_or(true),
-        }
-    }
-
-    /// Returns whether the agent may set the kernel's host name, and whether it may edit /etc.
-    fn permissions(self) -> (bool, bool) {
-        let is_the_machine = self.network && self.hostname;
-        (
-            is_the_machine || !self.hostname,
-            is_the_machine || !self.etc,
-        )
-    }
 }
 
 /// Gives the machine this name, now and for its next boots. Writes nothing if it has the name.
@@ -159,23 +121,6 @@ fn with_own_name(hosts: &str, name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_node_in_namespaces_changes_only_what_is_its_own() {
-        let permissions = |network, hostname, etc| {
-            Sharing {
-                network,
-                hostname,
-                etc,
-            }
-            .permissions()
-        };
-        assert_eq!(permissions(true, true, true), (true, true));
-        assert_eq!(permissions(false, true, true), (false, false));
-        assert_eq!(permissions(false, false, true), (true, false));
-        assert_eq!(permissions(true, false, true), (true, false));
-        assert_eq!(permissions(false, false, false), (true, true));
-    }
 
     #[test]
     fn the_name_is_added_to_the_hosts_file_once() {

@@ -352,6 +352,12 @@ impl Backend for Stub {
     async fn swarm_unlock(&self, _key: &str) -> Result<()> {
         unsupported()
     }
+    fn check_reboot(&self) -> Result<()> {
+        unsupported()
+    }
+    async fn reboot(&self) -> Result<()> {
+        unsupported()
+    }
     async fn upgrade_agent(
         &self,
         _order: skep_control::model::UpgradeOrder,

@@ -1,0 +1,196 @@
+//! A node's log and its reboot. Any manager passes these requests straight to that node, so they
+//! work without a leader. Only a manager that is about to reboot asks the leader.
+//!
+//! Invariant: a worker can use neither on another node, whatever the swarm's worker access is.
+
+use crate::http::request::Call;
+use crate::http::response::{self, Reply};
+use crate::http::router::{RouteTarget, Router};
+use crate::proxy;
+use hyper::{Method, StatusCode};
+use skep_backend::{Backend, caller};
+use skep_base::clock::with_timeout;
+use skep_base::error::{Error, Kind, Result};
+use skep_base::log_ring::LOG;
+use skep_control::engine::{Contact, Operation};
+use skep_control::model::NodeId;
+use skep_control::request::RebootStep;
+use smol::stream::StreamExt as _;
+use std::time::Duration;
+
+const REBOOTS_PATH: &str = "/skep/v1/reboots";
+const TEXT: &str = "text/plain; charset=utf-8";
+/// Timeout for the start of another node's log.
+const LOG_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval between two reads of a log that is followed.
+const FOLLOW_INTERVAL: Duration = Duration::from_millis(250);
+/// Timeout for the start of a reboot. The leader and systemd may each take half a minute.
+const REBOOT_TIMEOUT: Duration = Duration::from_secs(90);
+/// How long a forced reboot tries to tell the leader.
+const FORCED_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
+    router.with_target(RouteTarget::AnyNode, |router| {
+        router.get("/skep/v1/nodes/{id}/logs", logs);
+        router.post("/skep/v1/nodes/{id}/reboot", reboot);
+    });
+    router.with_target(RouteTarget::Leader, |router| {
+        router.post(REBOOTS_PATH, record_step);
+    });
+}
+
+fn refuse_workers<B>(call: &Call<B>) -> Result<()> {
+    match call.origin.is_node() && !call.is_from_manager {
+        true => Err(Error::forbidden(
+            "only a manager may ask this of another node",
+        )),
+        false => Ok(()),
+    }
+}
+
+/// Finds the node that a request names. Returns `None` if it is this one.
+async fn locate<B: Backend>(call: &Call<B>) -> Result<Option<Contact>> {
+    refuse_workers(call)?;
+    let (name, is_forwarded) = (call.param("id").to_owned(), call.origin.is_node());
+    let found = call.node.view(move |view| {
+        if is_forwarded {
+            let own = view.node_id().filter(|own| own.as_str() == name);
+            return own
+                .map(|_| None)
+                .ok_or_else(|| Error::invalid(format!("this is not node {name}")));
+        }
+        view.managed()?;
+        let id = &view.find_node(&name)?.id;
+        if view.node_id() == Some(id) {
+            return Ok(None);
+        }
+        let unknown = || Error::unavailable(format!("node {name} has no known address"));
+        view.contact(id).map(Some).ok_or_else(unknown)
+    });
+    found.await
+}
+
+fn too_old(who: &str) -> Error {
+    Error::not_implemented(format!(
+        "{who} runs an older skep, which cannot do this: see \"skep swarm upgrade\""
+    ))
+}
+
+async fn logs<B: Backend>(call: Call<B>) -> Result<Reply> {
+    let follows = call.query.flag("follow");
+    let tail = match call.query.text("tail") {
+        "" | "all" => u32::MAX,
+        text => text.parse().map_err(|_| {
+            Error::invalid(format!(
+                "invalid tail {text:?}: give a number of lines, or all"
+            ))
+        })?,
+    };
+    let is_own = call.param("id") == "self" && !call.origin.is_node();
+    if !is_own && let Some(to) = locate(&call).await? {
+        let uri = format!(
+            "/skep/v1/nodes/{}/logs?follow={follows}&tail={tail}",
+            to.node
+        );
+        let response = proxy::get(&call.node, &to, &uri, LOG_TIMEOUT).await?;
+        return match response.into_stream().await {
+            Err(error) if error.kind == Kind::NotFound => Err(too_old(call.param("id"))),
+            lines => Ok(response::streaming(
+                TEXT,
+                lines?.map(|it| it.map(Vec::from)),
+            )),
+        };
+    }
+    let mut position = LOG.tail(tail as usize);
+    if !follows {
+        return Ok(response::text(String::from_utf8_lossy(
+            &LOG.read(&mut position),
+        )));
+    }
+    let lines = smol::stream::unfold(position, |mut position| async move {
+        loop {
+            let text = LOG.read(&mut position);
+            if !text.is_empty() {
+                return Some((Ok(text), position));
+            }
+            smol::Timer::after(FOLLOW_INTERVAL).await;
+        }
+    });
+    Ok(response::streaming(TEXT, lines.boxed()))
+}
+
+async fn reboot<B: Backend>(call: Call<B>) -> Result<Reply> {
+    let (name, force) = (call.param("id").to_owned(), call.query.flag("force"));
+    let unknown = || {
+        Error::unavailable(format!(
+            "{name} has not confirmed its reboot, which may still start: see \"skep node ls\""
+        ))
+    };
+    if let Some(to) = locate(&call).await? {
+        let uri = format!("/skep/v1/nodes/{}/reboot?force={force}", to.node);
+        let reply = with_timeout(REBOOT_TIMEOUT, proxy::post_stream(call, &to, &uri)).await;
+        let reply = reply.ok_or_else(unknown)??;
+        return match reply.status() {
+            StatusCode::NOT_FOUND => Err(too_old(&name)),
+            _ => Ok(reply),
+        };
+    }
+    let node = call.node.clone();
+    // A task of its own, so that a lost connection cannot leave a permission unused.
+    let (sender, outcome) = smol::channel::bounded(1);
+    let run = async move { sender.try_send(reboot_here(&node, force).await) };
+    let run = caller::scope(caller::current(), Box::pin(run));
+    skep_base::threads::spawn(run).detach();
+    let outcome = with_timeout(REBOOT_TIMEOUT, outcome.recv()).await;
+    outcome.and_then(Result::ok).ok_or_else(unknown)??;
+    Ok(response::no_content())
+}
+
+async fn reboot_here<B: Backend>(node: &B, force: bool) -> Result<()> {
+    node.check_reboot()?;
+    let manager = node.view(|view| view.node_id().filter(|_| view.is_manager()).cloned());
+    let manager = manager.await;
+    let tell = |step| tell_leader(node, manager.clone(), step);
+    if force {
+        with_timeout(FORCED_TIMEOUT, tell(RebootStep::Force)).await;
+    } else if let Err(mut error) = tell(RebootStep::Ask).await {
+        error.message += "\n--force reboots this manager anyway. Without a quorum, tasks run on, but nothing can be changed.";
+        return Err(error);
+    }
+    log::info!("rebooting this machine for {}", caller::current());
+    let started = node.reboot().await;
+    if let Err(error) = &started {
+        log::error!("{error}");
+        if let Err(error) = tell(RebootStep::Cancel).await {
+            log::warn!("the leader still counts this manager as rebooting: {error}");
+        }
+    }
+    started
+}
+
+/// Does nothing on a worker, for which `manager` is `None`.
+async fn tell_leader<B: Backend>(
+    node: &B,
+    manager: Option<NodeId>,
+    step: RebootStep,
+) -> Result<()> {
+    let Some(id) = manager else {
+        return Ok(());
+    };
+    let body = super::to_json(&(&id, step));
+    match proxy::request_leader(node, Method::POST, REBOOTS_PATH, Some(&body)).await {
+        Ok(None) => node.request(Operation::Reboot(id, step)).await.map(drop),
+        Err(error) if error.kind == Kind::NotFound => Err(too_old("the leader")),
+        sent => sent.map(drop),
+    }
+}
+
+async fn record_step<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+    /// A node's ID and one word.
+    const BYTES_MAX: usize = 256;
+    refuse_workers(&call)?;
+    let body = serde_json::from_slice(&call.bytes(BYTES_MAX).await?);
+    let (id, step) = body.map_err(|e| Error::invalid(format!("invalid step of a reboot: {e}")))?;
+    call.node.request(Operation::Reboot(id, step)).await?;
+    Ok(response::no_content())
+}

@@ -1,0 +1,67 @@
+//! `node logs` and `node reboot`.
+
+use crate::args::command::{Arity, Command, Invocation};
+use crate::client::{Query, RequestBody, RequestError, percent_encode, stdcopy};
+use crate::output::exit::{self, CliResult, Exit};
+use hyper::Method;
+use std::io;
+
+pub(super) const COMMANDS: &[Command] = &[
+    Command::new(
+        &["node logs"],
+        "[OPTIONS] self|NODE",
+        "Show the latest log of a node's agent",
+        Arity::Exactly(1),
+        &["\
+f follow bool Follow log output
+n tail string Show that many lines from the end"],
+        logs,
+    ),
+    Command::new(
+        &["node reboot"],
+        "[OPTIONS] NODE",
+        "Reboot a node's machine",
+        Arity::Exactly(1),
+        &["f force bool Reboot a manager even if the swarm loses its quorum"],
+        reboot,
+    ),
+];
+
+fn path(node: &str, action: &str, query: Query) -> String {
+    query.append_to(&format!("/skep/v1/nodes/{}/{action}", percent_encode(node)))
+}
+
+fn explain_missing_route(error: RequestError) -> Exit {
+    match error.is_not_found() && error.message == "page not found" {
+        true => Exit::failure("the daemon lacks this command: it must be a newer skep"),
+        false => error.into(),
+    }
+}
+
+fn logs(inv: &Invocation) -> CliResult {
+    let node = &inv.operands[0];
+    let query = Query::new().flag("follow", inv.flags.bool("follow"));
+    let path = path(
+        node,
+        "logs",
+        query.with_nonempty("tail", inv.flags.str("tail")),
+    );
+    let response = inv.client.request(Method::GET, &path, RequestBody::Empty);
+    let mut response = response.map_err(explain_missing_route)?;
+    stdcopy::copy(&mut response, &mut io::stdout().lock()).map_err(|error| match error.kind() {
+        io::ErrorKind::BrokenPipe => error.into(),
+        _ => Exit::failure(format!("the log of {node} was cut off: {error}")),
+    })
+}
+
+fn reboot(inv: &Invocation) -> CliResult {
+    let node = &inv.operands[0];
+    let path = path(
+        node,
+        "reboot",
+        Query::new().flag("force", inv.flags.bool("force")),
+    );
+    let response = inv.client.request(Method::POST, &path, RequestBody::Empty);
+    response.map_err(explain_missing_route)?;
+    exit::print_line(&format!("{node} is rebooting."))
+}
