@@ -10,6 +10,10 @@ pub const TOKEN_FILE: &str = "join-token";
 pub const FOUNDER_FILE: &str = "founder.pem";
 /// The passphrase of the bundles' secrets.
 pub const PASSPHRASE_FILE: &str = "bundle-passphrase";
+/// A file of `swarm backup`. A member that has it restores the swarm if no manager answers.
+pub const BACKUP_FILE: &str = "swarm.backup";
+/// The passphrase of that backup.
+pub const BACKUP_PASSPHRASE_FILE: &str = "backup-passphrase";
 
 /// The number of managers that a fleet has unless its settings name another.
 pub const MANAGERS_DEFAULT: i64 = 3;

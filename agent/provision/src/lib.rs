@@ -6,6 +6,7 @@
 pub mod agent_flags;
 pub mod flags;
 pub mod hostname;
+pub mod keys;
 pub mod settings;
 
 use agent_flags::HostCheck;
@@ -46,4 +47,12 @@ pub fn read_text(path: &Path) -> io::Result<String> {
         return Err(io::Error::other(message));
     }
     skep_images::read_text(path)
+}
+
+/// Returns whether a file with this name counts as a bundle. macOS writes `._NAME` beside each
+/// file, and FAT may hold a name in upper case.
+pub fn is_bundle_name(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default();
+    let extension = path.extension().unwrap_or_default();
+    extension.eq_ignore_ascii_case("skep") && !name.as_encoded_bytes().starts_with(b".")
 }

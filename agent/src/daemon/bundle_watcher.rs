@@ -32,7 +32,6 @@ use std::time::{Duration, SystemTime};
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of directory entries to scan. A larger directory is not a bundle directory.
 const FILES_MAX: usize = 1000;
-const EXTENSION: &str = "skep";
 const DONE: &str = "done";
 const FAILED: &str = "failed";
 /// Subdirectory of the data directory that holds the result files of bundles on read-only media.
@@ -179,12 +178,7 @@ pub(super) fn list_bundles(dir: &Path) -> Vec<BundleFile> {
         let path = entry.path();
         // Do not follow symlinks: one on an untrusted stick could point to a host file.
         let metadata = entry.metadata().ok()?;
-        // macOS writes `._NAME` beside each file, and FAT may hold a name in upper case.
-        let is_hidden = entry.file_name().as_encoded_bytes().starts_with(b".");
-        let has_extension = path
-            .extension()
-            .is_some_and(|extension| extension.eq_ignore_ascii_case(EXTENSION));
-        let is_bundle = metadata.is_file() && has_extension && !is_hidden;
+        let is_bundle = metadata.is_file() && skep_provision::is_bundle_name(&path);
         is_bundle.then(|| BundleFile {
             version: (metadata.len(), metadata.modified().ok()),
             path,
@@ -261,7 +255,7 @@ impl Client {
 
     /// Runs the client with the arguments `args`. `input` must be at most one line, because it is
     /// written to the pipe before the client starts reading. Returns its stdout and stderr.
-    fn run(&self, args: &[&OsStr], input: &str) -> Result<(String, String), String> {
+    pub(super) fn run(&self, args: &[&OsStr], input: &str) -> Result<(String, String), String> {
         // This works even if the executable has been replaced on disk.
         let mut command = Command::new("/proc/self/exe");
         command.args(["-H", &self.host]).args(args);

@@ -187,7 +187,7 @@ fn parse_if_inet6(text: &str, index: u32) -> Vec<Ipv6Addr> {
         .collect()
 }
 
-fn build_response(
+pub(crate) fn build_response(
     cluster: &str,
     node: &NodeId,
     port: u16,
@@ -219,7 +219,7 @@ fn build_response(
 }
 
 /// Returns true if the packet is another node's query for this cluster.
-fn is_peer_query(bytes: &[u8], cluster: &str, own_id: u16) -> bool {
+pub(crate) fn is_peer_query(bytes: &[u8], cluster: &str, own_id: u16) -> bool {
     let Some(packet) = parse(bytes) else {
         return false;
     };

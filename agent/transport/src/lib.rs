@@ -47,6 +47,7 @@ mod manager_search;
 mod overlay_datagrams;
 mod peer;
 mod quic;
+pub mod stranded;
 mod tls;
 
 pub use clients::{ClientConnection, ClientStream};

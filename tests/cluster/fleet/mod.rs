@@ -1,8 +1,10 @@
 //! Tests of fleets that form from the directories of `skep fleet init`, with no command typed.
 
+mod checks;
 mod discovery;
 mod first_boot;
 mod releases;
+mod replacement;
 mod settings;
 mod tutorial;
 

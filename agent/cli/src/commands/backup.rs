@@ -96,7 +96,7 @@ fn backup(inv: &Invocation) -> CliResult {
 
 /// Reads the passphrase. A person types it twice, because a typo would make the backup useless.
 fn new_passphrase(inv: &Invocation) -> CliResult<String> {
-    let passphrase = passphrase::read(inv, "Passphrase for the backup: ")?;
+    let passphrase = passphrase::read(inv, "Passphrase for the backup: ")?.text;
     let is_typed = inv.flags.str("passphrase-file").is_empty() && io::stdin().is_terminal();
     if is_typed && prompt::read_secret("Repeat the passphrase: ")? != passphrase {
         return Err(Exit::failure("the passphrases differ: nothing was written"));
@@ -132,10 +132,10 @@ pub(super) fn restore(inv: &Invocation, init: &Value) -> CliResult<String> {
         )));
     }
     let passphrase = passphrase::read(inv, "Passphrase of the backup: ")?;
-    let state = sealed.open(&passphrase)?;
+    let (state, passphrase) = passphrase.unlock(|form| sealed.open(form))?;
     // The images come first, so that the first tasks find them.
     if has_images && !inv.flags.bool("skip-images") {
-        let frames = Frames::open(&mut from, &file, &passphrase)?;
+        let frames = Frames::open(&mut from, &file, passphrase)?;
         backup_images::load(inv, path, frames, from).map_err(|Exit { message, .. }| {
             Exit::failure(format!(
                 "{message}; --skip-images restores the swarm without its images"

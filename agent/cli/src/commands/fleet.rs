@@ -101,8 +101,8 @@ fn read_passphrase(inv: &Invocation) -> CliResult<Option<String>> {
     let Some(path) = inv.flags.get("passphrase-file") else {
         return Ok(None);
     };
-    let bytes = files::read(path, PASSPHRASE_BYTES_MAX)?;
-    Ok(Some(String::from_utf8_lossy(&bytes).trim().to_owned()))
+    let text = files::read_text(path, PASSPHRASE_BYTES_MAX)?;
+    Ok(Some(text.trim().to_owned()))
 }
 
 fn swarm_settings(inv: &Invocation, keys: &[PublicKey]) -> CliResult<String> {
@@ -164,7 +164,8 @@ fn check_bundles(
             let message = format!("another bundle has the stack name {stack}: rename one");
             return Err(with_path(message));
         }
-        bundle::preflight::check(&opened, stack, passphrase).map_err(|e| with_path(e.message))?;
+        bundle::preflight::check(&opened, stack, passphrase, &[])
+            .map_err(|e| with_path(e.message))?;
         bundles.insert(name, path.into());
     }
     Ok(bundles)
@@ -177,6 +178,10 @@ fn write(dir: &Path, fleet: &Fleet) -> Result<()> {
     let partial = ROLES.map(|role| dir.join(format!("{role}.{}.partial", std::process::id())));
     let admin = write_admin_key(dir, &keys.founder_pem)?;
     let written = fill(&partial, fleet, &keys, &admin).and_then(|()| {
+        for dir in &partial {
+            super::board_check::read(dir)
+                .map_err(|e| skep_base::error::Error::invalid(e.message))?;
+        }
         for (from, role) in partial.iter().zip(ROLES) {
             fs::rename(from, dir.join(role)).map_err(|e| io_error("rename", from, &e))?;
         }

@@ -6,6 +6,7 @@ mod backup;
 mod backup_file;
 mod backup_images;
 mod backup_stream;
+mod board_check;
 pub(crate) mod bundle;
 mod card;
 pub(crate) mod completion;

@@ -1,21 +1,24 @@
-//! Founds the fleet's swarm, or finds and joins it. Tries until that succeeds or the user runs
-//! `swarm init`, `swarm join` or `swarm leave`.
+//! Founds, restores, or finds and joins the fleet's swarm. Tries until that succeeds or the user
+//! runs `swarm init`, `swarm join` or `swarm leave`.
 
 use super::Shared;
-use super::keys::{CaPem, Keys};
 use super::problems::Topic;
 use super::record::{Founded, Record, Stage};
+use crate::daemon::bundle_watcher::Client;
 use crate::daemon::host::addresses;
 use crate::daemon::swarm::{Enrolment, Swarm};
 use skep_base::error::{Error, Result};
 use skep_base::interfaces::is_self_assigned;
+use skep_base::provision::BACKUP_FILE;
 use skep_control::engine::SwarmInit;
 use skep_control::model::{PRESET_TOKEN_LABEL, WORKER_ACCESS_LABEL, WorkerAccess};
 use skep_provision::flags::Flags;
+use skep_provision::keys::{CaPem, Keys};
 use skep_provision::settings::Settings;
 use skep_transport::identity::JoinToken;
 use skep_transport::{ManagerSearch, VerifiedAddr};
 use smol::Timer;
+use std::ffi::OsStr;
 use std::time::{Duration, Instant};
 
 /// The address pool of a fleet's overlays. Docker's starts with subnets that many routers use.
@@ -78,9 +81,14 @@ impl Attempts<'_> {
         let (None, Some(settings)) = (self.swarm.enrolment(), &self.shared.settings) else {
             return self.commit(&token, async { Ok(()) }).await;
         };
-        match &keys.ca {
-            Some(ca) => self.found(settings, &token, ca).await,
-            None => self.join(settings, &token).await,
+        let backup = self.shared.dir.join(BACKUP_FILE);
+        let has_backup = skep_base::threads::unblock(move || backup.exists()).await;
+        match (&keys.ca, &keys.passphrase) {
+            (Some(ca), _) => self.found(settings, &token, ca).await,
+            (None, Some(passphrase)) if has_backup => {
+                self.restore(settings, &token, passphrase).await
+            }
+            (None, _) => self.join(settings, &token).await,
         }
     }
 
@@ -103,18 +111,69 @@ impl Attempts<'_> {
         self.shared.progress.update(advance).await
     }
 
-    /// Founds the swarm. If a copy of this card has done so, makes this node a member instead.
-    async fn found(&mut self, settings: &Settings, token: &JoinToken, ca: &CaPem) -> Result<()> {
+    /// Returns whether this node is on a network without a manager of its fleet. If there is one,
+    /// makes this node a member, and reports that it has `card`.
+    async fn is_first(
+        &mut self,
+        settings: &Settings,
+        token: &JoinToken,
+        card: &str,
+    ) -> Result<bool> {
         if !self.has_address() {
             let message = "this node waits for a network address before it founds the swarm";
             self.report_if_late(message).await;
             Timer::after(WAIT_MIN).await;
-            return Ok(());
+            return Ok(false);
         }
         for _ in 0..FOUNDER_QUERIES {
             if let Some(first) = self.find(settings, token, WAIT_MIN).await?.first() {
-                return self.become_member(first).await;
+                return self.become_member(first, card).await.map(|()| false);
             }
+        }
+        Ok(true)
+    }
+
+    /// Restores the swarm from the backup on the card, unless it still has a manager.
+    async fn restore(
+        &mut self,
+        settings: &Settings,
+        token: &JoinToken,
+        passphrase: &str,
+    ) -> Result<()> {
+        if !self
+            .is_first(
+                settings,
+                token,
+                "a card with a backup, which is not restored",
+            )
+            .await?
+        {
+            return Ok(());
+        }
+        let client = Client::new(self.flags);
+        let client =
+            client.ok_or_else(|| Error::invalid("the agent has no unix:// address in --host"))?;
+        let (backup, passphrase) = (self.shared.dir.join(BACKUP_FILE), passphrase.to_owned());
+        let run = move || {
+            let args = ["swarm", "init", "--passphrase-file", "-", "--restore"].map(OsStr::new);
+            let output = client.run(&[&args[..], &[backup.as_os_str()]].concat(), &passphrase);
+            output
+                .map(drop)
+                .map_err(|text| Error::internal(text.trim()))
+        };
+        // Inside a block, so that the client starts only if `commit` wants it.
+        let restore = async move { skep_base::threads::unblock(run).await };
+        let restored = self.commit(token, restore).await;
+        restored.map_err(|e| e.context("failed to restore the fleet's swarm, trying again"))
+    }
+
+    /// Founds the swarm. If a copy of this card has done so, makes this node a member instead.
+    async fn found(&mut self, settings: &Settings, token: &JoinToken, ca: &CaPem) -> Result<()> {
+        if !self
+            .is_first(settings, token, "a second copy of the founder's card")
+            .await?
+        {
+            return Ok(());
         }
         let mut init = SwarmInit::default();
         init.default_addr_pool.push(FLEET_POOL.into());
@@ -143,9 +202,9 @@ impl Attempts<'_> {
         })
     }
 
-    async fn become_member(&self, first: &VerifiedAddr) -> Result<()> {
+    async fn become_member(&self, first: &VerifiedAddr, card: &str) -> Result<()> {
         let message = format!(
-            "this is a second copy of the founder's card: the fleet's swarm {} already has a \
+            "this is {card}: the fleet's swarm {} already has a \
              manager at {}, so this node joins it as a member and deploys nothing",
             first.cluster, first.addr
         );

@@ -5,51 +5,43 @@
 
 use super::problems::Topic;
 use super::record::Stage;
-use super::{FILE_BYTES_MAX, Shared, read_text};
+use super::{FILE_BYTES_MAX, Shared};
 use crate::daemon::host::info::{OVERLAY, filesystem_type};
 use crate::daemon::swarm::Swarm;
-use serde::{Deserialize, Serialize};
 use skep_base::disk::{self, io_error};
 use skep_base::error::{Error, Result};
-use skep_base::provision::{FOUNDER_FILE, PASSPHRASE_FILE, TOKEN_FILE};
+use skep_base::provision::{BACKUP_PASSPHRASE_FILE, FOUNDER_FILE, PASSPHRASE_FILE, TOKEN_FILE};
 use skep_base::threads::unblock;
-use skep_images::Digest;
 use skep_provision::flags::Flags;
-use skep_transport::identity::{JoinToken, RootCa};
+use skep_provision::keys::{Card, Keys, hash, read_card};
 use std::fs;
 use std::io::{self, ErrorKind, Write as _};
 use std::path::Path;
 
-/// The line at which the key begins in the founder's file.
-const KEY_START: &str = "-----BEGIN PRIVATE KEY-----";
+/// Replaces a token's hash once the token is off the card. The user may then put it there again.
+const ERASED: &str = "erased";
 
-/// The secrets of a provisioning directory.
-#[derive(Clone, PartialEq, Serialize, Deserialize)]
-pub(super) struct Keys {
-    pub(super) token: String,
-    /// Only the founder has it.
-    pub(super) ca: Option<CaPem>,
-    pub(super) passphrase: Option<String>,
-}
-
-#[derive(Clone, PartialEq, Serialize, Deserialize)]
-pub(super) struct CaPem {
-    pub(super) certificate: String,
-    pub(super) key: String,
-}
-
-/// Moves the keys from the card into the record, and reports why if that fails.
-pub(super) async fn import(shared: &Shared, flags: &Flags, swarm: &Swarm) {
-    if let Err(error) = try_import(shared, flags, swarm).await {
+/// Moves the keys from the card into the record, and reports why if that fails. Returns them if
+/// this node is in a swarm with their CA already.
+pub(super) async fn import(shared: &Shared, flags: &Flags, swarm: &Swarm) -> Option<Keys> {
+    let mut spare = None;
+    if let Err(error) = try_import(shared, flags, swarm, &mut spare).await {
         shared.problems.set(Topic::Keys, error.message).await;
     }
+    spare
 }
 
-async fn try_import(shared: &Shared, flags: &Flags, swarm: &Swarm) -> Result<()> {
+async fn try_import(
+    shared: &Shared,
+    flags: &Flags,
+    swarm: &Swarm,
+    spare: &mut Option<Keys>,
+) -> Result<()> {
     let (dir, used) = (shared.dir.clone(), shared.progress.get().token_hash);
     let is_first = used.is_empty();
     let card = unblock(move || read_card(&dir, &used)).await?;
     let dir = shared.dir.display();
+    let note_erasure = || shared.progress.update(|it| it.token_hash = ERASED.into());
     match card {
         Card::NoToken if is_first && swarm.enrolment().is_none() => {
             return Err(Error::invalid(format!(
@@ -57,12 +49,17 @@ async fn try_import(shared: &Shared, flags: &Flags, swarm: &Swarm) -> Result<()>
                  own fresh copy of the directory that \"skep fleet init\" wrote"
             )));
         }
-        Card::NoToken => return Ok(()),
+        // Without settings, the whole directory may be missing.
+        Card::NoToken if is_first || shared.settings.is_none() => return Ok(()),
+        Card::NoToken => return note_erasure().await,
         Card::Used => {}
         Card::New(token, keys) => {
             let stage = match swarm.enrolment() {
                 None => Stage::Enrol(keys),
-                Some(it) if it.ca_digests.contains(&token.digest) => Stage::Done,
+                Some(it) if it.ca_digests.contains(&token.digest) => {
+                    *spare = Some(keys);
+                    Stage::Done
+                }
                 Some(_) => {
                     return Err(Error::conflict(format!(
                         "the keys in {dir} are unused, because this node is in another swarm: \
@@ -78,58 +75,8 @@ async fn try_import(shared: &Shared, flags: &Flags, swarm: &Swarm) -> Result<()>
     }
     let (from, data_dir) = (shared.dir.clone(), flags.data_dir.clone());
     let erased = unblock(move || check_durable(&data_dir).and_then(|()| erase_all(&from))).await;
-    erased.map_err(|e| e.context(format!("the fleet's keys stay readable in {dir}")))
-}
-
-enum Card {
-    NoToken,
-    /// The record has or had these keys.
-    Used,
-    New(JoinToken, Keys),
-}
-
-fn hash(token: &JoinToken) -> String {
-    Digest::of(token.text.as_bytes()).to_string()
-}
-
-/// Reads and checks the key files. `used` is the hash of the last token that was taken.
-fn read_card(dir: &Path, used: &str) -> Result<Card> {
-    let read = |name: &str| match read_text(&dir.join(name)) {
-        Ok(text) => Ok(Some(text)),
-        Err(e) if e.kind() == ErrorKind::NotFound => Ok(None),
-        Err(e) => Err(io_error("read", &dir.join(name), &e)),
-    };
-    let Some(text) = read(TOKEN_FILE)? else {
-        return Ok(Card::NoToken);
-    };
-    if !used.is_empty() && text.bytes().all(|byte| byte == 0) {
-        return Ok(Card::Used);
-    }
-    let token = text.parse::<JoinToken>();
-    let token = token.map_err(|e| e.context(dir.join(TOKEN_FILE).display()))?;
-    if hash(&token) == used {
-        return Ok(Card::Used);
-    }
-    let ca = read(FOUNDER_FILE)?.map(|pem| parse_ca(&pem, &token));
-    let keys = Keys {
-        token: token.text.clone(),
-        ca: (ca.transpose()).map_err(|e| e.context(dir.join(FOUNDER_FILE).display()))?,
-        passphrase: read(PASSPHRASE_FILE)?,
-    };
-    Ok(Card::New(token, keys))
-}
-
-fn parse_ca(pem: &str, token: &JoinToken) -> Result<CaPem> {
-    let start = pem.find(KEY_START);
-    let (certificate, key) = pem.split_at(start.ok_or_else(|| Error::invalid("it has no key"))?);
-    if RootCa::load(certificate, key)?.digest() != token.digest {
-        let message = format!("it belongs to another fleet than {TOKEN_FILE}");
-        return Err(Error::invalid(message));
-    }
-    Ok(CaPem {
-        certificate: certificate.to_owned(),
-        key: key.to_owned(),
-    })
+    erased.map_err(|e| e.context(format!("the fleet's keys stay readable in {dir}")))?;
+    note_erasure().await
 }
 
 /// Makes sure that the data directory, which may be new, outlives a power cut.
@@ -154,7 +101,12 @@ fn check_durable(data_dir: &Path) -> Result<()> {
 }
 
 fn erase_all(dir: &Path) -> Result<()> {
-    for name in [FOUNDER_FILE, PASSPHRASE_FILE, TOKEN_FILE] {
+    for name in [
+        FOUNDER_FILE,
+        PASSPHRASE_FILE,
+        BACKUP_PASSPHRASE_FILE,
+        TOKEN_FILE,
+    ] {
         let path = dir.join(name);
         match erase(&path).and_then(|()| disk::sync_dir(dir)) {
             Err(e) if e.kind() != ErrorKind::NotFound => return Err(io_error("erase", &path, &e)),
@@ -179,6 +131,7 @@ fn erase(path: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use skep_ca::JoinToken;
     use std::path::PathBuf;
 
     /// Writes a founder's key files as a Windows editor would save them.

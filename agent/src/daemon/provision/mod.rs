@@ -6,6 +6,7 @@
 //!   at each start   skep_provision, hostname          apply skep.toml
 //!   once            keys, enrol, deploy               import keys, create or join the swarm, deploy
 //!   on the founder  second_founder                    detect a duplicate founder node
+//!   with no leader  stranded                          detect a founder with a new card
 //! ```
 //!
 //! Invariants:
@@ -20,6 +21,7 @@ mod keys;
 mod problems;
 mod record;
 mod second_founder;
+mod stranded;
 
 use super::backend::Node;
 use problems::{Problems, Topic};
@@ -127,11 +129,16 @@ pub(super) fn start(flags: &Flags, node: &Node) {
     let (flags, node) = (flags.clone(), node.clone());
     skep_base::threads::spawn(async move {
         let shared = &*provision.0;
-        keys::import(shared, &flags, &node.0.swarm).await;
+        let spare = keys::import(shared, &flags, &node.0.swarm).await;
         shared.problems.publish().await;
-        enrol::run(shared, &flags, &node.0.swarm).await;
+        Box::pin(enrol::run(shared, &flags, &node.0.swarm)).await;
         let deploying = deploy::run(shared, &flags, &node);
-        smol::future::zip(deploying, second_founder::watch(shared, &node)).await;
+        let founder = smol::future::zip(deploying, second_founder::watch(shared, &node));
+        smol::future::zip(
+            Box::pin(founder),
+            stranded::watch(shared, &flags, &node, spare),
+        )
+        .await;
     })
     .detach();
 }

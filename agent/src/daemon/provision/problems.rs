@@ -19,6 +19,7 @@ pub(super) enum Topic {
     Keys,
     Enrol,
     SecondFounder,
+    Stranded,
     Deploy,
 }
 

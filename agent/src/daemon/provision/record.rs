@@ -1,12 +1,12 @@
 //! `DATA/provision`: how far this node's provisioning has come.
 
-use super::keys::Keys;
 use crate::daemon::mutex::lock;
 use serde::{Deserialize, Serialize};
 use skep_base::error::Result;
 use skep_base::mirror;
 use skep_control::model::ClusterId;
 use skep_provision::hostname::BoardId;
+use skep_provision::keys::Keys;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
@@ -20,7 +20,8 @@ pub(super) struct Record {
     /// The last `skep.toml` that had no mistake.
     pub(super) settings: String,
     pub(super) board: Option<BoardId>,
-    /// The hash of the last token that was taken from the card. A token is used once.
+    /// The hash of the last token that was taken from the card. It is not used again while it
+    /// stays there.
     pub(super) token_hash: String,
     pub(super) stage: Stage,
     /// The swarm that this node founded.

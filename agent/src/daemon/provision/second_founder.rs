@@ -6,6 +6,7 @@
 use super::Shared;
 use super::problems::Topic;
 use super::record::Founded;
+use super::stranded::WAY_OUT;
 use crate::daemon::backend::Node;
 use skep_base::error::Result;
 use skep_transport::{ManagerSearch, VerifiedAddr};
@@ -40,7 +41,15 @@ pub(super) async fn watch(shared: &Shared, node: &Node) {
                 );
                 shared.problems.set(Topic::SecondFounder, message).await;
             }
-            Ok(_) => shared.problems.clear(Topic::SecondFounder).await,
+            Ok(_) => {
+                let report = find_stranded(&founded)
+                    .await
+                    .filter(|_| is_in(node, &founded));
+                shared
+                    .problems
+                    .set_all(Topic::SecondFounder, Vec::from_iter(report))
+                    .await;
+            }
             Err(error) => log::debug!("the search for a second founder failed: {error}"),
         }
         smol::Timer::after(interval).await;
@@ -54,7 +63,25 @@ pub(super) fn is_in(node: &Node, founded: &Founded) -> bool {
     enrolment.is_some_and(|it| it.cluster == founded.cluster)
 }
 
-async fn search(shared: &Shared, node: &Node, founded: &Founded) -> Result<Option<VerifiedAddr>> {
+/// Returns a report if a board of an earlier swarm responds: see `stranded`.
+async fn find_stranded(founded: &Founded) -> Option<String> {
+    let name = skep_transport::stranded::search_name(&founded.cluster);
+    let heard = ManagerSearch::open(&name).ok()?.round(PATIENCE).await;
+    // Without addresses: a lost response would change the report, and so write to the card.
+    (!heard.is_empty()).then(|| {
+        format!(
+            "this card founded a new swarm, but other boards are still in the fleet's earlier one, \
+         with their volumes and without a manager: {WAY_OUT}"
+        )
+    })
+}
+
+/// Returns a manager with the same CA, but of another swarm.
+pub(super) async fn search(
+    shared: &Shared,
+    node: &Node,
+    founded: &Founded,
+) -> Result<Option<VerifiedAddr>> {
     let mut search = ManagerSearch::open(&founded.ca_digest)?;
     let mut heard = Vec::new();
     for _ in 0..QUERIES {
@@ -67,7 +94,10 @@ async fn search(shared: &Shared, node: &Node, founded: &Founded) -> Result<Optio
     let mut addrs = swarm.resolve_managers(configured).await;
     heard.retain(|it| !own.iter().any(|own| own.node == it.node));
     addrs.extend(heard.iter().map(|it| it.addr));
-    addrs.retain(|addr| !own.iter().any(|own| own.addr == *addr));
+    // A board with a new card has its old address.
+    if node.0.engine.view(|view| view.is_connected()).await {
+        addrs.retain(|addr| !own.iter().any(|own| own.addr == *addr));
+    }
     addrs.sort();
     addrs.dedup();
     let managers = swarm.verify_managers(&addrs, &founded.ca_digest).await?;

@@ -76,7 +76,7 @@ fn run(inv: &Invocation) -> CliResult {
         true => None,
         false => {
             let passphrase = passphrase::read(inv, "Passphrase for the secrets: ")?;
-            Some(passphrase::encrypt(&secrets, &passphrase)?)
+            Some(passphrase::encrypt(&secrets, &passphrase.text)?)
         }
     };
     let images: BTreeSet<String> = loaded

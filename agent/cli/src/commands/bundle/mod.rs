@@ -144,7 +144,9 @@ pub fn decrypt_bundle_secrets(
     encrypted: &[u8],
     passphrase: &str,
 ) -> Result<passphrase::Secrets, String> {
-    passphrase::decrypt(encrypted, passphrase).map_err(|exit| exit.message)
+    passphrase::Passphrase::new(passphrase.as_bytes())
+        .decrypt(encrypted)
+        .map_err(|exit| exit.message)
 }
 
 /// Returns the stack that the bundle at `path` deploys, or that an unreadable one is named for.

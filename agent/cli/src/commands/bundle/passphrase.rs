@@ -36,21 +36,50 @@ struct EncryptedSecrets {
     sealed: String,
 }
 
+/// A passphrase as the user gave it.
+pub(crate) struct Passphrase {
+    /// Seals new files.
+    pub(crate) text: String,
+    /// What 0.2.0 and older, which decoded no file, may have sealed with.
+    undecoded: String,
+}
+
+impl Passphrase {
+    pub(crate) fn new(bytes: &[u8]) -> Self {
+        let text = skep_units::text::decode(bytes).trim().to_owned();
+        let undecoded = match String::from_utf8_lossy(bytes).trim() {
+            same if same == text => format!("\u{feff}{text}"),
+            other => other.to_owned(),
+        };
+        Self { text, undecoded }
+    }
+
+    /// Tries `open` with both forms. Returns its result and the form that worked.
+    pub(crate) fn unlock<T>(&self, open: impl Fn(&str) -> CliResult<T>) -> CliResult<(T, &str)> {
+        match open(&self.text) {
+            Ok(opened) => Ok((opened, &self.text)),
+            Err(_) => Ok((open(&self.undecoded)?, &self.undecoded)),
+        }
+    }
+
+    /// Decrypts a bundle's secrets.
+    pub(super) fn decrypt(&self, encrypted: &[u8]) -> CliResult<Secrets> {
+        Ok(self.unlock(|form| decrypt(encrypted, form))?.0)
+    }
+}
+
 /// Reads the passphrase from `--passphrase-file`, or prompts for it.
-pub(crate) fn read(inv: &Invocation, prompt: &str) -> CliResult<String> {
+pub(crate) fn read(inv: &Invocation, prompt: &str) -> CliResult<Passphrase> {
     read_if_given(inv, prompt)?.ok_or_else(|| Exit::failure("the passphrase is empty"))
 }
 
 /// Like [`read`], but returns `None` for an empty passphrase.
-pub(super) fn read_if_given(inv: &Invocation, prompt: &str) -> CliResult<Option<String>> {
-    let passphrase = match inv.flags.str("passphrase-file") {
-        "" => read_secret(prompt)?,
-        path => {
-            let bytes = files::read(path, PASSPHRASE_BYTES_MAX)?;
-            String::from_utf8_lossy(&bytes).trim().to_owned()
-        }
+pub(super) fn read_if_given(inv: &Invocation, prompt: &str) -> CliResult<Option<Passphrase>> {
+    let bytes = match inv.flags.str("passphrase-file") {
+        "" => read_secret(prompt)?.into_bytes(),
+        path => files::read(path, PASSPHRASE_BYTES_MAX)?,
     };
-    Ok(Some(passphrase).filter(|passphrase| !passphrase.is_empty()))
+    Ok(Some(Passphrase::new(&bytes)).filter(|it| !it.text.is_empty()))
 }
 
 pub(crate) fn random_salt() -> CliResult<[u8; SALT_BYTES]> {
@@ -124,6 +153,24 @@ pub(crate) fn nonce() -> Nonce {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn what_was_sealed_with_an_undecoded_file_still_opens() {
+        let opens = |given: &[u8], sealed_with: &[u8]| {
+            let old = String::from_utf8_lossy(sealed_with);
+            let open = |form: &str| (form == old.trim()).then_some(()).ok_or(Exit::quiet(1));
+            Passphrase::new(given).unlock(open).is_ok()
+        };
+        for file in [
+            &b"\xef\xbb\xbfa\r\n"[..],
+            b"\xff\xfea\0\r\0\n\0",
+            b"a\r\nb",
+            b"K\xfcche",
+        ] {
+            assert!(opens(file, file) && !opens(b"b", file), "{file:?}");
+        }
+        assert!(opens(b"a", b"\xef\xbb\xbfa\r\n"));
+    }
 
     #[test]
     fn decryption_needs_the_right_passphrase_and_valid_parameters() {

@@ -5,12 +5,19 @@ use super::stack_file::StackFile;
 use crate::commands::stack;
 use crate::output::exit::{CliResult, Exit};
 use skep_control::model::FileKind;
+use skep_images::Digest;
 use skep_images::bundle::Bundle;
 
-/// Checks the bundle's content, its stack and its secrets. `name` is the stack's name.
-pub(crate) fn check(bundle: &Bundle, name: &str, passphrase: Option<&str>) -> CliResult {
+/// Checks the bundle's content, its stack and its secrets. `name` is the stack's name, and `others`
+/// are the bundles that the swarm also gets.
+pub(crate) fn check(
+    bundle: &Bundle,
+    name: &str,
+    passphrase: Option<&str>,
+    others: &[Digest],
+) -> CliResult {
     stack::check_name(name)?;
-    if bundle.base()?.is_some() {
+    if bundle.base()?.is_some_and(|base| !others.contains(&base)) {
         return Err(Exit::failure(
             "it is a delta, and a new swarm lacks its base: create it without --base",
         ));
@@ -20,11 +27,12 @@ pub(crate) fn check(bundle: &Bundle, name: &str, passphrase: Option<&str>) -> Cl
     if let Some(secret) = specs.files.iter().find(|it| it.kind != FileKind::Config) {
         match (bundle.secrets()?, passphrase) {
             (Some(encrypted), Some(passphrase)) => {
-                passphrase::decrypt(encrypted, passphrase)?;
+                passphrase::Passphrase::new(passphrase.as_bytes()).decrypt(encrypted)?;
             }
             (Some(_), None) => {
                 return Err(Exit::failure(
-                    "its secrets are encrypted: give their passphrase with --passphrase-file",
+                    "its secrets are encrypted: give their passphrase with --passphrase-file to \
+                     \"fleet init\", which writes the file bundle-passphrase",
                 ));
             }
             (None, _) => {

@@ -40,7 +40,7 @@ pub(super) fn deploy(
         file_name,
         bundle: STANDARD.encode(documents),
         passphrase: has_passphrase
-            .then(|| passphrase::read(inv, ""))
+            .then(|| passphrase::read(inv, "").map(|it| it.text))
             .transpose()?,
     };
     let (whole, _) = bundle.without(&BTreeSet::new(), &BTreeMap::new());

@@ -97,5 +97,5 @@ fn decrypt(
     }
     let passphrase = passphrase::read_if_given(inv, "Passphrase of the secrets: ")?;
     let passphrase = passphrase.ok_or_else(|| format!("{problem}: {ADVICE}"))?;
-    passphrase::decrypt(sealed.encrypted.as_bytes(), &passphrase).map(Some)
+    passphrase.decrypt(sealed.encrypted.as_bytes()).map(Some)
 }

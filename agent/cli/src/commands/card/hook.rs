@@ -41,6 +41,18 @@ pub(super) fn add_to_cmdline(cmdline: &[u8], is_32_bit: bool) -> CliResult<Strin
     if line.is_empty() || line.contains(['\n', '\r', '\0']) {
         return Err(Exit::failure("its cmdline.txt is not one line of text"));
     }
+    let mut overlays = line
+        .split_whitespace()
+        .filter(|it| it.starts_with("overlayroot=") || *it == "boot=overlay");
+    if let Some(word) = overlays
+        .next_back()
+        .filter(|it| !matches!(*it, "overlayroot=" | "overlayroot=disabled"))
+    {
+        return Err(Exit::failure(format!(
+            "its cmdline.txt has {word}, so the installation would be lost at the next boot: turn \
+             the overlay file system off in raspi-config"
+        )));
+    }
     // Imager's script deletes everything from the first `systemd.run` on, and the kernel gives
     // everything after `--` to init.
     let padded = format!("{line} ");
@@ -71,7 +83,7 @@ pub(super) fn check_config(config: &[u8]) -> CliResult {
         Some(("os_prefix", prefix)) => !prefix.is_empty(),
         _ => false,
     };
-    let config = String::from_utf8_lossy(config);
+    let config = skep_units::text::decode(config);
     match config.lines().map(str::trim).find(is_redirect) {
         None => Ok(()),
         Some(line) => Err(Exit::failure(format!(

@@ -29,6 +29,11 @@ pub(super) enum InitFormat {
     RpiPreseed,
 }
 
+/// The settings that Imager offers only if the system lists them.
+const CAPABILITIES: [&str; 5] = ["i2c", "spi", "onewire", "serial", "passwordless_sudo"];
+/// The device must list these too, and only Raspberry Pi's module for cloud-init applies them.
+const INTERFACES: &[&str] = CAPABILITIES.split_at(4).0;
+
 #[derive(Serialize)]
 struct Manifest<'a> {
     imager: Imager,
@@ -48,6 +53,7 @@ struct Device {
     tags: &'static [&'static str],
     matching_type: &'static str,
     default: bool,
+    capabilities: &'static [&'static str],
 }
 
 #[derive(Serialize)]
@@ -63,6 +69,7 @@ struct Os<'a> {
     image_download_sha256: &'a str,
     init_format: InitFormat,
     devices: &'static [&'static str],
+    capabilities: &'static [&'static str],
 }
 
 /// Returns where the manifest of `image` goes.
@@ -104,6 +111,7 @@ pub(super) fn manifest(
                 tags,
                 matching_type: "inclusive",
                 default: true,
+                capabilities: INTERFACES,
             }],
         },
         os_list: [Os {
@@ -118,6 +126,11 @@ pub(super) fn manifest(
             image_download_sha256: sha256,
             init_format: system.init_format,
             devices: tags,
+            capabilities: match system.init_format {
+                InitFormat::CloudinitRpi => &CAPABILITIES,
+                InitFormat::None => &[],
+                _ => &CAPABILITIES[INTERFACES.len()..],
+            },
         }],
     };
     let mut json = serde_json::to_vec_pretty(&manifest)?;

@@ -112,6 +112,7 @@ fn make(options: &Options) -> CliResult<Card> {
     let manifest_path = imager::manifest_path(output);
     // Everything that can be checked is checked before the slow unpacking.
     let provision = Provision::list(&options.provision)?;
+    let bundles = super::board_check::check(&options.provision)?;
     let named_release = options.release.as_deref().map(Release::open).transpose()?;
     check_output(output, options, &provision)?;
     check_output(&manifest_path, options, &provision)?;
@@ -121,6 +122,7 @@ fn make(options: &Options) -> CliResult<Card> {
     let partitions = partitions::read(&image.file).with_path(from)?;
     let fat = open_boot_partition(&partitions).with_path(from)?;
     let system = System::read(&partitions, fat.exists("user-data")).with_path(from)?;
+    bundles.check_arch(system.arch)?;
     let release = match named_release {
         Some(release) => release,
         None => Release::find(system.arch, &options.release_dirs, &options.binary)?,

@@ -10,6 +10,14 @@ fn manifest(shop: &Workshop, name: &str) -> Value {
     let manifest: Value = serde_json::from_slice(&shop.read(name)).unwrap();
     let os = &manifest["os_list"][0];
     assert_eq!(manifest["imager"]["devices"][0]["tags"], os["devices"]);
+    let has_i2c = |it: &Value| {
+        it["capabilities"]
+            .as_array()
+            .unwrap()
+            .contains(&"i2c".into())
+    };
+    assert!(has_i2c(&manifest["imager"]["devices"][0]));
+    assert_eq!(has_i2c(os), os["init_format"] == "cloudinit-rpi");
     os.clone()
 }
 

@@ -24,6 +24,11 @@ fn unusable_systems_are_refused() {
         ("boot/SKEP/skep.toml", vec![], "a skep card already"),
         ("boot/config.txt", b"cmdline=a.txt\r\n".into(), "a.txt"),
         ("boot/cmdline.txt", b"a\nb\n".into(), "not one line"),
+        (
+            "boot/cmdline.txt",
+            b"overlayroot=tmpfs rw".into(),
+            "raspi-config",
+        ),
         ("boot/cmdline.txt", long.into(), "shorten it"),
     ] {
         let shop = Workshop::new("armhf");

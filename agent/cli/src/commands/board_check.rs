@@ -1,0 +1,141 @@
+//! Runs a board's checks of a provisioning directory on the PC, where somebody reads the result.
+//!
+//! What the board would refuse is an error. What it would ignore is a warning.
+
+use super::backup_file::Sealed;
+use super::backup_stream;
+use super::bundle::passphrase::Passphrase;
+use super::bundle::{self, preflight, stack_file::StackFile};
+use crate::output::exit::{self, CliResult, Exit};
+use skep_base::provision::{BACKUP_FILE, FOUNDER_FILE, TOKEN_FILE};
+use skep_control::labels::BUNDLE_KEYS_LABEL;
+use skep_images::Platform;
+use skep_images::bundle::Bundle;
+use skep_images::release::Arch;
+use skep_provision::keys::{Card, Keys, read_card};
+use skep_provision::settings::Settings;
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+
+/// The bundles that a founder deploys.
+#[derive(Default)]
+pub(super) struct Bundles(Vec<(PathBuf, Bundle)>);
+
+/// Reads the settings, and the keys if there are any.
+pub(super) fn read(dir: &Path) -> CliResult<(Settings, Option<Keys>)> {
+    let checked = skep_provision::check_settings(dir, &["agent".into()], |_| Ok(()));
+    let (_, settings) = checked.map_err(|mistakes| mistakes.join("\n"))?;
+    match read_card(dir, "").map_err(|error| error.message)? {
+        Card::New(_, keys) => Ok((settings, Some(keys))),
+        Card::NoToken | Card::Used => Ok((settings, None)),
+    }
+}
+
+/// Checks all that does not depend on the board's architecture.
+pub(super) fn check(dir: &Path) -> CliResult<Bundles> {
+    let (settings, keys) = read(dir)?;
+    let Some(keys) = keys else {
+        let problem = format!(
+            "{} has no file {TOKEN_FILE}, so the board joins no swarm: copy it from the fleet's \
+             directory member",
+            dir.display()
+        );
+        if [FOUNDER_FILE, BACKUP_FILE]
+            .iter()
+            .any(|it| dir.join(it).exists())
+        {
+            return Err(problem.into());
+        }
+        exit::warn(&format!("WARNING: {problem}"));
+        return Ok(Bundles::default());
+    };
+    let backup = dir.join(BACKUP_FILE);
+    if let Some(passphrase) = keys.passphrase.as_ref().filter(|_| backup.exists()) {
+        check_backup(&backup, passphrase).map_err(about(&backup))?;
+    }
+    let paths = fs::read_dir(dir)?.flatten().map(|entry| entry.path());
+    let paths =
+        BTreeSet::from_iter(paths.filter(|it| it.is_file() && skep_provision::is_bundle_name(it)));
+    let flag = |name| settings.flags.iter().find(|it| it.name == name);
+    if keys.ca.is_none() {
+        for path in paths.iter().filter(|_| flag("bundle-dir").is_none()) {
+            exit::warn(&format!(
+                "WARNING: {} will not be deployed: only the founder deploys its bundles",
+                path.display()
+            ));
+        }
+        return Ok(Bundles::default());
+    }
+    let passphrase = keys.passphrase.or_else(|| {
+        let name = Path::new(&flag("bundle-passphrase-file")?.value).file_name()?;
+        skep_provision::read_text(&dir.join(name)).ok()
+    });
+    Bundles::open(paths, &settings, passphrase.as_deref())
+}
+
+fn about(path: &Path) -> impl Fn(Exit) -> Exit {
+    move |error| Exit::failure(format!("{}: {}", path.display(), error.message))
+}
+
+fn check_backup(path: &Path, passphrase: &str) -> CliResult {
+    let (file, _) = backup_stream::read_state(&mut File::open(path)?)?;
+    let sealed = Sealed::parse(&file).map_err(|why| format!("it {why}"))?;
+    Passphrase::new(passphrase.as_bytes())
+        .unlock(|form| sealed.open(form))
+        .map(drop)
+}
+
+impl Bundles {
+    fn open(
+        paths: BTreeSet<PathBuf>,
+        settings: &Settings,
+        passphrase: Option<&str>,
+    ) -> CliResult<Self> {
+        let signers = settings.swarm_labels.get(BUNDLE_KEYS_LABEL).into_iter();
+        let signers = signers.flat_map(|it| it.split(' ')).map(str::to_owned);
+        let signers = bundle::parse_keys(&Vec::from_iter(signers))?;
+        let (mut bundles, mut digests) = (Vec::new(), Vec::new());
+        for path in paths {
+            let bundle = Bundle::open(&path, &signers)?;
+            digests.push(bundle.digest()?);
+            bundles.push((path, bundle));
+        }
+        for (path, bundle) in &bundles {
+            let name = StackFile::parse(bundle.stack()?).and_then(|it| it.name(path, None));
+            name.and_then(|name| preflight::check(bundle, &name, passphrase, &digests))
+                .map_err(about(path))?;
+        }
+        Ok(Self(bundles))
+    }
+
+    /// Refuses a bundle of which nothing runs on `arch`. Single images may be for other boards.
+    pub(super) fn check_arch(&self, arch: Arch) -> CliResult {
+        let wanted = match arch {
+            Arch::Arm64 => "linux/arm64",
+            Arch::Armhf => "linux/arm/v7",
+            Arch::Amd64 => "linux/amd64",
+        };
+        let board: Platform = wanted.parse()?;
+        for (path, bundle) in &self.0 {
+            let images = bundle.images()?;
+            let fitting = images
+                .iter()
+                .filter(|it| board.rank(&it.platform).is_some());
+            let fitting = Vec::from_iter(fitting.map(|it| &it.name));
+            for image in images.iter().filter(|it| !fitting.contains(&&it.name)) {
+                let problem = format!(
+                    "{}: {} is for {}, which this {arch} system cannot run: create the bundle with --platform {wanted}",
+                    path.display(),
+                    image.name.as_deref().unwrap_or("an image"),
+                    image.platform
+                );
+                if fitting.is_empty() {
+                    return Err(problem.into());
+                }
+                exit::warn(&format!("WARNING: {problem}"));
+            }
+        }
+        Ok(())
+    }
+}

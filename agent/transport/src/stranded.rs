@@ -1,0 +1,32 @@
+//! Lets a node whose managers are gone make itself known to a newer swarm with the same CA. That
+//! swarm's founder asks by mDNS. A response proves nothing, and only leads to a warning.
+
+use crate::discovery::{build_response, is_peer_query};
+use skep_base::mdns::{self, PACKET_MAX};
+use skep_control::model::{ClusterId, NodeId};
+use std::io;
+use std::time::{Duration, Instant};
+
+/// Minimum interval between two responses.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Returns the name for a [`ManagerSearch`](crate::ManagerSearch) by the founder of `cluster`.
+pub fn search_name(cluster: &ClusterId) -> String {
+    format!("{cluster}-stranded")
+}
+
+/// Responds to the founder of `cluster`. Returns only on failure.
+pub async fn respond(cluster: &ClusterId, node: &NodeId, port: u16) -> io::Result<()> {
+    let (name, socket) = (search_name(cluster), mdns::open(mdns::PORT)?);
+    mdns::join_groups(&socket, &mdns::interfaces());
+    let (mut packet, mut next) = (vec![0; PACKET_MAX], Instant::now());
+    loop {
+        let (length, _) = socket.recv_from(&mut packet).await?;
+        if next <= Instant::now() && is_peer_query(&packet[..length], &name, 0) {
+            next = Instant::now() + INTERVAL;
+            let response = |_| build_response(&name, node, port, &[]);
+            mdns::send(&socket, &mdns::interfaces(), response).await;
+        }
+        smol::future::yield_now().await;
+    }
+}
