@@ -92,6 +92,12 @@ fn the_only_managers_new_card_restores_a_backup() {
         skep(&founder, &format!("node rm {old}")).code == 0
     });
     assert_eq!(info(&founder, "{{.Swarm.Cluster.ID}}"), swarm);
+    let new = info(&founder, "{{.Swarm.NodeID}}");
+    within(2 * TIMEOUT, "the member follows", || {
+        info(&member, "{{json .Swarm.RemoteManagers}}")
+            .contains(&new)
+            .then_some(())
+    });
     wait_for_nodes(&founder, 2);
     assert_eq!(card_files(&founder), ["skep.toml", "swarm.backup"]);
 
