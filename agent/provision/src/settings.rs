@@ -6,7 +6,7 @@ use skep_base::provision::{MANAGERS, MANAGERS_DEFAULT, check_token_lifetime};
 use skep_control::labels::{AUTOPILOT_LABEL, BUNDLE_KEYS_LABEL, REBALANCE_LABEL};
 use skep_control::model::Labels;
 use skep_control::model::STICKY_LABEL;
-use skep_control::model::access_key::{AccessKey, FIRST_KEY_LABEL};
+use skep_control::model::access_key::AccessKey;
 use skep_images::bundle::PublicKey;
 use std::net::{IpAddr, SocketAddr};
 use toml_span::Value;
@@ -30,6 +30,8 @@ pub struct Settings {
     pub flags: Vec<FlagSetting>,
     /// The labels that the founder gives to the swarm.
     pub swarm_labels: Labels,
+    /// The ID of the access key that the founder registers.
+    pub admin_key: Option<String>,
 }
 
 /// One use of a flag of the agent.
@@ -165,7 +167,8 @@ impl Parser<'_> {
                 (BUNDLE_KEYS_LABEL, keys?.join(" "))
             }
             "admin-key" if AccessKey::is_valid_id(string(value)?) => {
-                (FIRST_KEY_LABEL, string(value)?.to_owned())
+                self.settings.admin_key = Some(string(value)?.to_owned());
+                return Ok(());
             }
             "admin-key" => return Err("expected the 25 characters that fleet init wrote".into()),
             "token-expires" => {

@@ -194,6 +194,12 @@ impl Search<'_> {
         let is_ours = ["", link.certificate.cluster.as_str()].contains(&self.memory.swarm.as_str());
         let other = "another swarm that was founded with this fleet's keys; if it replaces the \
                      former one, run `skep access import` again";
+        // A key that is being registered may be known a moment later.
+        if link.greeting.refusal.is_some()
+            && let Some(it) = self.candidates.iter_mut().find(|it| it.addr == addr)
+        {
+            it.due = Some(Instant::now() + ROUND_MIN);
+        }
         match is_ours {
             true => self.links.push(link),
             false => self.fail(addr, other.to_owned()),

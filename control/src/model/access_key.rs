@@ -2,10 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The label of a `swarm init` request with the ID of a first key, which is named `admin`. The key
-/// is registered in the entry that creates the swarm, so never again. The label is not kept.
-pub const FIRST_KEY_LABEL: &str = "skep.access.admin";
-
 /// What a key may do. Each role includes those before it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]

@@ -23,20 +23,6 @@ fn keys(state: &State) -> impl Iterator<Item = AccessKey> {
     state.records().map(|(_, key)| key)
 }
 
-/// Returns the change that registers the key which a new swarm's labels name.
-pub(super) fn take_first(
-    labels: &mut Labels,
-    founder: &NodeId,
-) -> Result<Option<Change>, ApiError> {
-    match labels.remove(access_key::FIRST_KEY_LABEL) {
-        Some(id) if id == founder.0 => {
-            Err(ApiError::invalid("a node's key cannot be an access key"))
-        }
-        Some(id) => create(&State::default(), AccessKey::new(&id, "admin", Role::Admin)),
-        None => Ok(None),
-    }
-}
-
 fn create(state: &State, key: AccessKey) -> Result<Option<Change>, ApiError> {
     check_name(&key.name).map_err(ApiError::invalid)?;
     if !AccessKey::is_valid_id(&key.id) || state.node(&key.id.as_str().into()).is_some() {

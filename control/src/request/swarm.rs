@@ -94,7 +94,6 @@ pub(crate) fn new_cluster(
     let mut spec = with_defaults(init.spec.clone());
     // The labels are public, so the token must not stay in them.
     let preset_token = spec.labels.remove(PRESET_TOKEN_LABEL);
-    let first_key = super::access_keys::take_first(&mut spec.labels, node)?;
     check(&spec)?;
     let availability = availability(init)?;
     let data_path_port = match init.data_path_port {
@@ -145,7 +144,6 @@ pub(crate) fn new_cluster(
         Change::PutNetwork(Box::new(ingress)),
     ];
     changes.extend(lock);
-    changes.extend(first_key);
     Ok(changes)
 }
 

@@ -107,6 +107,16 @@ impl Attempts<'_> {
         }
         let enrolment = self.swarm.enrolment();
         let enrolment = enrolment.ok_or_else(|| Error::internal("this node is in no swarm yet"))?;
+        // The record then leaves this stage for good, so a revoked key does not return.
+        if let Some(id) = self
+            .shared
+            .settings
+            .as_ref()
+            .and_then(|it| it.admin_key.as_ref())
+            && has_founded(&keys, &token.digest, &enrolment)
+        {
+            self.swarm.register_admin_key(id).await?;
+        }
         let advance = |record: &mut Record| advance(record, keys, &token.digest, enrolment);
         self.shared.progress.update(advance).await
     }
@@ -271,11 +281,15 @@ impl Attempts<'_> {
     }
 }
 
+fn has_founded(keys: &Keys, ca_digest: &str, enrolment: &Enrolment) -> bool {
+    let has_fleets_ca = enrolment.ca_digests.iter().any(|it| it == ca_digest);
+    keys.ca.is_some() && enrolment.is_manager && has_fleets_ca
+}
+
 /// Moves the record on for a node that is in a swarm. Only the founder has more to do. The user
 /// may also have made or joined another swarm, and the bundles are not for that one.
 fn advance(record: &mut Record, keys: Keys, ca_digest: &str, enrolment: Enrolment) {
-    let has_fleets_ca = enrolment.ca_digests.iter().any(|it| it == ca_digest);
-    if !(keys.ca.is_some() && enrolment.is_manager && has_fleets_ca) {
+    if !has_founded(&keys, ca_digest, &enrolment) {
         record.stage = Stage::Done;
         return;
     }

@@ -5,8 +5,9 @@ use super::join_request::ca_digests;
 use crate::daemon::swarm::peer::advertise_addr::NodeAddrs;
 use crate::daemon::swarm::{Swarm, lock};
 use skep_backend::JoinRequest;
-use skep_base::error::Result;
-use skep_control::engine::SwarmInit;
+use skep_base::error::{Kind, Result};
+use skep_control::engine::{Operation, SwarmInit};
+use skep_control::model::access_key::{AccessKey, AccessRequest, Role};
 use skep_control::model::{ClusterId, NodeRole};
 use skep_transport::identity::JoinToken;
 use skep_transport::{VerifiedAddr, verify_managers};
@@ -55,6 +56,17 @@ impl Swarm {
     ) -> Result<Vec<VerifiedAddr>> {
         let key = lock(&self.0.identity).key()?;
         verify_managers(addrs, digest, &key, &self.clock()).await
+    }
+
+    /// Registers a new fleet's admin key, unless an interrupted attempt has done so.
+    pub(crate) async fn register_admin_key(&self, id: &str) -> Result<()> {
+        let request = AccessRequest::Create(AccessKey::new(id, "admin", Role::Admin));
+        match self.0.engine.request(Operation::Access(request)).await {
+            Err(error) if error.kind != Kind::Conflict => {
+                Err(error.context("failed to register the admin key"))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Creates a swarm, or completes one whose creation was interrupted.
