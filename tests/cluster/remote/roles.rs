@@ -40,8 +40,9 @@ fn every_route_admits_exactly_the_roles_that_the_manual_names() {
             .map(|it| if it.starts_with('{') { "NOSUCH" } else { it });
         let request = parts.collect::<Vec<_>>().join("/");
         let least = ROLES.iter().position(|it| *it == cells[2]).unwrap();
-        // Only refusals are tried on a route that reboots, or that takes the leader's orders.
-        let is_for_refusal = request.contains("reboot") || request.ends_with("/order");
+        // Only refusals are tried on routes that reboot, or whose handlers serve only nodes.
+        let special = ["reboot", "/order", "/catalog", "/relay/"];
+        let is_for_refusal = special.iter().any(|it| request.contains(it));
         for (rank, role) in ROLES
             .iter()
             .enumerate()

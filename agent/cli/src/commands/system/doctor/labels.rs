@@ -47,7 +47,12 @@ fn check_objects(
     }
     let mut templates = BTreeSet::new();
     for noun in ["secret", "config"] {
-        for Secret { id, spec, .. } in inv.client.get_as::<Vec<Secret>>(&format!("/{noun}s"))? {
+        let files = match inv.client.get_as::<Vec<Secret>>(&format!("/{noun}s")) {
+            // Only an admin may list them.
+            Err(error) if error.status == Some(403) => continue,
+            other => other?,
+        };
+        for Secret { id, spec, .. } in files {
             let object = format!("{noun} {}", spec.name);
             report(findings, &object, Scope::File, &spec.labels);
             if spec.templating.is_some_and(|it| it.name == catalog::DRIVER) {
