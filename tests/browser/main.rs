@@ -3,7 +3,7 @@
 //! Invariant: the browser and its server run in a network namespace of their own.
 
 use skep_tests::{
-    Background, Cluster, Fleet, Lan, Node, root, run, run_with_timeout, skep, until, within,
+    Background, Cluster, Fleet, Lan, Laptop, Node, root, run, run_with_timeout, skep, until, within,
 };
 use std::process::Command;
 use std::sync::Arc;
@@ -64,6 +64,18 @@ fn desk() -> Node {
     desk
 }
 
+/// Starts `skep ui` for `host`, and returns it with its link.
+fn start_ui(desk: &Node, host: &str) -> (Background, String) {
+    let ui = desk.spawn(&[&skep().to_string_lossy(), "-H", host, "ui"]);
+    let link = until("skep ui prints its link", || {
+        let output = ui.output();
+        let mut lines = output.split_inclusive('\n');
+        let link = lines.find(|line| line.starts_with("http://"))?;
+        link.strip_suffix('\n').map(str::to_owned)
+    });
+    (ui, link)
+}
+
 #[test]
 fn the_page_shows_and_changes_a_real_swarm() {
     let mut cluster = Cluster::start(1, 2);
@@ -72,13 +84,7 @@ fn the_page_shows_and_changes_a_real_swarm() {
     files.create_bundle("services: {web: {image: 'web:1', stop_signal: KILL}}", &[]);
     let (binary, host) = (skep().display().to_string(), cluster[0].host());
     let desk = desk();
-    let ui = desk.spawn(&[&binary, "-H", &host, "ui"]);
-    let link = until("skep ui prints its link", || {
-        let output = ui.output();
-        let mut lines = output.split_inclusive('\n');
-        let link = lines.find(|line| line.starts_with("http://"))?;
-        link.strip_suffix('\n').map(str::to_owned)
-    });
+    let (_ui, link) = start_ui(&desk, &host);
     let settings = [
         format!("SKEP_LINK={link}"),
         format!("SKEP_BIN={binary}"),
@@ -98,4 +104,22 @@ fn the_page_shows_and_changes_a_real_swarm() {
 fn the_page_copes_with_a_large_generated_swarm() {
     let desk = desk();
     Script::start(&desk, "generated.js", &[]).finish();
+}
+
+#[test]
+fn the_page_says_what_a_role_may_not_do_and_shows_the_rest() {
+    let cluster = Cluster::start(1, 0);
+    cluster.load("busybox");
+    let create = "service create -d --name sick --restart-condition none --stop-signal KILL \
+        --health-cmd false --health-interval 1s --health-retries 1 busybox tail -f /proc/version";
+    cluster[0].skep(&Vec::from_iter(create.split(' '))).ok();
+    let (laptop, desk) = (Laptop::new(cluster[0].lan()), desk());
+    // The desk has no network, so the laptop's proxy holds the key.
+    for role in ["operator", "reader"] {
+        laptop.add_key(&cluster[0], role);
+        let host = format!("unix://{}.sock", laptop.path(role).display());
+        let (_proxy, (_ui, link)) = (laptop.proxy(role), start_ui(&desk, &host));
+        let (link, role) = (format!("SKEP_LINK={link}"), format!("SKEP_ROLE={role}"));
+        Script::start(&desk, "roles.js", &[&link, &role]).finish();
+    }
 }
