@@ -40,8 +40,8 @@ const PHRASES = {
   "task fail": ["problem", "had a task fail"],
   "stack deploy": ["busy", "began a deploy"],
   "stack rollback": ["warning", "began a rollback"],
-  begin: ["problem", "began"],
-  end: ["ok", "ended"],
+  begin: ["problem", "is in trouble"],
+  end: ["ok", "has recovered"],
   deploy: ["ok", "was deployed"],
   deployed: ["ok", "was deployed"],
   fail: ["problem", "failed"],
@@ -76,7 +76,7 @@ function describe({ time, kind, action, attributes: all }) {
     by && `by ${by}`,
     clock && "the time is an estimate",
   ].filter(Boolean).join(" · ");
-  const subject = condition ? `${kindName(condition)}${name && " on"}` : (SUBJECTS[kind] ?? kind).replace("-", " ");
+  const subject = condition ? `${kindName(condition)}:` : (SUBJECTS[kind] ?? kind).replace("-", " ");
   // A node also changes when it describes itself, or when another one takes over as the leader.
   if (kind === "node" && verb === "was changed" && !details) return [];
   return [{ time, day: day(time), tone: isUnclean ? "warning" : tone, subject: capitalized(subject), name, verb, details }];
