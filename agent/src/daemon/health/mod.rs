@@ -13,7 +13,7 @@ use skep_base::error::Result;
 use skep_base::reactor::Timer;
 use skep_base::threads::spawn;
 use skep_control::engine::{Operation, View};
-use skep_control::health::{AlertSettings, INTERVAL_MS, Kind, Monitor, Notifier, Sensors};
+use skep_control::health::{AlertSettings, INTERVAL_MS, Monitor, Notifier, Sensors};
 use skep_types::condition::Conditions;
 use smol::Task;
 use std::sync::Mutex;
@@ -87,15 +87,12 @@ async fn run(node: Node) {
         });
         let (changes, is_manager) = assessed.await;
         for (condition, is_firing) in changes {
-            // The history has every outage already, with its exact times.
-            if condition.kind != Kind::NodeDown {
-                node.0.history.record_condition(
-                    &condition.kind.to_string(),
-                    &condition.object_name,
-                    &condition.summary,
-                    is_firing,
-                );
-            }
+            node.0.history.record_condition(
+                &condition.kind.to_string(),
+                &condition.object_name,
+                &condition.summary,
+                is_firing,
+            );
             match is_firing {
                 true => log::warn!("{}: {}", condition.kind, condition.summary),
                 false => log::info!("{} of {} has ended", condition.kind, condition.object_name),
