@@ -158,7 +158,7 @@ fn print_conditions(client: &Client) -> CliResult {
         text += &format!("\n{warning}");
     }
     exit::print_line(if text.is_empty() {
-        "\nNo problems."
+        "\nNo problems. A task that is still starting counts as one after a minute."
     } else {
         &text
     })
