@@ -21,14 +21,14 @@ pub(crate) const RESTRICTED_PREFIX: &str = "/skep/v1/restricted";
 /// Marks the response to a request under that prefix, from a node that understood it.
 pub(crate) const RESTRICTED_HEADER: &str = "skep-restricted";
 
-/// Marks the requests of a connection from a manager.
+/// Marks the requests of a connection from a manager, which may vouch for their callers.
 #[derive(Clone, Copy)]
-pub(crate) struct FromManager;
+pub(crate) struct MayVouch;
 
 /// Settles who the caller is, refuses what it may not do, and prepares the head for forwarding.
 pub(crate) fn authorize(request: &mut RawRequest, pattern: &str) -> Result<()> {
     let head = &mut request.head;
-    if let (Caller::Node(node), Some(FromManager)) = (&request.caller, head.extensions.get())
+    if let (Caller::Node(node), Some(MayVouch)) = (&request.caller, head.extensions.get())
         && let Some(caller) = Caller::read(&head.headers, node)
     {
         request.caller = caller;

@@ -95,7 +95,7 @@ impl RawRequest {
             is_from_manager: self
                 .head
                 .extensions
-                .get::<crate::access::FromManager>()
+                .get::<crate::access::MayVouch>()
                 .is_some(),
             peer: self.head.extensions.get::<NodeId>().cloned(),
             socket: self.head.extensions.get::<UnixStream>().cloned(),

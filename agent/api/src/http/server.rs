@@ -10,7 +10,7 @@ use super::lenient_uri::EscapingStream;
 use super::request::{HEAD_BYTES_MAX, Origin, RawRequest};
 use super::response::{self, Reply};
 use super::router::Router;
-use crate::access::{self, Caller, FromManager, RESTRICTED_HEADER, RESTRICTED_PREFIX};
+use crate::access::{self, Caller, MayVouch, RESTRICTED_HEADER, RESTRICTED_PREFIX};
 use crate::proxy::{self, RemoteExecs};
 use crate::{API_VERSION, API_VERSION_MIN};
 use hyper::Request;
@@ -329,7 +329,7 @@ async fn accept_peers<B: Backend>(peers: PeerStreams, app: Arc<App<B>>, closed: 
         let (app, closed) = (app.clone(), closed.clone());
         let mut extensions = Extensions::new();
         if peer.is_manager {
-            extensions.insert(FromManager);
+            extensions.insert(MayVouch);
         }
         extensions.insert(Caller::Node(peer.node.clone()));
         extensions.insert(peer.node);
