@@ -29,7 +29,7 @@
 //! bundles and release archives.
 
 // The portable modules also hold what only the store calls.
-#![cfg_attr(not(target_os = "linux"), allow(dead_code))]
+#![cfg_attr(not(target_os = "linux"), allow(dead_code, unreachable_pub))]
 
 #[cfg(target_os = "linux")]
 mod archive;

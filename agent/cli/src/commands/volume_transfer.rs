@@ -174,8 +174,9 @@ fn import(inv: &Invocation) -> CliResult {
         "-" => sys::unbuffered(io::stdin())?,
         path => files::open(path)?,
     };
-    let meta = file.metadata()?;
-    if meta.is_dir() {
+    // On Windows, a pipe may have none.
+    let meta = file.metadata().ok();
+    if meta.as_ref().is_some_and(|it| it.is_dir()) {
         return Err(Exit::failure(format!(
             "{source} is a directory: run `tar -C {source} -c . | {} volume import {name} -`",
             inv.program
@@ -184,7 +185,7 @@ fn import(inv: &Invocation) -> CliResult {
     let query = Query::new().flag("force", inv.flags.bool("force"));
     let holder = wait_until_unused(inv, &query.clone().flag("import", true))?;
     let mut meter = Meter::new(inv.flags.bool("quiet"));
-    meter.set("Sending", 0, meta.len());
+    meter.set("Sending", 0, meta.map_or(0, |it| it.len()));
     let body = RequestBody::Tar(Box::new(Upload(file, meter.clone())));
     let sent = inv.client.request(
         Method::POST,

@@ -2,7 +2,7 @@
 //!
 //! The handles are overlapped, because otherwise a waiting read would hold up every write.
 
-use super::socket::{Socket, bridge};
+use super::socket::{Peer, Socket, bridge};
 use crate::sys::{PIPE_PREFIX, with_slashes};
 use skep_base::files::{UserOnly, check, wide};
 use std::fs::File;
@@ -68,8 +68,8 @@ impl Pipe {
         Ok(count as usize)
     }
 
-    fn into_socket(self) -> io::Result<Socket> {
-        bridge(self.clone(), Writer(self))
+    fn into_socket(self, peer: Peer) -> io::Result<Socket> {
+        bridge(self.clone(), Writer(self), peer)
     }
 }
 
@@ -127,7 +127,7 @@ pub(crate) fn connect_local(path: &str) -> io::Result<Socket> {
             Err(e) if has_code(&e, ERROR_PIPE_BUSY) && start.elapsed() < BUSY_TIMEOUT => {
                 std::thread::sleep(BUSY_INTERVAL);
             }
-            opened => return Pipe(Arc::new(opened?.into())).into_socket(),
+            opened => return Pipe(Arc::new(opened?.into())).into_socket(Peer::Server),
         }
     }
 }
@@ -167,7 +167,7 @@ impl LocalListener {
         match waited {
             // These two mean that the client came, or even left, before the call.
             Err(e) if !has_code(&e, ERROR_PIPE_CONNECTED) && !has_code(&e, ERROR_NO_DATA) => Err(e),
-            _ => pipe.into_socket(),
+            _ => pipe.into_socket(Peer::Client),
         }
     }
 

@@ -34,10 +34,20 @@ pub(crate) fn disconnect(socket: &Socket) {
     unsafe { CancelIoEx(socket.as_raw_socket() as _, std::ptr::null()) };
 }
 
+/// Who is at the other end of a pipe.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Peer {
+    /// Its response counts even after it has gone.
+    Server,
+    /// When it has gone, the socket is reset, so that nobody streams on for it.
+    Client,
+}
+
 /// Returns a socket that reads from `reader` and writes to `writer`. Its shutdown drops `writer`.
 pub(super) fn bridge(
     mut reader: impl Read + Send + 'static,
     mut writer: impl Write + Send + 'static,
+    peer: Peer,
 ) -> io::Result<Socket> {
     let (ours, mut down) = socket_pair()?;
     let mut up = down.try_clone()?;
@@ -45,10 +55,15 @@ pub(super) fn bridge(
         let _ = io::copy(&mut up, &mut writer);
         drop(writer);
         // Closing with unread data would reset the pair, and lose what `ours` has yet to read.
-        io::copy(&mut up, &mut io::sink())
+        if peer == Peer::Server {
+            let _ = io::copy(&mut up, &mut io::sink());
+        }
     })?;
     thread::Builder::new().spawn(move || {
-        let _ = io::copy(&mut reader, &mut down);
+        if io::copy(&mut reader, &mut down).is_err() && peer == Peer::Client {
+            let _ = rustix::net::sockopt::set_socket_linger(&down, Some(std::time::Duration::ZERO));
+            disconnect(&down);
+        }
         down.shutdown(Shutdown::Write)
     })?;
     Ok(ours)
@@ -61,5 +76,5 @@ pub(crate) fn spawn_connected(mut command: Command) -> io::Result<(Child, Socket
         .spawn()?;
     let pipes = child.stdout.take().zip(child.stdin.take());
     let (reader, writer) = pipes.ok_or(io::ErrorKind::BrokenPipe)?;
-    Ok((child, bridge(reader, writer)?))
+    Ok((child, bridge(reader, writer, Peer::Server)?))
 }
