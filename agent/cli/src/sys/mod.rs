@@ -2,8 +2,6 @@
 //!
 //! `unix` and `windows` have the same items, which `unix` documents.
 
-#![allow(dead_code, unused_imports)] // Until `proxy` and `access` use the rest.
-
 mod scratch;
 #[cfg(unix)]
 mod unix;

@@ -21,7 +21,10 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
         ));
     };
     let path = match inv.operands.first() {
-        Some(path) => path.strip_prefix("unix://").unwrap_or(path).to_owned(),
+        Some(path) => path
+            .trim_start_matches("unix://")
+            .trim_start_matches("npipe://")
+            .to_owned(),
         None => LocalListener::default_path(name)?,
     };
     inv.client.api_version()?;
@@ -55,7 +58,7 @@ async fn serve(host: Host, socket: Socket) -> io::Result<()> {
             Timer::after(PROBE_INTERVAL).await;
             if probe
                 .write(&[])
-                .is_err_and(|e| e.kind() == ErrorKind::BrokenPipe)
+                .is_err_and(|e| !matches!(e.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted))
             {
                 return Ok(());
             }
