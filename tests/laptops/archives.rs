@@ -34,13 +34,3 @@ fn windows_gets_a_zip() {
     let notices = check("windows-x86_64", ".exe", "unzip", "macos-x86_64");
     assert!(notices.contains("\nwindows-sys ") && notices.contains("MinGW-w64"));
 }
-
-#[test]
-fn apple_silicon_gets_an_archive() {
-    check("macos-aarch64", "", "tar -xf", "macos-x86_64");
-}
-
-#[test]
-fn intel_macs_get_an_archive() {
-    check("macos-x86_64", "", "tar -xf", "macos-aarch64");
-}

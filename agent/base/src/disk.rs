@@ -170,6 +170,8 @@ mod tests {
     use super::*;
     use crate::tree::*;
     use rustix::fs::Mode;
+    use rustix::io::Errno;
+    use std::os::fd::OwnedFd;
 
     #[test]
     fn a_record_round_trips() {

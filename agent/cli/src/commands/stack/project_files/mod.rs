@@ -45,8 +45,10 @@ const NAME_CHARS_MAX: usize = 64;
 /// Rewrites the project's mounts, says what travels and what does not, and returns the content.
 /// `own_files` are the command's inputs and outputs, which are not packed.
 pub(crate) fn carry(project: &mut Project, own_files: &[&str]) -> CliResult<ProjectImages> {
-    let (root, stack) = (fs::canonicalize(&project.dir)?, &mut project.loaded.stack);
+    let root = fs::canonicalize(&project.dir)?;
     let mut packer = Packer::new(&root);
+    mark_private(&mut packer, project, own_files);
+    let stack = &mut project.loaded.stack;
     let mut mounts = Vec::new();
     let all = stack.services.values_mut().flat_map(|it| &mut it.volumes.0);
     let is_file = |path: &str| is_ordinary_path(path) || sys::is_windows_path(path);
@@ -55,21 +57,6 @@ pub(crate) fn carry(project: &mut Project, own_files: &[&str]) -> CliResult<Proj
             Ok(path) => mounts.push((path, mount)),
             Err(reason) => leave_on_node(mount, &reason, &project.dir, &mut packer)?,
         }
-    }
-    let secrets = stack
-        .secrets
-        .values()
-        .map(|it| (Path::new(&it.file), "it is a secret of the stack"));
-    let own = own_files
-        .iter()
-        .map(|it| (Path::new(it), "this command reads or writes it"));
-    for (path, reason) in secrets
-        .chain(own)
-        .chain([(&*root.join(".env"), "it may hold passwords")])
-    {
-        packer
-            .private
-            .extend(fs::canonicalize(path).map(|it| (it, reason)));
     }
     for (path, mount) in &mounts {
         let packs = mount
@@ -117,6 +104,25 @@ pub(crate) fn carry(project: &mut Project, own_files: &[&str]) -> CliResult<Proj
         mount.set_project(volume, ProjectMount::new(&text, image, is_immutable(&path)));
     }
     Ok(images)
+}
+
+fn mark_private(packer: &mut Packer<'_>, project: &Project, own_files: &[&str]) {
+    let (root, stack) = (&project.dir, &project.loaded.stack);
+    let secrets = stack
+        .secrets
+        .values()
+        .map(|it| (Path::new(&it.file), "it is a secret of the stack"));
+    let own = own_files
+        .iter()
+        .map(|it| (Path::new(it), "this command reads or writes it"));
+    for (path, reason) in secrets
+        .chain(own)
+        .chain([(&*root.join(".env"), "it may hold passwords")])
+    {
+        packer
+            .private
+            .extend(fs::canonicalize(path).map(|it| (it, reason)));
+    }
 }
 
 fn print_packed(path: &Path, listing: &pack::Listing) {
