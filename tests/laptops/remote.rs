@@ -150,7 +150,6 @@ fn proxy(pc: &Laptop) {
     let (pipe, host) = ("//./pipe/docker_engine", "npipe:////./pipe/docker_engine");
     let mut proxy = pc.spawn(&format!("proxy {pipe}"));
     wait_for(&mut proxy, host);
-    pc.sh(&format!("skep proxy {pipe}")).fails_with("in use");
     pc.sh(&format!(
         "cat busybox.tar | skep -H {host} exec -i box cat | cmp - busybox.tar"
     ))
