@@ -159,6 +159,21 @@ pub fn from_base64(text: &str) -> Vec<u8> {
     BASE64_STANDARD.decode(text).expect("the fixture is base64")
 }
 
+/// Compares a page of `docs/reference` with the text that the code's tables give. With
+/// `SKEP_WRITE_DOCS` set, writes the page.
+pub fn check_reference(name: &str, text: &str) {
+    let path = format!("{}/../../docs/reference/{name}", env!("CARGO_MANIFEST_DIR"));
+    let text = format!("{text}\n<!-- Generated: run the unit tests with SKEP_WRITE_DOCS=1. -->\n");
+    if std::env::var_os("SKEP_WRITE_DOCS").is_some() {
+        std::fs::write(&path, &text).expect("the page is writable");
+    }
+    let is_current = std::fs::read_to_string(&path).is_ok_and(|page| page == text);
+    assert!(
+        is_current,
+        "docs/reference/{name} is outdated: run this test with SKEP_WRITE_DOCS=1"
+    );
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -205,19 +220,4 @@ mod tests {
     fn a_missing_fixture_fails() {
         names("no/such-list", []);
     }
-}
-
-/// Compares a page of `docs/reference` with the text that the code's tables give. With
-/// `SKEP_WRITE_DOCS` set, writes the page.
-pub fn check_reference(name: &str, text: &str) {
-    let path = format!("{}/../../docs/reference/{name}", env!("CARGO_MANIFEST_DIR"));
-    let text = format!("{text}\n<!-- Generated: run the unit tests with SKEP_WRITE_DOCS=1. -->\n");
-    if std::env::var_os("SKEP_WRITE_DOCS").is_some() {
-        std::fs::write(&path, &text).expect("the page is writable");
-    }
-    let is_current = std::fs::read_to_string(&path).is_ok_and(|page| page == text);
-    assert!(
-        is_current,
-        "docs/reference/{name} is outdated: run this test with SKEP_WRITE_DOCS=1"
-    );
 }
