@@ -172,7 +172,7 @@ pub(crate) const CONTROL: &[Row] = &[
         "stack",
         &[
             "model", "error", "calendar", "template", "liveness", "state", "request", "plan",
-            "view", "ipam",
+            "view", "ipam", "random",
         ],
         "it combines requests, and judges their outcome",
     ),

@@ -15,6 +15,9 @@ pub const BACKUP_FILE: &str = "swarm.backup";
 /// The passphrase of that backup.
 pub const BACKUP_PASSPHRASE_FILE: &str = "backup-passphrase";
 
+/// The address pool of a fleet's overlays. Docker's starts with subnets that many routers use.
+pub const FLEET_POOL: &str = "10.216.0.0/13";
+
 /// The number of managers that a fleet has unless its settings name another.
 pub const MANAGERS_DEFAULT: i64 = 3;
 /// The allowed numbers of managers. More than seven slow every write and add little safety.

@@ -2,7 +2,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `offline` | the checks that need no swarm |
+//! | `offline`, `rehearsal` | the checks that need no swarm |
 //! | `transaction` | runs several requests against a copy of the state |
 //! | `deploy`, `rollback`, `files` | turn a stack or a revision into those requests |
 //! | `content`, `history` | what a revision holds, and which revisions are kept |
@@ -20,6 +20,7 @@ mod files;
 mod history;
 mod offline;
 mod progress;
+mod rehearsal;
 mod rollback;
 mod supervisor;
 mod transaction;
@@ -27,6 +28,7 @@ mod transaction;
 pub use offline::{check, escape_templates};
 pub use progress::progress;
 pub(crate) use progress::{CRASHES_MIN, Evidence, STABLE_MS, run_ms};
+pub use rehearsal::Rehearsal;
 pub(crate) use supervisor::Supervisor;
 
 use crate::error::ApiError;

@@ -206,3 +206,40 @@ fn a_signing_key_that_needs_more_memory_says_so() {
         .exits(1)
         .fails_with("needs 1024 MiB of memory");
 }
+
+#[test]
+fn init_refuses_the_stacks_that_a_new_swarm_would() {
+    let fleet = Fleet::prepare();
+    let stack = |keys, rest| format!("services: {{a: {{image: 'web:1', {keys}}}}}\n{rest}");
+    fleet.create_bundle(&stack("ports: ['80:80']", ""), &["--uncompressed"]);
+    fs::rename(fleet.path("shop.skep"), fleet.path("edge.skep")).unwrap();
+    let init = |keys, rest| {
+        fleet.create_bundle(&stack(keys, rest), &["--uncompressed"]);
+        fleet.init(&["--bundle=shop.skep", "--bundle=edge.skep"])
+    };
+    for (keys, rest, error) in [
+        (
+            "secrets: [s]",
+            "secrets: {s: {external: true}}",
+            "secret not found",
+        ),
+        (
+            "configs: [c]",
+            "configs: {c: {external: true}}",
+            "config not found",
+        ),
+        (
+            "networks: [lan]",
+            "networks: {lan: {external: true}}",
+            "network lan",
+        ),
+        ("ports: ['80:81']", "", "already in use"),
+    ] {
+        init(keys, rest).fails_with(error);
+    }
+    init(
+        "networks: [edge_default]",
+        "networks: {edge_default: {external: true}}",
+    )
+    .ok();
+}

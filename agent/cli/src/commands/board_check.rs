@@ -106,6 +106,7 @@ impl Bundles {
             name.and_then(|name| preflight::check(bundle, &name, passphrase, &digests))
                 .map_err(about(path))?;
         }
+        preflight::rehearse(bundles.iter().map(|(path, it)| (path.as_path(), it)))?;
         Ok(Self(bundles))
     }
 

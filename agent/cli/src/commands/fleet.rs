@@ -117,6 +117,12 @@ fn swarm_settings(inv: &Invocation, keys: &[PublicKey]) -> CliResult<String> {
         let message = format!("--managers must be from {min} to {max}");
         return Err(Exit::failure(message));
     }
+    if managers % 2 == 0 {
+        exit::warn(&format!(
+            "WARNING: {managers} managers tolerate no more failures than {}",
+            managers - 1
+        ));
+    }
     let expires = match inv.flags.get("token-expires") {
         Some(text) => {
             provision::check_token_lifetime(text).map_err(|e| format!("--token-expires: {e}"))?;
@@ -151,9 +157,10 @@ fn check_bundles(
     keys: &[PublicKey],
     passphrase: Option<&str>,
 ) -> CliResult<BTreeMap<String, PathBuf>> {
-    let mut bundles = BTreeMap::<String, PathBuf>::new();
+    let mut bundles = BTreeMap::<String, (&Path, Bundle)>::new();
     for path in inv.flags.list("bundle") {
-        let opened = Bundle::open(Path::new(path), keys)?;
+        let opened = Bundle::open(Path::new(path), keys)
+            .map_err(|e| format!("{e}\n--bundle takes a whole file from \"skep bundle create\""))?;
         let with_path = |message: String| Exit::failure(format!("{path}: {message}"));
         let file = bundle::stack_file::StackFile::parse(opened.stack()?);
         let stack = file.and_then(|file| file.name(Path::new(path), None));
@@ -166,9 +173,13 @@ fn check_bundles(
         }
         bundle::preflight::check(&opened, stack, passphrase, &[])
             .map_err(|e| with_path(e.message))?;
-        bundles.insert(name, path.into());
+        bundles.insert(name, (Path::new(path), opened));
     }
-    Ok(bundles)
+    bundle::preflight::rehearse(bundles.values().map(|(path, it)| (*path, it)))?;
+    Ok(bundles
+        .into_iter()
+        .map(|(name, it)| (name, it.0.into()))
+        .collect())
 }
 
 /// Writes both directories under temporary names first, so that a failure leaves neither.

@@ -21,9 +21,6 @@ use smol::Timer;
 use std::ffi::OsStr;
 use std::time::{Duration, Instant};
 
-/// The address pool of a fleet's overlays. Docker's starts with subnets that many routers use.
-const FLEET_POOL: &str = "10.216.0.0/13";
-
 /// The first wait for a response, and the first pause after a failure. Both double.
 const WAIT_MIN: Duration = Duration::from_secs(1);
 /// The longest wait for a response. A new founder announces itself, which ends the wait.
@@ -186,7 +183,8 @@ impl Attempts<'_> {
             return Ok(());
         }
         let mut init = SwarmInit::default();
-        init.default_addr_pool.push(FLEET_POOL.into());
+        init.default_addr_pool
+            .push(skep_base::provision::FLEET_POOL.into());
         init.spec.ca_config.signing_ca_cert = ca.certificate.clone();
         init.spec.ca_config.signing_ca_key = ca.key.clone();
         init.spec.labels = settings.swarm_labels.clone();

@@ -5,8 +5,11 @@ use super::stack_file::StackFile;
 use crate::commands::stack;
 use crate::output::exit::{CliResult, Exit};
 use skep_control::model::FileKind;
+use skep_control::model::stack::StackDeploy;
+use skep_control::stack::{Rehearsal, escape_templates};
 use skep_images::Digest;
 use skep_images::bundle::Bundle;
+use std::path::Path;
 
 /// Checks the bundle's content, its stack and its secrets. `name` is the stack's name, and `others`
 /// are the bundles that the swarm also gets.
@@ -44,4 +47,35 @@ pub(crate) fn check(
         }
     }
     Ok(bundle.verify(&mut |_| {})?)
+}
+
+/// Runs the leader's checks on a founder's bundles, in the order in which it deploys them.
+pub(crate) fn rehearse<'a>(bundles: impl Iterator<Item = (&'a Path, &'a Bundle)>) -> CliResult {
+    let mut swarm = Rehearsal::new(skep_base::provision::FLEET_POOL).map_err(|e| e.to_string())?;
+    for (path, bundle) in bundles {
+        let (file, mut deploy) = (StackFile::parse(bundle.stack()?)?, StackDeploy::default());
+        deploy.stack = file.name(path, None)?;
+        let mut specs = file.specs(&deploy.stack)?;
+        // `check` has printed the warnings.
+        specs
+            .services
+            .iter_mut()
+            .for_each(|it| drop(escape_templates(it)));
+        for mut file in specs.files {
+            if file.kind == FileKind::Secret {
+                file.spec.data = b"sealed".into();
+            }
+            deploy.files.push((file.kind, file.spec));
+        }
+        (deploy.networks, deploy.services) = (specs.networks, specs.services);
+        (deploy.options.rotate, deploy.options.prune) = (true, true);
+        swarm.deploy(deploy).map_err(|error| {
+            format!(
+                "{}: a new swarm would refuse it: {error}: correct the stack, or deploy it once \
+                 the fleet runs",
+                path.display()
+            )
+        })?;
+    }
+    Ok(())
 }

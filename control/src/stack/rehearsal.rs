@@ -1,0 +1,70 @@
+//! Deploys stacks to a swarm that exists only in memory, to learn what a new fleet's leader would
+//! refuse.
+
+use super::*;
+use crate::liveness::Liveness;
+use crate::random::Random;
+use crate::request::{LeaderTime, SwarmInit, new_cluster};
+
+/// A new swarm of one node. Its memory is not known, and sets no limit.
+pub struct Rehearsal {
+    state: State,
+    node: NodeId,
+    random: Random,
+}
+
+impl Rehearsal {
+    /// # Errors
+    /// The pool of the swarm's subnets is invalid.
+    pub fn new(pool: &str) -> Result<Self, ApiError> {
+        let (mut state, mut random) = (State::default(), Random::new([0; 32]));
+        let (node, description) = (NodeId::from(random.id()), NodeDescription::default());
+        let init = SwarmInit {
+            default_addr_pool: vec![pool.to_owned()],
+            ..SwarmInit::default()
+        };
+        state.apply(
+            1,
+            WallTime(1),
+            new_cluster(&init, &node, 1, &description, &mut random)?,
+        );
+        Ok(Self {
+            state,
+            node,
+            random,
+        })
+    }
+
+    /// # Errors
+    /// The leader would refuse the stack, after the earlier ones.
+    pub fn deploy(&mut self, deploy: StackDeploy) -> Result<(), ApiError> {
+        let (state, observed, liveness) = (
+            &self.state,
+            &BTreeMap::new(),
+            &Liveness::new(Some(self.node.clone())),
+        );
+        let mut context = Context {
+            state,
+            node: &self.node,
+            liveness,
+            data_paths: &Vec::new,
+            listeners: &BTreeMap::new,
+            observed,
+            is_lease_expired: &|_| false,
+            time: LeaderTime::default(),
+            wall: WallTime(1),
+            random: &mut self.random,
+        };
+        let evidence = Evidence {
+            state,
+            observed,
+            unplaced: &BTreeMap::new(),
+            liveness,
+            now: Millis(0),
+        };
+        let changes = evaluate(&mut context, evidence, StackRequest::Deploy(deploy))?.changes;
+        self.state
+            .apply(self.state.version() + 1, WallTime(1), changes);
+        Ok(())
+    }
+}
