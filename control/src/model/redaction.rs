@@ -25,8 +25,13 @@ pub fn hide_values(text: &str, spec: &TaskSpec) -> String {
     let container = &spec.container_spec;
     let values = container.env.iter().filter_map(|it| it.split_once('='));
     // The program's name stays: without it, "not found" explains nothing.
-    let arguments = container.command.iter().chain(&container.args).skip(1);
+    let mut arguments = container.command.iter().chain(&container.args);
+    // A whole command line may have been given as the program.
+    let rest = arguments
+        .next()
+        .and_then(|it| it.split_once(char::is_whitespace));
     let mut values: Vec<&str> = values
+        .chain(rest)
         .map(|(_, value)| value)
         .chain(arguments.map(String::as_str))
         .filter(|value| value.len() >= HIDDEN_BYTES_MIN)
@@ -52,6 +57,11 @@ mod tests {
         assert_eq!(
             hide_values(r#"serve --key=k3y: bad "B=pass\"word", exit 1"#, &spec),
             r#"serve ***: bad "B=***", exit 1"#
+        );
+        spec.container_spec.args = vec!["serve --key=k3y".into()];
+        assert_eq!(
+            hide_values("serve --key=k3y: not found", &spec),
+            "serve ***: not found"
         );
     }
 }

@@ -15,6 +15,7 @@ pub(super) fn service(service: &mut Service) {
 pub(super) fn tasks(tasks: &mut [Task]) {
     let mut revisions = BTreeMap::new();
     for task in tasks {
+        task.status.err = skep_types::overview::public_error(&task.status, &task.revision.task);
         let entry = revisions.entry((task.service.clone(), task.revision.number));
         let redacted = entry.or_insert_with(|| {
             let mut revision = task.revision.clone();
@@ -22,10 +23,6 @@ pub(super) fn tasks(tasks: &mut [Task]) {
             revision
         });
         task.revision = redacted.clone();
-        // This error quotes a variable's template.
-        if task.status.has_expansion_error() {
-            task.status.err = "expanding a template failed".to_owned();
-        }
     }
 }
 
@@ -49,6 +46,8 @@ fn task_spec(task: &mut TaskSpec) {
 
 /// Clears the same places as [`task_spec`], and the output of health checks.
 pub(crate) fn container(container: &mut Container) {
+    // It may quote the command.
+    container.state.error.clear();
     container.path.clear();
     container.args.clear();
     let config = &mut container.create.config;
