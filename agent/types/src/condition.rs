@@ -48,8 +48,7 @@ impl Conditions {
                 error.as_ref()?
             ))
         });
-        let partial = "services, volumes and images are not judged, because no leader of this \
-                       version answers";
+        let partial = "services, volumes and images are not judged: the leader is lost or too old";
         failures
             .chain(self.is_partial.then(|| partial.to_owned()))
             .collect()

@@ -143,7 +143,7 @@ impl Notifier {
             .filter(|it| it.ends_at.is_none())
             .map(|it| it.condition.key());
         let judged = firing.filter(|key| self.role == Role::Leader || !key.0.needs_leader());
-        let gone = judged.filter(|key| !monitor.tracked.get(key).is_some_and(|it| it.is_present));
+        let gone = judged.filter(|key| !monitor.persists(key));
         self.gone = gone
             .map(|key| (key.clone(), self.gone.get(&key).copied().unwrap_or(now)))
             .collect();

@@ -173,6 +173,22 @@ impl Monitor {
         view.is_leader().then(|| self.tallies.counts(view))
     }
 
+    /// Returns whether a condition is still found, or has only turned into another.
+    fn persists(&self, (kind, id): &Key) -> bool {
+        let other = match kind {
+            Kind::ReplicasMissing => Kind::CrashLoop,
+            Kind::CrashLoop => Kind::ReplicasMissing,
+            Kind::DiskFull => Kind::DiskReadOnly,
+            _ => *kind,
+        };
+        let is_found = |kind| {
+            self.tracked
+                .get(&(kind, id.clone()))
+                .is_some_and(|it| it.is_present)
+        };
+        is_found(*kind) || is_found(other)
+    }
+
     fn listed(&self) -> Vec<&Tracked> {
         let mut all = Vec::from_iter(
             self.tracked

@@ -123,7 +123,7 @@ impl Judge<'_> {
         )
     }
 
-    /// Returns whether the service's tasks exit with 0 and restart much later, by design.
+    /// Returns whether the service's tasks exit with 0 and restart after a pause, by design.
     fn is_periodic(&self) -> bool {
         let delay = self
             .service
@@ -132,7 +132,20 @@ impl Judge<'_> {
             .restart_policy
             .as_ref()
             .and_then(|it| it.delay);
-        Millis(0).plus_nanos(delay.unwrap_or(0)).0 >= STABLE_MS
+        Millis(0).plus_nanos(delay.unwrap_or(0)).0 >= EXIT_RUN_MS
+    }
+
+    /// Returns the time for a task to start, with what its spec allows for that.
+    fn start_ms(&self) -> u64 {
+        let container = &self.service.spec.task_template.container_spec;
+        let period = container
+            .healthcheck
+            .as_ref()
+            .map_or(0, |it| it.start_period);
+        Millis(START_MS)
+            .plus_nanos(period)
+            .plus_nanos(container.stop_grace_period.unwrap_or(0))
+            .0
     }
 
     fn is_crash(&self, attempt: &Attempt) -> bool {
@@ -274,7 +287,7 @@ impl Judge<'_> {
         );
         let is_late = waiting
             .get(&task.assignment)
-            .is_none_or(|it| self.now.since(*it) >= START_MS);
+            .is_none_or(|it| self.now.since(*it) >= self.start_ms());
         let is_stranded = task
             .node
             .as_ref()

@@ -28,7 +28,7 @@ const SERVICES: [(&str, &str, &str); 12] = [
     ("fine", "--replicas 3 busybox sleep 1d", ""),
     ("none", "--replicas 0 busybox false", ""),
     ("once", "--restart-condition none busybox true", ""),
-    ("hourly", "--restart-delay 1h busybox true", ""),
+    ("polls", "--restart-delay 10s busybox true", ""),
     ("done", "--mode replicated-job busybox true", ""),
     ("loop", "--restart-delay 0s busybox false", "CrashLoop"),
     ("exits", "--restart-delay 0s busybox true", "CrashLoop"),

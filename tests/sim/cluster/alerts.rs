@@ -168,6 +168,19 @@ fn the_last_manager_reports_the_lost_quorum_and_its_return() {
 }
 
 #[test]
+fn a_crash_loop_that_gives_up_is_not_resolved() {
+    let mut site = Site::new(0);
+    let mut spec = random_spec("loop", 1, "crashing", &mut site.cluster.rng);
+    let policy = spec.task_template.restart_policy.get_or_insert_default();
+    (policy.max_attempts, policy.delay) = (Some(8), Some(0));
+    site.submit(site.leader(), Request::ServiceCreate(Box::new(spec)).into());
+    assert_eq!(
+        site.run(300_000),
+        ["firing CrashLoop", "firing ReplicasMissing"]
+    );
+}
+
+#[test]
 fn a_full_queue_counts_the_rest_and_still_takes_a_dead_board() {
     let mut site = Site::new(0);
     for number in 0..140 {
