@@ -3,6 +3,7 @@
 //! Invariant: no event quotes the environment values or the arguments of a spec.
 
 use super::events::event_for_change;
+use crate::model::access_key::AccessKey;
 use crate::model::redaction::{hide_values, public_error};
 use crate::model::stack::{RevisionStatus, StackHistory};
 use crate::model::*;
@@ -81,7 +82,23 @@ impl Commit<'_> {
             Some(event) => self.explain(HistoryEvent::new(event, Witness::Log), change),
             None => self.order(change),
         };
+        let event = event.map(|it| match self.access_key(change) {
+            Some(key) => it.with("name", &key.name).with("role", key.role.as_str()),
+            None => it,
+        });
         Vec::from_iter(event.map(|it| it.with("by", self.caller)))
+    }
+
+    /// Returns the key that a change stores or revokes. Its ID alone tells a reader nothing.
+    fn access_key(&self, change: &Change) -> Option<AccessKey> {
+        let record = self
+            .before
+            .record_change(change)
+            .filter(|it| it.kind == AccessKey::KIND)?;
+        match change {
+            Change::PutFile(file) => AccessKey::from_bytes(&file.spec.data),
+            _ => self.before.record(record.id),
+        }
     }
 
     /// Adds the cause to one of Docker's events.
