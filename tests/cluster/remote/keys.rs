@@ -26,6 +26,10 @@ fn revoking_closes_the_streams_on_every_manager() {
     run(&mut second.docker("reader", "ps")).fails_with("revoked");
     let leader = &cluster[cluster.leader()];
     assert!(leader.log().contains("key admin revoked the key reader"));
+    wait("the history names the key", || {
+        let history = first.skep("admin", "events --since 1 --until 0s").out;
+        history.contains("(by=key admin, name=reader, role=reader)")
+    });
 
     // The name is free again, but not for the old key.
     let follower = &cluster[1 - cluster.leader()];
