@@ -142,30 +142,25 @@ fn floods_are_bounded_by_the_stream_limits() {
         }
         // Streams that never complete their first frame.
         let connection = hostile.connect_raw(&honest).await;
-        let mut streams = Vec::new();
-        let opening = async {
-            while let Ok(mut stream) = connection.open_uni().await {
-                stream.write_all(&[1]).await.expect("writes");
-                streams.push(stream);
-            }
-        };
-        or(opening, async {
+        let (mut streams, mut bi_streams) = (Vec::new(), Vec::new());
+        for _ in 0..crate::limits::UNI_STREAMS_MAX {
+            let mut stream = with_timeout(connection.open_uni()).await.expect("opens");
+            stream.write_all(&[1]).await.expect("writes");
+            streams.push(stream);
+        }
+        for _ in 0..crate::limits::BI_STREAMS_MAX {
+            let (mut send, receive) = with_timeout(connection.open_bi()).await.expect("opens");
+            send.write_all(&[1]).await.expect("writes");
+            bi_streams.push((send, receive));
+        }
+        let one_more = or(async { connection.open_uni().await.is_ok() }, async {
+            connection.open_bi().await.is_ok()
+        });
+        let waited = async {
             Timer::after(Duration::from_millis(500)).await;
-        })
-        .await;
-        assert_eq!(streams.len(), crate::limits::UNI_STREAMS_MAX as usize);
-        let mut bi_streams = Vec::new();
-        let opening = async {
-            while let Ok((mut send, receive)) = connection.open_bi().await {
-                send.write_all(&[1]).await.expect("writes");
-                bi_streams.push((send, receive));
-            }
+            false
         };
-        or(opening, async {
-            Timer::after(Duration::from_millis(500)).await;
-        })
-        .await;
-        assert_eq!(bi_streams.len(), crate::limits::BI_STREAMS_MAX as usize);
+        assert!(!or(one_more, waited).await);
         // The node still serves other peers.
         let other = Node::new(&ca, NodeRole::Worker);
         other.transport.send(&honest.contact(), report(5));
