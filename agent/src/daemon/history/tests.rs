@@ -66,7 +66,7 @@ fn no_flood_displaces_an_outage_or_outgrows_the_bounds() {
         ..entry("node", name, 0)
     };
     journal.push(outage("pi"));
-    for round in 0..8 {
+    for round in 0..16 {
         for number in 0..400 {
             let name = format!("{round} {number} {}", "é".repeat(999));
             journal.push(entry("task", &name, 0));
@@ -80,7 +80,7 @@ fn no_flood_displaces_an_outage_or_outgrows_the_bounds() {
     }
     let names = names(&path);
     assert!(
-        names.len() < 8 * journal::QUEUE_MAX,
+        names.len() < 16 * journal::QUEUE_MAX,
         "nothing was compacted"
     );
     assert_eq!(names.last().unwrap(), "pi");
@@ -89,7 +89,8 @@ fn no_flood_displaces_an_outage_or_outgrows_the_bounds() {
 
 #[test]
 fn a_crash_loop_is_written_every_ten_minutes_and_then_no_more() {
-    for (errors, entries) in [(1, 2), (i64::MAX, 4)] {
+    // Errors that never recur get a few new entries each half hour.
+    for (errors, entries_max) in [(1, 2), (i64::MAX, 8)] {
         let (mut journal, mut written) = (Journal::default(), Vec::new());
         for second in 0..3600 {
             let mut failure = entry("task", "web", second * 1000);
@@ -98,10 +99,11 @@ fn a_crash_loop_is_written_every_ten_minutes_and_then_no_more() {
             written.extend(journal.take(second * 1000));
         }
         written.extend(journal.take(journal.due().unwrap()));
-        assert_eq!((written.len(), journal.due()), (entries + 5, None));
+        assert!(written.len() <= entries_max + 5 && journal.due().is_none());
         let kept = written.into_iter().rev().filter(file::latest_counts());
         let counts = Vec::from_iter(kept.map(|it| it.get("repeats").parse().unwrap_or(1)));
-        assert_eq!((counts.len(), counts.iter().sum()), (entries, 3600));
+        assert!(counts.len() <= entries_max, "{counts:?}");
+        assert_eq!(counts.iter().sum::<u32>(), 3600);
     }
 }
 

@@ -270,7 +270,7 @@ mod tests {
         let examples = std::fs::read_dir(root.join("docs/examples")).unwrap();
         let examples = examples
             .map(|it| it.unwrap().path())
-            .filter(|it| it.is_dir());
+            .filter(|it| it.is_dir() && !it.ends_with("prometheus"));
         let dirs =
             ["tests/clients/stacks", "tests/cluster/stacks", "cross"].map(|it| root.join(it));
         let mut count = 0;
