@@ -215,3 +215,21 @@ fn a_crash_loop_backs_off() {
     // A lower bound, which a slow machine cannot break.
     assert!(start.elapsed() >= Duration::from_millis(10_500));
 }
+
+#[test]
+fn an_idle_manager_writes_nothing() {
+    let node = manager_on_small_disk();
+    let written = || {
+        shell(&format!("sync -f {}", node.data_dir().display()));
+        node.disk_written_bytes()
+    };
+    skep_tests::within(
+        Duration::from_secs(120),
+        "the disk rests for two probes",
+        || {
+            let before = written();
+            std::thread::sleep(Duration::from_secs(21));
+            (written() == before).then_some(())
+        },
+    );
+}
