@@ -3,9 +3,7 @@
 
 use super::{cidr_contains, url};
 use crate::error::{Error, Result};
-use base64::{Engine as _, engine::general_purpose::STANDARD};
 use hyper::Uri;
-use percent_encoding::percent_decode_str;
 use std::{fmt, net::IpAddr};
 
 /// The proxy settings. An empty value is unset.
@@ -85,11 +83,7 @@ impl Proxies {
                  http://HOST:PORT or https://HOST:PORT"
             )));
         };
-        let authorization = credentials.map(|text| {
-            let colon = if text.contains(':') { "" } else { ":" };
-            let pair: Vec<u8> = percent_decode_str(&format!("{text}{colon}")).collect();
-            format!("Basic {}", STANDARD.encode(pair))
-        });
+        let authorization = credentials.map(url::basic_authorization);
         Ok(Some(Proxy { url, authorization }))
     }
 

@@ -1,7 +1,9 @@
 //! Parts of URLs, and the resolution of `Location` headers.
 
 use crate::error::{Error, Result};
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use hyper::Uri;
+use percent_encoding::percent_decode_str;
 
 pub(super) fn parse(text: &str) -> Result<Uri> {
     text.parse().map_err(|e| {
@@ -37,6 +39,13 @@ pub(super) fn origin(url: &Uri) -> String {
         host(url).to_ascii_lowercase(),
         port(url)
     )
+}
+
+/// Converts a URL's `USER[:PASSWORD]` to the header value of basic authentication.
+pub(super) fn basic_authorization(userinfo: &str) -> String {
+    let colon = if userinfo.contains(':') { "" } else { ":" };
+    let pair: Vec<u8> = percent_decode_str(&format!("{userinfo}{colon}")).collect();
+    format!("Basic {}", STANDARD.encode(pair))
 }
 
 /// Resolves a reference against the URL that it came from (RFC 3986, section 5.2).

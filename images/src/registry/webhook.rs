@@ -5,7 +5,6 @@
 use super::http::{Client, HttpRequest, UploadBody, timeout_after};
 use super::{CERTS_DIR, Proxies, TlsConfigs, url};
 use crate::error::{Error, Result};
-use base64::{Engine as _, engine::general_purpose::STANDARD};
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE};
 use hyper::{Method, Uri};
 use smol::future::{FutureExt as _, block_on};
@@ -34,12 +33,7 @@ impl Webhook {
             let url: Uri = format!("{scheme}://{host}{}", whole.path_and_query()?)
                 .parse()
                 .ok()?;
-            let colon = if user.contains(':') { "" } else { ":" };
-            let pair = Vec::from_iter(percent_encoding::percent_decode_str(&format!(
-                "{user}{colon}"
-            )));
-            let authorization =
-                (!user.is_empty()).then(|| format!("Basic {}", STANDARD.encode(pair)));
+            let authorization = (!user.is_empty()).then(|| url::basic_authorization(user));
             let has_valid_port =
                 url.host() == Some(host) || url.port_u16().is_some_and(|it| it > 0);
             (has_valid_port && !url::host(&url).is_empty()).then_some(Self { url, authorization })
