@@ -25,7 +25,7 @@ const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 /// Longest line accepted from another node. An event is a few kilobytes.
 const LINE_BYTES_MAX: usize = 1 << 20;
 
-/// A client that asks for no more of the past than this has rounded the present to a second.
+/// A `since` within this many nanoseconds means now, because clients round it to seconds.
 const LIVE_NANOS: i64 = 2 * SECOND;
 
 const FILTERS: &[&str] = &[

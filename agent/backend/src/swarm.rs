@@ -29,7 +29,7 @@ pub struct PeerStream {
     pub stream: Box<dyn Duplex>,
     /// The peer's API access level.
     pub access: WorkerAccess,
-    /// Only a manager is believed about the client for which it forwards.
+    /// The API accepts the caller header only from a manager.
     pub is_manager: bool,
 }
 

@@ -1,7 +1,7 @@
 //! Finds a swarm's managers, and opens streams to their API with an access key. It runs on every
 //! system that the client does. The agent uses only [`protocol`] and [`mdns`].
 //!
-//! Invariant: no request is sent, and nothing is believed, before the other side has proved to be a
+//! Invariant: no request is sent, and no reply is trusted, before the other side has proved to be a
 //! manager of the key's CA. No check reads a clock.
 
 mod dial;

@@ -1,6 +1,6 @@
-//! Who sent a request, and how that travels with a forwarded one.
+//! The identity of a request's sender, and the header that carries it in a forwarded request.
 //!
-//! Invariant: the header is believed only from a manager that also lists it in `Connection`. Older
+//! Invariant: the header is accepted only from a manager that also lists it in `Connection`. Older
 //! nodes pass on a client's unknown headers, but never that one.
 
 use hyper::header::{CONNECTION, HeaderMap, HeaderValue};
@@ -11,7 +11,7 @@ use skep_control::model::access_key::Role;
 /// Holds `ROLE NAME` for a key, or `user NAME`.
 pub(crate) const CALLER_HEADER: &str = "skep-caller";
 
-/// Who sent a request.
+/// The identity of a request's sender.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Caller {
     /// A client with an access key.
@@ -65,7 +65,7 @@ impl Caller {
         matches!(self, Self::Key { role, .. } if *role != Role::Admin)
     }
 
-    /// Replaces whatever `headers` say about the caller.
+    /// Overwrites the caller header, which the client may have set.
     pub(crate) fn write(&self, headers: &mut HeaderMap) {
         headers.remove(CALLER_HEADER);
         let text = match self {

@@ -25,7 +25,7 @@ pub(crate) const RESTRICTED_HEADER: &str = "skep-restricted";
 #[derive(Clone, Copy)]
 pub(crate) struct MayVouch;
 
-/// Settles who the caller is, refuses what it may not do, and prepares the head for forwarding.
+/// Identifies the caller, checks its role, and rewrites the headers and the URI for forwarding.
 pub(crate) fn authorize(request: &mut RawRequest, pattern: &str) -> Result<()> {
     let head = &mut request.head;
     if let (Caller::Node(node), Some(MayVouch)) = (&request.caller, head.extensions.get())

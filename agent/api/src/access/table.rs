@@ -7,7 +7,7 @@ use skep_control::model::access_key::Role;
 pub(super) enum Workers {
     Full,
     Read,
-    /// Like `Full`, but any agent may ask for its own needs. Its paths have no API version.
+    /// Like `Full`, except for an agent's own requests, whose paths have no API version.
     Own,
     /// Like `Read`, with the same exception.
     ReadOrOwn,

@@ -1,4 +1,4 @@
-//! Compares the table of routes with the router and the manual, and tests who is believed.
+//! Compares the table of routes with the router and the manual, and tests the caller header.
 
 use super::*;
 use crate::proxy::tests::stub::Stub;

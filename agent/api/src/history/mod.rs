@@ -25,14 +25,14 @@ use std::time::{Duration, Instant};
 
 /// Timeout for one node's answer, the connection included.
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
-/// After this time, no further node is asked.
+/// Timeout after which this node starts no further request.
 const TIMELINE_TIMEOUT: Duration = Duration::from_secs(12);
 /// Entries from each manager, and from all workers together. One takes about 1 kB in memory.
 const ENTRIES_MAX: usize = 4_000;
 /// Entries from each worker of a large swarm.
 const WORKER_ENTRIES_MIN: usize = 20;
 
-/// Nodes that are asked at one time.
+/// Maximum number of concurrent requests to other nodes.
 static REQUESTS: Semaphore = Semaphore::new(8);
 /// Timelines that are built at one time.
 static TIMELINES: Semaphore = Semaphore::new(1);
