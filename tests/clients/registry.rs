@@ -230,21 +230,26 @@ fn parse_digest(output: &str) -> String {
 fn service_registry_credentials_reach_the_nodes_of_its_tasks() {
     let (cluster, registry) = start_swarm_with_registry();
     let host = registry.host();
-    let image = format!("{host}/busybox:1");
-    cluster[0].load("busybox");
-    cluster[0].docker(&["tag", "busybox", &image]).ok();
     log_in(&cluster[0], Client::Docker, &host);
-    cluster[0].docker(&["push", &image]).ok();
-    // Remove the local image, or one node would fetch it from the other.
-    let prune_images = |number: usize| {
-        cluster[number].docker(&["image", "prune", "-af"]).ok();
-    };
-    prune_images(0);
+    // Each step has an image that only the registry has. Pruning a used one would race with the
+    // spare copy that the leader orders.
+    let root = cluster[0].dir().join("root.tar");
+    let root = root.to_str().expect("a path in UTF-8");
+    cluster[0].run(&["tar", "-chf", root, "/bin/busybox"]).ok();
+    let image_of = |name: &str| format!("{host}/{name}:1");
+    for name in ["stranger", "one", "other", "far", "prefetched"] {
+        let (image, change) = (image_of(name), format!("ENV STEP={name}"));
+        cluster[0]
+            .docker(&["import", "-c", &change, root, &image])
+            .ok();
+        cluster[0].docker(&["push", &image]).ok();
+    }
+    cluster[0].docker(&["image", "prune", "-af"]).ok();
     let create = |name: &str, client: Client, extra: &[&str]| {
         let args = [
             "service", "create", "-d", "--mode", "global", "--name", name,
         ];
-        let sleep = [image.as_str(), "sleep", "1d"];
+        let sleep = [&image_of(name), "/bin/busybox", "sleep", "1d"];
         let args = [&args[..], extra, &["--stop-signal", "KILL"], &sleep];
         cluster[0].client(client, &args.concat()).ok();
     };
@@ -273,18 +278,12 @@ fn service_registry_credentials_reach_the_nodes_of_its_tasks() {
         cluster.wait_for_tasks(0, name, count, &[]);
         pull_counts.push(pulls());
         cluster[0].docker(&["service", "rm", name]).ok();
-        for number in 0..2 {
-            until("nothing of it is left", || {
-                let left = cluster[number].docker(&["ps", "-aq"]);
-                left.ok().is_empty().then_some(())
-            });
-            prune_images(number);
-        }
     }
     // Only one node pulls from the registry, even when both need the image.
     let is_one = |two: &[usize]| two[1] - two[0] == 1;
     assert!(pull_counts.windows(2).all(is_one), "{pull_counts:?}");
     // Only one node receives the credentials. It pulls the image and serves it to the other.
+    let image = image_of("prefetched");
     let output = cluster[1].skep(&["image", "prefetch", &image]);
     output.fails_with("no basic auth credentials");
     let output = cluster[0].skep(&["image", "prefetch", &image]);
