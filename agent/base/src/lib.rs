@@ -39,6 +39,8 @@ pub mod reactor;
 #[cfg(target_os = "linux")]
 pub mod resolver;
 #[cfg(target_os = "linux")]
+pub mod socket_options;
+#[cfg(target_os = "linux")]
 pub mod storage;
 #[cfg(target_os = "linux")]
 pub mod threads;

@@ -4,15 +4,16 @@
 //! whether or not a VXLAN device has the port. As in VXLAN, no packet is a reply to another, so a
 //! stateful firewall judges each direction by itself.
 
+use crate::socket_options::{Field, accept_only};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 
 const VXLAN_HEADER: [u8; 8] = [8, 0, 0, 0, 0, 0, 0, 0];
 /// The offset of the nonce from the start of the UDP header.
-const NONCE_OFFSET: u32 = 16;
-const IPV4_HEADER_BYTES: u32 = 20;
+const NONCE_OFFSET: i32 = 16;
+const IPV4_HEADER_BYTES: i32 = 20;
 /// Maximum number of packets that one look reads. Some may have come before the filter.
 const READS_MAX: usize = 256;
 
@@ -42,7 +43,7 @@ impl Probe {
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let receiver =
             rustix::net::socket_with(family, SocketType::RAW, flags, Some(ipproto::UDP))?;
-        accept_only(&receiver, header + NONCE_OFFSET, !nonce)?;
+        accept_only(&receiver, &[Field::Word(header + NONCE_OFFSET, !nonce)])?;
         Ok(Self {
             sender,
             receiver,
@@ -69,38 +70,4 @@ impl Probe {
 
 fn payload(nonce: u32) -> Vec<u8> {
     [&VXLAN_HEADER[..], &nonce.to_be_bytes()].concat()
-}
-
-/// Filters for packets with `word` at `offset`, so that other traffic cannot fill the socket.
-fn accept_only(socket: &OwnedFd, offset: u32, word: u32) -> io::Result<()> {
-    let instruction = |code: u32, jf, k| libc::sock_filter {
-        code: code as u16,
-        jt: 0,
-        jf,
-        k,
-    };
-    let mut code = [
-        instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, offset),
-        instruction(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 1, word),
-        instruction(libc::BPF_RET, 0, u32::MAX),
-        instruction(libc::BPF_RET, 0, 0),
-    ];
-    let program = libc::sock_fprog {
-        len: code.len() as u16,
-        filter: code.as_mut_ptr(),
-    };
-    // SAFETY: the descriptor is open, and `program` and its code outlive the call.
-    let result = unsafe {
-        libc::setsockopt(
-            socket.as_raw_fd(),
-            libc::SOL_SOCKET,
-            libc::SO_ATTACH_FILTER,
-            (&raw const program).cast(),
-            size_of_val(&program) as libc::socklen_t,
-        )
-    };
-    match result {
-        0 => Ok(()),
-        _ => Err(io::Error::last_os_error()),
-    }
 }

@@ -3,7 +3,6 @@
 use skep_base::error::{Error, Result};
 use skep_base::interfaces::is_self_assigned;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
-use std::os::fd::AsRawFd;
 
 /// Addresses in the documentation ranges, used to look up the default route. No packet is sent to
 /// them.
@@ -71,18 +70,9 @@ pub(crate) fn source_for(remote: SocketAddr) -> Option<IpAddr> {
 /// Prefers a stable IPv6 source address. With privacy extensions, the temporary address changes
 /// daily.
 fn prefer_stable_source(socket: &UdpSocket) {
-    let preference: libc::c_int = libc::IPV6_PREFER_SRC_PUBLIC;
-    // SAFETY: the descriptor is open, and the value is an int of the stated size. If the call
-    // fails, the kernel uses its default preference.
-    unsafe {
-        libc::setsockopt(
-            socket.as_raw_fd(),
-            libc::IPPROTO_IPV6,
-            libc::IPV6_ADDR_PREFERENCES,
-            (&raw const preference).cast(),
-            size_of::<libc::c_int>() as libc::socklen_t,
-        );
-    }
+    let (option, value) = (libc::IPV6_ADDR_PREFERENCES, libc::IPV6_PREFER_SRC_PUBLIC);
+    // If this fails, the kernel uses its default preference.
+    let _ = skep_base::socket_options::set_int(socket, libc::IPPROTO_IPV6, option, value);
 }
 
 /// Returns whether `ip` is an IPv6 link-local address, which is unusable without an interface.
