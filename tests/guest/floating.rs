@@ -29,6 +29,8 @@ fn a_floating_address_and_its_name_outlast_network_manager() {
         "nmcli device reapply eth0",
         "systemctl restart NetworkManager",
         "nmcli device disconnect eth0; sleep 8; nmcli device connect eth0",
+        "nmcli networking off; sleep 8; nmcli networking on",
+        "ip link set eth0 down; sleep 15; ip link set eth0 up",
     ]
     .into_iter()
     .enumerate()
@@ -55,6 +57,10 @@ fn a_floating_address_and_its_name_outlast_network_manager() {
                 .contains(ADDRESS)
         });
         assert_eq!(advertised(), own);
+        // An interface that it has left to others is "connected (externally)".
+        wait("NetworkManager controls eth0", || {
+            guest.ssh("nmcli -g GENERAL.STATE device show eth0").ok() == "100 (connected)"
+        });
     }
     let resolver = Avahi::start(&laptop);
     resolver.wait_for("shop.local", ADDRESS);

@@ -143,7 +143,6 @@ fn labels_change_without_a_restart_and_names_resolve_beside_avahi() {
     assert!(has(node, ADDRESS), "it stays for the next agent");
     node.start_agent();
     wait_for_status(node, "held by n0");
-    // The floating address is now the interface's first.
     node.run(&[
         "sh",
         "-c",
@@ -244,6 +243,37 @@ fn an_ipv6_address_answers_resolves_and_leaves_a_drained_node() {
     wait_for_answers(&cluster[0], address, 8000);
 }
 
+#[test]
+fn a_wired_uplink_gets_no_address_and_new_clients_still_find_it() {
+    for (lan, address) in [(Lan::new(), ADDRESS), (Lan::new_v6(), "fd77::50")] {
+        let cluster = Cluster::start_in(lan, 1, 0);
+        cluster.load("peer");
+        let node = &cluster[0];
+        // Boards with two links in one LAN often have these.
+        let settings = "cd /proc/sys/net/ipv4/conf/all; echo 1 >arp_ignore; echo 2 >arp_announce; echo 1 >rp_filter";
+        node.run(&["sh", "-ec", settings]).ok();
+        create(node, "web", &format!("{PORTS} -l skep.address={address}"));
+        wait_for_answers(node, address, 8000);
+        let uplink = node.run(&["ip", "addr", "show", "dev", "eth0", "to", address]);
+        assert_eq!(uplink.ok(), "");
+
+        // A client asks by broadcast or multicast, and later checks its entry by unicast. Only an
+        // answer makes the entry reachable; an announcement does not.
+        let laptop = Node::prepare(node.lan(), "laptop");
+        let unicast = format!("lladdr {} nud probe", mac_of(node));
+        for request in ["use", &unicast] {
+            let ask = format!(
+                "ip neigh flush to {address}; ip neigh replace {address} dev eth0 {request}; \
+                 sleep 0.5; ip neigh show {address}"
+            );
+            until(&ask, || {
+                let entry = laptop.run(&["sh", "-ec", &ask]);
+                entry.ok().contains("REACHABLE").then_some(())
+            });
+        }
+    }
+}
+
 fn mac_of(node: &Node) -> String {
     let link = node.run(&["ip", "-br", "link", "show", "eth0"]);
     link.ok().split_whitespace().nth(2).unwrap().to_owned()
@@ -302,6 +332,7 @@ fn doctor_says_why_nobody_holds_an_address_and_a_conflict_is_not_fought() {
 #[test]
 fn bad_values_are_refused_on_the_client_and_at_the_api() {
     let cluster = Cluster::start(1, 0);
+    cluster.load("peer");
     let (node, file) = (&cluster[0], cluster[0].dir().join("stack.yml"));
     let write = |label: &str, ports: &str| {
         let text = format!(
@@ -341,7 +372,6 @@ fn bad_values_are_refused_on_the_client_and_at_the_api() {
     );
     skep(node, &own).fails_with("the own address of node n0");
 
-    cluster.load("peer");
     write("mdns=shop", "80");
     skep(node, &format!("stack deploy -d -c {path} app")).ok();
     wait_for_status(node, "shop.local");

@@ -1,11 +1,15 @@
 //! Performs the duty for one floating address.
+//!
+//! Invariant: the address is never on a wired uplink. NetworkManager takes a disconnected interface
+//! that has any address for one that was configured by hand, and asks for no lease there again. It
+//! does not do that on Wi-Fi, where a Pi's firmware answers ARP only for the interface's addresses.
 
 use super::neighbour::NeighbourSocket;
 use super::uplinks::Uplink;
-use crate::kernel::floating::LIFETIME_SECS;
+use crate::kernel::floating::{LIFETIME_SECS, LOOPBACK};
 use crate::kernel::links::Links;
 use skep_base::error::Result;
-use skep_control::floating::Duty;
+use skep_control::floating::{Duty, Link};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
@@ -18,6 +22,8 @@ const CHECK_TICKS: u64 = 10;
 
 pub(super) struct Address {
     ip: IpAddr,
+    /// The interface that gets the address.
+    link: u32,
     pub(super) socket: NeighbourSocket,
     pub(super) due: Instant,
     /// The current series of announcements. `None` while the address is not in the kernel.
@@ -31,6 +37,10 @@ impl Address {
         let socket = NeighbourSocket::open(ip, uplink.index, uplink.mac)?;
         Ok(Self {
             ip,
+            link: match uplink.kind {
+                Link::Wireless => uplink.index,
+                _ => LOOPBACK,
+            },
             socket,
             due: now,
             series: None,
@@ -54,7 +64,7 @@ impl Address {
         if !self.tick(now) {
             return Ok(());
         }
-        links.renew_floating(self.socket.link, self.ip)?;
+        links.renew_floating(self.link, self.ip)?;
         // A stalled link refuses packets, which is no reason to give the address up.
         if (self.announcements_left > 0 || is_split && series > 0) && self.socket.announce().is_ok()
         {
@@ -64,6 +74,12 @@ impl Address {
             let _ = self.socket.probe();
         }
         Ok(())
+    }
+
+    /// Returns whether the agent must answer the neighbours' requests. For an address of another
+    /// interface the kernel answers no solicitation, and with `arp_ignore` no ARP request.
+    pub(super) fn needs_answers(&self) -> bool {
+        self.series.is_some() && self.link != self.socket.link
     }
 
     fn tick(&mut self, now: Instant) -> bool {
@@ -76,7 +92,7 @@ impl Address {
 
     pub(super) fn release(&mut self, links: &mut Links) {
         if self.series.take().is_some()
-            && let Err(error) = links.remove_floating(self.socket.link, self.ip)
+            && let Err(error) = links.remove_floating(self.link, self.ip)
         {
             log::debug!(
                 "network: {} is gone already, or will expire: {error}",

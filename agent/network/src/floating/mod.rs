@@ -223,7 +223,7 @@ impl Responder {
 
     fn receive_neighbours(&self) -> Option<Sighting> {
         self.addresses.iter().find_map(|(ip, address)| {
-            let (mac, is_announcement) = address.socket.receive()?;
+            let (mac, is_announcement) = address.socket.receive(address.needs_answers())?;
             let is_own = self.uplinks.iter().any(|it| it.mac == mac);
             (!is_own).then_some(Sighting {
                 target: Target::Address(*ip),

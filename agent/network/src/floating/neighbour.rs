@@ -1,7 +1,8 @@
-//! Probes for an address and announces it, by ARP (RFC 5227) or neighbour discovery (RFC 4861).
-//! The kernel answers the clients' own requests.
+//! Probes for an address, announces it and answers for it, by ARP (RFC 826, RFC 5227) or neighbour
+//! discovery (RFC 4861).
 
-use rustix::net::{AddressFamily, SendFlags, SocketFlags, SocketType, ipproto, sockopt};
+use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, ipproto, sockopt};
+use skep_base::socket_options::{Field, accept_only, set_int};
 use smol::Async;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV6};
@@ -11,6 +12,7 @@ use std::task::{Context, Poll};
 /// The Ethernet type, and ARP's header for IPv4 over Ethernet up to the operation's low byte.
 const ARP_HEADER: [u8; 9] = [8, 6, 0, 1, 8, 0, 6, 4, 0];
 const ARP_REQUEST: u8 = 1;
+const ARP_REPLY: u8 = 2;
 const SOLICITATION: u8 = 135;
 const ADVERTISEMENT: u8 = 136;
 const SOLICITED: u8 = 0x40;
@@ -20,6 +22,9 @@ const SOURCE_MAC: [u8; 2] = [1, 1];
 const TARGET_MAC: [u8; 2] = [2, 1];
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 const SOLICITED_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00, 0);
+/// Neighbours send and accept only this hop limit, which shows that a packet has crossed no router.
+const HOP_LIMIT: u8 = 255;
+const HOP_LIMIT_OFFSET: i32 = libc::SKF_NET_OFF + 7;
 /// The most packets that one call reads.
 const READS_MAX: usize = 64;
 
@@ -39,11 +44,9 @@ impl NeighbourSocket {
         };
         let socket =
             rustix::net::socket_with(family, SocketType::RAW, SocketFlags::CLOEXEC, protocol)?;
-        if ip.is_ipv4() {
-            bind_to_arp(&socket, link)?;
-        } else {
-            set_hop_limit(&socket)?;
-            sockopt::set_ipv6_multicast_loop(&socket, false)?;
+        match ip {
+            IpAddr::V4(_) => bind_to_arp(&socket, link)?,
+            IpAddr::V6(ip) => join_discovery(&socket, link, ip)?,
         }
         Ok(Self {
             socket: Async::new(socket)?,
@@ -56,32 +59,60 @@ impl NeighbourSocket {
     /// Asks who has the address, and changes no cache entry for it.
     pub(super) fn probe(&self) -> io::Result<()> {
         match self.ip {
-            IpAddr::V4(ip) => self.send_arp(Ipv4Addr::UNSPECIFIED, ip),
-            IpAddr::V6(ip) => {
-                let group = SOLICITED_NODES | Ipv6Addr::from_bits(ip.to_bits() & 0xff_ffff);
-                self.send_icmp(group, [SOLICITATION, 0], ip, SOURCE_MAC)
-            }
+            IpAddr::V4(ip) => self.send_arp(Ipv4Addr::UNSPECIFIED, ip, None),
+            IpAddr::V6(ip) => self.send_icmp(group_of(ip), [SOLICITATION, 0], ip, SOURCE_MAC),
         }
     }
 
     /// Points the neighbours' caches at this node.
     pub(super) fn announce(&self) -> io::Result<()> {
         match self.ip {
-            IpAddr::V4(ip) => self.send_arp(ip, ip),
+            IpAddr::V4(ip) => self.send_arp(ip, ip, None),
             IpAddr::V6(ip) => self.send_icmp(ALL_NODES, [ADVERTISEMENT, OVERRIDE], ip, TARGET_MAC),
         }
     }
 
-    fn send_arp(&self, sender: Ipv4Addr, target: Ipv4Addr) -> io::Result<()> {
+    /// Answers `packet` if it asks for the address. A client repeats a request that gets no answer.
+    fn answer(&self, packet: &[u8], from: Option<SocketAddrV6>) -> Option<()> {
+        let has = |at, bytes: &[u8]| has(packet, at, bytes);
+        let sent = match self.ip {
+            IpAddr::V4(ip)
+                if has(12, &ARP_HEADER) && has(21, &[ARP_REQUEST]) && has(38, &ip.octets()) =>
+            {
+                self.send_arp(
+                    ip,
+                    Ipv4Addr::from(field::<4>(packet, 28)?),
+                    field(packet, 22),
+                )
+            }
+            IpAddr::V6(ip) if has(0, &[SOLICITATION, 0]) && has(8, &ip.octets()) => {
+                match *from?.ip() {
+                    // Duplicate address detection.
+                    Ipv6Addr::UNSPECIFIED => self.announce(),
+                    to => self.send_icmp(to, [ADVERTISEMENT, SOLICITED | OVERRIDE], ip, TARGET_MAC),
+                }
+            }
+            _ => return None,
+        };
+        sent.ok()
+    }
+
+    /// Replies to `requester`, or broadcasts a request.
+    fn send_arp(
+        &self,
+        sender: Ipv4Addr,
+        target: Ipv4Addr,
+        requester: Option<[u8; 6]>,
+    ) -> io::Result<()> {
         let (mac, sender, target) = (&self.mac[..], sender.octets(), target.octets());
         let frame = [
-            &[0xff; 6],
+            &requester.unwrap_or([0xff; 6]),
             mac,
             &ARP_HEADER,
-            &[ARP_REQUEST],
+            &[requester.map_or(ARP_REQUEST, |_| ARP_REPLY)],
             mac,
             &sender,
-            &[0; 6],
+            &requester.unwrap_or_default(),
             &target,
         ];
         rustix::io::write(&self.socket, &frame.concat())?;
@@ -90,7 +121,7 @@ impl NeighbourSocket {
 
     fn send_icmp(
         &self,
-        group: Ipv6Addr,
+        to: Ipv6Addr,
         [kind, flags]: [u8; 2],
         ip: Ipv6Addr,
         option: [u8; 2],
@@ -102,7 +133,7 @@ impl NeighbourSocket {
             &self.mac,
         ]
         .concat();
-        let to = SocketAddrV6::new(group, 0, 0, self.link);
+        let to = SocketAddrV6::new(to, 0, 0, self.link);
         rustix::net::sendto(&self.socket, &packet, SendFlags::empty(), &to)?;
         Ok(())
     }
@@ -112,29 +143,41 @@ impl NeighbourSocket {
     }
 
     /// Returns a MAC address that has used the address, and whether that was an announcement.
-    pub(super) fn receive(&self) -> Option<([u8; 6], bool)> {
+    /// With `answers`, it replies to the requests that it reads meanwhile.
+    pub(super) fn receive(&self, answers: bool) -> Option<([u8; 6], bool)> {
         let mut packet = [0; 64];
         for _ in 0..READS_MAX {
-            let length = rustix::io::read(&self.socket, &mut packet).ok()?;
+            let (length, _, from) =
+                rustix::net::recvfrom(&self.socket, &mut packet[..], RecvFlags::empty()).ok()?;
             if let Some(user) = user_of(self.ip, &packet[..length]) {
                 return Some(user);
+            }
+            if answers {
+                self.answer(&packet[..length], from.and_then(|it| it.try_into().ok()));
             }
         }
         None
     }
 }
 
+fn has(packet: &[u8], at: usize, bytes: &[u8]) -> bool {
+    packet.get(at..at + bytes.len()) == Some(bytes)
+}
+
+fn field<const N: usize>(packet: &[u8], at: usize) -> Option<[u8; N]> {
+    packet.get(at..)?.first_chunk().copied()
+}
+
 fn user_of(ip: IpAddr, packet: &[u8]) -> Option<([u8; 6], bool)> {
-    let has = |at: usize, bytes: &[u8]| packet.get(at..at + bytes.len()) == Some(bytes);
-    let mac = |at: usize| packet.get(at..)?.first_chunk().copied();
+    let has = |at, bytes: &[u8]| has(packet, at, bytes);
     match ip {
         IpAddr::V4(ip) if has(12, &ARP_HEADER) && has(28, &ip.octets()) => {
-            Some((mac(22)?, has(38, &ip.octets())))
+            Some((field(packet, 22)?, has(38, &ip.octets())))
         }
         IpAddr::V6(ip)
             if has(0, &[ADVERTISEMENT]) && has(8, &ip.octets()) && has(24, &TARGET_MAC) =>
         {
-            Some((mac(26)?, packet.get(4)? & SOLICITED == 0))
+            Some((field(packet, 26)?, packet.get(4)? & SOLICITED == 0))
         }
         _ => None,
     }
@@ -160,20 +203,22 @@ fn bind_to_arp(socket: &OwnedFd, link: u32) -> io::Result<()> {
         .ok_or_else(io::Error::last_os_error)
 }
 
-/// Neighbours accept only 255, which shows that a packet has crossed no router.
-fn set_hop_limit(socket: &OwnedFd) -> io::Result<()> {
-    let (hops, option): (libc::c_int, _) = (255, libc::IPV6_MULTICAST_HOPS);
-    // SAFETY: an int option of an open socket, passed with its size.
-    let result = unsafe {
-        libc::setsockopt(
-            socket.as_raw_fd(),
-            libc::IPPROTO_IPV6,
-            option,
-            (&raw const hops).cast(),
-            size_of_val(&hops) as _,
-        )
-    };
-    (result == 0)
-        .then_some(())
-        .ok_or_else(io::Error::last_os_error)
+/// Returns the solicited-node multicast group of `ip`.
+fn group_of(ip: Ipv6Addr) -> Ipv6Addr {
+    SOLICITED_NODES | Ipv6Addr::from_bits(ip.to_bits() & 0xff_ffff)
+}
+
+/// Makes `socket` receive the solicitations for `ip`, and nothing from beyond `link`.
+fn join_discovery(socket: &OwnedFd, link: u32, ip: Ipv6Addr) -> io::Result<()> {
+    let on_link = Field::Word(libc::SKF_AD_OFF + libc::SKF_AD_IFINDEX, link);
+    accept_only(socket, &[on_link, Field::Byte(HOP_LIMIT_OFFSET, HOP_LIMIT)])?;
+    for option in [libc::IPV6_MULTICAST_HOPS, libc::IPV6_UNICAST_HOPS] {
+        set_int(socket, libc::IPPROTO_IPV6, option, HOP_LIMIT.into())?;
+    }
+    sockopt::set_ipv6_multicast_loop(socket, false)?;
+    Ok(sockopt::set_ipv6_add_membership(
+        socket,
+        &group_of(ip),
+        link,
+    )?)
 }

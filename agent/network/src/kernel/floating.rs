@@ -12,6 +12,8 @@ use std::net::IpAddr;
 
 /// `valid_lft`, in seconds.
 pub(crate) const LIFETIME_SECS: u32 = 6;
+/// The index of `lo` in every network namespace.
+pub(crate) const LOOPBACK: u32 = 1;
 const IFA_FLAGS: u16 = 8;
 /// `IFA_F_NODAD` and `IFA_F_NOPREFIXROUTE`.
 const FLAGS: u32 = 0x2 | 0x200;
@@ -43,7 +45,12 @@ fn message(kind: u16, flags: u16, link: u32, address: IpAddr) -> Message {
         .bytes(libc::IFA_CACHEINFO, lifetimes.as_flattened())
         .bytes(IFA_FLAGS, &FLAGS.to_ne_bytes())
         .bytes(IFA_RT_PRIORITY, &METRIC.to_ne_bytes());
-    let mut payload = vec![family as u8, length, 0, libc::RT_SCOPE_UNIVERSE];
+    // IPv4 borrows a global address of `lo` as the source on links that have none.
+    let scope = match link {
+        LOOPBACK => libc::RT_SCOPE_HOST,
+        _ => libc::RT_SCOPE_UNIVERSE,
+    };
+    let mut payload = vec![family as u8, length, 0, scope];
     payload.extend(link.to_ne_bytes());
     payload.extend(attributes.into_bytes());
     Message {
