@@ -146,7 +146,8 @@ impl Seat {
             return;
         }
         // After a start, the holder answers before gossip has said that it is a member.
-        let is_certain = self.is_retry || self.claim.role.term().is_some();
+        // That includes a start with an inherited address, which this node has never announced.
+        let is_certain = self.is_retry || self.claim.role.term().is_some() && self.series > 0;
         self.enter(Role::Probing(foreign.filter(|_| is_certain)));
         self.is_retry = true;
         self.probes_from = now.plus(RETRY_MS);

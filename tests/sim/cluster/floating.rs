@@ -25,6 +25,8 @@ struct Agent {
     incarnation: u64,
     link: Link,
     stored: Plan,
+    /// Its kernel has the address when it starts.
+    inherits: bool,
     series: u32,
     announces_until: u64,
     tick_at: u64,
@@ -119,7 +121,7 @@ impl Site {
             let survey = Survey {
                 stations: [mac(n)].into(),
                 links: [(ADDRESS, agent.link.clone())].into(),
-                ..Survey::default()
+                inherited: agent.inherits.then_some(ADDRESS).into_iter().collect(),
             };
             for input in [
                 LanInput::Stored(agent.stored.clone()),
@@ -338,4 +340,22 @@ fn a_wired_node_gets_the_address_although_its_claim_is_late() {
     survey(&mut site, 2, Link::Wired);
     site.run(10_000, |_| true);
     assert_eq!(site.holder(), 2);
+}
+
+#[test]
+fn a_restarted_holder_takes_its_successor_for_no_foreign_machine() {
+    let mut site = Site::new(0, 0);
+    let first = site.holder();
+    site.set_power(first, false);
+    site.run(VRRP_MS, |_| true);
+    let second = site.holder();
+    site.agents[first].inherits = true;
+    site.set_power(first, true);
+    site.step_agent(first);
+    assert!(site.holders().contains(&first));
+    site.sight(first, mac(second), true);
+    let view = site.cluster.view_of(first).unwrap();
+    assert_eq!(view.floating_addresses()[0].conflict, None);
+    site.run(15_000, |holders| holders == [second]);
+    assert!(!site.has_seen_conflict);
 }
