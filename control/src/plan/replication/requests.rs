@@ -142,6 +142,13 @@ fn promote(
                  is only cut off, tasks that are not fenced run there until then."
             ),
         });
+        let primary = input.state.node(&group.first().primary);
+        if primary.is_some_and(|it| input.reaches.of(&it.id) == NodeLiveness::Unknown) {
+            notes.push(format!(
+                "The tasks will wait until {old} answers, is removed or counts as down, which \
+                 takes a minute after a power cut."
+            ));
+        }
         notes.extend(
             group
                 .obstacle(pass, node)
