@@ -6,6 +6,7 @@ mod bare_switch;
 mod cards;
 mod floating;
 mod package;
+mod replication;
 mod shutdown;
 mod system;
 mod upgrade;

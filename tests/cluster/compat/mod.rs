@@ -10,6 +10,7 @@ pub(crate) mod fleet;
 mod leader;
 mod node;
 mod release;
+mod replicated;
 mod swarm;
 
 use skep_tests::{CmdOutput, Node, run, until};
