@@ -27,6 +27,8 @@ pub const MANAGERS: RangeInclusive<i64> = 1..=7;
 pub struct FleetKeys {
     /// The content of [`FOUNDER_FILE`].
     pub founder_pem: String,
+    /// The public part of that.
+    pub certificate_pem: String,
     pub worker_token: String,
 }
 

@@ -32,6 +32,7 @@ pub fn create_fleet_keys() -> Result<FleetKeys> {
     let ca = RootCa::create(now.map_or(0, |since| since.as_secs()))?;
     Ok(FleetKeys {
         founder_pem: [ca.certificate_pem(), ca.key_pem()].concat(),
+        certificate_pem: ca.certificate_pem().to_owned(),
         worker_token: JoinToken::create(&ca)?.text,
     })
 }

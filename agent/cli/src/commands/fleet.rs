@@ -159,8 +159,10 @@ fn check_bundles(
 ) -> CliResult<BTreeMap<String, PathBuf>> {
     let mut bundles = BTreeMap::<String, (&Path, Bundle)>::new();
     for path in inv.flags.list("bundle") {
-        let opened = Bundle::open(Path::new(path), keys)
+        // Without keys first, so that a wrong signature does not get this advice.
+        Bundle::open(Path::new(path), &[])
             .map_err(|e| format!("{e}\n--bundle takes a whole file from \"skep bundle create\""))?;
+        let opened = Bundle::open(Path::new(path), keys)?;
         let with_path = |message: String| Exit::failure(format!("{path}: {message}"));
         let file = bundle::stack_file::StackFile::parse(opened.stack()?);
         let stack = file.and_then(|file| file.name(Path::new(path), None));
@@ -187,7 +189,7 @@ fn write(dir: &Path, fleet: &Fleet) -> Result<()> {
     let keys = skep_ca::create_fleet_keys()?;
     fs::create_dir_all(dir).map_err(|e| io_error("mkdir", dir, &e))?;
     let partial = ROLES.map(|role| dir.join(format!("{role}.{}.partial", std::process::id())));
-    let admin = write_admin_key(dir, &keys.founder_pem)?;
+    let admin = write_admin_key(dir, &keys.certificate_pem)?;
     let written = fill(&partial, fleet, &keys, &admin).and_then(|()| {
         for dir in &partial {
             super::board_check::read(dir)

@@ -28,9 +28,8 @@ fn fleet_name(dir: &Path) -> String {
 }
 
 /// Writes the admin key into `dir`. Returns the lines for the founder's `[swarm]` table.
-pub(crate) fn write_admin_key(dir: &Path, founder_pem: &str) -> io::Result<String> {
-    let parts = founder_pem.split_once("-----BEGIN PRIVATE KEY-----");
-    let key = KeyFile::generate(&fleet_name(dir), parts.unwrap_or_default().0)?;
+pub(crate) fn write_admin_key(dir: &Path, ca_certificate: &str) -> io::Result<String> {
+    let key = KeyFile::generate(&fleet_name(dir), ca_certificate)?;
     fleets::write_new(&dir.join(ADMIN_FILE), &key.to_text()?)?;
     Ok(format!(
         "# The digest of the public half of {ADMIN_FILE}, the swarm's first access key.\n\
