@@ -1,6 +1,6 @@
 //! `GET /events`: streams past and live events of this node and its swarm, one JSON value per line.
 
-use crate::history::{self, Told};
+use crate::history::{self, ReplayedEvents};
 use crate::http::filters::Filters;
 use crate::http::query::percent_encode;
 use crate::http::request::Call;
@@ -70,13 +70,13 @@ async fn events<B: Backend>(call: Call<B>) -> Result<Reply> {
     let only_swarm = call.origin.is_node();
     let is_trusted = call.origin.is_trusted();
     let live = end_at(events.live, until).map(event_body);
-    let mut told = Arc::<Told>::default();
+    let mut replayed = Arc::<ReplayedEvents>::default();
     if let Some(since) = since.filter(|it| !only_swarm && needs_history(&filters, *it, now)) {
         let end = until.map_or(now, |until| until.min(now));
         let histories = history::gather(&call, now, since, Some(end)).await;
-        told = Arc::new(histories.merge_into(&mut past, end));
+        replayed = Arc::new(histories.merge_into(&mut past, end));
     }
-    let known = told.clone();
+    let known = replayed.clone();
     let local = smol::stream::iter(past)
         .chain(live.filter(move |event| !known.contains(event)))
         .filter(move |event| {
@@ -100,7 +100,7 @@ async fn events<B: Backend>(call: Call<B>) -> Result<Reply> {
         lines: None,
         buffer: Vec::new(),
         tracker: NodeEventTracker::default(),
-        told,
+        replayed,
     };
     let remote = smol::stream::unfold(watch, |mut watch| async {
         let line = watch.next_line().await?;
@@ -161,7 +161,7 @@ struct LeaderWatch<B> {
     /// Received bytes that have not yet been returned as a line.
     buffer: Vec<u8>,
     tracker: NodeEventTracker,
-    told: Arc<Told>,
+    replayed: Arc<ReplayedEvents>,
 }
 
 impl<B: Backend> LeaderWatch<B> {
@@ -199,7 +199,7 @@ impl<B: Backend> LeaderWatch<B> {
         if event.time_nano != 0 {
             self.since = Some(WallTime(event.time_nano.saturating_add(1)));
         }
-        self.tracker.record(&event) && !self.told.contains(&event)
+        self.tracker.record(&event) && !self.replayed.contains(&event)
     }
 
     async fn connect(&mut self) -> Option<()> {

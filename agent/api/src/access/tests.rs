@@ -60,8 +60,6 @@ fn a_header_that_an_older_manager_passed_on_is_ignored() {
 const INTRODUCTION: &str = "\
 # Routes
 
-<!-- Generated from agent/api/src/access/table.rs by its tests, with SKEP_WRITE_DOCS=1. -->
-
 The agent serves the Docker Engine API, and its own routes under `/skep/v1/`. *Role* is the least
 role of an [access key](../access.md) that may use a route. A node's own socket may use them all.
 ";
@@ -77,16 +75,5 @@ fn the_manual_lists_the_table() {
             page += &format!("| `{route}` | {role} | {} |\n", row.summary);
         }
     }
-    let path = concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/../../docs/reference/routes.md"
-    );
-    if std::env::var_os("SKEP_WRITE_DOCS").is_some() {
-        std::fs::write(path, &page).unwrap();
-    }
-    let is_current = std::fs::read_to_string(path).is_ok_and(|it| it == page);
-    assert!(
-        is_current,
-        "{path} is outdated: run this test with SKEP_WRITE_DOCS=1"
-    );
+    skep_compat::check_reference("routes.md", &page);
 }

@@ -86,11 +86,11 @@ pub(crate) struct Histories {
     gaps: Vec<Gap>,
 }
 
-/// Identifies the live events that a timeline has told already.
+/// Identifies the live events that a timeline has replayed.
 #[derive(Default)]
-pub(crate) struct Told(BTreeSet<(i64, String)>);
+pub(crate) struct ReplayedEvents(BTreeSet<(i64, String)>);
 
-impl Told {
+impl ReplayedEvents {
     pub(crate) fn contains(&self, event: &Event) -> bool {
         event.scope == "swarm" && self.0.contains(&(event.time_nano, event.actor.id.clone()))
     }
@@ -99,19 +99,19 @@ impl Told {
 impl Histories {
     /// Merges the timeline into the events that this node has in memory. Each gap is an event at
     /// the time `end`.
-    pub(crate) fn merge_into(mut self, past: &mut Vec<Event>, end: WallTime) -> Told {
+    pub(crate) fn merge_into(mut self, past: &mut Vec<Event>, end: WallTime) -> ReplayedEvents {
         let is_in_memory = |entry: &Entry| {
             let is_same = |it: &Event| it.time_nano == entry.time && it.kind == entry.kind;
             entry.witness == Witness::Node && past.iter().any(is_same)
         };
         self.entries.retain(|(_, entry)| !is_in_memory(entry));
-        let told = Told(
+        let replayed = ReplayedEvents(
             self.entries
                 .iter()
                 .map(|(_, it)| (it.time, it.id.clone()))
                 .collect(),
         );
-        past.retain(|event| !told.contains(event));
+        past.retain(|event| !replayed.contains(event));
         // The events in memory keep their order, also across a step of the clock.
         let mut stored = merge::events(self.entries).into_iter().peekable();
         for event in std::mem::take(past) {
@@ -129,7 +129,7 @@ impl Histories {
             };
             merge::event("history".into(), "incomplete".into(), actor, end.0)
         }));
-        told
+        replayed
     }
 }
 
