@@ -198,6 +198,13 @@ impl Executor {
         container.phase = Phase::Running;
         let flaky = container.image == "flaky" || !no_faults;
         let run = container.run;
+        if container.image == "never-ready" {
+            let mut observation = started(&task);
+            if let Observation::Started { health, .. } = &mut observation {
+                *health = Health::Starting;
+            }
+            return (Some(observation), None);
+        }
         if container.image == "crashing" {
             let exit = ContainerEvent::Exit(task.clone(), Some(run), 1);
             return (Some(started(&task)), Some((rng.below(2000), exit)));

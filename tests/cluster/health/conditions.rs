@@ -120,6 +120,10 @@ fn every_manager_names_each_broken_service_and_no_other() {
     );
     assert!(skep(&cluster[1], "alert ls").err.contains("not judged"));
     assert!(!metrics(&cluster[1]).contains("replicas_running"));
+    until("the history has the outage", || {
+        let events = skep(&cluster[1], "events --since 1h --until 0s");
+        events.out.contains("condition=NodeDown").then_some(())
+    });
 }
 
 #[test]

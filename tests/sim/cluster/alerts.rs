@@ -181,6 +181,21 @@ fn a_crash_loop_that_gives_up_is_not_resolved() {
 }
 
 #[test]
+fn a_task_is_missing_only_after_its_start_period() {
+    let mut site = Site::new(0);
+    let mut spec = random_spec("slow", 1, "never-ready", &mut site.cluster.rng);
+    let check = spec
+        .task_template
+        .container_spec
+        .healthcheck
+        .get_or_insert_default();
+    check.start_period = 300 * 1_000_000_000;
+    site.submit(site.leader(), Request::ServiceCreate(Box::new(spec)).into());
+    assert_eq!(site.run(300_000), [""; 0]);
+    assert_eq!(site.run(150_000), ["firing ReplicasMissing"]);
+}
+
+#[test]
 fn a_full_queue_counts_the_rest_and_still_takes_a_dead_board() {
     let mut site = Site::new(0);
     for number in 0..140 {
