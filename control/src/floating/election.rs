@@ -137,6 +137,17 @@ impl Election {
         }
     }
 
+    fn member_at(&self, station: Station, me: &NodeId) -> Option<NodeId> {
+        let others = self
+            .peers
+            .all
+            .iter()
+            .map(|(node, it)| (node, &it.claims.stations));
+        let mut all = others.chain([(me, &self.survey.stations)]);
+        all.find(|it| it.1.contains(&station))
+            .map(|it| it.0.clone())
+    }
+
     /// Notes that something in [`Local`] may have changed.
     pub(crate) fn touch(&mut self) {
         self.is_stale |= self.is_active();
@@ -290,7 +301,15 @@ impl Election {
         let mut usable = others.iter().filter(|it| it.1.link.is_usable());
         let has_candidate = address.is_none() && usable.any(|it| can_serve(it.1));
         let prospects = (has_task, has_candidate);
-        let status = Status::new(gossip, (target, address), services, &others, prospects);
+        let member_at = |station| self.member_at(station, local.me);
+        let status = Status::new(
+            gossip,
+            (target, address),
+            services,
+            &others,
+            prospects,
+            member_at,
+        );
         self.statuses.push(status);
     }
 }

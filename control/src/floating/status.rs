@@ -18,6 +18,8 @@ pub struct Status {
     pub conflict: Option<Station>,
     /// A node is about to take it.
     pub is_pending: bool,
+    /// A healthy task could answer at it, but no node is able to hold it.
+    pub is_unusable: bool,
     /// Names the holder, or says why there is none and what to do.
     pub message: String,
 }
@@ -30,6 +32,7 @@ impl Status {
         services: &[&Labelled],
         claims: &[(&NodeId, &Claim)],
         (has_task, has_candidate): (bool, bool),
+        member_at: impl Fn(Station) -> Option<NodeId>,
     ) -> Self {
         let hostname = |node: &NodeId| match gossip.record(node) {
             Some(record) => record.description().hostname.escape_debug().to_string(),
@@ -48,11 +51,12 @@ impl Status {
         let message = if let Some((_, node)) = holder {
             format!("held by {}", hostname(node))
         } else if let Some(station) = conflict {
-            let remedy = match target {
-                Target::Address(_) => "choose a free address outside the DHCP pool",
-                Target::Name(_) => "choose another name",
-            };
-            format!("conflict with the machine at {station}, which uses it too: {remedy}")
+            let member = member_at(station).map(|it| format!(" (node {})", hostname(&it)));
+            format!(
+                "conflict with the machine at {station}{}, which uses it too: {}",
+                member.unwrap_or_default(),
+                conflict_remedy(target)
+            )
         } else if let Some(node) = prober {
             format!(
                 "{} is checking that no other machine uses it",
@@ -69,26 +73,21 @@ impl Status {
         } else if let Some(address) = address {
             format!("no node holds its address {address}")
         } else if !claims.iter().any(|(_, it)| it.link != Link::Missing) {
-            match target {
-                Target::Address(_) => {
-                    "no node has a link in its subnet: choose an address of the nodes' LAN"
-                }
-                Target::Name(_) => "no node has an Ethernet or Wi-Fi link with an address",
-            }
-            .to_owned()
+            missing_link(target).to_owned()
         } else if has_task {
             "no node on its LAN reaches a healthy task: see `service ps`".to_owned()
         } else {
             "no node holds it, because there is no healthy task: see `service ps`".to_owned()
         };
+        let is_free = holder.is_none() && conflict.is_none();
+        let is_pending = is_free && (prober.is_some() || has_candidate);
         Self {
             target: target.clone(),
             services: services.iter().map(|it| it.name.clone()).collect(),
             holder: holder.map(|(_, node)| node.clone()),
             conflict: conflict.filter(|_| holder.is_none()),
-            is_pending: holder.is_none()
-                && conflict.is_none()
-                && (prober.is_some() || has_candidate),
+            is_pending,
+            is_unusable: is_free && !is_pending && has_task && address.is_none(),
             message,
         }
     }
@@ -99,5 +98,21 @@ impl Status {
         } else if self.holder.as_ref() != before.and_then(|it| it.holder.as_ref()) {
             log::info!("{}: {}", self.target, self.message);
         }
+    }
+}
+
+fn conflict_remedy(target: &Target) -> &'static str {
+    match target {
+        Target::Address(_) => "choose a free address outside the DHCP pool",
+        Target::Name(_) => "choose another name",
+    }
+}
+
+fn missing_link(target: &Target) -> &'static str {
+    match target {
+        Target::Address(_) => {
+            "no node has a link in its subnet: choose an address of the nodes' LAN"
+        }
+        Target::Name(_) => "no node has an Ethernet or Wi-Fi link with an address",
     }
 }

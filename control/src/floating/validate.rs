@@ -154,3 +154,25 @@ pub(crate) fn warning(state: &State, spec: &ServiceSpec) -> Option<String> {
         other.name.as_str().min(&spec.name)
     ))
 }
+
+/// Warns of a new address that looks mistyped. The state lacks the nodes' prefix lengths, so this
+/// assumes the usual one.
+pub(crate) fn subnet_warning(state: &State, spec: &ServiceSpec) -> Option<String> {
+    let before = state.service_named(&spec.name);
+    let is_new = before.is_none_or(|it| !has_same_labels(spec, &it.spec));
+    let ip = address(&spec.labels).ok()?.filter(|_| is_new)?;
+    let subnet = ipnet::IpNet::new(ip, if ip.is_ipv4() { 24 } else { 64 })
+        .ok()?
+        .trunc();
+    let nodes = state
+        .nodes()
+        .filter_map(|it| it.addr.parse().map(|it: SocketAddr| it.ip()).ok());
+    let nodes = Vec::from_iter(nodes.filter(|it| it.is_ipv4() == ip.is_ipv4()));
+    let example = nodes.first()?;
+    nodes.iter().all(|it| !subnet.contains(it)).then(|| {
+        format!(
+            "label {ADDRESS_LABEL}: no node advertises an address in {subnet}, and one has \
+             {example}: run `skep doctor` to see whether a node can hold {ip}"
+        )
+    })
+}

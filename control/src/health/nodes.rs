@@ -19,23 +19,28 @@ pub(super) fn find(view: View<'_>) -> Vec<Finding> {
         all.extend(absence(view, node, object));
         all.extend(machine(view, node, object));
     }
-    for status in view
-        .floating_addresses()
-        .iter()
-        .filter(|it| it.conflict.is_some())
-    {
-        let target = status.target.to_string();
-        all.push(Object(ObjectType::Address, &target, &target).critical(
-            Kind::AddressConflict,
-            format!(
-                "{target} of {}: {}",
-                status.services.join(", "),
-                status.message
-            ),
-            "change the label with `skep service update --label-add`".into(),
-        ));
-    }
+    all.extend(view.floating_addresses().iter().filter_map(address));
     all
+}
+
+fn address(status: &crate::floating::Status) -> Option<Finding> {
+    let (kind, delay_ms) = match status.conflict {
+        Some(_) => (Kind::AddressConflict, 0),
+        // A node that boots may still be waiting for its lease.
+        None if status.is_unusable => (Kind::AddressUnusable, BOOT_MS),
+        None => return None,
+    };
+    let target = status.target.to_string();
+    let finding = Object(ObjectType::Address, &target, &target).critical(
+        kind,
+        format!(
+            "{target} of {}: {}",
+            status.services.join(", "),
+            status.message
+        ),
+        "change the label with `skep service update --label-add`".into(),
+    );
+    Some(finding.after(delay_ms))
 }
 
 fn quorum(view: View<'_>) -> Option<Finding> {

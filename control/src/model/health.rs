@@ -13,6 +13,7 @@ pub enum Kind {
     Undervoltage,
     Overheating,
     AddressConflict,
+    AddressUnusable,
     UpdateFailed,
     CrashLoop,
     ReplicasMissing,
@@ -30,7 +31,7 @@ pub enum Kind {
 
 impl Kind {
     /// Every kind that this version finds.
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 15] = [
         Self::NoQuorum,
         Self::NodeDown,
         Self::DiskReadOnly,
@@ -38,6 +39,7 @@ impl Kind {
         Self::Undervoltage,
         Self::Overheating,
         Self::AddressConflict,
+        Self::AddressUnusable,
         Self::UpdateFailed,
         Self::CrashLoop,
         Self::ReplicasMissing,
@@ -49,7 +51,7 @@ impl Kind {
 
     /// Returns whether only the leader can judge it.
     pub fn needs_leader(self) -> bool {
-        self > Self::AddressConflict
+        self > Self::AddressUnusable
     }
 }
 

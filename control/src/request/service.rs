@@ -46,6 +46,7 @@ fn accept_revision(state: &State, mut service: Service, mut warnings: Vec<String
     warnings.extend(replication_warnings(state, &service.spec));
     warnings.extend(labels::service_warnings(&service.spec));
     warnings.extend(floating::validate::warning(state, &service.spec));
+    warnings.extend(floating::validate::subnet_warning(state, &service.spec));
     warnings.extend(super::ports::unreachable_warning(state, &service));
     if state.is_global_nowhere(&service.spec) {
         let name = &service.spec.name;

@@ -274,6 +274,26 @@ fn a_wired_uplink_gets_no_address_and_new_clients_still_find_it() {
     }
 }
 
+#[test]
+fn a_conflict_with_a_members_own_address_names_that_node() {
+    let cluster = Cluster::start(1, 1);
+    cluster.load("peer");
+    cluster[1]
+        .run(&["ip", "addr", "add", &format!("{ADDRESS}/24"), "dev", "eth0"])
+        .ok();
+    create(
+        &cluster[0],
+        "web",
+        &format!("{PORTS} -l skep.address={ADDRESS}"),
+    );
+    for number in 0..2 {
+        wait_for_status(
+            &cluster[number],
+            &format!("{} (node n1)", mac_of(&cluster[1])),
+        );
+    }
+}
+
 fn mac_of(node: &Node) -> String {
     let link = node.run(&["ip", "-br", "link", "show", "eth0"]);
     link.ok().split_whitespace().nth(2).unwrap().to_owned()
@@ -371,6 +391,18 @@ fn bad_values_are_refused_on_the_client_and_at_the_api() {
         node.address()
     );
     skep(node, &own).fails_with("the own address of node n0");
+
+    for (address, is_doubtful) in [("10.7.0.50", true), (ADDRESS, false)] {
+        let created = skep(
+            node,
+            &format!("service create -d -p 80 -l skep.address={address} peer:1"),
+        );
+        assert_eq!(
+            (created.code, created.err.contains("no node advertises")),
+            (0, is_doubtful),
+            "{created}"
+        );
+    }
 
     write("mdns=shop", "80");
     skep(node, &format!("stack deploy -d -c {path} app")).ok();

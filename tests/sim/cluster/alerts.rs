@@ -196,6 +196,29 @@ fn a_task_is_missing_only_after_its_start_period() {
 }
 
 #[test]
+fn an_address_that_no_node_can_hold_is_an_alert_if_its_service_runs() {
+    let mut site = Site::new(0);
+    // No agent reports a link here.
+    for (replicas, expected) in [(0, &[][..]), (1, &["firing AddressUnusable"])] {
+        let mut spec = random_spec(
+            &format!("web{replicas}"),
+            replicas,
+            "ok",
+            &mut site.cluster.rng,
+        );
+        spec.labels
+            .insert("skep.address".into(), format!("192.0.2.5{replicas}"));
+        let ports = &mut spec.endpoint_spec.get_or_insert_default().ports;
+        ports.push(skep_control::model::PortConfig {
+            target_port: 80,
+            ..Default::default()
+        });
+        site.submit(site.leader(), Request::ServiceCreate(Box::new(spec)).into());
+        assert_eq!(site.run(150_000), expected);
+    }
+}
+
+#[test]
 fn a_full_queue_counts_the_rest_and_still_takes_a_dead_board() {
     let mut site = Site::new(0);
     for number in 0..140 {

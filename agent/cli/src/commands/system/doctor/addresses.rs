@@ -10,6 +10,7 @@ pub(super) fn check(findings: &mut Findings, inv: &Invocation) {
     for it in all.unwrap_or_default() {
         let severity = match it.state.as_str() {
             _ if findings.has(Kind::AddressConflict, &it.address) => continue,
+            _ if findings.has(Kind::AddressUnusable, &it.address) => continue,
             "held" => Severity::Pass,
             "pending" => Severity::Warning,
             _ => Severity::Problem,
