@@ -84,3 +84,26 @@ fn a_move_leaves_no_local_volume_behind_unasked() {
     move_to(&cluster, 0, 0).ok();
     wait_for_writes(&cluster[0]);
 }
+
+#[test]
+fn a_volume_is_adopted_on_a_node_that_its_task_must_leave() {
+    let pinned = |n: usize| format!("placement: {{constraints: [node.hostname==n{n}]}}");
+    for availability in ["active", "drain"] {
+        let cluster = Cluster::start(1, 1);
+        cluster.load("busybox");
+        deploy(&cluster[0], "{}", &pinned(1)).ok();
+        wait_for_writes(&cluster[1]);
+        fs::write(files(&cluster[1], DATA).join("mark"), "").unwrap();
+        skep(
+            &cluster[0],
+            &format!("node update --availability {availability} n1"),
+        )
+        .ok();
+        deploy(&cluster[0], &replicated("interval: 1h"), &pinned(0)).ok();
+        wait_for_writes(&cluster[0]);
+        assert!(
+            files(&cluster[0], DATA).join("mark").exists(),
+            "{availability}"
+        );
+    }
+}

@@ -77,6 +77,15 @@ pub(in crate::plan) fn home(
     Ok(all.into_iter().next().map(|it| it.1.primary))
 }
 
+/// Like [`claim`], for a task that cannot start on `node`, which has its data. Only once its
+/// volumes are replicated can they move to a node that fits.
+pub(in crate::plan) fn adopt(pass: &mut PlanPass<'_>, task: &Assignment, node: &Node) {
+    if pass.input.is_up(&node.id) {
+        // The task has a reason to wait already.
+        let _ = claim(pass, task, node);
+    }
+}
+
 /// Creates the replicated volumes of a task that is to run on `node`.
 ///
 /// # Errors

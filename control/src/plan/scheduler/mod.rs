@@ -86,7 +86,10 @@ fn schedule_group<'a>(pass: &mut PlanPass<'a>, service: &'a Service, tasks: Vec<
         };
         fall_back_to_stop_first(pass, &mut loads, &group, &mut waiting, index);
         match data::wait_reason(pass, &mut loads, &group, &waiting.task, index) {
-            Some(reason) => leave_pending(pass, waiting, reason),
+            Some(reason) => {
+                replication::tasks::adopt(pass, &waiting.task, loads.nodes[index].node);
+                leave_pending(pass, waiting, reason);
+            }
             None => drop(assign(pass, &mut loads, &group, waiting, index)),
         }
     }
