@@ -39,7 +39,9 @@ async fn holder<B: Backend>(call: Call<B>) -> Result<Reply> {
         Some(contact) => {
             let uri = uri(name, &format!("holder?import={is_import}&force={force}"));
             let checked = proxy::get_json::<B, Holder>(node, &contact, &uri, TIMEOUT).await;
-            holder.wait_reason = checked.map_err(|e| remote_error(&holder, e))?.wait_reason;
+            holder.wait_reason = checked
+                .map_err(|e| remote_error(node, name, &holder, e))?
+                .wait_reason;
         }
         None if is_import => match node.volume_import(name, force, None).await {
             Err(error) if error.kind == Kind::Unavailable => holder.wait_reason = error.message,
@@ -76,7 +78,9 @@ async fn export<B: Backend>(call: Call<B>) -> Result<Reply> {
                 .into_stream()
                 .await
         };
-        let chunks = relayed.await.map_err(|e| remote_error(&holder, e))?;
+        let chunks = relayed
+            .await
+            .map_err(|e| remote_error(node, name, &holder, e))?;
         return Ok(response::streaming(
             MULTIPLEXED_STREAM,
             chunks.map(|it| it.map(Vec::from)),
@@ -117,7 +121,7 @@ async fn import<B: Backend>(call: Call<B>) -> Result<Reply> {
     if let (holder, Some(contact)) = find(&call).await? {
         let uri = uri(&name, &format!("import?force={force}"));
         let relayed = proxy::post_stream(call, &contact, &uri).await;
-        return relayed.map_err(|e| remote_error(&holder, e));
+        return relayed.map_err(|e| remote_error(&node, &name, &holder, e));
     }
     let archive = Box::new(TimeoutReader(call.into_reader()));
     node.volume_import(&name, force, Some(archive)).await?;
@@ -128,11 +132,16 @@ fn uri(name: &str, route: &str) -> String {
     format!("{LOCATIONS_PATH}/{}/{route}", percent_encode(name))
 }
 
-fn remote_error(holder: &Holder, error: Error) -> Error {
+fn remote_error<B: Backend>(node: &B, name: &str, holder: &Holder, error: Error) -> Error {
     // Only the text tells a missing route from a missing volume.
     let error = match error.kind {
         Kind::NotFound if error.message == "page not found" => {
             Error::not_implemented("its skep is too old to export or import volumes: upgrade it")
+        }
+        Kind::Unavailable if node.replicated_volumes().contains_key(name) => {
+            Error::unavailable(format!(
+                "{error}: try again, or first choose a copy with `skep volume promote {name} NODE`"
+            ))
         }
         Kind::Unavailable => {
             Error::unavailable(format!("{error}: try again, or choose another with --node"))

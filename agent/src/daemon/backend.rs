@@ -528,7 +528,12 @@ impl Backend for Node {
         force: bool,
         archive: Option<Box<dyn std::io::Read + Send>>,
     ) -> Result<()> {
-        self.executor().import_volume(name, force, archive).await
+        let has_archive = archive.is_some();
+        self.executor().import_volume(name, force, archive).await?;
+        if has_archive {
+            self.0.replication.start_rounds(name);
+        }
+        Ok(())
     }
 
     async fn volume_remove(&self, name: &str, force: bool) -> Result<()> {

@@ -85,10 +85,7 @@ impl View<'_> {
     /// Lists each replicated volume on the node of its current primary.
     fn locate_primaries(&self, all: &mut BTreeMap<(String, NodeId), VolumeLocation>) {
         let state = self.state;
-        for (name, record) in state
-            .records::<ReplicatedVolume>()
-            .filter(|it| !it.1.is_removed)
-        {
+        for (name, record) in state.records::<ReplicatedVolume>() {
             let is_former = |node: &NodeId| {
                 let copy = self
                     .storage
@@ -96,6 +93,9 @@ impl View<'_> {
                 copy.is_some_and(|it| it.held.primary.is_some())
             };
             all.retain(|(other, node), _| other != name || !is_former(node));
+            if record.is_removed {
+                continue;
+            }
             let users = state.services().filter(|it| {
                 volumes::local_mounts(&it.spec.task_template).any(|mount| mount.source == name)
             });

@@ -1,9 +1,10 @@
-//! Names the volumes that stay on a node when it is drained, removed or down.
+//! Names the volumes that stay on a node when it is drained, removed or down, or leaves.
 
 use crate::args::command::Invocation;
 use crate::client::RequestResult;
 use crate::output::exit;
-use skep_types::volume::{LOCATIONS_PATH, Location};
+use skep_control::model::replication::DRIVER;
+use skep_types::volume::{LOCATIONS_PATH, ListResponse, Location};
 
 /// The local volumes of all nodes.
 pub(super) struct NodeVolumes(pub(super) Vec<Location>);
@@ -80,5 +81,24 @@ impl NodeVolumes {
                 "WARNING: failed to list the volumes that stay behind on node {node}: {error}: run `volume ls` there"
             )),
         }
+    }
+}
+
+/// Warns of the primaries on the client's node, which has just left its swarm.
+pub(super) fn warn_of_leaving(inv: &Invocation) {
+    let all = inv
+        .client
+        .get_as::<ListResponse>("/volumes")
+        .unwrap_or_default()
+        .volumes;
+    for it in all
+        .iter()
+        .filter(|it| it.driver == DRIVER && !it.mountpoint.is_empty())
+    {
+        exit::warn(&format!(
+            "WARNING: the primary of volume {} stays on this node, and its replicas may lack the \
+             latest writes. To keep those, join again and run `skep volume promote` for this node",
+            it.name
+        ));
     }
 }

@@ -209,11 +209,14 @@ impl Volumes {
     }
 
     pub(crate) fn get(&self, name: &str) -> Result<Volume> {
-        self.state()
-            .volumes
-            .get(name)
-            .cloned()
-            .ok_or_else(|| Error::not_found(format!("get {name}: no such volume")))
+        let state = self.state();
+        state.volumes.get(name).cloned().ok_or_else(|| {
+            let reason = state.refusals.get(name).map(|it| format!(": {it}"));
+            Error::not_found(format!(
+                "get {name}: no such volume{}",
+                reason.unwrap_or_default()
+            ))
+        })
     }
 
     pub(crate) fn list(&self) -> Vec<Volume> {

@@ -31,6 +31,13 @@ impl Replication {
         )))
     }
 
+    /// Starts a round to each replica of the volume, if it has any. The links report the results.
+    pub(in crate::daemon) fn start_rounds(&self, name: &str) {
+        let (mut links, name) = (lock(&self.0.table).senders.clone(), name.to_owned());
+        links.retain(|it| it.volumes.contains_key(&name));
+        threads::spawn(async move { order(&links, &name, Check::Timestamps).await }).detach();
+    }
+
     async fn links(&self, name: &str) -> Result<Vec<Arc<sender::Link>>> {
         let began = Instant::now();
         loop {
