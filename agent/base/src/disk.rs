@@ -158,10 +158,16 @@ pub const LOCK_FILE: &str = "lock";
 /// writing detects this. An attempt at any change would cost a block of the journal.
 #[cfg(target_os = "linux")]
 pub fn is_read_only(data_dir: &Path) -> bool {
+    is_on_read_only_disk(&data_dir.join(LOCK_FILE))
+}
+
+/// Like [`is_read_only`], for the disk of any existing file.
+#[cfg(target_os = "linux")]
+pub fn is_on_read_only_disk(file: &Path) -> bool {
     use rustix::fs::{Mode, OFlags, open};
     use rustix::io::Errno;
     let flags = OFlags::WRONLY | OFlags::CLOEXEC;
-    let opened = open(data_dir.join(LOCK_FILE), flags, Mode::empty());
+    let opened = open(file, flags, Mode::empty());
     matches!(opened, Err(Errno::ROFS | Errno::IO))
 }
 

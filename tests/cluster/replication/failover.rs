@@ -164,3 +164,113 @@ fn a_swarm_that_is_restored_to_before_the_adoption_follows_the_data() {
     wait_for_writes(manager);
     assert!(!files(&cluster[1], DATA).exists());
 }
+
+#[test]
+fn a_replica_takes_over_from_a_read_only_card() {
+    // The first node leads.
+    for primary in [1, 0] {
+        let cluster = Cluster::start_on_disks(3, 128);
+        start_service(&cluster, "interval: 1s, failover: auto");
+        move_to(&cluster, 2, primary).ok();
+        let (replica, synced) = (
+            copies(&cluster, 2, 2)[1],
+            wait_for_writes(&cluster[primary]),
+        );
+        skep(&cluster[2], "volume sync shop_data").ok();
+        cluster[primary].fail_disk();
+        assert!(wait_for_writes(&cluster[replica]) > synced);
+        until("the old task has stopped", || {
+            (cluster.container_count(primary, "shop_db") == 0).then_some(())
+        });
+    }
+}
+
+#[test]
+fn errors_of_the_primarys_disk_name_that_side_and_a_remedy_that_works() {
+    let cluster = Cluster::start_on_disks(3, 128);
+    start_service(&cluster, "interval: 1s, copies: 3");
+    copies(&cluster, 0, 3);
+    let (manager, file) = (&cluster[0], cluster[0].dir().join("data.tar"));
+    let cases: [(fn(&Node), _); 2] = [
+        (Node::fill_disk, "on the primary's node"),
+        (
+            Node::fail_disk,
+            "n1 has a read-only disk: repair that, or choose a copy",
+        ),
+    ];
+    for (fail, warning) in cases {
+        within(PATIENCE, warning, || {
+            fail(&cluster[1]);
+            skep(manager, "volume ps")
+                .err
+                .contains(warning)
+                .then_some(())
+        });
+        skep(
+            manager,
+            &format!("volume export shop_data -o {}", file.display()),
+        )
+        .fails_with("pause or stop");
+    }
+    assert!(
+        promote(&cluster, 0, 0)
+            .ok()
+            .contains("The disk of n1 takes no writes")
+    );
+    wait_for_writes(manager);
+}
+
+#[test]
+fn an_import_reaches_the_replica_and_replaces_a_volume_whose_primary_is_dead() {
+    let mut cluster = Cluster::start(1, 1);
+    let file = cluster[0].dir().join("data.tar").display().to_string();
+    skep(&cluster[0], "volume create source").ok();
+    fs::write(files(&cluster[0], "source").join("file"), "precious").unwrap();
+    skep(&cluster[0], &format!("volume export source -o {file}")).ok();
+    skep(
+        &cluster[1],
+        "volume create -d replicated -o interval=1h shop_data",
+    )
+    .ok();
+    copies(&cluster, 0, 2);
+    let (import, export) = (
+        format!("volume import shop_data {file}"),
+        format!("volume export shop_data -o {file}"),
+    );
+    skep(&cluster[0], &import).ok();
+    let replicas = cluster[0].data_dir().join("volumes/.replication");
+    until("the replica has it", || {
+        skep_tests::dir_contains(&replicas, "precious").then_some(())
+    });
+
+    cluster[1].power_off();
+    wait_for_text(&cluster[0], "volume ps", "which is down");
+    skep(&cluster[0], &export).fails_with("volume promote shop_data");
+    skep(&cluster[0], &format!("{export} --node n0")).fails_with("its primary is on n1");
+    skep(&cluster[0], "volume rm shop_data").ok();
+    skep(&cluster[0], &import).ok();
+    assert!(files(&cluster[0], DATA).join("file").exists());
+}
+
+#[test]
+fn a_node_that_leaves_names_the_primaries_that_it_takes_along() {
+    let cluster = Cluster::start(1, 1);
+    skep(&cluster[0], "volume create -d replicated stays").ok();
+    skep(&cluster[1], "volume create -d replicated leaves").ok();
+    let left = skep(&cluster[1], "swarm leave");
+    assert!(
+        left.err.contains("volume leaves") && !left.err.contains("volume stays"),
+        "{left}"
+    );
+
+    fs::write(files(&cluster[1], "leaves").join("late"), "").unwrap();
+    cluster.join(1, "worker").ok();
+    let promote = format!(
+        "volume promote -f leaves {}",
+        cluster[1].info("{{.Swarm.NodeID}}")
+    );
+    until(&promote, || {
+        (skep(&cluster[0], &promote).code == 0).then_some(())
+    });
+    assert!(files(&cluster[1], "leaves").join("late").exists());
+}

@@ -102,6 +102,11 @@ fn promote(cluster: &Cluster, via: usize, to: usize) -> CmdOutput {
 /// Starts a swarm whose second node has the primary.
 fn start(managers: usize, workers: usize, options: &str) -> Cluster {
     let cluster = Cluster::start(managers, workers);
+    start_service(&cluster, options);
+    cluster
+}
+
+fn start_service(cluster: &Cluster, options: &str) {
     cluster.load("busybox");
     skep(&cluster[1], "volume create -d replicated shop_data").ok();
     deploy(
@@ -112,5 +117,4 @@ fn start(managers: usize, workers: usize, options: &str) -> Cluster {
     .ok();
     wait_for_writes(&cluster[1]);
     skep(&cluster[0], "volume sync shop_data").ok();
-    cluster
 }

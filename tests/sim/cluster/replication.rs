@@ -86,6 +86,8 @@ struct Site {
     /// The nodes whose task has started with open volumes.
     writers: [bool; NODES],
     are_rounds_blocked: bool,
+    /// The node whose disk is read-only, and since when by its clock.
+    read_only: Option<(usize, Synced)>,
     has_promoted: bool,
     /// The content of the latest epoch's primary.
     latest: (u64, Rows),
@@ -127,6 +129,7 @@ impl Site {
             written: Rows::new(),
             writers: [false; NODES],
             are_rounds_blocked: false,
+            read_only: None,
             has_promoted: false,
             latest: Default::default(),
         };
@@ -152,13 +155,17 @@ impl Site {
         }
     }
 
+    fn is_read_only(&self, n: usize) -> bool {
+        self.read_only.is_some_and(|it| it.0 == n)
+    }
+
     fn write(&mut self, n: usize) {
         let runs = self.cluster.nodes[n]
             .executor
             .running()
             .any(|it| it.1.image == "db");
         let may_write = |it: &Held| it.is_open(n) || self.writers[n] && it.primary.is_some();
-        self.writers[n] = runs && self.nodes[n].iter().all(may_write);
+        self.writers[n] = runs && !self.is_read_only(n) && self.nodes[n].iter().all(may_write);
         if !self.writers[n] {
             return;
         }
@@ -202,7 +209,11 @@ impl Site {
             if let Some(records) = &mut records {
                 held.record = records.remove(*name);
             }
-            if self.cluster.rng.percent(70) {
+            let read_only = self.read_only.filter(|it| it.0 == n);
+            for link in held.memory.links.values_mut() {
+                link.fault = read_only.map(|it| (Fault::PrimaryIsReadOnly(it.1), String::new()));
+            }
+            if read_only.is_none() && self.cluster.rng.percent(70) {
                 held.take_step(n);
             }
         }
@@ -245,7 +256,9 @@ impl Site {
             });
         let is_reached =
             self.cluster.nodes[to].is_serving() && self.cluster.can_communicate(from, to);
-        if !is_agreed || !is_reached || self.are_rounds_blocked || self.cluster.rng.percent(70) {
+        let is_blocked =
+            self.are_rounds_blocked || self.is_read_only(from) || self.is_read_only(to);
+        if !is_agreed || !is_reached || is_blocked || self.cluster.rng.percent(70) {
             return;
         }
         let round = self.cluster.now;
@@ -520,5 +533,32 @@ fn a_replica_takes_over_only_as_the_options_allow() {
         site.until("the removal", |site| site.record().is_none());
         assert!(site.nodes.iter().all(|it| it[0].holdings().is_empty()));
         assert!(site.nodes.iter().any(|it| it[1].primary.is_some()));
+    });
+}
+
+#[test]
+fn a_read_only_primary_is_replaced_only_as_the_options_allow() {
+    run_seeds("a_read_only_primary", 1, |seed| {
+        for (is_auto, lag_ms, is_replaced) in [
+            (true, 0, true),
+            (true, MAX_LOSS_MS + 1_000, false),
+            (false, 0, false),
+        ] {
+            let mut site = Site::new(seed, is_auto);
+            let old = site.primary();
+            site.are_rounds_blocked = true;
+            site.run(lag_ms);
+            let now = site.cluster.nodes[old].clock(site.cluster.now);
+            (site.read_only, site.are_rounds_blocked) = (Some((old, Synced::ago(now, 0))), false);
+            site.run(8_000);
+            assert_eq!(site.primary(), old, "before skep.reschedule-after");
+            site.run(60_000);
+            assert_eq!(
+                (site.primary() != old, site.writers.contains(&true)),
+                (is_replaced, is_replaced)
+            );
+            site.read_only = None;
+            site.settle();
+        }
     });
 }

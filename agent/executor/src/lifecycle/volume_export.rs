@@ -69,6 +69,9 @@ impl Executor {
                 io::ErrorKind::StorageFull => Error::internal(
                     "the node has no space for a temporary copy: free some, or pause or stop the volume's containers, and then it needs none",
                 ),
+                io::ErrorKind::ReadOnlyFilesystem => Error::internal(
+                    "the node's disk is read-only, and takes no temporary copy: pause or stop the volume's containers, and then it needs none",
+                ),
                 _ => error.into(),
             });
             drop(permit);

@@ -79,6 +79,10 @@ impl Primaries {
         self.volumes.root.join(name).join(ROUNDS_DIR)
     }
 
+    pub fn is_read_only(&self, name: &str) -> bool {
+        disk::is_on_read_only_disk(&self.volumes.root.join(name).join(RECORD))
+    }
+
     /// Returns the marks by name. Does not block.
     pub fn marks(&self) -> BTreeMap<String, Mark> {
         let state = self.volumes.state();

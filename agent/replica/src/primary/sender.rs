@@ -81,7 +81,7 @@ impl<'a> Sender<'a> {
     pub(super) fn reply(&mut self) -> io::Result<Reply> {
         self.check_cancelled()?;
         match self.wire.receive()? {
-            Reply::Error(text) => Err(io::Error::other(text)),
+            Reply::Error(text) => Err(io::Error::other(format!("on the replica's node: {text}"))),
             reply => Ok(reply),
         }
     }

@@ -48,7 +48,7 @@ impl<'a> Space<'a> {
             false => "too few inodes are free".to_owned(),
         };
         let text = format!(
-            "the replica's disk is full at {:?} ({reason}); free space on that node",
+            "the disk is full at {:?} ({reason}); free space on that node",
             self.dir
         );
         Err(io::Error::new(io::ErrorKind::StorageFull, text))

@@ -14,6 +14,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 /// Interval between the reports of a long round.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+const DISK_ERRORS: [i32; 4] = [libc::ENOSPC, libc::EDQUOT, libc::EROFS, libc::EIO];
 const DAY: Duration = Duration::from_secs(24 * 3_600);
 
 pub(super) type Failed = (Fault, String);
@@ -27,6 +28,7 @@ pub(super) struct Rounds {
     pub(super) latest: Option<(Instant, Instant)>,
     /// The bytes that the replica has written for each volume since then.
     recent: Option<(Instant, Vec<u64>)>,
+    read_only_since: Option<Synced>,
 }
 
 struct Freezer {
@@ -82,6 +84,7 @@ impl Rounds {
             link,
             latest: None,
             recent: None,
+            read_only_since: None,
         }
     }
 
@@ -141,7 +144,26 @@ impl Rounds {
         ))
     }
 
+    /// Fails if the primary's disk is read-only, which the round of an idle volume would not notice.
+    async fn check_disk(&mut self) -> Result<(), Failed> {
+        let (primaries, link) = (self.node.0.primaries.clone(), self.link.clone());
+        let probe = move || link.volumes.keys().all(|it| primaries.is_read_only(it));
+        if threads::unblock(probe).await {
+            let since = *self
+                .read_only_since
+                .get_or_insert_with(|| synced_at(Instant::now()));
+            let message = "the primary's disk is read-only: see `skep volume ps`";
+            return Err((Fault::PrimaryIsReadOnly(since), message.into()));
+        }
+        if self.read_only_since.take().is_some() {
+            // Tasks can write again, so the leader must not fail over during this round.
+            self.report(|it| it.fault = None);
+        }
+        Ok(())
+    }
+
     async fn send(&mut self, check: Check) -> Result<Outcome, Failed> {
+        self.check_disk().await?;
         let (node, link, limit_ms) = (
             self.node.clone(),
             self.link.clone(),
@@ -237,6 +259,17 @@ fn explain(error: RoundError, freezer: &Freezer) -> Failed {
                  copy to keep with `skep volume promote {volume} NODE`"
             );
             (Fault::PrimaryIsOlder, message)
+        }
+        // The replica's errors arrive as text, so they have none of these kinds.
+        RoundError::Io(error)
+            if DISK_ERRORS
+                .map(|it| io::Error::from_raw_os_error(it).kind())
+                .contains(&error.kind()) =>
+        {
+            (
+                Fault::PrimaryDisk,
+                format!("on the primary's node: {error}"),
+            )
         }
         RoundError::Io(error) if !freezer.has_failed => (Fault::Other, error.to_string()),
         _ => (

@@ -179,7 +179,7 @@ impl Rounds {
         if let Some((began, ended)) = self.latest {
             let report = lock(&self.link.reports)[0].clone();
             smol::Timer::at(match report.fault {
-                Some((Fault::Other, _)) => {
+                Some((fault, _)) if fault.is_transient() => {
                     ended
                         + (BACKOFF_MIN
                             * (1 << report.failures.saturating_sub(1).min(BACKOFF_DOUBLINGS_MAX)))
@@ -213,7 +213,9 @@ impl Rounds {
         };
         let mut result = self.round(check).await;
         for _ in 1..MOVE_ATTEMPTS {
-            if matches!(result, Err((Fault::Other, _))) && !self.link.is_cancelled() {
+            if matches!(result, Err((fault, _)) if fault.is_transient())
+                && !self.link.is_cancelled()
+            {
                 smol::Timer::after(BACKOFF_MIN).await;
                 result = self.round(check).await;
             }

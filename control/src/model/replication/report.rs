@@ -28,6 +28,17 @@ pub enum Fault {
     /// The replica has data that the primary has lost.
     PrimaryIsOlder,
     Other,
+    /// The primary's own disk is full, or returns errors.
+    PrimaryDisk,
+    /// The primary's disk has refused writes since this time or earlier.
+    PrimaryIsReadOnly(Synced),
+}
+
+impl Fault {
+    /// Returns true if the next round may succeed without a change of options or of the primary.
+    pub fn is_transient(self) -> bool {
+        !matches!(self, Self::PauseTooShort | Self::PrimaryIsOlder)
+    }
 }
 
 /// What the primary knows of one replica.
@@ -77,9 +88,15 @@ pub type CopyReports = BTreeMap<String, CopyReport>;
 impl CopyReport {
     /// Converts the times from the sender's clock to the receiver's.
     pub(crate) fn rebase(&mut self, theirs: Millis, ours: Millis) {
-        let links = self.links.values_mut().flat_map(|it| &mut it.committed);
-        for time in links.map(|(_, time)| time).chain(&mut self.synced) {
-            *time = Synced::ago(ours, time.lag_at(theirs));
+        let convert = |time: &mut Synced| *time = Synced::ago(ours, time.lag_at(theirs));
+        self.synced.iter_mut().for_each(convert);
+        for link in self.links.values_mut() {
+            if let Some((_, time)) = &mut link.committed {
+                convert(time);
+            }
+            if let Some((Fault::PrimaryIsReadOnly(time), _)) = &mut link.fault {
+                convert(time);
+            }
         }
     }
 }

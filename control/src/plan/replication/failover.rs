@@ -1,13 +1,14 @@
-//! Promotes a replica when the primary's node is down.
+//! Promotes a replica when the primary's node is down, or its disk is read-only.
 //!
-//! Invariant: without a user's order, that needs `failover: auto`, an expired lease for every task
-//! on the old primary, and a replica whose lag is known and within `max-loss`.
+//! Invariant: without a user's order, that needs `failover: auto`, a replica whose lag is known and
+//! within `max-loss`, and that no task can write to the old primary: their leases have expired, or
+//! the disk refuses them.
 
 use super::*;
 
 pub(super) fn review(pass: &mut PlanPass<'_>, group: &mut Group<'_>, timers: &mut Timers) {
     let input = pass.input;
-    let Some(since) = input.reaches.down_since(&group.first().primary) else {
+    let Some(since) = group.failed_since(input) else {
         return;
     };
     if timers.has_passed(input.now, since.plus(delay_ms(group)))
@@ -25,12 +26,12 @@ pub(super) fn review(pass: &mut PlanPass<'_>, group: &mut Group<'_>, timers: &mu
     }
 }
 
-/// Returns how long the primary's node must have been down, in milliseconds.
+/// Returns how long the primary's failure must have lasted, in milliseconds.
 pub(super) fn delay_ms(group: &Group<'_>) -> u64 {
     group.reschedule_ms().max(FENCE_LEASE_MS + FENCE_MARGIN_MS)
 }
 
-/// Returns the node that takes over from a primary that is down `since`, or why none does.
+/// Returns the node that takes over from a primary that failed at `since`, or why none does.
 pub(super) fn successor<'a>(
     pass: &mut PlanPass<'a>,
     group: &Group<'_>,

@@ -133,6 +133,29 @@ impl<'a> Group<'a> {
         input.is_up(&self.first().primary) && self.volumes.iter().all(has)
     }
 
+    /// Returns why the primary's latest rounds have failed.
+    pub(super) fn faults<'i>(&self, input: PlanInput<'i>) -> impl Iterator<Item = Fault> + use<'i> {
+        let copy = input.primary_copy(self.name(), self.first());
+        let links = copy.into_iter().flat_map(|it| it.links.values());
+        links.filter_map(|it| Some(it.fault.as_ref()?.0))
+    }
+
+    /// Returns since when the disk of a primary that is up has been read-only.
+    pub(super) fn read_only_since(&self, input: PlanInput<'_>) -> Option<Millis> {
+        let ages = self.faults(input).filter_map(|fault| match fault {
+            Fault::PrimaryIsReadOnly(since) => Some(since.lag_at(input.now)),
+            _ => None,
+        });
+        let age_ms = ages.max().filter(|_| self.is_served(input))?;
+        Some(Millis(input.now.0.saturating_sub(age_ms)))
+    }
+
+    /// Returns since when the primary's node has been down, or its disk read-only.
+    pub(super) fn failed_since(&self, input: PlanInput<'_>) -> Option<Millis> {
+        let down = input.reaches.down_since(&self.first().primary);
+        down.or_else(|| self.read_only_since(input))
+    }
+
     /// Returns the oldest instant among the replicas on `node`, if all are known.
     pub(super) fn synced(&self, input: PlanInput<'_>, node: &NodeId) -> Option<Synced> {
         self.volumes

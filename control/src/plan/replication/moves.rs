@@ -25,9 +25,12 @@ pub(super) fn review(pass: &mut PlanPass<'_>, group: &mut Group<'_>, timers: &mu
             group.name(),
             input.node_name(&to)
         );
-        timers
-            .retries
-            .insert(group.name().to_owned(), input.now.plus(RETRY_MS));
+        // A user's move is not retried, and must not delay a drain that follows it.
+        if is_unfit(input, group) {
+            timers
+                .retries
+                .insert(group.name().to_owned(), input.now.plus(RETRY_MS));
+        }
         for record in group.records() {
             (record.moving, record.failed_move) = (None, Some((to.clone(), error.clone())));
         }
@@ -41,19 +44,19 @@ pub(super) fn review(pass: &mut PlanPass<'_>, group: &mut Group<'_>, timers: &mu
     }
 }
 
-/// Returns true if the primary's node is drained or excluded, and no move is under way.
-pub(super) fn must_leave(input: PlanInput<'_>, group: &Group<'_>) -> bool {
-    let is_unfit = |node: &Node| match node.spec.availability {
+/// Returns true if the primary's node is drained or excluded.
+fn is_unfit(input: PlanInput<'_>, group: &Group<'_>) -> bool {
+    let node = input.state.node(&group.first().primary);
+    node.is_some_and(|node| match node.spec.availability {
         Availability::Drain => true,
         Availability::Pause => false,
         Availability::Active => !group.allows(input.state, node),
-    };
-    group.first().moving.is_none()
-        && group.is_served(input)
-        && input
-            .state
-            .node(&group.first().primary)
-            .is_some_and(is_unfit)
+    })
+}
+
+/// Returns true if the primary's node is unfit, and no move is under way.
+pub(super) fn must_leave(input: PlanInput<'_>, group: &Group<'_>) -> bool {
+    group.first().moving.is_none() && group.is_served(input) && is_unfit(input, group)
 }
 
 /// Returns the best node to move to, or why none fits.

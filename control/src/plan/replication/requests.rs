@@ -132,7 +132,12 @@ fn promote(
     let (mut losses, mut notes) = (Vec::new(), Vec::new());
     if group.first().primary != node.id {
         let old = &group.first().primary_name;
+        let is_disk = |it| matches!(it, Fault::PrimaryDisk | Fault::PrimaryIsReadOnly(_));
         notes.push(match group.is_served(input) {
+            true if group.faults(input).any(is_disk) => format!(
+                "The disk of {old} takes no writes. Once it does, its data will be kept there as \
+                 {named}.diverged-N."
+            ),
             true => format!(
                 "{old} is up, so `skep volume move` would lose nothing. Its data will be kept \
                  there as {named}.diverged-N."

@@ -27,12 +27,13 @@ pub(super) fn of(
         shortfall: None,
         warnings: Vec::new(),
     };
-    let mut warnings = match group.is_served(input) {
+    let is_working = group.is_served(input) && group.read_only_since(input).is_none();
+    let mut warnings = match is_working {
         true => copy_warnings(group, &status),
         false => Vec::from_iter(outage_warning(pass, group, &status)),
     };
     status.shortfall = (!warnings.is_empty()).then(|| warnings.join("; "));
-    if group.is_served(input) {
+    if is_working {
         warnings.extend(takeover_warnings(pass, group));
     }
     if input.state.replicated_volume(name).is_none() {
@@ -187,15 +188,25 @@ fn outage_warning(
     group: &Group<'_>,
     status: &VolumeStatus,
 ) -> Option<String> {
-    let (input, reason) = (pass.input, status.unavailable.clone()?);
-    let Some(since) = input.reaches.down_since(&group.first().primary) else {
+    let (input, host) = (pass.input, &group.first().primary_name);
+    let (failure, reason) = match group.read_only_since(input) {
+        Some(_) => (
+            "has a read-only disk",
+            format!(
+                "its primary on {host} has a read-only disk: repair that, or choose a copy with \
+                 `skep volume promote {} NODE`",
+                status.name
+            ),
+        ),
+        None => ("is down", status.unavailable.clone()?),
+    };
+    let Some(since) = group.failed_since(input) else {
         return Some(reason);
     };
     let left = lag_text(since.plus(failover::delay_ms(group)).since(input.now));
     Some(match failover::successor(pass, group, since) {
         Ok(node) => format!(
-            "its primary on {} is down: it fails over to {} in {left}",
-            group.first().primary_name,
+            "its primary on {host} {failure}: it fails over to {} in {left}",
             node.display_name()
         ),
         Err(why) => format!("{reason} ({why})"),
