@@ -2,6 +2,7 @@
 //! for swarm members and the resolver of `.local` names.
 
 use crate::interfaces::{HostAddress, addresses};
+use crate::threads::{is_executor, unblock};
 use rustix::io::Errno;
 use rustix::net::{
     AddressFamily, SocketAddrV4, SocketAddrV6, SocketFlags, SocketType, ipproto, sockopt,
@@ -69,12 +70,28 @@ pub fn parse_interfaces(text: &str) -> Vec<u32> {
 }
 
 /// Joins the mDNS multicast groups on these interfaces. Idempotent.
-pub fn join_groups(socket: &UdpSocket, interfaces: &[u32]) {
+pub async fn join(socket: &UdpSocket, interfaces: Vec<u32>) {
+    let socket = socket.clone();
+    unblock(move || join_groups(&socket, &interfaces)).await;
+}
+
+fn join_groups(socket: &UdpSocket, interfaces: &[u32]) {
+    debug_assert!(!is_executor(), "this waits for the kernel's network lock");
     let any = Ipv4Addr::UNSPECIFIED;
     for index in interfaces {
         let _ = sockopt::set_ip_add_membership_with_ifindex(socket, &GROUP, &any, *index);
         let _ = sockopt::set_ipv6_add_membership(socket, &GROUP_V6, *index);
     }
+}
+
+/// Runs [`send`] on a pool thread, because it waits for the kernel's network lock (RTNL).
+pub async fn multicast(
+    socket: &UdpSocket,
+    interfaces: Vec<u32>,
+    packet: impl Fn(u32) -> Option<Vec<u8>> + Send + 'static,
+) {
+    let socket = socket.clone();
+    unblock(move || smol::block_on(send(&socket, &interfaces, packet))).await;
 }
 
 /// Sends the result of `packet` on each interface, over both IPv4 and IPv6. Nothing is sent for a

@@ -59,7 +59,8 @@ async fn query_mdns(name: &str) -> io::Result<Vec<IpAddr>> {
     for _ in 0..ATTEMPTS {
         // Send one question per packet, since some responders read only the first.
         for kind in [TYPE::A, TYPE::AAAA] {
-            mdns::send(&socket, &mdns::interfaces(), |_| build_query(name, kind)).await;
+            let query = build_query(name, kind);
+            mdns::multicast(&socket, mdns::interfaces(), move |_| query.clone()).await;
         }
         let mut found = Vec::new();
         let timeout = async {

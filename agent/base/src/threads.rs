@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 
 /// Maximum number of pool threads.
 const THREADS_MAX: usize = 500;
+const EXECUTOR_THREAD: &str = "futures";
 /// Queued jobs per idle thread before another thread is started. Most jobs take less time than
 /// starting a thread.
 const QUEUED_PER_IDLE: usize = 5;
@@ -43,10 +44,15 @@ pub fn spawn<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static
     EXECUTOR.spawn(future)
 }
 
+/// Returns whether the caller runs on the executor thread, which must not block.
+pub(crate) fn is_executor() -> bool {
+    thread::current().name() == Some(EXECUTOR_THREAD)
+}
+
 pub(crate) fn start_executor() {
     static STARTED: Once = Once::new();
     STARTED.call_once(|| {
-        let thread = thread::Builder::new().name("futures".into());
+        let thread = thread::Builder::new().name(EXECUTOR_THREAD.into());
         thread
             .spawn(run_executor)
             .expect("failed to start the executor thread");

@@ -117,8 +117,13 @@ async fn detect_nat(engine: &EngineHandle, network: &Network, previous: &mut BTr
         return;
     }
     // Check each report only once: a local address may be removed later.
-    let mut added = current.difference(previous);
-    let translated = added.find(|item| !addresses::is_local(item.from));
+    let added = Vec::from_iter(current.difference(previous).cloned());
+    let find = move || {
+        added
+            .into_iter()
+            .find(|item| !addresses::is_local(item.from))
+    };
+    let translated = skep_base::threads::unblock(find).await;
     if translated.is_some() || current.is_empty() {
         let translated = translated.map(|item| item.said);
         network.set_nat_address(translated).await;

@@ -25,7 +25,8 @@ use crate::{Shared, limits, random_byte};
 use simple_dns::rdata::{AAAA, PTR, RData, SRV};
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, ResourceRecord};
 use skep_base::interfaces::AddressChanges;
-use skep_base::mdns::{PACKET_MAX, PORT, join_groups, open, parse, send};
+use skep_base::mdns::{PACKET_MAX, PORT, join, multicast, open, parse};
+use skep_base::threads::unblock;
 use skep_control::model::NodeId;
 use skep_remote::mdns::{ANY_MANAGER, SERVICE, build_query, is_name, members, service_name};
 use smol::Timer;
@@ -85,7 +86,7 @@ async fn serve(
     let mut packet = [0; PACKET_MAX];
     let mut send_limits = SendLimits::default();
     let changes = AddressChanges::subscribe();
-    join_groups(socket, &interfaces());
+    join(socket, interfaces()).await;
     loop {
         let received = async {
             match socket.recv_from(&mut packet).await {
@@ -99,10 +100,12 @@ async fn serve(
         };
         let changed = async {
             changes.next().await;
-            join_groups(socket, &interfaces());
             MdnsEvent::AddressChanged
         };
         let next = or(changed, or(received, triggered)).await;
+        if matches!(next, MdnsEvent::AddressChanged) {
+            join(socket, interfaces()).await;
+        }
         let shared = shared.upgrade()?;
         let Some(tls_state) = shared.tls() else {
             continue;
@@ -114,7 +117,7 @@ async fn serve(
             MdnsEvent::Triggered if send_limits.may_query(now) => {
                 log::debug!("sending an mDNS query for cluster members");
                 let question = build_query(cluster, id);
-                send(socket, &interfaces(), |_| question.clone()).await;
+                multicast(socket, interfaces(), move |_| question.clone()).await;
             }
             MdnsEvent::Triggered => {}
             MdnsEvent::AddressChanged => send_limits.note_address_change(),
@@ -130,14 +133,12 @@ async fn serve(
                     let Some(name) = name.filter(|name| is_peer_query(bytes, name, id)) else {
                         continue;
                     };
-                    let port = shared.endpoint.local_addr().map_or(0, |addr| addr.port());
-                    let response =
-                        |index| build_response(name, &shared.node, port, &global_addresses(index));
+                    let response = responder(&shared, name);
                     if name == ANY_MANAGER && send_limits.may_respond_directly(now) {
-                        send_directly(socket, from, response).await;
+                        send_directly(socket, from, response.clone()).await;
                     }
                     if send_limits.may_respond(now, number, digest.is_some()) {
-                        send(socket, &interfaces(), response).await;
+                        multicast(socket, interfaces(), response).await;
                     }
                 }
             }
@@ -145,16 +146,23 @@ async fn serve(
     }
 }
 
+/// Returns a function that builds this node's response for an interface. That may block.
+fn responder(shared: &Shared, name: &str) -> impl Fn(u32) -> Option<Vec<u8>> + Clone + use<> {
+    let port = shared.endpoint.local_addr().map_or(0, |addr| addr.port());
+    let (name, node) = (name.to_owned(), shared.node.clone());
+    move |index| build_response(&name, &node, port, &global_addresses(index))
+}
+
 async fn send_directly(
     socket: &UdpSocket,
     to: SocketAddr,
-    packet: impl Fn(u32) -> Option<Vec<u8>>,
+    packet: impl Fn(u32) -> Option<Vec<u8>> + Send + 'static,
 ) {
     let interface = match to {
         SocketAddr::V4(_) => 0,
         SocketAddr::V6(to) => to.scope_id(),
     };
-    if let Some(packet) = packet(interface) {
+    if let Some(packet) = unblock(move || packet(interface)).await {
         let _ = socket.send_to(&packet, to).await;
     }
 }

@@ -70,7 +70,7 @@ use skep_control::wire::{AnyMessage, AnyStream, Contact, DATAGRAM_MAX, Peer, Tra
 use smol::channel::Sender;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 use tls::TlsState;
@@ -133,6 +133,8 @@ struct Shared {
     /// Slots for incoming handshakes.
     handshakes: Arc<SlotPool<{ limits::HANDSHAKES_MAX }>>,
     joins: AtomicUsize,
+    /// See [`Transport::set_slowdown`].
+    slowdown: AtomicU32,
     /// Slots for unauthenticated connections.
     anonymous: Arc<SlotPool<{ limits::ANONYMOUS_MAX }>>,
     /// Rate limit for logging about unauthenticated peers: start of the window, and lines counted
@@ -172,6 +174,7 @@ impl Transport {
             members: Mutex::default(),
             handshakes: Arc::default(),
             joins: AtomicUsize::new(0),
+            slowdown: AtomicU32::new(1),
             anonymous: Arc::default(),
             log_limit: Mutex::default(),
             frames: overlay_datagrams::FrameRoutes::new(settings.on_frame),
@@ -272,6 +275,13 @@ impl Transport {
             }
         }
         Ok(())
+    }
+
+    /// Lengthens the timeouts of handshakes and silent peers while the swarm is overloaded. Each
+    /// one that expires costs both nodes another handshake.
+    pub fn set_slowdown(&self, factor: u64) {
+        let factor = factor.clamp(1, limits::SLOWDOWN_MAX) as u32;
+        self.0.slowdown.store(factor, Ordering::Relaxed);
     }
 
     /// Queues a message and dials if there is no connection. Never blocks.
@@ -418,6 +428,10 @@ impl Members {
 }
 
 impl Shared {
+    fn slowed(&self, timeout: std::time::Duration) -> std::time::Duration {
+        timeout * self.slowdown.load(Ordering::Relaxed)
+    }
+
     fn members(&self) -> MutexGuard<'_, Members> {
         lock(&self.members)
     }

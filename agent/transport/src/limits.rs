@@ -25,6 +25,8 @@ pub(crate) const SLOW_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(12);
 /// Initial RTT estimate. A lost first packet is resent after three times this, instead of QUIC's
 /// default of one second.
 pub(crate) const INITIAL_RTT: Duration = Duration::from_millis(100);
+/// The greatest factor by which an overload lengthens the timeouts of handshakes and silent peers.
+pub(crate) const SLOWDOWN_MAX: u64 = 4;
 /// Pause after the first failed dial; doubles with each.
 pub(crate) const BACKOFF_MIN: Duration = Duration::from_millis(250);
 /// Maximum backoff. Together with [`HANDSHAKE_TIMEOUT`], it bounds the time to reconnect to a node

@@ -58,7 +58,7 @@ impl ManagerSearch {
         Timer::at(self.next_query).await;
         self.next_query = Instant::now() + QUERY_INTERVAL;
         let query = build_query(&self.digest, random_u16());
-        mdns::send(&self.socket, &mdns::interfaces(), |_| query.clone()).await;
+        mdns::multicast(&self.socket, mdns::interfaces(), move |_| query.clone()).await;
     }
 
     /// Sends a query and returns the unverified responses. Waits at most `patience` for the first.

@@ -18,14 +18,14 @@ pub fn search_name(cluster: &ClusterId) -> String {
 /// Responds to the founder of `cluster`. Returns only on failure.
 pub async fn respond(cluster: &ClusterId, node: &NodeId, port: u16) -> io::Result<()> {
     let (name, socket) = (search_name(cluster), mdns::open(mdns::PORT)?);
-    mdns::join_groups(&socket, &mdns::interfaces());
+    mdns::join(&socket, mdns::interfaces()).await;
     let (mut packet, mut next) = (vec![0; PACKET_MAX], Instant::now());
     loop {
         let (length, _) = socket.recv_from(&mut packet).await?;
         if next <= Instant::now() && is_peer_query(&packet[..length], &name, 0) {
             next = Instant::now() + INTERVAL;
-            let response = |_| build_response(&name, node, port, &[]);
-            mdns::send(&socket, &mdns::interfaces(), response).await;
+            let response = build_response(&name, node, port, &[]);
+            mdns::multicast(&socket, mdns::interfaces(), move |_| response.clone()).await;
         }
         smol::future::yield_now().await;
     }

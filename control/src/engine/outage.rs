@@ -47,6 +47,12 @@ impl BootGrace {
 }
 
 impl Engine {
+    /// Returns the factor by which an overload has slowed gossip.
+    #[doc(hidden)]
+    pub fn slowdown(&self) -> u64 {
+        self.gossip.as_ref().map_or(1, |it| it.slowdown())
+    }
+
     /// Makes a new leader that has just booted wait for the nodes that have tasks, and that it has
     /// not heard since.
     pub(super) fn wait_for_late_nodes(&mut self, now: Millis) {

@@ -278,7 +278,8 @@ impl EngineLoop {
         if !writes.is_empty() {
             self.log_writer.submit(writes, stored);
         }
-        self.swarm.apply_effects(sends, datagrams, trust);
+        self.swarm
+            .apply_effects(sends, datagrams, trust, self.engine.slowdown());
         self.swarm.queue_key_changes(lock, rekeyed);
         self.history.record_all(history);
         for (ticket, reply) in answers {

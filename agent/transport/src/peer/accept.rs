@@ -93,7 +93,7 @@ async fn handshake(
         })
     };
     let timeout = async {
-        Timer::after(limits::SLOW_HANDSHAKE_TIMEOUT).await;
+        Timer::after(shared.slowed(limits::SLOW_HANDSHAKE_TIMEOUT)).await;
         Err("no answer".into())
     };
     let evicted = async {

@@ -147,7 +147,11 @@ pub(crate) async fn handshake(
     let mut connecting = connecting.map_err(|e| Error::unavailable(e.to_string()))?;
     let no_answer = || Error::unavailable("no answer");
     let connected = async {
-        let answer = with_timeout(limits::HANDSHAKE_TIMEOUT, connecting.handshake_data()).await;
+        let answer = with_timeout(
+            shared.slowed(limits::HANDSHAKE_TIMEOUT),
+            connecting.handshake_data(),
+        )
+        .await;
         answer
             .ok_or_else(no_answer)?
             .map_err(|e| handshake_error(shared, name, &e))?;
@@ -164,7 +168,7 @@ pub(crate) async fn handshake(
         }
         Ok(connection)
     };
-    with_timeout(limits::SLOW_HANDSHAKE_TIMEOUT, connected)
+    with_timeout(shared.slowed(limits::SLOW_HANDSHAKE_TIMEOUT), connected)
         .await
         .ok_or_else(no_answer)?
 }

@@ -15,7 +15,7 @@ use skep_base::reactor::Timer;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Weak;
 use std::sync::atomic::Ordering;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// Runs the checks until the transport is dropped.
 pub(crate) async fn run(shared: Weak<Shared>, listen: SocketAddr) {
@@ -37,7 +37,7 @@ pub(crate) async fn run(shared: Weak<Shared>, listen: SocketAddr) {
             }
         }
         for link in links {
-            check_link(&link);
+            check_link(&link, shared.slowed(limits::DEAD_PEER_TIMEOUT));
             if link.has_moved() {
                 shared.frames.close_where(|node, _| *node == link.node);
             }
@@ -56,7 +56,7 @@ pub(crate) async fn run(shared: Weak<Shared>, listen: SocketAddr) {
     }
 }
 
-fn check_link(link: &Link) {
+fn check_link(link: &Link, timeout: Duration) {
     let stats = link.connection.stats();
     let frames = stats.frame_tx;
     // `immediate_ack` counts QUIC's loss probes.
@@ -65,7 +65,7 @@ fn check_link(link: &Link) {
     let path = stats.path;
     let mtu = path_mtu::packet_size(path.current_mtu, link.remote().ip());
     lock(&link.path_mtu).update(mtu, path.lost_plpmtud_probes, path.lost_packets);
-    if since.is_some_and(|since| since.elapsed() >= limits::DEAD_PEER_TIMEOUT) {
+    if since.is_some_and(|since| since.elapsed() >= timeout) {
         log::info!("node {} is not responding", link.node);
         close(&link.connection, CloseCode::Unresponsive, "no answer");
     }

@@ -285,6 +285,24 @@ fn an_unresponsive_peer_is_disconnected() {
     });
 }
 
+#[test]
+fn an_overload_lengthens_the_waits_for_a_peer_and_for_a_handshake() {
+    smol::future::block_on(async {
+        let (_, one, two) = connected_pair([NodeRole::Manager, NodeRole::Worker]).await;
+        one.transport.set_slowdown(2);
+        two.blackhole();
+        let (start, shared) = (std::time::Instant::now(), &one.transport.0);
+        one.transport
+            .send_datagram(&two.contact(), b"ping".to_vec());
+        let client = shared.tls().unwrap().client.clone();
+        let dialed = crate::peer::dial::handshake(shared, client, two.addr(), two.node.as_str());
+        assert!(dialed.await.is_err());
+        assert!(start.elapsed() >= 2 * crate::limits::HANDSHAKE_TIMEOUT);
+        assert_eq!(one.disconnected().await, two.node);
+        assert!(start.elapsed() >= 2 * crate::limits::DEAD_PEER_TIMEOUT);
+    });
+}
+
 /// Returns a node and its peer. The peer has restarted after a power loss that the node has not
 /// noticed.
 async fn restarted_unnoticed() -> (Node, Node) {

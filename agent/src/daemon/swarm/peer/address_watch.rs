@@ -31,7 +31,8 @@ impl Swarm {
             let Some(addrs) = lock(&self.0.addresses).clone() else {
                 continue;
             };
-            let before = std::mem::replace(&mut own, interfaces::addresses());
+            let listed = skep_base::threads::unblock(interfaces::addresses).await;
+            let before = std::mem::replace(&mut own, listed);
             let is_settled = before == own && tentative.is_none();
             quiet_polls = if is_settled { quiet_polls + 1 } else { 0 };
             if quiet_polls > ATTENTIVE_POLLS && quiet_polls % ATTENTIVE_POLLS != 0 {
@@ -62,12 +63,13 @@ impl Swarm {
         let members = members.await;
         let peers = self.transport().map(|it| it.connected_addrs());
         let peers = peers.into_iter().flatten().take(ROUTES_MAX);
-        Surroundings {
+        skep_base::threads::unblock(move || Surroundings {
             own,
             default_sources: addresses::default_route_sources(),
             peer_sources: peers.filter_map(addresses::source_for).collect(),
             members,
-        }
+        })
+        .await
     }
 
     /// Stores and announces what differs, unless a membership change has replaced `old` meanwhile.

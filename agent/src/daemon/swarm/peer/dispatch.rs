@@ -28,6 +28,7 @@ impl Swarm {
         sends: Vec<(Contact, AnyMessage)>,
         datagrams: Vec<Datagram>,
         trust: Option<Trust>,
+        slowdown: u64,
     ) {
         if sends.is_empty() && datagrams.is_empty() && trust.is_none() {
             return;
@@ -48,6 +49,7 @@ impl Swarm {
         let Some(transport) = transport else {
             return;
         };
+        transport.set_slowdown(slowdown);
         for (to, message) in sends {
             transport.send(&to, message);
         }
