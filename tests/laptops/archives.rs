@@ -34,3 +34,9 @@ fn windows_gets_a_zip() {
     let notices = check("windows-x86_64", ".exe", "unzip", "macos-x86_64");
     assert!(notices.contains("\nwindows-sys ") && notices.contains("MinGW-w64"));
 }
+
+#[test]
+fn macos_gets_a_tar_archive() {
+    let notices = check("macos-aarch64", "", "tar -xf", "windows-x86_64");
+    assert!(!notices.contains("\nwindows-sys "));
+}
