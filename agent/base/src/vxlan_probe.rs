@@ -43,6 +43,7 @@ impl Probe {
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let receiver =
             rustix::net::socket_with(family, SocketType::RAW, flags, Some(ipproto::UDP))?;
+        // Other traffic must not fill the socket.
         accept_only(&receiver, &[Field::Word(header + NONCE_OFFSET, !nonce)])?;
         Ok(Self {
             sender,
