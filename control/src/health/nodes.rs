@@ -19,28 +19,31 @@ pub(super) fn find(view: View<'_>) -> Vec<Finding> {
         all.extend(absence(view, node, object));
         all.extend(machine(view, node, object));
     }
-    all.extend(view.floating_addresses().iter().filter_map(address));
+    all.extend(addresses(view));
     all
 }
 
-fn address(status: &crate::floating::Status) -> Option<Finding> {
-    let (kind, delay_ms) = match status.conflict {
-        Some(_) => (Kind::AddressConflict, 0),
-        // A node that boots may still be waiting for its lease.
-        None if status.is_unusable => (Kind::AddressUnusable, BOOT_MS),
-        None => return None,
-    };
-    let target = status.target.to_string();
-    let finding = Object(ObjectType::Address, &target, &target).critical(
-        kind,
-        format!(
-            "{target} of {}: {}",
-            status.services.join(", "),
-            status.message
-        ),
-        "change the label with `skep service update --label-add`".into(),
-    );
-    Some(finding.after(delay_ms))
+fn addresses(view: View<'_>) -> Vec<Finding> {
+    let statuses = view.floating_addresses();
+    Vec::from_iter(statuses.iter().filter_map(|status| {
+        let (kind, delay_ms) = match status.conflict {
+            Some(_) => (Kind::AddressConflict, 0),
+            // A node that boots may still be waiting for its lease.
+            None if status.is_unusable => (Kind::AddressUnusable, BOOT_MS),
+            None => return None,
+        };
+        let target = status.target.to_string();
+        let finding = Object(ObjectType::Address, &target, &target).critical(
+            kind,
+            format!(
+                "{target} of {}: {}",
+                status.services.join(", "),
+                status.message
+            ),
+            "change the label with `skep service update --label-add`".into(),
+        );
+        Some(finding.after(delay_ms))
+    }))
 }
 
 fn quorum(view: View<'_>) -> Option<Finding> {
