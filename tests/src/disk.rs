@@ -128,6 +128,14 @@ impl Node {
     /// # Panics
     /// If the node has no disk, or it is read-only.
     pub fn free_disk(&self) {
+        // A child that another test has forked may still hold the file open, which would keep its
+        // blocks after an unlink.
+        if let Ok(file) = OpenOptions::new()
+            .write(true)
+            .open(self.filler().join("blocks"))
+        {
+            file.set_len(0).expect("the filler can be truncated");
+        }
         fs::remove_dir_all(self.filler()).expect("the filler can be removed");
         // ext4 reuses freed blocks only after its journal has committed.
         run(Command::new("sync").arg("-f").arg(self.data_dir())).ok();

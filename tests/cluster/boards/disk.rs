@@ -76,7 +76,9 @@ fn a_full_disk_takes_writes_again_when_it_is_freed() {
         fill(&node);
         assert_eq!(write_error(&node), Some(ErrorKind::StorageFull));
         node.free_disk();
-        assert_eq!(write_error(&node), None);
+        until("the disk takes a write", || {
+            write_error(&node).is_none().then_some(())
+        });
     }
 }
 
