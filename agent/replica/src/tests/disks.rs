@@ -333,7 +333,7 @@ fn a_full_replica_keeps_its_round_and_a_reserve() {
         let tree = pair.copies();
         patch(&pair.path("b/huge"), 0, 30 * MB);
         for _ in 0..2 {
-            assert_fails(pair.round(), "the replica's disk is full");
+            assert_fails(pair.round(), "on the replica's node: the disk is full");
         }
         let space = rustix::fs::statvfs(&disk.path).unwrap();
         assert!(space.f_bavail >= space.f_blocks / 20);
