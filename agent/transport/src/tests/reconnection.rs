@@ -290,6 +290,8 @@ fn an_overload_lengthens_the_waits_for_a_peer_and_for_a_handshake() {
     smol::future::block_on(async {
         let (_, one, two) = connected_pair([NodeRole::Manager, NodeRole::Worker]).await;
         one.transport.set_slowdown(2);
+        // The second call closes the real socket, on which the peer could still send a reset.
+        two.blackhole();
         two.blackhole();
         let (start, shared) = (std::time::Instant::now(), &one.transport.0);
         one.transport
