@@ -8,8 +8,9 @@ use super::links::Links;
 use super::netlink::{Attributes, Message, attribute, flag, u32_at};
 use ipnet::IpNet;
 use skep_base::error::Result;
+use skep_base::socket_options::set_int;
 use std::net::IpAddr;
-use std::os::fd::{AsFd, AsRawFd};
+use std::os::fd::AsFd;
 
 pub(crate) const TABLE_MAIN: u32 = 254;
 pub(crate) const TABLE_LOCAL: u32 = 255;
@@ -177,18 +178,13 @@ impl Links {
 
 /// Makes a socket reach a container, and not the LAN host with the same address.
 pub(crate) fn prefer_containers(socket: impl AsFd) {
-    let mark = MARK_CONFINED;
-    // SAFETY: an int option of an open socket, passed with its size. It fails only without
-    // CAP_NET_ADMIN, and then there are no bridges either.
-    unsafe {
-        libc::setsockopt(
-            socket.as_fd().as_raw_fd(),
-            libc::SOL_SOCKET,
-            libc::SO_MARK,
-            (&raw const mark).cast(),
-            size_of_val(&mark) as libc::socklen_t,
-        );
-    }
+    // It fails only without CAP_NET_ADMIN, and then there are no bridges either.
+    let _ = set_int(
+        socket,
+        libc::SOL_SOCKET,
+        libc::SO_MARK,
+        MARK_CONFINED.cast_signed(),
+    );
 }
 
 fn family(is_v4: bool) -> u8 {

@@ -10,8 +10,9 @@
 
 use rtnetlink::sys::{Socket, SocketAddr};
 use skep_base::error::{Error, Result};
+use skep_base::socket_options::set_int;
 use std::cell::RefCell;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::fd::{AsFd, BorrowedFd};
 
 /// Bytes of a message header.
 const HEADER_BYTES: usize = 16;
@@ -75,17 +76,8 @@ impl NetlinkSocket {
     pub(crate) fn open(protocol: isize) -> Result<Self> {
         let mut socket = Socket::new(protocol).map_err(|e| io_error("open a socket", &e))?;
         for option in [libc::SO_RCVBUFFORCE, libc::SO_SNDBUFFORCE] {
-            // SAFETY: an int option of an open socket, passed with its size. On failure the default
-            // size remains, which suffices for small rulesets.
-            unsafe {
-                libc::setsockopt(
-                    socket.as_raw_fd(),
-                    libc::SOL_SOCKET,
-                    option,
-                    (&raw const BUFFER_BYTES).cast(),
-                    size_of_val(&BUFFER_BYTES) as libc::socklen_t,
-                );
-            }
+            // On failure the default size remains, which suffices for small rulesets.
+            let _ = set_int(&socket, libc::SOL_SOCKET, option, BUFFER_BYTES);
         }
         socket
             .bind_auto()

@@ -24,9 +24,9 @@ use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketAddrV6, SocketFlags, SocketType, sockopt};
 use skep_base::error::{Error, Result};
 use skep_base::reactor::Source;
+use skep_base::socket_options::set_int;
 use std::io::{self, IoSliceMut};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
-use std::os::fd::AsRawFd;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -115,7 +115,7 @@ fn bind(addr: SocketAddr) -> io::Result<Socket> {
         (libc::SO_RCVBUFFORCE, limits::SOCKET_RECV_BUFFER),
         (libc::SO_SNDBUFFORCE, limits::SOCKET_SEND_BUFFER),
     ] {
-        if let Err(e) = set_option(&reader, libc::SOL_SOCKET, buffer, size) {
+        if let Err(e) = set_int(&reader, libc::SOL_SOCKET, buffer, size) {
             log::debug!("failed to increase the socket buffer size: {e}");
         }
     }
@@ -142,28 +142,6 @@ fn bind_dual_stack(port: u16) -> io::Result<UdpSocket> {
             rustix::net::bind(&socket, &all)?;
             Ok(socket.into())
         }
-    }
-}
-
-fn set_option(
-    socket: &impl AsRawFd,
-    level: libc::c_int,
-    option: libc::c_int,
-    value: libc::c_int,
-) -> io::Result<()> {
-    // SAFETY: the descriptor is open, and the value is an int of the given size.
-    let result = unsafe {
-        libc::setsockopt(
-            socket.as_raw_fd(),
-            level,
-            option,
-            (&raw const value).cast(),
-            size_of::<libc::c_int>() as libc::socklen_t,
-        )
-    };
-    match result {
-        0 => Ok(()),
-        _ => Err(io::Error::last_os_error()),
     }
 }
 
