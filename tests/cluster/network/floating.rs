@@ -257,8 +257,8 @@ fn a_wired_uplink_gets_no_address_and_new_clients_still_find_it() {
         let uplink = node.run(&["ip", "addr", "show", "dev", "eth0", "to", address]);
         assert_eq!(uplink.ok(), "");
 
-        // A client asks by broadcast or multicast, and later checks its entry by unicast. Only an
-        // answer makes the entry reachable; an announcement does not.
+        // A client resolves the address by broadcast or multicast, and later probes it by unicast.
+        // Only a solicited reply makes its neighbour entry REACHABLE.
         let laptop = Node::prepare(node.lan(), "laptop");
         let unicast = format!("lladdr {} nud probe", mac_of(node));
         for request in ["use", &unicast] {

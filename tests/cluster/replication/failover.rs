@@ -167,7 +167,7 @@ fn a_swarm_that_is_restored_to_before_the_adoption_follows_the_data() {
 
 #[test]
 fn a_replica_takes_over_from_a_read_only_card() {
-    // The first node leads.
+    // Node 1 is a Raft follower, and node 0 is the leader.
     for primary in [1, 0] {
         let cluster = Cluster::start_on_disks(3, 128);
         start_service(&cluster, "interval: 1s, failover: auto");

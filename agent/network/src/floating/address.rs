@@ -1,8 +1,8 @@
 //! Performs the duty for one floating address.
 //!
-//! Invariant: the address is never on a wired uplink. NetworkManager takes a disconnected interface
-//! that has any address for one that was configured by hand, and asks for no lease there again. It
-//! does not do that on Wi-Fi, where a Pi's firmware answers ARP only for the interface's addresses.
+//! Invariant: the address is never on a wired uplink. NetworkManager treats a disconnected interface
+//! that has any address as externally configured, and does not restart DHCP on it. It does not do
+//! that on Wi-Fi, where a Pi's firmware replies to ARP only for the interface's own addresses.
 
 use super::neighbour::NeighbourSocket;
 use super::uplinks::Uplink;

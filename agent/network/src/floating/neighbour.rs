@@ -72,7 +72,8 @@ impl NeighbourSocket {
         }
     }
 
-    /// Answers `packet` if it asks for the address. A client repeats a request that gets no answer.
+    /// Replies to an ARP request or neighbour solicitation for the address. If the send fails, the
+    /// client retransmits.
     fn answer(&self, packet: &[u8], from: Option<SocketAddrV6>) -> Option<()> {
         let has = |at, bytes: &[u8]| has(packet, at, bytes);
         let sent = match self.ip {
