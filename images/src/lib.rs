@@ -15,6 +15,7 @@
 //! | `bundle/` | creates, reads and loads bundles (a stack and its images in one file) |
 //! | `chunked/` | transfers images between nodes, each layer in verified segments |
 //! | `registry/` | pull and push; the only module that uses the network |
+//! | `http_stream` | adapts a stream for hyper, here and in the agent |
 //! | `release` | reads and verifies skep's own release archives |
 //! | `store/` | blobs, layers, the table of images and tags, and garbage collection |
 //!
@@ -40,6 +41,7 @@ mod chunker;
 mod compression;
 mod deprecated;
 mod error;
+mod http_stream;
 mod limits;
 mod oci;
 mod oci_layout;
@@ -68,6 +70,8 @@ pub use compression::decompress;
 #[cfg(target_os = "linux")]
 pub use deprecated::root::*;
 pub use error::{Error, Kind, Result};
+#[doc(hidden)]
+pub use http_stream::{HttpStream, http_stream};
 pub use oci::config::{ContainerDefaults, Empty, Healthcheck, HistoryStep, ImageConfig, RootFs};
 pub use oci::digest::Digest;
 pub use oci::manifest::Descriptor;

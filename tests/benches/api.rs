@@ -4,7 +4,7 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::Bytes;
 use hyper::client::conn::http1;
 use serde_json::{Value, json};
-use smol_hyper::rt::FuturesIo;
+use skep_images::http_stream;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -120,7 +120,7 @@ type ApiResult = Result<(u16, Value), Box<dyn std::error::Error>>;
 
 async fn send_request(socket: &Path, method: &str, path: &str, body: Option<&Value>) -> ApiResult {
     let stream = smol::net::unix::UnixStream::connect(socket).await?;
-    let (mut sender, connection) = http1::handshake(FuturesIo::new(stream)).await?;
+    let (mut sender, connection) = http1::handshake(http_stream(stream)).await?;
     let body = body.map_or_else(Bytes::new, |body| Bytes::from(body.to_string()));
     let request = hyper::Request::builder()
         .method(method)

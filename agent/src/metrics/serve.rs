@@ -9,10 +9,11 @@ use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use skep_base::error::{Error, Result};
 use skep_base::interfaces::listen_tcp;
+use skep_images::http_stream;
 use smol::future::FutureExt as _;
 use smol::lock::Semaphore;
 use smol::net::{TcpListener, TcpStream};
-use smol_hyper::rt::{FuturesIo, SmolTimer};
+use smol_hyper::rt::SmolTimer;
 use std::convert::Infallible;
 use std::future::Future;
 use std::net::SocketAddr;
@@ -88,7 +89,7 @@ where
             .timer(SmolTimer::new())
             .header_read_timeout(CONNECTION_LIFETIME_MAX)
             .max_buf_size(HEAD_BYTES_MAX)
-            .serve_connection(FuturesIo::new(stream), service)
+            .serve_connection(http_stream(stream), service)
             .await;
         if let Err(error) = result {
             log::debug!("metrics: connection: {error}");

@@ -7,6 +7,7 @@ use super::proxy::{Proxies, Proxy};
 use super::tls::{self, TlsConfigs};
 use super::url;
 use crate::error::{Error, Result};
+use crate::http_stream::http_stream;
 use crate::limits::COPY_BUFFER_BYTES;
 use crate::oci::manifest::DOCUMENT_BYTES_MAX;
 use futures_rustls::TlsConnector;
@@ -25,7 +26,6 @@ use smol::{
     future::{FutureExt as _, block_on, poll_fn},
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
 };
-use smol_hyper::rt::FuturesIo;
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,
@@ -288,7 +288,7 @@ async fn round_trip(
     on_progress: &mut UploadProgress<'_>,
 ) -> Result<HttpResponse, RoundTripError> {
     let url = req.url.clone();
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(FuturesIo::new(stream))
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(http_stream(stream))
         .await
         .map_err(|e| classify_error(&e))?;
     let mut conn: ConnectionFuture = Box::pin(async move {

@@ -24,11 +24,12 @@ use skep_backend::{Backend, KeyStream, PeerStreams};
 use skep_base::error::{Error, Result};
 use skep_base::tls::{self, PemFiles};
 use skep_control::model::WorkerAccess;
+use skep_images::http_stream;
 use smol::channel::Receiver;
 use smol::future::FutureExt as _;
 use smol::io::{AsyncRead, AsyncWrite};
 use smol::net::unix::{UnixListener, UnixStream};
-use smol_hyper::rt::{FuturesIo, SmolTimer};
+use smol_hyper::rt::SmolTimer;
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -372,7 +373,7 @@ async fn serve_connection<B: Backend, S>(
             .max_buf_size(HEAD_BYTES_MAX)
             // A client's disconnect is detected on its socket instead of by EOF.
             .half_close(origin == Origin::Client)
-            .serve_connection(FuturesIo::new(EscapingStream::new(stream)), service)
+            .serve_connection(http_stream(EscapingStream::new(stream)), service)
             .with_upgrades()
     );
     let ended = async { Some((&mut connection).await) };

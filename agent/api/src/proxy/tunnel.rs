@@ -20,11 +20,11 @@ use skep_backend::Backend;
 use skep_base::clock::with_timeout;
 use skep_base::error::{Error, Kind, Result};
 use skep_control::engine::Contact;
+use skep_images::http_stream;
 use skep_types::ErrorResponse;
 use smol::Task;
 use smol::future::FutureExt as _;
 use smol::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use smol_hyper::rt::FuturesIo;
 use std::time::Duration;
 
 /// Hop-by-hop headers, which are not forwarded.
@@ -136,7 +136,7 @@ pub(super) async fn round_trip<B: Backend>(
     let failure =
         |error: hyper::Error| Error::unavailable(format!("{peer} did not respond: {error}"));
     let lost = |error| SendError::MaybeSent(failure(error));
-    let handshake = http1::handshake(FuturesIo::new(stream)).await;
+    let handshake = http1::handshake(http_stream(stream)).await;
     let (mut sender, connection) = handshake.map_err(lost)?;
     let connection = skep_base::threads::spawn(async move {
         if let Err(error) = connection.with_upgrades().await {

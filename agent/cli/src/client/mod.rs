@@ -22,9 +22,9 @@ use hyper::client::conn::http1::SendRequest;
 use hyper::header::{CONNECTION, CONTENT_TYPE, HOST, HeaderName, UPGRADE};
 use hyper::{Method, Request, StatusCode};
 use serde::{Serialize, de::DeserializeOwned};
+use skep_images::{HttpStream, http_stream};
 use skep_types::ErrorResponse;
 use smol::io::AsyncReadExt;
-use smol_hyper::rt::FuturesIo;
 
 use crate::json::Value;
 use crate::output::exit::Exit;
@@ -349,11 +349,12 @@ impl Client {
                 .await
                 .map_err(|e| upgrade_error(&e))?;
             let parts = upgraded
-                .downcast::<FuturesIo<Connection>>()
+                .downcast::<HttpStream<Connection>>()
                 .map_err(|_| upgrade_error(&"unexpected connection type"))?;
             let stream = parts
                 .io
                 .into_inner()
+                .stream
                 .into_blocking()
                 .map_err(|e| upgrade_error(&e))?;
             Ok((stream, parts.read_buf.to_vec()))
@@ -387,7 +388,7 @@ impl Client {
             }
         };
         let stream = stream.map_err(|e| self.connect_error(&e))?;
-        let (sender, connection) = hyper::client::conn::http1::handshake(FuturesIo::new(stream))
+        let (sender, connection) = hyper::client::conn::http1::handshake(http_stream(stream))
             .await
             .map_err(|e| RequestError::local(e.to_string()))?;
         smol::spawn(async move {

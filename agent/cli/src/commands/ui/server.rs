@@ -5,11 +5,12 @@ use futures_rustls::TlsAcceptor;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use rustix::net::sockopt;
+use skep_images::http_stream;
 use smol::future::FutureExt as _;
 use smol::io::{AsyncRead, AsyncWrite};
 use smol::lock::Semaphore;
 use smol::{Async, Timer};
-use smol_hyper::rt::{FuturesIo, SmolTimer};
+use smol_hyper::rt::SmolTimer;
 use std::convert::Infallible;
 use std::io;
 use std::net::{TcpListener, TcpStream};
@@ -82,6 +83,6 @@ async fn serve_connection(stream: Box<dyn Connection>, app: Arc<App>) {
         .timer(SmolTimer::new())
         .header_read_timeout(HEAD_TIMEOUT)
         .max_buf_size(HEAD_BYTES_MAX)
-        .serve_connection(FuturesIo::new(stream), service)
+        .serve_connection(http_stream(stream), service)
         .await;
 }
