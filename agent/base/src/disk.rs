@@ -167,7 +167,15 @@ pub fn is_on_read_only_disk(file: &Path) -> bool {
     use rustix::fs::{Mode, OFlags, open};
     use rustix::io::Errno;
     let flags = OFlags::WRONLY | OFlags::CLOEXEC;
-    let opened = open(file, flags, Mode::empty());
+    let opened = match open(file, flags, Mode::empty()) {
+        // The file system has shut down, or only this inode is unreadable. A new one tells which.
+        Err(Errno::IO) => open(
+            file.with_file_name("."),
+            flags | OFlags::TMPFILE,
+            Mode::empty(),
+        ),
+        opened => opened,
+    };
     matches!(opened, Err(Errno::ROFS | Errno::IO))
 }
 

@@ -350,3 +350,29 @@ fn a_full_replica_keeps_its_round_and_a_reserve() {
     run(&disk.path, "rm filler && sync -f .");
     pair.sync();
 }
+
+/// A primary on such a disk counts as fenced.
+#[test]
+fn only_a_disk_that_takes_no_writes_counts_as_read_only() {
+    use skep_base::disk::is_on_read_only_disk;
+    for mkfs in ["mkfs.ext4", "mkfs.xfs"] {
+        let disk = Disk::new(mkfs, 320);
+        // The link stands for an unreadable inode on a disk that works.
+        run(disk.dir.path(), "touch disk/file && ln -s disk/file link");
+        let (file, link) = (disk.path.join("file"), disk.dir.path().join("link"));
+        for (script, is_read_only) in [
+            ("mount -o remount,ro disk", true),
+            ("mount -o remount,rw disk", false),
+            ("xfs_io -x -c shutdown disk/file", true),
+        ] {
+            run(disk.dir.path(), script);
+            assert_eq!(
+                is_on_read_only_disk(&file),
+                is_read_only,
+                "{mkfs}: {script}"
+            );
+        }
+        assert_eq!(fs::read(&link).unwrap_err().raw_os_error(), Some(libc::EIO));
+        assert!(!is_on_read_only_disk(&link), "{mkfs}");
+    }
+}
