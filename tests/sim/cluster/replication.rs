@@ -479,6 +479,27 @@ fn a_move_loses_nothing_whatever_fails_meanwhile() {
 }
 
 #[test]
+fn a_users_failed_move_does_not_delay_a_drain() {
+    run_seeds("a_users_failed_move", 1, |seed| {
+        let mut site = Site::new(seed, false);
+        let (from, leader) = (site.primary(), site.leader());
+        let to = (0..NODES).find(|n| ![from, leader].contains(n)).unwrap();
+        site.are_rounds_blocked = true;
+        assert!(site.ask(Operation::Volume(VolumeRequest::Move {
+            name: NAMES[0].into(),
+            node: id(to).0,
+        })));
+        site.switch(to, false);
+        site.until("the move fails", |site| {
+            site.record().is_some_and(|it| it.failed_move.is_some())
+        });
+        site.set_availability(from, Availability::Drain);
+        site.run(5_000);
+        assert!(site.record().unwrap().moving.is_some());
+    });
+}
+
+#[test]
 fn a_replica_takes_over_only_as_the_options_allow() {
     run_seeds("a_replica_takes_over", 4, |seed| {
         let mut site = Site::new(seed, seed % 4 != 0);
