@@ -4,6 +4,7 @@ mod finding;
 mod keys;
 mod roles;
 mod status;
+mod streams;
 
 use skep_tests::{Background, Cluster, Laptop, run, until};
 use std::fs;

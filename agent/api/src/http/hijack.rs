@@ -164,17 +164,14 @@ async fn copy_stdin<I: AsyncRead + Unpin>(session: Session, stdin: Option<Writer
             Ok(read) => buffer.get(..read).unwrap_or_default(),
             Err(_) => return,
         };
-        if session.tty {
-            let (bytes, detach) = keys.scan(read);
-            if stdin.write_all(&bytes).await.is_err() || stdin.flush().await.is_err() {
-                break;
-            }
-            if detach {
-                return;
-            }
-        } else if stdin.write_all(read).await.is_err() || stdin.flush().await.is_err() {
-            // The process closed its stdin; its output may go on.
-            break;
+        let scanned = session.tty.then(|| keys.scan(read));
+        let bytes = scanned.as_ref().map_or(read, |(bytes, _)| bytes);
+        if stdin.write_all(bytes).await.is_err() || stdin.flush().await.is_err() {
+            // The process has ended, but its last output may still be on its way.
+            return std::future::pending().await;
+        }
+        if matches!(scanned, Some((_, true))) {
+            return;
         }
     }
     if session.close_stdin && !session.tty {
@@ -331,6 +328,28 @@ mod tests {
             out.into_inner(),
             b"\x01\0\0\0\0\0\0\x01a\x02\0\0\0\0\0\0\x01b"
         );
+    }
+
+    #[test]
+    fn output_outlasts_a_failed_write_to_stdin() {
+        for (tty, close_stdin) in [(false, false), (false, true), (true, false), (true, true)] {
+            let late = async {
+                smol::future::yield_now().await;
+                let (stream, bytes) = (skep_backend::StdStream::Stdout, b"last".to_vec());
+                Ok(skep_backend::Chunk { stream, bytes })
+            };
+            let attached = AttachedIo {
+                input: Some(Box::pin(smol::io::Cursor::new(&mut [][..]))),
+                output: Box::pin(smol::stream::once_future(late)),
+            };
+            let session = Session {
+                close_stdin,
+                ..session(tty)
+            };
+            let mut out = Vec::new();
+            smol::future::block_on(pump(session, attached, &b"unread"[..], &mut out));
+            assert!(out.ends_with(b"last"), "{tty} {close_stdin}");
+        }
     }
 
     #[test]

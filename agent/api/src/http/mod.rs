@@ -1,6 +1,7 @@
 //! The HTTP server: listeners, routing, requests, responses and hijacked connections.
 
 pub(crate) mod body;
+mod client_socket;
 mod connection_limit;
 mod disconnect;
 pub(crate) mod filters;

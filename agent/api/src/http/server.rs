@@ -4,6 +4,7 @@
 //! ends when its client disconnects.
 
 use super::body::RequestBody;
+use super::client_socket::ClientSocket;
 use super::connection_limit::{CONNECTIONS_MAX, ConnectionLimiter, Overflow, TCP_CONNECTIONS_MAX};
 use super::disconnect::wait_for_disconnect;
 use super::lenient_uri::EscapingStream;
@@ -285,6 +286,7 @@ async fn accept_loop<B: Backend>(
                         Some(caller) => caller,
                         None => Caller::of_socket(&stream).await,
                     });
+                    let stream = ClientSocket(stream);
                     let connection =
                         serve_connection(stream, Origin::Client, extensions, app, closed);
                     connection.or(disconnected).await;

@@ -22,6 +22,8 @@ use std::time::{Duration, Instant};
 
 /// TCP keepalive idle time and interval, to detect clients whose host has disappeared.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
+/// How long a client may take to receive the last data and close its end.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(120);
 /// Bytes copied at a time: the size of a TLS record.
 const CHUNK_BYTES: usize = 16 << 10;
 
@@ -143,7 +145,20 @@ impl TlsProxy<'_> {
             self.outer_closed |= self.outer_eof && outer_closed;
             self.inner_closed |= self.inner_eof && inner_closed;
         }
-        self.outer.shutdown(Shutdown::Write)
+        self.outer.shutdown(Shutdown::Write)?;
+        self.linger()
+    }
+
+    /// Discards input until the peer closes. Input for a closed socket causes a TCP reset, which
+    /// drops the data that is not yet sent.
+    fn linger(mut self) -> io::Result<()> {
+        let start = Instant::now();
+        self.outer.set_nonblocking(false)?;
+        self.outer.set_read_timeout(Some(LINGER_TIMEOUT))?;
+        while !self.outer_eof && start.elapsed() < LINGER_TIMEOUT {
+            self.outer_eof = self.outer.read(&mut [0; CHUNK_BYTES])? == 0;
+        }
+        Ok(())
     }
 
     fn is_finished(&self) -> bool {

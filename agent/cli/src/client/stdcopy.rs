@@ -20,14 +20,20 @@ pub(crate) fn next_frame(reader: &mut impl Read) -> io::Result<Option<Frame>> {
     let mut filled = 0;
     while filled < HEADER_BYTES {
         match reader.read(&mut header[filled..])? {
-            // Treat a truncated header as the end of the stream.
-            0 => return Ok(None),
+            0 if filled == 0 => return Ok(None),
+            0 => return Err(truncated()),
             n => filled += n,
         }
     }
     let [stream, _, _, _, length @ ..] = header;
     let length = usize::try_from(u32::from_be_bytes(length)).map_err(io::Error::other)?;
     Ok(Some(Frame { stream, length }))
+}
+
+/// Returns the error for a stream that has ended early.
+pub(crate) fn truncated() -> io::Error {
+    let message = "the connection to the node ended early, so the output is incomplete";
+    io::Error::new(io::ErrorKind::UnexpectedEof, message)
 }
 
 /// Splits a framed stream into stdout and stderr. Consecutive frames of one stream that have already
@@ -63,7 +69,7 @@ pub(crate) fn demultiplex(
             let arrived = reader.fill_buf()?;
             let count = remaining.min(arrived.len());
             if count == 0 {
-                return Ok(());
+                return Err(truncated());
             }
             output.pending.extend_from_slice(&arrived[..count]);
             reader.consume(count);
@@ -186,13 +192,15 @@ mod tests {
     }
 
     #[test]
-    fn an_error_frame_fails_and_a_truncated_stream_ends_normally() {
+    fn an_error_frame_and_a_truncated_frame_fail() {
         let (mut out, mut err) = (Vec::new(), Vec::new());
         let mut bytes: &[u8] = b"\x03\0\0\0\0\0\0\x04oops";
         let e = demultiplex(&mut bytes, &mut out, &mut err).unwrap_err();
         assert_eq!(e.to_string(), "error from daemon in stream: oops");
-        let mut bytes: &[u8] = b"\x01\0\0\0\0\0\0\x09cut";
-        demultiplex(&mut bytes, &mut out, &mut err).unwrap();
+        for mut bytes in [&b"\x01\0\0\0\0\0\0\x09cut"[..], b"\x01\0"] {
+            let e = demultiplex(&mut bytes, &mut out, &mut err).unwrap_err();
+            assert_eq!(e.kind(), io::ErrorKind::UnexpectedEof);
+        }
         assert_eq!(out, b"cut");
     }
 }

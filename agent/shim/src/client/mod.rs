@@ -341,15 +341,18 @@ pub struct Output {
 }
 
 impl Output {
-    /// Returns the next chunk, or `None` at the end. A reader that stalls for ten seconds is
-    /// disconnected.
+    /// Returns the next chunk, or `None` at the end.
     pub async fn next(&mut self) -> Option<Chunk> {
         let mut buffer = vec![0; CHUNK_BYTES_MAX + 1];
-        let length = self
-            .connection
-            .read_with(|fd| Ok(net::recv(fd, &mut buffer[..], RecvFlags::empty())?.0))
-            .await
-            .ok()?;
+        let mut receive = |fd: &OwnedFd| Ok(net::recv(fd, &mut buffer[..], RecvFlags::empty())?.0);
+        let length = loop {
+            match self.connection.read_with(&mut receive).await {
+                // The shim has closed the connection with unread input. The kernel reports that
+                // once, ahead of the packets that are still queued.
+                Err(error) if error.kind() == std::io::ErrorKind::ConnectionReset => {}
+                received => break received.ok()?,
+            }
+        };
         let (tag, data) = buffer.get(..length)?.split_first()?;
         Some(Chunk {
             source: if *tag == TAG_STDERR {

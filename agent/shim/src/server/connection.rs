@@ -7,6 +7,9 @@ use std::collections::VecDeque;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
+/// The send buffer of a connection that closes. It holds all that is left in a process's pipes.
+const CLOSING_BUFFER_BYTES: usize = 4 << 20;
+
 /// The current purpose of a connection.
 #[derive(Clone, Debug)]
 pub(super) enum ClientState {
@@ -35,6 +38,8 @@ pub(crate) struct Client {
     pub(super) id: u64,
     pub(super) fd: OwnedFd,
     pub(super) state: ClientState,
+    /// It has attached to a container that was already running.
+    pub(super) is_late: bool,
     /// Packets that did not fit into the socket buffer. The queue stays short, because the
     /// process's output is not read while it is non-empty.
     queue: VecDeque<Vec<u8>>,
@@ -51,6 +56,7 @@ impl Client {
             id,
             fd,
             state: ClientState::Idle,
+            is_late: false,
             queue: VecDeque::new(),
             blocked_since: None,
             input_ended: false,
@@ -125,6 +131,10 @@ impl Client {
     /// Closes the connection after all queued packets are sent.
     pub(super) fn close(&mut self) {
         self.closing = true;
+        if self.is_blocked() {
+            // The kernel then keeps the packets for a slow client, also after the shim has exited.
+            let _ = net::sockopt::set_socket_send_buffer_size_force(&self.fd, CLOSING_BUFFER_BYTES);
+        }
         self.flush();
     }
 

@@ -2,8 +2,9 @@
 //! input, reaps children and serves the control socket.
 //!
 //! Backpressure: if an attached client stops reading, the shim stops reading that process's output,
-//! which blocks the process, as under dockerd. After [`CLIENT_STALL_TIMEOUT`] the client is
-//! disconnected. Otherwise the container waits only while the log writer reports that it is full.
+//! which blocks the process, as under dockerd. The client that started a process gets all of its
+//! output. One that attached later is disconnected after [`CLIENT_STALL_TIMEOUT`], and told so.
+//! Otherwise the container waits only while the log writer reports that it is full.
 //!
 //! A full or broken disk does not block the container. The output is lost, and the exit record
 //! reports the error.
@@ -32,7 +33,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use stdio::ProcessIo;
 
-/// How long a client may leave its output unread.
+/// How long a client that attached to a running container may leave its output unread.
 const CLIENT_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long to keep sending to a log server after the container has exited.
@@ -529,11 +530,17 @@ impl Monitor {
     }
 
     fn drop_stalled(&mut self) {
-        for client in &mut self.clients {
+        for client in self.clients.iter_mut().filter(|client| client.is_late) {
             if client
                 .blocked_for()
                 .is_some_and(|time| time > CLIENT_STALL_TIMEOUT)
             {
+                let notice = format!(
+                    "\r\nskep: detached, because the container's output was not read for \
+                     {CLIENT_STALL_TIMEOUT:?}: see its logs for the rest\r\n"
+                );
+                client.send(&[&[TAG_STDERR], notice.as_bytes()].concat());
+                client.close();
                 client.disconnect();
             }
         }

@@ -64,6 +64,7 @@ impl Monitor {
             }
             Request::Attach(attach) => {
                 client.state = ClientState::Streaming(CONTAINER, attach);
+                client.is_late = true;
                 return Some(Response::Done);
             }
             Request::Exec(spec) if self.freeze.is_active => self.freeze.defer_exec(id, spec),

@@ -112,6 +112,10 @@ fn run_attached(
         return Err(Exit::failure("read escape sequence"));
     }
     let exec: ExecInspect = client.get_as(&exec_path(id, "/json"))?;
+    // On a terminal, the end of the input detaches.
+    if exec.running && !streams.tty {
+        return Err(crate::client::stdcopy::truncated().into());
+    }
     match exec.exit_code.unwrap_or(0) {
         0 => Ok(()),
         code => Err(Exit::quiet(code.to_le_bytes()[0])),
