@@ -135,5 +135,5 @@ pub const TABLE: &[Label] = &[
     label(Swarm, BUNDLE_KEYS_LABEL, "=KEY", "Deploy only bundles that one of these keys signed")
         .details("`swarm update --bundle-key` sets it"),
     label(Swarm, JOIN_PREFIX, "worker.uses=10", "Limit a join token")
-        .details("See [security](security.md)"),
+        .details("`worker.expires-after` limits its time, and `manager` names the other token. See [security](security.md)"),
 ];
