@@ -168,7 +168,8 @@ pub fn is_on_read_only_disk(file: &Path) -> bool {
     use rustix::io::Errno;
     let flags = OFlags::WRONLY | OFlags::CLOEXEC;
     let opened = match open(file, flags, Mode::empty()) {
-        // The file system has shut down, or only this inode is unreadable. A new one tells which.
+        // EIO means a file system shutdown or one unreadable inode. Creating a temporary file fails
+        // only after a shutdown.
         Err(Errno::IO) => open(
             file.with_file_name("."),
             flags | OFlags::TMPFILE,

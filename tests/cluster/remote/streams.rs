@@ -1,4 +1,4 @@
-//! A command's output reaches its client whole, or the client says that it has not.
+//! Tests that `run`, `exec` and `attach` deliver all output, or report that it is truncated.
 
 use super::*;
 use skep_compat::SelfSigned;

@@ -3,8 +3,9 @@
 //!
 //! Backpressure: if an attached client stops reading, the shim stops reading that process's output,
 //! which blocks the process, as under dockerd. The client that started a process gets all of its
-//! output. One that attached later is disconnected after [`CLIENT_STALL_TIMEOUT`], and told so.
-//! Otherwise the container waits only while the log writer reports that it is full.
+//! output. If a client that attached later stalls for [`CLIENT_STALL_TIMEOUT`], the shim sends it a
+//! notice on stderr and disconnects it. Otherwise the container waits only while the log writer
+//! reports that it is full.
 //!
 //! A full or broken disk does not block the container. The output is lost, and the exit record
 //! reports the error.
