@@ -4,7 +4,7 @@ import { once } from "node:events";
 import { readFileSync, readdirSync } from "node:fs";
 import { createServer } from "node:http";
 
-const ASSETS = new URL("../../agent/cli/src/commands/ui/assets/", import.meta.url);
+const ASSETS = new URL("../../agent/client/cli/src/commands/ui/assets/", import.meta.url);
 const TYPES = { html: "text/html", css: "text/css", js: "text/javascript", svg: "image/svg+xml" };
 const POLICY = "default-src 'self'; require-trusted-types-for 'script'; trusted-types 'none'";
 

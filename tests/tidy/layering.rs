@@ -12,13 +12,13 @@ fn control_modules_import_only_their_row() {
 /// The agent configures the kernel through netlink, so a node needs no `ip`, `nft` or `iptables`.
 #[test]
 fn the_network_runs_no_program() {
-    let files = source::rust_files(&["agent/network/src"]);
+    let files = source::rust_files(&["agent/node/network/src"]);
     let violations = files
         .iter()
         .flat_map(|file| occurrences(file, &file.product_code(), "Command"));
     let violations: Vec<String> = violations.collect();
     report(
-        "agent/network/src must use netlink and run no program",
+        "agent/node/network/src must use netlink and run no program",
         &violations,
     );
 }
@@ -30,7 +30,7 @@ fn the_network_runs_no_program() {
 fn the_agents_futures_and_work_run_on_its_own_threads() {
     let mut violations = Vec::new();
     for file in source::rust_files(&["agent/", "images/src"]) {
-        if file.path.starts_with("agent/cli/src/") || file.path.contains("/tests/") {
+        if file.path.starts_with("agent/client/cli/src/") || file.path.contains("/tests/") {
             continue;
         }
         let code = file.product_code();
@@ -42,7 +42,7 @@ fn the_agents_futures_and_work_run_on_its_own_threads() {
             "smol::net::resolve",
         ] {
             if code.contains(name) {
-                let instead = "use agent/base/src/threads.rs or a thread instead of";
+                let instead = "use agent/shared/base/src/threads.rs or a thread instead of";
                 violations.push(format!("{}: {instead} {name}", file.path));
             }
         }

@@ -266,7 +266,7 @@ mod tests {
     fn every_stack_file_of_the_tests_keeps_its_specs() {
         // One has drivers, and the others are only parts of a stack.
         const UNDEPLOYABLE: [&str; 4] = ["plugins.yml", "https.yml", "base.yml", "over.yml"];
-        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..");
         let examples = std::fs::read_dir(root.join("docs/examples")).unwrap();
         let examples = examples
             .map(|it| it.unwrap().path())

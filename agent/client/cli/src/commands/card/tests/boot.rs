@@ -128,7 +128,7 @@ fn the_first_boot_installs_this_program_with_all_units_and_leaves_no_hook() {
     assert!(board.text("etc/group").ends_with(":pi\n"));
     assert!(board.text("etc/group").contains("\ndocker:"));
     board.sh("test -L etc/systemd/system/multi-user.target.wants/skep.service");
-    let cross = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../cross");
+    let cross = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../cross");
     assert_eq!(
         board.sh("cat usr/local/lib/systemd/system/* usr/local/lib/udev/rules.d/*"),
         sh(&cross, "cat *.service *.rules"),

@@ -16,7 +16,7 @@ macro_rules! from_cross {
     ($directory:literal, $source:literal, $name:literal) => {
         (
             concat!($directory, $name),
-            include_bytes!(concat!("../../../../../cross/", $source, $name)),
+            include_bytes!(concat!("../../../../../../cross/", $source, $name)),
         )
     };
 }
