@@ -9,83 +9,23 @@
 //!
 //! Durations are in nanoseconds and sizes in bytes, as in the API.
 
-mod access;
-#[doc(hidden)]
-pub mod access_key;
-#[doc(hidden)]
-pub mod alerts;
-mod assignment;
-mod autoscale;
-mod boolean;
-mod cluster;
-mod compose;
-pub(crate) mod constraint;
-mod container;
-mod depend;
-mod deployment;
-mod device;
-pub(crate) mod dirty_nodes;
-mod event;
-mod fence;
-mod file;
-#[doc(hidden)]
-pub mod health;
-mod host_path;
-mod id;
-mod image_tag;
-mod lock;
-mod network;
-mod node;
-mod observed;
-mod project_mount;
-#[doc(hidden)]
-pub mod redaction;
+mod monitoring;
+mod mounts;
 #[doc(hidden)]
 pub mod replication;
-pub(crate) mod serde_bytes;
-mod service;
-mod signal;
-#[doc(hidden)]
-pub mod stack;
-mod status_text;
-mod storage;
-mod task;
-mod time;
-mod upgrade;
-mod volume;
+mod services;
+mod swarm;
+mod tasks;
+mod values;
 
 #[doc(hidden)]
 pub use crate::deprecated::model::*;
-pub use access::*;
-pub use assignment::*;
-pub use autoscale::*;
-pub(crate) use boolean::{label_bool, parse_bool};
-pub use cluster::*;
-pub use compose::*;
-pub use container::*;
-pub use depend::*;
-pub use deployment::*;
-pub use device::*;
-pub use event::*;
-pub use fence::*;
-pub use file::*;
-pub use host_path::*;
-pub(crate) use id::base36;
-pub use id::*;
-pub use image_tag::*;
-pub use lock::*;
-pub use network::*;
-pub use node::*;
-pub use observed::*;
-pub use project_mount::*;
-pub use service::*;
-pub use signal::*;
-pub use status_text::*;
-pub use storage::*;
-pub use task::*;
-pub use time::*;
-pub use upgrade::*;
-pub use volume::*;
+pub use monitoring::*;
+pub use mounts::*;
+pub use services::*;
+pub use swarm::*;
+pub use tasks::*;
+pub use values::*;
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

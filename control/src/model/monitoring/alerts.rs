@@ -1,0 +1,70 @@
+//! Where alerts go, and which ones the webhook has received.
+
+use crate::model::health::{Condition, Key};
+use crate::model::*;
+
+/// The URLs are secrets: no route returns them. An empty one is not set.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+#[non_exhaustive]
+pub struct AlertSettings {
+    pub webhook: String,
+    pub heartbeat: String,
+    /// Counts the changes of the webhook.
+    pub generation: u64,
+}
+
+#[derive(Clone)]
+#[non_exhaustive]
+pub enum AlertRequest {
+    /// `None` keeps a URL.
+    Configure {
+        webhook: Option<String>,
+        heartbeat: Option<String>,
+    },
+    Store(Ledger),
+}
+
+impl std::fmt::Debug for AlertRequest {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("AlertRequest")
+    }
+}
+
+/// A condition that has lasted long enough to be sent.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(crate) struct Alert {
+    pub(crate) condition: Condition,
+    pub(crate) starts_at: WallTime,
+    /// `None` while it fires.
+    pub(crate) ends_at: Option<WallTime>,
+    /// The webhook has accepted it as firing.
+    pub(crate) is_sent: bool,
+}
+
+/// The alerts that fire, or whose end the webhook has yet to accept: all that a new leader needs to
+/// continue.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Ledger {
+    /// Of the settings.
+    pub(crate) generation: u64,
+    /// Oldest first, and one for each condition.
+    pub(crate) alerts: Vec<Alert>,
+    /// The alerts that made room for others since the last message.
+    pub(crate) dropped: usize,
+}
+
+impl Ledger {
+    pub(crate) fn position(&self, (kind, id): &Key) -> Option<usize> {
+        self.alerts
+            .iter()
+            .position(|it| it.condition.kind == *kind && it.condition.object_id == *id)
+    }
+
+    pub(crate) fn firing(&self, key: &Key) -> Option<&Condition> {
+        let alert = &self.alerts[self.position(key)?];
+        alert.ends_at.is_none().then_some(&alert.condition)
+    }
+}

@@ -1,0 +1,163 @@
+//! The conditions of a swarm, and what nodes and the planner record for their judgement.
+
+use crate::model::*;
+
+/// What is wrong. Causes come before their usual effects.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Kind {
+    NoQuorum,
+    NodeDown,
+    DiskReadOnly,
+    DiskFull,
+    Undervoltage,
+    Overheating,
+    AddressConflict,
+    AddressUnusable,
+    UpdateFailed,
+    CrashLoop,
+    ReplicasMissing,
+    JobFailed,
+    VolumeLagging,
+    VolumeDiverged,
+    LastImageCopy,
+    /// Only `alert test` sends it.
+    Test,
+    /// A kind of a later version.
+    #[default]
+    #[serde(other)]
+    Other,
+}
+
+impl Kind {
+    /// Every kind that this version finds.
+    pub const ALL: [Self; 15] = [
+        Self::NoQuorum,
+        Self::NodeDown,
+        Self::DiskReadOnly,
+        Self::DiskFull,
+        Self::Undervoltage,
+        Self::Overheating,
+        Self::AddressConflict,
+        Self::AddressUnusable,
+        Self::UpdateFailed,
+        Self::CrashLoop,
+        Self::ReplicasMissing,
+        Self::JobFailed,
+        Self::VolumeLagging,
+        Self::VolumeDiverged,
+        Self::LastImageCopy,
+    ];
+
+    /// Returns whether only the leader can judge it.
+    pub fn needs_leader(self) -> bool {
+        self > Self::AddressUnusable
+    }
+}
+
+impl std::fmt::Display for Kind {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        std::fmt::Debug::fmt(self, f)
+    }
+}
+
+/// Worst first.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum Severity {
+    Critical,
+    #[default]
+    #[serde(other)]
+    Warning,
+}
+
+impl Severity {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Critical => "critical",
+            Self::Warning => "warning",
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum ObjectType {
+    Node,
+    Service,
+    Stack,
+    Volume,
+    Image,
+    Address,
+    #[default]
+    #[serde(other)]
+    Swarm,
+}
+
+impl ObjectType {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Node => "node",
+            Self::Service => "service",
+            Self::Stack => "stack",
+            Self::Volume => "volume",
+            Self::Image => "image",
+            Self::Address => "address",
+            Self::Swarm => "swarm",
+        }
+    }
+}
+
+/// One thing that is wrong with one object. It quotes no secret, argument or environment value.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+#[non_exhaustive]
+pub struct Condition {
+    pub kind: Kind,
+    pub severity: Severity,
+    pub object_type: ObjectType,
+    #[serde(rename = "ObjectID")]
+    pub object_id: String,
+    pub object_name: String,
+    /// What is wrong, with the object's name.
+    pub summary: String,
+    /// What to do.
+    pub remedy: String,
+}
+
+/// Identifies a condition while its text and severity change.
+pub(crate) type Key = (Kind, String);
+
+impl Condition {
+    pub(crate) fn key(&self) -> Key {
+        (self.kind, self.object_id.clone())
+    }
+}
+
+/// What is wrong with a machine. Its node gossips this unless nothing is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct MachineFaults {
+    pub is_disk_low: bool,
+    pub is_disk_full: bool,
+    pub is_disk_read_only: bool,
+    pub has_undervoltage: bool,
+    pub is_hot: bool,
+}
+
+/// Says that a service's rollback was the leader's answer to a failed update, and no user's order.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(crate) struct AutomaticRollback {
+    /// Identifies the rollback.
+    pub(crate) started_at: WallTime,
+}
+
+impl AutomaticRollback {
+    pub(crate) fn describes(&self, service: &Service) -> bool {
+        let status = service.update_status.as_ref();
+        status.is_some_and(|it| it.state.is_rollback() && it.started_at == self.started_at)
+    }
+}

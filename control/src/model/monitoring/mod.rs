@@ -1,0 +1,9 @@
+//! What a swarm reports about itself: its events, its conditions, and the alerts for those.
+
+#[doc(hidden)]
+pub mod alerts;
+mod event;
+#[doc(hidden)]
+pub mod health;
+
+pub use event::*;

@@ -1,0 +1,55 @@
+//! *Project mounts*: the mounts of files that have travelled from a stack's project directory.
+//!
+//! In a spec, one is a volume mount with a driver of its own. A released node lacks that driver, and
+//! so rejects the task instead of starting it on an empty directory.
+
+use crate::model::*;
+
+/// The driver, and the start of its volumes' names within a stack.
+pub const PROJECT_DRIVER: &str = "skep-project";
+pub(crate) const PROJECT_PATH_OPTION: &str = "path";
+pub(crate) const PROJECT_IMAGE_OPTION: &str = "image";
+pub(crate) const PROJECT_IMMUTABLE_OPTION: &str = "immutable";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ProjectMount<'a> {
+    /// Relative to the project directory, and to the volume. Empty for that directory itself.
+    pub path: &'a str,
+    /// The image with the content, by digest. Without one, it is a directory that starts empty.
+    pub image: Option<&'a str>,
+    /// No service writes there, so the task mounts the image's files and has no volume.
+    pub is_immutable: bool,
+}
+
+impl<'a> ProjectMount<'a> {
+    pub fn new(path: &'a str, image: Option<&'a str>, is_immutable: bool) -> Self {
+        Self {
+            path,
+            image,
+            is_immutable: is_immutable && image.is_some(),
+        }
+    }
+}
+
+impl Mount {
+    pub fn project(&self) -> Option<ProjectMount<'_>> {
+        let driver = self.volume_options.as_ref()?.driver_config.as_ref()?;
+        let option = |key| driver.options.get(key).map(String::as_str);
+        (self.kind == "volume" && driver.name == PROJECT_DRIVER).then(|| {
+            ProjectMount::new(
+                option(PROJECT_PATH_OPTION).unwrap_or_default(),
+                option(PROJECT_IMAGE_OPTION),
+                option(PROJECT_IMMUTABLE_OPTION) == Some("true"),
+            )
+        })
+    }
+}
+
+impl ContainerSpec {
+    /// Returns the container's image, and those of its project mounts.
+    pub fn images(&self) -> impl Iterator<Item = &str> {
+        let mounted = self.mounts.iter().filter_map(|it| it.project()?.image);
+        [self.image.as_str()].into_iter().chain(mounted)
+    }
+}

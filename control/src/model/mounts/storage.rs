@@ -1,0 +1,76 @@
+//! What a node reports to the leader about its disk and its volumes. The leader keeps it in memory.
+
+use crate::model::*;
+
+/// Maximum number of volumes that a node reports. With more, the leader knows only those that
+/// tasks have used.
+pub(crate) const VOLUMES_MAX: usize = 1_024;
+
+/// Where a volume's files are.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum VolumeBacking {
+    /// On a disk of the node.
+    Local,
+    /// On a server or in memory, so a task loses nothing by moving to another node.
+    Elsewhere,
+}
+
+impl VolumeBacking {
+    /// Returns the backing of a volume with these options of the driver `local`.
+    pub fn of(options: &Labels) -> Self {
+        match options.get("type").map_or("", String::as_str) {
+            "nfs" | "nfs4" | "cifs" | "smb3" | "ceph" | "glusterfs" | "9p" | "tmpfs" | "ramfs" => {
+                Self::Elsewhere
+            }
+            _ => Self::Local,
+        }
+    }
+}
+
+/// What a node reports of one volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct VolumeFacts {
+    pub backing: VolumeBacking,
+    /// Tells the volume from an earlier one of its name. `NEVER` if its record was lost.
+    pub created: WallTime,
+}
+
+impl VolumeFacts {
+    pub fn new(options: &Labels, created: WallTime) -> Self {
+        let backing = VolumeBacking::of(options);
+        Self { backing, created }
+    }
+}
+
+/// A node's named volumes.
+pub type VolumeInventory = BTreeMap<String, VolumeFacts>;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct NodeStorage {
+    /// Why the node cannot write to its data directory, and so cannot start a task.
+    pub disk_error: Option<String>,
+    /// `None` if the node has not listed them.
+    pub volumes: Option<VolumeInventory>,
+    pub paths: PathInventory,
+    /// Its copies of replicated volumes. `None` until it has read them.
+    pub copies: Option<replication::CopyReports>,
+}
+
+impl NodeStorage {
+    pub(crate) fn backing(&self, volume: &str) -> Option<VolumeBacking> {
+        Some(self.volumes.as_ref()?.get(volume)?.backing)
+    }
+
+    pub(crate) fn created(&self, volume: &str) -> Option<WallTime> {
+        let created = self.volumes.as_ref()?.get(volume)?.created;
+        (created != WallTime::NEVER).then_some(created)
+    }
+
+    /// Returns true if the node is known to have no local volume of this name.
+    pub(crate) fn lacks(&self, volume: &str) -> bool {
+        self.volumes.is_some() && self.backing(volume) != Some(VolumeBacking::Local)
+    }
+}

@@ -1,0 +1,22 @@
+//! What a user asks for: services, the labels that extend them, their files, and stacks.
+
+mod autoscale;
+mod compose;
+pub(crate) mod constraint;
+mod depend;
+mod deployment;
+mod device;
+mod fence;
+mod file;
+mod service;
+#[doc(hidden)]
+pub mod stack;
+
+pub use autoscale::*;
+pub use compose::*;
+pub use depend::*;
+pub use deployment::*;
+pub use device::*;
+pub use fence::*;
+pub use file::*;
+pub use service::*;

@@ -1,0 +1,223 @@
+//! Stacks as the leader sees them: the requests that change one, and its revisions.
+
+use crate::model::*;
+use std::collections::BTreeSet;
+
+/// A change of a whole stack. It is committed in one log entry, or refused.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum StackRequest {
+    Deploy(StackDeploy),
+    /// Returns to a revision, by default the one before the current.
+    Rollback {
+        stack: String,
+        revision: Option<u64>,
+    },
+    /// Stores the passphrase of the secrets in this swarm's bundles.
+    KeepPassphrase(BundlePassphrase),
+}
+
+/// The objects of a stack. Services refer to networks, secrets and configs by name.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct StackDeploy {
+    pub stack: String,
+    pub networks: Vec<NetworkSpec>,
+    pub files: Vec<(FileKind, FileSpec)>,
+    pub services: Vec<ServiceSpec>,
+    /// Registry credentials, by service name.
+    pub logins: BTreeMap<String, RegistryLogin>,
+    pub options: DeployOptions,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+#[non_exhaustive]
+pub struct DeployOptions {
+    /// Validates the deploy and changes nothing.
+    pub dry_run: bool,
+    /// Removes the stack's services that the deploy does not name.
+    pub prune: bool,
+    pub rollback_on_failure: bool,
+    /// The default of [`ROTATE_LABEL`] for the stack's secrets and configs.
+    pub rotate: bool,
+    /// What the history shows as the revision's origin.
+    pub source: String,
+}
+
+/// What an accepted [`StackRequest`] did.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+#[non_exhaustive]
+pub struct StackReport {
+    /// The stack's revision from now on. `None` if it was not recorded.
+    pub revision: Option<u64>,
+    /// One line for each object, in the words of Docker's client.
+    pub actions: Vec<String>,
+    pub warnings: Vec<String>,
+}
+
+/// A stack's retained revisions. Each has its [`StackContent`] in another record, so that a change
+/// of status is a small write.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+#[non_exhaustive]
+pub struct StackHistory {
+    /// In the order of their numbers.
+    pub revisions: Vec<StackRevision>,
+    /// The revision that was last seen to work.
+    pub last_good: Option<u64>,
+    /// The latest deploy or rollback.
+    pub rollout: StackRollout,
+}
+
+impl StackHistory {
+    pub fn revision(&self, number: u64) -> Option<&StackRevision> {
+        self.revisions.iter().find(|it| it.number == number)
+    }
+
+    /// Returns the revision that the latest deploy or rollback applied.
+    pub fn current(&self) -> Option<&StackRevision> {
+        self.revision(self.rollout.revision)
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+#[non_exhaustive]
+pub struct StackRevision {
+    /// Counts from 1 for each stack.
+    pub number: u64,
+    pub created_at: WallTime,
+    pub source: String,
+    pub status: RevisionStatus,
+    /// Why it failed, or was interrupted.
+    pub message: String,
+    /// The revision that it replaced, passing over those that failed.
+    pub previous: Option<u64>,
+}
+
+/// The outcome of a revision's latest rollout.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum RevisionStatus {
+    #[default]
+    Deploying,
+    Deployed,
+    Failed,
+    /// Another change came before the outcome was known.
+    #[serde(other)]
+    Interrupted,
+}
+
+impl RevisionStatus {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Deploying => "deploying",
+            Self::Deployed => "deployed",
+            Self::Failed => "failed",
+            Self::Interrupted => "interrupted",
+        }
+    }
+}
+
+/// All that a new leader needs to finish a deploy or a rollback.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+#[non_exhaustive]
+pub struct StackRollout {
+    pub revision: u64,
+    /// The version of the state before it began.
+    pub since: u64,
+    /// The services that decide its outcome.
+    pub services: BTreeSet<String>,
+    pub rollback_on_failure: bool,
+    /// For a rollback, the revision that it left.
+    pub rolled_back_from: Option<u64>,
+    /// The leader began this rollback, and no user has accepted it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_automatic: bool,
+    /// The networks to remove once the tasks have left them.
+    pub spare_networks: BTreeSet<String>,
+}
+
+/// The objects of one revision, each kind in the order of their names.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+#[non_exhaustive]
+pub struct StackContent {
+    /// They refer to networks by name, because a network that is created again has another ID.
+    pub services: Vec<ServiceSpec>,
+    pub networks: Vec<NetworkSpec>,
+    pub files: BTreeSet<StackFile>,
+}
+
+impl StackContent {
+    pub fn service(&self, name: &str) -> Option<&ServiceSpec> {
+        let index = self.services.binary_search_by_key(&name, |it| &it.name);
+        self.services.get(index.ok()?)
+    }
+}
+
+/// The version of a secret or config that had a name in one revision.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+#[non_exhaustive]
+pub struct StackFile {
+    pub kind: FileKind,
+    pub name: String,
+    #[serde(rename = "ID")]
+    pub id: FileId,
+}
+
+/// How far a service is from running its spec, best first.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum ServicePhase {
+    #[default]
+    Converged,
+    /// A job is running.
+    Working,
+    /// Its tasks run, and have not outlasted the monitoring period yet.
+    Verifying,
+    /// A task has no node.
+    Blocked,
+    Starting,
+    /// A task has failed, and gets another attempt.
+    Restarting,
+    /// A task has failed several times in a row.
+    Crashing,
+    /// It will not recover by itself.
+    Failed,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+#[non_exhaustive]
+pub struct ServiceProgress {
+    pub phase: ServicePhase,
+    /// What it waits for, or its task's error.
+    pub reason: String,
+}
+
+/// The passphrase that `fleet init` was given. No route returns it.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+#[non_exhaustive]
+pub struct BundlePassphrase {
+    pub text: String,
+}
+
+impl From<String> for BundlePassphrase {
+    fn from(text: String) -> Self {
+        Self { text }
+    }
+}
+
+impl std::fmt::Debug for BundlePassphrase {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("BundlePassphrase")
+    }
+}

@@ -1,0 +1,20 @@
+//! The swarm itself: its settings, nodes, networks, image tags, keys and upgrades.
+
+mod access;
+#[doc(hidden)]
+pub mod access_key;
+mod cluster;
+pub(crate) mod dirty_nodes;
+mod image_tag;
+mod lock;
+mod network;
+mod node;
+mod upgrade;
+
+pub use access::*;
+pub use cluster::*;
+pub use image_tag::*;
+pub use lock::*;
+pub use network::*;
+pub use node::*;
+pub use upgrade::*;

@@ -1,0 +1,162 @@
+//! Nodes: the operator's spec and the node's self-description.
+
+use crate::model::*;
+
+/// The engine label by which an agent reports that its clock was only restored from disk at boot.
+/// The agent sets it to [`CLOCK_UNSET`]; an operator may override the value.
+pub const CLOCK_LABEL: &str = "skep.clock";
+pub const CLOCK_UNSET: &str = "unset";
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum NodeRole {
+    #[default]
+    Worker,
+    Manager,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Availability {
+    /// Accepts new tasks.
+    #[default]
+    Active,
+    /// Keeps its tasks but accepts no new ones.
+    Pause,
+    /// Its tasks are moved to other nodes.
+    Drain,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum NodeState {
+    #[default]
+    Unknown,
+    Down,
+    Ready,
+    Disconnected,
+}
+
+impl NodeState {
+    /// Returns the name used in the API.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Unknown => "unknown",
+            Self::Down => "down",
+            Self::Ready => "ready",
+            Self::Disconnected => "disconnected",
+        }
+    }
+}
+
+/// The node settings chosen by the operator.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct NodeSpec {
+    pub name: String,
+    pub labels: Labels,
+    pub role: NodeRole,
+    pub availability: Availability,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Platform {
+    /// As reported by the kernel: `x86_64`, `aarch64`, `armv7l`.
+    pub architecture: String,
+    #[serde(rename = "OS")]
+    pub os: String,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct EngineDescription {
+    pub engine_version: String,
+    pub labels: Labels,
+    pub plugins: Vec<PluginDescription>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct PluginDescription {
+    #[serde(rename = "Type")]
+    pub kind: String,
+    pub name: String,
+}
+
+/// The properties that a node reports about itself.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct NodeDescription {
+    pub hostname: String,
+    pub platform: Platform,
+    pub resources: Resources,
+    pub engine: EngineDescription,
+    #[serde(rename = "TLSInfo")]
+    pub tls: TlsDescription,
+}
+
+/// The issuer of a node's certificate and the CAs that the node trusts.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct TlsDescription {
+    /// Concatenated PEM certificates.
+    pub trust_root: String,
+    /// Base64-encoded DER.
+    pub cert_issuer_subject: String,
+    /// Base64-encoded DER, including the algorithm.
+    pub cert_issuer_public_key: String,
+}
+
+/// A node as stored in the replicated state. Liveness is not included: it is observed state and
+/// never goes into the log.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Node {
+    pub id: NodeId,
+    pub meta: Meta,
+    pub spec: NodeSpec,
+    /// The last self-description that reached the leader.
+    pub description: NodeDescription,
+    /// A manager's Raft member id. Never reused.
+    pub raft_id: Option<u64>,
+    /// The last observed address of the node's UDP port, `ip:port`.
+    pub addr: String,
+    /// The node's own addresses on cluster networks. It forwards ingress traffic from these
+    /// addresses, and replies return to them.
+    pub addresses: Vec<Address>,
+}
+
+impl Node {
+    /// Returns the name by which messages call the node: its host name, or else its ID.
+    pub(crate) fn display_name(&self) -> &str {
+        match self.description.hostname.as_str() {
+            "" => self.id.as_str(),
+            name => name,
+        }
+    }
+
+    /// Returns true if the node's availability allows new tasks.
+    pub fn takes_tasks(&self) -> bool {
+        self.spec.availability == Availability::Active
+    }
+
+    /// Returns the role to put in the node's certificate. A demoted manager keeps the manager role
+    /// until it is removed from Raft, because the removal may need its vote.
+    pub fn certified_role(&self) -> NodeRole {
+        match self.raft_id {
+            Some(_) => NodeRole::Manager,
+            None => self.spec.role,
+        }
+    }
+}
+
+/// A port used by a host process or published by a standalone container. This node does not publish
+/// any service on that port.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Listener {
+    /// `tcp`, `udp`.
+    pub protocol: String,
+    pub port: u16,
+    /// For display: `sshd`, `container web`. Empty for a kernel socket.
+    pub process: String,
+}

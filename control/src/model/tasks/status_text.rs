@@ -1,0 +1,117 @@
+//! The facts that format 1 can carry only inside a status text. Released nodes read these texts, so
+//! they never change.
+//!
+//! Invariant: only this file looks into the text of a status. All other code uses its types.
+
+use crate::model::{TaskStatus, UpdateStatus};
+
+/// Error of a task that ended because its node went down.
+pub const NODE_DOWN_ERROR: &str = "task: the node went down while it ran";
+
+/// Prefix of the error of a task whose container never started.
+pub const START_FAILED_PREFIX: &str = "starting container failed";
+
+/// Prefix of the error of a task whose template could not be expanded.
+pub(crate) const EXPANSION_ERROR_PREFIX: &str = "expanding ";
+
+/// Message of a running task that its node asks to have replaced, because a catalogue config has
+/// changed.
+pub(crate) const OUTDATED_MESSAGE: &str = "waiting to be replaced: a config has changed";
+
+/// Prefix of the autoscaling reason, which follows the update's result in the status message.
+pub const SCALED_PREFIX: &str = "scaled from ";
+
+/// Part of the message of an update that the leader paused or rolled back. A task's ID follows.
+const TASK_CAUSE: &str = "due to failure or early termination of task";
+
+/// Parts of the errors that a retry on the same node is unlikely to cure.
+const NODE_ERRORS: [&str; 6] = [
+    "bind source path does not exist",
+    "is not mounted at",
+    "no space left on device",
+    "read-only file system",
+    "address already in use",
+    "port is already allocated",
+];
+
+/// A cause of a task's error on which the cluster acts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TaskError {
+    NodeDown,
+    StartFailed,
+    TemplateExpansion,
+}
+
+impl TaskStatus {
+    /// Returns the cause of the task's error, if it is one on which the cluster acts.
+    pub(crate) fn error(&self) -> Option<TaskError> {
+        match self.err.as_str() {
+            NODE_DOWN_ERROR => Some(TaskError::NodeDown),
+            err if err.starts_with(START_FAILED_PREFIX) => Some(TaskError::StartFailed),
+            err if err.starts_with(EXPANSION_ERROR_PREFIX) => Some(TaskError::TemplateExpansion),
+            _ => None,
+        }
+    }
+
+    /// Returns true if the task could not start for lack of something that another node may have.
+    pub(crate) fn blames_node(&self) -> bool {
+        NODE_ERRORS.iter().any(|text| self.err.contains(text))
+    }
+
+    /// Returns true if the task failed with an
+    /// [`expansion_error`](crate::template::expansion_error), which may quote the template.
+    pub fn has_expansion_error(&self) -> bool {
+        self.error() == Some(TaskError::TemplateExpansion)
+    }
+
+    /// Returns true if the task's node asks to have it replaced.
+    pub(crate) fn wants_replacement(&self) -> bool {
+        self.message == OUTDATED_MESSAGE
+    }
+}
+
+/// The two parts of the message of an [`UpdateStatus`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct UpdateMessage<'a> {
+    /// The progress or result of the last update. May be empty.
+    pub update: &'a str,
+    /// The autoscaler's last step, with its reason.
+    pub scaled: Option<&'a str>,
+}
+
+impl<'a> UpdateMessage<'a> {
+    pub fn parse(message: &'a str) -> Self {
+        match message.find(SCALED_PREFIX) {
+            Some(start) => Self {
+                update: message[..start].trim_end_matches("; "),
+                scaled: Some(&message[start..]),
+            },
+            None => Self {
+                update: message,
+                scaled: None,
+            },
+        }
+    }
+}
+
+impl UpdateStatus {
+    /// Returns true if a task's failure led to this status.
+    pub(crate) fn blames_task(&self) -> bool {
+        self.message.contains(TASK_CAUSE)
+    }
+
+    /// Returns the reason for the current replica count if the autoscaler set it.
+    pub fn scaled(&self) -> Option<&str> {
+        UpdateMessage::parse(&self.message).scaled
+    }
+
+    /// Records in the status message that the replica count changed because of `why`.
+    pub fn set_scaled(&mut self, before: u64, after: u64, why: &str) {
+        let reason = format!("{SCALED_PREFIX}{before} to {after}: {why}");
+        self.message = match UpdateMessage::parse(&self.message).update {
+            "" => reason,
+            update => format!("{update}; {reason}"),
+        };
+    }
+}
