@@ -119,7 +119,16 @@ fn the_map_lists_every_directory() {
     let mut violations: Vec<_> = missing
         .map(|path| format!("{path}: does not exist"))
         .collect();
-    for parent in ["agent", "agent/src", "control/src", "images/src", "tests"] {
+    for parent in [
+        "agent",
+        "agent/client",
+        "agent/shared",
+        "agent/node",
+        "agent/src",
+        "control/src",
+        "images/src",
+        "tests",
+    ] {
         for entry in fs::read_dir(root.join(parent)).expect("the directory can be read") {
             let entry = entry.expect("an entry can be read");
             let path = format!("{parent}/{}", entry.file_name().to_string_lossy());
