@@ -80,18 +80,21 @@ mod tests {
 
     #[test]
     fn timestamps_from_a_slow_clock_are_shifted_to_the_leaders() {
-        let (theirs, ours) = (WallTime(1_000 * SECOND), WallTime(4_000 * SECOND));
+        let theirs = WallTime(1_000 * SECOND);
+        let ours = WallTime(4_000 * SECOND);
         let mut attempt = Attempt {
             created_at: theirs,
             running_since: Some(Millis(8_000)),
             ..Attempt::default()
         };
-        (attempt.status.state, attempt.status.timestamp) = (TaskState::Running, theirs);
+        attempt.status.state = TaskState::Running;
+        attempt.status.timestamp = theirs;
         let reported = Observed {
             attempts: vec![attempt],
             ..Observed::default()
         };
-        let (mut skew, mut observed) = (Skew::default(), reported.clone());
+        let mut skew = Skew::default();
+        let mut observed = reported.clone();
         skew.measure(Millis(10_000), ours, &observed, None);
         skew.apply(&mut observed, None);
         assert_eq!(

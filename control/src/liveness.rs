@@ -381,7 +381,8 @@ mod tests {
 
     #[test]
     fn a_node_that_does_not_respond_to_the_leader_is_unknown() {
-        let (mut liveness, node) = (Liveness::default(), NodeId::from("n"));
+        let mut liveness = Liveness::default();
+        let node = NodeId::from("n");
         liveness.on_gossip_up(node.clone(), addr());
         assert_eq!(liveness.state(&node), NodeState::Ready);
         liveness.take_dirty();
@@ -402,7 +403,8 @@ mod tests {
 
     #[test]
     fn a_silent_node_is_lost_only_after_gossip_had_time_to_report() {
-        let (mut liveness, node) = (Liveness::default(), NodeId::from("n"));
+        let mut liveness = Liveness::default();
+        let node = NodeId::from("n");
         liveness.use_gossip();
         liveness.on_gossip_up(node.clone(), addr());
         liveness.on_connected(node.clone(), addr());
@@ -437,7 +439,8 @@ mod tests {
 
     #[test]
     fn down_nodes_are_evicted_at_the_gossip_limit() {
-        let (mut liveness, real) = (Liveness::default(), NodeId::from("real"));
+        let mut liveness = Liveness::default();
+        let real = NodeId::from("real");
         liveness.on_gossip_up(real.clone(), addr());
         for number in 0..=GOSSIP_NODES_MAX {
             let fake = NodeId(format!("n{number}"));

@@ -116,10 +116,8 @@ impl Outages {
         incarnation: u32,
     ) -> Option<OutageEnd> {
         let outage = self.current.remove(node)?;
-        let (silence_ms, has_restarted) = (
-            now.since(outage.started_at),
-            incarnation != outage.incarnation,
-        );
+        let silence_ms = now.since(outage.started_at);
+        let has_restarted = incarnation != outage.incarnation;
         let is_stall = !has_restarted && self.combined_stalls.record(now, silence_ms);
         if is_stall {
             if self.stalls.len() >= NODES_MAX {
@@ -153,7 +151,10 @@ impl Outages {
     /// Returns true if a stall of this node's own link, which began during the outage of `node`,
     /// may be hiding that node's return.
     pub(crate) fn may_hide_return(&self, now: Millis, node: &NodeId) -> bool {
-        let (Some(outage), Some(received_at)) = (self.current.get(node), self.received_at) else {
+        let Some(outage) = self.current.get(node) else {
+            return false;
+        };
+        let Some(received_at) = self.received_at else {
             return false;
         };
         let is_in_gap = (PEER_REPORT_MS..STEADY_SILENCE_MS).contains(&now.since(received_at));
@@ -241,7 +242,8 @@ mod tests {
     #[test]
     fn a_stall_extends_the_next_deadline_and_a_restart_does_not() {
         for (incarnation, expected) in [(1, 112_000), (2, 104_500)] {
-            let (mut outages, node) = (Outages::default(), NodeId::from("a"));
+            let mut outages = Outages::default();
+            let node = NodeId::from("a");
             outages.begin(Millis(12_250), &node, 1, DETECTION_MS);
             let ended = outages.end(Millis(14_000), &node, incarnation).unwrap();
             assert_eq!(
@@ -255,7 +257,8 @@ mod tests {
 
     #[test]
     fn a_local_link_stall_is_not_counted_against_other_nodes() {
-        let (mut outages, node) = (Outages::default(), NodeId::from("a"));
+        let mut outages = Outages::default();
+        let node = NodeId::from("a");
         assert!(!outages.on_datagram(Millis(10_000)));
         outages.begin(Millis(12_250), &node, 1, DETECTION_MS);
         assert!(outages.on_datagram(Millis(14_000)));

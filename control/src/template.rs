@@ -72,10 +72,8 @@ pub(crate) fn check(spec: &ServiceSpec) -> Result<(), String> {
 
 /// Returns whether two specs have the same templates and give them the same data.
 pub(crate) fn has_same_templates(one: &ServiceSpec, other: &ServiceSpec) -> bool {
-    let (a, b) = (
-        &one.task_template.container_spec,
-        &other.task_template.container_spec,
-    );
+    let a = &one.task_template.container_spec;
+    let b = &other.task_template.container_spec;
     one.labels == other.labels
         && (&a.env, &a.mounts, &a.hostname) == (&b.env, &b.mounts, &b.hostname)
 }

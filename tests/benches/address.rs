@@ -74,7 +74,9 @@ fn time_move(
             .nth(4)
             .map(str::to_owned)
     };
-    let (before, node, start) = (mac(), &mut cluster[holder], Instant::now());
+    let before = mac();
+    let node = &mut cluster[holder];
+    let start = Instant::now();
     std::thread::scope(|scope| {
         scope.spawn(|| fault(node, holder));
         (

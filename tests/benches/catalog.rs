@@ -48,10 +48,13 @@ pub(crate) fn measure(report: &mut Report) {
         start.elapsed()
     };
     let api = ApiClient::new(cluster[0].socket());
-    let (mut relabelled, mut added, mut removed) = (vec![], vec![], vec![]);
+    let mut relabelled = vec![];
+    let mut added = vec![];
+    let mut removed = vec![];
     for port in 1..=ROUNDS {
         cluster.wait_for_addresses("web", "front", 1);
-        let (one, label) = (format!("{port};"), format!("--label-add=skep.port={port}"));
+        let one = format!("{port};");
+        let label = format!("--label-add=skep.port={port}");
         relabelled.push(time(
             &|| run(&format!("service update -d {label} web")),
             &one,

@@ -176,9 +176,12 @@ fn idle_figures(cluster: &impl BenchCluster) -> [f64; 8] {
             mean(all.clone(), bytes_written),
         ]
     };
-    let (since, start, before) = (SystemTime::now(), Instant::now(), counters());
+    let since = SystemTime::now();
+    let start = Instant::now();
+    let before = counters();
     std::thread::sleep(IDLE_DURATION);
-    let (seconds, after) = (start.elapsed().as_secs_f64(), counters());
+    let seconds = start.elapsed().as_secs_f64();
+    let after = counters();
     let rate = |index: usize| (after[index] - before[index]) / seconds;
     let files = all.map(|number| cluster[number].written_since(since));
     let files = files.sum::<usize>() as f64;

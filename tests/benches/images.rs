@@ -70,13 +70,16 @@ fn measure_distribution(report: &mut Report) {
     let ours = run_client(seeder, Client::Skep, &["image", "prefetch", IMAGE]).elapsed;
     let sent = seeder.sent_bytes() - before;
     prune_images();
-    let (start, before) = (Instant::now(), seeder.sent_bytes());
+    let start = Instant::now();
+    let before = seeder.sent_bytes();
     receivers
         .iter()
         .for_each(|host_node| save_and_load(seeder, host_node));
-    let (manual, sent_manual) = (start.elapsed(), seeder.sent_bytes() - before);
+    let manual = start.elapsed();
+    let sent_manual = seeder.sent_bytes() - before;
     prune_images();
-    let (start, pull) = (Instant::now(), ["pull", &remote]);
+    let start = Instant::now();
+    let pull = ["pull", &remote];
     scope(|all| {
         for host_node in &receivers {
             all.spawn(move || run_client(host_node, Client::Docker, &pull));
@@ -179,7 +182,8 @@ fn measure_small_change(report: &mut Report) {
     ));
     // Builds a version and its bundle. Each even version's bundle is based on the previous one.
     let make = |version: usize, tar: &str| {
-        let (image, stack) = (format!("large:{version}"), path("stack.yml"));
+        let image = format!("large:{version}");
+        let stack = path("stack.yml");
         sh(&format!(
             "echo version {version} >tree/etc/issue \
              && tar -C tree --sort=name --mtime=@0 {tar} large.tar ."

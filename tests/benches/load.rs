@@ -18,7 +18,8 @@ const CROWD: usize = 54;
 const CROWD_ROUNDS: usize = 5;
 
 pub(crate) fn measure(report: &mut Report) {
-    let (plain, scratch) = (sample(SAMPLE), Fleet::prepare());
+    let plain = sample(SAMPLE);
+    let scratch = Fleet::prepare();
     let gzipped = scratch.path("image.tar.gz");
     shell("gzip -c \"$1\" >\"$2\"", &[&plain, &gzipped]);
 
@@ -77,7 +78,8 @@ fn time_both(archive: &Path) -> [Duration; 4] {
 /// the disk in between.
 fn time_crowded(archive: &Path) -> [Duration; 4] {
     let archive = archive.to_string_lossy();
-    let (node, peer) = (Node::start("bench"), Dockerd::start());
+    let node = Node::start("bench");
+    let peer = Dockerd::start();
     node.load("busybox");
     peer.load("busybox");
     let sockets = [node.socket(), peer.socket()];
@@ -100,7 +102,8 @@ fn time_crowded(archive: &Path) -> [Duration; 4] {
 
 /// Returns the CPU time that `sha256sum` and `tar -x` need for the image's layers.
 fn measure_floor(archive: &Path, scratch: &Fleet) -> Duration {
-    let (layers, tree) = (scratch.path("layers"), scratch.path("tree"));
+    let layers = scratch.path("layers");
+    let tree = scratch.path("tree");
     shell(
         "mkdir \"$2\"; tar -xf \"$1\" -C \"$2\"",
         &[archive, &layers],
@@ -122,7 +125,8 @@ fn measure_floor(archive: &Path, scratch: &Fleet) -> Duration {
 /// they include deferred work.
 fn transfer(archive: &Path) -> [Duration; 3] {
     let cluster = Cluster::start(1, 1);
-    let (sender, pids) = (cluster[0].socket(), [0, 1].map(|n| cluster[n].agent_pid()));
+    let sender = cluster[0].socket();
+    let pids = [0, 1].map(|n| cluster[n].agent_pid());
     let at_start = cpu_time_when_idle(&pids);
     let load = ["load", "-q", "-i", &archive.to_string_lossy()];
     run_client(Client::Docker, &sender, &load);

@@ -81,7 +81,8 @@ fn main() {
         std::process::exit(2);
     }
     skep_tests::separate_nodes();
-    let (mut report, mut failed) = (Report::default(), Vec::new());
+    let mut report = Report::default();
+    let mut failed = Vec::new();
     for (name, measure) in GROUPS {
         if requested.is_empty() || requested.iter().any(|one| one == name) {
             eprintln!("== {name}");

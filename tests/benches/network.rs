@@ -83,8 +83,10 @@ fn create_task_pair(cluster: &Cluster, network: &[&str], services: [(&str, &str)
 /// containers need.
 fn create_manual_tunnel(cluster: &Cluster, tasks: &[Task; 2]) {
     for (index, task) in tasks.iter().enumerate() {
-        let (own, other) = (cluster[index].address(), cluster[1 - index].address());
-        let (pid, inside) = (task.pid, MANUAL_TUNNEL_IPS[index]);
+        let own = cluster[index].address();
+        let other = cluster[1 - index].address();
+        let pid = task.pid;
+        let inside = MANUAL_TUNNEL_IPS[index];
         let lines = format!(
             "ip link add hand-br type bridge
              ip link add hand-vx type vxlan id 77 dstport 4790 local {own} remote {other}
@@ -105,7 +107,8 @@ fn measure_throughput(
     plain: &[Task; 2],
     secure: &[Task; 2],
 ) {
-    let ([client, server], [secure_client, secure_server]) = (plain, secure);
+    let [client, server] = plain;
+    let [secure_client, secure_server] = secure;
     let listen = ["iperf3", "-s"];
     let servers = [server.command(&listen), secure_server.command(&listen), {
         // Listen on the node itself, on a port that does not conflict with the published one.
@@ -117,8 +120,10 @@ fn measure_throughput(
     let _servers = servers.map(|mut command| Background::start(&mut command));
     let virtual_ip = client.resolve("server").addresses[0];
     let manual = MANUAL_TUNNEL_IPS[1].parse().expect("an address");
-    let (inside, outside) = (ClientLocation::Task(client), ClientLocation::Lan(cluster));
-    let (server_node, other_node) = (cluster[1].address(), cluster[0].address());
+    let inside = ClientLocation::Task(client);
+    let outside = ClientLocation::Lan(cluster);
+    let server_node = cluster[1].address();
+    let other_node = cluster[0].address();
     let path = |client, address, port| TrafficPath {
         client,
         address,
@@ -169,7 +174,8 @@ fn measure_throughput(
 }
 
 fn measure_gbps(path: &TrafficPath<'_>) -> f64 {
-    let (address, port) = (path.address.to_string(), path.port.to_string());
+    let address = path.address.to_string();
+    let port = path.port.to_string();
     let args = ["iperf3", "-J", "-c", &address, "-p", &port, "-t", SECONDS];
     let output = until("a measurement is made", || {
         // Retry, because the server accepts one client at a time.
@@ -195,7 +201,8 @@ fn measure_dns(report: &mut Report, cluster: &Cluster, client: &Task) {
         let value = line.and_then(|line| line.split_whitespace().next()?.parse::<f64>().ok());
         value.unwrap_or_else(|| panic!("dnsperf output has no '{name}': {output}"))
     };
-    let (one, many) = (run_dnsperf("1"), run_dnsperf("100"));
+    let one = run_dnsperf("1");
+    let many = run_dnsperf("100");
     let latency = value(&one, "Average Latency (s):") * 1e3;
     report.add_row(
         "a name's answer, one at a time",

@@ -20,7 +20,8 @@ const TAIL: usize = 50_000;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) fn measure(report: &mut Report) {
-    let (mut node, mut peer) = (Node::start("bench"), Dockerd::start());
+    let mut node = Node::start("bench");
+    let mut peer = Dockerd::start();
     node.load("busybox");
     peer.load("busybox");
     let sockets = [node.socket(), peer.socket()];

@@ -56,7 +56,9 @@ pub(crate) fn measure(report: &mut Report) {
 }
 
 fn measure_timings(api: &ApiClient) -> Timings {
-    let (mut started, mut created, mut replaced) = (vec![], vec![], vec![]);
+    let mut started = vec![];
+    let mut created = vec![];
+    let mut replaced = vec![];
     for round in 0..ROUNDS {
         started.push(start_one(api, &format!("c{round}")));
         let name = format!("s{round}");

@@ -35,7 +35,8 @@ const ROWS: [(&str, &str, f64); 6] = [
 pub(crate) fn measure(report: &mut Report) {
     let scratch = Fleet::prepare();
     let image = noise_image(&scratch.path("image"), FILES, FILE_BYTES);
-    let (ours, peer) = (measure_skep(&image), measure_swarm(&image));
+    let ours = measure_skep(&image);
+    let peer = measure_swarm(&image);
     for (row, (what, unit, max)) in ROWS.into_iter().enumerate() {
         report.add_row(what, unit, ours[row], Some(peer[row]), Budget::AtMost(max));
     }
@@ -120,11 +121,10 @@ fn observe(
     elections: impl Fn() -> usize,
     written: impl Fn(usize) -> u64 + Sync,
 ) -> [f64; 6] {
-    let (elections_before, written_before) = (elections(), NODES.map(&written));
-    let (start, load) = (
-        Instant::now(),
-        ["load", "-q", "-i", &image.to_string_lossy()],
-    );
+    let elections_before = elections();
+    let written_before = NODES.map(&written);
+    let start = Instant::now();
+    let load = ["load", "-q", "-i", &image.to_string_lossy()];
     scope(|threads| {
         let rollout = threads.spawn(|| {
             scope(|loads| {
@@ -165,7 +165,8 @@ fn observe(
 /// Returns the time of the slowest write in seconds, and the number that failed.
 fn write_labels(socket: &Path, is_over: impl Fn() -> bool) -> (f64, f64) {
     let node = docker(socket, "info -f {{.Swarm.NodeID}}").expect("the node has an ID");
-    let (mut slowest, mut failed) = (Duration::ZERO, 0.0);
+    let mut slowest = Duration::ZERO;
+    let mut failed = 0.0;
     for number in (0_u32..).take_while(|_| !is_over()) {
         let start = Instant::now();
         failed += f64::from(
@@ -186,10 +187,8 @@ fn kill_tasks(sockets: &[PathBuf], is_over: impl Fn() -> bool) -> f64 {
     let mut slowest = Duration::ZERO;
     for turn in (0..VICTIMS_PER_NODE * sockets.len()).take_while(|_| !is_over()) {
         sleep(KILL_INTERVAL);
-        let (socket, service) = (
-            &sockets[turn % sockets.len()],
-            format!("victim{}", turn / sockets.len()),
-        );
+        let socket = &sockets[turn % sockets.len()];
+        let service = format!("victim{}", turn / sockets.len());
         let old = wait_for_task(socket, &service, "");
         let pid = docker(socket, &format!("inspect -f {{{{.State.Pid}}}} {old}"));
         if let Some(pid) = pid.filter(|pid| pid != "0") {

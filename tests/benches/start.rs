@@ -38,7 +38,10 @@ pub(crate) fn measure(report: &mut Report) {
     node.load("busybox");
     let bundle = create_oci_bundle(&node);
     let api = ApiClient::new(node.socket());
-    let (mut running, mut exited, mut crun, mut runc) = (vec![], vec![], vec![], vec![]);
+    let mut running = vec![];
+    let mut exited = vec![];
+    let mut crun = vec![];
+    let mut runc = vec![];
     for round in 0..ROUNDS {
         let (to_running, to_end) = time_skep(&api, round);
         running.push(to_running);
@@ -47,7 +50,8 @@ pub(crate) fn measure(report: &mut Report) {
         crun.push(time_runtime(&bundle, "crun", cgroups));
         runc.push(time_runtime(&bundle, "runc", "runc run"));
     }
-    let (crun, runc) = (median(crun), median(runc));
+    let crun = median(crun);
+    let runc = median(runc);
     let running = median(running);
     report.add_time(
         "create -> running, no network, to crun run",
@@ -71,7 +75,8 @@ pub(crate) fn measure(report: &mut Report) {
 
 /// Returns the mean times until a container runs and until its exit is reported.
 fn time_skep(api: &ApiClient, round: usize) -> (Duration, Duration) {
-    let (mut running, mut exited) = (Duration::ZERO, Duration::ZERO);
+    let mut running = Duration::ZERO;
+    let mut exited = Duration::ZERO;
     for number in 0..BATCH {
         let name = format!("b{round}-{number}");
         let body =

@@ -77,10 +77,8 @@ fn database(pair: &Pair, report: &mut Report) {
     for flags in [&[][..], &["--inplace", "-B4096"]] {
         volume.sql(UPDATE);
         sleep(REST);
-        let (ours, peer) = (
-            pair.cost(|| volume.sync()),
-            pair.cost(|| volume.rsync(flags)),
-        );
+        let ours = pair.cost(|| volume.sync());
+        let peer = pair.cost(|| volume.rsync(flags));
         let label = |what| format!("1,000 rows, beside rsync {flags:?}: {what}");
         report.add_row(
             &label("sent"),
@@ -134,7 +132,8 @@ fn first_copy(volumes: &[Volume<'_>], what: &str, report: &mut Report) {
     let agents = [0, 1].map(|it| PathBuf::from(format!("/proc/{}", pair.cluster[it].agent_pid())));
     sleep(REST);
     let before = agents.each_ref().map(|it| anonymous(it));
-    let (mut growth, mut largest_rsync) = (0.0_f64, 0.0_f64);
+    let mut growth = 0.0_f64;
+    let mut largest_rsync = 0.0_f64;
     let sample = || {
         for (agent, before) in agents.iter().zip(before) {
             growth = growth.max(anonymous(agent) - before);
@@ -185,7 +184,8 @@ fn first_copy(volumes: &[Volume<'_>], what: &str, report: &mut Report) {
 fn planned_move(volume: &Volume<'_>, report: &mut Report) {
     let Volume { pair, name, .. } = *volume;
     let replace = |command: &str| {
-        let (old, began) = (pair.api.running_containers(name), Instant::now());
+        let old = pair.api.running_containers(name);
+        let began = Instant::now();
         pair.skep(command);
         pair.api.wait_until("a new task runs", |api| {
             api.running_containers(name)
@@ -298,10 +298,8 @@ impl Pair {
         let cluster = Cluster::start_on_disks(2, DISK_MEGABYTES);
         cluster.load("busybox");
         let node = &cluster[1];
-        let (config, copies) = (
-            node.dir().join("rsyncd.conf"),
-            node.data_dir().join("rsync"),
-        );
+        let config = node.dir().join("rsyncd.conf");
+        let copies = node.data_dir().join("rsync");
         fs::create_dir(&copies).unwrap();
         let settings = "reverse lookup = no\n[copies]\nuid = 0\ngid = 0\nread only = no";
         fs::write(
@@ -354,9 +352,13 @@ impl Pair {
             nodes.into_iter().for_each(flush);
             nodes.map(Node::disk_written_bytes)
         };
-        let (before, sent_before, began) = (written(), sent(), Instant::now());
+        let before = written();
+        let sent_before = sent();
+        let began = Instant::now();
         work();
-        let (time, sent, after) = (began.elapsed(), sent() - sent_before, written());
+        let time = began.elapsed();
+        let sent = sent() - sent_before;
+        let after = written();
         Cost {
             time,
             sent: sent as f64 / 1e6,

@@ -28,7 +28,8 @@ pub(crate) fn measure(report: &mut Report) {
         cluster.wait_for_node(0, number, "ready", |node| node.status == "Ready");
     }
     // Not `partition_point`, which may try a limit twice.
-    let (mut smallest, mut end) = (0, LIMITS.len());
+    let mut smallest = 0;
+    let mut end = LIMITS.len();
     while smallest < end {
         let middle = smallest.midpoint(end);
         let mib = LIMITS[middle];

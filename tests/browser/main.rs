@@ -82,7 +82,8 @@ fn the_page_shows_and_changes_a_real_swarm() {
     cluster[0].load("busybox");
     let files = Fleet::prepare();
     files.create_bundle("services: {web: {image: 'web:1', stop_signal: KILL}}", &[]);
-    let (binary, host) = (skep().display().to_string(), cluster[0].host());
+    let binary = skep().display().to_string();
+    let host = cluster[0].host();
     let desk = desk();
     let (_ui, link) = start_ui(&desk, &host);
     let settings = [
@@ -113,13 +114,16 @@ fn the_page_says_what_a_role_may_not_do_and_shows_the_rest() {
     let create = "service create -d --name sick --restart-condition none --stop-signal KILL \
         --health-cmd false --health-interval 1s --health-retries 1 busybox tail -f /proc/version";
     cluster[0].skep(&Vec::from_iter(create.split(' '))).ok();
-    let (laptop, desk) = (Laptop::new(cluster[0].lan()), desk());
+    let laptop = Laptop::new(cluster[0].lan());
+    let desk = desk();
     // The desk has no network, so the laptop's proxy holds the key.
     for role in ["operator", "reader"] {
         laptop.add_key(&cluster[0], role);
         let host = format!("unix://{}.sock", laptop.path(role).display());
-        let (_proxy, (_ui, link)) = (laptop.proxy(role), start_ui(&desk, &host));
-        let (link, role) = (format!("SKEP_LINK={link}"), format!("SKEP_ROLE={role}"));
+        let _proxy = laptop.proxy(role);
+        let (_ui, link) = start_ui(&desk, &host);
+        let link = format!("SKEP_LINK={link}");
+        let role = format!("SKEP_ROLE={role}");
         Script::start(&desk, "roles.js", &[&link, &role]).finish();
     }
 }

@@ -87,7 +87,8 @@ fn log_servers_get_every_line() {
         "mkdir -p {JOURNAL} && mount --bind {} {JOURNAL}",
         dir.display()
     ));
-    let (journal, syslog) = (dir.join("socket"), dir.join("syslog"));
+    let journal = dir.join("socket");
+    let syslog = dir.join("syslog");
     let [journald, syslogd] = [&journal, &syslog].map(|path| {
         let server = UnixDatagram::bind(path).expect("a socket");
         let timeout = Some(Duration::from_secs(60));

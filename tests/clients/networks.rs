@@ -152,7 +152,8 @@ const CASES: &[(&str, MustMatch)] = &[
 
 #[test]
 fn network_errors_and_listings_match_docker() {
-    let (peer, node) = (Dockerd::start(), Node::start("nets"));
+    let peer = Dockerd::start();
+    let node = Node::start("nets");
     let theirs = Side::new(peer.address().to_string(), |args| peer.docker(args));
     let [ours, own] = Client::BOTH.map(|client| {
         let node = &node;
@@ -166,6 +167,7 @@ fn network_errors_and_listings_match_docker() {
         }
     }
     let mismatches = compare(CASES, &theirs, &ours, &own);
-    let (count, mismatches) = (mismatches.len(), mismatches.join("\n"));
+    let count = mismatches.len();
+    let mismatches = mismatches.join("\n");
     assert!(count == 0, "{count} lines differ:\n{mismatches}");
 }

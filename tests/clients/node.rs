@@ -123,12 +123,16 @@ fn remote_clients_need_a_trusted_tls_certificate() {
         run(&mut certify).ok();
         dir
     };
-    let (trusted, untrusted) = (make_certs("friend"), make_certs("stranger"));
+    let trusted = make_certs("friend");
+    let untrusted = make_certs("stranger");
     // This client trusts the node, but the node does not trust the client's certificate.
     fs::copy(trusted.join("ca.pem"), untrusted.join("ca.pem")).expect("a file can be copied");
     let file = |name: &str| trusted.join(name).to_string_lossy().into_owned();
-    let (ca, cert, key) = (file("ca.pem"), file("cert.pem"), file("key.pem"));
-    let (local, remote) = (node.host(), format!("tcp://{address}:2376"));
+    let ca = file("ca.pem");
+    let cert = file("cert.pem");
+    let key = file("key.pem");
+    let local = node.host();
+    let remote = format!("tcp://{address}:2376");
     let hosts = ["--host", &local, "--host", &remote];
     let tls_flags = ["--tlscacert", &ca, "--tlscert", &cert, "--tlskey", &key];
     node.set_flags(&[&hosts[..], &tls_flags].concat());
@@ -150,7 +154,8 @@ fn remote_clients_need_a_trusted_tls_certificate() {
 
     // A remote client can also deploy a bundle over TLS.
     node.docker(&["swarm", "init"]).ok();
-    let (stack, bundle) = (file("shop.yml"), file("shop.skep"));
+    let stack = file("shop.yml");
+    let bundle = file("shop.skep");
     fs::write(&stack, "services: {web: {image: 'web:1'}}").expect("a file can be written");
     let from = format!("docker-archive:{}", sample("web1").display());
     let create = ["bundle", "create", &stack, "-o", &bundle, "--from", &from];

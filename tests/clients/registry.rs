@@ -100,7 +100,8 @@ fn both_clients_push_and_pull() {
 
 fn push_and_pull(client: Client) {
     let registry = Registry::start(&Arc::new(Lan::new()), false);
-    let (host, node) = (registry.host(), start_node(&registry));
+    let host = registry.host();
+    let node = start_node(&registry);
     let cli = |args: &[&str]| node.client(client, args);
     let web = format!("{host}/team/web:1");
     node.load("web1");
@@ -136,7 +137,8 @@ fn push_and_pull(client: Client) {
 #[test]
 fn tls_registry_needs_its_ca_in_certs_d() {
     let registry = Registry::start(&Arc::new(Lan::new()), true);
-    let (host, lan) = (registry.host(), registry.node.lan());
+    let host = registry.host();
+    let lan = registry.node.lan();
     let untrusted = Node::start_in(lan, "stranger");
     let args = ["login", "-u", "ann", "--password-stdin", &host];
     let rejected = untrusted.client_with_input(Client::Skep, &args, PASSWORD.as_bytes());
@@ -178,7 +180,8 @@ fn start_swarm_with_registry() -> (Cluster, Registry) {
 #[test]
 fn stack_deploy_follows_a_moved_tag_and_works_without_the_registry() {
     let (cluster, registry) = start_swarm_with_registry();
-    let (host, pusher) = (registry.host(), start_node(&registry));
+    let host = registry.host();
+    let pusher = start_node(&registry);
     let image = format!("{host}/web:latest");
     log_in(&pusher, Client::Docker, &host);
     log_in(&cluster[0], Client::Skep, &host);
@@ -199,7 +202,8 @@ fn stack_deploy_follows_a_moved_tag_and_works_without_the_registry() {
             .ok();
     };
     let wait_running = |name: &str, digest: &str| {
-        let (filter, expected) = (format!("name={name}_web"), format!("{image}@{digest}"));
+        let filter = format!("name={name}_web");
+        let expected = format!("{image}@{digest}");
         let args = ["ps", "--no-trunc", "-f", &filter, "--format", "{{.Image}}"];
         for number in 0..2 {
             until(&format!("{expected} runs"), || {
@@ -238,7 +242,8 @@ fn service_registry_credentials_reach_the_nodes_of_its_tasks() {
     cluster[0].run(&["tar", "-chf", root, "/bin/busybox"]).ok();
     let image_of = |name: &str| format!("{host}/{name}:1");
     for name in ["stranger", "one", "other", "far", "prefetched"] {
-        let (image, change) = (image_of(name), format!("ENV STEP={name}"));
+        let image = image_of(name);
+        let change = format!("ENV STEP={name}");
         cluster[0]
             .docker(&["import", "-c", &change, root, &image])
             .ok();
@@ -301,7 +306,8 @@ fn service_registry_credentials_reach_the_nodes_of_its_tasks() {
 #[test]
 fn bundle_create_takes_images_from_a_registry() {
     let registry = Registry::start(&Arc::new(Lan::new()), false);
-    let (host, node) = (registry.host(), start_node(&registry));
+    let host = registry.host();
+    let node = start_node(&registry);
     let image = format!("{host}/busybox:1");
     node.load("busybox");
     node.docker(&["tag", "busybox", &image]).ok();
@@ -316,7 +322,8 @@ fn bundle_create_takes_images_from_a_registry() {
     let idle = "command: [sleep, 1d], stop_signal: KILL";
     let stack = format!("services: {{idle: {{image: \"{host}/busybox:1\", {idle}}}}}");
     fs::write(path("stack.yml"), stack).expect("a file can be written");
-    let (skep, output) = (skep().display().to_string(), path("idle.skep"));
+    let skep = skep().display().to_string();
+    let output = path("idle.skep");
     let config = format!("DOCKER_CONFIG={}", dir.display());
     let make = [
         "env", &config, &skep, "bundle", "create", "--from", "registry",
@@ -343,7 +350,8 @@ fn bundle_create_takes_images_from_a_registry() {
 #[test]
 fn image_gc_keeps_the_image_needed_for_a_rollback() {
     let registry = Registry::start(&Arc::new(Lan::new()), false);
-    let (host, pusher) = (registry.host(), start_node(&registry));
+    let host = registry.host();
+    let pusher = start_node(&registry);
     log_in(&pusher, Client::Docker, &host);
     let name = |tag: &str| format!("{host}/{tag}");
     for (sample, image, tag) in [

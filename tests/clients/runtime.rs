@@ -14,7 +14,8 @@ pub(crate) fn start_node() -> Node {
 
 /// Runs a shell script on the node, where `skep` is its client.
 pub(crate) fn sh(node: &Node, script: &str) -> CmdOutput {
-    let (binary, host) = (skep(), node.host());
+    let binary = skep();
+    let host = node.host();
     let script = format!(
         "skep() {{ {} -H {host} \"$@\"; }}; {script}",
         binary.display()
@@ -250,7 +251,8 @@ fn api_shows_dockerd_defaults_and_writing_them_back_keeps_the_task() {
         Some(sh(&node, "skep ps -q").out).filter(|id| !id.is_empty())
     });
     let service = node.api("GET", "/services", None).json[0].take();
-    let (spec, version) = (&service["Spec"], &service["Version"]["Index"]);
+    let spec = &service["Spec"];
+    let version = &service["Version"]["Index"];
     assert_eq!(spec["EndpointSpec"]["Mode"], "vip");
     assert_eq!(spec["EndpointSpec"]["Ports"][0]["Protocol"], "tcp");
     assert_eq!(

@@ -9,7 +9,8 @@ use std::sync::Arc;
 #[test]
 fn contexts_select_the_node_as_in_docker() {
     let lan = Arc::new(Lan::new());
-    let (local, remote) = (Node::start_in(&lan, "near"), Node::start_in(&lan, "far"));
+    let local = Node::start_in(&lan, "near");
+    let remote = Node::start_in(&lan, "far");
     let endpoint = format!("host={}", remote.host());
     local
         .docker(&["context", "create", "prod", "--docker", &endpoint])
@@ -136,10 +137,8 @@ fn error_messages_suggest_a_fix_or_show_the_cause() {
 fn a_pasted_token_and_address_may_have_line_ends() {
     let cluster = Cluster::unjoined(2);
     cluster.init();
-    let (token, remote) = (
-        format!(" {}\r\n", cluster.token("worker")),
-        cluster.join_address(0) + "\r",
-    );
+    let token = format!(" {}\r\n", cluster.token("worker"));
+    let remote = cluster.join_address(0) + "\r";
     cluster[1]
         .skep(&["swarm", "join", "--token", &token, &remote])
         .ok();

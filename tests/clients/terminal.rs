@@ -117,7 +117,8 @@ fn terminal_forwards_size_and_keys_and_detaches() {
     // Uploading a bundle shows a progress bar.
     node.docker(&["swarm", "init"]).ok();
     let path = |name: &str| node.dir().join(name).display().to_string();
-    let (stack, bundle) = (path("shop.yml"), path("shop.skep"));
+    let stack = path("shop.yml");
+    let bundle = path("shop.skep");
     fs::write(&stack, "services: {web: {image: 'web:1'}}").expect("a file can be written");
     let from = format!("docker-archive:{}", sample("web1").display());
     let create = ["bundle", "create", &stack, "-o", &bundle, "--from", &from];

@@ -207,7 +207,8 @@ fn only_the_holder_of_a_fresh_link_is_served() {
 #[test]
 fn beyond_loopback_only_tls_allows_changes() {
     let cluster = Cluster::start(1, 0);
-    let (node, drain) = (&cluster[0], "api/nodes/n0/drain");
+    let node = &cluster[0];
+    let drain = "api/nodes/n0/drain";
     let listen = format!("{}:0", node.address());
     let plain = Dashboard::start(node, node, &["--listen", &listen]);
     assert_eq!(plain.post(drain, "").status, 403);
@@ -217,7 +218,8 @@ fn beyond_loopback_only_tls_allows_changes() {
     assert_eq!(page.named("nodes", "n0")["availability"], "active");
 
     let file = |name: &str| node.dir().join(name).display().to_string();
-    let (cert, key) = (file("ui.pem"), file("ui.key"));
+    let cert = file("ui.pem");
+    let key = file("ui.key");
     let names = format!("subjectAltName=IP:{},DNS:desk.example", node.address());
     let mut openssl = Command::new("openssl");
     openssl.args(["req", "-x509", "-newkey", "ed25519", "-nodes"]);
@@ -352,7 +354,8 @@ fn nodes_are_measured_and_their_loss_is_shown() {
 
 /// Writes an `ssh` that runs the remote command here, and notes each start and end.
 fn write_ssh(node: &Node) -> PathBuf {
-    let (script, log) = (node.dir().join("ssh"), node.dir().join("ssh.log"));
+    let script = node.dir().join("ssh");
+    let log = node.dir().join("ssh.log");
     let text = format!(
         "#!/bin/sh\necho start >>{0}\n{1} -H {2} system dial-stdio\necho end >>{0}\n",
         log.display(),
@@ -391,7 +394,8 @@ fn ssh_runs_only_while_a_page_is_open_and_carries_a_bundle() {
     let stack = "services: {idle: {image: busybox, command: [sleep, 1d], stop_signal: KILL}}";
     fs::write(file("stack.yml"), stack).expect("a file can be written");
     let from = format!("docker-archive:{}", sample("busybox").display());
-    let (source, bundle) = (file("stack.yml"), file("shop.skep"));
+    let source = file("stack.yml");
+    let bundle = file("shop.skep");
     node.skep(&["bundle", "create", &source, "-o", &bundle, "--from", &from])
         .ok();
     let refused = ui.post("api/bundles?stack=shop", &format!("@{source}"));

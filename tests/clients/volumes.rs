@@ -138,7 +138,8 @@ fn named_volumes_are_pruned_only_with_all() {
             let expected = format!("Deleted Volumes:\n{deleted}\n\nTotal reclaimed space: ");
             assert!(output.ok().starts_with(&expected), "{output}");
         };
-        let (idle, used) = (session.unique_name("idle"), session.unique_name("used"));
+        let idle = session.unique_name("idle");
+        let used = session.unique_name("used");
         session.run(&["volume", "create", &idle]).ok();
         let user = create(&format!("{used}:/v"));
         // Leave an anonymous volume behind by removing its container without `-v`.

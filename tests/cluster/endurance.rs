@@ -13,7 +13,8 @@ const READING_TIME: Duration = Duration::from_secs(3);
 
 /// Returns the least that the manager and the worker have allocated in a few seconds.
 fn read_heaps(soak: &Soak) -> [usize; 2] {
-    let (start, mut least) = (Instant::now(), [usize::MAX; 2]);
+    let start = Instant::now();
+    let mut least = [usize::MAX; 2];
     while start.elapsed() < READING_TIME {
         std::thread::sleep(READING_TIME / 6);
         least = [0, 1].map(|number| least[number].min(soak.heap_bytes(number)));
@@ -24,7 +25,8 @@ fn read_heaps(soak: &Soak) -> [usize; 2] {
 /// Repeats the work until each heap has grown by at most `bytes` a round while the rounds have
 /// doubled. A shorter span could lie between two reallocations of a vector that keeps growing.
 fn assert_levels_off(round: Round, bytes: usize) {
-    let (mut soak, mut readings) = (Soak::start(), Vec::new());
+    let mut soak = Soak::start();
+    let mut readings = Vec::new();
     // The manager holds the Raft log since its last snapshot, which is otherwise up to 4 MiB.
     soak.cluster[0]
         .skep(&["swarm", "update", "--snapshot-interval", "10"])

@@ -5,7 +5,8 @@ use skep_tests::{Cluster, Node, until};
 #[test]
 fn harness_can_cut_a_link_in_one_or_both_directions() {
     let cluster = Cluster::unjoined(2);
-    let (one, other) = (&cluster[0], &cluster[1]);
+    let one = &cluster[0];
+    let other = &cluster[1];
     // Nothing listens on port 9, so "connection refused" proves that the node is reachable.
     let ping = |from: &Node, to: &Node| {
         let url = format!("http://{}:9/", to.address());

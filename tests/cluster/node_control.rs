@@ -119,7 +119,8 @@ fn an_agent_in_namespaces_does_not_reboot_its_host() {
 #[test]
 fn a_manager_shows_and_follows_the_log_of_any_node() {
     let cluster = Cluster::start(1, 1);
-    let (manager, worker) = (&cluster[0], &cluster[1]);
+    let manager = &cluster[0];
+    let worker = &cluster[1];
     for (node, line) in [(manager, "node logs n1"), (worker, "node logs self")] {
         let log = skep(node, line);
         assert!(log.ok().contains(" on n1\n"), "{log}");

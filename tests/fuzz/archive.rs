@@ -48,7 +48,8 @@ fuzz_target!(|bytes: &[u8]| {
     // second.
     let base = format!("/dev/shm/skep-fuzz-{}", std::process::id());
     let base = Path::new(&base);
-    let (data, outside) = (base.join("data"), base.join("outside"));
+    let data = base.join("data");
+    let outside = base.join("outside");
     drop(fs::remove_dir_all(base));
     fs::create_dir_all(&outside).expect("/dev/shm can be written");
     fs::write(outside.join("kept"), "kept").expect("/dev/shm can be written");

@@ -64,7 +64,8 @@ fn exchange(members: &mut [Gossip; 2], contacts: &[Contact; 2], now: Millis, cha
     for me in [0, 1] {
         members[me].wake(now);
         let output = members[me].take();
-        let (from, to) = (&contacts[me].node, &contacts[1 - me].node);
+        let from = &contacts[me].node;
+        let to = &contacts[1 - me].node;
         for (peer, mut packet) in output.datagrams {
             assert!(packet.len() <= DATAGRAM_MAX, "{} bytes", packet.len());
             corrupt(&mut packet, change);

@@ -19,7 +19,8 @@ fn a_floating_address_and_its_name_outlast_network_manager() {
             .ok()
             .to_owned()
     };
-    let (own, laptop) = (advertised(), Node::prepare(guest.lan(), "laptop"));
+    let own = advertised();
+    let laptop = Node::prepare(guest.lan(), "laptop");
     let labels = format!("--label-add skep.address={ADDRESS} --label-add skep.mdns=shop");
     guest
         .ssh(&format!("skep service update -d {labels} web"))

@@ -65,7 +65,8 @@ fn deploy_from_a_stick(guest: &Guest, dir: &Path) {
 
 /// Installs the package over the running agent, which must restart while its task does not.
 fn upgrade(guest: &Guest) {
-    let (task, agent) = (guest.ssh(TASK_PID), guest.ssh(AGENT_PID));
+    let task = guest.ssh(TASK_PID);
+    let agent = guest.ssh(AGENT_PID);
     guest.ssh(APT_INSTALL).ok();
     assert_ne!(guest.ssh(AGENT_PID).ok(), agent.ok());
     let program = as_root(guest, &format!("readlink /proc/$({AGENT_PID})/exe"));

@@ -12,7 +12,8 @@ fn a_replica_of_a_busy_volume_is_one_instant_and_the_writer_is_thawed() {
     let manager = Node::start_in(guest.lan(), "manager");
     let skep = |line: &str| manager.skep(&Vec::from_iter(line.split(' ')));
     skep("swarm init").ok();
-    let (token, address) = (skep("swarm join-token -q worker"), manager.address());
+    let token = skep("swarm join-token -q worker");
+    let address = manager.address();
     guest
         .ssh(&format!(
             "skep swarm join --token {} {address}:2377",

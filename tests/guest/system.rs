@@ -131,7 +131,8 @@ fn netem(guest: &Guest) {
             .ok();
     }
     let shape = |rules: &str| format!("sudo tc qdisc replace dev eth0 root netem {rules}");
-    let (bad, dead) = (shape("delay 100ms 200ms loss 4%"), shape("loss 100%"));
+    let bad = shape("delay 100ms 200ms loss 4%");
+    let dead = shape("loss 100%");
     std::thread::scope(|scope| {
         let stalls = scope.spawn(|| {
             let script = format!(

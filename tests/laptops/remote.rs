@@ -59,7 +59,8 @@ fn windows_reaches_a_node_over_tls() {
     ))
     .ok();
     let [cert, key] = ["cert.pem", "key.pem"].map(|it| pc.path(it).display().to_string());
-    let (local, remote) = (node.host(), format!("tcp://{}:2376", node.address()));
+    let local = node.host();
+    let remote = format!("tcp://{}:2376", node.address());
     let tls = ["--tlscacert", &cert, "--tlscert", &cert, "--tlskey", &key];
     node.set_flags(&[&["--host", &local, "--host", &remote][..], &tls].concat());
     node.start_agent();
@@ -147,7 +148,8 @@ fn dashboard(pc: &Laptop) {
 
 /// The proxy stands in for Docker Desktop, whose pipe `bundle create` finds by itself.
 fn proxy(pc: &Laptop) {
-    let (pipe, host) = ("//./pipe/docker_engine", "npipe:////./pipe/docker_engine");
+    let pipe = "//./pipe/docker_engine";
+    let host = "npipe:////./pipe/docker_engine";
     let mut proxy = pc.spawn(&format!("proxy {pipe}"));
     wait_for(&mut proxy, host);
     pc.sh(&format!(

@@ -84,7 +84,8 @@ impl Disk {
     fn apply(&mut self, write: Write) {
         match write {
             Write::At { log, offset, bytes } => {
-                let (start, end) = (offset as usize, offset as usize + bytes.len());
+                let start = offset as usize;
+                let end = offset as usize + bytes.len();
                 let file = self.file(log);
                 if file.len() < end {
                     file.resize(end.next_multiple_of(SEGMENT_BYTES as usize / 64), 0);

@@ -41,7 +41,8 @@ impl Avahi {
 
     /// Resolves a name as `libnss-mdns` does. `family` is 4 or 6.
     pub fn resolve(&self, name: &str, family: u8) -> Option<String> {
-        let (mut stream, mut line) = (UnixStream::connect(&self.socket).ok()?, String::new());
+        let mut stream = UnixStream::connect(&self.socket).ok()?;
+        let mut line = String::new();
         stream
             .write_all(format!("RESOLVE-HOSTNAME-IPV{family} {name}\n").as_bytes())
             .ok()?;

@@ -114,7 +114,8 @@ impl ResourceName {
         let dir = self.dir().to_string_lossy().into_owned();
         let cgroup = format!("/{}", self.cgroup());
         let netns = inode(&Path::new("/run/netns").join(self.netns()));
-        let (root, mut found) = (inode(Path::new("/")), Vec::new());
+        let root = inode(Path::new("/"));
+        let mut found = Vec::new();
         for (number, at) in numbered_processes() {
             if number == 1 || number == std::process::id().cast_signed() || is_dead(&at) {
                 continue;

@@ -83,10 +83,8 @@ impl Random {
 pub fn stack_file(seed: u64) -> String {
     let mut random = Random(seed);
     let start = random.pick(&["", "---\n", "\u{feff}", "# stack\n", "%YAML 1.1\n---\n"]);
-    let (key, anchor) = (
-        random.pick(&["one", "&k one", "\"one\""]),
-        random.pick(&["", "&v "]),
-    );
+    let key = random.pick(&["one", "&k one", "\"one\""]);
+    let anchor = random.pick(&["", "&v "]);
     let mut text = format!(
         "{start}services:\n  web:\n    image: web\n    command:{}",
         random.list()

@@ -104,8 +104,10 @@ impl Guest {
     /// Starts QEMU as the Pi's firmware starts Linux: with the kernel command
     /// line from the FAT partition.
     pub fn power_on(&mut self) {
-        let (disk, partition) = (self.disk().display().to_string(), self.boot_partition());
-        let (number, mac) = (self.number, mac(self.number));
+        let disk = self.disk().display().to_string();
+        let partition = self.boot_partition();
+        let number = self.number;
+        let mac = mac(self.number);
         let cmdline = run(Command::new("mtype").args(["-i", &partition, "::cmdline.txt"]));
         let mut qemu = self.lan.command(&[]);
         qemu.arg(artifact("qemu"))

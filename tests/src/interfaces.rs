@@ -48,9 +48,11 @@ impl Node {
     /// and those of `eth0` have 100. Returns the address that it will get.
     pub fn add_interface(&mut self, name: &str, lan: &Arc<Lan>, metric: u32) -> IpAddr {
         let mut port = lan.allocate_port(&self.port.netns);
-        (port.interface, port.metric) = (name.to_owned(), metric);
+        port.interface = name.to_owned();
+        port.metric = metric;
         lan.add_veth(&port);
-        let (lan, address) = (Arc::clone(lan), port.address);
+        let lan = Arc::clone(lan);
+        let address = port.address;
         self.interfaces.push(Interface { lan, port });
         address
     }

@@ -72,7 +72,8 @@ impl BridgePort {
             IpAddr::V4(ip) => Ipv4Addr::from_bits(ip.to_bits() & !0xff | 1).into(),
             IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() & !0xffff | 1).into(),
         };
-        let (router, metric) = (router.to_string(), self.metric.to_string());
+        let router = router.to_string();
+        let metric = self.metric.to_string();
         let route = ["route", "append", "default", "via", &router];
         self.ip(&[&route[..], &["dev", &self.interface, "metric", &metric]].concat());
     }
@@ -265,7 +266,8 @@ impl Lan {
     pub(crate) fn add_veth(&self, endpoint: &BridgePort) {
         let lan_netns = self.name.netns();
         let port = format!("p{}", endpoint.number);
-        let (netns, name) = (&endpoint.netns, &endpoint.interface);
+        let netns = &endpoint.netns;
+        let name = &endpoint.interface;
         ip(&[
             "-n", &lan_netns, "link", "add", &port, "type", "veth", "peer", "name", name, "netns",
             netns,
@@ -326,7 +328,8 @@ impl Node {
 
     /// Makes the node's link silently drop packets larger than `mtu`.
     pub fn set_path_mtu(&self, mtu: u32) {
-        let (port, mtu) = (format!("p{}", self.port.number), mtu.to_string());
+        let port = format!("p{}", self.port.number);
+        let mtu = mtu.to_string();
         let set = ["ip", "link", "set", &port, "mtu", &mtu];
         self.lan().run(&set).ok();
         // Turn off segmentation offload, because GSO packets would bypass the MTU limit.

@@ -42,10 +42,8 @@ impl LargeSwarm {
             .ok();
         let tokens = ["worker", "manager"].map(|role| self.cluster.token(role));
         for number in 1..self.size {
-            let (token, first) = (
-                &tokens[usize::from(number < MANAGERS)],
-                self.cluster.join_address(0),
-            );
+            let token = &tokens[usize::from(number < MANAGERS)];
+            let first = self.cluster.join_address(0);
             self.cluster[number]
                 .skep(&["swarm", "join", "--token", token, &first])
                 .ok();
@@ -54,7 +52,8 @@ impl LargeSwarm {
     }
 
     pub fn start_services(&mut self) {
-        let (tenth, replicas) = (self.size.div_ceil(10), self.replicas());
+        let tenth = self.size.div_ceil(10);
+        let replicas = self.replicas();
         self.skep("network create -d overlay app").ok();
         let flags =
             format!("--mode global --network app -p {PORT}:8000 --update-parallelism {tenth}");

@@ -173,7 +173,8 @@ impl Node {
             .append(true)
             .open(self.log_path());
         let log = log.expect("the log file can be opened");
-        let (data, run_dir) = (self.data_dir(), self.run_dir());
+        let data = self.data_dir();
+        let run_dir = self.run_dir();
         let cgroup = self.cgroup();
         // Each command in this chain execs the next, so the child's PID is the agent's.
         let mut command = netns_command(&self.port.netns, &["unshare", "--uts"]);
@@ -594,10 +595,9 @@ fn save_log(hostname: &str, log: &Path) {
         .replace("::", "-");
     let dir = crate::target().join("tests-run");
     drop(fs::create_dir_all(&dir));
-    if let (Ok(mut from), Ok(mut to)) = (
-        File::open(log),
-        File::create(dir.join(format!("{test}.{hostname}.log"))),
-    ) {
+    if let Ok(mut from) = File::open(log)
+        && let Ok(mut to) = File::create(dir.join(format!("{test}.{hostname}.log")))
+    {
         drop(std::io::copy(&mut from, &mut to));
     }
 }

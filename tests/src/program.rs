@@ -139,7 +139,9 @@ fn run_to_end(timeout: Duration, command: &mut Command, input: Option<Vec<u8>>) 
     let mut child = command
         .spawn()
         .unwrap_or_else(|error| panic!("`{line}` does not start: {error}"));
-    if let (Some(bytes), Some(mut pipe)) = (input, child.stdin.take()) {
+    if let Some(mut pipe) = child.stdin.take()
+        && let Some(bytes) = input
+    {
         // Ignore write errors, because the program may close its input without reading it.
         std::thread::spawn(move || drop(pipe.write_all(&bytes)));
     }

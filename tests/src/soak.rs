@@ -55,7 +55,8 @@ impl Soak {
             node.start_agent();
         });
         cluster.load("busybox");
-        let (manager, dir) = (&cluster[0], cluster[0].dir());
+        let manager = &cluster[0];
+        let dir = cluster[0].dir();
         for line in [
             "create --name base busybox true".to_owned(),
             format!("export -o {}/base.tar base", dir.display()),
@@ -103,8 +104,10 @@ impl Soak {
     /// # Panics
     /// If the stack's files cannot be written.
     pub fn deploy(&mut self) {
-        let (manager, name) = (&self.cluster[0], format!("app{}", self.rounds));
-        let (dir, tag) = (manager.dir(), format!("app:{}", self.rounds % TAGS));
+        let manager = &self.cluster[0];
+        let name = format!("app{}", self.rounds);
+        let dir = manager.dir();
+        let tag = format!("app:{}", self.rounds % TAGS);
         fs::write(dir.join("version"), &name).expect("write the version");
         fs::write(dir.join("stack.yml"), STACK.replace("IMAGE", &tag)).expect("write the stack");
         let pack = "cp base.tar image.tar; tar -rf image.tar version";

@@ -183,7 +183,8 @@ pub fn try_resolve(name: &str) -> io::Result<DnsResponse> {
     let invalid = |error: simple_dns::SimpleDnsError| io::Error::other(error.to_string());
     let mut query = Packet::new_query(1);
     query.set_flags(PacketFlag::RECURSION_DESIRED);
-    let (kind, class) = (QTYPE::TYPE(TYPE::A), QCLASS::CLASS(CLASS::IN));
+    let kind = QTYPE::TYPE(TYPE::A);
+    let class = QCLASS::CLASS(CLASS::IN);
     let qname = Name::new(name).map_err(invalid)?;
     query
         .questions

@@ -91,9 +91,12 @@ fn functions(code: &str) -> Vec<(String, usize)> {
             continue;
         }
         // Skip `fn(..)` pointer types, which have no name, and trait methods without a body.
-        let (Some(brace), false) = (body_start(tail), name.is_empty()) else {
+        let Some(brace) = body_start(tail) else {
             continue;
         };
+        if name.is_empty() {
+            continue;
+        }
         let lines = source::line_of(tail, source::closing_brace(tail, brace)) - 1;
         found.push((name, lines + 1));
     }

@@ -160,7 +160,7 @@ fn literal_end(bytes: &[u8], at: usize) -> usize {
         return at + string_length(rest);
     }
     let raw = !in_word && (rest[0] == b'r' || rest.starts_with(b"br"));
-    if let (true, Some(length)) = (raw, raw_string_length(rest)) {
+    if raw && let Some(length) = raw_string_length(rest) {
         return at + length;
     }
     if rest[0] == b'\'' {

@@ -151,7 +151,8 @@ fn has_anchor(page: &str, anchor: &str) -> bool {
 fn links_in_the_docs_resolve_and_the_readme_lists_every_page() {
     let root = source::root();
     let readme = fs::read_to_string(root.join("README.md")).expect("README.md can be read");
-    let (mut pages, mut violations) = (vec![root.join("README.md")], Vec::new());
+    let mut pages = vec![root.join("README.md")];
+    let mut violations = Vec::new();
     let list = |dir| fs::read_dir(root.join(dir)).expect("docs can be read");
     for entry in list("docs").chain(list("docs/reference")) {
         let entry = entry.expect("an entry can be read");

@@ -122,7 +122,8 @@ fn generated_dot_env_files_are_read_as_by_compose() {
     let stack =
         "name: shop\nservices: {web: {image: web, command: ['<${A-}>', '<${B-}>', '<${C-}>']}}";
     fs::write(node.dir().join("compose.yaml"), stack).unwrap();
-    let (mut read, mut mismatches) = (0, Vec::new());
+    let mut read = 0;
+    let mut mismatches = Vec::new();
     for seed in 0..SEEDS {
         let text = generated::env_file(seed);
         fs::write(node.dir().join(".env"), &text).unwrap();

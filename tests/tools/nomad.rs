@@ -51,7 +51,8 @@ fn template_functions_give_what_nomads_give() {
         "Templates": templates.collect::<Vec<_>>()});
     let job = json!({"Job": {"ID": "table", "Type": "batch",
         "TaskGroups": [{"Name": "group", "Tasks": [task]}]}});
-    let (job, url) = (job.to_string(), "http://127.0.0.1:4646/v1/jobs");
+    let job = job.to_string();
+    let url = "http://127.0.0.1:4646/v1/jobs";
     within(TIMEOUT, "Nomad takes the job", || {
         assert!(!nomad.output().contains("==> Error"), "{}", nomad.output());
         (node.run(&["curl", "-sfm20", "-d", &job, url]).code == 0).then_some(())

@@ -273,7 +273,8 @@ impl Backend for Node {
 
     async fn upgrade_agent(&self, order: UpgradeOrder) -> Result<UpgradeReport> {
         // A task of its own, so that a lost connection cannot interrupt it halfway.
-        let (node, (sender, report)) = (self.clone(), smol::channel::bounded(1));
+        let node = self.clone();
+        let (sender, report) = smol::channel::bounded(1);
         let obey = async move { sender.try_send(node.0.installer.obey(&node, order).await) };
         skep_base::threads::spawn(obey).detach();
         let report = report.recv().await;

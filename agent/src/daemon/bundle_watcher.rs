@@ -114,7 +114,8 @@ pub(super) fn watch(flags: &Flags, node: &Node) {
 }
 
 async fn poll(dir: PathBuf, fallback_dir: PathBuf, client: Client, node: Node) {
-    let (mut scanned, mut scanned_swarm) = (ScanState::default(), None);
+    let mut scanned = ScanState::default();
+    let mut scanned_swarm = None;
     loop {
         smol::Timer::after(POLL_INTERVAL).await;
         // Without a swarm or a leader, for example just after a start, a valid bundle would fail to
@@ -129,13 +130,16 @@ async fn poll(dir: PathBuf, fallback_dir: PathBuf, client: Client, node: Node) {
         };
         if scanned_swarm.as_ref() != Some(&swarm) {
             // The node has joined another swarm, so the cached results no longer apply.
-            (scanned, scanned_swarm) = (ScanState::default(), Some(swarm.clone()));
+            scanned = ScanState::default();
+            scanned_swarm = Some(swarm.clone());
         }
         let results = ResultFiles {
             fallback_dir: fallback_dir.clone(),
             swarm,
         };
-        let (scan_dir, recorded, querier) = (dir.clone(), results.clone(), client.clone());
+        let scan_dir = dir.clone();
+        let recorded = results.clone();
+        let querier = client.clone();
         let scan = skep_base::threads::unblock(move || {
             let has_result = |bundle: &Path| match recorded.has_result(bundle) {
                 true => Some(true),
@@ -150,14 +154,18 @@ async fn poll(dir: PathBuf, fallback_dir: PathBuf, client: Client, node: Node) {
         let (next, due) = scan.await;
         scanned = next;
         for path in due {
-            let (bundle, client, results) = (path.clone(), client.clone(), results.clone());
+            let bundle = path.clone();
+            let client = client.clone();
+            let results = results.clone();
             let outcome = skep_base::threads::unblock(move || {
                 let heading = results.heading(&bundle);
                 // Do this first: the stick may be removed during the deployment.
                 let marker = results.marker(&bundle, &heading);
                 let outcome = client.deploy_signed(&bundle, &[]);
                 results.record(&bundle, &heading, &outcome);
-                if let (Ok(_), Some(marker)) = (&outcome, marker) {
+                if let Ok(_) = &outcome
+                    && let Some(marker) = marker
+                {
                     client.create_marker(&marker);
                 }
                 outcome
@@ -570,7 +578,8 @@ mod tests {
     #[test]
     fn a_stick_returning_from_another_swarm_is_not_redeployed() {
         let stick = Stick::new("round");
-        let (here, there) = (stick.results("here"), stick.results("there"));
+        let here = stick.results("here");
+        let there = stick.results("there");
         let bundle = stick.write_bundle("1");
         deploy(&here, &bundle);
         deploy(&there, &bundle);
@@ -597,7 +606,8 @@ mod tests {
     #[test]
     fn result_file_without_headings_holds_until_the_bundle_changes() {
         let stick = Stick::new("older");
-        let (here, bundle) = (stick.results("here"), stick.write_bundle("1"));
+        let here = stick.results("here");
+        let bundle = stick.write_bundle("1");
         fs::write(with_suffix(&bundle, DONE), "Creating service app_web\n").unwrap();
         assert!(here.has_result(&bundle));
         let file = fs::File::options().write(true).open(&bundle).unwrap();

@@ -10,7 +10,8 @@ pub(super) fn serve(server: Option<Server>, node: &Node) {
     let Some(server) = server else {
         return;
     };
-    let (metrics, node) = (node.0.metrics.clone(), node.clone());
+    let metrics = node.0.metrics.clone();
+    let node = node.clone();
     let gather = move || {
         let node = node.clone();
         async move { snapshot(&node).await }

@@ -83,7 +83,8 @@ async fn keep_plan(engine: EngineHandle, path: PathBuf) {
         let known = stored.clone();
         let changed =
             move |view: View<'_>| view.election().plan().filter(|it| **it != known).cloned();
-        let (plan, file) = (engine.wait_for(changed).await, path.clone());
+        let plan = engine.wait_for(changed).await;
+        let file = path.clone();
         let write = move || disk::write_record(&file, &*plan, Durability::Synced).map(|()| plan);
         match threads::unblock(write).await {
             Ok(plan) => stored = plan,
@@ -100,7 +101,8 @@ async fn keep_plan(engine: EngineHandle, path: PathBuf) {
 async fn supervise(engine: EngineHandle, flushes: Receiver<Flush>) {
     loop {
         engine.wait_for(|view| has_plan(view).then_some(())).await;
-        let (engine, flushes) = (engine.clone(), flushes.clone());
+        let engine = engine.clone();
+        let flushes = flushes.clone();
         if let Err(error) = threads::unblock(move || block_on(respond(&engine, &flushes))).await {
             log::error!("this node cannot hold floating addresses: {error}");
             Timer::after(RETRY).await;
@@ -111,7 +113,8 @@ async fn supervise(engine: EngineHandle, flushes: Receiver<Flush>) {
 /// Performs the duties until no service has a label.
 async fn respond(engine: &EngineHandle, flushes: &Receiver<Flush>) -> Result<()> {
     let mut responder = Responder::open()?;
-    let (mut reported, mut flush) = (Survey::default(), None);
+    let mut reported = Survey::default();
+    let mut flush = None;
     loop {
         let read = |view: View<'_>| {
             (

@@ -22,7 +22,8 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Runs for the lifetime of the agent.
 pub(super) async fn answer_queries(engine: EngineHandle, executor: Executor) {
-    let (mut records, mut queries) = (NodeRecords::default(), Vec::new());
+    let mut records = NodeRecords::default();
+    let mut queries = Vec::new();
     let mut hanging = BTreeMap::new();
     loop {
         let known = records.clone();
@@ -67,7 +68,8 @@ async fn look_up(
     if hanging.contains_key(&query.path) {
         return None;
     }
-    let (executor, own) = (executor.clone(), query.clone());
+    let executor = executor.clone();
+    let own = query.clone();
     let mut task = threads::unblock(move || executor.look_up_path(&own));
     let timeout = async {
         smol::Timer::after(TIMEOUT).await;

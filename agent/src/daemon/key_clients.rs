@@ -40,14 +40,16 @@ impl KeyClients {
     pub(super) async fn serve(self, client: ClientConnection) -> Option<()> {
         let id = client.key_id.clone();
         let found = self.engine.view(move |view| {
-            let (key, version) = (view.state().record(&id), version(view, &id));
+            let key = view.state().record(&id);
+            let version = version(view, &id);
             Some((greeting(view, key.is_some())?, key, version))
         });
         let (mut greeting, key, admitted) = found.await?;
         let key = self.admit(key);
         greeting.refusal = key.as_ref().err().map(|it| (*it).to_owned());
         client.greet(&greeting).await.ok()?;
-        let (key, id) = (key.ok()?, client.key_id.clone());
+        let key = key.ok()?;
+        let id = client.key_id.clone();
         let ended = self.engine.wait_for(move |view| match view.is_manager() {
             true => (version(view, &id) != admitted).then_some(REVOKED),
             false => Some("it is no longer a manager"),

@@ -68,7 +68,9 @@ pub(crate) fn spawn(
         network: executor.network().clone(),
         last: Arc::default(),
     };
-    let (swarm, sharing, images) = (swarm.clone(), sharing.clone(), images.clone());
+    let swarm = swarm.clone();
+    let sharing = sharing.clone();
+    let images = images.clone();
     skep_base::threads::spawn(run(reporter.clone(), swarm, sharing, images, cpus)).detach();
     reporter
 }
@@ -91,13 +93,16 @@ async fn run(
         let store = images.clone();
         // This can block: writers hold the image table's lock during a slow fsync.
         let images = skep_base::threads::unblock(move || local_images(&store)).await;
-        let (lacks_vxlan, link_mtu) = (network.lacks_vxlan().await, network.link_mtu().await);
+        let lacks_vxlan = network.lacks_vxlan().await;
+        let link_mtu = network.link_mtu().await;
         let load = (tick % POLLS_PER_LOAD == 0).then(|| measure_load(cpus));
         swarm.measure_labels().await;
         sharing.prune();
         let change = |next: &mut Condition| {
-            (next.images, next.data_path) = (images, swarm.data_path());
-            (next.lacks_vxlan, next.link_mtu) = (lacks_vxlan, link_mtu);
+            next.images = images;
+            next.data_path = swarm.data_path();
+            next.lacks_vxlan = lacks_vxlan;
+            next.link_mtu = link_mtu;
             if let Some(load) = load.filter(|load| next.load.is_news(*load)) {
                 next.load = load;
             }

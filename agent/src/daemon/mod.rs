@@ -165,7 +165,8 @@ async fn serve(flags: Flags, provision: Option<Provision>) -> Result<()> {
     let mut server = Server::bind(&flags.api_hosts(), flags.tls_files().as_ref())?;
     let api_socket = open_container_socket(&flags, &mut server);
     let metrics_server = flags.metrics_addr.map(metrics::Server::bind).transpose()?;
-    let (metrics, events) = (Metrics::default(), EventLog::default());
+    let metrics = Metrics::default();
+    let events = EventLog::default();
     let facts = host::info::read(&flags).inspect(log_startup)?;
     let images = open_images(&flags).await?;
     let (seen_tx, observations) = smol::channel::bounded(OBSERVATIONS_MAX);
@@ -183,7 +184,8 @@ async fn serve(flags: Flags, provision: Option<Provision>) -> Result<()> {
     let description = host::info::describe(&facts);
     let api = (peers, key_clients::KeyClients::new(&handle, &mut server));
     let services = peer_services(&flags, &handle, api, &executor, &images, &replication).await;
-    let (endpoint, sharing) = (services.endpoint.clone(), services.image_sharing.clone());
+    let endpoint = services.endpoint.clone();
+    let sharing = services.image_sharing.clone();
     let swarm = Swarm::new(&flags, handle.clone(), description, identity, services);
     let write_error = log_writer.error();
     let history = history::History::start(&flags.data_dir, &flags.run_dir, &facts.hostname);

@@ -34,14 +34,17 @@ pub(super) async fn open_engine(
     let (mut engine, logs, damaged) = loop {
         let mut damaged = refused.clone();
         let mut open = |log| open_log(&flags.data_dir, log, &mut damaged);
-        let (consensus, node) = (open(engine::Log::Consensus)?, open(engine::Log::Node)?);
+        let consensus = open(engine::Log::Consensus)?;
+        let node = open(engine::Log::Node)?;
         let recovered = Recovered {
             consensus: consensus.1,
             node: node.1,
             found: adopted.clone(),
             leads_on: executor.network().has_tunnel_state().await,
         };
-        let (consensus, node, config) = (consensus.0, node.0, config(flags, identity)?);
+        let consensus = consensus.0;
+        let node = node.0;
+        let config = config(flags, identity)?;
         match Engine::new(clock::monotonic(), skep_executor::now(), config, recovered) {
             Ok(engine) => break (engine, Logs { consensus, node }, damaged),
             Err(error) => {

@@ -113,7 +113,8 @@ impl SecretTransfer {
         let mut file = String::new();
         let mut request = (&mut stream).take(ID_LEN as u64);
         request.read_to_string(&mut file).await?;
-        let (node, file) = (to.clone(), FileId(file));
+        let node = to.clone();
+        let file = FileId(file);
         let content = self
             .engine
             .view(move |view| content_for(view, &node, &file));

@@ -107,7 +107,8 @@ pub(super) async fn write(node: &Node, name: &str, body: Vec<u8>) {
 /// Wipes the files that are no longer allowed. Returns false if one remains.
 async fn prune(node: &Node) -> bool {
     let _changing = CHANGING.lock().await;
-    let (dir, allowed) = (dir(node), allowed(node).await);
+    let dir = dir(node);
+    let allowed = allowed(node).await;
     unblock(move || {
         let mut is_done = true;
         for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
@@ -129,7 +130,8 @@ async fn prune(node: &Node) -> bool {
 
 /// Keeps exactly the files that the engine names, also for tasks that run already. Never returns.
 pub(super) async fn keep(node: Node) {
-    let (engine, mut delay) = (&node.0.engine, RETRY_DELAY_MIN);
+    let engine = &node.0.engine;
+    let mut delay = RETRY_DELAY_MIN;
     loop {
         let wanted = engine.view(|view| view.stored_files().clone()).await;
         let mut is_done = prune(&node).await;

@@ -49,7 +49,8 @@ impl Watchdog {
             None => SocketAddr::from_pathname(name)?,
         };
         // Not connected, because systemd may bind its socket anew.
-        let (socket, to) = (UnixDatagram::unbound()?, address.clone());
+        let socket = UnixDatagram::unbound()?;
+        let to = address.clone();
         socket.set_nonblocking(true)?;
         set_timeout(&address, timeout)?;
         let feed = async move {

@@ -239,7 +239,8 @@ pub(super) fn register_gauge(registry: &mut Registry, name: &str, help: &str, va
 /// Converts a page to Prometheus's text format 0.0.4. The samples are the same, but its comments
 /// have their whole names, it has no type `info`, and only its counters may end in `_total`.
 pub(super) fn to_classic(page: &str) -> String {
-    let (mut classic, mut help) = (String::new(), "");
+    let mut classic = String::new();
+    let mut help = "";
     for line in page.lines() {
         let comment = |prefix| line.strip_prefix(prefix)?.split_once(' ');
         if let Some((_, text)) = comment("# HELP ") {

@@ -81,7 +81,8 @@ where
     S: Future<Output = Snapshot>,
 {
     let service = service_fn(|request| {
-        let (metrics, snapshot) = (metrics.clone(), gather());
+        let metrics = metrics.clone();
+        let snapshot = gather();
         async move { Ok::<_, Infallible>(respond(&request, &metrics, snapshot).await) }
     });
     let served = async {

@@ -79,10 +79,8 @@ fn the_manual_has_the_reference() {
         let page = page::to_classic(&page(is_manager));
         let families = page.split("# HELP ").skip(1).map(|family| {
             let lines = Vec::from_iter(family.lines());
-            let ((name, help), (_, kind)) = (
-                lines[0].split_once(' ').unwrap(),
-                lines[1].rsplit_once(' ').unwrap(),
-            );
+            let (name, help) = lines[0].split_once(' ').unwrap();
+            let (_, kind) = lines[1].rsplit_once(' ').unwrap();
             let labels = lines[2]
                 .split(['{', ','])
                 .filter_map(|it| Some(it.split_once('=')?.0));

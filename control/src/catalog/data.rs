@@ -15,7 +15,8 @@ pub(super) fn call(name: &str, given: Arguments<'_>, work: &Work) -> Result<Opti
         "in" => has(given.get(0), given.get(1)).into(),
         "contains" => has(given.get(1), given.get(0)).into(),
         "containsAll" | "containsAny" | "containsNone" | "containsNotAll" => {
-            let (wanted, within) = (given.list(0)?, given.get(1));
+            let wanted = given.list(0)?;
+            let within = given.get(1);
             work.spend(wanted.len(), value_size(within))?;
             let found = wanted.iter().filter(|it| has(within, it)).count();
             Value::Bool(match name {
@@ -128,7 +129,8 @@ fn by_key(pairs: &[Value]) -> Value {
 
 fn explode(pairs: Vec<(&str, &str)>, depth: usize) -> Outcome {
     check_nesting(&Value::Null, depth)?;
-    let (mut entries, mut directories) = (BTreeMap::new(), BTreeMap::<_, Vec<_>>::new());
+    let mut entries = BTreeMap::new();
+    let mut directories = BTreeMap::<_, Vec<_>>::new();
     for (key, value) in pairs {
         match key.split_once('/') {
             Some((directory, rest)) => directories
@@ -211,7 +213,8 @@ impl Scratch {
             _ => return Err("scratch has no such method".to_owned()),
         };
         check_arity(method, arity, given.0)?;
-        let (key, value) = (given.text(0)?, given.get(arity - 1));
+        let key = given.text(0)?;
+        let value = given.get(arity - 1);
         check_nesting(value, 0)?;
         let exists = self.values.contains_key(key) || self.maps.contains_key(key);
         match (method, self.maps.get(key)) {
@@ -226,7 +229,9 @@ impl Scratch {
             ("Set" | "SetX", _) => {
                 self.maps.remove(key);
                 self.values.remove(key);
-                if let (Value::Map(entries), None) = (value, struct_fields(value)) {
+                if let Value::Map(entries) = value
+                    && struct_fields(value).is_none()
+                {
                     self.maps
                         .insert(key.to_owned(), entries.iter().cloned().collect());
                 } else {
@@ -237,8 +242,8 @@ impl Scratch {
                 if let Some(other) = self.values.get(key) {
                     return Err(wrong_type("map", other));
                 }
-                let (entries, name) =
-                    (self.maps.entry(key.to_owned()).or_default(), given.text(1)?);
+                let entries = self.maps.entry(key.to_owned()).or_default();
+                let name = given.text(1)?;
                 if method == "MapSet" || !entries.contains_key(name) {
                     entries.insert(name.to_owned(), value.clone());
                 }

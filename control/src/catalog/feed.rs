@@ -343,7 +343,8 @@ mod tests {
 
     #[test]
     fn an_unchanged_record_is_not_read_again() {
-        let (mut feed, nodes) = (Feed::default(), ["a".into()]);
+        let mut feed = Feed::default();
+        let nodes = ["a".into()];
         feed.update(Millis(0), &listing(), live(&nodes), report);
         let unread = |_: &NodeId, _: &BTreeSet<NetworkId>| panic!("read again");
         assert!(!feed.update(Millis(1), &listing(), live(&nodes), unread));

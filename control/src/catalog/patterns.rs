@@ -28,10 +28,13 @@ impl Patterns {
     }
 
     pub(super) fn replace_all(&mut self, given: Arguments<'_>, work: &Work) -> Outcome {
-        let (replacement, text) = (given.text(1)?.as_bytes(), given.text(2)?);
+        let replacement = given.text(1)?.as_bytes();
+        let text = given.text(2)?;
         let (regex, weight) = self.compiled(given.text(0)?, text, work)?;
         let references = replacement.iter().filter(|byte| **byte == b'$').count();
-        let (text, mut copied, mut out) = (text.as_bytes(), 0, Vec::new());
+        let text = text.as_bytes();
+        let mut copied = 0;
+        let mut out = Vec::new();
         work.spend(text.len(), *weight)?;
         for groups in regex.captures_iter(text) {
             let Some(found) = groups.get(0) else { break };

@@ -62,7 +62,8 @@ impl Route {
     /// Returns a key that sorts the most specific route first: by kind of host, then by length of
     /// path. Two routes have the same key only if they match the same requests.
     pub(super) fn precedence(&self) -> (bool, bool, &str, Reverse<usize>, &str) {
-        let (host, path) = (self.host.as_str(), self.path.as_str());
+        let host = self.host.as_str();
+        let path = self.path.as_str();
         let length = Reverse(path.len());
         (host.is_empty(), host.starts_with('*'), host, length, path)
     }

@@ -24,7 +24,8 @@ pub fn route_warnings(
         }
     }
     let by_name: BTreeMap<_, _> = services.iter().map(|it| (it.name.as_str(), it)).collect();
-    let (mut owners, mut warnings) = (BTreeMap::new(), BTreeSet::new());
+    let mut owners = BTreeMap::new();
+    let mut warnings = BTreeSet::new();
     for (name, spec) in by_name {
         for route in labels::routes(&spec.labels) {
             let shared = networks_of(&spec.task_template).filter_map(|it| routers.get(&it));

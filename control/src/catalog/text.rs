@@ -28,7 +28,9 @@ pub(super) fn call(name: &str, given: Arguments<'_>, work: &Work) -> Result<Opti
         "trimPrefix" => text(1)?.strip_prefix(text(0)?).unwrap_or(text(1)?).into(),
         "trimSuffix" => text(1)?.strip_suffix(text(0)?).unwrap_or(text(1)?).into(),
         "replaceAll" => {
-            let (from, to, within) = (text(0)?, text(1)?, text(2)?);
+            let from = text(0)?;
+            let to = text(1)?;
+            let within = text(2)?;
             work.spend(within.matches(from).count(), to.len())?;
             within.replace(from, to).into()
         }
@@ -114,7 +116,9 @@ fn parse(function: &str, text: &str) -> Outcome {
 }
 
 fn calculate(function: &str, left: &Value, right: &Value) -> Outcome {
-    if let (&Value::Int(a), &Value::Int(b)) = (left, right) {
+    if let &Value::Int(a) = left
+        && let &Value::Int(b) = right
+    {
         return Ok(Value::Int(match function {
             "add" => a.wrapping_add(b),
             "subtract" => a.wrapping_sub(b),
@@ -131,7 +135,8 @@ fn calculate(function: &str, left: &Value, right: &Value) -> Outcome {
         Value::Float(number) => Ok(*number),
         other => Err(wrong_type("number", other)),
     };
-    let (a, b) = (float(left)?, float(right)?);
+    let a = float(left)?;
+    let b = float(right)?;
     Ok(match function {
         "add" => Value::Float(a + b),
         "subtract" => Value::Float(a - b),

@@ -102,7 +102,8 @@ fn differences(service: &Service) -> impl Iterator<Item = &'static str> {
         .labels
         .0
         .contains_key(crate::model::DEPENDS_LABEL);
-    let (mut mounts, mut awaited) = (service.volumes.0.iter(), service.depends_on.0.iter());
+    let mut mounts = service.volumes.0.iter();
+    let mut awaited = service.depends_on.0.iter();
     let is_ignored = |mode: &str| !["", "host", "default", "private"].contains(&mode);
     [
         ("network_mode (ignored)", is_ignored(&service.network_mode)),

@@ -138,7 +138,8 @@ fn what_would_change_a_working_stack_needs_the_switch_and_gets_one_warning() {
         assert_eq!(field(&[keys], COMPOSE, pointer), expected, "{keys}");
         assert_ne!(field(&[keys], None, pointer), expected, "{keys}");
         let remarks = |dialect| load(&[keys], dialect).unwrap().remarks;
-        let (warned, key) = (remarks(None), keys.split(':').next().unwrap());
+        let warned = remarks(None);
+        let key = keys.split(':').next().unwrap();
         assert!(
             matches!(&warned.warnings[..], [it] if it.contains(key) && it.contains("--compose")),
             "{warned:?}"

@@ -104,7 +104,8 @@ pub(super) fn closest_match<'a>(
 
 /// Returns the edit distance: insertions, deletions, substitutions and adjacent transpositions.
 fn edit_distance(one: &str, other: &str) -> usize {
-    let (one, other) = (one.as_bytes(), other.as_bytes());
+    let one = one.as_bytes();
+    let other = other.as_bytes();
     let mut rows = vec![(0..=other.len()).collect::<Vec<usize>>()];
     for i in 1..=one.len() {
         let mut row = vec![i];

@@ -49,7 +49,8 @@ pub(super) struct ExtensionDefaults {
 impl ExtensionDefaults {
     /// Reads the defaults from the file's top-level entries.
     pub(super) fn parse(top: &[Entry], dialect: Dialect) -> Result<Self, ComposeError> {
-        let (waits, prefetches) = (dialect == Dialect::Compose, false);
+        let waits = dialect == Dialect::Compose;
+        let prefetches = false;
         Self {
             dialect,
             waits,
@@ -193,7 +194,8 @@ fn parse_dependency(
     waits: bool,
     dropped: &mut DroppedKeys,
 ) -> Result<(&'static str, bool), ComposeError> {
-    let (mut condition, mut is_required) = ("started", true);
+    let mut condition = "started";
+    let mut is_required = true;
     for stated in entry.node.entries()? {
         match stated.key.as_str() {
             "condition" => {

@@ -220,7 +220,9 @@ fn include_references(node: &Node) -> Result<Vec<FileReference>, ComposeError> {
     node.reject_merge_tag()?;
     let mut all = Vec::new();
     for item in node.items()? {
-        let (mut paths, mut base_dir, mut env_files) = (Vec::new(), None, Vec::new());
+        let mut paths = Vec::new();
+        let mut base_dir = None;
+        let mut env_files = Vec::new();
         match &item.value {
             Value::Map(entries) => {
                 for entry in entries {

@@ -181,7 +181,9 @@ impl Substitution<'_> {
     /// within one line, and takes the line's last if they do not pair up.
     fn find_closing_brace(&self, text: &str) -> Option<usize> {
         let is_compose = self.dialect == Dialect::Compose;
-        let (mut depth, mut before, mut last) = (1, ' ', None);
+        let mut depth = 1;
+        let mut before = ' ';
+        let mut last = None;
         for (at, c) in text.char_indices() {
             match c {
                 '\n' if is_compose => break,
@@ -193,7 +195,10 @@ impl Substitution<'_> {
                 }
                 '{' if is_compose || before == '$' => depth += 1,
                 '}' if depth == 1 => return Some(at),
-                '}' => (depth, last) = (depth - 1, Some(at)),
+                '}' => {
+                    depth = depth - 1;
+                    last = Some(at);
+                }
                 _ => {}
             }
             before = c;

@@ -365,7 +365,8 @@ fn parse(
     context: &Surroundings,
     reading: &mut Reading,
 ) -> Result<(Node, Selection), ComposeError> {
-    let (dialect, remarks) = (reading.dialect, &mut reading.remarks);
+    let dialect = reading.dialect;
+    let remarks = &mut reading.remarks;
     let mut selection = Selection::default();
     let (entries, more) = yaml::read::read_document(&file.text)?;
     let mut root = Node {
@@ -496,7 +497,8 @@ impl Draft {
         &mut self,
         read: &BTreeMap<String, Result<String, String>>,
     ) -> Result<Stack, ComposeError> {
-        let (mut merged, count) = (None::<Stack>, self.files.len());
+        let mut merged = None::<Stack>;
+        let count = self.files.len();
         let is_compose = self.reading.dialect == Dialect::Compose;
         let mut copies = copies::Copies::default();
         for (index, layer) in self.files.drain(..).enumerate() {

@@ -73,7 +73,8 @@ impl Mount {
     }
 
     fn read_long_syntax(item: &Node, dropped: &mut DroppedKeys) -> Result<Self, ComposeError> {
-        let (mut item, mut creates) = (item.clone(), None);
+        let mut item = item.clone();
+        let mut creates = None;
         if let Value::Map(entries) = &mut item.value
             && let Some(bind) = entries.iter_mut().find(|it| it.key == "bind")
             && let Value::Map(options) = &mut bind.node.value

@@ -19,7 +19,9 @@ impl Mount {
     /// Turns a bind mount into a project mount. `volume` lacks the stack's name.
     pub fn set_project(&mut self, volume: String, project: ProjectMount<'_>) {
         self.set_creates_source(false);
-        (self.kind, self.source, self.bind) = ("volume".to_owned(), volume, None);
+        self.kind = "volume".to_owned();
+        self.source = volume;
+        self.bind = None;
         let options = [
             (PROJECT_PATH_OPTION, Some(project.path)),
             (PROJECT_IMAGE_OPTION, project.image),

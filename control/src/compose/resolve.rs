@@ -190,7 +190,9 @@ impl<'a> ObjectRef<'a> {
             ("content", &content.content),
         ];
         let mut given = sources.iter().filter(|(_, source)| !source.is_empty());
-        if let (Some((one, _)), Some((other, _))) = (given.next(), given.next()) {
+        if let Some((one, _)) = given.next()
+            && let Some((other, _)) = given.next()
+        {
             let kind = self.kind;
             return Err(self.error(format!(
                 "{kind}.{other} and {kind}.{one} conflict; only use {kind}.{other}"

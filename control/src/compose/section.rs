@@ -365,7 +365,10 @@ fn merge_values(value: &mut Value, over: Value) {
 
 /// Removes the entry at `path`.
 fn remove_path(value: &mut Value, path: &[String]) {
-    let (Value::Map(entries), Some((name, rest))) = (value, path.split_first()) else {
+    let Value::Map(entries) = value else {
+        return;
+    };
+    let Some((name, rest)) = path.split_first() else {
         return;
     };
     match entries.iter_mut().find(|entry| entry.key == *name) {

@@ -118,7 +118,8 @@ impl Selection {
         scope: &ExtendsScope<'_>,
         name: &'a str,
     ) -> Result<Vec<&'a str>, ComposeError> {
-        let (mut chain, mut seen) = (Vec::new(), BTreeSet::new());
+        let mut chain = Vec::new();
+        let mut seen = BTreeSet::new();
         let mut next = Some(name);
         while let Some(name) = next.filter(|name| !scope.merged.contains_key(*name))
             && let Some((position, base)) = self.bases.get(name)
@@ -235,7 +236,8 @@ impl Base {
                 file: None,
             });
         };
-        let (mut service, mut file) = (None, None);
+        let mut service = None;
+        let mut file = None;
         for entry in entries {
             match entry.key.as_str() {
                 "service" => service = Some(entry.node.text()?.to_owned()),

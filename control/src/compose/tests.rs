@@ -319,7 +319,9 @@ fn tmpfs_and_shm_size_become_tmpfs_mounts() {
             assert_eq!(mount.kind, "tmpfs");
             let options = mount.tmpfs_options.unwrap_or_default();
             let others: Vec<_> = options.options.iter().map(|pair| pair.join("=")).collect();
-            let (target, size, mode) = (mount.target, options.size_bytes, options.mode);
+            let target = mount.target;
+            let size = options.size_bytes;
+            let mode = options.mode;
             let is_read_only = mount.read_only;
             format!(
                 "{target} {size} {mode:o} {is_read_only} {}",

@@ -579,7 +579,9 @@ impl Section for Attachments {
     fn merge_from(&mut self, over: Self) {
         for (name, over) in over.0 {
             let attachment = self.0.entry(name).or_default();
-            if let (Some(attachment), Some(_)) = (attachment.as_mut(), &over) {
+            if let Some(attachment) = attachment.as_mut()
+                && let Some(_) = &over
+            {
                 attachment.aliases.clear();
             }
             attachment.merge_from(over);

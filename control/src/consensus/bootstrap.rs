@@ -127,7 +127,8 @@ impl Consensus {
             last_ready,
             ..
         } = self;
-        let (raft_id, term) = (raw.raft.id, raw.raft.term);
+        let raft_id = raw.raft.id;
+        let term = raw.raft.term;
         let mut store = std::mem::replace(raw.mut_store(), Store::new(Vec::new()));
         let new_term = super::handshake::forced_term(term, epoch as u32);
         store.force_alone(raft_id, new_term);

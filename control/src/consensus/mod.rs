@@ -351,7 +351,8 @@ impl Consensus {
             immediate
                 .extend(deferred.extract_if(.., |message| message.msg_type == heartbeat_response));
         }
-        let (immediate, deferred) = (self.wrap_messages(immediate), self.wrap_messages(deferred));
+        let immediate = self.wrap_messages(immediate);
+        let deferred = self.wrap_messages(deferred);
         let committed = raft_ready.take_committed_entries();
         self.raw.advance_append_async(raft_ready);
         self.apply_committed(committed, &mut ready);
@@ -391,7 +392,8 @@ impl Consensus {
     fn restore_snapshot(&mut self, raft_ready: &mut raft::Ready, ready: &mut Ready) {
         let snapshot = raft_ready.snapshot();
         let metadata = snapshot.get_metadata();
-        let (index, term) = (metadata.index, metadata.term);
+        let index = metadata.index;
+        let term = metadata.term;
         if index == 0 {
             return;
         }

@@ -110,7 +110,8 @@ impl Store {
     /// Finishes recovery. Clamps the commit index to the log, whose tail a torn write may have
     /// removed.
     pub(super) fn finish_replay(&mut self) {
-        let (first, last) = (self.snapshot_index, self.last());
+        let first = self.snapshot_index;
+        let last = self.last();
         self.hard.commit = self.hard.commit.clamp(first, last.max(first));
     }
 

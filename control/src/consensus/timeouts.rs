@@ -69,7 +69,8 @@ impl Timeouts {
     /// Notes that a peer has restarted, so its silence was no stall.
     pub(super) fn record_restart(&mut self, peer: u64) {
         if let Some(link) = self.links.get_mut(&peer) {
-            (link.last_received, link.is_overdue) = (None, false);
+            link.last_received = None;
+            link.is_overdue = false;
         }
     }
 
@@ -77,7 +78,8 @@ impl Timeouts {
     pub(super) fn confirm_read(&mut self, read: u64) -> bool {
         let is_fresh = |(number, at)| number == read && self.now.since(at) <= READ_MS_MAX;
         if self.read.is_some_and(is_fresh) {
-            (self.is_unconfirmed, self.read) = (false, None);
+            self.is_unconfirmed = false;
+            self.read = None;
         }
         self.own_reads.remove(&read)
     }
@@ -107,7 +109,8 @@ impl Consensus {
 
     /// Advances the clock by a tick, and marks the peers that are overdue.
     pub(super) fn tick_links(&mut self) {
-        let (raft, timeouts) = (&self.raw.raft, &mut self.timeouts);
+        let raft = &self.raw.raft;
+        let timeouts = &mut self.timeouts;
         let now = timeouts.now.plus(TICK_MS);
         timeouts.now = now;
         timeouts.links.retain(|peer, link| {
@@ -124,7 +127,8 @@ impl Consensus {
             timeouts.extended_ms = 0;
         }
         if raft.state != StateRole::Leader {
-            (timeouts.is_unconfirmed, timeouts.read) = (false, None);
+            timeouts.is_unconfirmed = false;
+            timeouts.read = None;
         }
     }
 

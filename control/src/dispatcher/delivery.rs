@@ -150,7 +150,9 @@ impl Dispatcher {
         state.assignment.acked = generation;
         state.info.acked = info;
         state.retry_ms = 0;
-        (state.first_sent_at, state.connect_deadline, state.is_silent) = (None, None, false);
+        state.first_sent_at = None;
+        state.connect_deadline = None;
+        state.is_silent = false;
         if state.is_behind() {
             self.dirty.insert(node.clone());
         } else if let Some(at) = state.retry_at.take() {
@@ -222,7 +224,8 @@ impl Dispatcher {
                 continue;
             };
             let due = |version: AckedVersion| version.is_behind() && !version.is_sent;
-            let (assignment, info) = (due(state.assignment), due(state.info));
+            let assignment = due(state.assignment);
+            let info = due(state.info);
             if !assignment && !info {
                 continue;
             }
@@ -318,11 +321,13 @@ mod tests {
 
     #[test]
     fn an_unresponsive_node_is_silent_until_it_responds() {
-        let (mut dispatcher, node) = (Dispatcher::default(), NodeId::from("a"));
+        let mut dispatcher = Dispatcher::default();
+        let node = NodeId::from("a");
         dispatcher.add(&node, 5);
         let mut now = Millis(1000);
         for index in [6, 7] {
-            let (start, mut silent) = (now, Vec::new());
+            let start = now;
+            let mut silent = Vec::new();
             while silent.is_empty() {
                 dispatcher.take_pending(now);
                 now = dispatcher.next_deadline().unwrap();
@@ -343,14 +348,16 @@ mod tests {
 
     #[test]
     fn an_unconnected_node_becomes_silent_sooner() {
-        let (mut dispatcher, node) = (Dispatcher::default(), NodeId::from("a"));
+        let mut dispatcher = Dispatcher::default();
+        let node = NodeId::from("a");
         dispatcher.add(&node, 5);
         let start = Millis(1000);
         for index in 6..20 {
             dispatcher.take_pending(start);
             dispatcher.queue_assignments(&node, index);
         }
-        let (mut now, mut silent) = (start, Vec::new());
+        let mut now = start;
+        let mut silent = Vec::new();
         while silent.is_empty() {
             dispatcher.take_pending(now);
             now = dispatcher.next_deadline().unwrap();
@@ -361,11 +368,13 @@ mod tests {
 
     #[test]
     fn the_connection_timeout_grows_with_the_number_of_nodes() {
-        let (mut dispatcher, start) = (Dispatcher::default(), Millis(1000));
+        let mut dispatcher = Dispatcher::default();
+        let start = Millis(1000);
         for number in 0..2_000 {
             dispatcher.add(&NodeId(format!("n{number}")), 5);
         }
-        let (mut now, mut silent) = (start, Vec::new());
+        let mut now = start;
+        let mut silent = Vec::new();
         while silent.is_empty() {
             dispatcher.take_pending(now);
             now = dispatcher.next_deadline().unwrap();
@@ -377,7 +386,8 @@ mod tests {
 
     #[test]
     fn consecutive_changes_are_batched_into_one_bulletin() {
-        let (mut dispatcher, now) = (Dispatcher::default(), Millis(1000));
+        let mut dispatcher = Dispatcher::default();
+        let now = Millis(1000);
         let nodes: Vec<NodeId> = (0..1000)
             .map(|number| format!("n{number}").into())
             .collect();

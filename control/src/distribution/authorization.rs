@@ -255,7 +255,8 @@ mod tests {
     #[test]
     fn authorization_covers_task_images_grants_and_what_they_reference() {
         let all = names(&["index", "manifest", "layer", "other"]);
-        let (busy, idle) = (entitled("n1", &["index"]), entitled("n1", &[]));
+        let busy = entitled("n1", &["index"]);
+        let idle = entitled("n1", &[]);
         let mut authorizer = Authorizer::default();
         let grant = authorizer.grant(&busy.node, "other".into());
         authorizer.record_document(&busy, &"index", || vec!["manifest"]);
@@ -293,9 +294,12 @@ mod tests {
 
     #[test]
     fn an_approval_is_per_node_covers_the_images_blobs_and_expires() {
-        let (mut cache, worker) = (ApprovalCache::default(), peer("n1", NodeRole::Worker));
-        let (node, web) = (&worker.node, names(&["web"]));
-        let (last, expired) = (Millis(APPROVAL_TTL_MS - 1), Millis(APPROVAL_TTL_MS));
+        let mut cache = ApprovalCache::default();
+        let worker = peer("n1", NodeRole::Worker);
+        let node = &worker.node;
+        let web = names(&["web"]);
+        let last = Millis(APPROVAL_TTL_MS - 1);
+        let expired = Millis(APPROVAL_TTL_MS);
         let verdict = Verdict::Approved(web.clone());
         assert!(cache.decide(Millis(0), node, "config", verdict, WorkerAccess::None));
         assert!(cache.allows(last, &worker, "config"));
@@ -313,7 +317,8 @@ mod tests {
 
     #[test]
     fn without_managers_only_unrestricted_workers_are_served_and_briefly() {
-        let (mut cache, worker) = (ApprovalCache::default(), peer("n1", NodeRole::Worker));
+        let mut cache = ApprovalCache::default();
+        let worker = peer("n1", NodeRole::Worker);
         let mut decide =
             |verdict, access| cache.decide(Millis(0), &worker.node, "layer", verdict, access);
         assert!(!decide(Verdict::Denied, WorkerAccess::Full));

@@ -131,7 +131,8 @@ impl Replicas {
     /// Forgets nodes that are down, and makes those due whose gossip has changed.
     fn observe(&mut self, sources: &Sources<'_>) {
         if std::mem::replace(&mut self.sources, sources.fingerprint) != sources.fingerprint {
-            (self.searches, self.search_at) = (0, Millis(0));
+            self.searches = 0;
+            self.search_at = Millis(0);
         }
         self.nodes.retain(|node, replica| {
             let current = sources.fingerprint_of(node);
@@ -319,7 +320,8 @@ impl Keepers {
             replicas.searches = replicas.searches.saturating_add(1);
         }
         let replica = replicas.nodes.entry(order.node.clone()).or_default();
-        (replica.order, replica.is_held) = (None, outcome == Outcome::Held);
+        replica.order = None;
+        replica.is_held = outcome == Outcome::Held;
         let (delay, failures) = match replica.is_held {
             true => (CONFIRMATION_MS, 0),
             false => (
@@ -327,7 +329,8 @@ impl Keepers {
                 replica.failures.saturating_add(1),
             ),
         };
-        (replica.ask_at, replica.failures) = (now.plus(delay), failures);
+        replica.ask_at = now.plus(delay);
+        replica.failures = failures;
         replica.error = match outcome {
             Outcome::Failed(error) => error,
             _ => String::new(),
@@ -443,7 +446,8 @@ impl<'a> Choice<'a> {
 
     /// Returns the nodes that should keep the image. Once they all do, forgets the others.
     fn keepers(&self, now: Millis, architecture: &str, replicas: &mut Replicas) -> Vec<&'a Node> {
-        let (state, held) = (self.view.state(), replicas.holders().count());
+        let state = self.view.state();
+        let held = replicas.holders().count();
         if held == 0 && now < replicas.search_at {
             return Vec::new();
         }

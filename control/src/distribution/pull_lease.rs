@@ -131,7 +131,8 @@ impl PullCoordinator {
         }
         // A retry after a failure must not make the others wait again.
         if (pull.status, status) != (PullStatus::Failed, PullStatus::Wants) {
-            (pull.status, pull.reported_at) = (status, now);
+            pull.status = status;
+            pull.reported_at = now;
         }
         PullDirective::Pull
     }

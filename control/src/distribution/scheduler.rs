@@ -380,7 +380,8 @@ impl Downloader {
 
     /// Records that a part was received and verified.
     pub fn arrived(&mut self, now: Millis, from: &NodeId, part: u32) {
-        (self.progress_at, self.last_part_at) = (now, now);
+        self.progress_at = now;
+        self.last_part_at = now;
         self.missing.remove(part);
         self.in_flight.remove(part);
         let since = self.granted_at.remove(&part);
@@ -502,10 +503,8 @@ mod tests {
     }
 
     fn deliver(nodes: &mut [Node], now: Millis, transfer: &Transfer) {
-        let (from, is_corrupt) = (
-            nodes[transfer.from].id.clone(),
-            nodes[transfer.from].is_corrupt,
-        );
+        let from = nodes[transfer.from].id.clone();
+        let is_corrupt = nodes[transfer.from].is_corrupt;
         let to = &mut nodes[transfer.to];
         let Some(downloader) = &mut to.downloader else {
             return;

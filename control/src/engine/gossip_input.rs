@@ -27,9 +27,15 @@ impl Engine {
 
     /// Starts gossip once this node is in a cluster and has an advertised address.
     fn start_gossip(&mut self, now: Millis) {
-        let (Some(keys), Some(me), None) = (&self.keys, self.own_contact(), self.eviction) else {
+        let Some(keys) = &self.keys else {
             return;
         };
+        let Some(me) = self.own_contact() else {
+            return;
+        };
+        if self.eviction.is_some() {
+            return;
+        }
         let seed = self.random.key();
         self.gossip = Some(Gossip::new(now, me, 0, seed, keys()));
         self.restrict_gossip();
@@ -158,7 +164,8 @@ impl Engine {
         }
         if self.gossip.is_some() && std::mem::take(&mut self.is_record_stale) {
             self.floating.touch();
-            let (own, addenda) = (self.own_record_body(), self.own_addenda());
+            let own = self.own_record_body();
+            let addenda = self.own_addenda();
             if let Some(gossip) = &mut self.gossip {
                 gossip.set_addenda(at.now, addenda);
                 gossip.set_own(at.now, own);
@@ -171,7 +178,8 @@ impl Engine {
         if let Some(manager) = &mut self.manager {
             manager.raft.set_slowdown(gossip.slowdown());
         }
-        let (out, has_received) = (gossip.take(), gossip.take_received_changed());
+        let out = gossip.take();
+        let has_received = gossip.take_received_changed();
         if out == GossipOutput::default() && !has_received {
             return false;
         }
@@ -228,7 +236,8 @@ impl Engine {
         }
         let since = *self.duplicate_since.get_or_insert(at.now);
         if at.now.since(since) >= DUPLICATE_CONFIRM_MS {
-            let (addr, stands_down) = (first, true);
+            let addr = first;
+            let stands_down = true;
             self.handle_duplicate(at, DuplicateNode { addr, stands_down });
         }
     }

@@ -107,7 +107,8 @@ impl ReportLimiter {
         }
         self.last_number = number;
         if now.since(self.window_start) >= SECOND_MS {
-            (self.window_start, self.reports) = (now, 0);
+            self.window_start = now;
+            self.reports = 0;
         }
         self.reports = self.reports.saturating_add(1);
         let is_allowed = self.reports <= REPORTS_PER_SECOND_MAX;
@@ -282,7 +283,10 @@ impl Engine {
 
     /// Initializes the leader state after this node has won `term`.
     pub(super) fn become_leader(&mut self, at: Moment, term: u64) {
-        let (Some(manager), Some(own)) = (&mut self.manager, &self.node) else {
+        let Some(manager) = &mut self.manager else {
+            return;
+        };
+        let Some(own) = &self.node else {
             return;
         };
         log::info!("this node leads the swarm, in term {term}");
@@ -333,7 +337,10 @@ impl Engine {
 
     /// Schedules updates for the nodes that a change of the cluster state affects.
     pub(super) fn schedule_updates(&mut self, at: Moment, affected: &AffectedNodes) {
-        let (Some(own), Some(manager)) = (self.node.clone(), &mut self.manager) else {
+        let Some(own) = self.node.clone() else {
+            return;
+        };
+        let Some(manager) = &mut self.manager else {
             return;
         };
         let Some(leader) = &mut manager.leader_state else {
@@ -487,7 +494,8 @@ impl Engine {
         report: Report,
         storage: Option<Arc<NodeStorage>>,
     ) {
-        let (now, id) = (at.now, &from.node);
+        let now = at.now;
+        let id = &from.node;
         let Some(manager) = &mut self.manager else {
             return;
         };

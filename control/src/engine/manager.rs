@@ -341,7 +341,9 @@ impl Engine {
         if self.is_locked() {
             return ApiError::unavailable(LOCKED);
         }
-        if let (Some(problem), None) = (self.view().trouble(), self.leader()) {
+        if let Some(problem) = self.view().trouble()
+            && self.leader().is_none()
+        {
             return ApiError::unavailable(problem);
         }
         match self.view().leader() {
@@ -354,7 +356,10 @@ impl Engine {
     }
 
     pub(super) fn plan(&mut self, at: Moment, effects: &mut AnyEffects) {
-        let (Some(manager), Some(own)) = (&mut self.manager, &self.node) else {
+        let Some(manager) = &mut self.manager else {
+            return;
+        };
+        let Some(own) = &self.node else {
             return;
         };
         let Some(leader_state) = &mut manager.leader_state else {
@@ -399,14 +404,19 @@ impl Engine {
 
     /// Processes the next queued request. Returns false if there is none.
     pub(super) fn process_next_request(&mut self, at: Moment, effects: &mut AnyEffects) -> bool {
-        let (Some(node), Some(manager)) = (&self.node, &mut self.manager) else {
+        let Some(node) = &self.node else {
+            return false;
+        };
+        let Some(manager) = &mut self.manager else {
             return false;
         };
         let Some(queued) = manager.requests.pop_front() else {
             return false;
         };
-        let (ticket, request) = (queued.ticket, queued.request);
-        let (gossip, condition) = (&self.gossip, &self.condition);
+        let ticket = queued.ticket;
+        let request = queued.request;
+        let gossip = &self.gossip;
+        let condition = &self.condition;
         let data_paths = || {
             let records = gossip.iter().flat_map(|gossip| gossip.records());
             let others = records.filter_map(|(_, record)| record.body().condition.data_path);

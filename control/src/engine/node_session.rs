@@ -84,12 +84,14 @@ impl Engine {
                 number: 0,
                 wants_whole: false,
             });
-            let (node, addr) = (peer.node.clone(), peer.addr);
+            let node = peer.node.clone();
+            let addr = peer.addr;
             let to = Contact { node, addr };
             self.replies.push((to, message.into()));
         }
         if let Some(gossip) = &mut self.gossip {
-            let (node, addr) = (peer.node.clone(), peer.addr);
+            let node = peer.node.clone();
+            let addr = peer.addr;
             gossip.linked(now, &Contact { node, addr });
         }
         if self.liveness.on_connected(peer.node, peer.addr) {
@@ -315,11 +317,9 @@ impl Engine {
             let next = self.next_manager(&node);
             self.reporter.set_leader(next);
         }
-        let (worker, durable, unpersisted) = (
-            &self.worker,
-            &self.observed,
-            &self.waiting.unpersisted_exits,
-        );
+        let worker = &self.worker;
+        let durable = &self.observed;
+        let unpersisted = &self.waiting.unpersisted_exits;
         // Cluster info versions of an earlier leader mean nothing in this leader's log. A node that
         // has just started also reports 0, to receive the current cluster info.
         let cluster_info = self.cluster_info.as_ref();
@@ -355,7 +355,10 @@ impl Engine {
         if !self.reporter.retry_if_due(now) || self.is_leader() {
             return;
         }
-        let (Some(silent), Some(node)) = (self.reporter.leader(), &self.node) else {
+        let Some(silent) = self.reporter.leader() else {
+            return;
+        };
+        let Some(node) = &self.node else {
             return;
         };
         // A manager that is not the leader never responds, even if it is healthy.

@@ -98,7 +98,8 @@ impl Engine {
     /// Handles a node that gossip declared up.
     pub(super) fn end_outage(&mut self, now: Millis, node: &NodeId) {
         let Some(gossip) = &self.gossip else { return };
-        let (incarnation, is_pair) = (gossip.boot_id(node), gossip.members().count() == 1);
+        let incarnation = gossip.boot_id(node);
+        let is_pair = gossip.members().count() == 1;
         let Some(recovery) = self.outages.end(now, node, incarnation) else {
             return;
         };
@@ -156,7 +157,8 @@ impl Engine {
         };
         let ids = dirty.iter_among(self.state.nodes().map(|node| &node.id));
         for node in ids.filter_map(|id| self.state.node(id)) {
-            let (id, state) = (&node.id, self.liveness.state(&node.id));
+            let id = &node.id;
+            let state = self.liveness.state(&node.id);
             let before = leader.logged_states.insert(id.clone(), state);
             let recovery = leader.recoveries.remove(id);
             // A new leader does not log nodes that are healthy or have not reported yet.

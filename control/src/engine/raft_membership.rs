@@ -188,7 +188,8 @@ impl Engine {
         let Some(leaving) = &mut self.leaving else {
             return false;
         };
-        let (ticket, is_expired) = (leaving.ticket, leaving.deadline <= at.now);
+        let ticket = leaving.ticket;
+        let is_expired = leaving.deadline <= at.now;
         if self.manager.is_none() || is_expired {
             self.leaving = None;
             self.leave(at, Some(ticket), effects);
@@ -226,7 +227,10 @@ impl Engine {
         settings: Vec<Change>,
         effects: &mut AnyEffects,
     ) {
-        let (Some(mut manager), Some(own)) = (self.manager.take(), self.node.clone()) else {
+        let Some(mut manager) = self.manager.take() else {
+            return;
+        };
+        let Some(own) = self.node.clone() else {
             return;
         };
         manager.abandon_unresolved(effects);
@@ -257,7 +261,10 @@ impl Engine {
     /// Starts or stops the local Raft member to match the leader's list of managers. Returns true
     /// if anything changed.
     pub(super) fn sync_raft_membership(&mut self) -> bool {
-        let (Some(member), Some(info)) = (&self.member, &self.cluster_info) else {
+        let Some(member) = &self.member else {
+            return false;
+        };
+        let Some(info) = &self.cluster_info else {
             return false;
         };
         let mut managers = info.managers.iter();
@@ -340,7 +347,10 @@ impl Engine {
     /// On the leader, makes one change to align the Raft membership and node addresses with the
     /// desired state. Returns true if it did.
     pub(super) fn reconcile_members(&mut self, at: Moment, effects: &mut AnyEffects) -> bool {
-        let (Some(manager), Some(own)) = (&mut self.manager, &self.node) else {
+        let Some(manager) = &mut self.manager else {
+            return false;
+        };
+        let Some(own) = &self.node else {
             return false;
         };
         let Some(leader) = &mut manager.leader_state else {

@@ -222,7 +222,10 @@ fn last_cluster_info(
         NodeRecord::Told { node, .. } if *node == NodeId::default() => None,
         _ => last,
     });
-    if let (Some(info), Some(member), Some(_)) = (&mut last, member, &recovery.damage) {
+    if let Some(info) = &mut last
+        && let Some(member) = member
+        && let Some(_) = &recovery.damage
+    {
         info.ca_certs_pem.clear();
         info.removed = Arc::default();
         info.role = member.role;

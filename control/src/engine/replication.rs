@@ -61,7 +61,8 @@ impl Engine {
             return;
         };
         let node_state = |node: &NodeId| self.liveness.state(node);
-        let (time, leader) = ((at.now, at.wall), leader.as_ref());
+        let time = (at.now, at.wall);
+        let leader = leader.as_ref();
         let events = manager
             .node_events
             .poll(time, &self.state, leader, node_state);
@@ -261,7 +262,8 @@ impl Engine {
         affected: &mut AffectedNodes,
         effects: &mut AnyEffects,
     ) {
-        let (own, index) = (committed.proposal, committed.index);
+        let own = committed.proposal;
+        let index = committed.index;
         if self.required_log_version.is_some() {
             return;
         }

@@ -22,7 +22,8 @@ impl Engine {
         restore: SwarmRestore,
     ) -> Result<(), ApiError> {
         self.check_in_no_cluster()?;
-        let (cluster, term) = (restore.cluster()?.id, restore.last_position().term);
+        let cluster = restore.cluster()?.id;
+        let term = restore.last_position().term;
         let nodes = restore.backup.state().nodes();
         let workers = nodes.filter(|node| node.raft_id.is_none());
         let workers: Vec<NodeId> = workers.map(|node| node.id.clone()).collect();
@@ -71,7 +72,10 @@ impl Engine {
         let leader = self
             .leader_state()
             .filter(|_| self.state.may_lack_members());
-        let (Some(leader), Some(gossip)) = (leader, &self.gossip) else {
+        let Some(leader) = leader else {
+            return false;
+        };
+        let Some(gossip) = &self.gossip else {
             return false;
         };
         let members = gossip.members().map(|contact| &contact.node);

@@ -9,7 +9,10 @@ impl Engine {
     /// Shows the supervisor a plan's `changes`. If there are none, adds the outcome of a stack's
     /// rollout that is due.
     pub(super) fn supervise_stacks(&mut self, at: Moment, changes: &mut Vec<Change>) {
-        let (Some(node), Some(manager)) = (&self.node, &mut self.manager) else {
+        let Some(node) = &self.node else {
+            return;
+        };
+        let Some(manager) = &mut self.manager else {
             return;
         };
         let time = manager.leader_time(at.now);

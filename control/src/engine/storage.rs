@@ -49,9 +49,15 @@ impl crate::view::VolumeStatuses for Engine {
             .records::<replication::ReplicatedVolume>()
             .next()
             .is_some();
-        let (Some(leader), Some(node), true) = (self.leader_state(), &self.node, has_any) else {
+        let Some(leader) = self.leader_state() else {
             return Vec::new();
         };
+        let Some(node) = &self.node else {
+            return Vec::new();
+        };
+        if !has_any {
+            return Vec::new();
+        }
         let input = PlanInput {
             state: &self.state,
             seen: &self.observed,
@@ -63,7 +69,8 @@ impl crate::view::VolumeStatuses for Engine {
             wall: self.state.time(),
         };
         // Showing creates no ID.
-        let (request, mut random) = (VolumeRequest::Show { name: None }, Random::new([0; 32]));
+        let request = VolumeRequest::Show { name: None };
+        let mut random = Random::new([0; 32]);
         let shown = plan::evaluate_volume_request(input, &mut random, &request);
         shown.map(|(_, reply)| reply.volumes).unwrap_or_default()
     }

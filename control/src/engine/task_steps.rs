@@ -98,10 +98,8 @@ impl Engine {
                 self.publish_status(id, effects);
             }
         }
-        let (done, is_broken) = (
-            self.waiting.completed_writes,
-            self.storage.disk_error.is_some(),
-        );
+        let done = self.waiting.completed_writes;
+        let is_broken = self.storage.disk_error.is_some();
         let durable = self
             .waiting
             .unpersisted_exits

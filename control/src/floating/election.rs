@@ -215,7 +215,8 @@ impl Election {
         }
         self.suspects = gossip.suspects();
         self.peers.update_doubts(now, gossip, &self.suspects);
-        (self.is_stale, self.is_handing_over) = (false, false);
+        self.is_stale = false;
+        self.is_handing_over = false;
         self.duties.clear();
         self.to_ping.clear();
         let before = std::mem::take(&mut self.statuses);

@@ -243,7 +243,8 @@ impl Seat {
     }
 
     fn hold(&mut self, it: &Situation<'_>, term: u64) {
-        let (now, rival) = (it.now, it.holder());
+        let now = it.now;
+        let rival = it.holder();
         let own = (term, it.rank(it.me, &self.claim));
         let winner = rival.filter(|(node, claim, term)| (*term, it.rank(node, claim)) > own);
         let is_relieved = winner.is_some_and(|(_, claim, _)| claim.fitness > self.claim.fitness);

@@ -38,7 +38,10 @@ impl Status {
             Some(record) => record.description().hostname.escape_debug().to_string(),
             None => node.to_string(),
         };
-        let (mut holder, mut conflict, mut prober, mut failure) = (None, None, None, None);
+        let mut holder = None;
+        let mut conflict = None;
+        let mut prober = None;
+        let mut failure = None;
         for (node, claim) in claims {
             match (claim.role, &claim.link) {
                 (Role::Holding(term), _) => holder = holder.max(Some((term, *node))),

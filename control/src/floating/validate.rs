@@ -107,7 +107,8 @@ pub(crate) fn check_in(
     if before.is_some_and(|it| has_same_labels(spec, it)) {
         return Ok(());
     }
-    let (address, name) = (address(&spec.labels)?, name(&spec.labels)?);
+    let address = address(&spec.labels)?;
+    let name = name(&spec.labels)?;
     if address.is_none() && name.is_none() {
         return Ok(());
     }

@@ -347,7 +347,10 @@ impl<'de> Visitor<'de> for ValueVisitor {
 /// Indents JSON text by four spaces per level. Numbers and strings are preserved byte for byte.
 pub fn indent(text: &str) -> String {
     let mut out = String::with_capacity(text.len() * 2);
-    let (mut depth, mut in_string, mut escaped, mut opened) = (0_usize, false, false, false);
+    let mut depth = 0_usize;
+    let mut in_string = false;
+    let mut escaped = false;
+    let mut opened = false;
     let newline = |out: &mut String, depth: usize| {
         out.push('\n');
         out.extend(std::iter::repeat_n("    ", depth));

@@ -47,7 +47,8 @@ impl AntiEntropy {
     }
 
     pub(super) fn stop(&mut self) {
-        (self.next_at, self.trusted_at) = (None, None);
+        self.next_at = None;
+        self.trusted_at = None;
     }
 
     pub(super) fn record_change(&mut self, now: Millis, slowdown: u64) {
@@ -199,8 +200,10 @@ impl Gossip {
             .all_members()
             .map(|member| (member.id().node.clone(), member.clone()))
             .collect();
-        let (mut alive, mut down) = (Vec::new(), Vec::new());
-        let (mut wanted, mut newer) = (Vec::new(), Vec::new());
+        let mut alive = Vec::new();
+        let mut down = Vec::new();
+        let mut wanted = Vec::new();
+        let mut newer = Vec::new();
         let mut capacity = NODES_MAX.saturating_sub(known.len());
         for entry in entries.iter().take(ENTRIES_MAX) {
             let node = &entry.id.node;

@@ -84,7 +84,8 @@ impl Broadcaster {
 
     pub(super) fn stop(&mut self) {
         self.broadcasts.clear();
-        (self.publish_at, self.round_at) = (None, None);
+        self.publish_at = None;
+        self.round_at = None;
     }
 }
 
@@ -199,7 +200,8 @@ impl Gossip {
         let Some(contact) = self.contact(to).cloned() else {
             return;
         };
-        let (mut deltas, mut size) = (Vec::new(), 0);
+        let mut deltas = Vec::new();
+        let mut size = 0;
         for node in nodes {
             let Some(record) = self.records.get(&node) else {
                 continue;
@@ -369,7 +371,8 @@ impl Gossip {
             if messages.len() >= FAN_OUT {
                 break;
             }
-            let (mut deltas, mut size) = (Vec::new(), 0);
+            let mut deltas = Vec::new();
+            let mut size = 0;
             for broadcast in self.broadcaster.broadcasts.values_mut() {
                 if size < MESSAGE_TARGET_BYTES && broadcast.informed.insert(node.clone()) {
                     size += broadcast.delta.estimated_len();

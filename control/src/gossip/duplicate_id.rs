@@ -62,7 +62,8 @@ impl DuplicateDetector {
         }
         let (largest, count) = self.signed.entry(boot_id).or_default();
         if epoch > *largest {
-            (*largest, *count) = (epoch, *count + 1);
+            *largest = epoch;
+            *count = *count + 1;
         }
     }
 

@@ -320,7 +320,8 @@ impl Gossip {
         self.broadcaster.stop();
         self.anti_entropy.stop();
         self.pings.stop();
-        (self.announce_at, self.renew_at) = (None, None);
+        self.announce_at = None;
+        self.renew_at = None;
     }
 
     /// Marks a member as gone after it announced its leave outside gossip, in case its leave

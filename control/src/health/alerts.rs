@@ -110,7 +110,9 @@ impl Notifier {
             generation,
             ..view.state().record("").unwrap_or_default()
         };
-        let (ledger, stored, role) = (&mut self.ledger, &self.stored, Role::of(view));
+        let ledger = &mut self.ledger;
+        let stored = &self.stored;
+        let role = Role::of(view);
         if std::mem::replace(&mut ledger.generation, generation) != generation {
             ledger.alerts.iter_mut().for_each(|it| it.is_sent = false);
             (self.failures, self.retry_at) = Default::default();
@@ -161,7 +163,8 @@ impl Notifier {
     fn fire(&mut self, now: Millis, wall: WallTime, monitor: &Monitor) -> Vec<Condition> {
         let mut new = monitor.listed();
         new.retain(|it| {
-            let (condition, key) = (&it.finding.condition, it.finding.condition.key());
+            let condition = &it.finding.condition;
+            let key = it.finding.condition.key();
             let is_ours = self.role == Role::Leader
                 || self.role == Role::Deputy && self.stored.firing(&key).is_none();
             let is_news = self
@@ -194,7 +197,8 @@ impl Notifier {
     /// Returns the entry of a full ledger that makes room: the condition's own, the oldest that has
     /// ended, or a less important one.
     fn replaceable(&self, condition: &Condition) -> Option<usize> {
-        let (alerts, rank) = (&self.ledger.alerts, |it: &Condition| (it.severity, it.kind));
+        let alerts = &self.ledger.alerts;
+        let rank = |it: &Condition| (it.severity, it.kind);
         let ended = || alerts.iter().position(|it| it.ends_at.is_some());
         let lesser = || {
             alerts
@@ -209,7 +213,8 @@ impl Notifier {
 
     /// Returns false if the ledger has no room.
     fn admit(&mut self, condition: Condition, mut starts_at: WallTime) -> bool {
-        let (replaceable, ledger) = (self.replaceable(&condition), &mut self.ledger);
+        let replaceable = self.replaceable(&condition);
+        let ledger = &mut self.ledger;
         if let Some(index) = ledger.position(&condition.key()) {
             starts_at = ledger.alerts.remove(index).starts_at;
         } else if ledger.alerts.len() >= ALERTS_MAX {
@@ -276,7 +281,8 @@ impl Notifier {
             self.failures += 1;
             return;
         }
-        (self.failures, self.ledger.dropped) = (0, 0);
+        self.failures = 0;
+        self.ledger.dropped = 0;
         self.ledger.alerts.retain_mut(|alert| {
             let is_included = message
                 .alerts

@@ -56,10 +56,8 @@ fn quorum(view: View<'_>) -> Option<Finding> {
             .filter_map(|it| view.manager_status(it)),
     );
     let count = |wanted| voters.iter().filter(|it| it.reachability == wanted).count();
-    let (reached, lost) = (
-        count(Reachability::Reachable),
-        count(Reachability::Unreachable),
-    );
+    let reached = count(Reachability::Reachable);
+    let lost = count(Reachability::Unreachable);
     let remedy = match reached * 2 > voters.len() {
         true => "check the managers' disks and the network between them",
         false => {
@@ -85,7 +83,9 @@ fn quorum(view: View<'_>) -> Option<Finding> {
 }
 
 fn absence(view: View<'_>, node: &Node, object: Object<'_>) -> Option<Finding> {
-    let (id, name, liveness) = (&node.id, node.display_name(), view.liveness);
+    let id = &node.id;
+    let name = node.display_name();
+    let liveness = view.liveness;
     let (state, delay_ms) = match liveness.state(id) {
         NodeState::Ready => return None,
         NodeState::Unknown if liveness.is_silent(id) => ("does not answer the leader", BOOT_MS),
@@ -124,7 +124,8 @@ fn machine(view: View<'_>, node: &Node, object: Object<'_>) -> Vec<Finding> {
         .said_by(&node.id)
         .map(|it| it.machine_faults())
         .unwrap_or_default();
-    let (name, mut all) = (node.display_name(), Vec::new());
+    let name = node.display_name();
+    let mut all = Vec::new();
     if faults.is_disk_read_only {
         all.push(object.critical(
             Kind::DiskReadOnly,

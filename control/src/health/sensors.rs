@@ -49,7 +49,8 @@ impl Sensors {
 
     /// Returns the faults if they have changed.
     pub fn update(&mut self, now: Millis, reading: Reading) -> Option<MachineFaults> {
-        let (before, low) = (self.faults, low_space_bytes(reading.disk_bytes));
+        let before = self.faults;
+        let low = low_space_bytes(reading.disk_bytes);
         let is_below = |bytes: u64, was_below: bool| {
             reading.free_bytes < bytes + u64::from(was_below) * bytes / 4
         };

@@ -29,7 +29,8 @@ pub(super) fn find(
     };
     let since = |it: &Assignment| (it.id.clone(), waiting.get(&it.id).copied().unwrap_or(now));
     *waiting = state.assignments().filter(is_waiting).map(since).collect();
-    let (evidence, mut all) = (Evidence::of(view), Vec::new());
+    let evidence = Evidence::of(view);
+    let mut all = Vec::new();
     for service in state.services() {
         let object = Object(ObjectType::Service, service.id.as_str(), &service.spec.name);
         let judge = Judge {
@@ -55,10 +56,8 @@ pub(super) fn find(
 
 fn stack(view: View<'_>, name: &str, history: &StackHistory) -> Option<Finding> {
     let rollout = &history.rollout;
-    let (failed, current) = (
-        rollout.rolled_back_from.filter(|_| rollout.is_automatic)?,
-        rollout.revision,
-    );
+    let failed = rollout.rolled_back_from.filter(|_| rollout.is_automatic)?;
+    let current = rollout.revision;
     view.state().stack_services(name).next()?;
     Some(Object(ObjectType::Stack, name, name).warning(
         Kind::UpdateFailed,
@@ -91,7 +90,9 @@ impl Judge<'_> {
     }
 
     fn update(&self) -> Option<Finding> {
-        let (name, id, state) = (self.name(), &self.service.id, self.service.update_state()?);
+        let name = self.name();
+        let id = &self.service.id;
+        let state = self.service.update_state()?;
         let record = || self.view.state().record::<AutomaticRollback>(id.as_str());
         let (what, remedy) = match state {
             UpdateState::Paused => (
@@ -188,7 +189,8 @@ impl Judge<'_> {
             .view
             .observed
             .get(&slot.last().filter(|it| it.is_live())?.id)?;
-        let (mut count, mut last) = (0_u32, None);
+        let mut count = 0_u32;
+        let mut last = None;
         for task in slot {
             // The node drops old attempts, but their numbers remain.
             let mut number = 0;
@@ -224,7 +226,9 @@ impl Judge<'_> {
     }
 
     fn missing(&self, waiting: &BTreeMap<AssignmentId, Millis>) -> Option<Finding> {
-        let (view, service, name) = (self.view, self.service, self.name());
+        let view = self.view;
+        let service = self.service;
+        let name = self.name();
         if view.state().is_global_nowhere(&service.spec) {
             let summary = format!("{name} runs on no node, because none meets its constraints");
             return Some(self.object.warning(
@@ -281,10 +285,8 @@ impl Judge<'_> {
         let task = slot
             .first()
             .filter(|_| slot.iter().all(|it| it.status.state != TaskState::Running))?;
-        let (is_final, ended) = (
-            self.view.is_final(task),
-            slot.iter().find(|it| it.status.state.is_terminal()),
-        );
+        let is_final = self.view.is_final(task);
+        let ended = slot.iter().find(|it| it.status.state.is_terminal());
         let is_late = waiting
             .get(&task.assignment)
             .is_none_or(|it| self.now.since(*it) >= self.start_ms());
@@ -317,7 +319,9 @@ impl Judge<'_> {
 
     /// A scheduled job stays failed until a run succeeds.
     fn job(&self, earlier: &dyn Fn(&Key) -> Option<Condition>) -> Option<Finding> {
-        let (service, name, mut slots) = (self.service, self.name(), self.slots());
+        let service = self.service;
+        let name = self.name();
+        let mut slots = self.slots();
         slots.retain_mut(|slot| {
             slot.retain(|it| it.revision.number == service.revision);
             slot.first()

@@ -10,7 +10,10 @@ pub(super) fn find(view: View<'_>, images: &[copies::Status<'_>]) -> Vec<Finding
     let mut all = Vec::from_iter(view.volumes.statuses().iter().filter_map(volume));
     for (node, storage) in view.storage.into_iter().flatten() {
         for aside in storage.volumes.iter().flat_map(BTreeMap::keys) {
-            let (Some(name), Some(host)) = (diverged_from(aside), view.state().node(node)) else {
+            let Some(name) = diverged_from(aside) else {
+                continue;
+            };
+            let Some(host) = view.state().node(node) else {
                 continue;
             };
             all.push(
@@ -58,7 +61,8 @@ fn volume(status: &VolumeStatus) -> Option<Finding> {
 }
 
 fn image(view: View<'_>, status: &copies::Status<'_>) -> Option<Finding> {
-    let (image, architecture) = (status.image, status.architecture);
+    let image = status.image;
+    let architecture = status.architecture;
     if status.holders.len() >= copies::COPIES_MIN {
         return None;
     }

@@ -276,7 +276,8 @@ impl<'a> Allocator<'a> {
         networks.retain(|network| !network.spec.is_self_contained_macvlan());
         // For a service with a fixed address, take the VIP from the top of the range: services
         // created later will probably request the neighbouring addresses.
-        let (state, mut top_ips) = (self.state, Vec::new());
+        let state = self.state;
+        let mut top_ips = Vec::new();
         for attachment in &service.spec.task_template.networks {
             let network = networks
                 .iter()

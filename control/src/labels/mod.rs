@@ -168,7 +168,8 @@ pub fn warnings(scope: Scope, labels: &Labels) -> impl Iterator<Item = String> {
         }
         Some(match TABLE.iter().find(|label| label.matches(name)) {
             Some(label) => {
-                let ((here, _), (there, how)) = (scope.describe(), label.scope.describe());
+                let (here, _) = scope.describe();
+                let (there, how) = label.scope.describe();
                 format!("label {shown} has no effect on {here}: set it on {there}, with {how}")
             }
             None => format!("label {shown} has no effect: {}", known_labels(scope)),

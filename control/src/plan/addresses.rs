@@ -97,7 +97,8 @@ impl PlanPass<'_> {
         if let Some(relief) = self.released.get(shortage) {
             return relief.clone();
         }
-        let (input, mut relief) = (self.input, Relief::default());
+        let input = self.input;
+        let mut relief = Relief::default();
         let holds = |it: &&Assignment| it.addresses.iter().any(|it| shortage.is_resolved_by(it));
         for task in input.state.assignments().filter(holds) {
             if task.is_live() && !self.lost.contains(&task.id) {

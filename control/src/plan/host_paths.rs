@@ -24,7 +24,8 @@ impl Obstacle {
 
 /// Loads the records into the pass, and updates them from the services and the nodes' answers.
 pub(super) fn review(pass: &mut PlanPass<'_>) {
-    let (input, state) = (pass.input, pass.input.state);
+    let input = pass.input;
+    let state = pass.input.state;
     pass.paths = state.records::<HostPath>().collect();
     let scope = pass.scope.iter().filter_map(|id| state.service(id));
     let scope = Vec::from_iter(scope.filter(|it| it.spec.labels.contains_key(CREATE_DIRS_LABEL)));
@@ -123,7 +124,8 @@ fn paths<'a>(pass: &PlanPass<'a>, service: &Service, revision: u64) -> Vec<(&'a 
 
 /// Returns for which node's answer the service's tasks wait. The first to answer would get them all.
 pub(super) fn unanswered(pass: &PlanPass<'_>, service: &Service) -> Option<String> {
-    let (input, state) = (pass.input, pass.input.state);
+    let input = pass.input;
+    let state = pass.input.state;
     paths(pass, service, service.revision)
         .into_iter()
         .find_map(|(path, _)| {
@@ -173,7 +175,8 @@ pub(super) fn missing_on<'a>(
     revision: u64,
     node: &Node,
 ) -> Result<Vec<&'a str>, Obstacle> {
-    let (mut missing, name) = (Vec::new(), node.display_name());
+    let mut missing = Vec::new();
+    let name = node.display_name();
     for (path, _) in paths(pass, service, revision) {
         let record = &pass.paths[path];
         let is_on_disk = match answer(pass.input, &node.id, path, record.round) {
@@ -208,7 +211,9 @@ fn check_others(
     path: &str,
     is_on_disk: bool,
 ) -> Result<(), String> {
-    let (input, record, spec) = (pass.input, &pass.paths[path], &service.spec);
+    let input = pass.input;
+    let record = &pass.paths[path];
+    let spec = &service.spec;
     if record.is_created
         && (spec.mode.is_global() || label_bool(&spec.labels, STICKY_LABEL) == Some(false))
     {
@@ -216,10 +221,8 @@ fn check_others(
     }
     let remedy = "copy it to a node that can run the task, or create it there";
     for node in input.state.nodes() {
-        let (found, name) = (
-            answer(input, &node.id, path, record.round),
-            node.display_name(),
-        );
+        let found = answer(input, &node.id, path, record.round);
+        let name = node.display_name();
         match found {
             // All cards of a fleet may have the mount point, and one node the disk.
             Some(PathState::Unavailable(why)) if !is_on_disk => {
@@ -254,11 +257,13 @@ pub(super) fn affinity(
     service: &Service,
     node: &Node,
 ) -> (usize, usize, usize) {
-    let mut sum = (0, 0, 0_usize);
+    let mut paths_with_data = 0;
+    let mut paths_on_disk = 0;
+    let mut existing_parents = 0_usize;
     for (path, is_writable) in paths(pass, service, service.revision) {
         let record = &pass.paths[path];
         if record.nodes.contains_key(&node.id) {
-            sum.0 += usize::from(
+            paths_with_data += usize::from(
                 is_writable
                     && volumes::is_single(service)
                     && (record.is_created || volumes::is_sticky(pass.input.state, service)),
@@ -269,13 +274,11 @@ pub(super) fn affinity(
                 parents,
             }) = answer(pass.input, &node.id, path, record.round)
         {
-            (sum.1, sum.2) = (
-                sum.1 + usize::from(*is_on_disk),
-                sum.2.saturating_add(*parents),
-            );
+            paths_on_disk += usize::from(*is_on_disk);
+            existing_parents = existing_parents.saturating_add(*parents);
         }
     }
-    sum
+    (paths_with_data, paths_on_disk, existing_parents)
 }
 
 /// Records that a task is to run on `node`, and has the node create what is missing.

@@ -207,7 +207,8 @@ impl PlanInput<'_> {
     /// does not wait for a drained node or one where the task never ran.
     fn reschedule_at(&self, assignment: &Assignment) -> Option<Millis> {
         let id = assignment.node.as_ref()?;
-        let (node, since) = (self.state.node(id)?, self.reaches.down_since(id)?);
+        let node = self.state.node(id)?;
+        let since = self.reaches.down_since(id)?;
         let service = self.state.service(&assignment.service)?;
         let delay = service.spec.labels.get(RESCHEDULE_LABEL);
         // Invalid durations were rejected on submission.
@@ -398,7 +399,8 @@ impl<'a> PlanPass<'a> {
         desired: TaskState,
     ) {
         let new = self.create(service, slot, desired);
-        (new.revision, new.by_update) = (revision, true);
+        new.revision = revision;
+        new.by_update = true;
     }
 
     /// Creates a global service's task of `revision` on a node.

@@ -254,7 +254,8 @@ mod tests {
 
     #[test]
     fn a_flapping_node_is_ranked_last_for_increasing_periods() {
-        let (mut tracker, node) = (LivenessTracker::default(), NodeId::from("n"));
+        let mut tracker = LivenessTracker::default();
+        let node = NodeId::from("n");
         assert_eq!(tracker.of(&node), NodeLiveness::Unknown);
         let mut now = Millis(1_000);
         let mut penalties = Vec::new();

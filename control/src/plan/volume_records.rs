@@ -61,7 +61,8 @@ fn note_start(
         return;
     }
     let user = User::of(service, task);
-    let (own, here) = (record.copy_of(&user), record.copy_on(&node.id));
+    let own = record.copy_of(&user);
+    let here = record.copy_on(&node.id);
     if own.is_some_and(|copy| copy.node == node.id) {
         // Where no copy is left to remove, the next task ends the warning.
         let is_over = |it: &Separation| {
@@ -126,7 +127,8 @@ fn has_live_task(state: &State, user: &User) -> bool {
 
 /// Notes the copies that were lost, and forgets those that are gone and that no service misses.
 pub(super) fn review_copies(pass: &mut PlanPass<'_>) {
-    let (state, reaches) = (pass.input.state, pass.input.reaches);
+    let state = pass.input.state;
+    let reaches = pass.input.reaches;
     let exists = |user: &User| state.service_named(&user.service).is_some();
     for (name, mut record) in state.records::<VolumeRecord>() {
         // A task's start may be reported before its volume.

@@ -117,10 +117,12 @@ impl Ledger {
         let mut ledger = stored.unwrap_or_default();
         ledger.token.clone_from(token);
         if ledger.uses_max != uses_max {
-            (ledger.uses_max, ledger.used) = (uses_max, 0);
+            ledger.uses_max = uses_max;
+            ledger.used = 0;
         }
         if ledger.lifetime_ms != lifetime_ms {
-            (ledger.lifetime_ms, ledger.expiry) = (lifetime_ms, None);
+            ledger.lifetime_ms = lifetime_ms;
+            ledger.expiry = None;
             ledger.left_ms = lifetime_ms.unwrap_or(0);
         }
         Ok(ledger)
@@ -269,7 +271,8 @@ pub(crate) fn join_allowance(
 /// Returns the changes that bring the ledgers up to date, and when the leader must call this again.
 /// There are neither once all tokens have expired or have no lifetime.
 pub(crate) fn age_tokens(state: &State, at: LeaderTime) -> (Vec<Change>, Option<Millis>) {
-    let (mut changes, mut due) = (Vec::new(), Vec::new());
+    let mut changes = Vec::new();
+    let mut due = Vec::new();
     for role in ROLES {
         // Only an older leader stores an invalid label. The token then admits no node.
         if let Some(Ok(mut ledger)) = state.cluster().map(|it| Ledger::current(state, it, role)) {

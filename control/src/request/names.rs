@@ -59,10 +59,8 @@ mod tests {
 
     #[test]
     fn more_names_than_pairs_of_words_are_all_different() {
-        let (mut random, mut taken) = (
-            Random::new([1; 32]),
-            std::collections::BTreeSet::<String>::new(),
-        );
+        let mut random = Random::new([1; 32]);
+        let mut taken = std::collections::BTreeSet::<String>::new();
         for _ in 0..=ADJECTIVES.len() * NOUNS.len() {
             let name = generate(&mut random, |name| taken.contains(name));
             assert!(taken.insert(name));

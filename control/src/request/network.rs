@@ -131,7 +131,8 @@ pub(super) fn remove(context: &mut Context<'_>, name_or_id: &str) -> Outcome {
         .map(|service| service.spec.name.as_str())
         .collect();
     if !users.is_empty() {
-        let (noun, users) = (service_noun(users.len()), users.join(", "));
+        let noun = service_noun(users.len());
+        let users = users.join(", ");
         let message = format!("network {id} is in use by {noun} {users}");
         return Err(ApiError::invalid(message));
     }
@@ -146,7 +147,8 @@ pub(super) fn remove(context: &mut Context<'_>, name_or_id: &str) -> Outcome {
     }
     let mut attached = context.state.attachments();
     if let Some(attachment) = attached.find(|it| it.network == network.id) {
-        let (container, node) = (&attachment.container, &attachment.node);
+        let container = &attachment.container;
+        let node = &attachment.node;
         let message = format!("network {id} is in use by container {container} of node {node}");
         return Err(ApiError::invalid(message));
     }

@@ -49,7 +49,8 @@ fn check_demotion(context: &Context<'_>, node: &Node) -> Result<(), ApiError> {
     }
     let others = context.state.nodes();
     let others = others.filter(|other| other.raft_id.is_some() && other.id != node.id);
-    let (mut remaining, mut reachable) = (0, 0);
+    let mut remaining = 0;
+    let mut reachable = 0;
     for other in others {
         remaining += 1;
         reachable += usize::from(context.liveness.is_up(&other.id));

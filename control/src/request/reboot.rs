@@ -48,7 +48,8 @@ pub(crate) fn evaluate(
     });
     if step == RebootStep::Ask {
         let votes = |it: &&Node| it.raft_id.is_some_and(|id| voters.contains(&id));
-        let (mut left, mut absent) = (0, String::new());
+        let mut left = 0;
+        let mut absent = String::new();
         for other in state.nodes().filter(votes).filter(|it| it.id != *node) {
             let name = &other.description.hostname;
             if pending.contains_key(&other.id) {

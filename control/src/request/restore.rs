@@ -47,7 +47,8 @@ impl SwarmRestore {
         let nodes = state.nodes_managing().chain(workers);
         let others = nodes.filter(|node| node.id != self.init.founding.node);
         let contacts = others.filter_map(|node| {
-            let (node, addr) = (node.id.clone(), node.addr.parse().ok()?);
+            let addr = node.addr.parse().ok()?;
+            let node = node.id.clone();
             Some(Contact { node, addr })
         });
         contacts.take(WITNESSES_MAX).collect()
@@ -78,7 +79,8 @@ impl SwarmRestore {
         random: &mut Random,
     ) -> Result<(State, Node), ApiError> {
         let index = self.last_position().index + RESTORE_INDEX_JUMP;
-        let (init, mut state) = (self.init, self.backup.into_state());
+        let init = self.init;
+        let mut state = self.backup.into_state();
         let id = &init.founding.node;
         // The node is in the backup if it has left the swarm since.
         let mut own = state.node(id).cloned().unwrap_or_default();

@@ -25,7 +25,8 @@ pub(crate) fn with_route_warnings(
 }
 
 fn warnings_after(state: &State, changes: &[Change]) -> Vec<String> {
-    let (mut changed, mut files) = (BTreeMap::new(), BTreeMap::new());
+    let mut changed = BTreeMap::new();
+    let mut files = BTreeMap::new();
     for change in changes {
         match change {
             Change::PutService(it) => drop(changed.insert(&it.id, Some(&it.spec))),

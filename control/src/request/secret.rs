@@ -149,7 +149,9 @@ pub(super) fn remove(context: &Context<'_>, kind: FileKind, name_or_id: &str) ->
             1 => "service",
             _ => "services",
         };
-        let (noun, name, users) = (kind.noun(), &file.spec.name, users.join(", "));
+        let noun = kind.noun();
+        let name = &file.spec.name;
+        let users = users.join(", ");
         let message = format!("{noun} '{name}' is in use by the following {services}: {users}");
         return Err(ApiError::invalid(message));
     }
@@ -214,7 +216,8 @@ pub(crate) fn check(kind: FileKind, spec: &FileSpec) -> Result<(), ApiError> {
         );
         return Err(ApiError::invalid(message));
     }
-    let (noun, max) = (kind.noun(), kind.bytes_max());
+    let noun = kind.noun();
+    let max = kind.bytes_max();
     if spec.data.is_empty() || spec.data.len() >= max {
         let message = format!("{noun} data must be larger than 0 and less than {max} bytes");
         return Err(ApiError::invalid(message));
@@ -223,7 +226,8 @@ pub(crate) fn check(kind: FileKind, spec: &FileSpec) -> Result<(), ApiError> {
 }
 
 fn check_template(kind: FileKind, spec: &FileSpec) -> Result<(), String> {
-    let (name, driver) = (&spec.name, spec.templating.as_ref());
+    let name = &spec.name;
+    let driver = spec.templating.as_ref();
     match (driver.map(|driver| driver.name.as_str()), kind) {
         (None | Some(GOLANG), _) => Ok(()),
         (Some(catalog::DRIVER), FileKind::Config) => {

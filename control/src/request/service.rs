@@ -102,7 +102,8 @@ pub(super) fn update(
     warnings.extend(volume_warnings(&current.spec, &service.spec));
     let outdated = super::secret::outdated(context.state, &service);
     if is_rescaled {
-        let (name, replicas) = (&service.spec.name, service.spec.mode.replicas());
+        let name = &service.spec.name;
+        let replicas = service.spec.mode.replicas();
         warnings.push(format!(
             "service {name} has {replicas} replicas: it is autoscaled according to its \
              {AUTOSCALE_PREFIX}* labels"
@@ -309,7 +310,8 @@ fn allocate_ports(
         false => host_listeners(context),
     };
     let mut free = FreePorts::new(others, &requested, before, &listeners);
-    let (mut ports, mut warnings) = (Vec::new(), Vec::new());
+    let mut ports = Vec::new();
+    let mut warnings = Vec::new();
     for mut port in requested {
         if port.published_port == 0 && port.is_ingress() {
             port.published_port = free.choose(&port)?;
@@ -340,7 +342,9 @@ fn check_conflict(port: &PortConfig, taken: &PortConfig, owner: &Service) -> Res
 
 /// Returns the hostname and host process ports of each node that is not down.
 fn host_listeners<'a>(context: &Context<'a>) -> Vec<(&'a str, Vec<Listener>)> {
-    let (state, liveness, own_id) = (context.state, context.liveness, context.node);
+    let state = context.state;
+    let liveness = context.liveness;
+    let own_id = context.node;
     let mut listeners = (context.listeners)();
     let nodes = state.nodes();
     let nodes = nodes.filter(|node| node.id == *own_id || !liveness.is_down(&node.id));

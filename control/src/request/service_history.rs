@@ -27,7 +27,8 @@ pub(super) fn record_update(
         *count = count.wrapping_add(1);
     }
     let keeps_tasks = has_same_tasks(current, service);
-    let (old, new) = (settings(&current.spec), settings(&service.spec));
+    let old = settings(&current.spec);
+    let new = settings(&service.spec);
     let is_repeated = keeps_tasks && old == new;
     if service.job.is_some() {
         match is_repeated {
@@ -106,8 +107,9 @@ fn current_tasks<'a>(
     context: &Context<'a>,
     service: &'a Service,
 ) -> impl Iterator<Item = (&'a Assignment, Option<&'a Observed>)> {
-    let (state, observed, mut comparer) =
-        (context.state, context.observed, RevisionComparer::default());
+    let state = context.state;
+    let observed = context.observed;
+    let mut comparer = RevisionComparer::default();
     let tasks = state.assignments_of(&service.id);
     let current = tasks.filter(move |task| comparer.matches(state, service, task));
     current.map(|task| (task, observed.get(&task.id)))
@@ -168,7 +170,8 @@ fn restart_job(service: &mut Service, before: &Service, wall: WallTime) {
         return;
     };
     service.update_status = None;
-    let (new, old) = (&service.spec, &before.spec);
+    let new = &service.spec;
+    let old = &before.spec;
     let is_forced = new.task_template.force_update != old.task_template.force_update;
     if is_forced || !is_scheduled(&new.labels) {
         job.job_iteration.index += 1;

@@ -313,7 +313,8 @@ pub(super) fn update(
         cluster.manager_token = new_token(&digest, context.random);
     }
     let autolock = cluster.spec.encryption_config.auto_lock_managers;
-    let (current, rotates) = (context.state.lock(), rotate.unlock_key);
+    let current = context.state.lock();
+    let rotates = rotate.unlock_key;
     let lock = unlock_key_change(current, autolock, rotates, context.random);
     let cluster = Change::PutCluster(Box::new(cluster));
     Ok(Accepted {
@@ -439,7 +440,8 @@ fn check(spec: &ClusterSpec) -> Result<(), ApiError> {
         return Err(ApiError::invalid(message));
     }
     for server in &spec.ca_config.external_cas {
-        let (protocol, url) = (&server.protocol, &server.url);
+        let protocol = &server.protocol;
+        let url = &server.url;
         if !protocol.eq_ignore_ascii_case("cfssl") {
             let message =
                 format!("invalid protocol: {protocol:?}: external CAs must use \"cfssl\"");
@@ -477,7 +479,8 @@ mod preset_tests {
             init.founding.ca_digest = "ca".to_owned();
             let labels = &mut init.spec.labels;
             labels.insert(PRESET_TOKEN_LABEL.to_owned(), token.to_owned());
-            let (node, random) = (NodeId::from("n"), &mut Random::new([0; 32]));
+            let node = NodeId::from("n");
+            let random = &mut Random::new([0; 32]);
             let changes = new_cluster(&init, &node, 1, &NodeDescription::default(), random);
             changes.map(|mut changes| match changes.remove(0) {
                 Change::PutCluster(cluster) => cluster,

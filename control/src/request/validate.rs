@@ -98,7 +98,8 @@ pub(crate) fn check_service(spec: &ServiceSpec) -> Result<(), ApiError> {
 
 /// Validates those labels of the service catalogue that differ from `before`.
 fn catalog_labels(spec: &ServiceSpec, before: Option<&ServiceSpec>) -> Result<(), String> {
-    let (labels, before) = (&spec.labels, before.map(|before| &before.labels));
+    let labels = &spec.labels;
+    let before = before.map(|before| &before.labels);
     if before.map(catalog::used_labels) != Some(catalog::used_labels(labels)) {
         catalog::check_labels(labels)?;
     }

@@ -12,7 +12,8 @@ pub(super) fn run(
     evidence: Evidence<'_>,
     deploy: StackDeploy,
 ) -> Result<(), ApiError> {
-    let (stack, options) = (deploy.stack.clone(), deploy.options.clone());
+    let stack = deploy.stack.clone();
+    let options = deploy.options.clone();
     let named = service_names(&deploy)?;
     apply(transaction, deploy)?;
     check_dependencies(transaction.state(), &named)?;
@@ -57,7 +58,8 @@ pub(super) fn run(
 
 /// Checks that each service is named once and belongs to the stack.
 fn service_names(deploy: &StackDeploy) -> Result<BTreeSet<String>, ApiError> {
-    let (stack, mut names) = (&deploy.stack, BTreeSet::new());
+    let stack = &deploy.stack;
+    let mut names = BTreeSet::new();
     for ServiceSpec { name, labels, .. } in &deploy.services {
         if name.is_empty() || !belongs_to(labels, stack) || !names.insert(name.clone()) {
             return Err(ApiError::invalid(format!(
@@ -80,7 +82,8 @@ fn check_dependencies(state: &State, names: &BTreeSet<String>) -> Result<(), Api
 }
 
 fn apply(transaction: &mut Transaction<'_, '_>, mut deploy: StackDeploy) -> Result<(), ApiError> {
-    let (stack, options) = (deploy.stack.as_str(), &deploy.options);
+    let stack = deploy.stack.as_str();
+    let options = &deploy.options;
     for name in transaction.other_services(stack, &deploy.services) {
         match options.prune {
             true => transaction.remove_service(name)?,

@@ -51,7 +51,8 @@ pub(super) fn put(
 
 /// Gives a superseded version its name back, unless that now belongs to someone else.
 pub(super) fn restore(transaction: &mut Transaction<'_, '_>, stack: &str, wanted: &StackFile) {
-    let (state, StackFile { kind, name, id }) = (transaction.state(), wanted);
+    let state = transaction.state();
+    let StackFile { kind, name, id } = wanted;
     let current = state.file_named(*kind, name);
     if current.is_some_and(|it| it.id == *id || !belongs_to(&it.spec.labels, stack)) {
         return;

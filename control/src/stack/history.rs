@@ -45,7 +45,8 @@ impl<'a> History<'a> {
     /// Sets the status of the current revision.
     pub(super) fn set_status(&mut self, status: RevisionStatus, message: &str) {
         if let Some(current) = self.current_mut() {
-            (current.status, current.message) = (status, shortened(message));
+            current.status = status;
+            current.message = shortened(message);
         }
         if status == RevisionStatus::Deployed {
             self.record.last_good = Some(self.record.rollout.revision);
@@ -57,7 +58,8 @@ impl<'a> History<'a> {
         if self.status() != Some(RevisionStatus::Deploying) {
             return;
         }
-        let (rollout, content) = (&self.record.rollout, self.current_content());
+        let rollout = &self.record.rollout;
+        let content = self.current_content();
         let survey =
             content.and_then(|content| evidence.survey(rollout, content, &BTreeMap::new()).ok());
         match survey.map(|survey| survey.worst) {

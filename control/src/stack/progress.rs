@@ -123,7 +123,8 @@ impl<'a> Evidence<'a> {
 
     /// Judges one service. Ended tasks count if they were created after the version `since`.
     pub(super) fn assess(self, service: &Service, since: u64) -> Assessment {
-        let (spec, slots) = (&service.spec, self.slots(service, since));
+        let spec = &service.spec;
+        let slots = self.slots(service, since);
         let has_run = |task: &&Assignment| self.attempts(task).iter().any(Attempt::may_have_run);
         let started = slots.iter().filter(|it| it.iter().any(has_run)).count() as u64;
         if is_scheduled(&spec.labels) || self.awaits_job(service) {
@@ -132,7 +133,8 @@ impl<'a> Evidence<'a> {
         }
         let slots = slots.iter().filter_map(|it| self.assess_slot(service, it));
         let mut all: Vec<ServiceProgress> = slots.collect();
-        let (count, wanted) = (all.len() as u64, spec.mode.slots());
+        let count = all.len() as u64;
+        let wanted = spec.mode.slots();
         let ratio = spec
             .update_config
             .as_ref()
@@ -195,7 +197,8 @@ impl<'a> Evidence<'a> {
             let reason = unplaced.and_then(|it| it.assignments.get(&task.id));
             return Some(at(Blocked, reason.map_or("a task has no node", |it| it)));
         }
-        let (spec, attempts) = (&service.spec, self.attempts(task));
+        let spec = &service.spec;
+        let attempts = self.attempts(task);
         let is_exhausted = self
             .observed
             .get(&task.id)
@@ -246,16 +249,19 @@ impl<'a> Evidence<'a> {
 
     /// Returns how many attempts of a slot have failed since one worked, and the last of them.
     fn failures(&self, tasks: &[&Assignment]) -> (u32, Option<&Attempt>) {
-        let (mut count, mut last) = (0_u32, None);
+        let mut count = 0_u32;
+        let mut last = None;
         for attempts in tasks.iter().map(|task| self.attempts(task)) {
             // The node drops old attempts.
             let dropped = attempts.first().map_or(0, |it| it.number.saturating_sub(1));
             count = count.saturating_add(dropped);
             for attempt in attempts {
                 if run_ms(attempt) >= STABLE_MS {
-                    (count, last) = (0, None);
+                    count = 0;
+                    last = None;
                 } else if has_exited(attempt) {
-                    (count, last) = (count.saturating_add(1), Some(attempt));
+                    count = count.saturating_add(1);
+                    last = Some(attempt);
                 }
             }
         }

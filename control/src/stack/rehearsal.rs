@@ -17,8 +17,10 @@ impl Rehearsal {
     /// # Errors
     /// The pool of the swarm's subnets is invalid.
     pub fn new(pool: &str) -> Result<Self, ApiError> {
-        let (mut state, mut random) = (State::default(), Random::new([0; 32]));
-        let (node, description) = (NodeId::from(random.id()), NodeDescription::default());
+        let mut state = State::default();
+        let mut random = Random::new([0; 32]);
+        let node = NodeId::from(random.id());
+        let description = NodeDescription::default();
         let init = SwarmInit {
             default_addr_pool: vec![pool.to_owned()],
             ..SwarmInit::default()
@@ -38,11 +40,9 @@ impl Rehearsal {
     /// # Errors
     /// The leader would refuse the stack, after the earlier ones.
     pub fn deploy(&mut self, deploy: StackDeploy) -> Result<(), ApiError> {
-        let (state, observed, liveness) = (
-            &self.state,
-            &BTreeMap::new(),
-            &Liveness::new(Some(self.node.clone())),
-        );
+        let state = &self.state;
+        let observed = &BTreeMap::new();
+        let liveness = &Liveness::new(Some(self.node.clone()));
         let mut context = Context {
             state,
             node: &self.node,

@@ -33,7 +33,8 @@ pub(super) fn run(
     target: u64,
     is_automatic: bool,
 ) -> Result<(), ApiError> {
-    let (stack, from) = (history.stack, history.record.rollout.revision);
+    let stack = history.stack;
+    let from = history.record.rollout.revision;
     let Some(wanted) = history.contents.get(&target) else {
         return Err(unknown_revision(stack, &format!("revision {target}")));
     };

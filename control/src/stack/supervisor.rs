@@ -108,7 +108,8 @@ impl Supervisor {
             .services()
             .filter_map(|it| it.spec.labels.get(STACK_LABEL));
         let stacks: BTreeSet<&str> = labels.map(String::as_str).collect();
-        let (mut known, mut removals) = (std::mem::take(&mut self.watches), Vec::new());
+        let mut known = std::mem::take(&mut self.watches);
+        let mut removals = Vec::new();
         for (stack, history) in state.records::<StackHistory>() {
             if !stacks.contains(stack) {
                 removals.extend(history::removal(state, stack));

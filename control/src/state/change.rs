@@ -248,7 +248,8 @@ impl State {
         self.totals.add_service(&service);
         self.service_names
             .insert(service.spec.name.clone(), service.id.clone());
-        let (id, revision) = (service.id.clone(), service.revision);
+        let id = service.id.clone();
+        let revision = service.revision;
         let addresses = service.virtual_ips.clone();
         let before = self.services.insert(id.clone(), service);
         self.reindex_addresses(

@@ -4,7 +4,8 @@ use super::*;
 
 /// Returns true if the service waits for itself, through others that have not started either.
 pub(crate) fn waits_for_itself(state: &State, service: &Service) -> bool {
-    let (mut open, mut reached) = (vec![service], BTreeSet::new());
+    let mut open = vec![service];
+    let mut reached = BTreeSet::new();
     while let Some(next) = open.pop() {
         let all = Dependency::all(&next.spec.labels).unwrap_or_default();
         let others = all.iter().filter_map(|it| find(state, next, &it.service));

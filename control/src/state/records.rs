@@ -248,7 +248,8 @@ impl State {
         id: &str,
         record: &T,
     ) -> Result<Option<Change>, ApiError> {
-        let (name, bytes_max) = (T::KIND.name, T::KIND.bytes_max);
+        let name = T::KIND.name;
+        let bytes_max = T::KIND.bytes_max;
         let unencodable = || ApiError::internal(format!("cannot encode the {name} record {id:?}"));
         let bytes = record.to_bytes().ok_or_else(unencodable)?;
         let key = T::KIND.key(id);

@@ -50,10 +50,10 @@ impl RevisionComparer {
 
 /// Compares an older revision with the service's current one.
 pub(crate) fn difference(state: &State, service: &Service, revision: u64) -> Difference {
-    let (Some(old), Some(new)) = (
-        state.revision(&service.id, revision),
-        state.revision(&service.id, service.revision),
-    ) else {
+    let Some(old) = state.revision(&service.id, revision) else {
+        return Difference::All;
+    };
+    let Some(new) = state.revision(&service.id, service.revision) else {
         return Difference::All;
     };
     compare(old, new)
@@ -67,7 +67,8 @@ pub(crate) fn has_same_tasks(old: &Service, new: &Service) -> bool {
 }
 
 fn compare(old: &Revision, new: &Revision) -> Difference {
-    let (mut old, new) = (normalized(old), &normalized(new));
+    let mut old = normalized(old);
+    let new = &normalized(new);
     old.number = new.number;
     let host_access = |rev: &Revision| {
         let labels = [

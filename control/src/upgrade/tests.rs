@@ -275,7 +275,8 @@ fn disturb(swarm: &mut Swarm, random: &mut Random) {
         }
         7 if !is_restarting && swarm.member(name).state == NodeState::Ready => {
             let member = swarm.member(name);
-            (member.is_manager, member.is_voting) = (true, true);
+            member.is_manager = true;
+            member.is_voting = true;
         }
         8 if !swarm.member(name).is_leader => drop(swarm.rollout.members.remove(&name.into())),
         9 => drop(swarm.broken.insert(name.into())),

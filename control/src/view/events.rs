@@ -369,7 +369,8 @@ mod tests {
                 "m2" => states[1],
                 _ => states[2],
             };
-            let (time, leader) = ((self.now, WallTime(2)), leader.as_ref());
+            let time = (self.now, WallTime(2));
+            let leader = leader.as_ref();
             let events = self.tracker.poll(time, &self.state, leader, state_of);
             let lines = events.into_iter().map(|event| {
                 let attributes = event.attributes.iter();
@@ -413,7 +414,8 @@ mod tests {
 
     #[test]
     fn a_node_going_down_and_returning_emits_one_event_each() {
-        let (mut observer, leader) = (Observer::settled(), Some("m1"));
+        let mut observer = Observer::settled();
+        let leader = Some("m1");
         // The node is `Unknown` first.
         observer.assert_no_events(leader, [UP, UP, NodeState::Unknown]);
         let down = "w name=host-w state.new=down state.old=ready";
@@ -447,7 +449,8 @@ mod tests {
 
     #[test]
     fn a_briefly_isolated_manager_delays_down_events() {
-        let (mut observer, leader) = (Observer::settled(), Some("m1"));
+        let mut observer = Observer::settled();
+        let leader = Some("m1");
         observer.assert_no_events(None, [DOWN, UP, DOWN]);
         observer.now = observer.now.plus(ISOLATION_MS);
         observer.assert_no_events(leader, [UP, UP, DOWN]);
@@ -467,7 +470,8 @@ mod tests {
 
     #[test]
     fn a_manager_emits_no_down_events_after_a_long_isolation() {
-        let (mut observer, leader) = (Observer::settled(), Some("m1"));
+        let mut observer = Observer::settled();
+        let leader = Some("m1");
         observer.assert_no_events(None, [DOWN, UP, DOWN]);
         observer.now = observer.now.plus(SETTLE_MS);
         // It rediscovers the nodes one by one, and then the worker really goes down.

@@ -151,7 +151,8 @@ impl Commit<'_> {
                 .with("revision", &revision.to_string())
         };
         let mut events = Vec::new();
-        if let (Some(was), Some(now)) = (old.current(), after.revision(old.rollout.revision))
+        if let Some(was) = old.current()
+            && let Some(now) = after.revision(old.rollout.revision)
             && ![was.status, RevisionStatus::Deploying].contains(&now.status)
         {
             let mut outcome = event(now.status.as_str(), now.number);
@@ -190,9 +191,11 @@ pub(crate) fn task_failures(
             && it.number > known.map_or(0, |it| it.number)
     });
     let events = failures.map(|it| {
-        let (name, time) = (&task.service_name, it.status.timestamp);
+        let name = &task.service_name;
+        let time = it.status.timestamp;
         let mut failure = HistoryEvent::named("task", "fail", name, time);
-        (failure.event.id, failure.witness) = (it.task.to_string(), Witness::Node);
+        failure.event.id = it.task.to_string();
+        failure.witness = Witness::Node;
         failure.with("error", &public_error(&it.status, &task.task))
     });
     events.collect()

@@ -55,7 +55,10 @@ impl View<'_> {
             .assignments()
             .filter(|task| task.desired <= TaskState::Complete)
         {
-            let (Some(node), Some(service)) = (&task.node, state.service(&task.service)) else {
+            let Some(node) = &task.node else {
+                continue;
+            };
+            let Some(service) = state.service(&task.service) else {
                 continue;
             };
             let name = &service.spec.name;
@@ -129,7 +132,8 @@ impl View<'_> {
     /// Returns the host paths that this node is to look for.
     pub fn path_queries(&self) -> Vec<PathQuery> {
         let queries = self.node_records.iter().filter_map(|(key, bytes)| {
-            let (path, record) = (HOST_PATH.id(key)?, HostPath::from_bytes(bytes)?);
+            let path = HOST_PATH.id(key)?;
+            let record = HostPath::from_bytes(bytes)?;
             let role = record.nodes.get(self.node?);
             (record.is_used || role.is_some()).then(|| PathQuery {
                 path: path.to_owned(),
@@ -150,7 +154,10 @@ impl View<'_> {
 
 /// Returns the event of a change that records a task's start without its data.
 pub(super) fn separation_event(before: &State, change: &Change, time: WallTime) -> Option<Event> {
-    let (Change::PutFile(file), Some(record)) = (change, before.record_change(change)) else {
+    let Change::PutFile(file) = change else {
+        return None;
+    };
+    let Some(record) = before.record_change(change) else {
         return None;
     };
     let name = (*record.kind == VOLUME).then_some(record.id)?;
@@ -185,10 +192,8 @@ pub(super) fn primary_event(before: &State, change: &Change, time: WallTime) -> 
         return None;
     };
     let name = REPLICATED_VOLUME.id(&file.id)?;
-    let (old, new) = (
-        before.replicated_volume(name)?,
-        ReplicatedVolume::from_bytes(&file.spec.data)?,
-    );
+    let old = before.replicated_volume(name)?;
+    let new = ReplicatedVolume::from_bytes(&file.spec.data)?;
     let attributes = [
         ("name", name.to_owned()),
         ("node", new.primary.to_string()),

@@ -61,10 +61,8 @@ impl View<'_> {
 
     /// Returns true if a task has ended, and its restart policy leaves its slot without another.
     pub fn is_final(&self, task: &Task) -> bool {
-        let (assignment, observed) = (
-            self.state.assignment(&task.assignment),
-            self.observed.get(&task.assignment),
-        );
+        let assignment = self.state.assignment(&task.assignment);
+        let observed = self.observed.get(&task.assignment);
         let last = observed
             .filter(|it| it.is_exhausted)
             .and_then(Observed::latest);
@@ -122,9 +120,10 @@ impl View<'_> {
 
     /// Returns a pending task for each node on which a global service should run but cannot.
     fn unplaced_tasks(&self, service: &ServiceId) -> Vec<Task> {
-        let (Some(unplaced), Some(service)) =
-            (self.pending.get(service), self.state.service(service))
-        else {
+        let Some(unplaced) = self.pending.get(service) else {
+            return Vec::new();
+        };
+        let Some(service) = self.state.service(service) else {
             return Vec::new();
         };
         let revision = self.state.revision(&service.id, service.revision);
@@ -339,7 +338,8 @@ fn build_task(
 fn clamp_created_at(tasks: &mut [Task]) {
     for index in 1..tasks.len() {
         let (newer, older) = tasks.split_at_mut(index);
-        let (newer, older) = (&newer[index - 1], &mut older[0]);
+        let newer = &newer[index - 1];
+        let older = &mut older[0];
         let is_same = (&newer.service, newer.slot) == (&older.service, older.slot)
             && (older.slot != 0 || newer.node == older.node);
         if is_same && !newer.meta.created_at.is_never() {

@@ -63,7 +63,8 @@ pub(crate) fn mounted<'a>(
     state: &'a State,
     task: &Assignment,
 ) -> impl Iterator<Item = (&'a Mount, TaskVolume)> + use<'a> {
-    let (revision, slot) = (state.revision(&task.service, task.revision), task.slot);
+    let revision = state.revision(&task.service, task.revision);
+    let slot = task.slot;
     revision.into_iter().flat_map(move |revision| {
         local_mounts(&revision.task).filter_map(move |mount| {
             let name = expand(mount, revision, slot, "0")?;

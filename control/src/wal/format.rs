@@ -353,7 +353,8 @@ mod tests {
     fn apply_write(file: &mut Vec<u8>, write: &Write) {
         match write {
             Write::At { offset, bytes, .. } => {
-                let (start, end) = (*offset as usize, *offset as usize + bytes.len());
+                let start = *offset as usize;
+                let end = *offset as usize + bytes.len();
                 if file.len() < end {
                     file.resize(end.next_multiple_of(4096), 0);
                 }
@@ -367,7 +368,9 @@ mod tests {
     /// offsets.
     fn sample(count: usize) -> (Vec<u8>, Vec<Vec<u8>>, Vec<usize>) {
         let mut journal = Journal::new(Log::Node);
-        let (mut file, mut payloads, mut ends) = (Vec::new(), Vec::new(), Vec::new());
+        let mut file = Vec::new();
+        let mut payloads = Vec::new();
+        let mut ends = Vec::new();
         for number in 0..count {
             let payload: Vec<u8> = (0..number * 217)
                 .map(|at| (at * 31 + number) as u8)

@@ -246,7 +246,8 @@ mod tests {
             datagrams(5, &frame, number, 1200).collect::<Vec<_>>()
         };
         let mut reader = Reader::default();
-        let (one, two) = (of(1), of(2));
+        let one = of(1);
+        let two = of(2);
         let mixed = [&two[1], &one[0], &one[0], &two[0], &one[1]].map(Clone::clone);
         let lengths: Vec<usize> = read(&mut reader, &mixed)
             .iter()

@@ -32,9 +32,11 @@ impl Worker {
         });
         live.sort_by_key(|it| (is_new(it), it.born));
         let mut rejected = BTreeSet::new();
-        let (mut tasks, mut bytes) = (0, 0);
+        let mut tasks = 0;
+        let mut bytes = 0;
         for assigned in live {
-            (tasks, bytes) = (tasks + 1, bytes + estimated_size(&assigned.task));
+            tasks += 1;
+            bytes = bytes + estimated_size(&assigned.task);
             if is_new(assigned) && !limits.fits(tasks, bytes) {
                 rejected.insert(assigned.id.clone());
             }

@@ -131,7 +131,8 @@ mod tests {
 
     #[test]
     fn attempts_are_counted_within_the_window_only() {
-        let (now, failed) = (Millis(100_000), TaskState::Failed);
+        let now = Millis(100_000);
+        let failed = TaskState::Failed;
         let at = [Millis(10_000), Millis(95_000)];
         let unlimited = policy(RestartCondition::Any, 2, 0);
         assert!(!allows_restart(Some(&unlimited), failed, &at, now));
@@ -144,7 +145,9 @@ mod tests {
     #[test]
     fn a_crash_loop_restarts_at_most_190_times_an_hour() {
         for ran_ms in [0, 900, 9_999, 10_000, 15_000, 20_000] {
-            let (mut backoff, mut elapsed, mut restarts) = (Backoff::default(), 0, 0);
+            let mut backoff = Backoff::default();
+            let mut elapsed = 0;
+            let mut restarts = 0;
             while elapsed < 3_600_000 {
                 elapsed += ran_ms + backoff.next_delay_ms(ran_ms);
                 restarts += 1;

@@ -29,7 +29,8 @@ impl StartTimer {
 
     /// Resets the timer for a new attempt.
     pub(super) fn reset(&mut self) {
-        (self.spent_ms, self.busy_since) = (0, None);
+        self.spent_ms = 0;
+        self.busy_since = None;
     }
 
     /// Starts or pauses the timer according to the attempt's new state.

@@ -131,7 +131,8 @@ mod tests {
     #[test]
     fn a_steady_load_is_reported_once() {
         let mut worker = Worker::default();
-        let (id, task) = (AssignmentId::from("a"), TaskId::from("a1"));
+        let id = AssignmentId::from("a");
+        let task = TaskId::from("a1");
         worker.tasks.insert(task.clone(), (id.clone(), 1));
         let mut sample_at = |seconds: u64, cpu_millis: u64, connections| {
             let usage = Usage {

@@ -24,7 +24,8 @@ pub fn ram_in_bytes(text: &str) -> Result<i64, String> {
         Some(b' ') => split + 2,
         _ => split + 1,
     };
-    let (number, suffix) = (text[..=split].trim(), text.get(number_end..).unwrap_or(""));
+    let number = text[..=split].trim();
+    let suffix = text.get(number_end..).unwrap_or("");
     if text == "-1" {
         return Ok(-1);
     }
@@ -53,10 +54,8 @@ pub fn ram_in_bytes(text: &str) -> Result<i64, String> {
 pub fn nano_cpus(text: &str) -> Result<i64, String> {
     let invalid = || format!("failed to parse {text} as a rational number");
     if let Some((a, b)) = text.split_once('/') {
-        let (a, b): (i128, i128) = (
-            a.parse().map_err(|_| invalid())?,
-            b.parse().map_err(|_| invalid())?,
-        );
+        let a: i128 = a.parse().map_err(|_| invalid())?;
+        let b: i128 = b.parse().map_err(|_| invalid())?;
         if b == 0 {
             return Err(invalid());
         }
@@ -156,7 +155,8 @@ pub fn duration(nanoseconds: i64) -> String {
         1_000..1_000_000 => format!("{}µs", decimal(n, 1_000)),
         1_000_000..1_000_000_000 => format!("{}ms", decimal(n, 1_000_000)),
         _ => {
-            let (minutes, rest) = (n / 60_000_000_000, n % 60_000_000_000);
+            let minutes = n / 60_000_000_000;
+            let rest = n % 60_000_000_000;
             let seconds = format!("{}s", decimal(rest, 1_000_000_000));
             match (minutes / 60, minutes % 60) {
                 (0, 0) => seconds,
@@ -300,7 +300,8 @@ mod tests {
 
     #[test]
     fn formats_approximate_durations() {
-        let (hour, day) = (3600, 24 * 3600);
+        let hour = 3600;
+        let day = 24 * 3600;
         for (seconds, text) in [
             (0, "Less than a second"),
             (1, "1 second"),

@@ -295,7 +295,8 @@ pub(crate) fn variant_blobs(inner: &StoreInner, image: &Image) -> Result<BTreeSe
 /// Appends a blob. Fails if it does not match its digest: a truncated archive is obviously invalid,
 /// but a corrupt one may go unnoticed.
 fn append_blob(tar: &mut Builder<&mut dyn Write>, digest: &Digest, mut blob: Blob) -> Result<()> {
-    let (path, size) = (BlobStore::layout_path(digest), blob.size());
+    let path = BlobStore::layout_path(digest);
+    let size = blob.size();
     // The builder writes only the header, because it would copy the body 8 kB at a time.
     append(tar, &path, EntryType::Regular, size, &mut io::empty())?;
     let writer = tar.get_mut();

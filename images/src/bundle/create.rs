@@ -523,7 +523,8 @@ fn write_layer(
     options: &BundleOptions<'_>,
     delta: Option<&Delta>,
 ) -> Result<()> {
-    let (descriptor, sources) = (&layer.descriptor, options.sources);
+    let descriptor = &layer.descriptor;
+    let sources = options.sources;
     let spooled = delta.map(|delta| spool_delta(delta, layer, options));
     if let Some((new, size)) = spooled.transpose()?
         && size < descriptor.size / 4 * 3

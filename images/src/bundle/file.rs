@@ -70,7 +70,9 @@ impl Bundle {
         let file = Arc::new(file);
         let file_size = file.metadata()?.len();
         let mut parser = BundleParser::new(keys);
-        let (mut entries, mut end, mut last) = (Vec::new(), 0, String::new());
+        let mut entries = Vec::new();
+        let mut end = 0;
+        let mut last = String::new();
         let mut tar = tar::Archive::new(BlockReader::new(file.as_ref()));
         for entry in tar
             .entries_with_seek()
@@ -83,7 +85,8 @@ impl Bundle {
             let size = entry.size();
             let path = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
             let add_context = |e: Error| e.within(format_args!("entry {path:?}"));
-            let (from, start) = (entry.raw_header_position(), entry.raw_file_position());
+            let from = entry.raw_header_position();
+            let start = entry.raw_file_position();
             let to = start.saturating_add(size.next_multiple_of(BLOCK_BYTES));
             // Extension records between entries would be lost when an entry is omitted.
             let kind = entry.header().entry_type();
@@ -111,7 +114,8 @@ impl Bundle {
                     ParsedEntry::Metadata | ParsedEntry::Document(..) => None,
                 },
             };
-            (end, last) = (to, format!("{path:?}"));
+            end = to;
+            last = format!("{path:?}");
             entries.push(Entry {
                 layer,
                 start: from,
@@ -166,7 +170,8 @@ impl Bundle {
 
     /// Lists the bundle's images, with one entry per platform.
     pub fn images(&self) -> Result<Vec<BundleImage>> {
-        let (mut images, mut visited) = (Vec::new(), 0);
+        let mut images = Vec::new();
+        let mut visited = 0;
         for desc in &self.parser.index()?.manifests {
             if desc.is_image() {
                 let name = annotated_name(desc, None)?.map(|name| name.familiar());

@@ -225,7 +225,8 @@ impl BundleReceiver<'_> {
         body: &mut dyn Read,
         progress: &mut dyn FnMut(Step, LoadProgress),
     ) -> Result<()> {
-        let (digest, total) = (desc.digest, desc.size);
+        let digest = desc.digest;
+        let total = desc.size;
         let mut current = start.unwrap_or_default();
         // This also pins the blob, or GC could evict the data received earlier to free space for
         // the rest.
@@ -286,10 +287,8 @@ impl BundleReceiver<'_> {
                 missing_bytes = missing_bytes.saturating_add(desc.size);
             }
         }
-        let (incoming, compressed) = (
-            remaining.saturating_add(missing_bytes),
-            total.saturating_add(missing_bytes),
-        );
+        let incoming = remaining.saturating_add(missing_bytes);
+        let compressed = total.saturating_add(missing_bytes);
         self.inner.ensure_space(incoming, compressed)
     }
 

@@ -260,7 +260,9 @@ impl BundleParser {
         }
         if role == Role::Document {
             self.register_children(&Document::parse(&bytes)?)?;
-        } else if let (Role::Config, Ok(config)) = (role, ImageConfig::parse(&bytes)) {
+        } else if let Role::Config = role
+            && let Ok(config) = ImageConfig::parse(&bytes)
+        {
             self.diff_ids.insert(digest, config.rootfs.diff_ids);
         }
         self.documents.insert(digest, bytes.clone());

@@ -93,7 +93,9 @@ impl SecretKey {
             _ => return Err(invalid()),
         };
         let field = |from: usize, to: usize| key.get(from..to).unwrap_or_default();
-        let (id, seed, public) = (field(0, 8), field(8, 40), field(40, 72));
+        let id = field(0, 8);
+        let seed = field(8, 40);
+        let public = field(40, 72);
         let pair = Ed25519KeyPair::from_seed_and_public_key(seed, public)
             .map_err(|_| Error::invalid(format!("secret key: {reason}")))?;
         let id = id.try_into().map_err(|_| invalid())?;

@@ -198,7 +198,8 @@ impl Files {
                  it first (\"gunzip\", \"unzstd\")",
             ));
         }
-        let (mut ranges, mut links) = (BTreeMap::new(), BTreeMap::new());
+        let mut ranges = BTreeMap::new();
+        let mut links = BTreeMap::new();
         io::Seek::rewind(&mut file.as_ref())?;
         let mut tar = tar::Archive::new(file.as_ref());
         for entry in tar.entries_with_seek()? {

@@ -105,7 +105,8 @@ impl ChunkList {
     /// Returns true if `blob` has each chunk at its offset.
     pub(super) fn matches(&self, blob: &Blob) -> Result<bool> {
         let block = |chunk: &Chunk| chunk.offset / COPY_BUFFER_BYTES as u64;
-        let (mut bytes, mut offset) = (Vec::new(), 0);
+        let mut bytes = Vec::new();
+        let mut offset = 0;
         for run in self.0.chunk_by(|one, next| block(one) == block(next)) {
             bytes.resize(run.iter().map(|chunk| chunk.length as usize).sum(), 0);
             blob.read_exact_at(&mut bytes, offset)?;

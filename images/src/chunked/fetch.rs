@@ -278,7 +278,8 @@ impl Fetch {
     /// instead.
     fn space_needed(&self, uncompressed: Option<(Digest, u64)>) -> (u64, u64) {
         let blobs = &self.inner.blobs;
-        let (mut download_bytes, mut descs) = (BTreeMap::new(), Vec::new());
+        let mut download_bytes = BTreeMap::new();
+        let mut descs = Vec::new();
         for (layer, diff_id) in &self.layers {
             let (digest, size) = match uncompressed {
                 Some(uncompressed) if uncompressed.0 == *diff_id => uncompressed,
@@ -392,7 +393,8 @@ impl Fetch {
                 log::warn!("layer {other}: {error}");
             }
         };
-        let (mut missing, mut listed) = (partial.missing_chunks(), BTreeSet::new());
+        let mut missing = partial.missing_chunks();
+        let mut listed = BTreeSet::new();
         for (other, chunks) in blobs
             .tar_splits
             .chunk_lists()
@@ -499,7 +501,10 @@ impl Fetch {
             digest: None,
             ..name.clone()
         };
-        let (Some(_), Ok(tagged)) = (name.digest, store.resolve(&tag.to_string(), None)) else {
+        if name.digest.is_none() {
+            return false;
+        }
+        let Ok(tagged) = store.resolve(&tag.to_string(), None) else {
             return false;
         };
         let other = tagged.target.digest;

@@ -302,7 +302,8 @@ impl MissingChunks<'_> {
         {
             return Ok(());
         }
-        let (blob, mut bytes) = (open()?, Vec::new());
+        let blob = open()?;
+        let mut bytes = Vec::new();
         for chunk in chunks.as_slice() {
             if self.indexes.contains_key(&key(chunk)) {
                 bytes.resize(chunk.length as usize, 0);

@@ -11,7 +11,8 @@ const PORTS_MAX: u32 = 65_535;
 
 /// Applies all lines in order. Setting a new entrypoint discards the inherited command.
 pub(crate) fn apply_all(lines: &[String], config: &mut ContainerDefaults) -> Result<()> {
-    let (command, entrypoint) = (config.cmd.take(), config.entrypoint.take());
+    let command = config.cmd.take();
+    let entrypoint = config.entrypoint.take();
     for line in lines {
         apply(line, config)?;
     }
@@ -26,7 +27,8 @@ pub(crate) fn apply_all(lines: &[String], config: &mut ContainerDefaults) -> Res
 fn apply(line: &str, config: &mut ContainerDefaults) -> Result<()> {
     let line = line.trim();
     let (instruction, rest) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
-    let (instruction, rest) = (instruction.to_ascii_uppercase(), rest.trim());
+    let instruction = instruction.to_ascii_uppercase();
+    let rest = rest.trim();
     if rest.is_empty() {
         return Err(Error::invalid(format!(
             "{instruction} requires at least one argument"

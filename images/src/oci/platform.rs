@@ -66,8 +66,10 @@ impl Platform {
             ("arm", "8") => ("arm", "v8"),
             (architecture, variant) => (architecture, variant),
         };
-        let (architecture, variant) = (architecture.to_owned(), variant.to_owned());
-        (self.architecture, self.variant) = (architecture, variant);
+        let architecture = architecture.to_owned();
+        let variant = variant.to_owned();
+        self.architecture = architecture;
+        self.variant = variant;
         self
     }
 
@@ -75,7 +77,8 @@ impl Platform {
     /// it cannot run.
     #[must_use]
     pub fn rank(&self, candidate: &Self) -> Option<usize> {
-        let (want, candidate) = (self.clone().normalised(), candidate.clone().normalised());
+        let want = self.clone().normalised();
+        let candidate = candidate.clone().normalised();
         if candidate.os != want.os && !candidate.os.is_empty() {
             return None;
         }
@@ -168,7 +171,8 @@ mod tests {
 
     #[test]
     fn a_node_runs_its_own_and_older_variants() {
-        let (v7, v6) = (platform("linux/arm/v7"), platform("linux/arm/v6"));
+        let v7 = platform("linux/arm/v7");
+        let v6 = platform("linux/arm/v6");
         assert_eq!(v7.rank(&v7), Some(0));
         assert_eq!(v7.rank(&v6), Some(1));
         assert_eq!(v6.rank(&v7), None);

@@ -209,7 +209,10 @@ fn is_path(path: &str) -> bool {
 fn is_component(component: &str) -> bool {
     let is_word_char = |b: &u8| b.is_ascii_lowercase() || b.is_ascii_digit();
     let bytes = component.as_bytes();
-    let (Some(first), Some(last)) = (bytes.first(), bytes.last()) else {
+    let Some(first) = bytes.first() else {
+        return false;
+    };
+    let Some(last) = bytes.last() else {
         return false;
     };
     if !is_word_char(first) || !is_word_char(last) {

@@ -46,7 +46,8 @@ pub struct Contents {
 pub fn extract_binary(archive: impl Read, to: &mut dyn Write) -> Result<Contents> {
     let invalid = |e: io::Error| Error::invalid(format!("not a release archive of skep: {e}"));
     let mut packed = HashingReader::new(archive.take(ARCHIVE_BYTES_MAX));
-    let (mut found, mut has_installer) = (None, false);
+    let mut found = None;
+    let mut has_installer = false;
     {
         let unpacked = decompress(&mut packed).map_err(invalid)?;
         let mut tar = tar::Archive::new(unpacked.take(ARCHIVE_BYTES_MAX));
@@ -161,7 +162,8 @@ mod tests {
             (2, 62, Arch::Amd64),
         ] {
             let binary = elf(class, machine);
-            let (archive, mut copy) = (archive("skep_1_amd64/bin/skep", &binary), Vec::new());
+            let archive = archive("skep_1_amd64/bin/skep", &binary);
+            let mut copy = Vec::new();
             let expected = Contents {
                 archive: Digest::of(&archive),
                 size: archive.len() as u64,
@@ -198,7 +200,9 @@ mod tests {
     #[test]
     fn a_key_demands_signed_checksums_that_list_the_archive() {
         let key = SecretKey::parse(SECRET_KEY, &mut || unreachable!()).unwrap();
-        let (ours, other, keys) = (Digest::of(b"a"), Digest::of(b"b"), [key.public()]);
+        let ours = Digest::of(b"a");
+        let other = Digest::of(b"b");
+        let keys = [key.public()];
         let sums = |digest: Digest| format!("{}  skep.tar.gz\n", digest.hex());
         let signature = key.sign(sums(ours).as_bytes(), "release");
         verify(&ours, "", "", &[]).unwrap();

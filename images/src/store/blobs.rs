@@ -153,7 +153,8 @@ impl BlobStore {
     /// the blob in some form. The table must not refer to the blob yet. The store syncs before it
     /// does, and deletes the blob at startup otherwise.
     fn adopt_unsynced(&self, file: &Arc<StagedFile>, digest: &Digest) -> bool {
-        let (path, splits) = (self.path(digest), &self.tar_splits);
+        let path = self.path(digest);
+        let splits = &self.tar_splits;
         if !splits.layers_of(digest).is_empty() || splits.has_file_or_placeholder(digest) {
             return false;
         }
@@ -430,7 +431,8 @@ enum Comparison {
 /// Reads the stream for as long as it matches the stored copy.
 fn compare(reader: &mut dyn Read, existing: &mut Blob) -> Result<Comparison> {
     let mut hasher = Hasher::new();
-    let (mut buffer, mut old) = (vec![0; COPY_BUFFER_BYTES], Vec::new());
+    let mut buffer = vec![0; COPY_BUFFER_BYTES];
+    let mut old = Vec::new();
     let mut size = 0;
     loop {
         let n = reader.read(&mut buffer)?;

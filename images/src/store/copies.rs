@@ -46,7 +46,8 @@ impl Store {
         };
         let id_of = |record| select_variant(record, None).map(|variant| variant.id);
         let records = table.records.values();
-        let (mut tags, mut digests) = (Vec::new(), BTreeSet::new());
+        let mut tags = Vec::new();
+        let mut digests = BTreeSet::new();
         for record in records.filter(|record| id_of(record) == id_of(&found.record)) {
             tags.extend(table.tags_of(&record.target.digest).cloned());
             digests.insert(record.target.digest);

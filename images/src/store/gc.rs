@@ -212,7 +212,8 @@ impl StoreInner {
             self.evict_unneeded(needed)?;
         }
         let disk = self.disk_stats()?;
-        let (needed, free) = (needed.saturating_add(disk.reserve()), disk.free);
+        let needed = needed.saturating_add(disk.reserve());
+        let free = disk.free;
         if disk.inode_percent > 100 - RESERVE_PERCENT {
             return Err(Error::conflict(
                 "no space left on device: few inodes are free",
@@ -246,7 +247,8 @@ impl StoreInner {
         let is_dir_only = |blob: &Digest| {
             !self.blobs.tar_splits.has_blob_file(blob) && self.blobs.size(blob).is_some()
         };
-        let (mut retained, mut largest) = (0_u64, 0);
+        let mut retained = 0_u64;
+        let mut largest = 0;
         for (depth, layer) in pending {
             let extra = state.size_corrections.get(&layer.digest);
             let extra =
@@ -274,10 +276,8 @@ impl StoreInner {
         let (extra, recorded_at) = corrections
             .entry(layer.digest)
             .or_insert((0, Instant::now()));
-        (*extra, *recorded_at) = (
-            extra.saturating_add(spare).saturating_add(layer.size),
-            Instant::now(),
-        );
+        *extra = extra.saturating_add(spare).saturating_add(layer.size);
+        *recorded_at = Instant::now();
     }
 
     fn disk_stats(&self) -> Result<DiskStats> {
@@ -307,9 +307,10 @@ impl StoreInner {
 
     fn evict_for(&self, needed: u64) -> Result<u64> {
         let freed = self.evict_unneeded(needed)?;
-        let (Some(policy), Some(must_keep)) =
-            (self.gc_policy.get(), self.must_keep_when_full.get())
-        else {
+        let Some(policy) = self.gc_policy.get() else {
+            return Ok(freed);
+        };
+        let Some(must_keep) = self.must_keep_when_full.get() else {
             return Ok(freed);
         };
         let fits = |disk: &DiskStats| {
@@ -334,7 +335,8 @@ impl StoreInner {
         must_keep: &MustKeep,
         fits: &dyn Fn(&DiskStats) -> bool,
     ) -> Result<u64> {
-        let (mut freed, mut protected) = (0, BTreeSet::new());
+        let mut freed = 0;
+        let mut protected = BTreeSet::new();
         loop {
             if fits(&self.disk_stats()?) {
                 return Ok(freed);

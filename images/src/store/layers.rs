@@ -295,7 +295,8 @@ mod tests {
 
     #[test]
     fn chain_ids_follow_the_oci_definition() {
-        let (a, b) = (Digest::of(b"a"), Digest::of(b"b"));
+        let a = Digest::of(b"a");
+        let b = Digest::of(b"b");
         let chain = chain_ids(&[a, b]);
         assert_eq!(chain, [a, Digest::of(format!("{a} {b}").as_bytes())]);
         assert!(chain_ids(&[]).is_empty());

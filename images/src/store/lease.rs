@@ -178,7 +178,9 @@ impl Lease {
             inner
                 .layers
                 .ensure_unpacked(&inner.blobs, layer, known, inner.limits, progress)?;
-        if let (Some(size), Some(chain_id)) = (unpacked, chain_id) {
+        if let Some(size) = unpacked
+            && let Some(chain_id) = chain_id
+        {
             self.new_layers.insert(*chain_id);
             self.intact_layers.insert(*chain_id);
             lock(&inner.findings).layers.remove(chain_id);

@@ -83,7 +83,8 @@ mod tests {
 
     #[test]
     fn removed_services_leave_one_entry_for_their_image() {
-        let (mut history, image) = (UsageHistory::default(), Digest::of(b"a"));
+        let mut history = UsageHistory::default();
+        let image = Digest::of(b"a");
         (0..100).for_each(|n| history.record_use(image, &n.to_string()));
         history.thin_out(&["7".to_owned()].into());
         assert_eq!(Vec::from_iter(history.users.keys()), ["0", "7"]);

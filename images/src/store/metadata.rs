@@ -187,7 +187,8 @@ impl ImageTable {
     /// Writes the table until its file and the previous copy are both readable. Returns the paths of
     /// those that were not.
     pub(super) fn repair_files(&mut self, dir: &Path) -> Result<Vec<PathBuf>> {
-        let (table, backup) = (dir.join(TABLE_FILE), dir.join(BACKUP_FILE));
+        let table = dir.join(TABLE_FILE);
+        let backup = dir.join(BACKUP_FILE);
         let mut damaged = Vec::from_iter(Self::parse(&backup).is_err().then(|| backup.clone()));
         if Self::read(dir).is_err() || !(table.exists() || self.records.is_empty()) {
             self.write(dir)?;

@@ -256,7 +256,8 @@ impl Store {
             ));
         }
         let found = self.resolve(image, None)?;
-        let (target, name) = (found.target.digest, reference.tagged().to_string());
+        let target = found.target.digest;
+        let name = reference.tagged().to_string();
         let previous = self.inner.commit(|table, _| {
             table
                 .records

@@ -237,7 +237,8 @@ impl Store {
     ) -> Result<Image> {
         let config = ImageConfig::parse(&self.inner.blobs.read_document(&variant.id)?)
             .map_err(|e| e.within(variant.id))?;
-        let (mut tags, mut digests) = (BTreeSet::new(), BTreeSet::new());
+        let mut tags = BTreeSet::new();
+        let mut digests = BTreeSet::new();
         for name in &record.repositories {
             if let Ok(name) = name.parse::<Reference>() {
                 let name = name.familiar_repository();
@@ -419,7 +420,8 @@ fn find_by_prefix(table: &ImageTable, prefix: &str) -> Result<Option<ImageMatch>
             .iter()
             .filter(|v| v.id.hex().starts_with(prefix))
         {
-            let (record, variant) = (record.clone(), Some(variant.clone()));
+            let record = record.clone();
+            let variant = Some(variant.clone());
             matches.insert(
                 variant
                     .as_ref()

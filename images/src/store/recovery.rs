@@ -61,7 +61,8 @@ fn record_from_manifest(blobs: &BlobStore, digest: Digest) -> Option<ImageRecord
     };
     let config = blobs.read_document(&manifest.config.digest).ok()?;
     let config = ImageConfig::parse(&config).ok()?;
-    let (layers, diff_ids) = (&manifest.layers, &config.rootfs.diff_ids);
+    let layers = &manifest.layers;
+    let diff_ids = &config.rootfs.diff_ids;
     let is_complete = layers.len() == diff_ids.len()
         && layers
             .iter()

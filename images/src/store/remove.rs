@@ -119,7 +119,10 @@ fn remove_one(
         mark_removed(table, &id, removed);
         return Ok(());
     }
-    if let (false, true, Some(user)) = (force, is_single_reference(&names), users.next()) {
+    if !force
+        && is_single_reference(&names)
+        && let Some(user) = users.next()
+    {
         return Err(Error::conflict(format!(
             "conflict: unable to remove repository reference {name:?} (must force) - \
              container {} is using its referenced image {}",

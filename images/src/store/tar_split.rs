@@ -230,7 +230,8 @@ impl TarSplitStore {
             let name = entry?.file_name();
             let names = name.to_str().and_then(|name| name.split_once('-'));
             if let Some((blob, chain)) = names
-                && let (Ok(blob), Ok(chain)) = (Digest::from_hex(blob), Digest::from_hex(chain))
+                && let Ok(blob) = Digest::from_hex(blob)
+                && let Ok(chain) = Digest::from_hex(chain)
             {
                 all.push((blob, chain));
             }

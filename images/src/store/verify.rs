@@ -224,10 +224,8 @@ impl StoreInner {
         let diff_ids = config.map(|it| it.rootfs.diff_ids).unwrap_or_default();
         let layers = self.layer_descriptors(variant).into_iter().zip(diff_ids);
         for (depth, (((_, stored), diff_id), id)) in layers.zip(&variant.chain).enumerate() {
-            let (chain, blob) = (
-                variant.chain.get(..=depth).unwrap_or_default(),
-                stored.digest,
-            );
+            let chain = variant.chain.get(..=depth).unwrap_or_default();
+            let blob = stored.digest;
             let is_unpacked = lock(&self.state).table.layers.contains_key(id);
             if is_unpacked && verified.layers.insert(*id) {
                 self.verify_layer(LayerRef {
@@ -255,7 +253,8 @@ impl StoreInner {
     }
 
     fn find_damage(&self, layer: LayerRef<'_>, id: &Digest) -> Option<PathBuf> {
-        let (dir, tar_splits) = (self.layers.path(id), &self.blobs.tar_splits);
+        let dir = self.layers.path(id);
+        let tar_splits = &self.blobs.tar_splits;
         if !dir.is_dir() {
             return Some(dir);
         }

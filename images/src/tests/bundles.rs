@@ -59,7 +59,8 @@ impl Fixture {
         let images = names(&["web:1"]);
         let spool = self.dir.path().join("spool");
         let mut next = recipe(&images, sources);
-        (next.base, next.spool) = (Some(&base), &spool);
+        next.base = Some(&base);
+        next.spool = &spool;
         build_bundle(&next)
     }
 }
@@ -133,7 +134,8 @@ fn two_images() -> Vec<u8> {
 #[test]
 fn a_bundle_contains_its_images_and_each_layer_once() {
     let fixture = Fixture::new();
-    let (images, sources) = (names(&["web:1", "db:1"]), [fixture.source(&two_images())]);
+    let images = names(&["web:1", "db:1"]);
+    let sources = [fixture.source(&two_images())];
     let bytes = build_bundle(&recipe(&images, &sources));
     assert_eq!(
         bytes,
@@ -259,7 +261,8 @@ fn receive_reports_images_that_no_user_had_loaded_before() {
     let store = fixture.store("a");
     let own = layout("db:1", &[hello_layer(), layer("db", 20_000)]);
     load(&store, &own.tar()).unwrap();
-    let (images, sources) = (names(&["web:1", "db:1"]), [fixture.source(&two_images())]);
+    let images = names(&["web:1", "db:1"]);
+    let sources = [fixture.source(&two_images())];
     let bundle = build_bundle(&recipe(&images, &sources));
     let web = |store: &Store| store.resolve("web:1", None).unwrap().target.digest;
     let new = receive(&store, bundle.as_slice(), &[]).unwrap().new_images;
@@ -296,7 +299,8 @@ fn a_slightly_changed_layer_is_sent_as_a_delta() {
     }
     let new = new.finish();
     let source_for = |layer: &[u8]| [fixture.source(&layout("web:1", &[layer.to_vec()]).tar())];
-    let (old_sources, new_sources) = (source_for(&old), source_for(&new));
+    let old_sources = source_for(&old);
+    let new_sources = source_for(&new);
     let first = build_bundle(&recipe(&images, &old_sources));
     let second = fixture.incremental_bundle(&first, &new_sources);
     assert!(
@@ -350,7 +354,8 @@ fn a_slightly_changed_layer_is_sent_as_a_delta() {
 fn map_deltas(bundle: &[u8], change: impl Fn(Vec<u8>) -> Vec<u8>) -> Vec<u8> {
     let mut other = TarBuilder::new();
     for entry in tar::Archive::new(bundle).entries().unwrap() {
-        let (entry, mut body) = (entry.unwrap(), Vec::new());
+        let entry = entry.unwrap();
+        let mut body = Vec::new();
         let name = entry.path().unwrap().display().to_string();
         crate::decompress(entry)
             .unwrap()
@@ -387,7 +392,8 @@ fn compressed_layers_are_sent_as_deltas_and_images_keep_their_digests() {
     };
     for compress in [gzip, zstd] {
         let fixture = Fixture::new();
-        let (images, store) = (names(&["web:1"]), fixture.store("a"));
+        let images = names(&["web:1"]);
+        let store = fixture.store("a");
         let first = build_bundle(&recipe(&images, &sources(&fixture, compress, 1)));
         let second = fixture.incremental_bundle(&first, &sources(&fixture, compress, 2));
         let available = [3, 2].map(|version| sources(&fixture, compress, version));
@@ -444,16 +450,20 @@ fn a_base_layer_is_fetched_from_a_peer_compressed_or_uncompressed() {
 fn missing_base_layers_are_fetched_from_a_peer() {
     let fixture = Fixture::new();
     let images = names(&["web:1"]);
-    let (old, new) = (random_files(0..100), random_files(0..100).file("new", "x"));
-    let (old, new) = (old.finish(), new.finish());
+    let old = random_files(0..100);
+    let new = random_files(0..100).file("new", "x");
+    let old = old.finish();
+    let new = new.finish();
     let source_for =
         |layer: &[u8]| [fixture.source(&layout("web:1", &[hello_layer(), layer.to_vec()]).tar())];
-    let (old_sources, new_sources) = (source_for(&old), source_for(&new));
+    let old_sources = source_for(&old);
+    let new_sources = source_for(&new);
     let first = build_bundle(&recipe(&images, &old_sources));
     let second = fixture.incremental_bundle(&first, &new_sources);
     assert!(second.len() < new.len() / 5);
 
-    let (peer, local) = (fixture.store("there"), fixture.store("here"));
+    let peer = fixture.store("there");
+    let local = fixture.store("here");
     let deploy = || {
         local.receive(
             second.as_slice(),
@@ -477,13 +487,12 @@ fn missing_base_layers_are_fetched_from_a_peer() {
 fn received_layers_are_kept_when_a_base_layer_is_unavailable() {
     let fixture = Fixture::new();
     let images = names(&["web:1"]);
-    let (old, new) = (random_files(0..100), random_files(0..100).file("new", "x"));
+    let old = random_files(0..100);
+    let new = random_files(0..100).file("new", "x");
     let fresh = random_files(100..200).finish();
     let source_for = |layers: &[Vec<u8>]| [fixture.source(&layout("web:1", layers).tar())];
-    let (old, new) = (
-        source_for(&[old.finish()]),
-        source_for(&[fresh.clone(), new.finish()]),
-    );
+    let old = source_for(&[old.finish()]);
+    let new = source_for(&[fresh.clone(), new.finish()]);
     let first = build_bundle(&recipe(&images, &old));
     let second = fixture.incremental_bundle(&first, &new);
 
@@ -523,10 +532,8 @@ fn layers_converted_to_uncompressed_are_also_sent_as_deltas() {
     let images = names(&["web:1"]);
     let archive = |version: &str| compressed_archive(&Platform::host().to_string(), gzip, version);
     let new_archive = archive("2");
-    let (old, new) = (
-        [fixture.source(&archive("1"))],
-        [fixture.source(&new_archive)],
-    );
+    let old = [fixture.source(&archive("1"))];
+    let new = [fixture.source(&new_archive)];
     let mut first = recipe(&images, &old);
     first.is_uncompressed = true;
     let first = build_bundle(&first);
@@ -659,11 +666,14 @@ impl Read for StalledReader {
 #[test]
 fn a_stalled_upload_does_not_block_a_pull_and_is_cleaned_up_later() {
     let fixture = Fixture::new();
-    let (images, big) = (names(&["web:1"]), random_files(0..100).finish());
+    let images = names(&["web:1"]);
+    let big = random_files(0..100).finish();
     let sources = [fixture.source(&layout("web:1", &[hello_layer(), big.clone()]).tar())];
     let bytes = build_bundle(&recipe(&images, &sources));
-    let (digest, store) = (Digest::of(&big), &fixture.store("a"));
-    let ((stalled_tx, stalled_rx), (release_tx, release_rx)) = (channel(), channel());
+    let digest = Digest::of(&big);
+    let store = &fixture.store("a");
+    let (stalled_tx, stalled_rx) = channel();
+    let (release_tx, release_rx) = channel();
     thread::scope(|scope| {
         let from = bytes[..bytes.len() - 100_000].chain(StalledReader(stalled_tx, release_rx));
         let slow = scope.spawn(move || receive(store, from, &[]).is_err());
@@ -692,12 +702,15 @@ fn a_stalled_upload_does_not_block_a_pull_and_is_cleaned_up_later() {
 #[test]
 fn a_retry_resumes_while_the_previous_attempt_is_still_stalled() {
     let fixture = Fixture::new();
-    let (images, big) = (names(&["web:1"]), random_files(0..100).finish());
+    let images = names(&["web:1"]);
+    let big = random_files(0..100).finish();
     let sources = [fixture.source(&layout("web:1", &[hello_layer(), big.clone()]).tar())];
     let bytes = build_bundle(&recipe(&images, &sources));
     let bundle = fixture.open(&bytes, &[]).unwrap();
-    let (digest, store) = (Digest::of(&big), &fixture.store("a"));
-    let ((stalled_tx, stalled_rx), (release_tx, release_rx)) = (channel(), channel());
+    let digest = Digest::of(&big);
+    let store = &fixture.store("a");
+    let (stalled_tx, stalled_rx) = channel();
+    let (release_tx, release_rx) = channel();
     thread::scope(|scope| {
         let from = bytes[..bytes.len() - 100_000].chain(StalledReader(stalled_tx, release_rx));
         let lost = scope.spawn(move || receive(store, from, &[]).is_err());
@@ -786,7 +799,8 @@ fn rejects_invalid_bundles_with_specific_errors_and_leaves_no_files() {
     let key = SecretKey::parse(SECRET_KEY, &mut || panic!("it has no password")).unwrap();
     let unsigned = build_bundle(&recipe(&images, &sources));
     let mut recipe = recipe(&images, &sources);
-    (recipe.key, recipe.comment) = (Some(&key), "for a test");
+    recipe.key = Some(&key);
+    recipe.comment = "for a test";
     let signed = build_bundle(&recipe);
     let keys: Vec<PublicKey> = vec![PUBLIC_KEY.parse().unwrap()];
 

@@ -263,7 +263,8 @@ fn two_concurrent_fetches_share_downloaded_layers() {
         assert!(fetch.close(&partial).unwrap());
     };
     // Both lack all their layers, and each downloads some of them.
-    let (web_layers, db_layers) = (web.layers().unwrap(), db.layers().unwrap());
+    let web_layers = web.layers().unwrap();
+    let db_layers = db.layers().unwrap();
     assert_eq!((web_layers.len(), db_layers[0]), (2, web_layers[0]));
     download(&mut db, db_layers[1]);
     download(&mut web, web_layers[0]);
@@ -342,7 +343,8 @@ fn an_older_layer_without_a_sample_is_also_searched_for_chunks() {
 
 #[test]
 fn chunks_shared_by_two_layers_of_an_image_are_transferred_once() {
-    let (local, peer) = (node(), node());
+    let local = node();
+    let peer = node();
     load(&peer.1, &layout("web:1", &[layer(1), layer(2)]).tar()).unwrap();
     let target = peer.1.resolve("web:1", None).unwrap().target.digest;
     let mut fetch = start_fetch(&local.1, &peer.1, "web:1", target);
@@ -411,7 +413,8 @@ fn detects_wrong_documents_chunk_lists_and_chunks() {
 
     // A chunk list and parts that match each other, but not the layer's digest.
     let other = random_bytes(9, usize::try_from(size).unwrap());
-    let (bad_peer, blob) = (node(), Digest::of(&other));
+    let bad_peer = node();
+    let blob = Digest::of(&other);
     fs::write(
         bad_peer.0.path().join("blobs/sha256").join(blob.hex()),
         &other,

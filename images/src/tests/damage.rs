@@ -42,10 +42,12 @@ fn loaded(archive: &[u8]) -> Node {
 
 /// Returns the regular files that are not empty, by their paths below `root`.
 fn files(root: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let (mut found, mut dirs) = (BTreeMap::new(), vec![root.to_owned()]);
+    let mut found = BTreeMap::new();
+    let mut dirs = vec![root.to_owned()];
     while let Some(dir) = dirs.pop() {
         for entry in fs::read_dir(dir).unwrap().flatten() {
-            let (path, metadata) = (entry.path(), entry.metadata().unwrap());
+            let path = entry.path();
+            let metadata = entry.metadata().unwrap();
             if metadata.is_dir() {
                 dirs.push(path);
             } else if metadata.is_file() && metadata.len() > 0 {
@@ -77,8 +79,10 @@ fn fetch(to: &Store, from: &Store, target: Digest) {
 fn damage_to_any_file_is_named_and_repaired() {
     let archive = archive();
     let peer = loaded(&archive);
-    let (target, host) = (peer.1.target_of("web:1").unwrap(), Platform::host());
-    let (all, layers) = (files(peer.0.path()), files(&peer.0.path().join("layers")));
+    let target = peer.1.target_of("web:1").unwrap();
+    let host = Platform::host();
+    let all = files(peer.0.path());
+    let layers = files(&peer.0.path().join("layers"));
     assert_eq!(all.len(), 14, "{:?}", all.keys());
     for (file, mut flipped) in all {
         flipped[40] ^= 1;
@@ -136,7 +140,8 @@ fn a_repair_restores_lost_entries_and_reaches_open_files() {
     fs::remove_dir_all(dirs[1].join("etc")).unwrap();
     fs::write(dirs[2].join("etc/3"), "wrong").unwrap();
     fs::remove_dir_all(&dirs[3]).unwrap();
-    let (mut open, mut bytes) = (File::open(dirs[2].join("etc/3")).unwrap(), Vec::new());
+    let mut open = File::open(dirs[2].join("etc/3")).unwrap();
+    let mut bytes = Vec::new();
     load(&store, &archive).unwrap();
     open.read_to_end(&mut bytes).unwrap();
     assert!(bytes == random_bytes(3, 70_000));
@@ -164,12 +169,14 @@ fn a_tar_that_overwrites_its_own_files_is_intact() {
 
 #[test]
 fn a_copy_for_another_platform_is_no_copy_for_this_one() {
-    let (mut layout, other) = (LayoutBuilder::default(), "linux/mips".parse().unwrap());
+    let mut layout = LayoutBuilder::default();
+    let other = "linux/mips".parse().unwrap();
     let images = [&Platform::host(), &other].map(|it| layout.image(&it.to_string(), &[]));
     let index = serde_json::json!({"schemaVersion": 2, "manifests": images});
     let index = layout.blob(index.to_string().as_bytes());
     layout.name(index, "web:1");
-    let (peer, Node(_dir, store)) = (loaded(&layout.tar()), node());
+    let peer = loaded(&layout.tar());
+    let Node(_dir, store) = node();
     let target = peer.1.target_of("web:1").unwrap();
     let mut copy = store.fetch(target, None, Some(other.clone()));
     while let Some(digest) = copy.next_document().unwrap() {

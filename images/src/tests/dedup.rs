@@ -29,7 +29,8 @@ fn load_version(store: &Store, version: &str, files: TarBuilder) -> PathBuf {
     let layer = files.file("version", version).finish();
     let archive = layout(&format!("x:{version}"), std::slice::from_ref(&layer)).tar();
     let loaded = load(store, &archive).unwrap();
-    let (mut blob, mut bytes) = (store.blob(&Digest::of(&layer)).unwrap().0, Vec::new());
+    let mut blob = store.blob(&Digest::of(&layer)).unwrap().0;
+    let mut bytes = Vec::new();
     blob.read_to_end(&mut bytes).unwrap();
     assert!(bytes == layer);
     store.layers(&loaded[0].id).unwrap().remove(0)

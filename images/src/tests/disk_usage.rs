@@ -119,7 +119,8 @@ fn a_load_needs_space_for_the_image_plus_one_layer() {
 #[test]
 fn the_table_is_not_written_early_if_no_blob_file_can_be_deleted() {
     let dir = tempfile::tempdir().unwrap();
-    let (store, table) = (open(dir.path()), dir.path().join("images/table.json"));
+    let store = open(dir.path());
+    let table = dir.path().join("images/table.json");
     let [first, second, third, last] = layers::<4>();
     let known = [first, second.clone(), third.clone()];
     load(&store, &archive("x:1", &known)).unwrap();
@@ -134,7 +135,8 @@ fn the_table_is_not_written_early_if_no_blob_file_can_be_deleted() {
 /// Returns a copy of the store taken while the second of two layers is unpacked, as a power failure
 /// would leave it.
 fn snapshot_mid_load(dir: &Path, is_bundle: bool) -> PathBuf {
-    let (data, snapshot) = (dir.join("data"), dir.join("cut"));
+    let data = dir.join("data");
+    let snapshot = dir.join("cut");
     let layers = layers::<2>();
     let last = Digest::of(&layers[1]);
     let bytes = archive("x:1", &layers);
@@ -265,7 +267,8 @@ fn images_are_evicted_when_inodes_run_low() {
 /// Runs a test on a tmpfs with these mount options, and unmounts it even if the test fails.
 fn on_tmpfs(options: &str, test: impl FnOnce(&Path)) {
     use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
-    let (dir, options) = (tempfile::tempdir().unwrap(), CString::new(options).unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let options = CString::new(options).unwrap();
     let mounted = mount("card", dir.path(), "tmpfs", MountFlags::empty(), &*options);
     mounted.expect("root may mount");
     let result = catch_unwind(AssertUnwindSafe(|| test(dir.path())));

@@ -13,10 +13,8 @@ fn store() -> (tempfile::TempDir, Store) {
 
 /// Returns an archive in the format of Docker before version 25.
 fn legacy_docker_archive() -> Vec<u8> {
-    let (a, b) = (
-        hello_layer(),
-        TarBuilder::new().file("second", "2").finish(),
-    );
+    let a = hello_layer();
+    let b = TarBuilder::new().file("second", "2").finish();
     let config = image_config(
         &Platform::host().to_string(),
         vec![Digest::of(&a), Digest::of(&b), Digest::of(&a)],
@@ -354,7 +352,8 @@ fn concurrent_loads_share_layers_safely() {
         .collect();
     std::thread::scope(|scope| {
         for n in 0..8_u8 {
-            let (store, shared) = (store.clone(), shared.clone());
+            let store = store.clone();
+            let shared = shared.clone();
             scope.spawn(move || {
                 let own = TarBuilder::new().file("own", [n]).finish();
                 let layers = [shared, vec![own]].concat();
@@ -391,7 +390,8 @@ fn concurrent_loads_share_layers_safely() {
 
 #[test]
 fn attestations_and_signatures_are_not_taken_for_images() {
-    let (host, payload) = (Platform::host().to_string(), b"{\"predicate\":1}");
+    let host = Platform::host().to_string();
+    let payload = b"{\"predicate\":1}";
     let like_image = image_config(&host, vec![Digest::of(payload)]);
     for (has_subject, config, config_type, layer_type) in [
         (true, &like_image[..], "", ""),
@@ -407,8 +407,10 @@ fn attestations_and_signatures_are_not_taken_for_images() {
         for is_nested in [false, true] {
             let mut layout = LayoutBuilder::default();
             let mut image = layout.image(&host, &uncompressed_layers(&[hello_layer()]));
-            let (mut config, mut layer) = (layout.blob(config), layout.blob(payload));
-            (config["mediaType"], layer["mediaType"]) = (json!(config_type), json!(layer_type));
+            let mut config = layout.blob(config);
+            let mut layer = layout.blob(payload);
+            config["mediaType"] = json!(config_type);
+            layer["mediaType"] = json!(layer_type);
             let mut other = layout.blob(
                 json!({"config": config, "layers": [layer]})
                     .to_string()
@@ -434,7 +436,8 @@ fn attestations_and_signatures_are_not_taken_for_images() {
 #[test]
 fn an_image_saved_without_a_name_is_found_by_its_digest() {
     use crate::bundle::{Archive, Source};
-    let (dir, mut layout) = (tempfile::tempdir().unwrap(), LayoutBuilder::default());
+    let dir = tempfile::tempdir().unwrap();
+    let mut layout = LayoutBuilder::default();
     let image = layout.image("linux/arm64", &uncompressed_layers(&[hello_layer()]));
     let pinned = format!("web@{}", image["digest"].as_str().unwrap());
     layout.index.push(image);

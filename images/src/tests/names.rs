@@ -167,7 +167,9 @@ fn an_image_in_use_survives_a_forced_removal() {
 fn prune_skips_used_tagged_held_and_filtered_images() {
     let (_dir, store) = store_with(&["a:1", "b:1", "c:1", "d:1"]);
     let id = |name: &str| store.resolve(name, None).unwrap().id;
-    let (a, b, c) = (id("a:1"), id("b:1"), id("c:1"));
+    let a = id("a:1");
+    let b = id("b:1");
+    let c = id("c:1");
     assert_eq!(store.prune(false, &[], &|_| false).unwrap().removed, []);
     let hold = store.hold(&b);
     let pruned = store

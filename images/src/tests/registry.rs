@@ -37,7 +37,8 @@ impl MockRegistry {
     fn serve(self: &Arc<Self>) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let host = listener.local_addr().unwrap().to_string();
-        let (registry, own_host) = (Arc::clone(self), host.clone());
+        let registry = Arc::clone(self);
+        let own_host = host.clone();
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 // Ignore clients that disconnect.
@@ -295,7 +296,8 @@ fn pulls_a_docker_hub_image_from_a_mirror() {
 #[test]
 fn registry_errors_use_dockers_messages() {
     let dir = tempfile::tempdir().unwrap();
-    let (registry, store) = (Arc::new(registry()), open(dir.path()));
+    let registry = Arc::new(registry());
+    let store = open(dir.path());
     let host = registry.serve();
     let pull = |name: &str, login: &Login| {
         let name = format!("{host}/{name}");
@@ -325,7 +327,8 @@ fn a_blob_with_the_wrong_digest_is_not_stored() {
             blob[1000] ^= 1;
         }
     }
-    let (registry, store) = (Arc::new(registry), open(dir.path()));
+    let registry = Arc::new(registry);
+    let store = open(dir.path());
     let name = format!("{}/a:1", registry.serve());
     let result = store.pull(&name, None, Some(&test_login()), &mut |_| Ok(()));
     let message = result.unwrap_err().message;
@@ -339,7 +342,8 @@ fn a_blob_with_the_wrong_digest_is_not_stored() {
 #[test]
 fn a_pull_replaces_the_damaged_files_that_it_would_skip() {
     let dir = tempfile::tempdir().unwrap();
-    let (registry, store) = (Arc::new(registry()), open(dir.path()));
+    let registry = Arc::new(registry());
+    let store = open(dir.path());
     let name = format!("{}/a:1", registry.serve());
     let pull = || {
         store

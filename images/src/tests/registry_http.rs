@@ -61,7 +61,8 @@ impl MockServer {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let host = listener.local_addr().unwrap().to_string();
         let requests = Arc::<Mutex<Vec<Request>>>::default();
-        let (log, tls) = (Arc::clone(&requests), tls.map(Arc::new));
+        let log = Arc::clone(&requests);
+        let tls = tls.map(Arc::new);
         let respond = move |request: &Request| {
             log.lock().unwrap().push(request.clone());
             respond(request)
@@ -164,7 +165,8 @@ impl Node {
     }
 
     fn pull_as(&self, host: &str, login: Option<&Login>) -> Result<Pulled, RegistryFailure> {
-        let (name, platform) = (format!("{host}/app:1"), Platform::host());
+        let name = format!("{host}/app:1");
+        let platform = Platform::host();
         self.store
             .try_pull(&name, Some(&platform), login, &mut |_| Ok(()))
     }
@@ -186,10 +188,8 @@ fn node() -> Node {
 
 #[test]
 fn the_platform_in_the_index_overrides_the_config() {
-    let (mock, node) = (
-        MockServer::start(None, repository_for("linux/s390x")),
-        node(),
-    );
+    let mock = MockServer::start(None, repository_for("linux/s390x"));
+    let node = node();
     node.pull(&mock.host).unwrap();
     let name = format!("{}/app:1", mock.host);
     assert!(node.store.resolve(&name, Some(&Platform::host())).is_ok());
@@ -241,7 +241,8 @@ fn a_rate_limit_counts_as_reachable_and_retry_after_is_obeyed() {
 
 #[test]
 fn a_short_retry_after_is_waited_out() {
-    let (repository, is_first) = (repository(), Mutex::new(true));
+    let repository = repository();
+    let is_first = Mutex::new(true);
     let mock = MockServer::start(None, move |request| {
         match std::mem::take(&mut *is_first.lock().unwrap()) {
             true => empty("503 Service Unavailable\r\nRetry-After: 1"),
@@ -259,7 +260,8 @@ fn a_redirected_registry_gets_the_login_but_blob_storage_does_not() {
         Some("Bearer s") => content(request),
         _ => challenge(request),
     });
-    let (content, storage_host) = (repository(), storage.host.clone());
+    let content = repository();
+    let storage_host = storage.host.clone();
     let moved = MockServer::start(None, move |request| {
         match (request.path(), request.header("authorization")) {
             (path, _) if path.starts_with("/token") => empty("302 Found\r\nLocation: issue"),
@@ -377,7 +379,8 @@ fn node_behind_proxy(
             let upstream = TcpStream::connect(&registry.host).unwrap();
             let pairs = [(&downstream, &upstream), (&upstream, &downstream)];
             for (from, to) in pairs.map(|(a, b)| (a.try_clone(), b.try_clone())) {
-                let (mut from, mut to) = (from.unwrap(), to.unwrap());
+                let mut from = from.unwrap();
+                let mut to = to.unwrap();
                 std::thread::spawn(move || {
                     (io::copy(&mut from, &mut to), to.shutdown(Shutdown::Write))
                 });

@@ -19,11 +19,10 @@ fn restart(Node(dir, store): Node) -> Node {
 #[test]
 fn a_received_file_survives_power_cuts_and_becomes_the_layers_own() {
     let (peer, target) = node_with_image("web:1", layer(1));
-    let (digest, size) = (Digest::of(&layer(1)), layer(1).len() as u64);
-    let (list, layout) = (
-        peer.1.chunks(&digest).unwrap(),
-        peer.1.layout(&digest).unwrap(),
-    );
+    let digest = Digest::of(&layer(1));
+    let size = layer(1).len() as u64;
+    let list = peer.1.chunks(&digest).unwrap();
+    let layout = peer.1.layout(&digest).unwrap();
     let local = node();
     let fetch = start_fetch(&local.1, &peer.1, "web:1", target);
     let partial = fetch
@@ -119,7 +118,8 @@ fn a_stream_resumes_or_ends_at_any_offset() {
             assert_eq!(Appender::stored_bytes(&path), cut as u64);
             let mut appender = Appender::open(&path, u64::MAX).unwrap();
             appender.append(&tar[cut..end]).unwrap();
-            let (file, mut read) = (appender.finish().unwrap(), vec![0; end]);
+            let file = appender.finish().unwrap();
+            let mut read = vec![0; end];
             assert_eq!(file.size().unwrap(), end as u64);
             file.read_exact_at(&mut read, 0).unwrap();
             assert!(tar.starts_with(&read), "{cut} {end}");

@@ -136,7 +136,8 @@ impl Node {
 
 #[test]
 fn a_layer_is_stored_once_and_rebuilt_correctly_at_any_offset() {
-    let (mut local, layer) = (node(), mixed_layer());
+    let mut local = node();
+    let layer = mixed_layer();
     let blob = Digest::of(&layer);
     load(
         &local.1,
@@ -181,8 +182,10 @@ fn a_layer_is_stored_once_and_rebuilt_correctly_at_any_offset() {
 
 #[test]
 fn the_content_of_a_compressed_layer_is_readable_by_its_diff_id() {
-    let (local, layer) = (node(), large_layer("file"));
-    let (compressed, blob) = (gzip(&layer), Digest::of(&layer));
+    let local = node();
+    let layer = large_layer("file");
+    let compressed = gzip(&layer);
+    let blob = Digest::of(&layer);
     let mut images = LayoutBuilder::default();
     let layers = [(compressed.clone(), layer.clone())];
     let image = images.image(&Platform::host().to_string(), &layers);
@@ -196,7 +199,9 @@ fn the_content_of_a_compressed_layer_is_readable_by_its_diff_id() {
 
 #[test]
 fn a_saved_layer_is_identical_to_the_loaded_one() {
-    let (local, peer, layer) = (node(), node(), mixed_layer());
+    let local = node();
+    let peer = node();
+    let layer = mixed_layer();
     load(
         &local.1,
         &layout("x:1", &[hello_layer(), layer.clone()]).tar(),
@@ -207,7 +212,8 @@ fn a_saved_layer_is_identical_to_the_loaded_one() {
     let name = format!("blobs/sha256/{}", Digest::of(&layer).hex());
     let mut entries = archive.entries().unwrap().map(Result::unwrap);
     let entry = entries.find(|entry| *entry.path_bytes() == *name.as_bytes());
-    let (mut entry, mut bytes) = (entry.unwrap(), Vec::new());
+    let mut entry = entry.unwrap();
+    let mut bytes = Vec::new();
     entry.read_to_end(&mut bytes).unwrap();
     assert!(bytes == layer);
     load(&peer.1, &saved).unwrap();
@@ -262,10 +268,8 @@ fn a_layer_modified_on_disk_counts_as_missing_until_reloaded() {
         |file| fs::remove_file(file).unwrap(),
     ];
     let layer = large_layer("file");
-    let (blob, archive) = (
-        Digest::of(&layer),
-        layout("x:1", std::slice::from_ref(&layer)).tar(),
-    );
+    let blob = Digest::of(&layer);
+    let archive = layout("x:1", std::slice::from_ref(&layer)).tar();
     for (damage, is_read) in damages
         .into_iter()
         .flat_map(|corrupt| [(corrupt, true), (corrupt, false)])
@@ -294,10 +298,8 @@ fn a_layer_modified_on_disk_counts_as_missing_until_reloaded() {
 fn a_reader_of_a_removed_layer_does_not_damage_the_reloaded_one() {
     let local = node();
     let layer = large_layer("file");
-    let (blob, archive) = (
-        Digest::of(&layer),
-        layout("x:1", std::slice::from_ref(&layer)).tar(),
-    );
+    let blob = Digest::of(&layer);
+    let archive = layout("x:1", std::slice::from_ref(&layer)).tar();
     load(&local.1, &archive).unwrap();
     let reader = local.1.inner.blobs.reader(&blob).unwrap();
     local.1.remove("x:1", false, &[]).unwrap();
@@ -313,7 +315,8 @@ fn tar_split_metadata_is_deleted_only_once_the_blob_file_exists() {
     let layer = large_layer("file");
     let blob = Digest::of(&layer);
     load(&local.1, &layout("x:1", std::slice::from_ref(&layer)).tar()).unwrap();
-    let (blobs, downloaded) = (&local.1.inner.blobs, local.path("came"));
+    let blobs = &local.1.inner.blobs;
+    let downloaded = local.path("came");
     let file = crate::staging::Appender::open(&downloaded, 0)
         .unwrap()
         .finish()
@@ -330,7 +333,8 @@ fn tar_split_metadata_is_deleted_only_once_the_blob_file_exists() {
 
 #[test]
 fn a_load_does_not_commit_layers_that_another_thread_is_unpacking() {
-    let (local, layer) = (node(), large_layer("file"));
+    let local = node();
+    let layer = large_layer("file");
     let chain = Digest::of(&layer);
     lock(&local.1.inner.state).unpacked.insert(chain, 150_000);
     load(&local.1, &two_platform_archive(&layer)).unwrap();
@@ -379,10 +383,8 @@ fn data_with_the_wrong_digest_does_not_replace_a_layer() {
 #[test]
 fn a_needed_blob_outlives_the_image_whose_directory_rebuilds_it() {
     let local = node();
-    let (layer, other) = (
-        large_layer("shared"),
-        TarBuilder::new().file("other", "other").finish(),
-    );
+    let layer = large_layer("shared");
+    let other = TarBuilder::new().file("other", "other").finish();
     let blob = Digest::of(&layer);
     let is_intact = || local.read(&blob).is_ok_and(|bytes| bytes == layer);
     // On two different parents the layer gets two directories, and either one is enough.
@@ -400,7 +402,8 @@ fn a_needed_blob_outlives_the_image_whose_directory_rebuilds_it() {
     let local = local.restart();
     local.save("both:1").unwrap();
     // The layer is also kept if the tar-split metadata cannot be listed.
-    let (tar_split_dir, aside) = (local.path("blobs/husks"), local.path("aside"));
+    let tar_split_dir = local.path("blobs/husks");
+    let aside = local.path("aside");
     fs::rename(&tar_split_dir, &aside).unwrap();
     local.1.prune(false, &[], &|_| false).unwrap_err();
     fs::rename(&aside, &tar_split_dir).unwrap();
@@ -414,7 +417,8 @@ fn a_crash_leaves_either_the_blob_file_or_a_way_to_rebuild_it() {
     let mut local = node();
     load(&local.1, &layout("old:1", &[hello_layer()]).tar()).unwrap();
     let table = local.path("images/table.json");
-    let (before, dirs) = (fs::read(&table).unwrap(), list_paths(&local.path("layers")));
+    let before = fs::read(&table).unwrap();
+    let dirs = list_paths(&local.path("layers"));
     let layer = large_layer("new");
     let blob = Digest::of(&layer);
     let archive = layout("new:1", &[hello_layer(), layer.clone()]).tar();
@@ -458,7 +462,8 @@ fn a_crash_leaves_either_the_blob_file_or_a_way_to_rebuild_it() {
 
 #[test]
 fn a_blob_that_was_damaged_before_it_is_unpacked_is_rejected() {
-    let (local, layer) = (node(), large_layer("file"));
+    let local = node();
+    let layer = large_layer("file");
     let blob = Digest::of(&layer);
     let mut lease = Lease::new(&local.1.inner);
     lease.write(&mut layer.as_slice(), Some(blob)).unwrap();
@@ -480,7 +485,8 @@ fn a_blob_that_was_damaged_before_it_is_unpacked_is_rejected() {
 
 #[test]
 fn the_stored_chunk_list_is_served_only_while_the_layer_matches_it() {
-    let (local, layer) = (node(), large_layer("file"));
+    let local = node();
+    let layer = large_layer("file");
     let blob = Digest::of(&layer);
     let archive = layout("x:1", std::slice::from_ref(&layer)).tar();
     let id = load(&local.1, &archive).unwrap()[0].id;
@@ -500,9 +506,11 @@ fn the_stored_chunk_list_is_served_only_while_the_layer_matches_it() {
 #[test]
 fn a_layer_that_stands_in_for_a_blob_outlives_its_failed_load() {
     for is_needed in [false, true] {
-        let (local, layer) = (node(), large_layer("file"));
+        let local = node();
+        let layer = large_layer("file");
         let blob = Digest::of(&layer);
-        let (mut failing, mut other) = (Lease::new(&local.1.inner), Lease::new(&local.1.inner));
+        let mut failing = Lease::new(&local.1.inner);
+        let mut other = Lease::new(&local.1.inner);
         let hello = Digest::of(&hello_layer());
         let chain = chain_ids(&[hello, blob]);
         for (depth, tar) in [hello_layer(), layer.clone()].iter().enumerate() {
@@ -534,7 +542,8 @@ fn a_layer_that_stands_in_for_a_blob_outlives_its_failed_load() {
 
 #[test]
 fn a_reader_that_opened_a_blob_file_outlives_its_replacement() {
-    let (local, layer) = (node(), large_layer("file"));
+    let local = node();
+    let layer = large_layer("file");
     let blob = Digest::of(&layer);
     let mut reader = None;
     let archive = layout("x:1", std::slice::from_ref(&layer)).tar();
@@ -549,7 +558,8 @@ fn a_reader_that_opened_a_blob_file_outlives_its_replacement() {
 
 #[test]
 fn a_layer_that_occurs_twice_in_an_image_is_unpacked_twice() {
-    let (local, layer) = (node(), large_layer("file"));
+    let local = node();
+    let layer = large_layer("file");
     let blob = Digest::of(&layer);
     let archive = layout("x:1", &[layer.clone(), hello_layer(), layer.clone()]).tar();
     load(&local.1, &archive).unwrap();

@@ -80,7 +80,8 @@ fn a_small_change_in_a_compressed_layer_transfers_few_bytes() {
 
 #[test]
 fn reuses_chunks_from_a_layer_of_another_image() {
-    let (local, peer) = (node(), node());
+    let local = node();
+    let peer = node();
     load(&local.1, &layout("plain:1", &[layer(1)]).tar()).unwrap();
     load(&peer.1, &archive(2).0).unwrap();
     let transferred = update(&local.1, &peer.1, 2);
@@ -89,7 +90,8 @@ fn reuses_chunks_from_a_layer_of_another_image() {
 
 #[test]
 fn a_layer_is_fetched_compressed_if_that_is_smaller_than_its_new_chunks() {
-    let (local, peer) = (node(), node());
+    let local = node();
+    let peer = node();
     let shared = random_bytes(1, 1_500_000);
     let plain = TarBuilder::new().file("shared", &shared).finish();
     load(&local.1, &layout("plain:1", &[plain]).tar()).unwrap();
@@ -115,7 +117,8 @@ fn a_layer_is_fetched_compressed_if_that_is_smaller_than_its_new_chunks() {
 
 #[test]
 fn a_layer_is_fetched_compressed_without_a_similar_local_layer() {
-    let (local, peer) = (node(), node());
+    let local = node();
+    let peer = node();
     let (archive, [compressed, content]) = archive(1);
     load(&peer.1, &archive).unwrap();
     load(&peer.1, &layout("plain:1", &[layer(2)]).tar()).unwrap();
@@ -131,7 +134,8 @@ fn a_layer_is_fetched_compressed_without_a_similar_local_layer() {
 
 #[test]
 fn switching_between_compressed_and_plain_deletes_the_other_partial() {
-    let (local, peer) = (node(), node());
+    let local = node();
+    let peer = node();
     let [(old, _), (new, [compressed, content])] = [1, 2].map(archive);
     load(&local.1, &old).unwrap();
     load(&peer.1, &new).unwrap();
@@ -168,7 +172,8 @@ fn switching_between_compressed_and_plain_deletes_the_other_partial() {
 
 #[test]
 fn uncompressed_content_is_evicted_if_there_is_no_space_to_unpack_it() {
-    let (local, peer) = (node(), node());
+    let local = node();
+    let peer = node();
     let (archive, [compressed, content]) = archive(1);
     load(&peer.1, &archive).unwrap();
     let target = peer.1.resolve("web:1", None).unwrap().target.digest;
@@ -205,7 +210,9 @@ fn uncompressed_content_is_evicted_if_there_is_no_space_to_unpack_it() {
 
 #[test]
 fn an_image_fetched_uncompressed_can_be_resolved_saved_and_reloaded() {
-    let (mut local, peer, other) = (node(), node(), node());
+    let mut local = node();
+    let peer = node();
+    let other = node();
     let [(old, _), (new, digests)] = [1, 2].map(archive);
     load(&local.1, &old).unwrap();
     load(&peer.1, &new).unwrap();
@@ -291,7 +298,9 @@ fn receive(store: &Store, bundle: &[u8]) -> Digest {
 
 #[test]
 fn bundles_accept_uncompressed_content_in_place_of_a_compressed_layer() {
-    let (local, peer, other) = (node(), node(), node());
+    let local = node();
+    let peer = node();
+    let other = node();
     let [(old, _), (new, digests)] = [1, 2].map(archive);
     load(&local.1, &old).unwrap();
     load(&peer.1, &new).unwrap();
@@ -329,11 +338,14 @@ fn bundles_accept_uncompressed_content_in_place_of_a_compressed_layer() {
 
 #[test]
 fn an_image_fetched_uncompressed_keeps_its_digest_when_saved_as_stored() {
-    let (peer, local, restored) = (node(), node(), node());
+    let peer = node();
+    let local = node();
+    let restored = node();
     load(&peer.1, &archive(2).0).unwrap();
     load(&local.1, &archive(1).0).unwrap();
     update(&local.1, &peer.1, 2);
-    let (target, mut saved) = (peer.1.target_of("web:2").unwrap(), Vec::new());
+    let target = peer.1.target_of("web:2").unwrap();
+    let mut saved = Vec::new();
     local
         .1
         .save_as_stored(&[target.to_string()], &mut saved)

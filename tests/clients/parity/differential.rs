@@ -15,7 +15,8 @@ fn stack_config(node: &Node, client: Client, args: &[&str]) -> CmdOutput {
 /// Checks that skep prints the same output as Docker for every file that Docker accepts.
 fn compare(seeds: u64, files: fn(u64) -> [(&'static str, String); 2]) {
     let node = Node::prepare(&Arc::new(Lan::new()), "one");
-    let (mut accepted, mut mismatches) = (0, Vec::new());
+    let mut accepted = 0;
+    let mut mismatches = Vec::new();
     for seed in 0..seeds {
         for (name, text) in files(seed) {
             fs::write(node.dir().join(name), text).unwrap();

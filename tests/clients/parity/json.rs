@@ -83,7 +83,8 @@ const MAP_FIELDS: &[&str] = &[
 
 #[test]
 fn responses_have_all_fields_of_dockerd() {
-    let (node, peer) = (Node::start("one"), Dockerd::start());
+    let node = Node::start("one");
+    let peer = Dockerd::start();
     node.load("busybox");
     peer.load("busybox");
     let ours = |args: &[&str]| node.docker(args);
@@ -93,10 +94,8 @@ fn responses_have_all_fields_of_dockerd() {
     for path in PATHS {
         let fields =
             |socket: &Path, exec: &str| field_types(&get_json(socket, &path.replace("EXEC", exec)));
-        let (ours, theirs) = (
-            fields(&node.socket(), &exec[0]),
-            fields(&peer.socket(), &exec[1]),
-        );
+        let ours = fields(&node.socket(), &exec[0]);
+        let theirs = fields(&peer.socket(), &exec[1]);
         for (name, kind) in theirs {
             let is_excused = MISSING_FIELDS.iter().any(|(part, _)| name.contains(part));
             match ours.get(&name) {

@@ -13,9 +13,11 @@ pub(crate) fn mask_volatile(text: &str) -> String {
 /// Replaces `word` wherever it is not part of a longer word.
 pub(crate) fn replace_word(text: &str, word: &str, with: &str) -> String {
     let is_part = |c: Option<char>| c.is_some_and(|c| c.is_ascii_alphanumeric());
-    let (mut replaced, mut rest) = (String::new(), text);
+    let mut replaced = String::new();
+    let mut rest = text;
     while let Some(index) = rest.find(word) {
-        let (before, after) = (&rest[..index], &rest[index + word.len()..]);
+        let before = &rest[..index];
+        let after = &rest[index + word.len()..];
         let inside = is_part(before.chars().last().or(replaced.chars().last()));
         replaced += before;
         replaced += match inside || is_part(after.chars().next()) {

@@ -416,7 +416,8 @@ pub(crate) fn compare(
     let modern = has_modern_client(peer);
     let mut mismatches = Vec::new();
     for (line, must_match) in table {
-        let (theirs, by_docker) = (peer.masked_output(line), ours.masked_output(line));
+        let theirs = peer.masked_output(line);
+        let by_docker = ours.masked_output(line);
         match must_match {
             Clients(reason) if theirs == by_docker => {
                 mismatches.push(format!("{line}\n  the engines no longer differ: {reason}"));
@@ -461,7 +462,8 @@ fn has_modern_client(side: &Side<'_>) -> bool {
 
 #[test]
 fn both_engines_and_both_clients_print_the_same_output() {
-    let (peer, node) = (Dockerd::start(), Node::start("hive"));
+    let peer = Dockerd::start();
+    let node = Node::start("hive");
     for sample in ["busybox", "web1"] {
         peer.load(sample);
         node.load(sample);
@@ -495,6 +497,7 @@ fn both_engines_and_both_clients_print_the_same_output() {
         });
     }
     mismatches.extend(compare(SERVICE_COMMANDS, &theirs, &ours, &own));
-    let (count, mismatches) = (mismatches.len(), mismatches.join("\n"));
+    let count = mismatches.len();
+    let mismatches = mismatches.join("\n");
     assert!(count == 0, "{count} lines differ:\n{mismatches}");
 }

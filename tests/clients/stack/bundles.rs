@@ -102,7 +102,8 @@ fn deploys_a_stack_and_its_images_from_a_signed_bundle() {
     run(Command::new("skopeo").args(["copy", "-q", &busybox, &layout])).ok();
     let layout = format!("oci-layout:{}", path("layout"));
     let create = |stack: &str, output: &str, more: &[&str]| -> CmdOutput {
-        let (stack, output) = (path(stack), path(output));
+        let stack = path(stack);
+        let output = path(output);
         let args = ["bundle", "create", &stack, "-o", &output, "--from"];
         let args = [&args[..], &[&web, "--from", &layout], more].concat();
         node.skep(&args)
@@ -166,7 +167,8 @@ fn deploys_a_stack_and_its_images_from_a_signed_bundle() {
         locked.exits(0).err.contains("secrets were not applied"),
         "{locked}"
     );
-    let (stack, full) = (path("stack.yml"), path("whole.skep"));
+    let stack = path("stack.yml");
+    let full = path("whole.skep");
     node.skep(&["bundle", "create", &stack, "-o", &full]).ok();
     let ids = |bundle: &str| {
         let args = [
@@ -186,7 +188,8 @@ fn deploys_a_stack_and_its_images_from_a_signed_bundle() {
         out.ok().starts_with("true")
     };
     assert!(secrets(&path("shop.skep")) && !secrets(&full));
-    let (old, next) = (path("shop.skep"), path("next.skep"));
+    let old = path("shop.skep");
+    let next = path("next.skep");
     let args = ["bundle", "create", &stack, "-o", &next, "--base", &old];
     node.skep(&args).ok();
     let size = fs::metadata(&next).expect("it was made").len();
@@ -261,7 +264,8 @@ fn images_of_every_tool_run_from_one_bundle() {
     fs::write(path("tools.yml"), stack).expect("a file can be written");
     let layouts = ["skopeo", "umoci", "buildah"].map(|name| format!("oci-layout:{}", path(name)));
     let archives = ["built.tar", "saved.tar"].map(|name| format!("docker-archive:{}", path(name)));
-    let (stack, bundle) = (path("tools.yml"), path("tools.skep"));
+    let stack = path("tools.yml");
+    let bundle = path("tools.skep");
     let host = dockerd.host();
     let mut create = vec!["-H", &host, "bundle", "create", &stack, "-o", &bundle];
     for from in layouts.iter().chain(&archives) {

@@ -171,7 +171,9 @@ fn real_files_become_the_services_that_dockers_client_makes() {
     // Use a private copy, because the test creates the files that the stacks refer to.
     let dir = node.dir().join("of/other/people");
     copy_dir(&real, &dir);
-    let (mut mismatches, mut deployed, mut rejected) = (Vec::new(), 0, 0);
+    let mut mismatches = Vec::new();
+    let mut deployed = 0;
+    let mut rejected = 0;
     for (name, files) in stacks(&dir) {
         let stack = read_stack(&dir, &files);
         let provided = stack.map_or_else(Vec::new, |stack| create_dependencies(&node, &stack));
@@ -276,7 +278,8 @@ fn real_files_run_with_stand_ins_for_their_images() {
 fn copy_dir(from: &Path, to: &Path) {
     fs::create_dir_all(to).expect("create directory");
     for entry in fs::read_dir(from).expect("it can be read").flatten() {
-        let (path, to) = (entry.path(), to.join(entry.file_name()));
+        let path = entry.path();
+        let to = to.join(entry.file_name());
         match path.is_dir() {
             true => copy_dir(&path, &to),
             false => {

@@ -68,7 +68,8 @@ fn both_clients_deploy_the_same_stack_and_rm_removes_all_of_it() {
         &["stack", "services", "--format", services, "shop"],
         &["stack", "ps", "--format", placed, "shop"],
     ] {
-        let (theirs, ours) = (node.docker(args), node.skep(args));
+        let theirs = node.docker(args);
+        let ours = node.skep(args);
         assert!(ours.ok().contains("shop"), "{ours}");
         assert_eq!(theirs.ok(), ours.ok(), "{args:?}");
     }

@@ -160,7 +160,8 @@ fn files_are_included_and_profiles_chosen() {
         command.args(["stack", "config", "-c"]).arg(&stack);
         run(command.args(args))
     };
-    let (some, all) = (config_with(&[]), config_with(&["--profile", "debug"]));
+    let some = config_with(&[]);
+    let all = config_with(&["--profile", "debug"]);
     fs::remove_dir_all(&dir).expect("remove directory");
     let data = dir.join("db/data").display().to_string();
     assert!(some.ok().contains(&data), "{some}");

@@ -10,7 +10,8 @@ fn a_refused_deploy_changes_nothing() {
     node.load("web1");
     node.skep(&["swarm", "init"]).ok();
     let path = |name: &str| node.dir().join(name).display().to_string();
-    let (file, bundle) = (path("stack.yml"), path("shop.skep"));
+    let file = path("stack.yml");
+    let bundle = path("shop.skep");
     let write = |keys: &str| {
         let text = format!(
             "services: {{app: {{image: 'web:1', ports: ['80:80']}}, web: {{image: 'web:1', {keys}}}}}\n\
@@ -71,7 +72,8 @@ fn dockerd_gets_a_stack_in_steps() {
             .args(args.split(' '));
         run_with_input(&mut command, text.as_bytes())
     };
-    let (deploy, own) = ("deploy --resolve-image never -c - shop", "content: a");
+    let deploy = "deploy --resolve-image never -c - shop";
+    let own = "content: a";
     stack(deploy, "external: true").fails_with("secret not found: key");
     stack(&format!("{deploy} --rollback-on-failure"), own).fails_with("newer than 0.2.0");
     assert!(

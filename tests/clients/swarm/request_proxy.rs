@@ -52,7 +52,8 @@ fn task_on(cluster: &Cluster, number: usize) -> String {
 #[test]
 fn a_worker_serves_swarm_api_requests() {
     let cluster = start_cluster();
-    let (manager, worker) = (&cluster[0], &cluster[1]);
+    let manager = &cluster[0];
+    let worker = &cluster[1];
     let output = |node: &Node, args: &[&str]| node.docker(args).ok().to_owned();
     let info = ["info", "--format", "{{.Swarm.ControlAvailable}}"];
     assert_eq!(output(worker, &info), "false");
@@ -201,7 +202,8 @@ fn check_copy(node: &Node, client: Client, name: &str) {
     let content: Vec<u8> = (0..1_000_000_u32).flat_map(u32::to_le_bytes).collect();
     std::fs::write(&file, &content).expect("written");
     let back = node.dir().join("back");
-    let (sent, got) = (file.display().to_string(), back.display().to_string());
+    let sent = file.display().to_string();
+    let got = back.display().to_string();
     let copy = |from: &str, to: &str| node.client(client, &["cp", from, to]);
     copy(&sent, &format!("{name}:/tmp/it")).ok();
     copy(&format!("{name}:/tmp/it"), &got).ok();

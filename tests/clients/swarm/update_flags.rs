@@ -215,7 +215,8 @@ fn run_updates(session: &Session) -> Vec<Outcome> {
     let mut outcomes = Vec::new();
     for (flag, [first, second, other, third], removed) in ADD_RM_FLAGS {
         create(session);
-        let (add, rm) = (&*format!("--{flag}-add"), &*format!("--{flag}-rm"));
+        let add = &*format!("--{flag}-add");
+        let rm = &*format!("--{flag}-rm");
         for flags in [
             &[add, first, add, second][..],
             &[add, other],

@@ -8,7 +8,8 @@ use std::process::Command;
 #[test]
 fn the_example_runs_from_a_bundle_and_keeps_its_data() {
     let cluster = Cluster::start(1, 1);
-    let (node, dir) = (&cluster[0], cluster[0].dir().join("pc"));
+    let node = &cluster[0];
+    let dir = cluster[0].dir().join("pc");
     for (sample, name) in [
         ("nginx", "nginx:stable"),
         ("python", "python:3-slim"),
@@ -40,10 +41,8 @@ fn the_example_runs_from_a_bundle_and_keeps_its_data() {
     cluster.wait_for_tasks(0, "guestbook_web", 1, &[]);
     serves("", &[], "Guest book");
     serves("entries", &["-d", "Ann was here"], "Ann was here");
-    let (app, db) = (
-        container(&cluster, "guestbook_app"),
-        container(&cluster, "guestbook_db"),
-    );
+    let app = container(&cluster, "guestbook_app");
+    let db = container(&cluster, "guestbook_db");
 
     copy().ok();
     fs::write(dir.join("site/index.html"), "Visitors").unwrap();

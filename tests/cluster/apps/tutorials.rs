@@ -109,7 +109,8 @@ fn check_voting_isolation(cluster: &Cluster) {
             .wait_for_addresses(&service, &network, tasks)
             .remove(0)
     };
-    let (redis, db) = (on("redis", "frontend", 1), on("db", "backend", 1));
+    let redis = on("redis", "frontend", 1);
+    let db = on("db", "backend", 1);
     for (from, expected) in [
         (on("vote", "frontend", 2), [true, false]),
         (on("worker", "backend", 2), [true, true]),
@@ -125,7 +126,8 @@ fn check_voting_isolation(cluster: &Cluster) {
 fn run_wordsmith(cluster: &Cluster) {
     deploy(cluster, Client::Skep, "words", &[]).ok();
     wait_for_replicas(cluster, "words_words", 5);
-    let (mut hosts, mut node) = (BTreeSet::new(), 0);
+    let mut hosts = BTreeSet::new();
+    let mut node = 0;
     until("every task has found a word", || {
         node = (node + 1) % 3;
         let output = get_page(cluster, node, 5002, "");

@@ -48,8 +48,11 @@ pub(crate) fn run_scenario(cluster: &Cluster) {
         cluster[0].docker(&args).ok();
     }
     let on = |service: &str, network| cluster.wait_for_addresses(service, network, 1).remove(0);
-    let (vote, worker) = (on("vote", "front"), on("worker", "front"));
-    let (redis, db, result) = (on("redis", "front"), on("db", "back"), on("result", "back"));
+    let vote = on("vote", "front");
+    let worker = on("worker", "front");
+    let redis = on("redis", "front");
+    let db = on("db", "back");
+    let result = on("result", "back");
     until("a vote is taken", || {
         redis_cli(
             cluster,

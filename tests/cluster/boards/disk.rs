@@ -126,7 +126,8 @@ fn a_limit_survives_a_reboot_and_goes_with_its_node() {
     let mut node = node_with_disk();
     node.throttle_disk(Some(rate));
     node.reboot();
-    let (dir, cgroup) = (node.dir(), node.cgroup());
+    let dir = node.dir();
+    let cgroup = node.cgroup();
     assert!(has_limit(&cgroup, rate) && is_attached_below(&dir));
     drop(node);
     assert!(!has_limit(&cgroup, rate));

@@ -63,7 +63,8 @@ fn wait_for_output(node: &Node, container: &str, command: &str, expected: &str) 
 #[test]
 fn a_file_follows_the_services_on_the_tasks_networks_and_is_always_whole() {
     let cluster = Cluster::start(1, 1);
-    let (manager, worker) = (&cluster[0], &cluster[1]);
+    let manager = &cluster[0];
+    let worker = &cluster[1];
     cluster.load("web1");
     manager
         .skep(&["swarm", "update", "--worker-access", "none"])

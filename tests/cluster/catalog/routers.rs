@@ -9,10 +9,8 @@ const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Returns the status and the body of the router's answer.
 fn get(node: &Node, host: &str, path: &str) -> String {
-    let (host, url) = (
-        format!("Host: {host}"),
-        format!("http://{}{path}", node.address()),
-    );
+    let host = format!("Host: {host}");
+    let url = format!("http://{}{path}", node.address());
     let answer = node.run(&["curl", "-sm10", "-w", " %{http_code}", "-H", &host, &url]);
     answer.out.split_whitespace().collect::<Vec<_>>().join(" ")
 }

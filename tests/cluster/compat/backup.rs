@@ -61,10 +61,8 @@ fn a_backup_of_version_2_restores_with_its_images() {
 fn a_backup_whose_images_are_cut_off_restores_without_them() {
     let node = Node::start("blank");
     import_image(&node, 1);
-    let (whole, cut) = (
-        fs::read(skep_compat::path(VERSION_2)).unwrap(),
-        node.dir().join("cut"),
-    );
+    let whole = fs::read(skep_compat::path(VERSION_2)).unwrap();
+    let cut = node.dir().join("cut");
     fs::write(&cut, &whole[..whole.len() - 100]).unwrap();
     restore(node, cut.to_str().unwrap(), &["--skip-images"]);
 }

@@ -36,12 +36,14 @@ secrets: {{{}}}
 pub(super) fn create(node: &Node) -> PathBuf {
     import_image(node, 1);
     import_image(node, 2);
-    let (input, output) = (node.dir(), node.dir().join("bundles"));
+    let input = node.dir();
+    let output = node.dir().join("bundles");
     fs::create_dir(&output).unwrap();
     fs::write(input.join("key"), SECRET_KEY).unwrap();
     fs::write(input.join("password"), "hunter2").unwrap();
     fs::write(output.join("passphrase"), "open sesame").unwrap();
-    let (from, to) = (input.display(), output.display());
+    let from = input.display();
+    let to = output.display();
     let secure_flags =
         format!("--sign {from}/key --with-secrets --passphrase-file {to}/passphrase");
     for (name, stack, flags) in [

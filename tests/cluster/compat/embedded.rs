@@ -161,7 +161,8 @@ fn the_workers_grants_are_the_last_measured_service() {
         managers: Vec::new(),
     });
     let mut worker = Engine::new(leader.now, WALL, config, Recovered::default()).unwrap();
-    let (from, message) = (peer(LEADER, NodeRole::Manager), Message::Bulletin(info));
+    let from = peer(LEADER, NodeRole::Manager);
+    let message = Message::Bulletin(info);
     let received = TransportEvent::Received { from, message };
     drop(worker.step(leader.now, WALL, Input::Heard(received)));
     assert_eq!(worker.view().worker_access(), WorkerAccess::Read);
@@ -244,7 +245,8 @@ impl Keys for LastSigned {
 /// A part is encoded as its kind, its ID and its bytes. The last two begin with their lengths.
 #[test]
 fn a_gossip_record_has_exposed_ports_managers_and_the_listings_stamp() {
-    let (mut leader, signed) = (Leader::new(), LastSigned::default());
+    let mut leader = Leader::new();
+    let signed = LastSigned::default();
     let keys = signed.clone();
     leader
         .engine

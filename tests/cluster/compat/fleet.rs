@@ -47,7 +47,8 @@ pub(crate) fn released_fleet() -> Fleet {
 #[test]
 #[cfg_attr(not(target_arch = "x86_64"), ignore = "the fixture images are amd64")]
 fn released_provisioning_directories_form_a_fleet() {
-    let (fleet, lan) = (released_fleet(), Arc::new(Lan::new()));
+    let fleet = released_fleet();
+    let lan = Arc::new(Lan::new());
     let mut nodes = ["founder", "member", "member"].map(|role| fleet.flash(&lan, role));
     let [_, edited, waiting] = &nodes;
     let settings = skep_compat::path("released/skep.toml");

@@ -28,7 +28,8 @@ pub(super) fn addr(node: u8) -> SocketAddr {
 }
 
 pub(super) fn peer(node: u8, role: NodeRole) -> Peer {
-    let (node, addr) = (id(node), addr(node));
+    let addr = addr(node);
+    let node = id(node);
     Peer { node, role, addr }
 }
 

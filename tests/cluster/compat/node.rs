@@ -26,7 +26,8 @@ fn populate(node: &mut Node) {
     let directory = node.dir();
     fs::write(directory.join("password"), "hunter2").unwrap();
     fs::write(directory.join("page"), "slot {{.Task.Slot}}").unwrap();
-    let (dir, busybox) = (directory.display(), format!("-v {BUSYBOX}:{BUSYBOX}:ro"));
+    let dir = directory.display();
+    let busybox = format!("-v {BUSYBOX}:{BUSYBOX}:ro");
     for command in [
         // The certificates must outlive the fixture.
         "swarm init --cert-expiry 170000h --snapshot-interval 8 --max-snapshots 1 \

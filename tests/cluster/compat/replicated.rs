@@ -124,10 +124,8 @@ fn a_stored_replica_is_promoted_and_a_stored_key_is_admitted() {
     wait_for_service(&manager, 2);
     wait_for_address(&manager);
 
-    let (laptop, key) = (
-        Laptop::new(manager.lan()),
-        manager.dir().join("fixture/reader.access"),
-    );
+    let laptop = Laptop::new(manager.lan());
+    let key = manager.dir().join("fixture/reader.access");
     laptop
         .skep("reader", &format!("access import {}", key.display()))
         .ok();

@@ -166,7 +166,8 @@ impl Claims {
 
 /// Gets the databases running on a replica, and then ends the primary's outage.
 fn replace_primary(swarm: &mut Swarm, mut claims: Claims, replica: usize, outage: Outage) -> f64 {
-    let (old, began) = (claims.primary, now());
+    let old = claims.primary;
+    let began = now();
     if !swarm.setup.is_auto {
         claims.watch(swarm, "the primary is down, and the replica up", |status| {
             let mut complete = status
@@ -190,7 +191,8 @@ fn replace_primary(swarm: &mut Swarm, mut claims: Claims, replica: usize, outage
 
 /// Returns when a replica's disk is written, which mostly means that it takes a round.
 fn wait_for_round(replica: &Node) {
-    let (began, written) = (Instant::now(), replica.disk_written_bytes());
+    let began = Instant::now();
+    let written = replica.disk_written_bytes();
     while replica.disk_written_bytes() == written && began.elapsed() < ROUND_WAIT {
         sleep(Duration::from_millis(2));
     }

@@ -73,10 +73,14 @@ impl Ledger {
         let complete = self.unread.rfind('\n').map_or(0, |it| it + 1);
         for line in String::from_iter(self.unread.drain(..complete)).lines() {
             let words = Vec::from_iter(line.split(' '));
-            let (id, time) = (words[0], words[1].parse().unwrap());
+            let id = words[0];
+            let time = words[1].parse().unwrap();
             let run = self.runs.entry(id.to_owned()).or_default();
             match &words[2..] {
-                ["started", node] => (run.node, run.started) = ((*node).to_owned(), time),
+                ["started", node] => {
+                    run.node = (*node).to_owned();
+                    run.started = time;
+                }
                 ["committed", number] => {
                     run.commits.push(time);
                     assert_eq!(number.parse(), Ok(run.rows_found() + run.commits.len()));

@@ -59,12 +59,11 @@ struct Summary {
 #[ignore = "needs an optimised binary: tests/run databases"]
 fn every_copy_is_sound_and_within_its_reported_lag() {
     let setting = |name, default| std::env::var(name).map_or(default, |it| it.parse().expect(name));
-    let (faults, seed) = (
-        setting("SKEP_FAULTS", FAULTS),
-        setting("SKEP_FAULT_SEED", 0),
-    );
+    let faults = setting("SKEP_FAULTS", FAULTS);
+    let seed = setting("SKEP_FAULT_SEED", 0);
     assert!(faults > 0, "SKEP_FAULTS must be at least 1");
-    let (summary, began) = (&Mutex::default(), now());
+    let summary = &Mutex::default();
+    let began = now();
     let mut seeds = Random(seed as u64);
     let failed = thread::scope(|scope| {
         let swarms = Vec::from_iter((0..faults).zip(SETUPS).map(|(index, setup)| {
@@ -101,10 +100,8 @@ fn run(setup: Setup, count: usize, mut random: Random, summary: &Mutex<Summary>)
     let mut swarm = Swarm::start(setup);
     let (mut status, _) = swarm.settle();
     for number in 1..=count {
-        let (fault, primary) = (
-            Fault::choose(setup.is_auto, &mut random),
-            status.copies[0].node,
-        );
+        let fault = Fault::choose(setup.is_auto, &mut random);
+        let primary = status.copies[0].node;
         let thread = thread::current();
         println!(
             "{:.0} {}: {number} of {count}: {fault:?}, with the primary on n{primary}",
@@ -145,7 +142,8 @@ fn check_losses(
     old: usize,
     synced: Option<f64>,
 ) -> (usize, f64) {
-    let (mut lost, mut excess) = (0, 0.0_f64);
+    let mut lost = 0;
+    let mut excess = 0.0_f64;
     for (ledger, writer) in swarm.ledgers.iter_mut().zip(writers) {
         for row in ledger.take_lost(writer) {
             let what = format!(
@@ -155,7 +153,8 @@ fn check_losses(
             let Some(synced) = synced.filter(|_| row.node == swarm.cluster[old].hostname()) else {
                 panic!("{what}, which no promotion has replaced");
             };
-            (lost, excess) = (lost + 1, excess.max(synced - row.acknowledged));
+            lost += 1;
+            excess = excess.max(synced - row.acknowledged);
             assert!(
                 excess <= REPORT_DELAY,
                 "{what}, {excess:.2} s older than the reported lag"

@@ -111,7 +111,8 @@ impl Swarm {
 
     /// Returns `None` while there is no leader.
     pub(super) fn status(&self) -> Option<Status> {
-        let (asked, path) = (now(), format!("/skep/v1/replicated-volumes?name={VOLUME}"));
+        let asked = now();
+        let path = format!("/skep/v1/replicated-volumes?name={VOLUME}");
         let reply = self.cluster[self.via].api("GET", &path, None).json;
         let volume = &reply["Volumes"][0];
         let copy = |copy: &Value| {

@@ -31,7 +31,8 @@ impl Damage {
 
 /// Returns skep's own files that have contents: one of each kind, by its path without IDs.
 fn own_files(node: &Node) -> BTreeMap<String, PathBuf> {
-    let (mut dirs, mut files) = (vec![node.data_dir()], BTreeMap::new());
+    let mut dirs = vec![node.data_dir()];
+    let mut files = BTreeMap::new();
     while let Some(dir) = dirs.pop() {
         for entry in fs::read_dir(dir).expect("lists").flatten() {
             let path = entry.path();
@@ -66,8 +67,10 @@ struct Site {
 
 impl Site {
     fn start(managers: usize, workers: usize) -> Self {
-        let (cluster, number) = (Cluster::start(managers, workers), managers + workers - 1);
-        let (node, id) = (&cluster[number], cluster.id_of(number));
+        let cluster = Cluster::start(managers, workers);
+        let number = managers + workers - 1;
+        let node = &cluster[number];
+        let id = cluster.id_of(number);
         node.load("busybox");
         create_file(node, "config create conf", "configured");
         let service = format!(
@@ -125,7 +128,8 @@ impl Site {
     }
 
     fn check_repair(&self, file: &Path, case: &str) {
-        let (node, file) = (self.node(), file.display());
+        let node = self.node();
+        let file = file.display();
         let repaired = format!("repaired file: {file}:");
         until(&format!("{case}: info names it as repaired"), || {
             let warnings = node.info("{{.Warnings}}");
@@ -197,7 +201,9 @@ fn a_worker_makes_a_new_seal_and_runs_its_containers_without_its_key() {
 
     site.boot_without(&["node/key", "node/key.copy"]);
     site.check_containers("no key");
-    let (manager, node, old) = (&site.cluster[0], site.node(), &site.id);
+    let manager = &site.cluster[0];
+    let node = site.node();
+    let old = &site.id;
     assert!(
         node.info("{{.Swarm.Error}}")
             .contains("node/key is damaged")

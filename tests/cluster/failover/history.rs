@@ -47,10 +47,8 @@ fn every_node_tells_one_history_also_without_the_leader_and_without_quorum() {
         &cluster[1],
         "service create -d --name once --restart-condition none --constraint node.role==worker busybox false",
     );
-    let (order, failure) = (
-        "service create, name=once, by=root on n1",
-        "task fail, name=once, node=n3, non-zero exit (1)",
-    );
+    let order = "service create, name=once, by=root on n1";
+    let failure = "task fail, name=once, node=n3, non-zero exit (1)";
     assert_told_once(&cluster[3], &[order, failure]);
     let seen = live.output();
     assert_eq!(count(&seen, "by=") + count(&seen, "task fail"), 0, "{seen}");
@@ -72,11 +70,10 @@ fn every_node_tells_one_history_also_without_the_leader_and_without_quorum() {
 
     let leader = cluster.leader();
     cluster[leader].power_off();
-    let (next, gap) = (
-        cluster.leader_except(&[leader]),
-        format!("history incomplete n{leader}"),
-    );
-    let (last, elected) = (3 - leader - next, format!("name=n{next}, leader.new=true"));
+    let next = cluster.leader_except(&[leader]);
+    let gap = format!("history incomplete n{leader}");
+    let last = 3 - leader - next;
+    let elected = format!("name=n{next}, leader.new=true");
     // The write shows that this manager knows the new leader.
     skep(&cluster[last], "service rm once");
     cluster[next].power_off();

@@ -30,9 +30,11 @@ fn check_writes(node: &Node, what: &str, copies: u64, work: impl FnOnce() + Send
         )
     };
     sync(node);
-    let (before, mut dirty) = (counters(), 0);
+    let before = counters();
+    let mut dirty = 0;
     std::thread::scope(|scope| {
-        let (work, mut is_done) = (scope.spawn(work), false);
+        let work = scope.spawn(work);
+        let mut is_done = false;
         while !is_done {
             is_done = work.is_finished();
             let (used, written) = counters();
@@ -62,7 +64,8 @@ fn every_bulk_write_has_bounded_dirty_data() {
     node.use_disk(768);
     node.boot();
     node.throttle_disk(Some(CARD));
-    let (node, dir) = (&node, node.dir().display().to_string());
+    let dir = node.dir().display().to_string();
+    let node = &node;
     let image = noise_image(&node.dir(), 192, BYTES / 96);
     for (name, files) in [
         ("one", 1),
@@ -122,7 +125,8 @@ fn stalled_disks_cause_no_election_and_mark_no_node_down() {
             .skep(&["run", "-d", "--name=fill", "busybox", "sh", "-c", fill])
             .ok();
     }
-    let (leader, elections) = (cluster.leader(), cluster.elections());
+    let leader = cluster.leader();
+    let elections = cluster.elections();
     let followers = [(leader + 1) % 3, (leader + 2) % 3];
     for slow in [&[leader][..], &followers, &[0, 1, 2]] {
         slow.iter()

@@ -62,7 +62,8 @@ fn stalls_on_all_links_restart_no_task_and_fail_no_write() {
 
     // The task of a node that really is gone is rescheduled, and the leader logs why.
     let leader = cluster.leader();
-    let (start, name) = (Instant::now(), cluster[3].hostname().to_owned());
+    let start = Instant::now();
+    let name = cluster[3].hostname().to_owned();
     cluster[3].power_off();
     cluster.wait_for_tasks(leader, "web", 4, &[3]);
     eprintln!("replaced after {:?}", start.elapsed());

@@ -28,7 +28,8 @@ fn event_and_log_streams_survive_a_leader_change() {
     let events = ["events", "--filter", "type=service", "--format", format];
     let logs = ["service", "logs", "-f", "--raw", "tick"];
     let watch = |args: &[&str]| [3, other].map(|on| cluster[on].spawn_client(Client::Docker, args));
-    let (events, logs) = (watch(&events), watch(&logs));
+    let events = watch(&events);
+    let logs = watch(&logs);
     wait_for_subscriptions(&cluster, &events);
     assert_event_delivered(&cluster, &events, "before");
     for log in &logs {

@@ -123,7 +123,8 @@ fn card_refuses_what_the_board_would() {
 
 #[test]
 fn every_text_file_is_read_as_windows_saves_it() {
-    let (fleet, node) = (signed_fleet(), Node::start("n0"));
+    let fleet = signed_fleet();
+    let node = Node::start("n0");
     node.load("web1");
     node.skep(&["swarm", "init"]).ok();
     let write = r#"cp -r founder dir; echo Küche >pass; printf 'A=Küche\nB=1\n' >env

@@ -57,7 +57,8 @@ fn response(digest: &str, port: u16) -> Vec<u8> {
 
 #[test]
 fn two_fleets_on_one_lan_stay_apart_despite_false_responses() {
-    let (ours, theirs) = (bare_fleet(), bare_fleet());
+    let ours = bare_fleet();
+    let theirs = bare_fleet();
     let lan = Arc::new(Lan::new());
     let [mut founder, mut member] = ["founder", "member"].map(|it| ours.flash(&lan, it));
     let mut others = ["founder", "member"].map(|it| theirs.flash(&lan, it));

@@ -43,10 +43,8 @@ fn drop_bundle(fleet: &Fleet, node: &Node, name: &str) -> Result<String, String>
 
 #[test]
 fn a_bundle_whose_service_crashes_fails_with_the_tasks_error() {
-    let (fleet, mut node) = (
-        Fleet::prepare(),
-        Node::prepare(&Arc::new(Lan::new()), "till"),
-    );
+    let fleet = Fleet::prepare();
+    let mut node = Node::prepare(&Arc::new(Lan::new()), "till");
     watch_bundles(&mut node, &[]);
     node.start_agent();
     node.skep(&["swarm", "init"]).ok();

@@ -110,7 +110,8 @@ fn every_command_of_the_tutorial_does_what_it_says() {
         .ok();
     let page = fs::read_to_string(root().join("docs/tutorial.md")).unwrap();
     for pair in Vec::from_iter(page.split("```")).chunks_exact(2) {
-        let (prose, (language, code)) = (pair[0], pair[1].split_once('\n').unwrap());
+        let prose = pair[0];
+        let (language, code) = pair[1].split_once('\n').unwrap();
         prose
             .lines()
             .filter_map(|it| it.strip_prefix("## "))

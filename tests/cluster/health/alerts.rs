@@ -27,7 +27,8 @@ impl Receiver {
             move_into_link_name_space(netns.as_fd(), Some(LinkNameSpaceType::Network)).unwrap();
             TcpListener::bind("10.77.0.1:9000").unwrap()
         });
-        let (listener, receiver) = (bound.join().unwrap(), Arc::new(Self::default()));
+        let listener = bound.join().unwrap();
+        let receiver = Arc::new(Self::default());
         let shared = receiver.clone();
         std::thread::spawn(move || {
             listener
@@ -40,7 +41,8 @@ impl Receiver {
 
     fn serve(&self, mut stream: TcpStream) -> std::io::Result<()> {
         stream.set_read_timeout(Some(Duration::from_secs(5)))?;
-        let (mut reader, mut head) = (BufReader::new(&stream), String::new());
+        let mut reader = BufReader::new(&stream);
+        let mut head = String::new();
         while reader.read_line(&mut head)? > 2 {}
         let length = head
             .lines()
@@ -70,7 +72,8 @@ impl Receiver {
         let [firing, resolved] = self.wait_for("POST /hook-s3cret", 2).try_into().unwrap();
         for ((head, body), status) in [(&firing, "firing"), (&resolved, "resolved")] {
             assert!(head.contains("authorization: Basic YW5uOnB3"), "{head}");
-            let (alert, labels) = (&body["alerts"][0], &body["commonLabels"]);
+            let alert = &body["alerts"][0];
+            let labels = &body["commonLabels"];
             let found = [
                 &body["version"],
                 &body["status"],
@@ -94,7 +97,8 @@ impl Receiver {
 #[test]
 fn the_urls_are_checked_tested_and_never_shown() {
     let cluster = Cluster::start(2, 0);
-    let (node, receiver) = (&cluster[1], Receiver::start(cluster[0].lan()));
+    let node = &cluster[1];
+    let receiver = Receiver::start(cluster[0].lan());
     skep(node, "alert test").fails_with("has no webhook");
     skep(node, "swarm update --alert-webhook nas/hook").fails_with("--alert-webhook: invalid URL");
     skep(node, &format!("swarm update {URLS}")).ok();
@@ -127,7 +131,8 @@ fn a_dead_leader_is_one_message_and_its_return_waits_for_the_uplink() {
     let mut cluster = Cluster::start(3, 0);
     let receiver = Receiver::start(cluster[0].lan());
     skep(&cluster[0], &format!("swarm update {URLS}")).ok();
-    let (leader, began) = (cluster.leader(), std::time::Instant::now());
+    let leader = cluster.leader();
+    let began = std::time::Instant::now();
     cluster[leader].power_off();
     receiver.wait_for("POST", 1);
     println!("the alert took {:?}", began.elapsed());

@@ -84,7 +84,8 @@ fn every_manager_names_each_broken_service_and_no_other() {
     for node in [&cluster[0], &cluster[1]] {
         wait_for_list(node, &Vec::from_iter(expected.iter().map(String::as_str)));
         until("doctor and the metrics have the same list", || {
-            let (doctor, page) = (skep(node, "doctor"), metrics(node));
+            let doctor = skep(node, "doctor");
+            let page = metrics(node);
             assert!(!doctor.exits(1).out.contains("hunter2"), "{doctor}");
             let agrees = SERVICES.iter().all(|(name, _, kind)| {
                 let in_page = page.contains(&format!("type=\"service\",object=\"{name}\""));

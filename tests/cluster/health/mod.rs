@@ -22,10 +22,8 @@ fn listed(node: &Node) -> BTreeSet<String> {
 
 #[track_caller]
 fn wait_for_list(node: &Node, expected: &[&str]) {
-    let (expected, mut last) = (
-        BTreeSet::from_iter(expected.iter().map(|it| it.to_string())),
-        BTreeSet::new(),
-    );
+    let expected = BTreeSet::from_iter(expected.iter().map(|it| it.to_string()));
+    let mut last = BTreeSet::new();
     within(TIMEOUT, &format!("the conditions are {expected:?}"), || {
         std::thread::sleep(Duration::from_millis(500));
         if std::mem::replace(&mut last, listed(node)) != last {

@@ -113,7 +113,8 @@ impl Board {
 
     /// Returns a command on this machine for which `ssh` leads to the board.
     pub(super) fn with_ssh(&self, program: impl AsRef<Path>) -> Command {
-        let (stubs, others) = (self.dir().join("host"), std::env::var("PATH").unwrap());
+        let stubs = self.dir().join("host");
+        let others = std::env::var("PATH").unwrap();
         let mut command = Command::new(program.as_ref());
         command.env("PATH", format!("{}:{others}", stubs.display()));
         command

@@ -87,7 +87,8 @@ fn both_packages_have_a_notice_for_all_code_in_the_binary() {
 #[test]
 fn a_crate_without_a_licence_text_stops_the_packaging() {
     let board = Board::new();
-    let (empty, dist) = (board.dir().join("empty"), board.dir().join("dist"));
+    let empty = board.dir().join("empty");
+    let dist = board.dir().join("dist");
     fs::create_dir(&empty).unwrap();
     let moved = format!(
         r#"{} "$@" | sed 's|"[^"]*/foca-[^/"]*/Cargo.toml"|"{}/Cargo.toml"|'"#,

@@ -114,7 +114,8 @@ fn the_archive_and_then_the_deb_replace_an_earlier_installation() {
 #[test]
 fn packages_for_another_architecture_are_complete_signed_and_reproducible() {
     let board = Board::new();
-    let (dir, dist) = (board.dir(), board.dir().join("dist"));
+    let dir = board.dir();
+    let dist = board.dir().join("dist");
     write_armv7_header(&dir.join("armv7"));
     let emulator = dir.join("host/qemu-arm-static");
     write_script(

@@ -63,8 +63,10 @@ impl Stick {
 
     /// Does what the udev rule does, after the commands `before`.
     fn plug_after(&self, before: &str, node: &Node) -> CmdOutput {
-        let (skep, run_dir) = (skep(), node.run_dir());
-        let (skep, run_dir) = (skep.display(), run_dir.display());
+        let skep = skep();
+        let run_dir = node.run_dir();
+        let skep = skep.display();
+        let run_dir = run_dir.display();
         run_with_timeout(
             TIMEOUT,
             &mut self.shell(&format!(
@@ -132,7 +134,8 @@ fn a_stick_is_not_mounted_unless_it_is_wanted_and_foreign() {
 #[test]
 fn a_signed_bundle_deploys_once_and_a_failed_one_is_tried_again() {
     let cluster = Cluster::start(1, 1);
-    let (manager, worker) = (&cluster[0], &cluster[1]);
+    let manager = &cluster[0];
+    let worker = &cluster[1];
     let stick = Stick::new(manager);
     let key = stick.dir.join("key.pub").display().to_string();
     let update = ["swarm", "update", "--worker-access", "none", "--bundle-key"];

@@ -76,7 +76,8 @@ fn task_on(cluster: &Cluster, number: usize, service: &str) -> Option<String> {
 /// Sends a request from the task on node `from` to the task on node `to`, resolved by name.
 fn request_by_name(cluster: &Cluster, from: usize, to: usize) -> Option<()> {
     let [client, server] = [from, to].map(|number| task_on(cluster, number, "web-open"));
-    let (client, server) = (client?, server?);
+    let client = client?;
+    let server = server?;
     let address = format!("$(getent hosts {server} | cut -d' ' -f1)");
     let script = format!("printf 'GET / HTTP/1.0\\r\\n\\r\\n' | nc -w 5 {address} 8000");
     let output = cluster[from].docker(&["exec", &client, "sh", "-c", &script]);

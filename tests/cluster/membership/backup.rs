@@ -32,7 +32,8 @@ pub(crate) fn backup(node: &Node) -> PathBuf {
 pub(crate) fn restore(node: &Node, file: &Path, flags: &str) -> CmdOutput {
     let passphrase = node.dir().join("passphrase");
     fs::write(&passphrase, PASSPHRASE).unwrap();
-    let (file, passphrase) = (file.display(), passphrase.display());
+    let file = file.display();
+    let passphrase = passphrase.display();
     let command = format!("swarm init --restore {file} --passphrase-file {passphrase} {flags}");
     skep(node, &command)
 }
@@ -56,7 +57,8 @@ fn wait_until_ready(cluster: &Cluster, manager: usize, numbers: &[usize]) {
     within(RETURN_TIMEOUT, "the workers follow the manager", || {
         let rows = cluster.node_ls_from(manager)?;
         let is_back = |number: &usize| {
-            let (hostname, managers) = (cluster[*number].hostname(), "{{.Swarm.RemoteManagers}}");
+            let hostname = cluster[*number].hostname();
+            let managers = "{{.Swarm.RemoteManagers}}";
             let mut rows = rows.iter();
             rows.any(|row| row.hostname == hostname && row.status == "Ready")
                 && cluster[*number]
@@ -69,7 +71,9 @@ fn wait_until_ready(cluster: &Cluster, manager: usize, numbers: &[usize]) {
 
 #[test]
 fn workers_keep_their_containers_when_a_blank_node_replaces_all_managers() {
-    let (workers, late, blank) = ([2, 3], 4, 5);
+    let workers = [2, 3];
+    let late = 4;
+    let blank = 5;
     let mut cluster = Cluster::unjoined(6);
     cluster.init();
     for (number, role) in [(1, "manager"), (2, "worker"), (3, "worker")] {
@@ -84,7 +88,8 @@ fn workers_keep_their_containers_when_a_blank_node_replaces_all_managers() {
     create_on_workers(&cluster[0], "vault", "--secret pass --network front");
     assert_eq!(cluster.wait_for_tasks(0, "vault", 2, &[]), workers);
     let before = workers.map(|number| containers(&cluster[number]));
-    let (token, ca) = (cluster.token("worker"), skep(&cluster[0], "swarm ca").out);
+    let token = cluster.token("worker");
+    let ca = skep(&cluster[0], "swarm ca").out;
 
     let file = backup(&cluster[1]);
     assert_eq!(
@@ -143,7 +148,8 @@ fn workers_keep_their_containers_when_a_blank_node_replaces_all_managers() {
 #[test]
 fn a_refused_restore_or_backup_changes_nothing() {
     let cluster = Cluster::unjoined(2);
-    let (manager, blank) = (&cluster[0], &cluster[1]);
+    let manager = &cluster[0];
+    let blank = &cluster[1];
     let other = blank.dir().join("other");
     try_backup(blank, &other, PASSPHRASE).fails_with("not a swarm manager");
     cluster.init();

@@ -49,7 +49,8 @@ fn a_second_uplink_does_not_replace_a_lease_and_is_left_if_it_was_stored() {
 
 #[test]
 fn a_lone_manager_hears_queries_on_a_late_link() {
-    let (lan, fleet) = (Arc::new(Lan::new()), Fleet::prepare());
+    let lan = Arc::new(Lan::new());
+    let fleet = Fleet::prepare();
     fleet.init(&[]).ok();
     let mut founder = fleet.flash(&lan, "founder");
     founder.boot();

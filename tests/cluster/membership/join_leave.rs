@@ -9,7 +9,8 @@ const ALREADY_IN_SWARM: &str = "This node is already part of a swarm";
 #[test]
 fn two_nodes_join_and_share_a_service() {
     let cluster = Cluster::unjoined(2);
-    let (one, two) = (&cluster[0], &cluster[1]);
+    let one = &cluster[0];
+    let two = &cluster[1];
     cluster.load("busybox");
     cluster.init();
     let token = cluster.token("worker");

@@ -26,7 +26,8 @@ pub(crate) fn foreign() -> Vec<u8> {
 
 /// Compiles a C program with this body.
 pub(super) fn program(node: &Node, body: &str) -> Vec<u8> {
-    let (source, binary) = (node.dir().join("main.c"), node.dir().join("main"));
+    let source = node.dir().join("main.c");
+    let binary = node.dir().join("main");
     let text = format!("#include <stdlib.h>\n#include <unistd.h>\nint main(void) {{ {body} }}\n");
     fs::write(&source, text).unwrap();
     run(Command::new("cc").arg(source).arg("-o").arg(&binary)).ok();
@@ -243,7 +244,8 @@ fn a_sole_node_keeps_its_upgrade_until_another_binary_is_installed() {
 #[test]
 fn workers_and_archives_that_fail_verification_are_refused() {
     let cluster = Cluster::start(1, 1);
-    let (manager, worker) = (&cluster[0], &cluster[1]);
+    let manager = &cluster[0];
+    let worker = &cluster[1];
     let archive = release(manager, "foreign", &foreign());
     for arguments in [&archive, "--cancel", "--retry"] {
         upgrade(worker, &[arguments]).fails_with("only a manager can upgrade");

@@ -95,7 +95,8 @@ fn cut_power(cluster: &mut Cluster) {
 
 fn upgrade_in_place(released: &Path) {
     let mut cluster = start_swarm(released);
-    let (pids_before, objects_before) = (pids(&cluster), objects(&cluster[0]));
+    let pids_before = pids(&cluster);
+    let objects_before = objects(&cluster[0]);
     let lan = cluster[0].lan().clone();
     assert_available_during(&lan, &urls(&cluster), || {
         for node in 0..NODES {
@@ -167,7 +168,8 @@ fn a_swarm_of_0_2_0_upgrades_itself_under_load() {
     // Nodes of both versions then route by each other's grants.
     let restrict = ["swarm", "update", "--worker-access", "read"];
     cluster[0].skep(&restrict).ok();
-    let (pids_before, objects_before) = (pids(&cluster), objects(&cluster[0]));
+    let pids_before = pids(&cluster);
+    let objects_before = objects(&cluster[0]);
 
     let archive = release(&cluster[0], "current", &marked("current"));
     assert_available_during(cluster[0].lan(), &urls(&cluster), || {
@@ -277,7 +279,8 @@ fn a_manager_of_0_2_0_reads_what_the_current_binary_wrote_on_trial() {
 #[ignore = "needs the binary of 0.2.0: tests/run upgrade"]
 fn boards_of_0_2_0_and_of_the_current_version_find_each_other() {
     for released in ["founder", "member"] {
-        let (fleet, lan) = (released_fleet(), Arc::new(Lan::new()));
+        let fleet = released_fleet();
+        let lan = Arc::new(Lan::new());
         let nodes = ["founder", "member"].map(|role| {
             let mut node = fleet.flash(&lan, role);
             if role == released {

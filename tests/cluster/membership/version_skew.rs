@@ -89,11 +89,9 @@ fn node_without_tasks_keeps_forwarding_while_its_agent_restarts() {
 
 /// Requests all `urls` in a loop while `act` runs, and asserts that no request fails.
 pub(crate) fn assert_available_during(lan: &Lan, urls: &[String], act: impl FnOnce()) {
-    let (stop, requests, failed) = (
-        AtomicBool::new(false),
-        AtomicUsize::new(0),
-        AtomicUsize::new(0),
-    );
+    let stop = AtomicBool::new(false);
+    let requests = AtomicUsize::new(0);
+    let failed = AtomicUsize::new(0);
     std::thread::scope(|scope| {
         scope.spawn(|| {
             while !stop.load(Ordering::Relaxed) {
@@ -111,7 +109,8 @@ pub(crate) fn assert_available_during(lan: &Lan, urls: &[String], act: impl FnOn
         let _guard = StopOnDrop(&stop);
         act();
     });
-    let (requests, failed) = (requests.into_inner(), failed.into_inner());
+    let requests = requests.into_inner();
+    let failed = failed.into_inner();
     eprintln!("{requests} requests, {failed} of them failed");
     assert!(
         requests > 20 && failed == 0,

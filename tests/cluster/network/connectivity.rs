@@ -117,7 +117,8 @@ fn udp_socket(timeout: Duration) -> UdpSocket {
 
 /// Sends a datagram to a task or VIP. The reply holds the client's address and the task's hostname.
 fn probe(address: Ipv4Addr) -> Option<String> {
-    let (socket, mut bytes) = (udp_socket(REPLY_TIMEOUT), [0; 512]);
+    let socket = udp_socket(REPLY_TIMEOUT);
+    let mut bytes = [0; 512];
     socket.connect((address, 8000)).ok()?;
     socket.send(b"ask").ok()?;
     let length = socket.recv(&mut bytes).ok()?;

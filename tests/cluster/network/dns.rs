@@ -101,7 +101,8 @@ fn a_setting_cannot_add_a_line_to_a_generated_file() {
         json!({"HostConfig": {"DnsSearch": [text]}}),
         json!({"HostConfig": {"DnsOptions": [text]}}),
     ] {
-        (body["Image"], body["Cmd"]) = (json!("busybox"), json!(["true"]));
+        body["Image"] = json!("busybox");
+        body["Cmd"] = json!(["true"]);
         assert_eq!(
             node.api("POST", "/containers/create", Some(&body)).status,
             400,

@@ -121,7 +121,8 @@ fn labels_change_without_a_restart_and_names_resolve_beside_avahi() {
     cluster.load("peer");
     let node = &mut cluster[0];
     let laptop = Node::prepare(node.lan(), "laptop");
-    let (resolver, neighbour) = (Avahi::start(&laptop), Avahi::start(node));
+    let resolver = Avahi::start(&laptop);
+    let neighbour = Avahi::start(node);
     create(node, "web", &format!("{PORTS} -l skep.mdns=Shop"));
     resolver.wait_for("shop.local", node.address());
     let tasks = skep(node, "service ps -q web");
@@ -212,7 +213,8 @@ fn a_shared_address_goes_where_the_host_mode_ports_are() {
 
 #[test]
 fn an_ipv6_address_answers_resolves_and_leaves_a_drained_node() {
-    let (cluster, address) = (Cluster::start_in(Lan::new_v6(), 1, 1), "fd77::50");
+    let cluster = Cluster::start_in(Lan::new_v6(), 1, 1);
+    let address = "fd77::50";
     cluster.load("peer");
     create(
         &cluster[0],
@@ -303,8 +305,10 @@ fn mac_of(node: &Node) -> String {
 fn doctor_says_why_nobody_holds_an_address_and_a_conflict_is_not_fought() {
     let cluster = Cluster::start(1, 0);
     cluster.load("peer");
-    let (node, printer) = (&cluster[0], Node::prepare(cluster[0].lan(), "printer"));
-    let (_avahi, taken) = (Avahi::start(&printer), printer.address().to_string());
+    let node = &cluster[0];
+    let printer = Node::prepare(cluster[0].lan(), "printer");
+    let _avahi = Avahi::start(&printer);
+    let taken = printer.address().to_string();
     let cases = [
         (
             format!("address={taken}"),
@@ -353,7 +357,8 @@ fn doctor_says_why_nobody_holds_an_address_and_a_conflict_is_not_fought() {
 fn bad_values_are_refused_on_the_client_and_at_the_api() {
     let cluster = Cluster::start(1, 0);
     cluster.load("peer");
-    let (node, file) = (&cluster[0], cluster[0].dir().join("stack.yml"));
+    let node = &cluster[0];
+    let file = cluster[0].dir().join("stack.yml");
     let write = |label: &str, ports: &str| {
         let text = format!(
             "services:\n  web:\n    image: peer:1\n    labels: ['skep.{label}']\n    ports: [{ports}]\n"

@@ -136,7 +136,8 @@ fn hold_open(streams: impl Iterator<Item = std::io::Result<TcpStream>>) -> VecDe
 /// Checks that another container on the same node is served normally while `keep_going` returns
 /// true.
 fn assert_served(bystander: &Task, phase: &str, mut keep_going: impl FnMut() -> bool + Send) {
-    let (mut requests, mut worst) = (0, Duration::ZERO);
+    let mut requests = 0;
+    let mut worst = Duration::ZERO;
     bystander.in_netns(|| {
         while keep_going() {
             let start = Instant::now();

@@ -72,7 +72,8 @@ impl LongConnection {
         let name = format!("skep-long-{}-{node}", std::process::id());
         let stop = std::env::temp_dir().join(name);
         drop(std::fs::remove_file(&stop));
-        let (host, until) = (cluster[node].address(), stop.display());
+        let host = cluster[node].address();
+        let until = stop.display();
         let script = format!(
             "exec 3<>/dev/tcp/{host}/{port} || exit 7; while [ ! -e {until} ]; do \
              echo ask >&3; read -r -t 20 told <&3 || exit 8; echo \"$told\"; sleep 0.1; done"

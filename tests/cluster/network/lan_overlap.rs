@@ -174,7 +174,8 @@ fn swarm_with_a_task() -> Cluster {
 
 fn check_swarm(cluster: &Cluster, network: &str) {
     for number in 0..2 {
-        let (node, address) = (&cluster[number], cluster[number].address().to_string());
+        let node = &cluster[number];
+        let address = cluster[number].address().to_string();
         succeeds(&address, || node.lan().run(&ping(&address)));
         wait_for_address(cluster, number);
         for protocol in ["tcp", "udp"] {

@@ -245,7 +245,8 @@ fn port_published_on_loopback_is_unreachable_from_the_lan() {
     until("it responds on its own node", || {
         (cluster[0].run(&curl).code == 0).then_some(())
     });
-    let (own, target) = (cluster[1].address(), cluster[0].address());
+    let own = cluster[1].address();
+    let target = cluster[0].address();
     let reroute = format!(
         "echo 1 >/proc/sys/net/ipv4/conf/eth0/route_localnet \
          && ip route add 127.0.0.5 via {target} src {own} table local"
@@ -284,7 +285,8 @@ pub(crate) fn wait_for_tasks(cluster: &Cluster, network: &str) -> Vec<Task> {
 }
 
 pub(crate) fn can_reach(cluster: &Cluster, from: &Task, to: &Task) -> bool {
-    let (pid, url) = (from.1.to_string(), format!("http://{}:8000/", to.2));
+    let pid = from.1.to_string();
+    let url = format!("http://{}:8000/", to.2);
     let args = ["nsenter", "-n", "-t", &pid, "curl", "-sS", "--fail"];
     let rest = ["--max-time", "2", &url];
     cluster[from.0].run(&[&args[..], &rest].concat()).code == 0

@@ -85,10 +85,8 @@ fn encrypted_overlay_traffic_is_unreadable_on_the_lan() {
     cluster.load("web1");
     create_network(&cluster, &["open"]);
     create_network(&cluster, &["--opt", "encrypted", "secret"]);
-    let (open, secret) = (
-        create_web_service(&cluster, "open"),
-        create_web_service(&cluster, "secret"),
-    );
+    let open = create_web_service(&cluster, "open");
+    let secret = create_web_service(&cluster, "secret");
     wait_for_full_mesh(&cluster, &open);
     wait_for_full_mesh(&cluster, &secret);
     let sniffer = Sniffer::on_lan(&cluster);

@@ -87,7 +87,8 @@ fn create_proxy(node: &Node, name: &str, target: &str, settings: &str, ports: &[
         "type=bind,source={},target={target},readonly",
         file.display()
     );
-    let (service, image) = (format!("front-{name}"), format!("{name}:sample"));
+    let service = format!("front-{name}");
+    let image = format!("{name}:sample");
     let args = [
         "service",
         "create",

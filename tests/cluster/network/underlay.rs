@@ -128,11 +128,13 @@ fn overlay_traffic_uses_the_data_path_address_and_port() {
     }
     let narrow = ["ip", "link", "set", "eth0", "mtu", "1400"];
     cluster[2].run(&narrow).ok();
-    let (own, data) = (cluster[0].address().to_string(), path(0));
+    let own = cluster[0].address().to_string();
+    let data = path(0);
     let args = ["swarm", "init", "--advertise-addr", &own];
     let rest = ["--data-path-addr", &data, "--data-path-port", "4799"];
     cluster[0].docker(&[&args[..], &rest].concat()).ok();
-    let (token, remote) = (cluster.token("worker"), cluster.join_address(0));
+    let token = cluster.token("worker");
+    let remote = cluster.join_address(0);
     for number in 1..3 {
         let args = ["swarm", "join", "--token", &token, "--data-path-addr"];
         let own = path(number);
@@ -234,7 +236,8 @@ fn full_mtu_arrives(from: &Task, to: &Task) -> bool {
     let mtu = mtu.and_then(|rest| rest.split(' ').next()?.parse::<usize>().ok());
     let size = mtu.expect("an interface has an MTU") - HEADER_BYTES;
     let socket = || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).expect("a socket");
-    let (sender, receiver) = (from.in_netns(socket), to.in_netns(socket));
+    let sender = from.in_netns(socket);
+    let receiver = to.in_netns(socket);
     let port = receiver.local_addr().expect("it is bound").port();
     receiver
         .set_read_timeout(Some(RECV_TIMEOUT))

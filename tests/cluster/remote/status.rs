@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 #[test]
 fn the_key_of_fleet_init_finds_the_fleet_until_it_is_revoked() {
-    let (fleet, lan) = (Fleet::with_web_bundle(), Arc::new(Lan::new()));
+    let fleet = Fleet::with_web_bundle();
+    let lan = Arc::new(Lan::new());
     let key = fs::read_to_string(fleet.path("admin.access")).unwrap();
     assert_eq!(mode(&fleet.path("admin.access")), 0o600);
     let mut nodes = ["founder", "member"].map(|role| fleet.flash(&lan, role));
@@ -16,7 +17,8 @@ fn the_key_of_fleet_init_finds_the_fleet_until_it_is_revoked() {
             .iter()
             .any(|it| dir_contains(&it.card(), keys::private_part(&key)))
     );
-    let (laptop, stranger) = (Laptop::new(&lan), Node::start_in(&lan, "stranger"));
+    let laptop = Laptop::new(&lan);
+    let stranger = Node::start_in(&lan, "stranger");
     stranger.skep(&["swarm", "init"]).ok();
     let status = || {
         laptop.skep(
@@ -55,10 +57,12 @@ fn the_key_of_fleet_init_finds_the_fleet_until_it_is_revoked() {
 
 #[test]
 fn two_swarms_of_one_fleet_are_reported_and_never_confused() {
-    let (fleet, lan) = (Fleet::prepare(), Arc::new(Lan::new()));
+    let fleet = Fleet::prepare();
+    let lan = Arc::new(Lan::new());
     assert!(fleet.init(&[]).ok().contains("skep fleet status"));
     let [mut first, mut second] = ["founder"; 2].map(|role| fleet.flash(&lan, role));
-    let (laptop, key) = (Laptop::new(&lan), fleet.path("admin.access"));
+    let laptop = Laptop::new(&lan);
+    let key = fleet.path("admin.access");
     laptop
         .skep("", &format!("access import --name shop {}", key.display()))
         .ok();

@@ -21,7 +21,8 @@ fn count_output(node: &Node, client: &str, pause: &str) -> CmdOutput {
 
 #[test]
 fn unread_input_costs_no_output_on_any_path() {
-    let (mut cluster, pem) = (Cluster::start(1, 1), SelfSigned::generate());
+    let mut cluster = Cluster::start(1, 1);
+    let pem = SelfSigned::generate();
     let [cert, key] = [pem.cert(), pem.key()].map(|it| it.display().to_string());
     let tls = format!("-H tcp://127.0.0.1:2376 --tlscacert {cert} --tlscert {cert} --tlskey {key}");
     let local = format!("-H {}", cluster[0].host());

@@ -133,7 +133,8 @@ fn rounds_need_no_manager_and_a_replica_outlives_its_swarm() {
 fn a_swarm_that_is_restored_to_before_the_adoption_follows_the_data() {
     let cluster = Cluster::start(1, 1);
     cluster.load("busybox");
-    let (manager, dir) = (&cluster[0], cluster[0].dir().display().to_string());
+    let manager = &cluster[0];
+    let dir = cluster[0].dir().display().to_string();
     skep(&cluster[1], "volume create shop_data").ok();
     until("the leader knows it", || {
         manager.api("GET", "/skep/v1/volumes", None).json[0]
@@ -172,10 +173,8 @@ fn a_replica_takes_over_from_a_read_only_card() {
         let cluster = Cluster::start_on_disks(3, 128);
         start_service(&cluster, "interval: 1s, failover: auto");
         move_to(&cluster, 2, primary).ok();
-        let (replica, synced) = (
-            copies(&cluster, 2, 2)[1],
-            wait_for_writes(&cluster[primary]),
-        );
+        let replica = copies(&cluster, 2, 2)[1];
+        let synced = wait_for_writes(&cluster[primary]);
         skep(&cluster[2], "volume sync shop_data").ok();
         cluster[primary].fail_disk();
         assert!(wait_for_writes(&cluster[replica]) > synced);
@@ -190,7 +189,8 @@ fn errors_of_the_primarys_disk_name_that_side_and_a_remedy_that_works() {
     let cluster = Cluster::start_on_disks(3, 128);
     start_service(&cluster, "interval: 1s, copies: 3");
     copies(&cluster, 0, 3);
-    let (manager, file) = (&cluster[0], cluster[0].dir().join("data.tar"));
+    let manager = &cluster[0];
+    let file = cluster[0].dir().join("data.tar");
     let cases: [(fn(&Node), _); 2] = [
         (Node::fill_disk, "on the primary's node"),
         (
@@ -233,10 +233,8 @@ fn an_import_reaches_the_replica_and_replaces_a_volume_whose_primary_is_dead() {
     )
     .ok();
     copies(&cluster, 0, 2);
-    let (import, export) = (
-        format!("volume import shop_data {file}"),
-        format!("volume export shop_data -o {file}"),
-    );
+    let import = format!("volume import shop_data {file}");
+    let export = format!("volume export shop_data -o {file}");
     skep(&cluster[0], &import).ok();
     let replicas = cluster[0].data_dir().join("volumes/.replication");
     until("the replica has it", || {

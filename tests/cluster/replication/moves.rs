@@ -8,7 +8,8 @@ use std::os::unix::fs::MetadataExt;
 fn a_local_volume_is_adopted_in_place_and_moves_without_losing_a_row() {
     let cluster = Cluster::start(1, 2);
     cluster.load("busybox");
-    let (manager, host) = (&cluster[0], |n: usize| cluster[n].hostname());
+    let manager = &cluster[0];
+    let host = |n: usize| cluster[n].hostname();
     let pinned = |n| format!("placement: {{constraints: [node.hostname=={}]}}", host(n));
     deploy(manager, "{}", &pinned(2)).ok();
     wait_for_writes(&cluster[2]);
@@ -29,7 +30,8 @@ fn a_local_volume_is_adopted_in_place_and_moves_without_losing_a_row() {
         "completed",
     );
 
-    let (replica, empty) = (nodes[1], 1 - nodes[1]);
+    let replica = nodes[1];
+    let empty = 1 - nodes[1];
     skep(&cluster[replica], "run --rm -v shop_data:/d busybox true")
         .fails_with("its primary is on");
     skep(

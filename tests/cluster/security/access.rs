@@ -7,7 +7,8 @@ use std::sync::Arc;
 #[test]
 fn worker_access_decides_what_a_workers_socket_may_do() {
     let cluster = Cluster::start(1, 1);
-    let (manager, worker) = (&cluster[0], &cluster[1]);
+    let manager = &cluster[0];
+    let worker = &cluster[1];
     cluster.load("busybox");
     let create = [
         "service",
@@ -93,7 +94,8 @@ fn worker_access_decides_what_a_workers_socket_may_do() {
 fn node_routes_between_its_links_only_with_ip_forward_no_drop() {
     for (flags, routes) in [(&[][..], false), (&["--ip-forward-no-drop"], true)] {
         let lan = Arc::new(Lan::new());
-        let (mut node, private_lan) = (Node::prepare(&lan, "pi"), Lan::new());
+        let mut node = Node::prepare(&lan, "pi");
+        let private_lan = Lan::new();
         let link_setup = format!(
             "echo 0 > /proc/sys/net/ipv4/ip_forward; \
              ip link add eth1 type veth peer name uplink netns {}; \

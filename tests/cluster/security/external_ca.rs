@@ -113,7 +113,8 @@ fn swarm_rotates_to_an_external_ca_and_back() {
 #[test]
 fn swarm_drops_its_ca_key_and_recovers_from_losing_the_external_ca() {
     let cluster = Cluster::start(1, 1);
-    let (manager, ca_host) = (&cluster[0], Node::prepare(cluster[0].lan(), "office"));
+    let manager = &cluster[0];
+    let ca_host = Node::prepare(cluster[0].lan(), "office");
     install_cfssl(&ca_host, "");
     let server = start_cfssl(&ca_host, PORTS[0], &USAGES);
     let [certificate, key] =

@@ -441,7 +441,8 @@ fn mounts_in_a_shared_bind_propagate_to_the_host() {
     // The container's own mounts do not remain on the host, and none hides another.
     let table = || fs::read_to_string(format!("/proc/{}/mounts", node.agent_pid()));
     let count = || table().expect("its mounts").matches(&dir).count();
-    let (before, [one, other]) = (count(), ["x", "y"].map(|at| format!("{dir}:/{at}:rshared")));
+    let before = count();
+    let [one, other] = ["x", "y"].map(|at| format!("{dir}:/{at}:rshared"));
     sh(&node, &["-v", &one, "-v", &other], "true").ok();
     sh(&node, &["-v", &one, "-v", "data:/x/db"], "touch /x/db/a").ok();
     sh(&node, &["-v", "data:/db"], "test -e /db/a").ok();
@@ -453,7 +454,8 @@ fn execs_leave_no_files_and_a_dangling_resolv_conf_link_works() {
     let node = Node::start("one");
     node.load("busybox");
     node.docker(&["create", "--name", "files", "busybox"]).ok();
-    let (tree, host) = (node.dir().join("tree"), node.host());
+    let tree = node.dir().join("tree");
+    let host = node.host();
     let line = format!(
         "export DOCKER_HOST={host}; mkdir {0} && cd {0} && {1} export files | tar -x \
          && ln -sf ../run/systemd/resolve/stub-resolv.conf etc/resolv.conf && tar -c . | {1} import - system",

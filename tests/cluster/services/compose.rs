@@ -119,10 +119,8 @@ fn steps_run_once_and_in_order_in_each_release() {
             json!({"volumes": ["/srv/log:/log"],
             "command": ["sh", "-ec", format!("{before}; echo {name}{release} >> /log/order; {after}")]})
         };
-        let (mut setup, mut app) = (
-            step("setup", "sleep 1; test ! -e /log/fail", ""),
-            step("app", ":", "sleep 1d"),
-        );
+        let mut setup = step("setup", "sleep 1; test ! -e /log/fail", "");
+        let mut app = step("app", ":", "sleep 1d");
         let mut db = step("db", "sleep 1", "touch /tmp/up; sleep 1d");
         db["healthcheck"] = json!({"test": "test -e /tmp/up", "interval": "200ms", "retries": 200});
         setup["depends_on"] = json!({"db": {"condition": "service_healthy"}});

@@ -129,7 +129,8 @@ fn services_return_when_the_founder_that_alone_was_given_their_images_dies() {
 fn only_force_removes_the_last_copy_of_a_needed_image() {
     let cluster = Cluster::unjoined(2);
     cluster.init();
-    let (manager, worker) = (&cluster[0], &cluster[1]);
+    let manager = &cluster[0];
+    let worker = &cluster[1];
     let needed = [
         "job:1", "idle:2", "idle:3", "loose:4", "shop:5", "shop:6", "shop:7",
     ];
@@ -189,7 +190,8 @@ fn neither_task_history_nor_spare_copies_fill_a_disk() {
     let mut worker = Node::prepare(manager.lan(), "small");
     worker.use_disk(48);
     worker.start_agent();
-    let (token, address) = (cluster.token("worker"), cluster.join_address(0));
+    let token = cluster.token("worker");
+    let address = cluster.join_address(0);
     skep(&worker, &format!("swarm join --token {token} {address}")).ok();
     build(manager, "spare:1", 0, 6);
     create(manager, "idle", "--replicas 0 spare:1");
@@ -260,7 +262,8 @@ fn a_transfer_leaves_a_tag_with_the_image_that_was_loaded_meanwhile() {
     cluster[1].stop_agent();
     cluster[1].set_flags(&["--image-rate", "1m"]);
     cluster[1].start_agent();
-    let (manager, worker) = (&cluster[0], &cluster[1]);
+    let manager = &cluster[0];
+    let worker = &cluster[1];
     build(worker, "later", 2, 0);
     for (name, flags) in [
         ("spare", "--replicas 0"),
@@ -299,7 +302,8 @@ fn stored(node: &Node, pattern: &str) -> Vec<PathBuf> {
 #[test]
 fn damaged_image_files_are_named_and_repaired_from_other_nodes() {
     let mut cluster = Cluster::start(1, 1);
-    let (manager, worker) = (&cluster[0], &cluster[1]);
+    let manager = &cluster[0];
+    let worker = &cluster[1];
     build(manager, "web:1", 1, 0);
     create(manager, "web", &format!("{} web:1", only_on(worker)));
     wait_for_version(worker, "web", 1);
@@ -387,7 +391,8 @@ fn a_backup_with_images_revives_a_site_alone() {
     back_up().ok();
     (0..2).for_each(|number| cluster[number].power_off());
 
-    let (blank, cut) = (&cluster[2], file.with_extension("cut"));
+    let blank = &cluster[2];
+    let cut = file.with_extension("cut");
     let bytes = fs::read(&file).unwrap();
     fs::write(&cut, &bytes[..bytes.len() - 1]).unwrap();
     restore(blank, &cut, "").fails_with("is truncated or damaged");

@@ -18,7 +18,8 @@ fn build_image(node: &Node, version: u32, is_compressed: bool) {
     let root = node.dir().join("root");
     if !root.exists() {
         node.load("busybox");
-        let (tar, files) = (node.dir().join("busybox.tar"), root.display().to_string());
+        let tar = node.dir().join("busybox.tar");
+        let files = root.display().to_string();
         let tar = tar.display().to_string();
         node.docker(&["create", "--name", "made", "busybox", "true"])
             .ok();
@@ -35,7 +36,8 @@ fn build_image(node: &Node, version: u32, is_compressed: bool) {
         fs::write(root.join("noise"), noise).expect("a file can be written");
     }
     fs::write(root.join("version"), format!("{version}\n")).expect("a file can be written");
-    let (tar, files) = (node.dir().join("big.tar"), root.display().to_string());
+    let tar = node.dir().join("big.tar");
+    let files = root.display().to_string();
     let tar = tar.display().to_string();
     let mode = if is_compressed { "-czf" } else { "-cf" };
     let fixed = ["--sort=name", "--mtime=@0", mode, &tar, "."];
@@ -66,7 +68,9 @@ fn wait_for_version(node: &Node, version: u32) {
 /// Creates a delta bundle of `busybox` that contains no layers and returns its path.
 pub(crate) fn create_delta_bundle(source: &Node) -> String {
     let path = |name: &str| source.dir().join(name).display().to_string();
-    let (stack, old, next) = (path("idle.yml"), path("old.skep"), path("next.skep"));
+    let stack = path("idle.yml");
+    let old = path("old.skep");
+    let next = path("next.skep");
     let text = "services: {idle: {image: busybox, deploy: {replicas: 0}}}";
     fs::write(&stack, text).expect("a file can be written");
     let create = ["bundle", "create", &stack, "-o"];
@@ -136,7 +140,8 @@ fn image_spreads_to_all_nodes_and_its_source_sends_under_two_copies() {
     // An image from a bundle deployed on a worker also runs on all nodes.
     let worker = &cluster[4];
     let path = |name: &str| worker.dir().join(name).display().to_string();
-    let (stack, bundle) = (path("stack.yml"), path("shop.skep"));
+    let stack = path("stack.yml");
+    let bundle = path("shop.skep");
     let text = "services: {web: {image: 'web:1', deploy: {mode: global}}}";
     fs::write(&stack, text).expect("a file can be written");
     let from = format!("docker-archive:{}", sample("web1").display());
@@ -219,7 +224,8 @@ fn layer_download_resumes_after_a_crash_and_a_power_loss() {
     cluster[1].set_flags(&["--image-rate", "3m"]);
     cluster[1].stop_agent();
     cluster[1].start_agent();
-    let (start, before) = (Instant::now(), cluster[0].sent_bytes());
+    let start = Instant::now();
+    let before = cluster[0].sent_bytes();
     create_global_service(&cluster[0]);
     wait_for_thirds(&cluster[1], 1);
     let output = cluster[0].docker(&["service", "ps", "--no-trunc", "all"]);
@@ -327,10 +333,12 @@ fn read_only_stick_does_not_redeploy_old_bundles_on_another_node() {
     let stick = cluster[0].dir().join("stick");
     fs::create_dir(&stick).expect("create directory");
     let bundle = |node: &Node, name: &str| {
-        let (stack, made) = (node.dir().join("idle.yml"), node.dir().join(name));
+        let stack = node.dir().join("idle.yml");
+        let made = node.dir().join(name);
         let text = "services: {idle: {image: busybox, deploy: {replicas: 0}}}";
         fs::write(&stack, text).expect("a file can be written");
-        let (from, to) = (stack.display().to_string(), made.display().to_string());
+        let from = stack.display().to_string();
+        let to = made.display().to_string();
         node.skep(&["bundle", "create", &from, "-o", &to]).ok();
         fs::rename(&made, stick.join(name)).expect("a file can be moved");
     };

@@ -81,10 +81,8 @@ fn check_constraints(cluster: &Cluster) {
     let id = format!("node.id=={}", cluster.id_of(1));
     let info = cluster[0].info("{{.OSType}} {{.Architecture}}");
     let (os, arch) = info.split_once(' ').expect("two words");
-    let (os, arch) = (
-        format!("node.platform.os=={os}"),
-        format!("node.platform.arch=={arch}"),
-    );
+    let os = format!("node.platform.os=={os}");
+    let arch = format!("node.platform.arch=={arch}");
     let cases: [(&[&str], &[usize]); 7] = [
         (&[&id], &[1]),
         (&["node.hostname!=n1", "node.role==worker"], &[2]),

@@ -23,7 +23,8 @@ fn containers(node: &Node, service: &str) -> String {
 fn a_database_stays_with_its_volume_or_says_that_it_has_not() {
     let mut cluster = Cluster::start(1, 1);
     cluster.load("busybox");
-    let (manager, worker) = (&cluster[0], &cluster[1]);
+    let manager = &cluster[0];
+    let worker = &cluster[1];
     let name = worker.hostname().to_owned();
     let create = |service: &str, flags: &str| {
         skep(
@@ -39,10 +40,8 @@ fn a_database_stays_with_its_volume_or_says_that_it_has_not() {
         )
         .ok();
     };
-    let (volume, on_worker) = (
-        "--mount src=data,dst=/data",
-        "--constraint node.role==worker",
-    );
+    let volume = "--mount src=data,dst=/data";
+    let on_worker = "--constraint node.role==worker";
     create("ballast", &format!("-d {on_worker}"));
     create("db", &format!("{volume} {on_worker}"));
     in_task("db", "touch /data/order");
@@ -196,7 +195,8 @@ fn a_node_names_a_lost_volume_and_keeps_its_task_when_its_disk_is_full() {
     cluster[1].power_off();
     std::fs::remove_dir_all(cluster[1].data_dir().join("volumes/data")).unwrap();
     cluster[1].power_on();
-    let (manager, worker) = (&cluster[0], &cluster[1]);
+    let manager = &cluster[0];
+    let worker = &cluster[1];
     let ps = "service ps --no-trunc db";
     wait_for_output(manager, ps, "has lost the one with its data");
     wait_for_output(worker, "doctor", "the volume's files are gone");
@@ -221,7 +221,8 @@ fn a_leader_with_a_full_disk_says_which_changes_may_still_take_effect() {
     cluster[0].use_disk(64);
     cluster[0].start_agent();
     cluster.init();
-    let (node, file) = (&cluster[0], cluster[0].dir().join("config"));
+    let node = &cluster[0];
+    let file = cluster[0].dir().join("config");
     std::fs::write(&file, vec![b'x'; 400 << 10]).unwrap();
     let create = |name: &str| skep(node, &format!("config create {name} {}", file.display()));
     node.fill_disk();

@@ -197,7 +197,8 @@ fn assert_even_shares(cluster: &Cluster, client: &Task, address: Ipv4Addr) {
     let requested = std::env::var("SKEP_CONNECTIONS").ok();
     let requested = requested.map(|count| count.parse().expect("SKEP_CONNECTIONS is a number"));
     let connections: usize = requested.unwrap_or(CONNECTIONS);
-    let (script, count) = (script.to_string_lossy(), connections.to_string());
+    let script = script.to_string_lossy();
+    let count = connections.to_string();
     let url = format!("http://{address}/host");
     let counting = start_wrk(client.command(&[]), &["-s", &script, &url, "--", &count]);
     let output = within(COUNT_TIMEOUT, "all connections are counted", || {

@@ -27,7 +27,8 @@ fn wait_for_reason(node: &Node, service: &str, reason: &str) {
 fn the_client_returns_when_nothing_more_can_happen() {
     let cluster = Cluster::start(1, 0);
     cluster.load("busybox");
-    let (never, exit) = ("--restart-condition none", "task: non-zero exit (1)");
+    let never = "--restart-condition none";
+    let exit = "task: non-zero exit (1)";
     let twice = "--restart-max-attempts 1 --restart-delay 100ms";
     let good = "-d --stop-signal KILL --restart-delay 100ms";
     for (command, error) in [

@@ -146,7 +146,8 @@ fn a_freeze_fails_no_health_check() {
     let scene = Scene::start(
         "--health-cmd true --health-interval 200ms --health-timeout 5s --health-retries 1",
     );
-    let (export, start) = (scene.freeze("1h"), Instant::now());
+    let export = scene.freeze("1h");
+    let start = Instant::now();
     until("a probe has timed out", || {
         (start.elapsed() > Duration::from_secs(6)).then_some(())
     });

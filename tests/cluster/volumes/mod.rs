@@ -9,7 +9,8 @@ use std::process::Command;
 
 /// Returns a shell in the node's directory, in which `skep` is its client and `$V` has its volumes.
 fn shell(node: &Node, script: &str) -> Command {
-    let (binary, host) = (skep_tests::skep(), node.host());
+    let binary = skep_tests::skep();
+    let host = node.host();
     let script = format!(
         "skep() {{ '{}' -H '{host}' \"$@\"; }}\n{script}",
         binary.display()

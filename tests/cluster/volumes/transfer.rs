@@ -30,13 +30,15 @@ const CAPABILITY: &[u8] = b"\x01\0\0\x02\0\x04\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
 /// Describes a tree. `xattrs` is the prefix of the attributes that count, or `None` for a format
 /// that has neither those nor nanoseconds.
 fn describe(root: &Path, xattrs: Option<&str>) -> Vec<String> {
-    let (mut open, mut lines) = (vec![root.to_owned()], Vec::new());
+    let mut open = vec![root.to_owned()];
+    let mut lines = Vec::new();
     while let Some(path) = open.pop() {
         let meta = path.symlink_metadata().unwrap();
         if meta.is_dir() {
             open.extend(fs::read_dir(&path).unwrap().map(|it| it.unwrap().path()));
         }
-        let (mut names, mut value) = ([0_u8; 1024], [0_u8; 1024]);
+        let mut names = [0_u8; 1024];
+        let mut value = [0_u8; 1024];
         let length = llistxattr(&path, &mut names[..]).unwrap();
         let names = str::from_utf8(&names[..length])
             .unwrap()
@@ -58,7 +60,8 @@ fn describe(root: &Path, xattrs: Option<&str>) -> Vec<String> {
             meta.rdev(),
         );
         let time = (meta.mtime(), xattrs.map(|_| meta.mtime_nsec()));
-        let (name, link) = (path.strip_prefix(root), path.read_link().ok());
+        let name = path.strip_prefix(root);
+        let link = path.read_link().ok();
         lines.push(format!(
             "{name:?} {numbers:?} {time:?} {link:?} {content:?} {attributes:?}"
         ));
@@ -89,10 +92,8 @@ fn every_kind_of_file_survives_skep_and_gnu_tar() {
     }
     let check = |script: &str, xattrs| {
         sh(&node, &format!("set -o pipefail; {script}")).ok();
-        let (copy, original) = (
-            describe(&files_of(&node, "copy"), xattrs),
-            describe(&source, xattrs),
-        );
+        let copy = describe(&files_of(&node, "copy"), xattrs);
+        let original = describe(&source, xattrs);
         assert_eq!(copy.len(), original.len(), "{script}");
         for (copy, original) in copy.iter().zip(&original) {
             assert_eq!(copy, original, "{script}");

@@ -41,7 +41,8 @@ impl Cluster {
     /// Lets an agent check its address and report a change to its engine.
     pub(crate) fn poll_address(&mut self, n: usize) {
         let node = &mut self.nodes[n];
-        let (addr, is_up) = (node.addr(), node.is_serving());
+        let addr = node.addr();
+        let is_up = node.is_serving();
         let Some(member) = node.member.as_mut().filter(|item| item.addr != addr) else {
             return;
         };

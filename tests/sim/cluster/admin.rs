@@ -32,7 +32,8 @@ impl Cluster {
             let managers = self.rng.below(MANAGERS_MAX + 1);
             self.set_autopilot(leader, managers);
         } else {
-            let (autolock, rotate_key) = (self.rng.percent(60), self.rng.percent(40));
+            let autolock = self.rng.percent(60);
+            let rotate_key = self.rng.percent(40);
             self.set_autolock(leader, autolock, rotate_key);
         }
     }

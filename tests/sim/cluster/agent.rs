@@ -147,7 +147,8 @@ impl Fleet {
 
     /// Advances one agent: handles its events, and runs its loop if that is due.
     fn tick(&mut self, n: usize) {
-        let (node, agent) = (&self.cluster.nodes[n], &mut self.agents[n]);
+        let node = &self.cluster.nodes[n];
+        let agent = &mut self.agents[n];
         if !node.is_serving() {
             return;
         }
@@ -160,7 +161,8 @@ impl Fleet {
         if let Some(request) = agent.request.take() {
             return self.poll_request(n, request);
         }
-        let (trusted, credentials) = (&node.trust.ca_certs_pem, &mut self.credentials[n]);
+        let trusted = &node.trust.ca_certs_pem;
+        let credentials = &mut self.credentials[n];
         if !trusted.is_empty() && *trusted != credentials.trusted {
             credentials.trusted.clone_from(trusted);
             agent.wake_at = 0;
@@ -183,7 +185,8 @@ impl Fleet {
         let managers = &node.member.as_ref().expect("it is a member").managers;
         let view = self.cluster.view_of(n).expect("it runs");
         let managers = [&view.managers()[..], managers].concat();
-        let (agent, now) = (&mut self.agents[n], node.clock(self.cluster.now));
+        let agent = &mut self.agents[n];
+        let now = node.clock(self.cluster.now);
         if agent.schedule.on_expiry_report(now, &id(leader), &managers) {
             agent.wake_at = 0;
         }
@@ -293,12 +296,15 @@ impl Fleet {
 
     /// Stores a new certificate from the first of `cas`, and notifies the engine.
     fn install(&mut self, n: usize, cas: Vec<String>) {
-        let (signed_at, jitter) = (self.unix_time(), self.cluster.rng.below(256) as u8);
-        let (issuer, not_after) = (cas[0].clone(), signed_at + LIFETIME_SECS);
+        let signed_at = self.unix_time();
+        let jitter = self.cluster.rng.below(256) as u8;
+        let issuer = cas[0].clone();
+        let not_after = signed_at + LIFETIME_SECS;
         self.cluster.log(format!("{n} is certified by {issuer}"));
         let node = &mut self.cluster.nodes[n];
         node.tls = describe_ca(&issuer);
-        let (now, description) = (node.clock(self.cluster.now), node.description());
+        let now = node.clock(self.cluster.now);
+        let description = node.description();
         self.credentials[n] = Credentials {
             issuer,
             renew_at: renewal::renew_at(signed_at, not_after, jitter),
@@ -313,7 +319,8 @@ impl Fleet {
     }
 
     fn time_to_renewal(&self, n: usize) -> Option<Duration> {
-        let (agent, credentials) = (&self.agents[n], &self.credentials[n]);
+        let agent = &self.agents[n];
+        let credentials = &self.credentials[n];
         let status = CertificateStatus {
             role: self.role(n),
             renew_at: credentials.renew_at,

@@ -71,8 +71,10 @@ impl Site {
     }
 
     fn tick(&mut self, n: usize, received: &mut Vec<String>) -> Option<AlertRequest> {
-        let ((monitor, notifier), cluster) = (self.agents.get_mut(n)?, &self.cluster);
-        let (view, now) = (cluster.view_of(n)?, cluster.nodes[n].clock(cluster.now));
+        let (monitor, notifier) = self.agents.get_mut(n)?;
+        let cluster = &self.cluster;
+        let view = cluster.view_of(n)?;
+        let now = cluster.nodes[n].clock(cluster.now);
         monitor.assess(now, view, &[]);
         notifier.advance(now, WallTime(cluster.now as i64 * 1_000_000), view, monitor);
         while let Some(message) = notifier.next_message(now) {
@@ -172,7 +174,8 @@ fn a_crash_loop_that_gives_up_is_not_resolved() {
     let mut site = Site::new(0);
     let mut spec = random_spec("loop", 1, "crashing", &mut site.cluster.rng);
     let policy = spec.task_template.restart_policy.get_or_insert_default();
-    (policy.max_attempts, policy.delay) = (Some(8), Some(0));
+    policy.max_attempts = Some(8);
+    policy.delay = Some(0);
     site.submit(site.leader(), Request::ServiceCreate(Box::new(spec)).into());
     assert_eq!(
         site.run(300_000),

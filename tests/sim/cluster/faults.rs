@@ -34,7 +34,8 @@ impl Cluster {
     }
 
     fn inject_fault(&mut self) {
-        let (n, other) = (self.random_node(), self.random_node());
+        let n = self.random_node();
+        let other = self.random_node();
         match self.rng.below(25) {
             0 | 1 => self.power_off(n),
             2 => self.kill_agent(n),

@@ -57,7 +57,8 @@ impl Site {
             };
         }
         let mut spec = random_spec("web", 1, "ok", &mut cluster.rng);
-        (spec.mode.replicated, spec.mode.global) = (None, Some(Default::default()));
+        spec.mode.replicated = None;
+        spec.mode.global = Some(Default::default());
         spec.labels
             .insert("skep.address".into(), ADDRESS.to_string());
         let ports = vec![PortConfig {
@@ -111,11 +112,9 @@ impl Site {
     }
 
     fn step_agent(&mut self, n: usize) {
-        let (now, duty, incarnation) = (
-            self.cluster.now,
-            self.duty(n),
-            self.cluster.nodes[n].incarnation,
-        );
+        let now = self.cluster.now;
+        let duty = self.duty(n);
+        let incarnation = self.cluster.nodes[n].incarnation;
         let agent = &mut self.agents[n];
         if std::mem::replace(&mut agent.incarnation, incarnation) != incarnation {
             let survey = Survey {
@@ -146,7 +145,8 @@ impl Site {
         }
         for other in (0..self.agents.len()).filter(|other| *other != n) {
             let network = &self.cluster.network;
-            let (arrives, returns) = (!network.is_cut(n, other), !network.is_cut(other, n));
+            let arrives = !network.is_cut(n, other);
+            let returns = !network.is_cut(other, n);
             if announces && arrives {
                 self.sight(other, mac(n), true);
             } else if duty == Duty::Probe && arrives && returns && self.holders().contains(&other) {
@@ -218,7 +218,8 @@ fn a_dead_holder_is_replaced_and_takes_nothing_back() {
 fn a_node_that_was_cut_off_takes_no_address_back() {
     replay::run_seeds("a_node_that_was_cut_off_takes_no_address_back", 8, |seed| {
         let mut site = Site::new(seed, 0);
-        let (first, count) = (site.holder(), site.agents.len());
+        let first = site.holder();
+        let count = site.agents.len();
         let cut = (first + seed as usize / 4 % 2) % count;
         site.cluster.isolate(cut);
         site.run(15_000 + seed % 7 * 5_000, |_| true);
@@ -256,7 +257,8 @@ fn one_node_holds_the_address_soon_after_faults_end() {
         |seed| {
             let mut site = Site::new(seed, seed as usize % 3);
             for _ in 0..12 {
-                let (cluster, count) = (&mut site.cluster, site.agents.len() as u64);
+                let cluster = &mut site.cluster;
+                let count = site.agents.len() as u64;
                 let [n, other] = [0; 2].map(|_| cluster.rng.below(count) as usize);
                 match cluster.rng.below(7) {
                     0 => cluster.power_off(n),
@@ -288,7 +290,8 @@ fn a_drained_or_stopping_holder_hands_over_without_a_gap() {
         4,
         |seed| {
             let mut site = Site::new(seed, 1);
-            let (first, leader) = (site.holder(), site.cluster.wait_for_leader());
+            let first = site.holder();
+            let leader = site.cluster.wait_for_leader();
             assert_ne!(first, 0, "a wired node comes first");
             assert!(
                 site.cluster
@@ -331,7 +334,8 @@ fn no_node_fights_for_an_address_that_a_foreign_machine_uses() {
 fn a_wired_node_gets_the_address_although_its_claim_is_late() {
     let mut site = Site::new(0, 2);
     let survey = |site: &mut Site, n: usize, link: Link| {
-        (site.agents[n].link, site.agents[n].incarnation) = (link, 0);
+        site.agents[n].link = link;
+        site.agents[n].incarnation = 0;
     };
     (0..3).for_each(|n| survey(&mut site, n, Link::Missing));
     site.run(1_000, |_| true);

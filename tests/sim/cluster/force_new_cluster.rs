@@ -142,7 +142,9 @@ impl Operators {
             let actual = view.state().node(&id(*n));
             expected.rewind_to(actual.map(|node| node.spec.availability));
         }
-        if let (Some(expected), Some(cluster)) = (&mut self.swarm, view.cluster()) {
+        if let Some(expected) = &mut self.swarm
+            && let Some(cluster) = view.cluster()
+        {
             expected.rewind_to(cluster.spec.clone());
         }
     }
@@ -158,7 +160,9 @@ impl Operators {
             let actual = view.state().node(&id(*n));
             expected.reset_to(actual.map(|node| node.spec.availability), is_open);
         }
-        if let (Some(expected), Some(cluster)) = (&mut self.swarm, view.cluster()) {
+        if let Some(expected) = &mut self.swarm
+            && let Some(cluster) = view.cluster()
+        {
             expected.reset_to(cluster.spec.clone(), is_open);
         }
     }

@@ -63,7 +63,8 @@ fn run(cluster: &mut Cluster, holders: &mut Holders, ms: u64) {
 #[test]
 fn a_directory_is_created_on_one_node() {
     replay::run_seeds("a_directory_is_created_on_one_node", 6, |seed| {
-        let (mut cluster, mut holders) = (cluster_with_service(seed, 3, 1), Holders::new());
+        let mut cluster = cluster_with_service(seed, 3, 1);
+        let mut holders = Holders::new();
         for path in PATHS {
             let names = [1, 2].map(|number| format!("{}{number}", &path[1..]));
             names

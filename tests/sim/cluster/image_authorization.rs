@@ -43,17 +43,20 @@ fn is_served(cluster: &Cluster, cache: &mut ApprovalCache, worker: usize, image:
 fn a_worker_is_authorized_for_exactly_the_images_of_its_tasks() {
     run_seeds("a_worker_is_authorized", 4, |seed| {
         let mut fleet = Fleet::new(seed, 3, 3);
-        let (leader, cluster) = (fleet.leader(), &mut fleet.cluster);
+        let leader = fleet.leader();
+        let cluster = &mut fleet.cluster;
         for image in IMAGES {
             let spec = Box::new(random_spec(image, 6, image, &mut cluster.rng));
             let subject = Subject::Service(image.into(), Some(spec.clone()));
             let response = cluster.request(leader, Request::ServiceCreate(spec), subject);
             assert!(response.is_some(), "{image} was not created");
         }
-        let (mut cache, mut last_used) = (ApprovalCache::default(), BTreeMap::new());
+        let mut cache = ApprovalCache::default();
+        let mut last_used = BTreeMap::new();
         let mut denials = 0;
         for round in 0..8 {
-            let (leader, replicas) = (fleet.leader(), fleet.cluster.rng.below(4));
+            let leader = fleet.leader();
+            let replicas = fleet.cluster.rng.below(4);
             fleet.cluster.scale(leader, IMAGES[round % 3], replicas);
             fleet.survive_fault(&|_| {});
             let cluster = &fleet.cluster;

@@ -214,10 +214,8 @@ impl Site {
     fn remove_everywhere(&mut self, removal: Removal) {
         let leader = self.cluster.leader().expect("the cluster is calm");
         self.plan(leader);
-        let (now, view) = (
-            Millis(self.cluster.now),
-            self.cluster.view_of(leader).unwrap(),
-        );
+        let now = Millis(self.cluster.now);
+        let view = self.cluster.view_of(leader).unwrap();
         for n in self.up() {
             let (_, keepers) = self.keepers.get_mut(&leader).expect("it leads");
             let names: BTreeSet<_> = self.stores[n].iter().map(|it| [it.0.clone()]).collect();
@@ -281,7 +279,8 @@ impl Site {
     }
 
     fn disturb(&mut self) {
-        let (n, service) = (self.pick(), SERVICES[self.cluster.rng.below(3) as usize]);
+        let n = self.pick();
+        let service = SERVICES[self.cluster.rng.below(3) as usize];
         let removal = [Removal::Unused, Removal::Wanted][self.cluster.rng.below(2) as usize];
         match self.cluster.rng.below(5) {
             0 => self.lose(n),

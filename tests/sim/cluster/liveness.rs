@@ -38,7 +38,9 @@ impl Cluster {
         let mut text = String::new();
         for (n, node) in self.nodes.iter().enumerate() {
             for task in node.engine.iter().flat_map(|item| item.view().tasks()) {
-                let (id, state, desired) = (&task.id, task.status.state, task.desired);
+                let id = &task.id;
+                let state = task.status.state;
+                let desired = task.desired;
                 text += &format!("  to {n}, {id} is {state:?} and is to be {desired:?}\n");
             }
         }

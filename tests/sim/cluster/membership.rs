@@ -80,7 +80,8 @@ fn without_a_quorum_only_a_manager_replaces_its_expired_certificate() {
 #[test]
 fn a_ca_rotation_completes_only_when_every_node_has_a_new_certificate() {
     run_seeds("a_ca_rotation_completes", 4, |seed| {
-        let (mut fleet, absent) = (Fleet::new(seed, 3, 2), 4);
+        let mut fleet = Fleet::new(seed, 3, 2);
+        let absent = 4;
         fleet.switch_off(absent);
         let request = Request::CaRotate(Box::new(CaRotate {
             ca_cert_pem: NEW_CA.into(),
@@ -112,7 +113,9 @@ fn a_ca_rotation_completes_only_when_every_node_has_a_new_certificate() {
 #[test]
 fn removed_nodes_accept_their_removal_and_no_other_node_does() {
     run_seeds("removed_nodes_accept_their_removal", 4, |seed| {
-        let (mut fleet, running, absent) = (Fleet::new(seed, 3, 3), 4, 5);
+        let mut fleet = Fleet::new(seed, 3, 3);
+        let running = 4;
+        let absent = 5;
         let members_stay = |fleet: &Fleet| {
             let removed = fleet.agents[..running]
                 .iter()

@@ -289,8 +289,9 @@ impl Cluster {
         };
         let link = self.network.links.get(&pair(from, to));
         let is_linked = link.is_some_and(|item| item.is_open_at(from, to));
-        let (one, other) = (&self.nodes[from], &self.nodes[to]);
-        let (Some(own), Some(peer)) = (one.peer(), other.peer()) else {
+        let one = &self.nodes[from];
+        let other = &self.nodes[to];
+        let Some((own, peer)) = one.peer().zip(other.peer()) else {
             self.network.dials.remove(&(from, to));
             return;
         };

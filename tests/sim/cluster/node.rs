@@ -291,7 +291,9 @@ impl Node {
 
     /// Passes the unlocked keys to the engine.
     pub(crate) fn unlock_engine(&mut self) {
-        if let (Some(engine), Some(keys)) = (&mut self.engine, self.vault.log_keys()) {
+        if let Some(engine) = &mut self.engine
+            && let Some(keys) = self.vault.log_keys()
+        {
             let unlocked = engine.unlock(&keys);
             unlocked.expect("it is the key that it was locked with");
             engine.gossip_with(key_source(self.n));

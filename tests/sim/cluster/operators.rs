@@ -35,7 +35,8 @@ pub(crate) struct Expectation<T> {
 
 impl<T: PartialEq> Expectation<T> {
     fn new(acked: T) -> Self {
-        let (history, pending) = (Vec::new(), Vec::new());
+        let history = Vec::new();
+        let pending = Vec::new();
         Self {
             acked,
             history,
@@ -154,7 +155,9 @@ impl Operators {
 
     /// Checks that a leader's state contains every acknowledged change.
     pub(crate) fn check_acked(&self, view: &View<'_>) {
-        if let (Some(expected), Some(actual)) = (&self.swarm, view.cluster()) {
+        if let Some(expected) = &self.swarm
+            && let Some(actual) = view.cluster()
+        {
             assert!(
                 expected.allows(&actual.spec),
                 "the swarm: {expected:?} was promised, and is {:?}",

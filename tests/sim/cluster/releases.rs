@@ -27,7 +27,8 @@ fn random_release(rng: &mut Rng, number: u64) -> StackDeploy {
     let labels = Labels::from([(STACK_LABEL.into(), STACK.into())]);
     let mut release = StackDeploy::default();
     release.stack = STACK.into();
-    (release.options.prune, release.options.rotate) = (true, true);
+    release.options.prune = true;
+    release.options.rotate = true;
     let network = format!("net{}", rng.below(3));
     release.networks.push(NetworkSpec {
         name: network.clone(),
@@ -65,7 +66,8 @@ fn random_release(rng: &mut Rng, number: u64) -> StackDeploy {
             ..Default::default()
         });
         let container = &mut spec.task_template.container_spec;
-        (container.image, container.args) = ("ok".into(), vec![number.to_string()]);
+        container.image = "ok".into();
+        container.args = vec![number.to_string()];
         container.secrets.push(SecretReference {
             secret_name: file.clone(),
             ..Default::default()
@@ -124,7 +126,8 @@ impl Owner {
 
     /// Returns whether the request was accepted.
     fn request(&mut self, request: StackRequest) -> bool {
-        let (leader, operation) = (self.leader(), Operation::Stack(Box::new(request)));
+        let leader = self.leader();
+        let operation = Operation::Stack(Box::new(request));
         let ticket = self.0.submit(leader, operation, Subject::Agent);
         self.0.run(POLL_MS);
         let response = self.0.operators.agent_responses.remove(&ticket);
@@ -142,7 +145,8 @@ impl Owner {
 
     /// Lets the rollout end. Returns whether a node failed meanwhile.
     fn settle(&mut self) -> bool {
-        let (delay, fault) = (self.0.rng.below(12_000), self.0.rng.below(5));
+        let delay = self.0.rng.below(12_000);
+        let fault = self.0.rng.below(5);
         self.0.run(delay);
         let leader = self.leader();
         match fault {
@@ -163,7 +167,8 @@ impl Owner {
     }
 
     fn assert_runs(&mut self, release: &StackDeploy) {
-        let (history, state) = (self.history(), self.state().clone());
+        let history = self.history();
+        let state = self.state().clone();
         assert_eq!(
             history.current().unwrap().status,
             RevisionStatus::Deployed,
@@ -225,7 +230,8 @@ impl Owner {
     fn deploy_bad(&mut self, mut release: StackDeploy) -> bool {
         let error = break_release(&mut self.0.rng, &mut release);
         release.options.rollback_on_failure = self.0.rng.percent(60);
-        let (last_good, mut numbers) = (self.history().last_good, BTreeSet::new());
+        let last_good = self.history().last_good;
+        let mut numbers = BTreeSet::new();
         for _ in 0..=self.0.rng.below(2) {
             assert!(self.deploy(&release));
             if self.0.rng.percent(30) {

@@ -59,7 +59,8 @@ impl Held {
 
     fn take_step(&mut self, n: usize) -> Option<()> {
         let record = self.record.as_ref()?;
-        let (epoch, step) = (record.epoch, self.holdings().step(&id(n), record)?);
+        let epoch = record.epoch;
+        let step = self.holdings().step(&id(n), record)?;
         let mark = Mark { epoch, seal: None };
         self.memory = CopyReport::default();
         match step {
@@ -271,8 +272,8 @@ impl Site {
                 epoch: mark.epoch,
                 round,
             };
-            (receiver.replica, receiver.memory.synced) =
-                (Some((position, rows.clone())), Some(received));
+            receiver.replica = Some((position, rows.clone()));
+            receiver.memory.synced = Some(received);
             let moving = sender
                 .record
                 .clone()
@@ -280,10 +281,8 @@ impl Site {
                 .moving
                 .filter(|it| it.to == id(to));
             let link = sender.memory.links.entry(id(to)).or_default();
-            (link.committed, link.prepared) = (
-                Some((position, sent)),
-                moving.as_ref().map(|it| (it.id, Ok(()))),
-            );
+            link.committed = Some((position, sent));
+            link.prepared = moving.as_ref().map(|it| (it.id, Ok(())));
             mark.seal = moving
                 .filter(|it| it.is_stopping && !self.writers[from])
                 .map(|it| Seal {
@@ -445,7 +444,8 @@ fn a_move_loses_nothing_whatever_fails_meanwhile() {
     run_seeds("a_move_loses_nothing", 4, |seed| {
         let mut site = Site::new(seed, seed % 4 == 3);
         for turn in 0..6 {
-            let (from, leader) = (site.primary(), site.leader());
+            let from = site.primary();
+            let leader = site.leader();
             let to = (from + 1 + site.cluster.rng.below(3) as usize) % NODES;
             if turn % 2 == 0 {
                 let is_accepted = site.ask(Operation::Volume(VolumeRequest::Move {
@@ -482,7 +482,8 @@ fn a_move_loses_nothing_whatever_fails_meanwhile() {
 fn a_users_failed_move_does_not_delay_a_drain() {
     run_seeds("a_users_failed_move", 1, |seed| {
         let mut site = Site::new(seed, false);
-        let (from, leader) = (site.primary(), site.leader());
+        let from = site.primary();
+        let leader = site.leader();
         let to = (0..NODES).find(|n| ![from, leader].contains(n)).unwrap();
         site.are_rounds_blocked = true;
         assert!(site.ask(Operation::Volume(VolumeRequest::Move {
@@ -504,7 +505,8 @@ fn a_replica_takes_over_only_as_the_options_allow() {
     run_seeds("a_replica_takes_over", 4, |seed| {
         let mut site = Site::new(seed, seed % 4 != 0);
         for case in ["dies", "is cut off", "lags", "blackout", "a replica dies"] {
-            let (old, replica) = (site.primary(), site.replicas()[0]);
+            let old = site.primary();
+            let replica = site.replicas()[0];
             let failed = if case == "a replica dies" {
                 replica
             } else {
@@ -570,7 +572,8 @@ fn a_read_only_primary_is_replaced_only_as_the_options_allow() {
             site.are_rounds_blocked = true;
             site.run(lag_ms);
             let now = site.cluster.nodes[old].clock(site.cluster.now);
-            (site.read_only, site.are_rounds_blocked) = (Some((old, Synced::ago(now, 0))), false);
+            site.read_only = Some((old, Synced::ago(now, 0)));
+            site.are_rounds_blocked = false;
             site.run(8_000);
             assert_eq!(site.primary(), old, "before skep.reschedule-after");
             site.run(60_000);

@@ -266,7 +266,8 @@ impl Cluster {
         };
         let limit = max_unavailable(&spec, spec.update_config.as_ref());
         let rollback_limit = max_unavailable(&spec, spec.rollback_config.as_ref());
-        let (update, rollback) = (&spec.update_config, &spec.rollback_config);
+        let update = &spec.update_config;
+        let rollback = &spec.rollback_config;
         self.log(format!(
             "{name} is updated by {update:?}, back by {rollback:?}"
         ));
@@ -312,7 +313,8 @@ impl Cluster {
             rollback,
         };
         self.request(leader, request, Subject::Other)?;
-        let (name, image) = (&after.name, &after.task_template.container_spec.image);
+        let name = &after.name;
+        let image = &after.task_template.container_spec.image;
         self.log(format!(
             "{name} is updated to {image}, rollback: {rollback}"
         ));

@@ -163,7 +163,8 @@ impl Checks {
     fn check_terminal(&mut self, view: &View<'_>, losses: impl Fn(&NodeId) -> u64) {
         for task in view.tasks() {
             let Some(node) = &task.node else { continue };
-            let (state, losses) = (task.status.state, losses(node));
+            let state = task.status.state;
+            let losses = losses(node);
             if state <= TaskState::Assigned {
                 // The leader has not received this task's status yet.
                 continue;

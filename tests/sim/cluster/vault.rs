@@ -46,7 +46,8 @@ impl Vault {
     pub(crate) fn new(rng: &mut Rng) -> Self {
         let disk = Secrets::new(rng);
         let memory = Some(disk.clone());
-        let (pending, rekeyed) = (VecDeque::new(), None);
+        let pending = VecDeque::new();
+        let rekeyed = None;
         Self {
             disk,
             memory,
@@ -135,7 +136,8 @@ impl Vault {
 impl Cluster {
     /// Queues the engine's key changes. They are applied asynchronously.
     pub(crate) fn queue_key_changes(&mut self, n: usize, effects: &mut AnyEffects) {
-        let (lock, rekeyed) = (effects.lock.take(), effects.rekeyed.take());
+        let lock = effects.lock.take();
+        let rekeyed = effects.rekeyed.take();
         if lock.is_none() && rekeyed.is_none() {
             return;
         }

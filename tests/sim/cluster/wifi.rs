@@ -19,7 +19,8 @@ impl Cluster {
     pub(crate) fn begin_link_stall(&mut self, n: usize) {
         self.nodes[n].is_link_stalled = true;
         self.isolate(n);
-        let (length, period) = (self.rng.below(3_001), self.rng.below(20_001));
+        let length = self.rng.below(3_001);
+        let period = self.rng.below(20_001);
         self.schedule(1_000 + length, Event::LinkRecovers(n));
         self.schedule(10_000 + period, Event::LinkStalls(n));
     }
@@ -60,7 +61,8 @@ impl Cluster {
         let start = self.now;
         loop {
             let view = self.view_of(via).expect("it runs");
-            let (known, wait_ms) = (view.leader().map(|item| item.node), view.leader_wait_ms());
+            let known = view.leader().map(|item| item.node);
+            let wait_ms = view.leader_wait_ms();
             let leader = (0..self.nodes.len()).find(|n| Some(super::node::id(*n)) == known);
             if let Some(leader) = leader.filter(|leader| self.can_communicate(via, *leader)) {
                 match self.request_within(leader, request.clone(), Subject::Other, 60_000) {

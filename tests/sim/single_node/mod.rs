@@ -496,7 +496,8 @@ impl SimNode {
             member: None,
             log_keys: Some(LogKey::new([9; 32]).into()),
         };
-        let (now, wall) = (Millis(self.now), WallTime(self.wall));
+        let now = Millis(self.now);
+        let wall = WallTime(self.wall);
         let engine = Engine::new(now, wall, config, recovered);
         self.engine = Some(engine.expect("a torn tail is no damage"));
         self.input(Input::Describe(node_description()));

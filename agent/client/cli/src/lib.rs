@@ -134,10 +134,8 @@ fn add_hints(program: &str, client: &Client, mut exit: Exit) -> Exit {
     }
     for command in ["swarm", "node", "info", "login"] {
         for quote in ['"', '\''] {
-            let (theirs, ours) = (
-                format!("{quote}docker {command}"),
-                format!("{quote}skep {command}"),
-            );
+            let theirs = format!("{quote}docker {command}");
+            let ours = format!("{quote}skep {command}");
             exit.message = exit.message.replace(&theirs, &ours);
         }
     }

@@ -52,8 +52,10 @@ pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
 async fn events<B: Backend>(call: Call<B>) -> Result<Reply> {
     let raw = call.query.text("filters").to_owned();
     let filters = call.filters(FILTERS)?;
-    let (since, until) = (call.query.time("since")?, call.query.time("until")?);
-    if let (Some(since), Some(until)) = (since, until)
+    let since = call.query.time("since")?;
+    let until = call.query.time("until")?;
+    if let Some(since) = since
+        && let Some(until) = until
         && until < since
     {
         return Err(Error::invalid(format!(
@@ -62,7 +64,8 @@ async fn events<B: Backend>(call: Call<B>) -> Result<Reply> {
             call.query.text("until")
         )));
     }
-    let (events, now) = (call.node.events(since), time::now());
+    let events = call.node.events(since);
+    let now = time::now();
     let is_requested = |event: &Event| until.is_none_or(|until| event.time <= until);
     let mut past = Vec::from_iter(events.past.into_iter().filter(is_requested).map(event_body));
     let wants_swarm = filters.matches_any("scope", |value| value == "swarm");
@@ -450,7 +453,8 @@ mod tests {
             let event = json!({"Action": action, "Actor": actor});
             tracker.record(&serde_json::from_value(event).unwrap())
         };
-        let (down, ready) = (json!({"state.new": "down"}), json!({"state.new": "ready"}));
+        let down = json!({"state.new": "down"});
+        let ready = json!({"state.new": "ready"});
         assert!(is_reported("update", down.clone()));
         assert!(is_reported("update", json!({"leader.new": "false"})));
         assert!(!is_reported("update", down));

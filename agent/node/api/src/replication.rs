@@ -59,11 +59,9 @@ async fn users<B: Backend>(call: Call<B>) -> Result<Reply> {
 
 /// Needs no leader.
 async fn sync<B: Backend>(call: Call<B>) -> Result<Reply> {
-    let (node, name, verifies) = (
-        &call.node,
-        call.query.text("name"),
-        call.query.flag("verify"),
-    );
+    let node = &call.node;
+    let name = call.query.text("name");
+    let verifies = call.query.flag("verify");
     let unknown = || {
         Error::not_found(format!(
             "no such replicated volume: {name}: `skep volume ps` lists those with the driver \
@@ -173,15 +171,13 @@ pub(crate) async fn status<B: Backend>(node: &B, name: &str) -> Value {
 
 /// Creates a replicated volume, and waits until it can be mounted.
 pub(crate) async fn create<B: Backend>(node: &B, create: VolumeCreate) -> Result<Volume> {
-    let (
-        VolumeCreate {
-            name,
-            labels,
-            options,
-            ..
-        },
-        began,
-    ) = (create, Instant::now());
+    let VolumeCreate {
+        name,
+        labels,
+        options,
+        ..
+    } = create;
+    let began = Instant::now();
     check_name(&name).map_err(Error::invalid)?;
     let own = node.view(|view| view.node_id().cloned()).await;
     let own = own.ok_or_else(|| {

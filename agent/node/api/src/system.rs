@@ -290,7 +290,8 @@ async fn disk_usage<B: Backend>(call: Call<B>) -> Result<Reply> {
         usage.build_cache = Some(Vec::new());
     }
     if !call.origin.is_trusted() {
-        let (containers, volumes) = (usage.containers.iter_mut(), usage.volumes.iter_mut());
+        let containers = usage.containers.iter_mut();
+        let volumes = usage.volumes.iter_mut();
         containers.flatten().for_each(|it| it.command.clear());
         volumes.flatten().for_each(|it| it.options.clear());
     }

@@ -32,8 +32,10 @@ pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
 
 /// Names the node, and fails if it would refuse the export or, with `import`, the import.
 async fn holder<B: Backend>(call: Call<B>) -> Result<Reply> {
-    let (node, name) = (&call.node, call.param("name"));
-    let (is_import, force) = (call.query.flag("import"), call.query.flag("force"));
+    let node = &call.node;
+    let name = call.param("name");
+    let is_import = call.query.flag("import");
+    let force = call.query.flag("force");
     let (mut holder, contact) = find(&call).await?;
     match contact {
         Some(contact) => {
@@ -63,7 +65,8 @@ async fn holder<B: Backend>(call: Call<B>) -> Result<Reply> {
 }
 
 async fn export<B: Backend>(call: Call<B>) -> Result<Reply> {
-    let (node, name) = (&call.node, call.param("name"));
+    let node = &call.node;
+    let name = call.param("name");
     let pause_ms = call.query.number("maxPauseMs")?.unwrap_or(PAUSE_MS_DEFAULT);
     if !(1..=PAUSE_MS_MAX).contains(&pause_ms) {
         return Err(Error::invalid(
@@ -104,7 +107,9 @@ fn frame(item: Result<ExportItem>) -> Vec<u8> {
             current,
             total,
         }) => {
-            (body.status, body.current, body.total) = (status.to_owned(), current, total);
+            body.status = status.to_owned();
+            body.current = current;
+            body.total = total;
         }
         Ok(ExportItem::Done { paused }) => {
             body.done = true;
@@ -116,7 +121,8 @@ fn frame(item: Result<ExportItem>) -> Vec<u8> {
 }
 
 async fn import<B: Backend>(call: Call<B>) -> Result<Reply> {
-    let (node, name) = (call.node.clone(), call.param("name").to_owned());
+    let node = call.node.clone();
+    let name = call.param("name").to_owned();
     let force = call.query.flag("force");
     if let (holder, Some(contact)) = find(&call).await? {
         let uri = uri(&name, &format!("import?force={force}"));
@@ -154,7 +160,8 @@ fn remote_error<B: Backend>(node: &B, name: &str, holder: &Holder, error: Error)
 /// Returns the requested node, or else the only one with the volume, or else this one. There is no
 /// contact for this one.
 async fn find<B: Backend>(call: &Call<B>) -> Result<(Holder, Option<Contact>)> {
-    let (node, name) = (&call.node, call.param("name"));
+    let node = &call.node;
+    let name = call.param("name");
     let own_id = node.view(|view| view.node_id().filter(|_| view.is_member()).cloned());
     let own = (
         own_id.await.unwrap_or_default().0,

@@ -89,7 +89,8 @@ async fn remove<B: Backend>(call: Call<B>) -> Result<Reply> {
 async fn prune<B: Backend>(call: Call<B>) -> Result<Reply> {
     let filters = call.filters(&["all", "label", "label!"])?;
     let all = filters.flag("all")?.unwrap_or(call.version < 42);
-    let (mut removed, mut reclaimed) = (Vec::new(), 0);
+    let mut removed = Vec::new();
+    let mut reclaimed = 0;
     for volume in call.node.volumes(true).await {
         let is_prunable = is_dangling(&volume)
             && (all || volume.anonymous)

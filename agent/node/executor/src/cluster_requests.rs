@@ -154,7 +154,8 @@ impl ClusterClient {
     /// Returns a channel that holds the task's latest catalogue whenever that has changed. It is
     /// closed if the agent is stopping.
     pub(crate) async fn follow_catalog(&self, task: &TaskId) -> Receiver<CatalogUpdate> {
-        let ((updates, received), task) = (bounded(1), task.clone());
+        let (updates, received) = bounded(1);
+        let task = task.clone();
         let _ = self
             .requests
             .send(ClusterRequest::Catalog { task, updates })
@@ -164,7 +165,8 @@ impl ClusterClient {
 
     /// Reports the state of a task's catalogue configs.
     pub(crate) async fn report_render(&self, task: &TaskId, status: RenderStatus) {
-        let ((reply, done), task) = (bounded(1), task.clone());
+        let (reply, done) = bounded(1);
+        let task = task.clone();
         let request = ClusterRequest::Rendered {
             task,
             status,
@@ -192,13 +194,15 @@ impl ClusterClient {
     }
 
     pub(crate) async fn is_successor(&self, task: &TaskId) -> bool {
-        let ((reply, response), task) = (bounded(1), task.clone());
+        let (reply, response) = bounded(1);
+        let task = task.clone();
         let request = ClusterRequest::IsSuccessor { task, reply };
         self.requests.send(request).await.is_ok() && response.recv().await == Ok(true)
     }
 
     pub(crate) async fn newer_image(&self, name: &str) -> Option<String> {
-        let ((reply, response), name) = (bounded(1), name.to_owned());
+        let (reply, response) = bounded(1);
+        let name = name.to_owned();
         let request = ClusterRequest::NewerImage { name, reply };
         self.requests.send(request).await.ok()?;
         response.recv().await.ok()?

@@ -170,7 +170,9 @@ impl HealthMonitor {
         };
         container.lock().health.get_or_insert_default();
         let exit = container.next_exit();
-        let (monitor, container, shim) = (self.clone(), container.clone(), shim.clone());
+        let monitor = self.clone();
+        let container = container.clone();
+        let shim = shim.clone();
         let probing = async move { monitor.run(&container, &shim, &check, exit).await };
         skep_base::threads::spawn(probing).detach();
     }
@@ -186,7 +188,8 @@ impl HealthMonitor {
         // Use the process's age, because a previous agent may have started the container.
         let started = now.checked_sub(process_age(shim.pid())).unwrap_or(now);
         let task = container.lock().record.task.clone();
-        let (mut pending, mut shown) = (PendingProbe::default(), String::new());
+        let mut pending = PendingProbe::default();
+        let mut shown = String::new();
         // The uptime at which the next regular probe is due.
         let mut due = None;
         loop {

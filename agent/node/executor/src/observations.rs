@@ -37,7 +37,8 @@ impl Observer {
 
     /// Shows in a task's status that it waits for `what`.
     pub(crate) async fn waits_for(&self, task: &TaskId, what: &str) {
-        let (task, message) = (task.clone(), format!("waits for {what}"));
+        let task = task.clone();
+        let message = format!("waits for {what}");
         self.observe(Observation::Preparing { task, message }).await;
     }
 
@@ -63,7 +64,8 @@ impl Observer {
         // Boxed, or this future would have room for it several times.
         let done = smol::future::or(Box::pin(work), explained).await;
         if !self.silent().remove(task) {
-            let (task, message) = (task.clone(), String::new());
+            let task = task.clone();
+            let message = String::new();
             self.observe(Observation::Preparing { task, message }).await;
         }
         done

@@ -335,7 +335,8 @@ impl SecretStore {
     }
 
     async fn fetch_task_file(&self, task: &TaskId, file: &FileId) -> Result<FetchedFile> {
-        let (store, id) = (self.clone(), file.clone());
+        let store = self.clone();
+        let id = file.clone();
         if let Some(cached) = skep_base::threads::unblock(move || store.read_cached(&id)).await {
             return Ok(cached);
         }
@@ -343,7 +344,8 @@ impl SecretStore {
         loop {
             match self.cluster.fetch_file(file).await {
                 Ok(content) => {
-                    let (store, file) = (self.clone(), file.clone());
+                    let store = self.clone();
+                    let file = file.clone();
                     let cached = content.clone();
                     skep_base::threads::unblock(move || store.cache(&file, &cached)).await?;
                     return Ok(content);
@@ -385,7 +387,8 @@ fn render_files(
     }
     let mut rendered = Vec::new();
     for (file, target, FetchedFile { content, driver }) in targets() {
-        let (noun, name) = (file.kind.noun(), file.name);
+        let noun = file.kind.noun();
+        let name = file.name;
         let failed = |e: String| Error::invalid(expansion_error(&format!("{noun} {name}"), &e));
         let text =
             || std::str::from_utf8(&content.data).map_err(|_| failed("not valid UTF-8".to_owned()));

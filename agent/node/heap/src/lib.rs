@@ -50,7 +50,8 @@ impl SmallBlocks {
     fn trim(&mut self, page: usize) {
         const LINK: usize = size_of::<*mut u8>();
         self.dlmalloc.allocator_mut().may_grow = false;
-        let (mut taken, mut bytes) = (ptr::null_mut::<u8>(), self.peak_bytes.max(SEGMENT_BYTES));
+        let mut taken = ptr::null_mut::<u8>();
+        let mut bytes = self.peak_bytes.max(SEGMENT_BYTES);
         while bytes > page {
             // SAFETY: a block has `bytes` bytes and is aligned for a pointer. Its first word links
             // it to the one before, and only whole pages within the rest are discarded.

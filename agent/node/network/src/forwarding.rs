@@ -146,10 +146,8 @@ impl Forwarding {
         }
         // With br_netfilter, frames that stay on one bridge pass this chain too.
         for bridge in others {
-            let (from, to) = (
-                Expression::InputIs(bridge.clone()),
-                Expression::OutputIs(bridge.clone()),
-            );
+            let from = Expression::InputIs(bridge.clone());
+            let to = Expression::OutputIs(bridge.clone());
             rules.push(vec![from, to, Expression::Accept]);
         }
         rules.extend(drops);

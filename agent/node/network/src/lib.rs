@@ -180,7 +180,8 @@ impl Network {
         live: &[LiveContainer],
         inherited_sockets: BTreeMap<String, Vec<OwnedFd>>,
     ) -> Result<()> {
-        let (live, addresses) = (live.to_vec(), AddressWatch::open());
+        let live = live.to_vec();
+        let addresses = AddressWatch::open();
         self.with_controller(move |controller| controller.adopt(&live, inherited_sockets))
             .await?;
         let network = self.clone();
@@ -211,21 +212,24 @@ impl Network {
         container: &str,
         settings: EndpointSettings,
     ) -> Result<Sandbox> {
-        let (network, container) = (network.to_owned(), container.to_owned());
+        let network = network.to_owned();
+        let container = container.to_owned();
         self.with_controller(move |controller| controller.connect(&network, &container, &settings))
             .await
     }
 
     /// Disconnects a running container from a network. Returns its updated sandbox.
     pub async fn disconnect(&self, network: &str, container: &str) -> Result<Sandbox> {
-        let (network, container) = (network.to_owned(), container.to_owned());
+        let network = network.to_owned();
+        let container = container.to_owned();
         self.with_controller(move |controller| controller.disconnect(&network, &container))
             .await
     }
 
     /// Updates DNS after a container was renamed.
     pub async fn rename(&self, container: &str, name: &str) {
-        let (container, name) = (container.to_owned(), name.to_owned());
+        let container = container.to_owned();
+        let name = name.to_owned();
         self.with_controller(move |controller| controller.rename(&container, &name))
             .await;
     }
@@ -396,7 +400,8 @@ async fn repair_loop(controller: Weak<Mutex<NetworkController>>, addresses: Addr
         }
     });
     let mut last_error = String::new();
-    let (mut interval, mut waited) = (REPAIR_INTERVAL_MIN, Duration::ZERO);
+    let mut interval = REPAIR_INTERVAL_MIN;
+    let mut waited = Duration::ZERO;
     loop {
         let tick = async {
             skep_base::reactor::Timer::next_tick(REPAIR_INTERVAL_MIN).await;

@@ -145,7 +145,8 @@ fn plan_tunnel(tunnel: &DesiredTunnel, actual: &LinkSnapshot) -> Vec<LinkOp> {
             name: port.name.clone(),
         });
     }
-    let (name, alias) = (port.name.clone(), bridge_alias(&tunnel.network));
+    let name = port.name.clone();
+    let alias = bridge_alias(&tunnel.network);
     let mtu = port.mtu;
     operations.push(match tunnel.vxlan.clone() {
         Some(vxlan) => LinkOp::AddVxlan {
@@ -327,7 +328,8 @@ mod tests {
                 bridge,
                 port_kind,
             } => {
-                let (at, bridge) = (link(actual, name), index(actual, bridge));
+                let at = link(actual, name);
+                let bridge = index(actual, bridge);
                 actual.links[at].controller = bridge;
                 actual.links[at].port_kind = Some(*port_kind);
             }

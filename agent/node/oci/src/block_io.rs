@@ -50,12 +50,14 @@ pub fn disk_limits(
     ];
     for (file, key, entries) in throttles {
         for entry in entries {
-            let (device, rate) = (device_numbers(&entry.path, devices)?, entry.rate);
+            let device = device_numbers(&entry.path, devices)?;
+            let rate = entry.rate;
             let file = match cgroup_v2 {
                 true => ("io.max", format!("{device} {key}={rate}")),
                 false => (file, format!("{device} {rate}")),
             };
-            let (name, files) = ("Block I/O throttling", vec![file]);
+            let name = "Block I/O throttling";
+            let files = vec![file];
             limits.push(DiskLimit { name, files });
         }
     }

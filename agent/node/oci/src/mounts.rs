@@ -74,10 +74,8 @@ pub(crate) fn mounts(
 pub(crate) fn propagation_warnings(inputs: &SpecInputs) -> impl Iterator<Item = String> {
     let shared = inputs.mounts.iter().filter(|bind| bind.is_shared());
     shared.filter_map(|bind| {
-        let (target, inner) = (
-            bind.target.display(),
-            inputs.nested_targets(bind).next()?.display(),
-        );
+        let target = bind.target.display();
+        let inner = inputs.nested_targets(bind).next()?.display();
         Some(format!(
             "File systems mounted in {target} are not shared with the host, because it \
              contains the mount {inner}."

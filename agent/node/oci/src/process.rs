@@ -101,9 +101,12 @@ fn rlimit(limit: &Ulimit) -> Result<PosixRlimit> {
     let name = &limit.name;
     let kind = format!("RLIMIT_{}", name.to_ascii_uppercase()).parse::<PosixRlimitType>();
     let is_lower_case = name.bytes().all(|byte| byte.is_ascii_lowercase());
-    let (Ok(kind), true) = (kind, is_lower_case) else {
+    let Ok(kind) = kind else {
         return Err(Error::invalid(format!("invalid ulimit type: {name}")));
     };
+    if !is_lower_case {
+        return Err(Error::invalid(format!("invalid ulimit type: {name}")));
+    }
     // Docker's -1 (unlimited) casts to `RLIM_INFINITY`.
     PosixRlimitBuilder::default()
         .typ(kind)

@@ -177,7 +177,8 @@ fn device_rules(host: &HostConfig, devices: &[Device]) -> Result<Vec<LinuxDevice
     }
     rules.push(allow(LinuxDeviceType::C, Some(136), None, "rwm"));
     for device in devices.iter().filter(|d| !d.permissions.is_empty()) {
-        let (major, minor) = (i64::from(device.major), i64::from(device.minor));
+        let major = i64::from(device.major);
+        let minor = i64::from(device.minor);
         rules.push(allow(
             device.kind(),
             Some(major),
@@ -195,11 +196,18 @@ fn device_rules(host: &HostConfig, devices: &[Device]) -> Result<Vec<LinuxDevice
 fn parse_device_rule(text: &str) -> Result<LinuxDeviceCgroup> {
     let invalid = || Error::invalid(format!("invalid device cgroup rule format: '{text}'"));
     let mut fields = text.split_whitespace();
-    let (Some(kind), Some(numbers), Some(access), None) =
-        (fields.next(), fields.next(), fields.next(), fields.next())
-    else {
+    let Some(kind) = fields.next() else {
         return Err(invalid());
     };
+    let Some(numbers) = fields.next() else {
+        return Err(invalid());
+    };
+    let Some(access) = fields.next() else {
+        return Err(invalid());
+    };
+    if fields.next().is_some() {
+        return Err(invalid());
+    }
     let (major, minor) = numbers.split_once(':').ok_or_else(invalid)?;
     let kind = match kind {
         "a" => LinuxDeviceType::A,

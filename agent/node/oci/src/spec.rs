@@ -44,7 +44,8 @@ struct SecurityOptions {
 /// Fails on an invalid user, capability, ulimit, propagation mode, device rule, security option or
 /// seccomp profile.
 pub fn runtime_spec(inputs: &SpecInputs, facts: &HostFacts) -> Result<LaunchPlan> {
-    let (config, host) = (&inputs.create.config, &inputs.create.host);
+    let config = &inputs.create.config;
+    let host = &inputs.create.host;
     let security = parse_security_options(&host.security_opt)?;
     let identity = user::resolve(&config.user, &host.group_add, &facts.passwd, &facts.group)?;
     let available = facts.kernel.capabilities;
@@ -103,7 +104,8 @@ pub fn runtime_spec(inputs: &SpecInputs, facts: &HostFacts) -> Result<LaunchPlan
 /// Returns a spec with the version, root and host names. The caller must replace the sample values
 /// in `process`, `mounts` and `linux`.
 fn base_spec(inputs: &SpecInputs, root_path: &Path) -> Spec {
-    let (config, host) = (&inputs.create.config, &inputs.create.host);
+    let config = &inputs.create.config;
+    let host = &inputs.create.host;
     let mut root = Root::default();
     root.set_path(root_path.to_owned())
         .set_readonly(Some(host.readonly_rootfs));

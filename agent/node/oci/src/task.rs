@@ -223,7 +223,8 @@ fn decode_base64(text: &str) -> String {
         Some(u32::from(at))
     };
     let mut bytes = Vec::new();
-    let (mut bits, mut count) = (0_u32, 0);
+    let mut bits = 0_u32;
+    let mut count = 0;
     for c in text.trim_end_matches('=').bytes() {
         let Some(value) = digit(c) else {
             return text.to_owned();

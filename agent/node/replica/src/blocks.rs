@@ -93,7 +93,10 @@ pub(crate) fn read_padded(file: &File, mut buffer: &mut [u8], mut offset: u64) -
     while !buffer.is_empty() {
         match rustix::io::retry_on_intr(|| rustix::io::pread(file, &mut *buffer, offset))? {
             0 => break,
-            count => (buffer, offset) = (&mut buffer[count..], offset + count as u64),
+            count => {
+                buffer = &mut buffer[count..];
+                offset += count as u64;
+            }
         }
     }
     buffer.fill(0);

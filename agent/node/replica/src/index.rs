@@ -81,7 +81,8 @@ impl Index {
         )
         .on("read", path)?;
         for inode in &mut index.inodes {
-            (inode.is_committed, inode.is_staged) = (inode.kind.is_some(), false);
+            inode.is_committed = inode.kind.is_some();
+            inode.is_staged = false;
         }
         Ok(index)
     }
@@ -128,7 +129,8 @@ impl Index {
     pub(crate) fn apply(&mut self, record: &Record, offset: u32) -> io::Result<()> {
         match record {
             Record::Attributes(id, attributes) => {
-                let (old, kind) = (self.get(*id), kind_of(attributes.mode));
+                let old = self.get(*id);
+                let kind = kind_of(attributes.mode);
                 ensure((*id as usize) < FILES_MAX, TOO_MANY)?;
                 let fits =
                     kind != FileType::Unknown && (*id != ROOT || kind == FileType::Directory);
@@ -154,7 +156,9 @@ impl Index {
             Record::State(id, state, origin) => {
                 ensure(state.size <= FILE_BYTES_MAX, "a file exceeds 16 TiB")?;
                 let inode = self.existing(*id)?;
-                (inode.state, inode.origin, inode.is_staged) = (*state, *origin, true);
+                inode.state = *state;
+                inode.origin = *origin;
+                inode.is_staged = true;
             }
             Record::Remove(id) => {
                 let inode = self.existing(*id)?;

@@ -77,7 +77,8 @@ impl Mark {
 
 /// Reads a record into `body`, and returns its checksum.
 fn read_record(reader: &mut impl Read, body: &mut Vec<u8>) -> io::Result<[u8; 8]> {
-    let (mut length, mut checksum) = ([0; 4], [0; 8]);
+    let mut length = [0; 4];
+    let mut checksum = [0; 8];
     reader.read_exact(&mut length)?;
     let length = u32::from_le_bytes(length) as usize;
     ensure(length <= RECORD_BYTES_MAX, "a record is too long")?;
@@ -110,7 +111,8 @@ pub(crate) fn scan(
         return Ok(mark);
     };
     file.seek(SeekFrom::Start(mark.offset.into()))?;
-    let (mut reader, mut body) = (BufReader::new(file), Vec::new());
+    let mut reader = BufReader::new(file);
+    let mut body = Vec::new();
     while mark.offset < end {
         let checksum = match read_record(&mut reader, &mut body) {
             Err(error)

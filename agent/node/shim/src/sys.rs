@@ -54,10 +54,8 @@ pub(crate) fn make_read_only(tree: &OwnedFd) -> Result<()> {
     // The kernel's `struct mount_attr`: attributes to set, to clear, propagation
     // and user namespace. 1 is `MOUNT_ATTR_RDONLY`.
     let attributes: [u64; 4] = [1, 0, 0, 0];
-    let (fd, flags) = (
-        std::os::fd::AsRawFd::as_raw_fd(tree),
-        libc::AT_EMPTY_PATH | libc::AT_RECURSIVE,
-    );
+    let fd = std::os::fd::AsRawFd::as_raw_fd(tree);
+    let flags = libc::AT_EMPTY_PATH | libc::AT_RECURSIVE;
     // SAFETY: the path and the attributes outlive the call, and the size matches.
     let ret = unsafe {
         libc::syscall(
@@ -131,7 +129,8 @@ pub(crate) fn execve(path: &CStr, args: &[CString], env: &[CString]) -> Error {
         let terminator = std::iter::once(std::ptr::null());
         list.iter().map(|s| s.as_ptr()).chain(terminator).collect()
     };
-    let (args, env) = (pointers(args), pointers(env));
+    let args = pointers(args);
+    let env = pointers(env);
     // SAFETY: both arrays end with a null and outlive the call.
     unsafe { libc::execve(path.as_ptr(), args.as_ptr(), env.as_ptr()) };
     Error::last_os_error()

@@ -98,12 +98,14 @@ impl ClientStream {
     /// Copies between the client and `socket`, whose other end then behaves as if the client were
     /// local: it sees the end of the input as a half-close, and a lost client as a close.
     pub async fn relay(self, has_leader: bool, mut socket: UnixStream) -> io::Result<()> {
-        let (Self(mut send, mut receive), mut kind) = (self, [0]);
+        let Self(mut send, mut receive) = self;
+        let mut kind = [0];
         if receive.read_exact(&mut kind).await.is_err() || kind != [OPEN] {
             return Ok(());
         }
         send.write_all(&[has_leader.into()]).await?;
-        let (stopped, mut to_api) = (send.stopped(), socket.clone());
+        let stopped = send.stopped();
+        let mut to_api = socket.clone();
         let up = async {
             while let Some(chunk) = receive.read_chunk(COPY_BYTES, true).await? {
                 // An API that reads no more may still have a response to deliver.

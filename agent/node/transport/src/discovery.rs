@@ -110,7 +110,8 @@ async fn serve(
         let Some(tls_state) = shared.tls() else {
             continue;
         };
-        let (cluster, now) = (tls_state.cluster.as_str(), Instant::now());
+        let cluster = tls_state.cluster.as_str();
+        let now = Instant::now();
         match next {
             MdnsEvent::Ended => return None,
             MdnsEvent::Failed(error) => return Some(error),
@@ -149,7 +150,8 @@ async fn serve(
 /// Returns a function that builds this node's response for an interface. That may block.
 fn responder(shared: &Shared, name: &str) -> impl Fn(u32) -> Option<Vec<u8>> + Clone + use<> {
     let port = shared.endpoint.local_addr().map_or(0, |addr| addr.port());
-    let (name, node) = (name.to_owned(), shared.node.clone());
+    let name = name.to_owned();
+    let node = shared.node.clone();
     move |index| build_response(&name, &node, port, &global_addresses(index))
 }
 
@@ -170,10 +172,8 @@ async fn send_directly(
 /// Returns the global-scope IPv6 addresses of an interface.
 fn global_addresses(index: u32) -> Vec<Ipv6Addr> {
     let text = std::fs::read_to_string("/proc/self/net/if_inet6").unwrap_or_default();
-    let (mut all, floating) = (
-        parse_if_inet6(&text, index),
-        skep_base::floating::addresses(),
-    );
+    let mut all = parse_if_inet6(&text, index);
+    let floating = skep_base::floating::addresses();
     all.retain(|ip| !floating.contains(&IpAddr::V6(*ip)));
     all
 }
@@ -201,7 +201,8 @@ pub(crate) fn build_response(
     port: u16,
     addresses: &[Ipv6Addr],
 ) -> Option<Vec<u8>> {
-    let (service, instance) = (service_name(cluster), format!("{node}.{SERVICE}"));
+    let service = service_name(cluster);
+    let instance = format!("{node}.{SERVICE}");
     let service = Name::new(&service).ok()?;
     let instance = Name::new(&instance).ok()?;
     let mut packet = Packet::new_reply(0);
@@ -272,14 +273,17 @@ mod tests {
 
     #[test]
     fn queries_and_responses_match_only_their_own_cluster() {
-        let (ours, theirs) = ("c1", "c2");
+        let ours = "c1";
+        let theirs = "c2";
         let query = build_query(ours, 7).expect("builds");
         assert!(is_peer_query(&query, ours, 8));
         assert!(!is_peer_query(&query, ours, 7), "its own");
         assert!(!is_peer_query(&query, theirs, 8));
-        let (v4, v6) = (IpAddr::from([192, 0, 2, 7]), "fe80::7".parse().unwrap());
+        let v4 = IpAddr::from([192, 0, 2, 7]);
+        let v6 = "fe80::7".parse().unwrap();
         assert!(parse_response(&query, ours, v4).is_empty());
-        let (node, addrs) = (NodeId::from("n0de"), ["fd00::7".parse().unwrap()]);
+        let node = NodeId::from("n0de");
+        let addrs = ["fd00::7".parse().unwrap()];
         let response = build_response(ours, &node, 2377, &addrs).expect("builds");
         for (from, at) in [(v4, "192.0.2.7:2377"), (v6, "[fd00::7]:2377")] {
             let at = (node.clone(), at.parse().unwrap());
@@ -300,7 +304,8 @@ mod tests {
 
     #[test]
     fn headers_with_inflated_record_counts_are_rejected() {
-        let (ours, node) = ("c1", NodeId::from("n0de"));
+        let ours = "c1";
+        let node = NodeId::from("n0de");
         let good = build_response(ours, &node, 2377, &[]).expect("builds");
         assert!(parse(&good).is_some());
         for at in [4, 6, 8, 10] {
@@ -312,8 +317,10 @@ mod tests {
 
     #[test]
     fn corrupted_packets_do_not_cause_a_panic() {
-        let (ours, from) = ("c1", IpAddr::from([192, 0, 2, 7]));
-        let (node, addrs) = (NodeId::from("n0de"), ["fd00::7".parse().unwrap()]);
+        let ours = "c1";
+        let from = IpAddr::from([192, 0, 2, 7]);
+        let node = NodeId::from("n0de");
+        let addrs = ["fd00::7".parse().unwrap()];
         let good = build_response(ours, &node, 2377, &addrs).expect("builds");
         let mut seed = 0x9e37_79b9_7f4a_7c15u64;
         let mut random = move || {

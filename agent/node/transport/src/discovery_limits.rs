@@ -43,7 +43,8 @@ impl SendLimits {
 
     /// Lifts the limits, because nothing has been sent from a new address.
     pub(crate) fn note_address_change(&mut self) {
-        (self.queried_at, self.responded_at) = (None, [None; 3]);
+        self.queried_at = None;
+        self.responded_at = [None; 3];
     }
 
     pub(crate) fn may_query(&mut self, now: Instant) -> bool {
@@ -91,12 +92,11 @@ mod tests {
     #[test]
     fn a_hundred_members_that_miss_one_send_about_a_packet_a_second() {
         let mut nodes = Vec::from_iter((0..100).map(|_| SendLimits::default()));
-        let (start, mut sent) = (Instant::now(), [0; 100]);
+        let start = Instant::now();
+        let mut sent = [0; 100];
         for tick in 0..6_000 {
-            let (now, asker) = (
-                start + Duration::from_millis(tick * 100),
-                1 + tick as usize % 99,
-            );
+            let now = start + Duration::from_millis(tick * 100);
+            let asker = 1 + tick as usize % 99;
             if !nodes[asker].may_query(now) {
                 continue;
             }

@@ -239,7 +239,8 @@ impl Transport {
         let Some(tls_state) = members.tls.clone() else {
             return Ok(());
         };
-        let (key, clock) = (&shared.key, &shared.clock);
+        let key = &shared.key;
+        let clock = &shared.clock;
         let changed = tls_state.with_trust(trust, key, clock)?;
         let Some(changed) = changed else {
             return Ok(());
@@ -507,7 +508,8 @@ impl Shared {
         if let Some(old) = entry.link()
             && link.is_duplicate_of(&old).await
         {
-            let (old, new) = (old.remote(), link.remote());
+            let old = old.remote();
+            let new = link.remote();
             log::warn!(
                 "node {} is at {old} and at {new} with the same key, as from a cloned disk; the one at {new} is refused: erase its data directory to make it a new node",
                 link.node
@@ -517,7 +519,8 @@ impl Shared {
                 CloseCode::DuplicateKey,
                 &peer::connection::duplicate_reason(old),
             );
-            let (node, addrs) = (link.node.clone(), [old, new]);
+            let node = link.node.clone();
+            let addrs = [old, new];
             self.notify_engine(TransportEvent::Copied { node, addrs })
                 .await;
             return;
@@ -526,7 +529,8 @@ impl Shared {
         let peer = link.peer();
         match entry.adopt_link(&self.node, &link) {
             LinkOutcome::First => {
-                let (node, version) = (&peer.node, link.version);
+                let node = &peer.node;
+                let version = link.version;
                 log::info!(
                     "node {node} connected from {}, version {version}",
                     peer.addr

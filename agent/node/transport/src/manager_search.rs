@@ -185,7 +185,8 @@ mod tests {
 
     fn offer(candidates: &mut Candidates, host: u32, port: u16, random: usize) {
         let source = IpAddr::from(Ipv4Addr::from_bits(host));
-        let (node, addr) = ("n".into(), (source, port).into());
+        let node = "n".into();
+        let addr = (source, port).into();
         candidates.offer(source, Contact { node, addr }, random);
     }
 

@@ -325,7 +325,8 @@ async fn receive_frames(
         (shared.frames.on_frame)(&node, &frames);
     }
     let path = connection.stats().path;
-    let (sent, lost) = (path.sent_packets, path.lost_packets);
+    let sent = path.sent_packets;
+    let lost = path.lost_packets;
     log::debug!("node {node}: frame connection closed: {lost} of {sent} packets lost, {path:?}");
     let id = connection.stable_id();
     let mut state = lock(&route.state);

@@ -17,9 +17,11 @@ pub fn search_name(cluster: &ClusterId) -> String {
 
 /// Responds to the founder of `cluster`. Returns only on failure.
 pub async fn respond(cluster: &ClusterId, node: &NodeId, port: u16) -> io::Result<()> {
-    let (name, socket) = (search_name(cluster), mdns::open(mdns::PORT)?);
+    let name = search_name(cluster);
+    let socket = mdns::open(mdns::PORT)?;
     mdns::join(&socket, mdns::interfaces()).await;
-    let (mut packet, mut next) = (vec![0; PACKET_MAX], Instant::now());
+    let mut packet = vec![0; PACKET_MAX];
+    let mut next = Instant::now();
     loop {
         let (length, _) = socket.recv_from(&mut packet).await?;
         if next <= Instant::now() && is_peer_query(&packet[..length], &name, 0) {

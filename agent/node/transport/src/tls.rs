@@ -115,7 +115,8 @@ impl TlsState {
             return Ok(None);
         }
         let cas = (cas.0.clone(), cas.1.clone());
-        let (cluster, chain) = (self.cluster.clone(), self.chain_pem.clone());
+        let cluster = self.cluster.clone();
+        let chain = self.chain_pem.clone();
         Self::build(cluster, chain, cas, trust.removed.clone(), (key, clock)).map(Some)
     }
 

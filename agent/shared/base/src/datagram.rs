@@ -37,10 +37,12 @@ pub fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result<(usize, Arri
     unsafe {
         let mut name: libc::sockaddr_storage = std::mem::zeroed();
         let mut header: libc::msghdr = std::mem::zeroed();
-        (header.msg_name, header.msg_namelen) = ((&raw mut name).cast(), size_of_val(&name) as _);
-        (header.msg_iov, header.msg_iovlen) = (&raw mut data, 1);
-        (header.msg_control, header.msg_controllen) =
-            ((&raw mut control).cast(), size_of::<Control>() as _);
+        header.msg_name = (&raw mut name).cast();
+        header.msg_namelen = size_of_val(&name) as _;
+        header.msg_iov = &raw mut data;
+        header.msg_iovlen = 1;
+        header.msg_control = (&raw mut control).cast();
+        header.msg_controllen = size_of::<Control>() as _;
         let length = checked(libc::recvmsg(socket.as_raw_fd(), &raw mut header, 0))?;
         if header.msg_namelen == 0 {
             return Err(io::ErrorKind::NotConnected.into());
@@ -97,17 +99,22 @@ pub fn reply(socket: &UdpSocket, bytes: &[u8], arrival: &Arrival) -> io::Result<
         iov_base: bytes.as_ptr().cast_mut().cast(),
         iov_len: bytes.len(),
     };
-    let (mut name, mut control) = (SocketAddrAny::from(arrival.from), Control::default());
+    let mut name = SocketAddrAny::from(arrival.from);
+    let mut control = Control::default();
     // SAFETY: zeros are a valid header. It points to live buffers of the stated sizes, which the
     // kernel only reads, and `control` has room for the message.
     unsafe {
-        let (mut header, size): (libc::msghdr, _) = (std::mem::zeroed(), size_of_val(&info) as u32);
-        (header.msg_namelen, header.msg_name) = (name.addr_len(), name.as_mut_ptr().cast());
-        (header.msg_iov, header.msg_iovlen) = (&raw mut data, 1);
-        (header.msg_control, header.msg_controllen) =
-            ((&raw mut control).cast(), libc::CMSG_SPACE(size) as _);
+        let mut header: libc::msghdr = std::mem::zeroed();
+        let size = size_of_val(&info) as u32;
+        header.msg_namelen = name.addr_len();
+        header.msg_name = name.as_mut_ptr().cast();
+        header.msg_iov = &raw mut data;
+        header.msg_iovlen = 1;
+        header.msg_control = (&raw mut control).cast();
+        header.msg_controllen = libc::CMSG_SPACE(size) as _;
         let first = libc::CMSG_FIRSTHDR(&raw const header);
-        ((*first).cmsg_level, (*first).cmsg_type) = (libc::IPPROTO_IPV6, libc::IPV6_PKTINFO);
+        (*first).cmsg_level = libc::IPPROTO_IPV6;
+        (*first).cmsg_type = libc::IPV6_PKTINFO;
         (*first).cmsg_len = libc::CMSG_LEN(size) as _;
         libc::CMSG_DATA(first)
             .cast::<libc::in6_pktinfo>()

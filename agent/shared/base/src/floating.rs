@@ -32,7 +32,8 @@ pub fn addresses() -> Vec<IpAddr> {
     else {
         return Vec::new();
     };
-    let (mut found, mut buffer) = (Vec::new(), vec![0; DUMP_BYTES]);
+    let mut found = Vec::new();
+    let mut buffer = vec![0; DUMP_BYTES];
     while let Ok((length @ 1.., _)) =
         rustix::net::recv(&socket, &mut buffer[..], RecvFlags::DONTWAIT)
     {

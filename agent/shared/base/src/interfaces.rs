@@ -58,7 +58,10 @@ pub fn addresses() -> Vec<HostAddress> {
         next = entry.ifa_next;
         // SAFETY: `getifaddrs` sets both to null or to a complete socket address.
         let (ip, netmask) = unsafe { (read_ip(entry.ifa_addr), read_ip(entry.ifa_netmask)) };
-        let (Some(ip), Some(netmask)) = (ip, netmask) else {
+        let Some(ip) = ip else {
+            continue;
+        };
+        let Some(netmask) = netmask else {
             continue;
         };
         if entry.ifa_name.is_null() || matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local()) {
@@ -132,7 +135,8 @@ pub struct AddressChanges(Option<Async<OwnedFd>>);
 impl AddressChanges {
     pub fn subscribe() -> Self {
         let open = || -> io::Result<_> {
-            let (family, flags) = (AddressFamily::NETLINK, SocketFlags::CLOEXEC);
+            let family = AddressFamily::NETLINK;
+            let flags = SocketFlags::CLOEXEC;
             let socket = rustix::net::socket_with(family, SocketType::RAW, flags, None)?;
             let groups = libc::RTMGRP_IPV4_IFADDR | libc::RTMGRP_IPV6_IFADDR;
             rustix::net::bind(&socket, &SocketAddrNetlink::new(0, groups.cast_unsigned()))?;

@@ -83,7 +83,8 @@ mod tests {
             mounted: BTreeSet::new(),
             fstab: parse_mount_points(fstab),
         };
-        let (disk, below) = (Path::new("/mnt/my disk"), Path::new("/mnt/my disk/data"));
+        let disk = Path::new("/mnt/my disk");
+        let below = Path::new("/mnt/my disk/data");
         assert_eq!(
             (mounts.missing_mount(below), mounts.mount_point_of(below)),
             (Some(disk), None)

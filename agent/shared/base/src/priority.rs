@@ -15,10 +15,8 @@ const RAISED_NICE: i32 = -10;
 pub fn set_raised(is_raised: bool) -> io::Result<()> {
     // SAFETY: the call takes no pointer. musl's wrappers of the scheduler's calls only fail.
     let policy = unsafe { libc::syscall(libc::SYS_sched_getscheduler, 0) };
-    let (normal, raised) = (
-        (libc::SCHED_OTHER, 0),
-        (libc::SCHED_RESET_ON_FORK, RAISED_NICE),
-    );
+    let normal = (libc::SCHED_OTHER, 0);
+    let raised = (libc::SCHED_RESET_ON_FORK, RAISED_NICE);
     let (old, new) = if is_raised {
         (normal, raised)
     } else {

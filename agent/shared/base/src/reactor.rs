@@ -97,7 +97,8 @@ impl Reactor {
         // Only a signal makes this fail.
         let _ = epoll::wait(&self.epoll, spare_capacity(events), Some(&timeout));
         self.state.swap(RUNNING, Ordering::SeqCst);
-        let (now, mut wakers) = (Instant::now(), Vec::new());
+        let now = Instant::now();
+        let mut wakers = Vec::new();
         for event in events.drain(..) {
             if let Some(source) = lock(&self.sources).get_mut(&event.data.u64()) {
                 source.is_ready = true;
@@ -181,7 +182,8 @@ impl Timer {
     }
 
     fn register(&self, waker: Waker) {
-        let (mut timers, entry) = (lock(&REACTOR.timers), (self.at, self.key));
+        let mut timers = lock(&REACTOR.timers);
+        let entry = (self.at, self.key);
         let is_earliest = timers.keys().next().is_none_or(|first| entry < *first);
         // Dropping a waker can drop a task with timers of its own, so that needs the lock free.
         let _replaced = timers.insert(entry, waker);
@@ -233,7 +235,8 @@ impl<T: AsFd> Source<T> {
     /// The kernel cannot watch the descriptor.
     pub fn new(descriptor: T) -> io::Result<Self> {
         let key = REACTOR.new_key();
-        let (is_ready, waker) = (true, None);
+        let is_ready = true;
+        let waker = None;
         lock(&REACTOR.sources).insert(key, Readiness { is_ready, waker });
         let source = Self { descriptor, key };
         let key = EventData::new_u64(key);
@@ -303,7 +306,8 @@ mod tests {
 
     /// Runs `future` on this thread. Fails if it is not woken.
     fn finish<T>(future: impl Future<Output = T>) -> T {
-        let (mut future, patience) = (pin!(future), Duration::from_secs(60));
+        let mut future = pin!(future);
+        let patience = Duration::from_secs(60);
         let started = Instant::now();
         let woken = poll_fn(|context| match started.elapsed() < patience {
             true => future.as_mut().poll(context),
@@ -339,7 +343,8 @@ mod tests {
 
     #[test]
     fn resetting_a_timer_to_an_earlier_time_wakes_its_task() {
-        let (mut timer, mut earlier) = (Timer::at(after_ms(600_000)), Some(after_ms(30)));
+        let mut timer = Timer::at(after_ms(600_000));
+        let mut earlier = Some(after_ms(30));
         finish(poll_fn(|context| {
             let poll = Pin::new(&mut timer).poll(context);
             if let Some(at) = earlier.take() {
@@ -351,7 +356,8 @@ mod tests {
 
     #[test]
     fn dropped_timers_and_sources_leave_nothing_behind() {
-        let (mut timer, (_sender, source)) = (Timer::at(after_ms(600_000)), pair());
+        let mut timer = Timer::at(after_ms(600_000));
+        let (_sender, source) = pair();
         let mut context = Context::from_waker(Waker::noop());
         assert!(Pin::new(&mut timer).poll(&mut context).is_pending());
         timer.reset(after_ms(700_000));

@@ -49,10 +49,8 @@ pub fn accept_only(socket: impl AsFd, fields: &[Field]) -> io::Result<()> {
 }
 
 fn set<T>(socket: impl AsFd, level: c_int, option: c_int, value: &T) -> io::Result<()> {
-    let (socket, size) = (
-        socket.as_fd().as_raw_fd(),
-        size_of::<T>() as libc::socklen_t,
-    );
+    let socket = socket.as_fd().as_raw_fd();
+    let size = size_of::<T>() as libc::socklen_t;
     // SAFETY: the socket is open, and the kernel only reads `value`, which is passed with its size.
     match unsafe {
         libc::setsockopt(

@@ -60,7 +60,8 @@ impl Probe {
 
     /// Returns whether a packet of the other end is waiting, and takes it.
     pub fn receive(&self) -> bool {
-        let (mut packet, expected) = ([0_u8; 64], payload(!self.nonce));
+        let mut packet = [0_u8; 64];
+        let expected = payload(!self.nonce);
         let matches = (0..READS_MAX).map_while(|_| {
             let length = rustix::io::read(&self.receiver, &mut packet).ok()?;
             Some(packet[..length].ends_with(&expected))

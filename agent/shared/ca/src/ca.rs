@@ -163,10 +163,8 @@ impl RootCa {
 
     /// Returns whether `other` is a CA certificate with this CA's subject and key.
     pub fn is_cross_cert(&self, other: &CertificateDer<'_>) -> Result<bool> {
-        let (own, other) = (
-            certificate::parse_x509(&self.der)?,
-            certificate::parse_x509(other)?,
-        );
+        let own = certificate::parse_x509(&self.der)?;
+        let other = certificate::parse_x509(other)?;
         Ok(other.is_ca()
             && other.subject().as_raw() == own.subject().as_raw()
             && other.public_key().raw == own.public_key().raw)

@@ -156,7 +156,7 @@ fn single_attribute<'a, 'b: 'a>(
     mut values: impl Iterator<Item = &'a x509_parser::x509::AttributeTypeAndValue<'b>>,
     name: &str,
 ) -> Result<String> {
-    let (Some(value), None) = (values.next(), values.next()) else {
+    let Some(value) = values.next().filter(|_| values.next().is_none()) else {
         return Err(bad_certificate(&format!(
             "expected exactly one {name} in its subject"
         )));

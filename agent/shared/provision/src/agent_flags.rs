@@ -32,12 +32,13 @@ pub fn merge(
     settings: &[FlagSetting],
     on_host: HostCheck,
 ) -> (Option<Flags>, Vec<Mistake>) {
-    let (mut merged, mut mistakes) = (None, Vec::new());
+    let mut merged = None;
+    let mut mistakes = Vec::new();
     let command = Flags::command();
-    let (Ok(given), Ok(own)) = (
-        command.clone().try_get_matches_from(args),
-        Flags::try_parse_from(args),
-    ) else {
+    let Ok(given) = command.clone().try_get_matches_from(args) else {
+        return (merged, mistakes);
+    };
+    let Ok(own) = Flags::try_parse_from(args) else {
         return (merged, mistakes);
     };
     let check = |flags: &Flags| check(flags).and_then(|()| on_host(flags));

@@ -175,7 +175,8 @@ pub fn parse_generic_resources(pairs: &[String]) -> Result<Vec<GenericResource>>
                 "--node-generic-resource {pair}: expected KIND=COUNT or KIND=NAME"
             )));
         };
-        let (kind, mut resource) = (kind.to_owned(), GenericResource::default());
+        let kind = kind.to_owned();
+        let mut resource = GenericResource::default();
         match value.parse::<i64>() {
             Ok(value) => resource.discrete_resource_spec = Some(DiscreteResource { kind, value }),
             Err(_) => {

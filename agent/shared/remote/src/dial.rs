@@ -106,7 +106,8 @@ impl Link {
     pub(crate) async fn open(&self) -> io::Result<(Stream, bool)> {
         use smol::io::{AsyncReadExt as _, AsyncWriteExt as _};
         let (send, receive) = self.connection.open_bi().await?;
-        let (mut stream, mut answer) = (Stream(send, receive), [0]);
+        let mut stream = Stream(send, receive);
+        let mut answer = [0];
         stream.write_all(&[OPEN]).await?;
         stream.read_exact(&mut answer).await?;
         Ok((stream, answer == [1]))

@@ -18,7 +18,8 @@ pub const SERVICE: &str = "_skep._udp.local";
 
 pub fn build_query(cluster: &str, id: u16) -> Option<Vec<u8>> {
     let name = service_name(cluster);
-    let (kind, class) = (QTYPE::TYPE(TYPE::PTR), QCLASS::CLASS(CLASS::IN));
+    let kind = QTYPE::TYPE(TYPE::PTR);
+    let class = QCLASS::CLASS(CLASS::IN);
     let mut packet = Packet::new_query(id);
     let question = Question::new(Name::new(&name).ok()?, kind, class, false);
     packet.questions.push(question);

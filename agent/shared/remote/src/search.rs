@@ -98,8 +98,10 @@ pub(crate) async fn find(key: &KeyFile, memory: &Memory, patience: Duration) -> 
         links: Vec::new(),
         has_asked: false,
     };
-    let (lan, mut deadline) = (Lan::open(), Instant::now() + patience);
-    let (mut round, mut pause) = (Instant::now(), ROUND_MIN);
+    let lan = Lan::open();
+    let mut deadline = Instant::now() + patience;
+    let mut round = Instant::now();
+    let mut pause = ROUND_MIN;
     if let Some(last) = memory.addresses.first() {
         search.add(*last);
         round += HEAD_START;
@@ -117,7 +119,8 @@ pub(crate) async fn find(key: &KeyFile, memory: &Memory, patience: Duration) -> 
                     search.add_known(key)?;
                 }
                 search.has_asked |= lan.ask();
-                (round, pause) = (Instant::now() + pause, (pause * 2).min(ROUND_MAX));
+                round = Instant::now() + pause;
+                pause = (pause * 2).min(ROUND_MAX);
             }
             Step::Found(addr) => search.add(addr),
             Step::Dialled(addr, Err(error)) => search.fail(addr, error.to_string()),
@@ -140,7 +143,8 @@ impl Search<'_> {
         };
         let has_room = self.candidates.len() < CANDIDATES_MAX && of_host().count() < PORTS_MAX;
         if has_room && of_host().all(|it| it.addr != addr) {
-            let (outcome, due) = (SILENT.to_owned(), Some(Instant::now()));
+            let outcome = SILENT.to_owned();
+            let due = Some(Instant::now());
             self.candidates.push(Candidate { addr, outcome, due });
         }
     }
@@ -173,8 +177,10 @@ impl Search<'_> {
             {
                 continue;
             }
-            let (config, root) = (self.config.clone(), self.trust_root.to_owned());
-            let (addr, steps) = (candidate.addr, self.steps.clone());
+            let config = self.config.clone();
+            let root = self.trust_root.to_owned();
+            let addr = candidate.addr;
+            let steps = self.steps.clone();
             spawn(async move {
                 let link = with_timeout(DIAL_TIMEOUT, dial::dial(config, &root, addr)).await;
                 let link = link.unwrap_or_else(|| Err(io::Error::other(SILENT)));
@@ -185,7 +191,8 @@ impl Search<'_> {
 
     fn fail(&mut self, addr: SocketAddr, outcome: String) {
         if let Some(it) = self.candidates.iter_mut().find(|it| it.addr == addr) {
-            (it.outcome, it.due) = (outcome, Some(Instant::now() + ROUND_MAX));
+            it.outcome = outcome;
+            it.due = Some(Instant::now() + ROUND_MAX);
         }
     }
 
@@ -216,7 +223,8 @@ impl Search<'_> {
             ..
         } in &self.links
         {
-            let (id, addr) = (certificate.cluster.to_string(), connection.remote_address());
+            let id = certificate.cluster.to_string();
+            let addr = connection.remote_address();
             let what = match greeting.refusal {
                 None => format!("{} node(s), manager {}", greeting.nodes, greeting.hostname),
                 Some(_) => "refuses this key".to_owned(),

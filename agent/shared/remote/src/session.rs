@@ -56,7 +56,8 @@ impl Session {
 
     /// Opens a stream to a manager's API.
     pub async fn open(&self) -> io::Result<Stream> {
-        let (began, link) = (Instant::now(), self.link().clone());
+        let began = Instant::now();
+        let link = self.link().clone();
         let link = link.filter(|it| it.connection.close_reason().is_none());
         let on_current = async {
             if let Some(link) = &link

@@ -54,7 +54,9 @@ impl AsyncUdpSocket for PlainSocket {
             match self.0.get_ref().recv_from(&mut buffers[0]) {
                 Ok((length, from)) => {
                     let meta = &mut metas[0];
-                    (meta.addr, meta.len, meta.stride) = (from, length, length);
+                    meta.addr = from;
+                    meta.len = length;
+                    meta.stride = length;
                     return Poll::Ready(Ok(1));
                 }
                 Err(e) if e.kind() == ErrorKind::WouldBlock => {

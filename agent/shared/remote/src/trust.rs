@@ -19,7 +19,8 @@ pub(crate) fn verify(
 ) -> Option<(Certificate, String)> {
     let certificate = Certificate::parse(leaf).ok();
     let certificate = certificate.filter(|it| it.role == NodeRole::Manager)?;
-    let (mut cas, mut next_root) = (parse_pem_certs(trust_root).ok()?, trust_root);
+    let mut cas = parse_pem_certs(trust_root).ok()?;
+    let mut next_root = trust_root;
     for pem in greeting.crosses.iter().take(CROSSES_MAX) {
         if let Ok([cross]) = parse_pem_certs(pem).as_deref()
             && is_ca(cross).unwrap_or(false)
@@ -36,7 +37,10 @@ pub(crate) fn verify(
 }
 
 fn has_signed(ca: &CertificateDer<'_>, other: &CertificateDer<'_>) -> bool {
-    let (Ok(ca), Ok(other)) = (parse_x509(ca), parse_x509(other)) else {
+    let Ok(ca) = parse_x509(ca) else {
+        return false;
+    };
+    let Ok(other) = parse_x509(other) else {
         return false;
     };
     other.verify_signature(Some(ca.public_key())).is_ok()
@@ -68,7 +72,8 @@ mod tests {
             is_rotating: true,
             ..Greeting::default()
         };
-        let (root, manager) = (first.certificate_pem(), NodeRole::Manager);
+        let root = first.certificate_pem();
+        let manager = NodeRole::Manager;
         assert_eq!(check(root, &first, NodeRole::Worker, &greeting), None);
         assert_eq!(check(root, &other, manager, &greeting), None);
         for ca in [&first, &second, &third] {

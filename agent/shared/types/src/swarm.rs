@@ -65,7 +65,8 @@ pub struct Spec {
 
 impl From<&model::ClusterSpec> for Spec {
     fn from(spec: &model::ClusterSpec) -> Self {
-        let (ca, raft) = (&spec.ca_config, &spec.raft);
+        let ca = &spec.ca_config;
+        let raft = &spec.raft;
         let log_driver = spec.task_defaults.log_driver.as_ref();
         Self {
             ca_config: CaConfig {

@@ -85,7 +85,8 @@ impl ListingCache {
             return std::future::pending().await;
         };
         let fetched = fetch.await;
-        (self.fetch, self.fetches) = (None, self.fetches + 1);
+        self.fetch = None;
+        self.fetches += 1;
         let delay = (self.delay * 2).clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
         let has_reached_max = delay == RETRY_DELAY_MAX && self.delay < delay;
         self.delay = delay;

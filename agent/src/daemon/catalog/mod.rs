@@ -107,7 +107,8 @@ impl Publisher {
         }
         let tasks = self.readers.iter().map(|it| it.subscription.task.clone());
         let tasks: Vec<TaskId> = tasks.collect();
-        let (mut feed, listing) = (std::mem::take(&mut self.feed), self.cache.listing().clone());
+        let mut feed = std::mem::take(&mut self.feed);
+        let listing = self.cache.listing().clone();
         let seen = self.node.0.engine.view(move |view| {
             let source = view.catalog();
             let is_changed = source.update(monotonic(), &mut feed, &listing);
@@ -171,7 +172,8 @@ impl Publisher {
         if let Some(catalog) = self.catalogs.get(networks) {
             return catalog.clone();
         }
-        let (feed, listing) = (std::mem::take(&mut self.feed), self.cache.listing().clone());
+        let feed = std::mem::take(&mut self.feed);
+        let listing = self.cache.listing().clone();
         let key = networks.to_vec();
         let built = unblock(move || (Arc::new(feed.catalog(&listing, &key)), feed, key));
         let (catalog, feed, key) = built.await;
@@ -183,7 +185,9 @@ impl Publisher {
     /// Waits until a round is due: the engine's catalogue has changed since `version`, a fetch has
     /// ended, or a reader has come or the last one has gone.
     async fn wait(&mut self, version: u64, subscriptions: &Receiver<Subscription>) {
-        let (engine, readers, due) = (&self.node.0.engine, &self.readers, self.feed.due());
+        let engine = &self.node.0.engine;
+        let readers = &self.readers;
+        let due = self.feed.due();
         let changed = async {
             engine
                 .wait_for(move |view| (view.catalog().version() != version).then_some(()))

@@ -235,7 +235,8 @@ impl EngineLoop {
 
     /// Runs one step of the engine at the current time, and applies its effects.
     fn step(&mut self, input: impl Into<AnyInput>) {
-        let (started, wall) = (Instant::now(), skep_executor::now());
+        let started = Instant::now();
+        let wall = skep_executor::now();
         let effects = self.engine.handle(monotonic(), wall, input.into());
         self.metrics.record_step(started.elapsed());
         self.sync_lease();

@@ -40,7 +40,8 @@ impl LastCall {
 
     /// Sends a message, or a heartbeat. Returns a line about the outcome either way.
     async fn call(&self, url: &str, message: Option<&Message>) -> Result<String> {
-        let (hook, began) = (Webhook::parse(url)?, Instant::now());
+        let hook = Webhook::parse(url)?;
+        let began = Instant::now();
         let name = format!(
             "the {} at {}",
             message.map_or("heartbeat", |_| "webhook"),
@@ -105,11 +106,10 @@ pub(in crate::daemon) async fn test(node: &Node) -> Result<Vec<String>> {
             view.cluster_id()?.clone(),
         ))
     });
-    let ((settings, swarm), health) = (read.await.unwrap_or_default(), &node.0.health);
-    let (mut lines, [firing, resolved]) = (
-        Vec::new(),
-        Message::test(swarm.as_str(), skep_executor::now()),
-    );
+    let (settings, swarm) = read.await.unwrap_or_default();
+    let health = &node.0.health;
+    let mut lines = Vec::new();
+    let [firing, resolved] = Message::test(swarm.as_str(), skep_executor::now());
     if !settings.webhook.is_empty() {
         health
             .webhook

@@ -75,7 +75,9 @@ pub(super) async fn report(node: &Node, with_counts: bool) -> Result<Conditions>
 
 async fn run(node: Node) {
     // A slow server or disk delays neither the others nor the next assessment.
-    let (mut sending, mut beating, mut saving) = (None, None, None);
+    let mut sending = None;
+    let mut beating = None;
+    let mut saving = None;
     loop {
         Timer::next_tick(Duration::from_millis(INTERVAL_MS)).await;
         let assessed = assess(&node, |health, monitor, view| {

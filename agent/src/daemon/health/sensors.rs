@@ -15,13 +15,13 @@ const INTERVAL: Duration = Duration::from_secs(10);
 const VOLTAGE_INTERVAL: Duration = Duration::from_millis(1_500);
 
 pub(super) async fn run(node: Node) {
-    let (parts, mut was_read_only, mut voltage) = (&node.0, false, None);
+    let parts = &node.0;
+    let mut was_read_only = false;
+    let mut voltage = None;
     loop {
         // The sensor's module may load after the agent has started.
-        let (data_dir, lacks_alarm) = (
-            parts.facts.data_dir.clone(),
-            voltage.as_ref().is_none_or(Task::is_finished),
-        );
+        let data_dir = parts.facts.data_dir.clone();
+        let lacks_alarm = voltage.as_ref().is_none_or(Task::is_finished);
         let (mut reading, alarm) = unblock(move || {
             (
                 machine::reading(&data_dir),

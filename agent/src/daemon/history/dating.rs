@@ -28,8 +28,10 @@ pub(super) fn select(
     let skew = error(query.now, present.clock);
     // The earliest time so far, which no entry of an earlier boot may pass.
     let mut earliest = present.clock.saturating_add(skew);
-    let (mut boot, mut booted_at) = (present.boot, earliest.saturating_sub(uptime(present)));
-    let (mut history, mut is_estimate) = (NodeHistory::default(), false);
+    let mut boot = present.boot;
+    let mut booted_at = earliest.saturating_sub(uptime(present));
+    let mut history = NodeHistory::default();
+    let mut is_estimate = false;
     for mut entry in newest_first.filter(super::file::latest_counts()) {
         if entry.boot != boot {
             let skew = if is_set(present.clock) { skew } else { 0 };
@@ -40,7 +42,8 @@ pub(super) fn select(
             } else {
                 claimed
             };
-            (boot, booted_at) = (entry.boot, end.saturating_sub(uptime(&entry)));
+            boot = entry.boot;
+            booted_at = end.saturating_sub(uptime(&entry));
         }
         let error = error(booted_at.saturating_add(uptime(&entry)), entry.clock);
         earliest = earliest.min(entry.clock.saturating_add(error));

@@ -61,7 +61,8 @@ pub(super) fn latest_counts() -> impl FnMut(&Entry) -> bool {
 }
 
 fn read_tail(path: &Path, length: u64) -> io::Result<Vec<u8>> {
-    let (mut file, mut bytes) = (File::open(path)?, Vec::new());
+    let mut file = File::open(path)?;
+    let mut bytes = Vec::new();
     file.seek(SeekFrom::Start(
         file.metadata()?.len().saturating_sub(length),
     ))?;
@@ -110,8 +111,10 @@ pub(super) fn append(path: &Path, entries: &[Entry], durability: Durability) -> 
 }
 
 fn compacted(bytes: &[u8]) -> Vec<u8> {
-    let (mut classes, mut objects) = ([0; 3], BTreeMap::new());
-    let (mut kept, mut is_latest) = (vec![&[][..]], latest_counts());
+    let mut classes = [0; 3];
+    let mut objects = BTreeMap::new();
+    let mut kept = vec![&[][..]];
+    let mut is_latest = latest_counts();
     for (line, entry) in newest_first(bytes).filter(|it| is_latest(&it.1)) {
         let class = Class::of(&entry) as usize;
         let key = format!(

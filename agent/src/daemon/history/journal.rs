@@ -71,9 +71,11 @@ impl Journal {
         let alike = || self.folds.iter().enumerate().filter(is_alike);
         let same = alike().find(|(_, it)| it.latest.get("error") == entry.get("error"));
         let index = same.or(alike().nth(ERRORS_MAX - 1)).map(|it| it.0);
-        let (mut latest, mut repeats) = (entry.clone(), 0);
+        let mut latest = entry.clone();
+        let mut repeats = 0;
         if let Some(old) = index.map(|index| self.folds.remove(index)) {
-            (latest.fold, repeats) = (old.latest.fold, old.repeats + 1);
+            latest.fold = old.latest.fold;
+            repeats = old.repeats + 1;
             latest.set("repeats", &repeats.to_string());
             self.folds_due.get_or_insert(entry.uptime + FOLD_WRITE_MS);
         } else {

@@ -104,7 +104,8 @@ impl History {
     pub(super) fn record_all(&self, events: Vec<HistoryEvent>) {
         for it in events {
             let mut entry = self.entry(it.event.kind, it.event.action, &it.event.id);
-            (entry.attributes, entry.witness) = (it.event.attributes, it.witness);
+            entry.attributes = it.event.attributes;
+            entry.witness = it.witness;
             entry.time = it.event.time.0;
             self.push(entry);
         }
@@ -112,7 +113,8 @@ impl History {
 
     /// Returns the stored entries and those that wait for the disk.
     pub(super) async fn read(&self, query: HistoryQuery) -> Result<NodeHistory> {
-        let (shared, present) = (self.0.clone(), self.entry("", "", ""));
+        let shared = self.0.clone();
+        let present = self.entry("", "", "");
         unblock(move || {
             let path = lock(&shared.path);
             let stored = file::read(&path)?;
@@ -147,9 +149,11 @@ impl History {
     }
 
     async fn write_when_due(self, woken: Receiver<()>) {
-        let (mut sync_at, mut has_warned) = (None, false);
+        let mut sync_at = None;
+        let mut has_warned = false;
         loop {
-            let (now, due) = (uptime(), lock(&self.0.journal).due());
+            let now = uptime();
+            let due = lock(&self.0.journal).due();
             let durability = match due.into_iter().chain(sync_at).min() {
                 None => {
                     let _ = woken.recv().await;
@@ -198,8 +202,10 @@ fn uptime() -> i64 {
 /// kernel's ID covers one that is on a disk.
 fn boot_number(run_dir: &Path) -> (u32, bool) {
     let read = |path: &Path| std::fs::read_to_string(path).unwrap_or_default();
-    let (random, marker) = (Path::new("/proc/sys/kernel/random"), run_dir.join("boot"));
-    let (kernel, mut text) = (read(&random.join("boot_id")), read(&marker));
+    let random = Path::new("/proc/sys/kernel/random");
+    let marker = run_dir.join("boot");
+    let kernel = read(&random.join("boot_id"));
+    let mut text = read(&marker);
     let is_new = text.is_empty() || !text.starts_with(&kernel);
     if is_new {
         text = kernel + &read(&random.join("uuid"));

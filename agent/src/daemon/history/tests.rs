@@ -60,7 +60,8 @@ fn reads_history_version_1() {
 
 #[test]
 fn no_flood_displaces_an_outage_or_outgrows_the_bounds() {
-    let (path, mut journal) = (scratch_file("flood"), Journal::default());
+    let path = scratch_file("flood");
+    let mut journal = Journal::default();
     let outage = |name| Entry {
         witness: Witness::Managers,
         ..entry("node", name, 0)
@@ -91,7 +92,8 @@ fn no_flood_displaces_an_outage_or_outgrows_the_bounds() {
 fn a_crash_loop_is_written_every_ten_minutes_and_then_no_more() {
     // Errors that never recur get a few new entries each half hour.
     for (errors, entries_max) in [(1, 2), (i64::MAX, 8)] {
-        let (mut journal, mut written) = (Journal::default(), Vec::new());
+        let mut journal = Journal::default();
+        let mut written = Vec::new();
         for second in 0..3600 {
             let mut failure = entry("task", "web", second * 1000);
             failure.set("error", &(second % errors).to_string());
@@ -112,7 +114,8 @@ fn entries_keep_their_order_and_age_whatever_the_clock_showed() {
     // Each moment is a boot, an uptime and a clock. The last is the present.
     let ages = |moments: &[(u32, i64, i64)]| {
         let mut entries = moments.iter().rev().map(|&(boot, uptime, clock)| {
-            let (time, clock) = (clock * SECOND, clock * SECOND);
+            let time = clock * SECOND;
+            let clock = clock * SECOND;
             Entry {
                 boot,
                 time,
@@ -130,7 +133,8 @@ fn entries_keep_their_order_and_age_whatever_the_clock_showed() {
         let history = dating::select(entries, &present, query);
         Vec::from_iter(history.entries.iter().map(|it| TODAY - it.shown / SECOND))
     };
-    let (old, stale) = (TODAY - 5000, TODAY - 90_000);
+    let old = TODAY - 5000;
+    let stale = TODAY - 90_000;
     for (case, moments, expected) in [
         (
             "right",

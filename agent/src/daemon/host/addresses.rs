@@ -70,7 +70,8 @@ pub(crate) fn source_for(remote: SocketAddr) -> Option<IpAddr> {
 /// Prefers a stable IPv6 source address. With privacy extensions, the temporary address changes
 /// daily.
 fn prefer_stable_source(socket: &UdpSocket) {
-    let (option, value) = (libc::IPV6_ADDR_PREFERENCES, libc::IPV6_PREFER_SRC_PUBLIC);
+    let option = libc::IPV6_ADDR_PREFERENCES;
+    let value = libc::IPV6_PREFER_SRC_PUBLIC;
     // If this fails, the kernel uses its default preference.
     let _ = skep_base::socket_options::set_int(socket, libc::IPPROTO_IPV6, option, value);
 }

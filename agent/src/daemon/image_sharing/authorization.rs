@@ -84,7 +84,9 @@ impl ImageSharing {
 
     /// Returns whether a peer may download a document or layer, or metadata about it.
     pub(super) async fn may_download(&self, to: &Peer, digest: Digest) -> bool {
-        let (approvals, node, blob) = (&self.0.approvals, &to.node, digest.to_string());
+        let approvals = &self.0.approvals;
+        let node = &to.node;
+        let blob = digest.to_string();
         if lock(approvals).allows(monotonic(), to, &blob) {
             return true;
         }
@@ -142,7 +144,8 @@ impl ImageSharing {
                 break;
             }
             let tasks = batch.iter().cloned().map(|manager| {
-                let (sharing, request) = (self.clone(), request.clone());
+                let sharing = self.clone();
+                let request = request.clone();
                 skep_base::threads::spawn(async move {
                     let query =
                         sharing.query_node(&manager, &request, REQUEST_BYTES_MAX, QUERY_TIMEOUT);
@@ -220,9 +223,10 @@ impl ImageSharing {
     /// Requests a grant for `layer` from the leader, if this node is a worker. The grant lasts
     /// while the returned stream is open.
     pub(super) async fn request_grant(&self, layer: Digest) -> io::Result<Option<Stream>> {
-        let (Some(leader), Some(transport)) =
-            (self.leader_if_worker().await, self.0.endpoint.transport())
-        else {
+        let Some(leader) = self.leader_if_worker().await else {
+            return Ok(None);
+        };
+        let Some(transport) = self.0.endpoint.transport() else {
             return Ok(None);
         };
         let stream = transport.open_stream(&leader, AnyStream::Image).await;

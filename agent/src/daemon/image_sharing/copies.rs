@@ -45,9 +45,11 @@ impl ImageSharing {
         &self,
         work: impl FnOnce(&mut Keepers, View<'_>, WorkerAccess) -> T + Send + 'static,
     ) -> Option<T> {
-        let (sharing, access) = (self.clone(), self.worker_access().await);
+        let sharing = self.clone();
+        let access = self.worker_access().await;
         let read = self.0.engine.view(move |view| {
-            let (mut slot, term) = (lock(&sharing.0.keepers), view.log_position().term);
+            let mut slot = lock(&sharing.0.keepers);
+            let term = view.log_position().term;
             slot.take_if(|(known, _)| *known != term || !view.is_leader());
             let new = || (term, Keepers::new(authorization_name, gossip_prefixes));
             view.is_leader()
@@ -77,7 +79,8 @@ impl ImageSharing {
     /// Returns when this node is no longer the leader.
     async fn send_orders(&self) -> Option<()> {
         let (wake, woken) = bounded(1);
-        let (mut running, mut changed_at) = (Vec::new(), Instant::now());
+        let mut running = Vec::new();
+        let mut changed_at = Instant::now();
         loop {
             let plan = self.with_keepers(|keepers, view, access| {
                 (
@@ -90,7 +93,9 @@ impl ImageSharing {
                 running.retain(|(order, _)| keepers.awaits(order));
             }
             for order in orders {
-                let (sharing, wake, key) = (self.clone(), wake.clone(), order.clone());
+                let sharing = self.clone();
+                let wake = wake.clone();
+                let key = order.clone();
                 let task = spawn(async move {
                     let outcome = sharing.send_order(&order).await.unwrap_or_else(to_outcome);
                     log::debug!(
@@ -206,7 +211,8 @@ impl ImageSharing {
             return self.send_image(to, name).await.map(|()| Outcome::Held);
         }
         // Whatever the name, only a node that has the image answers with a value.
-        let (image, name) = (request.image, "any".to_owned());
+        let image = request.image;
+        let name = "any".to_owned();
         let request = ImageRequest::Cached { image, name };
         let response = self.query_node::<bool>(to, &request, REQUEST_BYTES_MAX, RESPONSE_TIMEOUT);
         Ok(response.await?.map_or(Outcome::Lacking, |_| Outcome::Held))
@@ -214,7 +220,8 @@ impl ImageSharing {
 
     /// Carries out the leader's order on this node.
     pub(super) async fn keep_copy(&self, request: CopyRequest) -> Outcome {
-        let (image, host) = (request.image, Platform::host());
+        let image = request.image;
+        let host = Platform::host();
         let platform = Platform {
             architecture: request.architecture,
             variant: String::new(),
@@ -222,7 +229,8 @@ impl ImageSharing {
         };
         let platform = platform.normalised();
         let has_copy = || {
-            let (store, platform) = (self.0.store.clone(), platform.clone());
+            let store = self.0.store.clone();
+            let platform = platform.clone();
             unblock(move || store.has_copy(&image, &platform))
         };
         if request.fetch.is_some() {

@@ -197,7 +197,8 @@ impl ImageSharing {
         let shared: SharedFetch = Arc::new(Mutex::new(fetch));
         // Declared first, so that this reference is dropped last.
         let _last = BackgroundDrop::new(shared.clone());
-        let (fetch, request) = (shared, LayerRequest::new(blob, Some(size)));
+        let fetch = shared;
+        let request = LayerRequest::new(blob, Some(size));
         self.fetch_layer(&blob.to_string(), &fetch, &request, &managers)
             .await
     }
@@ -225,7 +226,8 @@ impl ImageSharing {
     /// # Errors
     /// Fails if the fetch or the image store fails.
     pub(super) async fn prefetch_image(&self, name: &str) -> Result<()> {
-        let (store, image_name) = (self.0.store.clone(), name.to_owned());
+        let store = self.0.store.clone();
+        let image_name = name.to_owned();
         let is_user_image = skep_base::threads::unblock(move || {
             let image = store.resolve(&image_name, None);
             image.is_ok_and(|image| store.was_brought(&image.target.digest))
@@ -235,7 +237,8 @@ impl ImageSharing {
         if is_user_image {
             return Ok(());
         }
-        let (store, image_name) = (self.0.store.clone(), name.to_owned());
+        let store = self.0.store.clone();
+        let image_name = name.to_owned();
         let noted = skep_base::threads::unblock(move || {
             let image = store.resolve(&image_name, None)?;
             // Eviction is least recently used first, and this image is about to be used.

@@ -170,12 +170,16 @@ impl ImageSharing {
     ) -> Result<(), PartError> {
         let node = source.clone();
         let contact = self.0.engine.view(move |view| view.contact(&node)).await;
-        let (Some(contact), Some(transport)) = (contact, self.0.endpoint.transport()) else {
+        let Some(contact) = contact else {
+            return Err(PartError::Remote("its address is unknown".into()));
+        };
+        let Some(transport) = self.0.endpoint.transport() else {
             return Err(PartError::Remote("its address is unknown".into()));
         };
         let opened = transport.open_stream(&contact, AnyStream::Image).await;
         let mut stream = opened.map_err(|e| PartError::Remote(e.message))?;
-        let (layer, insists) = (download.layer, request.insists);
+        let layer = download.layer;
+        let insists = request.insists;
         with_timeout(
             RESPONSE_TIMEOUT,
             write_message(&mut stream, &ImageRequest::Part { layer, request }),

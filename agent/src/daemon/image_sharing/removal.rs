@@ -46,11 +46,15 @@ impl ImageSharing {
         name: &str,
         removal: Removal,
     ) -> Result<Option<String>, &'static str> {
-        let (store, name) = (self.0.store.clone(), name.to_owned());
+        let store = self.0.store.clone();
+        let name = name.to_owned();
         let (names, target) =
             unblock(move || (store.names_lost_with(&name), store.target_of(&name))).await;
         let own = self.0.engine.view(|view| view.node_id().cloned()).await;
-        let (Some(own), Some(target)) = (own, target) else {
+        let Some(own) = own else {
+            return Ok(None);
+        };
+        let Some(target) = target else {
             return Ok(None);
         };
         if let Some(service) = self.decide_release(own, names.clone(), removal).await {

@@ -66,7 +66,8 @@ impl ImageSharing {
         spawn(self.clone().repair_images()).detach();
         // Images that arrive later are verified as they do.
         let mut at_start = Some(self.targets(None).await);
-        let (mut full_at, mut suspects_at) = (Instant::now() + FULL_INTERVAL, Instant::now());
+        let mut full_at = Instant::now() + FULL_INTERVAL;
+        let mut suspects_at = Instant::now();
         loop {
             self.report_damage().await;
             let tick = async {
@@ -74,7 +75,8 @@ impl ImageSharing {
                 None
             };
             let client = or(async { self.0.repairs.requests.1.recv().await.ok() }, tick).await;
-            let (now, at_start) = (Instant::now(), at_start.take());
+            let now = Instant::now();
+            let at_start = at_start.take();
             if client.is_some() || full_at <= now {
                 self.verify(self.targets(None).await).await;
                 full_at = now + FULL_INTERVAL;
@@ -157,7 +159,8 @@ impl ImageSharing {
 
     /// Never returns.
     async fn repair_images(self) {
-        let (found, mut delay) = (&self.0.repairs.found.1, POLL_INTERVAL);
+        let found = &self.0.repairs.found.1;
+        let mut delay = POLL_INTERVAL;
         loop {
             let is_needed = !self.0.store.damaged().is_empty();
             let is_news = match is_needed {

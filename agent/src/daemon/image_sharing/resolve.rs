@@ -38,7 +38,8 @@ impl ImageSharing {
     /// # Errors
     /// Returns `No such image`, with a note on which other nodes were queried.
     pub(super) async fn search_nodes(&self, name: &str) -> Result<Distribution> {
-        let (store, own) = (self.0.store.clone(), name.to_owned());
+        let store = self.0.store.clone();
+        let own = name.to_owned();
         let own = skep_base::threads::unblock(move || store.distribution(&own)).await;
         // A user-supplied image on another node takes precedence over a cached registry image here.
         if own.as_ref().is_ok_and(|found| !found.is_cached) || self.0.endpoint.transport().is_none()
@@ -149,7 +150,9 @@ impl ImageSharing {
         {
             let (tx, rx) = bounded(CONCURRENCY);
             let tasks = batch.iter().map(|node| {
-                let (sharing, node, tx) = (self.clone(), node.clone(), tx.clone());
+                let sharing = self.clone();
+                let node = node.clone();
+                let tx = tx.clone();
                 let request = request.clone();
                 skep_base::threads::spawn(async move {
                     let result = sharing.query_node(&node, &request, DOCUMENT_BYTES_MAX, timeout);

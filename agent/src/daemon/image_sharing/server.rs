@@ -246,7 +246,10 @@ impl ImageSharing {
         };
         let sent = async {
             respond(stream, &PartOffer { answer, peers }).await?;
-            let (PartResponse::Part(part), Some(offer)) = (answer, offer) else {
+            let PartResponse::Part(part) = answer else {
+                return Ok(true);
+            };
+            let Some(offer) = offer else {
                 return Ok(true);
             };
             let ranges: Ranges =
@@ -262,7 +265,9 @@ impl ImageSharing {
             Ok(!ranges.is_empty())
         };
         let sent: io::Result<bool> = sent.await;
-        if let (PartResponse::Part(part), Ok(false) | Err(_)) = (answer, &sent) {
+        if let PartResponse::Part(part) = answer
+            && let Ok(false) | Err(_) = &sent
+        {
             lock(&upload.seeder).take_back(part);
         }
         sent.map(drop)
@@ -354,7 +359,8 @@ async fn respond(stream: &mut Stream, response: &impl Serialize) -> io::Result<(
 async fn respond_not_found(request: &ImageRequest, stream: &mut Stream) -> io::Result<()> {
     match request {
         ImageRequest::Part { .. } => {
-            let (answer, peers) = (PartResponse::Nothing, Vec::new());
+            let answer = PartResponse::Nothing;
+            let peers = Vec::new();
             respond(stream, &PartOffer { answer, peers }).await
         }
         _ => respond(stream, &None::<()>).await,

@@ -53,13 +53,21 @@ impl ImageSharing {
     pub(crate) async fn announce_tag(&self, name: &str, image: &str) -> Result<()> {
         let _announcing = self.0.tag_moves.read().await;
         self.reclaim_tag(name, image).await?;
-        let (store, local) = (self.0.store.clone(), name.to_owned());
+        let store = self.0.store.clone();
+        let local = name.to_owned();
         let image = unblock(move || store.target_of(&local)).await;
         let own = self.0.engine.view(|view| view.node_id().cloned()).await;
-        let (Some(own), Some(image), Some(tag)) = (own, image, canonical_tag(name)) else {
+        let Some(own) = own else {
             return Ok(());
         };
-        let (request, started) = (ImageRequest::Tag(tag.clone(), image), Instant::now());
+        let Some(image) = image else {
+            return Ok(());
+        };
+        let Some(tag) = canonical_tag(name) else {
+            return Ok(());
+        };
+        let request = ImageRequest::Tag(tag.clone(), image);
+        let started = Instant::now();
         while started.elapsed() < RECORD_TIMEOUT {
             let recorded = match self.0.engine.view(|view| view.is_leader()).await {
                 true => Ok(self.record_tag(own.clone(), tag.clone(), image).await),
@@ -80,14 +88,17 @@ impl ImageSharing {
 
     /// Returns a tag to the user's `image`, if a fetch has just moved it to the load before.
     async fn reclaim_tag(&self, name: &str, image: &str) -> Result<()> {
-        let (store, names) = (self.0.store.clone(), [name, image].map(str::to_owned));
+        let store = self.0.store.clone();
+        let names = [name, image].map(str::to_owned);
         let found = unblock(move || names.map(|it| store.resolve(&it, None).ok()));
         if let [Some(tagged), Some(loaded)] = found.await
             && tagged.id != loaded.id
             && let Some(recorded) = self.latest_load(name).await
             && recorded.image == tagged.target.digest
         {
-            let (store, name, image) = (self.0.store.clone(), name.to_owned(), image.to_owned());
+            let store = self.0.store.clone();
+            let name = name.to_owned();
+            let image = image.to_owned();
             unblock(move || store.tag(&image, &name)).await?;
         }
         Ok(())
@@ -104,10 +115,8 @@ impl ImageSharing {
             ..name.clone()
         };
         let _moving = self.0.tag_moves.write().await;
-        let (store, load) = (
-            self.0.store.clone(),
-            self.latest_load(&tag.to_string()).await,
-        );
+        let store = self.0.store.clone();
+        let load = self.latest_load(&tag.to_string()).await;
         let settle = move || match (load, store.target_of(&tag.to_string())) {
             (Some(load), tagged) if load.image == fetched || tagged == Some(fetched) => {
                 store.adopt_tag(&load.image, &tag, true)
@@ -186,7 +195,8 @@ impl ImageSharing {
     /// Looks on this node and, if it is the leader, on others.
     async fn search_load(&self, name: &str, load: &LatestLoad) -> Option<Distribution> {
         let is_match = |found: &Distribution| found.descriptor.digest == load.image;
-        let (store, local) = (self.0.store.clone(), name.to_owned());
+        let store = self.0.store.clone();
+        let local = name.to_owned();
         let own = unblock(move || store.distribution(&local).ok())
             .await
             .filter(is_match);
@@ -249,10 +259,12 @@ impl ImageSharing {
     /// pinned reference to that load.
     pub(crate) async fn newer_image(&self, name: &str) -> Option<String> {
         let load = self.latest_load(name).await?;
-        let (store, local) = (self.0.store.clone(), name.to_owned());
+        let store = self.0.store.clone();
+        let local = name.to_owned();
         let own = unblock(move || store.resolve(&local, None).ok()).await;
         let own = own.filter(|own| own.target.digest != load.image)?;
-        let (latest, tag) = (self.find_load(name, &load).await?, canonical_tag(name)?);
+        let latest = self.find_load(name, &load).await?;
+        let tag = canonical_tag(name)?;
         let is_usable = !latest.is_cached && latest.platforms.contains(&own.platform);
         is_usable.then(|| format!("{tag}@{}", latest.descriptor.digest))
     }

@@ -107,14 +107,14 @@ async fn deploy_all(
     failures: &mut Vec<String>,
 ) -> Result<()> {
     let record = shared.progress.get();
-    let (
-        Stage::Deploy {
-            passphrase,
-            handled,
-        },
-        Some(founded),
-    ) = (record.stage, record.founded)
+    let Stage::Deploy {
+        passphrase,
+        handled,
+    } = record.stage
     else {
+        return Ok(());
+    };
+    let Some(founded) = record.founded else {
         return Ok(());
     };
     if let Some(passphrase) = passphrase.as_ref().filter(|_| is_in(node, &founded))
@@ -160,12 +160,14 @@ fn file_name(path: &Path) -> String {
 
 async fn wait_for_members(node: &Node) {
     let started = Instant::now();
-    let (mut nodes, mut changed) = (0, started);
+    let mut nodes = 0;
+    let mut changed = started;
     while changed.elapsed() < QUIET_TIME && started.elapsed() < QUIET_WAIT_MAX {
         let count = node.0.engine.view(|view| view.state().nodes().count());
         let count = count.await;
         if count != nodes {
-            (nodes, changed) = (count, Instant::now());
+            nodes = count;
+            changed = Instant::now();
         }
         Timer::after(POLL_INTERVAL).await;
     }

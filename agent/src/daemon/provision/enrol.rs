@@ -75,7 +75,10 @@ pub(super) async fn run(shared: &Shared, flags: &Flags, swarm: &Swarm) {
 impl Attempts<'_> {
     async fn next(&mut self, keys: &Keys) -> Result<()> {
         let token: JoinToken = keys.token.parse()?;
-        let (None, Some(settings)) = (self.swarm.enrolment(), &self.shared.settings) else {
+        if self.swarm.enrolment().is_some() {
+            return self.commit(&token, async { Ok(()) }).await;
+        }
+        let Some(settings) = &self.shared.settings else {
             return self.commit(&token, async { Ok(()) }).await;
         };
         let backup = self.shared.dir.join(BACKUP_FILE);
@@ -160,7 +163,8 @@ impl Attempts<'_> {
         let client = Client::new(self.flags);
         let client =
             client.ok_or_else(|| Error::invalid("the agent has no unix:// address in --host"))?;
-        let (backup, passphrase) = (self.shared.dir.join(BACKUP_FILE), passphrase.to_owned());
+        let backup = self.shared.dir.join(BACKUP_FILE);
+        let passphrase = passphrase.to_owned();
         let run = move || {
             let args = ["swarm", "init", "--passphrase-file", "-", "--restore"].map(OsStr::new);
             let output = client.run(&[&args[..], &[backup.as_os_str()]].concat(), &passphrase);
@@ -222,7 +226,8 @@ impl Attempts<'_> {
             .await;
         let forget = |record: &mut Record| {
             if let Stage::Enrol(keys) = &mut record.stage {
-                (keys.ca, keys.passphrase) = (None, None);
+                keys.ca = None;
+                keys.passphrase = None;
             }
         };
         self.shared.progress.update(forget).await

@@ -37,7 +37,8 @@ async fn try_import(
     swarm: &Swarm,
     spare: &mut Option<Keys>,
 ) -> Result<()> {
-    let (dir, used) = (shared.dir.clone(), shared.progress.get().token_hash);
+    let dir = shared.dir.clone();
+    let used = shared.progress.get().token_hash;
     let is_first = used.is_empty();
     let card = unblock(move || read_card(&dir, &used)).await?;
     let dir = shared.dir.display();
@@ -68,12 +69,14 @@ async fn try_import(
                 }
             };
             let change = |it: &mut super::record::Record| {
-                (it.token_hash, it.stage) = (hash(&token), stage);
+                it.token_hash = hash(&token);
+                it.stage = stage;
             };
             shared.progress.update(change).await?;
         }
     }
-    let (from, data_dir) = (shared.dir.clone(), flags.data_dir.clone());
+    let from = shared.dir.clone();
+    let data_dir = flags.data_dir.clone();
     let erased = unblock(move || check_durable(&data_dir).and_then(|()| erase_all(&from))).await;
     erased.map_err(|e| e.context(format!("the fleet's keys stay readable in {dir}")))?;
     note_erasure().await

@@ -126,7 +126,8 @@ pub(super) fn start(flags: &Flags, node: &Node) {
     let Some(provision) = node.0.provision.clone() else {
         return;
     };
-    let (flags, node) = (flags.clone(), node.clone());
+    let flags = flags.clone();
+    let node = node.clone();
     skep_base::threads::spawn(async move {
         let shared = &*provision.0;
         let spare = keys::import(shared, &flags, &node.0.swarm).await;

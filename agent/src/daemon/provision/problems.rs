@@ -61,7 +61,8 @@ impl Problems {
     /// Makes the file match the current problems.
     pub(super) async fn publish(&self) {
         let _guard = self.writing.lock().await;
-        let (path, lines) = (self.path.clone(), self.lines());
+        let path = self.path.clone();
+        let lines = self.lines();
         skep_base::threads::unblock(move || {
             if lines.is_empty() {
                 let _ = std::fs::remove_file(&path);

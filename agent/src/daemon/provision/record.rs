@@ -79,7 +79,8 @@ impl Progress {
         if record == self.get() {
             return Ok(());
         }
-        let (path, stored) = (self.path.clone(), record.clone());
+        let path = self.path.clone();
+        let stored = record.clone();
         let write = move || mirror::write(&path, &stored);
         skep_base::threads::unblock(write).await?;
         *lock(&self.record) = record;

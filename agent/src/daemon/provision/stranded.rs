@@ -53,11 +53,13 @@ pub(super) async fn watch(shared: &Shared, flags: &Flags, node: &Node, mut spare
 
 /// Reports the other swarm for as long as there is one. With `spare` keys, returns them instead.
 async fn search(shared: &Shared, flags: &Flags, node: &Node, spare: Option<Keys>) -> Keys {
-    let (mut interval, mut other) = (INTERVAL_MIN, None::<VerifiedAddr>);
+    let mut interval = INTERVAL_MIN;
+    let mut other = None::<VerifiedAddr>;
     let id = node.0.engine.view(|view| view.node_id().cloned()).await;
     loop {
         let responding = async {
-            if let (Some(other), Some(id)) = (&other, &id)
+            if let Some(other) = &other
+                && let Some(id) = &id
                 && let Err(error) = stranded::respond(&other.cluster, id, flags.listen.port()).await
             {
                 log::debug!("the new founder is not told of this node: {error}");
@@ -67,7 +69,9 @@ async fn search(shared: &Shared, flags: &Flags, node: &Node, spare: Option<Keys>
         with_timeout(interval, responding).await;
         interval = (interval * 2).min(INTERVAL_MAX);
         other = find_other(shared, node).await;
-        if let (Some(_), Some(keys)) = (&other, &spare) {
+        if let Some(_) = &other
+            && let Some(keys) = &spare
+        {
             return keys.clone();
         }
         let report = other.iter().map(|it| format!(

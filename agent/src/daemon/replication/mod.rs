@@ -140,7 +140,8 @@ impl Replication {
     }
 
     async fn follow_leader(self) {
-        let (mut seen, mut stored) = (NodeRecords::default(), lock(&self.0.table).orders.clone());
+        let mut seen = NodeRecords::default();
+        let mut stored = lock(&self.0.table).orders.clone();
         loop {
             let orders;
             (seen, orders) = self
@@ -161,7 +162,8 @@ impl Replication {
                     })
                 })
                 .await;
-            let (mut own, primaries) = (orders.clone(), &self.0.primaries);
+            let mut own = orders.clone();
+            let primaries = &self.0.primaries;
             own.volumes.retain(|name, it| {
                 it.nodes().any(|node| *node == orders.node)
                     || primaries.exists(name)
@@ -205,12 +207,11 @@ impl Replication {
 
     /// Returns what this node holds, and tells the executor which volumes are closed.
     fn survey(&self, table: &Table) -> CopyReports {
-        let (marks, replicas) = (
-            self.0.primaries.marks(),
-            self.store().map(Store::list).unwrap_or_default(),
-        );
+        let marks = self.0.primaries.marks();
+        let replicas = self.store().map(Store::list).unwrap_or_default();
         let Orders { node, volumes } = &table.orders;
-        let (mut reports, mut refusals) = (CopyReports::new(), BTreeMap::new());
+        let mut reports = CopyReports::new();
+        let mut refusals = BTreeMap::new();
         for name in BTreeSet::from_iter(volumes.keys().chain(marks.keys()).chain(replicas.keys())) {
             let replica = replicas.get(name).copied().flatten();
             let held = Holdings {

@@ -77,7 +77,8 @@ pub(super) struct Pipe {
 
 impl Pipe {
     pub(super) fn new(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) -> Self {
-        let ((reader, writer), (frames, queued)) = (smol::io::split(stream), unbounded());
+        let (reader, writer) = smol::io::split(stream);
+        let (frames, queued) = unbounded();
         let breaker = Breaker::default();
         let shared = breaker.clone();
         threads::spawn(send(writer, queued)).detach();
@@ -117,7 +118,8 @@ async fn receive(
     mut reader: impl AsyncRead + Unpin,
     shared: &Breaker,
 ) -> io::Result<std::convert::Infallible> {
-    let (mut header, mut data) = ([0; 4], Vec::new());
+    let mut header = [0; 4];
+    let mut data = Vec::new();
     loop {
         reader.read_exact(&mut header).await?;
         let length = u32::from_le_bytes(header) as usize;
@@ -174,7 +176,8 @@ mod tests {
     #[test]
     fn a_window_is_taken_before_anything_reads_and_the_last_bytes_outlast_their_sender() {
         let (one, other) = smol::net::unix::UnixStream::pair().unwrap();
-        let (mut sender, mut receiver) = (Pipe::new(one), Pipe::new(other));
+        let mut sender = Pipe::new(one);
+        let mut receiver = Pipe::new(other);
         let sent = Vec::from_iter((0..3 * WINDOW).map(|it| (it % 251) as u8));
         sender.write_all(&sent[..WINDOW]).unwrap();
         drop(
@@ -183,7 +186,8 @@ mod tests {
                 .wait(|it| it.unread.len() == WINDOW)
                 .unwrap(),
         );
-        let (rest, mut received) = (&sent[WINDOW..], Vec::new());
+        let rest = &sent[WINDOW..];
+        let mut received = Vec::new();
         std::thread::scope(|scope| {
             scope.spawn(move || sender.write_all(rest).unwrap());
             receiver.read_to_end(&mut received).unwrap_err();

@@ -21,10 +21,8 @@ fn is_wanted(
     name: &str,
     epoch: Epoch,
 ) -> bool {
-    let (own, known) = (
-        &table.orders.node,
-        table.orders.volumes.get(name).zip(reports.get(name)),
-    );
+    let own = &table.orders.node;
+    let known = table.orders.volumes.get(name).zip(reports.get(name));
     known.is_some_and(|(record, it)| {
         it.held.admits(own, record, from, epoch) && it.held.step(own, record).is_none()
     }) && !table.busy.contains(name)
@@ -50,7 +48,8 @@ impl Replication {
         if table.receivers.iter().filter(|it| it.from == from).count() >= 2 * ROUNDS_MAX {
             return;
         }
-        let (this, mut pipe) = (self.clone(), Pipe::new(stream));
+        let this = self.clone();
+        let mut pipe = Pipe::new(stream);
         table.receivers.push(Incoming {
             from: from.clone(),
             volumes: BTreeMap::new(),
@@ -70,7 +69,9 @@ impl Replication {
     }
 
     fn take_round(&self, from: &NodeId, pipe: &mut Pipe) -> Result<()> {
-        let (store, breaker, began) = (self.store()?, pipe.breaker.clone(), Instant::now());
+        let store = self.store()?;
+        let breaker = pipe.breaker.clone();
+        let began = Instant::now();
         let admit = |name: &str, epoch| {
             while !self.admit(from, &breaker, name, control_epoch(epoch)) {
                 if began.elapsed() > ADMISSION_WAIT {
@@ -84,7 +85,8 @@ impl Replication {
             Ok(())
         };
         let received = store.receive_round(pipe, &admit)?;
-        let (mut all, synced) = (store.list(), synced_at(received.instant));
+        let mut all = store.list();
+        let synced = synced_at(received.instant);
         let times = received
             .volumes
             .into_iter()

@@ -57,7 +57,8 @@ impl Pause for Freezer {
 
     fn thaw(&mut self) -> bool {
         self.frozen.take().is_some_and(|(frozen, since)| {
-            let (has_paused, has_held) = (frozen.deadline().is_some(), block_on(frozen.thaw()));
+            let has_paused = frozen.deadline().is_some();
+            let has_held = block_on(frozen.thaw());
             for report in lock(&self.link.reports).iter_mut().filter(|_| has_paused) {
                 report.totals.pauses += 1;
                 report.totals.last_pause_ms = millis(since.elapsed().min(self.limit));
@@ -107,10 +108,8 @@ impl Rounds {
         let began = Instant::now();
         let result = self.send(check).await;
         self.latest = Some((began, Instant::now()));
-        let (names, to) = (
-            Vec::from_iter(self.link.volumes.keys().cloned()).join(", "),
-            &self.link.to,
-        );
+        let names = Vec::from_iter(self.link.volumes.keys().cloned()).join(", ");
+        let to = &self.link.to;
         let has_failed_before = lock(&self.link.reports)[0].fault.is_some();
         match &result {
             Err((_, error)) if !has_failed_before && !self.link.is_cancelled() => {
@@ -125,7 +124,8 @@ impl Rounds {
             self.count(outcome);
         }
         self.report(|it| {
-            (it.fault, it.progress) = (result.as_ref().err().cloned(), None);
+            it.fault = result.as_ref().err().cloned();
+            it.progress = None;
             it.failures = if result.is_ok() {
                 0
             } else {
@@ -146,7 +146,8 @@ impl Rounds {
 
     /// Fails if the primary's disk is read-only, which the round of an idle volume would not notice.
     async fn check_disk(&mut self) -> Result<(), Failed> {
-        let (primaries, link) = (self.node.0.primaries.clone(), self.link.clone());
+        let primaries = self.node.0.primaries.clone();
+        let link = self.link.clone();
         let probe = move || link.volumes.keys().all(|it| primaries.is_read_only(it));
         if threads::unblock(probe).await {
             let since = *self
@@ -164,11 +165,9 @@ impl Rounds {
 
     async fn send(&mut self, check: Check) -> Result<Outcome, Failed> {
         self.check_disk().await?;
-        let (node, link, limit_ms) = (
-            self.node.clone(),
-            self.link.clone(),
-            self.duty().0.max_pause_ms,
-        );
+        let node = self.node.clone();
+        let link = self.link.clone();
+        let limit_ms = self.duty().0.max_pause_ms;
         let cancelled = async {
             let _ = link.cancellation.1.recv().await;
             Err(Error::unavailable("the volume's nodes have changed"))
@@ -188,7 +187,8 @@ impl Rounds {
             frozen: None,
             has_failed: false,
         };
-        let (mut sources, shared) = (std::mem::take(&mut self.sources), link.clone());
+        let mut sources = std::mem::take(&mut self.sources);
+        let shared = link.clone();
         let mut sending = threads::unblock(move || {
             let result = skep_replica::send_round(
                 &mut sources,
@@ -203,7 +203,8 @@ impl Rounds {
             if let Some((result, sources)) =
                 clock::with_timeout(PROGRESS_INTERVAL, &mut sending).await
             {
-                (self.sources, *lock(&link.breaker)) = (sources, None);
+                self.sources = sources;
+                *lock(&link.breaker) = None;
                 return result;
             }
             self.report(|it| it.progress = Some(counters.map(|it| it.load(Relaxed)).into()));

@@ -131,7 +131,9 @@ impl Rounds {
     }
 
     async fn run(mut self) {
-        let (link, mut verified, mut last_move) = (self.link.clone(), Instant::now(), None);
+        let link = self.link.clone();
+        let mut verified = Instant::now();
+        let mut last_move = None;
         while !link.is_cancelled() {
             let (options, moving) = self.duty();
             if let Some(moving) = moving.filter(|it| last_move.as_ref() != Some(it)) {
@@ -250,7 +252,8 @@ impl Rounds {
     }
 
     async fn seal(&mut self, move_id: u64, outcome: Arc<Outcome>) -> Result<()> {
-        let (primaries, link) = (self.node.0.primaries.clone(), self.link.clone());
+        let primaries = self.node.0.primaries.clone();
+        let link = self.link.clone();
         threads::unblock(move || {
             link.volumes
                 .iter()

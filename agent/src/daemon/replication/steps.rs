@@ -37,7 +37,9 @@ impl Replication {
     async fn take(self, step: Step, name: String, record: ReplicatedVolume) {
         // Closes the volume, which is busy now.
         self.survey(&lock(&self.0.table));
-        let (this, volume, epoch) = (self.clone(), name.clone(), record.epoch);
+        let this = self.clone();
+        let volume = name.clone();
+        let epoch = record.epoch;
         let result = async {
             if matches!(step, Step::SetAside | Step::Demote | Step::RemovePrimary) {
                 self.stop_writers(&name).await?;
@@ -80,14 +82,13 @@ impl Replication {
 
     /// Blocks.
     fn perform(&self, step: Step, name: &str, record: &ReplicatedVolume) -> Result<()> {
-        let (primaries, store) = (&self.0.primaries, self.store()?);
-        let (mark, number) = (
-            Mark {
-                epoch: record.epoch,
-                seal: None,
-            },
-            record.epoch.number,
-        );
+        let primaries = &self.0.primaries;
+        let store = self.store()?;
+        let mark = Mark {
+            epoch: record.epoch,
+            seal: None,
+        };
+        let number = record.epoch.number;
         match step {
             Step::Mark => primaries.mark(name, mark, &record.labels)?,
             Step::Promote => {

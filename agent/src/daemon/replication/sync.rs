@@ -33,7 +33,8 @@ impl Replication {
 
     /// Starts a round to each replica of the volume, if it has any. The links report the results.
     pub(in crate::daemon) fn start_rounds(&self, name: &str) {
-        let (mut links, name) = (lock(&self.0.table).senders.clone(), name.to_owned());
+        let mut links = lock(&self.0.table).senders.clone();
+        let name = name.to_owned();
         links.retain(|it| it.volumes.contains_key(&name));
         threads::spawn(async move { order(&links, &name, Check::Timestamps).await }).detach();
     }

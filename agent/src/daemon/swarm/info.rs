@@ -43,10 +43,8 @@ impl Swarm {
 
     /// Reads the node's labels and name again, and reports a change.
     pub(crate) async fn measure_labels(&self) {
-        let (run_dir, memory) = (
-            self.0.flags.run_dir.clone(),
-            self.0.description.resources.memory_bytes,
-        );
+        let run_dir = self.0.flags.run_dir.clone();
+        let memory = self.0.description.resources.memory_bytes;
         let current = skep_base::threads::unblock(move || labels::measure(&run_dir, memory)).await;
         let before = std::mem::replace(&mut *lock(&self.0.labels), current.clone());
         let name = info::node_name(&self.0.flags);

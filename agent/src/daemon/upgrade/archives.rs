@@ -30,9 +30,11 @@ fn settled_version(view: View<'_>) -> Option<u64> {
 
 /// Keeps exactly the archives that the stored upgrade needs. Never returns.
 pub(super) async fn keep(node: Node) {
-    let (engine, dir) = (&node.0.engine, node.0.installer.binaries.archives());
+    let engine = &node.0.engine;
+    let dir = node.0.installer.binaries.archives();
     let mut kept: BTreeMap<Digest, PinnedBlob> = BTreeMap::new();
-    let (mut handled, mut delay) = (None, RETRY_DELAY_MIN);
+    let mut handled = None;
+    let mut delay = RETRY_DELAY_MIN;
     loop {
         let changed = engine.wait_for(move |view| {
             let version = settled_version(view).filter(|it| Some(*it) != handled)?;
@@ -45,7 +47,8 @@ pub(super) async fn keep(node: Node) {
         let digests: Vec<Digest> = digests.collect();
         let unused: Vec<_> = kept.extract_if(.., |it, _| !digests.contains(it)).collect();
         if !unused.is_empty() || dir.exists() {
-            let (dir, digests) = (dir.clone(), digests.clone());
+            let dir = dir.clone();
+            let digests = digests.clone();
             unblock(move || {
                 drop(unused);
                 remove_except(&dir, &digests);
@@ -58,7 +61,8 @@ pub(super) async fn keep(node: Node) {
             }
         }
         if digests.iter().all(|digest| kept.contains_key(digest)) {
-            (handled, delay) = (Some(version), RETRY_DELAY_MIN);
+            handled = Some(version);
+            delay = RETRY_DELAY_MIN;
         } else {
             smol::Timer::after(delay).await;
             delay = RETRY_DELAY_MAX.min(delay * 2);
@@ -77,7 +81,8 @@ async fn add(
     if kept.contains_key(&digest) {
         return Ok(());
     }
-    let (store, path) = (node.0.images.clone(), dir.join(digest.hex()));
+    let store = node.0.images.clone();
+    let path = dir.join(digest.hex());
     let file = path.clone();
     let restored = unblock(move || {
         let mut blob = store.pin_blob(digest);
@@ -94,7 +99,8 @@ async fn add(
     let blob = match restored.await {
         Some(blob) => blob,
         None => {
-            let (blob, dir) = (fetch(node, archive).await?, dir.to_owned());
+            let blob = fetch(node, archive).await?;
+            let dir = dir.to_owned();
             unblock(move || save(&blob, &dir, &path).map(|()| blob)).await?
         }
     };
@@ -104,7 +110,8 @@ async fn add(
 
 fn save(blob: &PinnedBlob, dir: &Path, path: &Path) -> Result<()> {
     create_dirs(dir)?;
-    let (temp, mut source) = (dir.join("new"), blob.open()?);
+    let temp = dir.join("new");
+    let mut source = blob.open()?;
     let copied = File::create(&temp)
         .map(Arc::new)
         .and_then(|file| Writeback::default().copy(&mut source, &file).map(|_| file));
@@ -116,7 +123,8 @@ fn save(blob: &PinnedBlob, dir: &Path, path: &Path) -> Result<()> {
 
 /// Returns an archive in the image store. Fetches it from the managers unless it is there.
 pub(super) async fn fetch(node: &Node, archive: &ReleaseArchive) -> Result<PinnedBlob> {
-    let (store, digest) = (node.0.images.clone(), archive.digest.parse()?);
+    let store = node.0.images.clone();
+    let digest = archive.digest.parse()?;
     let blob = unblock(move || store.pin_blob(digest)).await;
     let sharing = &node.0.image_sharing;
     let fetched = sharing.download_from_managers(digest, archive.size).await;

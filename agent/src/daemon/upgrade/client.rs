@@ -31,7 +31,8 @@ pub(super) fn publish(run_dir: &Path, binaries: &Binaries, record: &Record) {
         let _ = unmount(dir.join(BINARY), UnmountFlags::DETACH);
         let _ = fs::remove_dir_all(&dir);
     }
-    if let (Some(current), Some(installed)) = (&record.current, &record.installed)
+    if let Some(current) = &record.current
+        && let Some(installed) = &record.installed
         && let Err(error) = offer(&dir, &binaries.path(current), &installed.path)
     {
         log::warn!("the skep command on this node stays at its installed version: {error}");

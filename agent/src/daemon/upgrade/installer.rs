@@ -111,7 +111,8 @@ impl Installer {
             }),
             ..state.record.clone()
         };
-        let (binaries, written) = (self.binaries.clone(), record.clone());
+        let binaries = self.binaries.clone();
+        let written = record.clone();
         if let Err(error) = unblock(move || binaries.write(&written)).await {
             let report = UpgradeReport::Failed(error.message);
             state.job = Some((order.id, Job::Ended(report.clone())));

@@ -122,7 +122,10 @@ pub(in crate::daemon) fn launch_with_unknown_flags(args: &[OsString]) {
 /// # Errors
 /// Why the current binary no longer applies.
 fn choose(binaries: &Binaries, record: &Record) -> Result<Option<Digest>> {
-    let (Some(current), Some(installed)) = (record.current, &record.installed) else {
+    let Some(current) = record.current else {
+        return Ok(None);
+    };
+    let Some(installed) = &record.installed else {
         return Ok(None);
     };
     if digest_of(Path::new(SELF_EXE))? != installed.digest {

@@ -53,7 +53,8 @@ fn disk_of(device: &Path) -> io::Result<PathBuf> {
         return Err(io::Error::other("not a block device"));
     }
     let number = metadata.rdev();
-    let (major, minor) = (rustix::fs::major(number), rustix::fs::minor(number));
+    let major = rustix::fs::major(number);
+    let minor = rustix::fs::minor(number);
     let mut entry = fs::canonicalize(format!("/sys/dev/block/{major}:{minor}"))?;
     if entry.join("partition").exists() {
         entry.pop();

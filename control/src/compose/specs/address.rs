@@ -128,7 +128,8 @@ struct Problem<'a> {
 }
 
 fn problems(stack: &Stack) -> Vec<Problem<'_>> {
-    let (mut problems, mut owners) = (Vec::new(), BTreeMap::new());
+    let mut problems = Vec::new();
+    let mut owners = BTreeMap::new();
     for (name, service) in &stack.services {
         let has_mode = has_network_mode(stack, service);
         for (network, attachment) in &service.networks.0 {

@@ -289,7 +289,8 @@ fn capabilities(add: &[String], drop: &[String]) -> (Vec<String>, Vec<String>) {
             false => names,
         }
     };
-    let (add, drop) = (normalize(add), normalize(drop));
+    let add = normalize(add);
+    let drop = normalize(drop);
     let drop = drop.difference(&add).cloned().collect();
     (add.into_iter().collect(), drop)
 }

@@ -203,7 +203,8 @@ impl SpecBuilder<'_> {
             gateway: pool.gateway.clone(),
             aux_addresses: pool.aux_addresses.0.clone(),
         };
-        let (is_bridge, mut options) = (network.driver == "bridge", network.driver_opts.0.clone());
+        let is_bridge = network.driver == "bridge";
+        let mut options = network.driver_opts.0.clone();
         options.retain(|key, _| !is_bridge || key == model::MTU_OPTION);
         NetworkSpec {
             name: self.scoped_name(name, &network.name),

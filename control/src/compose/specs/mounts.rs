@@ -157,11 +157,14 @@ fn parse_tmpfs(text: &str) -> Result<model::Mount, ComposeError> {
     if !target.starts_with('/') {
         return Err(invalid(format!("{text:?} names no absolute path below /")));
     }
-    let (mut size_bytes, mut mode, mut read_only) = (0, 0, false);
+    let mut size_bytes = 0;
+    let mut mode = 0;
+    let mut read_only = false;
     let mut others = Vec::new();
     for option in option_list.split(',').filter(|option| !option.is_empty()) {
         let (name, value) = option.split_once('=').unwrap_or((option, ""));
-        let (bytes, bits) = (units::ram_in_bytes(value), u32::from_str_radix(value, 8));
+        let bytes = units::ram_in_bytes(value);
+        let bits = u32::from_str_radix(value, 8);
         match (name, bytes, bits) {
             ("ro", ..) => read_only = true,
             ("size", Ok(bytes), _) if bytes > 0 => size_bytes = bytes,

@@ -161,7 +161,8 @@ fn parse_lenient(text: &str) -> Result<Document, ComposeError> {
                 if has_added_break && value.ends_with('\n') {
                     value.pop();
                 }
-                let (text, is_plain) = (value, style == Style::Plain);
+                let text = value;
+                let is_plain = style == Style::Plain;
                 (EventKind::Scalar { text, is_plain }, anchor, tag)
             }
             Data::SequenceStart { anchor, tag, .. } => (EventKind::ListStart, anchor, tag),
@@ -199,7 +200,8 @@ fn parse_strict(text: &str) -> Result<Document, ComposeError> {
         let (kind, anchor, tag) = match data {
             Data::Alias(anchor) => (EventKind::Alias(anchor.to_string()), 0, None),
             Data::Scalar(text, style, anchor, tag) => {
-                let (text, is_plain) = (text.into_owned(), style == strict::ScalarStyle::Plain);
+                let text = text.into_owned();
+                let is_plain = style == strict::ScalarStyle::Plain;
                 (EventKind::Scalar { text, is_plain }, anchor, tag)
             }
             Data::SequenceStart(anchor, tag) => (EventKind::ListStart, anchor, tag),

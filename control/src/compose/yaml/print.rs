@@ -229,7 +229,8 @@ fn write_block_scalar(text: &mut String, content: &str, indent: usize) {
 /// Compares user-defined keys in natural order: runs of digits compare as numbers, and non-letters
 /// come first.
 pub(crate) fn natural_cmp(one: &str, other: &str) -> Ordering {
-    let (a, b): (Vec<char>, Vec<char>) = (one.chars().collect(), other.chars().collect());
+    let a: Vec<char> = one.chars().collect();
+    let b: Vec<char> = other.chars().collect();
     let Some(at) = a.iter().zip(&b).position(|(a, b)| a != b) else {
         return a.len().cmp(&b.len());
     };

@@ -69,7 +69,8 @@ impl Composer {
 
     /// Builds the node that starts with `event`. The parser has already bounded the depth.
     fn read_node(&mut self, event: Event) -> Result<Node, ComposeError> {
-        let (position, tag) = (event.position, event.tag.as_deref());
+        let position = event.position;
+        let tag = event.tag.as_deref();
         let before = self.weight;
         self.add_weight(1, position)?;
         if let Some(anchor) = &event.anchor {

@@ -74,10 +74,21 @@ fn is_date(text: &str) -> bool {
         let is_number = part.bytes().all(|b| b.is_ascii_digit());
         is_number.then(|| part.parse::<u32>().ok())?
     };
-    let (year, month, day) = (part(4..=4), part(1..=2), part(1..=2));
-    let (Some(year), Some(month), Some(day), None) = (year, month, day, parts.next()) else {
+    let year = part(4..=4);
+    let month = part(1..=2);
+    let day = part(1..=2);
+    let Some(year) = year else {
         return false;
     };
+    let Some(month) = month else {
+        return false;
+    };
+    let Some(day) = day else {
+        return false;
+    };
+    if parts.next().is_some() {
+        return false;
+    }
     let is_day = NaiveDate::from_ymd_opt(year as i32, month, day).is_some();
     is_day && time.is_none_or(|(separator, time)| is_time(time, separator != " "))
 }

@@ -42,7 +42,8 @@ fn inject_fault(sim: &mut Simulation, ids: &[u64]) {
 }
 
 fn run_with_faults(sim: &mut Simulation, ids: &[u64], ticks: usize) {
-    (sim.loss, sim.duplication) = (sim.random.below(25), sim.random.below(25));
+    sim.loss = sim.random.below(25);
+    sim.duplication = sim.random.below(25);
     for _ in 0..ticks {
         if sim.random.below(8) == 0 {
             inject_fault(sim, ids);
@@ -63,7 +64,8 @@ fn run_with_faults(sim: &mut Simulation, ids: &[u64], ticks: usize) {
 
 #[test]
 fn random_faults_lose_no_acknowledged_entry() {
-    let (mut acked, mut read) = (0, 0);
+    let mut acked = 0;
+    let mut read = 0;
     for seed in 0..SEEDS {
         let count = 3 + 2 * (seed % 2);
         let mut sim = Simulation::with_voters(seed, count);

@@ -55,7 +55,8 @@ const FORGED: &[(&str, MessageType, Forge)] = &[
         "a previous index without a term",
         MessageType::MsgAppend,
         |m| {
-            (m.index, m.log_term) = (1 << 40, 0);
+            m.index = 1 << 40;
+            m.log_term = 0;
             m.entries = vec![entry(m.term, m.index + 1)];
         },
     ),
@@ -92,7 +93,8 @@ fn entry(term: u64, index: u64) -> Entry {
 fn snapshot(voters: &[u64], learners: &[u64]) -> Option<Snapshot> {
     let mut snapshot = Snapshot::default();
     let metadata = snapshot.mut_metadata();
-    (metadata.index, metadata.term) = (1 << 30, 1);
+    metadata.index = 1 << 30;
+    metadata.term = 1;
     metadata.mut_conf_state().voters = voters.to_vec();
     metadata.mut_conf_state().learners = learners.to_vec();
     Some(snapshot)
@@ -111,7 +113,8 @@ fn wrap(sim: &mut Simulation, from: u64, to: u64, message: &Message) -> Vec<u8> 
 /// Returns a message of type `kind` whose other fields are valid.
 fn valid_message(sim: &mut Simulation, from: u64, to: u64, kind: MessageType) -> Message {
     let log = &sim.consensus(to).raw.raft.raft_log;
-    let (index, log_term) = (log.last_index(), log.last_term());
+    let index = log.last_index();
+    let log_term = log.last_term();
     Message {
         msg_type: kind as i32,
         from,
@@ -176,7 +179,9 @@ fn a_late_rejection_keeps_next_index_above_match_index() {
     sim.consensus(leader).unreachable(follower);
     let matched = sim.consensus(leader).progress(follower).unwrap().matched;
     let mut message = valid_message(&mut sim, follower, leader, MessageType::MsgAppendResponse);
-    (message.reject, message.reject_hint, message.index) = (true, 2, matched);
+    message.reject = true;
+    message.reject_hint = 2;
+    message.index = matched;
     let bytes = wrap(&mut sim, follower, leader, &message);
     sim.consensus(leader).receive(follower, &bytes).unwrap();
     let progress = sim.consensus(leader).raw.raft.prs().get(follower).unwrap();

@@ -460,7 +460,8 @@ impl Simulation {
     /// lost.
     pub(super) fn heal(&mut self) {
         self.blocked_links.clear();
-        (self.loss, self.duplication) = (0, 0);
+        self.loss = 0;
+        self.duplication = 0;
         let ids: Vec<u64> = self.members.keys().copied().collect();
         for id in ids {
             if self.members[&id].consensus.is_none() {
@@ -552,7 +553,8 @@ fn checked_tick(consensus: &mut Consensus, timeout: usize) {
         let has_output = member.raw.has_ready() || !member.outbox.is_empty();
         (raft.term, raft.state, raft.leader_id, has_output)
     };
-    let (quiet, before) = (consensus.quiet_ticks(), observe(consensus));
+    let quiet = consensus.quiet_ticks();
+    let before = observe(consensus);
     consensus.tick(timeout);
     if quiet > 0 {
         assert_eq!(

@@ -38,7 +38,8 @@ fn a_worker_can_hijack_the_traffic_of_other_tasks_only_with_full_access() {
         let gossip = net.node(1).engine.gossip.as_ref().unwrap();
         let stolen = gossip.record(&id(1)).unwrap().body().endpoints;
         let attacker = net.node(2);
-        let (now, gossip) = (attacker.now, attacker.engine.gossip.as_mut().unwrap());
+        let now = attacker.now;
+        let gossip = attacker.engine.gossip.as_mut().unwrap();
         let mut body = gossip.record(&id(2)).unwrap().body();
         body.endpoints
             .extend(stolen.into_values().map(|mut endpoint| {

@@ -61,7 +61,8 @@ impl TestNode {
         node.engine = engine;
         node.now = self.now;
         node.lock = None;
-        (node.raft_log, node.node_log) = (self.raft_log.clone(), self.node_log.clone());
+        node.raft_log = self.raft_log.clone();
+        node.node_log = self.node_log.clone();
         node.input(Input::Describe(description()));
         node
     }

@@ -83,7 +83,8 @@ fn each_new_node_takes_one_use_for_good() {
         assert_eq!(node.admit(number, NodeRole::Worker), "", "n{number}");
     }
     assert!(node.admit(4, NodeRole::Worker).contains("is used up"));
-    let (name, force) = (id(2).to_string(), true);
+    let name = id(2).to_string();
+    let force = true;
     node.request(Request::NodeRemove { node: name, force })
         .unwrap();
     let mut node = node.restart(Vec::new());

@@ -105,7 +105,8 @@ fn bytes_per_node(others: usize, shares_network: bool) -> isize {
 /// a route.
 #[test]
 fn memory_per_remote_task_is_small_unless_a_network_is_shared() {
-    let (unshared, shared) = (bytes_per_node(4, false), bytes_per_node(4, true));
+    let unshared = bytes_per_node(4, false);
+    let shared = bytes_per_node(4, true);
     assert!(unshared <= 280 * TASKS as isize, "{unshared} bytes a node");
     assert!(shared <= 800 * TASKS as isize, "{shared} bytes a node");
 }
@@ -113,6 +114,7 @@ fn memory_per_remote_task_is_small_unless_a_network_is_shared() {
 /// No state is kept per pair of nodes, or per combination of node and task.
 #[test]
 fn memory_per_node_does_not_grow_with_cluster_size() {
-    let (few, many) = (bytes_per_node(4, false), bytes_per_node(16, false));
+    let few = bytes_per_node(4, false);
+    let many = bytes_per_node(16, false);
     assert!(many <= few + few / 4, "{few} bytes a node, then {many}");
 }

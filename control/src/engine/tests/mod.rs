@@ -79,7 +79,8 @@ impl TestNode {
     }
 
     fn start_with_config(config: Config, recovered: Recovered, now: Millis) -> Self {
-        let (raft_log, log) = (recovered.consensus.clone(), recovered.node.clone());
+        let raft_log = recovered.consensus.clone();
+        let log = recovered.node.clone();
         let engine = Engine::new(now, WallTime(1), config, recovered).unwrap();
         let mut node = Self {
             engine,
@@ -176,7 +177,8 @@ impl TestNode {
                 }
             }
             Write::At { offset, bytes, .. } => {
-                let (start, end) = (offset as usize, offset as usize + bytes.len());
+                let start = offset as usize;
+                let end = offset as usize + bytes.len();
                 if file.len() < end {
                     file.resize(end.next_multiple_of(SEGMENT_BYTES as usize), 0);
                 }
@@ -221,7 +223,8 @@ impl TestNode {
         change: impl FnOnce(&mut ServiceSpec),
     ) -> Result<RequestReply, ApiError> {
         let service = self.engine.view().state().find_service(name).unwrap();
-        let (version, mut spec) = (service.meta.version.index, service.spec.clone());
+        let version = service.meta.version.index;
+        let mut spec = service.spec.clone();
         change(&mut spec);
         self.request(Request::ServiceUpdate {
             service: name.into(),

@@ -315,7 +315,8 @@ impl SimNetwork {
     /// Replaces the disk contents of a powered-off node.
     pub(super) fn restore_disk(&mut self, number: usize, (raft_log, log): (Vec<u8>, Vec<u8>)) {
         let host = self.host(number);
-        (host.raft_log, host.node_log) = (raft_log, log);
+        host.raft_log = raft_log;
+        host.node_log = log;
     }
 
     /// Starts a clone of a node from a copy of its disk.

@@ -51,7 +51,8 @@ fn unspecified_subnets_gateways_and_vnis_are_allocated_at_creation() {
         spec.enable_ipv6 = Some(true);
     }));
     let ingress = node.engine.view().state().network_named("ingress").unwrap();
-    let (one, two) = (stored_network(&node, &one), stored_network(&node, &two));
+    let one = stored_network(&node, &one);
+    let two = stored_network(&node, &two);
     assert_eq!([ingress.vni, one.vni, two.vni], [4097, 4098, 4099]);
     assert_eq!(one.spec.ipam.config[0].subnet, "10.0.1.0/24");
     assert_eq!(one.driver_options()[VNI_OPTION], "4098");

@@ -14,7 +14,8 @@ impl SimNetwork {
             Some(text) => state.put_record("a", &Note(text.into())).unwrap(),
             None => state.remove_record::<Note>("a"),
         };
-        let (now, wall) = (node.now, WallTime(1));
+        let now = node.now;
+        let wall = WallTime(1);
         let mut effects = AnyEffects::default();
         let changes = vec![change.unwrap()];
         let at = Moment { now, wall };

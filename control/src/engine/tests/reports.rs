@@ -39,7 +39,8 @@ fn an_out_of_order_report_is_ignored() {
             number: start << 32 | count,
             ..Report::default()
         };
-        let (leader, message) = (net.node(1), Message::Report(Box::new(report)));
+        let leader = net.node(1);
+        let message = Message::Report(Box::new(report));
         leader.sends.clear();
         leader.input(Input::Heard(TransportEvent::Received { from, message }));
         let mut sends = leader.sends.iter();

@@ -152,7 +152,8 @@ fn a_node_that_joined_after_the_backup_is_added_unless_it_is_removed() {
     net.run(20_000);
     assert_eq!(net.stored_node(3).description, description());
     assert_eq!(net.tasks_on(3), 0, "the backup has no such service");
-    let (node, force) = (id(3).to_string(), true);
+    let node = id(3).to_string();
+    let force = true;
     net.request(Request::NodeRemove { node, force }).unwrap();
     net.restart(3);
     net.run(20_000);
@@ -163,7 +164,8 @@ fn a_node_that_joined_after_the_backup_is_added_unless_it_is_removed() {
 fn a_worker_that_is_slow_to_return_keeps_its_tasks() {
     let mut net = SimNetwork::cluster(1, 2);
     create_on_workers(&mut net, "web", 2);
-    let (backup, tasks) = (backup_of(net.node(1)), net.running_on(3));
+    let backup = backup_of(net.node(1));
+    let tasks = net.running_on(3);
     net.power_off(1);
     net.isolate(3);
     net.run(10_000);

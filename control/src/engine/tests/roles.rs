@@ -36,7 +36,8 @@ fn roles_change_while_the_cluster_works() {
 fn a_node_is_shown_as_a_manager_only_once_it_acts_as_one() {
     let mut net = SimNetwork::cluster(2, 1);
     net.change_role(3, NodeRole::Manager).unwrap();
-    let (mut is_shown, mut was_early) = (false, false);
+    let mut is_shown = false;
+    let mut was_early = false;
     for _ in 0..300 {
         net.run(10);
         let node = net.stored_node(3);

@@ -13,7 +13,8 @@ fn secrets_and_configs_are_validated_and_served_only_to_nodes_that_use_them() {
         })
     };
     let create = |kind, spec| Request::FileCreate { kind, spec };
-    let (secret, config) = (FileKind::Secret, FileKind::Config);
+    let secret = FileKind::Secret;
+    let config = FileKind::Config;
     let Ok(RequestReply::File(id)) = node.request(create(secret, spec("pass.1", b"s"))) else {
         panic!("no secret");
     };
@@ -204,7 +205,8 @@ fn a_registry_login_is_private_to_its_service() {
         Box::new(spec)
     };
     let with_login = |node: &mut TestNode, login: &[u8], request| {
-        let (login, request) = (RegistryLogin(login.to_vec()), Box::new(request));
+        let login = RegistryLogin(login.to_vec());
+        let request = Box::new(request);
         node.request(Request::WithLogin { login, request })
     };
     with_login(&mut node, b"ann", Request::ServiceCreate(spec("web"))).expect("creation succeeds");

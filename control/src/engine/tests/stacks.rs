@@ -82,7 +82,8 @@ fn each_kind_of_service_gets_its_verdict() {
     ] {
         let json = format!("{{{fields}}}").replace("skep.depends", DEPENDS_LABEL);
         let given: ServiceSpec = serde_json::from_str(&json).unwrap();
-        let (mut node, mut release) = (TestNode::with_swarm(), release("web:1"));
+        let mut node = TestNode::with_swarm();
+        let mut release = release("web:1");
         let spec = &mut release.services[0];
         spec.mode = given.mode;
         spec.labels.extend(given.labels);
@@ -138,7 +139,8 @@ fn only_a_change_of_the_tasks_by_hand_interrupts_a_rollout() {
 
 #[test]
 fn a_dry_run_and_an_impossible_rollback_change_nothing() {
-    let (mut node, mut first) = (TestNode::with_swarm(), release("web:1"));
+    let mut node = TestNode::with_swarm();
+    let mut first = release("web:1");
     let kind = FileKind::Secret;
     first.files.push((
         kind,
@@ -162,7 +164,8 @@ fn a_dry_run_and_an_impossible_rollback_change_nothing() {
         file: "key".into(),
     })
     .unwrap();
-    let (version, mut dry) = (node.engine.state.version(), release("web:3"));
+    let version = node.engine.state.version();
+    let mut dry = release("web:3");
     dry.options.dry_run = true;
     node.deploy_stack(dry);
     for (revision, expected) in [(None, "secret not found: key"), (Some(7), "no revision 7")] {
@@ -177,7 +180,8 @@ fn a_dry_run_and_an_impossible_rollback_change_nothing() {
 
 #[test]
 fn a_full_history_refuses_only_a_deploy_that_relies_on_it() {
-    let (mut node, mut large) = (TestNode::with_swarm(), release("web:1"));
+    let mut node = TestNode::with_swarm();
+    let mut large = release("web:1");
     // JSON takes six bytes for each.
     large.services[0]
         .labels

@@ -299,7 +299,10 @@ impl Evaluation<'_> {
         terms: &[Term],
         dot: &Value,
     ) -> Result<Option<Value>, ExecError> {
-        let ("len" | "index", [of, keys @ ..]) = (name, terms) else {
+        if !matches!(name, "len" | "index") {
+            return Ok(None);
+        }
+        let [of, keys @ ..] = terms else {
             return Ok(None);
         };
         let TermKind::Variable(variable) = &of.kind else {
@@ -351,7 +354,9 @@ impl Evaluation<'_> {
             return Err(self.budget_error());
         }
         // Only a caller that names this function to the parser gets it.
-        if let ("executeTemplate", [Value::String(name), data @ ..]) = (name, arguments) {
+        if let "executeTemplate" = name
+            && let [Value::String(name), data @ ..] = arguments
+        {
             let text = self.include(name, data.first().unwrap_or(&Value::Null))?;
             return Ok(text.into());
         }
@@ -476,7 +481,8 @@ fn term_cost(term: &Term) -> usize {
 
 /// Counts the entries that a search for `keys` in nested maps may pass.
 fn search_cost(of: &Value, keys: &[Value]) -> usize {
-    let (mut value, mut cost) = (Some(of), 0);
+    let mut value = Some(of);
+    let mut cost = 0;
     for key in keys {
         value = match value {
             Some(map @ Value::Map(entries)) => {

@@ -185,13 +185,15 @@ fn slice(arguments: &[Value]) -> CallResult {
     };
     match arguments.first() {
         Some(Value::String(s)) => {
-            let (from, to) = (at(1, 0)?, at(2, s.len())?);
+            let from = at(1, 0)?;
+            let to = at(2, s.len())?;
             s.get(from..to)
                 .map(Value::from)
                 .ok_or_else(|| format!("index out of range: {to}"))
         }
         Some(Value::List(items)) => {
-            let (from, to) = (at(1, 0)?, at(2, items.len())?);
+            let from = at(1, 0)?;
+            let to = at(2, items.len())?;
             items
                 .get(from..to)
                 .map(|l| Value::List(l.to_vec()))
@@ -269,7 +271,9 @@ fn printf(format: &str, arguments: &[Value]) -> String {
             out.push(c);
             continue;
         }
-        let (mut left, mut zero, mut sign) = (false, false, false);
+        let mut left = false;
+        let mut zero = false;
+        let mut sign = false;
         while let Some(flag) = chars.next_if(|c| "-0+ #".contains(*c)) {
             left |= flag == '-';
             zero |= flag == '0';

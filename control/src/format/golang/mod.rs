@@ -67,7 +67,8 @@ pub trait Context {
         if !missing.is_root && matches!(missing.of, Value::Map(_)) {
             return Ok(Value::Null);
         }
-        let (name, kind) = (missing.name, kind(missing.of));
+        let name = missing.name;
+        let kind = kind(missing.of);
         Err(format!("can't evaluate field {name} in type {kind}"))
     }
 

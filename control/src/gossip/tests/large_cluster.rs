@@ -51,7 +51,8 @@ fn an_overloaded_swarm_sends_less_and_keeps_its_members() {
         net.delay = delay;
         net.run(30_000);
         for node in &mut net.nodes {
-            (node.sent, node.transitions) = (0, Vec::new());
+            node.sent = 0;
+            node.transitions = Vec::new();
         }
         net.run(60_000);
         assert!(

@@ -20,7 +20,9 @@ fn five_nodes_converge_on_members_and_records() {
 #[test]
 fn a_crashed_node_is_detected_in_time() {
     for (nodes, mean_limit, limit) in [(5, 3_800, 5_500), (50, 4_500, 6_500)] {
-        let (mut sum, mut worst, rounds) = (0, 0, if nodes == 5 { 40 } else { 5 });
+        let mut sum = 0;
+        let mut worst = 0;
+        let rounds = if nodes == 5 { 40 } else { 5 };
         for seed in 0..rounds {
             let mut net = SimNetwork::cluster(seed, nodes);
             net.wait(20_000, SimNetwork::has_converged)
@@ -194,7 +196,9 @@ fn moderate_packet_loss_causes_only_brief_false_failures() {
         let mut net = SimNetwork::cluster(seed, 10);
         net.wait(10_000, SimNetwork::has_converged)
             .expect("the cluster converges");
-        (net.loss, net.duplicates, net.delay) = (50, 50, (1, 60));
+        net.loss = 50;
+        net.duplicates = 50;
+        net.delay = (1, 60);
         net.run(300_000);
         let mut longest_down = 0;
         for host in &net.nodes {
@@ -307,7 +311,8 @@ fn idle_traffic(nodes: usize) -> usize {
         .expect("the cluster converges");
     net.run(25_000);
     for host in &mut net.nodes {
-        (host.sent, host.received) = (0, 0);
+        host.sent = 0;
+        host.received = 0;
     }
     net.run(IDLE_MS);
     let all: usize = net.nodes.iter().map(|b| b.sent + b.received).sum();
@@ -323,7 +328,9 @@ fn idle_traffic(nodes: usize) -> usize {
 fn the_simulation_is_deterministic_for_a_seed() {
     let run = |seed| {
         let mut net = SimNetwork::cluster(seed, 8);
-        (net.loss, net.duplicates, net.delay) = (100, 50, (1, 200));
+        net.loss = 100;
+        net.duplicates = 50;
+        net.delay = (1, 200);
         net.run(10_000);
         net.crash(1);
         net.run(10_000);
@@ -432,7 +439,8 @@ fn a_node_behind_nat_is_notified_once_per_connection() {
         net.run(100);
         is_notified
     };
-    let (message, from) = (addr(1).ip(), IpAddr::from([192, 0, 2, 1]));
+    let message = addr(1).ip();
+    let from = IpAddr::from([192, 0, 2, 1]);
     assert!(is_notified(&mut net, 1, from));
     assert!(!is_notified(&mut net, 1, from), "it knows");
     assert!(
@@ -476,10 +484,12 @@ fn the_number_of_remembered_contacts_is_bounded() {
     net.with_gossip(0, |gossip, now| {
         // Fill the table as a malicious member could over months, then add one more.
         for n in 2..=NODES_MAX {
-            let (node, addr) = (node_id(n), addr(7));
+            let node = node_id(n);
+            let addr = addr(7);
             gossip.contacts.insert(node.clone(), Contact { node, addr });
         }
-        let (node, addr) = (node_id(NODES_MAX + 1), addr(8));
+        let node = node_id(NODES_MAX + 1);
+        let addr = addr(8);
         let invented = super::identity::Identity::placeholder(&Contact { node, addr });
         gossip.on_member_up(now, &invented);
         assert!(gossip.is_up(&invented.node));
@@ -524,7 +534,8 @@ fn the_cluster_converges_after_random_faults() {
             let pause = net.rng.below(6_000) as u64;
             net.run(pause);
         }
-        (net.loss, net.blocked_links) = (10, BTreeSet::new());
+        net.loss = 10;
+        net.blocked_links = BTreeSet::new();
         for n in 0..9 {
             if net.nodes[n].gossip.is_none() {
                 net.start(n);

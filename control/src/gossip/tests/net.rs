@@ -241,7 +241,8 @@ impl SimNetwork {
 
     /// Runs until `condition` is true and returns the elapsed ms, or `None` after `max_ms` ms.
     pub(super) fn wait(&mut self, max_ms: u64, condition: impl Fn(&Self) -> bool) -> Option<u64> {
-        let (start, end) = (self.now, self.now.plus(max_ms));
+        let start = self.now;
+        let end = self.now.plus(max_ms);
         let mut poll_at = start;
         while poll_at < end {
             if condition(self) {

@@ -171,7 +171,8 @@ mod tests {
     #[test]
     fn an_update_keeps_the_autoscaled_replica_count() {
         let labels = &[("min", "2"), ("max", "6"), ("cpu", "50")][..];
-        let (scaled, none) = (labels, &[][..]);
+        let scaled = labels;
+        let none = &[][..];
         for (now, before, expected, is_changed) in [
             ((1, scaled), None, 2, true),
             ((3, scaled), None, 3, false),

@@ -41,7 +41,8 @@ impl Constraint {
         let Some((operator, (key, value))) = found else {
             return Err("constraint expected one operator from ==, !=".to_owned());
         };
-        let (key, value) = (key.trim(), value.trim());
+        let key = key.trim();
+        let value = value.trim();
         if !is_valid_key(key) {
             return Err(format!("key '{key}' is invalid"));
         }

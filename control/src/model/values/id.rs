@@ -117,7 +117,8 @@ mod tests {
     #[test]
     fn task_ids_are_deterministic_and_differ_between_attempts() {
         let assignment = AssignmentId("2cdvbrbhodkkjxbx0k4ndqtvk".into());
-        let (one, two) = (TaskId::of(&assignment, 1), TaskId::of(&assignment, 2));
+        let one = TaskId::of(&assignment, 1);
+        let two = TaskId::of(&assignment, 2);
         assert_eq!(one.0.len(), ID_LEN);
         assert_eq!(one, TaskId::of(&assignment, 1));
         assert_ne!(one.short(), two.short());

@@ -56,7 +56,8 @@ mod tests {
     fn the_encoding_equals_that_of_a_plain_vec() {
         for length in [0, 1, 200, 70_000] {
             let bytes: Vec<u8> = (0..length).map(|number: u32| number as u8).collect();
-            let (first, second) = (bytes.clone(), 7);
+            let first = bytes.clone();
+            let second = 7;
             let as_seq = [AsSeq::One(bytes.clone()), AsSeq::Two { first, second }];
             let first = bytes.clone();
             let as_bytes = [AsBytes::One(bytes), AsBytes::Two { first, second }];

@@ -33,7 +33,9 @@ pub(crate) fn plan(pass: &mut PlanPass<'_>) {
         };
         let Some(now) = trusted_time(input) else {
             if input.now.0 % WARN_INTERVAL_MS < POLL_INTERVAL_MS {
-                let (name, wall, time) = (&service.spec.name, input.wall, input.state.time());
+                let name = &service.spec.name;
+                let wall = input.wall;
+                let time = input.state.time();
                 log::warn!(
                     "the timetable of {name} is paused: this manager's clock reads \
                      {wall}, but a manager previously recorded {time}; correct the clocks"

@@ -46,7 +46,8 @@ fn first_unmet(input: PlanInput<'_>, service: &Service) -> Option<String> {
 }
 
 fn is_met(input: PlanInput<'_>, other: &Service, condition: Condition) -> bool {
-    let (mut comparer, is_compose) = (RevisionComparer::default(), is_compose(&other.spec.labels));
+    let mut comparer = RevisionComparer::default();
+    let is_compose = is_compose(&other.spec.labels);
     // The last release's set-up step says nothing of this one's.
     let counts = |task: &&Assignment| !is_compose || comparer.matches(input.state, other, task);
     let counted = Vec::from_iter(input.state.assignments_of(&other.id).filter(counts));

@@ -60,10 +60,8 @@ fn drain(pass: &mut PlanPass<'_>, service: &Service, slots: &Slots<'_>, stable: 
     };
     let budget = policy.budget(slots.values().filter(is_moving).count());
     for task in draining.into_iter().take(budget) {
-        let (key, revision) = (
-            SlotKey::Number(task.slot),
-            release::revision_after(input, service, task),
-        );
+        let key = SlotKey::Number(task.slot);
+        let revision = release::revision_after(input, service, task);
         handover::begin(pass, service, (&key, &slots[&key]), revision, &policy);
     }
 }

@@ -96,13 +96,15 @@ fn is_eligible(state: &State, service: &Service, node: &NodeId) -> bool {
 
 /// Withdraws the successors that do not run and are no longer wanted.
 pub(super) fn withdraw(pass: &mut PlanPass<'_>, service: &Service, slots: &mut Slots<'_>) {
-    let (input, mut comparer) = (pass.input, RevisionComparer::default());
+    let input = pass.input;
+    let mut comparer = RevisionComparer::default();
     let is_paused = service.update_state().is_some_and(UpdateState::is_paused);
     for slot in slots.values_mut() {
         let [older @ .., new] = &slot.live[..] else {
             continue;
         };
-        let (new, Some(old)) = (*new, older.first().or(slot.lost.first())) else {
+        let new = *new;
+        let Some(old) = older.first().or(slot.lost.first()) else {
             continue;
         };
         if !new.by_update || new.born < old.born || input.is_running(new) {
@@ -236,7 +238,8 @@ fn start_when_clear(
         return;
     }
     if !is_trial(input.state, task) {
-        let (assignment, desired) = (task.id.clone(), TaskState::Running);
+        let assignment = task.id.clone();
+        let desired = TaskState::Running;
         return pass.plan.changes.push(Change::SetDesired {
             assignment,
             desired,

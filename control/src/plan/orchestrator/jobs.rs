@@ -52,7 +52,8 @@ fn is_idle(service: &Service) -> bool {
 /// Records the tasks that completed while their node was cut off, and withdraws their replacements
 /// unless those have started.
 fn accept_late_completions(pass: &mut PlanPass<'_>, service: &Service) -> Run {
-    let (input, mut run) = (pass.input, Run::default());
+    let input = pass.input;
+    let mut run = Run::default();
     let tasks = || {
         input
             .state
@@ -120,10 +121,8 @@ fn may_finish(input: PlanInput<'_>, service: &Service, task: &Assignment) -> boo
 /// Records completed tasks and stops the tasks of earlier runs.
 fn observe(pass: &mut PlanPass<'_>, service: &Service, mut run: Run) -> Run {
     let input = pass.input;
-    let (homes, recent) = (
-        home_assignments(input, service),
-        recent_runs(input, service),
-    );
+    let homes = home_assignments(input, service);
+    let recent = recent_runs(input, service);
     for assignment in input.state.assignments_of(&service.id) {
         if assignment.revision != service.revision {
             match homes.contains(&assignment.id) || recent.contains(&assignment.revision) {
@@ -232,10 +231,8 @@ fn plan_replicated(
 /// Removes the tasks of earlier runs, except a scheduled job's recent ones.
 pub(super) fn reap(pass: &mut PlanPass<'_>, service: &Service) {
     let input = pass.input;
-    let (homes, recent) = (
-        home_assignments(input, service),
-        recent_runs(input, service),
-    );
+    let homes = home_assignments(input, service);
+    let recent = recent_runs(input, service);
     for assignment in input.state.assignments_of(&service.id) {
         let observed = input.observed(assignment);
         let has_completed =

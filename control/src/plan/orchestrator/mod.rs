@@ -112,10 +112,8 @@ fn collect_slots<'a>(pass: &mut PlanPass<'a>, service: &Service) -> Slots<'a> {
             None => NodeLiveness::Unknown,
         };
         if liveness == NodeLiveness::Down {
-            let (fenced, awaited) = (
-                input.fenced_until(assignment),
-                input.reschedule_at(assignment),
-            );
+            let fenced = input.fenced_until(assignment);
+            let awaited = input.reschedule_at(assignment);
             for until in fenced.into_iter().chain(awaited) {
                 pass.wake(&service.id, until);
             }

@@ -47,11 +47,15 @@ pub(super) fn candidate<'a>(
     let mut tasks = Vec::new();
     let mut stable_at = input.now;
     for (key, slot) in slots {
-        let (SlotKey::Number(number), [only], true) =
-            (key, &slot.live[..], slot.stopping.is_empty())
-        else {
+        let SlotKey::Number(number) = key else {
             return None;
         };
+        let [only] = &slot.live[..] else {
+            return None;
+        };
+        if !slot.stopping.is_empty() {
+            return None;
+        }
         let observed = input.observed(only).filter(|_| input.is_running(only))?;
         let since = observed.latest()?.running_since?;
         stable_at = stable_at.max(since.plus(STABLE_MS_MIN));

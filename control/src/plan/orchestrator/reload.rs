@@ -16,9 +16,12 @@ pub(super) fn plan(pass: &mut PlanPass<'_>, service: &Service, slots: &Slots<'_>
     }
     let input = pass.input;
     let outdated = slots.iter().filter_map(|(key, slot)| {
-        let ([task], []) = (&slot.live[..], &slot.stopping[..]) else {
+        let [task] = &slot.live[..] else {
             return None;
         };
+        if !slot.stopping.is_empty() {
+            return None;
+        }
         let is_moving = pass.ended.contains(&task.id) || input.is_draining(task);
         let is_due = input.wants_replacement(task) && !is_moving && !is_skipped(input, key);
         is_due.then_some((task.born, key, slot))

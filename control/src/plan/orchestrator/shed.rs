@@ -20,7 +20,8 @@ pub(crate) fn plan(input: PlanInput<'_>, id: &NodeId) -> Vec<Change> {
     let mut live: Vec<&Assignment> = state.assignments_on(id).filter(is_active).collect();
     live.sort_by_key(|task| (input.observed(task).is_none(), task.born));
     let mut sizes = BTreeMap::new();
-    let (mut tasks, mut bytes) = (0, 0);
+    let mut tasks = 0;
+    let mut bytes = 0;
     let surplus = live.into_iter().filter(|task| {
         let entry = sizes.entry((&task.service, task.revision));
         tasks += 1;

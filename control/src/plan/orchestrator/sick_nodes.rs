@@ -22,7 +22,10 @@ pub(super) fn hand_back(pass: &mut PlanPass<'_>, service: &Service, slots: &mut 
         let Some(task) = slot.live.last().copied().filter(|task| task.slot != 0) else {
             continue;
         };
-        let (Some(node), Some(observed)) = (&task.node, input.observed(task)) else {
+        let Some(node) = &task.node else {
+            continue;
+        };
+        let Some(observed) = input.observed(task) else {
             continue;
         };
         let is_stuck = input.reaches.has_disk_error(node) && !observed.is_exhausted

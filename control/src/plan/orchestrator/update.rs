@@ -20,7 +20,8 @@ pub(super) enum Gate {
 }
 
 pub(super) fn plan(pass: &mut PlanPass<'_>, service: &Service, slots: &Slots<'_>) -> Gate {
-    let (input, status) = (pass.input, service.update_status.as_ref());
+    let input = pass.input;
+    let status = service.update_status.as_ref();
     if status.is_some_and(|status| status.state.is_paused()) {
         return Gate::Closed;
     }
@@ -197,8 +198,8 @@ impl Progress {
     ) -> Self {
         let mut progress = Self::default();
         let input = pass.input;
-        let (mut comparer, prepares_first) =
-            (RevisionComparer::default(), handover::prepares_first(input));
+        let mut comparer = RevisionComparer::default();
+        let prepares_first = handover::prepares_first(input);
         for slot in slots.values() {
             let is_new = |task: &&&Assignment| {
                 task.by_update && comparer.matches(input.state, service, task)
@@ -332,7 +333,8 @@ pub(super) fn fallback_slot<'a>(
 /// a superseded update left half replaced or failing, then by number. Slots on nodes that can start
 /// no task come last.
 fn dirty_slots(pass: &PlanPass<'_>, service: &Service, slots: &Slots<'_>) -> Vec<SlotKey> {
-    let (input, mut comparer) = (pass.input, RevisionComparer::default());
+    let input = pass.input;
+    let mut comparer = RevisionComparer::default();
     let dirty = slots.iter().filter_map(|(key, slot)| {
         let newest = slot.live.last().filter(|_| !is_skipped(input, key));
         let is_renewed =
@@ -456,7 +458,8 @@ fn apply_failure_action(
 /// Records that no user ordered the rollback that begins now, and removes outdated records.
 fn mark_as_automatic(pass: &mut PlanPass<'_>, id: &ServiceId) {
     use crate::model::health::AutomaticRollback;
-    let (state, changes) = (pass.input.state, &mut pass.plan.changes);
+    let state = pass.input.state;
+    let changes = &mut pass.plan.changes;
     for (other, _) in state.records::<AutomaticRollback>() {
         if state.service(&other.into()).is_none() {
             changes.extend(state.remove_record::<AutomaticRollback>(other));

@@ -95,7 +95,8 @@ pub(super) fn first_record(
     options: Options,
     labels: Labels,
 ) -> Result<ReplicatedVolume, String> {
-    let (input, state) = (pass.input, pass.input.state);
+    let input = pass.input;
+    let state = pass.input.state;
     replication_is_possible(pass, name)?;
     if let Some(record) = recovered(input, name) {
         return Ok(ReplicatedVolume {
@@ -146,7 +147,8 @@ pub(super) fn first_record(
 }
 
 fn replication_is_possible(pass: &PlanPass<'_>, name: &str) -> Result<(), String> {
-    let (input, state) = (pass.input, pass.input.state);
+    let input = pass.input;
+    let state = pass.input.state;
     crate::model::replication::check_name(name)?;
     if state.records::<ReplicatedVolume>().count() + pass.replicated.len() >= VOLUMES_MAX {
         return Err(format!(

@@ -37,7 +37,8 @@ pub(super) fn successor<'a>(
     group: &Group<'_>,
     since: Millis,
 ) -> Result<&'a Node, String> {
-    let (input, options) = (pass.input, group.options());
+    let input = pass.input;
+    let options = group.options();
     if !options.is_auto_failover {
         return Err("failover is manual".into());
     }
@@ -70,7 +71,8 @@ pub(super) fn successor<'a>(
 
 /// Names a service whose task would keep running on a primary that is cut off.
 pub(super) fn unfenced(input: PlanInput<'_>, group: &Group<'_>) -> Option<String> {
-    let (state, primary) = (input.state, &group.first().primary);
+    let state = input.state;
+    let primary = &group.first().primary;
     let mounts = |task: &Assignment| {
         volumes::mounted(state, task)
             .any(|(_, volume)| group.volumes.iter().any(|it| it.0 == volume.name))
@@ -135,7 +137,8 @@ pub(super) fn follow_later_epoch(input: PlanInput<'_>, group: &mut Group<'_>) ->
             .max_by_key(|it| it.1.number);
         if let Some((node, epoch)) = later {
             set_primary(input.state, record, node);
-            (record.epoch, has_changed) = (epoch, true);
+            record.epoch = epoch;
+            has_changed = true;
         }
     }
     has_changed

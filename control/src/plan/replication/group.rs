@@ -187,7 +187,8 @@ impl<'a> Group<'a> {
 
     /// Returns why the group's tasks could not start on `node` with all their data.
     pub(super) fn obstacle(&self, pass: &mut PlanPass<'_>, node: &Node) -> Option<String> {
-        let (input, host) = (pass.input, node.display_name());
+        let input = pass.input;
+        let host = node.display_name();
         if input.reaches.is_older_version(&node.id) {
             return Some(format!("the skep of {host} is too old: upgrade it"));
         } else if !input.is_up(&node.id) {
@@ -212,7 +213,8 @@ impl<'a> Group<'a> {
     }
 
     fn local_data(&self, pass: &mut PlanPass<'_>, user: &User<'_>) -> Option<String> {
-        let (state, primary) = (pass.input.state, &self.first().primary);
+        let state = pass.input.state;
+        let primary = &self.first().primary;
         if state.node(primary).is_none()
             || label_bool(&user.service.spec.labels, STICKY_LABEL) == Some(false)
         {

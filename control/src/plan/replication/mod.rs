@@ -190,10 +190,8 @@ fn set_primary(state: &State, record: &mut ReplicatedVolume, node: &Node) {
         .retain(|it| *it != node.id && state.node(it).is_some());
     record.released.clear();
     record.primary_name = node.display_name().to_owned();
-    (
-        record.origin,
-        record.moving,
-        record.moved_by,
-        record.failed_move,
-    ) = (None, None, None, None);
+    record.origin = None;
+    record.moving = None;
+    record.moved_by = None;
+    record.failed_move = None;
 }

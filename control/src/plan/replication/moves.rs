@@ -32,7 +32,8 @@ pub(super) fn review(pass: &mut PlanPass<'_>, group: &mut Group<'_>, timers: &mu
                 .insert(group.name().to_owned(), input.now.plus(RETRY_MS));
         }
         for record in group.records() {
-            (record.moving, record.failed_move) = (None, Some((to.clone(), error.clone())));
+            record.moving = None;
+            record.failed_move = Some((to.clone(), error.clone()));
         }
     }
     let retry = timers.retries.get(group.name()).copied();
@@ -61,7 +62,8 @@ pub(super) fn must_leave(input: PlanInput<'_>, group: &Group<'_>) -> bool {
 
 /// Returns the best node to move to, or why none fits.
 pub(super) fn target<'a>(pass: &mut PlanPass<'a>, group: &Group<'_>) -> Result<&'a Node, String> {
-    let (input, record) = (pass.input, group.first());
+    let input = pass.input;
+    let record = group.first();
     let mut nodes = Vec::from_iter(input.state.nodes().filter(|it| it.id != record.primary));
     nodes.sort_by_cached_key(|node| {
         let has_failed = record
@@ -95,7 +97,8 @@ fn set(group: &mut Group<'_>, moving: &Move) {
     for record in group.records() {
         record.replicas.insert(moving.to.clone());
         record.released.remove(&moving.to);
-        (record.moving, record.failed_move) = (Some(moving.clone()), None);
+        record.moving = Some(moving.clone());
+        record.failed_move = None;
     }
 }
 
@@ -110,10 +113,8 @@ fn living<'a>(input: PlanInput<'a>, id: &NodeId) -> Result<&'a Node, String> {
 
 fn advance(pass: &mut PlanPass<'_>, group: &mut Group<'_>, moving: &Move) -> Result<(), String> {
     let input = pass.input;
-    let (from, to) = (
-        living(input, &group.first().primary)?,
-        living(input, &moving.to)?,
-    );
+    let from = living(input, &group.first().primary)?;
+    let to = living(input, &moving.to)?;
     // A volume may have joined the group since.
     set(group, moving);
     if !input.is_up(&from.id) || !input.is_up(&to.id) {
@@ -121,7 +122,8 @@ fn advance(pass: &mut PlanPass<'_>, group: &mut Group<'_>, moving: &Move) -> Res
     } else if !group.is_served(input) {
         return Err(format!("{} does not have the volume", from.display_name()));
     }
-    let (mut is_prepared, mut rounds) = (true, Vec::new());
+    let mut is_prepared = true;
+    let mut rounds = Vec::new();
     for (name, record) in &group.volumes {
         let prepared = input
             .link(name, record, &to.id)
@@ -160,8 +162,10 @@ fn advance(pass: &mut PlanPass<'_>, group: &mut Group<'_>, moving: &Move) -> Res
 
 /// Returns the group to its sealed primaries if the target has failed before it had its own.
 fn take_back(pass: &mut PlanPass<'_>, group: &mut Group<'_>) -> Option<(NodeId, String)> {
-    let (input, first) = (pass.input, group.first());
-    let (id, to) = (first.origin.and(first.moved_by)?, first.primary.clone());
+    let input = pass.input;
+    let first = group.first();
+    let id = first.origin.and(first.moved_by)?;
+    let to = first.primary.clone();
     let mut errors = group
         .volumes
         .iter()

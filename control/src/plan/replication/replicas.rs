@@ -134,7 +134,8 @@ fn may_release(input: PlanInput<'_>, group: &Group<'_>, node: &NodeId) -> bool {
 
 /// Returns the best node for another replica. A restricted worker gets no data that it could not mount.
 fn candidate<'a>(input: PlanInput<'a>, group: &Group<'_>, counts: &Counts) -> Option<&'a Node> {
-    let (state, taken) = (input.state, group.replicas());
+    let state = input.state;
+    let taken = group.replicas();
     let is_restricted = state.cluster()?.worker_access() != WorkerAccess::Full;
     let free = state
         .nodes()

@@ -11,8 +11,10 @@ pub(crate) fn evaluate<'a>(
     request: &'a VolumeRequest,
 ) -> Result<(Vec<Change>, VolumeReply), ApiError> {
     use VolumeRequest::{Create, Move, Promote, Remove, Show};
-    let (state, mut pass) = (input.state, scratch_pass(input, random));
-    let (mut records, mut reply) = (known(input), VolumeReply::default());
+    let state = input.state;
+    let mut pass = scratch_pass(input, random);
+    let mut records = known(input);
+    let mut reply = VolumeReply::default();
     let name = match request {
         Show { name: None } => {
             for group in Group::all(state, records) {
@@ -125,11 +127,13 @@ fn promote(
     named: &str,
     node: &Node,
 ) -> Result<Vec<String>, String> {
-    let (input, host) = (pass.input, node.display_name());
+    let input = pass.input;
+    let host = node.display_name();
     if !input.is_up(&node.id) {
         return Err(format!("{host} is not reachable"));
     }
-    let (mut losses, mut notes) = (Vec::new(), Vec::new());
+    let mut losses = Vec::new();
+    let mut notes = Vec::new();
     if group.first().primary != node.id {
         let old = &group.first().primary_name;
         let is_disk = |it| matches!(it, Fault::PrimaryDisk | Fault::PrimaryIsReadOnly(_));
@@ -230,7 +234,8 @@ fn remove(input: PlanInput<'_>, group: &mut Group<'_>, name: &str) -> Result<(),
         return Err(format!("volume is in use by service {}", service.spec.name));
     }
     for (_, record) in group.volumes.iter_mut().filter(|it| it.0 == name) {
-        (record.is_removed, record.moving) = (true, None);
+        record.is_removed = true;
+        record.moving = None;
     }
     Ok(())
 }

@@ -79,7 +79,8 @@ fn copy(
     record: &ReplicatedVolume,
     node: &NodeId,
 ) -> CopyStatus {
-    let (is_primary, link) = (*node == record.primary, input.link(name, record, node));
+    let is_primary = *node == record.primary;
+    let link = input.link(name, record, node);
     let held = input.copy(node, name).and_then(|it| it.held.replica);
     let state = match () {
         () if input.state.node(node).is_none() => CopyState::Lost,
@@ -158,7 +159,9 @@ fn copy_warnings(group: &Group<'_>, status: &VolumeStatus) -> Vec<String> {
 
 /// Warns of what would stop a drain or a failover, before the primary's node fails.
 fn takeover_warnings(pass: &mut PlanPass<'_>, group: &Group<'_>) -> Vec<String> {
-    let (input, options, record) = (pass.input, group.options(), group.first());
+    let input = pass.input;
+    let options = group.options();
+    let record = group.first();
     let mut warnings =
         Vec::from_iter(options.failover_warning(input.state.nodes_managing().count()));
     if moves::must_leave(input, group) {
@@ -188,7 +191,8 @@ fn outage_warning(
     group: &Group<'_>,
     status: &VolumeStatus,
 ) -> Option<String> {
-    let (input, host) = (pass.input, &group.first().primary_name);
+    let input = pass.input;
+    let host = &group.first().primary_name;
     let (failure, reason) = match group.read_only_since(input) {
         Some(_) => (
             "has a read-only disk",

@@ -26,7 +26,8 @@ pub(super) fn unavailable(
     name: &str,
     record: &ReplicatedVolume,
 ) -> Option<String> {
-    let (node, host) = (&record.primary, &record.primary_name);
+    let node = &record.primary;
+    let host = &record.primary_name;
     let remedy = format!("choose a copy with `skep volume promote {name} NODE`");
     let copy = input.primary_copy(name, record);
     Some(if input.state.node(node).is_none() {
@@ -67,7 +68,8 @@ pub(in crate::plan) fn home(
         if let Some(reason) = unavailable(input, name, record) {
             return Err(format!("volume {name}: {reason}"));
         } else if record.primary != first.primary {
-            let (here, there) = (&record.primary_name, &first.primary_name);
+            let here = &record.primary_name;
+            let there = &first.primary_name;
             return Err(format!(
                 "volume {name} is on {here}, but volume {other} is on {there}: run `skep volume \
                  move {name} {there}`"
@@ -95,7 +97,8 @@ pub(in crate::plan) fn claim(
     task: &Assignment,
     node: &Node,
 ) -> Result<(), String> {
-    let (input, state) = (pass.input, pass.input.state);
+    let input = pass.input;
+    let state = pass.input.state;
     if let Some(primary) = home(input, task)?.filter(|it| *it != node.id) {
         return Err(format!(
             "its replicated volumes are on {}",

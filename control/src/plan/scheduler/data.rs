@@ -25,7 +25,8 @@ pub(crate) fn ties(
     task: &Assignment,
     slot: &[&Assignment],
 ) -> Vec<(NodeId, Tie)> {
-    let (input, state) = (pass.input, pass.input.state);
+    let input = pass.input;
+    let state = pass.input.state;
     let used = volumes::of_task(state, task);
     let is_sticky = volumes::is_sticky(state, service);
     let others = sharers(pass, service);
@@ -165,7 +166,8 @@ pub(super) fn sharers<'a>(pass: &mut PlanPass<'a>, service: &Service) -> Vec<&'a
         }
         index
     });
-    let (mut visited, mut found) = (BTreeSet::new(), BTreeMap::new());
+    let mut visited = BTreeSet::new();
+    let mut found = BTreeMap::new();
     while let Some(name) = open.pop() {
         let users = index.get(&name).filter(|_| visited.insert(name));
         for other in users.into_iter().flatten().filter(|it| it.id != service.id) {
@@ -254,7 +256,8 @@ pub(super) fn wait_reason(
     task: &Assignment,
     index: usize,
 ) -> Option<String> {
-    let (input, state) = (pass.input, pass.input.state);
+    let input = pass.input;
+    let state = pass.input.state;
     let node = loads.nodes[index].node;
     let name = node.display_name();
     if let Some(failure) = group.failure(input, loads, task, index) {
@@ -267,7 +270,8 @@ pub(super) fn wait_reason(
         .filter(|_| input.is_sticky(task) && volumes::is_single(group.service))
         .filter(|_| label_bool(&group.service.spec.labels, STICKY_LABEL) != Some(false))
     {
-        let (record, volume) = (pass.volume(&volume.name), &volume.name);
+        let record = pass.volume(&volume.name);
+        let volume = &volume.name;
         let is_here = record.copy_on(&node.id).is_some()
             || input
                 .reaches

@@ -127,7 +127,8 @@ fn candidates(
     group: &Group<'_>,
     failures: &mut BTreeMap<usize, FilterFailure>,
 ) -> (Vec<usize>, Option<Obstacle>) {
-    let (mut fitting, mut obstacles) = (Vec::new(), Vec::new());
+    let mut fitting = Vec::new();
+    let mut obstacles = Vec::new();
     let node = |index: &usize| loads.nodes[*index].node;
     for index in 0..loads.nodes.len() {
         match loads.failed_filter(index, group.index, &group.requirement) {
@@ -142,7 +143,8 @@ fn candidates(
     keep_best(&mut fitting, |index| {
         loads.nodes[*index].failure_penalty(group.index, group.revision) == 0
     });
-    let (state, sharers) = (pass.input.state, data::sharers(pass, group.service));
+    let state = pass.input.state;
+    let sharers = data::sharers(pass, group.service);
     if volumes::has_replicated(state, group.service) {
         keep_best(&mut fitting, |index| {
             !pass.input.reaches.is_older_version(&node(index).id)
@@ -206,7 +208,8 @@ fn schedule_on_nodes(
     for index in fitting {
         ranking.add_candidate(index, &loads.nodes[index]);
     }
-    let (mut unplaced, mut is_freeing) = (Vec::new(), group.is_freeing(pass));
+    let mut unplaced = Vec::new();
+    let mut is_freeing = group.is_freeing(pass);
     for mut waiting in tasks {
         let best = std::iter::from_fn(|| ranking.pop_best()).find(|index| {
             let failure = loads.failed_filter(*index, group.index, &group.requirement);
@@ -273,7 +276,8 @@ fn fall_back_to_stop_first(
     waiting: &mut Unscheduled,
     index: usize,
 ) {
-    let (input, task) = (pass.input, &waiting.task);
+    let input = pass.input;
+    let task = &waiting.task;
     let is_update = || {
         group
             .slot(task)

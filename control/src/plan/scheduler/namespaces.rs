@@ -9,10 +9,8 @@ fn steady_nodes<'a>(input: PlanInput<'a>, owner: &str) -> Vec<&'a NodeId> {
     let Some(owner) = input.state.service_named(owner) else {
         return Vec::new();
     };
-    let (mut comparer, is_paused) = (
-        RevisionComparer::default(),
-        owner.update_state().is_some_and(UpdateState::is_paused),
-    );
+    let mut comparer = RevisionComparer::default();
+    let is_paused = owner.update_state().is_some_and(UpdateState::is_paused);
     let steady = input.state.assignments_of(&owner.id).filter(|task| {
         task.is_live()
             && input.observed(task).is_some_and(Observed::is_active)

@@ -5,12 +5,14 @@ use super::*;
 /// Runs until nothing changes, and returns the minimum and maximum number of running tasks over all
 /// steps.
 fn running_range(cluster: &mut TestCluster, name: &str) -> (usize, usize) {
-    let (mut min, mut max) = (usize::MAX, 0);
+    let mut min = usize::MAX;
+    let mut max = 0;
     for _ in 0..60 {
         let changes = cluster.plan().0;
         cluster.run_nodes();
         let running = cluster.running(name);
-        (min, max) = (min.min(running), max.max(running));
+        min = min.min(running);
+        max = max.max(running);
         if changes == 0 {
             return (min, max);
         }
@@ -216,10 +218,12 @@ fn create_rebalanced(cluster: &mut TestCluster, replicas: u64) {
 
 /// Advances time from one wake-up to the next, and returns the overall result of `running_range`.
 fn run_timers(cluster: &mut TestCluster, name: &str) -> (usize, usize) {
-    let (mut min, mut max) = (usize::MAX, 0);
+    let mut min = usize::MAX;
+    let mut max = 0;
     for _ in 0..40 {
         let (low, high) = running_range(cluster, name);
-        (min, max) = (min.min(low), max.max(high));
+        min = min.min(low);
+        max = max.max(high);
         match cluster.plan().1 {
             Some(at) => cluster.now = at,
             None => break,

@@ -6,7 +6,8 @@ use super::*;
 impl TestCluster {
     /// Simulates a new leader, with a different clock and RNG and no in-memory state.
     fn fail_over(&mut self, now: Millis) {
-        let (before, after) = (self.now, now);
+        let before = self.now;
+        let after = now;
         let rebase = |at: Millis| Millis(after.0 - before.since(at));
         for attempt in self
             .observed

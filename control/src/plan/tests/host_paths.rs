@@ -43,7 +43,8 @@ impl Disks {
     fn settle(&mut self) {
         for number in (1..=3).cycle().take(12) {
             self.cluster.settle();
-            let (node, mut paths) = (NodeId(format!("n{number:04}")), PathInventory::new());
+            let node = NodeId(format!("n{number:04}"));
+            let mut paths = PathInventory::new();
             if self.cluster.liveness.of(&node) != NodeLiveness::Up
                 || self.cluster.liveness.is_older_version(&node)
             {

@@ -41,7 +41,8 @@ fn with_networks(mut cluster: TestCluster) -> TestCluster {
 
 fn randomize_task(random: &mut Random, spec: &mut ServiceSpec) {
     if random.below(2) == 0 {
-        let (cpus, gpus) = (random.below(3) as i64, random.below(2) as i64);
+        let cpus = random.below(3) as i64;
+        let gpus = random.below(2) as i64;
         spec.task_template.resources = reserve(|it| {
             it.nano_cpus = cpus * SECOND / 2;
             if gpus > 0 {

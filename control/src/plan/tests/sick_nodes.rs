@@ -4,7 +4,8 @@ use super::addresses::{attach, overlay, put_network};
 use super::*;
 
 fn job(spec: &mut ServiceSpec) {
-    (spec.mode.replicated, spec.mode.replicated_job) = (None, Some(ReplicatedJob::default()));
+    spec.mode.replicated = None;
+    spec.mode.replicated_job = Some(ReplicatedJob::default());
 }
 
 #[test]
@@ -74,7 +75,8 @@ fn a_scheduled_global_job_runs_on_beside_a_failing_node_and_a_busy_one() {
     let mut cluster = TestCluster::new(3);
     cluster.wall = WallTime(1_800_000_000 * SECOND);
     cluster.create("backup", 0, |spec| {
-        (spec.mode.replicated, spec.mode.global_job) = (None, Some(Empty {}));
+        spec.mode.replicated = None;
+        spec.mode.global_job = Some(Empty {});
         spec.labels
             .insert("skep.schedule".into(), "* * * * *".into());
     });

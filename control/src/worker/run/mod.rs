@@ -276,7 +276,8 @@ impl Run {
         let Some(last) = self.observed.latest() else {
             return;
         };
-        let (number, state) = (last.number, last.status.state);
+        let number = last.number;
+        let state = last.status.state;
         let task = last.task.clone();
         if is_terminal(last) {
             return;
@@ -696,7 +697,8 @@ mod tests {
             addresses,
             ..NodeAssignment::default()
         });
-        let (node, mut steps) = ("n".into(), Vec::new());
+        let node = "n".into();
+        let mut steps = Vec::new();
         run.drive(at(0), &node, &mut steps);
         for state in [TaskState::Ready, TaskState::Starting, TaskState::Running] {
             run.advance_state(at(0), state, "");
@@ -745,7 +747,8 @@ mod tests {
             ..NodeAssignment::default()
         });
         run.may_be_in_files = true;
-        let (node, mut steps) = ("n".into(), Vec::new());
+        let node = "n".into();
+        let mut steps = Vec::new();
         run.drive(at(0), &node, &mut Vec::new());
         run.on_health(at(0), Health::Healthy);
         run.on_health(at(0), Health::Unhealthy);
@@ -762,7 +765,8 @@ mod tests {
             now: Millis(now),
             wall: WallTime(1),
         };
-        let (node, mut steps) = ("n".into(), Vec::new());
+        let node = "n".into();
+        let mut steps = Vec::new();
         let mut run = Run::new(NodeAssignment {
             id: "a".into(),
             desired: TaskState::Running,

@@ -87,7 +87,8 @@ mod tests {
             };
             assigned.task.container_spec.stop_grace_period = Some(3 * SECOND);
             let mut run = Run::new(assigned);
-            let (node, mut steps) = ("n".into(), Vec::new());
+            let node = "n".into();
+            let mut steps = Vec::new();
             run.drive(at(Millis(0)), &node, &mut steps);
             for state in [TaskState::Ready, TaskState::Starting, TaskState::Running] {
                 run.advance_state(at(Millis(0)), state, "");

@@ -63,10 +63,14 @@ fn shop_spec(name: &str, rng: &mut Rng) -> ServiceSpec {
     }
     match name {
         "web" => spec.set_replicas(4),
-        "agent" => (spec.mode.replicated, spec.mode.global) = (None, Some(Empty {})),
+        "agent" => {
+            spec.mode.replicated = None;
+            spec.mode.global = Some(Empty {});
+        }
         "migrate" => {
             spec.task_template.container_spec.image = "batch".into();
-            (spec.mode.replicated, spec.update_config) = (None, None);
+            spec.mode.replicated = None;
+            spec.update_config = None;
             spec.mode.replicated_job = Some(ReplicatedJob::default());
         }
         _ => {}
@@ -87,7 +91,8 @@ impl Shop {
         let managers = [3, 1][seed as usize / 2 % 2];
         let mut cluster =
             Cluster::with_params(Rng::new(seed), Params::plain(managers, 4 - managers));
-        let (leader, is_sticky) = (cluster.wait_for_leader(), seed % 2 == 1);
+        let leader = cluster.wait_for_leader();
+        let is_sticky = seed % 2 == 1;
         cluster.promises.get_or_insert_default().is_sticky = is_sticky;
         cluster.change_swarm(leader, false, |spec| {
             spec.labels
@@ -148,11 +153,10 @@ impl Shop {
             return false;
         };
         change(&mut service.spec);
-        let (container, replicas) = (
-            &service.spec.task_template.container_spec,
-            service.spec.mode.replicas(),
-        );
-        let (args, image) = (&container.args, &container.image);
+        let container = &service.spec.task_template.container_spec;
+        let replicas = service.spec.mode.replicas();
+        let args = &container.args;
+        let image = &container.image;
         self.cluster.log(format!(
             "update to {replicas} of {args:?} {image}, rollback: {rollback}"
         ));
@@ -170,7 +174,8 @@ impl Shop {
         let args = vec![name.to_owned(), self.releases.to_string()];
         self.update(name, false, |spec| {
             let task = &mut spec.task_template;
-            (task.container_spec.image, task.container_spec.args) = (image.into(), args);
+            task.container_spec.image = image.into();
+            task.container_spec.args = args;
             let constraint = (image == "nowhere").then(|| "node.hostname==typo".to_owned());
             task.placement.get_or_insert_default().constraints = Vec::from_iter(constraint);
         })
@@ -297,7 +302,8 @@ impl Shop {
         while !self.release(name, "ok") {
             self.cluster.run(500);
         }
-        let (end, release) = (self.cluster.now + ROLLOUT_MS, self.releases.to_string());
+        let end = self.cluster.now + ROLLOUT_MS;
+        let release = self.releases.to_string();
         let is_done = |shop: &Self| {
             let mut running = shop.running(name);
             running.retain(|(n, _)| Some(*n) != shop.faulty);

@@ -70,7 +70,10 @@ impl Promises {
     }
 
     pub(crate) fn on_step(&mut self, cluster: &Cluster, n: usize, step: &Step) {
-        let (Step::Stop { task, .. }, Some(view)) = (step, latest_view(&cluster.nodes)) else {
+        let Step::Stop { task, .. } = step else {
+            return;
+        };
+        let Some(view) = latest_view(&cluster.nodes) else {
             return;
         };
         let container = cluster.nodes[n].executor.containers.get(task);

@@ -84,8 +84,13 @@ pub(crate) fn table(blocks: &[&'static str]) -> Vec<Flag> {
             continue;
         }
         let mut parts = line.splitn(4, ' ');
-        let (Some(short), Some(long), Some(kind)) = (parts.next(), parts.next(), parts.next())
-        else {
+        let Some(short) = parts.next() else {
+            continue;
+        };
+        let Some(long) = parts.next() else {
+            continue;
+        };
+        let Some(kind) = parts.next() else {
             continue;
         };
         let short = short.chars().next().filter(|c| *c != '.');

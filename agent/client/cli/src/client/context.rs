@@ -53,10 +53,8 @@ pub(super) fn endpoint(name: &str) -> CliResult<Option<(String, Option<PemFiles>
     if name == DEFAULT_CONTEXT {
         return Ok(None);
     }
-    let (store, id) = (
-        config_directory().join("contexts"),
-        skep_images::Digest::of(name.as_bytes()).hex(),
-    );
+    let store = config_directory().join("contexts");
+    let id = skep_images::Digest::of(name.as_bytes()).hex();
     let path = store.join("meta").join(&id).join("meta.json");
     if !path.exists() {
         return Err(Exit::failure(format!(

@@ -63,14 +63,18 @@ impl Config {
             };
             let output = Value::parse(output.as_bytes())
                 .map_err(|e| Exit::failure(format!("{helper}: invalid output: {e}")))?;
-            let (name, secret) = (output.text("Username"), output.text("Secret").to_owned());
+            let name = output.text("Username");
+            let secret = output.text("Secret").to_owned();
             let mut login = Login {
                 serveraddress: server.to_owned(),
                 ..Login::default()
             };
             match name {
                 TOKEN_USERNAME => login.identitytoken = secret,
-                name => (login.username, login.password) = (name.to_owned(), secret),
+                name => {
+                    login.username = name.to_owned();
+                    login.password = secret;
+                }
             }
             return Ok(Some(login));
         }

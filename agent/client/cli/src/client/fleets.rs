@@ -62,7 +62,8 @@ fn memory_path(name: &str, key: &KeyFile) -> io::Result<PathBuf> {
 
 /// Stores a key under a fleet's name, and forgets what was learned with it. Never replaces another.
 pub(crate) fn import(name: &str, key: &KeyFile) -> io::Result<()> {
-    let (path, dir) = (key_path(name)?, directory()?);
+    let path = key_path(name)?;
+    let dir = directory()?;
     if path.exists() && key_id(name).ok() != Some(key.id()?) {
         return Err(io::Error::other(format!(
             "fleet {name} already has another key: choose a --name, or remove {}",

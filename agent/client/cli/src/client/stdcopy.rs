@@ -145,7 +145,8 @@ mod tests {
     fn demultiplexes_stdout_and_stderr_frames() {
         let mut bytes: &[u8] =
             b"\x01\0\0\0\0\0\0\x03out\x02\0\0\0\0\0\0\x03err\x01\0\0\0\0\0\0\x01!";
-        let (mut out, mut err) = (Vec::new(), Vec::new());
+        let mut out = Vec::new();
+        let mut err = Vec::new();
         demultiplex(&mut bytes, &mut out, &mut err).unwrap();
         assert_eq!(
             (out.as_slice(), err.as_slice()),
@@ -183,7 +184,8 @@ mod tests {
             let notes = RefCell::default();
             let (first, second) = bytes.split_at(cut);
             let mut reader = first.chain(Probe(&notes, "read")).chain(second);
-            let (mut out, mut err) = (Probe(&notes, "out"), Probe(&notes, "err"));
+            let mut out = Probe(&notes, "out");
+            let mut err = Probe(&notes, "err");
             demultiplex(&mut reader, &mut out, &mut err).unwrap();
             let notes = notes.into_inner();
             assert_eq!(notes[..notes.len() - 1], *expected, "cut at {cut}");
@@ -193,7 +195,8 @@ mod tests {
 
     #[test]
     fn an_error_frame_and_a_truncated_frame_fail() {
-        let (mut out, mut err) = (Vec::new(), Vec::new());
+        let mut out = Vec::new();
+        let mut err = Vec::new();
         let mut bytes: &[u8] = b"\x03\0\0\0\0\0\0\x04oops";
         let e = demultiplex(&mut bytes, &mut out, &mut err).unwrap_err();
         assert_eq!(e.to_string(), "error from daemon in stream: oops");

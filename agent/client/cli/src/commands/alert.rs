@@ -91,7 +91,8 @@ pub(super) fn parse_urls(inv: &Invocation) -> CliResult<Option<AlertUrls>> {
             _ => Ok(url.map(str::to_owned)),
         }
     };
-    let (webhook, heartbeat) = (parse("alert-webhook")?, parse("alert-heartbeat")?);
+    let webhook = parse("alert-webhook")?;
+    let heartbeat = parse("alert-heartbeat")?;
     Ok((webhook.is_some() || heartbeat.is_some()).then_some(AlertUrls { webhook, heartbeat }))
 }
 

@@ -32,7 +32,8 @@ pub(super) fn list(inv: &Invocation) -> CliResult<Vec<ImageCopies>> {
 
 /// Makes the manager fetch the images that it lacks, and warns of those that no node has.
 pub(super) fn gather(inv: &Invocation, images: &[ImageCopies]) -> CliResult<Gathered> {
-    let (mut digests, mut found) = (BTreeSet::new(), BTreeSet::new());
+    let mut digests = BTreeSet::new();
+    let mut found = BTreeSet::new();
     for image in images {
         let label = image.label();
         exit::print_line(&format!("Adding image {label}"))?;

@@ -130,7 +130,8 @@ mod tests {
                 .map(|()| bytes)
         };
         for length in [0, 1, FRAME_BYTES - 1, 2 * FRAME_BYTES, 2 * FRAME_BYTES + 1] {
-            let (archive, mut file) = (vec![7; length], Vec::new());
+            let archive = vec![7; length];
+            let mut file = Vec::new();
             frames(b"state")
                 .encrypt(&mut archive.as_slice(), &mut file)
                 .unwrap();

@@ -95,7 +95,8 @@ impl Bundles {
         let signers = settings.swarm_labels.get(BUNDLE_KEYS_LABEL).into_iter();
         let signers = signers.flat_map(|it| it.split(' ')).map(str::to_owned);
         let signers = bundle::parse_keys(&Vec::from_iter(signers))?;
-        let (mut bundles, mut digests) = (Vec::new(), Vec::new());
+        let mut bundles = Vec::new();
+        let mut digests = Vec::new();
         for path in paths {
             let bundle = Bundle::open(&path, &signers)?;
             digests.push(bundle.digest()?);

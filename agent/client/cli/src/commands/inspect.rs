@@ -48,7 +48,9 @@ pub(super) fn print_each(
         "" => None,
         format => Some(document_template(format)?),
     };
-    let (mut texts, mut rendered, mut failures) = (Vec::new(), String::new(), Vec::new());
+    let mut texts = Vec::new();
+    let mut rendered = String::new();
+    let mut failures = Vec::new();
     for name in names {
         match fetch(name) {
             Err(error) => failures.push(error.to_string()),

@@ -36,7 +36,8 @@ u username string Username"],
 
 fn login(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
-    let (password, from_stdin) = (flags.str("password"), flags.bool("password-stdin"));
+    let password = flags.str("password");
+    let from_stdin = flags.bool("password-stdin");
     if !password.is_empty() {
         exit::warn("WARNING! Using --password via the CLI is insecure. Use --password-stdin.");
         if from_stdin {

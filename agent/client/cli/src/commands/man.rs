@@ -65,7 +65,8 @@ fn page_name(command: &str) -> String {
 }
 
 fn new_page(command: &str, about: &str, operands: &str) -> Roff {
-    let (mut page, name) = (Roff::new(), page_name(command));
+    let mut page = Roff::new();
+    let name = page_name(command);
     page.control(
         "TH",
         [

@@ -389,7 +389,8 @@ fn ps(inv: &Invocation) -> CliResult {
     } else {
         &inv.operands
     };
-    let (mut tasks, mut failures) = (Vec::new(), Vec::new());
+    let mut tasks = Vec::new();
+    let mut failures = Vec::new();
     for name in nodes {
         let found = resolve_self(inv, name)
             .and_then(|id| inv.client.get_as::<Node>(&path(&id)))
@@ -523,7 +524,9 @@ fn prune_warning(nodes: &[Node]) -> Option<String> {
     let is_down = |node: &&Node| node.status.state == "down" && node.spec.role == "worker";
     let mut listing = String::new();
     for node in nodes.iter().filter(is_down) {
-        let (id, name, addr) = (&node.id, &node.description.hostname, &node.status.addr);
+        let id = &node.id;
+        let name = &node.description.hostname;
+        let addr = &node.status.addr;
         listing += &format!("  {id} {name} at {addr}\n");
     }
     (!listing.is_empty()).then(|| {

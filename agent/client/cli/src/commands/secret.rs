@@ -225,13 +225,15 @@ fn inspect_objects(inv: &Invocation, kind: &str) -> CliResult {
 }
 
 fn pretty_text(file: &Secret, kind: &str) -> String {
-    let (id, name) = (&file.id, &file.spec.name);
+    let id = &file.id;
+    let name = &file.spec.name;
     let mut text = match kind {
         SECRET => format!("ID:              {id}\nName:              {name}\n"),
         _ => format!("ID:\t\t\t{id}\nName:\t\t\t{name}\n"),
     };
     text += &labels_text("Labels:", &file.spec.labels);
-    let (created, updated) = (time_text(file.created_at), time_text(file.updated_at));
+    let created = time_text(file.created_at);
+    let updated = time_text(file.updated_at);
     if kind == SECRET {
         let driver = driver_name(&file.spec);
         text += &format!("Driver:            {driver}\n");

@@ -494,7 +494,8 @@ fn ca(inv: &Invocation) -> CliResult {
         None => Ok(String::new()),
         Some(path) => skep_images::read_text(path).map_err(|e| format!("{path}: {e}")),
     };
-    let (cert, key) = (pem("ca-cert")?, pem("ca-key")?);
+    let cert = pem("ca-cert")?;
+    let key = pem("ca-key")?;
     let spec = swarm.raw.at_mut("Spec");
     apply_flags(inv, spec, &cert)?;
     let config = spec.at_mut("CAConfig");
@@ -526,7 +527,8 @@ fn wait_for_rotation(inv: &Invocation) -> CliResult {
         let swarm: Swarm = inv.client.get_as("/swarm")?;
         let nodes: Vec<Node> = inv.client.get_as("/nodes")?;
         let is_rotated = |node: &&Node| node.description.tls_info == swarm.tls_info;
-        let (rotated, all) = (nodes.iter().filter(is_rotated).count(), nodes.len());
+        let rotated = nodes.iter().filter(is_rotated).count();
+        let all = nodes.len();
         let line = format!("rotated TLS certificates:  {rotated}/{all} nodes");
         if !inv.flags.bool("quiet") && line != last_line {
             exit::print_line(&line)?;

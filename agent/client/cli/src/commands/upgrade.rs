@@ -72,7 +72,8 @@ fn upgrade(inv: &Invocation) -> CliResult {
 
 fn start(inv: &Invocation) -> CliResult {
     let spec = read_spec(inv)?;
-    let (verify, body) = (format!("{PATH}/verify"), RequestBody::json(&spec)?);
+    let verify = format!("{PATH}/verify");
+    let body = RequestBody::json(&spec)?;
     match inv.client.request(Method::POST, &verify, body) {
         Err(error) if error.is_not_found() => {
             return Err(Exit::failure(
@@ -149,7 +150,10 @@ fn follow(inv: &Invocation) -> CliResult {
         }
         std::thread::sleep(POLL_INTERVAL);
         match inv.client.get_as(PATH) {
-            Ok(next) => (status, answered) = (next, Instant::now()),
+            Ok(next) => {
+                status = next;
+                answered = Instant::now();
+            }
             Err(error) if error.is_not_found() => {
                 return Err(Exit::failure(
                     "The upgrade waits, because a manager that is too old for it has become the \

@@ -188,7 +188,8 @@ fn sync(inv: &Invocation, verifies: bool) -> CliResult {
         });
         inv.client.post_as(&path, &())
     })?;
-    let (copies, mut failures) = (copies(), Vec::new());
+    let copies = copies();
+    let mut failures = Vec::new();
     let current = replicas.iter().filter(|it| it.error.is_none()).count();
     for replica in &replicas {
         let copy = copies.iter().find(|it| it.node_id == replica.node_id);
@@ -224,7 +225,8 @@ fn sync(inv: &Invocation, verifies: bool) -> CliResult {
 }
 
 fn move_to(inv: &Invocation) -> CliResult {
-    let (name, node) = (inv.operands[0].clone(), inv.operands[1].clone());
+    let name = inv.operands[0].clone();
+    let node = inv.operands[1].clone();
     follow(
         inv,
         inv.client
@@ -234,7 +236,8 @@ fn move_to(inv: &Invocation) -> CliResult {
 
 fn promote(inv: &Invocation) -> CliResult {
     let ask = |is_dry_run| -> RequestResult<VolumeReply> {
-        let (name, node) = (inv.operands[0].clone(), inv.operands[1].clone());
+        let name = inv.operands[0].clone();
+        let node = inv.operands[1].clone();
         inv.client.post_as(
             PATH,
             &VolumeRequest::Promote {
@@ -263,7 +266,9 @@ fn follow(inv: &Invocation, mut reply: VolumeReply) -> CliResult {
         .clone()
         .or(status.copies.first().map(|it| it.node_id.clone()))
         .unwrap_or_default();
-    let (name, mut shown, mut answered) = (&inv.operands[0], String::new(), Instant::now());
+    let name = &inv.operands[0];
+    let mut shown = String::new();
+    let mut answered = Instant::now();
     while let Some(stage) = stage(&status, &to).map_err(|it| {
         Exit::failure(format!(
             "volume {name} did not get to {}: {it}",
@@ -276,7 +281,10 @@ fn follow(inv: &Invocation, mut reply: VolumeReply) -> CliResult {
         }
         std::thread::sleep(POLL);
         match get(inv, name) {
-            Ok(mut all) => (status, answered) = (all.pop().unwrap_or_default(), Instant::now()),
+            Ok(mut all) => {
+                status = all.pop().unwrap_or_default();
+                answered = Instant::now();
+            }
             Err(error)
                 if answered.elapsed() > LEADER_WAIT
                     || error.is_not_found()

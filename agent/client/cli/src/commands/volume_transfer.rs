@@ -74,7 +74,8 @@ fn find_holder(inv: &Invocation, query: Query) -> CliResult<Holder> {
 }
 
 fn export(inv: &Invocation) -> CliResult {
-    let (name, quiet) = (&inv.operands[0], inv.flags.bool("quiet"));
+    let name = &inv.operands[0];
+    let quiet = inv.flags.bool("quiet");
     let output = inv.flags.str("output");
     let with_path = |e: io::Error| Exit::failure(format!("{output}: {}", files::error_text(&e)));
     let draft = match output {
@@ -164,7 +165,8 @@ fn receive(from: &mut impl Read, to: &mut dyn Write, meter: &mut Meter) -> Resul
 }
 
 fn import(inv: &Invocation) -> CliResult {
-    let (name, source) = (&inv.operands[0], inv.operands[1].as_str());
+    let name = &inv.operands[0];
+    let source = inv.operands[1].as_str();
     let file = match source {
         "-" if term::stdin_is_terminal() => {
             return Err(Exit::failure(
@@ -210,7 +212,8 @@ fn import(inv: &Invocation) -> CliResult {
 }
 
 fn wait_until_unused(inv: &Invocation, query: &Query) -> CliResult<Holder> {
-    let (start, mut shown) = (Instant::now(), String::new());
+    let start = Instant::now();
+    let mut shown = String::new();
     loop {
         let holder = find_holder(inv, query.clone())?;
         if holder.wait_reason.is_empty() {

@@ -16,7 +16,8 @@ use skep_control::model::{ExternalCa, Labels};
 
 /// Parses `--external-ca protocol=cfssl,url=…[,cacert=FILE]`.
 pub(crate) fn parse_external_ca(text: &str, trust_root: &str) -> Result<ExternalCa, String> {
-    let (mut protocol, mut url) = (String::new(), String::new());
+    let mut protocol = String::new();
+    let mut url = String::new();
     let mut cert = trust_root.to_owned();
     let mut options = Labels::new();
     for field in text.split(',') {

@@ -10,7 +10,9 @@ use crate::output::units;
 
 /// Splits at commas outside double quotes, as in CSV. Inside quotes, `""` is a literal quote.
 pub(super) fn split_csv(text: &str) -> Result<Vec<String>, String> {
-    let (mut fields, mut field, mut quoted) = (Vec::new(), String::new(), false);
+    let mut fields = Vec::new();
+    let mut field = String::new();
+    let mut quoted = false;
     let mut chars = text.chars().peekable();
     while let Some(c) = chars.next() {
         match c {
@@ -139,7 +141,8 @@ fn set_field(
 
 /// Checks the required fields and rejects options that do not fit the mount's type.
 fn check(request: &MountRequest) -> Result<(), String> {
-    let (mount, kind) = (&request.mount, &request.mount.kind);
+    let mount = &request.mount;
+    let kind = &request.mount.kind;
     if kind.is_empty() {
         return Err("type is required".to_owned());
     }
@@ -201,7 +204,8 @@ fn absolute_source(path: &str) -> String {
 pub(crate) fn parse_volumes(
     specs: &[String],
 ) -> Result<(Vec<String>, BTreeMap<String, Empty>), String> {
-    let (mut binds, mut anonymous) = (Vec::new(), BTreeMap::new());
+    let mut binds = Vec::new();
+    let mut anonymous = BTreeMap::new();
     for spec in specs {
         let Some((source, rest)) = spec.split_once(':') else {
             if spec.is_empty() {

@@ -16,7 +16,8 @@ pub(crate) struct PortMapping {
 /// Parses `80` or `80-90`.
 pub(crate) fn parse_range(text: &str) -> Option<(u16, u16)> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
-    let (first, last) = (first.parse().ok()?, last.parse().ok()?);
+    let first = first.parse().ok()?;
+    let last = last.parse().ok()?;
     (first <= last).then_some((first, last))
 }
 
@@ -81,7 +82,9 @@ pub(crate) fn to_short_form(spec: &str) -> Result<String, String> {
     if !spec.contains('=') {
         return Ok(spec.to_owned());
     }
-    let (mut published, mut target, mut protocol) = ("", "", "tcp");
+    let mut published = "";
+    let mut target = "";
+    let mut protocol = "tcp";
     for field in spec.split(',') {
         match field.split_once('=') {
             Some(("published", value)) => published = value,

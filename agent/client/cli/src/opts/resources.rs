@@ -256,7 +256,8 @@ pub(crate) fn health_check(flags: &Flags) -> Result<Option<HealthConfig>, String
 /// Returns the security options with any seccomp profile file inlined, and whether
 /// `systempaths=unconfined` disables the masked and read-only paths.
 pub(crate) fn parse_security_opts(parts: &[String]) -> Result<(Vec<String>, bool), String> {
-    let (mut all, mut unconfined) = (Vec::new(), false);
+    let mut all = Vec::new();
+    let mut unconfined = false;
     for option in parts {
         if option == "systempaths=unconfined" {
             unconfined = true;

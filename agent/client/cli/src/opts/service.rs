@@ -100,7 +100,8 @@ pub(crate) struct FileReference {
 
 /// Parses a name, or `source=…,target=…,uid=…,gid=…,mode=…`.
 pub(crate) fn parse_file_reference(text: &str) -> Result<FileReference, String> {
-    let (mut source, mut target) = (String::new(), String::new());
+    let mut source = String::new();
+    let mut target = String::new();
     let mut file = FileTarget {
         name: String::new(),
         uid: "0".to_owned(),
@@ -164,7 +165,8 @@ pub(crate) fn parse_generic_resource(text: &str) -> Result<GenericResource, Stri
 
 /// Splits a command line like a shell, honoring whitespace, quotes and backslashes.
 pub(crate) fn split_command_line(text: &str) -> Result<Vec<String>, String> {
-    let (mut words, mut word) = (Vec::new(), None::<String>);
+    let mut words = Vec::new();
+    let mut word = None::<String>;
     let mut chars = text.chars();
     let mut quote = None;
     while let Some(c) = chars.next() {

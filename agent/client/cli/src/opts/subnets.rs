@@ -24,7 +24,9 @@ pub(crate) fn ipam_configs(
             .map(str::to_owned)
             .collect()
     };
-    let (subnets, ranges, gateways) = (split(subnets), split(ranges), split(gateways));
+    let subnets = split(subnets);
+    let ranges = split(ranges);
+    let gateways = split(gateways);
     if subnets.len() < ranges.len() || subnets.len() < gateways.len() {
         return Err("every ip-range or gateway must have a corresponding subnet".to_owned());
     }

@@ -42,7 +42,8 @@ impl Layout<'_> {
 
     fn format_block(&mut self, first: usize, end: usize) {
         let column = self.widths.len();
-        let (mut written, mut line) = (first, first);
+        let mut written = first;
+        let mut line = first;
         while line < end {
             if !self.has_cell(line, column) {
                 line += 1;

@@ -63,7 +63,9 @@ impl Timestamp {
                 Some(text) => text.split('.').next()?.parse().ok(),
             }
         };
-        let (hour, minute, second) = (number()?, number()?, number()?);
+        let hour = number()?;
+        let minute = number()?;
+        let second = number()?;
         let fraction = clock.split_once('.').map_or("", |(_, f)| f.trim());
         let nanoseconds = format!("{:0<9}", fraction.get(..9).unwrap_or(fraction))
             .parse()

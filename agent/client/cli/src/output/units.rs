@@ -38,7 +38,8 @@ pub(crate) fn binary_size(bytes: f64) -> String {
 }
 
 fn format_scaled(bytes: f64, base: f64, digits: usize, units: &[&str]) -> String {
-    let (mut size, mut unit) = (bytes, 0);
+    let mut size = bytes;
+    let mut unit = 0;
     while size >= base && unit + 1 < units.len() {
         size /= base;
         unit += 1;

@@ -83,7 +83,8 @@ impl Caller {
         let mut listed = headers.get_all(CONNECTION).iter();
         listed.find(|value| *value == CALLER_HEADER)?;
         let (kind, name) = headers.get(CALLER_HEADER)?.to_str().ok()?.split_once(' ')?;
-        let (name, node) = (name.to_owned(), Some(manager.clone()));
+        let name = name.to_owned();
+        let node = Some(manager.clone());
         match kind {
             "user" => Some(Self::User { name, node }),
             role => Role::parse(role).map(|role| Self::Key { name, role }),

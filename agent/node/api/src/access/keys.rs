@@ -29,7 +29,8 @@ async fn create<B: Backend>(mut call: Call<B>) -> Result<Reply> {
 }
 
 async fn remove<B: Backend>(call: Call<B>) -> Result<Reply> {
-    let (name, force) = (call.param("name").to_owned(), call.query.flag("force"));
+    let name = call.param("name").to_owned();
+    let force = call.query.flag("force");
     let done = format!("revoked the key {name}");
     change(call, AccessRequest::Remove { name, force }, done).await
 }

@@ -28,13 +28,15 @@ pub(crate) struct MayVouch;
 /// Identifies the caller, checks its role, and rewrites the headers and the URI for forwarding.
 pub(crate) fn authorize(request: &mut RawRequest, pattern: &str) -> Result<()> {
     let head = &mut request.head;
-    if let (Caller::Node(node), Some(MayVouch)) = (&request.caller, head.extensions.get())
+    if let Caller::Node(node) = &request.caller
+        && let Some(MayVouch) = head.extensions.get()
         && let Some(caller) = Caller::read(&head.headers, node)
     {
         request.caller = caller;
     }
     request.caller.write(&mut head.headers);
-    let (method, path) = (head.method.as_str(), head.uri.path());
+    let method = head.method.as_str();
+    let path = head.uri.path();
     check(method, path, pattern, request.origin, &request.caller)
         .map_err(|reason| Error::forbidden(format!("{method} {path} is refused {reason}")))?;
     if !request.caller.is_restricted() {

@@ -39,17 +39,17 @@ fn readers_only_read_and_get_all_that_a_reading_worker_gets() {
 
 #[test]
 fn a_restricted_request_never_gets_the_rights_of_the_node_that_forwards_it() {
-    let (path, node) = (
-        format!("{RESTRICTED_PREFIX}/swarm"),
-        Caller::Node("n1".into()),
-    );
+    let path = format!("{RESTRICTED_PREFIX}/swarm");
+    let node = Caller::Node("n1".into());
     assert!(check("GET", &path, "/swarm", Origin::Peer, &node).is_err());
 }
 
 #[test]
 fn a_header_that_an_older_manager_passed_on_is_ignored() {
-    let (name, role) = ("ann".into(), Role::Operator);
-    let (key, mut headers) = (Caller::Key { name, role }, hyper::HeaderMap::new());
+    let name = "ann".into();
+    let role = Role::Operator;
+    let key = Caller::Key { name, role };
+    let mut headers = hyper::HeaderMap::new();
     headers.insert(CALLER_HEADER, "admin bob".parse().unwrap());
     assert_eq!(Caller::read(&headers, &"n1".into()), None);
     key.write(&mut headers);
@@ -71,7 +71,8 @@ fn the_manual_lists_the_table() {
         page += &format!("\n## {}\n\n", rows[0].section);
         page += "| route | role | purpose |\n|---|---|---|\n";
         for row in rows {
-            let (route, role) = ([row.method, row.pattern].join(" "), row.role.as_str());
+            let route = [row.method, row.pattern].join(" ");
+            let role = row.role.as_str();
             page += &format!("| `{route}` | {role} | {} |\n", row.summary);
         }
     }

@@ -47,7 +47,8 @@ async fn put<B: Backend>(call: Call<B>) -> Result<Reply> {
         no_overwrite_dir_non_dir: call.query.flag("noOverwriteDirNonDir"),
         copy_owner: call.query.flag("copyUIDGID"),
     };
-    let (node, id) = (call.node.clone(), call.param("id").to_owned());
+    let node = call.node.clone();
+    let id = call.param("id").to_owned();
     let path = path(&call)?.to_owned();
     node.archive_put(&id, &path, options, call.into_reader())
         .await?;

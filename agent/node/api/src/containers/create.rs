@@ -70,7 +70,8 @@ async fn volume_option_warnings<B: Backend>(node: &B, host: &HostConfig) -> Vec<
 /// Returns Docker's warning if the image is for another platform. An unknown image is reported by
 /// container creation instead.
 async fn platform_warning<B: Backend>(node: &B, image: &str) -> Option<String> {
-    let (store, image) = (node.images().clone(), image.to_owned());
+    let store = node.images().clone();
+    let image = image.to_owned();
     let host = skep_images::Platform::host();
     let found = skep_base::threads::unblock(move || store.resolve(&image, None)).await;
     let other = found.ok().map(|image| image.platform);

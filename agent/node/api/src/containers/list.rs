@@ -233,11 +233,13 @@ fn health_status(c: &Container) -> &'static str {
 fn port_filter_matches(filter: &str, number: &str, container_port: &str) -> bool {
     let (range, protocol) = filter.split_once('/').unwrap_or((filter, "tcp"));
     let (first, last) = range.split_once('-').unwrap_or((range, range));
-    let (Ok(first), Ok(last), Ok(number)) = (
-        first.parse::<u16>(),
-        last.parse::<u16>(),
-        number.parse::<u16>(),
-    ) else {
+    let Ok(first) = first.parse::<u16>() else {
+        return false;
+    };
+    let Ok(last) = last.parse::<u16>() else {
+        return false;
+    };
+    let Ok(number) = number.parse::<u16>() else {
         return false;
     };
     (first..=last).contains(&number) && container_port.ends_with(&format!("/{protocol}"))

@@ -51,7 +51,8 @@ async fn attach<B: Backend>(call: Call<B>) -> Result<Reply> {
         close_stdin: config.stdin_once,
         detach_keys: parse_detach_keys(query.text("detachKeys"))?,
     };
-    let (replay, stream) = (query.flag("logs"), query.flag("stream"));
+    let replay = query.flag("logs");
+    let stream = query.flag("stream");
     let node = call.node.clone();
     let id = container.id.clone();
     // Attach before responding, so that no output of a following start is missed.
@@ -109,7 +110,8 @@ async fn logs<B: Backend>(call: Call<B>) -> Result<Reply> {
 
 /// Parses the query parameters common to all log routes.
 pub(crate) fn log_query(query: &Query) -> Result<(LogQuery, LogStyle)> {
-    let (stdout, stderr) = (query.flag("stdout"), query.flag("stderr"));
+    let stdout = query.flag("stdout");
+    let stderr = query.flag("stderr");
     if !stdout && !stderr {
         return Err(Error::invalid(
             "Bad parameters: you must choose at least one stream",

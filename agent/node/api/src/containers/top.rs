@@ -110,8 +110,11 @@ fn process_row(pid: u32, passwd: &str, boot_time: i64) -> Option<Vec<String>> {
     let (name, fields) = stat.split_once('(')?.1.rsplit_once(')')?;
     let fields: Vec<&str> = fields.split_whitespace().collect();
     let number = |index: usize| -> Option<u64> { fields.get(index)?.parse().ok() };
-    let (parent, terminal) = (fields.get(1)?, fields.get(4)?.parse::<i64>().ok()?);
-    let (user_ticks, kernel_ticks, start) = (number(11)?, number(12)?, number(19)?);
+    let parent = fields.get(1)?;
+    let terminal = fields.get(4)?.parse::<i64>().ok()?;
+    let user_ticks = number(11)?;
+    let kernel_ticks = number(12)?;
+    let start = number(19)?;
     let uid = status
         .lines()
         .find_map(|l| l.strip_prefix("Uid:")?.split_whitespace().next())?;
@@ -160,10 +163,8 @@ fn format_clock(seconds: i64) -> String {
 
 /// Names a terminal by its device number from /proc. Unix98 ptys have majors 136 to 143.
 fn terminal_name(device: i64) -> String {
-    let (major, minor) = (
-        (device >> 8) & 0xfff,
-        (device & 0xff) | ((device >> 12) & 0xfff00),
-    );
+    let major = (device >> 8) & 0xfff;
+    let minor = (device & 0xff) | ((device >> 12) & 0xfff00);
     match major {
         136..=143 => format!("pts/{}", (major - 136) * 256 + minor),
         4 => format!("tty{minor}"),

@@ -274,7 +274,9 @@ pub(super) fn validate_resources(host: &mut HostConfig, info: &NodeInfo) -> Resu
         !controllers.memory && limited,
         &format!("memory limit {mounted} Limitation discarded."),
     ) {
-        (host.memory, host.memory_swap, host.memory_reservation) = (0, 0, 0);
+        host.memory = 0;
+        host.memory_swap = 0;
+        host.memory_reservation = 0;
     }
     if discard(
         controllers.memory && !controllers.swap && host.memory > 0 && host.memory_swap != -1,
@@ -293,7 +295,9 @@ pub(super) fn validate_resources(host: &mut HostConfig, info: &NodeInfo) -> Resu
         !controllers.cpu_quota && (host.nano_cpus > 0 || host.cpu_quota > 0 || host.cpu_period > 0),
         "CPU CFS quota or the cgroup is not mounted. Quota discarded.",
     ) {
-        (host.nano_cpus, host.cpu_quota, host.cpu_period) = (0, 0, 0);
+        host.nano_cpus = 0;
+        host.cpu_quota = 0;
+        host.cpu_period = 0;
     }
     if discard(
         !controllers.cpu_shares && host.cpu_shares > 0,
@@ -342,7 +346,8 @@ fn parse_cpuset(list: &str) -> Option<BTreeSet<u16>> {
     let mut all = BTreeSet::new();
     for part in list.split(',') {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
-        let (first, last) = (first.parse::<u16>().ok()?, last.parse::<u16>().ok()?);
+        let first = first.parse::<u16>().ok()?;
+        let last = last.parse::<u16>().ok()?;
         if first > last {
             return None;
         }

@@ -64,7 +64,8 @@ pub(super) fn events(mut entries: Vec<(usize, Entry)>) -> Vec<Event> {
     }
     merged.sort_by_key(by_time);
     let events = merged.into_iter().map(|(_, it)| {
-        let (id, attributes) = (it.id, it.attributes);
+        let id = it.id;
+        let attributes = it.attributes;
         event(it.kind, it.action, Actor { attributes, id }, it.shown)
     });
     events.collect()

@@ -43,7 +43,8 @@ pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
 }
 
 async fn timeline<B: Backend>(call: Call<B>) -> Result<Reply> {
-    let (since, until) = (call.query.time("since")?, call.query.time("until")?);
+    let since = call.query.time("since")?;
+    let until = call.query.time("until")?;
     let now = call.query.time("now")?.unwrap_or_else(time::now);
     let Histories { entries, gaps } = gather(&call, now, since.unwrap_or_default(), until).await;
     let events = merge::events(entries);

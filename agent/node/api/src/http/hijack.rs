@@ -335,7 +335,8 @@ mod tests {
         for (tty, close_stdin) in [(false, false), (false, true), (true, false), (true, true)] {
             let late = async {
                 smol::future::yield_now().await;
-                let (stream, bytes) = (skep_backend::StdStream::Stdout, b"last".to_vec());
+                let stream = skep_backend::StdStream::Stdout;
+                let bytes = b"last".to_vec();
                 Ok(skep_backend::Chunk { stream, bytes })
             };
             let attached = AttachedIo {

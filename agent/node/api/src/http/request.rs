@@ -253,7 +253,9 @@ pub(crate) fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
 
 /// Counts the values of a JSON text without parsing it.
 fn count_values(json: &[u8]) -> usize {
-    let (mut count, mut is_in_string, mut is_escaped) = (1, false, false);
+    let mut count = 1;
+    let mut is_in_string = false;
+    let mut is_escaped = false;
     for byte in json {
         match (is_in_string, byte) {
             (true, _) if is_escaped => is_escaped = false,

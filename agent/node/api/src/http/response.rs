@@ -89,7 +89,9 @@ where
     I: Iterator<Item: Serialize> + Send + 'static,
 {
     const CHUNK_BYTES: usize = 64 << 10;
-    let (mut items, mut separator, mut is_done) = (items, "", false);
+    let mut items = items;
+    let mut separator = "";
+    let mut is_done = false;
     let chunks = std::iter::from_fn(move || {
         let mut chunk = if separator.is_empty() {
             b"[".to_vec()

@@ -81,7 +81,8 @@ impl Listener {
             }
             Self::Keys(streams) => {
                 let (key, stream) = streams.recv().await.map_err(std::io::Error::other)?;
-                let (name, role) = (key.name, key.role);
+                let name = key.name;
+                let role = key.role;
                 (stream, Some(Caller::Key { name, role }))
             }
         })
@@ -280,7 +281,8 @@ async fn accept_loop<B: Backend>(
                 let mut extensions = Extensions::new();
                 extensions.insert(stream.clone());
                 permit.mark(&mut extensions);
-                let (app, closed) = (app.clone(), closed.clone());
+                let app = app.clone();
+                let closed = closed.clone();
                 skep_base::threads::spawn(async move {
                     extensions.insert(match caller {
                         Some(caller) => caller,
@@ -329,7 +331,8 @@ async fn accept_peers<B: Backend>(peers: PeerStreams, app: Arc<App<B>>, closed: 
             WorkerAccess::Read => Origin::ReadOnlyPeer,
             WorkerAccess::Full => Origin::Peer,
         };
-        let (app, closed) = (app.clone(), closed.clone());
+        let app = app.clone();
+        let closed = closed.clone();
         let mut extensions = Extensions::new();
         if peer.is_manager {
             extensions.insert(MayVouch);

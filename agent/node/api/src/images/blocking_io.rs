@@ -47,7 +47,8 @@ impl BodyReader {
 
 /// Reads a chunk, which is short only at the end of the body.
 async fn read_chunk(body: &mut Reader) -> io::Result<Vec<u8>> {
-    let (mut chunk, mut count) = (vec![0; CHUNK_BYTES], 0);
+    let mut chunk = vec![0; CHUNK_BYTES];
+    let mut count = 0;
     while count < chunk.len() {
         match body
             .read(chunk.get_mut(count..).unwrap_or_default())

@@ -59,7 +59,7 @@ pub(super) fn load_signed<B: Backend>(call: Call<B>, keys: Vec<PublicKey>) -> Re
                 Step::Fetch => "Fetching layer from other nodes",
                 Step::Unpack => "Loading layer",
             };
-            if let (false, Some(line)) = (quiet, progress.line(status, &update)) {
+            if !quiet && let Some(line) = progress.line(status, &update) {
                 emit(line);
             }
         })?;

@@ -41,7 +41,8 @@ async fn archive<B: Backend>(mut call: Call<B>) -> Result<Reply> {
             .try_for_each(|it| store.resolve(it, None).map(drop));
         found.map(|()| names)
     });
-    let (names, store) = (names.await?, call.node.images().clone());
+    let names = names.await?;
+    let store = call.node.images().clone();
     Ok(response::tar(blocking_io::stream_writes(move |to| {
         let saved = store.save_as_stored(&names, to);
         Ok(saved.inspect_err(|error| log::error!("failed to back up the images: {error}"))?)

@@ -157,7 +157,8 @@ pub(crate) async fn disk_usage<B: Backend>(node: &B, version: u16) -> Result<Dis
     let usage = with_store(node, Store::disk_usage).await?;
     let users = |image: &Image| uses.iter().filter(|one| one.image == image.id).count();
     let to_body = |one: &ImageSummary| {
-        let (tags, users) = (&one.image.repo_tags, users(&one.image));
+        let tags = &one.image.repo_tags;
+        let users = users(&one.image);
         summary::summary_body(one, tags, true, Some(users), version)
     };
     Ok(DiskUsage {

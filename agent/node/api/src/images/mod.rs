@@ -104,7 +104,8 @@ fn platform_param<B>(call: &Call<B>) -> Result<Option<Platform>> {
 }
 
 async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
-    let (name, platform) = (call.param("name").to_owned(), platform_param(&call)?);
+    let name = call.param("name").to_owned();
+    let platform = platform_param(&call)?;
     let (image, layers) = with_store(&call.node, move |store| {
         let image = store.resolve(&name, platform.as_ref())?;
         let layers = store.layer_folders(&image);
@@ -119,7 +120,8 @@ async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
 }
 
 async fn history<B: Backend>(call: Call<B>) -> Result<Reply> {
-    let (name, platform) = (call.param("name").to_owned(), platform_param(&call)?);
+    let name = call.param("name").to_owned();
+    let platform = platform_param(&call)?;
     let steps = with_store(&call.node, move |store| {
         store.history(&name, platform.as_ref())
     })
@@ -146,7 +148,8 @@ async fn remove<B: Backend>(call: Call<B>) -> Result<Reply> {
     let name = call.param("name").to_owned();
     let force = call.query.flag("force");
     let uses = call.node.images_in_use().await;
-    let (local, users) = (name.clone(), uses.clone());
+    let local = name.clone();
+    let users = uses.clone();
     // Docker's own conflicts come first, and the swarm must not write off a copy that stays.
     let id = with_store(&call.node, move |store| {
         store.check_removal(&local, force, &users)

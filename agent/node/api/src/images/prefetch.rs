@@ -37,7 +37,8 @@ async fn prefetch<B: Backend>(call: Call<B>) -> Result<Reply> {
         constraints: constraints.map(str::to_owned).collect(),
         ..Placement::default()
     };
-    let (node, login) = (call.node.clone(), call.login()?);
+    let node = call.node.clone();
+    let login = call.login()?;
     if eligible_nodes(&node, &placement).await?.is_empty() {
         return Err(Error::not_found(
             "no node meets these constraints and accepts tasks",
@@ -48,7 +49,8 @@ async fn prefetch<B: Backend>(call: Call<B>) -> Result<Reply> {
         Some(reason) => Error::not_found(format!("{not_found}: {reason}")),
         None => not_found,
     })?;
-    let (image, needs_pull) = (resolved.image, resolved.is_only_in_registry);
+    let image = resolved.image;
+    let needs_pull = resolved.is_only_in_registry;
     let platforms = image.platforms.iter().map(|p| model::Platform {
         architecture: p.architecture.clone(),
         os: p.os.clone(),
@@ -159,7 +161,9 @@ async fn distribute<B: Backend>(
     progress: &Sender<Result<ProgressMessage>>,
 ) -> Result<()> {
     let transfers = nodes.into_iter().map(|(description, contact)| {
-        let (node, name, progress) = (node.clone(), name.to_owned(), progress.clone());
+        let node = node.clone();
+        let name = name.to_owned();
+        let progress = progress.clone();
         skep_base::threads::spawn(async move {
             let (sent, status) = match contact {
                 // The node fetches the image when it is back and a task needs it.
@@ -176,7 +180,8 @@ async fn distribute<B: Backend>(
         })
     });
     let transfers: Vec<_> = transfers.collect();
-    let (all, mut failures) = (transfers.len(), 0);
+    let all = transfers.len();
+    let mut failures = 0;
     for sent in transfers {
         failures += usize::from(!sent.await);
     }

@@ -118,7 +118,8 @@ fn is_registry_fault(failure: &RegistryFailure) -> bool {
 }
 
 async fn distribution<B: Backend>(call: Call<B>) -> Result<Reply> {
-    let (name, login) = (call.param("name").to_owned(), call.login()?);
+    let name = call.param("name").to_owned();
+    let login = call.login()?;
     // skep extension, for clients that download the image's blobs from this node.
     let (image, warning) = if call.query.flag("local") {
         if let Some(newer) = call.node.newer_image(&name).await {
@@ -149,7 +150,8 @@ pub(super) async fn pull<B: Backend>(call: Call<B>) -> Result<Reply> {
     let name = summary::join_reference(call.query.text("fromImage"), tag);
     let reference: Reference = name.parse()?;
     let login = call.login()?;
-    let (node, store) = (call.node.clone(), call.node.images().clone());
+    let node = call.node.clone();
+    let store = call.node.images().clone();
     try_stream_lines(move |emit| {
         let wants_all = reference.tag.is_none() && reference.digest.is_none();
         let names = match wants_all {
@@ -191,9 +193,11 @@ fn pull_one<B: Backend>(
     login: Option<&Login>,
     emit: &mut dyn FnMut(ProgressMessage) -> bool,
 ) -> Result<()> {
-    let (name, store) = (reference.to_string(), node.images());
+    let name = reference.to_string();
+    let store = node.images();
     let title = pull_title(reference);
-    let (mut progress, has_started) = (ProgressThrottle::default(), Cell::new(false));
+    let mut progress = ProgressThrottle::default();
+    let has_started = Cell::new(false);
     let mut on_progress = |update: Transfer| {
         // Delay the title until the transfer begins, so earlier errors set the HTTP status.
         let is_connected = has_started.replace(true) || emit(title.clone());
@@ -308,8 +312,10 @@ fn pull_title(reference: &Reference) -> ProgressMessage {
 async fn push<B: Backend>(call: Call<B>) -> Result<Reply> {
     let name = summary::join_reference(call.param("name"), call.query.text("tag"));
     let reference: Reference = name.parse()?;
-    let (login, platform) = (call.login()?, platform_param(&call)?);
-    let (node, store) = (call.node.clone(), call.node.images().clone());
+    let login = call.login()?;
+    let platform = platform_param(&call)?;
+    let node = call.node.clone();
+    let store = call.node.images().clone();
     let names = match (&reference.tag, &reference.digest) {
         (None, None) => {
             with_store(&call.node, {
@@ -327,7 +333,8 @@ async fn push<B: Backend>(call: Call<B>) -> Result<Reply> {
         )));
         for name in names {
             let mut progress = ProgressThrottle::default();
-            let (text, platform) = (name.to_string(), platform.as_ref());
+            let text = name.to_string();
+            let platform = platform.as_ref();
             let pushed = store.push(&text, platform, login.as_ref(), &mut |update| {
                 let is_connected = title.take().is_none_or(&mut *emit);
                 let line = progress.line(&PUSH_STATUS, &update);

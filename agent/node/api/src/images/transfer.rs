@@ -33,7 +33,7 @@ pub(super) async fn load<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(stream_lines(move |emit| {
         let mut progress = ProgressThrottle::default();
         let loaded = store.load(body, &mut |update| {
-            if let (false, Some(line)) = (quiet, progress.line("Loading layer", &update)) {
+            if !quiet && let Some(line) = progress.line("Loading layer", &update) {
                 emit(line);
             }
         })?;
@@ -218,7 +218,8 @@ pub(super) async fn save_many<B: Backend>(call: Call<B>) -> Result<Reply> {
 async fn save<B: Backend>(call: Call<B>, names: Vec<String>) -> Result<Reply> {
     let platform = platform_param(&call)?;
     // Check for missing images first: the status cannot change once the tar is streaming.
-    let (references, target) = (names.clone(), platform.clone());
+    let references = names.clone();
+    let target = platform.clone();
     let images = with_store(&call.node, move |store| {
         let resolve = |name: &String| store.resolve(name, target.as_ref());
         references
@@ -251,7 +252,8 @@ pub(super) async fn create<B: Backend>(call: Call<B>) -> Result<Reply> {
 pub(super) async fn commit<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     let config: Option<Config> = call.optional_json().await?;
     let query = &call.query;
-    let (container, pause) = (query.text("container"), query.flag_or("pause", true));
+    let container = query.text("container");
+    let pause = query.flag_or("pause", true);
     let options = import_options(&call, "comment");
     let name = options.name.clone();
     let id = call
@@ -340,7 +342,8 @@ mod tests {
 
     #[test]
     fn load_output_names_the_image_or_its_id() {
-        let (id, old) = (Digest::of(b"a"), Digest::of(b"b"));
+        let id = Digest::of(b"a");
+        let old = Digest::of(b"b");
         let named = LoadedImage {
             name: Some("a:1".into()),
             id,

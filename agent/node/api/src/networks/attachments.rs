@@ -308,7 +308,8 @@ mod tests {
 
     #[test]
     fn a_node_may_attach_only_its_own_containers() {
-        let (one, two) = (NodeId::from("n1"), NodeId::from("n2"));
+        let one = NodeId::from("n1");
+        let two = NodeId::from("n2");
         assert!(check_owner(None, &one).is_ok(), "this node's own client");
         assert!(check_owner(Some(&one), &one).is_ok());
         assert!(check_owner(Some(&two), &one).is_err());

@@ -256,7 +256,9 @@ async fn disconnect<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     call.node
         .network_disconnect(call.param("id"), &body.container, body.force)
         .await?;
-    if let (Ok(container), Some(network)) = (container, find_overlay(&call).await) {
+    if let Ok(container) = container
+        && let Some(network) = find_overlay(&call).await
+    {
         attachments::release_addresses(&call.node, &container.id, Some(&network.id)).await;
     }
     Ok(empty(StatusCode::OK))

@@ -11,7 +11,8 @@ use std::net::IpAddr;
 
 /// Returns the name and address of each node that participates in the network.
 pub(super) fn peers(view: &View<'_>, snapshot: &NetworkSnapshot) -> Vec<Peer> {
-    let (routes, id) = (view.routes(), &snapshot.network.id);
+    let routes = view.routes();
+    let id = &snapshot.network.id;
     let endpoints = routes.endpoints.iter();
     let members = endpoints.filter(|item| item.address.network == *id);
     let members: BTreeSet<&NodeId> = members.map(|item| &item.node).collect();
@@ -33,7 +34,8 @@ pub(super) fn peers(view: &View<'_>, snapshot: &NetworkSnapshot) -> Vec<Peer> {
 /// Returns the network's services and their tasks. Standalone containers are listed under the empty
 /// name, as in Docker.
 pub(super) fn services(view: &View<'_>, snapshot: &NetworkSnapshot) -> BTreeMap<String, Service> {
-    let (routes, id) = (view.routes(), &snapshot.network.id);
+    let routes = view.routes();
+    let id = &snapshot.network.id;
     let hosts = routes.nodes.iter();
     let hosts: BTreeMap<&NodeId, IpAddr> = hosts.map(|item| (&item.node, item.data_path)).collect();
     let task = |name: &str, container: &ContainerId, ip: IpAddr, node: &NodeId| Task {
@@ -106,7 +108,8 @@ fn ports(service: &ServiceRoute) -> Vec<String> {
     let ports = service.ports.iter();
     ports
         .map(|port| {
-            let (target, published) = (port.target_port, port.published_port);
+            let target = port.target_port;
+            let published = port.published_port;
             format!("Target: {target}, Publish: {published}")
         })
         .collect()

@@ -31,10 +31,8 @@ pub(super) async fn handle<B: Backend>(
 
 /// Has the container's node answer an inspect as it would for a client of its own.
 fn with_strict_inspect(mut request: RawRequest) -> RawRequest {
-    let (path, query) = (
-        request.head.uri.path(),
-        request.head.uri.query().unwrap_or_default(),
-    );
+    let path = request.head.uri.path();
+    let query = request.head.uri.query().unwrap_or_default();
     if path.ends_with("/json")
         && let Ok(uri) = format!("{path}?strict=1&{query}").parse()
     {

@@ -311,7 +311,11 @@ impl PeerResponse {
         let other = hyper::upgrade::on(&mut self.response);
         let connection = self.connection;
         skep_base::threads::spawn(async move {
-            if let (Ok(other), Ok(client)) = (other.await, client.await) {
+            let other = other.await;
+            let client = client.await;
+            if let Ok(other) = other
+                && let Ok(client) = client
+            {
                 relay(UpgradedIo(client), UpgradedIo(other)).await;
             }
             drop(connection);

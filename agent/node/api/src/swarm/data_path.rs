@@ -82,7 +82,8 @@ async fn test_nodes<B: Backend>(call: Call<B>) -> Result<Reply> {
     }
     let endpoints = Arc::new(Endpoints::read(&call.node).await?);
     let start = |id: NodeId| {
-        let (node, endpoints) = (call.node.clone(), endpoints.clone());
+        let node = call.node.clone();
+        let endpoints = endpoints.clone();
         threads::spawn(async move {
             let result = test_node(&node, &endpoints, id.clone()).await;
             (
@@ -132,7 +133,8 @@ async fn echo<B: Backend>(call: Call<B>) -> Result<Reply> {
         return Err(Error::conflict(format!("node {peer} is reached over QUIC")));
     };
     let probe = Probe::open(local.ip(), remote, nonce)?;
-    let (mut sent, mut has_arrived) = (0, false);
+    let mut sent = 0;
+    let mut has_arrived = false;
     while sent < PROBES_MIN || (!has_arrived && sent < PROBES_MAX) {
         probe.send();
         sent += 1;

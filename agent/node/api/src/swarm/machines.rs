@@ -57,7 +57,8 @@ async fn vitals_of<B: Backend>(node: B, id: String, may_forward: bool) -> Option
 }
 
 async fn report<B: Backend>(call: Call<B>) -> Result<Reply> {
-    let (node, id) = (&call.node, call.param("id"));
+    let node = &call.node;
+    let id = call.param("id");
     let uri = format!("/skep/v1/nodes/{}/report", skep_units::percent_encode(id));
     if let Some(report) = ask::<B, NodeReport>(node, id, &uri, !call.origin.is_node()).await? {
         return Ok(response::json(&report));

@@ -51,7 +51,8 @@ fn refuse_workers<B>(call: &Call<B>) -> Result<()> {
 /// Finds the node that a request names. Returns `None` if it is this one.
 async fn locate<B: Backend>(call: &Call<B>) -> Result<Option<Contact>> {
     refuse_workers(call)?;
-    let (name, is_forwarded) = (call.param("id").to_owned(), call.origin.is_node());
+    let name = call.param("id").to_owned();
+    let is_forwarded = call.origin.is_node();
     let found = call.node.view(move |view| {
         if is_forwarded {
             let own = view.node_id().filter(|own| own.as_str() == name);
@@ -120,7 +121,8 @@ async fn logs<B: Backend>(call: Call<B>) -> Result<Reply> {
 }
 
 async fn reboot<B: Backend>(call: Call<B>) -> Result<Reply> {
-    let (name, force) = (call.param("id").to_owned(), call.query.flag("force"));
+    let name = call.param("id").to_owned();
+    let force = call.query.flag("force");
     let unknown = || {
         Error::unavailable(format!(
             "{name} has not confirmed its reboot, which may still start: see \"skep node ls\""

@@ -28,10 +28,14 @@ pub(super) async fn service_update<B: Backend>(
     check_version(&service.meta, version)?;
     let spec = &mut service.spec;
     spec.task_template.force_update = asked.task_template.force_update;
-    if let (Some(mode), Some(asked)) = (&mut spec.mode.replicated, &asked.mode.replicated) {
+    if let Some(mode) = &mut spec.mode.replicated
+        && let Some(asked) = &asked.mode.replicated
+    {
         mode.replicas = asked.replicas;
     }
-    if let (Some(job), Some(asked)) = (&mut spec.mode.replicated_job, &asked.mode.replicated_job) {
+    if let Some(job) = &mut spec.mode.replicated_job
+        && let Some(asked) = &asked.mode.replicated_job
+    {
         job.total_completions = asked.total_completions;
     }
     let spec = spec.clone();
@@ -83,7 +87,8 @@ fn settings(spec: &ServiceSpec) -> Vec<String> {
             _ => all.push(format!("{path}={value}")),
         }
     }
-    let (mut spec, mut all) = (canonicalize(insert_defaults(spec)), Vec::new());
+    let mut spec = canonicalize(insert_defaults(spec));
+    let mut all = Vec::new();
     spec.endpoint_spec.get_or_insert_default();
     collect("", &spec_json(&spec), &mut all);
     all.sort();

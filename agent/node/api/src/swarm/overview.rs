@@ -69,7 +69,8 @@ impl<B: Backend> Watch<B> {
     /// Returns the next line, or `None` once this node no longer leads or the access has changed.
     async fn next(&mut self) -> Option<Changes<Value>> {
         smol::Timer::after(self.pause).await;
-        let (mut sent, access) = (std::mem::take(&mut self.sent), self.access);
+        let mut sent = std::mem::take(&mut self.sent);
+        let access = self.access;
         let compared = self.node.view(move |view| {
             let started = Instant::now();
             let goes_on = view.is_leader() && view.worker_access() == access;
@@ -205,7 +206,8 @@ impl SentService {
         let mut before = std::mem::take(&mut self.tasks);
         let mut comparer = RevisionComparer::default();
         for task in view.tasks_of(&service.id) {
-            let (revision, node) = (&task.revision, task.node.as_ref());
+            let revision = &task.revision;
+            let node = task.node.as_ref();
             let summary = TaskSummary {
                 id: task.id.to_string(),
                 service_id: task.service.to_string(),

@@ -53,7 +53,9 @@ pub(crate) fn container(container: &mut Container) {
     let config = &mut container.create.config;
     config.env.clear();
     config.on_build.clear();
-    (config.cmd, config.entrypoint, config.healthcheck) = (None, None, None);
+    config.cmd = None;
+    config.entrypoint = None;
+    config.healthcheck = None;
     container.create.host.log_config.config.clear();
     mounts(&mut container.create.host.mounts);
     if let Some(health) = &mut container.state.health {

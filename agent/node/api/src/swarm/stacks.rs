@@ -34,7 +34,8 @@ async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
 
 async fn deploy<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     let body: Deploy = call.json().await?;
-    let (mut deploy, mut warnings) = (StackDeploy::default(), Vec::new());
+    let mut deploy = StackDeploy::default();
+    let mut warnings = Vec::new();
     deploy.stack = call.param("name").to_owned();
     deploy.options = body.options;
     deploy.networks = body.networks;

@@ -94,9 +94,11 @@ async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
         tasks.retain(|task| resolved.matches(&filters, task));
         tasks.retain(|task| is_final.is_none_or(|value| value == view.is_final(task)));
         if let Some(value) = up_to_date {
-            let (state, mut up_to_date) = (view.state(), RevisionComparer::default());
+            let state = view.state();
+            let mut up_to_date = RevisionComparer::default();
             tasks.retain(|task| {
-                let (revision, node) = (task.revision.number, task.node.as_ref());
+                let revision = task.revision.number;
+                let node = task.node.as_ref();
                 let service = state.service(&task.service);
                 value
                     == service

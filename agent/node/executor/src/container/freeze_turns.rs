@@ -106,7 +106,8 @@ mod tests {
 
     #[test]
     fn overlapping_freezes_do_not_add_up() {
-        let (start, ms) = (Instant::now(), Duration::from_millis);
+        let start = Instant::now();
+        let ms = Duration::from_millis;
         let mut turns = FreezeTurns::default();
         for (now, limit, deadline) in [
             (0, 1000, Some(1000)),

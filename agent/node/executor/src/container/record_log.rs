@@ -106,7 +106,8 @@ impl RecordLog {
         container: &Arc<Container>,
         record: Record,
     ) -> Result<()> {
-        let (log, container) = (self.clone(), container.clone());
+        let log = self.clone();
+        let container = container.clone();
         skep_base::threads::unblock(move || {
             log.put(&record, durability(&record))?;
             container.lock().record = record;

@@ -67,7 +67,8 @@ impl Images {
                 self.fetch_from_peers(name, platform.clone(), task).await?;
                 let (image, hold) = self.find_image(name, platform).await?;
                 if !is_user_image {
-                    let (images, target) = (self.store.clone(), image.target.digest);
+                    let images = self.store.clone();
+                    let target = image.target.digest;
                     skep_base::threads::unblock(move || images.came_by_itself(&target)).await?;
                 }
                 Ok((image, hold))
@@ -82,7 +83,8 @@ impl Images {
         if Platform::host().rank(&found.0.platform).is_some() {
             return Ok(found);
         }
-        let (images, name) = (self.store.clone(), name.to_owned());
+        let images = self.store.clone();
+        let name = name.to_owned();
         skep_base::threads::unblock(move || match images.lacks_own_variant(&found.0) {
             true => Err(Error::not_found(format!(
                 "No such image: {name}: this node has it only for another platform"
@@ -95,7 +97,9 @@ impl Images {
     /// Has the image of a failed task verified, because damage may be the cause.
     pub(crate) fn suspect(&self, container: &Container) {
         let record = &container.lock().record;
-        if let (Some(_), Ok(image)) = (&record.task, record.image_id.parse()) {
+        if let Some(_) = &record.task
+            && let Ok(image) = record.image_id.parse()
+        {
             self.store.suspect(image);
         }
     }
@@ -103,7 +107,8 @@ impl Images {
     /// Resolves an image in the local store only. An image that lost a layer counts as missing, so
     /// that the caller fetches it again.
     async fn find_image(&self, name: &str, platform: Option<Platform>) -> Result<(Image, Hold)> {
-        let (images, name) = (self.store.clone(), name.to_owned());
+        let images = self.store.clone();
+        let name = name.to_owned();
         skep_base::threads::unblock(move || {
             let image = images.resolve(&name, platform.as_ref()).map_err(|error| {
                 let is_unreadable = error.kind != skep_images::Kind::NotFound;
@@ -125,7 +130,8 @@ impl Images {
     }
 
     async fn is_user_image(&self, name: &str) -> bool {
-        let (images, name) = (self.store.clone(), name.to_owned());
+        let images = self.store.clone();
+        let name = name.to_owned();
         skep_base::threads::unblock(move || {
             images
                 .target_of(&name)

@@ -62,7 +62,8 @@ impl Executor {
                 Err(error) => return Err(error),
             };
         let (done_tx, done_rx) = bounded(1);
-        let (executor, source) = (self.clone(), container.clone());
+        let executor = self.clone();
+        let source = container.clone();
         let import = skep_base::threads::unblock(move || {
             let upper = executor.0.fs.open_upper(&source)?;
             let layer = LayerReader {
@@ -155,7 +156,8 @@ mod tests {
         let mut entries = Vec::new();
         for entry in tar.entries()? {
             let entry = entry?;
-            let (path, kind) = (entry.path()?, entry.header().entry_type());
+            let path = entry.path()?;
+            let kind = entry.header().entry_type();
             entries.push(format!("{} {kind:?} {}", path.display(), entry.size()));
         }
         let mut layer = tar.into_inner();

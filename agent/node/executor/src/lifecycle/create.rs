@@ -79,8 +79,10 @@ impl Executor {
         request: CreateRequest,
     ) -> Result<Arc<Container>> {
         let mut create = request.create;
-        let (platform, task) = (request.platform_name.as_deref(), request.task.as_ref());
-        let (observer, what) = (&self.0.observer, format!("image {}", create.config.image));
+        let platform = request.platform_name.as_deref();
+        let task = request.task.as_ref();
+        let observer = &self.0.observer;
+        let what = format!("image {}", create.config.image);
         let image = self.0.puller.resolve_or_pull(&create, platform, task);
         let (image, hold) = observer.explain(task, &what, image).await?;
         let _hold = BackgroundDrop::new(hold);
@@ -112,7 +114,8 @@ impl Executor {
             files: Vec::new(),
             is_fenced: request.is_fenced,
         };
-        let (executor, files) = (self.clone(), request.files);
+        let executor = self.clone();
+        let files = request.files;
         let write = move || executor.write_container(record, &image.id, layers, files);
         let written = skep_base::threads::unblock(write);
         let container = observer
@@ -154,7 +157,8 @@ impl Executor {
     /// Cleans up after a failed creation.
     async fn rollback_create(&self, id: &str, name: &str) {
         self.0.containers.release_name(name, id);
-        let (executor, id) = (self.clone(), id.to_owned());
+        let executor = self.clone();
+        let id = id.to_owned();
         skep_base::threads::unblock(move || {
             executor.0.mounts.rollback_create(&id);
             if let Err(error) = executor.0.record_log.remove(&id, Durability::Cached) {
@@ -191,7 +195,9 @@ impl Executor {
         self.0.networks.resolve_links(&mut create.host)?;
         let shares_names = create.host.network_mode == "host" || create.host.uts_mode == "host";
         let owner = create.host.network_mode.strip_prefix("container:");
-        if let (Some(owner), false) = (owner, shares_names) {
+        if let Some(owner) = owner
+            && !shares_names
+        {
             // The container also shares the other one's hosts file, which has only that host name.
             let owner = self.0.containers.find_referenced(owner)?;
             let inner = owner.lock();

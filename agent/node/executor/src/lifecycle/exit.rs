@@ -68,7 +68,8 @@ impl Executor {
     /// Kills any remaining processes of a container whose shim is gone.
     pub(super) async fn kill_orphans(&self, container: &Container) {
         let group = self.0.paths.cgroup(&container.lock().record);
-        let (id, dir) = (container.id.clone(), self.0.paths.shim_dir());
+        let id = container.id.clone();
+        let dir = self.0.paths.shim_dir();
         skep_base::threads::unblock(move || {
             shim_processes::kill(id.as_str());
             if let Err(error) = cgroup::destroy(&group) {
@@ -144,7 +145,8 @@ impl Executor {
         }
         let dir = self.0.paths.container_run_dir(id);
         let group = self.0.paths.cgroup(&container.lock().record);
-        let (executor, container_ref) = (self.clone(), container.clone());
+        let executor = self.clone();
+        let container_ref = container.clone();
         let is_clear = skep_base::threads::unblock(move || {
             if let Err(error) = std::fs::remove_dir_all(&dir)
                 && error.kind() != std::io::ErrorKind::NotFound
@@ -170,7 +172,8 @@ impl Executor {
                 smol::Timer::after(BUSY_RETRY_DELAY * 2_u32.pow(attempt)).await;
                 // The lock keeps the container from starting during this attempt.
                 let _guard = container.release_lock.lock().await;
-                let (is_running, group) = (container.lock().state.is_running(), group.clone());
+                let is_running = container.lock().state.is_running();
+                let group = group.clone();
                 if is_running
                     || skep_base::threads::unblock(move || cgroup::try_remove(&group)).await
                 {

@@ -49,7 +49,8 @@ impl Executor {
     /// `NotFound` for an unknown volume, `Conflict` if the containers were not frozen in time, and
     /// `NotImplemented` if one has a shim up to 0.2.0.
     pub async fn freeze_volumes(&self, names: &[String], limit: Duration) -> Result<Frozen> {
-        let (limit, start) = (limit.min(LIMIT_MAX), Instant::now());
+        let limit = limit.min(LIMIT_MAX);
+        let start = Instant::now();
         let context = format!("cannot freeze volume {}", names.join(", "));
         loop {
             let attempt = async { self.take_turns(names, limit)?.freeze(limit).await };

@@ -69,7 +69,8 @@ impl Executor {
     }
 
     fn build_snapshot(inner: &ContainerInner) -> skep_backend::Container {
-        let (record, state) = (&inner.record, &inner.state);
+        let record = &inner.record;
+        let state = &inner.state;
         skep_backend::Container {
             id: record.id.clone(),
             name: record.name.clone(),

@@ -101,8 +101,10 @@ impl Executor {
     ) -> Result<Self> {
         let paths = Paths::new(settings);
         let (record_log, startup_records, volumes) = open_storage(&paths)?;
-        let (containers, steps) = (ContainerIndex::default(), StepQueues::default());
-        let (events, observer) = (Events::new(events), Observer::new(observations));
+        let containers = ContainerIndex::default();
+        let steps = StepQueues::default();
+        let events = Events::new(events);
+        let observer = Observer::new(observations);
         let cluster = ClusterClient::new(requests);
         let images = Images::new(store, cluster.clone(), steps.clone(), observer.clone());
         let puller = Puller::new(images.clone());

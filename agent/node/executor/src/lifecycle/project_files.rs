@@ -71,17 +71,16 @@ impl Executor {
             self.0.images.layer_dirs(&id.to_string()).await?;
         }
         self.0.images.load_layers(container).await?;
-        let (executor, layers) = (self.clone(), container.lock().layers.clone());
+        let executor = self.clone();
+        let layers = container.lock().layers.clone();
         let held_back = unblock(move || executor.write_project_files(&create, &layers)).await?;
         if !held_back.is_empty() {
             let named = held_back
                 .iter()
                 .take(NAMED_FILES_MAX)
                 .map(|it| format!("./{}", it.display()));
-            let (files, count) = (
-                Vec::from_iter(named).join(", "),
-                held_back.len().to_string(),
-            );
+            let files = Vec::from_iter(named).join(", ");
+            let count = held_back.len().to_string();
             log::warn!(
                 "container {}: held back {count} of the project's files, because the application has written there: \
                  {files}: to take the release's, delete the application's and restart the service",

@@ -36,7 +36,8 @@ impl Executor {
     ) -> Result<()> {
         let (before, name) = {
             let mut inner = container.lock();
-            let (before, name) = (inner.state.status, inner.record.name.clone());
+            let before = inner.state.status;
+            let name = inner.record.name.clone();
             inner.state.set_removing(&name, options.force)?;
             if matches!(before, Status::Running | Status::Paused) {
                 inner.state.status = before;
@@ -77,7 +78,8 @@ impl Executor {
     }
 
     async fn delete_files(&self, container: &Arc<Container>, with_volumes: bool) -> Result<()> {
-        let (executor, container) = (self.clone(), container.clone());
+        let executor = self.clone();
+        let container = container.clone();
         skep_base::threads::unblock(move || {
             let dir = &container.dir;
             let durability = container.lock().durability();

@@ -226,7 +226,8 @@ impl Executor {
         if let Err(error) = settle_freezer(&shim).await {
             log::warn!("container {id}: {error}");
         }
-        let (marker, container_id) = (self.pause_marker(container), container.id.clone());
+        let marker = self.pause_marker(container);
+        let container_id = container.id.clone();
         let frozen = skep_base::threads::unblock(move || {
             // The previous agent froze the container temporarily, and nothing else would thaw it.
             if marker.exists()

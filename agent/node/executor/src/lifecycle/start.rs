@@ -43,7 +43,8 @@ impl Executor {
         initiator: Initiator,
     ) -> Result<()> {
         container.lock().state.check_start()?;
-        let (writes, what) = (&self.0.fs.writes, "a container is starting with it");
+        let writes = &self.0.fs.writes;
+        let what = "a container is starting with it";
         let writing = writes.begin(&container.lock().record.mounts, what);
         let _writing = writing.await;
         // Do this before taking a start permit: an unreachable log server blocks for seconds, and a
@@ -90,7 +91,8 @@ impl Executor {
         let updated = self.update_project_volumes(container);
         self.explain(container, "the project's files", updated)
             .await?;
-        let (executor, record) = (self.clone(), container.lock().record.clone());
+        let executor = self.clone();
+        let record = container.lock().record.clone();
         let mounted = skep_base::threads::unblock(move || {
             executor
                 .0
@@ -115,7 +117,8 @@ impl Executor {
         self.explain(container, "its image", layers).await?;
         let record = container.lock().record.clone();
         let log = log?;
-        let (executor, container_ref) = (self.clone(), container.clone());
+        let executor = self.clone();
+        let container_ref = container.clone();
         let files = skep_base::threads::unblock(move || executor.prepare_files(&container_ref));
         self.explain(container, "its volumes", files).await?;
         let files_at = started.elapsed();
@@ -126,8 +129,10 @@ impl Executor {
         };
         let sandbox = self.explain(container, "its networks", attached).await?;
         let network_at = started.elapsed();
-        let (executor, container_ref) = (self.clone(), container.clone());
-        let (record_copy, sandbox_copy) = (record.clone(), sandbox.clone());
+        let executor = self.clone();
+        let container_ref = container.clone();
+        let record_copy = record.clone();
+        let sandbox_copy = sandbox.clone();
         let prepared = skep_base::threads::unblock(move || {
             let files = executor.write_run_files(&record_copy, attach, &sandbox_copy)?;
             executor.build_launch(&container_ref, &record_copy, &sandbox_copy, files, log)
@@ -416,7 +421,8 @@ impl Executor {
         container.lock().waiting.clear();
         // A shim that was killed during the start may have launched the process already.
         self.kill_orphans(container).await;
-        let (executor, container_ref) = (self.clone(), container.clone());
+        let executor = self.clone();
+        let container_ref = container.clone();
         skep_base::threads::unblock(move || {
             let _ = std::fs::remove_dir_all(dir);
             executor.0.secrets.remove_files(container_ref.id.as_str());

@@ -29,7 +29,8 @@ pub(super) fn check(container: &Container) -> Result<()> {
         (inner.record.clone(), inner.layers.clone())
     };
     check_space(&container.dir)?;
-    let (config, host) = (&record.create.config, &record.create.host);
+    let config = &record.create.config;
+    let host = &record.create.host;
     let is_per_interface = |file: &PathBuf| file.iter().any(|it| it == "conf" || it == "neigh");
     if let Some(file) = unknown_sysctl(host).filter(|file| !is_per_interface(file)) {
         return Err(Error::invalid(format!(

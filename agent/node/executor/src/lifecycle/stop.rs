@@ -299,7 +299,8 @@ impl Executor {
             .state
             .clone()
             .unpause(container.id.as_str())?;
-        let (writes, what) = (&self.0.fs.writes, "its container is being unpaused");
+        let writes = &self.0.fs.writes;
+        let what = "its container is being unpaused";
         let writing = writes.begin(&container.lock().record.mounts, what);
         let _writing = writing.await;
         self.thaw(container).await?;

@@ -93,7 +93,8 @@ impl Executor {
         mut run: TaskRun,
         existing: Option<Arc<Container>>,
     ) -> Result<Arc<Container>> {
-        let (secrets, context) = (&self.0.secrets, template_context(&run));
+        let secrets = &self.0.secrets;
+        let context = template_context(&run);
         let spec = &mut run.spec.container_spec;
         context.fill(spec).map_err(Error::invalid)?;
         let files = secrets.fetch_task_files(&run.task, spec, &context).await?;
@@ -127,7 +128,8 @@ impl Executor {
         let Some(container) = self.0.containers.by_task(task) else {
             return Vec::new();
         };
-        let (mut tcp, mut others) = (Vec::new(), Vec::new());
+        let mut tcp = Vec::new();
+        let mut others = Vec::new();
         for key in container.lock().record.create.config.exposed_ports.keys() {
             match key.split_once('/').unwrap_or((key, "tcp")) {
                 (port, "tcp") => tcp.extend(port.parse::<u16>()),

@@ -104,10 +104,12 @@ fn limit_conflict(host: &HostConfig, update: &HostConfig) -> Option<String> {
 /// and CPU quota and period.
 fn with_paired_limits(mut update: HostConfig, host: &HostConfig) -> HostConfig {
     if update.memory != 0 || update.memory_swap != 0 {
-        (update.memory, update.memory_swap) = (host.memory, host.memory_swap);
+        update.memory = host.memory;
+        update.memory_swap = host.memory_swap;
     }
     if update.cpu_quota != 0 || update.cpu_period != 0 {
-        (update.cpu_quota, update.cpu_period) = (host.cpu_quota, host.cpu_period);
+        update.cpu_quota = host.cpu_quota;
+        update.cpu_period = host.cpu_period;
     }
     update
 }

@@ -55,7 +55,8 @@ impl Executor {
     /// Streams a volume as a tar. No pause of its containers is longer than `max_pause`.
     pub async fn export_volume(&self, name: &str, max_pause: Duration) -> Result<ExportStream> {
         let permit = transfer_permit()?;
-        let (volumes, owned) = (self.0.mounts.volumes.clone(), name.to_owned());
+        let volumes = self.0.mounts.volumes.clone();
+        let owned = name.to_owned();
         let (items, stream) = bounded(ITEMS_AHEAD);
         let export = Export {
             executor: self.clone(),
@@ -90,7 +91,8 @@ impl Export {
         let total = Snapshot::estimate(&self.root)?;
         let frozen = (!self.has_writers()?).then(|| self.freeze()).transpose()?;
         let send = |chunk| self.send(Ok(ExportItem::Data(chunk)));
-        let (mut tar, mut paused) = (TarWriter::new(&send), Duration::ZERO);
+        let mut tar = TarWriter::new(&send);
+        let mut paused = Duration::ZERO;
         if let Some(frozen) = frozen.filter(|it| it.deadline().is_none()) {
             self.report("Sending", 0, total)?;
             let written = tar.append_tree(&self.root);
@@ -129,7 +131,8 @@ impl Export {
     fn write_snapshot(&self, tar: &mut TarWriter<'_>, total: u64) -> io::Result<Duration> {
         let mut snapshot = Snapshot::new(self.executor.0.mounts.volumes.scratch()?);
         self.prepare(&mut snapshot, "Copying on the node", total)?;
-        let (mut paused, mut failure) = (Duration::ZERO, String::new());
+        let mut paused = Duration::ZERO;
+        let mut failure = String::new();
         for _ in 0..FREEZES_MAX {
             self.prepare(&mut snapshot, "Copying the changes", 0)?;
             let frozen = match self.freeze() {
@@ -147,7 +150,8 @@ impl Export {
                 true => Err(io::ErrorKind::TimedOut.into()),
                 false => Ok(()),
             });
-            let (has_lasted, was_late) = (block_on(frozen.thaw()), is_late());
+            let has_lasted = block_on(frozen.thaw());
+            let was_late = is_late();
             let left = deadline.map_or(self.max_pause, |it| it - Instant::now());
             paused = paused.max(self.max_pause.saturating_sub(left));
             if has_lasted && (listing.is_ok() || !was_late) {
@@ -166,7 +170,8 @@ impl Export {
     }
 
     fn prepare(&self, snapshot: &mut Snapshot, status: &'static str, total: u64) -> io::Result<()> {
-        let (mut current, mut reported) = (0, Instant::now());
+        let mut current = 0;
+        let mut reported = Instant::now();
         self.report(status, 0, total)?;
         snapshot.prepare(&self.root, &mut |bytes| {
             current += bytes;

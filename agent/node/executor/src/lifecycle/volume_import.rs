@@ -24,9 +24,12 @@ impl Executor {
         force: bool,
         archive: Option<Box<dyn Read + Send>>,
     ) -> Result<()> {
-        let (executor, name, permit) = (self.clone(), name.to_owned(), transfer_permit()?);
+        let executor = self.clone();
+        let name = name.to_owned();
+        let permit = transfer_permit()?;
         unblock(move || {
-            let (volumes, _permit) = (&executor.0.mounts.volumes, permit);
+            let volumes = &executor.0.mounts.volumes;
+            let _permit = permit;
             crate::volumes::check_name(&name)?;
             volumes.check_open(&name, false)?;
             let watch = executor.watch_unused(&name)?;

@@ -91,7 +91,8 @@ impl LiveConfigs {
             record.task.clone().filter(|_| !record.files.is_empty())
         };
         let Some(task) = task else { return };
-        let (configs, paths) = (self.clone(), self.secrets.live_paths(container.id.as_str()));
+        let configs = self.clone();
+        let paths = self.secrets.live_paths(container.id.as_str());
         let resumed = async move {
             match unblock(move || LiveFiles::open(paths)).await {
                 Ok(None) => {}

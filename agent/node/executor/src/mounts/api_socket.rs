@@ -114,7 +114,8 @@ mod tests {
         let dir = std::env::temp_dir().join(format!("skep-door-{}", std::process::id()));
         let _ = fs::remove_dir_all(&dir);
         fs::create_dir_all(&dir).expect("makes");
-        let (agent_sockets, link) = (dir.join("own"), dir.join("link"));
+        let agent_sockets = dir.join("own");
+        let link = dir.join("link");
         let _own = UnixListener::bind(&agent_sockets).expect("binds");
         fs::set_permissions(&agent_sockets, fs::Permissions::from_mode(0o620)).expect("sets");
         symlink(&agent_sockets, &link).expect("links");

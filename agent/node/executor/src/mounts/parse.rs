@@ -263,7 +263,10 @@ fn parse_volume_mount(mount: &Mount, mounted: MountRecord) -> Result<MountReques
                 ..MountRequest::default()
             });
         }
-        Some(project) => (options.subpath, options.driver_config) = (project.path.into(), None),
+        Some(project) => {
+            options.subpath = project.path.into();
+            options.driver_config = None;
+        }
         None => {}
     }
     let driver = options.driver_config.unwrap_or_default();

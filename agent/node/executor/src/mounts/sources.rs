@@ -100,7 +100,8 @@ impl BindSources {
             .iter()
             .map(|source| resolve_symlinks(source))
             .collect();
-        let (mounts, file) = (Mounts::read(), self.paths.data_dir().join(DISKS_FILE));
+        let mounts = Mounts::read();
+        let file = self.paths.data_dir().join(DISKS_FILE);
         let mut stored = self.disks.lock().unwrap_or_else(PoisonError::into_inner);
         let mut known = stored.clone();
         let count = known.len();
@@ -222,7 +223,8 @@ mod tests {
     #[test]
     fn an_empty_directory_is_not_in_use_unless_it_is_a_volume() {
         let dir = std::env::temp_dir().join(format!("skep-places-{}", std::process::id()));
-        let (socket, volume) = (dir.join("docker.sock"), dir.join("_data"));
+        let socket = dir.join("docker.sock");
+        let volume = dir.join("_data");
         for made in [&socket, &volume] {
             std::fs::create_dir_all(made).expect("makes");
         }

@@ -54,7 +54,8 @@ impl NetworkService {
     }
 
     pub async fn create(&self, spec: NetworkSpec) -> Result<NetworkId> {
-        let (name, kind) = (spec.name.clone(), spec.driver.clone());
+        let name = spec.name.clone();
+        let kind = spec.driver.clone();
         let id = self.network.create(spec, now()).await?;
         self.events
             .emit_network_event(&id, &name, &kind, "create", None);
@@ -63,7 +64,8 @@ impl NetworkService {
 
     pub async fn remove(&self, name_or_id: &str) -> Result<()> {
         let view = self.network.network(name_or_id).await?;
-        let (id, spec) = (view.network.id.clone(), view.network.spec.clone());
+        let id = view.network.id.clone();
+        let spec = view.network.spec.clone();
         self.network.remove(name_or_id).await?;
         self.events
             .emit_network_event(&id, &spec.name, &spec.driver, "destroy", None);
@@ -96,7 +98,8 @@ impl NetworkService {
         let container = self.containers.find(name_or_id)?;
         let _guard = container.op_lock.lock().await;
         let view = self.network.network(network).await?;
-        let (name, id) = (view.network.spec.name.clone(), view.network.id.clone());
+        let name = view.network.spec.name.clone();
+        let id = view.network.id.clone();
         if matches!(name.as_str(), "host" | "none") {
             return Err(Error::invalid(format!(
                 "container cannot be connected to network {name}: it has no addresses"
@@ -150,7 +153,8 @@ impl NetworkService {
         };
         let _guard = container.op_lock.lock().await;
         let view = self.network.network(network).await?;
-        let (name, id) = (view.network.spec.name.clone(), view.network.id.clone());
+        let name = view.network.spec.name.clone();
+        let id = view.network.id.clone();
         let (is_running, mut record) = {
             let inner = container.lock();
             (inner.state.is_running(), inner.record.clone())
@@ -203,7 +207,8 @@ impl NetworkService {
             self.replace_sandbox(container, sandbox).await;
         }
         self.record_log.save_record(container, record).await?;
-        let (id, spec) = (&view.network.id, &view.network.spec);
+        let id = &view.network.id;
+        let spec = &view.network.spec;
         self.events
             .emit_network_event(id, &spec.name, &spec.driver, action, Some(container));
         Ok(())
@@ -234,7 +239,8 @@ impl NetworkService {
     }
 
     fn network_snapshot(&self, view: NetworkView) -> NetworkSnapshot {
-        let (name, id) = (view.network.spec.name.as_str(), view.network.id.as_str());
+        let name = view.network.spec.name.as_str();
+        let id = view.network.id.as_str();
         let uses = |container: &Arc<Container>| {
             let inner = container.lock();
             let create = &inner.record.create;
@@ -284,7 +290,8 @@ impl NetworkService {
 
 /// Builds a container's network attachment request.
 pub(crate) fn attach_request(record: &Record) -> AttachRequest {
-    let (config, host) = (&record.create.config, &record.create.host);
+    let config = &record.create.config;
+    let host = &record.create.host;
     AttachRequest {
         container: record.id.0.clone(),
         name: record.name.clone(),

@@ -25,7 +25,8 @@ impl NetworkService {
     pub async fn watch_resolvers(self) {
         // `done` holds the runs that are up to date with `seen`. A container that was starting
         // during a change is not in it, and is handled in the next round.
-        let (mut seen, mut done) = (Vec::new(), BTreeSet::new());
+        let mut seen = Vec::new();
+        let mut done = BTreeSet::new();
         loop {
             Timer::next_tick(POLL_INTERVAL).await;
             let mut running = self.containers.all();
@@ -35,7 +36,8 @@ impl NetworkService {
             }
             let current = Network::resolver_files();
             if current != seen {
-                (seen, done) = (current, BTreeSet::new());
+                seen = current;
+                done = BTreeSet::new();
             }
             for container in running {
                 let run = (container.id.clone(), container.lock().state.pid);
@@ -66,7 +68,8 @@ impl NetworkService {
         let (before, live) = {
             let mut inner = container.lock();
             let before = std::mem::replace(&mut inner.sandbox.resolv_conf, text);
-            let (attach, sandbox) = (attach_request(&inner.record), inner.sandbox.clone());
+            let attach = attach_request(&inner.record);
+            let sandbox = inner.sandbox.clone();
             (before, LiveContainer { attach, sandbox })
         };
         let dir = self.paths.container_run_dir(container.id.as_str());
@@ -79,7 +82,8 @@ impl NetworkService {
 }
 
 fn rewrite(dir: &Path, before: &str, live: &LiveContainer) -> Result<()> {
-    let (path, text) = (dir.join("resolv.conf"), &live.sandbox.resolv_conf);
+    let path = dir.join("resolv.conf");
+    let text = &live.sandbox.resolv_conf;
     if std::fs::read(&path).is_ok_and(|found| found == before.as_bytes()) {
         // Overwrite in place, because the file is bind-mounted. Truncate last, so it is never
         // empty.

@@ -179,7 +179,8 @@ impl Volumes {
         options: &Labels,
         is_busy: impl FnOnce() -> bool,
     ) -> Result<()> {
-        let (path, lock) = (self.path(name), self.volume_lock(name));
+        let path = self.path(name);
+        let lock = self.volume_lock(name);
         let _guard = lock.lock().unwrap_or_else(PoisonError::into_inner);
         let mut volume = self.get(name)?;
         if volume.options == *options || volume.primary.is_some() {
@@ -355,7 +356,8 @@ impl Volumes {
         name: &str,
         fill: impl FnOnce(&Path) -> Result<()>,
     ) -> Result<()> {
-        let (path, lock) = (self.path(name), self.volume_lock(name));
+        let path = self.path(name);
+        let lock = self.volume_lock(name);
         let _guard = lock.lock().unwrap_or_else(PoisonError::into_inner);
         let is_empty = std::fs::read_dir(&path).is_ok_and(|mut all| all.next().is_none());
         if is_empty { fill(&path) } else { Ok(()) }
@@ -519,7 +521,8 @@ mod tests {
         use rustix::thread::{UnshareFlags, unshare_unsafe};
         skep_compat::require_root();
         let dir = TempDir::new("volumes-mounted");
-        let (volume, others) = (dir.0.join("volume"), dir.0.join("others"));
+        let volume = dir.0.join("volume");
+        let others = dir.0.join("others");
         fs::create_dir_all(volume.join(DATA)).expect("makes");
         fs::create_dir_all(&others).expect("makes");
         fs::write(others.join("file"), "precious").expect("writes");

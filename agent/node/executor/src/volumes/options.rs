@@ -65,7 +65,8 @@ impl DeviceMount {
                 .cloned()
                 .ok_or_else(|| Error::invalid(format!("missing required option: {key:?}")))
         };
-        let (source, kind) = (required("device")?, required("type")?);
+        let source = required("device")?;
+        let kind = required("type")?;
         let mut flags = MountFlags::empty();
         let mut data = Vec::new();
         for option in options.get("o").map_or("", String::as_str).split(',') {
@@ -121,7 +122,8 @@ impl DeviceMount {
 
     fn mount_syscall(&self, target: &Path, data: &str) -> io::Result<()> {
         let flags = MountFlags::from_bits_retain(self.flags);
-        let (source, kind) = (self.source.as_str(), self.kind.as_str());
+        let source = self.source.as_str();
+        let kind = self.kind.as_str();
         let options = CString::new(data)?;
         let options = (!data.is_empty()).then_some(options.as_c_str());
         rustix::mount::mount(source, target, kind, flags, options)?;

@@ -112,7 +112,8 @@ impl Primaries {
     pub fn writers(&self, name: &str) -> Vec<Writer> {
         let users = self.volumes.users(name).into_iter().filter_map(|id| {
             let container = self.containers.find(&id).ok()?;
-            let (name, inner) = (container.name(), container.lock());
+            let name = container.name();
+            let inner = container.lock();
             (inner.is_starting || inner.state.is_running()).then(|| Writer {
                 name,
                 is_task: inner.record.task.is_some(),
@@ -173,7 +174,8 @@ impl Primaries {
 
     /// Makes the directory `from` the new `volume`.
     fn rename(&self, from: &Path, volume: Volume) -> Result<()> {
-        let (volumes, name) = (&self.volumes, volume.name.clone());
+        let volumes = &self.volumes;
+        let name = volume.name.clone();
         let _changing = volumes
             .changing
             .lock()

@@ -49,7 +49,8 @@ impl VolumeService {
     }
 
     pub async fn inspect(&self, name: &str) -> Result<skep_backend::Volume> {
-        let (service, name) = (self.clone(), name.to_owned());
+        let service = self.clone();
+        let name = name.to_owned();
         skep_base::threads::unblock(move || {
             let volume = service.volumes.get(&name)?;
             Ok(service.to_api_volume(volume, false))
@@ -90,7 +91,8 @@ impl VolumeService {
     }
 
     pub async fn remove(&self, name: &str, force: bool) -> Result<()> {
-        let (service, name) = (self.clone(), name.to_owned());
+        let service = self.clone();
+        let name = name.to_owned();
         skep_base::threads::unblock(move || match service.volumes.remove(&name) {
             Ok(()) => {
                 service.events.emit_volume_event(&name, "destroy");

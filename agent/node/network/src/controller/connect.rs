@@ -131,7 +131,8 @@ impl NetworkController {
     pub(crate) fn update_links(&mut self, container: &str, links: Vec<String>) -> Option<Sandbox> {
         let attached = self.containers.get_mut(container)?;
         attached.request.links = links;
-        let (request, mut sandbox) = (attached.request.clone(), attached.sandbox.clone());
+        let request = attached.request.clone();
+        let mut sandbox = attached.sandbox.clone();
         self.render_etc_files(&request, &mut sandbox);
         let attached = self.containers.get_mut(container)?;
         if attached.sandbox.hosts == sandbox.hosts {

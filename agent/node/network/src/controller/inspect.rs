@@ -82,7 +82,8 @@ impl NetworkController {
     fn bridge_overlap_warnings(&self) -> Vec<String> {
         let overlays = self.catalog.all().filter(|record| record.is_overlay());
         let clash = |overlay: &NetworkRecord| {
-            let (name, own) = (&overlay.spec.name, self.overlapping_bridge(&overlay.spec)?);
+            let name = &overlay.spec.name;
+            let own = self.overlapping_bridge(&overlay.spec)?;
             Some(format!(
                 "WARNING: network {name} has addresses of this node's network {own}: containers here may not reach each other; recreate one of them with another --subnet"
             ))

@@ -58,7 +58,9 @@ impl NetworkController {
             log::warn!("network: {text}");
         }
         self.bip_warning = warning;
-        if let (Ok(()), Some((_, new))) = (&moved, self.catalog.default_bridge()) {
+        if moved.is_ok()
+            && let Some((_, new)) = self.catalog.default_bridge()
+        {
             log::warn!("network: the default bridge has moved from {current} to {new}");
             self.reap(|_| true);
             self.pools.forget(id.as_str());

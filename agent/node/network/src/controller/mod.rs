@@ -206,7 +206,8 @@ impl NetworkController {
     /// Removes a local network that is not in use.
     pub(crate) fn remove(&mut self, network: &str) -> Result<()> {
         let view = self.view(network)?;
-        let (id, name) = (view.network.id.clone(), view.network.spec.name.clone());
+        let id = view.network.id.clone();
+        let name = view.network.spec.name.clone();
         if is_predefined(&name) && self.catalog.is_local(&id) {
             return Err(Error::forbidden(format!(
                 "{name} is a pre-defined network and cannot be removed"

@@ -375,7 +375,8 @@ mod tests {
     #[test]
     fn failure_is_returned_only_if_all_upstreams_fail() {
         smol::future::block_on(async {
-            let (mut addresses, mut serving) = (Vec::new(), Vec::new());
+            let mut addresses = Vec::new();
+            let mut serving = Vec::new();
             for code in [5, 2, 3] {
                 let upstream = UdpSocket::bind("127.0.0.1:0").await.unwrap();
                 addresses.push(upstream.local_addr().unwrap());

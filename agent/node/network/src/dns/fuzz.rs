@@ -49,7 +49,8 @@ fn test_zone() -> (Zone, ClientView) {
     let block = crate::cidr::parse("10.0.0.0/24").expect("a block");
     zone.add_network("n", "front", vec![block]);
     let task = |at: u8| {
-        let (v4, v6) = ([10, 0, 0, at], [0xfd00, 0, 0, 0, 0, 0, 0, at.into()]);
+        let v4 = [10, 0, 0, at];
+        let v6 = [0xfd00, 0, 0, 0, 0, 0, 0, at.into()];
         (
             format!("web.{at}.x"),
             vec![IpAddr::from(v4), IpAddr::from(v6)],

@@ -53,7 +53,8 @@ impl Resolvers {
         netns: &Path,
         install: impl FnOnce(PreparedTable) -> Result<()>,
     ) -> Result<()> {
-        let (container, client) = (&attached.request.container, client_view(attached));
+        let container = &attached.request.container;
+        let client = client_view(attached);
         if let Some(server) = self.servers.get(container) {
             server.set_client(client);
             return Ok(());
@@ -68,7 +69,8 @@ impl Resolvers {
             TABLE,
             &firewall::container_ruleset(udp, tcp),
         ))?;
-        let (zone, upstreams) = (Arc::clone(&self.zone), Arc::clone(&self.node_resolvers));
+        let zone = Arc::clone(&self.zone);
+        let upstreams = Arc::clone(&self.node_resolvers);
         let server = Server::start(sockets, zone, upstreams, client, netns.to_owned())?;
         self.servers.insert(container.clone(), server);
         Ok(())

@@ -117,7 +117,8 @@ fn address_records<'a>(
     rotation: usize,
 ) -> Vec<ResourceRecord<'a>> {
     let wants = |kind| question.qtype == QTYPE::TYPE(kind) || question.qtype == QTYPE::ANY;
-    let (v4, v6) = (wants(TYPE::A), wants(TYPE::AAAA));
+    let v4 = wants(TYPE::A);
+    let v6 = wants(TYPE::AAAA);
     addresses.retain(|address| if address.is_ipv4() { v4 } else { v6 });
     let rotation = rotation.checked_rem(addresses.len()).unwrap_or(0);
     addresses.rotate_left(rotation);

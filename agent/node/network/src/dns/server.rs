@@ -76,7 +76,8 @@ impl Sockets {
     /// both bound to the resolver's address.
     pub(crate) fn from_inherited(inherited: Vec<OwnedFd>) -> Option<Self> {
         use rustix::net::{SocketType, sockopt::socket_type};
-        let (mut udp, mut tcp) = (None, None);
+        let mut udp = None;
+        let mut tcp = None;
         for socket in inherited {
             match socket_type(&socket).ok()? {
                 SocketType::DGRAM => udp = Some(std::net::UdpSocket::from(socket)),
@@ -84,7 +85,8 @@ impl Sockets {
                 _ => {}
             }
         }
-        let (udp, tcp) = (udp?, tcp?);
+        let udp = udp?;
+        let tcp = tcp?;
         let is_resolver = |address: std::io::Result<SocketAddr>| {
             address.is_ok_and(|address| address.ip() == RESOLVER_IP)
         };
@@ -266,7 +268,8 @@ async fn serve_udp(socket: UdpSocket, shared: Arc<ServerState>) {
             Outcome::Forward => match shared.forward_permits.try_acquire_arc() {
                 None => servfail(query),
                 Some(permit) => {
-                    let (query, socket) = (query.to_vec(), socket.clone());
+                    let query = query.to_vec();
+                    let socket = socket.clone();
                     let shared = Arc::clone(&shared);
                     skep_base::threads::spawn(async move {
                         if let Some(reply) = shared.forward_query(&query, Transport::Udp).await {

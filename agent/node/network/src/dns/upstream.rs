@@ -100,7 +100,8 @@ fn parse_server(text: &str) -> Option<SocketAddr> {
 
 /// Returns the index of the named interface.
 fn interface_index(interface: &str) -> Option<u32> {
-    let (family, kind) = (AddressFamily::INET, SocketType::DGRAM);
+    let family = AddressFamily::INET;
+    let kind = SocketType::DGRAM;
     let socket = rustix::net::socket_with(family, kind, SocketFlags::CLOEXEC, None);
     netdevice::name_to_index(socket.ok()?, interface).ok()
 }

@@ -146,7 +146,9 @@ impl Zone {
 
     /// Notes that `all` are the names of one service, beginning with its own.
     pub(crate) fn add_aliases(&mut self, network: &str, all: &[String]) {
-        if let (Some(names), Some(own)) = (self.0.get_mut(network), all.first()) {
+        if let Some(names) = self.0.get_mut(network)
+            && let Some(own) = all.first()
+        {
             let all = all.iter().map(|name| name.to_lowercase());
             names.aliases.insert(own.to_lowercase(), all.collect());
         }

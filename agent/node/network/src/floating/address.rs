@@ -59,7 +59,8 @@ impl Address {
         };
         if self.series.replace(series) != Some(series) {
             self.announcements_left = if series == 0 { 0 } else { ANNOUNCEMENTS };
-            (self.due, self.ticks) = (now, 0);
+            self.due = now;
+            self.ticks = 0;
         }
         if !self.tick(now) {
             return Ok(());
@@ -85,7 +86,8 @@ impl Address {
     fn tick(&mut self, now: Instant) -> bool {
         let is_due = self.due <= now;
         if is_due {
-            (self.due, self.ticks) = (now + TICK, self.ticks + 1);
+            self.due = now + TICK;
+            self.ticks += 1;
         }
         is_due
     }

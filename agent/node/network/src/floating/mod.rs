@@ -234,7 +234,8 @@ impl Responder {
     }
 
     fn receive_mdns(&mut self) -> Option<Sighting> {
-        let (socket, mut bytes) = (inner(self.mdns.as_ref()?), [0; mdns::PACKET_MAX]);
+        let socket = inner(self.mdns.as_ref()?);
+        let mut bytes = [0; mdns::PACKET_MAX];
         let (length, arrival) = datagram::receive(socket.get_ref(), &mut bytes).ok()?;
         let packet = mdns::parse(bytes.get(..length)?).filter(|_| self.is_from_link(&arrival))?;
         for (target, name) in &mut self.names {
@@ -253,10 +254,8 @@ impl Responder {
     }
 
     fn is_from_link(&self, arrival: &Arrival) -> bool {
-        let (from, mut own) = (
-            arrival.from.ip().to_canonical(),
-            self.uplinks.iter().flat_map(|it| &it.addresses),
-        );
+        let from = arrival.from.ip().to_canonical();
+        let mut own = self.uplinks.iter().flat_map(|it| &it.addresses);
         arrival.to.to_canonical().is_multicast() || own.any(|it| it.contains(&from))
     }
 }

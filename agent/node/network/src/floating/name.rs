@@ -55,7 +55,8 @@ impl Name {
             Duty::Hold { series, .. } => Some(series),
         };
         if std::mem::replace(&mut self.series, series) != series {
-            (self.due, self.announcements_left) = (Some(now), ANNOUNCEMENTS);
+            self.due = Some(now);
+            self.announcements_left = ANNOUNCEMENTS;
         }
         if self.due.is_none_or(|due| due > now) {
             return false;

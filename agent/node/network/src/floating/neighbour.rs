@@ -105,7 +105,9 @@ impl NeighbourSocket {
         target: Ipv4Addr,
         requester: Option<[u8; 6]>,
     ) -> io::Result<()> {
-        let (mac, sender, target) = (&self.mac[..], sender.octets(), target.octets());
+        let mac = &self.mac[..];
+        let sender = sender.octets();
+        let target = target.octets();
         let frame = [
             &requester.unwrap_or([0xff; 6]),
             mac,

@@ -29,7 +29,8 @@ impl AddressWatch {
         while let Some(socket) = &self.0
             && socket.readable().await.is_ok()
         {
-            let (mut report, mut has_changed) = ([0; floating::NOTIFICATION_BYTES], false);
+            let mut report = [0; floating::NOTIFICATION_BYTES];
+            let mut has_changed = false;
             for _ in 0..REPORTS_MAX {
                 match rustix::io::read(socket, &mut report) {
                     Ok(length) => has_changed |= !floating::is_renewal(&report[..length]),

@@ -315,7 +315,8 @@ mod tests {
         assert!(!FlowFilter::Addresses(&addresses("10.0.0.2"), Some(Protocol::Tcp)).selects(&flow));
         assert!(!FlowFilter::Addresses(&addresses("10.0.0.3"), None).selects(&flow));
         let served_by = |gone: &BTreeSet<IpAddr>| {
-            let (vips, alive) = (&BTreeMap::new(), &BTreeSet::new());
+            let vips = &BTreeMap::new();
+            let alive = &BTreeSet::new();
             let is_outdated = &AtomicBool::new(true);
             FlowFilter::Stale {
                 is_outdated,
@@ -341,7 +342,9 @@ mod tests {
             flow.original.protocol = protocol;
             let vips = BTreeMap::from([(ip("192.0.2.1"), vec![ip("10.0.0.2")])]);
             let alive = alive.iter().map(|text| ip(text)).collect();
-            let (vips, alive, gone) = (&vips, &alive, &BTreeSet::new());
+            let vips = &vips;
+            let alive = &alive;
+            let gone = &BTreeSet::new();
             FlowFilter::Stale {
                 is_outdated,
                 vips,
@@ -350,7 +353,8 @@ mod tests {
             }
             .selects(&flow)
         };
-        let (tcp, udp) = (6, 17);
+        let tcp = 6;
+        let udp = 17;
         assert!(!is_selected(udp, [10, 0, 0, 2], &[]) && is_selected(udp, [10, 0, 0, 3], &[]));
         assert!(!is_selected(tcp, [10, 0, 0, 3], &[]), "it drains");
         assert!(!is_selected(tcp, [10, 0, 0, 3], &["10.0.0.3"]));
@@ -371,7 +375,8 @@ mod tests {
                 .bytes(CTA_PROTOINFO_TCP_FLAGS_REPLY, &[flags, 0]);
             is_tcp_closed(&tcp.into_bytes())
         };
-        let (established, closed) = (3, 8);
+        let established = 3;
+        let closed = 8;
         assert!(closed_with(TCP_TIME_WAIT, 0x27) && closed_with(closed, 0x27));
         assert!(!closed_with(closed, 0x23) && !closed_with(established, 0x23));
     }

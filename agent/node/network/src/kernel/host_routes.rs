@@ -204,7 +204,8 @@ fn message(kind: u16, flags: u16, header: &[u8], attributes: Attributes) -> Mess
 }
 
 fn route_message(kind: u16, flags: u16, scope: u8, route: &Route) -> Message {
-    let (address, length) = (route.destination.addr(), route.destination.prefix_len());
+    let address = route.destination.addr();
+    let length = route.destination.prefix_len();
     let route_type = match route.is_local {
         true => libc::RTN_LOCAL,
         false => libc::RTN_UNICAST,

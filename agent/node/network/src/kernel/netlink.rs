@@ -263,12 +263,11 @@ struct Reply<'a> {
 /// Splits a datagram into messages. Ignores a malformed remainder.
 fn split_messages(mut bytes: &[u8]) -> Vec<Reply<'_>> {
     let mut replies = Vec::new();
-    while let (Some(length), Some(kind), Some(flags), Some(sequence)) = (
-        u32_at(bytes, 0),
-        u16_at(bytes, 4),
-        u16_at(bytes, 6),
-        u32_at(bytes, 8),
-    ) {
+    while let Some(length) = u32_at(bytes, 0)
+        && let Some(kind) = u16_at(bytes, 4)
+        && let Some(flags) = u16_at(bytes, 6)
+        && let Some(sequence) = u32_at(bytes, 8)
+    {
         let length = length as usize;
         let Some(payload) = bytes.get(HEADER_BYTES..length) else {
             break;
@@ -342,7 +341,9 @@ impl Attributes {
 
 /// Returns the value of the first attribute of this type.
 pub(super) fn attribute(mut bytes: &[u8], kind: u16) -> Option<&[u8]> {
-    while let (Some(length), Some(found)) = (u16_at(bytes, 0), u16_at(bytes, 2)) {
+    while let Some(length) = u16_at(bytes, 0)
+        && let Some(found) = u16_at(bytes, 2)
+    {
         let length = usize::from(length);
         let value = bytes.get(4..length)?;
         if found & KIND_MASK == kind {

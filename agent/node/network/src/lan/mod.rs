@@ -103,7 +103,8 @@ impl Lan {
             .filter(|prefix| prefix.prefix_len() >= ROUTE_BITS_MIN)
             .collect();
         let has_changed = routes != self.routes || resolvers != self.resolvers;
-        (self.routes, self.resolvers) = (routes, resolvers);
+        self.routes = routes;
+        self.resolvers = resolvers;
         has_changed
     }
 

@@ -44,7 +44,8 @@ impl Confinement {
 
     pub(crate) fn set_subnets(&mut self, subnets: Vec<Confined>) {
         for new in subnets.iter().filter(|it| !self.subnets.contains(it)) {
-            let (subnet, bridge) = (new.address.trunc(), &new.bridge);
+            let subnet = new.address.trunc();
+            let bridge = &new.bridge;
             log::warn!("network: {subnet} on {bridge} overlaps the LAN, which takes precedence");
         }
         for old in self.subnets.iter().filter(|it| !subnets.contains(it)) {

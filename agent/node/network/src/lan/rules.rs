@@ -63,7 +63,8 @@ fn mark_published(rule: &mut Rule) {
 
 /// With `accept_local`, the kernel no longer drops a container's packets from 127.0.0.0/8.
 fn drop_loopback_source(confined: &Confined) -> Rule {
-    let (from, loopback) = (InputIs(confined.bridge.clone()), loopback_prefix());
+    let from = InputIs(confined.bridge.clone());
+    let loopback = loopback_prefix();
     rule_for(loopback, [from, Source(loopback), Drop])
 }
 
@@ -84,7 +85,8 @@ fn extend_source_nat(rules: &mut Vec<Rule>, confined: &[Confined], overlapping: 
     };
     rules.splice(0..0, clients());
     for Confined { bridge, address } in confined {
-        let (to_bridge, leaves) = (OutputIs(bridge.clone()), OutputIsNot(bridge.clone()));
+        let to_bridge = OutputIs(bridge.clone());
+        let leaves = OutputIsNot(bridge.clone());
         let source = Source(address.trunc());
         for rule in rules.iter_mut() {
             // LAN hosts in the subnet, and the node itself, are not containers.
@@ -125,7 +127,8 @@ fn marking_chains(confined: &[Confined]) -> [Chain; 4] {
     ];
     for Confined { bridge, address } in confined {
         let own = IpNet::from(address.addr());
-        let (from, to) = (|| InputIs(bridge.clone()), || OutputIs(bridge.clone()));
+        let from = || InputIs(bridge.clone());
+        let to = || OutputIs(bridge.clone());
         arriving.push(vec![from(), MarkFlow(FROM_CONFINED)]);
         arriving.push(rule_for(own, [from(), Destination(own), mark()]));
         // The userland proxy's sockets are marked, so they are routed to the bridge already.
@@ -133,8 +136,10 @@ fn marking_chains(confined: &[Confined]) -> [Chain; 4] {
         local.push(rule_for(own, [to(), subnet, MarkFlow(PUBLISHED)]));
         local.push(rule_for(own, [to(), Source(own), MarkFlow(FROM_CONFINED)]));
     }
-    let (before, after) = (PRIORITY_DESTINATION_NAT - 10, PRIORITY_DESTINATION_NAT + 10);
-    let (filter, clear) = (ChainType::Filter, vec![vec![ClearMark(MARK_CONFINED)]]);
+    let before = PRIORITY_DESTINATION_NAT - 10;
+    let after = PRIORITY_DESTINATION_NAT + 10;
+    let filter = ChainType::Filter;
+    let clear = vec![vec![ClearMark(MARK_CONFINED)]];
     [
         base_chain("lan-prerouting", filter, Hook::Prerouting, after, arriving),
         base_chain("lan-local", filter, Hook::Output, before, local),

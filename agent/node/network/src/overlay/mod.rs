@@ -145,7 +145,8 @@ impl Tunnels {
     }
 
     fn add_endpoint(&mut self, address: &Address, mac: [u8; 6], node: &NodeId) {
-        let (ip, node) = (address.ip, node.clone());
+        let ip = address.ip;
+        let node = node.clone();
         let endpoints = self.endpoints.entry(address.network.0.clone()).or_default();
         endpoints.insert(RemoteEndpoint { ip, mac, node });
     }
@@ -187,7 +188,8 @@ impl Tunnels {
         let remotes = self.remote_endpoints(network, QuicScope::Fallback);
         let over_vxlan = remotes.filter(|(_, _, over_quic)| !over_quic);
         let entries = over_vxlan.flat_map(|(remote, vtep, _)| {
-            let (mac, to) = (remote.mac, vtep.data_path);
+            let mac = remote.mac;
+            let to = vtep.data_path;
             [
                 FdbEntry::Port { mac },
                 FdbEntry::Tunnel { mac, to },
@@ -215,7 +217,8 @@ impl Tunnels {
     /// Returns the network's forwarding table for the QUIC datapath.
     fn forwarding_table(&self, network: &str, scope: QuicScope) -> ForwardingTable {
         let contacts = self.vteps.iter().map(|(node, vtep)| {
-            let (node, addr) = (node.clone(), SocketAddr::new(vtep.data_path, vtep.port));
+            let node = node.clone();
+            let addr = SocketAddr::new(vtep.data_path, vtep.port);
             (node.clone(), Arc::new(Contact { node, addr }))
         });
         let contacts: BTreeMap<NodeId, Arc<Contact>> = contacts.collect();
@@ -448,7 +451,8 @@ mod tests {
 
     #[test]
     fn all_nodes_assume_ipv6_overhead_if_one_uses_ipv6() {
-        let (v4, v6) = ("192.0.2.1", "2001:db8::1");
+        let v4 = "192.0.2.1";
+        let v6 = "2001:db8::1";
         for (vteps, expected) in [
             ([v4, v4, v4], 1450),
             ([v4, v4, v6], 1430),

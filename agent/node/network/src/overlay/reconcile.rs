@@ -186,7 +186,10 @@ impl Overlay {
         active: &[(String, NetworkConfig)],
         links: &LinkSnapshot,
     ) -> Vec<DesiredTunnel> {
-        let (Some(local_vtep), Some(port)) = (&self.tunnels.local_vtep, self.tunnel_port()) else {
+        let Some(local_vtep) = &self.tunnels.local_vtep else {
+            return Vec::new();
+        };
+        let Some(port) = self.tunnel_port() else {
             return Vec::new();
         };
         let local = self.tunnels.source_address(links);
@@ -347,7 +350,8 @@ fn disable_ipv6_autoconf(tunnel: &DesiredTunnel, config: &NetworkConfig) {
 }
 
 fn tunnel_warning(error: &Error, tunnel: &DesiredTunnel) -> String {
-    let (name, network) = (&tunnel.port.name, &tunnel.network);
+    let name = &tunnel.port.name;
+    let network = &tunnel.network;
     let reason = match &tunnel.vxlan {
         Some(vxlan) if error.kind == Kind::Conflict => format!(
             "UDP port {} is taken by what `ss -ulpn` names: end that, or start the agent with --no-vxlan",

@@ -169,7 +169,8 @@ fn host_ports(sandbox: &Sandbox) -> impl Iterator<Item = (Protocol, IpAddr, u16)
     sandbox.ports.iter().flat_map(|(port, bindings)| {
         let protocol = parse_port(port).map(|(_, protocol)| protocol);
         bindings.iter().filter_map(move |binding| {
-            let (host, port) = (&binding.host_ip, &binding.host_port);
+            let host = &binding.host_ip;
+            let port = &binding.host_port;
             Some((protocol?, host.parse().ok()?, port.parse().ok()?))
         })
     })
@@ -305,8 +306,10 @@ pub(crate) fn published_ports(sandbox: &Sandbox, mode: &str) -> Vec<PublishedPor
             continue;
         };
         for binding in bindings {
-            let (Ok(host), Ok(host_port)) = (binding.host_ip.parse(), binding.host_port.parse())
-            else {
+            let Ok(host) = binding.host_ip.parse() else {
+                continue;
+            };
+            let Ok(host_port) = binding.host_port.parse() else {
                 continue;
             };
             let host: IpAddr = host;

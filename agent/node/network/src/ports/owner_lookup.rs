@@ -15,7 +15,8 @@ const NO_INODE: &str = "0";
 
 /// Returns the name of the process that holds the address, or `None` if none is visible.
 pub(super) fn owning_process(protocol: Protocol, address: SocketAddr) -> Option<String> {
-    let (ip, port) = (address.ip(), address.port());
+    let ip = address.ip();
+    let port = address.port();
     let own = to_proc_hex(ip);
     let collides = |other: &str| ip.is_unspecified() || is_any(other) || other == own;
     let family = if ip.is_ipv4() { "" } else { "6" };

@@ -436,7 +436,8 @@ pub(super) fn parse_range(text: &str) -> Option<Option<RangeInclusive<u16>>> {
         return Some(None);
     }
     let (first, last) = text.split_once('-').unwrap_or((text, text));
-    let (first, last): (u16, u16) = (first.parse().ok()?, last.parse().ok()?);
+    let first: u16 = first.parse().ok()?;
+    let last: u16 = last.parse().ok()?;
     (first != 0 && first <= last).then_some(Some(first..=last))
 }
 

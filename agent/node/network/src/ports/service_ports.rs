@@ -124,10 +124,14 @@ pub(super) fn reserve(
             current.insert(Failure::new(port, Cause::NoAddress { interface }));
         }
     }
-    let (now, mut busy_v4) = (Instant::now(), BTreeSet::new());
+    let now = Instant::now();
+    let mut busy_v4 = BTreeSet::new();
     for port in &desired {
-        let (owner, published) = (&port.owner, &port.published);
-        let (protocol, host, number) = (published.protocol, published.host, published.port);
+        let owner = &port.owner;
+        let published = &port.published;
+        let protocol = published.protocol;
+        let host = published.host;
+        let number = published.port;
         // If the IPv4 port is in use, skip IPv6 too. For UDP, the kernel might otherwise let both
         // sockets share it.
         if allocator.holds(owner, protocol, host, number)

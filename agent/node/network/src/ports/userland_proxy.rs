@@ -79,7 +79,8 @@ impl UserlandProxy {
             rustix::net::listen(&socket, BACKLOG)?;
             Socket::Tcp(Async::new(TcpListener::from(socket))?)
         };
-        let (socket, targets) = (Arc::new(socket), Arc::new(Targets::default()));
+        let socket = Arc::new(socket);
+        let targets = Arc::new(Targets::default());
         let (shutdown_tx, shutdown) = bounded(1);
         let serving = serve(socket.clone(), targets.clone(), shutdown.clone());
         skep_base::threads::spawn(or(serving, wait_for_shutdown(shutdown))).detach();
@@ -146,7 +147,8 @@ async fn serve_tcp(listener: &Async<TcpListener>, targets: &Arc<Targets>, shutdo
             Timer::after(ERROR_BACKOFF).await;
             continue;
         };
-        let (targets, shutdown) = (targets.clone(), shutdown.clone());
+        let targets = targets.clone();
+        let shutdown = shutdown.clone();
         skep_base::threads::spawn(async move {
             let proxied = async {
                 if let Err(e) = proxy_tcp(&client, &targets).await {

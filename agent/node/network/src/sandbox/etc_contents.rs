@@ -62,7 +62,8 @@ impl HostFiles {
         sandbox: &Sandbox,
     ) -> String {
         let mut resolvers = ResolvConf::parse(&read_or_empty(&self.resolv_conf));
-        let (is_host, has_dns) = (sandbox.netns.is_none(), sandbox.has_dns(catalog));
+        let is_host = sandbox.netns.is_none();
+        let has_dns = sandbox.has_dns(catalog);
         if !is_host && !has_dns && resolvers.servers == ["127.0.0.53"] {
             resolvers = ResolvConf::parse(&read_or_empty(&self.resolv_conf_behind_stub));
         }
@@ -96,7 +97,8 @@ impl HostFiles {
             linked_hosts(containers, request),
         ]
         .concat();
-        let (hostname, domain) = (&request.hostname, &request.domainname);
+        let hostname = &request.hostname;
+        let domain = &request.domainname;
         sandbox.hosts = render_hosts(&addresses, hostname, domain, &others, gateway.as_deref());
     }
 }

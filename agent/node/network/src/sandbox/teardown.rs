@@ -61,7 +61,8 @@ impl Teardowns {
             .iter()
             .filter(|e| !endpoint::addresses(e).is_empty());
         let veths: Vec<String> = addressed.map(endpoint::veth_name).collect();
-        let (id, links) = (container.to_owned(), veths.clone());
+        let id = container.to_owned();
+        let links = veths.clone();
         let job = move || tear_down(&id, &addresses, &links, macvlan_links, netns_dir.as_ref());
         let work = Arc::new(Mutex::new(Some(job)));
         let shared = work.clone();

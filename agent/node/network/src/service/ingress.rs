@@ -86,7 +86,8 @@ impl IngressRouting {
                 .map_or_else(String::new, |last| last.0.clone());
         }
         for (container, member) in members {
-            let (routes, open) = (&services.return_routes, services.open_ports(member.task));
+            let routes = &services.return_routes;
+            let open = services.open_ports(member.task);
             let installed = self.installed.get(&container);
             if !is_scan
                 && installed.is_some_and(|(old_routes, old_ports)| {

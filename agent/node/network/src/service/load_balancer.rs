@@ -78,7 +78,8 @@ impl LoadBalancer {
     pub(crate) fn start_update(&mut self, services: Services) -> Services {
         let previous = std::mem::replace(&mut self.services, services);
         let backends = self.services.backends();
-        let (old_owners, new_owners) = (previous.address_owners(), self.services.address_owners());
+        let old_owners = previous.address_owners();
+        let new_owners = self.services.address_owners();
         self.exited_backends.retain(|address| {
             backends.contains(address) && old_owners.get(address) == new_owners.get(address)
         });
@@ -234,7 +235,8 @@ impl LoadBalancer {
         if self.is_paused || !self.has_rewritten || count < PAUSE_CONTAINERS_MIN {
             return None;
         }
-        (self.is_paused, self.has_rewritten) = (true, false);
+        self.is_paused = true;
+        self.has_rewritten = false;
         Some((PAUSE_PER_CONTAINER * count as u32).min(PAUSE_MAX))
     }
 

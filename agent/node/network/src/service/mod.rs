@@ -218,13 +218,18 @@ fn expand_port(
         u16::try_from(port.published_port),
         u16::try_from(port.target_port),
     );
-    let (Some(protocol), (Ok(number @ 1..), Ok(target)), false) =
-        (protocol, numbers, port.publish_mode == "host")
-    else {
+    let Some(protocol) = protocol else {
         return Vec::new();
     };
+    let (Ok(number @ 1..), Ok(target)) = numbers else {
+        return Vec::new();
+    };
+    if port.publish_mode == "host" {
+        return Vec::new();
+    }
     let backends = |is_v4: bool| {
-        let (mut targets, mut local_targets) = (Vec::new(), Vec::new());
+        let mut targets = Vec::new();
+        let mut local_targets = Vec::new();
         for backend in &service.backends {
             let by_ingress =
                 ingress.and_then(|ingress| backend_address(backend, is_v4, Some(ingress)));

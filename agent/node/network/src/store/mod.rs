@@ -310,7 +310,8 @@ impl Catalog {
             let mut prefixes = spec.ipam.config.iter().filter_map(parse_subnet);
             prefixes.any(|s| s.prefix.addr().is_ipv4() == v4)
         };
-        let (has_v4, has_v6) = (has(true), has(false));
+        let has_v4 = has(true);
+        let has_v6 = has(false);
         let mut missing = Vec::new();
         if spec.enable_ipv4 != Some(false) && !has_v4 {
             missing.push(self.free_subnet(occupied)?);

@@ -7,7 +7,8 @@ use simple_dns::{CLASS, Name, Packet, QCLASS, QTYPE, Question, TYPE};
 /// Resolves a name's IPv6 addresses over TCP.
 fn resolve_v6(netns: &Path, name: &str) -> Vec<IpAddr> {
     let mut query = Packet::new_query(78);
-    let (kind, class) = (QTYPE::TYPE(TYPE::AAAA), QCLASS::CLASS(CLASS::IN));
+    let kind = QTYPE::TYPE(TYPE::AAAA);
+    let class = QCLASS::CLASS(CLASS::IN);
     let name = Name::new(name).unwrap();
     query
         .questions

@@ -256,7 +256,8 @@ fn task_replies_through_the_ingress_node() {
         serve_lines(&web_ns, 80);
         serve_udp(&web_ns, 80);
         let task = web.sandbox.endpoints["ingress"].clone();
-        let (v4, v6) = (ip(&task.ip_address), ip(&task.global_ipv6_address));
+        let v4 = ip(&task.ip_address);
+        let v6 = ip(&task.global_ipv6_address);
         let far = test_node.attach_to_ingress(
             "far",
             &[

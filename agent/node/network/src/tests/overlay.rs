@@ -66,7 +66,8 @@ impl Drop for NodeThread {
 /// addresses, and their link has the MTU `mtu`.
 pub(super) fn two_nodes(mtu: u32, test: impl FnOnce(&NodeThread, &NodeThread)) {
     skep_compat::require_root();
-    let (one, two) = (NodeThread::new(), NodeThread::new());
+    let one = NodeThread::new();
+    let two = NodeThread::new();
     let peer_netns = two.namespace.as_raw_fd();
     one.run(move |_| {
         let mut links = Links::open().unwrap();
@@ -184,10 +185,8 @@ pub(super) fn routes(vteps: [&str; 2], on_one: &[Address], on_two: &[Address]) -
             mac: mac_for_ip(address.ip),
         }
     };
-    let (one, two) = (
-        on_one.iter().map(on_node("one")),
-        on_two.iter().map(on_node("two")),
-    );
+    let one = on_one.iter().map(on_node("one"));
+    let two = on_two.iter().map(on_node("two"));
     Routes {
         endpoints: one.chain(two).collect(),
         nodes: vec![

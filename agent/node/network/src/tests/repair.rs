@@ -126,7 +126,8 @@ fn repair_reverts_external_changes_and_leaves_foreign_links_alone() {
         ];
         let expected = before.clone();
         for damage in damages {
-            let (expected, label) = (expected.clone(), format!("{damage:?}"));
+            let expected = expected.clone();
+            let label = format!("{damage:?}");
             one.run(move |node| {
                 Links::open().unwrap().apply(&damage).unwrap();
                 node.controller().repair().unwrap();

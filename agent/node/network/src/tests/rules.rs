@@ -40,7 +40,8 @@ fn no_packet_passes_between_old_rules_and_new_ones() {
             socket.set_nonblocking(true).unwrap();
             socket
         };
-        let (redirected, missed) = (bound(8081), bound(8080));
+        let redirected = bound(8081);
+        let missed = bound(8080);
         let received = |socket: &UdpSocket| {
             let mut count = 0;
             while socket.recv(&mut [0; 8]).is_ok() {
@@ -48,7 +49,8 @@ fn no_packet_passes_between_old_rules_and_new_ones() {
             }
             count
         };
-        let (mut right, mut wrong) = (0, 0);
+        let mut right = 0;
+        let mut wrong = 0;
         let changed = AtomicBool::new(false);
         std::thread::scope(|scope| {
             scope.spawn(|| {

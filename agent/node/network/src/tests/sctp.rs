@@ -56,11 +56,9 @@ fn sctp_ports_are_forwarded_in_both_directions_and_balanced() {
             attach.ports.insert("80/sctp".into(), binding("", 8000));
         });
         let (two, two_ns) = node.attach("two", "front");
-        let (client, server, other) = (
-            raw_socket(&external),
-            raw_socket(&one_ns),
-            raw_socket(&two_ns),
-        );
+        let client = raw_socket(&external);
+        let server = raw_socket(&one_ns);
+        let other = raw_socket(&two_ns);
         let send = |from: u16, to: u16| {
             let init = packet(from, to, 0, INIT);
             client.send_to(&init, "192.0.2.1:0").unwrap();

@@ -138,7 +138,7 @@ fn compile_arch(profile: &Profile, arch: Arch) -> Vec<Instruction> {
 /// right branch.
 fn emit_search(ranges: &[SyscallRange]) -> Vec<Instruction> {
     let (left, right) = ranges.split_at(ranges.len() / 2);
-    let (Some(middle), false) = (right.first(), left.is_empty()) else {
+    let Some(middle) = right.first().filter(|_| !left.is_empty()) else {
         return right
             .first()
             .map(|range| range.code.clone())
@@ -277,7 +277,8 @@ mod tests {
                 (args[at / 8] >> (8 * (at % 8))) as u32
             }
         };
-        let (mut at, mut a) = (0_usize, 0_u32);
+        let mut at = 0_usize;
+        let mut a = 0_u32;
         loop {
             let i = program[at];
             let jump = |holds: bool| usize::from(if holds { i.jt } else { i.jf });

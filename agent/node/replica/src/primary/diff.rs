@@ -65,10 +65,12 @@ impl Table {
     }
 
     fn content(&self, sender: &mut Sender) -> io::Result<Hash> {
-        let (mut content, mut from) = (HOLE, 0);
+        let mut content = HOLE;
+        let mut from = 0;
         while let Some(chunk) = self.next(from)? {
             sender.tick()?;
-            (content, from) = (blocks::extend(content, chunk, &self.get(chunk)?), chunk + 1);
+            content = blocks::extend(content, chunk, &self.get(chunk)?);
+            from = chunk + 1;
         }
         Ok(content)
     }
@@ -112,7 +114,8 @@ pub(super) fn run(
     state: State,
     buffer: &mut [u8],
 ) -> io::Result<bool> {
-    let (old, sent) = (volume.index.get(id).state, volume.outcome.sent);
+    let old = volume.index.get(id).state;
+    let sent = volume.outcome.sent;
     let mut diff = Diff {
         volume,
         sender,
@@ -203,7 +206,8 @@ impl Diff<'_, '_, '_> {
     /// Compares each chunk that has data on either side, and returns the file's hash.
     fn compare(&mut self, table: &Table) -> io::Result<Hash> {
         let chunks = self.size.div_ceil(CHUNK_BYTES);
-        let (mut content, mut from) = (HOLE, 0);
+        let mut content = HOLE;
+        let mut from = 0;
         loop {
             let mut next = table.next(from)?;
             if next != Some(from) {
@@ -216,12 +220,14 @@ impl Diff<'_, '_, '_> {
             }
             let Some(chunk) = next else { break };
             self.sender.tick()?;
-            let (old, new) = (table.get(chunk)?, self.read(chunk)?);
+            let old = table.get(chunk)?;
+            let new = self.read(chunk)?;
             if old != new {
                 self.put(chunk, &old, &new)?;
                 table.set(chunk, new.as_flattened())?;
             }
-            (content, from) = (blocks::extend(content, chunk, &new), chunk + 1);
+            content = blocks::extend(content, chunk, &new);
+            from = chunk + 1;
         }
         match chunks {
             0 | 1 => disk::remove_file(&table.path)?,
@@ -254,7 +260,8 @@ impl Diff<'_, '_, '_> {
             _ => blocks::WRITE,
         });
         for (action, range) in blocks::runs(&actions) {
-            let (id, offset) = (self.id, chunk * CHUNK_BYTES + range.start as u64);
+            let id = self.id;
+            let offset = chunk * CHUNK_BYTES + range.start as u64;
             if action == blocks::WRITE {
                 let data = &self.buffer[range.start..range.end.min(self.length(chunk))];
                 self.volume

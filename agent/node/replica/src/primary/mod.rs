@@ -207,7 +207,8 @@ impl<'a> Round<'a> {
             let text = "the volume was in use during every pause; if this lasts, stop what writes to it from outside its containers";
             return Err(io::Error::other(text).into());
         };
-        let (needed, files) = (cost.in_pause().max(overrun.allowed * 3 / 2), cost.files);
+        let needed = cost.in_pause().max(overrun.allowed * 3 / 2);
+        let files = cost.files;
         if self.sender.cost.bytes > cost.bytes {
             cost = std::mem::take(&mut self.sender.cost);
         }

@@ -38,14 +38,18 @@ pub(super) fn run(
     check: Check,
     is_last: bool,
 ) -> io::Result<()> {
-    let (data, stamps) = (volume.source.data.clone(), Stamps::new(volume.source)?);
-    (volume.outcome.files, volume.outcome.bytes, volume.stamp_sum) = (0, 0, Some(0));
+    let data = volume.source.data.clone();
+    let stamps = Stamps::new(volume.source)?;
+    volume.outcome.files = 0;
+    volume.outcome.bytes = 0;
+    volume.stamp_sum = Some(0);
     volume
         .index
         .links
         .values_mut()
         .for_each(|link| link.is_seen = false);
-    let (seen, buffer) = (IdSet::default(), vec![0; CHUNK]);
+    let seen = IdSet::default();
+    let buffer = vec![0; CHUNK];
     let mut pass = Pass {
         volume,
         sender,
@@ -130,7 +134,8 @@ impl Pass<'_, '_, '_> {
 
     /// Brings an inode up to date. Returns false if that must wait for the next pass.
     fn update(&mut self, entry: &Entry, id: Id) -> io::Result<bool> {
-        let (old, stamp) = (self.volume.index.get(id), self.stamps.of(entry));
+        let old = self.volume.index.get(id);
+        let stamp = self.stamps.of(entry);
         let looks_unchanged = stamp != 0 && stamp == old.state.stamp;
         if looks_unchanged && self.check == Check::Timestamps {
             self.volume.bind(id, entry.identity);
@@ -214,7 +219,8 @@ impl Pass<'_, '_, '_> {
 
     fn read(&mut self, file: &File, id: Id, mut state: State) -> io::Result<bool> {
         let is_worth_cloning = state.size >= CLONE_BYTES_MIN && self.stamps.expects_reflinks();
-        let (start, avoidable) = (Instant::now(), self.sender.cost.avoidable);
+        let start = Instant::now();
+        let avoidable = self.sender.cost.avoidable;
         if self.sender.is_paused() {
             // A pause does not wait for writeback, and without that the stamp proves nothing.
             state.stamp = 0;
@@ -273,6 +279,7 @@ impl Pass<'_, '_, '_> {
 
 fn has_same_ctime(file: &File, entry: &Entry) -> io::Result<bool> {
     use std::os::unix::fs::MetadataExt;
-    let (now, then) = (file.metadata()?, entry.stat.stx_ctime);
+    let now = file.metadata()?;
+    let then = entry.stat.stx_ctime;
     Ok((now.ctime(), now.ctime_nsec()) == (then.tv_sec, then.tv_nsec.into()))
 }

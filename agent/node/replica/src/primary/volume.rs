@@ -95,13 +95,15 @@ impl<'a> Volume<'a> {
         else {
             return Ok(false);
         };
-        let (stamps, mut sum) = (stamps::Stamps::new(self.source)?, Some(0));
+        let stamps = stamps::Stamps::new(self.source)?;
+        let mut sum = Some(0);
         let is_complete = walk(&self.source.data, &mut |entry| {
             sender.tick()?;
             sum = stamps::add(sum, stamps.of(entry));
             Ok(sum.map(|_| 0))
         })?;
-        (self.outcome.files, self.outcome.bytes) = (verified.files, verified.bytes);
+        self.outcome.files = verified.files;
+        self.outcome.bytes = verified.bytes;
         Ok(is_complete && sum == verified.stamp_sum)
     }
 
@@ -155,7 +157,8 @@ impl<'a> Volume<'a> {
     /// Updates the local manifest, and returns the end of its committed part.
     fn fetch_manifest(&mut self, sender: &mut Sender, check: Check) -> io::Result<Mark> {
         let path = self.source.state.join("manifest");
-        let (file, mut writeback) = (Arc::new(disk::open_rw(&path)?), Writeback::default());
+        let file = Arc::new(disk::open_rw(&path)?);
+        let mut writeback = Writeback::default();
         let verify = check == Check::Contents;
         let mut reply = sender.ask(&Request::Manifest {
             volume: self.number,

@@ -15,7 +15,8 @@ pub(super) fn is_due(index: &Index) -> bool {
 }
 
 pub(super) fn run(replica: &mut Replica) -> io::Result<()> {
-    let (old, head) = (replica.manifest(), replica.head);
+    let old = replica.manifest();
+    let head = replica.head;
     let manifest = head.manifest ^ 1;
     let mut new = Appender::open(
         replica.dir.join(format!("manifest-{manifest}")),
@@ -45,7 +46,8 @@ pub(super) fn run(replica: &mut Replica) -> io::Result<()> {
     {
         new.append(&Record::State(id, inode.state, inode.origin))?;
     }
-    let (committed, links) = (new.end, Vec::from_iter(index.links.keys().copied()));
+    let committed = new.end;
+    let links = Vec::from_iter(index.links.keys().copied());
 
     let end = index.load_staged(&old, head.committed)?;
     copy_current(&index, &mut new, head.committed, end.offset)?;

@@ -20,7 +20,8 @@ const GROUP_CHUNKS: u64 = GROUP_SPAN / CHUNK_BYTES;
 
 /// Returns where a journal has the action and the data for an offset of its file.
 fn places(offset: u64) -> (u64, u64) {
-    let (group, within) = (offset / GROUP_SPAN * GROUP_BYTES, offset % GROUP_SPAN);
+    let group = offset / GROUP_SPAN * GROUP_BYTES;
+    let within = offset % GROUP_SPAN;
     (group + within / BLOCK_BYTES, group + BLOCK_BYTES + within)
 }
 
@@ -32,8 +33,8 @@ fn next_in_journal(journal: &File, chunk: u64) -> io::Result<Option<u64>> {
 
 /// Lays a journal's blocks of a chunk over `buffer`, and returns their actions.
 fn overlay(journal: &File, chunk: u64, buffer: &mut [u8]) -> io::Result<[u8; CHUNK_BLOCKS]> {
-    let (mut actions, (action_place, data_place)) =
-        ([0; CHUNK_BLOCKS], places(chunk * CHUNK_BYTES));
+    let mut actions = [0; CHUNK_BLOCKS];
+    let (action_place, data_place) = places(chunk * CHUNK_BYTES);
     blocks::read_padded(journal, &mut actions, action_place)?;
     for (action, range) in blocks::runs(&actions) {
         match action {
@@ -61,7 +62,8 @@ pub(super) fn apply(
         return Ok(());
     }
     let mut writer = Writer::open(path.to_owned(), false)?;
-    let (mut buffer, mut from) = (vec![0; CHUNK], 0);
+    let mut buffer = vec![0; CHUNK];
+    let mut from = 0;
     while let Some(chunk) =
         next_in_journal(&journal, from)?.filter(|chunk| chunk * CHUNK_BYTES < size)
     {
@@ -187,7 +189,8 @@ impl Reader {
         } else {
             self.extent.min(CHUNK_BYTES)
         };
-        let (mut buffer, mut from) = (vec![0; (whole as usize).next_multiple_of(BLOCK)], 0);
+        let mut buffer = vec![0; (whole as usize).next_multiple_of(BLOCK)];
+        let mut from = 0;
         while let Some(chunk) = self.next(from)? {
             let hashes = match self.read(chunk, &mut buffer) {
                 Err(error) if error.raw_os_error() == Some(libc::EIO) => {
@@ -230,8 +233,10 @@ impl Reader {
 
 /// Copies a file to another file system. Blocks of zeros become holes.
 pub(super) fn copy(from: &Path, to: &Path, writeback: &mut Writeback) -> io::Result<()> {
-    let (file, mut writer) = (disk::open(from)?, Writer::open(to.to_owned(), false)?);
-    let (mut buffer, mut next) = (vec![0; CHUNK], 0);
+    let file = disk::open(from)?;
+    let mut writer = Writer::open(to.to_owned(), false)?;
+    let mut buffer = vec![0; CHUNK];
+    let mut next = 0;
     while let Some(chunk) = blocks::next_data(&file, next, CHUNK_BYTES)? {
         blocks::read_padded(&file, &mut buffer, chunk * CHUNK_BYTES).on("read", from)?;
         let actions = buffer.chunks(BLOCK).map(|block| {

@@ -48,7 +48,8 @@ impl Store {
         let Some(dir) = disk::if_found(disk::open(root))? else {
             return Ok(store);
         };
-        let (mut commits, mut are_finished) = (Vec::new(), true);
+        let mut commits = Vec::new();
+        let mut are_finished = true;
         disk::each_name(&dir, |name| {
             let name = name.to_str().unwrap_or_default();
             if name.starts_with(replica::COMMIT_PREFIX) {
@@ -57,7 +58,8 @@ impl Store {
                 && let Err(error) = replica.recover().and_then(|()| replica.check_files())
             {
                 log::warn!("the replica of volume {name} is incomplete: {error}");
-                (replica.status.position, are_finished) = (None, false);
+                replica.status.position = None;
+                are_finished = false;
             }
             Ok(())
         })

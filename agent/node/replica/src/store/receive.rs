@@ -97,10 +97,8 @@ impl Session<'_> {
                 .map_err(io::Error::other)
         };
         admit_all()?;
-        let (store, names) = (
-            self.store,
-            Vec::from_iter(volumes.iter().map(|(name, _)| name.as_str())),
-        );
+        let store = self.store;
+        let names = Vec::from_iter(volumes.iter().map(|(name, _)| name.as_str()));
         let replicas = self.wire.during(|| store.lock_all(&names))?;
         // The lock's last holder may have promoted or removed the replica.
         admit_all()?;
@@ -198,7 +196,8 @@ impl Session<'_> {
             end = stage.manifest.end;
         }
         let path = member.replica.manifest();
-        let (file, mut checksum) = (disk::open(&path)?, [0; 8]);
+        let file = disk::open(&path)?;
+        let mut checksum = [0; 8];
         blocks::read_padded(&file, &mut checksum, have.offset.saturating_sub(8).into())
             .on("read", &path)?;
         let start = if have.offset <= end.offset && checksum == have.checksum {
@@ -232,7 +231,9 @@ impl Session<'_> {
             rounds.len() == self.members.len(),
             "the commit names other volumes than its round",
         )?;
-        let (commit, mut heads, mut growth) = (disk::random()?, Vec::new(), 0);
+        let commit = disk::random()?;
+        let mut heads = Vec::new();
+        let mut growth = 0;
         for (member, round) in self.members.iter_mut().zip(rounds) {
             let Some(round) = *round else {
                 member.check_unchanged()?;
@@ -248,7 +249,8 @@ impl Session<'_> {
             let (stage, replica) = member.open(&mut self.wire)?;
             growth += self.wire.during(|| stage.prepare(replica))?;
             Space::of(&replica.dir)?.with_reserve().require(growth)?;
-            let (serial, committed) = (replica.head.serial + 1, stage.manifest.end);
+            let serial = replica.head.serial + 1;
+            let committed = stage.manifest.end;
             heads.push(Some(Head {
                 position,
                 serial,
@@ -284,7 +286,8 @@ fn member<'m, 'a>(members: &'m mut [Member<'a>], number: u8) -> io::Result<&'m m
 impl<'a> Member<'a> {
     /// Checks the primary's epoch, and creates the replica if there is none.
     fn begin(&mut self) -> io::Result<Summary> {
-        let (replica, epoch) = (&mut self.replica, self.epoch);
+        let replica = &mut self.replica;
+        let epoch = self.epoch;
         replica.recover()?;
         let refusal = match replica.head.position.map(|position| position.epoch) {
             Some(own) if own.volume != epoch.volume => {

@@ -92,7 +92,8 @@ impl<'a> Replica<'a> {
     pub(super) fn recover(&mut self) -> io::Result<()> {
         self.status.position = None;
         self.status.exists = disk::size_of(&self.dir)?.is_some();
-        let (next, head) = (self.dir.join("next"), self.dir.join("head"));
+        let next = self.dir.join("next");
+        let head = self.dir.join("head");
         if let Some(prepared) = disk::load::<Head>(&next)? {
             match disk::size_of(&self.commit_path(prepared.commit))? {
                 Some(_) => {
@@ -159,7 +160,8 @@ impl<'a> Replica<'a> {
         ids.retain(|id| index.get(*id).is_file());
         let mut writeback = skep_images::Writeback::default();
         for id in &ids {
-            let (file, size) = (self.file(*id), index.get(*id).state.size);
+            let file = self.file(*id);
+            let size = index.get(*id).state.size;
             data::apply(&journals.join(id.to_string()), &file, size, &mut writeback)
                 .on("update", &file)?;
         }
@@ -190,7 +192,8 @@ impl<'a> Replica<'a> {
 
     pub(super) fn set_head(&mut self, head: Head) -> io::Result<()> {
         disk::save(&self.dir.join("head"), &head)?;
-        (self.head, self.status.position) = (head, head.position);
+        self.head = head;
+        self.status.position = head.position;
         Ok(())
     }
 
@@ -208,7 +211,8 @@ impl<'a> Replica<'a> {
     }
 
     pub(super) fn remove(&mut self) -> io::Result<()> {
-        (self.head, self.status.position) = (Head::default(), None);
+        self.head = Head::default();
+        self.status.position = None;
         self.store.publish([&*self].into_iter());
         if disk::size_of(&self.dir)?.is_some() {
             disk::remove_file(&self.dir.join("head"))?;
@@ -239,7 +243,8 @@ pub(super) fn commit(members: &mut [(&mut Replica, Head)]) -> io::Result<()> {
     disk::sync(&store.root)?;
     for (replica, head) in members {
         disk::rename(&replica.dir.join("next"), &replica.dir.join("head"))?;
-        (replica.head, replica.status.position) = (*head, head.position);
+        replica.head = *head;
+        replica.status.position = head.position;
     }
     disk::remove_file(&record)
 }

@@ -115,7 +115,8 @@ impl Stage {
     ) -> io::Result<()> {
         for id in self.index.ids() {
             let inode = self.index.get(id);
-            let (old, is_known) = (inode.state, inode.state.content != UNKNOWN);
+            let old = inode.state;
+            let is_known = inode.state.content != UNKNOWN;
             if !inode.is_file() || (is_known && !verify) {
                 continue;
             }
@@ -215,7 +216,8 @@ impl Stage {
         if let Some((current, writer)) = self.current.take() {
             return ensure(current == id, "the primary left a file unfinished").map(|()| writer);
         }
-        let (inode, file) = (self.index.get(id), replica.file(id));
+        let inode = self.index.get(id);
+        let file = replica.file(id);
         ensure(inode.is_file(), "the primary sent data for what is no file")?;
         if !inode.is_committed {
             return Writer::open(file, false);
@@ -265,7 +267,8 @@ impl Stage {
         ensure(self.current.is_none(), "the primary left a file unfinished")?;
         self.index.check_complete()?;
         self.writeback.finish().on("write to", &replica.dir)?;
-        let (journals, mut growth) = (ids_in(&replica.journals())?, 0);
+        let journals = ids_in(&replica.journals())?;
+        let mut growth = 0;
         let allocated = |path: std::path::PathBuf| {
             path.metadata()
                 .map(|found| found.blocks() * 512)

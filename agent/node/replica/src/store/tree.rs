@@ -32,7 +32,8 @@ pub(super) fn build(replica: &mut Replica, target: &Path) -> io::Result<()> {
         replica.head.position.is_some(),
         "this node has no complete copy; choose another node",
     )?;
-    let (index, path) = (replica.index()?, replica.manifest());
+    let index = replica.index()?;
+    let path = replica.manifest();
     let mut links = Vec::new();
     manifest::scan(
         &path,
@@ -72,7 +73,9 @@ impl Builder<'_, '_> {
         let enter = |dir: &File, name: &Path| {
             disk::open_at(dir, name, OFlags::DIRECTORY | OFlags::NOFOLLOW)
         };
-        let (mut dir, mut levels, mut count) = (disk::open(target)?, vec![(ROOT, 0)], 0);
+        let mut dir = disk::open(target)?;
+        let mut levels = vec![(ROOT, 0)];
+        let mut count = 0;
         self.built.insert(ROOT);
         while let Some((id, next)) = levels.pop() {
             let Some((_, offset)) = links.get(next).filter(|(parent, _)| *parent == id) else {
@@ -116,8 +119,10 @@ impl Builder<'_, '_> {
     }
 
     fn link(&mut self, id: Id, dir: &File, name: &Path) -> io::Result<()> {
-        let (inode, attributes) = (self.index.get(id), self.attributes(id)?);
-        let (file, made) = (self.replica.file(id), self.scratch.join(id.to_string()));
+        let inode = self.index.get(id);
+        let attributes = self.attributes(id)?;
+        let file = self.replica.file(id);
+        let made = self.scratch.join(id.to_string());
         let link = |from: &Path| linkat(CWD, from, dir, name, AtFlags::empty());
         if !self.built.insert(id) {
             return Ok(link(if self.in_scratch.contains(id) {
@@ -150,7 +155,8 @@ pub(super) fn take(replica: &mut Replica, data: &Path, epoch: Epoch) -> io::Resu
     disk::open(data)?;
     replica.reset(epoch.volume)?;
     let mut manifest = Appender::open(replica.manifest(), Mark::default())?;
-    let (mut ids, mut writeback) = (HashMap::new(), Writeback::default());
+    let mut ids = HashMap::new();
+    let mut writeback = Writeback::default();
     let is_complete = walk(data, &mut |entry| {
         let new = ids.len() as Id;
         let id = *ids.entry(entry.identity).or_insert(new);
@@ -158,7 +164,8 @@ pub(super) fn take(replica: &mut Replica, data: &Path, epoch: Epoch) -> io::Resu
             let inode = entry.pin()?.ok_or_else(|| invalid(IN_USE))?;
             let mut content = HOLE;
             if entry.kind() == FileType::RegularFile {
-                let (from, to) = (disk::path_of(&inode), replica.file(id));
+                let from = disk::path_of(&inode);
+                let to = replica.file(id);
                 match linkat(CWD, &from, CWD, &to, AtFlags::SYMLINK_FOLLOW) {
                     // An immutable file cannot be linked.
                     Err(Errno::XDEV | Errno::PERM | Errno::MLINK) => {

@@ -124,8 +124,10 @@ fn cut_at_every_write(flush: fn(&Path)) {
         patch(&pair.path(name), offset, 5000);
     }
     run(&pair.primary, "rm a/gone && truncate -s 3000 b/log");
-    let (new, images) = (originals(&pair.primary), Arc::new(Mutex::new(Vec::new())));
-    let (path, list) = (disk.path.clone(), Arc::clone(&images));
+    let new = originals(&pair.primary);
+    let images = Arc::new(Mutex::new(Vec::new()));
+    let path = disk.path.clone();
+    let list = Arc::clone(&images);
     let hook: Hook = Arc::new(move || {
         flush(&path);
         list.lock().unwrap().push(cut_power(&path));
@@ -304,7 +306,9 @@ fn with_reflinks_a_pause_reads_no_large_file() {
     ] {
         let disk = Disk::new(mkfs, 320);
         let mut pair = Pair::on(Some(&disk.path), Some(&disk.path));
-        let (dir, db, mut frozen) = (pair.primary.clone(), pair.path("a/db"), Tree::new());
+        let dir = pair.primary.clone();
+        let db = pair.path("a/db");
+        let mut frozen = Tree::new();
         patch(&db, 0, 4 * MB);
         let before_freeze = Box::new(|| {
             patch(&db, MB, 100);
@@ -359,7 +363,8 @@ fn only_a_disk_that_takes_no_writes_counts_as_read_only() {
         let disk = Disk::new(mkfs, 320);
         // The link stands for an unreadable inode on a disk that works.
         run(disk.dir.path(), "touch disk/file && ln -s disk/file link");
-        let (file, link) = (disk.path.join("file"), disk.dir.path().join("link"));
+        let file = disk.path.join("file");
+        let link = disk.dir.path().join("link");
         for (script, is_read_only) in [
             ("mount -o remount,ro disk", true),
             ("mount -o remount,rw disk", false),

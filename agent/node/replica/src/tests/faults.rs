@@ -254,7 +254,8 @@ fn invalid_messages_are_refused() {
     ] {
         assert_fails(play(&script(1, "a", change)), text);
     }
-    let (valid, mut random) = (script(1, "a", link(0, "second", 1)), Random(0));
+    let valid = script(1, "a", link(0, "second", 1));
+    let mut random = Random(0);
     for place in 0..valid.len() {
         let mut bytes = valid.clone();
         bytes[place] ^= 1 << random.below(8);

@@ -209,7 +209,9 @@ impl Pair {
     fn round_with(&mut self, writers: Writers) -> Result<Outcome, RoundError> {
         self.trace = Trace::default();
         let (socket, mut other) = UnixStream::pair().unwrap();
-        let (store, trace, refuses) = (&self.store, &self.trace, self.refuses_after_freeze);
+        let store = &self.store;
+        let trace = &self.trace;
+        let refuses = self.refuses_after_freeze;
         let admit = move |_: &str, _| match refuses && trace.freezes.load(Relaxed) > 0 {
             true => Err("not the primary".to_owned()),
             false => Ok(()),

@@ -95,7 +95,8 @@ fn a_round_locks_only_its_volumes_and_thaws_when_cancelled() {
     let mut pair = Pair::new();
     pair.sync();
     patch(&pair.path("a/file"), 0, 8);
-    let (store, trace) = (&pair.store, Trace::default());
+    let store = &pair.store;
+    let trace = Trace::default();
     std::thread::scope(|scope| {
         let (mut near, mut far) = UnixStream::pair().unwrap();
         scope.spawn(move || store.receive_round(&mut far, &|_, _| Ok(())).unwrap_err());

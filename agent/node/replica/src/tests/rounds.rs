@@ -6,13 +6,17 @@ use std::os::unix::fs::MetadataExt;
 
 /// Changes the volumes before, during and after each round, and makes half of the rounds fail.
 fn random_rounds(seed: u64, rounds: u32) {
-    let (mut pair, mut random, mut epoch) = (Pair::new(), Random(seed), EPOCH);
+    let mut pair = Pair::new();
+    let mut random = Random(seed);
+    let mut epoch = EPOCH;
     pair.sync();
-    let (dir, mut committed) = (pair.primary.clone(), pair.copies());
+    let dir = pair.primary.clone();
+    let mut committed = pair.copies();
     for round in 0..rounds {
         println!("seed {seed}, round {round}");
         random.mutate(&dir, 20);
-        let (frozen, before) = (RefCell::new(originals(&dir)), pair.store.list());
+        let frozen = RefCell::new(originals(&dir));
+        let before = pair.store.list();
         let [mut early, mut late] = [(); 2].map(|()| Random(random.below(u64::MAX)));
         let mut writers = Writers {
             before_freeze: Box::new(|| {
@@ -155,11 +159,14 @@ fn only_differences_are_sent() {
 
 #[test]
 fn a_move_reverses_the_direction_without_copying() {
-    let (mut old, mut new, epoch) = (Pair::new(), Pair::new(), Epoch { number: 2, ..EPOCH });
+    let mut old = Pair::new();
+    let mut new = Pair::new();
+    let epoch = Epoch { number: 2, ..EPOCH };
     (0..10).for_each(|seed| Random(seed).mutate(&old.primary, 40));
     patch(&old.path("a/db"), 0, 4 * MB);
     old.sync();
-    let (tree, inode) = (old.copies(), old.path("a/db").metadata().unwrap().ino());
+    let tree = old.copies();
+    let inode = old.path("a/db").metadata().unwrap().ino();
     for name in NAMES {
         old.store.build_tree(name, &new.path(name)).unwrap();
         old.store.remove(name).unwrap();
@@ -247,7 +254,8 @@ fn deep_trees_huge_holes_and_mount_points() {
         pair.round().unwrap();
         assert!(pair.trace.progress.read.load(Relaxed) < 64 * MB);
         pair.store.build_tree("a", &built).unwrap();
-        let (file, mut byte) = (File::open(built.join("sparse")).unwrap(), [0]);
+        let file = File::open(built.join("sparse")).unwrap();
+        let mut byte = [0];
         file.read_exact_at(&mut byte, offset).unwrap();
         assert!(byte == *b"x" && file.metadata().unwrap().blocks() < 100);
     }

@@ -25,15 +25,15 @@ pub(super) fn paths(top: &Path) -> Vec<PathBuf> {
 pub(super) fn describe(dir: &Path, name: &str) -> Tree {
     let mut first_names = HashMap::new();
     let line = |path: PathBuf| {
-        let (stat, name) = (
-            path.symlink_metadata().unwrap(),
-            path.strip_prefix(dir).unwrap(),
-        );
+        let stat = path.symlink_metadata().unwrap();
+        let name = path.strip_prefix(dir).unwrap();
         let first = first_names.entry(stat.ino()).or_insert(name.to_owned());
         let data = stat
             .is_file()
             .then(|| (stat.len(), blake3::hash(&fs::read(&path).unwrap())));
-        let (mut list, mut value, mut xattrs) = ([0; 1024], [0; 1024], BTreeSet::new());
+        let mut list = [0; 1024];
+        let mut value = [0; 1024];
+        let mut xattrs = BTreeSet::new();
         let length = rustix::fs::llistxattr(&path, &mut list[..]).unwrap();
         for key in str::from_utf8(&list[..length])
             .unwrap()
@@ -122,12 +122,15 @@ impl Random {
                     .filter(|path| test(&path.symlink_metadata().unwrap())),
             )
         };
-        let (old, files) = (self.pick(&all), with(fs::Metadata::is_file));
+        let old = self.pick(&all);
+        let files = with(fs::Metadata::is_file);
         let name = [0xff, b'a' + self.below(6) as u8];
         let new = self
             .pick(&with(fs::Metadata::is_dir))
             .join(std::ffi::OsStr::from_bytes(&name));
-        let (offset, size, xattr) = (self.size(), self.size(), self.pick(&XATTRS));
+        let offset = self.size();
+        let size = self.size();
+        let xattr = self.pick(&XATTRS);
         match self.below(24) {
             0..=2 => File::create_new(new)?.write_all(&self.bytes(size))?,
             3 | 4 => fs::create_dir(new)?,

@@ -145,7 +145,8 @@ mod tests {
         let mut at = 0;
         loop {
             let word = code[at];
-            let (dst, src) = ((word >> 8 & 15) as usize, (word >> 12 & 15) as usize);
+            let dst = (word >> 8 & 15) as usize;
+            let src = (word >> 12 & 15) as usize;
             let offset = (word >> 16 & 0xffff) as usize;
             let immediate = i64::from((word >> 32) as u32 as i32) as u64;
             at += 1;

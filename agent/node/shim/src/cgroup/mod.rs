@@ -341,7 +341,8 @@ pub(crate) fn limit_disks(cgroup: &Path, limits: &[DiskLimit]) -> Vec<String> {
                 Err(error) => last = Some(format!("\"{text}\" to {file}: {error}")),
             }
         }
-        let (name, error) = (limit.name, last?);
+        let name = limit.name;
+        let error = last?;
         Some(format!(
             "Your kernel does not support {name} ({error}). Limit discarded."
         ))

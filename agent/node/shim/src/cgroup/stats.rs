@@ -49,7 +49,10 @@ pub fn usage(cgroup: &Path, pid: impl std::fmt::Display) -> Usage {
 /// the counter names and the next has the values.
 fn passive_opens(snmp: &str) -> u64 {
     let mut lines = snmp.lines().filter_map(|line| line.strip_prefix("Tcp: "));
-    let (Some(names), Some(values)) = (lines.next(), lines.next()) else {
+    let Some(names) = lines.next() else {
+        return 0;
+    };
+    let Some(values) = lines.next() else {
         return 0;
     };
     let mut pairs = names.split(' ').zip(values.split(' '));
@@ -180,7 +183,10 @@ fn parse_block_io_v1(bytes: &str, operations: &str) -> Vec<BlockStats> {
             let [numbers, kind, count] = fields.as_slice() else {
                 continue;
             };
-            let (Some(at), Ok(count)) = (parse_device(numbers), count.parse()) else {
+            let Some(at) = parse_device(numbers) else {
+                continue;
+            };
+            let Ok(count) = count.parse() else {
                 continue;
             };
             let io = devices.entry(at).or_default();

@@ -81,9 +81,12 @@ fn process_sockets<const N: usize>(
             .file_name()
             .to_str()
             .and_then(|name| name.parse::<RawFd>().ok());
-        let (Some(number), true) = (number, link.to_string_lossy().starts_with("socket:")) else {
+        let Some(number) = number else {
             continue;
         };
+        if !link.to_string_lossy().starts_with("socket:") {
+            continue;
+        }
         if let Ok(socket) = pidfd_getfd(&process, number, PidfdGetfdFlags::empty())
             && filter(&socket)
             && (sockets.push(socket).is_err() || sockets.is_full())

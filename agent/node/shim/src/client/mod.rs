@@ -186,7 +186,8 @@ impl Shim {
     /// # Errors
     /// The failure has Docker's exit code: 127 if not found, 126 if not executable.
     pub async fn exec(&self, spec: ExecSpec) -> Result<Exec, StartFailure> {
-        let (id, attach) = (spec.id.clone(), spec.attach);
+        let id = spec.id.clone();
+        let attach = spec.attach;
         let exchange = async {
             let connection = self.send(&Request::Exec(spec)).await?;
             let response = receive(&connection).await?;
@@ -420,7 +421,8 @@ fn spawn(
             bytes.len()
         ))));
     }
-    let (mut clients, mut passed) = (Vec::new(), Vec::new());
+    let mut clients = Vec::new();
+    let mut passed = Vec::new();
     for _ in launch.early_clients.iter().take(EARLY_CLIENTS_MAX) {
         let (client, theirs) = net::socketpair(
             AddressFamily::UNIX,

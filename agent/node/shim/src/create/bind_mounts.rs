@@ -127,7 +127,8 @@ pub(super) fn with_mount_namespace<T>(
     namespace: &Path,
     action: impl FnOnce() -> Result<T>,
 ) -> Result<T> {
-    let (own, other) = (File::open("/proc/self/ns/mnt")?, File::open(namespace)?);
+    let own = File::open("/proc/self/ns/mnt")?;
+    let other = File::open(namespace)?;
     let enter = |namespace: &File| {
         move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Mount))
     };
@@ -147,13 +148,15 @@ pub(super) fn pin_subpaths(binds: &mut [BindMount], dir: &Path) -> Result<()> {
         if number == 0 {
             sys::unshare_mounts()?;
         }
-        let (tree, target) = (clone_source(bind)?, dir.join(format!("part-{number}")));
+        let tree = clone_source(bind)?;
+        let target = dir.join(format!("part-{number}"));
         match FileType::from_raw_mode(rustix::fs::fstat(&tree)?.st_mode).is_dir() {
             true => std::fs::create_dir_all(&target)?,
             false => drop(File::create(&target)?),
         }
         attach(&tree, &target)?;
-        (bind.source, bind.subpath) = (target, PathBuf::new());
+        bind.source = target;
+        bind.subpath = PathBuf::new();
     }
     Ok(())
 }

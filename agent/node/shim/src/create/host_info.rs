@@ -202,7 +202,8 @@ fn walk_devices(dir: &Path, target: &Path, permissions: &str, found: &mut Vec<De
         if known(&SKIPPED) || known(&DEFAULT_DEVICES) || found.len() >= DEVICES_MAX {
             continue;
         }
-        let (from, to) = (entry.path(), target.join(&name));
+        let from = entry.path();
+        let to = target.join(&name);
         if kind.is_dir() {
             walk_devices(&from, &to, permissions, found);
         } else if !kind.is_symlink() {

@@ -76,7 +76,8 @@ impl CapturedLog {
 /// Removes Rust's debug output. A mount becomes its destination and options, another
 /// structure its first string, and `e=ENOENT` the errno's text.
 fn strip_debug(text: &str) -> String {
-    let (mut flat, mut rest) = (String::new(), text);
+    let mut flat = String::new();
+    let mut rest = text;
     while let Some((before, inside)) = rest.split_once(" { ") {
         let mut depth = 1;
         let end = inside.find(|c| {

@@ -291,10 +291,8 @@ impl ExecContext<'_> {
     /// Creates the state directory and writes `process` into it. Returns that file's path.
     fn prepare(&self, process: &Process) -> std::io::Result<PathBuf> {
         const STATE: &str = "state.json";
-        let (own, file) = (
-            self.state().join(self.id),
-            self.state().join("process.json"),
-        );
+        let own = self.state().join(self.id);
+        let file = self.state().join("process.json");
         std::fs::create_dir_all(&own)?;
         std::fs::hard_link(
             self.bundle.state().join(self.id).join(STATE),
@@ -358,7 +356,8 @@ fn start_exec(
         available: cgroup::bounding_set(),
     };
     let read = |path| host_info::read_in_root(&root, path);
-    let (passwd, group) = (read("etc/passwd"), read("etc/group"));
+    let passwd = read("etc/passwd");
+    let group = read("etc/group");
     let (process, capabilities) = skep_oci::exec_process(init, &exec_config, &passwd, &group)?;
     if !exec.working_dir.is_empty() {
         let dir = &exec.working_dir;

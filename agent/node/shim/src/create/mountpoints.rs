@@ -101,7 +101,8 @@ impl MountTree {
             return Err(io::Error::other("the destination is a symlink to /"));
         }
         let kind = mount.typ().as_deref();
-        let (is_bind, is_tmpfs) = (kind == Some("bind"), kind == Some("tmpfs"));
+        let is_bind = kind == Some("bind");
+        let is_tmpfs = kind == Some("tmpfs");
         let source = mount.source().clone().filter(|_| is_bind);
         let metadata = source.as_deref().map(std::fs::metadata).transpose()?;
         let (parent, relative) = self.locate(&target);
@@ -137,7 +138,8 @@ impl MountTree {
 
     /// Resolves the symlinks in a path. The last components need not exist.
     fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
-        let (mut resolved, mut rest) = (PathBuf::from("/"), path.to_owned());
+        let mut resolved = PathBuf::from("/");
+        let mut rest = path.to_owned();
         let mut symlinks = 0;
         while let Some(first) = rest.components().next() {
             let mut next: PathBuf = rest.components().skip(1).collect();

@@ -72,7 +72,8 @@ impl Executor for SeccompExecutor {
                 .collect::<Result<Vec<_>, _>>()
         };
         let program = c_string(&path.to_string_lossy())?;
-        let (args, env) = (c_strings(args(spec))?, c_strings(env(spec))?);
+        let args = c_strings(args(spec))?;
+        let env = c_strings(env(spec))?;
         sys::reset_signals();
         if !self.filter.is_empty() {
             sys::install_filter(&self.filter)

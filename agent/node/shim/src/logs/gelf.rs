@@ -95,7 +95,8 @@ mod tests {
 
     #[test]
     fn a_short_line_is_one_gzipped_datagram() {
-        let (sent, mut text) = (messages(GelfFraming::Gzip(1), b"a\"\0"), String::new());
+        let sent = messages(GelfFraming::Gzip(1), b"a\"\0");
+        let mut text = String::new();
         flate2::read::GzDecoder::new(&sent[0][..])
             .read_to_string(&mut text)
             .unwrap();

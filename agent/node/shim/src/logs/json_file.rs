@@ -38,7 +38,8 @@ impl JsonFile {
             false => format!(r#""attrs":{},"#, json!(self.attributes)),
         };
         // In Docker's order: some shippers match the line with a regular expression.
-        let (text, time) = (json!(text), WallTime(time));
+        let text = json!(text);
+        let time = WallTime(time);
         let line = format!(r#"{{"log":{text},"stream":"{stream}",{attributes}"time":"{time}"}}"#);
         self.pending.extend(line.into_bytes());
         self.pending.push(b'\n');
@@ -54,7 +55,8 @@ impl JsonFile {
         let mut size = file.metadata()?.len();
         if size > 0 && size + lines.len() as u64 > self.max_size {
             self.rotate()?;
-            (file, size) = (open(&self.path)?, 0);
+            file = open(&self.path)?;
+            size = 0;
         }
         // Undo a partial write, which would corrupt the next line.
         file.write_all(&lines)

@@ -69,10 +69,8 @@ impl Syslog {
         let tag = self
             .tag
             .replace(|c: char| c.is_control() || has_fields && c == ' ', "_");
-        let (host, pid) = (
-            self.hostname.replace(char::is_control, "_"),
-            std::process::id(),
-        );
+        let host = self.hostname.replace(char::is_control, "_");
+        let pid = std::process::id();
         let local_time = WallTime(
             line.time
                 .saturating_add(i64::from(self.utc_offset) * SECOND),

@@ -113,7 +113,8 @@ impl Reader {
     /// Reads up to [`BATCH_BYTES`] on a blocking thread. Also returns whether the log ended there.
     async fn next_batch(mut self) -> (Self, VecDeque<Entry>, bool) {
         skep_base::threads::unblock(move || {
-            let (mut batch, mut bytes) = (VecDeque::new(), 0);
+            let mut batch = VecDeque::new();
+            let mut bytes = 0;
             while bytes < BATCH_BYTES
                 && let Some(entry) = self.next()
             {
@@ -168,7 +169,8 @@ impl Reader {
         if matches!(&file, LogFile::Plain(file) if file.metadata().is_ok_and(|metadata| metadata.len() < self.offset))
         {
             // A user truncated it: start again.
-            (self.offset, self.cursor) = (0, self.buffer.len());
+            self.offset = 0;
+            self.cursor = self.buffer.len();
         }
         self.buffer.drain(..self.cursor);
         self.cursor = 0;
@@ -333,7 +335,8 @@ impl Follower {
             if self.reader.is_none() {
                 self.watch = Some(watch_task_dir(&self.task_dir)?);
                 self.is_dir_watched = self.watch_log_dir();
-                let (task_dir, filter) = (self.task_dir.clone(), filter.clone());
+                let task_dir = self.task_dir.clone();
+                let filter = filter.clone();
                 self.reader =
                     Some(skep_base::threads::unblock(move || read(&task_dir, &filter)).await?);
             }
@@ -477,7 +480,8 @@ mod tests {
         chosen.stderr = false;
         assert_eq!(lines(&temp, &chosen), ["line 6", "line 8"]);
         chosen = tail_filter(None);
-        (chosen.since, chosen.until) = (Some(3), Some(5));
+        chosen.since = Some(3);
+        chosen.until = Some(5);
         assert_eq!(lines(&temp, &chosen), ["line 3", "line 4", "line 5"]);
     }
 

@@ -203,7 +203,9 @@ impl Sender {
                 Err(Errno::AGAIN | Errno::INTR) => return,
                 Err(_) => {
                     // On a stream, the next connection resends the whole message.
-                    (self.connection, self.sent, self.is_unreachable) = (None, 0, true);
+                    self.connection = None;
+                    self.sent = 0;
+                    self.is_unreachable = true;
                     if !self.remote.address.is_stream() {
                         self.drop_first();
                     }
@@ -215,7 +217,8 @@ impl Sender {
             && connection.has_unsent_data()
             && connection.drive_tls().is_err()
         {
-            (self.connection, self.is_unreachable) = (None, true);
+            self.connection = None;
+            self.is_unreachable = true;
         }
     }
 
@@ -420,7 +423,9 @@ mod tests {
             let length = server.recv(&mut buffer).unwrap();
             String::from_utf8(buffer[..length].to_vec()).unwrap()
         };
-        let (first, other, last) = (next(), next(), next());
+        let first = next();
+        let other = next();
+        let last = next();
         std::fs::remove_file(&path).unwrap();
         assert!(
             first.contains("_ORDINAL=1\nCONTAINER_PARTIAL_LAST=false"),

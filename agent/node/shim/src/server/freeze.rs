@@ -85,7 +85,8 @@ impl Monitor {
         if !self.freeze.is_active {
             return None;
         }
-        let (now, clients) = (now(), Vec::from_iter(self.clients.iter().map(|it| it.id)));
+        let now = now();
+        let clients = Vec::from_iter(self.clients.iter().map(|it| it.id));
         self.freeze.execs.retain(|(id, _)| clients.contains(id));
         self.end_holds(|hold| hold.until <= now || !clients.contains(&hold.client));
         let mut wait_ms = POLL_INTERVAL_MS;

@@ -54,7 +54,8 @@ impl ProcessIo {
         let mut child = ChildStdio::default();
         if tty {
             let _ = std::fs::remove_file(console);
-            let (dir, name) = (console.parent(), console.file_name());
+            let dir = console.parent();
+            let name = console.file_name();
             // The full path may be too long for a socket address.
             std::env::set_current_dir(dir.unwrap_or(Path::new("/")))?;
             let listener = UnixListener::bind(Path::new(name.unwrap_or_default()))?;
@@ -64,14 +65,17 @@ impl ProcessIo {
         }
         if stdin {
             let (ours, theirs) = pipe(false)?;
-            (session.stdin, child.stdin) = (Some(ours), Some(theirs));
+            session.stdin = Some(ours);
+            child.stdin = Some(theirs);
         } else {
             child.stdin = Some(std::fs::File::open("/dev/null")?.into());
         }
         let (ours, theirs) = pipe(true)?;
-        (session.stdout, child.stdout) = (Some(ours), Some(theirs));
+        session.stdout = Some(ours);
+        child.stdout = Some(theirs);
         let (ours, theirs) = pipe(true)?;
-        (session.stderr, child.stderr) = (Some(ours), Some(theirs));
+        session.stderr = Some(ours);
+        child.stderr = Some(theirs);
         Ok((session, child))
     }
 

@@ -194,7 +194,8 @@ fn a_new_agent_reconnects_to_the_shim() {
 fn a_held_listener_reaches_the_next_agent_but_not_the_container() {
     use std::io::{Read, Write};
     use std::os::unix::net::{UnixListener, UnixStream};
-    let (one, mut two) = (fixture(&["sleep", "60"]), fixture(&["sleep", "60"]));
+    let one = fixture(&["sleep", "60"]);
+    let mut two = fixture(&["sleep", "60"]);
     two.launch.run_dir.clone_from(&one.launch.run_dir);
     let path = one.base.join("api");
     let listener = UnixListener::bind(&path).unwrap();

@@ -177,10 +177,8 @@ impl ExternalCaClient {
             WebPkiServerVerifier::builder_with_provider(self.roots.clone(), provider.clone());
         let clients =
             WebPkiClientVerifier::builder_with_provider(self.roots.clone(), provider.clone());
-        let (servers, clients) = (
-            servers.build().map_err(unavailable)?,
-            clients.build().map_err(unavailable)?,
-        );
+        let servers = servers.build().map_err(unavailable)?;
+        let clients = clients.build().map_err(unavailable)?;
         let verified = servers.verify_server_cert(der, &[], &name, &[], now);
         let verified = verified.and_then(|_| clients.verify_client_cert(der, &[], now));
         verified.map(drop).map_err(|e| {

@@ -221,10 +221,13 @@ fn a_cross_certificate_has_the_next_cas_subject_and_key() {
 
 #[test]
 fn verify_requires_a_matching_node_id_key_and_message() {
-    let (one, two) = (NodeKey::generate(), NodeKey::generate());
-    let (one, two) = (one.expect("a key"), two.expect("a key"));
+    let one = NodeKey::generate();
+    let two = NodeKey::generate();
+    let one = one.expect("a key");
+    let two = two.expect("a key");
     let signature = one.sign(b"text").expect("signs");
-    let (id, other) = (node_id(one.public()), node_id(two.public()));
+    let id = node_id(one.public());
+    let other = node_id(two.public());
     assert!(NodeKey::verify(&id, one.public(), b"text", &signature));
     assert!(!NodeKey::verify(&id, one.public(), b"texts", &signature));
     assert!(!NodeKey::verify(&other, one.public(), b"text", &signature));

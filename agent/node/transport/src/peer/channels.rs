@@ -215,7 +215,8 @@ pub(crate) fn spawn_reader(
     channel: Channel,
     stream: RecvStream,
 ) {
-    let (shared, link) = (shared.clone(), link.clone());
+    let shared = shared.clone();
+    let link = link.clone();
     skep_base::threads::spawn(async move {
         let read = read_messages(&shared, &link, channel, stream);
         let closed = async {

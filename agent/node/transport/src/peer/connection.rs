@@ -301,7 +301,8 @@ async fn linger(link: &Link) {
 
 async fn read_datagrams(shared: &Shared, link: &Link) {
     while let Ok(bytes) = link.connection.read_datagram().await {
-        let (from, bytes) = (link.peer(), bytes.to_vec());
+        let from = link.peer();
+        let bytes = bytes.to_vec();
         shared
             .notify_engine(TransportEvent::Datagram { from, bytes })
             .await;
@@ -310,7 +311,8 @@ async fn read_datagrams(shared: &Shared, link: &Link) {
 
 async fn accept_uni_streams(shared: &Arc<Shared>, link: &Arc<Link>) {
     while let Ok(mut stream) = link.connection.accept_uni().await {
-        let (shared, link) = (shared.clone(), link.clone());
+        let shared = shared.clone();
+        let link = link.clone();
         skep_base::threads::spawn(async move {
             match codec::read_hello(&mut stream).await {
                 Ok(kind) if !kind.may_open(Some(link.role)) => link.reject_kind(kind),
@@ -335,7 +337,8 @@ async fn accept_bi_streams(shared: &Arc<Shared>, link: &Arc<Link>) {
             let all = VarInt::from_u32(limits::BI_STREAMS_MAX);
             link.connection.set_max_concurrent_bi_streams(all);
         }
-        let (shared, link) = (shared.clone(), link.clone());
+        let shared = shared.clone();
+        let link = link.clone();
         skep_base::threads::spawn(async move { serve(&shared, link, send, receive).await })
             .detach();
     }

@@ -77,7 +77,10 @@ pub(crate) fn spawn_redial(shared: &Arc<Shared>, peer: &Arc<PeerEntry>) {
 
 async fn redial(shared: Arc<Shared>, peer: Arc<PeerEntry>) {
     for _ in 0..REDIALS_MAX {
-        let (Some(link), Some(tls_state)) = (peer.link(), shared.tls()) else {
+        let Some(link) = peer.link() else {
+            return;
+        };
+        let Some(tls_state) = shared.tls() else {
             return;
         };
         if link.local_cert == tls_state.leaf {
@@ -108,7 +111,8 @@ async fn redial(shared: Arc<Shared>, peer: Arc<PeerEntry>) {
 async fn connect(shared: &Arc<Shared>, peer: &PeerEntry, address: SocketAddr) -> Result<Arc<Link>> {
     let tls_state = shared.tls();
     let tls_state = tls_state.ok_or_else(|| Error::unavailable("this node is in no cluster"))?;
-    let (config, began) = (tls_state.client.clone(), Instant::now());
+    let config = tls_state.client.clone();
+    let began = Instant::now();
     let connection = handshake(shared, config, address, peer.node.as_str()).await?;
     let chain = tls::peer_chain(&connection);
     let chain = chain.ok_or_else(|| Error::internal("the peer did not present a certificate"))?;

@@ -102,7 +102,8 @@ fn choose_victim(holders: &[Holder], from: IpAddr) -> Option<usize> {
     let all = holders.iter().enumerate();
     let most = all.max_by_key(|(index, holder)| (usage(holder.addr), Reverse(*index)));
     let (index, Holder { addr, .. }) = most?;
-    let (own, other) = (usage(from), usage(*addr));
+    let own = usage(from);
+    let other = usage(*addr);
     let same_network = network(from) == network(*addr) && own.1 + 1 < other.1;
     (own.0 + 1 < other.0 || same_network).then_some(index)
 }

@@ -77,11 +77,13 @@ impl Liveness {
     fn update(&mut self, received: u64, sent: u64, now: Instant) -> Option<Instant> {
         self.idle_checks = self.idle_checks.saturating_add(1);
         if received != self.received {
-            (self.idle_checks, self.waiting_since) = (0, None);
+            self.idle_checks = 0;
+            self.waiting_since = None;
         } else if sent != self.sent {
             self.waiting_since.get_or_insert(now);
         }
-        (self.received, self.sent) = (received, sent);
+        self.received = received;
+        self.sent = sent;
         self.waiting_since
     }
 }

@@ -54,7 +54,8 @@ impl PathMtu {
             _ => LOST_PROBES_MIN_LOSSY,
         };
         let is_settled = (mtu, lost) == (self.current, self.lost);
-        (self.current, self.lost) = (mtu, lost);
+        self.current = mtu;
+        self.lost = lost;
         if is_full_size {
             self.reduced = None;
         } else if is_settled && lost.saturating_sub(self.lost_before) >= threshold {

@@ -64,7 +64,8 @@ impl ReceiveBuffer {
             let size = buffer.len().min(end - start);
             buffer[..size].copy_from_slice(&self.bytes[slot * SLOT_BYTES + start..][..size]);
             *meta = *message;
-            (meta.len, meta.stride) = (size, size);
+            meta.len = size;
+            meta.stride = size;
             self.next = match end < length {
                 true => (slot, end),
                 false => (slot + 1, 0),
@@ -114,7 +115,8 @@ mod tests {
         move |slots, meta| {
             for (at, (bytes, stride)) in messages.iter().enumerate() {
                 slots[at][..bytes.len()].copy_from_slice(bytes);
-                (meta[at].len, meta[at].stride) = (bytes.len(), *stride);
+                meta[at].len = bytes.len();
+                meta[at].stride = *stride;
             }
             Ok(messages.len())
         }
@@ -124,7 +126,8 @@ mod tests {
     fn coalesced_empty_and_oversized_packets_come_out_one_by_one() {
         let mut buffer = ReceiveBuffer::new().unwrap();
         let mut read = |messages: &[(&[u8], usize)]| {
-            let (mut bytes, mut meta) = ([[0; 4]; 2], [RecvMeta::default(); 2]);
+            let mut bytes = [[0; 4]; 2];
+            let mut meta = [RecvMeta::default(); 2];
             let mut buffers = bytes.each_mut().map(|bytes| IoSliceMut::new(bytes));
             let count = buffer.read(&mut buffers, &mut meta, receive(messages));
             let packets = (0..count.unwrap()).map(|at| bytes[at][..meta[at].len].to_vec());
@@ -139,7 +142,8 @@ mod tests {
 
     #[test]
     fn the_first_packet_after_a_transfer_frees_its_pages() {
-        let (mut buffer, start) = (ReceiveBuffer::new().unwrap(), Instant::now());
+        let mut buffer = ReceiveBuffer::new().unwrap();
+        let start = Instant::now();
         let mut keeps_transfer = |after: Duration, bytes: &[u8]| {
             let messages = [(bytes, 1000)];
             buffer.refill(start + after, receive(&messages)).unwrap();

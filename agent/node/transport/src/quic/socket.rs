@@ -261,14 +261,16 @@ mod tests {
     #[test]
     fn a_queued_packet_is_read_on_the_first_poll() {
         let loopback = (Ipv4Addr::LOCALHOST, 0).into();
-        let (socket, sender) = (bind(loopback).unwrap(), UdpSocket::bind(loopback).unwrap());
+        let socket = bind(loopback).unwrap();
+        let sender = UdpSocket::bind(loopback).unwrap();
         let to = unmapped(socket.local_addr().unwrap());
         sender.send_to(b"x", to).unwrap();
         while socket.reader.get_ref().peek(&mut [0]).is_err() {
             std::thread::yield_now();
         }
         let mut context = Context::from_waker(Waker::noop());
-        let (mut bytes, mut meta) = ([0; 8], [RecvMeta::default()]);
+        let mut bytes = [0; 8];
+        let mut meta = [RecvMeta::default()];
         let mut buffers = [IoSliceMut::new(&mut bytes)];
         let read = socket.poll_recv(&mut context, &mut buffers, &mut meta);
         assert!(matches!(read, Poll::Ready(Ok(1))), "at the first try");

@@ -42,7 +42,8 @@ async fn is_trusted(old: &RootCa, manager: &Node) -> bool {
 #[test]
 fn a_node_with_the_old_ca_trusts_the_new_ca_by_cross_signature() {
     smol::future::block_on(async {
-        let (old, new) = (new_ca(), new_ca());
+        let old = new_ca();
+        let new = new_ca();
         let both = [&new, &old];
         let crosses = [cross_sign(&old, &new)];
         assert!(!is_trusted(&old, &rotated_manager(&both, &[])).await);
@@ -64,7 +65,8 @@ fn a_node_with_the_old_ca_trusts_the_new_ca_by_cross_signature() {
 #[test]
 fn an_externally_signed_ca_does_not_make_its_issuer_trusted() {
     smol::future::block_on(async {
-        let (outside, own) = (new_ca(), new_ca());
+        let outside = new_ca();
+        let own = new_ca();
         let signed = cross_sign(&outside, &own);
         let signed = RootCa::load(&signed, own.key_pem()).expect("loads");
         let [one, two] = [NodeRole::Manager, NodeRole::Worker].map(|role| Node::new(&signed, role));
@@ -104,7 +106,8 @@ fn overlapping_rotations_are_trusted_through_chained_cross_signatures() {
 #[test]
 fn a_long_chain_or_a_non_ca_intermediate_is_rejected() {
     smol::future::block_on(async {
-        let (old, new) = (new_ca(), new_ca());
+        let old = new_ca();
+        let new = new_ca();
         let both = [&new, &old];
         let long = vec![cross_sign(&old, &new); 4];
         assert!(is_trusted(&old, &rotated_manager(&both, &long[..3])).await);
@@ -134,7 +137,8 @@ fn a_long_chain_or_a_non_ca_intermediate_is_rejected() {
 #[test]
 fn a_cross_signed_link_stays_open_while_either_ca_is_trusted() {
     smol::future::block_on(async {
-        let (old, new) = (new_ca(), new_ca());
+        let old = new_ca();
+        let new = new_ca();
         let manager = rotated_manager(&[&new, &old], &[cross_sign(&old, &new)]);
         let stale = Node::new(&old, NodeRole::Worker);
         connect_pair(&stale, &manager).await;
@@ -168,7 +172,8 @@ fn a_cross_signed_link_stays_open_while_either_ca_is_trusted() {
 #[test]
 fn renewal_accepts_a_cross_signed_ca_but_a_join_token_does_not() {
     smol::future::block_on(async {
-        let (old, new) = (new_ca(), new_ca());
+        let old = new_ca();
+        let new = new_ca();
         let manager = rotated_manager(&[&new, &old], &[cross_sign(&old, &new)]);
         let _admitting = spawn_admitter(&manager, &new, NodeRole::Worker);
         let pinned = [old.digest()];

@@ -115,7 +115,8 @@ fn frames_from_a_removed_node_are_not_delivered() {
 #[test]
 fn a_node_of_another_cluster_gets_no_frame_connection() {
     smol::future::block_on(async {
-        let (ca, node) = (new_ca(), key());
+        let ca = new_ca();
+        let node = key();
         let member = Node::new(&ca, NodeRole::Manager);
         // A node of another cluster, with its own CA.
         let other = self::new_ca();

@@ -142,7 +142,8 @@ fn floods_are_bounded_by_the_stream_limits() {
         }
         // Streams that never complete their first frame.
         let connection = hostile.connect_raw(&honest).await;
-        let (mut streams, mut bi_streams) = (Vec::new(), Vec::new());
+        let mut streams = Vec::new();
+        let mut bi_streams = Vec::new();
         for _ in 0..crate::limits::UNI_STREAMS_MAX {
             let mut stream = with_timeout(connection.open_uni()).await.expect("opens");
             stream.write_all(&[1]).await.expect("writes");
@@ -172,7 +173,8 @@ fn floods_are_bounded_by_the_stream_limits() {
 #[test]
 fn a_ca_distrusted_during_the_handshake_closes_the_connection() {
     smol::future::block_on(async {
-        let (old, new) = (new_ca(), new_ca());
+        let old = new_ca();
+        let new = new_ca();
         let one = Node::new(&old, NodeRole::Manager);
         let two = Node::new(&old, NodeRole::Manager);
         let connection = two.connect_raw(&one).await;
@@ -204,7 +206,8 @@ fn a_ca_distrusted_during_the_handshake_closes_the_connection() {
 #[test]
 fn a_foreign_cluster_or_a_wrong_node_id_is_rejected() {
     smol::future::block_on(async {
-        let (ours, theirs) = (new_ca(), new_ca());
+        let ours = new_ca();
+        let theirs = new_ca();
         let one = Node::new(&ours, NodeRole::Manager);
         let stranger = Node::new(&theirs, NodeRole::Manager);
         assert!(

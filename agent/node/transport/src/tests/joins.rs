@@ -232,7 +232,8 @@ fn a_node_whose_clock_is_ahead_learns_the_time_from_a_renewal() {
         let ca = new_ca();
         let manager = Node::new(&ca, NodeRole::Manager);
         let _admitting = spawn_admitter(&manager, &ca, NodeRole::Worker);
-        let (digests, contact) = ([ca.digest()], manager.contact());
+        let digests = [ca.digest()];
+        let contact = manager.contact();
         let ahead: fn() -> u64 = || NOW + 2 * CERT_LIFETIME.as_secs();
         // In the second case, the CA's signature proves that the manager's certificate has expired.
         for (signed_at, is_accepted) in [(NOW, true), (ahead(), false)] {

@@ -69,7 +69,8 @@ fn a_stream_carries_a_request_and_its_response() {
         let ca = new_ca();
         let worker = Node::new(&ca, NodeRole::Worker);
         let manager = Node::new(&ca, NodeRole::Manager);
-        let (events, client) = (manager.events.clone(), worker.transport.clone());
+        let events = manager.events.clone();
+        let client = worker.transport.clone();
         let server = skep_base::threads::spawn(async move {
             while let Ok(event) = events.recv().await {
                 if let Event::Api { from, mut stream } = event {
@@ -114,7 +115,8 @@ fn a_large_message_does_not_delay_small_ones() {
     const LARGE: usize = 20 << 20;
     smol::future::block_on(async {
         let (_, one, two) = connected_pair([NodeRole::Manager; 2]).await;
-        let (from, to) = (one.transport.clone(), two.contact());
+        let from = one.transport.clone();
+        let to = two.contact();
         from.send(&to, Message::Consensus(vec![7; LARGE]));
         for _ in 0..20 {
             from.send(&to, Message::Consensus(vec![2]));
@@ -147,7 +149,8 @@ fn a_simultaneous_dial_leaves_one_connection_and_loses_nothing() {
                 assert_eq!(sequence_number(&two.received().await.1), n);
             }
             wait_until(|| {
-                let (a, b) = (one.link_to(&two), two.link_to(&one));
+                let a = one.link_to(&two);
+                let b = two.link_to(&one);
                 a.zip(b).is_some_and(|(a, b)| a.dialed != b.dialed)
             })
             .await;

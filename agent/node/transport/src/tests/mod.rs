@@ -49,7 +49,8 @@ fn key() -> Arc<NodeKey> {
 
 /// Generates two keys. The one with the lower node ID is first.
 fn ordered_keys() -> (Arc<NodeKey>, Arc<NodeKey>) {
-    let (one, two) = (key(), key());
+    let one = key();
+    let two = key();
     match node_id(one.public()) < node_id(two.public()) {
         true => (one, two),
         false => (two, one),

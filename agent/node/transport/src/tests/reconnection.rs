@@ -113,10 +113,12 @@ fn a_stream_read_fails_when_the_peer_restarts() {
 #[test]
 fn ca_rotation_under_traffic_loses_no_message() {
     smol::future::block_on(async {
-        let (old, new) = (new_ca(), new_ca());
+        let old = new_ca();
+        let new = new_ca();
         let one = Node::new(&old, NodeRole::Manager);
         let two = Node::new(&old, NodeRole::Manager);
-        let (sender, to) = (one.transport.clone(), two.contact());
+        let sender = one.transport.clone();
+        let to = two.contact();
         let sending = skep_base::threads::spawn(async move {
             for n in 0..1000 {
                 sender.send(&to, reported(n));
@@ -293,7 +295,8 @@ fn an_overload_lengthens_the_waits_for_a_peer_and_for_a_handshake() {
         // The second call closes the real socket, on which the peer could still send a reset.
         two.blackhole();
         two.blackhole();
-        let (start, shared) = (std::time::Instant::now(), &one.transport.0);
+        let start = std::time::Instant::now();
+        let shared = &one.transport.0;
         one.transport
             .send_datagram(&two.contact(), b"ping".to_vec());
         let client = shared.tls().unwrap().client.clone();

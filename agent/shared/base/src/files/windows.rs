@@ -73,7 +73,8 @@ impl Drop for UserOnly {
 fn user_sid() -> io::Result<String> {
     // A `TOKEN_USER` and a SID of at most 68 bytes.
     let mut buffer = [0_u64; 16];
-    let (mut size, mut text) = (size_of_val(&buffer) as u32, null_mut());
+    let mut size = size_of_val(&buffer) as u32;
+    let mut text = null_mut();
     let user = buffer.as_mut_ptr().cast::<TOKEN_USER>();
     // SAFETY: the buffer is aligned and has `size` bytes. Each result is read only after its call
     // has succeeded, and the text before it is freed.
@@ -97,7 +98,8 @@ pub fn create_new(path: &Path, mode: u32) -> io::Result<File> {
     if mode & 0o077 != 0 {
         return File::create_new(path);
     }
-    let (name, user) = (wide(path), UserOnly::new()?);
+    let name = wide(path);
+    let user = UserOnly::new()?;
     let access = GENERIC_READ | GENERIC_WRITE;
     // As in std, so that the file can be renamed while it is open.
     let share = FILE_SHARE_READ | FILE_SHARE_WRITE | FILE_SHARE_DELETE;
@@ -126,7 +128,8 @@ pub fn create(path: &Path, mode: u32) -> io::Result<File> {
 
 pub fn create_private_dir(path: &Path) -> io::Result<()> {
     path.parent().map_or(Ok(()), fs::create_dir_all)?;
-    let (name, user) = (wide(path), UserOnly::new()?);
+    let name = wide(path);
+    let user = UserOnly::new()?;
     // SAFETY: the name is terminated, and the attributes are valid.
     let created = check(unsafe { CreateDirectoryW(name.as_ptr(), &user.0) });
     if path.is_dir() { Ok(()) } else { created }

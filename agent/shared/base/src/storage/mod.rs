@@ -121,7 +121,8 @@ impl<D: Device> Log<D> {
             self.remove_old_logs()?;
             self.device.remove(FILE)?;
             self.device.sync_dir()?;
-            (self.allocated, self.dirty) = (0, false);
+            self.allocated = 0;
+            self.dirty = false;
             return Ok(());
         }
         if matches!(retention, OldLogPolicy::Keep(1..))
@@ -148,7 +149,8 @@ impl<D: Device> Log<D> {
             self.remove_old_logs()?;
         }
         self.device.sync_dir()?;
-        (self.allocated, self.dirty) = (size, false);
+        self.allocated = size;
+        self.dirty = false;
         if let OldLogPolicy::Keep(count) = retention {
             self.rotate_old_logs(count.min(OLD_LOGS_MAX));
         }
@@ -188,7 +190,8 @@ pub fn log_path(dir: &Path) -> PathBuf {
 
 /// Preserves the damaged log in `dir` as a hard link, so that it survives being replaced.
 pub fn preserve_damaged(dir: &Path) -> Result<()> {
-    let (log, kept) = (dir.join(FILE), dir.join(DAMAGED));
+    let log = dir.join(FILE);
+    let kept = dir.join(DAMAGED);
     // Remove an earlier copy. If this fails, the link reports the error.
     let _ = std::fs::remove_file(&kept);
     std::fs::hard_link(&log, &kept).map_err(|e| crate::disk::io_error("link", &log, &e))

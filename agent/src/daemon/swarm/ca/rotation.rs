@@ -41,7 +41,8 @@ impl CertificateAuthority {
             ca_key_pem: next.key_pem().to_owned(),
             ..cluster.clone()
         };
-        let (is_same, ca_digest) = (next.matches_pem(&cluster.ca_cert_pem), next.digest());
+        let is_same = next.matches_pem(&cluster.ca_cert_pem);
+        let ca_digest = next.digest();
         if !is_same {
             next.certificate_pem().clone_into(&mut after.ca_cert_pem);
         }

@@ -32,7 +32,8 @@ impl CertificateAuthority {
         let Some(external) = self.external_ca(&load_ca(cluster)?, servers)? else {
             return self.issue_locally(cluster, request, role, validity_nanos);
         };
-        let (request, id) = (request.to_vec(), cluster.id.clone());
+        let request = request.to_vec();
+        let id = cluster.id.clone();
         let issued = unblock(move || external.issue(&request, role, &id)).await?;
         Ok(issued.chain_pem)
     }
@@ -79,7 +80,8 @@ impl CertificateAuthority {
         validity_nanos: i64,
     ) -> Result<String> {
         let validity = u64::try_from(validity_nanos).unwrap_or(0);
-        let (now, validity) = (self.now(), Duration::from_nanos(validity));
+        let now = self.now();
+        let validity = Duration::from_nanos(validity);
         let issued = load_ca(cluster)?.issue(request, role, &cluster.id, now, validity)?;
         Ok(issued.chain_pem)
     }
@@ -91,7 +93,8 @@ impl CertificateAuthority {
         servers: &[ExternalCa],
     ) -> Result<Option<ExternalCaClient>> {
         let identity = lock(&self.identity);
-        let (key, clock) = (identity.key()?, identity.clock.clone());
+        let key = identity.key()?;
+        let clock = identity.clock.clone();
         ExternalCaClient::new(ca, servers, identity.member(), &key, clock)
     }
 }

@@ -65,7 +65,8 @@ impl Swarm {
     /// Submits the join to the engine as a normal request, and signs the certificate once it is
     /// committed.
     async fn commit_join(&self, join: NodeJoin, request: &JoinRequest) -> Result<JoinHandling> {
-        let (node, addr) = (join.node.clone(), join.addr);
+        let node = join.node.clone();
+        let addr = join.addr;
         let is_leader = self.0.engine.view(|view| view.is_leader()).await;
         if !is_leader {
             let leader = self.0.engine.view(|view| view.leader()).await;
@@ -100,7 +101,8 @@ impl Swarm {
         addr: SocketAddr,
     ) -> Result<Admission> {
         let cluster = self.0.ca.require_state().await?.cluster;
-        let (role, validity) = (joined.role, joined.cert_expiry_nanos);
+        let role = joined.role;
+        let validity = joined.cert_expiry_nanos;
         let chain_pem = self
             .0
             .ca

@@ -14,14 +14,17 @@ impl Swarm {
     /// Runs for the lifetime of the agent. A peer's certificate can step the time too.
     pub(crate) async fn watch_clock(self) {
         let clock = self.clock();
-        let (mut before, mut was_doubted) = (0, false);
+        let mut before = 0;
+        let mut was_doubted = false;
         loop {
             Timer::next_tick(POLL_INTERVAL).await;
-            let (now, is_doubted) = (clock.now(), clock.is_doubted());
+            let now = clock.now();
+            let is_doubted = clock.is_doubted();
             if now.abs_diff(before) > STEP_MIN || (is_doubted && !was_doubted) {
                 self.wake_renewal();
             }
-            (before, was_doubted) = (now, is_doubted);
+            before = now;
+            was_doubted = is_doubted;
         }
     }
 

@@ -102,7 +102,8 @@ impl Swarm {
         {
             let mut joining = lock(&self.0.joining);
             if let JoinState::Pending { managers, .. } = &*joining {
-                let (message, managers) = (already_in_swarm().message, managers.join(", "));
+                let message = already_in_swarm().message;
+                let managers = managers.join(", ");
                 return Err(Error::unavailable(format!(
                     "{message} It is still trying to join at {managers}."
                 )));

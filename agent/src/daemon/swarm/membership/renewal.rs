@@ -111,7 +111,10 @@ impl Swarm {
     }
 
     async fn renew_at(&self, addr: SocketAddr) -> Result<()> {
-        let (Some(transport), Some(member)) = (self.transport(), self.membership()) else {
+        let Some(transport) = self.transport() else {
+            return Err(Error::unavailable("the port is not open"));
+        };
+        let Some(member) = self.membership() else {
             return Err(Error::unavailable("the port is not open"));
         };
         let role = self.desired_role(&member.certificate()?);
@@ -133,8 +136,10 @@ impl Swarm {
             .as_ref()
             .map(|trust| (trust.ca_certs_pem.clone(), trust.ca_crosses_pem.clone()))
             .filter(|(pems, _)| !pems.is_empty());
-        let (Some((ca_certs_pem, ca_crosses_pem)), Some(member)) = (trusted, self.membership())
-        else {
+        let Some((ca_certs_pem, ca_crosses_pem)) = trusted else {
+            return Ok(());
+        };
+        let Some(member) = self.membership() else {
             return Ok(());
         };
         if ca_certs_pem == member.ca_certs_pem && ca_crosses_pem == member.ca_crosses_pem {
@@ -162,7 +167,8 @@ impl Swarm {
             renew_at: certificate.renew_at(),
             is_from_current_ca: is_signed_by_current_ca(&member),
         };
-        let (now, role) = (self.clock().now(), self.desired_role(&certificate));
+        let now = self.clock().now();
+        let role = self.desired_role(&certificate);
         Some(lock(&self.0.renewal).time_to_renewal(now, status, role))
     }
 

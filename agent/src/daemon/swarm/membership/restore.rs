@@ -105,7 +105,8 @@ async fn ask_witnesses(api: &impl Backend, mut nodes: Vec<Contact>) -> Result<Ve
                     "node {node} at {addr} still manages this swarm, so nothing was restored: to keep its newer state, run \"skep swarm init --force-new-cluster\" there if it has no quorum; to go back to the backup, stop all managers first"
                 )));
             }
-            let (term, index) = (position.term, position.index);
+            let term = position.term;
+            let index = position.index;
             positions.push(LogPosition { term, index });
             nodes.extend(position.leader.filter(|it| known.insert(it.clone())));
         }

@@ -24,7 +24,8 @@ const ROUTES_MAX: usize = 32;
 impl Swarm {
     /// Polls for address changes for the lifetime of the agent.
     pub(crate) async fn watch_address(self) {
-        let (mut own, mut quiet_polls) = (Vec::new(), 0);
+        let mut own = Vec::new();
+        let mut quiet_polls = 0;
         let mut tentative = None;
         loop {
             Timer::next_tick(POLL_INTERVAL).await;

@@ -147,7 +147,8 @@ impl NodeAddrs {
     /// Returns the addresses that fit the network as it is now, and whether the advertise address
     /// among them is tentative.
     pub(super) fn refreshed(&self, seen: &Surroundings) -> (Self, bool) {
-        let (mut next, follow) = (self.clone(), &self.follow);
+        let mut next = self.clone();
+        let follow = &self.follow;
         if let Some(name) = &follow.listen_interface {
             next.listen.set_ip(seen.successor(self.listen.ip(), name));
         }

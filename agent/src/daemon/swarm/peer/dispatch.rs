@@ -145,7 +145,8 @@ impl Swarm {
     }
 
     async fn role_of(&self, peer: &skep_control::engine::Peer) -> NodeRole {
-        let (node, role) = (peer.node.clone(), peer.role);
+        let node = peer.node.clone();
+        let role = peer.role;
         self.0
             .engine
             .view(move |view| view.effective_role(&node, role))

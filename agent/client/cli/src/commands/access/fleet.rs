@@ -121,7 +121,8 @@ fn board_row(node: &Node) -> String {
         "active" => String::new(),
         other => format!(" ({other})"),
     };
-    let (name, status) = (&node.description.hostname, &node.status);
+    let name = &node.description.hostname;
+    let status = &node.status;
     format!(
         "{name}\t{}\t{role}\t{}{availability}\n",
         status.addr, status.state

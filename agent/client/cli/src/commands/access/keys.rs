@@ -41,7 +41,8 @@ pub(super) fn create(inv: &Invocation) -> CliResult {
         return Err(format!("{path} is not a new file: name another with --output").into());
     }
     fetch(inv)?;
-    let (swarm, info): (Swarm, Info) = (inv.client.get_as("/swarm")?, inv.client.get_as("/info")?);
+    let swarm: Swarm = inv.client.get_as("/swarm")?;
+    let info: Info = inv.client.get_as("/info")?;
     let fleet = match inv.client.host() {
         Host::Fleet(fleet) => fleet,
         _ => "",

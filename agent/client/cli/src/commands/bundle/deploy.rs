@@ -44,7 +44,8 @@ q quiet bool Print no progress
 );
 
 fn run(inv: &Invocation) -> CliResult {
-    let (flags, path) = (&inv.flags, Path::new(&inv.operands[0]));
+    let flags = &inv.flags;
+    let path = Path::new(&inv.operands[0]);
     let bundle = Bundle::open(path, &parse_keys(flags.list("key"))?)?;
     let file = StackFile::parse(bundle.stack()?)?;
     let operand = inv.operands.get(1);

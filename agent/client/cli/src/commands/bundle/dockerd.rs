@@ -23,7 +23,8 @@ pub(super) fn sources<'a>(
 ) -> CliResult<Vec<Box<dyn Source + 'a>>> {
     let name = format!("the Docker daemon at {}", client.host());
     let can_select = !platforms.is_empty() && client.api_version()? >= PLATFORM_VERSION;
-    let (mut archives, mut whole) = (Vec::new(), Vec::new());
+    let mut archives = Vec::new();
+    let mut whole = Vec::new();
     for image in images {
         // Without a tag, dockerd would save every tag of the repository.
         let reference = image.parse::<Reference>()?.tagged();

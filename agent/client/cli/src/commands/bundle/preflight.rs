@@ -53,7 +53,8 @@ pub(crate) fn check(
 pub(crate) fn rehearse<'a>(bundles: impl Iterator<Item = (&'a Path, &'a Bundle)>) -> CliResult {
     let mut swarm = Rehearsal::new(skep_base::provision::FLEET_POOL).map_err(|e| e.to_string())?;
     for (path, bundle) in bundles {
-        let (file, mut deploy) = (StackFile::parse(bundle.stack()?)?, StackDeploy::default());
+        let file = StackFile::parse(bundle.stack()?)?;
+        let mut deploy = StackDeploy::default();
         deploy.stack = file.name(path, None)?;
         let mut specs = file.specs(&deploy.stack)?;
         // `check` has printed the warnings.
@@ -67,8 +68,10 @@ pub(crate) fn rehearse<'a>(bundles: impl Iterator<Item = (&'a Path, &'a Bundle)>
             }
             deploy.files.push((file.kind, file.spec));
         }
-        (deploy.networks, deploy.services) = (specs.networks, specs.services);
-        (deploy.options.rotate, deploy.options.prune) = (true, true);
+        deploy.networks = specs.networks;
+        deploy.services = specs.services;
+        deploy.options.rotate = true;
+        deploy.options.prune = true;
         swarm.deploy(deploy).map_err(|error| {
             format!(
                 "{}: a new swarm would refuse it: {error}: correct the stack, or deploy it once \

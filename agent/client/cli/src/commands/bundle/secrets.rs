@@ -56,7 +56,8 @@ pub(super) fn fill(
     }
     for (key, mut file) in secrets.into_iter().rev() {
         if let Some(content) = contents.remove(&key) {
-            (file.spec.data, file.path) = (content, None);
+            file.spec.data = content;
+            file.path = None;
             specs.files.insert(0, file);
         } else if missing.contains(&key) {
             return Err(Exit::failure(format!(

@@ -117,7 +117,8 @@ pub(super) fn read_specs(
     let mut specs = specs.map_err(|problem| problem.to_string())?;
     for file in &mut specs.files {
         if with_secrets || file.kind == FileKind::Config {
-            (file.spec.data, file.path) = (stack::read_content(file)?, None);
+            file.spec.data = stack::read_content(file)?;
+            file.path = None;
         }
     }
     // The specs begin with the secrets, in the same order.
@@ -192,7 +193,8 @@ fn difference(one: &Specs, other: &Specs) -> Option<String> {
             .iter_mut()
             .filter(|it| it.kind == FileKind::Secret)
         {
-            (file.spec.data, file.path) = (Vec::new(), None);
+            file.spec.data = Vec::new();
+            file.path = None;
         }
         specs
     });
@@ -244,10 +246,12 @@ mod tests {
         let loaded = draft.finish(&files).unwrap();
         let mut specs = loaded.specs("shop").unwrap();
         for file in &mut specs.files {
-            (file.spec.data, file.path) = (content.to_vec(), None);
+            file.spec.data = content.to_vec();
+            file.path = None;
         }
         let mut settings = BundleSettings::default();
-        (settings.stack, settings.prune) = (Some("shop".into()), true);
+        settings.stack = Some("shop".into());
+        settings.prune = true;
         let printed = print(&loaded.stack, &settings, &specs);
         let printed = printed.unwrap_or_else(|e| panic!("{}\n{text}\n{content:?}", e.message));
         let bundled = StackFile::parse(printed.as_bytes()).unwrap();

@@ -84,7 +84,8 @@ impl Attachment {
         let detached = Arc::new(AtomicBool::new(false));
         let input = if streams.stdin {
             let to = stream.try_clone()?;
-            let (tty, detached) = (streams.tty, Arc::clone(&detached));
+            let tty = streams.tty;
+            let detached = Arc::clone(&detached);
             Some(std::thread::spawn(move || {
                 send_input(to, tty.then_some(keys), &detached)
             }))
@@ -93,7 +94,9 @@ impl Attachment {
         };
         let output = if streams.stdout || streams.stderr {
             let from = stream.try_clone()?;
-            let (out, err, tty) = (streams.stdout, streams.stderr, streams.tty);
+            let out = streams.stdout;
+            let err = streams.stderr;
+            let tty = streams.tty;
             Some(std::thread::spawn(move || {
                 copy_output(buffered, from, out, err, tty)
             }))
@@ -169,10 +172,8 @@ fn copy_output(buffered: Vec<u8>, from: Socket, out: bool, err: bool, tty: bool)
         return stdcopy::copy(&mut from, &mut io::stdout());
     }
     let sink = |enabled: bool, to: Box<dyn Write>| if enabled { to } else { Box::new(io::sink()) };
-    let (mut to_out, mut to_err) = (
-        sink(out, Box::new(io::stdout())),
-        sink(err, Box::new(io::stderr())),
-    );
+    let mut to_out = sink(out, Box::new(io::stdout()));
+    let mut to_err = sink(err, Box::new(io::stderr()));
     stdcopy::demultiplex(&mut from, &mut to_out, &mut to_err)
 }
 
@@ -251,7 +252,8 @@ fn send_size_plus(client: &Client, resize: &str, extra: u16) -> bool {
     let Some((rows, columns)) = term::size() else {
         return true;
     };
-    let (rows, columns) = (rows.saturating_add(extra), columns.saturating_add(extra));
+    let rows = rows.saturating_add(extra);
+    let columns = columns.saturating_add(extra);
     let query = Query::new()
         .with("h", rows.to_string())
         .with("w", columns.to_string());
@@ -303,10 +305,12 @@ fn inspect_running(inv: &Invocation, name: &str) -> CliResult<ContainerInspect> 
 
 pub(super) fn run_attach(inv: &Invocation) -> CliResult {
     let signals = Signals::block_all()?;
-    let (flags, client) = (&inv.flags, &inv.client);
+    let flags = &inv.flags;
+    let client = &inv.client;
     term::parse_detach_keys(flags.str("detach-keys"))?;
     let container = inspect_running(inv, &inv.operands[0])?;
-    let (id, config) = (container.id, container.config.settings);
+    let id = container.id;
+    let config = container.config.settings;
     let tty = config.tty;
     let no_stdin = flags.bool("no-stdin");
     check_terminal(!no_stdin, tty)?;
@@ -363,10 +367,12 @@ pub(super) fn run_start(inv: &Invocation) -> CliResult {
 
 fn start_attached(inv: &Invocation, name: &str) -> CliResult {
     let signals = Signals::block_all()?;
-    let (flags, client) = (&inv.flags, &inv.client);
+    let flags = &inv.flags;
+    let client = &inv.client;
     term::parse_detach_keys(flags.str("detach-keys"))?;
     let container = inspect(client, name)?;
-    let (id, config) = (container.id, container.config.settings);
+    let id = container.id;
+    let config = container.config.settings;
     let tty = config.tty;
     let streams = StreamOptions {
         stdin: flags.bool("interactive") && config.open_stdin,

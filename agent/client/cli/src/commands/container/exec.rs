@@ -29,7 +29,8 @@ w workdir string Working directory inside the container";
 
 pub(super) fn run(inv: &Invocation) -> CliResult {
     let signals = Signals::block_all()?;
-    let (client, name) = (&inv.client, &inv.operands[0]);
+    let client = &inv.client;
+    let name = &inv.operands[0];
     let request = create_request(inv)?;
     // Like Docker's client, report a missing container before a missing terminal.
     client.get_text(&path(name, "/json?task=1"))?;
@@ -63,7 +64,8 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
 
 fn create_request(inv: &Invocation) -> CliResult<ExecCreateRequest> {
     let flags = &inv.flags;
-    let (tty, detach) = (flags.bool("tty"), flags.bool("detach"));
+    let tty = flags.bool("tty");
+    let detach = flags.bool("detach");
     term::parse_detach_keys(flags.str("detach-keys"))?;
     let size = tty.then(term::size).flatten();
     Ok(ExecCreateRequest {

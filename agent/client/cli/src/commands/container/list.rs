@@ -46,7 +46,8 @@ pub(crate) const LISTING: Listing = Listing {
 
 pub(super) fn run(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
-    let (custom, quiet) = (flags.str("format"), flags.bool("quiet"));
+    let custom = flags.str("format");
+    let quiet = flags.bool("quiet");
     if !custom.is_empty() && quiet {
         exit::warn("WARNING: Ignoring custom format, because both --format and --quiet are set.");
     }
@@ -190,7 +191,8 @@ fn display_ports(ports: &[Port]) -> String {
         })
         .collect();
     ports.sort_unstable();
-    let (mut formatted, mut remapped) = (Vec::new(), Vec::new());
+    let mut formatted = Vec::new();
+    let mut remapped = Vec::new();
     // Ranges of consecutive ports per address and protocol, in order of appearance.
     let mut runs: Vec<(&str, &str, i64, i64)> = Vec::new();
     for (private, ip, public, protocol) in ports {

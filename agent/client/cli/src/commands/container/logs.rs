@@ -41,7 +41,8 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
     let container = inspect(&inv.client, &inv.operands[0])?;
     let url = query(inv, inv.flags.bool("details"))?.append_to(&path(&container.id, "/logs"));
     let mut response = inv.client.request(Method::GET, &url, RequestBody::Empty)?;
-    let (mut out, mut err) = (io::stdout().lock(), io::stderr().lock());
+    let mut out = io::stdout().lock();
+    let mut err = io::stderr().lock();
     if container.config.settings.tty {
         stdcopy::copy(&mut response, &mut out)?;
     } else {

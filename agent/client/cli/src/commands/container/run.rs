@@ -59,7 +59,8 @@ fn run_failure(inv: &Invocation, message: &str) -> Exit {
 }
 
 fn with_help(inv: &Invocation, code: u8, message: &str) -> Exit {
-    let (program, command) = (&inv.program, inv.path.rsplit(' ').next().unwrap_or("run"));
+    let program = &inv.program;
+    let command = inv.path.rsplit(' ').next().unwrap_or("run");
     Exit::with_code(
         code,
         format!("{program}: {message}\n\nRun '{program} {command} --help' for more information"),
@@ -207,7 +208,8 @@ fn stream_options(inv: &Invocation, config: &mut Config) -> CliResult<StreamOpti
 }
 
 pub(super) fn run(inv: &Invocation) -> CliResult {
-    let (flags, client) = (&inv.flags, &inv.client);
+    let flags = &inv.flags;
+    let client = &inv.client;
     let mut request = create_request(inv)?;
     let tty = flags.bool("tty");
     let streams = stream_options(inv, &mut request.config)?;
@@ -275,7 +277,8 @@ pub(super) fn run_update(inv: &Invocation) -> CliResult {
         restart_policy: resources::parse_restart_policy(inv.flags.str("restart"))?,
         ..create_options::limits(&inv.flags)?
     });
-    let (mut failures, mut warnings) = (Vec::new(), Vec::new());
+    let mut failures = Vec::new();
+    let mut warnings = Vec::new();
     for name in &inv.operands {
         match inv
             .client

@@ -160,7 +160,8 @@ pub(super) fn top_or_nodes(inv: &Invocation) -> CliResult {
         (false, _) => top(inv),
         (true, "docker") => {
             let message = "requires at least 1 argument";
-            let (program, path) = (&inv.program, &inv.path);
+            let program = &inv.program;
+            let path = &inv.path;
             Err(help::arity_error(program, path, TOP_OPERANDS, message))
         }
         (true, _) => node::print_loads(inv),

@@ -127,7 +127,8 @@ fn lock(latest: &Mutex<SampleState>) -> std::sync::MutexGuard<'_, SampleState> {
 fn watch(inv: &Invocation, name: String, once: bool) -> WatchedContainer {
     let latest = Arc::new(Mutex::new(SampleState::default()));
     let watched = WatchedContainer { name, latest };
-    let (host, container) = (inv.client.host().clone(), watched.clone());
+    let host = inv.client.host().clone();
+    let container = watched.clone();
     std::thread::spawn(move || {
         let query = Query::new().with("stream", if once { "0" } else { "1" });
         let url = path(&container.name, &query.append_to("/stats"));
@@ -199,7 +200,8 @@ fn row(watched: &WatchedContainer, truncate: bool) -> Value {
     let Some(sample) = &latest.sample else {
         return blank_row(&watched.name);
     };
-    let (memory, limit) = (memory_used(sample), sample.memory_stats.limit as f64);
+    let memory = memory_used(sample);
+    let limit = sample.memory_stats.limit as f64;
     let percent = if limit > 0.0 {
         memory / limit * 100.0
     } else {
@@ -257,7 +259,8 @@ fn memory_used(sample: &ContainerStats) -> f64 {
 
 /// Returns the CPU usage since the previous sample, as a percentage of one CPU.
 fn cpu_percent(sample: &ContainerStats) -> f64 {
-    let (now, before) = (&sample.cpu_stats, &sample.precpu_stats);
+    let now = &sample.cpu_stats;
+    let before = &sample.precpu_stats;
     let used = now.cpu_usage.total_usage as f64 - before.cpu_usage.total_usage as f64;
     let system = now.system_cpu_usage as f64 - before.system_cpu_usage as f64;
     let cpus = match now.online_cpus {
@@ -273,7 +276,8 @@ fn cpu_percent(sample: &ContainerStats) -> f64 {
 
 /// Returns the bytes read from and written to block devices.
 fn block_io(sample: &ContainerStats) -> (f64, f64) {
-    let (mut read, mut written) = (0.0, 0.0);
+    let mut read = 0.0;
+    let mut written = 0.0;
     for entry in &sample.blkio_stats.io_service_bytes_recursive {
         match entry.op.bytes().next() {
             Some(b'r' | b'R') => read += entry.value as f64,

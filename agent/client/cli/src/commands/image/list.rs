@@ -142,7 +142,8 @@ fn row(image: &ImageSummary, truncate: bool, repo: &str, tag: &str, digest: &str
         NOT_COMPUTED => "N/A".to_owned(),
         _ => text,
     };
-    let (size, shared) = (image.size as f64, image.shared_size as f64);
+    let size = image.size as f64;
+    let shared = image.shared_size as f64;
     Row::new()
         .id(&image.id, truncate)
         .with("Repository", repo)

@@ -206,7 +206,8 @@ fn load(inv: &Invocation) -> CliResult {
         }
         Box::new(io::stdin())
     } else if Path::new(input).is_dir() {
-        let (layout, (reader, writer)) = (OciLayout::open(Path::new(input))?, io::pipe()?);
+        let layout = OciLayout::open(Path::new(input))?;
+        let (reader, writer) = io::pipe()?;
         packing = Some(std::thread::spawn(move || layout.pack(writer)));
         Box::new(reader)
     } else {
@@ -369,10 +370,8 @@ fn request_pull(inv: &Invocation, name: &str) -> CliResult<crate::client::Respon
         .with("fromImage", canonical_name(repo))
         .with_nonempty("tag", tag)
         .with_nonempty("platform", inv.flags.str("platform"));
-    let (login, path) = (
-        credentials::auth_header_for_image(name)?,
-        query.append_to("/images/create"),
-    );
+    let login = credentials::auth_header_for_image(name)?;
+    let path = query.append_to("/images/create");
     let login = login.as_deref();
     Ok(inv
         .client
@@ -380,7 +379,8 @@ fn request_pull(inv: &Invocation, name: &str) -> CliResult<crate::client::Respon
 }
 
 fn push(inv: &Invocation) -> CliResult {
-    let (name, flags) = (&inv.operands[0], &inv.flags);
+    let name = &inv.operands[0];
+    let flags = &inv.flags;
     let (repository, tag) = split_tag(name);
     let tag = match (tag, flags.bool("all-tags")) {
         (Some(_), true) => {
@@ -433,7 +433,8 @@ fn remove(inv: &Invocation) -> CliResult {
         .flag("force", force)
         .flag("noprune", inv.flags.bool("no-prune"));
     let query = with_platforms(inv, query, "platforms").append_to("");
-    let (mut failures, mut fatal) = (Vec::new(), false);
+    let mut failures = Vec::new();
+    let mut fatal = false;
     for name in &inv.operands {
         let path = format!("/images/{}{query}", escape_name(name));
         let response = inv
@@ -480,7 +481,8 @@ const EPOCH_SECONDS: i64 = 946_684_800;
 
 fn history(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
-    let (human, truncate) = (flags.bool_or("human", true), !flags.bool("no-trunc"));
+    let human = flags.bool_or("human", true);
+    let truncate = !flags.bool("no-trunc");
     let path = format!("/images/{}/history", escape_name(&inv.operands[0]));
     let path = with_platform(inv, Query::new()).append_to(&path);
     let layers: Vec<HistoryEntry> = inv.client.get_as(&path)?;

@@ -149,7 +149,8 @@ fn capabilities(flags: &Flags) -> (Vec<String>, Vec<String>) {
 }
 
 fn mode(flags: &Flags) -> CliResult<ServiceMode> {
-    let (replicas, concurrent) = (uint(flags, "replicas"), uint(flags, "max-concurrent"));
+    let replicas = uint(flags, "replicas");
+    let concurrent = uint(flags, "max-concurrent");
     let name = flags.get("mode").unwrap_or("replicated");
     let mut mode = ServiceMode::default();
     let fail = |what: &str| Err(Exit::failure(what));

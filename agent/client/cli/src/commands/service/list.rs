@@ -76,7 +76,8 @@ fn mode_name(mode: &ServiceMode) -> &'static str {
 
 fn replicas(service: &Service) -> String {
     let status = service.service_status.unwrap_or_default();
-    let (running, desired) = (status.running_tasks, status.desired_tasks);
+    let running = status.running_tasks;
+    let desired = status.desired_tasks;
     let completed = status.completed_tasks;
     let mode = &service.spec.mode;
     let placement = service.spec.task_template.placement.as_ref();

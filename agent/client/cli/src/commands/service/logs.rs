@@ -46,7 +46,8 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
     let mut response =
         inv.client
             .request(Method::GET, &query.append_to(&path), RequestBody::Empty)?;
-    let (mut out, mut err) = (io::stdout().lock(), io::stderr().lock());
+    let mut out = io::stdout().lock();
+    let mut err = io::stderr().lock();
     match (tty, raw) {
         (true, _) => stdcopy::copy(&mut response, &mut out)?,
         (false, true) => stdcopy::demultiplex(&mut response, &mut out, &mut err)?,
@@ -151,7 +152,7 @@ impl LineLabeler<'_> {
         let timestamps = self.inv.flags.bool("timestamps");
         let mut parts = line.splitn(if timestamps { 3 } else { 2 }, |b| *b == b' ');
         let time = if timestamps { parts.next() } else { None };
-        let (Some(details), Some(text)) = (parts.next(), parts.next()) else {
+        let Some((details, text)) = parts.next().zip(parts.next()) else {
             let line = String::from_utf8_lossy(line);
             return Err(Exit::failure(format!(
                 "invalid context in log message: {line}"
@@ -242,7 +243,8 @@ mod tests {
         };
         let long = [&vec![b'x'; LINE_BYTES_MAX + 100][..], b"\n"].concat();
         let frames = [frame(1, &long), frame(2, b"next\n")].concat();
-        let (mut out, mut err) = (Vec::new(), Vec::new());
+        let mut out = Vec::new();
+        let mut err = Vec::new();
         let label = |line: &[u8]| Ok([b"web | ", line].concat());
         copy_labelled(&mut frames.as_slice(), &mut out, &mut err, label).unwrap();
         assert!(out == [b"web | ", long.as_slice()].concat());

@@ -165,9 +165,12 @@ fn tasks_filter(inv: &Invocation) -> CliResult<(Filters, Vec<String>, Vec<String
             .client
             .get_as(&Query::new().filters(&filters).append_to("/services"))?)
     };
-    let (by_id, by_name) = (filter_by("id")?, filter_by("name")?);
+    let by_id = filter_by("id")?;
+    let by_name = filter_by("name")?;
     let mut filters = Filters::parse(inv.flags.list("filter"))?;
-    let (mut missing, mut notes, mut found) = (Vec::new(), Vec::new(), 0);
+    let mut missing = Vec::new();
+    let mut notes = Vec::new();
+    let mut found = 0;
     for name in &inv.operands {
         let exact = by_id.iter().find(|service| service.id == *name);
         let exact = exact.or_else(|| by_name.iter().find(|service| service.spec.name == *name));
@@ -202,7 +205,8 @@ fn status_notes(service: &Service) -> Vec<String> {
     let Some(status) = &service.update_status else {
         return Vec::new();
     };
-    let (name, message) = (&service.spec.name, UpdateMessage::parse(&status.message));
+    let name = &service.spec.name;
+    let message = UpdateMessage::parse(&status.message);
     let mut notes = Vec::new();
     if !matches!(status.state.as_str(), "" | "completed") {
         notes.push(format!("{name}: {}", message.update));
@@ -221,7 +225,8 @@ mod tests {
             let mut service: Service = Service::default();
             service.spec.name = "web".into();
             let status = service.update_status.get_or_insert_default();
-            (status.state, status.message) = (state.into(), message.into());
+            status.state = state.into();
+            status.message = message.into();
             status_notes(&service)
         };
         assert!(status_notes(&Service::default()).is_empty());

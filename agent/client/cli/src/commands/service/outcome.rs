@@ -42,7 +42,9 @@ impl Tasks {
     /// Describes a task that has failed for good, if there is one.
     pub(super) fn failure(&self, service: &Service) -> Option<String> {
         let task = self.last.iter().find(|task| has_failed(task))?;
-        let (name, id, error) = (&service.spec.name, short_id(&task.id), &task.status.err);
+        let name = &service.spec.name;
+        let id = short_id(&task.id);
+        let error = &task.status.err;
         Some(format!(
             "task {id} of service {name} failed, and its restart policy allows no further attempt: {error}"
         ))
@@ -90,7 +92,8 @@ fn is_evidently_last(task: &Task, all: &[Task]) -> bool {
 
 /// Fails if a pending service waits, directly or through others, for one that has failed for good.
 pub(super) fn check_dependencies(inv: &Invocation, service: &Service) -> CliResult {
-    let (mut pending, mut seen) = (vec![service.clone()], BTreeSet::new());
+    let mut pending = vec![service.clone()];
+    let mut seen = BTreeSet::new();
     while let Some(waiting) = pending.pop() {
         for dependency in Dependency::all(&waiting.spec.labels).unwrap_or_default() {
             let Some(other) = find_dependency(inv, &waiting, &dependency.service) else {

@@ -75,7 +75,8 @@ impl Page {
 }
 
 fn render(service: &Service, networks: &[String]) -> String {
-    let (spec, task) = (&service.spec, &service.spec.task_template);
+    let spec = &service.spec;
+    let task = &service.spec.task_template;
     let mut page = Page("\n".to_owned());
     page.line("ID:\t\t", &service.id);
     page.line("Name:\t\t", &spec.name);
@@ -207,7 +208,8 @@ fn write_container(page: &mut Page, container: &ContainerSpec) {
         page.line(" Init:\t\t", init);
     }
     page.line_if_set(" User: ", &container.user);
-    let (add, drop) = (&container.capability_add, &container.capability_drop);
+    let add = &container.capability_add;
+    let drop = &container.capability_drop;
     if !add.is_empty() || !drop.is_empty() {
         page.title("Capabilities:");
         page.line_if_set(" Add: ", &add.join(", "));

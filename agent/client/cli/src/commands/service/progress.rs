@@ -261,7 +261,8 @@ pub(crate) fn wait_for(
             return progress.screen.show("", "It runs on its schedule.");
         }
         let status = service.update_status.clone().unwrap_or_default();
-        let (verdict, was_converged) = (request.judge(&status), watch.converged);
+        let verdict = request.judge(&status);
+        let was_converged = watch.converged;
         watch.apply_status(&status, &mut progress.screen)?;
         watch.apply_verdict(inv, verdict, &status.message)?;
         // A global service shows no tasks for the nodes that its update has yet to reach.
@@ -416,7 +417,8 @@ impl Progress {
             Goal::Replicated { .. } => self.update_replicated(service, tasks, &up_nodes, rollback),
             Goal::Global => self.update_global(tasks, &up_nodes, rollback),
             Goal::Job { total, concurrent } => {
-                let (total, concurrent) = (*total, *concurrent);
+                let total = *total;
+                let concurrent = *concurrent;
                 self.update_job(tasks, iteration, total, concurrent)
             }
             Goal::GlobalJob { .. } => self.update_global_job(tasks, iteration, &up_nodes),
@@ -525,7 +527,8 @@ impl Progress {
         if self.done {
             return Ok(());
         }
-        let (state, error) = (task.status.state.as_str(), task.status.err.as_str());
+        let state = task.status.state.as_str();
+        let error = task.status.err.as_str();
         if !error.is_empty() {
             self.has_shown_error = true;
             let line = self.screen.truncate(id, &cause(error));
@@ -560,7 +563,8 @@ impl Progress {
             self.started = true;
         }
         let current = current_job_tasks(tasks, iteration, |t| t.slot);
-        let (mut active, mut complete) = (0, 0);
+        let mut active = 0;
+        let mut complete = 0;
         for (slot, task) in &current {
             if total <= BARS_MAX {
                 self.show_task(&format!("{}/{total}", slot + 1), task, JOB_STEPS)?;

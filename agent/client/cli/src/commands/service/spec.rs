@@ -289,7 +289,8 @@ fn resolve_files(
     let objects: Vec<Secret> = inv.client.get_as(&url)?;
     let mut files: Vec<ResolvedFile> = Vec::new();
     for reference in references {
-        let (name, target) = (reference.source, reference.file);
+        let name = reference.source;
+        let target = reference.file;
         let Some(object) = objects.iter().find(|object| object.spec.name == name) else {
             return Err(Exit::failure(format!("{noun} not found: {name}")));
         };

@@ -123,7 +123,8 @@ pub(super) fn scale(inv: &Invocation) -> CliResult {
         targets.push((name, u64::from(count?)));
     }
     let interrupt = progress::Interrupt::install(inv.flags.bool("detach"))?;
-    let (mut failures, mut done) = (Vec::new(), Vec::new());
+    let mut failures = Vec::new();
+    let mut done = Vec::new();
     for (name, count) in targets {
         let scaled = scale_one(inv, name, count);
         match scaled.and_then(|()| exit::print_line(&format!("{name} scaled to {count}"))) {

@@ -169,7 +169,8 @@ fn update_hosts(flags: &Flags, hosts: &mut Vec<String>) -> CliResult {
 /// Updates the secrets and configs.
 fn update_file_refs(inv: &Invocation, container: &mut ContainerSpec) -> CliResult {
     let flags = &inv.flags;
-    let (secrets, configs) = (&mut container.secrets, &mut container.configs);
+    let secrets = &mut container.secrets;
+    let configs = &mut container.configs;
     secrets.retain(|secret| !removed(flags, "secret").contains(&secret.secret_name));
     secrets.extend(secret_references(inv, added(flags, "secret"))?);
     configs.retain(|config| !removed(flags, "config").contains(&config.config_name));
@@ -224,7 +225,8 @@ fn update_capabilities(flags: &Flags, container: &mut ContainerSpec) {
         }
         names
     };
-    let (add, drop) = (parse("cap-add", cap_add), parse("cap-drop", cap_drop));
+    let add = parse("cap-add", cap_add);
+    let drop = parse("cap-drop", cap_drop);
     for name in drop.iter().filter(|name| !add.contains(name)) {
         cancel_or_add(name, cap_add, cap_drop);
     }

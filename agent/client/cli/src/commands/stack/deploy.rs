@@ -69,7 +69,8 @@ fn run(inv: &Invocation) -> CliResult {
     let specs = loaded.specs(stack);
     let mut specs = specs.map_err(|problem| Exit::failure(problem.to_string()))?;
     for file in &mut specs.files {
-        (file.spec.data, file.path) = (read_content(file)?, None);
+        file.spec.data = read_content(file)?;
+        file.path = None;
     }
     let mut options = DeployOptions::default();
     options.prune = flags.bool("prune");
@@ -199,7 +200,8 @@ impl<'a> Deployment<'a> {
     /// services that the caller must still wait for.
     pub(crate) fn run(&mut self, resolve: &str, interrupt: &Interrupt) -> CliResult<Vec<String>> {
         self.pin_images(resolve)?;
-        let (inv, services) = (self.inv, &self.specs.services);
+        let inv = self.inv;
+        let services = &self.specs.services;
         let prefetched = distinct_images(services.iter().filter(|it| is_prefetched(&it.labels)));
         if !prefetched.is_empty() {
             self.dry_run()?;
@@ -300,7 +302,8 @@ impl<'a> Deployment<'a> {
     }
 
     fn submit(&self, is_dry_run: bool) -> CliResult<StackReport> {
-        let (mut body, stack) = (self.body()?, self.stack);
+        let mut body = self.body()?;
+        let stack = self.stack;
         body.options.dry_run = is_dry_run;
         let report = self
             .inv
@@ -330,7 +333,8 @@ pub(crate) fn read_content(file: &NewFile) -> CliResult<Vec<u8>> {
     let Some(path) = &file.path else {
         return Ok(file.spec.data.clone());
     };
-    let (noun, name) = (file.kind.noun(), &file.spec.name);
+    let noun = file.kind.noun();
+    let name = &file.spec.name;
     // Read one byte past the limit, so that oversized content is detected.
     files::read(path, file.kind.bytes_max() as u64 + 1)
         .map_err(|exit| Exit::failure(format!("{noun} {name}: {}", exit.message)))
@@ -390,7 +394,8 @@ mod tests {
             }))
             .unwrap()
         };
-        let (worker, ssd) = ("node.role==worker", "node.labels.disk==ssd");
+        let worker = "node.role==worker";
+        let ssd = "node.labels.disk==ssd";
         let all = [
             service("web", "app:1", &[]),
             service("queue", "app:1", &[]),

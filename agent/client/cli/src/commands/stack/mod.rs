@@ -89,10 +89,8 @@ fn config(inv: &Invocation) -> CliResult {
         .iter()
         .map(|name| format!("name: {name}\n"))
         .collect::<String>();
-    let (text, name) = (
-        heading + &loaded.stack.to_yaml(),
-        name.as_deref().unwrap_or(ANY_NAME),
-    );
+    let text = heading + &loaded.stack.to_yaml();
+    let name = name.as_deref().unwrap_or(ANY_NAME);
     loaded.stack.name_built_images(name);
     // No error: Docker's client prints such files too, and one may be only a part of a stack.
     let specs = loaded.specs(name).map_err(|problem| problem.to_string());

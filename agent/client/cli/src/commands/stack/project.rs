@@ -62,10 +62,8 @@ impl Project {
         let (mut context, warnings) = surroundings(parent_dir(&paths[0])?)?;
         print_warnings(&warnings);
         context.interpolates = interpolate;
-        let (header, dir) = (
-            Header::read(&files, &context).map_err(to_exit)?,
-            PathBuf::from(&context.folder),
-        );
+        let header = Header::read(&files, &context).map_err(to_exit)?;
+        let dir = PathBuf::from(&context.folder);
         let dialect = is_compose.then_some(Dialect::Compose).or(header.dialect);
         let variables = &mut context.environment;
         let profiles = inv.flags.list("profile").join(",");

@@ -32,7 +32,8 @@ pub(super) fn wait(
     revision: u64,
     interrupt: &Interrupt,
 ) -> CliResult<Option<Stack>> {
-    let (mut shown, mut answered) = (BTreeMap::new(), Instant::now());
+    let mut shown = BTreeMap::new();
+    let mut answered = Instant::now();
     let mut show = |subject: &str, text: &str| {
         let is_new = shown.insert(subject.to_owned(), text.to_owned()).as_deref() != Some(text);
         match is_new && !text.is_empty() && !inv.flags.bool("quiet") {
@@ -76,7 +77,10 @@ pub(super) fn wait(
 
 /// Returns false while the revision, or the rollback from it, is under way.
 fn is_deployed(history: &StackHistory, revision: u64) -> Result<bool, String> {
-    let (Some(own), Some(current)) = (history.revision(revision), history.current()) else {
+    let Some(own) = history.revision(revision) else {
+        return Err("was removed".to_owned());
+    };
+    let Some(current) = history.current() else {
         return Err("was removed".to_owned());
     };
     let failure = match own.status {
@@ -85,7 +89,8 @@ fn is_deployed(history: &StackHistory, revision: u64) -> Result<bool, String> {
         RevisionStatus::Failed => format!("failed: {}", own.message),
         _ => return Err(format!("was interrupted: {}", own.message)),
     };
-    let (number, message) = (current.number, &current.message);
+    let number = current.number;
+    let message = &current.message;
     let sequel = match current.status {
         _ if number == revision => "The stack stays at this revision.".to_owned(),
         _ if history.rollout.rolled_back_from != Some(revision) => {

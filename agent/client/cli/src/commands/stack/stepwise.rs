@@ -84,7 +84,8 @@ fn create_networks(inv: &Invocation, stack: &str, specs: &Specs) -> CliResult {
 
 /// Creates a secret or config, or updates an existing one's labels.
 fn upsert_file(inv: &Invocation, file: &NewFile) -> CliResult {
-    let (noun, name) = (file.kind.noun(), &file.spec.name);
+    let noun = file.kind.noun();
+    let name = &file.spec.name;
     let body = file_body(file);
     let path = format!("/{noun}s/{}", percent_encode(name));
     match inv.client.get_as::<Secret>(&path) {
@@ -112,7 +113,8 @@ type FileIds = BTreeMap<(FileKind, String), String>;
 
 fn resolve_file_ids(inv: &Invocation, spec: &ServiceSpec, ids: &mut FileIds) -> CliResult {
     for file in spec.task_template.container_spec.files() {
-        let (noun, key) = (file.kind.noun(), (file.kind, file.name.to_owned()));
+        let noun = file.kind.noun();
+        let key = (file.kind, file.name.to_owned());
         if ids.contains_key(&key) {
             continue;
         }
@@ -154,7 +156,8 @@ fn completed(mut spec: ServiceSpec, existing: Option<&Service>, ids: &FileIds) -
 
 /// Creates or updates a service.
 fn deploy_service(inv: &Invocation, spec: &ServiceSpec, existing: Option<&Service>) -> CliResult {
-    let (name, auth) = (&spec.name, target::registry_auth(inv, spec)?);
+    let name = &spec.name;
+    let auth = target::registry_auth(inv, spec)?;
     let auth = auth.as_deref();
     let warnings = match existing {
         None => {

@@ -328,7 +328,8 @@ fn event_text(event: &Event) -> String {
 
 fn prune(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
-    let (all, volumes) = (flags.bool("all"), flags.bool("volumes"));
+    let all = flags.bool("all");
+    let volumes = flags.bool("volumes");
     let filters = || Filters::parse(flags.list("filter"));
     if volumes && filters()?.contains("until") {
         return Err(Exit::failure(

@@ -59,7 +59,8 @@ impl Access {
             _ => {}
         }
         let token = self.token.lock().unwrap_or_else(PoisonError::into_inner);
-        let (scheme, directory) = (self.scheme(), &self.directory);
+        let scheme = self.scheme();
+        let directory = &self.directory;
         format!("{scheme}://{address}/{directory}/?token={token}")
     }
 
@@ -147,7 +148,10 @@ impl Access {
     /// Uses up the token if it is the current one, and prints the next link.
     fn redeem(&self, offered: &str) -> bool {
         let mut token = self.token.lock().unwrap_or_else(PoisonError::into_inner);
-        let (true, Ok(next)) = (is_same(offered, &token), random_text()) else {
+        if !is_same(offered, &token) {
+            return false;
+        }
+        let Ok(next) = random_text() else {
             return false;
         };
         *token = next;
@@ -198,7 +202,8 @@ mod tests {
 
     #[test]
     fn only_names_that_no_stranger_controls_are_answered() {
-        let (local, open) = (access("127.0.0.1:80"), access("0.0.0.0:80"));
+        let local = access("127.0.0.1:80");
+        let open = access("0.0.0.0:80");
         for host in ["127.0.0.1:80", "LOCALHOST:9", "[::1]:80"] {
             assert!(local.is_own_host(host) && open.is_own_host(host), "{host}");
         }

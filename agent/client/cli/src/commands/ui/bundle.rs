@@ -50,7 +50,8 @@ pub(super) async fn deploy(
         Refusal::new(StatusCode::INSUFFICIENT_STORAGE, text)
     })?;
     let (progress, messages) = smol::channel::bounded(LINES_MAX);
-    let (host, name) = (host.clone(), name.to_owned());
+    let host = host.clone();
+    let name = name.to_owned();
     // Closing the page does not stop this: half a stack is worse than a whole one.
     smol::spawn(async move {
         let lines = progress.clone();
@@ -99,7 +100,8 @@ fn run(
     command.stdin(Stdio::null());
     let command = command.stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn()?;
-    let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
+    let stdout = child.stdout.take();
+    let stderr = child.stderr.take();
     let errors = smol::unblock(move || {
         let mut text = Vec::new();
         if let Some(mut stderr) = stderr {

@@ -119,7 +119,8 @@ pub(super) async fn fleet(hub: Arc<Hub>) {
 }
 
 pub(super) async fn nodes_in_view(hub: Arc<Hub>) {
-    let (mut vitals, mut reports) = (Turns::default(), Turns::default());
+    let mut vitals = Turns::default();
+    let mut reports = Turns::default();
     loop {
         let nodes = candidates(&hub, true);
         let due = vitals.take(nodes.clone(), VIEW_INTERVAL);

@@ -148,7 +148,8 @@ struct Rollout {
 impl Service {
     /// `done` counts the running tasks that have the current spec.
     pub(super) fn new(service: &service::Service, done: u64) -> Self {
-        let (spec, mode) = (&service.spec, &service.spec.mode);
+        let spec = &service.spec;
+        let mode = &service.spec.mode;
         let (mode, replicas) = match (&mode.replicated_job, &mode.global, &mode.global_job) {
             (Some(job), ..) => ("replicated-job", job.total_completions),
             (_, Some(_), _) => ("global", None),
@@ -157,7 +158,8 @@ impl Service {
         };
         let counts = service.service_status.unwrap_or_default();
         let ports = service.endpoint.ports.iter().map(|port| {
-            let (target, protocol) = (port.target_port, &port.protocol);
+            let target = port.target_port;
+            let protocol = &port.protocol;
             match port.published_port {
                 0 => format!("{target}/{protocol}"),
                 published => format!("{published}:{target}/{protocol}"),

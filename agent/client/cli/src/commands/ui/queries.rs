@@ -55,7 +55,8 @@ async fn timeline(hub: &Hub, hours: Option<i64>) -> RequestResult<Value> {
     );
     let Timeline { events, gaps } = fetch(hub, &path).await?;
     let events = Value::from_iter(events.iter().map(|it| {
-        let (time, attributes) = (it.time_nano / NANOS_PER_MILLI, &it.actor.attributes);
+        let time = it.time_nano / NANOS_PER_MILLI;
+        let attributes = &it.actor.attributes;
         json!({"time": time, "kind": it.kind, "action": it.action, "attributes": attributes})
     }));
     let gaps = Value::from_iter(gaps.iter().map(|it| json!([it.node, it.reason])));
@@ -75,7 +76,9 @@ async fn volumes(hub: &Hub) -> RequestResult<Value> {
         if let Some(volume) = volumes.iter().find(|it| it.name == *name) {
             notes.extend(volume.warnings.iter().chain(&volume.unavailable));
             copies.extend(volume.copies.iter().map(|it| {
-                let (node, lag, error) = (&it.node_id, it.lag_ms, &it.error);
+                let node = &it.node_id;
+let lag = it.lag_ms;
+let error = &it.error;
                 json!({"node": node, "role": it.role, "state": it.state, "lag": lag, "error": error})
             }));
         }

@@ -118,7 +118,8 @@ impl App {
     /// Runs the blocking code of one of the CLI's commands on the object `id`.
     async fn act(&self, id: &str, action: Action) -> Result<Reply, Refusal> {
         let permit = permit(&self.actions, "Too many changes are waiting for the swarm.")?;
-        let (hub, id) = (self.hub.clone(), skep_units::percent_decode(id));
+        let hub = self.hub.clone();
+        let id = skep_units::percent_decode(id);
         let done = smol::unblock(move || {
             let result = action(&hub.upstream, &id);
             hub.release_connections();

@@ -59,7 +59,8 @@ impl Search {
     }
 
     async fn list(mut self, keeps_first: bool) -> Reply {
-        let (mut lines, mut matches) = (VecDeque::new(), 0);
+        let mut lines = VecDeque::new();
+        let mut matches = 0;
         let note = loop {
             match self.next().await {
                 Ok(Some(line)) => lines.push_back(line.shortened()),

@@ -68,7 +68,8 @@ impl State {
         if matches!(state, NoSwarm | Locked | Forbidden) {
             self.replace(Changes::default(), 0);
         }
-        (self.swarm.state, self.swarm.message) = (state, message.to_owned());
+        self.swarm.state = state;
+        self.swarm.message = message.to_owned();
     }
 
     /// Applies a complete listing: what it lacks has been removed.
@@ -175,7 +176,8 @@ impl State {
             return;
         };
         // The counters start again at a reboot.
-        if let (Some(old), Some(new)) = (&member.vitals, &vitals)
+        if let Some(old) = &member.vitals
+            && let Some(new) = &vitals
             && let Some(busy) = new.busy_ticks.checked_sub(old.busy_ticks)
             && let Some(cpu) = part(busy, new.total_ticks.saturating_sub(old.total_ticks))
         {
@@ -193,7 +195,8 @@ impl State {
     /// Keeps the next sample from averaging over the time in which no page was open.
     pub(super) fn forget_vitals(&mut self) {
         for member in self.members.values_mut() {
-            (member.vitals, member.report) = (None, None);
+            member.vitals = None;
+            member.report = None;
         }
     }
 
@@ -319,7 +322,8 @@ impl Member {
         if was_ready && !self.is_ready() {
             // After a gap in the watch, only an event can tell when it happened.
             let was_watching = matches!(swarm, SwarmState::Ok | SwarmState::NoLeader);
-            (self.lost_at, self.vitals) = (was_watching.then_some(now), None);
+            self.lost_at = was_watching.then_some(now);
+            self.vitals = None;
             self.report = None;
         }
     }
@@ -344,7 +348,8 @@ impl Member {
             let disk = vitals.disk.as_ref();
             tile.disk_used = disk.map(|it| it.used);
             tile.disk_total = disk.map(|it| it.used.saturating_add(it.free));
-            (tile.temperature, tile.undervoltage) = (vitals.temperature, vitals.undervoltage);
+            tile.temperature = vitals.temperature;
+            tile.undervoltage = vitals.undervoltage;
         } else if let Some(load) = &self.gossip {
             tile.load = Some(f64::from(load.cpu) / LOAD_SCALE);
             tile.memory = Some(f64::from(load.memory) / LOAD_SCALE);
@@ -427,10 +432,8 @@ mod tests {
             ("d", "worker", "ready"),
         ];
         let nodes = nodes.map(|(id, role, state)| {
-            let (status, name) = (
-                json!({"State": state, "Addr": "10.0.0.2"}),
-                json!({"Hostname": id}),
-            );
+            let status = json!({"State": state, "Addr": "10.0.0.2"});
+            let name = json!({"Hostname": id});
             json!({"ID": id, "Spec": {"Role": role}, "Status": status, "Description": name})
         });
         let mut state = State::default();

@@ -57,7 +57,8 @@ pub(crate) fn unbuffered(stream: impl AsHandle) -> io::Result<File> {
 }
 
 pub(crate) fn free_bytes(dir: &Path) -> io::Result<u64> {
-    let (name, mut free) = (wide(&dir.join("")), 0);
+    let name = wide(&dir.join(""));
+    let mut free = 0;
     // SAFETY: the name is terminated, and the other results are optional.
     check(unsafe { GetDiskFreeSpaceExW(name.as_ptr(), &mut free, null_mut(), null_mut()) })?;
     Ok(free)
@@ -91,7 +92,9 @@ pub(crate) fn local_zone(seconds: i64) -> Option<(FixedOffset, String)> {
     let ticks = seconds
         .checked_add(SECONDS_BEFORE_1970)?
         .checked_mul(TICKS_PER_SECOND)?;
-    let (mut utc, mut local, mut local_ticks) = (Default::default(), Default::default(), 0_i64);
+    let mut utc = Default::default();
+    let mut local = Default::default();
+    let mut local_ticks = 0_i64;
     // SAFETY: a `FILETIME` is a little-endian 64-bit integer, and a null zone is the current one.
     let is_converted = unsafe {
         FileTimeToSystemTime((&raw const ticks).cast(), &mut utc) != 0

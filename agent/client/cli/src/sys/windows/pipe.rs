@@ -57,7 +57,9 @@ impl Pipe {
             hEvent: event.as_raw_handle(),
             ..Default::default()
         };
-        let (pipe, state, mut count) = (self.0.as_raw_handle(), &raw mut state, 0);
+        let pipe = self.0.as_raw_handle();
+        let state = &raw mut state;
+        let mut count = 0;
         if let Err(error) = check(start(pipe, state))
             && !has_code(&error, ERROR_IO_PENDING)
         {
@@ -75,7 +77,8 @@ impl Pipe {
 
 impl Read for Pipe {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
-        let (start, size) = (bytes.as_mut_ptr(), bytes.len().min(BUFFER_BYTES as usize));
+        let start = bytes.as_mut_ptr();
+        let size = bytes.len().min(BUFFER_BYTES as usize);
         // SAFETY: the buffer outlives the operation.
         self.complete(|pipe, state| unsafe {
             ReadFile(pipe, start, size as u32, null_mut(), state)
@@ -87,7 +90,8 @@ struct Writer(Pipe);
 
 impl Write for Writer {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let (start, size) = (bytes.as_ptr(), bytes.len().min(BUFFER_BYTES as usize));
+        let start = bytes.as_ptr();
+        let size = bytes.len().min(BUFFER_BYTES as usize);
         // SAFETY: the buffer outlives the operation.
         let write = |pipe, state| unsafe { WriteFile(pipe, start, size as u32, null_mut(), state) };
         self.0.complete(write)
@@ -117,7 +121,9 @@ fn native_path(path: &str) -> io::Result<PathBuf> {
 }
 
 pub(crate) fn connect_local(path: &str) -> io::Result<Socket> {
-    let (path, start, mut options) = (native_path(path)?, Instant::now(), File::options());
+    let path = native_path(path)?;
+    let start = Instant::now();
+    let mut options = File::options();
     options.read(true).write(true);
     options.custom_flags(FILE_FLAG_OVERLAPPED);
     // The server may not act as this user.
@@ -177,7 +183,8 @@ impl LocalListener {
 }
 
 fn create_instance(path: &str, flags: u32) -> io::Result<Pipe> {
-    let (name, user) = (wide(&native_path(path)?), UserOnly::new()?);
+    let name = wide(&native_path(path)?);
+    let user = UserOnly::new()?;
     // SAFETY: the name is terminated, and the attributes are valid.
     let handle = unsafe {
         own(CreateNamedPipeW(

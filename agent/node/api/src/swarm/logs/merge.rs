@@ -116,7 +116,8 @@ impl LogMerger {
         missing.record_omitted(listing.more);
         // Open all logs concurrently, so that the timeouts of unreachable nodes overlap.
         let spawn_open = |source: LogSource| {
-            let (node, query) = (node.clone(), query.clone());
+            let node = node.clone();
+            let query = query.clone();
             skep_base::threads::spawn(async move {
                 let mut missing = MissingLogs::default();
                 let mut cursor = LogCursor {
@@ -288,7 +289,8 @@ struct Reader {
 
 impl<B: Backend> Readers<B> {
     fn start(&mut self, source: &LogSource, query: LogQuery, last: Option<WallTime>) {
-        let (node, lines) = (self.node.clone(), self.lines.clone());
+        let node = self.node.clone();
+        let lines = self.lines.clone();
         let reader = Reader {
             had_started: source.started,
             task: skep_base::threads::spawn(forward_log(node, query, source.clone(), last, lines)),

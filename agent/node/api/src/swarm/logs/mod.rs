@@ -158,7 +158,8 @@ async fn stream_logs<B: Backend>(call: Call<B>, kind: ObjectKind) -> Result<Repl
             "tail value must be a positive integer or \"all\"",
         ));
     }
-    let (node, id) = (call.node.clone(), call.param("id"));
+    let node = call.node.clone();
+    let id = call.param("id");
     let listing = match proxy::request_leader(&node, Method::GET, &kind.sources_path(id), None)
         .await?
     {

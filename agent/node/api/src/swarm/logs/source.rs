@@ -88,7 +88,8 @@ fn logs_uri(container: &str, query: &LogQuery) -> String {
     }
     for (name, time) in [("since", query.since), ("until", query.until)] {
         if let Some(time) = time {
-            let (seconds, nanos) = (time.0.div_euclid(SECOND), time.0.rem_euclid(SECOND));
+            let seconds = time.0.div_euclid(SECOND);
+            let nanos = time.0.rem_euclid(SECOND);
             uri += &format!("&{name}={seconds}.{nanos:09}");
         }
     }
@@ -158,7 +159,9 @@ fn parse_line(stream: u8, bytes: &[u8]) -> Result<LogLine> {
     };
     let mut parts = bytes.splitn(3, |byte| *byte == b' ');
     let mut part = || parts.next().ok_or_else(malformed_error);
-    let (time, details, text) = (part()?, part()?, part()?);
+    let time = part()?;
+    let details = part()?;
+    let text = part()?;
     let time = std::str::from_utf8(time).ok().and_then(parse_timestamp);
     Ok(LogLine {
         stream,

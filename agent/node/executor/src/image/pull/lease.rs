@@ -67,7 +67,8 @@ impl Puller {
                 .report_pull_status(image, PullStatus::Wants)
                 .await;
             if is_first && decision == Some(PullDirective::Wait) {
-                let (task, message) = (task.clone(), format!("another node is pulling {name}"));
+                let task = task.clone();
+                let message = format!("another node is pulling {name}");
                 self.images
                     .observer
                     .observe(Observation::Preparing { task, message })
@@ -165,7 +166,8 @@ mod tests {
             let query = |_| ready(responses.lock().expect("one asks").next().flatten());
             smol::future::block_on(await_decision(&permits, permit, Duration::ZERO, query)).0
         };
-        let (wait, take) = (Some(PullDirective::Wait), Some(PullDirective::Take));
+        let wait = Some(PullDirective::Wait);
+        let take = Some(PullDirective::Take);
         assert_eq!(after(&[wait, None, wait, None, take]), PullDirective::Take);
         assert_eq!(after(&[wait]), PullDirective::Pull, "nobody leads");
         assert_eq!(after(&[None, take]), PullDirective::Pull, "nobody pulls");

@@ -165,7 +165,8 @@ impl Puller {
         create: &ContainerCreate,
         absent: Error,
     ) -> Result<(Image, Hold)> {
-        let (name, labels) = (&create.config.image, &create.config.labels);
+        let name = &create.config.image;
+        let labels = &create.config.labels;
         let Ok(Reference { domain, .. }) = name.parse() else {
             return Err(absent);
         };
@@ -209,7 +210,9 @@ impl Puller {
         // Protect the service's rollback image, even if it has no container here right now.
         let _guard = PullGuard::new(self.state.clone(), service);
         log::info!("image {name}: asking its registry");
-        let (puller, task, reference) = (self.clone(), task.clone(), name.to_owned());
+        let puller = self.clone();
+        let task = task.clone();
+        let reference = name.to_owned();
         skep_base::threads::unblock(move || {
             let images = &puller.images.store;
             let check_cancelled = &mut |_| match puller.images.steps.is_superseded(&task) {

@@ -380,7 +380,8 @@ fn tls_settings(host: &str, options: &Labels) -> ClientTlsOptions {
     };
     let name = host.rsplit_once(':').map_or(host, |(name, _)| name);
     let ca_file = || file("syslog-tls-ca-cert").or_else(skep_images::registry::system_ca_bundle);
-    let (cert, key) = (file("syslog-tls-cert"), file("syslog-tls-key"));
+    let cert = file("syslog-tls-cert");
+    let key = file("syslog-tls-key");
     ClientTlsOptions {
         name: name.trim_matches(['[', ']']).to_owned(),
         // As in Docker, the option's presence disables verification, whatever its value.

@@ -67,7 +67,8 @@ impl Volumes {
         owner: &dyn Fn() -> (u32, u32),
     ) -> Result<Vec<PathBuf>> {
         self.get(name)?;
-        let (dir, lock) = (self.root.join(name), self.volume_lock(name));
+        let dir = self.root.join(name);
+        let lock = self.volume_lock(name);
         let _guard = lock.lock().unwrap_or_else(PoisonError::into_inner);
         let held_back = Update::open(&dir, top).and_then(|it| it.run(source, owner));
         // It would otherwise keep a full disk full.
@@ -95,7 +96,8 @@ impl<'a> Update<'a> {
         let remedy =
             "releases no longer update the volume's files: delete those that they should replace";
         let stored: Ledger = mirror::read_or_report(&dir.join(LEDGER), remedy).unwrap_or_default();
-        let (data, mut ledger) = (Inode::open(&dir.join(DATA))?, stored.clone());
+        let data = Inode::open(&dir.join(DATA))?;
+        let mut ledger = stored.clone();
         for (path, entry) in &stored.pending {
             let content = |it: Option<&Entry>| it.map(|it| it.content.clone());
             // A change of only the mode or the owner is made again.
@@ -229,10 +231,13 @@ impl<'a> Update<'a> {
     /// Stages the changes and announces them. The volume's data stays as it is.
     fn prepare(&mut self, files: &Inode, changes: &Changes) -> io::Result<()> {
         self.empty_staging()?;
-        let (mut writeback, mut unsynced, top) = (Writeback::default(), Vec::new(), self.top);
+        let mut writeback = Writeback::default();
+        let mut unsynced = Vec::new();
+        let top = self.top;
         for (index, (path, entry)) in changes.iter().enumerate() {
             let Some(entry) = entry else { continue };
-            let (staged, (mode, owner)) = (self.staged(index), self.access(path, entry)?);
+            let staged = self.staged(index);
+            let (mode, owner) = self.access(path, entry)?;
             match &entry.content {
                 Content::Link(target) => {
                     symlink(target, &staged)?;
@@ -289,15 +294,18 @@ impl<'a> Update<'a> {
 
     /// Returns false if the application is in the way. Another of its tasks may be running.
     fn change(&self, path: &Path, new: Option<&Entry>, staged: &Path) -> io::Result<bool> {
-        let (data, new_dir) = (&self.data, new.filter(|it| it.content == Content::Dir));
-        if let (Some(new), Some(dir)) = (new_dir, data.find_dir(path)?) {
+        let data = &self.data;
+        let new_dir = new.filter(|it| it.content == Content::Dir);
+        if let Some(dir) = data.find_dir(path)?
+            && let Some(new) = new_dir
+        {
             let (mode, owner) = self.access(path, new)?;
             return set_access(&dir.path(), mode, owner).map(|()| true);
         }
-        let (Some(parent), Some(name)) = (
-            data.find_dir(path.parent().unwrap_or(path))?,
-            path.file_name(),
-        ) else {
+        let Some(parent) = data.find_dir(path.parent().unwrap_or(path))? else {
+            return Ok(false);
+        };
+        let Some(name) = path.file_name() else {
             return Ok(false);
         };
         let target = parent.path().join(name);
@@ -325,7 +333,8 @@ fn set_access(path: &Path, mode: u32, (uid, gid): (u32, u32)) -> io::Result<()> 
 
 /// Lists a release's files by the paths that they get at `top`.
 fn list(files: &Inode, top: &Path) -> io::Result<Entries> {
-    let (mut entries, mut open) = (Entries::new(), vec![top.to_owned()]);
+    let mut entries = Entries::new();
+    let mut open = vec![top.to_owned()];
     while let Some(path) = open.pop() {
         let found = files
             .find(path.strip_prefix(top).unwrap_or(&path))?

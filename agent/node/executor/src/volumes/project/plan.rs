@@ -45,10 +45,12 @@ pub(super) fn plan(
     top: &Path,
     release: &Entries,
 ) -> io::Result<Plan> {
-    let (mut plan, mut claims) = (Plan::default(), BTreeMap::new());
+    let mut plan = Plan::default();
+    let mut claims = BTreeMap::new();
     let written = ledger.written.keys().filter(|it| it.starts_with(top));
     for path in written.chain(release.keys()).collect::<BTreeSet<_>>() {
-        let (old, new) = (ledger.written.get(path), release.get(path));
+        let old = ledger.written.get(path);
+        let new = release.get(path);
         if old == new {
             continue;
         }

@@ -87,7 +87,8 @@ fn a_release_changes_only_what_the_application_left_alone() {
         ("d>../../out", "", "d/a=2", "d/a=2", ""),
     ] {
         let volume = volume();
-        let (dir, case) = (volume.path(), [first, application, second]);
+        let dir = volume.path();
+        let case = [first, application, second];
         for (name, edits) in [("1", first), ("2", second), ("out", "a=1")] {
             edit(&dir.join(name), edits);
         }
@@ -106,12 +107,11 @@ fn an_interrupted_update_is_completed() {
     const FILES: &str = "a=1 db/PG_VERSION=1 db/b=\0";
     for done in 0..=5 {
         let volume = volume();
-        let (dir, top) = (volume.path(), Path::new("top"));
+        let dir = volume.path();
+        let top = Path::new("top");
         edit(&dir.join("1"), FILES);
-        let (mut cut, files) = (
-            Update::open(dir, top).unwrap(),
-            Inode::open(&dir.join("1")).unwrap(),
-        );
+        let mut cut = Update::open(dir, top).unwrap();
+        let files = Inode::open(&dir.join("1")).unwrap();
         let changes = plan::plan(&cut.data, &cut.ledger, top, &list(&files, top).unwrap())
             .unwrap()
             .changes;
@@ -127,7 +127,8 @@ fn an_interrupted_update_is_completed() {
 #[test]
 fn no_mounted_path_leaves_the_volume() {
     let volume = volume();
-    let (dir, out) = (volume.path(), volume.path().join("out"));
+    let dir = volume.path();
+    let out = volume.path().join("out");
     edit(dir, "1/a=1 out/b=1 _data/link>../out");
     for top in [
         "../out",

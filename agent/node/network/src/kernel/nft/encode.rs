@@ -563,7 +563,8 @@ fn match_interface(key: u32, name: &str, equal: bool) -> Encoded {
 /// Encodes an address match. `v4` and `v6` are the address's byte offsets in the IP header.
 fn match_address(prefix: &IpNet, v4: u32, v6: u32, equal: bool) -> Encoded {
     const NETWORK_HEADER: u32 = 1;
-    let (expected, netmask) = (octets(prefix.network()), octets(prefix.netmask()));
+    let expected = octets(prefix.network());
+    let netmask = octets(prefix.netmask());
     let offset = if prefix.addr().is_ipv4() { v4 } else { v6 };
     let mut encoded = vec![payload(NETWORK_HEADER, offset, expected.len() as u32)];
     if netmask.iter().any(|byte| *byte != 0xff) {

@@ -142,7 +142,8 @@ impl Firewall {
     }
 
     fn write(&mut self, installed: &InstalledTables, prepared: &PreparedTable) -> Result<()> {
-        let (name, content) = (&prepared.table, &prepared.content);
+        let name = &prepared.table;
+        let content = &prepared.content;
         if let Some(InstalledTable { chains, .. }) = installed.0.get(name) {
             let stale = StaleObjects {
                 chains: chains.difference(&prepared.chains).cloned().collect(),

@@ -64,7 +64,10 @@ impl ForwardingTable {
     /// Returns whether to accept this frame from `node`. It must be unicast, have a source MAC
     /// address on that node, and not be ARP or NDP.
     pub(super) fn is_allowed_from(&self, node: &NodeId, frame: &[u8]) -> bool {
-        let (Some(to), Some(from)) = (mac_at(frame, 0), mac_at(frame, 6)) else {
+        let Some(to) = mac_at(frame, 0) else {
+            return false;
+        };
+        let Some(from) = mac_at(frame, 6) else {
             return false;
         };
         let is_unicast = to[0] & 1 == 0;
@@ -95,7 +98,8 @@ mod tests {
     fn table() -> ForwardingTable {
         let mut table = ForwardingTable::default();
         for (node, ip, uses_quic) in [("two", "10.0.1.6", true), ("three", "10.0.1.7", false)] {
-            let (ip, addr) = (ip.parse().unwrap(), "192.0.2.2:2377".parse().unwrap());
+            let ip = ip.parse().unwrap();
+            let addr = "192.0.2.2:2377".parse().unwrap();
             let node = Arc::new(Contact {
                 node: node.into(),
                 addr,

@@ -134,7 +134,8 @@ impl Forwarder {
     }
 
     fn deliver(&self, from: &NodeId, frames: &[&[u8]]) {
-        let (table, vni) = (self.table(), self.vni);
+        let table = self.table();
+        let vni = self.vni;
         offload::merge(frames, |first, packet| {
             if table.is_allowed_from(from, first) {
                 self.write_packet(packet);

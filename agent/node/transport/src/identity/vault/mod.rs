@@ -109,7 +109,8 @@ impl Vault {
             unlocked: None,
             loss: None,
         };
-        let (seal_path, key_path) = (dir.join(SECRETS_FILE), dir.join(KEY_FILE));
+        let seal_path = dir.join(SECRETS_FILE);
+        let key_path = dir.join(KEY_FILE);
         let is_member = dir.join(super::MEMBER_FILE).exists();
         let seal = match is_member {
             true => mirror::read_required(&seal_path),
@@ -290,9 +291,11 @@ impl UnlockedVault {
     /// Writes both files, in an order that keeps the node key recoverable after a crash between
     /// them.
     fn write(&self, dir: &Path) -> Result<()> {
-        let (log, version) = (*self.log.now.bytes(), self.lock.version);
+        let log = *self.log.now.bytes();
+        let version = self.lock.version;
         let previous: Vec<Key> = self.log.before.iter().map(|key| *key.bytes()).collect();
-        let (secrets_path, key) = (dir.join(SECRETS_FILE), dir.join(KEY_FILE));
+        let secrets_path = dir.join(SECRETS_FILE);
+        let key = dir.join(KEY_FILE);
         match &self.lock.key {
             Some(unlock) => {
                 let node = self.node.to_pem();

@@ -71,7 +71,8 @@ fn keys(vault: &Vault) -> LogKeys {
 
 #[test]
 fn keys_are_generated_once_with_mode_0600() {
-    let (one, other) = (TempDir::new("a"), TempDir::new("b"));
+    let one = TempDir::new("a");
+    let other = TempDir::new("b");
     let first = one.open();
     let again = one.open();
     assert_eq!(keys(&first), keys(&again));
@@ -91,7 +92,8 @@ fn keys_are_generated_once_with_mode_0600() {
 fn a_locked_vault_reveals_no_secret_without_the_unlock_key() {
     let dir = TempDir::new("locked");
     let mut vault = dir.open();
-    let (name, before) = (node(&vault), keys(&vault).now);
+    let name = node(&vault);
+    let before = keys(&vault).now;
     let pem = vault.node_key().unwrap().to_pem();
     let secret = pem.lines().nth(1).unwrap().as_bytes();
     assert!(dir.leaks(secret));

@@ -71,7 +71,8 @@ pub(crate) fn carry(project: &mut Project, own_files: &[&str]) -> CliResult<Proj
             listings.insert(path.clone(), packer.list(path)?);
         }
     }
-    let (mut images, mut names) = (ProjectImages::default(), BTreeMap::new());
+    let mut images = ProjectImages::default();
+    let mut names = BTreeMap::new();
     for (path, listing) in &listings {
         if let Some(layer) = listing.to_tar()? {
             names.insert(path, images.add(layer)?);
@@ -96,10 +97,8 @@ pub(crate) fn carry(project: &mut Project, own_files: &[&str]) -> CliResult<Proj
         .keys()
         .any(|it| it.as_os_str().is_empty() && !is_immutable(it));
     for (path, mount) in mounts {
-        let (text, image) = (
-            sys::with_slashes(&path),
-            names.get(&path).map(String::as_str),
-        );
+        let text = sys::with_slashes(&path);
+        let image = names.get(&path).map(String::as_str);
         let volume = volume_name(if is_whole { "" } else { &text });
         mount.set_project(volume, ProjectMount::new(&text, image, is_immutable(&path)));
     }
@@ -107,7 +106,8 @@ pub(crate) fn carry(project: &mut Project, own_files: &[&str]) -> CliResult<Proj
 }
 
 fn mark_private(packer: &mut Packer<'_>, project: &Project, own_files: &[&str]) {
-    let (root, stack) = (&project.dir, &project.loaded.stack);
+    let root = &project.dir;
+    let stack = &project.loaded.stack;
     let secrets = stack
         .secrets
         .values()
@@ -126,7 +126,8 @@ fn mark_private(packer: &mut Packer<'_>, project: &Project, own_files: &[&str]) 
 }
 
 fn print_packed(path: &Path, listing: &pack::Listing) {
-    let (path, size) = (shown(path), human_size(listing.bytes as f64));
+    let path = shown(path);
+    let size = human_size(listing.bytes as f64);
     exit::warn(&match listing.files {
         0 => format!("Directory {path}: starts empty, and stays on its node"),
         1 => format!("Packed {path}: 1 file, {size}"),

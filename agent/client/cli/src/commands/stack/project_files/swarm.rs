@@ -148,10 +148,8 @@ pub(crate) fn check_data_stays(inv: &Invocation, stack: &str, specs: &[ServiceSp
     if wanted.is_empty() {
         return Ok(());
     }
-    let (whole, existing) = (
-        format!("{stack}_{}", volume_name("")),
-        project_volumes(inv, stack)?,
-    );
+    let whole = format!("{stack}_{}", volume_name(""));
+    let existing = project_volumes(inv, stack)?;
     for volume in wanted.into_iter().filter(|it| !existing.contains(*it)) {
         if let Some(other) = existing.iter().find(|it| **it == whole || *volume == whole) {
             return Err(refused(format!(

@@ -60,7 +60,8 @@ fn report(findings: &mut Findings, name: &str, result: &PathTest) -> bool {
                 (*inbound, name, "this node", local),
             ];
             for (_, from, to, addr) in ways.into_iter().filter(|(arrives, ..)| !arrives) {
-                let (ip, port) = (addr.ip(), addr.port());
+                let ip = addr.ip();
+                let port = addr.port();
                 let text = format!(
                     "VXLAN from {from} does not reach {to} at {ip}, so overlays and published ports fail between them: allow UDP port {port} to that address, or start the agent of {to} with --no-vxlan; if the address is wrong, join with another --advertise-addr or --data-path-addr"
                 );

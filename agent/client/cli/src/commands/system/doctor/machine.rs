@@ -97,7 +97,8 @@ fn check_kernel(findings: &mut Findings, machine: &Machine) {
 
 /// Checks that the file system of the data directory is writable and has free space.
 fn check_disk(findings: &mut Findings, disk: &Disk) {
-    let (dir, size) = (&disk.path, units::human_size(disk.free as f64));
+    let dir = &disk.path;
+    let size = units::human_size(disk.free as f64);
     if disk.read_only {
         let text =
             format!("{dir} is read-only, possibly after errors on a worn SD card: check `dmesg`");

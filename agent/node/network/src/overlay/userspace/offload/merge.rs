@@ -44,9 +44,11 @@ fn leading_run<'a>(frames: &'a [&'a [u8]]) -> Option<(TcpLayout, &'a [&'a [u8]])
         return None;
     };
     let layout = TcpLayout::parse(first, None)?;
-    let (mut count, mut size) = (1, first.len());
+    let mut count = 1;
+    let mut size = first.len();
     for pair in frames.windows(2).take(SEGMENTS_MAX - 1) {
-        let (previous, next) = (pair[0], pair[1]);
+        let previous = pair[0];
+        let next = pair[1];
         size += next.len().saturating_sub(layout.payload);
         let can_merge = size <= MERGED_BYTES_MAX
             && previous.len() == first.len()
@@ -104,7 +106,9 @@ fn is_intact(layout: TcpLayout, frame: &[u8]) -> bool {
 }
 
 fn merged_headers(layout: TcpLayout, run: &[&[u8]]) -> (VirtioHeader, Vec<u8>) {
-    let (first, last, tcp) = (run[0], run[run.len() - 1], layout.tcp);
+    let first = run[0];
+    let last = run[run.len() - 1];
+    let tcp = layout.tcp;
     let segment_size = first.len() - layout.payload;
     let size = segment_size * (run.len() - 1) + last.len();
     let mut headers = first[..layout.payload].to_vec();

@@ -59,7 +59,8 @@ fn segment_headers(header: VirtioHeader, layout: TcpLayout, frame: &[u8]) -> Opt
         true => Checksum::of(&frame[tcp + TCP_CHECKSUM..][..2]).with_field(!tcp_length),
         false => layout.address_sum(frame),
     };
-    let (sequence, id) = (layout.sequence(frame), field(frame, ip + IPV4_ID));
+    let sequence = layout.sequence(frame);
+    let id = field(frame, ip + IPV4_ID);
     let mut all = template.repeat(count);
     let segments = all.chunks_mut(template.len()).zip(payload.chunks(size));
     for (index, (headers, payload)) in segments.enumerate() {
