@@ -1,10 +1,13 @@
-# The gate for each push and pull request, and any parts of tests/run on demand.
+# The gate for each push and pull request, each slow part of tests/run every night, and any
+# parts on demand.
 name: CI
 
 on:
   push:
     branches: ["**"]
   pull_request:
+  schedule:
+    - cron: "17 2 * * *"
   workflow_dispatch:
     inputs:
       parts:
@@ -20,7 +23,37 @@ concurrency:
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
+  # Lists the arguments of tests/run for each job. The gate has none.
+  plan:
+    runs-on: ubuntu-24.04
+    outputs:
+      parts: ${{ steps.list.outputs.parts }}
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+
+      - name: List the parts
+        id: list
+        shell: bash
+        env:
+          CHOSEN: ${{ inputs.parts }}
+        run: |
+          if [ "$GITHUB_EVENT_NAME" = schedule ]; then
+            parts=$(tests/run --slow-parts | jq --raw-input . | jq --slurp --compact-output .)
+          else
+            parts=$(jq --null-input --compact-output '[env.CHOSEN // ""]')
+          fi
+          echo "parts=$parts" >>"$GITHUB_OUTPUT"
+
   test:
+    name: ${{ matrix.parts || 'test' }}
+    needs: plan
+    strategy:
+      # A part that fails must not hide the results of the others.
+      fail-fast: false
+      matrix:
+        parts: ${{ fromJSON(needs.plan.outputs.parts) }}
     runs-on: ubuntu-24.04
     timeout-minutes: 360
     container:
@@ -36,8 +69,7 @@ jobs:
         - /lib/modules:/lib/modules:ro
     env:
       XDG_CACHE_HOME: /var/cache
-      # Incremental data would not fit into the cache.
-      CARGO_INCREMENTAL: "0"
+      SKEP_FUZZ_SECONDS: "300"
     steps:
       - uses: actions/checkout@v5
         with:
@@ -54,7 +86,8 @@ jobs:
           cross/packages zstd
           echo "rust=$(rustc --version | cut -d' ' -f2)" >>"$GITHUB_OUTPUT"
 
-      - uses: actions/cache@v4
+      - uses: actions/cache/restore@v4
+        id: cache
         with:
           path: |
             /var/cache/skep
@@ -67,16 +100,19 @@ jobs:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
 
-      - name: Run the gate
-        if: github.event_name != 'workflow_dispatch'
-        run: .ci/run
-
-      # Through .ci/run too, for its cached target directory.
-      - name: Run the chosen parts
-        if: github.event_name == 'workflow_dispatch'
+      - name: Run the tests
         shell: bash
         env:
-          PARTS: ${{ inputs.parts }}
+          PARTS: ${{ matrix.parts }}
         run: |
           read -ra parts <<<"$PARTS"
           .ci/run "${parts[@]}"
+
+      # Only the gate fills the cache: a slow part builds too little of what the others need.
+      - uses: actions/cache/save@v4
+        if: matrix.parts == '' && steps.cache.outputs.cache-hit != 'true'
+        with:
+          path: |
+            /var/cache/skep
+            /usr/local/cargo/registry
+          key: ${{ steps.cache.outputs.cache-primary-key }}
