@@ -11,7 +11,9 @@ const NANOS_PER_MS: i64 = SECOND / 1_000;
 
 /// By how much a node's clock is behind the leader's, in nanoseconds.
 #[derive(Debug, Default)]
-pub(crate) struct Skew(i64);
+pub(crate) struct Skew {
+    nanos: i64,
+}
 
 impl Skew {
     /// Corrects the times in `observed`. `previous` is the previous report of the same task.
@@ -47,7 +49,7 @@ impl Skew {
             let age_ms = i64::try_from(now.since(at)).unwrap_or(0);
             let event_time = wall.0.saturating_sub(age_ms.saturating_mul(NANOS_PER_MS));
             let skew = event_time.saturating_sub(attempt.status.timestamp.0);
-            self.0 = if skew.saturating_abs() > TOLERATED_NANOS {
+            self.nanos = if skew.saturating_abs() > TOLERATED_NANOS {
                 skew
             } else {
                 0
@@ -58,7 +60,7 @@ impl Skew {
     /// Corrects the times of new states, and keeps those of states in `previous`.
     fn apply(&self, observed: &mut Observed, previous: Option<&Observed>) {
         for attempt in &mut observed.attempts {
-            let shift = |time: WallTime| WallTime(time.0.saturating_add(self.0));
+            let shift = |time: WallTime| WallTime(time.0.saturating_add(self.nanos));
             (attempt.created_at, attempt.status.timestamp) = match same_state(previous, attempt) {
                 Some(same) => (same.created_at, same.status.timestamp),
                 None => (shift(attempt.created_at), shift(attempt.status.timestamp)),
@@ -104,7 +106,7 @@ mod tests {
 
         // The node's clock is set, and it reports the same attempt again.
         let mut again = reported;
-        Skew(0).apply(&mut again, Some(&observed));
+        Skew { nanos: 0 }.apply(&mut again, Some(&observed));
         assert_eq!(again, observed);
     }
 }

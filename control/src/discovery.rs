@@ -143,27 +143,29 @@ impl Routes {
 /// Endpoints sorted by node and address. Clones share each node's list, so that an update from one
 /// node does not copy 100,000 endpoints.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Endpoints(BTreeMap<NodeId, Arc<Vec<Endpoint>>>);
+pub struct Endpoints {
+    by_node: BTreeMap<NodeId, Arc<Vec<Endpoint>>>,
+}
 
 impl Endpoints {
     pub fn iter(&self) -> impl Iterator<Item = &Endpoint> {
         self.into_iter()
     }
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.by_node.is_empty()
     }
 
     /// Replaces the endpoints of `node`. Returns true if they changed.
     fn replace(&mut self, node: &NodeId, mut new: Vec<Endpoint>) -> bool {
         new.sort();
-        let old = self.0.get(node).map_or(&[][..], |old| old);
+        let old = self.by_node.get(node).map_or(&[][..], |old| old);
         if *old == new[..] {
             return false;
         }
         new.shrink_to_fit();
         match new.is_empty() {
-            true => drop(self.0.remove(node)),
-            false => drop(self.0.insert(node.clone(), Arc::new(new))),
+            true => drop(self.by_node.remove(node)),
+            false => drop(self.by_node.insert(node.clone(), Arc::new(new))),
         }
         true
     }
@@ -174,7 +176,7 @@ impl<'a> IntoIterator for &'a Endpoints {
     type IntoIter = Box<dyn Iterator<Item = &'a Endpoint> + 'a>;
 
     fn into_iter(self) -> Self::IntoIter {
-        Box::new(self.0.values().flat_map(|it| it.iter()))
+        Box::new(self.by_node.values().flat_map(|it| it.iter()))
     }
 }
 

@@ -105,16 +105,18 @@ fn memory_bytes(node: &NodeDescription) -> u64 {
 /// Estimates the memory that a value takes, in bytes: its encoded size, and a word
 /// for each field, as an empty string is encoded in one byte.
 pub(crate) fn estimated_size(value: &impl Serialize) -> u64 {
-    postcard::serialize_with_flavor(value, SizeEstimator(0)).unwrap_or(u64::MAX)
+    postcard::serialize_with_flavor(value, SizeEstimator { bytes: 0 }).unwrap_or(u64::MAX)
 }
 
-struct SizeEstimator(u64);
+struct SizeEstimator {
+    bytes: u64,
+}
 
 impl Flavor for SizeEstimator {
     type Output = u64;
 
     fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
-        self.0 += 8 + bytes.len() as u64;
+        self.bytes += 8 + bytes.len() as u64;
         Ok(())
     }
 
@@ -123,7 +125,7 @@ impl Flavor for SizeEstimator {
     }
 
     fn finalize(self) -> postcard::Result<u64> {
-        Ok(self.0)
+        Ok(self.bytes)
     }
 }
 

@@ -6,12 +6,16 @@ use rand_chacha::rand_core::{RngCore, SeedableRng};
 
 /// Generates ids and secrets. Cryptographically strong if the seed is secret.
 #[derive(Debug)]
-pub struct Random(ChaCha20Rng);
+pub struct Random {
+    generator: ChaCha20Rng,
+}
 
 impl Random {
     /// Creates a generator whose output is fully determined by `seed`.
     pub fn new(seed: [u8; 32]) -> Self {
-        Self(ChaCha20Rng::from_seed(seed))
+        Self {
+            generator: ChaCha20Rng::from_seed(seed),
+        }
     }
 
     /// Returns a new id for a cluster object.
@@ -21,18 +25,18 @@ impl Random {
 
     /// Returns `len` random base 36 digits.
     pub(crate) fn digits(&mut self, len: usize) -> String {
-        base36(|| self.0.next_u32(), len)
+        base36(|| self.generator.next_u32(), len)
     }
 
     /// Returns 32 random bytes for a key or a seed.
     pub(crate) fn key(&mut self) -> [u8; 32] {
         let mut bytes = [0; 32];
-        self.0.fill_bytes(&mut bytes);
+        self.generator.fill_bytes(&mut bytes);
         bytes
     }
 
     pub(crate) fn next_u64(&mut self) -> u64 {
-        self.0.next_u64()
+        self.generator.next_u64()
     }
 
     /// Returns a number below `bound`. The modulo bias is negligible as long as `bound` is much

@@ -16,7 +16,9 @@ const STALLS_MAX: usize = 16;
 
 /// When each stall ended and how long it lasted, oldest first.
 #[derive(Debug, Default)]
-pub(crate) struct Stalls(VecDeque<(Millis, u64)>);
+pub(crate) struct Stalls {
+    recent: VecDeque<(Millis, u64)>,
+}
 
 impl Stalls {
     /// Records a silence that has just ended. Returns whether it was a stall.
@@ -24,17 +26,17 @@ impl Stalls {
         if silence_ms > STALL_MS_MAX {
             return false;
         }
-        if self.0.len() == STALLS_MAX {
-            self.0.pop_front();
+        if self.recent.len() == STALLS_MAX {
+            self.recent.pop_front();
         }
-        self.0.push_back((now, silence_ms));
+        self.recent.push_back((now, silence_ms));
         true
     }
 
     /// Returns the length of the longest recent stall, in ms.
     pub(crate) fn longest_ms(&self, now: Millis) -> Option<u64> {
         let recent = self
-            .0
+            .recent
             .iter()
             .filter(|(at, _)| now.since(*at) < RETENTION_MS);
         recent.map(|(_, length)| *length).max()

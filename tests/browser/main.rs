@@ -13,7 +13,9 @@ use std::time::Duration;
 const RUN_TIMEOUT: Duration = Duration::from_secs(400);
 
 /// A running script.
-struct Script(Background);
+struct Script {
+    process: Background,
+}
 
 impl Script {
     /// Starts a script of this directory on `node`. Each setting is `NAME=VALUE`.
@@ -32,27 +34,31 @@ impl Script {
             dir.join(name).display().to_string(),
         ];
         let rest = rest.each_ref().map(String::as_str);
-        Self(node.spawn(&[&["env"], settings, &rest].concat()))
+        Self {
+            process: node.spawn(&[&["env"], settings, &rest].concat()),
+        }
     }
 
     /// Waits until the script prints `line`. Fails with its output if it ends first.
     fn wait_for(&mut self, line: &str) {
         within(RUN_TIMEOUT, line, || {
-            (self.0.has_exited() || self.0.output().contains(line)).then_some(())
+            (self.process.has_exited() || self.process.output().contains(line)).then_some(())
         });
         // The output may arrive after the exit.
-        until(line, || self.0.output().contains(line).then_some(()));
+        until(line, || self.process.output().contains(line).then_some(()));
     }
 
     fn finish(mut self) {
         self.wait_for("all steps passed");
-        until("the browser closes", || self.0.has_exited().then_some(()));
+        until("the browser closes", || {
+            self.process.has_exited().then_some(())
+        });
     }
 }
 
 impl Drop for Script {
     fn drop(&mut self) {
-        eprintln!("{}", self.0.output());
+        eprintln!("{}", self.process.output());
     }
 }
 

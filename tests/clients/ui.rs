@@ -79,7 +79,9 @@ impl<'a> Dashboard<'a> {
 
     fn open(&self, path: &str) -> Stream {
         let url = format!("{}{path}", self.base);
-        Stream(self.desk.spawn(&["curl", "-sSN", "-b", &self.jar, &url]))
+        Stream {
+            process: self.desk.spawn(&["curl", "-sSN", "-b", &self.jar, &url]),
+        }
     }
 }
 
@@ -90,7 +92,9 @@ fn links(process: &Background) -> Vec<String> {
     links.map(|line| line.trim().to_owned()).collect()
 }
 
-struct Stream(Background);
+struct Stream {
+    process: Background,
+}
 
 /// What a page has after applying the updates.
 #[derive(Default)]
@@ -120,7 +124,7 @@ impl Page {
 
 impl Stream {
     fn events(&self) -> Vec<Value> {
-        let output = self.0.output();
+        let output = self.process.output();
         let lines = output.split_inclusive('\n').filter(|it| it.ends_with('\n'));
         let data = lines.filter_map(|line| line.strip_prefix("data: "));
         data.map(|it| serde_json::from_str(it).expect("an event is JSON"))
@@ -301,7 +305,7 @@ fn a_service_is_shown_and_changed_without_its_environment() {
         .skep(&["service", "rm", "web", "far", "term"])
         .ok();
     events.shows("only the nodes", |page| page.objects.len() == 2);
-    assert!(!events.0.output().contains(PASSWORD));
+    assert!(!events.process.output().contains(PASSWORD));
 }
 
 #[test]

@@ -15,7 +15,9 @@ const ROUND_MS: u64 = 250;
 
 /// Fake keys that accept any signature from the peer, but reject a forged one in the member's own
 /// name.
-struct FakeKeys(NodeId);
+struct FakeKeys {
+    node: NodeId,
+}
 
 impl Keys for FakeKeys {
     fn sign(&self, bytes: &[u8]) -> Vec<u8> {
@@ -23,12 +25,12 @@ impl Keys for FakeKeys {
     }
 
     fn public(&self) -> Vec<u8> {
-        self.0.as_str().into()
+        self.node.as_str().into()
     }
 
     fn verify(&self, node: &NodeId, public: &[u8], bytes: &[u8], signature: &[u8]) -> bool {
         let key_matches = node.as_str().as_bytes() == public;
-        key_matches && (*node != self.0 || self.sign(bytes) == signature)
+        key_matches && (*node != self.node || self.sign(bytes) == signature)
     }
 }
 
@@ -41,7 +43,9 @@ fuzz_target!(|bytes: &[u8]| {
     });
     let mut members = [0, 1].map(|me: usize| {
         let contact = contacts[me].clone();
-        let keys = Box::new(FakeKeys(contact.node.clone()));
+        let keys = Box::new(FakeKeys {
+            node: contact.node.clone(),
+        });
         Gossip::new(now, contact, 1, [me as u8; 32], keys)
     });
     for (me, member) in members.iter_mut().enumerate() {

@@ -12,30 +12,34 @@ use std::process::Command;
 const BASE_TOOLS: &str = "bash cut dirname env head mkdir rm sed sort touch";
 
 /// A directory that serves as `PATH`, as Rust's sysroot and as `target`.
-struct System(PathBuf);
+struct System {
+    root: PathBuf,
+}
 
 impl System {
     fn new(name: &str) -> Self {
         let name = format!("skep-setup-{}-{name}", std::process::id());
-        let system = Self(std::env::temp_dir().join(name));
-        let library = system.0.join("lib/rustlib/src/rust/library");
+        let system = Self {
+            root: std::env::temp_dir().join(name),
+        };
+        let library = system.root.join("lib/rustlib/src/rust/library");
         fs::create_dir_all(&library).unwrap();
         fs::write(library.join("Cargo.lock"), "").unwrap();
         for tool in BASE_TOOLS.split(' ') {
             let path = run(Command::new("sh").args(["-c", "command -v $0", tool]));
-            symlink(path.ok(), system.0.join(tool)).unwrap();
+            symlink(path.ok(), system.root.join(tool)).unwrap();
         }
         system
     }
 
     fn add(&self, program: &str, script: &str) {
-        let path = self.0.join(program);
+        let path = self.root.join(program);
         fs::write(&path, format!("#!/bin/sh\n{script}\n")).unwrap();
         fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
     }
 
     fn add_rust(&self, version: &str) {
-        let sysroot = self.0.display();
+        let sysroot = self.root.display();
         let script = format!("[ $1 = --version ] && echo rustc {version} || echo {sysroot}");
         self.add("rustc", &script);
         self.add("cargo", "");
@@ -43,14 +47,14 @@ impl System {
 
     fn build(&self, arguments: &[&str]) -> CmdOutput {
         let mut build = Command::new(root().join("cross/build"));
-        build.env_clear().env("PATH", &self.0);
-        run(build.env("CARGO_TARGET_DIR", &self.0).args(arguments))
+        build.env_clear().env("PATH", &self.root);
+        run(build.env("CARGO_TARGET_DIR", &self.root).args(arguments))
     }
 }
 
 impl Drop for System {
     fn drop(&mut self) {
-        drop(fs::remove_dir_all(&self.0));
+        drop(fs::remove_dir_all(&self.root));
     }
 }
 

@@ -24,14 +24,16 @@ use rng::Rng;
 use single_node::SimNode;
 
 /// Prints the recent trace when a test panics.
-struct TraceOnPanic<'a>(&'a std::cell::RefCell<SimNode>);
+struct TraceOnPanic<'a> {
+    node: &'a std::cell::RefCell<SimNode>,
+}
 
 impl Drop for TraceOnPanic<'_> {
     fn drop(&mut self) {
         if !std::thread::panicking() {
             return;
         }
-        if let Ok(node) = self.0.try_borrow() {
+        if let Ok(node) = self.node.try_borrow() {
             for line in node.trace() {
                 eprintln!("  {line}");
             }
@@ -45,7 +47,7 @@ fn faults_lose_nothing_and_end_in_what_is_wanted() {
     replay::run_seeds(test, 165, |seed| {
         replay::assert_deterministic(seed, || {
             let node = std::cell::RefCell::new(SimNode::new(Rng::new(seed)));
-            let _trace = TraceOnPanic(&node);
+            let _trace = TraceOnPanic { node: &node };
             node.borrow_mut().run_fault_phase();
             node.borrow_mut().run_recovery_phase();
             let end = node.borrow();

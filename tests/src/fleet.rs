@@ -24,12 +24,16 @@ pub(crate) fn hide_machines_card() -> String {
 }
 
 /// The working directory of the PC on which a fleet is prepared.
-pub struct Fleet(ResourceName);
+pub struct Fleet {
+    name: ResourceName,
+}
 
 impl Fleet {
     /// Creates an empty working directory.
     pub fn prepare() -> Self {
-        Self(cleanup::claim("fleet"))
+        Self {
+            name: cleanup::claim("fleet"),
+        }
     }
 
     /// Prepares a fleet whose bundle serves `web:1` on port 8000, in a global service `shop_web`.
@@ -44,7 +48,7 @@ impl Fleet {
 
     /// Returns a path in the working directory.
     pub fn path(&self, name: &str) -> PathBuf {
-        self.0.dir().join(name)
+        self.name.dir().join(name)
     }
 
     /// Writes `shop.skep` from a stack that uses the image `web:1`.
@@ -76,7 +80,7 @@ impl Fleet {
         let mut command = Command::new(skep());
         command.env("DOCKER_CONFIG", self.path("docker"));
         run(command
-            .current_dir(self.0.dir())
+            .current_dir(self.name.dir())
             .args(["-H", &host])
             .args(args))
     }
@@ -109,7 +113,7 @@ impl Fleet {
 
 impl Drop for Fleet {
     fn drop(&mut self) {
-        self.0.release();
+        self.name.release();
     }
 }
 

@@ -1,13 +1,15 @@
 //! Stack files and env files generated from a seed, for differential tests.
 
 /// SplitMix64.
-pub struct Random(pub u64);
+pub struct Random {
+    pub state: u64,
+}
 
 impl Random {
     /// Returns a number that is less than `bound`.
     pub fn below(&mut self, bound: usize) -> usize {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mixed = (self.state ^ (self.state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         ((mixed ^ (mixed >> 31)) % bound as u64) as usize
     }
@@ -81,7 +83,7 @@ impl Random {
 
 /// A stack file in one of the many layouts that people write. Some are not valid.
 pub fn stack_file(seed: u64) -> String {
-    let mut random = Random(seed);
+    let mut random = Random { state: seed };
     let start = random.pick(&["", "---\n", "\u{feff}", "# stack\n", "%YAML 1.1\n---\n"]);
     let key = random.pick(&["one", "&k one", "\"one\""]);
     let anchor = random.pick(&["", "&v "]);
@@ -132,7 +134,7 @@ pub fn env_file(seed: u64) -> String {
         "{",
         "}",
     ];
-    let mut random = Random(seed);
+    let mut random = Random { state: seed };
     let end = random.pick(&["\n", "\n", "\r\n"]);
     let line = |name: &str| {
         let value = random.concat_some(PARTS, 4);

@@ -6,24 +6,28 @@ use std::process::Command;
 use std::sync::Arc;
 
 /// It has its own network namespace, working directory and settings.
-pub struct Laptop(pub Node);
+pub struct Laptop {
+    pub node: Node,
+}
 
 impl Laptop {
     pub fn new(lan: &Arc<Lan>) -> Self {
-        Self(Node::prepare(lan, "laptop"))
+        Self {
+            node: Node::prepare(lan, "laptop"),
+        }
     }
 
     /// Returns a path in the working directory.
     pub fn path(&self, name: &str) -> PathBuf {
-        self.0.dir().join(name)
+        self.node.dir().join(name)
     }
 
     /// Returns skep's client for `fleet`, with the words of `line` as its arguments.
     pub fn command(&self, fleet: &str, line: &str) -> Command {
-        let mut command = self.0.in_netns(&[&skep().to_string_lossy()]);
+        let mut command = self.node.in_netns(&[&skep().to_string_lossy()]);
         command
             .args(line.split_whitespace())
-            .current_dir(self.0.dir());
+            .current_dir(self.node.dir());
         command.env("SKEP_HOST", format!("skep://{fleet}"));
         command.env("SKEP_CONFIG", self.path("config"));
         command.env("DOCKER_CONFIG", self.path("docker"));
@@ -58,7 +62,7 @@ impl Laptop {
 
     /// Returns Docker's client for that proxy.
     pub fn docker(&self, fleet: &str, line: &str) -> Command {
-        let mut command = self.0.in_netns(&[&crate::docker().to_string_lossy()]);
+        let mut command = self.node.in_netns(&[&crate::docker().to_string_lossy()]);
         command.args(["-H", &format!("unix://{}.sock", self.path(fleet).display())]);
         command
             .args(line.split_whitespace())

@@ -25,7 +25,9 @@ use std::sync::Arc;
 
 /// A shared handle to the node's subsystems.
 #[derive(Clone)]
-pub(super) struct Node(pub(super) Arc<Subsystems>);
+pub(super) struct Node {
+    pub(super) subsystems: Arc<Subsystems>,
+}
 
 pub(super) struct Subsystems {
     pub(super) floating: super::floating::Floating,
@@ -51,7 +53,7 @@ pub(super) struct Subsystems {
 impl Node {
     /// Performs an operation, with the local work that some need besides the engine's.
     async fn perform(&self, operation: Operation) -> Result<RequestReply> {
-        let subsystems = &self.0;
+        let subsystems = &self.subsystems;
         let request = match operation {
             Operation::Request(request) => request,
             Operation::Restore(restore) => return subsystems.swarm.restore(restore, self).await,
@@ -75,34 +77,34 @@ impl Node {
     }
 
     fn executor(&self) -> &Executor {
-        &self.0.executor
+        &self.subsystems.executor
     }
 }
 
 impl Backend for Node {
     async fn info(&self) -> NodeInfo {
-        let mut facts = self.0.facts.clone();
+        let mut facts = self.subsystems.facts.clone();
         facts
             .warnings
             .extend(self.executor().network().warnings().await);
         facts.warnings.extend(super::provision::warnings(self));
         facts.warnings.extend(skep_base::damage::warnings());
         facts.ipv4_forwarding = super::host::info::is_forwarding_enabled();
-        facts.warnings.extend(self.0.swarm.clock_warning());
-        facts.hostname = self.0.swarm.hostname();
-        facts.swarm = self.0.swarm.facts().await;
+        facts.warnings.extend(self.subsystems.swarm.clock_warning());
+        facts.hostname = self.subsystems.swarm.hostname();
+        facts.swarm = self.subsystems.swarm.facts().await;
         facts
     }
 
     fn images(&self) -> &skep_images::Store {
-        &self.0.images
+        &self.subsystems.images
     }
 
     async fn resolve_image(
         &self,
         name: &str,
     ) -> Result<(skep_images::Distribution, Option<String>)> {
-        self.0.image_sharing.resolve_or_warn(name).await
+        self.subsystems.image_sharing.resolve_or_warn(name).await
     }
 
     async fn fetch_image(
@@ -115,7 +117,7 @@ impl Backend for Node {
             // Drop progress updates if the client is slow.
             let _ = progress.try_send(transfer);
         };
-        self.0
+        self.subsystems
             .image_sharing
             .download_image(name, platform, on_progress)
             .await
@@ -130,38 +132,47 @@ impl Backend for Node {
         let on_progress = |transfer| {
             let _ = progress.try_send(transfer);
         };
-        self.0
+        self.subsystems
             .image_sharing
             .download_base_layer(layer, size, on_progress)
             .await
     }
 
     async fn send_image(&self, to: &Contact, name: &str) -> Result<()> {
-        self.0.image_sharing.send_image(to, name).await
+        self.subsystems.image_sharing.send_image(to, name).await
     }
 
     async fn announce_tag(&self, name: &str, image: &str) -> Result<()> {
-        self.0.image_sharing.announce_tag(name, image).await
+        self.subsystems
+            .image_sharing
+            .announce_tag(name, image)
+            .await
     }
 
     async fn newer_image(&self, name: &str) -> Option<String> {
-        self.0.image_sharing.newer_image(name).await
+        self.subsystems.image_sharing.newer_image(name).await
     }
 
     async fn release_image(&self, name: &str, removal: Removal) -> Option<String> {
-        self.0.image_sharing.release_image(name, removal).await
+        self.subsystems
+            .image_sharing
+            .release_image(name, removal)
+            .await
     }
 
     async fn image_copies(&self) -> Vec<ImageCopies> {
-        self.0.image_sharing.image_copies().await
+        self.subsystems.image_sharing.image_copies().await
     }
 
     async fn gather_image(&self, name: &str, architecture: &str) -> Result<skep_images::Digest> {
-        self.0.image_sharing.gather_image(name, architecture).await
+        self.subsystems
+            .image_sharing
+            .gather_image(name, architecture)
+            .await
     }
 
     async fn verify_images(&self) -> bool {
-        self.0.image_sharing.verify_images().await
+        self.subsystems.image_sharing.verify_images().await
     }
 
     async fn images_in_use(&self) -> Vec<skep_images::ImageUse> {
@@ -169,23 +180,23 @@ impl Backend for Node {
     }
 
     fn events(&self, since: Option<WallTime>) -> EventSubscription {
-        self.0.events.watch(since)
+        self.subsystems.events.watch(since)
     }
 
     async fn history(
         &self,
         query: skep_types::history::HistoryQuery,
     ) -> Result<skep_types::history::NodeHistory> {
-        self.0.history.read(query).await
+        self.subsystems.history.read(query).await
     }
 
     fn record_response(&self, status: u16) {
-        self.0.metrics.record_response(status);
+        self.subsystems.metrics.record_response(status);
     }
 
     fn publish(&self, event: Event) {
-        self.0.history.record_bundle(&event);
-        self.0.events.publish(event);
+        self.subsystems.history.record_bundle(&event);
+        self.subsystems.events.publish(event);
     }
 
     async fn request(&self, request: impl Into<Operation> + Send) -> Result<RequestReply> {
@@ -197,7 +208,7 @@ impl Backend for Node {
         T: Send + 'static,
         F: FnOnce(View<'_>) -> T + Send + 'static,
     {
-        self.0.engine.view(read).await
+        self.subsystems.engine.view(read).await
     }
 
     fn tls(&self, cluster: &Cluster) -> TlsDescription {
@@ -206,7 +217,7 @@ impl Backend for Node {
     }
 
     async fn leader(&self) -> Leadership {
-        self.0.swarm.leader().await
+        self.subsystems.swarm.leader().await
     }
 
     async fn conditions(&self, with_counts: bool) -> Result<skep_types::condition::Conditions> {
@@ -218,11 +229,16 @@ impl Backend for Node {
     }
 
     async fn leader_timeout(&self) -> std::time::Duration {
-        std::time::Duration::from_millis(self.0.engine.view(|view| view.leader_wait_ms()).await)
+        std::time::Duration::from_millis(
+            self.subsystems
+                .engine
+                .view(|view| view.leader_wait_ms())
+                .await,
+        )
     }
 
     async fn disk_error(&self) -> Option<String> {
-        let directory = self.0.facts.data_dir.clone();
+        let directory = self.subsystems.facts.data_dir.clone();
         let probed = directory.clone();
         if skep_base::threads::unblock(move || skep_base::disk::is_read_only(probed.as_ref())).await
         {
@@ -231,7 +247,7 @@ impl Backend for Node {
             ));
         }
         let error = self
-            .0
+            .subsystems
             .write_error
             .lock()
             .unwrap_or_else(std::sync::PoisonError::into_inner)
@@ -240,23 +256,23 @@ impl Backend for Node {
     }
 
     async fn dial(&self, to: &Contact) -> Result<Box<dyn Duplex>> {
-        super::api_dialer::dial(&self.0.engine, &self.0.endpoint, to).await
+        super::api_dialer::dial(&self.subsystems.engine, &self.subsystems.endpoint, to).await
     }
 
     async fn read_barrier(&self) -> Result<()> {
-        self.0.swarm.barrier().await
+        self.subsystems.swarm.barrier().await
     }
 
     async fn locate(&self, task_or_container: &str) -> Option<Contact> {
-        self.0.swarm.locate(task_or_container).await
+        self.subsystems.swarm.locate(task_or_container).await
     }
 
     async fn swarm_join(&self, join: JoinRequest) -> Result<()> {
-        self.0.swarm.join(join).await
+        self.subsystems.swarm.join(join).await
     }
 
     async fn swarm_unlock(&self, key: &str) -> Result<()> {
-        self.0.swarm.unlock(key).await
+        self.subsystems.swarm.unlock(key).await
     }
 
     fn check_reboot(&self) -> Result<()> {
@@ -265,9 +281,9 @@ impl Backend for Node {
 
     async fn reboot(&self) -> Result<()> {
         skep_base::threads::unblock(super::host::reboot::start).await?;
-        self.0
+        self.subsystems
             .history
-            .record("node", "reboot", &self.0.swarm.hostname());
+            .record("node", "reboot", &self.subsystems.swarm.hostname());
         Ok(())
     }
 
@@ -275,7 +291,8 @@ impl Backend for Node {
         // A task of its own, so that a lost connection cannot interrupt it halfway.
         let node = self.clone();
         let (sender, report) = smol::channel::bounded(1);
-        let obey = async move { sender.try_send(node.0.installer.obey(&node, order).await) };
+        let obey =
+            async move { sender.try_send(node.subsystems.installer.obey(&node, order).await) };
         skep_base::threads::spawn(obey).detach();
         let report = report.recv().await;
         report.map_err(|_| super::engine_handle::stopping_error())
@@ -293,11 +310,11 @@ impl Backend for Node {
     }
 
     fn takes_worker_bundles(&self) -> bool {
-        self.0.bundle_relay.is_enabled
+        self.subsystems.bundle_relay.is_enabled
     }
 
     async fn deploy_worker_bundle(&self, bundle: WorkerBundle) -> Result<String> {
-        self.0.bundle_relay.deploy(self, bundle).await
+        self.subsystems.bundle_relay.deploy(self, bundle).await
     }
 
     async fn containers(&self, sizes: bool) -> Vec<Container> {
@@ -487,7 +504,12 @@ impl Backend for Node {
     }
 
     async fn change_volume(&self, request: VolumeRequest) -> Result<VolumeReply> {
-        match self.0.engine.operate(Operation::Volume(request)).await? {
+        match self
+            .subsystems
+            .engine
+            .operate(Operation::Volume(request))
+            .await?
+        {
             skep_control::engine::AnyReply::Volume(reply) => Ok(reply),
             other => Err(skep_base::error::Error::internal(format!(
                 "unexpected reply {other:?}"
@@ -496,11 +518,11 @@ impl Backend for Node {
     }
 
     async fn sync_volume(&self, name: &str, verifies: bool) -> Result<Vec<SyncedCopy>> {
-        self.0.replication.sync(name, verifies).await
+        self.subsystems.replication.sync(name, verifies).await
     }
 
     fn replicated_volumes(&self) -> std::collections::BTreeMap<String, ReplicatedVolume> {
-        self.0.replication.records()
+        self.subsystems.replication.records()
     }
 
     async fn volumes(&self, sizes: bool) -> Vec<Volume> {
@@ -532,7 +554,7 @@ impl Backend for Node {
         let has_archive = archive.is_some();
         self.executor().import_volume(name, force, archive).await?;
         if has_archive {
-            self.0.replication.start_rounds(name);
+            self.subsystems.replication.start_rounds(name);
         }
         Ok(())
     }

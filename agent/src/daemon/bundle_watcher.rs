@@ -50,7 +50,9 @@ type FileVersion = (u64, Option<SystemTime>);
 
 /// Each bundle's version at the last scan, and whether that version has been handled.
 #[derive(Default)]
-struct ScanState(BTreeMap<PathBuf, (FileVersion, bool)>);
+struct ScanState {
+    files: BTreeMap<PathBuf, (FileVersion, bool)>,
+}
 
 /// A bundle file found by a scan.
 pub(super) struct BundleFile {
@@ -70,7 +72,7 @@ impl ScanState {
         let mut scanned = BTreeMap::new();
         let mut due = Vec::new();
         for BundleFile { path, version } in found {
-            let is_done = match self.0.get(&path) {
+            let is_done = match self.files.get(&path) {
                 // The file is new, or the agent has just started.
                 None => {
                     let Some(has_result) = has_result(&path) else {
@@ -88,7 +90,7 @@ impl ScanState {
             };
             scanned.insert(path, (version, is_done));
         }
-        self.0 = scanned;
+        self.files = scanned;
         due
     }
 }
@@ -526,26 +528,28 @@ mod tests {
     }
 
     /// A temporary directory that stands in for a USB stick. It is removed on drop.
-    struct Stick(PathBuf);
+    struct Stick {
+        path: PathBuf,
+    }
 
     impl Stick {
         fn new(name: &str) -> Self {
             let dir = format!("skep-stick-{name}-{}", std::process::id());
             let dir = std::env::temp_dir().join(dir);
             fs::create_dir(&dir).unwrap();
-            Self(dir)
+            Self { path: dir }
         }
 
         fn results(&self, swarm: &str) -> ResultFiles {
             ResultFiles {
-                fallback_dir: self.0.join("own"),
+                fallback_dir: self.path.join("own"),
                 swarm: swarm.into(),
             }
         }
 
         /// Writes an invalid bundle, which is identified by its size.
         fn write_bundle(&self, content: &str) -> PathBuf {
-            let bundle = self.0.join("app.skep");
+            let bundle = self.path.join("app.skep");
             fs::write(&bundle, content).unwrap();
             bundle
         }
@@ -553,7 +557,7 @@ mod tests {
 
     impl Drop for Stick {
         fn drop(&mut self) {
-            let _ = fs::remove_dir_all(&self.0);
+            let _ = fs::remove_dir_all(&self.path);
         }
     }
 
@@ -566,7 +570,7 @@ mod tests {
     #[test]
     fn bundles_are_listed_in_natural_name_order() {
         let stick = Stick::new("numbers");
-        let dir = &stick.0;
+        let dir = &stick.path;
         let names = ["a.skep", "a.1.skep", "a.2.skep", "a.10.skep"];
         for name in [names[2], names[3], names[0], names[1]] {
             fs::write(dir.join(name), "").unwrap();

@@ -24,8 +24,8 @@ pub(super) async fn serve(requests: Receiver<ClusterRequest>, node: Node) {
 
 /// Handles one request. Send errors are ignored, because the caller may have given up.
 async fn handle(request: ClusterRequest, node: Node, subscribe: Sender<Subscription>) {
-    let engine = &node.0.engine;
-    let images = &node.0.image_sharing;
+    let engine = &node.subsystems.engine;
+    let images = &node.subsystems.image_sharing;
     match request {
         ClusterRequest::File { file, reply } => {
             let _ = reply.try_send(stored_files::fetch(&node, &file).await);

@@ -10,7 +10,7 @@ pub(super) fn serve(server: Option<Server>, node: &Node) {
     let Some(server) = server else {
         return;
     };
-    let metrics = node.0.metrics.clone();
+    let metrics = node.subsystems.metrics.clone();
     let node = node.clone();
     let gather = move || {
         let node = node.clone();
@@ -27,20 +27,20 @@ async fn snapshot(node: &Node) -> Snapshot {
         memory,
         data_dir,
         ..
-    } = node.0.facts.clone();
-    let mut swarm = node.0.engine.view(swarm_metrics).await;
+    } = node.subsystems.facts.clone();
+    let mut swarm = node.subsystems.engine.view(swarm_metrics).await;
     if let Some(manager) = swarm.as_mut().and_then(|it| it.manager.as_mut()) {
         manager.health = skep_api::fetch_conditions(node, true).await.ok();
     }
     Snapshot {
         vitals: skep_base::threads::unblock(move || skep_base::machine::vitals(&data_dir)).await,
-        voltage_dips: node.0.health.voltage_dips(),
-        hostname: node.0.swarm.hostname(),
+        voltage_dips: node.subsystems.health.voltage_dips(),
+        hostname: node.subsystems.swarm.hostname(),
         architecture: machine,
         kernel: kernel_version,
         cpus: u64::from(cpus),
         memory_bytes: u64::try_from(memory).unwrap_or(0),
-        containers: node.0.executor.count_by_state(),
+        containers: node.subsystems.executor.count_by_state(),
         swarm,
     }
 }

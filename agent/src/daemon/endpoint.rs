@@ -9,7 +9,9 @@ use std::sync::{Arc, Mutex};
 
 /// A cloneable handle to the port.
 #[derive(Clone, Default)]
-pub(super) struct Endpoint(Arc<Mutex<Option<OpenPort>>>);
+pub(super) struct Endpoint {
+    port: Arc<Mutex<Option<OpenPort>>>,
+}
 
 /// The open transport and the task that dispatches its events.
 struct OpenPort {
@@ -20,7 +22,7 @@ struct OpenPort {
 impl Endpoint {
     /// Returns the transport, or `None` while the port is closed.
     pub(super) fn transport(&self) -> Option<Transport> {
-        lock(&self.0).as_ref().map(|port| port.transport.clone())
+        lock(&self.port).as_ref().map(|port| port.transport.clone())
     }
 
     /// Returns the transport. If the port is closed, first calls `start`, which returns a new
@@ -29,7 +31,7 @@ impl Endpoint {
         &self,
         start: impl FnOnce() -> Result<(Transport, Task<()>)>,
     ) -> Result<Transport> {
-        let mut port = lock(&self.0);
+        let mut port = lock(&self.port);
         if let Some(port) = &*port {
             return Ok(port.transport.clone());
         }
@@ -43,7 +45,7 @@ impl Endpoint {
 
     /// Closes the connections gracefully, and then the port.
     pub(super) async fn close(&self) {
-        let port = lock(&self.0).take();
+        let port = lock(&self.port).take();
         if let Some(port) = port {
             port.transport.stop().await;
         }

@@ -40,27 +40,29 @@ impl Message {
 /// A cloneable handle to the engine loop. Messages are boxed because the bounded channel allocates
 /// its full capacity up front.
 #[derive(Clone)]
-pub(super) struct EngineHandle(Sender<Box<Message>>);
+pub(super) struct EngineHandle {
+    sender: Sender<Box<Message>>,
+}
 
 impl EngineHandle {
     pub(super) fn new() -> (Self, Receiver<Box<Message>>) {
         let (tx, rx) = bounded(INPUTS_MAX);
-        (Self(tx), rx)
+        (Self { sender: tx }, rx)
     }
 
     pub(super) async fn send(&self, message: Message) {
         // The channel closes only after the loop has stopped.
-        let _ = self.0.send(Box::new(message)).await;
+        let _ = self.sender.send(Box::new(message)).await;
     }
 
     pub(super) fn send_blocking(&self, message: Message) {
-        let _ = self.0.send_blocking(Box::new(message));
+        let _ = self.sender.send_blocking(Box::new(message));
     }
 
     /// Sends the message unless the queue is full. Use it only for messages that are repeated
     /// anyway.
     pub(super) fn try_send(&self, message: Message) {
-        let _ = self.0.try_send(Box::new(message));
+        let _ = self.sender.try_send(Box::new(message));
     }
 
     /// Sends a request to the engine and waits for the response, which is sent once the result is

@@ -220,7 +220,9 @@ async fn serve(flags: Flags, provision: Option<Provision>) -> Result<()> {
         installer,
         replication,
     });
-    let node = Node(subsystems.clone());
+    let node = Node {
+        subsystems: subsystems.clone(),
+    };
     spawn_background_tasks(&flags, metrics_server, fetch_rx, &node);
     let (stop, stopped) = smol::channel::bounded::<()>(1);
     let serving = skep_base::threads::spawn(server.run(node, from_peers, stopped));
@@ -292,7 +294,7 @@ fn spawn_background_tasks(
         executor,
         engine: handle,
         ..
-    } = &*node.0;
+    } = &*node.subsystems;
     skep_base::threads::spawn(cluster_requests::serve(fetch_rx, node.clone())).detach();
     skep_base::threads::spawn(forward_names(executor.clone(), handle.clone())).detach();
     skep_base::threads::spawn(executor.stdio().clone().compress_logs()).detach();
@@ -301,13 +303,13 @@ fn spawn_background_tasks(
     skep_base::threads::spawn(crate::heap::trim_periodically()).detach();
     storage_monitor::spawn(handle, executor);
     health::start(node);
-    node.0.replication.start();
+    node.subsystems.replication.start();
     usb_stick::publish_settings(flags);
     collect_metrics::serve(metrics_server, node);
     bundle_watcher::watch(flags, node);
     provision::start(flags, node);
     upgrade::start(node);
-    node.0.image_sharing.start();
+    node.subsystems.image_sharing.start();
     skep_base::threads::spawn(release_stale_attachments(node.clone())).detach();
 }
 

@@ -25,7 +25,7 @@ const RELAY_DIR: &str = "relayed-bundles";
 const RELAYED_MAX: usize = 4;
 
 pub(super) async fn change(node: &Node, request: StackRequest) -> Result<StackReport> {
-    let node = &node.0;
+    let node = &node.subsystems;
     if let StackRequest::Deploy(deploy) = &request {
         let mut endpoints = deploy.services.iter().flat_map(|it| &it.endpoint_spec);
         if endpoints.any(|it| !it.ports.is_empty()) {
@@ -62,7 +62,7 @@ pub(super) async fn decrypt_secrets(
     encrypted: String,
 ) -> Result<BTreeMap<String, Vec<u8>>> {
     let kept = node
-        .0
+        .subsystems
         .engine
         .view(|view| view.state().record::<BundlePassphrase>(""));
     let missing = || Error::not_found("this swarm keeps no passphrase for bundles");
@@ -101,7 +101,7 @@ impl BundleRelay {
         let busy = || Error::unavailable("the leader is deploying other bundles: try again later");
         let permit = self.permits.try_acquire_arc().ok_or_else(busy)?;
         let swarm = node
-            .0
+            .subsystems
             .engine
             .view(|view| view.managed().map(|it| it.id.clone()))
             .await?;

@@ -28,15 +28,19 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 static CHANGING: smol::lock::Mutex<()> = smol::lock::Mutex::new(());
 
 fn dir(node: &Node) -> PathBuf {
-    Path::new(&node.0.facts.data_dir).join("files")
+    Path::new(&node.subsystems.facts.data_dir).join("files")
 }
 
 /// Returns the names of the files that the directory may hold.
 async fn allowed(node: &Node) -> BTreeSet<String> {
-    if node.0.swarm.has_autolock() {
+    if node.subsystems.swarm.has_autolock() {
         return BTreeSet::new();
     }
-    let files = node.0.engine.view(|view| view.stored_files().clone()).await;
+    let files = node
+        .subsystems
+        .engine
+        .view(|view| view.stored_files().clone())
+        .await;
     let listing = (!files.is_empty()).then(|| LISTING.to_owned());
     files.into_iter().map(|it| it.0).chain(listing).collect()
 }
@@ -47,7 +51,10 @@ pub(super) async fn fetch(node: &Node, file: &FileId) -> Result<FetchedFile> {
     if let Some(stored) = stored.and_then(|bytes| FetchedFile::decode(&bytes).ok()) {
         return Ok(stored);
     }
-    let transfer = SecretTransfer::new(node.0.engine.clone(), node.0.endpoint.clone());
+    let transfer = SecretTransfer::new(
+        node.subsystems.engine.clone(),
+        node.subsystems.endpoint.clone(),
+    );
     let fetched = transfer.fetch_file(file).await?;
     if !fetched.lacks_driver()
         && let Ok(bytes) = postcard::to_stdvec(&fetched)
@@ -130,12 +137,12 @@ async fn prune(node: &Node) -> bool {
 
 /// Keeps exactly the files that the engine names, also for tasks that run already. Never returns.
 pub(super) async fn keep(node: Node) {
-    let engine = &node.0.engine;
+    let engine = &node.subsystems.engine;
     let mut delay = RETRY_DELAY_MIN;
     loop {
         let wanted = engine.view(|view| view.stored_files().clone()).await;
         let mut is_done = prune(&node).await;
-        let mut can_fetch = !node.0.swarm.has_autolock();
+        let mut can_fetch = !node.subsystems.swarm.has_autolock();
         for file in &wanted {
             if read(&node, file.as_str()).await.is_none() {
                 is_done = false;

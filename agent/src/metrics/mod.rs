@@ -32,7 +32,9 @@ const STEP_BUCKETS: u16 = 8;
 
 /// The node's counters. Clones share the same counters.
 #[derive(Clone)]
-pub(crate) struct Metrics(Arc<Counters>);
+pub(crate) struct Metrics {
+    counters: Arc<Counters>,
+}
 
 struct Counters {
     requests: Family<StatusLabels, Counter>,
@@ -53,34 +55,42 @@ struct LogLabels {
 
 impl Default for Metrics {
     fn default() -> Self {
-        Self(Arc::new(Counters {
-            requests: Family::default(),
-            steps: Histogram::new(exponential_buckets(STEP_SECONDS_MIN, 4.0, STEP_BUCKETS)),
-            written: Family::default(),
-            syncs: Counter::default(),
-        }))
+        Self {
+            counters: Arc::new(Counters {
+                requests: Family::default(),
+                steps: Histogram::new(exponential_buckets(STEP_SECONDS_MIN, 4.0, STEP_BUCKETS)),
+                written: Family::default(),
+                syncs: Counter::default(),
+            }),
+        }
     }
 }
 
 impl Metrics {
     /// Counts an API response with this HTTP status.
     pub(crate) fn record_response(&self, code: u16) {
-        self.0.requests.get_or_create(&StatusLabels { code }).inc();
+        self.counters
+            .requests
+            .get_or_create(&StatusLabels { code })
+            .inc();
     }
 
     /// Records how long the engine took to process one input.
     pub(crate) fn record_step(&self, elapsed: Duration) {
-        self.0.steps.observe(elapsed.as_secs_f64());
+        self.counters.steps.observe(elapsed.as_secs_f64());
     }
 
     /// Counts bytes written to one of the engine's logs.
     pub(crate) fn record_write(&self, log: &'static str, bytes: usize) {
-        let counter = self.0.written.get_or_create_owned(&LogLabels { log });
+        let counter = self
+            .counters
+            .written
+            .get_or_create_owned(&LogLabels { log });
         counter.inc_by(u64::try_from(bytes).unwrap_or(u64::MAX));
     }
 
     /// Counts one fsync of the engine's logs.
     pub(crate) fn record_sync(&self) {
-        self.0.syncs.inc();
+        self.counters.syncs.inc();
     }
 }

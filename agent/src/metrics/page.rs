@@ -80,7 +80,7 @@ impl Metrics {
     }
 
     fn register(&self, registry: &mut Registry) {
-        let counters = &self.0;
+        let counters = &self.counters;
         if let Some(bytes) = crate::heap::live_bytes() {
             register_gauge(
                 registry,

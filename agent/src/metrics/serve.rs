@@ -34,7 +34,9 @@ const CLASSIC_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 const OPENMETRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 /// A bound socket, not yet served.
-pub(crate) struct Server(TcpListener);
+pub(crate) struct Server {
+    listener: TcpListener,
+}
 
 impl Server {
     /// Binds the address given by `--metrics-addr`.
@@ -45,7 +47,9 @@ impl Server {
         let with_context =
             |e: std::io::Error| Error::from(e).context(format!("--metrics-addr {address}"));
         let listener = listen_tcp("--metrics-addr", address).map_err(with_context)?;
-        Ok(Self(TcpListener::try_from(listener).map_err(with_context)?))
+        Ok(Self {
+            listener: TcpListener::try_from(listener).map_err(with_context)?,
+        })
     }
 
     /// Serves requests forever. `gather` returns the node's current state.
@@ -57,7 +61,7 @@ impl Server {
         let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
         loop {
             let permit = permits.acquire_arc().await;
-            match self.0.accept().await {
+            match self.listener.accept().await {
                 Ok((stream, _)) => {
                     let serving = serve_connection(stream, metrics.clone(), gather.clone());
                     skep_base::threads::spawn(async move {
@@ -151,7 +155,7 @@ mod tests {
     #[test]
     fn serves_only_the_metrics_path() {
         let server = Server::bind(([127, 0, 0, 1], 0).into()).expect("a free port");
-        let address = server.0.local_addr().expect("is bound");
+        let address = server.listener.local_addr().expect("is bound");
         assert!(Server::bind(address).is_err_and(|e| e.message.contains("--metrics-addr")));
         skep_base::threads::spawn(server.run(Metrics::default(), || async {
             Snapshot {

@@ -16,7 +16,9 @@ use std::path::{Path, PathBuf};
 
 /// The part of `prost_build::Config` that `protobuf-build` uses.
 #[derive(Default)]
-pub struct Config(codegen::Config);
+pub struct Config {
+    inner: codegen::Config,
+}
 
 impl Config {
     /// Returns prost-build's default configuration.
@@ -26,7 +28,7 @@ impl Config {
 
     /// Sets the directory that receives the generated files.
     pub fn out_dir(&mut self, path: impl Into<PathBuf>) -> &mut Self {
-        self.0.out_dir(path);
+        self.inner.out_dir(path);
         self
     }
 
@@ -47,6 +49,7 @@ impl Config {
             .map_err(io::Error::other)?;
         let encoded = descriptors.write_to_bytes()?;
         let descriptors = prost_types::FileDescriptorSet::decode(encoded.as_slice());
-        self.0.compile_fds(descriptors.map_err(io::Error::other)?)
+        self.inner
+            .compile_fds(descriptors.map_err(io::Error::other)?)
     }
 }

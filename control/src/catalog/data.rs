@@ -212,7 +212,7 @@ impl Scratch {
             "MapSet" | "MapSetX" => 3,
             _ => return Err("scratch has no such method".to_owned()),
         };
-        check_arity(method, arity, given.0)?;
+        check_arity(method, arity, given.values)?;
         let key = given.text(0)?;
         let value = given.get(arity - 1);
         check_nesting(value, 0)?;

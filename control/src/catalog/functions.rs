@@ -31,17 +31,19 @@ pub(super) type Outcome = Result<Value, String>;
 
 /// The arguments of a call.
 #[derive(Clone, Copy)]
-pub(super) struct Arguments<'a>(pub(super) &'a [Value]);
+pub(super) struct Arguments<'a> {
+    pub(super) values: &'a [Value],
+}
 
 impl<'a> Arguments<'a> {
     /// Returns an argument, or null if it was left out.
     pub(super) fn get(self, index: usize) -> &'a Value {
         static ABSENT: Value = Value::Null;
-        self.0.get(index).unwrap_or(&ABSENT)
+        self.values.get(index).unwrap_or(&ABSENT)
     }
 
     pub(super) fn text(self, index: usize) -> Result<&'a str, String> {
-        match self.0.get(index) {
+        match self.values.get(index) {
             None => Ok(""),
             Some(Value::String(text)) => Ok(text),
             Some(other) => Err(wrong_type("string", other)),
@@ -68,17 +70,24 @@ pub(super) fn wrong_type(expected: &str, value: &Value) -> String {
 ///
 /// The evaluator counts arguments and results. A function charges here, in advance, whatever can be
 /// larger than its arguments.
-pub(super) struct Work(Cell<usize>);
+pub(super) struct Work {
+    bytes_left: Cell<usize>,
+}
 
 impl Work {
     pub(super) fn new(bytes: usize) -> Self {
-        Self(Cell::new(bytes))
+        Self {
+            bytes_left: Cell::new(bytes),
+        }
     }
 
     /// Charges for `count` things of `bytes` each.
     pub(super) fn spend(&self, count: usize, bytes: usize) -> Result<(), String> {
-        let left = self.0.get().checked_sub(count.saturating_mul(bytes));
-        self.0.set(left.unwrap_or(0));
+        let left = self
+            .bytes_left
+            .get()
+            .checked_sub(count.saturating_mul(bytes));
+        self.bytes_left.set(left.unwrap_or(0));
         left.map(drop)
             .ok_or_else(|| "it becomes too long (limit \"template work\")".to_owned())
     }

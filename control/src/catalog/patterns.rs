@@ -17,7 +17,9 @@ const COMPILE_WORK: usize = 16;
 /// The patterns that one rendering has compiled, with the work of searching one byte. The key has
 /// `true` for the form that searches text which is not ASCII.
 #[derive(Default)]
-pub(super) struct Patterns(BTreeMap<(String, bool), (Regex, usize)>);
+pub(super) struct Patterns {
+    compiled: BTreeMap<(String, bool), (Regex, usize)>,
+}
 
 impl Patterns {
     pub(super) fn is_match(&mut self, given: Arguments<'_>, work: &Work) -> Outcome {
@@ -62,14 +64,16 @@ impl Patterns {
     ) -> Result<&(Regex, usize), String> {
         use std::collections::btree_map::Entry;
         let is_unicode = !(pattern.is_ascii() && text.is_ascii());
-        Ok(match self.0.entry((pattern.to_owned(), is_unicode)) {
-            Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(place) => {
-                // The binary has no tables to fold the case of other letters than ASCII's.
-                let compiled = compile(pattern, is_unicode, work);
-                place.insert(compiled.or_else(|_| compile(pattern, false, work))?)
-            }
-        })
+        Ok(
+            match self.compiled.entry((pattern.to_owned(), is_unicode)) {
+                Entry::Occupied(known) => known.into_mut(),
+                Entry::Vacant(place) => {
+                    // The binary has no tables to fold the case of other letters than ASCII's.
+                    let compiled = compile(pattern, is_unicode, work);
+                    place.insert(compiled.or_else(|_| compile(pattern, false, work))?)
+                }
+            },
+        )
     }
 }
 

@@ -138,15 +138,17 @@ impl Context for Rendering<'_> {
         let (counts, _) = FUNCTIONS.iter().find(|(_, names)| names.contains(&name))?;
         let expected = arguments.len().clamp(*counts.start(), *counts.end());
         let checked = check_arity(name, expected, arguments);
-        Some(checked.and_then(|()| self.call_known(name, Arguments(arguments))))
+        Some(checked.and_then(|()| self.call_known(name, Arguments { values: arguments })))
     }
 
     fn method(&self, of: &Value, name: &str, with: &[Value]) -> Option<Outcome> {
         match (of, name, with) {
             (Value::List(_), "Contains", [wanted]) => Some(Ok(data::has(of, wanted).into())),
-            _ if *of == Scratch::handle() => {
-                Some(self.scratch.borrow_mut().call(name, Arguments(with)))
-            }
+            _ if *of == Scratch::handle() => Some(
+                self.scratch
+                    .borrow_mut()
+                    .call(name, Arguments { values: with }),
+            ),
             _ => None,
         }
     }

@@ -42,9 +42,12 @@ pub(super) fn call(name: &str, given: Arguments<'_>, work: &Work) -> Result<Opti
             map(pairs.collect::<BTreeMap<_, _>>())
         }
         "join" => {
-            let items = Arguments(given.list(1)?);
-            work.spend(items.0.len(), text(0)?.len())?;
-            let items: Result<Vec<_>, _> = (0..items.0.len()).map(|it| items.text(it)).collect();
+            let items = Arguments {
+                values: given.list(1)?,
+            };
+            work.spend(items.values.len(), text(0)?.len())?;
+            let items: Result<Vec<_>, _> =
+                (0..items.values.len()).map(|it| items.text(it)).collect();
             items?.join(text(0)?).into()
         }
         "indent" => indent(given.get(0), text(1)?, work)?,
@@ -64,7 +67,7 @@ pub(super) fn call(name: &str, given: Arguments<'_>, work: &Work) -> Result<Opti
                 Value::String(text) => parse("parseInt", text).map(|it| it.as_int()),
                 other => Err(wrong_type("int", other)),
             };
-            let numbers = match given.0.len() {
+            let numbers = match given.values.len() {
                 1 => 0..bound(0)?,
                 _ => bound(0)?..bound(1)?,
             };

@@ -10,7 +10,9 @@ const STRING_OVERHEAD_BYTES: usize = 64;
 
 /// The bytes copied so far.
 #[derive(Default)]
-pub(super) struct Copies(usize);
+pub(super) struct Copies {
+    bytes: usize,
+}
 
 impl Copies {
     /// Counts a service, whose size is estimated from its debug text. `key` made the copy.
@@ -18,8 +20,8 @@ impl Copies {
         let text = format!("{service:?}");
         let count = |pattern: &str| text.matches(pattern).count();
         let quotes = count("\"").saturating_sub(count("\\\"") + 2 * count("\"\""));
-        self.0 += text.len() + quotes / 2 * STRING_OVERHEAD_BYTES;
-        if self.0 <= COPIED_BYTES_MAX {
+        self.bytes += text.len() + quotes / 2 * STRING_OVERHEAD_BYTES;
+        if self.bytes <= COPIED_BYTES_MAX {
             return Ok(());
         }
         let limit_mib = COPIED_BYTES_MAX >> 20;

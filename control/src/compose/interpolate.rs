@@ -196,7 +196,7 @@ impl Substitution<'_> {
                 '{' if is_compose || before == '$' => depth += 1,
                 '}' if depth == 1 => return Some(at),
                 '}' => {
-                    depth = depth - 1;
+                    depth -= 1;
                     last = Some(at);
                 }
                 _ => {}

@@ -311,39 +311,42 @@ pub(super) fn merge_by_key<T, K: Ord>(items: &mut Vec<T>, over: Vec<T>, key: fn(
 
 /// The `x-` fields, as written in the file.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Extensions(BTreeMap<String, Value>);
+pub struct Extensions {
+    values: BTreeMap<String, Value>,
+}
 
 impl Extensions {
     pub(super) fn add(&mut self, entry: &super::yaml::node::Entry) {
-        self.0.insert(entry.key.clone(), entry.node.value.clone());
+        self.values
+            .insert(entry.key.clone(), entry.node.value.clone());
     }
     pub(super) fn set(&mut self, key: &str, value: Value) {
-        self.0.insert(key.to_owned(), value);
+        self.values.insert(key.to_owned(), value);
     }
     pub(super) fn get(&self, key: &str) -> Option<Node> {
-        self.0.get(key).cloned().map(Node::from)
+        self.values.get(key).cloned().map(Node::from)
     }
     pub(super) fn merge_from(&mut self, over: Self) {
-        for (name, over) in over.0 {
-            merge_values(self.0.entry(name).or_default(), over);
+        for (name, over) in over.values {
+            merge_values(self.values.entry(name).or_default(), over);
         }
     }
     pub(super) fn reset(&mut self, path: &[String]) {
         match path {
             [name, rest @ ..] if !rest.is_empty() => {
-                if let Some(value) = self.0.get_mut(name) {
+                if let Some(value) = self.values.get_mut(name) {
                     remove_path(value, rest);
                 }
             }
-            [name, ..] => drop(self.0.remove(name)),
-            [] => self.0.clear(),
+            [name, ..] => drop(self.values.remove(name)),
+            [] => self.values.clear(),
         }
     }
     pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.values.is_empty()
     }
     pub(super) fn to_entries(&self) -> impl Iterator<Item = (String, Value)> {
-        sorted(&self.0).map(|(name, value)| (name.clone(), sorted_value(value)))
+        sorted(&self.values).map(|(name, value)| (name.clone(), sorted_value(value)))
     }
 }
 

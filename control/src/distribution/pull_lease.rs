@@ -89,7 +89,9 @@ impl PullLease {
 
 /// The registry pulls in progress, by image.
 #[derive(Debug, Default)]
-pub struct PullCoordinator(BTreeMap<String, PullLease>);
+pub struct PullCoordinator {
+    leases: BTreeMap<String, PullLease>,
+}
 
 impl PullCoordinator {
     /// Records a node's progress with an image and returns its instruction. The `image` key
@@ -105,15 +107,15 @@ impl PullCoordinator {
         status: PullStatus,
         has_task: bool,
     ) -> PullDirective {
-        self.0.retain(|_, pull| !pull.is_expired(now));
+        self.leases.retain(|_, pull| !pull.is_expired(now));
         // Accept a failure report anyway: losing the task may be why the pull failed.
         if !has_task && status != PullStatus::Failed {
             return PullDirective::Pull;
         }
-        let Some(pull) = self.0.get_mut(image) else {
-            let fits = self.0.len() < IMAGES_MAX && image.len() <= NAME_BYTES_MAX;
+        let Some(pull) = self.leases.get_mut(image) else {
+            let fits = self.leases.len() < IMAGES_MAX && image.len() <= NAME_BYTES_MAX;
             if fits && status == PullStatus::Wants {
-                self.0
+                self.leases
                     .insert(image.to_owned(), PullLease::new(now, from, status));
             }
             return PullDirective::Pull;
@@ -144,12 +146,15 @@ mod tests {
 
     /// Nodes that all need the same image.
     #[derive(Default)]
-    struct Nodes(PullCoordinator);
+    struct Nodes {
+        coordinator: PullCoordinator,
+    }
 
     impl Nodes {
         fn report(&mut self, now: u64, node: &str, status: PullStatus) -> PullDirective {
             let node = NodeId::from(node);
-            self.0.hear(Millis(now), &node, "web:1", status, true)
+            self.coordinator
+                .hear(Millis(now), &node, "web:1", status, true)
         }
 
         fn request(&mut self, now: u64, node: &str) -> PullDirective {
@@ -238,7 +243,9 @@ mod tests {
         let mut nodes = Nodes::default();
         for status in [PullStatus::Wants, PullStatus::Has] {
             let thief = NodeId::from("thief");
-            nodes.0.hear(Millis(0), &thief, "web:1", status, false);
+            nodes
+                .coordinator
+                .hear(Millis(0), &thief, "web:1", status, false);
         }
         assert_eq!(nodes.request(0, "a"), PullDirective::Pull);
     }

@@ -47,7 +47,10 @@ const DOWNLOADER_TTL_MS: u64 = 120_000;
 
 /// A set of a file's parts, as a bitmap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PartSet(Vec<u8>);
+#[serde(transparent)]
+pub struct PartSet {
+    bitmap: Vec<u8>,
+}
 
 impl PartSet {
     /// Returns the set of the first `count` parts.
@@ -58,26 +61,26 @@ impl PartSet {
     }
 
     pub fn has(&self, part: u32) -> bool {
-        let byte = self.0.get(part as usize / 8);
+        let byte = self.bitmap.get(part as usize / 8);
         byte.is_some_and(|byte| byte & (1 << (part % 8)) != 0)
     }
 
     pub fn add(&mut self, part: u32) {
         let at = part as usize / 8;
-        if self.0.len() <= at {
-            self.0.resize(at + 1, 0);
+        if self.bitmap.len() <= at {
+            self.bitmap.resize(at + 1, 0);
         }
-        self.0[at] |= 1 << (part % 8);
+        self.bitmap[at] |= 1 << (part % 8);
     }
 
     pub fn remove(&mut self, part: u32) {
-        if let Some(byte) = self.0.get_mut(part as usize / 8) {
+        if let Some(byte) = self.bitmap.get_mut(part as usize / 8) {
             *byte &= !(1 << (part % 8));
         }
     }
 
     pub fn is_empty(&self) -> bool {
-        self.0.iter().all(|byte| *byte == 0)
+        self.bitmap.iter().all(|byte| *byte == 0)
     }
 
     pub fn iter(&self) -> impl Iterator<Item = u32> {
@@ -87,7 +90,7 @@ impl PartSet {
     /// Iterates over the parts below `count`. The bound limits the work if a peer sends an
     /// oversized bitmap.
     pub fn below(&self, count: u32) -> impl Iterator<Item = u32> {
-        let bits = u32::try_from(self.0.len() * 8).unwrap_or(u32::MAX);
+        let bits = u32::try_from(self.bitmap.len() * 8).unwrap_or(u32::MAX);
         (0..bits.min(count)).filter(|part| self.has(*part))
     }
 }

@@ -18,11 +18,13 @@ pub(super) enum DropReason {
 
 /// Rejection counts since startup, by reason.
 #[derive(Debug, Default)]
-pub(super) struct DropCounters([u64; 4]);
+pub(super) struct DropCounters {
+    by_reason: [u64; 4],
+}
 
 impl DropCounters {
     pub(super) fn record(&mut self, reason: DropReason, from: &NodeId) {
-        let count = &mut self.0[reason as usize];
+        let count = &mut self.by_reason[reason as usize];
         *count += 1;
         if count.is_power_of_two() {
             let description = match reason {
@@ -37,6 +39,6 @@ impl DropCounters {
 
     #[cfg(test)]
     pub(super) fn count(&self, reason: DropReason) -> u64 {
-        self.0[reason as usize]
+        self.by_reason[reason as usize]
     }
 }

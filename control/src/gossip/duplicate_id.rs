@@ -63,7 +63,7 @@ impl DuplicateDetector {
         let (largest, count) = self.signed.entry(boot_id).or_default();
         if epoch > *largest {
             *largest = epoch;
-            *count = *count + 1;
+            *count += 1;
         }
     }
 

@@ -27,7 +27,9 @@ pub(super) const PARTNERS: usize = 12;
 /// `foca` has no way to choose probe targets, but it accepts a codec. This codec fails to encode
 /// probes of farther members, and on the retry `foca` moves on to the next member.
 #[derive(Clone, Default)]
-pub(super) struct ProbeRadius(Arc<AtomicU64>);
+pub(super) struct ProbeRadius {
+    radius: Arc<AtomicU64>,
+}
 
 #[derive(Default)]
 pub(super) struct Neighbours {
@@ -68,7 +70,7 @@ impl Neighbours {
                 }
                 up.retain(|id| distance(me, id) <= distances[PARTNERS - 1]);
             }
-            self.radius.0.store(radius, Ordering::Relaxed);
+            self.radius.radius.store(radius, Ordering::Relaxed);
             up.into_iter().cloned().collect()
         })
     }
@@ -118,7 +120,7 @@ impl Codec<Identity> for ProbeRadius {
         to: impl BufMut,
     ) -> postcard::Result<()> {
         let is_probe = matches!(header.message, Message::Ping(_));
-        if is_probe && distance(&header.src, &header.dst) > self.0.load(Ordering::Relaxed) {
+        if is_probe && distance(&header.src, &header.dst) > self.radius.load(Ordering::Relaxed) {
             return Err(postcard::Error::WontImplement);
         }
         PostcardCodec.encode_header(header, to)

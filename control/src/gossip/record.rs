@@ -142,7 +142,13 @@ pub(crate) struct Addenda {
 impl Addenda {
     fn add_to(&self, parts: &mut Parts) {
         let mut put = |kind, bytes: Result<Vec<u8>, postcard::Error>| {
-            parts.insert(PartKey(kind, String::new()), bytes.unwrap_or_default());
+            parts.insert(
+                PartKey {
+                    kind,
+                    id: String::new(),
+                },
+                bytes.unwrap_or_default(),
+            );
         };
         if !self.managers.is_empty() {
             put(MANAGERS, postcard::to_allocvec(&self.managers));
@@ -157,7 +163,10 @@ impl Addenda {
             put(FLOATING_CLAIMS, Ok(self.floating_claims.clone()));
         }
         for (id, ports) in &self.exposed_ports {
-            if let Some(part) = parts.get_mut(&PartKey(ENDPOINT, id.to_string())) {
+            if let Some(part) = parts.get_mut(&PartKey {
+                kind: ENDPOINT,
+                id: id.to_string(),
+            }) {
                 part.extend(postcard::to_allocvec(ports).unwrap_or_default());
             }
         }
@@ -166,7 +175,10 @@ impl Addenda {
 
 /// Identifies a part by its kind and by an ID within that kind.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct PartKey(u8, String);
+pub(super) struct PartKey {
+    kind: u8,
+    id: String,
+}
 
 /// The kinds of parts. Add a new kind for new data, and never change an existing one.
 const DESCRIPTION: u8 = 0;
@@ -202,7 +214,13 @@ impl Body {
         let mut parts = Parts::new();
         let mut put = |kind, id: &str, bytes: Result<Vec<u8>, _>| {
             if let Ok::<_, postcard::Error>(bytes) = bytes {
-                parts.insert(PartKey(kind, id.to_owned()), bytes);
+                parts.insert(
+                    PartKey {
+                        kind,
+                        id: id.to_owned(),
+                    },
+                    bytes,
+                );
             }
         };
         put(DESCRIPTION, "", postcard::to_allocvec(&self.description));
@@ -438,8 +456,16 @@ impl Record {
 
     pub(super) fn parts(&self) -> Parts {
         let view = self.parts_view().into_iter();
-        view.map(|((kind, id), part)| (PartKey(kind, id.to_owned()), part.to_vec()))
-            .collect()
+        view.map(|((kind, id), part)| {
+            (
+                PartKey {
+                    kind,
+                    id: id.to_owned(),
+                },
+                part.to_vec(),
+            )
+        })
+        .collect()
     }
 
     fn parts_view(&self) -> PartsView<'_> {
@@ -493,7 +519,7 @@ impl Record {
         }
         let bytes: usize = parts
             .iter()
-            .map(|(key, part)| key.1.len() + part.len())
+            .map(|(key, part)| key.id.len() + part.len())
             .sum();
         if parts.len() > PARTS_MAX || bytes > BYTES_MAX {
             return MergeOutcome::Invalid;
@@ -526,7 +552,7 @@ impl Delta {
         let parts = self.parts.iter();
         OVERHEAD
             + parts
-                .map(|(key, part)| 4 + key.1.len() + part.as_ref().map_or(0, Vec::len))
+                .map(|(key, part)| 4 + key.id.len() + part.as_ref().map_or(0, Vec::len))
                 .sum::<usize>()
     }
 }
@@ -584,7 +610,13 @@ mod tests {
 
     #[test]
     fn tasks_include_endpoints_that_cannot_be_decoded() {
-        let unreadable = (PartKey(ENDPOINT, "a1".into()), Vec::new());
+        let unreadable = (
+            PartKey {
+                kind: ENDPOINT,
+                id: "a1".into(),
+            },
+            Vec::new(),
+        );
         let record = Record {
             stamp: Stamp::default(),
             parts: encode_parts(&Parts::from([unreadable])),

@@ -17,7 +17,9 @@ use std::collections::BTreeMap;
 const RETENTION_MS: u64 = 10_000;
 
 #[derive(Default)]
-pub(super) struct Suspicions(BTreeMap<NodeId, Suspicion>);
+pub(super) struct Suspicions {
+    by_node: BTreeMap<NodeId, Suspicion>,
+}
 
 struct Suspicion {
     /// The member's local entry while it is suspected.
@@ -45,7 +47,7 @@ impl Suspicions {
             is_reported_down: false,
             deadline: now.plus(timeout_ms),
         };
-        let suspicion = self.0.entry(update.id().node.clone());
+        let suspicion = self.by_node.entry(update.id().node.clone());
         let suspicion = suspicion.or_insert_with(|| fresh(suspect.clone()));
         let is_outdated = now > suspicion.deadline.plus(RETENTION_MS);
         if is_outdated || suspicion.suspect != suspect {
@@ -64,22 +66,22 @@ impl Suspicions {
     /// Removes the members reported as down whose deadline has passed. Returns the entry that each
     /// still has unless it refuted the report.
     pub(super) fn take_expired(&mut self, now: Millis) -> Vec<Member<Identity>> {
-        self.0
+        self.by_node
             .retain(|_, entry| entry.is_reported_down || now < entry.deadline.plus(RETENTION_MS));
-        let due = self.0.extract_if(.., |_, entry| {
+        let due = self.by_node.extract_if(.., |_, entry| {
             entry.is_reported_down && entry.deadline <= now
         });
         due.map(|(_, entry)| entry.suspect).collect()
     }
 
     pub(super) fn due(&self) -> Option<Millis> {
-        let dead = self.0.values().filter(|entry| entry.is_reported_down);
+        let dead = self.by_node.values().filter(|entry| entry.is_reported_down);
         dead.map(|entry| entry.deadline).min()
     }
 
     /// Extends all deadlines after this process stalled, because it may have missed refutations.
     pub(super) fn postpone(&mut self, millis: u64) {
-        for suspicion in self.0.values_mut() {
+        for suspicion in self.by_node.values_mut() {
             suspicion.deadline = suspicion.deadline.plus(millis);
         }
     }

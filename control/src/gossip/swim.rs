@@ -86,7 +86,12 @@ impl Swim {
     pub(super) fn new(me: Identity, random: Random) -> Self {
         let neighbours = Neighbours::default();
         Self {
-            foca: Foca::new(me, config(1), RngAdapter(random), neighbours.radius.clone()),
+            foca: Foca::new(
+                me,
+                config(1),
+                RngAdapter { random },
+                neighbours.radius.clone(),
+            ),
             neighbours,
             pace: Pace::default(),
             unanswered: Vec::new(),
@@ -504,23 +509,25 @@ pub(super) fn is_down(member: &Member<Identity>) -> bool {
 }
 
 /// Adapts `Random` to the RNG trait that `foca` uses.
-struct RngAdapter(Random);
+struct RngAdapter {
+    random: Random,
+}
 
 impl rand::TryRng for RngAdapter {
     type Error = Infallible;
 
     #[allow(clippy::cast_possible_truncation)]
     fn try_next_u32(&mut self) -> Result<u32, Infallible> {
-        Ok(self.0.next_u64() as u32)
+        Ok(self.random.next_u64() as u32)
     }
 
     fn try_next_u64(&mut self) -> Result<u64, Infallible> {
-        Ok(self.0.next_u64())
+        Ok(self.random.next_u64())
     }
 
     fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), Infallible> {
         for chunk in bytes.chunks_mut(8) {
-            let word = self.0.next_u64().to_le_bytes();
+            let word = self.random.next_u64().to_le_bytes();
             chunk.copy_from_slice(&word[..chunk.len()]);
         }
         Ok(())

@@ -17,7 +17,7 @@ pub struct Message {
 impl Message {
     /// Returns a test alert that fires, and its end.
     pub fn test(swarm: &str, wall: WallTime) -> [Self; 2] {
-        let object = Object(ObjectType::Swarm, swarm, "swarm");
+        let object = Object::new(ObjectType::Swarm, swarm, "swarm");
         let finding = object.warning(
             Kind::Test,
             "this is a test of the webhook".into(),

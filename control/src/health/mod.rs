@@ -50,11 +50,27 @@ struct Finding {
 
 /// The object of a finding.
 #[derive(Clone, Copy)]
-struct Object<'a>(ObjectType, &'a str, &'a str);
+struct Object<'a> {
+    object_type: ObjectType,
+    id: &'a str,
+    name: &'a str,
+}
 
-impl Object<'_> {
+impl<'a> Object<'a> {
+    fn new(object_type: ObjectType, id: &'a str, name: &'a str) -> Self {
+        Self {
+            object_type,
+            id,
+            name,
+        }
+    }
+
     fn critical(self, kind: Kind, summary: String, remedy: String) -> Finding {
-        let Self(object_type, id, name) = self;
+        let Self {
+            object_type,
+            id,
+            name,
+        } = self;
         let line = |text: &str| {
             text[..text.floor_char_boundary(SUMMARY_BYTES_MAX)].replace(char::is_control, " ")
         };

@@ -15,7 +15,7 @@ const ELECTION_MS: u64 = 10_000;
 pub(super) fn find(view: View<'_>) -> Vec<Finding> {
     let mut all = Vec::from_iter(quorum(view));
     for node in view.state().nodes() {
-        let object = Object(ObjectType::Node, node.id.as_str(), node.display_name());
+        let object = Object::new(ObjectType::Node, node.id.as_str(), node.display_name());
         all.extend(absence(view, node, object));
         all.extend(machine(view, node, object));
     }
@@ -33,7 +33,7 @@ fn addresses(view: View<'_>) -> Vec<Finding> {
             None => return None,
         };
         let target = status.target.to_string();
-        let finding = Object(ObjectType::Address, &target, &target).critical(
+        let finding = Object::new(ObjectType::Address, &target, &target).critical(
             kind,
             format!(
                 "{target} of {}: {}",
@@ -70,7 +70,7 @@ fn quorum(view: View<'_>) -> Option<Finding> {
          none is replaced on another node",
         voters.len()
     );
-    let finding = Object(ObjectType::Swarm, view.cluster_id()?.as_str(), "swarm").critical(
+    let finding = Object::new(ObjectType::Swarm, view.cluster_id()?.as_str(), "swarm").critical(
         Kind::NoQuorum,
         summary,
         remedy.into(),

@@ -32,7 +32,7 @@ pub(super) fn find(
     let evidence = Evidence::of(view);
     let mut all = Vec::new();
     for service in state.services() {
-        let object = Object(ObjectType::Service, service.id.as_str(), &service.spec.name);
+        let object = Object::new(ObjectType::Service, service.id.as_str(), &service.spec.name);
         let judge = Judge {
             now,
             view,
@@ -59,7 +59,7 @@ fn stack(view: View<'_>, name: &str, history: &StackHistory) -> Option<Finding> 
     let failed = rollout.rolled_back_from.filter(|_| rollout.is_automatic)?;
     let current = rollout.revision;
     view.state().stack_services(name).next()?;
-    Some(Object(ObjectType::Stack, name, name).warning(
+    Some(Object::new(ObjectType::Stack, name, name).warning(
         Kind::UpdateFailed,
         format!("revision {failed} of {name} failed, and was rolled back to {current}"),
         format!(

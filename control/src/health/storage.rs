@@ -17,7 +17,7 @@ pub(super) fn find(view: View<'_>, images: &[copies::Status<'_>]) -> Vec<Finding
                 continue;
             };
             all.push(
-                Object(ObjectType::Volume, &format!("{aside}@{node}"), name).warning(
+                Object::new(ObjectType::Volume, &format!("{aside}@{node}"), name).warning(
                     Kind::VolumeDiverged,
                     format!(
                         "{name}: {} had data that the primary may lack, and keeps it as the local \
@@ -48,7 +48,7 @@ fn volume(status: &VolumeStatus) -> Option<Finding> {
         .any(|it| it.state == CopyState::Preparing);
     let is_under_way =
         (is_preparing || status.moving_to.is_some()) && !status.copies.iter().any(is_stuck);
-    let finding = Object(ObjectType::Volume, name, name).warning(
+    let finding = Object::new(ObjectType::Volume, name, name).warning(
         Kind::VolumeLagging,
         summary,
         format!("see `skep volume ps {name}`"),
@@ -93,7 +93,7 @@ fn image(view: View<'_>, status: &copies::Status<'_>) -> Option<Finding> {
     );
     let id = format!("{} {architecture}", image.reference);
     let finding =
-        Object(ObjectType::Image, &id, name).warning(Kind::LastImageCopy, summary, remedy);
+        Object::new(ObjectType::Image, &id, name).warning(Kind::LastImageCopy, summary, remedy);
     Some(
         finding.after(if status.is_pending && status.failure.is_none() {
             TRANSFER_MS

@@ -6,39 +6,47 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// A CIDR block whose host bits are zero.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Subnet(IpNet);
+pub(crate) struct Subnet {
+    block: IpNet,
+}
 
 impl Subnet {
     /// Parses `ADDRESS/BITS` and clears the host bits.
     pub(crate) fn parse(text: &str) -> Option<Self> {
-        skep_units::parse_cidr(text).map(|block| Self(block.trunc()))
+        skep_units::parse_cidr(text).map(|block| Self {
+            block: block.trunc(),
+        })
     }
 
     /// Returns the subnet that contains `base`, or `None` if the prefix is too long.
     pub(crate) fn new(base: IpAddr, prefix_len: u32) -> Option<Self> {
         let block = IpNet::new(base, prefix_len.try_into().ok()?).ok()?;
-        Some(Self(block.trunc()))
+        Some(Self {
+            block: block.trunc(),
+        })
     }
 
     /// Returns the IPv6 /64 that contains `base`.
     pub(crate) fn prefix_64(base: Ipv6Addr) -> Self {
-        Self(Ipv6Net::new_assert(base, 64).trunc().into())
+        Self {
+            block: Ipv6Net::new_assert(base, 64).trunc().into(),
+        }
     }
 
     pub(crate) fn is_v6(self) -> bool {
         self.base().is_ipv6()
     }
     pub(crate) fn prefix_len(self) -> u32 {
-        self.0.prefix_len().into()
+        self.block.prefix_len().into()
     }
     fn host_bits(self) -> u8 {
-        self.0.max_prefix_len() - self.0.prefix_len()
+        self.block.max_prefix_len() - self.block.prefix_len()
     }
     pub(crate) fn contains(self, ip: IpAddr) -> bool {
-        self.0.contains(&ip)
+        self.block.contains(&ip)
     }
     pub(crate) fn contains_subnet(self, inner: Self) -> bool {
-        self.0.contains(&inner.0)
+        self.block.contains(&inner.block)
     }
     pub(crate) fn overlaps(self, other: Self) -> bool {
         self.contains_subnet(other) || other.contains_subnet(self)
@@ -49,7 +57,7 @@ impl Subnet {
     }
     /// Returns the next subnet of the same size, or `None` at the end of the address space.
     pub(crate) fn next_block(self) -> Option<Self> {
-        let base: IpAddr = match self.0.broadcast() {
+        let base: IpAddr = match self.block.broadcast() {
             IpAddr::V4(last) => Ipv4Addr::from_bits(last.to_bits().checked_add(1)?).into(),
             IpAddr::V6(last) => Ipv6Addr::from_bits(last.to_bits().checked_add(1)?).into(),
         };
@@ -65,11 +73,11 @@ impl Subnet {
         }
     }
     pub(crate) fn base(self) -> IpAddr {
-        self.0.addr()
+        self.block.addr()
     }
     /// Returns the first and last address of the subnet.
     pub(crate) fn bounds(self) -> (u128, u128) {
-        (ip_to_bits(self.base()), ip_to_bits(self.0.broadcast()))
+        (ip_to_bits(self.base()), ip_to_bits(self.block.broadcast()))
     }
     /// Converts a number to an address of this subnet's family.
     pub(crate) fn address(self, number: u128) -> IpAddr {
@@ -91,13 +99,15 @@ pub(crate) fn ip_to_bits(ip: IpAddr) -> u128 {
 
 impl From<IpNet> for Subnet {
     fn from(block: IpNet) -> Self {
-        Self(block.trunc())
+        Self {
+            block: block.trunc(),
+        }
     }
 }
 
 impl fmt::Display for Subnet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.0)
+        write!(f, "{}", self.block)
     }
 }
 

@@ -281,7 +281,12 @@ mod tests {
         let upgrade = state.put_record("", &Upgrade::default());
         planner.note(&state, &upgrade.unwrap().unwrap());
         assert_eq!(planner.settled.len(), 1);
-        let note = state.put_record("a", &Note(String::new()));
+        let note = state.put_record(
+            "a",
+            &Note {
+                text: String::new(),
+            },
+        );
         planner.note(&state, &note.unwrap().unwrap());
         assert_eq!(planner.settled.len(), 0);
     }

@@ -18,12 +18,14 @@ pub(super) struct Cursors {
 
 /// Index of the addresses in use, by network.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct UsedAddresses(BTreeMap<NetworkId, BTreeSet<IpAddr>>);
+pub(super) struct UsedAddresses {
+    by_network: BTreeMap<NetworkId, BTreeSet<IpAddr>>,
+}
 
 impl State {
     /// Returns true if the address is in use.
     pub(crate) fn is_address_used(&self, network: &NetworkId, ip: IpAddr) -> bool {
-        let used = self.used_addresses.0.get(network);
+        let used = self.used_addresses.by_network.get(network);
         used.is_some_and(|used| used.contains(&ip))
     }
 
@@ -63,17 +65,17 @@ impl State {
     /// `after`.
     pub(super) fn reindex_addresses(&mut self, before: &[Address], after: &[Address]) {
         for address in before.iter().filter(|address| !after.contains(address)) {
-            if let Some(used) = self.used_addresses.0.get_mut(&address.network) {
+            if let Some(used) = self.used_addresses.by_network.get_mut(&address.network) {
                 used.remove(&address.ip);
                 if used.is_empty() {
-                    self.used_addresses.0.remove(&address.network);
+                    self.used_addresses.by_network.remove(&address.network);
                 }
             }
         }
         for address in after {
             let used = self
                 .used_addresses
-                .0
+                .by_network
                 .entry(address.network.clone())
                 .or_default();
             used.insert(address.ip);

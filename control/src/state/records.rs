@@ -325,7 +325,10 @@ pub(crate) mod tests {
     };
 
     #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-    pub(crate) struct Note(pub(crate) String);
+    #[serde(transparent)]
+    pub(crate) struct Note {
+        pub(crate) text: String,
+    }
 
     impl Record for Note {
         const KIND: &'static RecordKind = &NOTE;
@@ -336,7 +339,7 @@ pub(crate) mod tests {
     }
 
     fn put(state: &mut State, id: &str, text: &str) {
-        let change = state.put_record(id, &Note(text.into()));
+        let change = state.put_record(id, &Note { text: text.into() });
         apply(state, change.unwrap());
     }
 
@@ -363,10 +366,16 @@ pub(crate) mod tests {
         let all: Vec<(&str, Note)> = state.records().collect();
         assert_eq!(
             all,
-            [("a", Note("one".into())), ("b.c", Note("two".into()))]
+            [
+                ("a", Note { text: "one".into() }),
+                ("b.c", Note { text: "two".into() })
+            ]
         );
         assert_eq!(state.record_version::<Note>("a"), state.version());
-        assert_eq!(state.put_record("a", &Note("one".into())), Ok(None));
+        assert_eq!(
+            state.put_record("a", &Note { text: "one".into() }),
+            Ok(None)
+        );
         assert_eq!(state.files(FileKind::Secret).count(), 0);
         assert!(state.find_file(FileKind::Secret, "note.a").is_err());
         assert_eq!(state.required_version(), FIRST_VERSION);
@@ -388,7 +397,14 @@ pub(crate) mod tests {
         put_hidden(&mut state, "future.x", &[0; 500]);
         put(&mut state, "a", &"x".repeat(90));
         assert_eq!(state.file_bytes(), 500);
-        let error = state.put_record("b", &Note("x".repeat(9))).unwrap_err();
+        let error = state
+            .put_record(
+                "b",
+                &Note {
+                    text: "x".repeat(9),
+                },
+            )
+            .unwrap_err();
         assert!(error.message.contains("\"note records"), "{error}");
         assert!(state.put_record("", &Upgrade::default()).is_ok());
         // A newer version may have stored more. A record can still shrink.

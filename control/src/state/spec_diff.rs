@@ -13,7 +13,9 @@ pub(crate) enum Difference {
 /// Determines which tasks already match their service's spec, so that an update skips them.
 /// Comparisons are cached, so use each instance with one state only.
 #[derive(Default)]
-pub struct RevisionComparer(BTreeMap<(ServiceId, u64), Difference>);
+pub struct RevisionComparer {
+    cache: BTreeMap<(ServiceId, u64), Difference>,
+}
 
 impl RevisionComparer {
     /// Returns true if the task needs no replacement.
@@ -32,7 +34,7 @@ impl RevisionComparer {
         if revision == service.revision {
             return true;
         }
-        let entry = self.0.entry((service.id.clone(), revision));
+        let entry = self.cache.entry((service.id.clone(), revision));
         match entry.or_insert_with(|| difference(state, service, revision)) {
             Difference::None => true,
             Difference::All => false,

@@ -157,9 +157,7 @@ pub(super) fn separation_event(before: &State, change: &Change, time: WallTime) 
     let Change::PutFile(file) = change else {
         return None;
     };
-    let Some(record) = before.record_change(change) else {
-        return None;
-    };
+    let record = before.record_change(change)?;
     let name = (*record.kind == VOLUME).then_some(record.id)?;
     let known = before
         .record::<VolumeRecord>(name)

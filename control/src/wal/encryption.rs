@@ -29,15 +29,17 @@ const KEY_ID_NONCE: [u8; NONCE_BYTES] = [0xff; NONCE_BYTES];
 
 /// The encryption key of a log. Its `Debug` output hides it.
 #[derive(Clone, PartialEq, Eq)]
-pub struct LogKey([u8; KEY_BYTES]);
+pub struct LogKey {
+    bytes: [u8; KEY_BYTES],
+}
 
 impl LogKey {
     /// `bytes` must come from the operating system's random source.
     pub fn new(bytes: [u8; KEY_BYTES]) -> Self {
-        Self(bytes)
+        Self { bytes }
     }
     pub fn bytes(&self) -> &[u8; KEY_BYTES] {
-        &self.0
+        &self.bytes
     }
 }
 
@@ -89,7 +91,7 @@ impl fmt::Debug for LogCipher {
 
 impl LogCipher {
     pub(crate) fn new(key: &LogKey, random: &mut Random) -> Self {
-        let cipher = ChaCha20Poly1305::new(&key.0.into());
+        let cipher = ChaCha20Poly1305::new(&key.bytes.into());
         let empty = Payload {
             msg: &[],
             aad: b"the name of a skep log key",

@@ -36,7 +36,7 @@ impl Worker {
         let mut bytes = 0;
         for assigned in live {
             tasks += 1;
-            bytes = bytes + estimated_size(&assigned.task);
+            bytes += estimated_size(&assigned.task);
             if is_new(assigned) && !limits.fits(tasks, bytes) {
                 rejected.insert(assigned.id.clone());
             }

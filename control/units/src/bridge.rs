@@ -5,7 +5,9 @@ use std::str::FromStr;
 
 /// The value of `--bip`: the default bridge's IPv4 address with its prefix length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct BridgeAddress(pub IpNet);
+pub struct BridgeAddress {
+    pub network: IpNet,
+}
 
 impl FromStr for BridgeAddress {
     type Err = &'static str;
@@ -18,7 +20,7 @@ impl FromStr for BridgeAddress {
                 && matches!(address.octets(), [1..=126 | 128..=223, ..])
         };
         let address = text.parse().ok().filter(is_usable);
-        address.map(|it| Self(it.into())).ok_or(
+        address.map(|it| Self { network: it.into() }).ok_or(
             "give a host's IPv4 address and a prefix length from 8 to 30, such as 172.30.0.1/24",
         )
     }

@@ -346,7 +346,7 @@ impl Bundle {
         let size = sizes.sum::<u64>() + 2 * BLOCK_BYTES;
         segments.reverse();
         let end = io::repeat(0).take(2 * BLOCK_BYTES);
-        (SegmentReader(segments).chain(end), size)
+        (SegmentReader { segments }.chain(end), size)
     }
 
     /// Returns the remainder of a partly transferred layer. It starts at a block boundary, so that
@@ -369,16 +369,18 @@ impl Bundle {
 type Segment = io::Chain<io::Cursor<Vec<u8>>, FileRange>;
 
 /// A reader that concatenates pieces. They are stored in reverse order.
-struct SegmentReader(Vec<Segment>);
+struct SegmentReader {
+    segments: Vec<Segment>,
+}
 
 impl Read for SegmentReader {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        while let Some(segment) = self.0.last_mut() {
+        while let Some(segment) = self.segments.last_mut() {
             let count = segment.read(buf)?;
             if count > 0 || buf.is_empty() {
                 return Ok(count);
             }
-            self.0.pop();
+            self.segments.pop();
         }
         Ok(0)
     }

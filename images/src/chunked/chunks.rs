@@ -80,7 +80,9 @@ pub(super) struct Chunk {
 
 /// A blob's chunk list, in order and without gaps.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ChunkList(Vec<Chunk>);
+pub(crate) struct ChunkList {
+    chunks: Vec<Chunk>,
+}
 
 impl ChunkList {
     /// Computes a blob's digest and chunk list. A chunk that `known` has at the same place is not
@@ -90,7 +92,7 @@ impl ChunkList {
         let mut chunks = Vec::new();
         for_each_chunk(&mut bytes, &mut |offset, data| {
             let length = u32::try_from(data.len()).unwrap_or(u32::MAX);
-            let same = known.and_then(|known| known.0.get(chunks.len()));
+            let same = known.and_then(|known| known.chunks.get(chunks.len()));
             let same = same.filter(|same| (same.offset, same.length) == (offset, length));
             chunks.push(Chunk {
                 hash: same.map_or_else(|| chunk_hash(data), |same| same.hash),
@@ -99,7 +101,7 @@ impl ChunkList {
             });
             Ok(())
         })?;
-        Ok((bytes.finish().0, Self(chunks)))
+        Ok((bytes.finish().0, Self { chunks }))
     }
 
     /// Returns true if `blob` has each chunk at its offset.
@@ -107,7 +109,7 @@ impl ChunkList {
         let block = |chunk: &Chunk| chunk.offset / COPY_BUFFER_BYTES as u64;
         let mut bytes = Vec::new();
         let mut offset = 0;
-        for run in self.0.chunk_by(|one, next| block(one) == block(next)) {
+        for run in self.chunks.chunk_by(|one, next| block(one) == block(next)) {
             bytes.resize(run.iter().map(|chunk| chunk.length as usize).sum(), 0);
             blob.read_exact_at(&mut bytes, offset)?;
             if count_matching(run.iter().copied(), &bytes) < run.len() {
@@ -148,13 +150,13 @@ impl ChunkList {
             offset += u64::from(length);
         }
         match offset == size {
-            true => Ok(Self(chunks)),
+            true => Ok(Self { chunks }),
             false => Err(invalid_list_error()),
         }
     }
 
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
-        let entries = self.0.iter();
+        let entries = self.chunks.iter();
         let bytes = entries.flat_map(|chunk| {
             let length = chunk.length.to_be_bytes();
             chunk.hash.into_iter().chain(length)
@@ -164,18 +166,22 @@ impl ChunkList {
 
     /// Returns the sample used to find blobs that share many of these chunks.
     pub(crate) fn sample(&self) -> Sample {
-        Sample::from_chunks(&self.0)
+        Sample::from_chunks(&self.chunks)
     }
 
     pub(super) fn as_slice(&self) -> &[Chunk] {
-        &self.0
+        &self.chunks
     }
 
     /// Returns the duplicate chunks, as a map from the index of the first occurrence to the indexes
     /// of the others.
     pub(super) fn duplicates(&self) -> BTreeMap<usize, Vec<usize>> {
-        let key = |index: &usize| self.0.get(*index).map(|chunk| (chunk.hash, chunk.length));
-        let mut indexes: Vec<usize> = (0..self.0.len()).collect();
+        let key = |index: &usize| {
+            self.chunks
+                .get(*index)
+                .map(|chunk| (chunk.hash, chunk.length))
+        };
+        let mut indexes: Vec<usize> = (0..self.chunks.len()).collect();
         indexes.sort_unstable_by_key(|index| (key(index), *index));
         let groups = indexes.chunk_by(|one, other| key(one) == key(other));
         groups
@@ -188,7 +194,7 @@ impl ChunkList {
     /// Returns the indexes of the chunks that start in `part`.
     pub(super) fn in_part(&self, part: u32) -> Range<usize> {
         let start = u64::from(part) * PART_BYTES;
-        let index_at = |offset: u64| self.0.partition_point(|chunk| chunk.offset < offset);
+        let index_at = |offset: u64| self.chunks.partition_point(|chunk| chunk.offset < offset);
         index_at(start)..index_at(start.saturating_add(PART_BYTES))
     }
 
@@ -196,11 +202,11 @@ impl ChunkList {
     pub(super) fn overlapping(&self, offset: u64, length: u64) -> Range<usize> {
         let end = offset.saturating_add(length);
         let first = self
-            .0
+            .chunks
             .partition_point(|chunk| chunk.offset + u64::from(chunk.length) <= offset);
         first
             ..self
-                .0
+                .chunks
                 .partition_point(|chunk| chunk.offset < end)
                 .max(first)
     }
@@ -233,7 +239,12 @@ mod tests {
                     length: u32::try_from(chunk.length).unwrap(),
                 }
             });
-            let expected = (Digest::of(bytes), ChunkList(expected.collect()));
+            let expected = (
+                Digest::of(bytes),
+                ChunkList {
+                    chunks: expected.collect(),
+                },
+            );
             assert_eq!(ChunkList::compute(bytes, None).unwrap(), expected);
             let known = Some(&expected.1);
             assert_eq!(ChunkList::compute(bytes, known).unwrap(), expected);

@@ -26,21 +26,23 @@ use std::{
 
 /// The layer downloads in progress, so that they can be served to other nodes.
 #[derive(Default)]
-pub(crate) struct PartialRegistry(Mutex<BTreeMap<Digest, Weak<Partial>>>);
+pub(crate) struct PartialRegistry {
+    by_digest: Mutex<BTreeMap<Digest, Weak<Partial>>>,
+}
 
 impl PartialRegistry {
     pub(super) fn find(&self, digest: &Digest) -> Option<Arc<Partial>> {
-        lock(&self.0).get(digest).and_then(Weak::upgrade)
+        lock(&self.by_digest).get(digest).and_then(Weak::upgrade)
     }
 
     /// Returns true if no download is in progress.
     pub(crate) fn is_idle(&self) -> bool {
-        let all = lock(&self.0);
+        let all = lock(&self.by_digest);
         all.values().all(|partial| partial.strong_count() == 0)
     }
 
     pub(super) fn insert(&self, partial: &Arc<Partial>) {
-        let mut all = lock(&self.0);
+        let mut all = lock(&self.by_digest);
         all.retain(|_, partial| partial.strong_count() > 0);
         all.insert(partial.digest, Arc::downgrade(partial));
     }

@@ -16,7 +16,9 @@ const SHARED_CHUNKS_MIN: usize = 4;
 pub(super) const SIZE_RATIO_MAX: usize = 8;
 
 #[derive(Default)]
-pub(crate) struct Sample(BTreeSet<ChunkHash>);
+pub(crate) struct Sample {
+    hashes: BTreeSet<ChunkHash>,
+}
 
 impl Sample {
     /// Builds the sample of a chunk list.
@@ -24,34 +26,38 @@ impl Sample {
         let sampled = chunks
             .iter()
             .filter(|chunk| is_sampled(chunk.length as usize));
-        Self(sampled.map(|chunk| chunk.hash).collect())
+        Self {
+            hashes: sampled.map(|chunk| chunk.hash).collect(),
+        }
     }
 
     pub(crate) fn parse(bytes: &[u8]) -> Self {
         let hashes = bytes.chunks(size_of::<ChunkHash>());
-        Self(hashes.filter_map(|hash| hash.try_into().ok()).collect())
+        Self {
+            hashes: hashes.filter_map(|hash| hash.try_into().ok()).collect(),
+        }
     }
 
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
-        self.0.iter().flatten().copied().collect()
+        self.hashes.iter().flatten().copied().collect()
     }
 
     /// Returns true if the sample is too small to match any other.
     pub(crate) fn is_too_small(&self) -> bool {
-        self.0.len() < SHARED_CHUNKS_MIN
+        self.hashes.len() < SHARED_CHUNKS_MIN
     }
 
     /// Estimates the size of the sampled blob.
     pub(super) fn estimated_bytes(&self) -> u64 {
         let [_, avg, _] = CHUNK_BYTES;
-        self.0.len() as u64 * (SAMPLE_RATE * avg) as u64
+        self.hashes.len() as u64 * (SAMPLE_RATE * avg) as u64
     }
 
     /// Returns the number of chunks shared with `other`, or `None` if there are too few to justify
     /// reading its layer.
     pub(crate) fn shared_count(&self, other: &Self) -> Option<usize> {
-        let shared = self.0.intersection(&other.0).count();
-        let is_enough = shared >= SHARED_CHUNKS_MIN.max(other.0.len() / SIZE_RATIO_MAX);
+        let shared = self.hashes.intersection(&other.hashes).count();
+        let is_enough = shared >= SHARED_CHUNKS_MIN.max(other.hashes.len() / SIZE_RATIO_MAX);
         is_enough.then_some(shared)
     }
 
@@ -70,7 +76,7 @@ impl Sample {
             let Some((_, blob, other)) = candidates.max_by_key(|(shared, ..)| *shared) else {
                 break;
             };
-            self.0.retain(|hash| !other.0.contains(hash));
+            self.hashes.retain(|hash| !other.hashes.contains(hash));
             chosen.push(*blob);
         }
         chosen
@@ -89,7 +95,9 @@ mod tests {
     use std::ops::Range;
 
     fn sample(hashes: Range<u8>) -> Sample {
-        Sample(hashes.map(|hash| [hash; size_of::<ChunkHash>()]).collect())
+        Sample {
+            hashes: hashes.map(|hash| [hash; size_of::<ChunkHash>()]).collect(),
+        }
     }
 
     #[test]
@@ -100,6 +108,6 @@ mod tests {
         let mut new = sample(0..100);
         let chosen = new.select_layers(others.iter(), others.len());
         assert_eq!(chosen, [others[1].0, others[2].0]);
-        assert_eq!(new.0, sample(50..100).0);
+        assert_eq!(new.hashes, sample(50..100).hashes);
     }
 }

@@ -12,7 +12,9 @@ use std::{
 
 /// `sha256:` and 64 lower-case hex digits, kept as 32 bytes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Digest([u8; 32]);
+pub struct Digest {
+    bytes: [u8; 32],
+}
 
 impl Digest {
     /// Computes the digest of `bytes`.
@@ -26,13 +28,16 @@ impl Digest {
     /// Returns the 64 hex digits without the algorithm prefix.
     #[must_use]
     pub fn hex(&self) -> String {
-        self.0.iter().map(|byte| format!("{byte:02x}")).collect()
+        self.bytes
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect()
     }
 
     /// Returns the first 12 hex digits, which is Docker's short ID.
     #[must_use]
     pub fn short(&self) -> String {
-        self.0
+        self.bytes
             .iter()
             .take(6)
             .map(|byte| format!("{byte:02x}"))
@@ -42,16 +47,16 @@ impl Digest {
     /// Returns the first eight bytes, which are enough to identify a digest within one cluster.
     #[must_use]
     pub fn start(&self) -> u64 {
-        let first = self.0.first_chunk();
+        let first = self.bytes.first_chunk();
         first.map_or(0, |first| u64::from_be_bytes(*first))
     }
 
     pub(crate) fn bytes(&self) -> &[u8; 32] {
-        &self.0
+        &self.bytes
     }
 
     pub(crate) fn from_bytes(bytes: [u8; 32]) -> Self {
-        Self(bytes)
+        Self { bytes }
     }
 
     /// Parses 64 hex digits without the algorithm prefix.
@@ -70,7 +75,7 @@ impl Digest {
             let pair = std::str::from_utf8(pair).map_err(|_| invalid())?;
             *byte = u8::from_str_radix(pair, 16).map_err(|_| invalid())?;
         }
-        Ok(Self(bytes))
+        Ok(Self { bytes })
     }
 }
 
@@ -118,21 +123,25 @@ impl<'de> Deserialize<'de> for Digest {
 
 /// An incremental SHA-256 hasher.
 #[derive(Clone)]
-pub(crate) struct Hasher(ring::digest::Context);
+pub(crate) struct Hasher {
+    context: ring::digest::Context,
+}
 
 impl Hasher {
     pub(crate) fn new() -> Self {
-        Self(ring::digest::Context::new(&ring::digest::SHA256))
+        Self {
+            context: ring::digest::Context::new(&ring::digest::SHA256),
+        }
     }
 
     pub(crate) fn update(&mut self, bytes: &[u8]) {
-        self.0.update(bytes);
+        self.context.update(bytes);
     }
 
     pub(crate) fn finish(self) -> Digest {
         let mut bytes = [0; 32];
-        bytes.copy_from_slice(self.0.finish().as_ref());
-        Digest(bytes)
+        bytes.copy_from_slice(self.context.finish().as_ref());
+        Digest { bytes }
     }
 }
 

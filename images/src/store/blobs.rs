@@ -136,12 +136,14 @@ impl BlobStore {
             if let Some(staged) = self.tar_splits.staged.get(digest)
                 && self.tar_splits.open(digest).is_none()
             {
-                let temp = TempFile(self.temp_path());
+                let temp = TempFile {
+                    path: self.temp_path(),
+                };
                 let copy = || {
-                    let file = Arc::new(File::create_new(&temp.0)?);
+                    let file = Arc::new(File::create_new(&temp.path)?);
                     Writeback::default().copy(Blob::from_staged(staged)?, &file)?;
                     file.sync_all()?;
-                    self.put_plain(&temp.0, digest)
+                    self.put_plain(&temp.path, digest)
                 };
                 copy().map_err(|e| path_error(&self.path(digest), e))?;
             }
@@ -170,10 +172,12 @@ impl BlobStore {
     /// Replaces a blob's file with a placeholder if the layer `chain` rebuilds the blob, and returns
     /// true if it did. Readers that have the file open keep its content.
     pub(super) fn put_placeholder(&self, digest: &Digest, chain: &Digest) -> bool {
-        let temp = TempFile(self.temp_path());
+        let temp = TempFile {
+            path: self.temp_path(),
+        };
         self.tar_splits.replace_if_rebuildable(digest, chain, || {
-            File::create_new(&temp.0)?;
-            fs::rename(&temp.0, self.path(digest))
+            File::create_new(&temp.path)?;
+            fs::rename(&temp.path, self.path(digest))
         })
     }
 
@@ -298,7 +302,9 @@ impl BlobStore {
         pin: &mut dyn FnMut(Digest),
         is_recorded: &dyn Fn(&Digest) -> bool,
     ) -> Result<(StoredBlob, bool)> {
-        let temp = TempFile(self.temp_path());
+        let temp = TempFile {
+            path: self.temp_path(),
+        };
         let (file, (digest, size)) = temp.fill(reader)?;
         if let Some(expected) = expected {
             verify_digest(digest, expected)?;
@@ -400,12 +406,14 @@ impl BlobStore {
 }
 
 /// A temporary file that is deleted on drop unless it was renamed.
-struct TempFile(PathBuf);
+struct TempFile {
+    path: PathBuf,
+}
 
 impl TempFile {
     /// Returns the file with its digest and size. One thread hashes while another writes.
     fn fill(&self, reader: &mut dyn Read) -> Result<(Arc<StagedFile>, (Digest, u64))> {
-        let mut file = Appender::open(&self.0, 0).map_err(|e| path_error(&self.0, e))?;
+        let mut file = Appender::open(&self.path, 0).map_err(|e| path_error(&self.path, e))?;
         let mut reader = HashingReader::new(reader);
         for_each_block(&mut reader, &mut |block| Ok(file.append(block)?))?;
         Ok((file.finish()?, reader.finish()))
@@ -415,7 +423,7 @@ impl TempFile {
 impl Drop for TempFile {
     fn drop(&mut self) {
         // The file is gone if it was renamed into the store.
-        let _ = staging::discard(&self.0);
+        let _ = staging::discard(&self.path);
     }
 }
 

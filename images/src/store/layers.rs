@@ -104,7 +104,7 @@ impl LayerStore {
         let (temp, UnpackedLayer { size, tar_split }) =
             self.unpack_verified(blobs, layer, known, limits, true, progress)?;
         let path = self.path(chain_id);
-        fs::rename(&temp.0, &path).map_err(|e| path_error(&path, e))?;
+        fs::rename(&temp.path, &path).map_err(|e| path_error(&path, e))?;
         if let Some(tar_split) = tar_split {
             // Key it by diff ID. A compressed blob cannot be reproduced byte for byte and is
             // kept, but the tar-split metadata makes its uncompressed content available too.
@@ -124,7 +124,7 @@ impl LayerStore {
         progress: &mut dyn FnMut(u64),
     ) -> Result<Option<TarSplitWriter>> {
         let (temp, unpacked) = self.unpack_verified(blobs, layer, None, limits, true, progress)?;
-        verify::repair(&temp.0, &self.path(id))?;
+        verify::repair(&temp.path, &self.path(id))?;
         Ok(unpacked.tar_split)
     }
 
@@ -138,8 +138,10 @@ impl LayerStore {
         wants_tar_split: bool,
         progress: &mut dyn FnMut(u64),
     ) -> Result<(TempLayerDir, UnpackedLayer)> {
-        let temp = TempLayerDir(self.unique_path(TEMP_PREFIX));
-        let dest = temp.0.as_path();
+        let temp = TempLayerDir {
+            path: self.unique_path(TEMP_PREFIX),
+        };
+        let dest = temp.path.as_path();
         create_private_dir(dest)?;
         let below = layer.chain.split_last().map(|(_, below)| below);
         let below = below.unwrap_or_default();
@@ -279,12 +281,14 @@ pub(crate) fn empty_trash(trash: Vec<PathBuf>) {
     }
 }
 
-struct TempLayerDir(PathBuf);
+struct TempLayerDir {
+    path: PathBuf,
+}
 
 impl Drop for TempLayerDir {
     fn drop(&mut self) {
-        if self.0.exists() {
-            empty_trash(vec![self.0.clone()]);
+        if self.path.exists() {
+            empty_trash(vec![self.path.clone()]);
         }
     }
 }

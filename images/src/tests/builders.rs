@@ -11,7 +11,9 @@ use tar::{EntryType, Header};
 
 /// A tar builder that does not validate names.
 #[derive(Clone, Default)]
-pub(super) struct TarBuilder(pub(super) Vec<u8>);
+pub(super) struct TarBuilder {
+    pub(super) bytes: Vec<u8>,
+}
 
 impl TarBuilder {
     pub(super) fn new() -> Self {
@@ -41,9 +43,9 @@ impl TarBuilder {
 
     /// Appends an entry with the given header unchanged, and pads the body.
     pub(super) fn raw(mut self, header: &Header, body: &[u8]) -> Self {
-        self.0.extend_from_slice(header.as_bytes());
-        self.0.extend_from_slice(body);
-        self.0.resize(self.0.len().next_multiple_of(512), 0);
+        self.bytes.extend_from_slice(header.as_bytes());
+        self.bytes.extend_from_slice(body);
+        self.bytes.resize(self.bytes.len().next_multiple_of(512), 0);
         self
     }
 
@@ -126,8 +128,8 @@ impl TarBuilder {
     }
 
     pub(super) fn finish(mut self) -> Vec<u8> {
-        self.0.resize(self.0.len() + 1024, 0);
-        self.0
+        self.bytes.resize(self.bytes.len() + 1024, 0);
+        self.bytes
     }
 }
 

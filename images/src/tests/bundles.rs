@@ -295,7 +295,7 @@ fn a_slightly_changed_layer_is_sent_as_a_delta() {
         TarBuilder::new().file("new", "x"),
         random_files(41..100),
     ] {
-        new.0.extend(part.0);
+        new.bytes.extend(part.bytes);
     }
     let new = new.finish();
     let source_for = |layer: &[u8]| [fixture.source(&layout("web:1", &[layer.to_vec()]).tar())];
@@ -373,7 +373,7 @@ fn map_deltas(bundle: &[u8], change: impl Fn(Vec<u8>) -> Vec<u8>) -> Vec<u8> {
 /// `version`.
 fn compressed_archive(platform: &str, compress: fn(&[u8]) -> Vec<u8>, version: &str) -> Vec<u8> {
     let mut changed = TarBuilder::new().file("version", version);
-    changed.0.extend(random_files(0..100).0);
+    changed.bytes.extend(random_files(0..100).bytes);
     let layers = [hello_layer(), changed.finish()].map(|layer| (compress(&layer), layer));
     let mut layout = LayoutBuilder::default();
     let image = layout.image(platform, &layers);
@@ -653,12 +653,15 @@ fn an_interrupted_layer_resumes_at_its_last_offset() {
 
 /// Simulates a stalled connection. It signals when it is read, then blocks and fails once the test
 /// drops the other channel's sender.
-struct StalledReader(Sender<()>, Receiver<()>);
+struct StalledReader {
+    stalled: Sender<()>,
+    resume: Receiver<()>,
+}
 
 impl Read for StalledReader {
     fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
-        let _ = self.0.send(());
-        let _ = self.1.recv();
+        let _ = self.stalled.send(());
+        let _ = self.resume.recv();
         Err(io::ErrorKind::TimedOut.into())
     }
 }
@@ -675,7 +678,10 @@ fn a_stalled_upload_does_not_block_a_pull_and_is_cleaned_up_later() {
     let (stalled_tx, stalled_rx) = channel();
     let (release_tx, release_rx) = channel();
     thread::scope(|scope| {
-        let from = bytes[..bytes.len() - 100_000].chain(StalledReader(stalled_tx, release_rx));
+        let from = bytes[..bytes.len() - 100_000].chain(StalledReader {
+            stalled: stalled_tx,
+            resume: release_rx,
+        });
         let slow = scope.spawn(move || receive(store, from, &[]).is_err());
         stalled_rx.recv().unwrap();
         let mut lease = Lease::new(&store.inner);
@@ -712,7 +718,10 @@ fn a_retry_resumes_while_the_previous_attempt_is_still_stalled() {
     let (stalled_tx, stalled_rx) = channel();
     let (release_tx, release_rx) = channel();
     thread::scope(|scope| {
-        let from = bytes[..bytes.len() - 100_000].chain(StalledReader(stalled_tx, release_rx));
+        let from = bytes[..bytes.len() - 100_000].chain(StalledReader {
+            stalled: stalled_tx,
+            resume: release_rx,
+        });
         let lost = scope.spawn(move || receive(store, from, &[]).is_err());
         stalled_rx.recv().unwrap();
         let received_bytes = BTreeMap::from([(digest, store.begun(&digest))]);

@@ -30,18 +30,21 @@ pub(super) fn layer(changed: u8) -> Vec<u8> {
         .finish()
 }
 
-pub(super) struct Node(pub(super) tempfile::TempDir, pub(super) Store);
+pub(super) struct Node {
+    pub(super) dir: tempfile::TempDir,
+    pub(super) store: Store,
+}
 
 pub(super) fn node() -> Node {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path()).unwrap();
-    Node(dir, store)
+    Node { dir, store }
 }
 
 pub(super) fn node_with_image(name: &str, layer: Vec<u8>) -> (Node, Digest) {
     let node = node();
-    load(&node.1, &layout(name, &[layer]).tar()).unwrap();
-    let target = node.1.resolve(name, None).unwrap().target.digest;
+    load(&node.store, &layout(name, &[layer]).tar()).unwrap();
+    let target = node.store.resolve(name, None).unwrap().target.digest;
     (node, target)
 }
 
@@ -76,18 +79,18 @@ pub(super) fn transfer_part(from: &Store, layer: &Digest, partial: &Partial, par
 fn a_download_in_parts_resumes_after_a_restart() {
     let (peer, target) = node_with_image("web:1", layer(1));
     let mut local = node();
-    let mut fetch = start_fetch(&local.1, &peer.1, "web:1", target);
+    let mut fetch = start_fetch(&local.store, &peer.store, "web:1", target);
     let [(layer, size)] = fetch.layers().unwrap()[..] else {
         panic!("one layer")
     };
-    let list = peer.1.chunks(&layer).unwrap();
+    let list = peer.store.chunks(&layer).unwrap();
     assert!(list.len() as u64 <= chunks_bytes_max(size));
     let partial = fetch.open(layer, size, &list).unwrap();
     assert_eq!(partial.lacking(), [0, 1, 2]);
-    let first = transfer_part(&peer.1, &layer, &partial, 1);
+    let first = transfer_part(&peer.store, &layer, &partial, 1);
 
     // Only the parts already received are served to peers.
-    let offer = local.1.offer(&layer).unwrap();
+    let offer = local.store.offer(&layer).unwrap();
     offer
         .read(1, PART_BYTES + CHUNK_BYTES_MAX as u64, &mut [0; 9])
         .unwrap();
@@ -105,24 +108,31 @@ fn a_download_in_parts_resumes_after_a_restart() {
     drop((offer, partial, fetch));
 
     // The agent is killed and starts again.
-    drop(local.1);
-    local.1 = Store::open(local.0.path()).unwrap();
-    let mut fetch = start_fetch(&local.1, &peer.1, "web:1", target);
+    drop(local.store);
+    local.store = Store::open(local.dir.path()).unwrap();
+    let mut fetch = start_fetch(&local.store, &peer.store, "web:1", target);
     let partial = fetch.open(layer, size, &list).unwrap();
     assert_eq!(partial.kept_bytes(), first as u64);
     assert_eq!(partial.lacking(), [0, 2]);
     for part in partial.lacking() {
-        transfer_part(&peer.1, &layer, &partial, part);
+        transfer_part(&peer.store, &layer, &partial, part);
     }
     assert!(fetch.close(&partial).unwrap());
     assert!(fetch.layers().unwrap().is_empty());
     let loaded = fetch.finish(&mut |_| {}).unwrap();
     assert_eq!(loaded[0].name.as_deref(), Some("web:1"));
-    let image = local.1.resolve(&format!("web:1@{target}"), None).unwrap();
-    assert_eq!(image.id, peer.1.resolve("web:1", None).unwrap().id);
-    assert!(local.1.layer_folders(&image)[0].join("version").exists());
+    let image = local
+        .store
+        .resolve(&format!("web:1@{target}"), None)
+        .unwrap();
+    assert_eq!(image.id, peer.store.resolve("web:1", None).unwrap().id);
+    assert!(
+        local.store.layer_folders(&image)[0]
+            .join("version")
+            .exists()
+    );
     assert_eq!(
-        fs::read_dir(local.0.path().join("blobs/partial"))
+        fs::read_dir(local.dir.path().join("blobs/partial"))
             .unwrap()
             .count(),
         0
@@ -140,21 +150,25 @@ fn chunks_present_in_any_local_layer_are_not_downloaded() {
         let other = other
             .file("shared", random_bytes(seed, FILE_BYTES))
             .finish();
-        load(&local.1, &layout(&format!("other{seed}:1"), &[other]).tar()).unwrap();
+        load(
+            &local.store,
+            &layout(&format!("other{seed}:1"), &[other]).tar(),
+        )
+        .unwrap();
         files = files.file(&format!("file{seed}"), random_bytes(seed, FILE_BYTES));
     }
     // Chunks that are corrupt on disk are not reused.
-    let corrupted = local.1.resolve("other0:1", None).unwrap();
-    let corrupted = local.1.layer_folders(&corrupted)[0].join("shared");
+    let corrupted = local.store.resolve("other0:1", None).unwrap();
+    let corrupted = local.store.layer_folders(&corrupted)[0].join("shared");
     fs::write(corrupted, random_bytes(99, FILE_BYTES)).unwrap();
     let (peer, target) = node_with_image("web:1", files.finish());
-    let mut fetch = start_fetch(&local.1, &peer.1, "web:1", target);
+    let mut fetch = start_fetch(&local.store, &peer.store, "web:1", target);
     let (layer, size) = fetch.layers().unwrap()[0];
-    let list = peer.1.chunks(&layer).unwrap();
+    let list = peer.store.chunks(&layer).unwrap();
     let partial = fetch.open(layer, size, &list).unwrap();
     let parts = partial.lacking().into_iter();
     let sent: usize = parts
-        .map(|part| transfer_part(&peer.1, &layer, &partial, part))
+        .map(|part| transfer_part(&peer.store, &layer, &partial, part))
         .sum();
     assert!(fetch.close(&partial).unwrap());
     // Only the corrupt file and the chunks that span file boundaries are transferred.
@@ -174,18 +188,18 @@ fn duplicate_chunks_of_a_layer_are_downloaded_once() {
         files.file("copy", random_bytes(1, FILE_BYTES)).finish(),
     );
     let local = node();
-    let mut fetch = start_fetch(&local.1, &peer.1, "web:1", target);
+    let mut fetch = start_fetch(&local.store, &peer.store, "web:1", target);
     let (layer, size) = fetch.layers().unwrap()[0];
-    let list = peer.1.chunks(&layer).unwrap();
+    let list = peer.store.chunks(&layer).unwrap();
     let partial = fetch.open(layer, size, &list).unwrap();
-    let mut sent = transfer_part(&peer.1, &layer, &partial, 0);
+    let mut sent = transfer_part(&peer.store, &layer, &partial, 0);
     // Simulate a power failure that leaves only the second copy of the received chunks.
-    let path = local.0.path().join("blobs/partial").join(layer.hex());
+    let path = local.dir.path().join("blobs/partial").join(layer.hex());
     let file = File::options().write(true).open(path).unwrap();
     file.write_all_at(&[7; 500_000], 100_000).unwrap();
     let partial = fetch.open(layer, size, &list).unwrap();
     for part in partial.lacking() {
-        sent += transfer_part(&peer.1, &layer, &partial, part);
+        sent += transfer_part(&peer.store, &layer, &partial, part);
     }
     assert!(fetch.close(&partial).unwrap());
     assert!(
@@ -198,10 +212,10 @@ fn duplicate_chunks_of_a_layer_are_downloaded_once() {
 fn only_chunks_lost_in_a_power_failure_are_downloaded_again() {
     let (peer, target) = node_with_image("web:1", layer(1));
     let mut local = node();
-    let mut fetch = start_fetch(&local.1, &peer.1, "web:1", target);
+    let mut fetch = start_fetch(&local.store, &peer.store, "web:1", target);
     let (layer, size) = fetch.layers().unwrap()[0];
-    let list = peer.1.chunks(&layer).unwrap();
-    let path = local.0.path().join("blobs/partial").join(layer.hex());
+    let list = peer.store.chunks(&layer).unwrap();
+    let path = local.dir.path().join("blobs/partial").join(layer.hex());
     // Simulate unsynced writes: one lost block, and a truncated end.
     const END: u64 = 1_800_000;
     type Damage = fn(&File);
@@ -212,16 +226,16 @@ fn only_chunks_lost_in_a_power_failure_are_downloaded_again() {
     for (lose, bytes) in losses {
         let partial = fetch.open(layer, size, &list).unwrap();
         for part in [0, 1] {
-            transfer_part(&peer.1, &layer, &partial, part);
+            transfer_part(&peer.store, &layer, &partial, part);
         }
         let before = partial.kept_bytes();
         drop((partial, fetch));
-        drop(local.1);
+        drop(local.store);
         lose(&File::options().write(true).open(&path).unwrap());
         fs::write(path.with_extension("chunks"), &list[..9]).unwrap();
 
-        local.1 = Store::open(local.0.path()).unwrap();
-        fetch = start_fetch(&local.1, &peer.1, "web:1", target);
+        local.store = Store::open(local.dir.path()).unwrap();
+        fetch = start_fetch(&local.store, &peer.store, "web:1", target);
         let partial = fetch.open(layer, size, &list).unwrap();
         let lost = before - partial.kept_bytes();
         // Loss is rounded up to whole chunks at both ends.
@@ -232,13 +246,13 @@ fn only_chunks_lost_in_a_power_failure_are_downloaded_again() {
     let kept = partial.kept_bytes();
     let parts = partial.lacking().into_iter();
     let transferred: usize = parts
-        .map(|part| transfer_part(&peer.1, &layer, &partial, part))
+        .map(|part| transfer_part(&peer.store, &layer, &partial, part))
         .sum();
     assert_eq!(kept + transferred as u64, size);
     assert!(fetch.close(&partial).unwrap());
     fetch.finish(&mut |_| {}).unwrap();
-    let id = peer.1.resolve("web:1", None).unwrap().id;
-    assert_eq!(local.1.resolve("web:1", None).unwrap().id, id);
+    let id = peer.store.resolve("web:1", None).unwrap().id;
+    assert_eq!(local.store.resolve("web:1", None).unwrap().id, id);
 }
 
 #[test]
@@ -247,18 +261,18 @@ fn two_concurrent_fetches_share_downloaded_layers() {
     let names = ["web:2", "db:2"];
     for name in names {
         let own = TarBuilder::new().file("own", name).finish();
-        load(&peer.1, &layout(name, &[layer(1), own]).tar()).unwrap();
+        load(&peer.store, &layout(name, &[layer(1), own]).tar()).unwrap();
     }
     let local = node();
     let [mut web, mut db] = names.map(|name| {
-        let target = peer.1.resolve(name, None).unwrap().target.digest;
-        start_fetch(&local.1, &peer.1, name, target)
+        let target = peer.store.resolve(name, None).unwrap().target.digest;
+        start_fetch(&local.store, &peer.store, name, target)
     });
     let download = |fetch: &mut Fetch, (layer, size): (Digest, u64)| {
-        let list = peer.1.chunks(&layer).unwrap();
+        let list = peer.store.chunks(&layer).unwrap();
         let partial = fetch.open(layer, size, &list).unwrap();
         for part in partial.lacking() {
-            transfer_part(&peer.1, &layer, &partial, part);
+            transfer_part(&peer.store, &layer, &partial, part);
         }
         assert!(fetch.close(&partial).unwrap());
     };
@@ -273,13 +287,13 @@ fn two_concurrent_fetches_share_downloaded_layers() {
     web.finish(&mut |_| {}).unwrap();
     drop(web);
     // Remove one image before the other is complete. The shared layer must survive.
-    local.1.prune(true, &[], &|_| false).unwrap();
-    assert!(local.1.resolve("web:2", None).is_err());
+    local.store.prune(true, &[], &|_| false).unwrap();
+    assert!(local.store.resolve("web:2", None).is_err());
     assert!(db.layers().unwrap().is_empty());
     db.finish(&mut |_| {}).unwrap();
-    let image = local.1.resolve("db:2", None).unwrap();
-    assert_eq!(image.id, peer.1.resolve("db:2", None).unwrap().id);
-    let dirs = local.1.layer_folders(&image);
+    let image = local.store.resolve("db:2", None).unwrap();
+    assert_eq!(image.id, peer.store.resolve("db:2", None).unwrap().id);
+    let dirs = local.store.layer_folders(&image);
     assert!(dirs[0].join("version").exists() && dirs[1].join("own").exists());
 }
 
@@ -288,14 +302,14 @@ fn a_small_change_in_a_layer_transfers_few_bytes() {
     let (peer, target) = node_with_image("web:2", layer(2));
     for before in ["web:1", "another:1"] {
         let (local, _) = node_with_image(before, layer(1));
-        let mut fetch = start_fetch(&local.1, &peer.1, "web:2", target);
+        let mut fetch = start_fetch(&local.store, &peer.store, "web:2", target);
         let (layer, size) = fetch.layers().unwrap()[0];
-        let list = peer.1.chunks(&layer).unwrap();
+        let list = peer.store.chunks(&layer).unwrap();
         let partial = fetch.open(layer, size, &list).unwrap();
         let transferred: usize = partial
             .lacking()
             .into_iter()
-            .map(|part| transfer_part(&peer.1, &layer, &partial, part))
+            .map(|part| transfer_part(&peer.store, &layer, &partial, part))
             .sum();
         assert!(
             transferred <= 2 * CHUNK_BYTES_MAX,
@@ -303,8 +317,8 @@ fn a_small_change_in_a_layer_transfers_few_bytes() {
         );
         assert!(fetch.close(&partial).unwrap());
         fetch.finish(&mut |_| {}).unwrap();
-        local.1.resolve(before, None).unwrap();
-        local.1.resolve("web:2", None).unwrap();
+        local.store.resolve(before, None).unwrap();
+        local.store.resolve("web:2", None).unwrap();
     }
 }
 
@@ -328,11 +342,11 @@ fn an_older_layer_without_a_sample_is_also_searched_for_chunks() {
     let (local, _) = node_with_image("web:1", with_all(old));
     for (name, part) in parts.iter().take(3) {
         let layer = TarBuilder::new().file(name, part).finish();
-        load(&local.1, &layout(&format!("{name}:1"), &[layer]).tar()).unwrap();
+        load(&local.store, &layout(&format!("{name}:1"), &[layer]).tar()).unwrap();
     }
-    let mut fetch = start_fetch(&local.1, &peer.1, "web:2", target);
+    let mut fetch = start_fetch(&local.store, &peer.store, "web:2", target);
     let (layer, size) = fetch.layers().unwrap()[0];
-    let list = peer.1.chunks(&layer).unwrap();
+    let list = peer.store.chunks(&layer).unwrap();
     let partial = fetch.open(layer, size, &list).unwrap();
     let missing = size - partial.kept_bytes();
     assert!(
@@ -345,15 +359,15 @@ fn an_older_layer_without_a_sample_is_also_searched_for_chunks() {
 fn chunks_shared_by_two_layers_of_an_image_are_transferred_once() {
     let local = node();
     let peer = node();
-    load(&peer.1, &layout("web:1", &[layer(1), layer(2)]).tar()).unwrap();
-    let target = peer.1.resolve("web:1", None).unwrap().target.digest;
-    let mut fetch = start_fetch(&local.1, &peer.1, "web:1", target);
+    load(&peer.store, &layout("web:1", &[layer(1), layer(2)]).tar()).unwrap();
+    let target = peer.store.resolve("web:1", None).unwrap().target.digest;
+    let mut fetch = start_fetch(&local.store, &peer.store, "web:1", target);
     let mut transferred = Vec::new();
     for (layer, size) in fetch.layers().unwrap() {
-        let list = peer.1.chunks(&layer).unwrap();
+        let list = peer.store.chunks(&layer).unwrap();
         let partial = fetch.open(layer, size, &list).unwrap();
         let parts = partial.lacking().into_iter();
-        let bytes = parts.map(|part| transfer_part(&peer.1, &layer, &partial, part));
+        let bytes = parts.map(|part| transfer_part(&peer.store, &layer, &partial, part));
         transferred.push(bytes.sum::<usize>());
         assert!(fetch.close(&partial).unwrap());
     }
@@ -372,37 +386,37 @@ fn a_fetch_does_not_move_a_tag_from_a_newer_user_loaded_image() {
         name: Some("web:1".into()),
         ..ImportOptions::default()
     };
-    let newer = local.1.import(&layer(2)[..], &options).unwrap();
+    let newer = local.store.import(&layer(2)[..], &options).unwrap();
     let pinned = format!("web:1@{target}");
-    let mut fetch = start_fetch(&local.1, &peer.1, &pinned, target);
+    let mut fetch = start_fetch(&local.store, &peer.store, &pinned, target);
     let (layer, size) = fetch.layers().unwrap()[0];
-    let list = peer.1.chunks(&layer).unwrap();
+    let list = peer.store.chunks(&layer).unwrap();
     let partial = fetch.open(layer, size, &list).unwrap();
     for part in partial.lacking() {
-        transfer_part(&peer.1, &layer, &partial, part);
+        transfer_part(&peer.store, &layer, &partial, part);
     }
     assert!(fetch.close(&partial).unwrap());
     fetch.finish(&mut |_| {}).unwrap();
-    let tagged = local.1.resolve("web:1", None).unwrap();
+    let tagged = local.store.resolve("web:1", None).unwrap();
     assert_eq!(tagged.id, newer);
-    let image = local.1.resolve(&pinned, None).unwrap();
+    let image = local.store.resolve(&pinned, None).unwrap();
     assert_eq!(image.target.digest, target);
 
     // An automatically fetched image does lose the tag.
-    local.1.came_by_itself(&tagged.target.digest).unwrap();
-    let mut fetch = start_fetch(&local.1, &peer.1, &pinned, target);
+    local.store.came_by_itself(&tagged.target.digest).unwrap();
+    let mut fetch = start_fetch(&local.store, &peer.store, &pinned, target);
     fetch.finish(&mut |_| {}).unwrap();
-    assert_eq!(local.1.resolve("web:1", None).unwrap().id, image.id);
+    assert_eq!(local.store.resolve("web:1", None).unwrap().id, image.id);
 }
 
 #[test]
 fn detects_wrong_documents_chunk_lists_and_chunks() {
     let (peer, target) = node_with_image("web:1", layer(1));
     let local = node();
-    let mut fetch = start_fetch(&local.1, &peer.1, "web:1", target);
+    let mut fetch = start_fetch(&local.store, &peer.store, "web:1", target);
     assert!(fetch.keep_document(target, b"{}").is_err());
     let (layer, size) = fetch.layers().unwrap()[0];
-    let list = peer.1.chunks(&layer).unwrap();
+    let list = peer.store.chunks(&layer).unwrap();
     for wrong in [&list[..20], &list[1..], b""] {
         assert!(fetch.open(layer, size, wrong).is_err());
     }
@@ -416,26 +430,26 @@ fn detects_wrong_documents_chunk_lists_and_chunks() {
     let bad_peer = node();
     let blob = Digest::of(&other);
     fs::write(
-        bad_peer.0.path().join("blobs/sha256").join(blob.hex()),
+        bad_peer.dir.path().join("blobs/sha256").join(blob.hex()),
         &other,
     )
     .unwrap();
-    let list = bad_peer.1.chunks(&blob).unwrap();
+    let list = bad_peer.store.chunks(&blob).unwrap();
     let partial = fetch.open(layer, size, &list).unwrap();
     for part in partial.lacking() {
-        transfer_part(&bad_peer.1, &blob, &partial, part);
+        transfer_part(&bad_peer.store, &blob, &partial, part);
     }
     assert!(!fetch.close(&partial).unwrap());
     drop(partial);
-    let list = peer.1.chunks(&layer).unwrap();
+    let list = peer.store.chunks(&layer).unwrap();
     assert_eq!(fetch.open(layer, size, &list).unwrap().kept_bytes(), 0);
     assert!(fetch.finish(&mut |_| {}).is_err(), "a layer is missing");
-    assert_eq!(local.1.count(), 0);
+    assert_eq!(local.store.count(), 0);
 
     // No chunk list is served for a blob that is corrupt on disk.
-    let path = peer.0.path().join("blobs/sha256").join(layer.hex());
+    let path = peer.dir.path().join("blobs/sha256").join(layer.hex());
     fs::write(path, &other).unwrap();
-    let damaged = peer.1.chunks(&layer).unwrap_err();
+    let damaged = peer.store.chunks(&layer).unwrap_err();
     assert!(damaged.message.contains("damaged on disk"), "{damaged}");
 }
 
@@ -452,11 +466,11 @@ fn reports_an_image_that_has_no_variant_for_the_host() {
     let index = json!({"schemaVersion": 2, "manifests": [desc]}).to_string();
     let index = layout.blob(index.as_bytes());
     layout.name(index, "web:1");
-    load(&peer.1, &layout.tar()).unwrap();
-    let target = peer.1.resolve("web:1", None).unwrap().target.digest;
+    load(&peer.store, &layout.tar()).unwrap();
+    let target = peer.store.resolve("web:1", None).unwrap().target.digest;
     let local = node();
-    let mut fetch = local.1.fetch(target, None, None);
-    let document = peer.1.document(&target).unwrap();
+    let mut fetch = local.store.fetch(target, None, None);
+    let document = peer.store.document(&target).unwrap();
     fetch.keep_document(target, &document).unwrap();
     let error = fetch.next_document().unwrap_err();
     assert!(
@@ -481,12 +495,14 @@ fn a_node_fetches_only_the_variant_for_its_platform() {
     let index = layout.blob(index.as_bytes());
     layout.name(index, "web:1");
     let peer = node();
-    load(&peer.1, &layout.tar()).unwrap();
-    let target = peer.1.distribution("web:1").unwrap().descriptor.digest;
+    load(&peer.store, &layout.tar()).unwrap();
+    let target = peer.store.distribution("web:1").unwrap().descriptor.digest;
     for (platform, layer) in platforms.iter().zip(&layers) {
         let local = node();
-        let mut fetch = local.1.fetch(target, None, Some(platform.parse().unwrap()));
-        copy_documents(&peer.1, &mut fetch);
+        let mut fetch = local
+            .store
+            .fetch(target, None, Some(platform.parse().unwrap()));
+        copy_documents(&peer.store, &mut fetch);
         let own = (Digest::of(layer), layer.len() as u64);
         assert_eq!(fetch.layers().unwrap(), [own], "{platform}");
     }
@@ -504,7 +520,7 @@ fn an_image_too_large_for_the_disk_is_rejected_before_download() {
         "layers": [large],
     });
     let manifest = manifest.to_string().into_bytes();
-    let mut fetch = local.1.fetch(Digest::of(&manifest), None, None);
+    let mut fetch = local.store.fetch(Digest::of(&manifest), None, None);
     for document in [&manifest, &config] {
         let digest = fetch.next_document().unwrap().unwrap();
         fetch.keep_document(digest, document).unwrap();
@@ -516,7 +532,7 @@ fn an_image_too_large_for_the_disk_is_rejected_before_download() {
     };
     assert_rejected();
     // A downloaded layer still needs space to be unpacked.
-    let blob = local.0.path().join("blobs/sha256").join(layer.hex());
+    let blob = local.dir.path().join("blobs/sha256").join(layer.hex());
     fs::write(blob, b"far too large").unwrap();
     assert_rejected();
 }

@@ -34,9 +34,9 @@ fn archive() -> Vec<u8> {
 
 fn loaded(archive: &[u8]) -> Node {
     let node = node();
-    load(&node.1, archive).unwrap();
+    load(&node.store, archive).unwrap();
     // This gives the table a previous copy.
-    node.1.tag("web:1", "web:other").unwrap();
+    node.store.tag("web:1", "web:other").unwrap();
     node
 }
 
@@ -79,10 +79,10 @@ fn fetch(to: &Store, from: &Store, target: Digest) {
 fn damage_to_any_file_is_named_and_repaired() {
     let archive = archive();
     let peer = loaded(&archive);
-    let target = peer.1.target_of("web:1").unwrap();
+    let target = peer.store.target_of("web:1").unwrap();
     let host = Platform::host();
-    let all = files(peer.0.path());
-    let layers = files(&peer.0.path().join("layers"));
+    let all = files(peer.dir.path());
+    let layers = files(&peer.dir.path().join("layers"));
     assert_eq!(all.len(), 14, "{:?}", all.keys());
     for (file, mut flipped) in all {
         flipped[40] ^= 1;
@@ -92,7 +92,7 @@ fn damage_to_any_file_is_named_and_repaired() {
             .flat_map(|it| [(it, true), (it, false)])
         {
             let case = format!("{file:?} with {} bytes, loaded: {is_loaded}", content.len());
-            let Node(dir, store) = loaded(&archive);
+            let Node { dir, store } = loaded(&archive);
             drop(store);
             let path = dir.path().join(&file);
             fs::write(&path, content).unwrap();
@@ -114,7 +114,7 @@ fn damage_to_any_file_is_named_and_repaired() {
                 };
                 assert!(damage.paths.iter().any(names), "{case}: {damage:?}");
                 assert!(!store.has_copy(&target, &host) && store.manifests().is_empty());
-                fetch(&store, &peer.1, target);
+                fetch(&store, &peer.store, target);
                 assert!(store.take_repaired().is_superset(&damage.paths), "{case}");
             }
             assert!(store.has_copy(&target, &host), "{case}");
@@ -134,7 +134,7 @@ fn damage_to_any_file_is_named_and_repaired() {
 #[test]
 fn a_repair_restores_lost_entries_and_reaches_open_files() {
     let archive = archive();
-    let Node(_dir, store) = loaded(&archive);
+    let Node { dir: _dir, store } = loaded(&archive);
     let dirs = store.layer_folders(&store.resolve("web:1", None).unwrap());
     fs::remove_file(dirs[0].join("link")).unwrap();
     fs::remove_dir_all(dirs[1].join("etc")).unwrap();
@@ -159,7 +159,7 @@ fn a_tar_that_overwrites_its_own_files_is_intact() {
         tar().symlink("link", "a").file("link/b", "second"),
     ] {
         let archive = layout("web:1", &[tar.file(".wh.gone", "").finish()]).tar();
-        let Node(_dir, store) = loaded(&archive);
+        let Node { dir: _dir, store } = loaded(&archive);
         load(&store, &archive).unwrap();
         let target = store.target_of("web:1").unwrap();
         assert_eq!(store.verify(&target, &mut Verified::default()), None);
@@ -176,11 +176,11 @@ fn a_copy_for_another_platform_is_no_copy_for_this_one() {
     let index = layout.blob(index.to_string().as_bytes());
     layout.name(index, "web:1");
     let peer = loaded(&layout.tar());
-    let Node(_dir, store) = node();
-    let target = peer.1.target_of("web:1").unwrap();
+    let Node { dir: _dir, store } = node();
+    let target = peer.store.target_of("web:1").unwrap();
     let mut copy = store.fetch(target, None, Some(other.clone()));
     while let Some(digest) = copy.next_document().unwrap() {
-        copy.keep_document(digest, &peer.1.document(&digest).unwrap())
+        copy.keep_document(digest, &peer.store.document(&digest).unwrap())
             .unwrap();
     }
     copy.finish(&mut |_| {}).unwrap();
@@ -189,6 +189,6 @@ fn a_copy_for_another_platform_is_no_copy_for_this_one() {
         assert_eq!(store.has_copy(&target, &Platform::host()), has_own);
         let image = store.resolve(&target.to_string(), None).unwrap();
         assert_eq!(store.lacks_own_variant(&image), !has_own);
-        fetch(&store, &peer.1, target);
+        fetch(&store, &peer.store, target);
     }
 }

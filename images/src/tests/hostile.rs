@@ -47,6 +47,7 @@ fn sparse_tar() -> TarBuilder {
     TarBuilder::new().raw(&header, &[7; 512])
 }
 
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 fn bad_layers() -> Vec<Case> {
     let deep = "d/".repeat(120);
     let link_up = TarBuilder::new()
@@ -63,7 +64,7 @@ fn bad_layers() -> Vec<Case> {
         many = many.file(&format!("f{n}"), "");
     }
     let long = TarBuilder::header(EntryType::GNULongName, b"long", b"", 1 << 30, 0);
-    let mut endless = TarBuilder::new().raw(&long, b"").0;
+    let mut endless = TarBuilder::new().raw(&long, b"").bytes;
     endless.resize(6 << 20, b'a');
     vec![
         layer_case(
@@ -157,7 +158,7 @@ fn bad_layers() -> Vec<Case> {
         ),
         layer_case(
             "headers without end",
-            TarBuilder(endless),
+            TarBuilder { bytes: endless },
             &["headers of one entry exceed"],
         ),
         layer_case(
@@ -177,7 +178,9 @@ fn bad_layers() -> Vec<Case> {
         ),
         layer_case(
             "no tar at all",
-            TarBuilder(b"no tar ".repeat(300)),
+            TarBuilder {
+                bytes: b"no tar ".repeat(300),
+            },
             &["first entry: archive/tar: invalid tar header: this is not a tar archive"],
         ),
         layer_case(
@@ -282,6 +285,7 @@ fn truncated_layer(compress: fn(&[u8]) -> Vec<u8>) -> Vec<u8> {
     layout.tar()
 }
 
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 fn bad_layouts() -> Vec<Case> {
     // Use a layer that is not in the store yet, because an archive may omit existing blobs.
     let good = || layout("bad:1", &[TarBuilder::new().file("new", "x").finish()]);

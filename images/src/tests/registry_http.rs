@@ -21,22 +21,24 @@ use tempfile::TempDir;
 
 /// The head of a request, with lower-case header names.
 #[derive(Clone, Debug)]
-struct Request(String);
+struct Request {
+    head: String,
+}
 
 impl Request {
     fn read(from: &mut impl BufRead) -> io::Result<Self> {
         let mut head = String::new();
         // A TLS hello sent to a plain server has no line end to wait for.
         while from.fill_buf()?.first() != Some(&0x16) && from.read_line(&mut head)? > 2 {}
-        Ok(Self(head))
+        Ok(Self { head })
     }
 
     fn path(&self) -> &str {
-        self.0.split(' ').nth(1).unwrap_or_default()
+        self.head.split(' ').nth(1).unwrap_or_default()
     }
 
     fn header(&self, name: &str) -> Option<&str> {
-        let mut lines = self.0.lines();
+        let mut lines = self.head.lines();
         lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
     }
 }
@@ -85,7 +87,7 @@ impl MockServer {
         let requests = self.requests.lock().unwrap();
         requests
             .iter()
-            .filter(|item| item.0.starts_with(start))
+            .filter(|item| item.head.starts_with(start))
             .count()
     }
 
@@ -94,14 +96,14 @@ impl MockServer {
             .lock()
             .unwrap()
             .iter()
-            .any(|item| item.0.contains(text))
+            .any(|item| item.head.contains(text))
     }
 }
 
 fn serve(stream: impl Read + Write, respond: &dyn Fn(&Request) -> Response) -> io::Result<()> {
     let mut stream = BufReader::new(stream);
     let request = Request::read(&mut stream)?;
-    if request.0.is_empty() {
+    if request.head.is_empty() {
         return Ok(());
     }
     let length = request
@@ -115,7 +117,7 @@ fn serve(stream: impl Read + Write, respond: &dyn Fn(&Request) -> Response) -> i
         "HTTP/1.1 {head}\r\nContent-Length: {}\r\n\r\n",
         body.len()
     )?;
-    to.write_all(if request.0.starts_with("HEAD") {
+    to.write_all(if request.head.starts_with("HEAD") {
         &[]
     } else {
         &body
@@ -300,7 +302,7 @@ fn challenge(request: &Request) -> Response {
 fn a_push_sends_content_length_for_an_empty_body() {
     let content = repository();
     let mock = MockServer::start(None, move |request| {
-        match request.0.split(' ').next().unwrap() {
+        match request.head.split(' ').next().unwrap() {
             "POST" | "PUT" if request.header("content-length").is_none() => {
                 empty("411 Length Required")
             }
@@ -368,7 +370,7 @@ fn node_behind_proxy(
         for mut downstream in proxy.incoming().flatten() {
             let request = Request::read(&mut BufReader::new(&downstream)).unwrap();
             assert!(
-                request.0.starts_with("CONNECT registry.test:443 "),
+                request.head.starts_with("CONNECT registry.test:443 "),
                 "{request:?}"
             );
             assert_eq!(

@@ -10,10 +10,10 @@ use rustix::fs::{CWD, FileType, Mode};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::{fs, io};
 
-fn restart(Node(dir, store): Node) -> Node {
+fn restart(Node { dir, store }: Node) -> Node {
     drop(store);
     let store = Store::open(dir.path()).unwrap();
-    Node(dir, store)
+    Node { dir, store }
 }
 
 #[test]
@@ -21,39 +21,39 @@ fn a_received_file_survives_power_cuts_and_becomes_the_layers_own() {
     let (peer, target) = node_with_image("web:1", layer(1));
     let digest = Digest::of(&layer(1));
     let size = layer(1).len() as u64;
-    let list = peer.1.chunks(&digest).unwrap();
-    let layout = peer.1.layout(&digest).unwrap();
+    let list = peer.store.chunks(&digest).unwrap();
+    let layout = peer.store.layout(&digest).unwrap();
     let local = node();
-    let fetch = start_fetch(&local.1, &peer.1, "web:1", target);
+    let fetch = start_fetch(&local.store, &peer.store, "web:1", target);
     let partial = fetch
         .open_with_layout(digest, size, &list, &layout)
         .unwrap();
     for part in [2, 0, 1] {
-        transfer_part(&peer.1, &digest, &partial, part);
+        transfer_part(&peer.store, &digest, &partial, part);
     }
     drop((partial, fetch));
     let first = format!("blobs/partial/{}.files/512", digest.hex());
     let first = fs::File::options()
         .write(true)
-        .open(local.0.path().join(first))
+        .open(local.dir.path().join(first))
         .unwrap();
     first.set_len(1_400_000).unwrap();
 
     // The next source is of a version without layouts.
     let local = restart(local);
-    let mut fetch = start_fetch(&local.1, &peer.1, "web:1", target);
+    let mut fetch = start_fetch(&local.store, &peer.store, "web:1", target);
     let partial = fetch.open(digest, size, &list).unwrap();
     assert_eq!(partial.lacking(), [1]);
-    assert!(transfer_part(&peer.1, &digest, &partial, 1) < 250_000);
+    assert!(transfer_part(&peer.store, &digest, &partial, 1) < 250_000);
     assert!(fetch.close(&partial).unwrap());
     drop((partial, fetch));
 
     let local = restart(local);
-    let mut fetch = start_fetch(&local.1, &peer.1, "web:1", target);
+    let mut fetch = start_fetch(&local.store, &peer.store, "web:1", target);
     assert!(fetch.layers().unwrap().is_empty());
-    let offer = local.1.offer(&digest).unwrap();
+    let offer = local.store.offer(&digest).unwrap();
     let id = fetch.finish(&mut |_| {}).unwrap()[0].id;
-    let file = fs::metadata(local.1.layers(&id).unwrap()[0].join("first")).unwrap();
+    let file = fs::metadata(local.store.layers(&id).unwrap()[0].join("first")).unwrap();
     assert_eq!(
         (file.ino(), file.nlink()),
         (first.metadata().unwrap().ino(), 1)
@@ -76,21 +76,21 @@ fn a_wrong_layout_changes_no_layer() {
     ];
     for numbers in layouts {
         let local = node();
-        let mut fetch = start_fetch(&local.1, &peer.1, "web:1", target);
+        let mut fetch = start_fetch(&local.store, &peer.store, "web:1", target);
         let (digest, size) = fetch.layers().unwrap()[0];
         let layout: Vec<u8> = numbers.iter().flat_map(|it| it.to_be_bytes()).collect();
-        let list = peer.1.chunks(&digest).unwrap();
+        let list = peer.store.chunks(&digest).unwrap();
         let partial = fetch
             .open_with_layout(digest, size, &list, &layout)
             .unwrap();
         for part in partial.lacking() {
-            transfer_part(&peer.1, &digest, &partial, part);
+            transfer_part(&peer.store, &digest, &partial, part);
         }
         assert!(fetch.close(&partial).unwrap());
         let id = fetch.finish(&mut |_| {}).unwrap()[0].id;
-        let first = fs::read(local.1.layers(&id).unwrap()[0].join("first"));
+        let first = fs::read(local.store.layers(&id).unwrap()[0].join("first"));
         assert!(first.unwrap() == random_bytes(1, 1_500_000), "{numbers:?}");
-        assert!(list_paths(&local.0.path().join("blobs/partial")).is_empty());
+        assert!(list_paths(&local.dir.path().join("blobs/partial")).is_empty());
     }
 }
 
@@ -132,14 +132,14 @@ fn a_tar_that_its_layer_cannot_rebuild_ends_as_a_plain_file() {
     let twice = TarBuilder::new().file("a", random_bytes(1, 300_000));
     let twice = twice.file("a", random_bytes(2, 300_000)).finish();
     let (local, _) = node_with_image("web:1", twice.clone());
-    let blobs = local.0.path().join("blobs");
+    let blobs = local.dir.path().join("blobs");
     assert!(fs::read(blobs.join("sha256").join(Digest::of(&twice).hex())).unwrap() == twice);
     assert!(!blobs.join("staged").exists());
 }
 
 #[test]
 fn a_task_gets_its_image_while_the_table_is_written() {
-    let Node(dir, store) = node();
+    let Node { dir, store } = node();
     let id = load(&store, &layout("x:1", &[hello_layer()]).tar()).unwrap()[0].id;
     // The table no longer fits into a pipe, so its writer blocks until this thread reads.
     store.note_use(&id, &"x".repeat(2 << 20));

@@ -85,24 +85,27 @@ fn two_platform_archive(layer: &[u8]) -> Vec<u8> {
     both.tar()
 }
 
-struct Node(tempfile::TempDir, Store);
+struct Node {
+    dir: tempfile::TempDir,
+    store: Store,
+}
 
 fn node() -> Node {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open_with(dir.path(), small_limits()).unwrap();
-    Node(dir, store)
+    Node { dir, store }
 }
 
 impl Node {
     fn restart(self) -> Self {
-        let Self(dir, store) = self;
+        let Self { dir, store } = self;
         drop(store);
         let store = Store::open_with(dir.path(), small_limits()).unwrap();
-        Self(dir, store)
+        Self { dir, store }
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.0.path().join(name)
+        self.dir.path().join(name)
     }
 
     fn blob_path(&self, blob: &Digest) -> PathBuf {
@@ -114,7 +117,7 @@ impl Node {
     }
 
     fn read(&self, blob: &Digest) -> io::Result<Vec<u8>> {
-        let (mut reader, size) = self.1.blob(blob).map_err(io::Error::other)?;
+        let (mut reader, size) = self.store.blob(blob).map_err(io::Error::other)?;
         let mut bytes = Vec::new();
         reader.read_to_end(&mut bytes)?;
         assert_eq!(bytes.len() as u64, size);
@@ -123,7 +126,7 @@ impl Node {
 
     fn save(&self, name: &str) -> crate::Result<Vec<u8>> {
         let mut archive = Vec::new();
-        self.1.save(&[name.into()], None, &mut archive)?;
+        self.store.save(&[name.into()], None, &mut archive)?;
         Ok(archive)
     }
 
@@ -140,7 +143,7 @@ fn a_layer_is_stored_once_and_rebuilt_correctly_at_any_offset() {
     let layer = mixed_layer();
     let blob = Digest::of(&layer);
     load(
-        &local.1,
+        &local.store,
         &layout("x:1", &[hello_layer(), layer.clone()]).tar(),
     )
     .unwrap();
@@ -154,9 +157,9 @@ fn a_layer_is_stored_once_and_rebuilt_correctly_at_any_offset() {
             local.blob_path(&hello).exists(),
             "too small for tar-split metadata"
         );
-        assert!(local.1.missing(&[blob, hello]).is_empty());
+        assert!(local.store.missing(&[blob, hello]).is_empty());
         assert!(local.read(&blob).unwrap() == layer);
-        let reader = local.1.inner.blobs.reader(&blob).unwrap();
+        let reader = local.store.inner.blobs.reader(&blob).unwrap();
         for length in [1, 600, 140_000] {
             for offset in (0..layer.len() - length).step_by(3_989) {
                 let mut bytes = vec![0; length];
@@ -173,10 +176,10 @@ fn a_layer_is_stored_once_and_rebuilt_correctly_at_any_offset() {
         }
         local = local.restart();
     }
-    let usage = local.1.disk_usage().unwrap();
+    let usage = local.store.disk_usage().unwrap();
     let limit = layer.len() as u64 / 4;
     assert!(usage.blobs_size < limit, "{} bytes", usage.blobs_size);
-    local.1.prune(true, &[], &|_| false).unwrap();
+    local.store.prune(true, &[], &|_| false).unwrap();
     local.assert_clean();
 }
 
@@ -190,10 +193,10 @@ fn the_content_of_a_compressed_layer_is_readable_by_its_diff_id() {
     let layers = [(compressed.clone(), layer.clone())];
     let image = images.image(&Platform::host().to_string(), &layers);
     images.name(image, "x:1");
-    load(&local.1, &images.tar()).unwrap();
+    load(&local.store, &images.tar()).unwrap();
     assert!(local.blob_path(&Digest::of(&compressed)).exists() && !local.blob_path(&blob).exists());
     assert!(local.read(&blob).unwrap() == layer);
-    local.1.remove("x:1", false, &[]).unwrap();
+    local.store.remove("x:1", false, &[]).unwrap();
     local.assert_clean();
 }
 
@@ -203,7 +206,7 @@ fn a_saved_layer_is_identical_to_the_loaded_one() {
     let peer = node();
     let layer = mixed_layer();
     load(
-        &local.1,
+        &local.store,
         &layout("x:1", &[hello_layer(), layer.clone()]).tar(),
     )
     .unwrap();
@@ -216,11 +219,11 @@ fn a_saved_layer_is_identical_to_the_loaded_one() {
     let mut bytes = Vec::new();
     entry.read_to_end(&mut bytes).unwrap();
     assert!(bytes == layer);
-    load(&peer.1, &saved).unwrap();
+    load(&peer.store, &saved).unwrap();
     assert_eq!(Digest::of(&peer.save("x:1").unwrap()), Digest::of(&saved));
     // Writing the layer again, with or without an expected digest, creates no blob file.
-    load(&local.1, &saved).unwrap();
-    let mut lease = Lease::new(&local.1.inner);
+    load(&local.store, &saved).unwrap();
+    let mut lease = Lease::new(&local.store.inner);
     let stored = lease.write(&mut layer.as_slice(), None).unwrap();
     assert!(!local.blob_path(&stored.digest).exists());
 }
@@ -233,7 +236,11 @@ fn a_layer_with_a_multi_megabyte_pax_record_is_rebuilt_correctly() {
     let layer = TarBuilder::new().pax(&[("comment", comment.as_slice())]);
     let layer = layer.file("file", random_bytes(1000)).finish();
     let blob = Digest::of(&layer);
-    load(&local.1, &layout("x:1", std::slice::from_ref(&layer)).tar()).unwrap();
+    load(
+        &local.store,
+        &layout("x:1", std::slice::from_ref(&layer)).tar(),
+    )
+    .unwrap();
     assert!(!local.blob_path(&blob).exists());
     assert!(local.read(&blob).unwrap() == layer);
 }
@@ -244,9 +251,13 @@ fn a_layer_with_a_duplicate_path_keeps_its_blob_file() {
     let twice = [random_bytes(70_000), random_bytes(70_001)]
         .map(|content| TarBuilder::new().file("a", content));
     let [mut layer, second] = twice;
-    layer.0.extend(second.0);
+    layer.bytes.extend(second.bytes);
     let layer = layer.finish();
-    load(&local.1, &layout("x:1", std::slice::from_ref(&layer)).tar()).unwrap();
+    load(
+        &local.store,
+        &layout("x:1", std::slice::from_ref(&layer)).tar(),
+    )
+    .unwrap();
     assert!(local.read(&Digest::of(&layer)).unwrap() == layer);
     assert_eq!(local.tar_split_count(), 0);
     let dir = Digest::of(&layer).hex();
@@ -275,16 +286,16 @@ fn a_layer_modified_on_disk_counts_as_missing_until_reloaded() {
         .flat_map(|corrupt| [(corrupt, true), (corrupt, false)])
     {
         let mut local = node();
-        let id = load(&local.1, &archive).unwrap()[0].id;
-        damage(&local.1.layers(&id).unwrap()[0].join("file"));
+        let id = load(&local.store, &archive).unwrap()[0].id;
+        damage(&local.store.layers(&id).unwrap()[0].join("file"));
         if is_read {
             let error = local.read(&blob).unwrap_err().to_string();
             assert!(error.contains("damaged on disk"), "{error}");
-            assert_eq!(local.1.missing(&[blob]), [blob]);
-            assert!(local.1.offer(&blob).is_none());
+            assert_eq!(local.store.missing(&[blob]), [blob]);
+            assert!(local.store.offer(&blob).is_none());
             assert!(local.save("x:1").is_err());
         }
-        load(&local.1, &archive).unwrap();
+        load(&local.store, &archive).unwrap();
         for _ in 0..2 {
             assert!(local.read(&blob).unwrap() == layer);
             assert!(!local.blob_path(&blob).exists());
@@ -300,10 +311,10 @@ fn a_reader_of_a_removed_layer_does_not_damage_the_reloaded_one() {
     let layer = large_layer("file");
     let blob = Digest::of(&layer);
     let archive = layout("x:1", std::slice::from_ref(&layer)).tar();
-    load(&local.1, &archive).unwrap();
-    let reader = local.1.inner.blobs.reader(&blob).unwrap();
-    local.1.remove("x:1", false, &[]).unwrap();
-    load(&local.1, &archive).unwrap();
+    load(&local.store, &archive).unwrap();
+    let reader = local.store.inner.blobs.reader(&blob).unwrap();
+    local.store.remove("x:1", false, &[]).unwrap();
+    load(&local.store, &archive).unwrap();
     let error = reader.read_exact_at(&mut [0; 9], 1000).unwrap_err();
     assert!(error.to_string().contains("removed while"), "{error}");
     assert!(local.read(&blob).unwrap() == layer);
@@ -314,8 +325,12 @@ fn tar_split_metadata_is_deleted_only_once_the_blob_file_exists() {
     let local = node();
     let layer = large_layer("file");
     let blob = Digest::of(&layer);
-    load(&local.1, &layout("x:1", std::slice::from_ref(&layer)).tar()).unwrap();
-    let blobs = &local.1.inner.blobs;
+    load(
+        &local.store,
+        &layout("x:1", std::slice::from_ref(&layer)).tar(),
+    )
+    .unwrap();
+    let blobs = &local.store.inner.blobs;
     let downloaded = local.path("came");
     let file = crate::staging::Appender::open(&downloaded, 0)
         .unwrap()
@@ -327,7 +342,7 @@ fn tar_split_metadata_is_deleted_only_once_the_blob_file_exists() {
     fs::write(&downloaded, &layer).unwrap();
     blobs.adopt(&file, &blob).unwrap();
     // Load another image, so that the table's layers change.
-    load(&local.1, &layout("y:1", &[hello_layer()]).tar()).unwrap();
+    load(&local.store, &layout("y:1", &[hello_layer()]).tar()).unwrap();
     assert!(local.blob_path(&blob).exists() && local.tar_split_count() == 0);
 }
 
@@ -336,9 +351,11 @@ fn a_load_does_not_commit_layers_that_another_thread_is_unpacking() {
     let local = node();
     let layer = large_layer("file");
     let chain = Digest::of(&layer);
-    lock(&local.1.inner.state).unpacked.insert(chain, 150_000);
-    load(&local.1, &two_platform_archive(&layer)).unwrap();
-    let state = lock(&local.1.inner.state);
+    lock(&local.store.inner.state)
+        .unpacked
+        .insert(chain, 150_000);
+    load(&local.store, &two_platform_archive(&layer)).unwrap();
+    let state = lock(&local.store.inner.state);
     assert!(state.table.layers.contains_key(&Digest::of(&hello_layer())));
     assert!(!state.table.layers.contains_key(&chain));
 }
@@ -347,18 +364,22 @@ fn a_load_does_not_commit_layers_that_another_thread_is_unpacking() {
 fn an_image_with_a_lost_layer_is_complete_again_after_reloading() {
     let mut local = node();
     let archive = layout("x:1", &[hello_layer(), large_layer("file")]).tar();
-    let id = load(&local.1, &archive).unwrap()[0].id;
+    let id = load(&local.store, &archive).unwrap()[0].id;
     // The small layer still has its blob file, so it can be unpacked again.
     for (number, is_usable) in [(0, true), (1, false)] {
-        fs::remove_dir_all(&local.1.layers(&id).unwrap()[number]).unwrap();
+        fs::remove_dir_all(&local.store.layers(&id).unwrap()[number]).unwrap();
         local = local.restart();
-        let image = local.1.resolve("x:1", None).unwrap();
-        assert_eq!(local.1.is_whole(&image), is_usable);
-        assert_eq!(local.1.layers(&id).is_ok(), is_usable);
+        let image = local.store.resolve("x:1", None).unwrap();
+        assert_eq!(local.store.is_whole(&image), is_usable);
+        assert_eq!(local.store.layers(&id).is_ok(), is_usable);
     }
-    load(&local.1, &archive).unwrap();
-    assert!(local.1.is_whole(&local.1.resolve("x:1", None).unwrap()));
-    let dirs = local.1.layers(&id).unwrap();
+    load(&local.store, &archive).unwrap();
+    assert!(
+        local
+            .store
+            .is_whole(&local.store.resolve("x:1", None).unwrap())
+    );
+    let dirs = local.store.layers(&id).unwrap();
     assert!(dirs[1].join("file").exists());
     local.save("x:1").unwrap();
 }
@@ -368,11 +389,15 @@ fn data_with_the_wrong_digest_does_not_replace_a_layer() {
     let local = node();
     let layer = large_layer("file");
     let blob = Digest::of(&layer);
-    load(&local.1, &layout("x:1", std::slice::from_ref(&layer)).tar()).unwrap();
+    load(
+        &local.store,
+        &layout("x:1", std::slice::from_ref(&layer)).tar(),
+    )
+    .unwrap();
     for offset in [100, 100_000, layer.len() - 1] {
         let mut other = layer.clone();
         other[offset] ^= 1;
-        let mut lease = Lease::new(&local.1.inner);
+        let mut lease = Lease::new(&local.store.inner);
         let error = lease.write(&mut other.as_slice(), Some(blob)).unwrap_err();
         assert!(error.message.contains("its content has"), "{error}");
         drop(lease);
@@ -389,14 +414,14 @@ fn a_needed_blob_outlives_the_image_whose_directory_rebuilds_it() {
     let is_intact = || local.read(&blob).is_ok_and(|bytes| bytes == layer);
     // On two different parents the layer gets two directories, and either one is enough.
     for (name, below) in [("a:1", hello_layer()), ("b:1", other)] {
-        load(&local.1, &layout(name, &[below, layer.clone()]).tar()).unwrap();
+        load(&local.store, &layout(name, &[below, layer.clone()]).tar()).unwrap();
     }
     assert_eq!(local.tar_split_count(), 2);
-    local.1.remove("b:1", false, &[]).unwrap();
+    local.store.remove("b:1", false, &[]).unwrap();
     assert!(local.tar_split_count() == 1 && is_intact());
 
-    load(&local.1, &two_platform_archive(&layer)).unwrap();
-    local.1.remove("a:1", false, &[]).unwrap();
+    load(&local.store, &two_platform_archive(&layer)).unwrap();
+    local.store.remove("a:1", false, &[]).unwrap();
     assert!(local.tar_split_count() == 1 && is_intact());
     local.save("both:1").unwrap();
     let local = local.restart();
@@ -405,17 +430,17 @@ fn a_needed_blob_outlives_the_image_whose_directory_rebuilds_it() {
     let tar_split_dir = local.path("blobs/husks");
     let aside = local.path("aside");
     fs::rename(&tar_split_dir, &aside).unwrap();
-    local.1.prune(false, &[], &|_| false).unwrap_err();
+    local.store.prune(false, &[], &|_| false).unwrap_err();
     fs::rename(&aside, &tar_split_dir).unwrap();
     local.save("both:1").unwrap();
-    local.1.remove("both:1", false, &[]).unwrap();
+    local.store.remove("both:1", false, &[]).unwrap();
     local.assert_clean();
 }
 
 #[test]
 fn a_crash_leaves_either_the_blob_file_or_a_way_to_rebuild_it() {
     let mut local = node();
-    load(&local.1, &layout("old:1", &[hello_layer()]).tar()).unwrap();
+    load(&local.store, &layout("old:1", &[hello_layer()]).tar()).unwrap();
     let table = local.path("images/table.json");
     let before = fs::read(&table).unwrap();
     let dirs = list_paths(&local.path("layers"));
@@ -424,16 +449,16 @@ fn a_crash_leaves_either_the_blob_file_or_a_way_to_rebuild_it() {
     let archive = layout("new:1", &[hello_layer(), layer.clone()]).tar();
 
     // Crash after unpacking, before the table is written.
-    load(&local.1, &archive).unwrap();
+    load(&local.store, &archive).unwrap();
     fs::write(local.blob_path(&blob), &layer).unwrap();
     fs::write(&table, before).unwrap();
     local = local.restart();
-    assert_eq!((local.1.count(), local.tar_split_count()), (1, 0));
-    assert_eq!(local.1.missing(&[blob]), [blob]);
+    assert_eq!((local.store.count(), local.tar_split_count()), (1, 0));
+    assert_eq!(local.store.missing(&[blob]), [blob]);
     assert_eq!(list_paths(&local.path("layers")), dirs);
 
     // Crash after the table is written, before the blob file is deleted.
-    load(&local.1, &archive).unwrap();
+    load(&local.store, &archive).unwrap();
     fs::write(local.blob_path(&blob), &layer).unwrap();
     local = local.restart();
     assert!(!local.blob_path(&blob).exists());
@@ -448,15 +473,15 @@ fn a_crash_leaves_either_the_blob_file_or_a_way_to_rebuild_it() {
             fs::write(local.path("images").join(name), "{").unwrap();
         }
         local = local.restart();
-        assert_eq!(local.1.count(), 2);
+        assert_eq!(local.store.count(), 2);
         assert_eq!(local.blob_path(&blob).exists(), has_blob_file);
         assert!(local.read(&blob).unwrap() == layer);
-        local.1.gc(&BTreeSet::new()).unwrap();
-        for id in local.1.ids() {
-            local.1.layers(&id).unwrap();
+        local.store.gc(&BTreeSet::new()).unwrap();
+        for id in local.store.ids() {
+            local.store.layers(&id).unwrap();
         }
     }
-    local.1.prune(true, &[], &|_| false).unwrap();
+    local.store.prune(true, &[], &|_| false).unwrap();
     local.assert_clean();
 }
 
@@ -465,7 +490,7 @@ fn a_blob_that_was_damaged_before_it_is_unpacked_is_rejected() {
     let local = node();
     let layer = large_layer("file");
     let blob = Digest::of(&layer);
-    let mut lease = Lease::new(&local.1.inner);
+    let mut lease = Lease::new(&local.store.inner);
     lease.write(&mut layer.as_slice(), Some(blob)).unwrap();
     let position = LayerRef {
         chain: &[blob],
@@ -489,18 +514,18 @@ fn the_stored_chunk_list_is_served_only_while_the_layer_matches_it() {
     let layer = large_layer("file");
     let blob = Digest::of(&layer);
     let archive = layout("x:1", std::slice::from_ref(&layer)).tar();
-    let id = load(&local.1, &archive).unwrap()[0].id;
+    let id = load(&local.store, &archive).unwrap()[0].id;
     let (_, expected) = ChunkList::compute(layer.as_slice(), None).unwrap();
-    assert_eq!(local.1.chunks(&blob).unwrap(), expected.to_bytes());
+    assert_eq!(local.store.chunks(&blob).unwrap(), expected.to_bytes());
 
     fs::write(
-        local.1.layers(&id).unwrap()[0].join("file"),
+        local.store.layers(&id).unwrap()[0].join("file"),
         vec![0; 150_000],
     )
     .unwrap();
-    let error = local.1.chunks(&blob).unwrap_err();
+    let error = local.store.chunks(&blob).unwrap_err();
     assert!(error.message.contains("damaged on disk"), "{error}");
-    assert_eq!(local.1.missing(&[blob]), [blob]);
+    assert_eq!(local.store.missing(&[blob]), [blob]);
 }
 
 #[test]
@@ -509,8 +534,8 @@ fn a_layer_that_stands_in_for_a_blob_outlives_its_failed_load() {
         let local = node();
         let layer = large_layer("file");
         let blob = Digest::of(&layer);
-        let mut failing = Lease::new(&local.1.inner);
-        let mut other = Lease::new(&local.1.inner);
+        let mut failing = Lease::new(&local.store.inner);
+        let mut other = Lease::new(&local.store.inner);
         let hello = Digest::of(&hello_layer());
         let chain = chain_ids(&[hello, blob]);
         for (depth, tar) in [hello_layer(), layer.clone()].iter().enumerate() {
@@ -532,7 +557,7 @@ fn a_layer_that_stands_in_for_a_blob_outlives_its_failed_load() {
             continue;
         }
         // This image needs the blob, and does not unpack it.
-        load(&local.1, &two_platform_archive(&layer)).unwrap();
+        load(&local.store, &two_platform_archive(&layer)).unwrap();
         drop(other);
         let local = local.restart();
         assert!(local.read(&blob).unwrap() == layer);
@@ -547,8 +572,8 @@ fn a_reader_that_opened_a_blob_file_outlives_its_replacement() {
     let blob = Digest::of(&layer);
     let mut reader = None;
     let archive = layout("x:1", std::slice::from_ref(&layer)).tar();
-    let loaded = local.1.load(archive.as_slice(), &mut |_| {
-        reader = local.1.inner.blobs.reader(&blob).ok();
+    let loaded = local.store.load(archive.as_slice(), &mut |_| {
+        reader = local.store.inner.blobs.reader(&blob).ok();
     });
     loaded.unwrap();
     let mut bytes = Vec::new();
@@ -562,10 +587,10 @@ fn a_layer_that_occurs_twice_in_an_image_is_unpacked_twice() {
     let layer = large_layer("file");
     let blob = Digest::of(&layer);
     let archive = layout("x:1", &[layer.clone(), hello_layer(), layer.clone()]).tar();
-    load(&local.1, &archive).unwrap();
+    load(&local.store, &archive).unwrap();
     assert!(!local.blob_path(&blob).exists() && local.tar_split_count() == 2);
     let local = local.restart();
     assert!(local.read(&blob).unwrap() == layer);
-    local.1.remove("x:1", false, &[]).unwrap();
+    local.store.remove("x:1", false, &[]).unwrap();
     local.assert_clean();
 }

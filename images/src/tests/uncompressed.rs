@@ -44,37 +44,38 @@ fn update(local: &Store, peer: &Store, version: u8) -> usize {
 fn a_small_change_in_a_compressed_layer_transfers_few_bytes() {
     let [local, peer, third] = [node(), node(), node()];
     let archives = [1, 2, 3].map(archive);
-    for store in [&local.1, &third.1] {
+    for store in [&local.store, &third.store] {
         load(store, &archives[0].0).unwrap();
     }
     for (archive, _) in &archives {
-        load(&peer.1, archive).unwrap();
+        load(&peer.store, archive).unwrap();
     }
     for (version, (_, digests)) in (1..).zip(&archives).skip(1) {
-        let transferred = update(&local.1, &peer.1, version);
+        let transferred = update(&local.store, &peer.store, version);
         assert!(transferred <= 2 * CHUNK_BYTES_MAX, "{transferred} bytes");
         let name = format!("web:{version}");
-        let [own, other] = [&local.1, &peer.1].map(|store| store.resolve(&name, None).unwrap());
-        assert!(local.1.is_whole(&own));
+        let [own, other] =
+            [&local.store, &peer.store].map(|store| store.resolve(&name, None).unwrap());
+        assert!(local.store.is_whole(&own));
         assert_eq!((own.id, own.manifest), (other.id, other.manifest));
         assert_eq!(own.repo_digests, other.repo_digests);
-        assert_eq!(local.1.missing(digests), digests[..1]);
-        assert!(peer.1.missing(digests).is_empty());
+        assert_eq!(local.store.missing(digests), digests[..1]);
+        assert!(peer.store.missing(digests).is_empty());
         // Peers that have the compressed layer must not count this node as another copy of it.
         let target = own.target.digest;
-        assert!(peer.1.manifests().contains(&target));
-        let advertised = local.1.manifests();
+        assert!(peer.store.manifests().contains(&target));
+        let advertised = local.store.manifests();
         assert!(advertised.contains(&own.id) && !advertised.contains(&target));
         // A peer that knows only the target digest can still find the image.
         assert!(advertised.contains(&crate::unpacked(&target)));
-        let referenced = |document| crate::named_in(&local.1.document(document).unwrap());
+        let referenced = |document| crate::named_in(&local.store.document(document).unwrap());
         assert!(referenced(&target).contains(&own.id) && referenced(&target).contains(&digests[0]));
         assert!(referenced(&own.id).contains(&digests[1]));
-        let substitute_ids = [&local.1, &peer.1].map(|store| store.id_instead(&target));
+        let substitute_ids = [&local.store, &peer.store].map(|store| store.id_instead(&target));
         assert_eq!(substitute_ids, [Some(own.id), None]);
     }
     // This node can serve the content to others.
-    let transferred = update(&third.1, &local.1, 3);
+    let transferred = update(&third.store, &local.store, 3);
     assert!(transferred <= 2 * CHUNK_BYTES_MAX, "{transferred} bytes");
 }
 
@@ -82,9 +83,9 @@ fn a_small_change_in_a_compressed_layer_transfers_few_bytes() {
 fn reuses_chunks_from_a_layer_of_another_image() {
     let local = node();
     let peer = node();
-    load(&local.1, &layout("plain:1", &[layer(1)]).tar()).unwrap();
-    load(&peer.1, &archive(2).0).unwrap();
-    let transferred = update(&local.1, &peer.1, 2);
+    load(&local.store, &layout("plain:1", &[layer(1)]).tar()).unwrap();
+    load(&peer.store, &archive(2).0).unwrap();
+    let transferred = update(&local.store, &peer.store, 2);
     assert!(transferred <= 2 * CHUNK_BYTES_MAX, "{transferred} bytes");
 }
 
@@ -94,7 +95,7 @@ fn a_layer_is_fetched_compressed_if_that_is_smaller_than_its_new_chunks() {
     let peer = node();
     let shared = random_bytes(1, 1_500_000);
     let plain = TarBuilder::new().file("shared", &shared).finish();
-    load(&local.1, &layout("plain:1", &[plain]).tar()).unwrap();
+    load(&local.store, &layout("plain:1", &[plain]).tar()).unwrap();
     // This text compresses to less than half its size.
     let bits = random_bytes(2, 8_000_000);
     let text: Vec<u8> = bits.iter().map(|byte| b'0' + byte % 2).collect();
@@ -106,12 +107,12 @@ fn a_layer_is_fetched_compressed_if_that_is_smaller_than_its_new_chunks() {
     let mut image = LayoutBuilder::default();
     let desc = image.image(&Platform::host().to_string(), &[(gzip(&layer), layer)]);
     image.name(desc, "web:1");
-    load(&peer.1, &image.tar()).unwrap();
+    load(&peer.store, &image.tar()).unwrap();
 
-    let target = peer.1.resolve("web:1", None).unwrap().target.digest;
-    let mut fetch = start_fetch(&local.1, &peer.1, "web:1", target);
+    let target = peer.store.resolve("web:1", None).unwrap().target.digest;
+    let mut fetch = start_fetch(&local.store, &peer.store, "web:1", target);
     let (compressed, _) = fetch.layers().unwrap()[0];
-    let sample = peer.1.sample(&content).unwrap();
+    let sample = peer.store.sample(&content).unwrap();
     assert_eq!(fetch.content(&compressed, &sample), Some((content, 0)));
 }
 
@@ -120,11 +121,11 @@ fn a_layer_is_fetched_compressed_without_a_similar_local_layer() {
     let local = node();
     let peer = node();
     let (archive, [compressed, content]) = archive(1);
-    load(&peer.1, &archive).unwrap();
-    load(&peer.1, &layout("plain:1", &[layer(2)]).tar()).unwrap();
+    load(&peer.store, &archive).unwrap();
+    load(&peer.store, &layout("plain:1", &[layer(2)]).tar()).unwrap();
     let layers = ["web:1", "plain:1"].map(|name| {
-        let target = peer.1.resolve(name, None).unwrap().target.digest;
-        let mut fetch = start_fetch(&local.1, &peer.1, name, target);
+        let target = peer.store.resolve(name, None).unwrap().target.digest;
+        let mut fetch = start_fetch(&local.store, &peer.store, name, target);
         let (layer, _) = fetch.layers().unwrap()[0];
         (layer, fetch.content(&layer, &[]))
     });
@@ -137,14 +138,14 @@ fn switching_between_compressed_and_plain_deletes_the_other_partial() {
     let local = node();
     let peer = node();
     let [(old, _), (new, [compressed, content])] = [1, 2].map(archive);
-    load(&local.1, &old).unwrap();
-    load(&peer.1, &new).unwrap();
-    let target = peer.1.resolve("web:2", None).unwrap().target.digest;
-    let mut fetch = start_fetch(&local.1, &peer.1, "web:2", target);
+    load(&local.store, &old).unwrap();
+    load(&peer.store, &new).unwrap();
+    let target = peer.store.resolve("web:2", None).unwrap().target.digest;
+    let mut fetch = start_fetch(&local.store, &peer.store, "web:2", target);
     let (layer, size) = fetch.layers().unwrap()[0];
     assert_eq!(layer, compressed);
     let partial_files = || {
-        let partial_files = fs::read_dir(local.0.path().join("blobs/partial")).unwrap();
+        let partial_files = fs::read_dir(local.dir.path().join("blobs/partial")).unwrap();
         let mut names: Vec<_> = partial_files
             .map(|item| item.unwrap().file_name().into_string().unwrap())
             .collect();
@@ -154,19 +155,19 @@ fn switching_between_compressed_and_plain_deletes_the_other_partial() {
     let names = |item: Digest| [item.hex(), format!("{}.chunks", item.hex())];
 
     // The peer disappears before the uncompressed download completes.
-    let list = peer.1.chunks(&content).unwrap();
+    let list = peer.store.chunks(&content).unwrap();
     let partial = fetch.open(content, listed_bytes(&list), &list).unwrap();
     assert!(!partial.lacking().is_empty());
     assert_eq!(partial_files(), names(content));
     drop(partial);
-    let list = peer.1.chunks(&compressed).unwrap();
+    let list = peer.store.chunks(&compressed).unwrap();
     let partial = fetch.open(compressed, size, &list).unwrap();
     assert_eq!(partial_files(), names(compressed));
     drop(partial);
 
     // A partial compressed download remains when the layer is fetched uncompressed after all.
     drop(fetch);
-    update(&local.1, &peer.1, 2);
+    update(&local.store, &peer.store, 2);
     assert!(partial_files().is_empty());
 }
 
@@ -175,34 +176,38 @@ fn uncompressed_content_is_evicted_if_there_is_no_space_to_unpack_it() {
     let local = node();
     let peer = node();
     let (archive, [compressed, content]) = archive(1);
-    load(&peer.1, &archive).unwrap();
-    let target = peer.1.resolve("web:1", None).unwrap().target.digest;
-    let stats = rustix::fs::statvfs(local.0.path()).unwrap();
+    load(&peer.store, &archive).unwrap();
+    let target = peer.store.resolve("web:1", None).unwrap().target.digest;
+    let stats = rustix::fs::statvfs(local.dir.path()).unwrap();
     let all = (stats.f_blocks - stats.f_bfree + stats.f_bavail) * stats.f_frsize;
 
-    let mut fetch = start_fetch(&local.1, &peer.1, "web:1", target);
+    let mut fetch = start_fetch(&local.store, &peer.store, "web:1", target);
     let (_, size) = fetch.layers().unwrap()[0];
-    let list = peer.1.chunks(&compressed).unwrap();
+    let list = peer.store.chunks(&compressed).unwrap();
     drop(fetch.open(compressed, size, &list).unwrap());
     // The content would fit but could not be unpacked, even after deleting the partial compressed
     // download.
     let size_max = stats.f_bavail * stats.f_frsize / 4 * 3;
     let error = fetch.open(content, size_max, &[]).err().unwrap();
     assert_eq!(error.kind, Kind::Conflict, "{error}");
-    let partial_files = local.0.path().join("blobs/partial").join(compressed.hex());
+    let partial_files = local
+        .dir
+        .path()
+        .join("blobs/partial")
+        .join(compressed.hex());
     assert!(!partial_files.exists());
     drop(fetch);
 
     // The content arrived in an earlier attempt, and the disk has filled up since.
-    let blob_path = local.0.path().join("blobs/sha256").join(content.hex());
+    let blob_path = local.dir.path().join("blobs/sha256").join(content.hex());
     let file = fs::File::create(&blob_path).unwrap();
     file.set_len(all).unwrap();
     let inserted = local
-        .1
+        .store
         .inner
         .commit(|table, _| table.retry_blobs.insert(content));
     assert!(inserted.unwrap());
-    let mut fetch = start_fetch(&local.1, &peer.1, "web:1", target);
+    let mut fetch = start_fetch(&local.store, &peer.store, "web:1", target);
     assert_eq!(fetch.layers().unwrap_err().kind, Kind::Conflict);
     assert!(!blob_path.exists());
     assert_eq!(fetch.layers().unwrap()[0].0, compressed);
@@ -214,48 +219,53 @@ fn an_image_fetched_uncompressed_can_be_resolved_saved_and_reloaded() {
     let peer = node();
     let other = node();
     let [(old, _), (new, digests)] = [1, 2].map(archive);
-    load(&local.1, &old).unwrap();
-    load(&peer.1, &new).unwrap();
-    update(&local.1, &peer.1, 2);
-    local.1.remove("web:1", false, &[]).unwrap();
-    drop(local.1);
-    local.1 = Store::open(local.0.path()).unwrap();
-    let image = local.1.resolve("web:2", None).unwrap();
+    load(&local.store, &old).unwrap();
+    load(&peer.store, &new).unwrap();
+    update(&local.store, &peer.store, 2);
+    local.store.remove("web:1", false, &[]).unwrap();
+    drop(local.store);
+    local.store = Store::open(local.dir.path()).unwrap();
+    let image = local.store.resolve("web:2", None).unwrap();
     let pinned = format!("web@{}", image.target.digest);
-    assert_eq!(local.1.resolve(&pinned, None).unwrap().id, image.id);
+    assert_eq!(local.store.resolve(&pinned, None).unwrap().id, image.id);
     assert!(
-        local.1.layers(&image.id).unwrap()[0]
+        local.store.layers(&image.id).unwrap()[0]
             .join("version")
             .exists()
     );
 
     let mut saved = Vec::new();
-    local.1.save(&["web:2".into()], None, &mut saved).unwrap();
-    load(&other.1, &saved).unwrap();
-    assert_eq!(other.1.resolve("web:2", None).unwrap().id, image.id);
-    assert_eq!(other.1.missing(&digests), digests[..1]);
+    local
+        .store
+        .save(&["web:2".into()], None, &mut saved)
+        .unwrap();
+    load(&other.store, &saved).unwrap();
+    assert_eq!(other.store.resolve("web:2", None).unwrap().id, image.id);
+    assert_eq!(other.store.missing(&digests), digests[..1]);
 
     // Once the compressed layer is loaded, the published manifest is used again.
-    load(&local.1, &new).unwrap();
-    assert!(local.1.missing(&digests).is_empty());
-    let image = local.1.resolve("web:2", None).unwrap();
+    load(&local.store, &new).unwrap();
+    assert!(local.store.missing(&digests).is_empty());
+    let image = local.store.resolve("web:2", None).unwrap();
     assert_eq!(image.stored_manifest, image.manifest);
-    assert!(local.1.manifests().contains(&image.target.digest));
-    local.1.prune(true, &[], &|_| false).unwrap();
-    assert_eq!(local.1.disk_usage().unwrap().blobs_size, 0);
+    assert!(local.store.manifests().contains(&image.target.digest));
+    local.store.prune(true, &[], &|_| false).unwrap();
+    assert_eq!(local.store.disk_usage().unwrap().blobs_size, 0);
 }
 
 /// An image source backed by a single node's store, without peers.
-struct StoreSource<'a>(&'a Store);
+struct StoreSource<'a> {
+    store: &'a Store,
+}
 
 impl Source for StoreSource<'_> {
     fn find(&self, name: &Reference) -> Result<Option<Descriptor>> {
-        let found = self.0.distribution(&name.to_string())?;
+        let found = self.store.distribution(&name.to_string())?;
         Ok(Some(found.descriptor))
     }
 
     fn open(&self, blob: &Digest) -> Result<Option<Box<dyn Read + '_>>> {
-        let found = self.0.blob(blob).ok();
+        let found = self.store.blob(blob).ok();
         Ok(found.map(|(bytes, _)| Box::new(bytes) as Box<dyn Read>))
     }
 
@@ -271,7 +281,7 @@ impl Source for StoreSource<'_> {
 /// Creates a bundle of `web:2` from one node's store.
 fn bundle(from: &Store, base: Option<&Bundle>) -> Vec<u8> {
     let images = ["web:2".to_owned()];
-    let sources: [Box<dyn Source + '_>; 1] = [Box::new(StoreSource(from))];
+    let sources: [Box<dyn Source + '_>; 1] = [Box::new(StoreSource { store: from })];
     let recipe = BundleOptions {
         stack: b"services: {}\n",
         secrets: None,
@@ -302,38 +312,38 @@ fn bundles_accept_uncompressed_content_in_place_of_a_compressed_layer() {
     let peer = node();
     let other = node();
     let [(old, _), (new, digests)] = [1, 2].map(archive);
-    load(&local.1, &old).unwrap();
-    load(&peer.1, &new).unwrap();
-    update(&local.1, &peer.1, 2);
-    let id = local.1.resolve("web:2", None).unwrap().id;
-    assert_eq!(receive(&other.1, &bundle(&local.1, None)), id);
-    assert_eq!(other.1.missing(&digests), digests[..1]);
+    load(&local.store, &old).unwrap();
+    load(&peer.store, &new).unwrap();
+    update(&local.store, &peer.store, 2);
+    let id = local.store.resolve("web:2", None).unwrap().id;
+    assert_eq!(receive(&other.store, &bundle(&local.store, None)), id);
+    assert_eq!(other.store.missing(&digests), digests[..1]);
 
     // This also holds for a bundle that omits the layer because its base has it.
-    let path = other.0.path().join("base.skep");
-    fs::write(&path, bundle(&peer.1, None)).unwrap();
+    let path = other.dir.path().join("base.skep");
+    fs::write(&path, bundle(&peer.store, None)).unwrap();
     let base = Bundle::open(&path, &[]).unwrap();
-    let next = bundle(&peer.1, Some(&base));
+    let next = bundle(&peer.store, Some(&base));
     assert!(next.len() < CHUNK_BYTES_MAX, "{} bytes", next.len());
-    assert_eq!(receive(&local.1, &next), id);
-    assert_eq!(local.1.missing(&digests), digests[..1]);
+    assert_eq!(receive(&local.store, &next), id);
+    assert_eq!(local.store.missing(&digests), digests[..1]);
 
     // It also holds if this node has neither form, and peers have only the uncompressed one.
     let last = node();
     let mut fetch_layer = |layer: Digest, _: Option<u64>, _: &mut dyn FnMut(LoadProgress)| {
-        let list = local.1.chunks(&layer)?;
-        let mut fetch = last.1.fetch(layer, None, None);
+        let list = local.store.chunks(&layer)?;
+        let mut fetch = last.store.fetch(layer, None, None);
         let partial = fetch.open(layer, listed_bytes(&list), &list)?;
         for part in partial.lacking() {
-            transfer_part(&local.1, &layer, &partial, part);
+            transfer_part(&local.store, &layer, &partial, part);
         }
         fetch.close(&partial).map(drop)
     };
     let received = last
-        .1
+        .store
         .receive(next.as_slice(), &[], &mut fetch_layer, &mut |_, _| {});
     assert_eq!(received.unwrap().images[0].id, id);
-    assert_eq!(last.1.missing(&digests), digests[..1]);
+    assert_eq!(last.store.missing(&digests), digests[..1]);
 }
 
 #[test]
@@ -341,15 +351,15 @@ fn an_image_fetched_uncompressed_keeps_its_digest_when_saved_as_stored() {
     let peer = node();
     let local = node();
     let restored = node();
-    load(&peer.1, &archive(2).0).unwrap();
-    load(&local.1, &archive(1).0).unwrap();
-    update(&local.1, &peer.1, 2);
-    let target = peer.1.target_of("web:2").unwrap();
+    load(&peer.store, &archive(2).0).unwrap();
+    load(&local.store, &archive(1).0).unwrap();
+    update(&local.store, &peer.store, 2);
+    let target = peer.store.target_of("web:2").unwrap();
     let mut saved = Vec::new();
     local
-        .1
+        .store
         .save_as_stored(&[target.to_string()], &mut saved)
         .unwrap();
-    load(&restored.1, &saved).unwrap();
-    assert_eq!(restored.1.target_of("web:2"), Some(target));
+    load(&restored.store, &saved).unwrap();
+    assert_eq!(restored.store.target_of("web:2"), Some(target));
 }

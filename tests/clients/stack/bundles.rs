@@ -69,6 +69,7 @@ fn write_tampered(bundle: &Path, to: &Path) {
 }
 
 #[test]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 fn deploys_a_stack_and_its_images_from_a_signed_bundle() {
     let mut node = Node::prepare(&Arc::new(Lan::new()), "bundles");
     let dir = node.dir();

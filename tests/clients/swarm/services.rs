@@ -69,6 +69,7 @@ impl Session<'_> {
 }
 
 #[test]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 fn service_update_changes_the_task_configuration() {
     with_both_clients(|session| {
         let flags = [

@@ -27,7 +27,9 @@ fn create_backend(node: &Node, options: &str, delay_s: &str) {
 }
 
 /// Runs one function of `client.py`.
-struct Client(Background);
+struct Client {
+    process: Background,
+}
 
 impl Client {
     fn start(edge: &Node, example: &Example, args: &str) -> Self {
@@ -35,13 +37,15 @@ impl Client {
         command.arg(format!("--net={}", edge.lan().netns_path().display()));
         command.args(["python3", "-u"]).arg(script("client.py"));
         command.arg(edge.address().to_string()).arg(&example.dir);
-        Self(Background::start(command.args(args.split(' '))))
+        Self {
+            process: Background::start(command.args(args.split(' '))),
+        }
     }
 
     #[track_caller]
     fn wait_for(self, line: &str) -> Self {
         let output = within(TIMEOUT, &format!("the client prints {line}"), || {
-            Some(self.0.output()).filter(|it| it.contains(line) || it.contains("FAILED"))
+            Some(self.process.output()).filter(|it| it.contains(line) || it.contains("FAILED"))
         });
         assert!(!output.contains("FAILED"), "{output}");
         self

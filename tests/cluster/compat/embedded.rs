@@ -225,11 +225,13 @@ fn the_autoscalers_reason_ends_the_update_status() {
 
 /// Keys that keep the last bytes that they signed.
 #[derive(Clone, Default)]
-struct LastSigned(Arc<Mutex<Vec<u8>>>);
+struct LastSigned {
+    bytes: Arc<Mutex<Vec<u8>>>,
+}
 
 impl Keys for LastSigned {
     fn sign(&self, bytes: &[u8]) -> Vec<u8> {
-        *self.0.lock().unwrap() = bytes.to_vec();
+        *self.bytes.lock().unwrap() = bytes.to_vec();
         Vec::new()
     }
 
@@ -267,7 +269,7 @@ fn a_gossip_record_has_exposed_ports_managers_and_the_listings_stamp() {
     let stamp = u8::try_from(leader.state().version()).unwrap();
     leader.settle();
 
-    let record = signed.0.lock().unwrap().clone();
+    let record = signed.bytes.lock().unwrap().clone();
     for (what, part) in [
         // The endpoint's last field, a list with the port 8000, and the key of the next part.
         ("exposed ports", vec![1, 1, 0xc0, 0x3e, 3, 0]),

@@ -64,11 +64,13 @@ fn every_copy_is_sound_and_within_its_reported_lag() {
     assert!(faults > 0, "SKEP_FAULTS must be at least 1");
     let summary = &Mutex::default();
     let began = now();
-    let mut seeds = Random(seed as u64);
+    let mut seeds = Random { state: seed as u64 };
     let failed = thread::scope(|scope| {
         let swarms = Vec::from_iter((0..faults).zip(SETUPS).map(|(index, setup)| {
             let count = (faults - index).div_ceil(SETUPS.len());
-            let random = Random(seeds.below(usize::MAX) as u64);
+            let random = Random {
+                state: seeds.below(usize::MAX) as u64,
+            };
             let thread = thread::Builder::new().name(format!("databases-{index}"));
             thread
                 .spawn_scoped(scope, move || run(setup, count, random, summary))

@@ -22,7 +22,7 @@ type ExpectedReplicas = BTreeMap<String, Vec<Option<usize>>>;
 fn nothing_acknowledged_is_lost_while_nodes_die() {
     let mut cluster = Cluster::start(3, 2);
     cluster.load("busybox");
-    let mut rng = Rng(0x5eed);
+    let mut rng = Rng { state: 0x5eed };
     let mut expected = ExpectedReplicas::new();
     let mut down = None;
     let mut acknowledged = 0;
@@ -156,14 +156,16 @@ fn desired_replicas(cluster: &Cluster) -> Option<BTreeMap<String, usize>> {
 }
 
 /// A seeded xorshift random number generator.
-struct Rng(u64);
+struct Rng {
+    state: u64,
+}
 
 impl Rng {
     fn below(&mut self, end: usize) -> usize {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        usize::try_from(self.0 >> 33).unwrap_or(0) % end
+        self.state ^= self.state << 13;
+        self.state ^= self.state >> 7;
+        self.state ^= self.state << 17;
+        usize::try_from(self.state >> 33).unwrap_or(0) % end
     }
     fn choose<T: Clone>(&mut self, all: &[T]) -> T {
         all[self.below(all.len())].clone()

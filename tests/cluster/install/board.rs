@@ -79,16 +79,20 @@ const STUBS: [(&str, &str); 6] = [
     ),
 ];
 
-pub(super) struct Board(Node);
+pub(super) struct Board {
+    node: Node,
+}
 
 impl Board {
     pub(super) fn new() -> Self {
-        let board = Self(Node::start("board"));
+        let board = Self {
+            node: Node::start("board"),
+        };
         fs::create_dir(board.dir()).unwrap();
         let mut create = Command::new("sh");
         create.args(["-c", CREATE]).current_dir(board.dir());
         run_with_timeout(TIMEOUT, &mut create).ok();
-        let run_dir = board.0.run_dir().display().to_string();
+        let run_dir = board.node.run_dir().display().to_string();
         fs::write(board.dir().join("run-dir"), run_dir).unwrap();
         for (path, script) in STUBS.into_iter().chain([("enter", ENTER)]) {
             write_script(&board.dir().join(path), script);
@@ -97,7 +101,7 @@ impl Board {
     }
 
     pub(super) fn dir(&self) -> PathBuf {
-        self.0.dir().join("board")
+        self.node.dir().join("board")
     }
 
     /// Returns this machine's path for a file of the board outside `/usr`.

@@ -106,7 +106,7 @@ pub(crate) fn assert_available_during(lan: &Lan, urls: &[String], act: impl FnOn
             }
         });
         // Stop the request thread even if `act` panics.
-        let _guard = StopOnDrop(&stop);
+        let _guard = StopOnDrop { stop: &stop };
         act();
     });
     let requests = requests.into_inner();
@@ -152,11 +152,13 @@ fn containers(cluster: &Cluster) -> Vec<String> {
     outputs.map(|output| output.ok().to_owned()).collect()
 }
 
-struct StopOnDrop<'a>(&'a AtomicBool);
+struct StopOnDrop<'a> {
+    stop: &'a AtomicBool,
+}
 
 impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
+        self.stop.store(true, Ordering::Relaxed);
     }
 }
 

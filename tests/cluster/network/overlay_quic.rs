@@ -11,7 +11,9 @@ use std::num::NonZero;
 use std::os::fd::{AsFd, OwnedFd};
 
 /// A packet socket that captures all traffic between nodes on the test LAN.
-struct Sniffer(OwnedFd);
+struct Sniffer {
+    socket: OwnedFd,
+}
 
 impl Sniffer {
     fn on_lan(cluster: &Cluster) -> Self {
@@ -25,14 +27,16 @@ impl Sniffer {
             let protocol = NonZero::new(ETH_P_ALL).map(Protocol::from_raw);
             socket(AddressFamily::PACKET, SocketType::RAW, protocol).expect("open a packet socket")
         });
-        Self(opened.join().expect("the sniffer thread succeeds"))
+        Self {
+            socket: opened.join().expect("the sniffer thread succeeds"),
+        }
     }
 
     /// Returns the number of frames captured since the last call that contain `text`.
     fn count_frames(&self, text: &str) -> usize {
         let mut frame = vec![0; 1 << 16];
         let mut count = 0;
-        while let Ok((length, _)) = recv(&self.0, &mut frame[..], RecvFlags::DONTWAIT) {
+        while let Ok((length, _)) = recv(&self.socket, &mut frame[..], RecvFlags::DONTWAIT) {
             let mut windows = frame[..length].windows(text.len());
             count += usize::from(windows.any(|window| window == text.as_bytes()));
         }

@@ -19,10 +19,10 @@ fn the_client_follows_new_addresses_and_dead_managers() {
     let mut laptop = Laptop::new(cluster[0].lan());
     // The default route leads away from the fleet.
     laptop
-        .0
+        .node
         .add_interface("wlan0", &Arc::new(Lan::with_subnet([10, 79, 0])), 0);
-    laptop.0.link_up("wlan0");
-    laptop.0.lease("wlan0");
+    laptop.node.link_up("wlan0");
+    laptop.node.lease("wlan0");
     laptop.add_key(&cluster[0], "admin");
     measure("first contact", Instant::now(), &laptop, "node ls");
     measure("nothing changed", Instant::now(), &laptop, "node ls");
@@ -33,7 +33,7 @@ fn the_client_follows_new_addresses_and_dead_managers() {
     let _proxy = laptop.proxy("admin");
 
     cluster[0].lan().add_subnet([10, 78, 0, 1]);
-    laptop.0.set_address([10, 78, 0, 99]);
+    laptop.node.set_address([10, 78, 0, 99]);
     (0..3).for_each(|it| cluster[usize::from(it)].set_address([10_u8, 78, 0, 10 + it]));
     let changed = Instant::now();
     measure(
@@ -105,7 +105,7 @@ fn a_laptop_behind_a_firewall_or_a_router_finds_the_fleet() {
     // The rules of a usual desktop firewall.
     let rules = "table ip desktop { chain in { type filter hook input priority 0; policy drop; \
                  ct state established accept; ip daddr 224.0.0.251 accept; }; }";
-    near.0.run(&["nft", rules]).ok();
+    near.node.run(&["nft", rules]).ok();
     cluster[0].set_address([10, 77, 0, 200]);
     measure("the only manager moved", Instant::now(), &near, "node ls");
 

@@ -147,7 +147,7 @@ fn check_dashboard(laptop: &Laptop) {
     });
     let jar = laptop.path("cookies").display().to_string();
     let curl = ["curl", "-sLN", "--noproxy", "*", "-b", &jar, "-c", &jar];
-    let page = laptop.0.run(
+    let page = laptop.node.run(
         &[
             &curl[..],
             &["-o", "/dev/null", "-w", "%{url_effective}", &link],
@@ -155,7 +155,7 @@ fn check_dashboard(laptop: &Laptop) {
         .concat(),
     );
     let state = laptop
-        .0
+        .node
         .spawn(&[&curl[..], &[&format!("{}api/events", page.ok())]].concat());
     wait("the dashboard has the service", || {
         state.output().contains("shop_web")

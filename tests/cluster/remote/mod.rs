@@ -29,7 +29,7 @@ fn serving(cluster: &Cluster, laptop: &Laptop, key: &str) -> usize {
 fn laptop_at(cluster: &Cluster, via: usize, roles: &[&str]) -> Laptop {
     let laptop = Laptop::new(cluster[0].lan());
     for other in cluster.running().filter(|it| *it != via) {
-        laptop.0.drop_packets_from(&cluster[other]);
+        laptop.node.drop_packets_from(&cluster[other]);
     }
     for role in roles {
         laptop.add_key(&cluster[via], role);

@@ -43,8 +43,8 @@ fn unread_input_costs_no_output_on_any_path() {
         (manager, docker(), &local),
         (manager, skep(), &tls),
         (manager, docker(), &tls),
-        (&laptop.0, skep(), "-H skep://admin"),
-        (&laptop.0, docker(), &proxy),
+        (&laptop.node, skep(), "-H skep://admin"),
+        (&laptop.node, docker(), &proxy),
     ] {
         for verb in [&near, &far, "run -i --rm --network none busybox"] {
             let client = format!(
@@ -110,10 +110,10 @@ fn an_exec_whose_connection_is_cut_fails() {
          {} -H unix://$PWD/admin.sock exec box sh -c 'head -c 100000 /dev/zero; sleep 1d' |
              (head -c 1; sleep 1; touch paused; while [ -e paused ]; do sleep 0.1; done; cat) | wc -c
          echo status $?",
-        laptop.0.dir().display(),
+        laptop.node.dir().display(),
         skep().display()
     );
-    let client = laptop.0.spawn(&["bash", "-c", &script]);
+    let client = laptop.node.spawn(&["bash", "-c", &script]);
     wait("the first output", || laptop.path("paused").exists());
     drop(proxy);
     let _proxy = laptop.proxy("admin");

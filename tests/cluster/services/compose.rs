@@ -5,7 +5,9 @@ use skep_tests::{Client, Cluster, CmdOutput, run, until};
 use std::fs;
 use std::path::PathBuf;
 
-struct Project(Cluster);
+struct Project {
+    cluster: Cluster,
+}
 
 impl Project {
     fn start() -> Self {
@@ -19,11 +21,11 @@ impl Project {
         });
         cluster.load("web1");
         cluster.wait_for_node(0, 1, "ready", |node| node.status == "Ready");
-        Self(cluster)
+        Self { cluster }
     }
 
     fn srv(&self, node: usize, path: &str) -> PathBuf {
-        self.0[node].dir().join("srv").join(path)
+        self.cluster[node].dir().join("srv").join(path)
     }
 
     /// Deploys from the directory `Shop`. A service without `build` runs the sample web server.
@@ -35,10 +37,10 @@ impl Project {
             service["stop_signal"] = json!("KILL");
             service["deploy"]["update_config"] = json!({"monitor": "1s"});
         }
-        let dir = self.0[0].dir().join("Shop");
+        let dir = self.cluster[0].dir().join("Shop");
         fs::create_dir_all(&dir).unwrap();
         fs::write(dir.join("compose.yaml"), file.to_string()).unwrap();
-        let mut command = self.0[0].client_command(Client::Skep);
+        let mut command = self.cluster[0].client_command(Client::Skep);
         run(command
             .args(["stack", "deploy", "--detach=false"])
             .args(flags.split(' '))
@@ -48,8 +50,8 @@ impl Project {
     /// Returns the node and the container of a service's task, once that is another than `old`.
     fn task(&self, service: &str, old: &str) -> (usize, String) {
         until(&format!("{service} runs"), || {
-            self.0.running().find_map(|node| {
-                let id = self.0[node]
+            self.cluster.running().find_map(|node| {
+                let id = self.cluster[node]
                     .skep(&["ps", "-qf", &format!("name=shop_{service}")])
                     .ok()
                     .to_owned();
@@ -60,19 +62,19 @@ impl Project {
 
     fn sh(&self, service: &str, script: &str) -> CmdOutput {
         let (node, id) = self.task(service, "");
-        self.0[node].skep(&["exec", &id, "sh", "-c", script])
+        self.cluster[node].skep(&["exec", &id, "sh", "-c", script])
     }
 
     fn kill(&self, service: &str) {
         let (node, id) = self.task(service, "");
-        self.0[node].skep(&["kill", &id]).ok();
+        self.cluster[node].skep(&["kill", &id]).ok();
         self.task(service, &id);
     }
 
     fn wait_for_reason(&self, service: &str, text: &str) {
         until(text, || {
             let shown =
-                self.0[0].skep(&["service", "ps", "--no-trunc", &format!("shop_{service}")]);
+                self.cluster[0].skep(&["service", "ps", "--no-trunc", &format!("shop_{service}")]);
             shown.out.contains(text).then_some(())
         });
     }
@@ -90,7 +92,7 @@ fn a_stack_gets_its_directories_on_the_node_that_has_its_file() {
         refused.code == 1 && refused.err.contains("skep load -i shop-app.tar"),
         "{refused}"
     );
-    project.0[1].skep(&["tag", "web:1", "shop-app"]).ok();
+    project.cluster[1].skep(&["tag", "web:1", "shop-app"]).ok();
     project.deploy("shop", file).ok();
     until("the name answers", || {
         (project
@@ -104,7 +106,7 @@ fn a_stack_gets_its_directories_on_the_node_that_has_its_file() {
         "mineweb 1"
     );
 
-    project.0[0]
+    project.cluster[0]
         .skep(&["node", "update", "--availability", "drain", "n1"])
         .ok();
     project.wait_for_reason("app", "/srv/shop/data is on n1");
@@ -171,7 +173,7 @@ fn a_task_follows_the_namespaces_of_its_owner() {
     check("after an update");
     let (node, old) = project.task("vpn", "");
     let elsewhere = format!("--constraint-add=node.hostname!=n{node}");
-    project.0[0]
+    project.cluster[0]
         .skep(&["service", "update", "-d", &elsewhere, "shop_vpn"])
         .ok();
     project.task("vpn", &old);
@@ -181,10 +183,10 @@ fn a_task_follows_the_namespaces_of_its_owner() {
 #[test]
 fn anonymous_volumes_outlast_a_crash_and_an_update() {
     let project = Project::start();
-    project.0[0]
+    project.cluster[0]
         .skep(&["create", "--name", "base", "web:1"])
         .ok();
-    project.0[0]
+    project.cluster[0]
         .skep(&["commit", "-c", "VOLUME /declared", "base", "shop-app"])
         .ok();
     let file = |release: u8| json!({"services": {"app": {"build": ".", "environment": {"V": release}, "volumes": ["/listed"]}}});
@@ -201,7 +203,7 @@ fn anonymous_volumes_outlast_a_crash_and_an_update() {
         "2 a b"
     );
     let node = format!("n{}", project.task("app", "").0);
-    project.0[0]
+    project.cluster[0]
         .skep(&["node", "update", "--availability", "drain", &node])
         .ok();
     project.wait_for_reason("app", &format!("its volumes are on {node}"));

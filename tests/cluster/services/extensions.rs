@@ -13,7 +13,9 @@ const HOTPLUG_TIMEOUT: Duration = Duration::from_secs(60);
 const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A directory under `/dev` that contains a device on one node only.
-pub(crate) struct FakeDevice(PathBuf);
+pub(crate) struct FakeDevice {
+    path: PathBuf,
+}
 
 impl FakeDevice {
     /// Adds the device to a node that has not started yet.
@@ -24,17 +26,17 @@ impl FakeDevice {
         node.set_private_mounts(&format!(
             "mount -t tmpfs none {mount_point} && mknod {mount_point}/radio c 1 5"
         ));
-        Self(dir)
+        Self { path: dir }
     }
 
     fn path(&self) -> String {
-        self.0.join("radio").display().to_string()
+        self.path.join("radio").display().to_string()
     }
 
     /// Runs a command in a container that mounts the directory at `/plugs`. The directory's
     /// contents are visible only on that node.
     fn run(&self, node: &Node, args: &[&str]) {
-        let dir = format!("{}:/plugs", self.0.display());
+        let dir = format!("{}:/plugs", self.path.display());
         let run = ["run", "--rm", "-v", &dir, "busybox"];
         node.docker(&[&run[..], args].concat()).ok();
     }
@@ -42,7 +44,7 @@ impl FakeDevice {
 
 impl Drop for FakeDevice {
     fn drop(&mut self) {
-        drop(fs::remove_dir(&self.0));
+        drop(fs::remove_dir(&self.path));
     }
 }
 

@@ -12,11 +12,15 @@ pub fn require_root() {
 }
 
 /// A self-signed certificate for 127.0.0.1 and its key, as PEM files that are deleted on drop.
-pub struct SelfSigned(TempDir);
+pub struct SelfSigned {
+    dir: TempDir,
+}
 
 impl SelfSigned {
     pub fn generate() -> Self {
-        let files = Self(TempDir::new().expect("failed to create a temporary directory"));
+        let files = Self {
+            dir: TempDir::new().expect("failed to create a temporary directory"),
+        };
         let generated = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]);
         let generated = generated.expect("failed to generate a certificate");
         fs::write(files.cert(), generated.cert.pem()).expect("failed to write the certificate");
@@ -26,10 +30,10 @@ impl SelfSigned {
     }
 
     pub fn cert(&self) -> PathBuf {
-        self.0.path().join("cert.pem")
+        self.dir.path().join("cert.pem")
     }
 
     pub fn key(&self) -> PathBuf {
-        self.0.path().join("key.pem")
+        self.dir.path().join("key.pem")
     }
 }

@@ -92,7 +92,9 @@ pub(crate) fn node_description(n: usize) -> NodeDescription {
 }
 
 /// Fake signing keys that use a simple checksum.
-struct FakeKeys(NodeId);
+struct FakeKeys {
+    node: NodeId,
+}
 
 impl Keys for FakeKeys {
     fn sign(&self, bytes: &[u8]) -> Vec<u8> {
@@ -102,7 +104,7 @@ impl Keys for FakeKeys {
         sum.to_le_bytes().to_vec()
     }
     fn public(&self) -> Vec<u8> {
-        self.0.0.clone().into_bytes()
+        self.node.0.clone().into_bytes()
     }
     fn verify(&self, node: &NodeId, public: &[u8], bytes: &[u8], signature: &[u8]) -> bool {
         node.0.as_bytes() == public && self.sign(bytes) == signature
@@ -110,7 +112,7 @@ impl Keys for FakeKeys {
 }
 
 fn key_source(n: usize) -> KeySource {
-    Box::new(move || Box::new(FakeKeys(id(n))))
+    Box::new(move || Box::new(FakeKeys { node: id(n) }))
 }
 
 impl Node {

@@ -102,14 +102,16 @@ fn break_release(rng: &mut Rng, release: &mut StackDeploy) -> &'static str {
     error
 }
 
-struct Owner(Cluster);
+struct Owner {
+    cluster: Cluster,
+}
 
 impl Owner {
     fn leader(&mut self) -> usize {
         for _ in 0..ROLLOUT_TIMEOUT_MS / POLL_MS {
-            match self.0.leader() {
+            match self.cluster.leader() {
                 Some(leader) => return leader,
-                None => self.0.run(POLL_MS),
+                None => self.cluster.run(POLL_MS),
             }
         }
         panic!("no leader was elected");
@@ -117,7 +119,7 @@ impl Owner {
 
     fn state(&mut self) -> &State {
         let leader = self.leader();
-        self.0.view_of(leader).unwrap().state()
+        self.cluster.view_of(leader).unwrap().state()
     }
 
     fn history(&mut self) -> StackHistory {
@@ -128,9 +130,9 @@ impl Owner {
     fn request(&mut self, request: StackRequest) -> bool {
         let leader = self.leader();
         let operation = Operation::Stack(Box::new(request));
-        let ticket = self.0.submit(leader, operation, Subject::Agent);
-        self.0.run(POLL_MS);
-        let response = self.0.operators.agent_responses.remove(&ticket);
+        let ticket = self.cluster.submit(leader, operation, Subject::Agent);
+        self.cluster.run(POLL_MS);
+        let response = self.cluster.operators.agent_responses.remove(&ticket);
         response.expect("the leader responds").is_ok()
     }
 
@@ -145,24 +147,24 @@ impl Owner {
 
     /// Lets the rollout end. Returns whether a node failed meanwhile.
     fn settle(&mut self) -> bool {
-        let delay = self.0.rng.below(12_000);
-        let fault = self.0.rng.below(5);
-        self.0.run(delay);
+        let delay = self.cluster.rng.below(12_000);
+        let fault = self.cluster.rng.below(5);
+        self.cluster.run(delay);
         let leader = self.leader();
         match fault {
-            0 => self.0.power_off(leader),
-            1 => self.0.kill_agent(leader),
-            2 => self.0.power_off(3),
+            0 => self.cluster.power_off(leader),
+            1 => self.cluster.kill_agent(leader),
+            2 => self.cluster.power_off(3),
             _ => {}
         }
-        let end = self.0.now + ROLLOUT_TIMEOUT_MS;
+        let end = self.cluster.now + ROLLOUT_TIMEOUT_MS;
         while self.history().current().unwrap().status == RevisionStatus::Deploying
-            || !self.0.nodes.iter().all(|node| node.is_on())
+            || !self.cluster.nodes.iter().all(|node| node.is_on())
         {
-            assert!(self.0.now < end, "no outcome: {:?}", self.history());
-            self.0.run(POLL_MS);
+            assert!(self.cluster.now < end, "no outcome: {:?}", self.history());
+            self.cluster.run(POLL_MS);
         }
-        self.0.run(20_000);
+        self.cluster.run(20_000);
         fault < 3
     }
 
@@ -198,7 +200,12 @@ impl Owner {
             expected.insert((&service.id, args), spec.mode.replicas());
         }
         let mut running = BTreeMap::new();
-        for (_, it) in self.0.nodes.iter().flat_map(|node| node.executor.running()) {
+        for (_, it) in self
+            .cluster
+            .nodes
+            .iter()
+            .flat_map(|node| node.executor.running())
+        {
             *running.entry((&it.service, &it.args)).or_insert(0) += 1;
         }
         assert_eq!(running, expected, "{history:?}");
@@ -206,7 +213,7 @@ impl Owner {
 
     fn deploy_invalid(&mut self, mut release: StackDeploy) {
         let last = release.services.last_mut().unwrap();
-        match self.0.rng.below(3) {
+        match self.cluster.rng.below(3) {
             0 => last.task_template.networks[0].target = "missing".into(),
             1 => last.task_template.container_spec.secrets[0].secret_name = "missing".into(),
             _ => drop(last.labels.insert(STICKY_LABEL.into(), "maybe".into())),
@@ -228,16 +235,16 @@ impl Owner {
 
     /// Deploys a bad release once or twice. Returns whether it asked for the rollback.
     fn deploy_bad(&mut self, mut release: StackDeploy) -> bool {
-        let error = break_release(&mut self.0.rng, &mut release);
-        release.options.rollback_on_failure = self.0.rng.percent(60);
+        let error = break_release(&mut self.cluster.rng, &mut release);
+        release.options.rollback_on_failure = self.cluster.rng.percent(60);
         let last_good = self.history().last_good;
         let mut numbers = BTreeSet::new();
-        for _ in 0..=self.0.rng.below(2) {
+        for _ in 0..=self.cluster.rng.below(2) {
             assert!(self.deploy(&release));
-            if self.0.rng.percent(30) {
+            if self.cluster.rng.percent(30) {
                 // The repeat meets the rollout, or the rollback from it.
-                let delay = self.0.rng.below(8_000);
-                self.0.run(delay);
+                let delay = self.cluster.rng.below(8_000);
+                self.cluster.run(delay);
                 assert!(self.deploy(&release));
             }
             let had_fault = self.settle();
@@ -256,11 +263,11 @@ impl Owner {
         let names = self.state().services().map(|it| it.spec.name.clone());
         for service in Vec::from_iter(names) {
             let leader = self.leader();
-            self.0
+            self.cluster
                 .request(leader, Request::ServiceRemove { service }, Subject::Other)
                 .unwrap();
         }
-        self.0.run(5_000);
+        self.cluster.run(5_000);
         assert_eq!(self.history(), StackHistory::default());
         assert_eq!(self.state().revision_specs().count(), 0);
     }
@@ -269,13 +276,15 @@ impl Owner {
 #[test]
 fn a_release_is_one_unit() {
     replay::run_seeds("a_release_is_one_unit", 4, |seed| {
-        let mut owner = Owner(Cluster::with_params(Rng::new(seed), Params::plain(3, 1)));
-        let mut good = random_release(&mut owner.0.rng, 0);
+        let mut owner = Owner {
+            cluster: Cluster::with_params(Rng::new(seed), Params::plain(3, 1)),
+        };
+        let mut good = random_release(&mut owner.cluster.rng, 0);
         owner.deploy_good(good.clone());
         for number in 1..RELEASES {
-            let release = random_release(&mut owner.0.rng, number);
-            owner.0.log(format!("release {number}"));
-            let is_good = owner.0.rng.percent(30);
+            let release = random_release(&mut owner.cluster.rng, number);
+            owner.cluster.log(format!("release {number}"));
+            let is_good = owner.cluster.rng.percent(30);
             let before = owner.history().last_good;
             if is_good {
                 owner.deploy_good(release.clone());
@@ -284,8 +293,8 @@ fn a_release_is_one_unit() {
                 owner.deploy_invalid(release);
                 continue;
             }
-            if owner.0.rng.percent(40) {
-                let revision = before.filter(|_| owner.0.rng.percent(50));
+            if owner.cluster.rng.percent(40) {
+                let revision = before.filter(|_| owner.cluster.rng.percent(50));
                 owner.roll_back(revision);
                 owner.settle();
                 owner.assert_runs(&good);

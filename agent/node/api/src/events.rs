@@ -237,19 +237,23 @@ impl<B: Backend> LeaderWatch<B> {
 /// The last reported state and leader flag of each node. Managers observe these changes at
 /// different times, so a new leader could report one again.
 #[derive(Default)]
-struct NodeEventTracker(BTreeMap<(String, &'static str), String>);
+struct NodeEventTracker {
+    last_values: BTreeMap<(String, &'static str), String>,
+}
 
 impl NodeEventTracker {
     /// Records an event and returns false if it repeats the last reported value.
     fn record(&mut self, event: &system::Event) -> bool {
         let id = &event.actor.id;
         if event.action == "remove" {
-            self.0.retain(|(node, _), _| node != id);
+            self.last_values.retain(|(node, _), _| node != id);
         }
         // No event has both attributes.
         for attribute in ["state.new", "leader.new"] {
             if let Some(now) = event.actor.attributes.get(attribute) {
-                let before = self.0.insert((id.to_owned(), attribute), now.to_owned());
+                let before = self
+                    .last_values
+                    .insert((id.to_owned(), attribute), now.to_owned());
                 return before.as_ref() != Some(now);
             }
         }

@@ -129,7 +129,9 @@ async fn import<B: Backend>(call: Call<B>) -> Result<Reply> {
         let relayed = proxy::post_stream(call, &contact, &uri).await;
         return relayed.map_err(|e| remote_error(&node, &name, &holder, e));
     }
-    let archive = Box::new(TimeoutReader(call.into_reader()));
+    let archive = Box::new(TimeoutReader {
+        reader: call.into_reader(),
+    });
     node.volume_import(&name, force, Some(archive)).await?;
     Ok(response::no_content())
 }

@@ -69,7 +69,9 @@ pub struct EventSubscription {
 
 /// The node's events; clones share one log.
 #[derive(Clone, Default)]
-pub struct EventLog(Arc<Mutex<EventLogState>>);
+pub struct EventLog {
+    state: Arc<Mutex<EventLogState>>,
+}
 
 #[derive(Default)]
 struct EventLogState {
@@ -79,7 +81,7 @@ struct EventLogState {
 
 impl EventLog {
     pub fn publish(&self, event: Event) {
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         // Drop watchers whose queue is full (too slow) or closed.
         state.watchers.retain(|watcher| {
             watcher.len() < WATCHER_LAG_MAX && watcher.try_send(event.clone()).is_ok()
@@ -92,7 +94,7 @@ impl EventLog {
 
     /// Subscribes to events. Includes past events from `since` on, or none if it is `None`.
     pub fn watch(&self, since: Option<WallTime>) -> EventSubscription {
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let past = match since {
             Some(since) => state
                 .past
@@ -149,7 +151,7 @@ mod tests {
         let log = EventLog::default();
         let kept = log.watch(None);
         (0..10).for_each(|_| drop(log.watch(None)));
-        assert!(log.0.lock().unwrap().watchers.len() <= 2);
+        assert!(log.state.lock().unwrap().watchers.len() <= 2);
         log.publish(event(1));
         let next = smol::future::block_on(smol::stream::StreamExt::next(&mut { kept.live }));
         assert_eq!(next.map(|e| e.time.0), Some(1));
@@ -160,7 +162,7 @@ mod tests {
         let log = EventLog::default();
         let _slow = log.watch(None);
         (0..2 * WATCHER_LAG_MAX as i64).for_each(|at| log.publish(event(at)));
-        let state = log.0.lock().unwrap();
+        let state = log.state.lock().unwrap();
         assert_eq!(state.past.len(), PAST_EVENTS_MAX);
         assert!(state.watchers.is_empty());
     }

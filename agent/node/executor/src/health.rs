@@ -409,7 +409,9 @@ fn kill(pid: i32) {
 
 /// Tracks a probe whose start timed out and is still pending.
 #[derive(Default)]
-struct PendingProbe(Option<Task<()>>);
+struct PendingProbe {
+    task: Option<Task<()>>,
+}
 
 impl PendingProbe {
     /// Returns the future's value if it completes within `timeout`. A later value is passed to
@@ -421,15 +423,15 @@ impl PendingProbe {
         future: impl Future<Output = T> + Send + 'static,
         cleanup: impl FnOnce(T) + Send + 'static,
     ) -> Option<T> {
-        if let Some(before) = &mut self.0 {
+        if let Some(before) = &mut self.task {
             with_timeout(timeout, before).await?;
         }
-        self.0 = None;
+        self.task = None;
         let mut future = Box::pin(future);
         let value = with_timeout(timeout, &mut future).await;
         if value.is_none() {
             let cleanup_task = async move { cleanup(future.await) };
-            self.0 = Some(skep_base::threads::spawn(cleanup_task));
+            self.task = Some(skep_base::threads::spawn(cleanup_task));
         }
         value
     }

@@ -20,48 +20,52 @@ pub struct Settings {
 
 /// Builds paths from the [`Settings`]. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Paths(Arc<Settings>);
+pub(crate) struct Paths {
+    settings: Arc<Settings>,
+}
 
 impl Paths {
     pub(crate) fn new(settings: Settings) -> Self {
-        Self(Arc::new(settings))
+        Self {
+            settings: Arc::new(settings),
+        }
     }
 
     pub(crate) fn data_dir(&self) -> &Path {
-        &self.0.data_dir
+        &self.settings.data_dir
     }
 
     pub(crate) fn run_dir(&self) -> &Path {
-        &self.0.run_dir
+        &self.settings.run_dir
     }
 
     /// Returns a container's persistent directory.
     pub(crate) fn container_dir(&self, id: &str) -> PathBuf {
-        self.0.data_dir.join("tasks").join(id)
+        self.settings.data_dir.join("tasks").join(id)
     }
 
     /// Returns the lowest layer of every container. See `fs::rootfs::create_mount_points`.
     pub(crate) fn mount_points_dir(&self) -> PathBuf {
-        self.0.data_dir.join("node").join(MOUNT_POINTS_DIR)
+        self.settings.data_dir.join("node").join(MOUNT_POINTS_DIR)
     }
 
     /// Returns a container's run directory, which a reboot clears.
     pub(crate) fn container_run_dir(&self, id: &str) -> PathBuf {
-        self.0.run_dir.join("tasks").join(id)
+        self.settings.run_dir.join("tasks").join(id)
     }
 
     pub(crate) fn shim_dir(&self) -> PathBuf {
-        self.0.run_dir.join("shim")
+        self.settings.run_dir.join("shim")
     }
 
     pub(crate) fn lease_file(&self) -> PathBuf {
-        self.0.run_dir.join("lease")
+        self.settings.run_dir.join("lease")
     }
 
     /// Returns the path of the container's Docker-format JSON log, if one is written.
     pub(crate) fn json_log_path(&self, record: &Record) -> Option<PathBuf> {
         let kind = record.create.host.log_config.kind.as_str();
-        let is_enabled = self.0.json_logs && matches!(kind, "" | "json-file");
+        let is_enabled = self.settings.json_logs && matches!(kind, "" | "json-file");
         let id = record.id.as_str();
         is_enabled.then(|| self.container_dir(id).join(format!("{id}-json.log")))
     }
@@ -69,7 +73,7 @@ impl Paths {
     /// Returns a container's cgroup path, which is the same in every hierarchy.
     pub(crate) fn cgroup(&self, record: &Record) -> PathBuf {
         let parent = match record.create.host.cgroup_parent.trim_matches('/') {
-            "" => self.0.cgroup_parent.trim_matches('/'),
+            "" => self.settings.cgroup_parent.trim_matches('/'),
             parent => parent,
         };
         Path::new("/").join(parent).join(record.id.as_str())

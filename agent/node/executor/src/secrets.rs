@@ -69,29 +69,31 @@ impl Permissions {
 /// A bind mount of a file would hide its replacement. So the container gets their directory at
 /// [`LIVE_DIR`], and each target is a symlink into it. The symlink is a mount too, on top of the
 /// config's empty numbered file, so it alters no image, volume or bind.
-pub(crate) struct LivePaths(PathBuf);
+pub(crate) struct LivePaths {
+    dir: PathBuf,
+}
 
 impl LivePaths {
     fn dir(&self) -> PathBuf {
-        self.0.join("live")
+        self.dir.join("live")
     }
     pub(crate) fn file(&self, number: usize) -> PathBuf {
         self.dir().join(number.to_string())
     }
     fn link(&self, number: usize) -> PathBuf {
-        self.0.join(format!("{number}.link"))
+        self.dir.join(format!("{number}.link"))
     }
     /// A file that is being written, out of the container's sight.
     pub(crate) fn staged(&self) -> PathBuf {
-        self.0.join("staged")
+        self.dir.join("staged")
     }
     /// Exists once every file has been rendered.
     pub(crate) fn manifest(&self) -> PathBuf {
-        self.0.join("manifest")
+        self.dir.join("manifest")
     }
     /// Exists while the task has not been told of a change.
     pub(crate) fn reload_mark(&self) -> PathBuf {
-        self.0.join("reload")
+        self.dir.join("reload")
     }
 
     fn create_link(&self, number: usize) -> std::io::Result<()> {
@@ -158,7 +160,9 @@ impl SecretStore {
     }
 
     pub(crate) fn live_paths(&self, container: &str) -> LivePaths {
-        LivePaths(self.container_dir(container))
+        LivePaths {
+            dir: self.container_dir(container),
+        }
     }
 
     /// Creates and returns the directory for the service catalogue.

@@ -21,11 +21,13 @@ type Queues = BTreeMap<String, VecDeque<Step>>;
 
 /// The steps that wait for an earlier one. Clones share the queues.
 #[derive(Clone, Default)]
-pub(crate) struct StepQueues(Arc<Mutex<Queues>>);
+pub(crate) struct StepQueues {
+    queues: Arc<Mutex<Queues>>,
+}
 
 impl StepQueues {
     fn queues(&self) -> MutexGuard<'_, Queues> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.queues.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Queues a step behind the running step of its task. If none is running, returns the step with

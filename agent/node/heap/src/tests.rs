@@ -4,7 +4,11 @@ use super::*;
 use std::collections::BTreeSet;
 
 /// A block that is filled with one byte, and checks that when it is freed.
-struct Block<'a>(&'a Heap, *mut u8, Layout);
+struct Block<'a> {
+    heap: &'a Heap,
+    pointer: *mut u8,
+    layout: Layout,
+}
 
 const FILL: u8 = 0xa5;
 
@@ -12,26 +16,31 @@ impl<'a> Block<'a> {
     fn new(heap: &'a Heap, bytes: usize, align: usize) -> Self {
         let layout = Layout::from_size_align(bytes, align).unwrap();
         // SAFETY: no test asks for 0 bytes.
-        let mut block = Self(heap, unsafe { heap.alloc_zeroed(layout) }, layout);
+        let pointer = unsafe { heap.alloc_zeroed(layout) };
+        let mut block = Self {
+            heap,
+            pointer,
+            layout,
+        };
         assert!(*block.bytes() == vec![0; bytes]);
         block.bytes().fill(FILL);
         block
     }
 
     fn bytes(&mut self) -> &mut [u8] {
-        assert!(!self.1.is_null() && self.1.addr().is_multiple_of(self.2.align()));
+        assert!(!self.pointer.is_null() && self.pointer.addr().is_multiple_of(self.layout.align()));
         // SAFETY: the block owns these bytes.
-        unsafe { std::slice::from_raw_parts_mut(self.1, self.2.size()) }
+        unsafe { std::slice::from_raw_parts_mut(self.pointer, self.layout.size()) }
     }
 
     fn resize(&mut self, bytes: usize) {
-        let kept = self.2.size().min(bytes);
+        let kept = self.layout.size().min(bytes);
         // SAFETY: the block has this layout, and `bytes` afterwards.
         unsafe {
-            self.1 = self.0.realloc(self.1, self.2, bytes);
-            self.1.add(kept).write_bytes(FILL, bytes - kept);
+            self.pointer = self.heap.realloc(self.pointer, self.layout, bytes);
+            self.pointer.add(kept).write_bytes(FILL, bytes - kept);
         }
-        self.2 = Layout::from_size_align(bytes, self.2.align()).unwrap();
+        self.layout = Layout::from_size_align(bytes, self.layout.align()).unwrap();
     }
 }
 
@@ -39,7 +48,7 @@ impl Drop for Block<'_> {
     fn drop(&mut self) {
         assert!(self.bytes().iter().all(|it| *it == FILL));
         // SAFETY: the block has this layout.
-        unsafe { self.0.dealloc(self.1, self.2) };
+        unsafe { self.heap.dealloc(self.pointer, self.layout) };
     }
 }
 
@@ -56,7 +65,11 @@ fn a_trim_frees_the_pages_between_the_survivors_of_a_peak() {
     for page in [pages::size(), 16 << 10] {
         let heap = Heap::new();
         let blocks = Vec::from_iter((0..100_000).map(|n| Block::new(&heap, 16 + n % 300, 8)));
-        let used = BTreeSet::from_iter(blocks.iter().map(|it| it.1.addr() & !(pages::size() - 1)));
+        let used = BTreeSet::from_iter(
+            blocks
+                .iter()
+                .map(|it| it.pointer.addr() & !(pages::size() - 1)),
+        );
         let _survivors = Vec::from_iter(blocks.into_iter().step_by(2_000));
         assert!(used.iter().all(|it| is_resident(*it)));
         heap.small().trim(page);

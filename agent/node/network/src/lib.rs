@@ -115,7 +115,9 @@ pub struct NetworkView {
 
 /// The node's network; clones share it.
 #[derive(Clone)]
-pub struct Network(Arc<Mutex<NetworkController>>);
+pub struct Network {
+    controller: Arc<Mutex<NetworkController>>,
+}
 
 impl Network {
     /// Loads the node's networks, creating bridge, host and none on first use, and enables IP
@@ -123,7 +125,9 @@ impl Network {
     pub async fn open(options: Options) -> Result<Self> {
         skep_base::threads::unblock(move || {
             let controller = NetworkController::open(&options, HostFiles::default(), now())?;
-            Ok(Self(Arc::new(Mutex::new(controller))))
+            Ok(Self {
+                controller: Arc::new(Mutex::new(controller)),
+            })
         })
         .await
     }
@@ -133,7 +137,7 @@ impl Network {
         &self,
         operation: impl FnOnce(&mut NetworkController) -> T + Send + 'static,
     ) -> T {
-        let controller = Arc::clone(&self.0);
+        let controller = Arc::clone(&self.controller);
         skep_base::threads::unblock(move || {
             operation(&mut controller.lock().unwrap_or_else(PoisonError::into_inner))
         })
@@ -195,7 +199,8 @@ impl Network {
             }
         })
         .detach();
-        skep_base::threads::spawn(repair_loop(Arc::downgrade(&self.0), addresses)).detach();
+        skep_base::threads::spawn(repair_loop(Arc::downgrade(&self.controller), addresses))
+            .detach();
         Ok(())
     }
 
@@ -413,7 +418,10 @@ async fn repair_loop(controller: Weak<Mutex<NetworkController>>, addresses: Addr
             continue;
         }
         waited = Duration::ZERO;
-        let Some(network) = controller.upgrade().map(Network) else {
+        let Some(network) = controller
+            .upgrade()
+            .map(|controller| Network { controller })
+        else {
             return;
         };
         let timed_repair = |controller: &mut NetworkController| {

@@ -69,18 +69,20 @@ const DEFAULT: [Capability; 14] = [
 
 /// A set of capabilities, one bit each in the kernel's numbering.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Capabilities(pub u64);
+pub struct Capabilities {
+    pub bits: u64,
+}
 
 impl Capabilities {
-    pub(crate) const SYS_ADMIN: Self = Self(1 << 21);
-    pub(crate) const MKNOD: Self = Self(1 << 27);
+    pub(crate) const SYS_ADMIN: Self = Self { bits: 1 << 21 };
+    pub(crate) const MKNOD: Self = Self { bits: 1 << 27 };
 
     /// Returns Docker's default set plus `add` and minus `drop`. Either list may contain `ALL`.
     /// Capabilities that the node itself lacks (not in `available`) are omitted.
     pub(crate) fn resolve(add: &[String], drop: &[String], available: Self) -> Result<Self> {
         Self::check(add, drop)?;
         let has_all = |list: &[String]| list.iter().any(|c| c.eq_ignore_ascii_case("ALL"));
-        let mut chosen = Self(0);
+        let mut chosen = Self { bits: 0 };
         if has_all(add) {
             chosen = available;
         } else if !has_all(drop) {
@@ -88,13 +90,15 @@ impl Capabilities {
         }
         if !has_all(drop) {
             for name in drop {
-                chosen.0 &= !Self::parse(name)?.0;
+                chosen.bits &= !Self::parse(name)?.bits;
             }
         }
         for name in add.iter().filter(|c| !c.eq_ignore_ascii_case("ALL")) {
-            chosen.0 |= Self::parse(name)?.0;
+            chosen.bits |= Self::parse(name)?.bits;
         }
-        Ok(Self(chosen.0 & available.0))
+        Ok(Self {
+            bits: chosen.bits & available.bits,
+        })
     }
 
     /// Checks that every name is a known capability or `ALL`.
@@ -118,19 +122,25 @@ impl Capabilities {
 
     fn only(capability: Capability) -> Self {
         let number = BY_NUMBER.iter().position(|known| *known == capability);
-        Self(number.map_or(0, |number| 1 << number))
+        Self {
+            bits: number.map_or(0, |number| 1 << number),
+        }
     }
 
     pub(crate) fn contains(self, other: Self) -> bool {
-        self.0 & other.0 == other.0
+        self.bits & other.bits == other.bits
     }
 
     pub(crate) fn with(self, other: Self) -> Self {
-        Self(self.0 | other.0)
+        Self {
+            bits: self.bits | other.bits,
+        }
     }
 
     pub(crate) fn without(self, other: Self) -> Self {
-        Self(self.0 & !other.0)
+        Self {
+            bits: self.bits & !other.bits,
+        }
     }
 
     /// Returns the set in the form that the runtime spec uses.
@@ -145,7 +155,7 @@ impl FromIterator<Capability> for Capabilities {
         capabilities
             .into_iter()
             .map(Self::only)
-            .fold(Self(0), Self::with)
+            .fold(Self { bits: 0 }, Self::with)
     }
 }
 
@@ -153,13 +163,15 @@ impl FromIterator<Capability> for Capabilities {
 mod tests {
     use super::*;
 
-    const ALL: Capabilities = Capabilities((1 << 41) - 1);
+    const ALL: Capabilities = Capabilities {
+        bits: (1 << 41) - 1,
+    };
 
     fn resolve(add: &[&str], drop: &[&str]) -> u64 {
         let list = |names: &[&str]| names.iter().map(|c| (*c).to_owned()).collect::<Vec<_>>();
         Capabilities::resolve(&list(add), &list(drop), ALL)
             .unwrap()
-            .0
+            .bits
     }
 
     #[test]
@@ -180,8 +192,9 @@ mod tests {
             ((1 << 41) - 1) & !(1 << 21)
         );
         assert_eq!(resolve(&[], &["ALL"]), 0);
-        let few = Capabilities::resolve(&["ALL".to_owned()], &[], Capabilities(5)).unwrap();
-        assert_eq!(few, Capabilities(5));
+        let few =
+            Capabilities::resolve(&["ALL".to_owned()], &[], Capabilities { bits: 5 }).unwrap();
+        assert_eq!(few, Capabilities { bits: 5 });
         let error = Capabilities::resolve(&["CAP_FLY".to_owned()], &[], ALL).unwrap_err();
         assert_eq!(
             error.message,

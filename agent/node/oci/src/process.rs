@@ -303,7 +303,7 @@ mod tests {
             working_dir: "",
             user: "",
             privileged: false,
-            available: Capabilities(7),
+            available: Capabilities { bits: 7 },
         };
         let (process, capabilities) = exec_process(&init, &exec, "", "").unwrap();
         assert_eq!(process.user(), init.user());
@@ -322,7 +322,7 @@ mod tests {
         let passwd = "root:x:0:0::/root:/bin/sh\nwww:x:33:33::/srv:/bin/sh\n";
         let (process, capabilities) = exec_process(&init, &exec, passwd, "").unwrap();
         assert_eq!((process.user().uid(), process.user().gid()), (0, 0));
-        assert_eq!(capabilities, Capabilities(7));
+        assert_eq!(capabilities, Capabilities { bits: 7 });
         assert_eq!(process.cwd(), Path::new("/tmp"));
         let has_home = |process: &Process, home: &str| {
             process

@@ -387,7 +387,9 @@ mod tests {
             kernel: KernelFeatures {
                 cgroup_v2: true,
                 devices: true,
-                capabilities: Capabilities((1 << 41) - 1),
+                capabilities: Capabilities {
+                    bits: (1 << 41) - 1,
+                },
                 seccomp: true,
                 ..KernelFeatures::default()
             },
@@ -428,7 +430,7 @@ mod tests {
         let bounding = spec["process"]["capabilities"]["bounding"]
             .as_array()
             .unwrap();
-        assert_eq!((bounding.len(), plan.capabilities.0), (14, 0xa804_25fb));
+        assert_eq!((bounding.len(), plan.capabilities.bits), (14, 0xa804_25fb));
         assert!(matches!(plan.seccomp, seccomp::Policy::Docker { .. }));
         assert!(spec["linux"]["maskedPaths"].as_array().unwrap().len() > 8);
         assert!(plan.warnings.is_empty());
@@ -440,11 +442,11 @@ mod tests {
         facts.kernel.devices = false;
         let mut inputs = inputs();
         let plan = runtime_spec(&inputs, &facts).unwrap();
-        assert_eq!(plan.capabilities.0, 0xa804_25fb & !(1 << 27));
+        assert_eq!(plan.capabilities.bits, 0xa804_25fb & !(1 << 27));
         assert!(plan.warnings[0].contains("--cap-add MKNOD"));
         inputs.create.host.cap_add = vec!["cap_mknod".to_owned()];
         let plan = runtime_spec(&inputs, &facts).unwrap();
-        assert_eq!(plan.capabilities.0, 0xa804_25fb);
+        assert_eq!(plan.capabilities.bits, 0xa804_25fb);
         assert!(plan.warnings.is_empty());
     }
 

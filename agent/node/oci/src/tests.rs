@@ -22,7 +22,9 @@ fn facts(cgroup_v2: bool) -> HostFacts {
             cpuset: true,
             blkio: true,
             devices: true,
-            capabilities: Capabilities((1 << 41) - 1),
+            capabilities: Capabilities {
+                bits: (1 << 41) - 1,
+            },
             seccomp: true,
         },
         init: "/skep".into(),

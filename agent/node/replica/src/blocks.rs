@@ -27,15 +27,19 @@ pub(crate) static ZEROS: [u8; BLOCK] = [0; BLOCK];
 
 /// BLAKE3, keyed with the volume's random ID so that a container cannot search for collisions.
 #[derive(Clone, Copy)]
-pub(crate) struct Hasher([u8; 32]);
+pub(crate) struct Hasher {
+    key: [u8; 32],
+}
 
 impl Hasher {
     pub(crate) fn new(lineage: u64) -> Self {
-        Self(blake3::derive_key("skep replica 1", &lineage.to_le_bytes()))
+        Self {
+            key: blake3::derive_key("skep replica 1", &lineage.to_le_bytes()),
+        }
     }
 
     pub(crate) fn hash<const N: usize>(&self, bytes: &[u8]) -> [u8; N] {
-        prefix(blake3::keyed_hash(&self.0, bytes))
+        prefix(blake3::keyed_hash(&self.key, bytes))
     }
 
     /// Hashes the whole blocks of one chunk.

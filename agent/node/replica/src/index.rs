@@ -222,16 +222,19 @@ pub(crate) fn is_file_name(name: &[u8]) -> bool {
 
 /// A set of an index's IDs.
 #[derive(Default)]
-pub(crate) struct IdSet(Vec<bool>);
+pub(crate) struct IdSet {
+    is_member: Vec<bool>,
+}
 
 impl IdSet {
     /// Returns whether the ID is new.
     pub(crate) fn insert(&mut self, id: Id) -> bool {
-        self.0.resize(self.0.len().max(id as usize + 1), false);
-        !std::mem::replace(&mut self.0[id as usize], true)
+        self.is_member
+            .resize(self.is_member.len().max(id as usize + 1), false);
+        !std::mem::replace(&mut self.is_member[id as usize], true)
     }
 
     pub(crate) fn contains(&self, id: Id) -> bool {
-        self.0.get(id as usize) == Some(&true)
+        self.is_member.get(id as usize) == Some(&true)
     }
 }

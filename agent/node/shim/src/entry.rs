@@ -167,7 +167,7 @@ fn start_container(launch: &LaunchSpec) -> Result<(Monitor, StartInfo), StartFai
     let deferred =
         bind_mounts::clone_deferred(&launch.inputs).map_err(|e| failure("bind mounts", e))?;
     let prepare = || -> std::io::Result<OwnedFd> {
-        std::fs::create_dir_all(&bundle.0)?;
+        std::fs::create_dir_all(&bundle.dir)?;
         let init = launch.inputs.create.host.init == Some(true);
         // This must happen in the mount namespace that contains the binary.
         let binary = init.then(clone_self_exe).transpose()?;
@@ -232,6 +232,9 @@ fn clean_up(launch: &LaunchSpec) {
 /// Removes the bundle and socket that a killed shim left in the run directory, which would block
 /// the container's next start. The shim's mounts vanished with its namespace.
 pub fn remove_stale_files(run_dir: &Path, id: &str) {
-    Bundle(run_dir.join(id)).remove();
+    Bundle {
+        dir: run_dir.join(id),
+    }
+    .remove();
     let _ = std::fs::remove_file(run_dir.join(format!("{id}.sock")));
 }

@@ -30,7 +30,10 @@ pub struct ClientConnection {
 }
 
 /// One HTTP connection of a client.
-pub struct ClientStream(SendStream, RecvStream);
+pub struct ClientStream {
+    send: SendStream,
+    recv: RecvStream,
+}
 
 pub(crate) fn transport_config() -> quinn::TransportConfig {
     let mut config = protocol::transport_config();
@@ -85,7 +88,10 @@ impl ClientConnection {
 
     pub async fn accept(&self) -> Option<ClientStream> {
         let (send, receive) = self.connection.accept_bi().await.ok()?;
-        Some(ClientStream(send, receive))
+        Some(ClientStream {
+            send,
+            recv: receive,
+        })
     }
 
     /// Ends all streams at once. The client shows the reason.
@@ -98,7 +104,10 @@ impl ClientStream {
     /// Copies between the client and `socket`, whose other end then behaves as if the client were
     /// local: it sees the end of the input as a half-close, and a lost client as a close.
     pub async fn relay(self, has_leader: bool, mut socket: UnixStream) -> io::Result<()> {
-        let Self(mut send, mut receive) = self;
+        let Self {
+            mut send,
+            recv: mut receive,
+        } = self;
         let mut kind = [0];
         if receive.read_exact(&mut kind).await.is_err() || kind != [OPEN] {
             return Ok(());

@@ -104,12 +104,14 @@ impl Admission {
 
 /// Sends the response to a join request. If it is dropped unused, the client gets a temporary
 /// failure.
-pub struct JoinResponder(Sender<JoinDecision>);
+pub struct JoinResponder {
+    sender: Sender<JoinDecision>,
+}
 
 impl JoinResponder {
     pub fn respond(self, response: JoinDecision) {
         // The client may have disconnected.
-        let _ = self.0.try_send(response);
+        let _ = self.sender.try_send(response);
     }
 }
 
@@ -240,24 +242,28 @@ pub(crate) async fn serve(
 }
 
 /// Guard that counts a join request while it is being evaluated.
-struct JoinGuard(Arc<Shared>);
+struct JoinGuard {
+    shared: Arc<Shared>,
+}
 
 impl JoinGuard {
     fn new(shared: &Arc<Shared>) -> Self {
         shared.joins.fetch_add(1, Ordering::Relaxed);
-        Self(shared.clone())
+        Self {
+            shared: shared.clone(),
+        }
     }
 }
 
 impl Drop for JoinGuard {
     fn drop(&mut self) {
-        self.0.joins.fetch_sub(1, Ordering::Relaxed);
+        self.shared.joins.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 async fn evaluate(shared: &Shared, from: SocketAddr, request: JoinRequest) -> JoinDecision {
     let (reply, response) = smol::channel::bounded(1);
-    let reply = JoinResponder(reply);
+    let reply = JoinResponder { sender: reply };
     shared
         .emit(Event::Join {
             from,

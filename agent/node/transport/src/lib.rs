@@ -119,7 +119,9 @@ pub enum Event {
 
 /// Handle to the endpoint. Clones share it.
 #[derive(Clone)]
-pub struct Transport(Arc<Shared>);
+pub struct Transport {
+    shared: Arc<Shared>,
+}
 
 struct Shared {
     endpoint: Endpoint,
@@ -179,7 +181,9 @@ impl Transport {
             log_limit: Mutex::default(),
             frames: overlay_datagrams::FrameRoutes::new(settings.on_frame),
         });
-        let transport = Self(shared.clone());
+        let transport = Self {
+            shared: shared.clone(),
+        };
         transport.set_membership(member)?;
         skep_base::threads::spawn(peer::accept::run(shared.clone())).detach();
         skep_base::threads::spawn(peer::liveness::run(
@@ -199,7 +203,7 @@ impl Transport {
     /// Switches to a new certificate or set of CAs. Connections that use an older certificate are
     /// replaced without interruption. `None` leaves the cluster and closes all connections.
     pub fn set_membership(&self, member: Option<&Membership>) -> Result<()> {
-        let shared = &self.0;
+        let shared = &self.shared;
         let mut members = shared.members();
         let Some(member) = member else {
             shared.endpoint.set_server_config(None);
@@ -233,7 +237,7 @@ impl Transport {
     /// Updates the trusted CAs and the removed nodes. Closes the connections of removed nodes and
     /// of peers whose CA is no longer trusted, so reissue certificates before dropping a CA.
     pub fn set_trust(&self, trust: &Trust) -> Result<()> {
-        let shared = &self.0;
+        let shared = &self.shared;
         let mut members = shared.members();
         members.removed.clone_from(&trust.removed);
         let Some(tls_state) = members.tls.clone() else {
@@ -282,7 +286,7 @@ impl Transport {
     /// one that expires costs both nodes another handshake.
     pub fn set_slowdown(&self, factor: u64) {
         let factor = factor.clamp(1, limits::SLOWDOWN_MAX) as u32;
-        self.0.slowdown.store(factor, Ordering::Relaxed);
+        self.shared.slowdown.store(factor, Ordering::Relaxed);
     }
 
     /// Queues a message and dials if there is no connection. Never blocks.
@@ -291,7 +295,7 @@ impl Transport {
     /// Callers must rely on the peer's response or on [`TransportEvent::Connected`].
     pub fn send(&self, to: &Contact, message: impl Into<AnyMessage>) {
         let message = message.into();
-        let Some(peer) = self.0.peer(to) else {
+        let Some(peer) = self.shared.peer(to) else {
             return;
         };
         let Some(frame) = channel::codec::encode(&message) else {
@@ -318,7 +322,7 @@ impl Transport {
                 }
             }
         }
-        peer::dial::start_if_needed(&self.0, &peer);
+        peer::dial::start_if_needed(&self.shared, &peer);
     }
 
     /// Sends an unreliable datagram of at most [`DATAGRAM_MAX`] bytes. If there is no connection,
@@ -332,7 +336,7 @@ impl Transport {
             );
             return;
         }
-        let Some(peer) = self.0.peer(to) else {
+        let Some(peer) = self.shared.peer(to) else {
             return;
         };
         let link = peer.link();
@@ -344,7 +348,7 @@ impl Transport {
             }
             None => {
                 peer.queue_datagram(bytes);
-                peer::dial::start_if_needed(&self.0, &peer);
+                peer::dial::start_if_needed(&self.shared, &peer);
             }
         }
     }
@@ -352,7 +356,7 @@ impl Transport {
     /// Sends overlay frames to a node, each given in two parts. Frames use a separate connection,
     /// so they do not delay heartbeats. Never blocks; drops the frames that cannot be sent.
     pub fn send_frames(&self, to: &Contact, vni: u32, frames: &[[&[u8]; 2]]) {
-        overlay_datagrams::send_frames(&self.0, to, vni, frames);
+        overlay_datagrams::send_frames(&self.shared, to, vni, frames);
     }
 
     /// Opens a bidirectional stream to a node.
@@ -360,7 +364,7 @@ impl Transport {
     /// # Errors
     /// The node cannot be reached in time.
     pub async fn open_stream(&self, to: &Contact, kind: AnyStream) -> Result<Stream> {
-        peer::dial::open(&self.0, to, kind).await
+        peer::dial::open(&self.shared, to, kind).await
     }
 
     /// Requests a certificate from the manager at `addr`. `digests` identify the trusted CAs: the
@@ -374,12 +378,12 @@ impl Transport {
         digests: &[String],
         request: JoinRequest,
     ) -> Result<JoinDecision, JoinError> {
-        join::send_request(&self.0, addr, digests, &request).await
+        join::send_request(&self.shared, addr, digests, &request).await
     }
 
     /// Returns a node's candidate addresses: advertised, last connected and found by mDNS.
     pub fn addresses(&self, contact: &Contact) -> Vec<SocketAddr> {
-        let peer = self.0.known_peer(contact);
+        let peer = self.shared.known_peer(contact);
         let mut addrs = peer.map_or_else(Vec::new, |peer| peer.state().dial.addresses());
         if !addrs.contains(&contact.addr) {
             addrs.push(contact.addr);
@@ -389,14 +393,14 @@ impl Transport {
 
     /// Returns the remote addresses of the open connections.
     pub fn connected_addrs(&self) -> Vec<SocketAddr> {
-        let peers: Vec<_> = self.0.members().peers.values().cloned().collect();
+        let peers: Vec<_> = self.shared.members().peers.values().cloned().collect();
         let links = peers.iter().filter_map(|peer| peer.link());
         links.map(|link| link.remote()).collect()
     }
 
     /// Returns the path MTU in bytes for each peer address where it is below Ethernet's.
     pub fn reduced_mtus(&self) -> BTreeMap<IpAddr, u32> {
-        let peers: Vec<_> = self.0.members().peers.values().cloned().collect();
+        let peers: Vec<_> = self.shared.members().peers.values().cloned().collect();
         let links = peers.iter().filter_map(|peer| peer.link());
         let reduced = links.filter_map(|link| {
             let mtu = lock(&link.path_mtu).reduced()?;
@@ -408,14 +412,14 @@ impl Transport {
     /// Closes all connections and releases the port.
     pub async fn stop(&self) {
         let code = quinn::VarInt::from_u32(CloseCode::Stopping as u32);
-        self.0
+        self.shared
             .endpoint
             .close(code, b"the node is stopping or has left the swarm");
-        smol::future::or(self.0.endpoint.wait_idle(), async {
+        smol::future::or(self.shared.endpoint.wait_idle(), async {
             smol::Timer::after(limits::SHUTDOWN_TIMEOUT).await;
         })
         .await;
-        quic::socket::release(&self.0.endpoint);
+        quic::socket::release(&self.shared.endpoint);
     }
 }
 

@@ -16,7 +16,9 @@ const REPAIR_WARNING: &str = "WARNING: repaired file: ";
 /// Maximum number of files in the list. Further damaged files are only logged.
 const FILES_MAX: usize = 64;
 
-static FOUND: Mutex<Found> = Mutex::new(Found(BTreeMap::new()));
+static FOUND: Mutex<Found> = Mutex::new(Found {
+    entries: BTreeMap::new(),
+});
 
 #[derive(PartialEq)]
 struct Entry {
@@ -24,23 +26,25 @@ struct Entry {
     text: String,
 }
 
-struct Found(BTreeMap<PathBuf, Entry>);
+struct Found {
+    entries: BTreeMap<PathBuf, Entry>,
+}
 
 impl Found {
     fn set(&mut self, path: &Path, is_repaired: bool, text: String) {
         let entry = Entry { is_repaired, text };
-        if self.0.get(path) == Some(&entry) {
+        if self.entries.get(path) == Some(&entry) {
             return;
         }
         match is_repaired {
             true => log::warn!("{} was damaged: {}", path.display(), entry.text),
             false => log::error!("{} is damaged: {}", path.display(), entry.text),
         }
-        self.0.insert(path.to_owned(), entry);
-        if self.0.len() > FILES_MAX {
-            let repaired = self.0.iter().find(|(_, entry)| entry.is_repaired);
+        self.entries.insert(path.to_owned(), entry);
+        if self.entries.len() > FILES_MAX {
+            let repaired = self.entries.iter().find(|(_, entry)| entry.is_repaired);
             let dropped = repaired.map_or(path, |(path, _)| path).to_owned();
-            self.0.remove(&dropped);
+            self.entries.remove(&dropped);
         }
     }
 }
@@ -63,14 +67,18 @@ pub fn repaired(path: &Path, how: impl Display) {
 /// Like [`repaired`], but only if `path` is reported as damaged.
 pub fn resolve(path: &Path, how: &str) {
     let mut found = found();
-    if found.0.get(path).is_some_and(|entry| !entry.is_repaired) {
+    if found
+        .entries
+        .get(path)
+        .is_some_and(|entry| !entry.is_repaired)
+    {
         found.set(path, true, how.to_owned());
     }
 }
 
 /// Drops the reports about `path` and all below it, because it was removed or rewritten.
 pub fn forget(path: &Path) {
-    found().0.retain(|file, _| !file.starts_with(path));
+    found().entries.retain(|file, _| !file.starts_with(path));
 }
 
 /// Returns one warning for each file.
@@ -82,7 +90,7 @@ pub fn warnings() -> Vec<String> {
         };
         format!("{prefix}{}: {}", path.display(), entry.text)
     };
-    found().0.iter().map(warning).collect()
+    found().entries.iter().map(warning).collect()
 }
 
 #[cfg(test)]
@@ -91,12 +99,14 @@ mod tests {
 
     #[test]
     fn a_full_list_drops_repaired_files_first() {
-        let mut found = Found(BTreeMap::new());
+        let mut found = Found {
+            entries: BTreeMap::new(),
+        };
         for number in 0..2 * FILES_MAX {
             let path = PathBuf::from(number.to_string());
             found.set(&path, number % 2 == 0, String::new());
         }
-        assert_eq!(found.0.len(), FILES_MAX);
-        assert!(found.0.values().all(|entry| !entry.is_repaired));
+        assert_eq!(found.entries.len(), FILES_MAX);
+        assert!(found.entries.values().all(|entry| !entry.is_repaired));
     }
 }

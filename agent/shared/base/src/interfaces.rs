@@ -130,7 +130,9 @@ pub fn listen_tcp(flag: &str, address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 /// A subscription to the addresses that the host gains and loses.
-pub struct AddressChanges(Option<Async<OwnedFd>>);
+pub struct AddressChanges {
+    socket: Option<Async<OwnedFd>>,
+}
 
 impl AddressChanges {
     pub fn subscribe() -> Self {
@@ -144,12 +146,14 @@ impl AddressChanges {
         };
         let socket =
             open().inspect_err(|e| log::warn!("polling for address changes: netlink: {e}"));
-        Self(socket.ok())
+        Self {
+            socket: socket.ok(),
+        }
     }
 
     /// Waits for a change since the last call that completed.
     pub async fn next(&self) {
-        let Some(socket) = &self.0 else {
+        let Some(socket) = &self.socket else {
             Timer::after(FALLBACK_INTERVAL).await;
             return;
         };

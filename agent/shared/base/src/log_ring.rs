@@ -13,7 +13,9 @@ const LINE_BYTES_MAX: usize = 2 << 10;
 /// This process's log.
 pub static LOG: LogRing = LogRing::new();
 
-pub struct LogRing(Mutex<Lines>);
+pub struct LogRing {
+    lines: Mutex<Lines>,
+}
 
 struct Lines {
     bytes: VecDeque<u8>,
@@ -23,14 +25,16 @@ struct Lines {
 
 impl LogRing {
     const fn new() -> Self {
-        Self(Mutex::new(Lines {
-            bytes: VecDeque::new(),
-            dropped: 0,
-        }))
+        Self {
+            lines: Mutex::new(Lines {
+                bytes: VecDeque::new(),
+                dropped: 0,
+            }),
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, Lines> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.lines.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub fn push(&self, line: &str) {

@@ -146,7 +146,9 @@ fn undervoltage(sensors: &Path) -> Option<bool> {
 }
 
 /// The Raspberry Pi's undervoltage alarm, which covers the last two seconds.
-pub struct VoltageAlarm(PathBuf);
+pub struct VoltageAlarm {
+    path: PathBuf,
+}
 
 impl VoltageAlarm {
     pub fn find() -> Option<Self> {
@@ -155,12 +157,14 @@ impl VoltageAlarm {
 
     fn find_in(sensors: &Path) -> Option<Self> {
         let sensor = entries(sensors).find(|it| read(it.join("name")).trim() == "rpi_volt")?;
-        Some(Self(sensor.join("in0_lcrit_alarm")))
+        Some(Self {
+            path: sensor.join("in0_lcrit_alarm"),
+        })
     }
 
     /// Does not block: the driver answers from memory.
     pub fn is_raised(&self) -> Option<bool> {
-        Some(fs::read_to_string(&self.0).ok()?.trim() == "1")
+        Some(fs::read_to_string(&self.path).ok()?.trim() == "1")
     }
 }
 

@@ -178,17 +178,19 @@ fn try_spawn() -> bool {
 
 /// Drops its value on a pool thread. For values that a future owns and whose destructor blocks on
 /// the disk.
-pub struct BackgroundDrop<T: Send + 'static>(Option<T>);
+pub struct BackgroundDrop<T: Send + 'static> {
+    value: Option<T>,
+}
 
 impl<T: Send + 'static> BackgroundDrop<T> {
     pub fn new(owned: T) -> Self {
-        Self(Some(owned))
+        Self { value: Some(owned) }
     }
 }
 
 impl<T: Send + 'static> Drop for BackgroundDrop<T> {
     fn drop(&mut self) {
-        let owned = self.0.take();
+        let owned = self.value.take();
         unblock(move || drop(owned)).detach();
     }
 }
@@ -199,14 +201,16 @@ mod tests {
 
     #[test]
     fn ends_elsewhere_drops_its_value_on_another_thread() {
-        struct DropProbe(std::sync::mpsc::Sender<thread::ThreadId>);
+        struct DropProbe {
+            sender: std::sync::mpsc::Sender<thread::ThreadId>,
+        }
         impl Drop for DropProbe {
             fn drop(&mut self) {
-                let _ = self.0.send(thread::current().id());
+                let _ = self.sender.send(thread::current().id());
             }
         }
         let (to, ended) = std::sync::mpsc::channel();
-        drop(BackgroundDrop::new(DropProbe(to)));
+        drop(BackgroundDrop::new(DropProbe { sender: to }));
         assert_ne!(ended.recv().unwrap(), thread::current().id());
     }
 

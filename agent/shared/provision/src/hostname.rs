@@ -11,11 +11,15 @@ const NAME_CHARS_MAX: usize = 63;
 
 /// A valid host name in which `{serial}` and `{mac}` may stand for the board's own.
 #[derive(Debug)]
-pub struct Pattern(String);
+pub struct Pattern {
+    text: String,
+}
 
 impl Pattern {
     pub fn parse(text: &str) -> Result<Self, String> {
-        let pattern = Self(text.to_owned());
+        let pattern = Self {
+            text: text.to_owned(),
+        };
         let name = pattern.fill(&BoardId::new(None, "0123456789ab"));
         let is_valid = (1..=NAME_CHARS_MAX).contains(&name.len())
             && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
@@ -29,7 +33,7 @@ impl Pattern {
     }
 
     pub fn fill(&self, board: &BoardId) -> String {
-        let name = self.0.replace("{serial}", &board.serial);
+        let name = self.text.replace("{serial}", &board.serial);
         name.replace("{mac}", &board.mac)
     }
 }

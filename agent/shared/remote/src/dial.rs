@@ -65,7 +65,9 @@ pub(crate) async fn dial(
     trust_root: &str,
     addr: SocketAddr,
 ) -> io::Result<Link> {
-    let socket = Arc::new(PlainSocket(socket::bind(addr.is_ipv4())?));
+    let socket = Arc::new(PlainSocket {
+        socket: socket::bind(addr.is_ipv4())?,
+    });
     let runtime = Arc::new(quinn::SmolRuntime);
     let endpoint = Endpoint::new_with_abstract_socket(Default::default(), None, socket, runtime)?;
     let connecting = endpoint.connect_with(config, addr, "manager.skep");
@@ -106,7 +108,10 @@ impl Link {
     pub(crate) async fn open(&self) -> io::Result<(Stream, bool)> {
         use smol::io::{AsyncReadExt as _, AsyncWriteExt as _};
         let (send, receive) = self.connection.open_bi().await?;
-        let mut stream = Stream(send, receive);
+        let mut stream = Stream {
+            send,
+            recv: receive,
+        };
         let mut answer = [0];
         stream.write_all(&[OPEN]).await?;
         stream.read_exact(&mut answer).await?;

@@ -10,7 +10,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 #[derive(Debug)]
-pub(crate) struct PlainSocket(pub(crate) Async<UdpSocket>);
+pub(crate) struct PlainSocket {
+    pub(crate) socket: Async<UdpSocket>,
+}
 
 /// Opens a socket on a free port.
 pub(crate) fn bind(is_v4: bool) -> io::Result<Async<UdpSocket>> {
@@ -38,7 +40,7 @@ impl AsyncUdpSocket for PlainSocket {
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         // A full buffer or a missing route is a lost packet, on which QUIC slows down and repeats.
         let _ = self
-            .0
+            .socket
             .get_ref()
             .send_to(transmit.contents, transmit.destination);
         Ok(())
@@ -51,7 +53,7 @@ impl AsyncUdpSocket for PlainSocket {
         metas: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
         loop {
-            match self.0.get_ref().recv_from(&mut buffers[0]) {
+            match self.socket.get_ref().recv_from(&mut buffers[0]) {
                 Ok((length, from)) => {
                     let meta = &mut metas[0];
                     meta.addr = from;
@@ -60,7 +62,7 @@ impl AsyncUdpSocket for PlainSocket {
                     return Poll::Ready(Ok(1));
                 }
                 Err(e) if e.kind() == ErrorKind::WouldBlock => {
-                    ready!(self.0.poll_readable(context))?
+                    ready!(self.socket.poll_readable(context))?
                 }
                 Err(e) => return Poll::Ready(Err(e)),
             }
@@ -68,6 +70,6 @@ impl AsyncUdpSocket for PlainSocket {
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.0.get_ref().local_addr()
+        self.socket.get_ref().local_addr()
     }
 }

@@ -6,7 +6,10 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 /// Closing it ends only the sending direction. Dropping it ends both.
-pub struct Stream(pub(crate) quinn::SendStream, pub(crate) quinn::RecvStream);
+pub struct Stream {
+    pub(crate) send: quinn::SendStream,
+    pub(crate) recv: quinn::RecvStream,
+}
 
 fn lost(error: &quinn::ConnectionError) -> io::Error {
     let reason = match error {
@@ -23,7 +26,7 @@ impl AsyncRead for Stream {
         context: &mut Context<'_>,
         buffer: &mut [u8],
     ) -> Poll<io::Result<usize>> {
-        self.1.poll_read(context, buffer).map_err(|e| match e {
+        self.recv.poll_read(context, buffer).map_err(|e| match e {
             quinn::ReadError::ConnectionLost(e) => lost(&e),
             e => e.into(),
         })
@@ -36,7 +39,7 @@ impl AsyncWrite for Stream {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.0).poll_write(context, bytes);
+        let written = Pin::new(&mut self.send).poll_write(context, bytes);
         written.map_err(|e| match e {
             quinn::WriteError::ConnectionLost(e) => lost(&e),
             _ => io::ErrorKind::BrokenPipe.into(),
@@ -49,7 +52,7 @@ impl AsyncWrite for Stream {
 
     fn poll_close(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         // Closing twice is not an error.
-        let _ = self.0.finish();
+        let _ = self.send.finish();
         Poll::Ready(Ok(()))
     }
 }

@@ -33,60 +33,65 @@ pub(crate) fn sorted<S: Serializer>(
 /// The JSON members of a struct, sorted by name.
 #[derive(Serialize)]
 #[serde(transparent)]
-pub(crate) struct Object(Map<String, Value>);
+pub(crate) struct Object {
+    members: Map<String, Value>,
+}
 
 impl Object {
     /// Serializes a struct. That fails only for maps with non-string keys, and the API has none.
     pub(crate) fn of(value: &impl Serialize) -> Self {
         match serde_json::to_value(value) {
-            Ok(Value::Object(members)) => Self(members),
-            _ => Self(Map::new()),
+            Ok(Value::Object(members)) => Self { members },
+            _ => Self {
+                members: Map::new(),
+            },
         }
     }
 
     /// Adds or replaces a member.
     pub(crate) fn with(mut self, name: &str, value: impl Serialize) -> Self {
         let value = serde_json::to_value(value).unwrap_or_default();
-        self.0.insert(name.to_owned(), value);
+        self.members.insert(name.to_owned(), value);
         self
     }
 
     /// Adds the members of `other` that this object lacks.
     pub(crate) fn or(self, mut other: Self) -> Self {
-        other.0.extend(self.0);
+        other.members.extend(self.members);
         other
     }
 
     /// Removes all but the named members.
     pub(crate) fn only(mut self, names: &[&str]) -> Self {
-        self.0.retain(|name, _| names.contains(&name.as_str()));
+        self.members
+            .retain(|name, _| names.contains(&name.as_str()));
         self
     }
 
     /// Removes the named members if they are empty: `omitempty` on a value.
     pub(crate) fn omit_empty(mut self, names: &[&str]) -> Self {
-        self.0
+        self.members
             .retain(|name, value| !is_empty(value) || !names.contains(&name.as_str()));
         self
     }
 
     /// Removes every empty member. Nested objects are not changed.
     pub(crate) fn omit_all_empty(mut self) -> Self {
-        self.0.retain(|_, value| !is_empty(value));
+        self.members.retain(|_, value| !is_empty(value));
         self
     }
 
     /// Removes the named members if they are null: `omitempty` on a pointer, which keeps `false`,
     /// 0 and `{}`.
     pub(crate) fn omit_null(mut self, names: &[&str]) -> Self {
-        self.0
+        self.members
             .retain(|name, value| !value.is_null() || !names.contains(&name.as_str()));
         self
     }
 
     /// Sets the named members to null if they are empty: a nil slice or map.
     pub(crate) fn null_empty(mut self, names: &[&str]) -> Self {
-        for (name, value) in &mut self.0 {
+        for (name, value) in &mut self.members {
             if is_empty(value) && names.contains(&name.as_str()) {
                 *value = Value::Null;
             }

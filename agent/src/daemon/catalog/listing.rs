@@ -122,7 +122,7 @@ async fn store_on_disk(node: &Node, listing: &Stamped) {
 
 /// Returns the first listing that is as new as the leader's stamp, beginning with this node's own.
 async fn ask_managers(node: &Node) -> Result<Stamped> {
-    let known = node.0.engine.view(|view| {
+    let known = node.subsystems.engine.view(|view| {
         let own = view.node_id().filter(|_| view.is_manager());
         let own = own.map(|id| Listing::for_node(view.state(), id));
         let mut managers = view.other_managers();

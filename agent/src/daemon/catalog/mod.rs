@@ -109,7 +109,7 @@ impl Publisher {
         let tasks: Vec<TaskId> = tasks.collect();
         let mut feed = std::mem::take(&mut self.feed);
         let listing = self.cache.listing().clone();
-        let seen = self.node.0.engine.view(move |view| {
+        let seen = self.node.subsystems.engine.view(move |view| {
             let source = view.catalog();
             let is_changed = source.update(monotonic(), &mut feed, &listing);
             let scopes: Vec<_> = tasks.iter().map(|task| source.scope(task)).collect();
@@ -185,7 +185,7 @@ impl Publisher {
     /// Waits until a round is due: the engine's catalogue has changed since `version`, a fetch has
     /// ended, or a reader has come or the last one has gone.
     async fn wait(&mut self, version: u64, subscriptions: &Receiver<Subscription>) {
-        let engine = &self.node.0.engine;
+        let engine = &self.node.subsystems.engine;
         let readers = &self.readers;
         let due = self.feed.due();
         let changed = async {

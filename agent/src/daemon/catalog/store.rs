@@ -11,7 +11,7 @@ pub(super) async fn read<T>(node: &Node, name: &'static str) -> Option<T>
 where
     T: DeserializeOwned + Send + 'static,
 {
-    let executor = node.0.executor.clone();
+    let executor = node.subsystems.executor.clone();
     let read = unblock(move || disk::read_record(&executor.catalog_dir()?.join(name)));
     read.await.unwrap_or_else(|error| {
         log::warn!("the stored service catalogue is ignored: {error}");
@@ -24,7 +24,7 @@ pub(super) async fn write<T>(node: &Node, name: &'static str, value: T) -> T
 where
     T: Serialize + Send + 'static,
 {
-    let executor = node.0.executor.clone();
+    let executor = node.subsystems.executor.clone();
     let written = unblock(move || {
         let write = |dir: std::path::PathBuf| {
             disk::write_record(&dir.join(name), &value, Durability::Cached)

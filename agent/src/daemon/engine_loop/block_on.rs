@@ -15,7 +15,9 @@ pub(super) fn block_until<T>(
     future: impl Future<Output = T>,
     deadline: Option<Instant>,
 ) -> Option<T> {
-    let waker = Waker::from(Arc::new(ThreadWaker(thread::current())));
+    let waker = Waker::from(Arc::new(ThreadWaker {
+        thread: thread::current(),
+    }));
     let mut context = Context::from_waker(&waker);
     let mut future = pin!(future);
     loop {
@@ -32,15 +34,17 @@ pub(super) fn block_until<T>(
 }
 
 /// A waker that unparks a thread.
-struct ThreadWaker(Thread);
+struct ThreadWaker {
+    thread: Thread,
+}
 
 impl Wake for ThreadWaker {
     fn wake(self: Arc<Self>) {
-        self.0.unpark();
+        self.thread.unpark();
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        self.0.unpark();
+        self.thread.unpark();
     }
 }
 

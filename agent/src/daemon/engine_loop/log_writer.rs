@@ -25,7 +25,10 @@ const QUEUED: &str =
 type Batch = (Vec<Write>, u64);
 
 /// A handle to the log writer thread.
-pub(crate) struct LogWriter(Sender<Batch>, WriteError);
+pub(crate) struct LogWriter {
+    batches: Sender<Batch>,
+    error: WriteError,
+}
 
 /// The current write error, or `None` while the logs are writable.
 pub(crate) type WriteError = Arc<Mutex<Option<String>>>;
@@ -45,22 +48,22 @@ impl LogWriter {
             .name("keeper".into())
             .spawn(move || run(&rx, logs, &engine, &metrics, &shared))
             .map_err(|e| Error::internal(format!("cannot start a thread: {e}")))?;
-        Ok(Self(tx, error))
+        Ok(Self { batches: tx, error })
     }
 
     pub(crate) fn error(&self) -> WriteError {
-        self.1.clone()
+        self.error.clone()
     }
 
     /// Returns the error for a new request, while writes fail.
     pub(super) fn refusal(&self) -> Option<Error> {
-        let error = self.1.lock().unwrap_or_else(PoisonError::into_inner);
+        let error = self.error.lock().unwrap_or_else(PoisonError::into_inner);
         Some(for_client(error.as_ref()?, "Nothing was changed"))
     }
 
     pub(super) fn submit(&self, writes: Vec<Write>, stored: u64) {
         // The channel closes only when the thread has ended, and then the agent exits too.
-        let _ = self.0.send_blocking((writes, stored));
+        let _ = self.batches.send_blocking((writes, stored));
     }
 }
 

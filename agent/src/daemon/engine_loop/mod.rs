@@ -394,7 +394,7 @@ fn describe_step(step: &Step) -> String {
 
 /// Returns the source of the keys that sign this node's gossip records.
 pub(super) fn gossip_keys(key: Arc<NodeKey>) -> KeySource {
-    Box::new(move || Box::new(GossipKeys(key.clone())))
+    Box::new(move || Box::new(GossipKeys { key: key.clone() }))
 }
 
 fn to_api_event(event: ModelEvent) -> Event {

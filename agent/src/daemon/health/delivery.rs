@@ -24,11 +24,13 @@ struct Attempt {
 
 /// The last request to the webhook, or to the heartbeat URL.
 #[derive(Default)]
-pub(super) struct LastCall(Mutex<Option<Attempt>>);
+pub(super) struct LastCall {
+    attempt: Mutex<Option<Attempt>>,
+}
 
 impl LastCall {
     fn to(&self, url: &str) -> Option<Attempt> {
-        lock(&self.0).clone().filter(|it| it.url == url)
+        lock(&self.attempt).clone().filter(|it| it.url == url)
     }
 
     pub(super) fn describe(&self, url: &str) -> Option<Receiver> {
@@ -52,7 +54,7 @@ impl LastCall {
             .await
             .err()
             .map(|e| e.to_string());
-        let before = lock(&self.0).replace(Attempt {
+        let before = lock(&self.attempt).replace(Attempt {
             url: url.to_owned(),
             began,
             error: error.clone(),
@@ -68,7 +70,7 @@ impl LastCall {
 }
 
 pub(super) async fn send_alerts(node: Node) {
-    let health = &node.0.health;
+    let health = &node.subsystems.health;
     let next = || {
         let notifier = lock(&health.notifier);
         Some((
@@ -85,7 +87,7 @@ pub(super) async fn send_alerts(node: Node) {
 }
 
 pub(super) async fn send_heartbeat(node: Node) {
-    let health = &node.0.health;
+    let health = &node.subsystems.health;
     let (role, url) = {
         let notifier = lock(&health.notifier);
         (notifier.role(), notifier.settings().heartbeat.clone())
@@ -100,14 +102,14 @@ pub(super) async fn send_heartbeat(node: Node) {
 }
 
 pub(in crate::daemon) async fn test(node: &Node) -> Result<Vec<String>> {
-    let read = node.0.engine.view(|view| {
+    let read = node.subsystems.engine.view(|view| {
         Some((
             view.state().record::<AlertSettings>("")?,
             view.cluster_id()?.clone(),
         ))
     });
     let (settings, swarm) = read.await.unwrap_or_default();
-    let health = &node.0.health;
+    let health = &node.subsystems.health;
     let mut lines = Vec::new();
     let [firing, resolved] = Message::test(swarm.as_str(), skep_executor::now());
     if !settings.webhook.is_empty() {

@@ -46,8 +46,8 @@ async fn assess<T: Send + 'static>(
     node: &Node,
     read: impl FnOnce(&Health, &Monitor, View<'_>) -> T + Send + 'static,
 ) -> T {
-    let parts = node.0.clone();
-    let assessed = node.0.engine.view(move |view| {
+    let parts = node.subsystems.clone();
+    let assessed = node.subsystems.engine.view(move |view| {
         let mut monitor = lock(&parts.health.monitor);
         parts.image_sharing.read_copies(view, |images| {
             monitor.assess(clock::monotonic(), view, images)
@@ -89,7 +89,7 @@ async fn run(node: Node) {
         });
         let (changes, is_manager) = assessed.await;
         for (condition, is_firing) in changes {
-            node.0.history.record_condition(
+            node.subsystems.history.record_condition(
                 &condition.kind.to_string(),
                 &condition.object_name,
                 &condition.summary,
@@ -101,7 +101,7 @@ async fn run(node: Node) {
             }
         }
         if !is_manager {
-            node.0
+            node.subsystems
                 .engine
                 .wait_for(|view| view.is_manager().then_some(()))
                 .await;
@@ -124,10 +124,15 @@ fn start_unless_running(
 
 /// Stores which alerts were sent. After a failure, the next interval tries again.
 async fn save(node: Node) {
-    let Some(request) = lock(&node.0.health.notifier).unsaved() else {
+    let Some(request) = lock(&node.subsystems.health.notifier).unsaved() else {
         return;
     };
-    if let Err(error) = node.0.engine.request(Operation::Alerts(request)).await {
+    if let Err(error) = node
+        .subsystems
+        .engine
+        .request(Operation::Alerts(request))
+        .await
+    {
         log::debug!("failed to store which alerts were sent: {error}");
     }
 }

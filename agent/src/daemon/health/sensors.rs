@@ -15,7 +15,7 @@ const INTERVAL: Duration = Duration::from_secs(10);
 const VOLTAGE_INTERVAL: Duration = Duration::from_millis(1_500);
 
 pub(super) async fn run(node: Node) {
-    let parts = &node.0;
+    let parts = &node.subsystems;
     let mut was_read_only = false;
     let mut voltage = None;
     loop {
@@ -54,7 +54,7 @@ pub(super) async fn run(node: Node) {
 
 async fn watch_voltage(node: Node, alarm: VoltageAlarm) {
     while let Some(is_low) = alarm.is_raised() {
-        lock(&node.0.health.sensors).note_voltage(clock::monotonic(), is_low);
+        lock(&node.subsystems.health.sensors).note_voltage(clock::monotonic(), is_low);
         Timer::next_tick(VOLTAGE_INTERVAL).await;
     }
 }

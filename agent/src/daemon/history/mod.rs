@@ -35,7 +35,9 @@ const AGENT: &str = "agent";
 
 /// Clones share one history.
 #[derive(Clone)]
-pub(super) struct History(Arc<Shared>);
+pub(super) struct History {
+    shared: Arc<Shared>,
+}
 
 struct Shared {
     /// Held during I/O, so only on the blocking pool. Locked before `journal`.
@@ -52,12 +54,14 @@ impl History {
         let last = file::last(&path);
         let (boot, is_new_boot) = boot_number(run_dir);
         let (wake, woken) = bounded(1);
-        let history = Self(Arc::new(Shared {
-            path: Mutex::new(path),
-            journal: Mutex::default(),
-            boot,
-            wake,
-        }));
+        let history = Self {
+            shared: Arc::new(Shared {
+                path: Mutex::new(path),
+                journal: Mutex::default(),
+                boot,
+                wake,
+            }),
+        };
         let has_booted = is_new_boot && last.is_some();
         let mut start = history.entry(AGENT, if has_booted { "boot" } else { "start" }, hostname);
         start.set("version", skep_base::VERSION);
@@ -113,7 +117,7 @@ impl History {
 
     /// Returns the stored entries and those that wait for the disk.
     pub(super) async fn read(&self, query: HistoryQuery) -> Result<NodeHistory> {
-        let shared = self.0.clone();
+        let shared = self.shared.clone();
         let present = self.entry("", "", "");
         unblock(move || {
             let path = lock(&shared.path);
@@ -135,7 +139,7 @@ impl History {
             id: name.to_owned(),
             time: clock,
             clock,
-            boot: self.0.boot,
+            boot: self.shared.boot,
             uptime: uptime(),
             ..Entry::default()
         };
@@ -144,8 +148,8 @@ impl History {
     }
 
     fn push(&self, entry: Entry) {
-        lock(&self.0.journal).push(entry);
-        let _ = self.0.wake.try_send(());
+        lock(&self.shared.journal).push(entry);
+        let _ = self.shared.wake.try_send(());
     }
 
     async fn write_when_due(self, woken: Receiver<()>) {
@@ -153,7 +157,7 @@ impl History {
         let mut has_warned = false;
         loop {
             let now = uptime();
-            let due = lock(&self.0.journal).due();
+            let due = lock(&self.shared.journal).due();
             let durability = match due.into_iter().chain(sync_at).min() {
                 None => {
                     let _ = woken.recv().await;
@@ -179,7 +183,7 @@ impl History {
     }
 
     async fn write(&self, durability: Durability) -> Result<()> {
-        let shared = self.0.clone();
+        let shared = self.shared.clone();
         unblock(move || {
             let path = lock(&shared.path);
             let entries = lock(&shared.journal).take(uptime());

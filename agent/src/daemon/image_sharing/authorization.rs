@@ -40,14 +40,14 @@ pub(super) struct IncomingImage {
 impl ImageSharing {
     /// Drops released grants, expired approvals and finished downloads.
     pub(super) fn prune_authorizations(&self, now: Millis) {
-        lock(&self.0.authorizer).prune();
-        lock(&self.0.approvals).prune(now);
-        lock(&self.0.incoming).retain(|image| image.strong_count() > 0);
+        lock(&self.shared.authorizer).prune();
+        lock(&self.shared.approvals).prune(now);
+        lock(&self.shared.incoming).retain(|image| image.strong_count() > 0);
     }
 
     /// Allows `node` to download `name`, which is an image reference or a blob digest.
     pub(crate) fn grant(&self, node: &NodeId, name: &str) -> Grant {
-        lock(&self.0.authorizer).grant(node, authorization_name(name))
+        lock(&self.shared.authorizer).grant(node, authorization_name(name))
     }
 
     /// Records that `blobs` belong to the given image, for as long as the result is held.
@@ -59,17 +59,17 @@ impl ImageSharing {
     ) -> Arc<IncomingImage> {
         let names = [target.to_string(), authorization_name(name)];
         let image = Arc::new(IncomingImage { names, blobs });
-        lock(&self.0.incoming).push(Arc::downgrade(&image));
+        lock(&self.shared.incoming).push(Arc::downgrade(&image));
         image
     }
 
     /// Returns the names of the stored or downloading images that contain `blob`, plus its own
     /// digest if it can be served. The result is empty if this node knows nothing of the blob.
     async fn names_with(&self, blob: Digest) -> Vec<String> {
-        let store = self.0.store.clone();
+        let store = self.shared.store.clone();
         let lookup = move || store.offer(&blob).map(|_| store.names_with(&blob));
         let stored = skep_base::threads::unblock(lookup).await;
-        let downloads = lock(&self.0.incoming);
+        let downloads = lock(&self.shared.incoming);
         let incoming = downloads.iter().filter_map(Weak::upgrade);
         let incoming = incoming.filter(|image| image.blobs.contains(&blob));
         let mut names: Vec<String> = incoming.flat_map(|image| image.names.clone()).collect();
@@ -84,7 +84,7 @@ impl ImageSharing {
 
     /// Returns whether a peer may download a document or layer, or metadata about it.
     pub(super) async fn may_download(&self, to: &Peer, digest: Digest) -> bool {
-        let approvals = &self.0.approvals;
+        let approvals = &self.shared.approvals;
         let node = &to.node;
         let blob = digest.to_string();
         if lock(approvals).allows(monotonic(), to, &blob) {
@@ -105,7 +105,7 @@ impl ImageSharing {
 
     /// Returns whether this node is a worker and the managers deny it access to `image`.
     pub(super) async fn is_image_denied(&self, image: &str) -> bool {
-        let worker = self.0.engine.view(|view| {
+        let worker = self.shared.engine.view(|view| {
             let own = view.node_id().cloned();
             own.filter(|_| !view.is_manager())
         });
@@ -132,7 +132,7 @@ impl ImageSharing {
         if let Some(approved) = self.authorize_locally(node, names.to_vec()).await {
             verdict.add(approved);
         }
-        let managers = self.0.engine.view(live_managers).await;
+        let managers = self.shared.engine.view(live_managers).await;
         let request = ImageRequest::Authorize {
             node: node.clone(),
             names: names.to_vec(),
@@ -170,13 +170,13 @@ impl ImageSharing {
         names: Vec<String>,
     ) -> Option<Vec<String>> {
         let entitlement = self.entitlement(node).await?;
-        Some(lock(&self.0.authorizer).authorize(&entitlement, names))
+        Some(lock(&self.shared.authorizer).authorize(&entitlement, names))
     }
 
     async fn entitlement(&self, node: &NodeId) -> Option<Entitlement> {
         let node = node.clone();
         let read = move |view: View<'_>| Entitlement::read(view, &node, authorization_name);
-        self.0.engine.view(read).await
+        self.shared.engine.view(read).await
     }
 
     /// On a worker, sends the leader the given documents, each of which is referenced by the
@@ -187,7 +187,7 @@ impl ImageSharing {
             return;
         };
         for &digest in documents {
-            let store = self.0.store.clone();
+            let store = self.shared.store.clone();
             let document = skep_base::threads::unblock(move || store.document(&digest)).await;
             let request = ImageRequest::ReportDocument(document.unwrap_or_default());
             let sent = self.query_node::<()>(&leader, &request, REQUEST_BYTES_MAX, QUERY_TIMEOUT);
@@ -202,14 +202,15 @@ impl ImageSharing {
     pub(super) async fn record_document(&self, from: &NodeId, document: &[u8]) {
         if let Some(entitlement) = self.entitlement(from).await {
             let digest = Digest::of(document);
-            lock(&self.0.authorizer).record_document(&entitlement, &digest, || named_in(document));
+            lock(&self.shared.authorizer)
+                .record_document(&entitlement, &digest, || named_in(document));
         }
     }
 
     /// Returns the leader if this node is a worker.
     async fn leader_if_worker(&self) -> Option<Contact> {
         let leader = |view: View<'_>| view.leader().filter(|_| !view.is_manager());
-        self.0.engine.view(leader).await
+        self.shared.engine.view(leader).await
     }
 
     /// Returns whether this manager may resolve the name `image` for a worker.
@@ -226,7 +227,7 @@ impl ImageSharing {
         let Some(leader) = self.leader_if_worker().await else {
             return Ok(None);
         };
-        let Some(transport) = self.0.endpoint.transport() else {
+        let Some(transport) = self.shared.endpoint.transport() else {
             return Ok(None);
         };
         let stream = transport.open_stream(&leader, AnyStream::Image).await;
@@ -256,7 +257,7 @@ impl ImageSharing {
     ) -> io::Result<()> {
         let access = self.worker_access().await;
         let may_grant = self
-            .0
+            .shared
             .engine
             .view(move |view| may_grant_base_layer(view, access));
         if !may_grant.await {

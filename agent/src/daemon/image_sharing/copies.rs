@@ -47,8 +47,8 @@ impl ImageSharing {
     ) -> Option<T> {
         let sharing = self.clone();
         let access = self.worker_access().await;
-        let read = self.0.engine.view(move |view| {
-            let mut slot = lock(&sharing.0.keepers);
+        let read = self.shared.engine.view(move |view| {
+            let mut slot = lock(&sharing.shared.keepers);
             let term = view.log_position().term;
             slot.take_if(|(known, _)| *known != term || !view.is_leader());
             let new = || (term, Keepers::new(authorization_name, gossip_prefixes));
@@ -60,7 +60,7 @@ impl ImageSharing {
 
     /// Runs `read` on the copies of the needed images, which only the leader knows.
     pub(crate) fn read_copies(&self, view: View<'_>, read: impl FnOnce(&[Status<'_>])) {
-        let mut slot = lock(&self.0.keepers);
+        let mut slot = lock(&self.shared.keepers);
         let keepers = slot.as_mut().filter(|_| view.is_leader());
         read(&keepers.map(|(_, it)| it.statuses(view)).unwrap_or_default());
     }
@@ -68,7 +68,7 @@ impl ImageSharing {
     /// Maintains the copies whenever this node is the leader. Never returns.
     pub(super) async fn maintain_copies(self) {
         loop {
-            self.0
+            self.shared
                 .engine
                 .wait_for(|view| view.is_leader().then_some(()))
                 .await;
@@ -89,7 +89,7 @@ impl ImageSharing {
                 )
             });
             let (orders, version) = plan.await?;
-            if let Some((_, keepers)) = &*lock(&self.0.keepers) {
+            if let Some((_, keepers)) = &*lock(&self.shared.keepers) {
                 running.retain(|(order, _)| keepers.awaits(order));
             }
             for order in orders {
@@ -103,7 +103,7 @@ impl ImageSharing {
                         order.reference,
                         order.node
                     );
-                    if let Some((_, keepers)) = &mut *lock(&sharing.0.keepers) {
+                    if let Some((_, keepers)) = &mut *lock(&sharing.shared.keepers) {
                         keepers.on_outcome(monotonic(), &order, outcome);
                     }
                     let _ = wake.try_send(());
@@ -120,7 +120,7 @@ impl ImageSharing {
             };
             let changed = async {
                 let has_changed = move |view: View<'_>| view.state().version() != version;
-                self.0
+                self.shared
                     .engine
                     .wait_for(move |view| has_changed(view).then_some(()))
                     .await;
@@ -179,7 +179,7 @@ impl ImageSharing {
 
     async fn request_copy(&self, node: &NodeId, request: CopyRequest) -> Result<Outcome> {
         let node = node.clone();
-        let found = self.0.engine.view(move |view| {
+        let found = self.shared.engine.view(move |view| {
             let platform = &view.state().node(&node)?.description.platform;
             let is_own = view.node_id() == Some(&node);
             Some((is_own, view.contact(&node), platform.architecture.clone()))
@@ -229,7 +229,7 @@ impl ImageSharing {
         };
         let platform = platform.normalised();
         let has_copy = || {
-            let store = self.0.store.clone();
+            let store = self.shared.store.clone();
             let platform = platform.clone();
             unblock(move || store.has_copy(&image, &platform))
         };
@@ -288,7 +288,7 @@ impl ImageSharing {
             return rows;
         }
         let images = self
-            .0
+            .shared
             .engine
             .view(|view| needed_images(view, authorization_name))
             .await;

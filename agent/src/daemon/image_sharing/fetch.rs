@@ -102,7 +102,7 @@ impl ImageSharing {
     fn start_fetch(&self, target: FetchTarget, to: Sender<FetchEvent>) {
         let key = target.to_string();
         {
-            let mut waiters = lock(&self.0.waiters);
+            let mut waiters = lock(&self.shared.waiters);
             if let Some(waiting) = waiters.get_mut(&key) {
                 waiting.push(to);
                 return;
@@ -119,7 +119,7 @@ impl ImageSharing {
             {
                 log::info!("failed to fetch {key} from other nodes: {error}");
             }
-            let waiting = lock(&sharing.0.waiters).remove(&key);
+            let waiting = lock(&sharing.shared.waiters).remove(&key);
             for to in waiting.into_iter().flatten() {
                 // The receiver may have given up.
                 let _ = to.force_send(FetchEvent::Done(fetched.clone()));
@@ -149,12 +149,12 @@ impl ImageSharing {
         image: Digest,
         platform: Platform,
     ) -> Result<()> {
-        let store = self.0.store.clone();
+        let store = self.shared.store.clone();
         let is_user_image = skep_base::threads::unblock(move || store.was_brought(&image)).await;
         let target = FetchTarget::Copy(name.to_owned(), platform);
         self.fetch_and_wait(target, |_| {}).await?;
         if !is_user_image {
-            let store = self.0.store.clone();
+            let store = self.shared.store.clone();
             skep_base::threads::unblock(move || store.came_by_itself(&image)).await?;
         }
         Ok(())
@@ -163,7 +163,7 @@ impl ImageSharing {
     /// Waits until no fetch is under way whose reference has this digest.
     pub(super) async fn wait_for_fetches_of(&self, image: Digest) {
         let digest = image.to_string();
-        while lock(&self.0.waiters)
+        while lock(&self.shared.waiters)
             .keys()
             .any(|key| key.contains(&digest))
         {
@@ -191,8 +191,8 @@ impl ImageSharing {
     /// # Errors
     /// Fails if no manager has the blob or the transfer fails.
     pub(crate) async fn download_from_managers(&self, blob: Digest, size: u64) -> Result<()> {
-        let managers = self.0.engine.view(super::resolve::live_managers).await;
-        let store = self.0.store.clone();
+        let managers = self.shared.engine.view(super::resolve::live_managers).await;
+        let store = self.shared.store.clone();
         let fetch = skep_base::threads::unblock(move || store.fetch(blob, None, None)).await;
         let shared: SharedFetch = Arc::new(Mutex::new(fetch));
         // Declared first, so that this reference is dropped last.
@@ -226,7 +226,7 @@ impl ImageSharing {
     /// # Errors
     /// Fails if the fetch or the image store fails.
     pub(super) async fn prefetch_image(&self, name: &str) -> Result<()> {
-        let store = self.0.store.clone();
+        let store = self.shared.store.clone();
         let image_name = name.to_owned();
         let is_user_image = skep_base::threads::unblock(move || {
             let image = store.resolve(&image_name, None);
@@ -237,7 +237,7 @@ impl ImageSharing {
         if is_user_image {
             return Ok(());
         }
-        let store = self.0.store.clone();
+        let store = self.shared.store.clone();
         let image_name = name.to_owned();
         let noted = skep_base::threads::unblock(move || {
             let image = store.resolve(&image_name, None)?;
@@ -255,7 +255,7 @@ impl ImageSharing {
     pub(crate) async fn send_image(&self, to: &Contact, name: &str) -> Result<()> {
         let is_here = {
             let to = to.node.clone();
-            self.0
+            self.shared
                 .engine
                 .view(move |view| view.node_id() == Some(&to))
                 .await
@@ -299,7 +299,7 @@ impl ImageSharing {
                      {PREFETCH_LABEL}=true"
                 )));
             }
-            if self.0.started.elapsed() >= STARTUP_GRACE || self.is_alone().await {
+            if self.shared.started.elapsed() >= STARTUP_GRACE || self.is_alone().await {
                 return fetched;
             }
             smol::Timer::after(RETRY_DELAY).await;
@@ -308,7 +308,7 @@ impl ImageSharing {
 
     /// Returns whether this is the only known node. A worker is never alone: it has a manager.
     async fn is_alone(&self) -> bool {
-        let alone = self.0.engine.view(|view| {
+        let alone = self.shared.engine.view(|view| {
             let is_only_manager = view.is_manager() && view.state().nodes().nth(1).is_none();
             !view.is_member() || is_only_manager
         });
@@ -341,7 +341,7 @@ impl ImageSharing {
             Some(digest) => digest,
             None => self.resolve_image_name(name).await?.descriptor.digest,
         };
-        let store = self.0.store.clone();
+        let store = self.shared.store.clone();
         let named = reference.tagged();
         let familiar = named.familiar();
         let tag = Some(self.stored_name(named.clone(), is_copy).await);
@@ -351,7 +351,7 @@ impl ImageSharing {
         let _last = BackgroundDrop::new(shared.clone());
         let fetch = shared;
         let sources = self.fetch_documents(&fetch, target, &familiar).await?;
-        if is_copy && !self.0.store.damaged().contains_key(&target) {
+        if is_copy && !self.shared.store.damaged().contains_key(&target) {
             // A node that is still pulling the image cannot say yet where it is from.
             if self.is_cached(&sources, target, &named).await.is_none() {
                 return Err(Error::not_found(format!("no node has all of {familiar}")));
@@ -383,7 +383,7 @@ impl ImageSharing {
         with_fetch(&fetch, |fetch| fetch.finish(&mut |_| {})).await?;
         self.settle_tag(&named, target).await?;
         if is_cached == Some(true) {
-            let store = self.0.store.clone();
+            let store = self.shared.store.clone();
             skep_base::threads::unblock(move || store.note_registry(&target, &named)).await?;
         }
         log::info!("image {familiar} came from other nodes");
@@ -393,12 +393,12 @@ impl ImageSharing {
     /// Fetches a layer without a manifest. Nodes do not advertise single layers, so every live node
     /// is a candidate, up to `QUERIED_MAX`.
     async fn fetch_bare_layer(&self, key: &str, layer: Digest, size: Option<u64>) -> Result<()> {
-        let mut others = self.0.engine.view(live_peers).await;
+        let mut others = self.shared.engine.view(live_peers).await;
         others.truncate(QUERIED_MAX);
         if others.is_empty() {
             return Err(Error::not_found("no other node is reachable"));
         }
-        let store = self.0.store.clone();
+        let store = self.shared.store.clone();
         let fetch = skep_base::threads::unblock(move || store.fetch(layer, None, None)).await;
         let shared: SharedFetch = Arc::new(Mutex::new(fetch));
         // Declared first, so that this reference is dropped last.
@@ -554,7 +554,7 @@ impl ImageSharing {
     ) -> Result<()> {
         let layer = request.layer;
         let _guard = self.lock_layer(layer).await;
-        let store = self.0.store.clone();
+        let store = self.shared.store.clone();
         if skep_base::threads::unblock(move || store.missing(&[layer]).is_empty()).await {
             return Ok(());
         }
@@ -642,7 +642,7 @@ impl ImageSharing {
 
     /// Sends a progress message to every caller that waits for the fetch `key`.
     fn notify(&self, key: &str, update: &FetchEvent) {
-        let waiters = lock(&self.0.waiters);
+        let waiters = lock(&self.shared.waiters);
         for to in waiters.get(key).into_iter().flatten() {
             let _ = to.try_send(update.clone());
         }
@@ -672,7 +672,7 @@ impl ImageSharing {
     async fn wait_until_abandoned(&self, key: &str) -> Result<()> {
         loop {
             smol::Timer::after(POLL_INTERVAL).await;
-            let waiters = lock(&self.0.waiters);
+            let waiters = lock(&self.shared.waiters);
             let mut waiting = waiters.get(key).into_iter().flatten();
             if waiting.all(Sender::is_closed) {
                 return Err(Error::unavailable("the fetch was cancelled"));
@@ -682,18 +682,24 @@ impl ImageSharing {
 
     /// Waits until no other fetch is downloading `layer`, and locks it.
     async fn lock_layer(&self, layer: Digest) -> LayerGuard<'_> {
-        while !lock(&self.0.locked_layers).insert(layer) {
+        while !lock(&self.shared.locked_layers).insert(layer) {
             smol::Timer::after(POLL_INTERVAL).await;
         }
-        LayerGuard(self, layer)
+        LayerGuard {
+            sharing: self,
+            digest: layer,
+        }
     }
 }
 
-struct LayerGuard<'a>(&'a ImageSharing, Digest);
+struct LayerGuard<'a> {
+    sharing: &'a ImageSharing,
+    digest: Digest,
+}
 
 impl Drop for LayerGuard<'_> {
     fn drop(&mut self) {
-        lock(&self.0.0.locked_layers).remove(&self.1);
+        lock(&self.sharing.shared.locked_layers).remove(&self.digest);
     }
 }
 

@@ -87,8 +87,11 @@ impl ImageSharing {
             spare_buffer: Mutex::default(),
             wake: bounded(1),
         });
-        lock(&self.0.downloads).insert(layer, download.clone());
-        let _guard = DownloadGuard(self, layer);
+        lock(&self.shared.downloads).insert(layer, download.clone());
+        let _guard = DownloadGuard {
+            sharing: self,
+            digest: layer,
+        };
         self.download_parts(&download).await
     }
 
@@ -169,11 +172,15 @@ impl ImageSharing {
         claimed: &mut Option<u32>,
     ) -> Result<(), PartError> {
         let node = source.clone();
-        let contact = self.0.engine.view(move |view| view.contact(&node)).await;
+        let contact = self
+            .shared
+            .engine
+            .view(move |view| view.contact(&node))
+            .await;
         let Some(contact) = contact else {
             return Err(PartError::Remote("its address is unknown".into()));
         };
-        let Some(transport) = self.0.endpoint.transport() else {
+        let Some(transport) = self.shared.endpoint.transport() else {
             return Err(PartError::Remote("its address is unknown".into()));
         };
         let opened = transport.open_stream(&contact, AnyStream::Image).await;
@@ -246,7 +253,7 @@ impl ImageSharing {
             buffer.resize(buffer.len().max(end), 0);
             let bytes = buffer.get_mut(start..end).unwrap_or_default();
             with_timeout(timeout, stream.read_exact(bytes)).await?;
-            self.0.receive_limit.acquire(end - start).await;
+            self.shared.receive_limit.acquire(end - start).await;
             timeout = RESPONSE_TIMEOUT;
         }
         let partial = download.partial.clone();
@@ -261,10 +268,13 @@ impl ImageSharing {
 }
 
 /// A guard that unregisters a layer download when it is dropped.
-struct DownloadGuard<'a>(&'a ImageSharing, Digest);
+struct DownloadGuard<'a> {
+    sharing: &'a ImageSharing,
+    digest: Digest,
+}
 
 impl Drop for DownloadGuard<'_> {
     fn drop(&mut self) {
-        lock(&self.0.0.downloads).remove(&self.1);
+        lock(&self.sharing.shared.downloads).remove(&self.digest);
     }
 }

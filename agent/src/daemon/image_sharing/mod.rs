@@ -53,7 +53,9 @@ use std::time::Instant;
 
 /// A cloneable handle to this node's peer-to-peer image transfer.
 #[derive(Clone)]
-pub(super) struct ImageSharing(Arc<Shared>);
+pub(super) struct ImageSharing {
+    shared: Arc<Shared>,
+}
 
 struct Shared {
     engine: EngineHandle,
@@ -94,27 +96,29 @@ impl ImageSharing {
         endpoint: Endpoint,
         store: Store,
     ) -> Self {
-        Self(Arc::new(Shared {
-            engine,
-            endpoint,
-            no_worker_requests: flags.no_worker_requests,
-            store,
-            started: Instant::now(),
-            waiters: Mutex::default(),
-            locked_layers: Mutex::default(),
-            downloads: Mutex::default(),
-            uploads: Mutex::default(),
-            authorizer: Mutex::default(),
-            approvals: Mutex::default(),
-            incoming: Mutex::default(),
-            keepers: Mutex::default(),
-            repairs: repair::Repairs::default(),
-            tag_moves: smol::lock::RwLock::default(),
-            pulls: Mutex::default(),
-            send_locks: Mutex::default(),
-            send_limit: RateLimiter::new(flags.image_rate),
-            receive_limit: RateLimiter::new(flags.image_rate),
-        }))
+        Self {
+            shared: Arc::new(Shared {
+                engine,
+                endpoint,
+                no_worker_requests: flags.no_worker_requests,
+                store,
+                started: Instant::now(),
+                waiters: Mutex::default(),
+                locked_layers: Mutex::default(),
+                downloads: Mutex::default(),
+                uploads: Mutex::default(),
+                authorizer: Mutex::default(),
+                approvals: Mutex::default(),
+                incoming: Mutex::default(),
+                keepers: Mutex::default(),
+                repairs: repair::Repairs::default(),
+                tag_moves: smol::lock::RwLock::default(),
+                pulls: Mutex::default(),
+                send_locks: Mutex::default(),
+                send_limit: RateLimiter::new(flags.image_rate),
+                receive_limit: RateLimiter::new(flags.image_rate),
+            }),
+        }
     }
 
     /// Starts the tasks that keep images copied and intact for the lifetime of the agent.
@@ -124,6 +128,9 @@ impl ImageSharing {
     }
 
     async fn worker_access(&self) -> WorkerAccess {
-        self.0.engine.worker_access(self.0.no_worker_requests).await
+        self.shared
+            .engine
+            .worker_access(self.shared.no_worker_requests)
+            .await
     }
 }

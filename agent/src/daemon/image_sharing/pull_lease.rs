@@ -21,7 +21,7 @@ impl ImageSharing {
         image: String,
         status: PullStatus,
     ) -> Option<PullDirective> {
-        let state = self.0.engine.view(|view| {
+        let state = self.shared.engine.view(|view| {
             let own = view.node_id().cloned();
             (own, view.is_leader(), view.leader())
         });
@@ -50,10 +50,10 @@ impl ImageSharing {
         let name = image.split(' ').next().unwrap_or_default().to_owned();
         let node = to.clone();
         let runs_image = self
-            .0
+            .shared
             .engine
             .view(move |view| view.runs_image(&node, &name));
         let runs_image = runs_image.await;
-        lock(&self.0.pulls).hear(monotonic(), to, &image, status, runs_image)
+        lock(&self.shared.pulls).hear(monotonic(), to, &image, status, runs_image)
     }
 }

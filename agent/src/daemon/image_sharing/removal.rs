@@ -32,10 +32,10 @@ impl ImageSharing {
             Ok(service) => service.is_some(),
             Err(_) if removal == Removal::Unused => true,
             Err(_) => {
-                let store = self.0.store.clone();
+                let store = self.shared.store.clone();
                 let id = unblock(move || store.id_instead(&image)).await;
                 let read = move |view: View<'_>| is_designated_holder(view, &image, id.as_ref());
-                self.0.engine.view(read).await
+                self.shared.engine.view(read).await
             }
         }
     }
@@ -46,11 +46,15 @@ impl ImageSharing {
         name: &str,
         removal: Removal,
     ) -> Result<Option<String>, &'static str> {
-        let store = self.0.store.clone();
+        let store = self.shared.store.clone();
         let name = name.to_owned();
         let (names, target) =
             unblock(move || (store.names_lost_with(&name), store.target_of(&name))).await;
-        let own = self.0.engine.view(|view| view.node_id().cloned()).await;
+        let own = self
+            .shared
+            .engine
+            .view(|view| view.node_id().cloned())
+            .await;
         let Some(own) = own else {
             return Ok(None);
         };
@@ -66,7 +70,7 @@ impl ImageSharing {
         }
         // There is no leader, or it is older. Any manager knows which images are needed at all.
         let read = move |view: View<'_>| (is_needed(view, &names), live_managers(view));
-        let (mut needed, managers) = self.0.engine.view(read).await;
+        let (mut needed, managers) = self.shared.engine.view(read).await;
         if needed.is_none() {
             let request = ImageRequest::InUse(target);
             let responses = self.query_nodes(&managers, &request, 1, LOOKUP_TIMEOUT);

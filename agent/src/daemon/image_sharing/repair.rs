@@ -53,7 +53,7 @@ impl ImageSharing {
     pub(crate) async fn verify_images(&self) -> bool {
         let (done, ended) = bounded(1);
         let verified = async {
-            let _ = self.0.repairs.requests.0.send(done).await;
+            let _ = self.shared.repairs.requests.0.send(done).await;
             let _ = ended.recv().await;
         };
         skep_base::clock::with_timeout(CLIENT_TIMEOUT, verified)
@@ -74,7 +74,11 @@ impl ImageSharing {
                 Timer::next_tick(POLL_INTERVAL).await;
                 None
             };
-            let client = or(async { self.0.repairs.requests.1.recv().await.ok() }, tick).await;
+            let client = or(
+                async { self.shared.repairs.requests.1.recv().await.ok() },
+                tick,
+            )
+            .await;
             let now = Instant::now();
             let at_start = at_start.take();
             if client.is_some() || full_at <= now {
@@ -84,7 +88,7 @@ impl ImageSharing {
                 self.verify(targets).await;
             } else if suspects_at <= now {
                 let mut targets = BTreeSet::new();
-                for blob in self.0.store.take_suspects() {
+                for blob in self.shared.store.take_suspects() {
                     targets.extend(self.targets(Some(blob)).await);
                 }
                 if !targets.is_empty() {
@@ -96,24 +100,24 @@ impl ImageSharing {
     }
 
     async fn targets(&self, blob: Option<Digest>) -> Vec<Digest> {
-        let store = self.0.store.clone();
+        let store = self.shared.store.clone();
         unblock(move || store.targets(blob.as_ref())).await
     }
 
     async fn verify(&self, targets: Vec<Digest>) {
-        let store = self.0.store.clone();
+        let store = self.shared.store.clone();
         if let Err(error) = unblock(move || store.verify_table()).await {
             log::error!("the image table is damaged, and cannot be written again: {error}");
         }
         let mut verified = Verified::default();
         for target in targets {
-            let store = self.0.store.clone();
+            let store = self.shared.store.clone();
             let read = unblock(move || (store.verify(&target, &mut verified), verified));
             let damage;
             (damage, verified) = read.await;
             if damage.is_some() {
                 self.report_damage().await;
-                let _ = self.0.repairs.found.0.try_send(());
+                let _ = self.shared.repairs.found.0.try_send(());
             }
         }
         self.report_damage().await;
@@ -122,8 +126,8 @@ impl ImageSharing {
     /// Passes the store's findings on to the log, `info` and `doctor`.
     async fn report_damage(&self) {
         let mut names = BTreeMap::new();
-        for target in self.0.store.damaged().into_keys() {
-            let store = self.0.store.clone();
+        for target in self.shared.store.damaged().into_keys() {
+            let store = self.shared.store.clone();
             let image = unblock(move || store.resolve(&target.to_string(), None)).await;
             names.extend(
                 image
@@ -131,16 +135,16 @@ impl ImageSharing {
                     .and_then(|mut it| Some((target, it.repo_tags.pop()?))),
             );
         }
-        let mut reported = lock(&self.0.repairs.reported);
+        let mut reported = lock(&self.shared.repairs.reported);
         let mut current = BTreeMap::new();
-        for (target, found) in self.0.store.damaged() {
+        for (target, found) in self.shared.store.damaged() {
             let name = names.remove(&target).unwrap_or_else(|| target.to_string());
             current.extend(found.paths.into_iter().map(|path| (path, name.clone())));
         }
         for path in reported.iter().filter(|it| !current.contains_key(*it)) {
             damage::forget(path);
         }
-        for path in self.0.store.take_repaired() {
+        for path in self.shared.store.take_repaired() {
             damage::repaired(&path, "the image store has restored it");
         }
         for (path, name) in &current {
@@ -152,17 +156,17 @@ impl ImageSharing {
             );
         }
         if current.keys().any(|path| !reported.contains(path)) {
-            let _ = self.0.repairs.found.0.try_send(());
+            let _ = self.shared.repairs.found.0.try_send(());
         }
         *reported = current.into_keys().collect();
     }
 
     /// Never returns.
     async fn repair_images(self) {
-        let found = &self.0.repairs.found.1;
+        let found = &self.shared.repairs.found.1;
         let mut delay = POLL_INTERVAL;
         loop {
-            let is_needed = !self.0.store.damaged().is_empty();
+            let is_needed = !self.shared.store.damaged().is_empty();
             let is_news = match is_needed {
                 true => skep_base::clock::with_timeout(delay, found.recv())
                     .await
@@ -173,7 +177,7 @@ impl ImageSharing {
                 true => POLL_INTERVAL,
                 false => (delay * 2).min(RETRY_DELAY_MAX),
             };
-            for (target, damage) in self.0.store.damaged() {
+            for (target, damage) in self.shared.store.damaged() {
                 for platform in damage.platforms {
                     if let Err(error) = self.repair(target, platform).await {
                         log::debug!("failed to repair image {target}: {error}");
@@ -186,14 +190,14 @@ impl ImageSharing {
 
     async fn repair(&self, target: Digest, platform: Platform) -> Result<()> {
         // It may be gone, or repaired along with another image.
-        if !self.0.store.damaged().contains_key(&target) {
+        if !self.shared.store.damaged().contains_key(&target) {
             return Ok(());
         }
         let name = format!("damaged@{target}");
         let Err(error) = self.download_copy(&name, target, platform.clone()).await else {
             return Ok(());
         };
-        let store = self.0.store.clone();
+        let store = self.shared.store.clone();
         unblock(move || {
             let name = format!(
                 "{}@{target}",

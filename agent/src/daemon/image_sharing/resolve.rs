@@ -38,16 +38,17 @@ impl ImageSharing {
     /// # Errors
     /// Returns `No such image`, with a note on which other nodes were queried.
     pub(super) async fn search_nodes(&self, name: &str) -> Result<Distribution> {
-        let store = self.0.store.clone();
+        let store = self.shared.store.clone();
         let own = name.to_owned();
         let own = skep_base::threads::unblock(move || store.distribution(&own)).await;
         // A user-supplied image on another node takes precedence over a cached registry image here.
-        if own.as_ref().is_ok_and(|found| !found.is_cached) || self.0.endpoint.transport().is_none()
+        if own.as_ref().is_ok_and(|found| !found.is_cached)
+            || self.shared.endpoint.transport().is_none()
         {
             return Ok(own?);
         }
         let (is_manager, others) = self
-            .0
+            .shared
             .engine
             .view(|view| (view.is_manager(), live_peers(view)))
             .await;
@@ -55,7 +56,7 @@ impl ImageSharing {
         let distrusts_workers = self.worker_access().await != WorkerAccess::Full;
         let targets = match is_manager && !distrusts_workers {
             true => others,
-            false => self.0.engine.view(|view| view.other_managers()).await,
+            false => self.shared.engine.view(|view| view.other_managers()).await,
         };
         let (enough, timeout) = match is_manager {
             true => (usize::MAX, LOOKUP_TIMEOUT),
@@ -106,7 +107,7 @@ impl ImageSharing {
     /// Splits the other live nodes into those that advertise the manifest or index `digest`, and
     /// the rest.
     pub(super) async fn holders(&self, digest: Digest) -> (Vec<Contact>, Vec<Contact>) {
-        let read = self.0.engine.view(move |view| {
+        let read = self.shared.engine.view(move |view| {
             let prefixes = [digest, unpacked(&digest)].map(|digest| digest.start());
             live_peers(view).into_iter().partition(|node: &Contact| {
                 let advert = view.said_by(&node.node);
@@ -122,7 +123,7 @@ impl ImageSharing {
         request: &ImageRequest,
         timeout: Duration,
     ) -> io::Result<Option<T>> {
-        let leader = self.0.engine.view(|view| {
+        let leader = self.shared.engine.view(|view| {
             view.leader()
                 .filter(|it| view.is_up(&it.node) && view.node_id() != Some(&it.node))
         });
@@ -187,7 +188,7 @@ impl ImageSharing {
         timeout: Duration,
     ) -> io::Result<Option<T>> {
         let transport = self
-            .0
+            .shared
             .endpoint
             .transport()
             .ok_or(io::ErrorKind::NotConnected)?;

@@ -77,7 +77,7 @@ impl ImageSharing {
         request: ImageRequest,
         stream: &mut Stream,
     ) -> io::Result<()> {
-        let store = self.0.store.clone();
+        let store = self.shared.store.clone();
         match request {
             ImageRequest::Resolve(name) => {
                 let resolved = self.resolve_for_peer(from, name).await;
@@ -100,7 +100,7 @@ impl ImageSharing {
             }
             ImageRequest::InUse(image) => {
                 let names = [image.to_string()];
-                let needed = self.0.engine.view(move |view| is_needed(view, &names));
+                let needed = self.shared.engine.view(move |view| is_needed(view, &names));
                 respond(stream, &needed.await).await
             }
             ImageRequest::Pull { image, status } => {
@@ -139,7 +139,7 @@ impl ImageSharing {
         request: ImageRequest,
         stream: &mut Stream,
     ) -> io::Result<()> {
-        let store = self.0.store.clone();
+        let store = self.shared.store.clone();
         match request {
             ImageRequest::Document(digest) => {
                 let document = skep_base::threads::unblock(move || store.document(&digest)).await;
@@ -173,7 +173,7 @@ impl ImageSharing {
         name: String,
     ) -> Option<skep_images::Distribution> {
         if from.role == NodeRole::Manager {
-            let store = self.0.store.clone();
+            let store = self.shared.store.clone();
             return skep_base::threads::unblock(move || store.distribution(&name).ok()).await;
         }
         match self.may_resolve(&from.node, &name).await {
@@ -187,12 +187,12 @@ impl ImageSharing {
     pub(crate) fn prune(&self) {
         let now = monotonic();
         self.prune_authorizations(now);
-        let mut uploads = lock(&self.0.uploads);
+        let mut uploads = lock(&self.shared.uploads);
         uploads.retain(|_, upload| lock(&upload.requested_at).plus(IDLE_TTL_MS) > now);
     }
 
     fn upload_state(&self, layer: Digest) -> Arc<LayerUpload> {
-        let mut uploads = lock(&self.0.uploads);
+        let mut uploads = lock(&self.shared.uploads);
         if uploads.len() >= UPLOADS_MAX && !uploads.contains_key(&layer) {
             let oldest = uploads
                 .iter()
@@ -211,7 +211,7 @@ impl ImageSharing {
         let upload = self.upload_state(layer);
         let mut chunks = upload.chunks.lock().await;
         if chunks.is_none() {
-            let store = self.0.store.clone();
+            let store = self.shared.store.clone();
             let list = move || {
                 store
                     .missing(&[layer])
@@ -222,7 +222,7 @@ impl ImageSharing {
                 Ok(list) => *chunks = Some(Arc::new(list)),
                 Err(error) => {
                     log::error!("{error}");
-                    self.0.store.suspect(layer);
+                    self.shared.store.suspect(layer);
                 }
             }
         }
@@ -236,7 +236,7 @@ impl ImageSharing {
         part_request: &PartRequest,
         stream: &mut Stream,
     ) -> io::Result<()> {
-        let store = self.0.store.clone();
+        let store = self.shared.store.clone();
         let offer = skep_base::threads::unblock(move || store.offer(&layer)).await;
         let upload = self.upload_state(layer);
         let (answer, peers) = {
@@ -259,7 +259,7 @@ impl ImageSharing {
                 .as_ref()
                 .is_err_and(|e| e.kind() == io::ErrorKind::Other)
             {
-                self.0.store.suspect(layer);
+                self.shared.store.suspect(layer);
             }
             sent?;
             Ok(!ranges.is_empty())
@@ -281,7 +281,7 @@ impl ImageSharing {
         offer: Option<&Offer>,
         part_request: &PartRequest,
     ) -> PartResponse {
-        let download = lock(&self.0.downloads).get(layer).cloned();
+        let download = lock(&self.shared.downloads).get(layer).cloned();
         let in_flight = download
             .map(|download| download.in_flight())
             .unwrap_or_default();
@@ -334,7 +334,7 @@ impl ImageSharing {
                 });
                 buffer = read.await.map_err(io::Error::other)?;
                 for bytes in buffer.get(..length).unwrap_or_default().chunks(SEND_BYTES) {
-                    self.0.send_limit.acquire(bytes.len()).await;
+                    self.shared.send_limit.acquire(bytes.len()).await;
                     with_timeout(RESPONSE_TIMEOUT, stream.write_all(bytes)).await?;
                 }
                 at += length as u64;
@@ -344,7 +344,7 @@ impl ImageSharing {
     }
 
     fn send_lock(&self, to: &NodeId) -> Arc<smol::lock::Mutex<()>> {
-        let mut locks = lock(&self.0.send_locks);
+        let mut locks = lock(&self.shared.send_locks);
         locks.retain(|_, mutex| Arc::strong_count(mutex) > 1);
         locks.entry(to.clone()).or_default().clone()
     }

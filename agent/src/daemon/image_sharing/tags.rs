@@ -51,12 +51,16 @@ impl ImageSharing {
     /// # Errors
     /// No leader recorded it.
     pub(crate) async fn announce_tag(&self, name: &str, image: &str) -> Result<()> {
-        let _announcing = self.0.tag_moves.read().await;
+        let _announcing = self.shared.tag_moves.read().await;
         self.reclaim_tag(name, image).await?;
-        let store = self.0.store.clone();
+        let store = self.shared.store.clone();
         let local = name.to_owned();
         let image = unblock(move || store.target_of(&local)).await;
-        let own = self.0.engine.view(|view| view.node_id().cloned()).await;
+        let own = self
+            .shared
+            .engine
+            .view(|view| view.node_id().cloned())
+            .await;
         let Some(own) = own else {
             return Ok(());
         };
@@ -69,7 +73,7 @@ impl ImageSharing {
         let request = ImageRequest::Tag(tag.clone(), image);
         let started = Instant::now();
         while started.elapsed() < RECORD_TIMEOUT {
-            let recorded = match self.0.engine.view(|view| view.is_leader()).await {
+            let recorded = match self.shared.engine.view(|view| view.is_leader()).await {
                 true => Ok(self.record_tag(own.clone(), tag.clone(), image).await),
                 false => self.query_leader(&request, RECORD_TIMEOUT).await,
             };
@@ -88,7 +92,7 @@ impl ImageSharing {
 
     /// Returns a tag to the user's `image`, if a fetch has just moved it to the load before.
     async fn reclaim_tag(&self, name: &str, image: &str) -> Result<()> {
-        let store = self.0.store.clone();
+        let store = self.shared.store.clone();
         let names = [name, image].map(str::to_owned);
         let found = unblock(move || names.map(|it| store.resolve(&it, None).ok()));
         if let [Some(tagged), Some(loaded)] = found.await
@@ -96,7 +100,7 @@ impl ImageSharing {
             && let Some(recorded) = self.latest_load(name).await
             && recorded.image == tagged.target.digest
         {
-            let store = self.0.store.clone();
+            let store = self.shared.store.clone();
             let name = name.to_owned();
             let image = image.to_owned();
             unblock(move || store.tag(&image, &name)).await?;
@@ -114,8 +118,8 @@ impl ImageSharing {
             digest: None,
             ..name.clone()
         };
-        let _moving = self.0.tag_moves.write().await;
-        let store = self.0.store.clone();
+        let _moving = self.shared.tag_moves.write().await;
+        let store = self.shared.store.clone();
         let load = self.latest_load(&tag.to_string()).await;
         let settle = move || match (load, store.target_of(&tag.to_string())) {
             (Some(load), tagged) if load.image == fetched || tagged == Some(fetched) => {
@@ -132,7 +136,7 @@ impl ImageSharing {
 
     async fn record_tag(&self, node: NodeId, tag: String, image: Digest) -> Option<()> {
         let operation = Operation::TagImage(tag, ImageTag::new(image.to_string(), node));
-        let reply = with_timeout(RECORD_TIMEOUT, self.0.engine.request(operation));
+        let reply = with_timeout(RECORD_TIMEOUT, self.shared.engine.request(operation));
         reply.await?.ok().map(drop)
     }
 
@@ -161,7 +165,7 @@ impl ImageSharing {
     }
 
     async fn read_tag(&self, tag: String) -> Option<LatestLoad> {
-        let read = self.0.engine.view(move |view| {
+        let read = self.shared.engine.view(move |view| {
             let record: ImageTag = view.state().record(&tag)?;
             Some(LatestLoad {
                 image: record.digest.parse().ok()?,
@@ -195,12 +199,12 @@ impl ImageSharing {
     /// Looks on this node and, if it is the leader, on others.
     async fn search_load(&self, name: &str, load: &LatestLoad) -> Option<Distribution> {
         let is_match = |found: &Distribution| found.descriptor.digest == load.image;
-        let store = self.0.store.clone();
+        let store = self.shared.store.clone();
         let local = name.to_owned();
         let own = unblock(move || store.distribution(&local).ok())
             .await
             .filter(is_match);
-        if own.is_some() || !self.0.engine.view(|view| view.is_leader()).await {
+        if own.is_some() || !self.shared.engine.view(|view| view.is_leader()).await {
             return own;
         }
         let (mut holders, others) = self.holders(load.image).await;
@@ -209,7 +213,7 @@ impl ImageSharing {
             .chain(&others)
             .find(|it| it.node == load.node);
         let loader = Vec::from_iter(loader.cloned());
-        let managers = self.0.engine.view(super::resolve::live_managers).await;
+        let managers = self.shared.engine.view(super::resolve::live_managers).await;
         holders.retain(|it| !managers.contains(it));
         holders.truncate(match self.worker_access().await {
             WorkerAccess::Full => HOLDERS_MAX,
@@ -259,7 +263,7 @@ impl ImageSharing {
     /// pinned reference to that load.
     pub(crate) async fn newer_image(&self, name: &str) -> Option<String> {
         let load = self.latest_load(name).await?;
-        let store = self.0.store.clone();
+        let store = self.shared.store.clone();
         let local = name.to_owned();
         let own = unblock(move || store.resolve(&local, None).ok()).await;
         let own = own.filter(|own| own.target.digest != load.image)?;

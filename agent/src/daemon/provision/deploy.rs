@@ -53,7 +53,7 @@ pub(super) async fn run(shared: &Shared, flags: &Flags, node: &Node) {
 async fn report_rollouts(shared: &Shared, node: &Node, failures: &[String]) {
     let mut reported = Vec::new();
     loop {
-        let revisions = node.0.engine.view(|view| {
+        let revisions = node.subsystems.engine.view(|view| {
             let histories = view.state().records::<StackHistory>();
             Vec::from_iter(
                 histories.filter_map(|(name, it)| Some((name.to_owned(), it.current()?.clone()))),
@@ -84,7 +84,7 @@ async fn keep_passphrase(node: &Node, passphrase: &str) -> Result<()> {
     let mut failed = 0;
     loop {
         if node
-            .0
+            .subsystems
             .engine
             .view(|view| view.state().record_version::<BundlePassphrase>("") > 0)
             .await
@@ -163,7 +163,10 @@ async fn wait_for_members(node: &Node) {
     let mut nodes = 0;
     let mut changed = started;
     while changed.elapsed() < QUIET_TIME && started.elapsed() < QUIET_WAIT_MAX {
-        let count = node.0.engine.view(|view| view.state().nodes().count());
+        let count = node
+            .subsystems
+            .engine
+            .view(|view| view.state().nodes().count());
         let count = count.await;
         if count != nodes {
             nodes = count;
@@ -184,7 +187,7 @@ async fn deploy(
     let mut failed = 0;
     while is_in(node, founded) {
         if !matches!(
-            node.0.swarm.leader().await,
+            node.subsystems.swarm.leader().await,
             Leadership::Local | Leadership::Remote(_)
         ) {
             Timer::after(PAUSE_MIN).await;

@@ -41,7 +41,9 @@ const DEFAULT_DIR: &str = "/boot/firmware/skep";
 
 /// A cloneable handle to this node's provisioning.
 #[derive(Clone)]
-pub(super) struct Provision(Arc<Shared>);
+pub(super) struct Provision {
+    shared: Arc<Shared>,
+}
 
 struct Shared {
     dir: PathBuf,
@@ -89,13 +91,15 @@ impl Provision {
             }
             flags.node_name = Some(name);
         }
-        Some(Self(Arc::new(Shared {
-            dir,
-            settings: is_current.then_some(applied),
-            progress,
-            problems,
-            enrolling: smol::lock::Mutex::new(()),
-        })))
+        Some(Self {
+            shared: Arc::new(Shared {
+                dir,
+                settings: is_current.then_some(applied),
+                progress,
+                problems,
+                enrolling: smol::lock::Mutex::new(()),
+            }),
+        })
     }
 }
 
@@ -123,16 +127,16 @@ async fn board_id(progress: &Progress) -> BoardId {
 
 /// Starts the steps that are not done yet.
 pub(super) fn start(flags: &Flags, node: &Node) {
-    let Some(provision) = node.0.provision.clone() else {
+    let Some(provision) = node.subsystems.provision.clone() else {
         return;
     };
     let flags = flags.clone();
     let node = node.clone();
     skep_base::threads::spawn(async move {
-        let shared = &*provision.0;
-        let spare = keys::import(shared, &flags, &node.0.swarm).await;
+        let shared = &*provision.shared;
+        let spare = keys::import(shared, &flags, &node.subsystems.swarm).await;
         shared.problems.publish().await;
-        Box::pin(enrol::run(shared, &flags, &node.0.swarm)).await;
+        Box::pin(enrol::run(shared, &flags, &node.subsystems.swarm)).await;
         let deploying = deploy::run(shared, &flags, &node);
         let founder = smol::future::zip(deploying, second_founder::watch(shared, &node));
         smol::future::zip(
@@ -146,15 +150,15 @@ pub(super) fn start(flags: &Flags, node: &Node) {
 
 /// Returns the current problems, as warnings for `info`.
 pub(super) fn warnings(node: &Node) -> Vec<String> {
-    let provision = node.0.provision.iter();
-    let lines = provision.flat_map(|it| it.0.problems.lines());
+    let provision = node.subsystems.provision.iter();
+    let lines = provision.flat_map(|it| it.shared.problems.lines());
     lines.map(|line| format!("WARNING: {line}")).collect()
 }
 
 /// Handles `swarm leave`, which also ends a founding or a search for the swarm for good.
 pub(super) async fn leave(node: &Node, force: bool) -> Result<RequestReply> {
-    let swarm = &node.0.swarm;
-    let Some(Provision(shared)) = &node.0.provision else {
+    let swarm = &node.subsystems.swarm;
+    let Some(Provision { shared }) = &node.subsystems.provision else {
         return swarm.leave(force).await;
     };
     let _guard = shared.enrolling.lock().await;

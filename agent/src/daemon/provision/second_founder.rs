@@ -59,7 +59,7 @@ pub(super) async fn watch(shared: &Shared, node: &Node) {
 
 /// Returns whether the node is still in the swarm that it founded.
 pub(super) fn is_in(node: &Node, founded: &Founded) -> bool {
-    let enrolment = node.0.swarm.enrolment();
+    let enrolment = node.subsystems.swarm.enrolment();
     enrolment.is_some_and(|it| it.cluster == founded.cluster)
 }
 
@@ -87,15 +87,20 @@ pub(super) async fn search(
     for _ in 0..QUERIES {
         heard.extend(search.round(PATIENCE).await);
     }
-    let own = node.0.engine.view(|view| view.managers()).await;
+    let own = node.subsystems.engine.view(|view| view.managers()).await;
     let configured = shared.settings.as_ref();
     let configured = configured.map_or(&[][..], |it| &it.manager_addresses);
-    let swarm = &node.0.swarm;
+    let swarm = &node.subsystems.swarm;
     let mut addrs = swarm.resolve_managers(configured).await;
     heard.retain(|it| !own.iter().any(|own| own.node == it.node));
     addrs.extend(heard.iter().map(|it| it.addr));
     // A board with a new card has its old address.
-    if node.0.engine.view(|view| view.is_connected()).await {
+    if node
+        .subsystems
+        .engine
+        .view(|view| view.is_connected())
+        .await
+    {
         addrs.retain(|addr| !own.iter().any(|own| own.addr == *addr));
     }
     addrs.sort();

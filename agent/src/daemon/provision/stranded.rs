@@ -31,7 +31,7 @@ fn lacks_leader(view: View<'_>) -> bool {
 
 /// Searches whenever this node has no leader. `spare` are keys that were on the card at this start.
 pub(super) async fn watch(shared: &Shared, flags: &Flags, node: &Node, mut spare: Option<Keys>) {
-    let engine = &node.0.engine;
+    let engine = &node.subsystems.engine;
     loop {
         let ended = engine.wait_for(|view| (!lacks_leader(view)).then_some(None));
         let searching = async { Some(search(shared, flags, node, spare.take()).await) };
@@ -55,7 +55,11 @@ pub(super) async fn watch(shared: &Shared, flags: &Flags, node: &Node, mut spare
 async fn search(shared: &Shared, flags: &Flags, node: &Node, spare: Option<Keys>) -> Keys {
     let mut interval = INTERVAL_MIN;
     let mut other = None::<VerifiedAddr>;
-    let id = node.0.engine.view(|view| view.node_id().cloned()).await;
+    let id = node
+        .subsystems
+        .engine
+        .view(|view| view.node_id().cloned())
+        .await;
     loop {
         let responding = async {
             if let Some(other) = &other
@@ -88,7 +92,11 @@ async fn search(shared: &Shared, flags: &Flags, node: &Node, spare: Option<Keys>
 }
 
 async fn find_other(shared: &Shared, node: &Node) -> Option<VerifiedAddr> {
-    let enrolment = node.0.swarm.enrolment().filter(|it| !it.is_manager)?;
+    let enrolment = node
+        .subsystems
+        .swarm
+        .enrolment()
+        .filter(|it| !it.is_manager)?;
     let own = Founded {
         cluster: enrolment.cluster,
         ca_digest: enrolment.ca_digests.into_iter().next()?,
@@ -102,7 +110,7 @@ async fn change_swarm(shared: &Shared, flags: &Flags, node: &Node, keys: Keys) -
         .progress
         .update(|it| it.stage = Stage::Enrol(keys))
         .await?;
-    node.0.swarm.leave(false).await?;
-    enrol::run(shared, flags, &node.0.swarm).await;
+    node.subsystems.swarm.leave(false).await?;
+    enrol::run(shared, flags, &node.subsystems.swarm).await;
     Ok(())
 }

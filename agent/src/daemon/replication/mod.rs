@@ -70,7 +70,9 @@ struct Shared {
 }
 
 #[derive(Clone)]
-pub(super) struct Replication(Arc<Shared>);
+pub(super) struct Replication {
+    shared: Arc<Shared>,
+}
 
 impl Replication {
     /// Reads the stored records. Call it before any container can start.
@@ -82,35 +84,37 @@ impl Replication {
             "volumes are not replicated until this node reaches a manager",
         )
         .unwrap_or_default();
-        let replication = Self(Arc::new(Shared {
-            engine: engine.clone(),
-            endpoint,
-            executor: executor.clone(),
-            primaries,
-            store: OnceLock::new(),
-            table: Mutex::new(Table {
-                orders,
-                ..Table::default()
+        let replication = Self {
+            shared: Arc::new(Shared {
+                engine: engine.clone(),
+                endpoint,
+                executor: executor.clone(),
+                primaries,
+                store: OnceLock::new(),
+                table: Mutex::new(Table {
+                    orders,
+                    ..Table::default()
+                }),
+                wake: bounded(1),
+                rounds: Semaphore::new(ROUNDS_MAX),
             }),
-            wake: bounded(1),
-            rounds: Semaphore::new(ROUNDS_MAX),
-        }));
+        };
         if let Err(error) = replication.open_store() {
             log::error!("cannot open this node's replicas: {error}");
         }
-        replication.survey(&lock(&replication.0.table));
+        replication.survey(&lock(&replication.shared.table));
         replication
     }
 
     fn open_store(&self) -> Result<()> {
-        let _ = self.0.store.set(Store::open(
-            &self.0.primaries.replication_dir().join("replicas"),
+        let _ = self.shared.store.set(Store::open(
+            &self.shared.primaries.replication_dir().join("replicas"),
         )?);
         Ok(())
     }
 
     fn store(&self) -> Result<&Store> {
-        self.0.store.get().ok_or_else(|| {
+        self.shared.store.get().ok_or_else(|| {
             Error::internal(
                 "this node cannot open its replicas: see its log, and restart its agent",
             )
@@ -118,12 +122,12 @@ impl Replication {
     }
 
     pub(super) fn endpoint(&self) -> Endpoint {
-        self.0.endpoint.clone()
+        self.shared.endpoint.clone()
     }
 
     /// Returns the volumes that have not been removed.
     pub(super) fn records(&self) -> BTreeMap<String, ReplicatedVolume> {
-        let mut all = lock(&self.0.table).orders.volumes.clone();
+        let mut all = lock(&self.shared.table).orders.volumes.clone();
         all.retain(|_, it| !it.is_removed);
         all
     }
@@ -136,16 +140,16 @@ impl Replication {
 
     fn wake(&self) {
         // If the channel is full, the supervisor has yet to look.
-        let _ = self.0.wake.0.try_send(());
+        let _ = self.shared.wake.0.try_send(());
     }
 
     async fn follow_leader(self) {
         let mut seen = NodeRecords::default();
-        let mut stored = lock(&self.0.table).orders.clone();
+        let mut stored = lock(&self.shared.table).orders.clone();
         loop {
             let orders;
             (seen, orders) = self
-                .0
+                .shared
                 .engine
                 .wait_for(move |view| {
                     let is_new = !Arc::ptr_eq(view.node_records(), &seen)
@@ -163,7 +167,7 @@ impl Replication {
                 })
                 .await;
             let mut own = orders.clone();
-            let primaries = &self.0.primaries;
+            let primaries = &self.shared.primaries;
             own.volumes.retain(|name, it| {
                 it.nodes().any(|node| *node == orders.node)
                     || primaries.exists(name)
@@ -183,7 +187,7 @@ impl Replication {
                     }
                 }
             }
-            let mut table = lock(&self.0.table);
+            let mut table = lock(&self.shared.table);
             table.orders = orders;
             self.survey(&table);
             table.senders.iter().for_each(|it| it.wake());
@@ -194,20 +198,20 @@ impl Replication {
     async fn supervise(self) {
         loop {
             let (reports, has_errors) = self.reconcile();
-            self.0
+            self.shared
                 .engine
                 .send(Message::input(AnyInput::Copies(reports)))
                 .await;
             match has_errors {
-                true => drop(clock::with_timeout(RETRY, self.0.wake.1.recv()).await),
-                false => drop(self.0.wake.1.recv().await),
+                true => drop(clock::with_timeout(RETRY, self.shared.wake.1.recv()).await),
+                false => drop(self.shared.wake.1.recv().await),
             }
         }
     }
 
     /// Returns what this node holds, and tells the executor which volumes are closed.
     fn survey(&self, table: &Table) -> CopyReports {
-        let marks = self.0.primaries.marks();
+        let marks = self.shared.primaries.marks();
         let replicas = self.store().map(Store::list).unwrap_or_default();
         let Orders { node, volumes } = &table.orders;
         let mut reports = CopyReports::new();
@@ -215,7 +219,7 @@ impl Replication {
         for name in BTreeSet::from_iter(volumes.keys().chain(marks.keys()).chain(replicas.keys())) {
             let replica = replicas.get(name).copied().flatten();
             let held = Holdings {
-                has_directory: self.0.primaries.exists(name),
+                has_directory: self.shared.primaries.exists(name),
                 primary: marks.get(name).copied(),
                 has_replica: replicas.contains_key(name),
                 replica: replica.map(position),
@@ -244,13 +248,13 @@ impl Replication {
             refusals.extend(refusal.map(|it| (name.clone(), it)));
             reports.insert(name.clone(), report);
         }
-        self.0.primaries.set_refusals(refusals);
+        self.shared.primaries.set_refusals(refusals);
         reports
     }
 
     /// Starts and ends steps and rounds. Also returns whether a failed step is to be retried.
     fn reconcile(&self) -> (CopyReports, bool) {
-        let mut table = lock(&self.0.table);
+        let mut table = lock(&self.shared.table);
         let mut reports = self.survey(&table);
         receiver::cancel_unwanted(&table, &reports);
         self.update_senders(&mut table, &mut reports);

@@ -33,12 +33,14 @@ struct State {
 
 /// Ends a pipe from another thread.
 #[derive(Clone, Default)]
-pub(super) struct Breaker(Arc<(Mutex<State>, Condvar)>);
+pub(super) struct Breaker {
+    shared: Arc<(Mutex<State>, Condvar)>,
+}
 
 impl Breaker {
     fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
-        let result = change(&mut lock(&self.0.0));
-        self.0.1.notify_all();
+        let result = change(&mut lock(&self.shared.0));
+        self.shared.1.notify_all();
         result
     }
 
@@ -47,13 +49,16 @@ impl Breaker {
     }
 
     pub(super) fn is(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.0, &other.0)
+        Arc::ptr_eq(&self.shared, &other.shared)
     }
 
     fn wait(&self, is_ready: impl Fn(&State) -> bool) -> io::Result<MutexGuard<'_, State>> {
-        let waited = self.0.1.wait_timeout_while(lock(&self.0.0), TIMEOUT, |it| {
-            !is_ready(it) && it.end.is_none()
-        });
+        let waited = self
+            .shared
+            .1
+            .wait_timeout_while(lock(&self.shared.0), TIMEOUT, |it| {
+                !is_ready(it) && it.end.is_none()
+            });
         let (state, _) = waited.unwrap_or_else(PoisonError::into_inner);
         match &state.end {
             _ if is_ready(&state) => Ok(state),

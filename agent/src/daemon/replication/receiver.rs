@@ -43,7 +43,7 @@ pub(super) fn cancel_unwanted(table: &Table, reports: &CopyReports) {
 impl Replication {
     /// Serves a stream in the background.
     pub(in crate::daemon) fn receive(&self, from: NodeId, stream: skep_transport::Stream) {
-        let mut table = lock(&self.0.table);
+        let mut table = lock(&self.shared.table);
         // A node that has restarted may have left as many behind.
         if table.receivers.iter().filter(|it| it.from == from).count() >= 2 * ROUNDS_MAX {
             return;
@@ -60,7 +60,7 @@ impl Replication {
                 // The primary reports it.
                 log::debug!("a round from node {from}: {error}");
             }
-            lock(&this.0.table)
+            lock(&this.shared.table)
                 .receivers
                 .retain(|it| !it.breaker.is(&pipe.breaker));
             this.wake();
@@ -91,12 +91,12 @@ impl Replication {
             .volumes
             .into_iter()
             .filter_map(|name| all.remove(&name)?.map(|it| (name, (position(it), synced))));
-        lock(&self.0.table).synced.extend(times);
+        lock(&self.shared.table).synced.extend(times);
         Ok(())
     }
 
     fn admit(&self, from: &NodeId, breaker: &Breaker, name: &str, epoch: Epoch) -> bool {
-        let mut table = lock(&self.0.table);
+        let mut table = lock(&self.shared.table);
         if !is_wanted(&table, &self.survey(&table), from, name, epoch) {
             return false;
         }

@@ -70,7 +70,7 @@ impl Pause for Freezer {
 
 impl Rounds {
     pub(super) fn new(node: Replication, link: Arc<Link>) -> Self {
-        let primaries = &node.0.primaries;
+        let primaries = &node.shared.primaries;
         let sources = link.volumes.iter().map(|(name, epoch)| {
             Source::new(
                 name,
@@ -98,7 +98,7 @@ impl Rounds {
     pub(super) async fn contact(&mut self) -> Option<Contact> {
         let to = self.link.to.clone();
         self.node
-            .0
+            .shared
             .engine
             .view(move |view| view.contact(&to).filter(|_| view.is_up(&to)))
             .await
@@ -136,7 +136,10 @@ impl Rounds {
     }
 
     async fn connect(&mut self) -> Result<Pipe> {
-        let both = self.contact().await.zip(self.node.0.endpoint.transport());
+        let both = self
+            .contact()
+            .await
+            .zip(self.node.shared.endpoint.transport());
         let (contact, transport) =
             both.ok_or_else(|| Error::unavailable("its node is not reachable"))?;
         Ok(Pipe::new(
@@ -146,7 +149,7 @@ impl Rounds {
 
     /// Fails if the primary's disk is read-only, which the round of an idle volume would not notice.
     async fn check_disk(&mut self) -> Result<(), Failed> {
-        let primaries = self.node.0.primaries.clone();
+        let primaries = self.node.shared.primaries.clone();
         let link = self.link.clone();
         let probe = move || link.volumes.keys().all(|it| primaries.is_read_only(it));
         if threads::unblock(probe).await {
@@ -173,7 +176,7 @@ impl Rounds {
             Err(Error::unavailable("the volume's nodes have changed"))
         };
         let opened = or(cancelled, async {
-            Ok((node.0.rounds.acquire().await, self.connect().await?))
+            Ok((node.shared.rounds.acquire().await, self.connect().await?))
         })
         .await;
         let (_permit, mut pipe) = opened.map_err(|it| (Fault::Other, it.message))?;
@@ -181,7 +184,7 @@ impl Rounds {
         let counters = [&link.progress.read, &link.progress.sent];
         counters.iter().for_each(|it| it.store(0, Relaxed));
         let mut freezer = Freezer {
-            executor: node.0.executor.clone(),
+            executor: node.shared.executor.clone(),
             link: link.clone(),
             limit: Duration::from_millis(limit_ms),
             frozen: None,

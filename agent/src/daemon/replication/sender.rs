@@ -114,7 +114,7 @@ impl Replication {
 impl Rounds {
     /// Returns the group's options, and its move to this link's replica.
     pub(super) fn duty(&self) -> (Options, Option<Move>) {
-        let table = lock(&self.node.0.table);
+        let table = lock(&self.node.shared.table);
         let records = || {
             self.link
                 .volumes
@@ -168,7 +168,7 @@ impl Rounds {
                 let _ = reply.try_send(result.clone());
             }
         }
-        lock(&self.node.0.table)
+        lock(&self.node.shared.table)
             .senders
             .retain(|it| !Arc::ptr_eq(it, &link));
         lock(&link.orders).clear();
@@ -197,7 +197,7 @@ impl Rounds {
             self.report(|it| (it.fault, it.failures) = (None, 0));
             let to = self.link.to.clone();
             self.node
-                .0
+                .shared
                 .engine
                 .wait_for(move |view| view.is_up(&to).then_some(()))
                 .await;
@@ -236,7 +236,7 @@ impl Rounds {
                 self.link
                     .volumes
                     .keys()
-                    .flat_map(|it| self.node.0.primaries.writers(it)),
+                    .flat_map(|it| self.node.shared.primaries.writers(it)),
             );
             if let Some(writer) = writers.iter().find(|it| !it.is_task) {
                 return Err(format!(
@@ -252,7 +252,7 @@ impl Rounds {
     }
 
     async fn seal(&mut self, move_id: u64, outcome: Arc<Outcome>) -> Result<()> {
-        let primaries = self.node.0.primaries.clone();
+        let primaries = self.node.shared.primaries.clone();
         let link = self.link.clone();
         threads::unblock(move || {
             link.volumes

@@ -36,7 +36,7 @@ impl Replication {
 
     async fn take(self, step: Step, name: String, record: ReplicatedVolume) {
         // Closes the volume, which is busy now.
-        self.survey(&lock(&self.0.table));
+        self.survey(&lock(&self.shared.table));
         let this = self.clone();
         let volume = name.clone();
         let epoch = record.epoch;
@@ -47,7 +47,7 @@ impl Replication {
             threads::unblock(move || this.perform(step, &volume, &record)).await
         }
         .await;
-        let mut table = lock(&self.0.table);
+        let mut table = lock(&self.shared.table);
         table.busy.remove(&name);
         let before = table.errors.remove(&name);
         if let Err(Error { message, .. }) = result {
@@ -67,11 +67,11 @@ impl Replication {
     }
 
     async fn stop_writers(&self, name: &str) -> Result<()> {
-        for writer in self.0.primaries.writers(name) {
+        for writer in self.shared.primaries.writers(name) {
             // It may have stopped by itself.
-            let _ = self.0.executor.stop(&writer.name, "", None).await;
+            let _ = self.shared.executor.stop(&writer.name, "", None).await;
         }
-        let left = self.0.primaries.writers(name).pop();
+        let left = self.shared.primaries.writers(name).pop();
         left.map_or(Ok(()), |it| {
             Err(Error::conflict(format!(
                 "container {} still uses it: stop that",
@@ -82,7 +82,7 @@ impl Replication {
 
     /// Blocks.
     fn perform(&self, step: Step, name: &str, record: &ReplicatedVolume) -> Result<()> {
-        let primaries = &self.0.primaries;
+        let primaries = &self.shared.primaries;
         let store = self.store()?;
         let mark = Mark {
             epoch: record.epoch,

@@ -33,7 +33,7 @@ impl Replication {
 
     /// Starts a round to each replica of the volume, if it has any. The links report the results.
     pub(in crate::daemon) fn start_rounds(&self, name: &str) {
-        let mut links = lock(&self.0.table).senders.clone();
+        let mut links = lock(&self.shared.table).senders.clone();
         let name = name.to_owned();
         links.retain(|it| it.volumes.contains_key(&name));
         threads::spawn(async move { order(&links, &name, Check::Timestamps).await }).detach();
@@ -43,7 +43,7 @@ impl Replication {
         let began = Instant::now();
         loop {
             let (mut links, record) = {
-                let table = lock(&self.0.table);
+                let table = lock(&self.shared.table);
                 (
                     table.senders.clone(),
                     table.orders.volumes.get(name).cloned().unwrap_or_default(),

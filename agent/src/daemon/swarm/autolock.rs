@@ -49,17 +49,17 @@ impl PendingKeyChanges {
 
 impl Swarm {
     pub(super) fn is_locked(&self) -> bool {
-        lock(&self.0.identity).is_locked()
+        lock(&self.shared.identity).is_locked()
     }
 
     /// Returns what is damaged and what to do, if this node is locked because its key is lost.
     pub(super) fn key_loss(&self) -> Option<String> {
-        lock(&self.0.identity).key_loss().map(str::to_owned)
+        lock(&self.shared.identity).key_loss().map(str::to_owned)
     }
 
     /// Returns whether this node's keys are encrypted on its disk.
     pub(crate) fn has_autolock(&self) -> bool {
-        let identity = lock(&self.0.identity);
+        let identity = lock(&self.shared.identity);
         let setting = identity.autolock();
         setting.map_or(identity.key_loss().is_none(), |it| it.key.is_some())
     }
@@ -69,7 +69,7 @@ impl Swarm {
         if desired.is_none() && rekeyed.is_none() {
             return;
         }
-        let mut pending = lock(&self.0.pending_encryption);
+        let mut pending = lock(&self.shared.pending_encryption);
         if let Some(desired) = desired {
             pending.push(desired);
         }
@@ -83,12 +83,12 @@ impl Swarm {
     /// Wakes the task that writes pending key changes.
     pub(super) fn wake_key_writer(&self) {
         // One pending wake-up is enough.
-        let _ = self.0.encryption_wake.0.try_send(());
+        let _ = self.shared.encryption_wake.0.try_send(());
     }
 
     /// Writes pending key changes, retrying on errors. Runs for the lifetime of the agent.
     pub(super) async fn run_key_writer(self) {
-        while self.0.encryption_wake.1.recv().await.is_ok() {
+        while self.shared.encryption_wake.1.recv().await.is_ok() {
             while let Err(error) = self.write_key_changes().await {
                 log::error!("this node's keys: {error}; trying again");
                 smol::Timer::after(RETRY_DELAY).await;
@@ -97,16 +97,16 @@ impl Swarm {
     }
 
     async fn write_key_changes(&self) -> Result<()> {
-        let rekeyed = lock(&self.0.pending_encryption).rekeyed.clone();
+        let rekeyed = lock(&self.shared.pending_encryption).rekeyed.clone();
         if let Some(key) = rekeyed {
             let done = key.clone();
             self.update_vault(move |vault| vault.drop_old_log_keys(&done))
                 .await?;
-            let mut pending = lock(&self.0.pending_encryption);
+            let mut pending = lock(&self.shared.pending_encryption);
             pending.rekeyed.take_if(|last| *last == key);
         }
         loop {
-            let desired = lock(&self.0.pending_encryption).locks.front().cloned();
+            let desired = lock(&self.shared.pending_encryption).locks.front().cloned();
             let Some(desired) = desired else {
                 return Ok(());
             };
@@ -115,7 +115,7 @@ impl Swarm {
                 return Ok(());
             }
             self.apply_lock(desired.clone()).await?;
-            let mut pending = lock(&self.0.pending_encryption);
+            let mut pending = lock(&self.shared.pending_encryption);
             pending.locks.pop_front_if(|front| *front == desired);
         }
     }
@@ -128,10 +128,10 @@ impl Swarm {
     ) -> Result<T> {
         let swarm = self.clone();
         skep_base::threads::unblock(move || {
-            let _changing = lock(&swarm.0.secrets);
-            let mut vault = lock(&swarm.0.identity).vault();
+            let _changing = lock(&swarm.shared.secrets);
+            let mut vault = lock(&swarm.shared.identity).vault();
             let done = change(&mut vault)?;
-            lock(&swarm.0.identity).set_vault(vault);
+            lock(&swarm.shared.identity).set_vault(vault);
             Ok::<_, Error>(done)
         })
         .await
@@ -165,12 +165,12 @@ impl Swarm {
     pub(super) async fn wait_for_keys(&self) -> Result<()> {
         let deadline = Instant::now() + WRITE_TIMEOUT;
         loop {
-            let view = self.0.engine.view(|view| {
+            let view = self.shared.engine.view(|view| {
                 let is_manager = view.is_manager();
                 is_manager.then(|| view.state().lock().key.clone())
             });
             let desired = view.await;
-            let current = lock(&self.0.identity)
+            let current = lock(&self.shared.identity)
                 .autolock()
                 .map(|current| current.key.clone());
             if desired.is_none() || desired == current {
@@ -187,9 +187,9 @@ impl Swarm {
 
     /// Handles `swarm unlock`.
     pub(crate) async fn unlock(&self, text: &str) -> Result<()> {
-        let _guard = self.0.membership_lock.lock().await;
+        let _guard = self.shared.membership_lock.lock().await;
         if !self.is_locked() {
-            let is_manager = self.0.engine.view(|view| view.is_manager()).await;
+            let is_manager = self.shared.engine.view(|view| view.is_manager()).await;
             return Err(match (self.membership(), is_manager) {
                 (None, _) => Error::unavailable(NOT_A_MANAGER),
                 (Some(_), true) => Error::conflict("swarm is not locked"),
@@ -202,15 +202,15 @@ impl Swarm {
         let key = parse_unlock_key(text)?.ok_or_else(wrong_key_error)?;
         let swarm = self.clone();
         skep_base::threads::unblock(move || {
-            let _changing = lock(&swarm.0.secrets);
-            lock(&swarm.0.identity).unlock(&key)
+            let _changing = lock(&swarm.shared.secrets);
+            lock(&swarm.shared.identity).unlock(&key)
         })
         .await?;
         if let Err(error) = self.send_keys_to_engine().await {
             let swarm = self.clone();
             skep_base::threads::unblock(move || {
-                let _changing = lock(&swarm.0.secrets);
-                lock(&swarm.0.identity).relock();
+                let _changing = lock(&swarm.shared.secrets);
+                lock(&swarm.shared.identity).relock();
             })
             .await;
             return Err(error.context("swarm component could not be started"));
@@ -223,11 +223,11 @@ impl Swarm {
     /// Gives the engine this node's current keys.
     pub(super) async fn send_keys_to_engine(&self) -> Result<()> {
         let (keys, node) = {
-            let identity = lock(&self.0.identity);
+            let identity = lock(&self.shared.identity);
             (identity.log_keys(), identity.key()?)
         };
         match keys {
-            Some(keys) => self.0.engine.unlock(keys, node).await,
+            Some(keys) => self.shared.engine.unlock(keys, node).await,
             None => Ok(()),
         }
     }

@@ -20,15 +20,15 @@ struct EngineStatus {
 impl Swarm {
     /// Returns this node's current description.
     pub(crate) fn description(&self) -> NodeDescription {
-        let mut description = self.0.description.clone();
+        let mut description = self.shared.description.clone();
         description.hostname = self.hostname();
-        for (key, value) in lock(&self.0.labels).clone() {
+        for (key, value) in lock(&self.shared.labels).clone() {
             // The user's labels override measured ones, except for the devices label.
             if key == DEVICES_LABEL || !description.engine.labels.contains_key(&key) {
                 description.engine.labels.insert(key, value);
             }
         }
-        if let Some(member) = lock(&self.0.identity).member() {
+        if let Some(member) = lock(&self.shared.identity).member() {
             match tls_description(&member.ca_certs_pem, &member.chain_pem) {
                 Ok(tls) => description.tls = tls,
                 Err(error) => log::error!("failed to read this node's certificate: {error}"),
@@ -38,17 +38,17 @@ impl Swarm {
     }
 
     pub(crate) fn hostname(&self) -> String {
-        lock(&self.0.hostname).clone()
+        lock(&self.shared.hostname).clone()
     }
 
     /// Reads the node's labels and name again, and reports a change.
     pub(crate) async fn measure_labels(&self) {
-        let run_dir = self.0.flags.run_dir.clone();
-        let memory = self.0.description.resources.memory_bytes;
+        let run_dir = self.shared.flags.run_dir.clone();
+        let memory = self.shared.description.resources.memory_bytes;
         let current = skep_base::threads::unblock(move || labels::measure(&run_dir, memory)).await;
-        let before = std::mem::replace(&mut *lock(&self.0.labels), current.clone());
-        let name = info::node_name(&self.0.flags);
-        let old_name = std::mem::replace(&mut *lock(&self.0.hostname), name.clone());
+        let before = std::mem::replace(&mut *lock(&self.shared.labels), current.clone());
+        let name = info::node_name(&self.shared.flags);
+        let old_name = std::mem::replace(&mut *lock(&self.shared.hostname), name.clone());
         if before != current || old_name != name {
             self.send_description().await;
         }
@@ -77,7 +77,7 @@ impl Swarm {
         let Some(member) = member else {
             return self.non_member_facts();
         };
-        let status = self.0.engine.view(engine_status).await;
+        let status = self.shared.engine.view(engine_status).await;
         let mut managers = status.managers;
         if managers.is_empty() {
             let known = member.managers.iter();
@@ -88,7 +88,7 @@ impl Swarm {
         let error = match self.is_removed() {
             true => WAS_REMOVED.to_owned(),
             false => {
-                let trouble = lock(&self.0.last_error).clone();
+                let trouble = lock(&self.shared.last_error).clone();
                 trouble.or(status.error).unwrap_or_default()
             }
         };
@@ -97,7 +97,7 @@ impl Swarm {
                 true => SwarmState::Active,
                 false => SwarmState::Error,
             },
-            node_id: lock(&self.0.identity).node.0.clone(),
+            node_id: lock(&self.shared.identity).node.0.clone(),
             node_addr: member.addr.ip().to_string(),
             manager: status.is_manager,
             error,
@@ -107,7 +107,7 @@ impl Swarm {
 
     /// Returns the status of a node that is not in a swarm, or is still joining one.
     fn non_member_facts(&self) -> SwarmInfo {
-        match &*lock(&self.0.joining) {
+        match &*lock(&self.shared.joining) {
             JoinState::Idle => SwarmInfo::default(),
             JoinState::Failed(reason) => SwarmInfo {
                 error: reason.clone(),
@@ -134,7 +134,7 @@ impl Swarm {
             return Leadership::NoSwarm;
         }
         let leadership = self
-            .0
+            .shared
             .engine
             .view(|view| (view.is_leader(), view.leader()))
             .await;
@@ -146,13 +146,13 @@ impl Swarm {
     }
 
     pub(crate) async fn barrier(&self) -> Result<()> {
-        self.0.engine.request(Request::Barrier).await.map(drop)
+        self.shared.engine.request(Request::Barrier).await.map(drop)
     }
 
     /// Returns the node that has the given task or container, unless it is this node.
     pub(crate) async fn locate(&self, name_or_id: &str) -> Option<Contact> {
         let name_or_id = name_or_id.trim_start_matches('/').to_owned();
-        self.0
+        self.shared
             .engine
             .view(move |view| locate_task(view, &name_or_id))
             .await

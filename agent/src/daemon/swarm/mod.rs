@@ -43,7 +43,9 @@ use std::sync::{Arc, Mutex};
 
 /// A cloneable handle to this node's swarm membership state.
 #[derive(Clone)]
-pub(super) struct Swarm(Arc<Shared>);
+pub(super) struct Swarm {
+    shared: Arc<Shared>,
+}
 
 struct Shared {
     flags: Flags,
@@ -104,43 +106,46 @@ impl Swarm {
         services: PeerServices,
     ) -> Self {
         let identity = Arc::new(Mutex::new(identity));
-        let swarm = Self(Arc::new(Shared {
-            flags: flags.clone(),
-            ca: ca::CertificateAuthority::new(engine.clone(), identity.clone()),
-            engine,
-            labels: Mutex::new(super::host::labels::measure(
-                &flags.run_dir,
-                description.resources.memory_bytes,
-            )),
-            hostname: Mutex::new(description.hostname.clone()),
-            description,
-            identity,
-            secrets: Mutex::default(),
-            endpoint: services.endpoint,
-            addresses: Mutex::default(),
-            streams: services.streams,
-            key_clients: services.key_clients,
-            forwarders: services.forwarders,
-            image_sharing: services.image_sharing,
-            secret_transfer: services.secret_transfer,
-            replication: services.replication,
-            joining: Mutex::default(),
-            removal: Mutex::default(),
-            renewal: Mutex::default(),
-            last_error: Mutex::default(),
-            trust: Mutex::default(),
-            renewal_wake: bounded(1),
-            pending_encryption: Mutex::default(),
-            encryption_wake: bounded(1),
-            membership_lock: smol::lock::Mutex::new(()),
-        }));
+        let swarm = Self {
+            shared: Arc::new(Shared {
+                flags: flags.clone(),
+                ca: ca::CertificateAuthority::new(engine.clone(), identity.clone()),
+                engine,
+                labels: Mutex::new(super::host::labels::measure(
+                    &flags.run_dir,
+                    description.resources.memory_bytes,
+                )),
+                hostname: Mutex::new(description.hostname.clone()),
+                description,
+                identity,
+                secrets: Mutex::default(),
+                endpoint: services.endpoint,
+                addresses: Mutex::default(),
+                streams: services.streams,
+                key_clients: services.key_clients,
+                forwarders: services.forwarders,
+                image_sharing: services.image_sharing,
+                secret_transfer: services.secret_transfer,
+                replication: services.replication,
+                joining: Mutex::default(),
+                removal: Mutex::default(),
+                renewal: Mutex::default(),
+                last_error: Mutex::default(),
+                trust: Mutex::default(),
+                renewal_wake: bounded(1),
+                pending_encryption: Mutex::default(),
+                encryption_wake: bounded(1),
+                membership_lock: smol::lock::Mutex::new(()),
+            }),
+        };
         swarm.install_frame_sender();
         swarm
     }
 
     /// Starts the background tasks and, unless this node is locked, connects to the swarm.
     pub(super) fn start(&self) {
-        *lock(&self.0.addresses) = peer::advertise_addr::NodeAddrs::load(&self.0.flags.data_dir);
+        *lock(&self.shared.addresses) =
+            peer::advertise_addr::NodeAddrs::load(&self.shared.flags.data_dir);
         skep_base::threads::spawn(self.clone().run_key_writer()).detach();
         if !self.is_locked() {
             self.connect();
@@ -176,14 +181,17 @@ impl Swarm {
     pub(super) async fn update_swarm(&self, mut request: Request) -> Result<RequestReply> {
         let next = match &mut request {
             Request::SwarmUpdate { spec, .. } => {
-                self.0.ca.requested_rotation(&mut spec.ca_config).await?
+                self.shared
+                    .ca
+                    .requested_rotation(&mut spec.ca_config)
+                    .await?
             }
             _ => None,
         };
-        let answer = self.0.engine.request(request).await?;
+        let answer = self.shared.engine.request(request).await?;
         if let Some(rotate) = next {
             let request = Request::CaRotate(Box::new(rotate));
-            self.0.engine.request(request).await?;
+            self.shared.engine.request(request).await?;
             log::info!("rotating the swarm's root certificate");
             self.wake_renewal();
         }
@@ -192,7 +200,7 @@ impl Swarm {
     }
 
     fn membership(&self) -> Option<Membership> {
-        lock(&self.0.identity).member().cloned()
+        lock(&self.shared.identity).member().cloned()
     }
 
     /// Stores a membership durably and starts presenting it to peers. The caller must hold the
@@ -200,11 +208,11 @@ impl Swarm {
     async fn store_membership(&self, member: Membership) -> Result<()> {
         let swarm = self.clone();
         skep_base::threads::unblock(move || {
-            let Some(entry) = lock(&swarm.0.identity).prepare_membership(member)? else {
+            let Some(entry) = lock(&swarm.shared.identity).prepare_membership(member)? else {
                 return Ok(());
             };
             entry.write()?;
-            lock(&swarm.0.identity).commit_membership(entry);
+            lock(&swarm.shared.identity).commit_membership(entry);
             Ok::<(), Error>(())
         })
         .await?;
@@ -216,11 +224,11 @@ impl Swarm {
 
     fn wake_renewal(&self) {
         // One pending wake-up is enough.
-        let _ = self.0.renewal_wake.0.try_send(());
+        let _ = self.shared.renewal_wake.0.try_send(());
     }
 
     async fn send_input(&self, input: impl Into<AnyInput>) {
-        self.0.engine.send(Message::input(input)).await;
+        self.shared.engine.send(Message::input(input)).await;
     }
 }
 

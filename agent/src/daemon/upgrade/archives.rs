@@ -30,8 +30,8 @@ fn settled_version(view: View<'_>) -> Option<u64> {
 
 /// Keeps exactly the archives that the stored upgrade needs. Never returns.
 pub(super) async fn keep(node: Node) {
-    let engine = &node.0.engine;
-    let dir = node.0.installer.binaries.archives();
+    let engine = &node.subsystems.engine;
+    let dir = node.subsystems.installer.binaries.archives();
     let mut kept: BTreeMap<Digest, PinnedBlob> = BTreeMap::new();
     let mut handled = None;
     let mut delay = RETRY_DELAY_MIN;
@@ -81,7 +81,7 @@ async fn add(
     if kept.contains_key(&digest) {
         return Ok(());
     }
-    let store = node.0.images.clone();
+    let store = node.subsystems.images.clone();
     let path = dir.join(digest.hex());
     let file = path.clone();
     let restored = unblock(move || {
@@ -123,10 +123,10 @@ fn save(blob: &PinnedBlob, dir: &Path, path: &Path) -> Result<()> {
 
 /// Returns an archive in the image store. Fetches it from the managers unless it is there.
 pub(super) async fn fetch(node: &Node, archive: &ReleaseArchive) -> Result<PinnedBlob> {
-    let store = node.0.images.clone();
+    let store = node.subsystems.images.clone();
     let digest = archive.digest.parse()?;
     let blob = unblock(move || store.pin_blob(digest)).await;
-    let sharing = &node.0.image_sharing;
+    let sharing = &node.subsystems.image_sharing;
     let fetched = sharing.download_from_managers(digest, archive.size).await;
     unblock(move || fetched.map(|()| blob)).await
 }

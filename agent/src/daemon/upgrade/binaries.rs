@@ -82,24 +82,28 @@ impl Record {
 /// The directory `upgrade` in the data directory. It exists only after a node's first upgrade. All
 /// methods block.
 #[derive(Clone)]
-pub(super) struct Binaries(PathBuf);
+pub(super) struct Binaries {
+    dir: PathBuf,
+}
 
 impl Binaries {
     pub(super) fn new(data_dir: &Path) -> Self {
-        Self(data_dir.join("upgrade"))
+        Self {
+            dir: data_dir.join("upgrade"),
+        }
     }
 
     pub(super) fn path(&self, binary: &Digest) -> PathBuf {
-        self.0.join("bin").join(binary.hex()).join("skep")
+        self.dir.join("bin").join(binary.hex()).join("skep")
     }
 
     pub(super) fn archives(&self) -> PathBuf {
-        self.0.join("archives")
+        self.dir.join("archives")
     }
 
     /// Reads the record. Without a readable one, the node runs its installed binary.
     pub(super) fn read(&self) -> Record {
-        let path = self.0.join("record");
+        let path = self.dir.join("record");
         let record = disk::read_record(&path).inspect_err(|error| {
             log::error!("upgrades are ignored: {error}");
             skep_base::damage::report(&path, LOST_HINT);
@@ -108,7 +112,7 @@ impl Binaries {
     }
 
     pub(super) fn write(&self, record: &Record) -> Result<()> {
-        disk::write_record(&self.0.join("record"), record, Durability::Synced)
+        disk::write_record(&self.dir.join("record"), record, Durability::Synced)
     }
 
     /// Stores the binary of an archive durably, and returns its digest.
@@ -116,8 +120,8 @@ impl Binaries {
     /// # Errors
     /// Fails if the archive does not match `expected`, or is for another architecture.
     pub(super) fn add(&self, archive: impl Read, expected: Digest) -> Result<Digest> {
-        let temp = self.0.join("bin/new");
-        create_dirs(&self.0.join("bin"))?;
+        let temp = self.dir.join("bin/new");
+        create_dirs(&self.dir.join("bin"))?;
         let mut options = File::options();
         options.write(true).create(true).truncate(true);
         let file = options.mode(BINARY_MODE).open(&temp);
@@ -149,7 +153,7 @@ impl Binaries {
     pub(super) fn prune(&self, record: &Record) {
         let trial = record.trial.as_ref().map(|trial| trial.binary);
         let kept: Vec<Digest> = record.current.into_iter().chain(trial).collect();
-        remove_except(&self.0.join("bin"), &kept);
+        remove_except(&self.dir.join("bin"), &kept);
     }
 }
 

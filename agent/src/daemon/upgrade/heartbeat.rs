@@ -18,7 +18,7 @@ pub(super) fn start(node: &Node) {
         if let Err(error) = talk_to_supervisor(&node).await {
             log::error!("lost the supervisor of this binary's trial: {error}");
         }
-        node.0.installer.request_exit();
+        node.subsystems.installer.request_exit();
     };
     spawn(run).detach();
 }
@@ -31,7 +31,7 @@ async fn talk_to_supervisor(node: &Node) -> io::Result<()> {
 }
 
 async fn beat(node: &Node, mut socket: UnixStream) -> io::Result<()> {
-    let needs_peers = node.0.installer.needs_peers().await;
+    let needs_peers = node.subsystems.installer.needs_peers().await;
     let works = move |view: View<'_>| view.is_connected() && (!needs_peers || has_peers(view));
     loop {
         smol::Timer::after(Duration::from_millis(BEAT_INTERVAL_MS)).await;

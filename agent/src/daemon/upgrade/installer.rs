@@ -107,7 +107,7 @@ impl Installer {
                 spec: order.spec,
                 binary,
                 log_version: skep_control::state::VERSION,
-                had_peers: node.0.engine.view(heartbeat::has_peers).await,
+                had_peers: node.subsystems.engine.view(heartbeat::has_peers).await,
             }),
             ..state.record.clone()
         };
@@ -184,7 +184,7 @@ async fn stage(
     skep_api::verify_release(node, spec).await?;
     let digest = archive.digest.parse()?;
     let blob = archives::fetch(node, archive).await?;
-    let binaries = node.0.installer.binaries.clone();
+    let binaries = node.subsystems.installer.binaries.clone();
     unblock(move || {
         binaries.prune(&record);
         let added = binaries.add(blob.open()?, digest);

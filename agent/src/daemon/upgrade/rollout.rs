@@ -38,7 +38,7 @@ pub(super) async fn run(node: Node) {
         let is_due = move |view: View<'_>| {
             (view.is_leader() && view.state().upgrade_version() != resting).then_some(())
         };
-        node.0.engine.wait_for(is_due).await;
+        node.subsystems.engine.wait_for(is_due).await;
         resting = drive(&node).await.unwrap_or(0);
         smol::Timer::after(ROUND_INTERVAL).await;
     }
@@ -49,17 +49,22 @@ pub(super) async fn run(node: Node) {
 async fn drive(node: &Node) -> Option<u64> {
     let mut turns = BTreeMap::new();
     loop {
-        let (version, rollout) = node.0.engine.view(read).await?;
+        let (version, rollout) = node.subsystems.engine.view(read).await?;
         let upgrade = &rollout.upgrade;
         let answers = ask_all(node, &rollout, &mut turns).await;
         // The members may have changed while the nodes were asked.
-        let (latest, current) = node.0.engine.view(read).await?;
+        let (latest, current) = node.subsystems.engine.view(read).await?;
         if latest != version {
             continue;
         }
         if let Some(nodes) = current.advance(&answers) {
             let request = Box::new(UpgradeRequest::Advance { version, nodes });
-            match node.0.engine.request(Operation::Upgrade(request)).await {
+            match node
+                .subsystems
+                .engine
+                .request(Operation::Upgrade(request))
+                .await
+            {
                 Ok(_) => continue,
                 Err(error) => log::warn!("the upgrade's progress is not stored: {error}"),
             }
@@ -84,7 +89,7 @@ async fn ask_all(
     let mut requests = Vec::new();
     for (to, order) in orders {
         let archives = order.spec.archives.iter();
-        let grants = archives.map(|it| node.0.image_sharing.grant(&to, &it.digest));
+        let grants = archives.map(|it| node.subsystems.image_sharing.grant(&to, &it.digest));
         let turn = Turn {
             answered: turns.get(&to).map_or_else(monotonic, |turn| turn.answered),
             _grants: grants.collect(),
@@ -109,8 +114,8 @@ async fn ask_all(
 
 async fn ask(node: Node, to: NodeId, order: UpgradeOrder) -> Option<UpgradeReport> {
     let locate = move |view: View<'_>| (view.node_id() == Some(&to), view.contact(&to));
-    let contact = match node.0.engine.view(locate).await {
-        (true, _) => return Some(node.0.installer.obey(&node, order).await),
+    let contact = match node.subsystems.engine.view(locate).await {
+        (true, _) => return Some(node.subsystems.installer.obey(&node, order).await),
         (false, contact) => contact?,
     };
     let report = skep_api::send_upgrade_order(&node, &contact, &order).await;

@@ -63,7 +63,9 @@ fn disk_of(device: &Path) -> io::Result<PathBuf> {
 }
 
 /// A mounted partition. It is unmounted on drop.
-pub(super) struct Mounted(PathBuf);
+pub(super) struct Mounted {
+    mount_point: PathBuf,
+}
 
 impl Mounted {
     /// Moves this thread into a new mount namespace, and mounts `device` read-only there.
@@ -78,7 +80,11 @@ impl Mounted {
         mount::mount_change("/", one_way).map_err(failed)?;
         for file_system in FILE_SYSTEMS {
             match mount::mount(device, mount_point, file_system, READ_ONLY, None) {
-                Ok(()) => return Ok(Self(mount_point.to_owned())),
+                Ok(()) => {
+                    return Ok(Self {
+                        mount_point: mount_point.to_owned(),
+                    });
+                }
                 // The partition has another file system, or the kernel lacks this one.
                 Err(Errno::INVAL | Errno::NODEV) => {}
                 Err(errno) => return Err(failed(errno)),
@@ -91,23 +97,23 @@ impl Mounted {
     }
 
     pub(super) fn path(&self) -> &Path {
-        &self.0
+        &self.mount_point
     }
 
     /// Makes the partition writable while `write` runs.
     pub(super) fn write(&self, write: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
-        mount::mount_remount(&self.0, UNTRUSTED, "")?;
+        mount::mount_remount(&self.mount_point, UNTRUSTED, "")?;
         let written = write();
         // This also flushes the directory.
-        mount::mount_remount(&self.0, READ_ONLY, "")?;
+        mount::mount_remount(&self.mount_point, READ_ONLY, "")?;
         written
     }
 }
 
 impl Drop for Mounted {
     fn drop(&mut self) {
-        if let Err(errno) = mount::unmount(&self.0, UnmountFlags::DETACH) {
-            log::warn!("failed to unmount {}: {errno}", self.0.display());
+        if let Err(errno) = mount::unmount(&self.mount_point, UnmountFlags::DETACH) {
+            log::warn!("failed to unmount {}: {errno}", self.mount_point.display());
         }
     }
 }

@@ -31,14 +31,16 @@ pub(super) struct SimNetwork {
 pub(super) const CLONE_OFFSET: usize = 100;
 
 /// Fake keys: the signature is a checksum and the public key is the node ID.
-struct TestKeys(NodeId);
+struct TestKeys {
+    node: NodeId,
+}
 
 impl Keys for TestKeys {
     fn sign(&self, bytes: &[u8]) -> Vec<u8> {
         crc32c::crc32c(bytes).to_le_bytes().to_vec()
     }
     fn public(&self) -> Vec<u8> {
-        self.0.as_str().into()
+        self.node.as_str().into()
     }
     fn verify(&self, node: &NodeId, public: &[u8], bytes: &[u8], signature: &[u8]) -> bool {
         node.as_str().as_bytes() == public && self.sign(bytes) == signature
@@ -165,7 +167,11 @@ impl SimNetwork {
         };
         let mut node = TestNode::start_with_config(config, recovered, self.now);
         if self.has_gossip {
-            let keys = move || Box::new(TestKeys(node_id_of(&id(number)))) as Box<dyn Keys>;
+            let keys = move || {
+                Box::new(TestKeys {
+                    node: node_id_of(&id(number)),
+                }) as Box<dyn Keys>
+            };
             node.engine.gossip_with(Box::new(keys));
             node.input(Input::Wake);
         }

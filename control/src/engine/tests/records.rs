@@ -11,7 +11,7 @@ impl SimNetwork {
         let node = self.node(number);
         let state = &node.engine.state;
         let change: Option<Change> = match text {
-            Some(text) => state.put_record("a", &Note(text.into())).unwrap(),
+            Some(text) => state.put_record("a", &Note { text: text.into() }).unwrap(),
             None => state.remove_record::<Note>("a"),
         };
         let now = node.now;
@@ -34,7 +34,7 @@ impl SimNetwork {
 #[test]
 fn changes_reach_the_workers_and_the_events_also_under_the_next_leader() {
     let mut net = SimNetwork::cluster(3, 1);
-    let note = |text: &str| Some(Note(text.into()));
+    let note = |text: &str| Some(Note { text: text.into() });
     assert_eq!(net.change_note(1, Some("one")), note("one"));
     assert_eq!(net.node(1).engine.view().node_record("a"), note("one"));
     net.isolate(1);

@@ -3,6 +3,7 @@
 use super::*;
 
 #[test]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 fn secrets_and_configs_are_validated_and_served_only_to_nodes_that_use_them() {
     let mut node = TestNode::with_swarm();
     let spec = |name: &str, data: &[u8]| {

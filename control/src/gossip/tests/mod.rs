@@ -558,7 +558,7 @@ fn the_cluster_converges_after_random_faults() {
 #[test]
 fn a_signed_record_round_trips_through_a_full_delta() {
     let record = Record::sign(
-        &FakeKeys(node_id(1)),
+        &FakeKeys { node: node_id(1) },
         &node_id(1),
         Stamp {
             epoch: 0,
@@ -568,7 +568,11 @@ fn a_signed_record_round_trips_through_a_full_delta() {
         &Addenda::default(),
     );
     assert_eq!(
-        Record::merge(&FakeKeys(node_id(2)), None, &record.full_delta(&node_id(1))),
+        Record::merge(
+            &FakeKeys { node: node_id(2) },
+            None,
+            &record.full_delta(&node_id(1))
+        ),
         super::record::MergeOutcome::Updated(Box::new(record))
     );
 }
@@ -579,7 +583,7 @@ fn link_mtu_is_unknown_unless_the_record_has_it() {
         let mut body = body(1);
         body.condition.link_mtu = link_mtu;
         let record = Record::sign(
-            &FakeKeys(node_id(1)),
+            &FakeKeys { node: node_id(1) },
             &node_id(1),
             Stamp::default(),
             &body,
@@ -596,7 +600,7 @@ fn listeners_decode_both_alone_and_with_the_body() {
     let mut body = body(1);
     let sign = |body: &Body| {
         Record::sign(
-            &FakeKeys(node_id(1)),
+            &FakeKeys { node: node_id(1) },
             &node_id(1),
             Stamp::default(),
             body,

@@ -12,12 +12,14 @@ use std::net::SocketAddr;
 const OVERHEAD: usize = 60;
 
 /// Fake keys, whose signature is a hash of the node ID and the data.
-pub(super) struct FakeKeys(pub NodeId);
+pub(super) struct FakeKeys {
+    pub node: NodeId,
+}
 
 impl Keys for FakeKeys {
     fn sign(&self, bytes: &[u8]) -> Vec<u8> {
         let mut sum = 7u64;
-        for byte in self.0.0.bytes().chain(bytes.iter().copied()) {
+        for byte in self.node.0.bytes().chain(bytes.iter().copied()) {
             sum = sum
                 .wrapping_mul(1_099_511_628_211)
                 .wrapping_add(u64::from(byte));
@@ -27,12 +29,12 @@ impl Keys for FakeKeys {
         long
     }
     fn public(&self) -> Vec<u8> {
-        let mut long = self.0.0.clone().into_bytes();
+        let mut long = self.node.0.clone().into_bytes();
         long.resize(32, 0);
         long
     }
     fn verify(&self, node: &NodeId, public: &[u8], bytes: &[u8], signature: &[u8]) -> bool {
-        let owner = Self(node.clone());
+        let owner = Self { node: node.clone() };
         owner.public() == public && owner.sign(bytes) == signature
     }
 }
@@ -179,7 +181,9 @@ impl SimNetwork {
         let mut seed = [0u8; 32];
         seed[..8].copy_from_slice(&self.rng.next_u64().to_le_bytes());
         let host = &mut self.nodes[n];
-        let keys = Box::new(FakeKeys(host.contact.node.clone()));
+        let keys = Box::new(FakeKeys {
+            node: host.contact.node.clone(),
+        });
         host.gossip = Some(Gossip::new(self.now, host.contact.clone(), 0, seed, keys));
         host.up.clear();
         self.collect_output(n);

@@ -7,16 +7,21 @@ use std::collections::BTreeMap;
 
 /// A monotonic time in milliseconds. Unlike [`Millis`], it can lie before the leader's boot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Synced(i64);
+#[serde(transparent)]
+pub struct Synced {
+    millis: i64,
+}
 
 impl Synced {
     pub fn ago(now: Millis, age_ms: u64) -> Self {
-        Self(now.0.cast_signed().saturating_sub_unsigned(age_ms))
+        Self {
+            millis: now.0.cast_signed().saturating_sub_unsigned(age_ms),
+        }
     }
 
     /// Returns the lag at `time`, in milliseconds.
     pub fn lag_at(self, time: Millis) -> u64 {
-        u64::try_from(time.0.cast_signed().saturating_sub(self.0)).unwrap_or(0)
+        u64::try_from(time.0.cast_signed().saturating_sub(self.millis)).unwrap_or(0)
     }
 }
 

@@ -195,7 +195,9 @@ impl Eligibility {
 
 /// A spread preference: the label whose values tasks are spread across.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Spread(Attribute);
+pub(crate) struct Spread {
+    attribute: Attribute,
+}
 
 impl Spread {
     /// Returns the spread preferences that name a label. Others are ignored, as in Docker.
@@ -212,13 +214,13 @@ impl Spread {
                     Attribute::NodeLabel(_) | Attribute::EngineLabel(_)
                 )
             })
-            .map(Self)
+            .map(|attribute| Self { attribute })
             .collect()
     }
 
     /// Returns the node's value for the label, or an empty string.
     pub(crate) fn value<'a>(&self, node: &'a Node) -> &'a str {
-        let found = match &self.0 {
+        let found = match &self.attribute {
             Attribute::NodeLabel(label) => node.spec.labels.get(label),
             Attribute::EngineLabel(label) => node.description.engine.labels.get(label),
             _ => None,

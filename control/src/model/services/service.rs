@@ -566,11 +566,18 @@ mod tests {
     use super::*;
 
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
-    struct CurrentLayout(#[serde(with = "privileges")] Option<Privileges>, u8);
+    struct CurrentLayout {
+        #[serde(with = "privileges")]
+        privileges: Option<Privileges>,
+        next_field: u8,
+    }
 
     /// The layout of log version 1.
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
-    struct V1Layout(Option<V1Privileges>, u8);
+    struct V1Layout {
+        privileges: Option<V1Privileges>,
+        next_field: u8,
+    }
 
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     struct V1Privileges {
@@ -585,7 +592,16 @@ mod tests {
 
     #[test]
     fn privileges_keep_the_v1_encoding_unless_newer_fields_are_set() {
-        assert_eq!(encode(&CurrentLayout(None, 7)), encode(&V1Layout(None, 7)));
+        assert_eq!(
+            encode(&CurrentLayout {
+                privileges: None,
+                next_field: 7
+            }),
+            encode(&V1Layout {
+                privileges: None,
+                next_field: 7
+            })
+        );
         let seccomp = Some(SeccompOpts {
             mode: "custom".into(),
             profile: "e30=".into(),
@@ -594,21 +610,24 @@ mod tests {
             disable: true,
             ..SelinuxContext::default()
         });
-        let v1 = V1Layout(
-            Some(V1Privileges {
+        let v1 = V1Layout {
+            privileges: Some(V1Privileges {
                 no_new_privileges: true,
                 seccomp: seccomp.clone(),
                 selinux_context: selinux_context.clone(),
             }),
-            7,
-        );
+            next_field: 7,
+        };
         let mut privileges = Privileges {
             no_new_privileges: true,
             seccomp,
             selinux_context,
             ..Privileges::default()
         };
-        let current = CurrentLayout(Some(privileges.clone()), 7);
+        let current = CurrentLayout {
+            privileges: Some(privileges.clone()),
+            next_field: 7,
+        };
         assert_eq!(encode(&current), encode(&v1));
         assert_eq!(postcard::from_bytes(&encode(&v1)), Ok(current));
 
@@ -616,7 +635,10 @@ mod tests {
             file: "spec.json".into(),
             ..CredentialSpec::default()
         });
-        let extended = CurrentLayout(Some(privileges), 7);
+        let extended = CurrentLayout {
+            privileges: Some(privileges),
+            next_field: 7,
+        };
         assert!(postcard::from_bytes::<V1Layout>(&encode(&extended)).is_err());
         assert_eq!(postcard::from_bytes(&encode(&extended)), Ok(extended));
     }

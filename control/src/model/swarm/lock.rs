@@ -8,14 +8,17 @@ pub const UNLOCK_KEY_BYTES: usize = 32;
 
 /// The random key that decrypts a manager's data on disk. Shown only on explicit request.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct UnlockKey([u8; UNLOCK_KEY_BYTES]);
+#[serde(transparent)]
+pub struct UnlockKey {
+    bytes: [u8; UNLOCK_KEY_BYTES],
+}
 
 impl UnlockKey {
     pub fn new(bytes: [u8; UNLOCK_KEY_BYTES]) -> Self {
-        Self(bytes)
+        Self { bytes }
     }
     pub fn bytes(&self) -> &[u8; UNLOCK_KEY_BYTES] {
-        &self.0
+        &self.bytes
     }
 }
 

@@ -11,7 +11,9 @@ const FAILURES_MAX: u32 = 5;
 const ROUND_MS: u64 = 30_000;
 
 /// The number of copies on each node.
-pub(super) struct Counts(BTreeMap<NodeId, usize>);
+pub(super) struct Counts {
+    by_node: BTreeMap<NodeId, usize>,
+}
 
 impl Counts {
     pub(super) fn of<'a>(records: impl Iterator<Item = &'a ReplicatedVolume>) -> Self {
@@ -19,7 +21,7 @@ impl Counts {
         for node in records.flat_map(ReplicatedVolume::nodes) {
             *counts.entry(node.clone()).or_default() += 1;
         }
-        Self(counts)
+        Self { by_node: counts }
     }
 }
 
@@ -84,7 +86,7 @@ pub(super) fn review(
             && let Some(node) = candidate(input, group, counts)
             && (sound.len() < wanted || group.allows(state, node))
         {
-            *counts.0.entry(node.id.clone()).or_default() += group.volumes.len();
+            *counts.by_node.entry(node.id.clone()).or_default() += group.volumes.len();
             replicas.push(node);
         }
     }
@@ -152,7 +154,7 @@ fn candidate<'a>(input: PlanInput<'a>, group: &Group<'_>, counts: &Counts) -> Op
             input.reaches.held_until(&it.id, input.now).is_some(),
             group.first().released.contains(&it.id),
             input.copy(&it.id, group.name()).is_none(),
-            counts.0.get(&it.id),
+            counts.by_node.get(&it.id),
         )
     })
 }

@@ -35,7 +35,9 @@ pub(crate) enum FlagOrder {
 
 /// All values of the flags given on a command line.
 #[derive(Debug, Default)]
-pub(crate) struct Flags(BTreeMap<&'static str, Vec<String>>);
+pub(crate) struct Flags {
+    values: BTreeMap<&'static str, Vec<String>>,
+}
 
 #[derive(Debug)]
 pub(crate) struct ParsedArgs {
@@ -45,19 +47,22 @@ pub(crate) struct ParsedArgs {
 
 /// A command-line error, with the message of Docker's parser.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct FlagError(pub(crate) String);
+pub(crate) struct FlagError {
+    pub(crate) message: String,
+}
 
 impl FlagError {
     /// Returns the error for an unknown flag.
     pub(crate) fn unknown(word: &str) -> Self {
         match word.strip_prefix("--") {
-            Some(long) => Self(format!(
-                "unknown flag: --{}",
-                long.split('=').next().unwrap_or(long)
-            )),
+            Some(long) => Self {
+                message: format!("unknown flag: --{}", long.split('=').next().unwrap_or(long)),
+            },
             None => {
                 let first = word.chars().nth(1).unwrap_or('-');
-                Self(format!("unknown shorthand flag: {first:?} in {word}"))
+                Self {
+                    message: format!("unknown shorthand flag: {first:?} in {word}"),
+                }
             }
         }
     }
@@ -67,9 +72,9 @@ impl FlagError {
             Some(short) => format!("-{short}, --{}", flag.long),
             None => format!("--{}", flag.long),
         };
-        Self(format!(
-            "invalid argument {value:?} for {name:?} flag: {reason}"
-        ))
+        Self {
+            message: format!("invalid argument {value:?} for {name:?} flag: {reason}"),
+        }
     }
 }
 
@@ -138,7 +143,7 @@ pub(crate) fn parse(
                 .map_err(|reason| FlagError::invalid_value(flag, value, &reason))?;
         }
         if !values.is_empty() {
-            flags.0.insert(flag.long, values);
+            flags.values.insert(flag.long, values);
         }
     }
     let operands = matches
@@ -193,8 +198,10 @@ fn to_flag_error(error: &clap::Error, table: &[Flag], args: &[String]) -> FlagEr
                 .next()
                 .unwrap_or_default();
             let hint = super::help::suggestion(word, "--", table.iter().map(|flag| flag.long));
-            let text = format!("{}\n{hint}", FlagError::unknown(&invalid_arg).0);
-            return FlagError(text.trim_end().to_owned());
+            let text = format!("{}\n{hint}", FlagError::unknown(&invalid_arg).message);
+            return FlagError {
+                message: text.trim_end().to_owned(),
+            };
         }
         let letter = invalid_arg.chars().nth(1).unwrap_or('-');
         let cluster = args
@@ -203,42 +210,48 @@ fn to_flag_error(error: &clap::Error, table: &[Flag], args: &[String]) -> FlagEr
             .map_or(invalid_arg.as_str(), String::as_str);
         // Report from the unknown letter on; the earlier letters were valid.
         let tail = cluster.find(letter).map_or("", |at| &cluster[at..]);
-        return FlagError(format!("unknown shorthand flag: {letter:?} in -{tail}"));
+        return FlagError {
+            message: format!("unknown shorthand flag: {letter:?} in -{tail}"),
+        };
     }
     // The remaining case is a missing value for the last argument.
     let last = args.last().map_or("", String::as_str);
     if last.starts_with("--") {
-        return FlagError(format!("flag needs an argument: {last}"));
+        return FlagError {
+            message: format!("flag needs an argument: {last}"),
+        };
     }
     let letter = last.chars().last().unwrap_or('-');
     if table.iter().any(|f| f.short == Some(letter)) && last.starts_with('-') {
-        return FlagError(format!("flag needs an argument: {letter:?} in -{letter}"));
+        return FlagError {
+            message: format!("flag needs an argument: {letter:?} in -{letter}"),
+        };
     }
-    FlagError(
-        error
+    FlagError {
+        message: error
             .to_string()
             .trim_start_matches("error: ")
             .lines()
             .next()
             .unwrap_or("")
             .to_owned(),
-    )
+    }
 }
 
 impl Flags {
     /// Whether no flag was given at all.
     pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.values.is_empty()
     }
 
     /// Whether the flag was given.
     pub(crate) fn changed(&self, long: &str) -> bool {
-        self.0.contains_key(long)
+        self.values.contains_key(long)
     }
 
     /// Returns the flag's last value.
     pub(crate) fn get(&self, long: &str) -> Option<&str> {
-        self.0
+        self.values
             .get(long)
             .and_then(|values| values.last())
             .map(String::as_str)
@@ -251,7 +264,7 @@ impl Flags {
 
     /// Returns all of the flag's values, in order.
     pub(crate) fn list(&self, long: &str) -> &[String] {
-        self.0.get(long).map_or(&[], Vec::as_slice)
+        self.values.get(long).map_or(&[], Vec::as_slice)
     }
 
     pub(crate) fn bool(&self, long: &str) -> bool {
@@ -344,7 +357,7 @@ mod tests {
 
     #[test]
     fn error_messages_match_docker() {
-        let error_for = |line| parse_line(line, FlagOrder::FlagsFirst).unwrap_err().0;
+        let error_for = |line| parse_line(line, FlagOrder::FlagsFirst).unwrap_err().message;
         assert_eq!(error_for("--foo=1 img"), "unknown flag: --foo");
         assert_eq!(error_for("-itx img"), "unknown shorthand flag: 'x' in -x");
         assert_eq!(error_for("--name"), "flag needs an argument: --name");

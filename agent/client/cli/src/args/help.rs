@@ -30,7 +30,7 @@ pub(crate) fn flag_error(program: &str, path: &str, operands: &str, error: FlagE
         125,
         format!(
             "{}\n\nUsage:  {usage}\n\nRun '{name} --help' for more information",
-            error.0
+            error.message
         ),
     )
 }

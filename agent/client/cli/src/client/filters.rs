@@ -6,7 +6,9 @@ use crate::output::exit::Exit;
 
 /// Filters by key; the API's document is `{"key":{"value":true}}`.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Filters(BTreeMap<String, Vec<String>>);
+pub(crate) struct Filters {
+    values: BTreeMap<String, Vec<String>>,
+}
 
 impl Filters {
     /// Parses `KEY=VALUE` arguments.
@@ -23,28 +25,31 @@ impl Filters {
     }
 
     pub(crate) fn add(&mut self, key: impl Into<String>, value: impl Into<String>) {
-        self.0.entry(key.into()).or_default().push(value.into());
+        self.values
+            .entry(key.into())
+            .or_default()
+            .push(value.into());
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.values.is_empty()
     }
 
     pub(crate) fn get(&self, key: &str) -> &[String] {
-        self.0.get(key).map_or(&[], Vec::as_slice)
+        self.values.get(key).map_or(&[], Vec::as_slice)
     }
 
     pub(crate) fn contains(&self, key: &str) -> bool {
-        self.0.contains_key(key)
+        self.values.contains_key(key)
     }
 
     pub(crate) fn remove(&mut self, key: &str) {
-        self.0.remove(key);
+        self.values.remove(key);
     }
 
     pub(super) fn to_json(&self) -> String {
         let document: serde_json::Map<String, serde_json::Value> = self
-            .0
+            .values
             .iter()
             .map(|(key, values)| {
                 let set = values.iter().map(|v| (v.clone(), true.into())).collect();

@@ -146,7 +146,9 @@ pub(crate) enum RequestBody {
 
 /// A query string builder.
 #[derive(Clone, Default)]
-pub(crate) struct Query(String);
+pub(crate) struct Query {
+    encoded: String,
+}
 
 impl Query {
     pub(crate) fn new() -> Self {
@@ -154,10 +156,11 @@ impl Query {
     }
 
     pub(crate) fn with(mut self, key: &str, value: impl AsRef<str>) -> Self {
-        self.0.push(if self.0.is_empty() { '?' } else { '&' });
-        self.0 += key;
-        self.0.push('=');
-        self.0 += &percent_encode(value.as_ref());
+        self.encoded
+            .push(if self.encoded.is_empty() { '?' } else { '&' });
+        self.encoded += key;
+        self.encoded.push('=');
+        self.encoded += &percent_encode(value.as_ref());
         self
     }
 
@@ -185,7 +188,7 @@ impl Query {
     }
 
     pub(crate) fn append_to(self, path: &str) -> String {
-        format!("{path}{}", self.0)
+        format!("{path}{}", self.encoded)
     }
 }
 

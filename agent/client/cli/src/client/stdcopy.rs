@@ -158,11 +158,16 @@ mod tests {
     fn output_keeps_its_order_and_is_written_before_each_read() {
         use std::cell::RefCell;
         /// Notes each read and write.
-        struct Probe<'a>(&'a RefCell<Vec<String>>, &'a str);
+        struct Probe<'a> {
+            calls: &'a RefCell<Vec<String>>,
+            text: &'a str,
+        }
         impl Write for Probe<'_> {
             fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
                 let text = String::from_utf8_lossy(bytes);
-                self.0.borrow_mut().push(format!("{} {text}", self.1));
+                self.calls
+                    .borrow_mut()
+                    .push(format!("{} {text}", self.text));
                 Ok(bytes.len())
             }
             fn flush(&mut self) -> io::Result<()> {
@@ -171,7 +176,7 @@ mod tests {
         }
         impl Read for Probe<'_> {
             fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
-                self.0.borrow_mut().push(self.1.to_owned());
+                self.calls.borrow_mut().push(self.text.to_owned());
                 Ok(0)
             }
         }
@@ -183,9 +188,20 @@ mod tests {
         ] {
             let notes = RefCell::default();
             let (first, second) = bytes.split_at(cut);
-            let mut reader = first.chain(Probe(&notes, "read")).chain(second);
-            let mut out = Probe(&notes, "out");
-            let mut err = Probe(&notes, "err");
+            let mut reader = first
+                .chain(Probe {
+                    calls: &notes,
+                    text: "read",
+                })
+                .chain(second);
+            let mut out = Probe {
+                calls: &notes,
+                text: "out",
+            };
+            let mut err = Probe {
+                calls: &notes,
+                text: "err",
+            };
             demultiplex(&mut reader, &mut out, &mut err).unwrap();
             let notes = notes.into_inner();
             assert_eq!(notes[..notes.len() - 1], *expected, "cut at {cut}");

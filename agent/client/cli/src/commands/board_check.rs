@@ -20,7 +20,9 @@ use std::path::{Path, PathBuf};
 
 /// The bundles that a founder deploys.
 #[derive(Default)]
-pub(super) struct Bundles(Vec<(PathBuf, Bundle)>);
+pub(super) struct Bundles {
+    opened: Vec<(PathBuf, Bundle)>,
+}
 
 /// Reads the settings, and the keys if there are any.
 pub(super) fn read(dir: &Path) -> CliResult<(Settings, Option<Keys>)> {
@@ -108,7 +110,7 @@ impl Bundles {
                 .map_err(about(path))?;
         }
         preflight::rehearse(bundles.iter().map(|(path, it)| (path.as_path(), it)))?;
-        Ok(Self(bundles))
+        Ok(Self { opened: bundles })
     }
 
     /// Refuses a bundle of which nothing runs on `arch`. Single images may be for other boards.
@@ -119,7 +121,7 @@ impl Bundles {
             Arch::Amd64 => "linux/amd64",
         };
         let board: Platform = wanted.parse()?;
-        for (path, bundle) in &self.0 {
+        for (path, bundle) in &self.opened {
             let images = bundle.images()?;
             let fitting = images
                 .iter()

@@ -7,14 +7,18 @@ use skep_control::model::replication::DRIVER;
 use skep_types::volume::{LOCATIONS_PATH, ListResponse, Location};
 
 /// The local volumes of all nodes.
-pub(super) struct NodeVolumes(pub(super) Vec<Location>);
+pub(super) struct NodeVolumes {
+    pub(super) locations: Vec<Location>,
+}
 
 impl NodeVolumes {
     /// Returns none where the leader does not list them, as with Docker or skep up to 0.2.0.
     pub(super) fn get(inv: &Invocation) -> RequestResult<Self> {
         match inv.client.get_as(LOCATIONS_PATH) {
-            Err(error) if error.is_not_found() => Ok(Self(Vec::new())),
-            listed => listed.map(Self),
+            Err(error) if error.is_not_found() => Ok(Self {
+                locations: Vec::new(),
+            }),
+            listed => listed.map(|locations| Self { locations }),
         }
     }
 
@@ -47,7 +51,7 @@ impl NodeVolumes {
     }
 
     fn warn_of_primaries(listed: &RequestResult<Self>, node: &str, advice: &str) {
-        let all = listed.iter().flat_map(|it| &it.0);
+        let all = listed.iter().flat_map(|it| &it.locations);
         for Location { name, hostname, .. } in
             all.filter(|it| it.node_id == node && it.is_replicated)
         {
@@ -60,7 +64,7 @@ impl NodeVolumes {
     /// Returns a node's host name and a list of its volumes, if it has any.
     pub(super) fn of(&self, node: &str) -> Option<(&str, String)> {
         let own = || {
-            self.0
+            self.locations
                 .iter()
                 .filter(|it| it.node_id == node && !it.is_replicated)
         };

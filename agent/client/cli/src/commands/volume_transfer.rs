@@ -188,7 +188,10 @@ fn import(inv: &Invocation) -> CliResult {
     let holder = wait_until_unused(inv, &query.clone().flag("import", true))?;
     let mut meter = Meter::new(inv.flags.bool("quiet"));
     meter.set("Sending", 0, meta.map_or(0, |it| it.len()));
-    let body = RequestBody::Tar(Box::new(Upload(file, meter.clone())));
+    let body = RequestBody::Tar(Box::new(Upload {
+        file,
+        meter: meter.clone(),
+    }));
     let sent = inv.client.request(
         Method::POST,
         &path(inv, "import", query.with("node", &holder.node_id)),
@@ -248,15 +251,20 @@ fn wait_for_report(inv: &Invocation, holder: &Holder, meter: &mut Meter) {
     }
 }
 
-struct Upload(File, Meter);
+struct Upload {
+    file: File,
+    meter: Meter,
+}
 
 impl Read for Upload {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let count = self.0.read(buffer)?;
+        let count = self.file.read(buffer)?;
         match count {
             0 if buffer.is_empty() => {}
-            0 => self.1.set("Waiting for the node's disk", self.1.bytes(), 0),
-            _ => self.1.advance(count as u64),
+            0 => self
+                .meter
+                .set("Waiting for the node's disk", self.meter.bytes(), 0),
+            _ => self.meter.advance(count as u64),
         }
         Ok(count)
     }

@@ -33,15 +33,19 @@ impl From<TemplateError> for Exit {
 }
 
 /// A row under construction.
-pub(crate) struct Row(Vec<(String, Value)>);
+pub(crate) struct Row {
+    columns: Vec<(String, Value)>,
+}
 
 impl Row {
     pub(crate) fn new() -> Self {
-        Self(Vec::new())
+        Self {
+            columns: Vec::new(),
+        }
     }
 
     pub(crate) fn with(mut self, field: &str, value: impl Into<Value>) -> Self {
-        self.0.push((field.to_owned(), value.into()));
+        self.columns.push((field.to_owned(), value.into()));
         self
     }
 
@@ -64,8 +68,8 @@ impl Row {
 
     /// Finishes the row with its fields sorted by name, as in Docker's JSON.
     pub(crate) fn build(mut self) -> Value {
-        self.0.sort_by(|a, b| a.0.cmp(&b.0));
-        Value::Map(self.0)
+        self.columns.sort_by(|a, b| a.0.cmp(&b.0));
+        Value::Map(self.columns)
     }
 }
 

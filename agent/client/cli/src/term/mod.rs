@@ -20,7 +20,9 @@ pub(crate) fn stdout_is_terminal() -> bool {
 }
 
 /// A guard that keeps the terminal in raw mode until it is dropped.
-pub(crate) struct RawModeGuard(());
+pub(crate) struct RawModeGuard {
+    _private: (),
+}
 
 impl RawModeGuard {
     /// Puts standard input into raw mode. Returns `None` if it is not a terminal.
@@ -39,7 +41,7 @@ impl RawModeGuard {
             hook(info);
         }));
         raw.apply()?;
-        Ok(Some(Self(())))
+        Ok(Some(Self { _private: () }))
     }
 }
 

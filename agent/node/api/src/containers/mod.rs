@@ -105,7 +105,9 @@ async fn rename<B: Backend>(call: Call<B>) -> Result<Reply> {
 }
 
 async fn update<B: Backend>(mut call: Call<B>) -> Result<Reply> {
-    let UpdateRequest(mut resources) = call.json().await?;
+    let UpdateRequest {
+        host_config: mut resources,
+    } = call.json().await?;
     let policy = std::mem::take(&mut resources.restart_policy);
     let policy = Some(policy).filter(|policy| !policy.name.is_empty());
     if let Some(policy) = &policy {

@@ -89,11 +89,16 @@ pub(crate) struct Histories {
 
 /// Identifies the live events that a timeline has replayed.
 #[derive(Default)]
-pub(crate) struct ReplayedEvents(BTreeSet<(i64, String)>);
+pub(crate) struct ReplayedEvents {
+    keys: BTreeSet<(i64, String)>,
+}
 
 impl ReplayedEvents {
     pub(crate) fn contains(&self, event: &Event) -> bool {
-        event.scope == "swarm" && self.0.contains(&(event.time_nano, event.actor.id.clone()))
+        event.scope == "swarm"
+            && self
+                .keys
+                .contains(&(event.time_nano, event.actor.id.clone()))
     }
 }
 
@@ -106,12 +111,13 @@ impl Histories {
             entry.witness == Witness::Node && past.iter().any(is_same)
         };
         self.entries.retain(|(_, entry)| !is_in_memory(entry));
-        let replayed = ReplayedEvents(
-            self.entries
+        let replayed = ReplayedEvents {
+            keys: self
+                .entries
                 .iter()
                 .map(|(_, it)| (it.time, it.id.clone()))
                 .collect(),
-        );
+        };
         past.retain(|event| !replayed.contains(event));
         // The events in memory keep their order, also across a step of the clock.
         let mut stored = merge::events(self.entries).into_iter().peekable();

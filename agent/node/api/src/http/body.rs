@@ -25,7 +25,10 @@ pub(super) fn copy_into(from: &mut Bytes, to: &mut [u8]) -> usize {
 /// Limits how many requests with a large in-memory body are handled concurrently.
 static LARGE_REQUESTS: Semaphore = Semaphore::new(4);
 
-pub(crate) struct RequestBody(Source, Option<SemaphoreGuard<'static>>);
+pub(crate) struct RequestBody {
+    source: Source,
+    permit: Option<SemaphoreGuard<'static>>,
+}
 
 enum Source {
     Request(Incoming),
@@ -38,30 +41,39 @@ enum Source {
 
 impl RequestBody {
     pub(crate) fn new(body: Incoming) -> Self {
-        Self(Source::Request(body), None)
+        Self {
+            source: Source::Request(body),
+            permit: None,
+        }
     }
 
     /// Wraps another node's response body, which is aborted on drop.
     pub(crate) fn from_response(body: Incoming) -> Self {
-        Self(Source::PeerResponse(body), None)
+        Self {
+            source: Source::PeerResponse(body),
+            permit: None,
+        }
     }
 
     /// Wraps a buffered body.
     pub(crate) fn from_bytes(bytes: Bytes) -> Self {
-        Self(Source::Buffered(bytes), None)
+        Self {
+            source: Source::Buffered(bytes),
+            permit: None,
+        }
     }
 
     /// Acquires a permit to buffer a large body. The permit is held until this body is dropped,
     /// which happens when the request is answered.
     pub(super) async fn acquire_large_permit(&mut self) {
-        if self.1.is_none() && matches!(self.0, Source::Request(_)) {
-            self.1 = Some(LARGE_REQUESTS.acquire().await);
+        if self.permit.is_none() && matches!(self.source, Source::Request(_)) {
+            self.permit = Some(LARGE_REQUESTS.acquire().await);
         }
     }
 
     /// Returns true if no data remains.
     pub(crate) fn is_ended(&self) -> bool {
-        match &self.0 {
+        match &self.source {
             Source::Request(body) | Source::PeerResponse(body) => body.is_end_stream(),
             Source::Buffered(bytes) => bytes.is_empty(),
             Source::Taken => true,
@@ -73,7 +85,7 @@ impl RequestBody {
         &mut self,
         context: &mut Context<'_>,
     ) -> Poll<Option<hyper::Result<Bytes>>> {
-        match &mut self.0 {
+        match &mut self.source {
             Source::Request(body) | Source::PeerResponse(body) => poll_data(body, context),
             Source::Buffered(bytes) if !bytes.is_empty() => {
                 Poll::Ready(Some(Ok(std::mem::take(bytes))))
@@ -85,7 +97,7 @@ impl RequestBody {
 
 impl Drop for RequestBody {
     fn drop(&mut self) {
-        if let Source::Request(body) = std::mem::replace(&mut self.0, Source::Taken)
+        if let Source::Request(body) = std::mem::replace(&mut self.source, Source::Taken)
             && !body.is_end_stream()
         {
             skep_base::threads::spawn(drain(body)).detach();

@@ -12,13 +12,15 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-pub(super) struct ClientSocket(pub(super) UnixStream);
+pub(super) struct ClientSocket {
+    pub(super) stream: UnixStream,
+}
 
 impl Drop for ClientSocket {
     fn drop(&mut self) {
-        let socket: Arc<Async<std::os::unix::net::UnixStream>> = self.0.clone().into();
+        let socket: Arc<Async<std::os::unix::net::UnixStream>> = self.stream.clone().into();
         // No more input arrives after the shutdown, so this discards one socket buffer at most.
-        if self.0.shutdown(Shutdown::Read).is_ok() {
+        if self.stream.shutdown(Shutdown::Read).is_ok() {
             let _ = io::copy(&mut socket.get_ref(), &mut io::sink());
         }
     }
@@ -30,7 +32,7 @@ impl AsyncRead for ClientSocket {
         context: &mut Context<'_>,
         buffer: &mut [u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_read(context, buffer)
+        Pin::new(&mut self.stream).poll_read(context, buffer)
     }
 }
 
@@ -40,14 +42,14 @@ impl AsyncWrite for ClientSocket {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write(context, bytes)
+        Pin::new(&mut self.stream).poll_write(context, bytes)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_flush(context)
+        Pin::new(&mut self.stream).poll_flush(context)
     }
 
     fn poll_close(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_close(context)
+        Pin::new(&mut self.stream).poll_close(context)
     }
 }

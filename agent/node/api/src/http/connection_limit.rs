@@ -44,7 +44,9 @@ pub(super) struct ConnectionPermit {
 
 /// Marks the requests of a connection beyond the limit. The field is that limit.
 #[derive(Clone, Copy)]
-pub(super) struct Overflow(usize);
+pub(super) struct Overflow {
+    connections_max: usize,
+}
 
 impl ConnectionLimiter {
     pub(super) fn new(limit: usize) -> Self {
@@ -64,7 +66,9 @@ impl ConnectionLimiter {
                 overflow: None,
             };
         }
-        let overflow = Overflow(self.limit);
+        let overflow = Overflow {
+            connections_max: self.limit,
+        };
         if !self.is_logged.swap(true, Ordering::Relaxed) {
             log::warn!("{}", overflow.limit_error());
         }
@@ -101,7 +105,7 @@ impl Overflow {
     fn limit_error(self) -> Error {
         Error::unavailable(format!(
             "the limit \"API connections\" is {}, and further streams are refused: end clients that follow events, logs or stats",
-            self.0
+            self.connections_max
         ))
     }
 }

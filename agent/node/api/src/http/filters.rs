@@ -12,7 +12,9 @@ const PATTERN_BYTES_MAX: usize = 64 << 10;
 /// Maps each key to its values. Keys are combined with AND, and the values of one key with OR
 /// (labels with AND).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Filters(BTreeMap<String, Vec<String>>);
+pub(crate) struct Filters {
+    values: BTreeMap<String, Vec<String>>,
+}
 
 impl Filters {
     /// Parses both of Docker's forms, `{"k":{"v":true}}` and `{"k":["v"]}`. Rejects keys not in
@@ -43,15 +45,15 @@ impl Filters {
                 filters.insert(key, values);
             }
         }
-        Ok(Self(filters))
+        Ok(Self { values: filters })
     }
 
     pub(crate) fn values(&self, key: &str) -> &[String] {
-        self.0.get(key).map_or(&[], Vec::as_slice)
+        self.values.get(key).map_or(&[], Vec::as_slice)
     }
 
     pub(crate) fn contains(&self, key: &str) -> bool {
-        self.0.contains_key(key)
+        self.values.contains_key(key)
     }
 
     /// Returns true if the key is absent or `value` equals one of its values.
@@ -80,7 +82,7 @@ impl Filters {
 
     /// Returns true if the key is absent or `test` accepts one of its values.
     pub(crate) fn matches_any(&self, key: &str, test: impl FnMut(&str) -> bool) -> bool {
-        match self.0.get(key) {
+        match self.values.get(key) {
             None => true,
             Some(values) => values.iter().map(String::as_str).any(test),
         }

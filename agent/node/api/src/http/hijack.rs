@@ -58,7 +58,9 @@ where
     };
     skep_base::threads::spawn(async move {
         let Ok(upgraded) = upgrade.await else { return };
-        let (input, mut output) = smol::io::split(UpgradedIo(upgraded));
+        let (input, mut output) = smol::io::split(UpgradedIo {
+            connection: upgraded,
+        });
         match start().await {
             Ok(attached) => {
                 // With stdin attached, a disconnect is detected when reading the input.
@@ -241,7 +243,9 @@ pub(crate) fn parse_detach_keys(text: &str) -> Result<Vec<u8>> {
 }
 
 /// Adapts an upgraded connection to the futures-io traits.
-pub(crate) struct UpgradedIo(pub(crate) Upgraded);
+pub(crate) struct UpgradedIo {
+    pub(crate) connection: Upgraded,
+}
 
 impl AsyncRead for UpgradedIo {
     fn poll_read(
@@ -250,7 +254,7 @@ impl AsyncRead for UpgradedIo {
         buffer: &mut [u8],
     ) -> Poll<io::Result<usize>> {
         let mut buffer = ReadBuf::new(buffer);
-        ready!(Pin::new(&mut self.0).poll_read(context, buffer.unfilled()))?;
+        ready!(Pin::new(&mut self.connection).poll_read(context, buffer.unfilled()))?;
         Poll::Ready(Ok(buffer.filled().len()))
     }
 }
@@ -261,13 +265,13 @@ impl AsyncWrite for UpgradedIo {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write(context, bytes)
+        Pin::new(&mut self.connection).poll_write(context, bytes)
     }
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_flush(context)
+        Pin::new(&mut self.connection).poll_flush(context)
     }
     fn poll_close(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_shutdown(context)
+        Pin::new(&mut self.connection).poll_shutdown(context)
     }
 }
 

@@ -11,12 +11,16 @@ const PARAMETERS_MAX: usize = 1024;
 
 /// Decoded parameters in their original order. Names may repeat.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Query(Vec<(String, String)>);
+pub(crate) struct Query {
+    parameters: Vec<(String, String)>,
+}
 
 impl Query {
     pub(crate) fn parse(raw: Option<&str>) -> Self {
         let pairs = form_urlencoded::parse(raw.unwrap_or("").as_bytes());
-        Self(pairs.into_owned().take(PARAMETERS_MAX).collect())
+        Self {
+            parameters: pairs.into_owned().take(PARAMETERS_MAX).collect(),
+        }
     }
 
     /// Returns the first value, or the empty string.
@@ -26,14 +30,14 @@ impl Query {
 
     /// Returns the first value, or `None` if the parameter is absent.
     pub(super) fn optional(&self, name: &str) -> Option<&str> {
-        self.0
+        self.parameters
             .iter()
             .find(|(key, _)| key == name)
             .map(|(_, value)| value.as_str())
     }
 
     pub(crate) fn all(&self, name: &str) -> Vec<&str> {
-        self.0
+        self.parameters
             .iter()
             .filter(|(key, _)| key == name)
             .map(|(_, value)| value.as_str())

@@ -288,7 +288,7 @@ async fn accept_loop<B: Backend>(
                         Some(caller) => caller,
                         None => Caller::of_socket(&stream).await,
                     });
-                    let stream = ClientSocket(stream);
+                    let stream = ClientSocket { stream };
                     let connection =
                         serve_connection(stream, Origin::Client, extensions, app, closed);
                     connection.or(disconnected).await;

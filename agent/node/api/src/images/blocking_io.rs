@@ -74,11 +74,13 @@ impl Read for BodyReader {
 
 /// A blocking reader with an idle timeout. The client uploads a file without pauses, so silence
 /// means a lost connection. Partial data is kept for its retry.
-pub(crate) struct TimeoutReader(pub(crate) Reader);
+pub(crate) struct TimeoutReader {
+    pub(crate) reader: Reader,
+}
 
 impl Read for TimeoutReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        read_with_timeout(IDLE_TIMEOUT, &mut self.0, buffer)
+        read_with_timeout(IDLE_TIMEOUT, &mut self.reader, buffer)
     }
 }
 

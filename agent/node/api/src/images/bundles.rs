@@ -48,7 +48,9 @@ pub(super) fn load_signed<B: Backend>(call: Call<B>, keys: Vec<PublicKey>) -> Re
     let expected_id = call.query.text("id").to_owned();
     let node = call.node.clone();
     let store = node.images().clone();
-    let body = blocking_io::TimeoutReader(call.into_reader());
+    let body = blocking_io::TimeoutReader {
+        reader: call.into_reader(),
+    };
     stream_lines(move |emit| {
         let mut progress = ProgressThrottle::default();
         let fetch: &mut FetchLayer<'_> =

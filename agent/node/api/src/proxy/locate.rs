@@ -24,11 +24,13 @@ const EXECS_MAX: usize = 1024;
 
 /// The node of each remote exec, oldest first.
 #[derive(Default)]
-pub(crate) struct RemoteExecs(Mutex<VecDeque<(String, Contact)>>);
+pub(crate) struct RemoteExecs {
+    nodes: Mutex<VecDeque<(String, Contact)>>,
+}
 
 impl RemoteExecs {
     pub(super) fn insert(&self, exec: String, contact: Contact) {
-        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
         if entries.len() == EXECS_MAX {
             entries.pop_front();
         }
@@ -36,7 +38,7 @@ impl RemoteExecs {
     }
 
     pub(super) fn node_of(&self, exec: &str) -> Option<Contact> {
-        let entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let entries = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
         let (_, contact) = entries.iter().find(|(id, _)| id == exec)?;
         Some(contact.clone())
     }

@@ -316,7 +316,11 @@ impl PeerResponse {
             if let Ok(other) = other
                 && let Ok(client) = client
             {
-                relay(UpgradedIo(client), UpgradedIo(other)).await;
+                relay(
+                    UpgradedIo { connection: client },
+                    UpgradedIo { connection: other },
+                )
+                .await;
             }
             drop(connection);
         })

@@ -62,7 +62,10 @@ async fn upload<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     require_manager(&mut call).await?;
     let digest: Digest = call.param("digest").parse()?;
     let store = call.node.images().clone();
-    let mut body = TimeoutReader(call.into_reader()).take(release::ARCHIVE_BYTES_MAX);
+    let mut body = TimeoutReader {
+        reader: call.into_reader(),
+    }
+    .take(release::ARCHIVE_BYTES_MAX);
     let stored = unblock(move || {
         let mut blob = store.pin_blob(digest);
         blob.write(&mut body).map(|()| BackgroundDrop::new(blob))

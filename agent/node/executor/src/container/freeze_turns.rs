@@ -68,11 +68,13 @@ impl Drop for Turn {
 }
 
 /// While this exists, no freeze of the container begins.
-pub(crate) struct Thawed<'a>(&'a Container);
+pub(crate) struct Thawed<'a> {
+    container: &'a Container,
+}
 
 impl Drop for Thawed<'_> {
     fn drop(&mut self) {
-        self.0.lock().freezes.inhibitors -= 1;
+        self.container.lock().freezes.inhibitors -= 1;
     }
 }
 
@@ -92,7 +94,7 @@ impl Container {
     /// Waits for the end of the current freeze, and keeps off the next.
     pub(crate) async fn keep_thawed(&self) -> Thawed<'_> {
         self.lock().freezes.inhibitors += 1;
-        let guard = Thawed(self);
+        let guard = Thawed { container: self };
         while self.was_frozen_after(Instant::now()) {
             smol::Timer::after(POLL_INTERVAL).await;
         }

@@ -11,11 +11,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 ///
 /// Lock order: the index, then a container's state. A caller must not hold [`Container::lock`].
 #[derive(Clone, Default)]
-pub(crate) struct ContainerIndex(Arc<Mutex<Table>>);
+pub(crate) struct ContainerIndex {
+    table: Arc<Mutex<Table>>,
+}
 
 impl ContainerIndex {
     fn table(&self) -> MutexGuard<'_, Table> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Finds a container by full ID, name or unique ID prefix.

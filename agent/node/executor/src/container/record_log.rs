@@ -346,18 +346,22 @@ mod tests {
     use super::*;
     use skep_control::model::{Argv, Empty};
 
-    struct TempDir(PathBuf);
+    struct TempDir {
+        path: PathBuf,
+    }
 
     impl Drop for TempDir {
         fn drop(&mut self) {
-            let _ = std::fs::remove_dir_all(&self.0);
+            let _ = std::fs::remove_dir_all(&self.path);
         }
     }
 
     fn temp_dir(name: &str) -> TempDir {
         let dir_name = format!("skep-ledger-{name}-{}", std::process::id());
-        let tmp = TempDir(std::env::temp_dir().join(dir_name));
-        let _ = std::fs::remove_dir_all(&tmp.0);
+        let tmp = TempDir {
+            path: std::env::temp_dir().join(dir_name),
+        };
+        let _ = std::fs::remove_dir_all(&tmp.path);
         tmp
     }
 
@@ -386,7 +390,7 @@ mod tests {
     #[test]
     fn the_last_entry_wins_and_round_trips_completely() {
         let tmp = temp_dir("last");
-        let (store, none) = RecordLog::open(&tmp.0).expect("opens");
+        let (store, none) = RecordLog::open(&tmp.path).expect("opens");
         assert!(none.is_empty());
         for (id, name) in [("aa", "old"), ("bb", "gone"), ("aa", "new")] {
             store
@@ -394,7 +398,7 @@ mod tests {
                 .expect("keeps");
         }
         store.remove("bb", Durability::Synced).expect("forgets");
-        let (_, found) = RecordLog::open(&tmp.0).expect("opens again");
+        let (_, found) = RecordLog::open(&tmp.path).expect("opens again");
         assert_eq!(names(&found), ["new"]);
         let json = |record: &Record| serde_json::to_value(record).expect("is JSON");
         assert_eq!(
@@ -406,27 +410,27 @@ mod tests {
     #[test]
     fn compaction_bounds_the_file_size() {
         let tmp = temp_dir("small");
-        let (store, _) = RecordLog::open(&tmp.0).expect("opens");
+        let (store, _) = RecordLog::open(&tmp.path).expect("opens");
         for round in 0..2000 {
             let id = format!("{:064}", round % 3);
             store
                 .put(&record(&id, &format!("n{round}")), Durability::Cached)
                 .expect("keeps");
         }
-        let size = std::fs::metadata(tmp.0.join(MAIN_DIR).join("log")).expect("is there");
+        let size = std::fs::metadata(tmp.path.join(MAIN_DIR).join("log")).expect("is there");
         assert!(
             size.len() <= 2 * COMPACT_FLOOR_BYTES,
             "{} bytes",
             size.len()
         );
-        let (_, found) = RecordLog::open(&tmp.0).expect("opens again");
+        let (_, found) = RecordLog::open(&tmp.path).expect("opens again");
         assert_eq!(names(&found), ["n1998", "n1999", "n1997"]);
     }
 
     #[test]
     fn standalone_containers_survive_damage_anywhere_in_either_file() {
         let tmp = temp_dir("copy");
-        let (store, _) = RecordLog::open(&tmp.0).expect("opens");
+        let (store, _) = RecordLog::open(&tmp.path).expect("opens");
         for (id, name) in [("aa", "old"), ("bb", "gone"), ("aa", "new"), ("cc", "last")] {
             store
                 .put(&record(id, name), Durability::Synced)
@@ -434,17 +438,17 @@ mod tests {
         }
         store.remove("bb", Durability::Synced).expect("forgets");
         for id in ["aa", "cc"] {
-            std::fs::create_dir_all(tmp.0.join("tasks").join(id)).expect("makes");
+            std::fs::create_dir_all(tmp.path.join("tasks").join(id)).expect("makes");
         }
         let length = store.files.lock().expect("locks").main.journal.len() as usize;
-        let paths = [MAIN_DIR, COPY_DIR].map(|dir| storage::log_path(&tmp.0.join(dir)));
+        let paths = [MAIN_DIR, COPY_DIR].map(|dir| storage::log_path(&tmp.path.join(dir)));
         let whole = std::fs::read(&paths[0]).expect("reads")[..length].to_vec();
         for (at, damaged) in (0..length).step_by(23).flat_map(|at| [(at, 0), (at, 1)]) {
             let mut bytes = whole.clone();
             bytes[at] ^= 1;
             std::fs::write(&paths[damaged], bytes).expect("writes");
             std::fs::write(&paths[1 - damaged], &whole).expect("writes");
-            let (_, found) = RecordLog::open(&tmp.0).expect("opens again");
+            let (_, found) = RecordLog::open(&tmp.path).expect("opens again");
             assert_eq!(
                 names(&found),
                 ["new", "last"],
@@ -457,7 +461,7 @@ mod tests {
     fn entries_after_a_hole_are_dropped_and_earlier_ones_are_kept() {
         for (hole, kept) in [(false, 3), (true, 1)] {
             let tmp = temp_dir(&format!("hole-{hole}"));
-            let (store, _) = RecordLog::open(&tmp.0).expect("opens");
+            let (store, _) = RecordLog::open(&tmp.path).expect("opens");
             let mut ends = Vec::new();
             for id in ["aa", "bb", "cc"] {
                 store
@@ -466,7 +470,7 @@ mod tests {
                 let files = store.files.lock().expect("no test panics");
                 ends.push(files.main.journal.len() as usize);
             }
-            let path = tmp.0.join(MAIN_DIR).join("log");
+            let path = tmp.path.join(MAIN_DIR).join("log");
             let mut bytes = std::fs::read(&path).expect("reads");
             if hole {
                 bytes[ends[0]..ends[1]].fill(0);
@@ -474,12 +478,12 @@ mod tests {
                 bytes[ends[2]..ends[2] + 40].fill(7);
             }
             std::fs::write(&path, bytes).expect("writes");
-            let (store, found) = RecordLog::open(&tmp.0).expect("opens again");
+            let (store, found) = RecordLog::open(&tmp.path).expect("opens again");
             assert_eq!(found.len(), kept);
             store
                 .put(&record("dd", "dd"), Durability::Cached)
                 .expect("goes on");
-            let (_, found) = RecordLog::open(&tmp.0).expect("opens once more");
+            let (_, found) = RecordLog::open(&tmp.path).expect("opens once more");
             assert_eq!(found.len(), kept + 1);
         }
     }

@@ -34,7 +34,9 @@ impl Trees {
 
 /// Cheap to clone.
 #[derive(Clone, Default)]
-pub(crate) struct Writes(Arc<Mutex<State>>);
+pub(crate) struct Writes {
+    state: Arc<Mutex<State>>,
+}
 
 #[derive(Default)]
 struct State {
@@ -47,9 +49,15 @@ struct State {
 }
 
 /// A write in progress.
-pub(crate) struct Writing(Writes, u64);
+pub(crate) struct Writing {
+    writes: Writes,
+    id: u64,
+}
 
-pub(crate) struct Watch(Writes, u64);
+pub(crate) struct Watch {
+    writes: Writes,
+    id: u64,
+}
 
 impl State {
     fn add_writer(&mut self, paths: Vec<PathBuf>, what: &'static str) -> u64 {
@@ -63,7 +71,7 @@ impl State {
 
 impl Writes {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Announces a write through a container's mounts. Copy-up also fills a read-only volume.
@@ -91,7 +99,10 @@ impl Writes {
         let mut state = self.state();
         let is_reached = |trees: &Trees| paths.iter().any(|it| trees.reached_by(it));
         let is_free = !state.exclusive.values().any(is_reached);
-        is_free.then(|| Writing(self.clone(), state.add_writer(paths.to_vec(), what)))
+        is_free.then(|| Writing {
+            writes: self.clone(),
+            id: state.add_writer(paths.to_vec(), what),
+        })
     }
 
     /// Starts to watch `trees`. The error names a write that is in progress.
@@ -105,35 +116,41 @@ impl Writes {
         state.last_id += 1;
         let id = state.last_id;
         state.watches.insert(id, trees.clone());
-        Ok(Watch(self.clone(), id))
+        Ok(Watch {
+            writes: self.clone(),
+            id,
+        })
     }
 }
 
 impl Watch {
     /// If the watch is intact, begins a write for which all others wait.
     pub(crate) fn into_exclusive(self, what: &'static str) -> Option<Writing> {
-        let mut state = self.0.state();
-        let trees = state.watches.remove(&self.1)?;
+        let mut state = self.writes.state();
+        let trees = state.watches.remove(&self.id)?;
         let id = state.add_writer(trees.roots.clone(), what);
         state.exclusive.insert(id, trees);
-        Some(Writing(self.0.clone(), id))
+        Some(Writing {
+            writes: self.writes.clone(),
+            id,
+        })
     }
 
     pub(crate) fn is_intact(&self) -> bool {
-        self.0.state().watches.contains_key(&self.1)
+        self.writes.state().watches.contains_key(&self.id)
     }
 }
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        self.0.state().watches.remove(&self.1);
+        self.writes.state().watches.remove(&self.id);
     }
 }
 
 impl Drop for Writing {
     fn drop(&mut self) {
-        let mut state = self.0.state();
-        state.writers.remove(&self.1);
-        state.exclusive.remove(&self.1);
+        let mut state = self.writes.state();
+        state.writers.remove(&self.id);
+        state.exclusive.remove(&self.id);
     }
 }

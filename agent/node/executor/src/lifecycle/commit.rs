@@ -34,8 +34,8 @@ impl Executor {
         pause: bool,
         options: ImportOptions,
     ) -> Result<String> {
-        let container = self.0.containers.find(name_or_id)?;
-        self.0.images.load_layers(&container).await?;
+        let container = self.inner.containers.find(name_or_id)?;
+        self.inner.images.load_layers(&container).await?;
         let parent = {
             let inner = container.lock();
             skep_oci::merge(&mut config, &inner.record.create.config);
@@ -65,14 +65,17 @@ impl Executor {
         let executor = self.clone();
         let source = container.clone();
         let import = skep_base::threads::unblock(move || {
-            let upper = executor.0.fs.open_upper(&source)?;
+            let upper = executor.inner.fs.open_upper(&source)?;
             let layer = LayerReader {
                 stream: tar_stream(upper, "/".into(), PathBuf::new(), ArchiveScope::Layer),
                 buffer: io::Cursor::default(),
                 done_tx: Some(done_tx),
                 container: source,
             };
-            executor.0.images.commit(layer, &parent, config, &options)
+            executor
+                .inner
+                .images
+                .commit(layer, &parent, config, &options)
         });
         let resume = async {
             // Nothing is sent: the channel closes after the last byte is read, or on failure.
@@ -84,7 +87,7 @@ impl Executor {
         };
         let image_id = zip(import, resume).await.0?;
 
-        let events = &self.0.events;
+        let events = &self.inner.events;
         if !name.is_empty() {
             let attributes = Labels::from([("name".to_owned(), name.clone())]);
             events.publish(EventKind::Image, "tag", &image_id, attributes);

@@ -64,7 +64,10 @@ impl Executor {
         let mut seed = id.bytes().cycle();
         let random =
             move || (0..4).fold(0, |word, _| word << 8 | u32::from(seed.next().unwrap_or(0)));
-        let name = self.0.containers.reserve_name(&request.name, &id, random)?;
+        let name = self
+            .inner
+            .containers
+            .reserve_name(&request.name, &id, random)?;
         let created = self.create_reserved(&id, &name, request).await;
         if created.is_err() {
             self.rollback_create(&id, &name).await;
@@ -81,9 +84,9 @@ impl Executor {
         let mut create = request.create;
         let platform = request.platform_name.as_deref();
         let task = request.task.as_ref();
-        let observer = &self.0.observer;
+        let observer = &self.inner.observer;
         let what = format!("image {}", create.config.image);
-        let image = self.0.puller.resolve_or_pull(&create, platform, task);
+        let image = self.inner.puller.resolve_or_pull(&create, platform, task);
         let (image, hold) = observer.explain(task, &what, image).await?;
         let _hold = BackgroundDrop::new(hold);
         skep_oci::merge(
@@ -97,7 +100,7 @@ impl Executor {
         }
         self.fill_defaults(id, &mut create)?;
         let (path, args) = split_command(&create)?;
-        let layers = self.0.images.layer_dirs(&image.id.to_string()).await?;
+        let layers = self.inner.images.layer_dirs(&image.id.to_string()).await?;
         let record = Record {
             id: id.into(),
             name: name.to_owned(),
@@ -121,8 +124,8 @@ impl Executor {
         let container = observer
             .explain(task, "its volumes, or the node's disk", written)
             .await?;
-        self.0.containers.insert(container.clone());
-        self.0.events.emit(&container, "create", &[]);
+        self.inner.containers.insert(container.clone());
+        self.inner.events.emit(&container, "create", &[]);
         Ok(container)
     }
 
@@ -134,20 +137,22 @@ impl Executor {
         layers: Vec<PathBuf>,
         files: Vec<RenderedFile>,
     ) -> Result<Arc<Container>> {
-        let dir = self.0.paths.container_dir(record.id.as_str());
-        self.0
+        let dir = self.inner.paths.container_dir(record.id.as_str());
+        self.inner
             .images
             .record_image_use(image, &record.create.config.labels);
         record.mounts = self
-            .0
+            .inner
             .mounts
             .create_mounts(record.id.as_str(), &record.create)?;
-        let writes = &self.0.fs.writes;
+        let writes = &self.inner.fs.writes;
         let writing = writes.begin(&record.mounts, "a container is being created with it");
         let _writing = smol::future::block_on(writing);
-        self.0.mounts.apply_volume_options(&record)?;
-        record.files = self.0.secrets.write_files(record.id.as_str(), files)?;
-        self.0.mounts.populate_volumes(&record.mounts, &layers)?;
+        self.inner.mounts.apply_volume_options(&record)?;
+        record.files = self.inner.secrets.write_files(record.id.as_str(), files)?;
+        self.inner
+            .mounts
+            .populate_volumes(&record.mounts, &layers)?;
         self.persist(&dir, &record, &layers)?;
         let container = Container::new(dir, record, State::default());
         container.lock().layers = layers;
@@ -156,19 +161,19 @@ impl Executor {
 
     /// Cleans up after a failed creation.
     async fn rollback_create(&self, id: &str, name: &str) {
-        self.0.containers.release_name(name, id);
+        self.inner.containers.release_name(name, id);
         let executor = self.clone();
         let id = id.to_owned();
         skep_base::threads::unblock(move || {
-            executor.0.mounts.rollback_create(&id);
-            if let Err(error) = executor.0.record_log.remove(&id, Durability::Cached) {
+            executor.inner.mounts.rollback_create(&id);
+            if let Err(error) = executor.inner.record_log.remove(&id, Durability::Cached) {
                 log::warn!(
                     "failed to remove the record of container {id} after its creation failed: \
                      {error}"
                 );
             }
-            let _ = std::fs::remove_dir_all(executor.0.paths.container_dir(&id));
-            executor.0.secrets.remove_files(&id);
+            let _ = std::fs::remove_dir_all(executor.inner.paths.container_dir(&id));
+            executor.inner.secrets.remove_files(&id);
         })
         .await;
     }
@@ -178,7 +183,7 @@ impl Executor {
         std::fs::create_dir(dir).map_err(|e| disk::io_error("mkdir", dir, &e))?;
         create_upper(dir, layers)?;
         // Only the record must be durable: directories lost in a power failure are recreated.
-        self.0.record_log.put(record, durability(record))
+        self.inner.record_log.put(record, durability(record))
     }
 
     /// Fills in the settings that depend on this node and the container's ID.
@@ -189,17 +194,20 @@ impl Executor {
             &mut create.host.pid_mode,
         ] {
             if let Some(other) = mode.strip_prefix("container:") {
-                *mode = format!("container:{}", self.0.containers.find_referenced(other)?.id);
+                *mode = format!(
+                    "container:{}",
+                    self.inner.containers.find_referenced(other)?.id
+                );
             }
         }
-        self.0.networks.resolve_links(&mut create.host)?;
+        self.inner.networks.resolve_links(&mut create.host)?;
         let shares_names = create.host.network_mode == "host" || create.host.uts_mode == "host";
         let owner = create.host.network_mode.strip_prefix("container:");
         if let Some(owner) = owner
             && !shares_names
         {
             // The container also shares the other one's hosts file, which has only that host name.
-            let owner = self.0.containers.find_referenced(owner)?;
+            let owner = self.inner.containers.find_referenced(owner)?;
             let inner = owner.lock();
             let config = &inner.record.create.config;
             create.config.hostname.clone_from(&config.hostname);

@@ -67,9 +67,9 @@ impl Executor {
 
     /// Kills any remaining processes of a container whose shim is gone.
     pub(super) async fn kill_orphans(&self, container: &Container) {
-        let group = self.0.paths.cgroup(&container.lock().record);
+        let group = self.inner.paths.cgroup(&container.lock().record);
         let id = container.id.clone();
-        let dir = self.0.paths.shim_dir();
+        let dir = self.inner.paths.shim_dir();
         skep_base::threads::unblock(move || {
             shim_processes::kill(id.as_str());
             if let Err(error) = cgroup::destroy(&group) {
@@ -86,7 +86,7 @@ impl Executor {
         close_root(root.take_if(|_| exit.code == 0)).await;
         self.emit_exit_events(&container, &exit);
         if ![0, EXIT_KILLED, EXIT_TERMINATED].contains(&exit.code) {
-            self.0.images.suspect(&container);
+            self.inner.images.suspect(&container);
         }
         let (is_restarting, auto_remove, can_report_early) = {
             let mut inner = container.lock();
@@ -112,12 +112,12 @@ impl Executor {
         let mut observation = exit_observation(&container, false).filter(|_| !is_restarting);
         if can_report_early && let Some(observation) = observation.take() {
             // Report the exit now, so that the replacement does not wait for the cleanup.
-            self.0.observer.observe(observation).await;
+            self.inner.observer.observe(observation).await;
         }
         self.release_run(&container).await;
         clear_addresses(&mut container.lock().sandbox);
         if let Some(observation) = observation.take_if(|_| root.is_some()) {
-            self.0.observer.observe(observation).await;
+            self.inner.observer.observe(observation).await;
         }
         close_root(root).await;
         container.save_state_async().await;
@@ -127,7 +127,7 @@ impl Executor {
             error: (!exit.error.is_empty()).then(|| exit.error.clone()),
         });
         if let Some(observation) = observation {
-            self.0.observer.observe(observation).await;
+            self.inner.observer.observe(observation).await;
         }
         if auto_remove && !is_restarting {
             self.remove_later(container);
@@ -138,13 +138,13 @@ impl Executor {
     /// volume mounts and cgroup.
     pub(super) async fn release_run(&self, container: &Arc<Container>) {
         let id = container.id.as_str();
-        if let Err(error) = self.0.network.detach(id).await {
+        if let Err(error) = self.inner.network.detach(id).await {
             log::warn!(
                 "failed to detach container {id} from its networks after it exited: {error}"
             );
         }
-        let dir = self.0.paths.container_run_dir(id);
-        let group = self.0.paths.cgroup(&container.lock().record);
+        let dir = self.inner.paths.container_run_dir(id);
+        let group = self.inner.paths.cgroup(&container.lock().record);
         let executor = self.clone();
         let container_ref = container.clone();
         let is_clear = skep_base::threads::unblock(move || {
@@ -153,8 +153,11 @@ impl Executor {
             {
                 log::warn!("{}", disk::io_error("remove", &dir, &error));
             }
-            executor.0.secrets.remove_files(container_ref.id.as_str());
-            executor.0.mounts.unmount_volumes(&container_ref);
+            executor
+                .inner
+                .secrets
+                .remove_files(container_ref.id.as_str());
+            executor.inner.mounts.unmount_volumes(&container_ref);
             cgroup::try_remove(&group)
         })
         .await;
@@ -166,7 +169,7 @@ impl Executor {
     /// Retries the cgroup's removal in the background. A killed process that is blocked on an
     /// unresponsive disk or server stays in its cgroup until that responds.
     fn retry_cgroup_removal(&self, container: Arc<Container>) {
-        let group = self.0.paths.cgroup(&container.lock().record);
+        let group = self.inner.paths.cgroup(&container.lock().record);
         skep_base::threads::spawn(async move {
             for attempt in 0..BUSY_RETRIES {
                 smol::Timer::after(BUSY_RETRY_DELAY * 2_u32.pow(attempt)).await;
@@ -188,15 +191,17 @@ impl Executor {
         let started_at = container.lock().state.started_at;
         let seconds = exit.at.0.saturating_sub(started_at.0).max(0) / 1_000_000_000;
         if exit.oom_killed {
-            self.0.events.emit(container, "oom", &[]);
+            self.inner.events.emit(container, "oom", &[]);
         }
         let extra = [
             ("exitCode", exit.code.to_string()),
             ("execDuration", seconds.to_string()),
         ];
-        self.0.events.emit(container, "die", &extra);
-        self.0.events.emit_network_events(container, "disconnect");
-        self.0.events.emit_mount_events(container, "unmount");
+        self.inner.events.emit(container, "die", &extra);
+        self.inner
+            .events
+            .emit_network_events(container, "disconnect");
+        self.inner.events.emit_mount_events(container, "unmount");
     }
 }
 

@@ -68,7 +68,7 @@ impl Executor {
 
     /// Returns the directories of the volumes, including those that they bind.
     pub(super) fn volume_trees(&self, names: &[String]) -> Trees {
-        let volumes = &self.0.mounts.volumes;
+        let volumes = &self.inner.mounts.volumes;
         let bound = names.iter().filter_map(|it| volumes.bound_directory(it));
         Trees {
             roots: names
@@ -82,17 +82,22 @@ impl Executor {
 
     /// Reserves the containers. `Unavailable` means that it is too early.
     fn take_turns(&self, names: &[String], limit: Duration) -> Result<Frozen> {
-        let created = |it: &String| Ok((it.clone(), self.0.mounts.volumes.get(it)?.created));
+        let created = |it: &String| Ok((it.clone(), self.inner.mounts.volumes.get(it)?.created));
         let trees = self.volume_trees(names);
         let mut frozen = Frozen {
             executor: self.clone(),
             volumes: names.iter().map(created).collect::<Result<_>>()?,
-            watch: self.0.fs.writes.watch(&trees).map_err(Error::unavailable)?,
+            watch: self
+                .inner
+                .fs
+                .writes
+                .watch(&trees)
+                .map_err(Error::unavailable)?,
             holds: Vec::new(),
             running: Vec::new(),
             paused: Vec::new(),
         };
-        for container in self.0.containers.all() {
+        for container in self.inner.containers.all() {
             if !can_write(&container, &trees) {
                 continue;
             }
@@ -102,7 +107,7 @@ impl Executor {
             let turn = turn.ok_or_else(|| wait("is busy with another pause or a health check"))?;
             let (shim, status, group) = {
                 let inner = container.lock();
-                let group = self.0.paths.cgroup(&inner.record);
+                let group = self.inner.paths.cgroup(&inner.record);
                 (inner.shim.clone(), inner.state.status, group)
             };
             match shim {
@@ -139,7 +144,7 @@ impl Frozen {
     /// Thaws the containers. Returns true only if nothing could write to the volumes since
     /// [`Executor::freeze_volumes`] returned.
     pub async fn thaw(self) -> bool {
-        let volumes = &self.executor.0.mounts.volumes;
+        let volumes = &self.executor.inner.mounts.volumes;
         let is_same = |(name, created): &(String, WallTime)| {
             volumes.get(name).is_ok_and(|it| it.created == *created)
         };

@@ -28,17 +28,17 @@ fn add_default_paths(create: &mut ContainerCreate) {
 impl Executor {
     /// Counts the containers in each of Docker's three states: running, paused and stopped.
     pub fn count_by_state(&self) -> BTreeMap<&'static str, u64> {
-        self.0.containers.count_by_state()
+        self.inner.containers.count_by_state()
     }
 
     /// Returns the image that each container uses.
     pub fn image_uses(&self) -> Vec<skep_images::ImageUse> {
-        self.0.containers.image_uses()
+        self.inner.containers.image_uses()
     }
 
     /// Returns all containers, without what only inspect shows.
     pub async fn containers(&self, sizes: bool) -> Vec<skep_backend::Container> {
-        let containers = self.0.containers.all();
+        let containers = self.inner.containers.all();
         let mut all = Vec::with_capacity(containers.len());
         for container in containers {
             all.push(self.snapshot(&container, sizes).await);
@@ -47,19 +47,19 @@ impl Executor {
     }
 
     pub async fn container(&self, name_or_id: &str, size: bool) -> Result<skep_backend::Container> {
-        let container = self.0.containers.find(name_or_id)?;
+        let container = self.inner.containers.find(name_or_id)?;
         let mut snapshot = self.snapshot(&container, size).await;
         add_default_paths(&mut snapshot.create);
-        snapshot.exec_ids = self.0.execs.running_in(&container.id);
+        snapshot.exec_ids = self.inner.execs.running_in(&container.id);
         snapshot.files = self.host_files(&container, &container.lock());
-        self.0.networks.format_links(&mut snapshot);
+        self.inner.networks.format_links(&mut snapshot);
         Ok(snapshot)
     }
 
     async fn snapshot(&self, container: &Arc<Container>, size: bool) -> skep_backend::Container {
         // Load the layers only if sizes are requested. If they are unavailable, they are omitted.
         if size {
-            let _ = self.0.images.load_layers(container).await;
+            let _ = self.inner.images.load_layers(container).await;
         }
         let mut snapshot = Self::build_snapshot(&container.lock());
         if size {
@@ -98,7 +98,7 @@ impl Executor {
     }
 
     fn host_files(&self, container: &Container, inner: &ContainerInner) -> HostFiles {
-        let run = self.0.paths.container_run_dir(container.id.as_str());
+        let run = self.inner.paths.container_run_dir(container.id.as_str());
         let text = |path: std::path::PathBuf| path.to_string_lossy().into_owned();
         let layers: Vec<String> = inner
             .layers
@@ -117,7 +117,7 @@ impl Executor {
             hostname: text(run.join("hostname")),
             hosts: text(run.join("hosts")),
             log: self
-                .0
+                .inner
                 .paths
                 .json_log_path(&inner.record)
                 .map(text)
@@ -146,7 +146,7 @@ impl Executor {
 
     /// Registers a waiter. The returned future resolves when the condition `until` is met.
     pub fn wait(&self, name_or_id: &str, until: WaitCondition) -> Result<ExitFuture> {
-        let container = self.0.containers.find(name_or_id)?;
+        let container = self.inner.containers.find(name_or_id)?;
         let exit_rx = match until {
             WaitCondition::Removed => container.removal(),
             WaitCondition::NextExit | WaitCondition::NotRunning => container.next_exit(),

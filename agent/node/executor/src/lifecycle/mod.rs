@@ -60,7 +60,9 @@ const CONCURRENT_STARTS_MAX: usize = 8;
 /// A cloneable handle to the node's containers. It runs their lifecycle, and gives access to the
 /// parts that serve the API's other operations.
 #[derive(Clone)]
-pub struct Executor(Arc<Inner>);
+pub struct Executor {
+    inner: Arc<Inner>,
+}
 
 struct Inner {
     paths: Paths,
@@ -114,109 +116,111 @@ impl Executor {
             steps.clone(),
             observer.clone(),
         );
-        Ok(Self(Arc::new(Inner {
-            image_gc: ImageGc::new(puller.clone(), images.clone(), containers.clone()),
-            live_configs: LiveConfigs::new(
-                secrets.clone(),
-                cluster,
-                steps.clone(),
-                events.clone(),
-                observer.clone(),
-            ),
-            volumes: VolumeService::new(volumes.clone(), events.clone()),
-            mounts: ContainerMounts::new(
-                volumes,
-                containers.clone(),
-                events.clone(),
-                paths.clone(),
-                api_socket,
-            ),
-            networks: NetworkService::new(
-                network.clone(),
-                containers.clone(),
-                record_log.clone(),
-                events.clone(),
-                paths.clone(),
-            ),
-            fs: ContainerFs::new(
-                containers.clone(),
-                images.clone(),
-                events.clone(),
-                paths.clone(),
-            ),
-            execs: ExecSessions::new(containers.clone(), events.clone()),
-            stdio: ContainerStdio::new(containers.clone(), events.clone(), paths.clone()),
-            stats: StatsReader::new(containers.clone(), events.clone(), paths.clone()),
-            health: HealthMonitor::new(events.clone(), observer.clone(), paths.clone()),
-            startup_records: Mutex::new(startup_records),
-            starts: Semaphore::new(CONCURRENT_STARTS_MAX),
-            paths,
-            containers,
-            record_log,
-            steps,
-            events,
-            observer,
-            images,
-            puller,
-            secrets,
-            network,
-        })))
+        Ok(Self {
+            inner: Arc::new(Inner {
+                image_gc: ImageGc::new(puller.clone(), images.clone(), containers.clone()),
+                live_configs: LiveConfigs::new(
+                    secrets.clone(),
+                    cluster,
+                    steps.clone(),
+                    events.clone(),
+                    observer.clone(),
+                ),
+                volumes: VolumeService::new(volumes.clone(), events.clone()),
+                mounts: ContainerMounts::new(
+                    volumes,
+                    containers.clone(),
+                    events.clone(),
+                    paths.clone(),
+                    api_socket,
+                ),
+                networks: NetworkService::new(
+                    network.clone(),
+                    containers.clone(),
+                    record_log.clone(),
+                    events.clone(),
+                    paths.clone(),
+                ),
+                fs: ContainerFs::new(
+                    containers.clone(),
+                    images.clone(),
+                    events.clone(),
+                    paths.clone(),
+                ),
+                execs: ExecSessions::new(containers.clone(), events.clone()),
+                stdio: ContainerStdio::new(containers.clone(), events.clone(), paths.clone()),
+                stats: StatsReader::new(containers.clone(), events.clone(), paths.clone()),
+                health: HealthMonitor::new(events.clone(), observer.clone(), paths.clone()),
+                startup_records: Mutex::new(startup_records),
+                starts: Semaphore::new(CONCURRENT_STARTS_MAX),
+                paths,
+                containers,
+                record_log,
+                steps,
+                events,
+                observer,
+                images,
+                puller,
+                secrets,
+                network,
+            }),
+        })
     }
 
     /// Returns the node's network layer.
     pub fn network(&self) -> &Network {
-        &self.0.network
+        &self.inner.network
     }
 
     /// Returns the network operations that also involve containers or publish events.
     pub fn networks(&self) -> &NetworkService {
-        &self.0.networks
+        &self.inner.networks
     }
 
     pub fn primaries(&self) -> crate::Primaries {
         crate::Primaries::new(
-            self.0.mounts.volumes.clone(),
-            self.0.containers.clone(),
-            self.0.events.clone(),
+            self.inner.mounts.volumes.clone(),
+            self.inner.containers.clone(),
+            self.inner.events.clone(),
         )
     }
 
     pub fn volumes(&self) -> &VolumeService {
-        &self.0.volumes
+        &self.inner.volumes
     }
 
     /// Answers the leader's query about a host path. Blocks on the disk or on a file server.
     pub fn look_up_path(&self, query: &PathQuery) -> PathState {
-        let found = self.0.mounts.look_up(query);
+        let found = self.inner.mounts.look_up(query);
         found.unwrap_or_else(|error| PathState::Unavailable(error.message))
     }
 
     pub fn fs(&self) -> &ContainerFs {
-        &self.0.fs
+        &self.inner.fs
     }
 
     pub fn execs(&self) -> &ExecSessions {
-        &self.0.execs
+        &self.inner.execs
     }
 
     pub fn stdio(&self) -> &ContainerStdio {
-        &self.0.stdio
+        &self.inner.stdio
     }
 
     pub fn stats(&self) -> &StatsReader {
-        &self.0.stats
+        &self.inner.stats
     }
 
     /// Creates and returns a directory in memory, in which the service catalogue outlasts this
     /// agent. Blocks.
     pub fn catalog_dir(&self) -> Result<std::path::PathBuf> {
-        self.0.secrets.catalog_dir()
+        self.inner.secrets.catalog_dir()
     }
 
     /// Starts image garbage collection, with the disk usage `threshold` in percent. Call it once,
     /// after [`Executor::adopt`].
     pub fn start_image_gc(&self, threshold: u8) {
-        self.0.image_gc.start(threshold);
+        self.inner.image_gc.start(threshold);
     }
 
     /// Extends the lease of fenced tasks to `until`, on the boot-time clock. Their shims enforce it
@@ -224,7 +228,7 @@ impl Executor {
     pub fn extend_lease(&self, until: Millis) {
         let text = until.0.to_string();
         let written = disk::write(
-            &self.0.paths.lease_file(),
+            &self.inner.paths.lease_file(),
             text.as_bytes(),
             Durability::Cached,
         );

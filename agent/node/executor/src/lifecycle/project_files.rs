@@ -27,8 +27,8 @@ impl Executor {
                 continue;
             };
             let what = format!("the project's files for {}", mount.target);
-            let found = self.0.images.resolve_image(name, None, task);
-            let found = self.0.observer.explain(task, &what, found).await;
+            let found = self.inner.images.resolve_image(name, None, task);
+            let found = self.inner.observer.explain(task, &what, found).await;
             let (image, hold) = found.map_err(|e| {
                 e.context(format!(
                     "failed to get {what}, which a new deploy brings again"
@@ -36,7 +36,7 @@ impl Executor {
             })?;
             holds.push(BackgroundDrop::new(hold));
             match self
-                .0
+                .inner
                 .images
                 .layer_dirs(&image.id.to_string())
                 .await?
@@ -68,9 +68,9 @@ impl Executor {
         };
         for id in project_images::ids(&create).collect::<Vec<_>>() {
             // Unpacks a layer that was lost since the container's creation.
-            self.0.images.layer_dirs(&id.to_string()).await?;
+            self.inner.images.layer_dirs(&id.to_string()).await?;
         }
-        self.0.images.load_layers(container).await?;
+        self.inner.images.load_layers(container).await?;
         let executor = self.clone();
         let layers = container.lock().layers.clone();
         let held_back = unblock(move || executor.write_project_files(&create, &layers)).await?;
@@ -86,7 +86,7 @@ impl Executor {
                  {files}: to take the release's, delete the application's and restart the service",
                 container.lock().record.name
             );
-            self.0.events.emit(
+            self.inner.events.emit(
                 container,
                 "files_held_back",
                 &[("files", files), ("count", count)],
@@ -117,7 +117,7 @@ impl Executor {
         let mut held_back = Vec::new();
         for (mount, project) in mounts {
             let source = project_images::layer(mount).map(|it| Path::new(it).join(PROJECT_CONTENT));
-            held_back.extend(self.0.mounts.volumes.update_project(
+            held_back.extend(self.inner.mounts.volumes.update_project(
                 &mount.source,
                 project.path.as_ref(),
                 source.as_deref(),

@@ -12,7 +12,7 @@ use std::sync::Arc;
 impl Executor {
     /// Removes a container at a user's request.
     pub async fn remove(&self, name_or_id: &str, options: RemoveOptions) -> Result<()> {
-        let container = self.0.containers.find(name_or_id)?;
+        let container = self.inner.containers.find(name_or_id)?;
         if options.force {
             // Kill before locking, because a stop with a long grace period may hold the lock.
             self.kill_if_running(&container).await;
@@ -60,14 +60,14 @@ impl Executor {
             container.lock().state.status = Status::Dead;
             return Err(error.context(format!("cannot remove container \"/{name}\"")));
         }
-        self.0.containers.remove(container);
-        self.0.image_gc.collect().await;
+        self.inner.containers.remove(container);
+        self.inner.image_gc.collect().await;
         container.lock().waiting.clear();
-        self.0.execs.remove_all(&container.id);
+        self.inner.execs.remove_all(&container.id);
         container.notify_removal();
-        self.0.events.emit(container, "destroy", &[]);
+        self.inner.events.emit(container, "destroy", &[]);
         if container.lock().record.task.is_none() {
-            self.0
+            self.inner
                 .observer
                 .observe(Observation::LocalForgotten {
                     container: container.id.clone(),
@@ -86,18 +86,21 @@ impl Executor {
             let id = container.id.as_str();
             // The directories are still moved apart only if a shim was killed while mounting them.
             let _ = skep_shim::create::rootfs::OverlayDirs::new(dir).restore_upper();
-            if let Err(error) = executor.0.record_log.remove(id, durability) {
+            if let Err(error) = executor.inner.record_log.remove(id, durability) {
                 // The disk may be full, so free the container's files and try again.
                 log::warn!(
                     "failed to remove the record of container {id}: {error}; removing its \
                      files first"
                 );
                 let _ = disk::remove_tree(dir);
-                executor.0.record_log.remove(id, durability)?;
+                executor.inner.record_log.remove(id, durability)?;
             }
-            executor.0.mounts.release_volumes(&container, with_volumes);
-            let _ = std::fs::remove_dir_all(executor.0.paths.container_run_dir(id));
-            executor.0.secrets.remove_files(id);
+            executor
+                .inner
+                .mounts
+                .release_volumes(&container, with_volumes);
+            let _ = std::fs::remove_dir_all(executor.inner.paths.container_run_dir(id));
+            executor.inner.secrets.remove_files(id);
             match disk::remove_tree(dir) {
                 Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
                     // The container is removed anyway. The next agent start retries the deletion.

@@ -41,8 +41,8 @@ impl Executor {
         let containers = skep_base::threads::unblock(move || executor.load_containers()).await?;
         // Register the volumes' users first, so that no volume in use is removed or unmounted.
         for container in &containers {
-            self.0.containers.insert(container.clone());
-            self.0.mounts.acquire_volumes(container);
+            self.inner.containers.insert(container.clone());
+            self.inner.mounts.acquire_volumes(container);
         }
         let mut live_states = Vec::new();
         let mut running = Vec::new();
@@ -77,33 +77,33 @@ impl Executor {
             held.map(|(id, shim)| (id, shim.stored_sockets())).collect()
         });
         if self
-            .0
+            .inner
             .containers
             .all()
             .iter()
             .all(|other| other.lock().record.task.is_none())
         {
-            self.0.secrets.retain(&BTreeSet::new());
+            self.inner.secrets.retain(&BTreeSet::new());
         }
-        self.0.network.adopt(&live_states, held.await).await?;
+        self.inner.network.adopt(&live_states, held.await).await?;
         log::info!(
             "restored {} containers, {} running",
-            self.0.containers.all().len(),
+            self.inner.containers.all().len(),
             running.len()
         );
         for (container, shim) in running {
-            self.0.health.start(&container, &shim);
+            self.inner.health.start(&container, &shim);
             self.watch_exit(container, shim);
         }
-        for container in self.0.containers.all() {
-            self.0.live_configs.resume(container);
+        for container in self.inner.containers.all() {
+            self.inner.live_configs.resume(container);
         }
         Ok(self.startup_observations(&lost))
     }
 
     fn startup_observations(&self, lost: &[Arc<Container>]) -> Vec<Observation> {
         let mut observations = Vec::new();
-        for container in self.0.containers.all() {
+        for container in self.inner.containers.all() {
             let (is_running, cut_off, task, is_new, auto_remove) = {
                 let inner = container.lock();
                 (
@@ -118,7 +118,7 @@ impl Executor {
             match task {
                 _ if is_running => observations.push(running_observation(&container)),
                 // The engine will prepare the task again, which restores its secrets and configs.
-                Some(task) if is_new && self.0.secrets.has_lost_files(&container) => {
+                Some(task) if is_new && self.inner.secrets.has_lost_files(&container) => {
                     observations.push(Observation::Preparing {
                         task,
                         message: String::new(),
@@ -141,9 +141,9 @@ impl Executor {
     /// Loads every container that has a record. Directories without a record are deleted: they are
     /// left from an incomplete creation or removal.
     fn load_containers(&self) -> Result<Vec<Arc<Container>>> {
-        let startup = &self.0.startup_records;
+        let startup = &self.inner.startup_records;
         let records = std::mem::take(&mut *startup.lock().unwrap_or_else(PoisonError::into_inner));
-        let root = self.0.paths.data_dir().join("tasks");
+        let root = self.inner.paths.data_dir().join("tasks");
         let entries = std::fs::read_dir(&root).map_err(|e| disk::io_error("read", &root, &e))?;
         for entry in entries.flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
@@ -154,12 +154,12 @@ impl Executor {
                 if let Err(error) = disk::remove_tree(&entry.path()) {
                     log::warn!("{}", disk::io_error("remove", &entry.path(), &error));
                 }
-                self.0.secrets.remove_files(&name);
+                self.inner.secrets.remove_files(&name);
             }
         }
         let mut containers = Vec::new();
         for (id, record) in records {
-            let dir = self.0.paths.container_dir(&id);
+            let dir = self.inner.paths.container_dir(&id);
             let record = match record {
                 Ok(record) => record,
                 Err(error) => {
@@ -180,7 +180,7 @@ impl Executor {
     /// Kills a container that has outlived its record. Its task is started again, and must not run
     /// twice on the same volumes.
     fn kill_unrecorded(&self, id: &str) {
-        let shim_dir = self.0.paths.shim_dir();
+        let shim_dir = self.inner.paths.shim_dir();
         if !skep_shim::is_alive(&shim_dir, id) {
             return;
         }
@@ -189,17 +189,17 @@ impl Executor {
             ..Record::default()
         };
         crate::shim_processes::kill(id);
-        if let Err(error) = cgroup::destroy(&self.0.paths.cgroup(&record)) {
+        if let Err(error) = cgroup::destroy(&self.inner.paths.cgroup(&record)) {
             log::error!("container {id} has no record, and may still run: {error}");
         }
         skep_shim::remove_stale_files(&shim_dir, id);
-        let _ = std::fs::remove_dir_all(self.0.paths.container_run_dir(id));
+        let _ = std::fs::remove_dir_all(self.inner.paths.container_run_dir(id));
     }
 
     /// Reconnects to a container's shim, if it is alive, and updates the container's state.
     async fn reconnect(&self, container: &Arc<Container>) -> Option<(Shim, LiveContainer)> {
         let id = container.id.as_str();
-        let dir = self.0.paths.shim_dir();
+        let dir = self.inner.paths.shim_dir();
         let mut tries = 0;
         let shim = loop {
             let connected = skep_shim::connect(id, &dir, &container.dir);
@@ -216,12 +216,12 @@ impl Executor {
             }
             smol::Timer::after(CONNECT_RETRY_DELAY).await;
         };
-        let path = self.0.paths.container_run_dir(id).join("live");
+        let path = self.inner.paths.container_run_dir(id).join("live");
         let live = disk::read_record::<LiveContainer>(&path).unwrap_or_else(|error| {
             log::error!("failed to restore the addresses of container {id}: {error}");
             None
         });
-        let group = self.0.paths.cgroup(&container.lock().record);
+        let group = self.inner.paths.cgroup(&container.lock().record);
         // The previous agent's freeze of a volume must not be taken for a user's pause.
         if let Err(error) = settle_freezer(&shim).await {
             log::warn!("container {id}: {error}");
@@ -239,7 +239,7 @@ impl Executor {
         })
         .await;
         let live = live.unwrap_or_default();
-        let health = read_saved_health(&self.0.paths.container_run_dir(id));
+        let health = read_saved_health(&self.inner.paths.container_run_dir(id));
         let mut inner = container.lock();
         let pid = u32::try_from(shim.pid()).unwrap_or(0);
         if !inner.state.is_running() || inner.state.pid != pid {
@@ -262,7 +262,7 @@ impl Executor {
     /// exit was not recorded.
     async fn recover_stopped(&self, container: &Arc<Container>) -> bool {
         let socket = self
-            .0
+            .inner
             .paths
             .shim_dir()
             .join(format!("{}.sock", container.id));

@@ -28,7 +28,7 @@ impl Executor {
             if let Some(owner) = mode.strip_prefix(OWNER_PREFIX) {
                 let what = format!("service {owner}, whose namespace it joins");
                 let id = self
-                    .0
+                    .inner
                     .observer
                     .explain(Some(task), &what, self.wait_for_owner(owner))
                     .await?;
@@ -40,12 +40,17 @@ impl Executor {
 
     async fn wait_for_owner(&self, owner: &str) -> Result<ContainerId> {
         for _ in 0..POLLS_MAX {
-            let running = self.0.containers.all().into_iter().filter_map(|container| {
-                let inner = container.lock();
-                let service = inner.record.create.config.labels.get(SERVICE_NAME_LABEL)?;
-                (service == owner && inner.record.task.is_some() && inner.state.is_running())
-                    .then(|| (inner.record.created, container.id.clone()))
-            });
+            let running = self
+                .inner
+                .containers
+                .all()
+                .into_iter()
+                .filter_map(|container| {
+                    let inner = container.lock();
+                    let service = inner.record.create.config.labels.get(SERVICE_NAME_LABEL)?;
+                    (service == owner && inner.record.task.is_some() && inner.state.is_running())
+                        .then(|| (inner.record.created, container.id.clone()))
+                });
             if let Some((_, id)) = running.max() {
                 return Ok(id);
             }
@@ -65,7 +70,7 @@ impl Executor {
         let mut exited: Option<smol::future::Boxed<()>> = None;
         for id in owners(container) {
             let shim = self
-                .0
+                .inner
                 .containers
                 .find(&id)
                 .ok()

@@ -31,7 +31,7 @@ const PROFILE_BYTES_MAX: u64 = 1 << 20;
 impl Executor {
     /// Starts a container at a user's request.
     pub async fn start(&self, name_or_id: &str) -> Result<()> {
-        let container = self.0.containers.find(name_or_id)?;
+        let container = self.inner.containers.find(name_or_id)?;
         let _guard = container.op_lock.lock().await;
         self.start_locked(&container, Initiator::User).await
     }
@@ -43,7 +43,7 @@ impl Executor {
         initiator: Initiator,
     ) -> Result<()> {
         container.lock().state.check_start()?;
-        let writes = &self.0.fs.writes;
+        let writes = &self.inner.fs.writes;
         let what = "a container is starting with it";
         let writing = writes.begin(&container.lock().record.mounts, what);
         let _writing = writing.await;
@@ -61,7 +61,7 @@ impl Executor {
             .explain(
                 container,
                 "other containers to start",
-                self.0.starts.acquire(),
+                self.inner.starts.acquire(),
             )
             .await;
         let launched = self.launch(container, log).await;
@@ -72,7 +72,7 @@ impl Executor {
                 Ok(())
             }
             Err(failure) => {
-                self.0.images.suspect(container);
+                self.inner.images.suspect(container);
                 self.handle_start_failure(container, &failure, initiator)
                     .await;
                 Err(failure.into())
@@ -83,7 +83,7 @@ impl Executor {
     /// Runs `work`, and shows `what` the container waits for if it is a task and that takes long.
     async fn explain<T>(&self, of: &Container, what: &str, work: impl Future<Output = T>) -> T {
         let task = of.lock().record.task.clone();
-        self.0.observer.explain(task.as_ref(), what, work).await
+        self.inner.observer.explain(task.as_ref(), what, work).await
     }
 
     /// Mounts a container's volumes, and opens its log.
@@ -95,13 +95,13 @@ impl Executor {
         let record = container.lock().record.clone();
         let mounted = skep_base::threads::unblock(move || {
             executor
-                .0
+                .inner
                 .mounts
                 .prepare_start(&record, is_new)
                 .map(|()| record)
         });
         let record = self.explain(container, "its mounts", mounted).await?;
-        let json_path = self.0.paths.json_log_path(&record);
+        let json_path = self.inner.paths.json_log_path(&record);
         let log = skep_base::threads::unblock(move || log_config::open(&record, json_path));
         self.explain(container, "its log server", log).await
     }
@@ -113,7 +113,7 @@ impl Executor {
     ) -> Result<(), StartFailure> {
         let started = Instant::now();
         skep_base::threads::unblock(cgroup::warm_up).detach();
-        let layers = self.0.images.load_layers(container);
+        let layers = self.inner.images.load_layers(container);
         self.explain(container, "its image", layers).await?;
         let record = container.lock().record.clone();
         let log = log?;
@@ -124,8 +124,8 @@ impl Executor {
         let files_at = started.elapsed();
         let attach = attach_request(&record);
         let attached = async {
-            self.0.networks.reserve_addresses().await;
-            self.0.network.attach(attach.clone()).await
+            self.inner.networks.reserve_addresses().await;
+            self.inner.network.attach(attach.clone()).await
         };
         let sandbox = self.explain(container, "its networks", attached).await?;
         let network_at = started.elapsed();
@@ -143,8 +143,12 @@ impl Executor {
             .iter()
             .map(|client| stdio::requested_streams(client.options))
             .collect();
-        let mut held_fds = self.0.network.resolver_sockets(container.id.as_str()).await;
-        held_fds.extend(self.0.mounts.api_listener(&launch.inputs.mounts));
+        let mut held_fds = self
+            .inner
+            .network
+            .resolver_sockets(container.id.as_str())
+            .await;
+        held_fds.extend(self.inner.mounts.api_listener(&launch.inputs.mounts));
         let launched = skep_shim::launch(launch, held_fds);
         let (shim, streams) = self.explain(container, "its process", launched).await?;
         for (client, stream) in waiting.into_iter().zip(streams) {
@@ -169,7 +173,7 @@ impl Executor {
         };
         self.attach_late_clients(&shim, late).await;
         container.lock().health = None;
-        self.0.health.start(container, &shim);
+        self.inner.health.start(container, &shim);
         self.watch_exit(container.clone(), shim);
         Ok(())
     }
@@ -190,7 +194,7 @@ impl Executor {
         };
         ExitRecord::remove(&container.dir)?;
         rootfs::create_upper(&container.dir, &layers)?;
-        self.0.mounts.populate_volumes(&mounts, &layers)
+        self.inner.mounts.populate_volumes(&mounts, &layers)
     }
 
     /// Writes the generated `/etc` files, and the network state that a restarted agent needs.
@@ -201,11 +205,14 @@ impl Executor {
         attach: AttachRequest,
         sandbox: &Sandbox,
     ) -> Result<Vec<BindMount>> {
-        let dir = self.0.paths.container_run_dir(record.id.as_str());
+        let dir = self.inner.paths.container_run_dir(record.id.as_str());
         std::fs::create_dir_all(&dir).map_err(|e| disk::io_error("mkdir", &dir, &e))?;
         let config = &record.create.config;
         let hostname = format!("{}\n", config.hostname);
-        let mut files = self.0.secrets.mounts(record.id.as_str(), &record.files)?;
+        let mut files = self
+            .inner
+            .secrets
+            .mounts(record.id.as_str(), &record.files)?;
         for (name, target, text) in [
             ("hosts", "/etc/hosts", sandbox.hosts.as_str()),
             ("hostname", "/etc/hostname", hostname.as_str()),
@@ -245,19 +252,19 @@ impl Executor {
     /// if another container owns the file.
     fn share_network_file(&self, record: &Record, name: &str) -> bool {
         let own = self
-            .0
+            .inner
             .paths
             .container_run_dir(record.id.as_str())
             .join(name);
         let link = |other: &str| {
-            std::fs::hard_link(self.0.paths.container_run_dir(other).join(name), &own).is_ok()
+            std::fs::hard_link(self.inner.paths.container_run_dir(other).join(name), &own).is_ok()
         };
         if let Some(owner) = record.create.host.network_mode.strip_prefix("container:") {
             return link(owner);
         }
         // After a restart, the owner relinks its file from a container that kept running.
         let mode = format!("container:{}", record.id);
-        let mut others = self.0.containers.all().into_iter();
+        let mut others = self.inner.containers.all().into_iter();
         let borrower = others.find(|other| {
             let inner = other.lock();
             inner.state.is_running() && inner.record.create.host.network_mode == mode
@@ -280,7 +287,7 @@ impl Executor {
     ) -> Result<LaunchSpec> {
         let host = &record.create.host;
         let mut mounts = files;
-        mounts.extend(self.0.mounts.bind_mounts(record)?);
+        mounts.extend(self.inner.mounts.bind_mounts(record)?);
         let inputs = SpecInputs {
             id: record.id.0.clone(),
             create: record.create.clone(),
@@ -291,22 +298,22 @@ impl Executor {
             },
             pid: self.namespace_of(&host.pid_mode, "pid")?,
             ipc: self.shared_ipc(&host.ipc_mode)?,
-            cgroup_path: self.0.paths.cgroup(record),
+            cgroup_path: self.inner.paths.cgroup(record),
             seccomp_profile: seccomp_profile(&record.create)?,
         };
         Ok(LaunchSpec {
             id: record.id.0.clone(),
             task_dir: container.dir.clone(),
-            run_dir: self.0.paths.shim_dir(),
+            run_dir: self.inner.paths.shim_dir(),
             layers: rootfs::with_mount_points(
-                self.0.paths.mount_points_dir(),
+                self.inner.paths.mount_points_dir(),
                 &container.lock().layers,
             ),
             inputs,
             log,
             early_clients: Vec::new(),
             lease: record.is_fenced.then(|| Lease {
-                file: self.0.paths.lease_file(),
+                file: self.inner.paths.lease_file(),
                 stop_signal: signal::parse(&record.create.config.stop_signal)
                     .unwrap_or(signal::TERM),
             }),
@@ -316,7 +323,7 @@ impl Executor {
     /// Like `namespace_of`, for IPC. The other container's IPC mode must allow sharing.
     fn shared_ipc(&self, mode: &str) -> Result<Option<PathBuf>> {
         if let Some(id) = mode.strip_prefix("container:") {
-            let donor = self.0.containers.find(id)?;
+            let donor = self.inner.containers.find(id)?;
             let donor = donor.lock().record.create.host.ipc_mode.clone();
             if matches!(donor.as_str(), "" | "private" | "none") {
                 return Err(Error::invalid(format!(
@@ -333,7 +340,7 @@ impl Executor {
         let Some(id) = mode.strip_prefix("container:") else {
             return Ok(None);
         };
-        let pid = self.0.containers.find(id)?.lock().state.pid;
+        let pid = self.inner.containers.find(id)?.lock().state.pid;
         if pid == 0 {
             return Err(Error::conflict(format!(
                 "cannot join {} namespace of a non running container: {id}",
@@ -368,20 +375,20 @@ impl Executor {
             }
         })
         .await;
-        self.0.networks.update_linked(container);
-        self.0.events.emit_network_events(container, "connect");
-        self.0.events.emit_mount_events(container, "mount");
-        self.0.events.emit(container, "start", &[]);
+        self.inner.networks.update_linked(container);
+        self.inner.events.emit_network_events(container, "connect");
+        self.inner.events.emit_mount_events(container, "mount");
+        self.inner.events.emit(container, "start", &[]);
         if initiator == Initiator::User && container.lock().record.task.is_none() {
             // Reset the engine's restart count.
             let container = container.id.clone();
-            self.0
+            self.inner
                 .observer
                 .observe(Observation::LocalForgotten { container })
                 .await;
         }
         let observation = running_observation(container);
-        self.0.observer.observe(observation).await;
+        self.inner.observer.observe(observation).await;
     }
 
     /// Cleans up after a failed start.
@@ -392,13 +399,13 @@ impl Executor {
         initiator: Initiator,
     ) {
         let id = container.id.as_str();
-        if let Err(error) = self.0.network.detach(id).await {
+        if let Err(error) = self.inner.network.detach(id).await {
             log::warn!(
                 "container {id}: failed to detach from the network after a failed start: \
                  {error}"
             );
         }
-        let dir = self.0.paths.container_run_dir(id);
+        let dir = self.inner.paths.container_run_dir(id);
         let code = match failure.exit_code {
             0 => EXIT_NODE_FAILURE,
             code => code,
@@ -425,8 +432,11 @@ impl Executor {
         let container_ref = container.clone();
         skep_base::threads::unblock(move || {
             let _ = std::fs::remove_dir_all(dir);
-            executor.0.secrets.remove_files(container_ref.id.as_str());
-            executor.0.mounts.unmount_volumes(&container_ref);
+            executor
+                .inner
+                .secrets
+                .remove_files(container_ref.id.as_str());
+            executor.inner.mounts.unmount_volumes(&container_ref);
             container_ref.save_state_or_log();
         })
         .await;

@@ -37,7 +37,7 @@ impl Executor {
         signal: &str,
         grace_seconds: Option<i64>,
     ) -> Result<()> {
-        let container = self.0.containers.find(name_or_id)?;
+        let container = self.inner.containers.find(name_or_id)?;
         let _guard = container.op_lock.lock().await;
         if container.lock().state.status == Status::Restarting {
             return self.cancel_restart(&container).await;
@@ -49,7 +49,7 @@ impl Executor {
         let grace_ms = grace_seconds.map(|seconds| seconds.saturating_mul(1000));
         self.stop_locked(&container, StopOptions { signal, grace_ms })
             .await?;
-        self.0.events.emit(&container, "stop", &[]);
+        self.inner.events.emit(&container, "stop", &[]);
         Ok(())
     }
 
@@ -57,13 +57,13 @@ impl Executor {
     async fn cancel_restart(&self, container: &Arc<Container>) -> Result<()> {
         container.lock().state.status = Status::Exited;
         self.mark_stopped_by_user(container).await;
-        self.0
+        self.inner
             .observer
             .observe(Observation::LocalForgotten {
                 container: container.id.clone(),
             })
             .await;
-        self.0.events.emit(container, "stop", &[]);
+        self.inner.events.emit(container, "stop", &[]);
         Ok(())
     }
 
@@ -161,7 +161,7 @@ impl Executor {
         };
         let shim = shim.ok_or_else(|| Error::not_found("its process is gone"))?;
         shim.signal(signal, false).await?;
-        self.0
+        self.inner
             .events
             .emit(container, "kill", &[("signal", signal.to_string())]);
         if paused {
@@ -172,7 +172,7 @@ impl Executor {
 
     /// Handles `docker kill`. Takes no lock, so that it works on a container that is being stopped.
     pub async fn kill(&self, name_or_id: &str, signal: &str) -> Result<()> {
-        let container = self.0.containers.find(name_or_id)?;
+        let container = self.inner.containers.find(name_or_id)?;
         let number = match signal {
             "" => KILL,
             text => signal::parse(text)?,
@@ -202,7 +202,7 @@ impl Executor {
         signal: &str,
         grace_seconds: Option<i64>,
     ) -> Result<()> {
-        let container = self.0.containers.find(name_or_id)?;
+        let container = self.inner.containers.find(name_or_id)?;
         let _guard = container.op_lock.lock().await;
         // Validate the signal before anything is stopped.
         if !signal.is_empty() {
@@ -217,15 +217,15 @@ impl Executor {
         container.lock().is_restarting = false;
         stopped?;
         if ran {
-            self.0.events.emit(&container, "stop", &[]);
+            self.inner.events.emit(&container, "stop", &[]);
         }
         self.start_locked(&container, Initiator::User).await?;
-        self.0.events.emit(&container, "restart", &[]);
+        self.inner.events.emit(&container, "restart", &[]);
         Ok(())
     }
 
     pub async fn pause(&self, name_or_id: &str) -> Result<()> {
-        let container = self.0.containers.find(name_or_id)?;
+        let container = self.inner.containers.find(name_or_id)?;
         self.pause_container(&container, false).await
     }
 
@@ -248,7 +248,7 @@ impl Executor {
     /// Returns the path of the marker file that exists during a temporary pause. It is deleted with
     /// the run directory.
     pub(super) fn pause_marker(&self, container: &Container) -> PathBuf {
-        self.0
+        self.inner
             .paths
             .container_run_dir(container.id.as_str())
             .join("held")
@@ -263,7 +263,7 @@ impl Executor {
             settle_freezer(&shim).await?;
         }
         container.lock().state.pause(container.id.as_str())?;
-        let group = self.0.paths.cgroup(&container.lock().record);
+        let group = self.inner.paths.cgroup(&container.lock().record);
         let marker = self.pause_marker(container);
         let paused = skep_base::threads::unblock(move || {
             // Write the marker first: the agent could be killed right after the freeze.
@@ -282,12 +282,12 @@ impl Executor {
             return Err(error);
         }
         container.save_state_async().await;
-        self.0.events.emit(container, "pause", &[]);
+        self.inner.events.emit(container, "pause", &[]);
         Ok(())
     }
 
     pub async fn unpause(&self, name_or_id: &str) -> Result<()> {
-        let container = self.0.containers.find(name_or_id)?;
+        let container = self.inner.containers.find(name_or_id)?;
         let _guard = container.op_lock.lock().await;
         self.resume(&container).await?;
         Ok(())
@@ -299,7 +299,7 @@ impl Executor {
             .state
             .clone()
             .unpause(container.id.as_str())?;
-        let writes = &self.0.fs.writes;
+        let writes = &self.inner.fs.writes;
         let what = "its container is being unpaused";
         let writing = writes.begin(&container.lock().record.mounts, what);
         let _writing = writing.await;
@@ -313,12 +313,12 @@ impl Executor {
         {
             container.save_state_async().await;
         }
-        self.0.events.emit(container, "unpause", &[]);
+        self.inner.events.emit(container, "unpause", &[]);
         Ok(())
     }
 
     async fn thaw(&self, container: &Container) -> Result<()> {
-        let group = self.0.paths.cgroup(&container.lock().record);
+        let group = self.inner.paths.cgroup(&container.lock().record);
         let marker = self.pause_marker(container);
         skep_base::threads::unblock(move || thaw(&group, &marker)).await
     }
@@ -327,7 +327,7 @@ impl Executor {
     /// user's stop, so restart policies apply when the next agent starts. Tasks are marked as
     /// `cut_off`.
     pub async fn stop_all(&self) {
-        let mut running = self.0.containers.all();
+        let mut running = self.inner.containers.all();
         running.retain(|container| container.lock().state.is_running());
         // Mark all of them first, because stopping one container may make another exit.
         let marks: Vec<_> = running

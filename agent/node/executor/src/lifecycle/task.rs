@@ -29,7 +29,7 @@ const REMOVE_RETRY_MAX: Duration = Duration::from_secs(300);
 impl Executor {
     /// Runs a step in the background, after earlier steps for the same task.
     pub fn perform(&self, step: Step) {
-        let Some((key, step)) = self.0.steps.submit(step) else {
+        let Some((key, step)) = self.inner.steps.submit(step) else {
             return;
         };
         let executor = self.clone();
@@ -39,9 +39,9 @@ impl Executor {
     async fn drain_queue(&self, key: &str, mut step: Step) {
         loop {
             if let Some(observation) = self.run_step(step).await {
-                self.0.observer.observe(observation).await;
+                self.inner.observer.observe(observation).await;
             }
-            match self.0.steps.next(key) {
+            match self.inner.steps.next(key) {
                 Some(next) => step = next,
                 None => return,
             }
@@ -55,10 +55,10 @@ impl Executor {
             Step::Stop { task, grace_ms } => self.stop_task(task, grace_ms).await,
             Step::Remove { task } => Some(self.remove_task(task).await),
             Step::RestartLocal { container } => self.restart_local(container).await,
-            Step::Measure { task } => self.0.stats.usage(task).await,
+            Step::Measure { task } => self.inner.stats.usage(task).await,
             Step::KeepFiles { files } => {
                 let executor = self.clone();
-                skep_base::threads::unblock(move || executor.0.secrets.retain(&files)).await;
+                skep_base::threads::unblock(move || executor.inner.secrets.retain(&files)).await;
                 None
             }
         }
@@ -66,9 +66,9 @@ impl Executor {
 
     async fn prepare(&self, run: TaskRun) -> Observation {
         let task = run.task.clone();
-        let existing = self.0.containers.by_task(&task);
+        let existing = self.inner.containers.by_task(&task);
         if let Some(existing) = &existing
-            && !self.0.secrets.has_lost_files(existing)
+            && !self.inner.secrets.has_lost_files(existing)
         {
             return Observation::Prepared {
                 task,
@@ -93,7 +93,7 @@ impl Executor {
         mut run: TaskRun,
         existing: Option<Arc<Container>>,
     ) -> Result<Arc<Container>> {
-        let secrets = &self.0.secrets;
+        let secrets = &self.inner.secrets;
         let context = template_context(&run);
         let spec = &mut run.spec.container_spec;
         context.fill(spec).map_err(Error::invalid)?;
@@ -108,16 +108,16 @@ impl Executor {
                 self.create_container(request).await?
             }
         };
-        if self.0.images.cluster.is_successor(&context.task).await {
+        if self.inner.images.cluster.is_successor(&context.task).await {
             let checked = container.clone();
             let checked = skep_base::threads::unblock(move || start_check::check(&checked)).await;
             checked.inspect_err(|_| {
-                self.0.images.suspect(&container);
+                self.inner.images.suspect(&container);
                 secrets.remove_files(container.id.as_str());
             })?;
         }
         if let Some(manifest) = manifest {
-            let started = self.0.live_configs.start(&container, manifest).await;
+            let started = self.inner.live_configs.start(&container, manifest).await;
             started.inspect_err(|_| secrets.remove_files(container.id.as_str()))?;
         }
         Ok(container)
@@ -125,7 +125,7 @@ impl Executor {
 
     /// Returns the TCP ports that a task's container exposes, or else its other ports, sorted.
     pub fn exposed_ports(&self, task: &TaskId) -> Vec<u16> {
-        let Some(container) = self.0.containers.by_task(task) else {
+        let Some(container) = self.inner.containers.by_task(task) else {
             return Vec::new();
         };
         let mut tcp = Vec::new();
@@ -142,7 +142,7 @@ impl Executor {
     }
 
     async fn start_task(&self, task: TaskId) -> Option<Observation> {
-        let Some(container) = self.0.containers.by_task(&task) else {
+        let Some(container) = self.inner.containers.by_task(&task) else {
             return Some(container_gone(task));
         };
         let _serial = container.op_lock.lock().await;
@@ -163,7 +163,7 @@ impl Executor {
     }
 
     async fn stop_task(&self, task: TaskId, grace_ms: u64) -> Option<Observation> {
-        let Some(container) = self.0.containers.by_task(&task) else {
+        let Some(container) = self.inner.containers.by_task(&task) else {
             return Some(container_gone(task));
         };
         let _serial = container.op_lock.lock().await;
@@ -176,7 +176,7 @@ impl Executor {
         };
         match self.stop_locked(&container, options).await {
             Ok(()) => {
-                self.0.events.emit(&container, "stop", &[]);
+                self.inner.events.emit(&container, "stop", &[]);
                 // The exit handler sends the observation.
                 None
             }
@@ -191,7 +191,7 @@ impl Executor {
     /// only once.
     async fn remove_task(&self, task: TaskId) -> Observation {
         let mut delay = REMOVE_RETRY_MIN;
-        while let Some(container) = self.0.containers.by_task(&task) {
+        while let Some(container) = self.inner.containers.by_task(&task) {
             let options = RemoveOptions {
                 force: true,
                 volumes: true,
@@ -211,7 +211,7 @@ impl Executor {
     }
 
     async fn restart_local(&self, id: ContainerId) -> Option<Observation> {
-        let container = match self.0.containers.find(id.as_str()) {
+        let container = match self.inner.containers.find(id.as_str()) {
             Ok(container) => container,
             Err(_) => return Some(Observation::LocalForgotten { container: id }),
         };

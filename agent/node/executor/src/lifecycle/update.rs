@@ -10,7 +10,7 @@ use skep_shim::cgroup;
 
 impl Executor {
     pub async fn rename(&self, reference: &str, name: &str) -> Result<()> {
-        let container = self.0.containers.find(reference)?;
+        let container = self.inner.containers.find(reference)?;
         let _serial = container.op_lock.lock().await;
         if name.is_empty() {
             return Err(Error::invalid("Neither old nor new names may be empty"));
@@ -22,26 +22,33 @@ impl Executor {
                 "Renaming a container with the same name as its current name",
             ));
         }
-        self.0
+        self.inner
             .containers
             .reserve_name(&name, container.id.as_str(), || 0)?;
         let mut record = container.lock().record.clone();
         record.name.clone_from(&name);
-        if let Err(error) = self.0.record_log.save_record(&container, record).await {
-            self.0.containers.release_name(&name, container.id.as_str());
+        if let Err(error) = self.inner.record_log.save_record(&container, record).await {
+            self.inner
+                .containers
+                .release_name(&name, container.id.as_str());
             return Err(error);
         }
-        self.0.containers.release_name(&old, container.id.as_str());
-        self.0.network.rename(container.id.as_str(), &name).await;
-        self.0.networks.update_linked(&container);
-        self.0
+        self.inner
+            .containers
+            .release_name(&old, container.id.as_str());
+        self.inner
+            .network
+            .rename(container.id.as_str(), &name)
+            .await;
+        self.inner.networks.update_linked(&container);
+        self.inner
             .events
             .emit(&container, "rename", &[("oldName", format!("/{old}"))]);
         Ok(())
     }
 
     pub async fn update(&self, reference: &str, update: ContainerUpdate) -> Result<()> {
-        let container = self.0.containers.find(reference)?;
+        let container = self.inner.containers.find(reference)?;
         let _serial = container.op_lock.lock().await;
         let (mut record, status) = {
             let inner = container.lock();
@@ -67,7 +74,7 @@ impl Executor {
             record.create.host.restart_policy = policy;
         }
         if matches!(status, Status::Running | Status::Paused) {
-            let group = self.0.paths.cgroup(&record);
+            let group = self.inner.paths.cgroup(&record);
             let reference = with_paired_limits(update.resources, &record.create.host);
             let warnings =
                 skep_base::threads::unblock(move || cgroup::update(&group, &reference)).await?;
@@ -75,8 +82,11 @@ impl Executor {
                 log::warn!("container {}: {warning}", record.name);
             }
         }
-        self.0.record_log.save_record(&container, record).await?;
-        self.0.events.emit(&container, "update", &[]);
+        self.inner
+            .record_log
+            .save_record(&container, record)
+            .await?;
+        self.inner.events.emit(&container, "update", &[]);
         Ok(())
     }
 }

@@ -55,7 +55,7 @@ impl Executor {
     /// Streams a volume as a tar. No pause of its containers is longer than `max_pause`.
     pub async fn export_volume(&self, name: &str, max_pause: Duration) -> Result<ExportStream> {
         let permit = transfer_permit()?;
-        let volumes = self.0.mounts.volumes.clone();
+        let volumes = self.inner.mounts.volumes.clone();
         let owned = name.to_owned();
         let (items, stream) = bounded(ITEMS_AHEAD);
         let export = Export {
@@ -109,7 +109,7 @@ impl Export {
     /// Returns true if a container must be frozen. Fails before the copy if its shim cannot do that.
     fn has_writers(&self) -> io::Result<bool> {
         let trees = self.executor.volume_trees(&self.names);
-        let mut writers = self.executor.0.containers.all();
+        let mut writers = self.executor.inner.containers.all();
         writers.retain(|it| can_write(it, &trees) && it.lock().state.status != Status::Paused);
         for container in &writers {
             let Some(shim) = container.lock().shim.clone() else {
@@ -129,7 +129,7 @@ impl Export {
     }
 
     fn write_snapshot(&self, tar: &mut TarWriter<'_>, total: u64) -> io::Result<Duration> {
-        let mut snapshot = Snapshot::new(self.executor.0.mounts.volumes.scratch()?);
+        let mut snapshot = Snapshot::new(self.executor.inner.mounts.volumes.scratch()?);
         self.prepare(&mut snapshot, "Copying on the node", total)?;
         let mut paused = Duration::ZERO;
         let mut failure = String::new();

@@ -28,7 +28,7 @@ impl Executor {
         let name = name.to_owned();
         let permit = transfer_permit()?;
         unblock(move || {
-            let volumes = &executor.0.mounts.volumes;
+            let volumes = &executor.inner.mounts.volumes;
             let _permit = permit;
             crate::volumes::check_name(&name)?;
             volumes.check_open(&name, false)?;
@@ -53,9 +53,9 @@ impl Executor {
             // Containers need not wait for the removal of the old files.
             drop(writing);
             if is_new {
-                executor.0.events.emit_volume_event(&name, "create");
+                executor.inner.events.emit_volume_event(&name, "create");
             }
-            executor.0.events.emit_volume_event(&name, "import");
+            executor.inner.events.emit_volume_event(&name, "import");
             Ok(())
         })
         .await
@@ -66,11 +66,11 @@ impl Executor {
             |why: &str| Error::conflict(format!("volume {name} is in use: {why}: {REMEDY}"));
         // A container that mounts a directory above the volume sees the exchange.
         let trees = Trees {
-            roots: vec![self.0.mounts.volumes.path(name)],
+            roots: vec![self.inner.mounts.volumes.path(name)],
             with_parents: false,
         };
-        let watch = self.0.fs.writes.watch(&trees).map_err(in_use)?;
-        for container in self.0.containers.all() {
+        let watch = self.inner.fs.writes.watch(&trees).map_err(in_use)?;
+        for container in self.inner.containers.all() {
             let inner = container.lock();
             let is_live = inner.shim.is_some()
                 || inner.state.is_running()

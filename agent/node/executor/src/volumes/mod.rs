@@ -446,17 +446,19 @@ mod tests {
     use super::*;
     use skep_base::error::Kind;
 
-    struct TempDir(PathBuf);
+    struct TempDir {
+        path: PathBuf,
+    }
     impl TempDir {
         fn new(name: &str) -> Self {
             let path = std::env::temp_dir().join(format!("skep-{name}-{}", std::process::id()));
             let _ = fs::remove_dir_all(&path);
-            Self(path)
+            Self { path }
         }
     }
     impl Drop for TempDir {
         fn drop(&mut self) {
-            let _ = fs::remove_dir_all(&self.0);
+            let _ = fs::remove_dir_all(&self.path);
         }
     }
 
@@ -478,7 +480,7 @@ mod tests {
     #[test]
     fn volumes_persist_and_cannot_be_removed_while_in_use() {
         let dir = TempDir::new("volumes");
-        let volumes = Volumes::open(&dir.0).expect("opens");
+        let volumes = Volumes::open(&dir.path).expect("opens");
         let labels = Labels::from([("a".to_owned(), "b".to_owned())]);
         volumes
             .create(Volume {
@@ -488,7 +490,7 @@ mod tests {
             .expect("creates");
         fs::write(volumes.path("data").join("file"), "kept").expect("writes");
 
-        let volumes = Volumes::open(&dir.0).expect("opens again");
+        let volumes = Volumes::open(&dir.path).expect("opens again");
         assert_eq!(volumes.get("data").expect("is there").labels, labels);
         volumes.create(named("data")).expect("twice is no error");
         volumes.acquire("data", "c1").expect("binds");
@@ -497,21 +499,21 @@ mod tests {
         volumes.release("c1");
         volumes.remove("data").expect("free now");
         assert_eq!(volumes.get("data").expect_err("gone").kind, Kind::NotFound);
-        assert_eq!(fs::read_dir(&dir.0).expect("lists").count(), 0);
+        assert_eq!(fs::read_dir(&dir.path).expect("lists").count(), 0);
     }
 
     #[test]
     fn a_half_deleted_volume_is_cleaned_up_and_does_not_block_its_name() {
         let dir = TempDir::new("volumes-half");
-        let half = dir.0.join(".data.removed");
+        let half = dir.path.join(".data.removed");
         fs::create_dir_all(half.join(DATA).join("old")).expect("makes");
-        let volumes = Volumes::open(&dir.0).expect("opens");
+        let volumes = Volumes::open(&dir.path).expect("opens");
         assert!(volumes.list().is_empty() && !half.exists());
 
         volumes.create(named("data")).expect("creates");
         fs::create_dir_all(half.join("data").join("old")).expect("makes");
         volumes.remove("data").expect("removes both");
-        assert_eq!(fs::read_dir(&dir.0).expect("lists").count(), 0);
+        assert_eq!(fs::read_dir(&dir.path).expect("lists").count(), 0);
     }
 
     /// Needs root; mounts only in a namespace of the test's own thread.
@@ -521,8 +523,8 @@ mod tests {
         use rustix::thread::{UnshareFlags, unshare_unsafe};
         skep_compat::require_root();
         let dir = TempDir::new("volumes-mounted");
-        let volume = dir.0.join("volume");
-        let others = dir.0.join("others");
+        let volume = dir.path.join("volume");
+        let others = dir.path.join("others");
         fs::create_dir_all(volume.join(DATA)).expect("makes");
         fs::create_dir_all(&others).expect("makes");
         fs::write(others.join("file"), "precious").expect("writes");
@@ -544,10 +546,10 @@ mod tests {
     #[test]
     fn a_volume_with_a_damaged_record_is_still_loaded() {
         let dir = TempDir::new("volumes-torn");
-        let volumes = Volumes::open(&dir.0).expect("opens");
+        let volumes = Volumes::open(&dir.path).expect("opens");
         volumes.create(named("data")).expect("creates");
-        fs::write(dir.0.join("data").join(RECORD), "torn").expect("tears");
-        let volumes = Volumes::open(&dir.0).expect("opens despite the damage");
+        fs::write(dir.path.join("data").join(RECORD), "torn").expect("tears");
+        let volumes = Volumes::open(&dir.path).expect("opens despite the damage");
         assert_eq!(volumes.get("data").expect("is there"), named("data"));
     }
 }

@@ -107,7 +107,7 @@ impl NetworkController {
             forwarding,
             lan: Lan::default(),
             confinement: Confinement::default(),
-            bip: options.bip.map(|address| address.0),
+            bip: options.bip.map(|address| address.network),
             own_resolvers: Vec::new(),
             bip_warning: None,
             links,

@@ -20,7 +20,9 @@ const RESOLVERS_MAX: usize = 8;
 
 /// The state of each upstream, with the most recently updated last.
 #[derive(Debug, Default)]
-pub(super) struct UpstreamHealth(Vec<HealthEntry>);
+pub(super) struct UpstreamHealth {
+    entries: Vec<HealthEntry>,
+}
 
 #[derive(Clone, Copy, Debug)]
 struct HealthEntry {
@@ -70,19 +72,19 @@ impl UpstreamHealth {
     }
 
     fn get(&self, upstream: SocketAddr) -> Option<HealthEntry> {
-        self.0
+        self.entries
             .iter()
             .find(|existing| existing.upstream == upstream)
             .copied()
     }
 
     fn upsert(&mut self, entry: HealthEntry) {
-        self.0
+        self.entries
             .retain(|existing| existing.upstream != entry.upstream);
-        if self.0.len() >= RESOLVERS_MAX {
-            self.0.remove(0);
+        if self.entries.len() >= RESOLVERS_MAX {
+            self.entries.remove(0);
         }
-        self.0.push(entry);
+        self.entries.push(entry);
     }
 }
 
@@ -149,7 +151,7 @@ mod tests {
         for port in 2..100 {
             health.record_response(resolver(port), now);
         }
-        assert_eq!(health.0.len(), RESOLVERS_MAX);
+        assert_eq!(health.entries.len(), RESOLVERS_MAX);
         assert!(!health.is_unresponsive(resolver(1), now));
     }
 }

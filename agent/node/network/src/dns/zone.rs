@@ -66,7 +66,9 @@ pub(super) enum Lookup<T> {
 
 /// All names of this node, by network id.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Zone(BTreeMap<String, NetworkNames>);
+pub(crate) struct Zone {
+    networks: BTreeMap<String, NetworkNames>,
+}
 
 /// One container's view of the zone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -94,14 +96,14 @@ pub(crate) enum Upstreams {
 
 impl Zone {
     pub(crate) fn add_network(&mut self, id: &str, name: &str, subnets: Vec<IpNet>) {
-        let names = self.0.entry(id.to_owned()).or_default();
+        let names = self.networks.entry(id.to_owned()).or_default();
         names.network = name.to_lowercase();
         names.subnets = subnets;
     }
 
     /// Adds an address to a name. With `None`, only registers the name.
     pub(crate) fn add(&mut self, network: &str, name: &str, address: Option<IpAddr>) {
-        let Some(names) = self.0.get_mut(network) else {
+        let Some(names) = self.networks.get_mut(network) else {
             return;
         };
         let addresses = names.addresses.entry(name.to_lowercase()).or_default();
@@ -120,7 +122,7 @@ impl Zone {
     /// Adds a service's name and its `tasks.` name. A service takes precedence over containers with
     /// the same name. Several services may share a name.
     pub(crate) fn add_service(&mut self, network: &str, name: &str, service: &Service) {
-        let Some(names) = self.0.get_mut(network) else {
+        let Some(names) = self.networks.get_mut(network) else {
             return;
         };
         let lower = name.to_lowercase();
@@ -146,7 +148,7 @@ impl Zone {
 
     /// Notes that `all` are the names of one service, beginning with its own.
     pub(crate) fn add_aliases(&mut self, network: &str, all: &[String]) {
-        if let Some(names) = self.0.get_mut(network)
+        if let Some(names) = self.networks.get_mut(network)
             && let Some(own) = all.first()
         {
             let all = all.iter().map(|name| name.to_lowercase());
@@ -156,7 +158,7 @@ impl Zone {
 
     /// Returns the addresses that a name has so far.
     pub(crate) fn get(&self, network: &str, name: &str) -> &[IpAddr] {
-        let names = self.0.get(network);
+        let names = self.networks.get(network);
         let addresses = names.and_then(|names| names.addresses.get(&name.to_lowercase()));
         addresses.map_or(&[], Vec::as_slice)
     }
@@ -179,7 +181,7 @@ impl Zone {
     fn addresses(&self, client: &ClientView, name: &str) -> Option<Vec<IpAddr>> {
         let mut found: Option<Vec<IpAddr>> = None;
         for id in &client.networks {
-            let Some(names) = self.0.get(id) else {
+            let Some(names) = self.networks.get(id) else {
                 continue;
             };
             let addresses = names.addresses.get(name);
@@ -204,7 +206,7 @@ impl Zone {
         let owner = normalize(client, owner);
         let service_name = owner.strip_prefix(TASKS_PREFIX).unwrap_or(&owner);
         let services = client.networks.iter().find_map(|id| {
-            let names = self.0.get(id)?;
+            let names = self.networks.get(id)?;
             let named = names.services.get(service_name);
             named.or_else(|| names.services.get(names.strip_network(service_name)?))
         });
@@ -231,7 +233,12 @@ impl Zone {
 
     /// Returns the name of an address, in the form `NAME.NETWORK`.
     pub(super) fn reverse(&self, client: &ClientView, address: IpAddr) -> Lookup<String> {
-        let networks = || client.networks.iter().filter_map(|id| self.0.get(id));
+        let networks = || {
+            client
+                .networks
+                .iter()
+                .filter_map(|id| self.networks.get(id))
+        };
         let named = networks().find_map(|names| {
             let name = names.reverse.get(&address)?;
             Some(format!("{name}.{}", names.network))

@@ -10,7 +10,9 @@ use std::io;
 /// The most reports that are discarded at once. Any further ones count as the next change.
 const REPORTS_MAX: usize = 1024;
 
-pub(crate) struct AddressWatch(Option<Async<Socket>>);
+pub(crate) struct AddressWatch {
+    socket: Option<Async<Socket>>,
+}
 
 impl AddressWatch {
     /// Subscribes in the calling thread's namespace. After a failure, no change is ever reported.
@@ -21,12 +23,14 @@ impl AddressWatch {
             Async::new(socket)
         };
         let warn = |e: &io::Error| log::warn!("network: cannot watch the node's addresses: {e}");
-        Self(open().inspect_err(warn).ok())
+        Self {
+            socket: open().inspect_err(warn).ok(),
+        }
     }
 
     /// Waits until an address has changed since the last call.
     pub(crate) async fn changed(&self) {
-        while let Some(socket) = &self.0
+        while let Some(socket) = &self.socket
             && socket.readable().await.is_ok()
         {
             let mut report = [0; floating::NOTIFICATION_BYTES];

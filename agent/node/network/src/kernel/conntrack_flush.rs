@@ -87,7 +87,9 @@ struct Walk {
 }
 
 #[derive(Clone, Default)]
-pub(crate) struct ConntrackFlusher(Arc<Mutex<Queue>>);
+pub(crate) struct ConntrackFlusher {
+    queue: Arc<Mutex<Queue>>,
+}
 
 impl ConntrackFlusher {
     /// Queues a cleanup in a container's namespace.
@@ -187,7 +189,7 @@ impl ConntrackFlusher {
     }
 
     fn queue(&self) -> MutexGuard<'_, Queue> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Waits until the queue has been processed.

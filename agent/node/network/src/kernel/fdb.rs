@@ -128,7 +128,7 @@ impl Links {
                 flags: 0,
                 payload,
             };
-            let replies: Vec<DumpEntry> = self.0.dump(&request)?;
+            let replies: Vec<DumpEntry> = self.socket.dump(&request)?;
             let replies = replies.iter().filter(|(kind, _)| *kind == RTM_NEWNEIGH);
             entries.extend(replies.filter_map(|(_, payload)| FdbEntry::parse(payload, index)));
         }
@@ -150,7 +150,7 @@ impl Links {
                 .iter()
                 .map(|(entry, is_new)| entry.message(index, *is_new))
                 .collect();
-            for error in self.0.send(&messages)? {
+            for error in self.socket.send(&messages)? {
                 match batch.get(error.index) {
                     // The entry to delete has already disappeared.
                     Some((_, false)) => {}

@@ -76,12 +76,14 @@ impl ReturnRoute {
 }
 
 /// Manages the return routes of the network namespace in which it was opened.
-pub(crate) struct PolicyRouting(NetlinkSocket);
+pub(crate) struct PolicyRouting {
+    socket: NetlinkSocket,
+}
 
 impl PolicyRouting {
     pub(crate) fn open() -> Result<Self> {
         const NETLINK_ROUTE: isize = 0;
-        NetlinkSocket::open(NETLINK_ROUTE).map(Self)
+        NetlinkSocket::open(NETLINK_ROUTE).map(|socket| Self { socket })
     }
 
     pub(crate) fn snapshot(&mut self) -> Result<InstalledRoutes> {
@@ -107,7 +109,7 @@ impl PolicyRouting {
             flags: 0,
             payload,
         };
-        let replies = self.0.dump(&request)?.into_iter();
+        let replies = self.socket.dump(&request)?.into_iter();
         // For an unsupported family, the kernel may dump all other families.
         let payloads = replies.map(|(_, payload)| payload);
         Ok(payloads.filter(|p| p.first() == Some(&family)).collect())
@@ -119,7 +121,7 @@ impl PolicyRouting {
         if messages.is_empty() {
             return Ok(());
         }
-        let errors = self.0.send(&messages)?;
+        let errors = self.socket.send(&messages)?;
         // Ignore failed removals, since the entry may already be gone.
         let mut errors = errors.iter().filter(|error| {
             let step = steps.get(error.index);

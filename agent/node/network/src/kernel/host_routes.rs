@@ -72,7 +72,7 @@ impl Links {
     /// Returns the unicast and local routes of all tables.
     pub(crate) fn all_routes(&mut self) -> Result<Vec<Route>> {
         let request = message(libc::RTM_GETROUTE, 0, &[], Attributes::default());
-        self.0
+        self.socket
             .dump_filtered(&request, |_, payload, _| parse_route(payload))
     }
 
@@ -110,7 +110,7 @@ impl Links {
         /// The part of `rtmsg` before its flags, which describe the old link.
         const FIELD_BYTES: usize = 8;
         let request = message(libc::RTM_GETROUTE, 0, &[], Attributes::default());
-        let replacements = self.0.dump_filtered(&request, |_, payload, _| {
+        let replacements = self.socket.dump_filtered(&request, |_, payload, _| {
             parse_route(payload)
                 .filter(|it| it.link == link && it.gateway.is_some_and(&is_chosen))?;
             let mut attributes = Attributes::default();
@@ -149,7 +149,7 @@ impl Links {
         let family = family(is_v4);
         let request = message(libc::RTM_GETRULE, 0, &[family], Attributes::default());
         let parse = |_, payload: &[u8], _| parse_rule(payload, family);
-        let mut rules = match self.0.dump_filtered(&request, parse) {
+        let mut rules = match self.socket.dump_filtered(&request, parse) {
             // A kernel without policy routing has nothing to remove.
             Err(_) if !is_needed => return Ok(()),
             rules => rules?,

@@ -169,12 +169,14 @@ pub(crate) enum LinkOp {
 }
 
 /// An rtnetlink socket for the network namespace in which it was opened.
-pub(crate) struct Links(pub(super) NetlinkSocket);
+pub(crate) struct Links {
+    pub(super) socket: NetlinkSocket,
+}
 
 impl Links {
     pub(crate) fn open() -> Result<Self> {
         const NETLINK_ROUTE: isize = 0;
-        NetlinkSocket::open(NETLINK_ROUTE).map(Self)
+        NetlinkSocket::open(NETLINK_ROUTE).map(|socket| Self { socket })
     }
 
     pub(crate) fn snapshot(&mut self) -> Result<LinkSnapshot> {
@@ -190,7 +192,7 @@ impl Links {
         let brief = LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]);
         request.attributes.push(brief);
         let request = encode_message(&RouteNetlinkMessage::GetLink(request), 0);
-        self.0.dump_filtered(&request, |kind, payload, _| {
+        self.socket.dump_filtered(&request, |kind, payload, _| {
             match decode_message(kind, &used_part(payload)?)? {
                 RouteNetlinkMessage::NewLink(link) => Some(parse_link(link)),
                 _ => None,
@@ -222,12 +224,12 @@ impl Links {
     pub(crate) fn supports_kind(&mut self, kind: InfoKind) -> Result<bool> {
         let probe = LinkMessageBuilder::<LinkUnspec>::new_with_info_kind(kind);
         let probe = RouteNetlinkMessage::NewLink(probe.name("skep-none").build());
-        let errors = self.0.send(&[encode_message(&probe, flag::CREATE)])?;
+        let errors = self.socket.send(&[encode_message(&probe, flag::CREATE)])?;
         Ok(errors.iter().all(|error| error.errno != libc::EOPNOTSUPP))
     }
 
     fn dump(&mut self, request: RouteNetlinkMessage) -> Result<Vec<RouteNetlinkMessage>> {
-        let replies = self.0.dump(&encode_message(&request, 0))?;
+        let replies = self.socket.dump(&encode_message(&request, 0))?;
         Ok(replies
             .into_iter()
             .filter_map(|(kind, payload)| decode_message(kind, &payload))
@@ -353,7 +355,7 @@ impl Links {
         for _ in 0..CARRIER_TRIES {
             let link = LinkUnspec::new_with_name(name).build();
             let request = encode_message(&RouteNetlinkMessage::GetLink(link), 0);
-            let reply = self.0.request(&request)?;
+            let reply = self.socket.request(&request)?;
             let is_up = reply.is_some_and(|(kind, payload)| {
                 matches!(
                     decode_message(kind, &payload),
@@ -375,7 +377,7 @@ impl Links {
     pub(crate) fn sent_packets(&mut self, name: &str) -> Result<Option<(u32, u64)>> {
         let link = LinkUnspec::new_with_name(name).build();
         let request = encode_message(&RouteNetlinkMessage::GetLink(link), 0);
-        Ok(self.0.request(&request)?.and_then(|(_, payload)| {
+        Ok(self.socket.request(&request)?.and_then(|(_, payload)| {
             let counters = attribute(payload.get(LINK_HEADER_BYTES..)?, libc::IFLA_STATS64)?;
             let sent = u64::from_ne_bytes(counters.get(8..16)?.try_into().ok()?);
             Some((u32_at(&payload, 4)?, sent))
@@ -388,12 +390,12 @@ impl Links {
     }
 
     pub(crate) fn index(&self, name: &str) -> Result<u32> {
-        rustix::net::netdevice::name_to_index(self.0.socket(), name)
+        rustix::net::netdevice::name_to_index(self.socket.socket(), name)
             .map_err(|e| Error::not_found(format!("there is no link {name}: {e}")))
     }
 
     pub(crate) fn send(&mut self, messages: &[Message]) -> Result<()> {
-        match self.0.send(messages)?.first() {
+        match self.socket.send(messages)?.first() {
             None => Ok(()),
             Some(error) if error.errno == libc::ENODEV => Err(Error::not_found(error.text())),
             Some(error) if error.errno == libc::EOPNOTSUPP => {

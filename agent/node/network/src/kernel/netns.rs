@@ -19,7 +19,9 @@ const THREAD_STACK_BYTES: usize = 128 << 10;
 
 /// The directory RUN/netns, with one mount per container.
 #[derive(Clone, Debug)]
-pub(crate) struct NetnsDir(PathBuf);
+pub(crate) struct NetnsDir {
+    path: PathBuf,
+}
 
 impl NetnsDir {
     /// Makes the directory a shared mount, so that unmounts propagate to other mount namespaces.
@@ -35,16 +37,16 @@ impl NetnsDir {
         let shared = MountPropagationFlags::SHARED | MountPropagationFlags::REC;
         rustix::mount::mount_change(&path, shared)
             .map_err(|e| io_error("share the mounts of", &path, &e.into()))?;
-        Ok(Self(path))
+        Ok(Self { path })
     }
 
     pub(crate) fn path(&self, container: &str) -> PathBuf {
-        self.0.join(container)
+        self.path.join(container)
     }
 
     /// Returns the names of the existing namespaces.
     pub(crate) fn list(&self) -> Result<Vec<String>> {
-        let entries = fs::read_dir(&self.0).map_err(|e| io_error("read", &self.0, &e))?;
+        let entries = fs::read_dir(&self.path).map_err(|e| io_error("read", &self.path, &e))?;
         Ok(entries
             .flatten()
             .filter_map(|entry| entry.file_name().into_string().ok())

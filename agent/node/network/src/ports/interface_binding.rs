@@ -11,7 +11,9 @@ use std::net::IpAddr;
 
 /// This node's addresses by interface, excluding IPv6 link-local addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Interfaces(BTreeMap<String, BTreeSet<IpAddr>>);
+pub(super) struct Interfaces {
+    addresses: BTreeMap<String, BTreeSet<IpAddr>>,
+}
 
 impl Interfaces {
     /// Collects the addresses of all interfaces except skep's own, on which ports cannot be
@@ -25,13 +27,15 @@ impl Interfaces {
                 .filter(|(on, _)| *on == link.index);
             let own = own.map(|(_, prefix)| prefix.addr());
             let own = own.filter(|ip| !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local()));
-            interfaces.0.insert(link.name.clone(), own.collect());
+            interfaces
+                .addresses
+                .insert(link.name.clone(), own.collect());
         }
         interfaces
     }
 
     pub(super) fn addresses(&self, name: &str) -> impl Iterator<Item = IpAddr> {
-        self.0.get(name).into_iter().flatten().copied()
+        self.addresses.get(name).into_iter().flatten().copied()
     }
 }
 

@@ -71,22 +71,24 @@ impl Failure {
 
 /// The service ports that are not published on this node, each with its warning.
 #[derive(Default)]
-pub(super) struct Failures(BTreeMap<Failure, String>);
+pub(super) struct Failures {
+    messages: BTreeMap<Failure, String>,
+}
 
 impl Failures {
     pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.messages.is_empty()
     }
 
     pub(super) fn warnings(&self) -> impl Iterator<Item = String> {
-        self.0.values().cloned()
+        self.messages.values().cloned()
     }
 
     /// Replaces the failures. One that persists keeps its warning and is not logged again.
     fn replace(&mut self, current: BTreeSet<Failure>) {
-        self.0.retain(|failure, _| current.contains(failure));
+        self.messages.retain(|failure, _| current.contains(failure));
         for failure in current {
-            self.0.entry(failure).or_insert_with_key(|failure| {
+            self.messages.entry(failure).or_insert_with_key(|failure| {
                 let warning = failure.warning();
                 if matches!(failure.cause, Cause::Refused(_)) {
                     log::warn!("network: {warning}");

@@ -63,7 +63,9 @@ enum Socket {
 
 /// The backends and the round-robin counter.
 #[derive(Default)]
-struct Targets(Mutex<(Vec<Target>, usize)>);
+struct Targets {
+    rotation: Mutex<(Vec<Target>, usize)>,
+}
 
 impl UserlandProxy {
     /// Starts proxying on a bound TCP or UDP socket.
@@ -115,7 +117,7 @@ impl Drop for UserlandProxy {
 
 impl Targets {
     fn lock(&self) -> MutexGuard<'_, (Vec<Target>, usize)> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.rotation.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn pick(&self) -> Option<SocketAddr> {

@@ -27,46 +27,49 @@ impl AttachedContainer {
 
 /// The attached containers by full ID.
 #[derive(Default)]
-pub(crate) struct Containers(BTreeMap<String, AttachedContainer>);
+pub(crate) struct Containers {
+    by_id: BTreeMap<String, AttachedContainer>,
+}
 
 impl Containers {
     /// Adds a container, or replaces its record.
     pub(crate) fn insert(&mut self, request: AttachRequest, sandbox: Sandbox) {
         let id = request.container.clone();
-        self.0.insert(id, AttachedContainer { request, sandbox });
+        self.by_id
+            .insert(id, AttachedContainer { request, sandbox });
     }
 
     pub(crate) fn remove(&mut self, container: &str) -> Option<AttachedContainer> {
-        self.0.remove(container)
+        self.by_id.remove(container)
     }
 
     pub(crate) fn contains(&self, container: &str) -> bool {
-        self.0.contains_key(container)
+        self.by_id.contains_key(container)
     }
 
     pub(crate) fn get(&self, container: &str) -> Option<&AttachedContainer> {
-        self.0.get(container)
+        self.by_id.get(container)
     }
 
     pub(crate) fn get_mut(&mut self, container: &str) -> Option<&mut AttachedContainer> {
-        self.0.get_mut(container)
+        self.by_id.get_mut(container)
     }
 
     /// Returns the IDs and containers, ordered by ID.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&String, &AttachedContainer)> {
-        self.0.iter()
+        self.by_id.iter()
     }
 
     pub(crate) fn ids(&self) -> Vec<String> {
-        self.0.keys().cloned().collect()
+        self.by_id.keys().cloned().collect()
     }
 
     pub(crate) fn values(&self) -> impl Iterator<Item = &AttachedContainer> {
-        self.0.values()
+        self.by_id.values()
     }
 
     pub(crate) fn values_mut(&mut self) -> impl Iterator<Item = &mut AttachedContainer> {
-        self.0.values_mut()
+        self.by_id.values_mut()
     }
 
     /// Returns the endpoints of all containers.
@@ -91,7 +94,7 @@ impl Containers {
     pub(crate) fn namespace_owner(&self, container: &str) -> Option<&AttachedContainer> {
         let mut owner = self.get(container)?;
         // A chain of `container:` modes cannot be longer than the number of containers.
-        for _ in 0..self.0.len() {
+        for _ in 0..self.by_id.len() {
             match owner.request.mode.strip_prefix("container:") {
                 Some(other) => owner = self.get(other)?,
                 None => break,

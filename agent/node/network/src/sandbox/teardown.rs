@@ -25,7 +25,9 @@ const THREAD_STACK_BYTES: usize = 128 << 10;
 
 /// The teardowns in progress, oldest first.
 #[derive(Default)]
-pub(crate) struct Teardowns(Vec<Teardown>);
+pub(crate) struct Teardowns {
+    pending: Vec<Teardown>,
+}
 
 struct Teardown {
     container: String,
@@ -47,8 +49,11 @@ impl Teardowns {
         netns_dir: Option<NetnsDir>,
     ) -> Vec<EndpointSettings> {
         let mut finished = self.reap(|_| false);
-        if self.0.len() >= TEARDOWNS_MAX
-            && let Some(oldest) = self.0.first().map(|teardown| teardown.container.clone())
+        if self.pending.len() >= TEARDOWNS_MAX
+            && let Some(oldest) = self
+                .pending
+                .first()
+                .map(|teardown| teardown.container.clone())
         {
             finished.extend(self.reap(|container| container == oldest));
         }
@@ -74,7 +79,7 @@ impl Teardowns {
             // No thread is available, so run the teardown inline.
             run_once(&work);
         }
-        self.0.push(Teardown {
+        self.pending.push(Teardown {
             container: container.to_owned(),
             veths,
             endpoints,
@@ -88,10 +93,10 @@ impl Teardowns {
     #[must_use]
     pub(crate) fn reap(&mut self, wait: impl Fn(&str) -> bool) -> Vec<EndpointSettings> {
         let mut free = Vec::new();
-        for teardown in std::mem::take(&mut self.0) {
+        for teardown in std::mem::take(&mut self.pending) {
             let is_done = teardown.thread.as_ref().is_none_or(JoinHandle::is_finished);
             if !is_done && !wait(&teardown.container) {
-                self.0.push(teardown);
+                self.pending.push(teardown);
                 continue;
             }
             if let Some(thread) = teardown.thread
@@ -117,19 +122,19 @@ impl Teardowns {
                     .any(|assigned| addresses.contains(&assigned.addr()))
         };
         let owners = self
-            .0
+            .pending
             .iter()
             .filter(|teardown| teardown.endpoints.iter().any(has));
         owners.map(|teardown| teardown.container.clone()).collect()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.pending.is_empty()
     }
 
     /// Returns whether the link is being torn down.
     pub(crate) fn has_link(&self, link: &str) -> bool {
-        self.0
+        self.pending
             .iter()
             .any(|teardown| teardown.veths.iter().any(|veth| veth == link))
     }

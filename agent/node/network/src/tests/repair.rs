@@ -37,6 +37,7 @@ fn repair_restores_bridge_routes_and_route_localnet() {
 }
 
 #[test]
+#[expect(clippy::too_many_lines, reason = "one scenario")]
 fn repair_reverts_external_changes_and_leaves_foreign_links_alone() {
     two_nodes(1500, |one, two| {
         let label = front_and_back(V4);

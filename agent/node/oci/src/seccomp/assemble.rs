@@ -343,8 +343,8 @@ mod tests {
             0xffff_ffff,
             0x28_0000_0000,
         ];
-        for capabilities in [0, 0xa804_25fb, Capabilities::SYS_ADMIN.0, (1 << 41) - 1] {
-            let profile = docker::profile(Capabilities(capabilities));
+        for capabilities in [0, 0xa804_25fb, Capabilities::SYS_ADMIN.bits, (1 << 41) - 1] {
+            let profile = docker::profile(Capabilities { bits: capabilities });
             let program = compile(&profile, &ALL);
             assert!(program.len() < 4096, "{}", program.len());
             for arch in ALL {
@@ -379,7 +379,7 @@ mod tests {
     #[test]
     fn default_profile_matches_docker_behaviour() {
         let policy = Policy::Docker {
-            capabilities: Capabilities(0xa804_25fb),
+            capabilities: Capabilities { bits: 0xa804_25fb },
         };
         let program = compile(&policy.profile().unwrap(), Arch::native());
         let call = |name: &str, first: u64| {

@@ -188,7 +188,7 @@ mod tests {
              "args": [{"index": 0, "value": 255, "valueTwo": 1, "op": "SCMP_CMP_MASKED_EQ"}]},
             {"names": ["tuxcall"], "action": "SCMP_ACT_TRAP", "includes": {"arches": ["vax"]}}
         ]}"#;
-        let none = parse(text, Capabilities(0)).unwrap();
+        let none = parse(text, Capabilities { bits: 0 }).unwrap();
         assert_eq!(none.default, ERRNO | 38);
         let names: Vec<&str> = none.rules.iter().map(|r| r.syscalls[0].as_str()).collect();
         assert_eq!(names, ["read", "clone"]);
@@ -199,7 +199,7 @@ mod tests {
 
     #[test]
     fn invalid_profile_is_rejected_with_the_reason() {
-        let message = |text: &str| parse(text, Capabilities(0)).unwrap_err().message;
+        let message = |text: &str| parse(text, Capabilities { bits: 0 }).unwrap_err().message;
         let args = [r#"{"index": 0, "value": 1, "op": "SCMP_CMP_GE"}"#; 64].join(",");
         let rule = format!(r#"{{"name": "read", "action": "SCMP_ACT_ALLOW", "args": [{args}]}}"#);
         let long = format!(r#"{{"defaultAction": "SCMP_ACT_ERRNO", "syscalls": [{rule}]}}"#);

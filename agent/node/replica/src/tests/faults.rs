@@ -140,11 +140,13 @@ fn the_primary_does_not_trust_its_caches() {
 }
 
 /// Plays back bytes, and discards the answers.
-struct Script<'a>(&'a [u8]);
+struct Script<'a> {
+    bytes: &'a [u8],
+}
 
 impl Read for Script<'_> {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
-        self.0.read(bytes)
+        self.bytes.read(bytes)
     }
 }
 
@@ -218,7 +220,7 @@ fn invalid_messages_are_refused() {
             .keys()
             .for_each(|name| pair.store.remove(name).unwrap());
         pair.store
-            .receive_round(&mut Script(bytes), &|_, _| Ok(()))?;
+            .receive_round(&mut Script { bytes }, &|_, _| Ok(()))?;
         pair.store.build_tree("a", &pair.path("b/built"))
     };
     assert_fails(
@@ -255,7 +257,7 @@ fn invalid_messages_are_refused() {
         assert_fails(play(&script(1, "a", change)), text);
     }
     let valid = script(1, "a", link(0, "second", 1));
-    let mut random = Random(0);
+    let mut random = Random { state: 0 };
     for place in 0..valid.len() {
         let mut bytes = valid.clone();
         bytes[place] ^= 1 << random.below(8);

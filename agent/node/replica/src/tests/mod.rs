@@ -33,7 +33,10 @@ fn age() {
 
 /// Writes random bytes into a file, which it creates if necessary.
 fn patch(path: &Path, offset: u64, length: u64) {
-    let bytes = Random(disk::random().unwrap()).bytes(length);
+    let bytes = Random {
+        state: disk::random().unwrap(),
+    }
+    .bytes(length);
     disk::open_rw(path)
         .unwrap()
         .write_all_at(&bytes, offset)
@@ -76,24 +79,31 @@ struct Trace {
     traffic: AtomicU64,
 }
 
-struct Freezer<'a, 'w>(Writers<'w>, &'a Trace, u64);
+struct Freezer<'a, 'w> {
+    writers: Writers<'w>,
+    trace: &'a Trace,
+    read_before_freeze: u64,
+}
 
 impl Pause for Freezer<'_, '_> {
     fn freeze(&mut self) -> io::Result<Option<Instant>> {
-        (self.0.before_freeze)();
-        self.1.freezes.fetch_add(1, Relaxed);
-        self.1.is_frozen.store(self.0.allowed.is_some(), Relaxed);
-        self.2 = self.1.progress.read.load(Relaxed);
-        Ok(self.0.allowed.map(|allowed| Instant::now() + allowed))
+        (self.writers.before_freeze)();
+        self.trace.freezes.fetch_add(1, Relaxed);
+        self.trace
+            .is_frozen
+            .store(self.writers.allowed.is_some(), Relaxed);
+        self.read_before_freeze = self.trace.progress.read.load(Relaxed);
+        Ok(self.writers.allowed.map(|allowed| Instant::now() + allowed))
     }
 
     fn thaw(&mut self) -> bool {
-        self.1
-            .read_in_pause
-            .fetch_add(self.1.progress.read.load(Relaxed) - self.2, Relaxed);
-        self.1.is_frozen.store(false, Relaxed);
-        (self.0.after_thaw)();
-        self.0.holds
+        self.trace.read_in_pause.fetch_add(
+            self.trace.progress.read.load(Relaxed) - self.read_before_freeze,
+            Relaxed,
+        );
+        self.trace.is_frozen.store(false, Relaxed);
+        (self.writers.after_thaw)();
+        self.writers.holds
     }
 }
 
@@ -226,7 +236,11 @@ impl Pair {
             let sent = send_round(
                 &mut self.sources,
                 &mut cable,
-                &mut Freezer(writers, trace, 0),
+                &mut Freezer {
+                    writers,
+                    trace,
+                    read_before_freeze: 0,
+                },
                 self.check,
                 &trace.progress,
             );

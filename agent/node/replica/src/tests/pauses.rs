@@ -106,14 +106,14 @@ fn a_round_locks_only_its_volumes_and_thaws_when_cancelled() {
             assert_eq!(store.list()["a"].unwrap().round, 1);
             trace.progress.is_cancelled.store(true, Relaxed);
         });
-        let pause = &mut Freezer(
-            Writers {
+        let pause = &mut Freezer {
+            writers: Writers {
                 before_freeze,
                 ..Writers::default()
             },
-            &trace,
-            0,
-        );
+            trace: &trace,
+            read_before_freeze: 0,
+        };
         assert_fails(
             send_round(
                 &mut pair.sources[..1],

@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt;
 /// Changes the volumes before, during and after each round, and makes half of the rounds fail.
 fn random_rounds(seed: u64, rounds: u32) {
     let mut pair = Pair::new();
-    let mut random = Random(seed);
+    let mut random = Random { state: seed };
     let mut epoch = EPOCH;
     pair.sync();
     let dir = pair.primary.clone();
@@ -17,7 +17,9 @@ fn random_rounds(seed: u64, rounds: u32) {
         random.mutate(&dir, 20);
         let frozen = RefCell::new(originals(&dir));
         let before = pair.store.list();
-        let [mut early, mut late] = [(); 2].map(|()| Random(random.below(u64::MAX)));
+        let [mut early, mut late] = [(); 2].map(|()| Random {
+            state: random.below(u64::MAX),
+        });
         let mut writers = Writers {
             before_freeze: Box::new(|| {
                 early.mutate(&dir, 8);
@@ -86,7 +88,7 @@ fn passes_tolerate_a_concurrent_writer() {
         patch(&dir.join(format!("a/{seed}")), 0, 1);
         std::thread::scope(|scope| {
             let mut writer = Some(scope.spawn(|| {
-                let mut random = Random(seed);
+                let mut random = Random { state: seed };
                 (0..300)
                     .take_while(|_| !must_stop.load(Relaxed))
                     .for_each(|_| random.mutate(&dir, 2));
@@ -162,7 +164,7 @@ fn a_move_reverses_the_direction_without_copying() {
     let mut old = Pair::new();
     let mut new = Pair::new();
     let epoch = Epoch { number: 2, ..EPOCH };
-    (0..10).for_each(|seed| Random(seed).mutate(&old.primary, 40));
+    (0..10).for_each(|seed| Random { state: seed }.mutate(&old.primary, 40));
     patch(&old.path("a/db"), 0, 4 * MB);
     old.sync();
     let tree = old.copies();

@@ -72,14 +72,16 @@ const XATTRS: [(&str, &[u8]); 5] = [
     ("system.posix_acl_default", ACL),
 ];
 
-pub(super) struct Random(pub(super) u64);
+pub(super) struct Random {
+    pub(super) state: u64,
+}
 
 impl Random {
     pub(super) fn bytes(&mut self, length: u64) -> Vec<u8> {
         let mut bytes = vec![0; length as usize];
-        self.0 = self.0.wrapping_add(1 << 32);
+        self.state = self.state.wrapping_add(1 << 32);
         blake3::Hasher::new()
-            .update(&self.0.to_le_bytes())
+            .update(&self.state.to_le_bytes())
             .finalize_xof()
             .fill(&mut bytes);
         bytes

@@ -77,7 +77,9 @@ pub(crate) fn bounding_set() -> Capabilities {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let bounding = status.lines().find_map(|line| line.strip_prefix("CapBnd:"));
     let bits = bounding.and_then(|bits| u64::from_str_radix(bits.trim(), 16).ok());
-    Capabilities(bits.unwrap_or(0))
+    Capabilities {
+        bits: bits.unwrap_or(0),
+    }
 }
 
 /// Detects the cgroup controllers and security features that the kernel supports.

@@ -18,7 +18,7 @@ const TICK_NANOS: u64 = 10_000_000;
 pub fn read(cgroup: &Path, pid: i32) -> Stats {
     let mut stats = Stats::default();
     match cgroup::unified_dir(cgroup) {
-        Some(dir) => read_v2(&CgroupDir(dir), &mut stats),
+        Some(dir) => read_v2(&CgroupDir { path: dir }, &mut stats),
         None => read_v1(cgroup, &mut stats),
     }
     let total = host_memory(&read_text("/proc/meminfo"));
@@ -34,10 +34,13 @@ pub fn read(cgroup: &Path, pid: i32) -> Stats {
 pub fn usage(cgroup: &Path, pid: impl std::fmt::Display) -> Usage {
     let cpu_nanos = match cgroup::unified_dir(cgroup) {
         Some(dir) => {
-            let cpu = CgroupDir(dir).table("cpu.stat");
+            let cpu = CgroupDir { path: dir }.table("cpu.stat");
             cpu.get("usage_usec").copied().unwrap_or(0) * 1000
         }
-        None => CgroupDir(cgroup::controller_dir(cgroup, "cpuacct")).number("cpuacct.usage"),
+        None => CgroupDir {
+            path: cgroup::controller_dir(cgroup, "cpuacct"),
+        }
+        .number("cpuacct.usage"),
     };
     Usage {
         cpu_nanos,
@@ -65,11 +68,13 @@ fn read_text(path: &str) -> String {
 }
 
 /// Reads the files of one directory. A missing file reads as empty.
-struct CgroupDir(PathBuf);
+struct CgroupDir {
+    path: PathBuf,
+}
 
 impl CgroupDir {
     fn text(&self, name: &str) -> String {
-        std::fs::read_to_string(self.0.join(name)).unwrap_or_default()
+        std::fs::read_to_string(self.path.join(name)).unwrap_or_default()
     }
     /// Reads a number. `max` and other non-numeric values give 0.
     fn number(&self, name: &str) -> u64 {
@@ -112,7 +117,9 @@ fn read_v2(files: &CgroupDir, stats: &mut Stats) {
 }
 
 fn read_v1(cgroup: &Path, stats: &mut Stats) {
-    let files = |controller: &str| CgroupDir(cgroup::controller_dir(cgroup, controller));
+    let files = |controller: &str| CgroupDir {
+        path: cgroup::controller_dir(cgroup, controller),
+    };
     let usage = files("cpuacct");
     stats.cpu.total = usage.number("cpuacct.usage");
     let split = usage.table("cpuacct.stat");

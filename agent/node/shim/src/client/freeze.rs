@@ -11,7 +11,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 /// One hold on a container's freezer. Dropping it ends the hold.
-pub struct FreezeHold(Arc<Async<OwnedFd>>);
+pub struct FreezeHold {
+    socket: Arc<Async<OwnedFd>>,
+}
 
 impl Shim {
     /// Starts to freeze the container. The shim ends the hold at `deadline`, or with any signal.
@@ -19,7 +21,9 @@ impl Shim {
         let now = fencing::now();
         let left = deadline.saturating_duration_since(Instant::now());
         let until = now.saturating_add(left.as_millis().try_into().unwrap_or(u64::MAX));
-        self.send(&Request::Freeze { until }).await.map(FreezeHold)
+        self.send(&Request::Freeze { until })
+            .await
+            .map(|socket| FreezeHold { socket })
     }
 
     /// Ends all holds. Afterwards the freezer's state is that of the user's pause.
@@ -35,7 +39,7 @@ impl FreezeHold {
     /// # Errors
     /// `NotFound` if the container has exited, and `NotImplemented` for a shim up to 0.2.0.
     pub async fn frozen(&self) -> Result<bool> {
-        match receive(&self.0).await? {
+        match receive(&self.socket).await? {
             Response::Held(is_frozen) => Ok(is_frozen),
             Response::FreezerError(message) => Err(Error::internal(message)),
             Response::Failed(_) => Err(Error::not_implemented(
@@ -48,7 +52,8 @@ impl FreezeHold {
     /// Ends the hold at once. The future tells whether the container has stayed frozen until then.
     pub fn release(self) -> impl Future<Output = bool> + Send {
         let packet = postcard::to_extend(&Request::Thaw, vec![PROTOCOL]);
-        let is_sent = packet.is_ok_and(|it| net::send(&self.0, &it, SendFlags::NOSIGNAL).is_ok());
-        async move { is_sent && matches!(receive(&self.0).await, Ok(Response::Held(true))) }
+        let is_sent =
+            packet.is_ok_and(|it| net::send(&self.socket, &it, SendFlags::NOSIGNAL).is_ok());
+        async move { is_sent && matches!(receive(&self.socket).await, Ok(Response::Held(true))) }
     }
 }

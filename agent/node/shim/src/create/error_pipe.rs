@@ -21,7 +21,9 @@ enum Message {
 
 /// The write end of the pipe.
 #[derive(Clone)]
-pub(crate) struct ErrorPipeWriter(Rc<OwnedFd>);
+pub(crate) struct ErrorPipeWriter {
+    pipe: Rc<OwnedFd>,
+}
 
 /// The read end of the pipe, and the bytes read so far.
 pub(crate) struct ErrorPipeReader {
@@ -35,7 +37,12 @@ pub(crate) fn pipe() -> std::io::Result<(ErrorPipeReader, ErrorPipeWriter)> {
         pipe: reader,
         bytes: Vec::new(),
     };
-    Ok((error_reader, ErrorPipeWriter(Rc::new(writer))))
+    Ok((
+        error_reader,
+        ErrorPipeWriter {
+            pipe: Rc::new(writer),
+        },
+    ))
 }
 
 impl ErrorPipeWriter {
@@ -52,7 +59,7 @@ impl ErrorPipeWriter {
 
     fn send(&self, message: &Message) {
         if let Ok(bytes) = postcard::to_allocvec_cobs(message) {
-            let _ = rustix::io::write(self.0.as_fd(), &bytes);
+            let _ = rustix::io::write(self.pipe.as_fd(), &bytes);
         }
     }
 }

@@ -24,7 +24,9 @@ const ERRNOS: [(&str, i32); 9] = [
     ("EROFS", libc::EROFS),
 ];
 
-struct Logger(UnixDatagram);
+struct Logger {
+    socket: UnixDatagram,
+}
 
 impl Log for Logger {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
@@ -34,7 +36,7 @@ impl Log for Logger {
     fn log(&self, record: &Record<'_>) {
         if self.enabled(record.metadata()) {
             // Only the first line is used, so later ones may be dropped.
-            let _ = self.0.send(record.args().to_string().as_bytes());
+            let _ = self.socket.send(record.args().to_string().as_bytes());
         }
     }
 
@@ -42,19 +44,23 @@ impl Log for Logger {
 }
 
 /// The receiving end of the captured log.
-pub(super) struct CapturedLog(Option<UnixDatagram>);
+pub(super) struct CapturedLog {
+    socket: Option<UnixDatagram>,
+}
 
 /// Starts capturing the log of this process and of its future children.
 pub(super) fn start() -> CapturedLog {
     let Ok((receiver, sender)) = UnixDatagram::pair() else {
-        return CapturedLog(None);
+        return CapturedLog { socket: None };
     };
     let _ = receiver.set_nonblocking(true);
     let _ = sender.set_nonblocking(true);
     // The leak is short-lived: this process exits once the container runs.
-    let _ = log::set_logger(Box::leak(Box::new(Logger(sender))));
+    let _ = log::set_logger(Box::leak(Box::new(Logger { socket: sender })));
     log::set_max_level(LevelFilter::Error);
-    CapturedLog(Some(receiver))
+    CapturedLog {
+        socket: Some(receiver),
+    }
 }
 
 impl CapturedLog {
@@ -62,7 +68,7 @@ impl CapturedLog {
     pub(super) fn explain(&self, error: String) -> String {
         let mut line = [0; LINE_BYTES_MAX];
         let length = self
-            .0
+            .socket
             .as_ref()
             .and_then(|receiver| receiver.recv(&mut line).ok());
         let line = line.get(..length.unwrap_or(0)).unwrap_or_default();

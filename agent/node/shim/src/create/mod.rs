@@ -35,46 +35,50 @@ const UMASK: rustix::fs::Mode = rustix::fs::Mode::from_raw_mode(0o022);
 
 /// The OCI bundle directory. It holds the files that exist only while the container runs.
 #[derive(Clone, Debug)]
-pub(crate) struct Bundle(pub(super) PathBuf);
+pub(crate) struct Bundle {
+    pub(super) dir: PathBuf,
+}
 
 impl Bundle {
     pub(crate) fn for_launch(launch: &LaunchSpec) -> Self {
-        Self(launch.run_dir.join(&launch.id))
+        Self {
+            dir: launch.run_dir.join(&launch.id),
+        }
     }
     /// Removes the bundle, unless the root mount point is in use. Never deletes through a mount.
     pub(crate) fn remove(&self) {
         let root = self.root();
         if !root.exists() || std::fs::remove_dir(&root).is_ok() {
-            let _ = std::fs::remove_dir_all(&self.0);
+            let _ = std::fs::remove_dir_all(&self.dir);
         }
     }
     pub(crate) fn root(&self) -> PathBuf {
-        self.0.join("rootfs")
+        self.dir.join("rootfs")
     }
     pub(super) fn links(&self) -> PathBuf {
-        self.0.join("l")
+        self.dir.join("l")
     }
     /// Mount point for the /dev/shm of the container whose IPC namespace is shared.
     pub(super) fn shm(&self) -> PathBuf {
-        self.0.join("shm")
+        self.dir.join("shm")
     }
     /// libcontainer's own state.
     pub(super) fn state(&self) -> PathBuf {
-        self.0.join("state")
+        self.dir.join("state")
     }
     pub(super) fn spec(&self) -> PathBuf {
-        self.0.join("config.json")
+        self.dir.join("config.json")
     }
     /// The compiled seccomp filter, for execs. Absent if the container is unconfined.
     pub(super) fn filter(&self) -> PathBuf {
-        self.0.join("filter")
+        self.dir.join("filter")
     }
     pub(crate) fn console(&self) -> PathBuf {
-        self.0.join("console.sock")
+        self.dir.join("console.sock")
     }
     /// A bind mount of this binary, which stays valid if the binary is replaced.
     pub(crate) fn init(&self) -> PathBuf {
-        self.0.join("init")
+        self.dir.join("init")
     }
 }
 
@@ -133,7 +137,7 @@ fn create(
     };
     rustix::process::umask(UMASK);
     let mut inputs = bind_mounts::without_symlinks(&launch.inputs);
-    bind_mounts::pin_subpaths(&mut inputs.mounts, &bundle.0)
+    bind_mounts::pin_subpaths(&mut inputs.mounts, &bundle.dir)
         .map_err(io("cannot access subpath"))?;
     bind_mounts::remove_dangling_symlinks(&bundle.root()).map_err(io("the root file system"))?;
     let inputs = &inputs;
@@ -153,7 +157,7 @@ fn create(
     let executor = SeccompExecutor {
         has_temporary_caps: plan.spec.process().iter().any(has_temporary_capabilities),
         filter,
-        capabilities: plan.capabilities.0,
+        capabilities: plan.capabilities.bits,
         is_exec: false,
         deferred_cwd: deferred_cwd.clone(),
         error_pipe: error_pipe.clone(),
@@ -162,7 +166,7 @@ fn create(
     cgroup::create_parent(&inputs.cgroup_path);
     let captured_log = log_capture::start();
     let mut container = builder(&launch.id, &bundle.state(), executor, terminal, stdio)?
-        .as_init(&bundle.0)
+        .as_init(&bundle.dir)
         .with_systemd(false)
         .build()
         .map_err(|e| {
@@ -279,13 +283,15 @@ pub(crate) struct ExecContext<'a> {
 
 impl ExecContext<'_> {
     pub(crate) fn console(&self) -> PathBuf {
-        self.bundle.0.join(format!("console-{}.sock", self.number))
+        self.bundle
+            .dir
+            .join(format!("console-{}.sock", self.number))
     }
 
     /// Returns a temporary libcontainer state directory for this exec. libcontainer leaves a socket
     /// behind for each exec, so health checks would otherwise fill the run directory.
     fn state(&self) -> PathBuf {
-        self.bundle.0.join(format!("exec-{}", self.number))
+        self.bundle.dir.join(format!("exec-{}", self.number))
     }
 
     /// Creates the state directory and writes `process` into it. Returns that file's path.
@@ -374,7 +380,7 @@ fn start_exec(
     stdio.chown(process.user().uid(), process.user().gid());
     let executor = SeccompExecutor {
         filter: read_filter(bundle).map_err(io)?,
-        capabilities: capabilities.0,
+        capabilities: capabilities.bits,
         has_temporary_caps: has_temporary_capabilities(&process),
         is_exec: true,
         deferred_cwd: None,

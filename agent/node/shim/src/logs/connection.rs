@@ -57,7 +57,9 @@ impl Connection {
         let Some(tls) = &mut self.tls else {
             return Ok(());
         };
-        let mut socket = Socket(self.socket.as_fd());
+        let mut socket = Socket {
+            fd: self.socket.as_fd(),
+        };
         for _ in 0..IO_ROUNDS_MAX {
             let mut progressed = false;
             if tls.wants_write() {
@@ -102,23 +104,27 @@ impl Drop for Connection {
     fn drop(&mut self) {
         if let Some(tls) = &mut self.tls {
             tls.send_close_notify();
-            let _ = tls.write_tls(&mut Socket(self.socket.as_fd()));
+            let _ = tls.write_tls(&mut Socket {
+                fd: self.socket.as_fd(),
+            });
         }
     }
 }
 
 /// Adapts a non-blocking socket to `Read` and `Write`, for rustls.
-struct Socket<'a>(BorrowedFd<'a>);
+struct Socket<'a> {
+    fd: BorrowedFd<'a>,
+}
 
 impl Read for Socket<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        Ok(rustix::io::read(self.0, buffer)?)
+        Ok(rustix::io::read(self.fd, buffer)?)
     }
 }
 
 impl Write for Socket<'_> {
     fn write(&mut self, data: &[u8]) -> io::Result<usize> {
-        Ok(net::send(self.0, data, SEND_FLAGS)?)
+        Ok(net::send(self.fd, data, SEND_FLAGS)?)
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -421,23 +421,25 @@ mod tests {
     use crate::logs::{Options, Writer, compress_logs};
     use std::os::unix::fs::FileExt;
 
-    struct TempLog(PathBuf);
+    struct TempLog {
+        path: PathBuf,
+    }
 
     impl Drop for TempLog {
         fn drop(&mut self) {
-            let _ = std::fs::remove_dir_all(&self.0);
+            let _ = std::fs::remove_dir_all(&self.path);
         }
     }
 
     fn temp_log(name: &str) -> TempLog {
         let dir = std::env::temp_dir().join(format!("skep-logs-{name}-{}", std::process::id()));
         let _ = std::fs::remove_dir_all(&dir);
-        TempLog(dir)
+        TempLog { path: dir }
     }
 
     fn writer(temp: &TempLog, max_size: u64, max_file: u32) -> Writer {
         Writer::open(
-            &temp.0,
+            &temp.path,
             &Options {
                 max_size,
                 max_file,
@@ -458,7 +460,7 @@ mod tests {
     }
 
     fn lines(temp: &TempLog, filter: &LogFilter) -> Vec<String> {
-        let entries = read(&temp.0, filter).unwrap();
+        let entries = read(&temp.path, filter).unwrap();
         entries
             .map(|e| String::from_utf8(e.data).unwrap())
             .collect()
@@ -492,7 +494,7 @@ mod tests {
         for n in 0..100 {
             log.write(false, n, format!("{n}\n").as_bytes()).unwrap();
         }
-        let dir = temp.0.join(LOG_DIR);
+        let dir = temp.path.join(LOG_DIR);
         assert_eq!(file_numbers(&dir).len(), 3);
         for number in file_numbers(&dir) {
             assert!(
@@ -521,7 +523,7 @@ mod tests {
             log.write(false, 1, chunk).unwrap();
         }
         log.finish(2).unwrap();
-        let entries: Vec<Entry> = read(&temp.0, &tail_filter(None)).unwrap().collect();
+        let entries: Vec<Entry> = read(&temp.path, &tail_filter(None)).unwrap().collect();
         let shape: Vec<_> = entries.iter().map(|e| (e.data.len(), e.partial)).collect();
         assert_eq!(
             shape,
@@ -550,7 +552,7 @@ mod tests {
             log.write(false, 1, format!("{line}\n").as_bytes()).unwrap();
         }
         for tail in [0, 1, 500, 501, 7000, 8000] {
-            let reader = read(&temp.0, &tail_filter(Some(tail as u64))).unwrap();
+            let reader = read(&temp.path, &tail_filter(Some(tail as u64))).unwrap();
             let lines = stream(reader).map(|entry| String::from_utf8(entry.data).unwrap());
             let lines: Vec<String> = smol::future::block_on(lines.collect());
             assert!(lines == written[8000 - tail..], "tail {tail}");
@@ -565,7 +567,7 @@ mod tests {
             log.write(false, n, format!("{n}\n").as_bytes()).unwrap();
         }
         drop(log);
-        let path = temp.0.join(LOG_DIR).join(file_name(0));
+        let path = temp.path.join(LOG_DIR).join(file_name(0));
         let length = std::fs::metadata(&path).unwrap().len();
         let file = File::options().write(true).open(&path).unwrap();
         file.set_len(length - 3).unwrap();
@@ -587,7 +589,7 @@ mod tests {
             log.write(false, n, format!("line {n}\n").as_bytes())
                 .unwrap();
         }
-        let path = temp.0.join(LOG_DIR).join(file_name(0));
+        let path = temp.path.join(LOG_DIR).join(file_name(0));
         let file = File::options().write(true).open(&path).unwrap();
         let is_named = || {
             skep_base::damage::warnings()
@@ -618,7 +620,7 @@ mod tests {
         let temp = temp_log("more");
         let mut log = writer(&temp, 200, 4);
         log.write(false, 1, b"a\n").unwrap();
-        let mut reader = read(&temp.0, &tail_filter(None)).unwrap();
+        let mut reader = read(&temp.path, &tail_filter(None)).unwrap();
         assert_eq!(reader.next().unwrap().data, b"a");
         assert!(reader.next().is_none());
         for n in 0..20 {
@@ -631,10 +633,10 @@ mod tests {
     fn follow_ends_when_the_container_is_removed() {
         let temp = temp_log("removed");
         writer(&temp, 1000, 2).write(false, 1, b"a\n").unwrap();
-        let mut lines = std::pin::pin!(follow(temp.0.clone(), tail_filter(None)));
+        let mut lines = std::pin::pin!(follow(temp.path.clone(), tail_filter(None)));
         smol::future::block_on(async {
             assert_eq!(lines.next().await.unwrap().unwrap().data, b"a");
-            std::fs::remove_dir_all(&temp.0).unwrap();
+            std::fs::remove_dir_all(&temp.path).unwrap();
             assert!(lines.next().await.is_none());
         });
     }
@@ -668,18 +670,19 @@ mod tests {
             })
             .map(|(tail, stderr, since)| chosen(tail, stderr, since))
             .collect();
-        let all = |filter: &LogFilter| -> Vec<Entry> { read(&temp.0, filter).unwrap().collect() };
+        let all =
+            |filter: &LogFilter| -> Vec<Entry> { read(&temp.path, filter).unwrap().collect() };
         let plain: Vec<_> = filters.iter().map(all).collect();
-        let mut reader = read(&temp.0, &tail_filter(None)).unwrap();
+        let mut reader = read(&temp.path, &tail_filter(None)).unwrap();
         let mut got: Vec<Entry> = reader.by_ref().take(5).collect();
 
         // Simulate a leftover from a crash.
-        let staged = temp.0.join("staged");
+        let staged = temp.path.join("staged");
         std::fs::write(&staged, "half").unwrap();
-        let dir = temp.0.join(LOG_DIR);
+        let dir = temp.path.join(LOG_DIR);
         let numbers = file_numbers(&dir);
         for _ in 0..2 {
-            assert!(compress_logs([temp.0.as_path()], &staged));
+            assert!(compress_logs([temp.path.as_path()], &staged));
             assert!(!staged.exists());
             assert_eq!(file_numbers(&dir), numbers);
         }
@@ -707,8 +710,11 @@ mod tests {
             log.write(false, n, format!("{n}\n").as_bytes()).unwrap();
         }
         drop(log);
-        assert!(compress_logs([temp.0.as_path()], &temp.0.join("staged")));
-        std::fs::remove_file(temp.0.join(LOG_DIR).join(file_name(1))).unwrap();
+        assert!(compress_logs(
+            [temp.path.as_path()],
+            &temp.path.join("staged")
+        ));
+        std::fs::remove_file(temp.path.join(LOG_DIR).join(file_name(1))).unwrap();
         assert_eq!(lines(&temp, &tail_filter(Some(0))), [""; 0]);
         assert_eq!(lines(&temp, &tail_filter(Some(1))), ["3"]);
         let mut log = writer(&temp, 100, 3);
@@ -726,10 +732,10 @@ mod tests {
         for n in 0..5 {
             log.write(false, n, format!("{n}\n").as_bytes()).unwrap();
         }
-        let staged = temp.0.join("staged");
+        let staged = temp.path.join("staged");
         std::fs::write(&staged, "left by a crash").unwrap();
         // A path below a regular file cannot be created.
-        assert!(!compress_logs([temp.0.as_path()], &staged.join("below")));
+        assert!(!compress_logs([temp.path.as_path()], &staged.join("below")));
         assert_eq!(lines(&temp, &tail_filter(None)), ["0", "1", "2", "3", "4"]);
         assert!(compress_logs([], &staged));
         assert!(!staged.exists());
@@ -743,7 +749,7 @@ mod tests {
             max_file: 1,
             ..Options::default()
         };
-        assert!(Writer::open(&temp.0, &none).unwrap().is_none());
+        assert!(Writer::open(&temp.path, &none).unwrap().is_none());
         assert_eq!(lines(&temp, &tail_filter(Some(3))).len(), 0);
     }
 }

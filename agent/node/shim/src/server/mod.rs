@@ -492,7 +492,7 @@ impl Monitor {
     fn remove_run_files(&self) {
         // Remove the bundle only if the mount point is empty: never delete through a mount.
         if std::fs::remove_dir(self.bundle.root()).is_ok() {
-            let _ = std::fs::remove_dir_all(&self.bundle.0);
+            let _ = std::fs::remove_dir_all(&self.bundle.dir);
         }
         let _ = std::fs::remove_file(&self.socket_path);
     }

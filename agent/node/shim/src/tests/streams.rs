@@ -166,7 +166,7 @@ fn execs_run_in_the_container_and_are_confined() {
             ..shell_exec("three", "grep CapEff /proc/self/status")
         };
         let (_, chunks) = exec(&shim, privileged).await;
-        let all = format!("CapEff:\t{:016x}\n", crate::cgroup::bounding_set().0);
+        let all = format!("CapEff:\t{:016x}\n", crate::cgroup::bounding_set().bits);
         assert_eq!(text(&chunks, Source::Stdout), all);
 
         shim.signal(libc::SIGKILL, false).await.unwrap();

@@ -13,7 +13,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 /// An Ed25519 key pair.
-pub struct NodeKey(KeyPair);
+pub struct NodeKey {
+    key_pair: KeyPair,
+}
 
 /// The on-disk format.
 #[derive(Serialize, Deserialize)]
@@ -39,11 +41,11 @@ impl NodeKey {
         if !pair.is_compatible(&rcgen::PKCS_ED25519) {
             return Err(Error::internal("not an Ed25519 key"));
         }
-        Ok(Self(pair))
+        Ok(Self { key_pair: pair })
     }
 
     pub(super) fn to_pem(&self) -> String {
-        self.0.serialize_pem()
+        self.key_pair.serialize_pem()
     }
 
     /// Stores the key durably, in the format that [`NodeKey::read`] reads.
@@ -55,18 +57,20 @@ impl NodeKey {
     /// Generates a key without storing it.
     pub(crate) fn generate() -> Result<Self> {
         KeyPair::generate_for(&rcgen::PKCS_ED25519)
-            .map(Self)
+            .map(|key_pair| Self { key_pair })
             .map_err(|e| key_error("make it", &e))
     }
 
     /// Returns the raw 32-byte public key.
     pub(crate) fn public(&self) -> &[u8] {
-        self.0.der_bytes()
+        self.key_pair.der_bytes()
     }
 
     /// Returns the 64-byte signature of `message`.
     pub(crate) fn sign(&self, message: &[u8]) -> Result<Vec<u8>> {
-        self.0.sign(message).map_err(|e| key_error("sign", &e))
+        self.key_pair
+            .sign(message)
+            .map_err(|e| key_error("sign", &e))
     }
 
     /// Returns whether `node` signed `message`: `public` must match the node ID and verify the
@@ -82,31 +86,33 @@ impl NodeKey {
     /// CA sets all other fields of the certificate.
     pub fn csr(&self) -> Result<Vec<u8>> {
         let params = CertificateParams::default();
-        let request = params.serialize_request(&self.0);
+        let request = params.serialize_request(&self.key_pair);
         let request = request.map_err(|e| key_error("create a signing request", &e))?;
         Ok(request.der().to_vec())
     }
 
     /// Returns the private key, for TLS.
     pub(crate) fn private(&self) -> PrivateKeyDer<'static> {
-        PrivatePkcs8KeyDer::from(self.0.serialize_der()).into()
+        PrivatePkcs8KeyDer::from(self.key_pair.serialize_der()).into()
     }
 }
 
 /// Adapts the node key to the gossip module's `Keys` trait.
-pub struct GossipKeys(pub Arc<NodeKey>);
+pub struct GossipKeys {
+    pub key: Arc<NodeKey>,
+}
 
 impl Keys for GossipKeys {
     /// Returns an empty signature on failure, which peers will reject.
     fn sign(&self, bytes: &[u8]) -> Vec<u8> {
-        self.0.sign(bytes).unwrap_or_else(|e| {
+        self.key.sign(bytes).unwrap_or_else(|e| {
             log::error!("{e}");
             Vec::new()
         })
     }
 
     fn public(&self) -> Vec<u8> {
-        self.0.public().to_vec()
+        self.key.public().to_vec()
     }
 
     fn verify(&self, node: &NodeId, public: &[u8], bytes: &[u8], signature: &[u8]) -> bool {

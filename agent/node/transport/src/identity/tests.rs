@@ -7,7 +7,9 @@ use std::time::Duration;
 const NOW: u64 = 1_800_000_000;
 const VALIDITY: Duration = Duration::from_secs(90 * 24 * 3600);
 
-struct TempDir(PathBuf);
+struct TempDir {
+    path: PathBuf,
+}
 
 impl TempDir {
     fn new(name: &str) -> Self {
@@ -15,13 +17,13 @@ impl TempDir {
             std::env::temp_dir().join(format!("skep-identity-{name}-{}", std::process::id()));
         let _ = fs::remove_dir_all(&path);
         fs::create_dir_all(&path).expect("temporary directory");
-        Self(path)
+        Self { path }
     }
 }
 
 impl Drop for TempDir {
     fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.0);
+        let _ = fs::remove_dir_all(&self.path);
     }
 }
 
@@ -42,14 +44,14 @@ fn membership(identity: &Identity, ca: &RootCa, role: NodeRole) -> Membership {
 #[test]
 fn node_id_survives_a_restart_and_leaving() {
     let dir = TempDir::new("restart");
-    let mut first = Identity::open(&dir.0).expect("opens");
+    let mut first = Identity::open(&dir.path).expect("opens");
     assert_eq!(first.node.as_str().len(), 25);
     assert_eq!(first.member(), None);
     let ca = RootCa::create(NOW).expect("a CA");
     let member = membership(&first, &ca, NodeRole::Manager);
     first.set_membership(member.clone()).expect("enters");
 
-    let mut second = Identity::open(&dir.0).expect("opens again");
+    let mut second = Identity::open(&dir.path).expect("opens again");
     assert_eq!(second.node, first.node);
     assert_eq!(second.member(), Some(&member));
     let engine = second.engine_member().expect("reads").expect("is a member");
@@ -59,14 +61,14 @@ fn node_id_survives_a_restart_and_leaving() {
 
     second.leave().expect("leaves");
     second.leave().expect("leave is idempotent");
-    let third = Identity::open(&dir.0).expect("opens");
+    let third = Identity::open(&dir.path).expect("opens");
     assert_eq!((&third.node, third.member()), (&first.node, None));
 }
 
 #[test]
 fn a_membership_takes_effect_only_after_it_is_written() {
     let dir = TempDir::new("entry");
-    let mut identity = Identity::open(&dir.0).expect("opens");
+    let mut identity = Identity::open(&dir.path).expect("opens");
     let ca = RootCa::create(NOW).expect("a CA");
     let member = membership(&identity, &ca, NodeRole::Worker);
     let entry = identity.prepare_membership(member.clone());
@@ -86,9 +88,9 @@ fn a_membership_takes_effect_only_after_it_is_written() {
 #[test]
 fn rejects_a_certificate_of_another_node_or_cluster() {
     let dir = TempDir::new("other");
-    let mut identity = Identity::open(&dir.0).expect("opens");
+    let mut identity = Identity::open(&dir.path).expect("opens");
     let other = TempDir::new("other-2");
-    let other = Identity::open(&other.0).expect("opens");
+    let other = Identity::open(&other.path).expect("opens");
     let ca = RootCa::create(NOW).expect("a CA");
     let stolen = membership(&other, &ca, NodeRole::Worker);
     let error = identity.set_membership(stolen).expect_err("refused");
@@ -103,15 +105,15 @@ fn rejects_a_certificate_of_another_node_or_cluster() {
 fn only_a_node_outside_a_swarm_replaces_a_lost_key() {
     for is_member in [false, true] {
         let dir = TempDir::new(&format!("damaged-{is_member}"));
-        let before = Identity::open(&dir.0).expect("opens").node;
+        let before = Identity::open(&dir.path).expect("opens").node;
         let files = ["node/key", "node/key.copy"].into_iter();
         for file in files.chain(is_member.then_some("node/member")) {
-            fs::write(dir.0.join(file), b"torn").expect("writes");
+            fs::write(dir.path.join(file), b"torn").expect("writes");
         }
-        let identity = Identity::open(&dir.0).expect("opens again");
+        let identity = Identity::open(&dir.path).expect("opens again");
         assert!(identity.node != before && identity.member().is_none());
         assert_eq!(identity.key_loss().is_some(), is_member);
-        let key = fs::read(dir.0.join("node/key")).expect("reads");
+        let key = fs::read(dir.path.join("node/key")).expect("reads");
         assert_eq!(key == b"torn", is_member);
     }
 }
@@ -119,15 +121,15 @@ fn only_a_node_outside_a_swarm_replaces_a_lost_key() {
 #[test]
 fn a_locked_manager_keeps_its_keys_when_its_membership_is_lost() {
     let dir = TempDir::new("member");
-    let before = Identity::open(&dir.0).expect("opens");
+    let before = Identity::open(&dir.path).expect("opens");
     let key = UnlockKey::new([1; 32]);
     let lock = Lock {
         key: Some(key.clone()),
         version: 1,
     };
     before.vault().apply_autolock(&lock).expect("locks");
-    fs::write(dir.0.join("node/member"), b"torn").expect("writes");
-    let mut identity = Identity::open(&dir.0).expect("opens again");
+    fs::write(dir.path.join("node/member"), b"torn").expect("writes");
+    let mut identity = Identity::open(&dir.path).expect("opens again");
     identity.unlock(&key).expect("unlocks");
     assert_eq!((identity.member(), &identity.node), (None, &before.node));
 }
@@ -256,7 +258,7 @@ fn parses_a_valid_join_token_and_rejects_malformed_ones() {
 #[test]
 fn certificate_time_advances_to_signing_times_and_persists() {
     let dir = TempDir::new("clock");
-    let path = dir.0.join("clock");
+    let path = dir.path.join("clock");
     let clock = Clock::open(&path);
     let start = clock.now();
     clock.observe(10);

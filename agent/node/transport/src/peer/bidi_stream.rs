@@ -18,18 +18,20 @@ pub struct Stream {
 }
 
 /// Guard that keeps a replaced connection open while a stream uses it.
-pub(crate) struct StreamGuard(Arc<Link>);
+pub(crate) struct StreamGuard {
+    link: Arc<Link>,
+}
 
 impl StreamGuard {
     pub(crate) fn new(link: Arc<Link>) -> Self {
         link.streams.fetch_add(1, Ordering::Relaxed);
-        Self(link)
+        Self { link }
     }
 }
 
 impl Drop for StreamGuard {
     fn drop(&mut self) {
-        self.0.streams.fetch_sub(1, Ordering::Relaxed);
+        self.link.streams.fetch_sub(1, Ordering::Relaxed);
     }
 }
 

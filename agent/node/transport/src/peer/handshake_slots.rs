@@ -16,7 +16,9 @@ use std::sync::{Arc, Mutex};
 
 /// A pool of `N` slots.
 #[derive(Default)]
-pub(crate) struct SlotPool<const N: usize>(Mutex<PoolState<N>>);
+pub(crate) struct SlotPool<const N: usize> {
+    state: Mutex<PoolState<N>>,
+}
 
 #[derive(Default)]
 struct PoolState<const N: usize> {
@@ -43,13 +45,13 @@ pub(crate) struct SlotPermit<const N: usize> {
 
 impl<const N: usize> SlotPool<N> {
     pub(super) fn in_use(&self) -> usize {
-        lock(&self.0).holders.len()
+        lock(&self.state).holders.len()
     }
 
     /// Takes a slot. Returns `None` if the pool is full and no holder can be evicted for `from`.
     pub(crate) fn acquire(self: &Arc<Self>, from: IpAddr) -> Option<SlotPermit<N>> {
         let addr = from.to_canonical();
-        let mut state = lock(&self.0);
+        let mut state = lock(&self.state);
         if state.holders.is_full() {
             let victim = choose_victim(&state.holders, addr)?;
             state.holders.remove(victim);
@@ -81,7 +83,7 @@ impl<const N: usize> SlotPermit<N> {
 
 impl<const N: usize> Drop for SlotPermit<N> {
     fn drop(&mut self) {
-        let holders = &mut lock(&self.pool.0).holders;
+        let holders = &mut lock(&self.pool.state).holders;
         holders.retain(|holder| holder.number != self.number);
     }
 }

@@ -14,19 +14,21 @@ use std::time::Instant;
 #[derive(Debug, Default)]
 pub(crate) struct MinWindowCubic;
 
-struct MinWindowController(Box<dyn Controller>);
+struct MinWindowController {
+    inner: Box<dyn Controller>,
+}
 
 impl ControllerFactory for MinWindowCubic {
     fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
-        Box::new(MinWindowController(
-            Arc::new(CubicConfig::default()).build(now, mtu),
-        ))
+        Box::new(MinWindowController {
+            inner: Arc::new(CubicConfig::default()).build(now, mtu),
+        })
     }
 }
 
 impl Controller for MinWindowController {
     fn on_sent(&mut self, now: Instant, bytes: u64, last_packet: u64) {
-        self.0.on_sent(now, bytes, last_packet);
+        self.inner.on_sent(now, bytes, last_packet);
     }
 
     fn on_ack(
@@ -37,7 +39,7 @@ impl Controller for MinWindowController {
         app_limited: bool,
         rtt: &RttEstimator,
     ) {
-        self.0.on_ack(now, sent, bytes, app_limited, rtt);
+        self.inner.on_ack(now, sent, bytes, app_limited, rtt);
     }
 
     fn on_end_acks(
@@ -47,27 +49,30 @@ impl Controller for MinWindowController {
         app_limited: bool,
         largest: Option<u64>,
     ) {
-        self.0.on_end_acks(now, in_flight, app_limited, largest);
+        self.inner.on_end_acks(now, in_flight, app_limited, largest);
     }
 
     fn on_congestion_event(&mut self, now: Instant, sent: Instant, is_persistent: bool, lost: u64) {
-        self.0.on_congestion_event(now, sent, is_persistent, lost);
+        self.inner
+            .on_congestion_event(now, sent, is_persistent, lost);
     }
 
     fn on_mtu_update(&mut self, mtu: u16) {
-        self.0.on_mtu_update(mtu);
+        self.inner.on_mtu_update(mtu);
     }
 
     fn window(&self) -> u64 {
-        self.0.window().max(limits::WINDOW_MIN)
+        self.inner.window().max(limits::WINDOW_MIN)
     }
 
     fn clone_box(&self) -> Box<dyn Controller> {
-        Box::new(Self(self.0.clone_box()))
+        Box::new(Self {
+            inner: self.inner.clone_box(),
+        })
     }
 
     fn initial_window(&self) -> u64 {
-        self.0.initial_window().max(limits::WINDOW_MIN)
+        self.inner.initial_window().max(limits::WINDOW_MIN)
     }
 
     fn into_any(self: Box<Self>) -> Box<dyn Any> {

@@ -18,7 +18,9 @@ pub(super) struct TimerRuntime;
 
 impl Runtime for TimerRuntime {
     fn new_timer(&self, at: Instant) -> Pin<Box<dyn AsyncTimer>> {
-        Box::pin(Timer(reactor::Timer::at(at)))
+        Box::pin(Timer {
+            inner: reactor::Timer::at(at),
+        })
     }
 
     fn spawn(&self, future: Pin<Box<dyn Future<Output = ()> + Send>>) {
@@ -31,14 +33,16 @@ impl Runtime for TimerRuntime {
 }
 
 #[derive(Debug)]
-struct Timer(reactor::Timer);
+struct Timer {
+    inner: reactor::Timer,
+}
 
 impl AsyncTimer for Timer {
     fn reset(mut self: Pin<&mut Self>, at: Instant) {
-        self.0.reset(at);
+        self.inner.reset(at);
     }
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        Pin::new(&mut self.0).poll(context)
+        Pin::new(&mut self.inner).poll(context)
     }
 }

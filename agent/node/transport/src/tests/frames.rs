@@ -12,7 +12,7 @@ async fn next_frame(node: &Node) -> (NodeId, u32, Vec<u8>) {
 
 /// Returns the number of frame connections from `node` to `other`.
 fn connection_count(node: &Node, other: &Node) -> usize {
-    node.transport.0.frames.count(&other.node)
+    node.transport.shared.frames.count(&other.node)
 }
 
 #[test]
@@ -85,7 +85,7 @@ fn frames_follow_a_node_to_its_new_address() {
         peer.send_frame(&mover.contact(), 1, &frame(10));
         next_frame(&mover).await;
         let any = "127.0.0.1:0".parse().expect("an address");
-        crate::quic::socket::rebind(&mover.transport.0.endpoint, any).expect("rebinds");
+        crate::quic::socket::rebind(&mover.transport.shared.endpoint, any).expect("rebinds");
         mover.transport.send(&peer.contact(), report(2));
         wait_until(|| connection_count(&peer, &mover) == 0).await;
         peer.send_frame(&mover.contact(), 1, &frame(11));
@@ -121,7 +121,7 @@ fn a_node_of_another_cluster_gets_no_frame_connection() {
         // A node of another cluster, with its own CA.
         let other = self::new_ca();
         let stranger = Node::with_key(&other, NodeRole::Manager, &node);
-        let shared = &stranger.transport.0;
+        let shared = &stranger.transport.shared;
         let tls_state = shared.tls().expect("is a member");
         let config = tls_state.frames.client.clone();
         let name = member.node.as_str();

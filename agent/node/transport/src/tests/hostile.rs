@@ -185,7 +185,7 @@ fn a_ca_distrusted_during_the_handshake_closes_the_connection() {
             ca_crosses_pem: Vec::new(),
         };
         two.transport.set_trust(&trust).expect("trusts");
-        let shared = &two.transport.0;
+        let shared = &two.transport.shared;
         let local_cert = shared.tls().expect("is a member").leaf.clone();
         let chain = crate::tls::peer_chain(&connection).expect("a certificate");
         let link = crate::peer::dial::new_link(

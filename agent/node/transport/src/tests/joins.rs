@@ -108,7 +108,7 @@ fn a_peer_without_a_certificate_may_only_join() {
         let config =
             crate::tls::join_client_config(&[ca.digest()], None, &stranger.clock, Arc::default())
                 .expect("configures");
-        let shared = &stranger.transport.0;
+        let shared = &stranger.transport.shared;
         let connecting = crate::peer::dial::handshake(
             shared,
             config,

@@ -155,7 +155,10 @@ fn a_simultaneous_dial_leaves_one_connection_and_loses_nothing() {
             })
             .await;
             // The other connection closes without an event.
-            let endpoints = [&one.transport.0.endpoint, &two.transport.0.endpoint];
+            let endpoints = [
+                &one.transport.shared.endpoint,
+                &two.transport.shared.endpoint,
+            ];
             wait_until(|| endpoints.iter().all(|it| it.open_connections() == 1)).await;
             assert!(one.events.is_empty() && two.events.is_empty());
         }

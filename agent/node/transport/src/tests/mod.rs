@@ -130,7 +130,7 @@ impl Node {
     }
 
     fn addr(&self) -> SocketAddr {
-        let addr = self.transport.0.endpoint.local_addr();
+        let addr = self.transport.shared.endpoint.local_addr();
         crate::quic::socket::unmapped(addr.expect("is bound"))
     }
 
@@ -173,24 +173,30 @@ impl Node {
     }
 
     fn link_to(&self, other: &Self) -> Option<Arc<Link>> {
-        let peer = self.transport.0.members().peers.get(&other.node).cloned();
+        let peer = self
+            .transport
+            .shared
+            .members()
+            .peers
+            .get(&other.node)
+            .cloned();
         peer.and_then(|peer| peer.link())
     }
 
     /// Drops all of this node's packets from now on, in both directions.
     fn blackhole(&self) {
         let addr = self.addr();
-        let endpoint = &self.transport.0.endpoint;
+        let endpoint = &self.transport.shared.endpoint;
         endpoint
-            .rebind_abstract(Arc::new(BlackholeSocket(addr)))
+            .rebind_abstract(Arc::new(BlackholeSocket { address: addr }))
             .expect("rebinds");
     }
 
     /// Connects with this node's credentials, without registering or driving the connection.
     async fn connect_raw(&self, to: &Self) -> quinn::Connection {
-        let tls_state = self.transport.0.tls().expect("is a member");
+        let tls_state = self.transport.shared.tls().expect("is a member");
         let client = tls_state.client.clone();
-        let shared = &self.transport.0;
+        let shared = &self.transport.shared;
         let connecting = crate::peer::dial::handshake(shared, client, to.addr(), to.node.as_str());
         connecting.await.expect("connects")
     }
@@ -198,11 +204,15 @@ impl Node {
 
 /// A socket that drops all packets.
 #[derive(Debug)]
-struct BlackholeSocket(SocketAddr);
+struct BlackholeSocket {
+    address: SocketAddr,
+}
 
 impl AsyncUdpSocket for BlackholeSocket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
-        Box::pin(Self(self.0))
+        Box::pin(Self {
+            address: self.address,
+        })
     }
 
     fn try_send(&self, _: &Transmit<'_>) -> io::Result<()> {
@@ -219,7 +229,7 @@ impl AsyncUdpSocket for BlackholeSocket {
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
-        Ok(self.0)
+        Ok(self.address)
     }
 }
 

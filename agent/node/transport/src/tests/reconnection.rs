@@ -51,7 +51,11 @@ fn removal_also_closes_a_replaced_connection_with_an_open_stream() {
         let (_, two, one) = connected_pair([NodeRole::Manager; 2]).await;
         let _ours = with_timeout(two.transport.open_stream(&one.contact(), AnyStream::Api)).await;
         let _theirs = one.next_event().await;
-        let peer = one.transport.0.peer(&two.contact()).expect("it is known");
+        let peer = one
+            .transport
+            .shared
+            .peer(&two.contact())
+            .expect("it is known");
         let older = peer.link().expect("they are connected");
         let _newer = two.connect_raw(&one).await;
         wait_until(|| !older.is_current()).await;
@@ -140,7 +144,7 @@ fn ca_rotation_under_traffic_loses_no_message() {
                 .expect("presents");
         }
         let is_renewed = |a: &Node, b: &Node| {
-            let own = a.transport.0.tls().map(|it| it.leaf.clone());
+            let own = a.transport.shared.tls().map(|it| it.leaf.clone());
             let link = a.link_to(b);
             link.is_some_and(|link| Some(&link.local_cert) == own.as_ref())
         };
@@ -163,7 +167,7 @@ fn ca_rotation_under_traffic_loses_no_message() {
         });
         wait_until(|| is_renewed(&one, &two) && is_renewed(&two, &one)).await;
         // Dropping the old CA would close a replaced connection with its last message in flight.
-        let peer = one.transport.0.members().peers[&two.contact().node].clone();
+        let peer = one.transport.shared.members().peers[&two.contact().node].clone();
         let open = || {
             peer.state()
                 .links()
@@ -231,7 +235,7 @@ fn connections_survive_a_rebind() {
     smol::future::block_on(async {
         let (_, mover, stable) = connected_pair([NodeRole::Worker, NodeRole::Manager]).await;
         let any = "127.0.0.1:0".parse().expect("an address");
-        crate::quic::socket::rebind(&mover.transport.0.endpoint, any).expect("rebinds");
+        crate::quic::socket::rebind(&mover.transport.shared.endpoint, any).expect("rebinds");
         mover.transport.send(&stable.contact(), report(2));
         let (from, message) = stable.received().await;
         assert_eq!(sequence_number(&message), 2);
@@ -296,7 +300,7 @@ fn an_overload_lengthens_the_waits_for_a_peer_and_for_a_handshake() {
         two.blackhole();
         two.blackhole();
         let start = std::time::Instant::now();
-        let shared = &one.transport.0;
+        let shared = &one.transport.shared;
         one.transport
             .send_datagram(&two.contact(), b"ping".to_vec());
         let client = shared.tls().unwrap().client.clone();
@@ -389,7 +393,7 @@ fn an_unreachable_member_is_found_by_mdns() {
         one.transport.send(&unreachable, reported(1));
         for node in [&one, &two] {
             let (trigger, triggers) = smol::channel::bounded(1);
-            let shared = &node.transport.0;
+            let shared = &node.transport.shared;
             skep_base::threads::spawn(crate::discovery::run(
                 Arc::downgrade(shared),
                 triggers,
@@ -419,7 +423,7 @@ fn an_unreachable_member_is_found_by_mdns() {
 fn the_connection_driver_future_stays_small() {
     smol::future::block_on(async {
         let (_, one, two) = connected_pair([NodeRole::Manager, NodeRole::Worker]).await;
-        let shared = one.transport.0.clone();
+        let shared = one.transport.shared.clone();
         let peer = shared.peer(&two.contact()).expect("a peer");
         let link = peer.link().expect("is connected");
         // A node has one such future per connected peer.

@@ -36,7 +36,9 @@ pub fn wide(path: &Path) -> Vec<u16> {
 }
 
 /// Security attributes that admit the user and the system, and inherit nothing.
-pub struct UserOnly(SECURITY_ATTRIBUTES);
+pub struct UserOnly {
+    attributes: SECURITY_ATTRIBUTES,
+}
 
 impl UserOnly {
     pub fn new() -> io::Result<Self> {
@@ -51,22 +53,24 @@ impl UserOnly {
                 null_mut(),
             )
         })?;
-        Ok(Self(SECURITY_ATTRIBUTES {
-            nLength: size_of::<SECURITY_ATTRIBUTES>() as u32,
-            lpSecurityDescriptor: descriptor,
-            bInheritHandle: 0,
-        }))
+        Ok(Self {
+            attributes: SECURITY_ATTRIBUTES {
+                nLength: size_of::<SECURITY_ATTRIBUTES>() as u32,
+                lpSecurityDescriptor: descriptor,
+                bInheritHandle: 0,
+            },
+        })
     }
 
     pub fn attributes(&self) -> &SECURITY_ATTRIBUTES {
-        &self.0
+        &self.attributes
     }
 }
 
 impl Drop for UserOnly {
     fn drop(&mut self) {
         // SAFETY: the descriptor came from `LocalAlloc` and has no other owner.
-        unsafe { LocalFree(self.0.lpSecurityDescriptor) };
+        unsafe { LocalFree(self.attributes.lpSecurityDescriptor) };
     }
 }
 
@@ -109,7 +113,7 @@ pub fn create_new(path: &Path, mode: u32) -> io::Result<File> {
             name.as_ptr(),
             access,
             share,
-            &user.0,
+            &user.attributes,
             CREATE_NEW,
             0,
             null_mut(),
@@ -131,7 +135,7 @@ pub fn create_private_dir(path: &Path) -> io::Result<()> {
     let name = wide(path);
     let user = UserOnly::new()?;
     // SAFETY: the name is terminated, and the attributes are valid.
-    let created = check(unsafe { CreateDirectoryW(name.as_ptr(), &user.0) });
+    let created = check(unsafe { CreateDirectoryW(name.as_ptr(), &user.attributes) });
     if path.is_dir() { Ok(()) } else { created }
 }
 

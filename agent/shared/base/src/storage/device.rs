@@ -189,15 +189,19 @@ pub(super) mod crash {
     }
 
     #[derive(Clone)]
-    pub(crate) struct SimDisk(Arc<Mutex<State>>);
+    pub(crate) struct SimDisk {
+        state: Arc<Mutex<State>>,
+    }
 
     impl SimDisk {
         pub(crate) fn new(fails_after: usize, seed: u64) -> Self {
-            Self(Arc::new(Mutex::new(State {
-                fails_after,
-                seed,
-                ..State::default()
-            })))
+            Self {
+                state: Arc::new(Mutex::new(State {
+                    fails_after,
+                    seed,
+                    ..State::default()
+                })),
+            }
         }
 
         pub(crate) fn operations(&self) -> usize {
@@ -232,7 +236,7 @@ pub(super) mod crash {
         }
 
         fn with<T>(&self, action: impl FnOnce(&mut State) -> T) -> T {
-            action(&mut self.0.lock().expect("the mutex is not poisoned"))
+            action(&mut self.state.lock().expect("the mutex is not poisoned"))
         }
 
         fn operate<T>(&self, action: impl FnOnce(&mut State) -> T) -> Result<T> {

@@ -54,7 +54,11 @@ impl Serialize for CreateRequest {
             .map(|(network, endpoint)| (network, Object::of(endpoint).omit_all_empty()))
             .collect();
         let networking = Object::of(&self.networking_config).with("EndpointsConfig", endpoints);
-        let health = self.config.healthcheck.as_ref().map(HealthConfigRequest);
+        let health = self
+            .config
+            .healthcheck
+            .as_ref()
+            .map(|config| HealthConfigRequest { config });
         Object::of(&self.config)
             .with("Healthcheck", health)
             .with("HostConfig", host)
@@ -67,11 +71,15 @@ impl Serialize for CreateRequest {
 
 /// Serializes a health check without its unset members.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct HealthConfigRequest<'a>(pub(super) &'a HealthConfig);
+pub(super) struct HealthConfigRequest<'a> {
+    pub(super) config: &'a HealthConfig,
+}
 
 impl Serialize for HealthConfigRequest<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        Object::of(self.0).omit_all_empty().serialize(serializer)
+        Object::of(self.config)
+            .omit_all_empty()
+            .serialize(serializer)
     }
 }
 
@@ -134,7 +142,9 @@ pub struct CreateResponse {
 /// a setting unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(transparent)]
-pub struct UpdateRequest(pub HostConfig);
+pub struct UpdateRequest {
+    pub host_config: HostConfig,
+}
 
 impl Serialize for UpdateRequest {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -154,7 +164,9 @@ impl Serialize for UpdateRequest {
             "PidsLimit",
             "RestartPolicy",
         ];
-        Object::of(&self.0).only(UPDATABLE).serialize(serializer)
+        Object::of(&self.host_config)
+            .only(UPDATABLE)
+            .serialize(serializer)
     }
 }
 

@@ -61,7 +61,11 @@ pub struct InspectConfig {
 
 impl Serialize for InspectConfig {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let health = self.settings.healthcheck.as_ref().map(HealthConfigRequest);
+        let health = self
+            .settings
+            .healthcheck
+            .as_ref()
+            .map(|config| HealthConfigRequest { config });
         Object::of(&self.settings)
             .with("Healthcheck", health)
             .with("MacAddress", &self.mac_address)
@@ -224,19 +228,23 @@ pub(super) fn serialize_endpoints<S: Serializer>(
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
     let endpoints = endpoints.iter();
-    serializer.collect_map(endpoints.map(|(network, endpoint)| (network, GoEndpoint(endpoint))))
+    serializer.collect_map(
+        endpoints.map(|(network, endpoint)| (network, GoEndpoint { settings: endpoint })),
+    )
 }
 
 /// Serializes an endpoint as Docker does. It does not use [`Object`], which would be a fifth of the
 /// cost of listing containers.
-struct GoEndpoint<'a>(&'a EndpointSettings);
+struct GoEndpoint<'a> {
+    settings: &'a EndpointSettings,
+}
 
 impl Serialize for GoEndpoint<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         fn or_null<T: Default + PartialEq>(value: &T) -> Option<&T> {
             (!is_default(value)).then_some(value)
         }
-        let endpoint = self.0;
+        let endpoint = self.settings;
         let ipam = endpoint.ipam_config.as_ref();
         let ipam = ipam.map(|ipam| Object::of(ipam).omit_all_empty());
         let mut map = serializer.serialize_map(None)?;
@@ -295,7 +303,10 @@ mod tests {
         for endpoint in [full, EndpointSettings::default()] {
             let lists = ["Aliases", "DNSNames", "DriverOpts", "Links"];
             assert_eq!(
-                serde_json::to_string(&GoEndpoint(&endpoint)).unwrap(),
+                serde_json::to_string(&GoEndpoint {
+                    settings: &endpoint
+                })
+                .unwrap(),
                 serde_json::to_string(&Object::of(&endpoint).null_empty(&lists)).unwrap()
             );
         }

@@ -67,14 +67,14 @@ impl Swarm {
     async fn commit_join(&self, join: NodeJoin, request: &JoinRequest) -> Result<JoinHandling> {
         let node = join.node.clone();
         let addr = join.addr;
-        let is_leader = self.0.engine.view(|view| view.is_leader()).await;
+        let is_leader = self.shared.engine.view(|view| view.is_leader()).await;
         if !is_leader {
-            let leader = self.0.engine.view(|view| view.leader()).await;
+            let leader = self.shared.engine.view(|view| view.leader()).await;
             let leader = leader.ok_or_else(no_leader)?;
             return Ok(JoinHandling::Forward(leader));
         }
         match self
-            .0
+            .shared
             .engine
             .request(Request::NodeJoin(Box::new(join)))
             .await?
@@ -100,11 +100,11 @@ impl Swarm {
         request: &JoinRequest,
         addr: SocketAddr,
     ) -> Result<Admission> {
-        let cluster = self.0.ca.require_state().await?.cluster;
+        let cluster = self.shared.ca.require_state().await?.cluster;
         let role = joined.role;
         let validity = joined.cert_expiry_nanos;
         let chain_pem = self
-            .0
+            .shared
             .ca
             .issue(&cluster, &request.csr, role, validity)
             .await?;

@@ -15,19 +15,23 @@ impl Swarm {
     /// Creates a swarm or, with `--force-new-cluster`, recovers one from this manager's state.
     pub(crate) async fn init(&self, mut init: Box<SwarmInit>) -> Result<RequestReply> {
         self.wait_for_restore().await;
-        if lock(&self.0.joining).is_pending() {
+        if lock(&self.shared.joining).is_pending() {
             return Err(already_in_swarm());
         }
-        let addrs =
-            NodeAddrs::resolve(&init.listen_addr, &init.advertise_addr, &self.0.flags, None)?
-                .with_data_path(&init.data_path_addr)?;
+        let addrs = NodeAddrs::resolve(
+            &init.listen_addr,
+            &init.advertise_addr,
+            &self.shared.flags,
+            None,
+        )?
+        .with_data_path(&init.data_path_addr)?;
         init.advertise_addr = addrs.addr.to_string();
         if let Some(ip) = addrs.data_path {
             // The user may have specified an interface name.
             init.data_path_addr = ip.to_string();
         }
         if init.data_path_port == 0 {
-            init.data_path_port = self.0.flags.data_path_port.into();
+            init.data_path_port = self.shared.flags.data_path_port.into();
         }
         let member = self.membership();
         if member.is_none() {
@@ -36,12 +40,12 @@ impl Swarm {
             self.open(addrs.listen, None)?;
         } else if !init.force_new_cluster {
             return Err(already_in_swarm());
-        } else if !self.0.engine.view(|view| view.is_manager()).await {
+        } else if !self.shared.engine.view(|view| view.is_manager()).await {
             return Err(not_a_manager());
         }
-        let result = self.0.engine.request(Request::SwarmInit(init)).await;
+        let result = self.shared.engine.request(Request::SwarmInit(init)).await;
         // If a concurrent `swarm init` made this node a member, its port must stay open.
-        let is_member = self.0.engine.view(|view| view.is_member()).await;
+        let is_member = self.shared.engine.view(|view| view.is_member()).await;
         if result.is_err() && member.is_none() && !is_member {
             self.close().await;
         }
@@ -67,7 +71,7 @@ impl Swarm {
             _ => RootCa::load(&certificate, &key)?,
         };
         Ok(BootstrapCa {
-            node: lock(&self.0.identity).node.clone(),
+            node: lock(&self.shared.identity).node.clone(),
             ca_cert_pem: ca.certificate_pem().to_owned(),
             ca_key_pem: ca.key_pem().to_owned(),
             ca_digest: ca.digest(),
@@ -86,16 +90,17 @@ impl Swarm {
     /// Completes a `swarm init` or a restore that crashed after writing the cluster state but
     /// before the certificate.
     pub(crate) async fn resume_init(&self) -> Result<()> {
-        let is_manager = self.0.engine.view(|view| view.is_manager()).await;
+        let is_manager = self.shared.engine.view(|view| view.is_manager()).await;
         if !is_manager || self.membership().is_some() {
             return Ok(());
         }
         // Prefer stored addresses: this early in a boot, the host may have none.
-        let stored = lock(&self.0.addresses).clone();
-        let addrs = stored.map_or_else(|| NodeAddrs::resolve("", "", &self.0.flags, None), Ok)?;
+        let stored = lock(&self.shared.addresses).clone();
+        let addrs =
+            stored.map_or_else(|| NodeAddrs::resolve("", "", &self.shared.flags, None), Ok)?;
         self.open(addrs.listen, None)?;
         self.complete_init(addrs).await?;
-        let member = lock(&self.0.identity).engine_member()?;
+        let member = lock(&self.shared.identity).engine_member()?;
         if let Some(member) = member {
             self.send_input(Input::Joined(Box::new(member))).await;
         }
@@ -105,10 +110,10 @@ impl Swarm {
 
     /// Stores this node's addresses durably.
     pub(crate) async fn store_addrs(&self, addrs: NodeAddrs) -> Result<()> {
-        let data_dir = self.0.flags.data_dir.clone();
+        let data_dir = self.shared.flags.data_dir.clone();
         let saved = addrs.clone();
         skep_base::threads::unblock(move || saved.save(&data_dir)).await?;
-        *lock(&self.0.addresses) = Some(addrs);
+        *lock(&self.shared.addresses) = Some(addrs);
         Ok(())
     }
 }

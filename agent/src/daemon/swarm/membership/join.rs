@@ -100,7 +100,7 @@ impl Swarm {
         let params = JoinParams::validate(request)?;
         let (result_tx, outcome) = bounded(1);
         {
-            let mut joining = lock(&self.0.joining);
+            let mut joining = lock(&self.shared.joining);
             if let JoinState::Pending { managers, .. } = &*joining {
                 let message = already_in_swarm().message;
                 let managers = managers.join(", ");
@@ -131,7 +131,7 @@ impl Swarm {
     /// Cancels a join in progress. Returns whether there was one.
     pub(super) async fn cancel_join(&self) -> bool {
         let pending = {
-            let mut joining = lock(&self.0.joining);
+            let mut joining = lock(&self.shared.joining);
             let was_pending = joining.is_pending();
             let before = std::mem::take(&mut *joining);
             was_pending.then_some(before)
@@ -157,7 +157,7 @@ impl Swarm {
             }
         };
         // The old state owns this very task, so detach it: dropping it would cancel the rest.
-        let before = std::mem::replace(&mut *lock(&self.0.joining), next);
+        let before = std::mem::replace(&mut *lock(&self.shared.joining), next);
         if let JoinState::Pending { _task: task, .. } = before {
             task.detach();
         }
@@ -183,7 +183,9 @@ impl Swarm {
                             log::warn!("swarm join: {error}; trying again");
                             is_logged = true;
                         }
-                        if let JoinState::Pending { last_error, .. } = &mut *lock(&self.0.joining) {
+                        if let JoinState::Pending { last_error, .. } =
+                            &mut *lock(&self.shared.joining)
+                        {
                             *last_error = error.message;
                         }
                     }
@@ -196,15 +198,16 @@ impl Swarm {
 
     /// Tries each address of one manager. The caller should retry on `Kind::Unavailable`.
     async fn try_manager(&self, params: &JoinParams, remote: &str) -> Result<NodeRole> {
-        for addr in resolve(remote, self.0.flags.listen.port()).await? {
+        for addr in resolve(remote, self.shared.flags.listen.port()).await? {
             let JoinRequest {
                 listen_addr,
                 advertise_addr,
                 data_path_addr,
                 ..
             } = &params.request;
-            let addrs = NodeAddrs::resolve(listen_addr, advertise_addr, &self.0.flags, Some(addr))?
-                .with_data_path(data_path_addr)?;
+            let addrs =
+                NodeAddrs::resolve(listen_addr, advertise_addr, &self.shared.flags, Some(addr))?
+                    .with_data_path(data_path_addr)?;
             let transport = self.open(addrs.listen, None)?;
             match self
                 .send_join_request(&transport, params, &addrs, addr)
@@ -265,7 +268,7 @@ impl Swarm {
     }
 
     async fn complete_join(&self, admitted: Admission, addrs: NodeAddrs) -> Result<NodeRole> {
-        let _guard = self.0.membership_lock.lock().await;
+        let _guard = self.shared.membership_lock.lock().await;
         let addr = addrs.addr;
         self.store_addrs(addrs).await?;
         let member = admitted.into_membership(addr);
@@ -274,12 +277,12 @@ impl Swarm {
         let role = member.certificate()?.role;
         let joined = NodeMembership {
             cluster: member.cluster.clone(),
-            node: lock(&self.0.identity).node.clone(),
+            node: lock(&self.shared.identity).node.clone(),
             role,
             addr,
             managers: member.managers.clone(),
         };
-        *lock(&self.0.trust) = None;
+        *lock(&self.shared.trust) = None;
         self.store_membership(member).await?;
         log::info!("this node joined swarm {} as {role:?}", joined.cluster);
         self.send_input(Input::Joined(Box::new(joined))).await;
@@ -290,7 +293,7 @@ impl Swarm {
     /// Waits until this node has a manager's cluster state, because the user's next command may
     /// need it.
     async fn wait_until_manager(&self) {
-        while !self.0.engine.view(|view| view.is_manager()).await {
+        while !self.shared.engine.view(|view| view.is_manager()).await {
             smol::Timer::after(POLL_INTERVAL).await;
         }
     }

@@ -20,10 +20,14 @@ impl Swarm {
         if self.cancel_join().await {
             return Ok(RequestReply::Done);
         }
-        *lock(&self.0.joining) = Default::default();
-        let _guard = self.0.membership_lock.lock().await;
-        let result = self.0.engine.request(Request::SwarmLeave { force }).await;
-        let is_member = self.0.engine.view(|view| view.is_member()).await;
+        *lock(&self.shared.joining) = Default::default();
+        let _guard = self.shared.membership_lock.lock().await;
+        let result = self
+            .shared
+            .engine
+            .request(Request::SwarmLeave { force })
+            .await;
+        let is_member = self.shared.engine.view(|view| view.is_member()).await;
         let answer = match result {
             // The engine left in an earlier attempt, but removing the membership from disk failed.
             Err(_) if !is_member && self.membership().is_some() => RequestReply::Done,
@@ -34,9 +38,9 @@ impl Swarm {
         let swarm = self.clone();
         let was_locked = self.is_locked();
         skep_base::threads::unblock(move || {
-            let _changing = lock(&swarm.0.secrets);
-            let left = lock(&swarm.0.identity).leave();
-            NodeAddrs::remove(&swarm.0.flags.data_dir);
+            let _changing = lock(&swarm.shared.secrets);
+            let left = lock(&swarm.shared.identity).leave();
+            NodeAddrs::remove(&swarm.shared.flags.data_dir);
             left
         })
         .await?;
@@ -44,9 +48,9 @@ impl Swarm {
             self.send_keys_to_engine().await?;
             self.connect();
         }
-        *lock(&self.0.addresses) = None;
-        *lock(&self.0.trust) = None;
-        *lock(&self.0.last_error) = None;
+        *lock(&self.shared.addresses) = None;
+        *lock(&self.shared.trust) = None;
+        *lock(&self.shared.last_error) = None;
         self.reset_removal();
         self.close().await;
         log::info!("this node left its swarm");
@@ -59,7 +63,7 @@ impl Swarm {
         if self.transport().is_none() {
             return;
         }
-        let others = self.0.engine.view(|view| {
+        let others = self.shared.engine.view(|view| {
             let records = view.said();
             records
                 .filter(|(node, is_up, _)| *is_up && view.node_id() != Some(*node))
@@ -70,7 +74,7 @@ impl Swarm {
             smol::Timer::after(FLUSH_DELAY).await;
         }
         let is_leader = || {
-            self.0
+            self.shared
                 .engine
                 .view(|view| view.is_leader() && view.managers().len() > 1)
         };

@@ -10,24 +10,24 @@ use skep_control::model::NodeId;
 impl Swarm {
     /// Records that the peer `by` rejected this node as removed.
     pub(crate) fn record_rejection(&self, by: NodeId) {
-        lock(&self.0.removal).on_rejected(by);
+        lock(&self.shared.removal).on_rejected(by);
         self.wake_renewal();
     }
 
     /// Returns whether the managers have confirmed this node's removal.
     pub(crate) fn is_removed(&self) -> bool {
-        lock(&self.0.removal).is_removed()
+        lock(&self.shared.removal).is_removed()
     }
 
     pub(super) fn reset_removal(&self) {
-        *lock(&self.0.removal) = RemovalDetector::default();
+        *lock(&self.shared.removal) = RemovalDetector::default();
     }
 
     /// Checks with the managers whether this node was removed, if a peer has rejected it.
     pub(crate) async fn verify_removal(&self) {
-        let leader = self.0.engine.view(|view| view.leader()).await;
+        let leader = self.shared.engine.view(|view| view.leader()).await;
         let leader = leader.map(|leader| leader.node);
-        let is_due = lock(&self.0.removal).start_query(monotonic(), leader.as_ref());
+        let is_due = lock(&self.shared.removal).start_query(monotonic(), leader.as_ref());
         let Some(member) = self.membership().filter(|_| is_due) else {
             return;
         };
@@ -43,7 +43,7 @@ impl Swarm {
     /// Marks this node as removed. It no longer participates in the swarm, and stays in that state
     /// until `swarm leave`.
     pub(crate) async fn mark_removed(&self) {
-        lock(&self.0.removal).on_not_a_member();
+        lock(&self.shared.removal).on_not_a_member();
         self.send_input(Input::Removed).await;
         // Peers reject this node, and it has nothing to send.
         self.close().await;

@@ -25,7 +25,7 @@ enum RenewalResponse {
 
 impl Swarm {
     pub(crate) fn clock(&self) -> Arc<Clock> {
-        lock(&self.0.identity).clock.clone()
+        lock(&self.shared.identity).clock.clone()
     }
 
     /// Renews the certificate when it is due and advances CA rotations. Runs for the lifetime of
@@ -40,24 +40,29 @@ impl Swarm {
             let sleep = match self.time_to_renewal() {
                 Some(Duration::ZERO) => {
                     let outcome = self.attempt_renewal().await;
-                    lock(&self.0.renewal).on_attempt(outcome)
+                    lock(&self.shared.renewal).on_attempt(outcome)
                 }
                 left => renewal::idle_sleep(left),
             };
             if sleep.is_zero() {
                 continue;
             }
-            let is_rotating = self.0.ca.advance_rotation().await.unwrap_or_else(|error| {
-                log::warn!("the rotation of the root certificate: {error}");
-                true
-            });
+            let is_rotating = self
+                .shared
+                .ca
+                .advance_rotation()
+                .await
+                .unwrap_or_else(|error| {
+                    log::warn!("the rotation of the root certificate: {error}");
+                    true
+                });
             let sleep = if is_rotating {
                 sleep.min(rotation::POLL_INTERVAL)
             } else {
                 sleep
             };
             let woken = async {
-                let _ = self.0.renewal_wake.1.recv().await;
+                let _ = self.shared.renewal_wake.1.recv().await;
             };
             let timer = async {
                 smol::Timer::after(sleep).await;
@@ -73,11 +78,11 @@ impl Swarm {
             return;
         };
         let managers = self.known_managers(&member).await;
-        if lock(&self.0.renewal).on_expiry_report(monotonic(), by, &managers) {
+        if lock(&self.shared.renewal).on_expiry_report(monotonic(), by, &managers) {
             log::info!("manager {by} reports that this node's certificate has expired");
             self.wake_renewal();
         } else if self.time_to_renewal() == Some(Duration::ZERO)
-            && self.0.engine.view(|view| view.is_leader()).await
+            && self.shared.engine.view(|view| view.is_leader()).await
         {
             // That node's certificate has advanced the clock, which a restored manager may lack.
             self.wake_renewal();
@@ -87,23 +92,23 @@ impl Swarm {
     /// Handles a rejection of this node's certificate as expired by an unidentified caller.
     pub(crate) async fn handle_caller_report(&self, from: SocketAddr) {
         // The leader itself calls when its clock has stepped, while its old connection lives on.
-        let leader = self.0.engine.view(|view| view.leader()).await;
+        let leader = self.shared.engine.view(|view| view.leader()).await;
         let has_other_leader = leader
             .zip(self.transport())
             .is_some_and(|(leader, transport)| !transport.addresses(&leader).contains(&from));
-        if lock(&self.0.renewal).on_caller_report(monotonic(), from, has_other_leader) {
+        if lock(&self.shared.renewal).on_caller_report(monotonic(), from, has_other_leader) {
             self.wake_renewal();
         }
     }
 
     /// Asks those callers for a certificate. The handshake fails unless one is a manager.
     async fn renew_at_callers(&self) {
-        let callers = lock(&self.0.renewal).take_callers();
+        let callers = lock(&self.shared.renewal).take_callers();
         for addr in callers {
             match self.renew_at(addr).await {
                 Ok(()) => {
-                    *lock(&self.0.last_error) = None;
-                    return lock(&self.0.renewal).on_issued_by_caller(monotonic());
+                    *lock(&self.shared.last_error) = None;
+                    return lock(&self.shared.renewal).on_issued_by_caller(monotonic());
                 }
                 Err(error) => log::debug!("no certificate from {addr}: {error}"),
             }
@@ -131,8 +136,8 @@ impl Swarm {
 
     /// Stores the currently trusted CA certificates in the membership record, if they changed.
     async fn store_trusted_cas(&self) -> Result<()> {
-        let _guard = self.0.membership_lock.lock().await;
-        let trusted = lock(&self.0.trust)
+        let _guard = self.shared.membership_lock.lock().await;
+        let trusted = lock(&self.shared.trust)
             .as_ref()
             .map(|trust| (trust.ca_certs_pem.clone(), trust.ca_crosses_pem.clone()))
             .filter(|(pems, _)| !pems.is_empty());
@@ -169,18 +174,18 @@ impl Swarm {
         };
         let now = self.clock().now();
         let role = self.desired_role(&certificate);
-        Some(lock(&self.0.renewal).time_to_renewal(now, status, role))
+        Some(lock(&self.shared.renewal).time_to_renewal(now, status, role))
     }
 
     fn desired_role(&self, certificate: &Certificate) -> NodeRole {
-        let trust = lock(&self.0.trust);
+        let trust = lock(&self.shared.trust);
         trust.as_ref().map_or(certificate.role, |trust| trust.role)
     }
 
     async fn attempt_renewal(&self) -> RenewalOutcome {
         match self.renew().await {
             Ok(()) => {
-                *lock(&self.0.last_error) = None;
+                *lock(&self.shared.last_error) = None;
                 match self.time_to_renewal() {
                     Some(Duration::ZERO) => RenewalOutcome::StillDue,
                     _ => RenewalOutcome::Renewed,
@@ -206,7 +211,7 @@ impl Swarm {
                  the clock if that is wrong",
                 skep_executor::now()
             );
-            *lock(&self.0.last_error) = Some(message);
+            *lock(&self.shared.last_error) = Some(message);
         }
     }
 
@@ -220,7 +225,7 @@ impl Swarm {
         // Managers that disagree about the time may be unable to elect a leader.
         let is_expired = certificate.not_after <= self.clock().now() || self.clock().is_doubted();
         let choose = move |view: View<'_>| Issuer::choose(view, role, is_expired);
-        match self.0.engine.view(choose).await {
+        match self.shared.engine.view(choose).await {
             Issuer::ThisNode => {}
             Issuer::Managers => return self.request_renewal(&member, role).await,
             Issuer::ManagersThenThisNode => {
@@ -229,7 +234,7 @@ impl Swarm {
                 }
             }
         }
-        let issued = self.0.ca.issue_own(member.addr).await?;
+        let issued = self.shared.ca.issue_own(member.addr).await?;
         self.install_renewed(issued).await
     }
 
@@ -282,9 +287,9 @@ impl Swarm {
     /// Returns the other managers: the current list first, then the list stored with the
     /// certificate.
     async fn known_managers(&self, member: &Membership) -> Vec<Contact> {
-        let mut managers = self.0.engine.view(|view| view.managers()).await;
+        let mut managers = self.shared.engine.view(|view| view.managers()).await;
         managers.extend(member.managers.iter().cloned());
-        let own = lock(&self.0.identity).node.clone();
+        let own = lock(&self.shared.identity).node.clone();
         managers.retain(|manager| manager.node != own);
         managers
     }
@@ -304,7 +309,7 @@ impl Swarm {
         };
         Ok(JoinRequest {
             token,
-            csr: lock(&self.0.identity).key()?.csr()?,
+            csr: lock(&self.shared.identity).key()?.csr()?,
             description: payload.encode()?,
             advertise: Some(addr),
             availability,
@@ -313,11 +318,11 @@ impl Swarm {
 
     /// Issues the first certificate of this manager in a new cluster.
     pub(crate) async fn issue_first_certificate(&self, addr: SocketAddr) -> Result<()> {
-        let member = match (self.0.ca.issue_own(addr).await, self.membership()) {
+        let member = match (self.shared.ca.issue_own(addr).await, self.membership()) {
             // After `--force-new-cluster`, keep the old certificate if an external CA fails.
             (Err(error), Some(member)) => {
                 log::warn!("{error}: this node keeps its certificate");
-                let managers = self.0.ca.require_state().await?.known_managers;
+                let managers = self.shared.ca.require_state().await?.known_managers;
                 Membership {
                     addr,
                     managers,
@@ -326,13 +331,13 @@ impl Swarm {
             }
             (issued, _) => issued?,
         };
-        let _guard = self.0.membership_lock.lock().await;
+        let _guard = self.shared.membership_lock.lock().await;
         self.install_membership(member).await
     }
 
     /// Installs a renewed certificate, unless this node left the swarm while it was being issued.
     async fn install_renewed(&self, member: Membership) -> Result<()> {
-        let _guard = self.0.membership_lock.lock().await;
+        let _guard = self.shared.membership_lock.lock().await;
         let current = self.membership();
         let Some(current) = current.filter(|current| current.cluster == member.cluster) else {
             return Err(Error::conflict(
@@ -350,7 +355,7 @@ impl Swarm {
     pub(super) async fn install_membership(&self, member: Membership) -> Result<()> {
         let role = member.certificate()?.role;
         self.store_membership(member).await?;
-        lock(&self.0.renewal).on_installed(monotonic());
+        lock(&self.shared.renewal).on_installed(monotonic());
         log::info!("this node has another certificate, as {role:?}");
         self.send_input(Input::Certified(role)).await;
         Ok(())

@@ -23,18 +23,26 @@ impl Swarm {
         mut restore: Box<SwarmRestore>,
         api: &impl Backend,
     ) -> Result<RequestReply> {
-        let guard = self.0.membership_lock.lock().await;
-        let is_member = self.0.engine.view(|view| view.is_member()).await;
-        if is_member || self.membership().is_some() || lock(&self.0.joining).is_pending() {
+        let guard = self.shared.membership_lock.lock().await;
+        let is_member = self.shared.engine.view(|view| view.is_member()).await;
+        if is_member || self.membership().is_some() || lock(&self.shared.joining).is_pending() {
             return Err(already_in_swarm());
         }
         let init = &mut restore.init;
-        let addrs =
-            NodeAddrs::resolve(&init.listen_addr, &init.advertise_addr, &self.0.flags, None)?
-                .with_data_path(&init.data_path_addr)?;
+        let addrs = NodeAddrs::resolve(
+            &init.listen_addr,
+            &init.advertise_addr,
+            &self.shared.flags,
+            None,
+        )?
+        .with_data_path(&init.data_path_addr)?;
         init.advertise_addr = addrs.addr.to_string();
-        init.founding.node = lock(&self.0.identity).node.clone();
-        let issued = self.0.ca.issue_own_in(restore.cluster()?, addrs.addr).await;
+        init.founding.node = lock(&self.shared.identity).node.clone();
+        let issued = self
+            .shared
+            .ca
+            .issue_own_in(restore.cluster()?, addrs.addr)
+            .await;
         let member = issued.map_err(|e| e.context("the swarm's CA did not certify this node"))?;
 
         self.open(addrs.listen, Some(&member))?;
@@ -47,8 +55,8 @@ impl Swarm {
             Ok(reply) => reply,
             Err(error) => {
                 self.close().await;
-                NodeAddrs::remove(&self.0.flags.data_dir);
-                *lock(&self.0.addresses) = None;
+                NodeAddrs::remove(&self.shared.flags.data_dir);
+                *lock(&self.shared.addresses) = None;
                 return Err(error);
             }
         };
@@ -62,7 +70,7 @@ impl Swarm {
 
     /// Waits for a restore in progress, which has the port to itself.
     pub(super) async fn wait_for_restore(&self) {
-        drop(self.0.membership_lock.lock().await);
+        drop(self.shared.membership_lock.lock().await);
     }
 
     async fn commit_restore(
@@ -73,7 +81,10 @@ impl Swarm {
         // Without a certificate, the port stays silent until the state is durable.
         self.open(addrs.listen, None)?;
         self.store_addrs(addrs).await?;
-        self.0.engine.request(Operation::Restore(restore)).await
+        self.shared
+            .engine
+            .request(Operation::Restore(restore))
+            .await
     }
 }
 

@@ -40,7 +40,7 @@ impl Swarm {
     pub(crate) async fn resolve_managers(&self, names: &[String]) -> Vec<SocketAddr> {
         let mut addrs = Vec::new();
         for name in names {
-            match resolve(name, self.0.flags.listen.port()).await {
+            match resolve(name, self.shared.flags.listen.port()).await {
                 Ok(found) => addrs.extend(found.into_iter().take(ADDRS_PER_NAME_MAX)),
                 Err(error) => log::debug!("{error}"),
             }
@@ -54,14 +54,14 @@ impl Swarm {
         addrs: &[SocketAddr],
         digest: &str,
     ) -> Result<Vec<VerifiedAddr>> {
-        let key = lock(&self.0.identity).key()?;
+        let key = lock(&self.shared.identity).key()?;
         verify_managers(addrs, digest, &key, &self.clock()).await
     }
 
     /// Registers a new fleet's admin key, unless an interrupted attempt has done so.
     pub(crate) async fn register_admin_key(&self, id: &str) -> Result<()> {
         let request = AccessRequest::Create(AccessKey::new(id, "admin", Role::Admin));
-        match self.0.engine.request(Operation::Access(request)).await {
+        match self.shared.engine.request(Operation::Access(request)).await {
             Err(error) if error.kind != Kind::Conflict => {
                 Err(error.context("failed to register the admin key"))
             }
@@ -71,11 +71,11 @@ impl Swarm {
 
     /// Creates a swarm, or completes one whose creation was interrupted.
     pub(crate) async fn found(&self, init: SwarmInit) -> Result<()> {
-        if self.0.engine.view(|view| view.is_manager()).await {
+        if self.shared.engine.view(|view| view.is_manager()).await {
             return self.resume_init().await;
         }
         // After a power cut, `resume_init` needs them before the network is up again.
-        let addrs = NodeAddrs::resolve("", "", &self.0.flags, None)?;
+        let addrs = NodeAddrs::resolve("", "", &self.shared.flags, None)?;
         self.store_addrs(addrs).await?;
         self.init(Box::new(init)).await.map(drop)
     }
@@ -83,7 +83,7 @@ impl Swarm {
     /// Like `join`, but leaves no attempt running in the background: the manager may be gone for
     /// good, and the caller can look for another.
     pub(crate) async fn join_once(&self, addr: SocketAddr, token: &JoinToken) -> Result<()> {
-        let is_users_attempt = lock(&self.0.joining).is_pending();
+        let is_users_attempt = lock(&self.shared.joining).is_pending();
         let request = JoinRequest {
             remote_addrs: vec![addr.to_string()],
             join_token: token.text.clone(),
@@ -91,8 +91,8 @@ impl Swarm {
         };
         let joined = self.join(request).await;
         // The lock keeps the cancellation out of the middle of a successful join.
-        let _guard = self.0.membership_lock.lock().await;
-        let is_pending = lock(&self.0.joining).is_pending();
+        let _guard = self.shared.membership_lock.lock().await;
+        let is_pending = lock(&self.shared.joining).is_pending();
         if is_pending && !is_users_attempt && self.membership().is_none() {
             self.cancel_join().await;
         }

@@ -29,7 +29,7 @@ impl Swarm {
         let mut tentative = None;
         loop {
             Timer::next_tick(POLL_INTERVAL).await;
-            let Some(addrs) = lock(&self.0.addresses).clone() else {
+            let Some(addrs) = lock(&self.shared.addresses).clone() else {
                 continue;
             };
             let listed = skep_base::threads::unblock(interfaces::addresses).await;
@@ -54,7 +54,7 @@ impl Swarm {
     }
 
     async fn surroundings(&self, own: Vec<HostAddress>) -> Surroundings {
-        let members = self.0.engine.view(|view| {
+        let members = self.shared.engine.view(|view| {
             let heard = view.said().filter_map(|(node, ..)| view.contact(node));
             let others = heard
                 .chain(view.managers())
@@ -75,8 +75,8 @@ impl Swarm {
 
     /// Stores and announces what differs, unless a membership change has replaced `old` meanwhile.
     async fn change_addresses(&self, old: &NodeAddrs, new: NodeAddrs) -> Result<()> {
-        let _guard = self.0.membership_lock.lock().await;
-        let is_current = lock(&self.0.addresses).as_ref() == Some(old);
+        let _guard = self.shared.membership_lock.lock().await;
+        let is_current = lock(&self.shared.addresses).as_ref() == Some(old);
         let Some(member) = self.membership().filter(|_| is_current) else {
             return Ok(());
         };
@@ -95,9 +95,9 @@ impl Swarm {
 
     /// Returns the member's addresses. If none were stored, uses the flags and the membership.
     pub(super) fn member_addrs(&self, member: &Membership) -> NodeAddrs {
-        let mut addrs = lock(&self.0.addresses);
+        let mut addrs = lock(&self.shared.addresses);
         addrs
-            .get_or_insert_with(|| NodeAddrs::new(self.0.flags.listen, member.addr))
+            .get_or_insert_with(|| NodeAddrs::new(self.shared.flags.listen, member.addr))
             .clone()
     }
 }

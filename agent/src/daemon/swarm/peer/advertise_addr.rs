@@ -194,7 +194,7 @@ impl NodeAddrs {
 impl Swarm {
     /// Returns the data path address, if the user specified one.
     pub(crate) fn data_path(&self) -> Option<IpAddr> {
-        lock(&self.0.addresses).as_ref()?.data_path
+        lock(&self.shared.addresses).as_ref()?.data_path
     }
 }
 

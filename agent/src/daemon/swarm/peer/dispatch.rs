@@ -35,7 +35,7 @@ impl Swarm {
         }
         // Store this first, because a concurrent `open` reads it.
         if let Some(trust) = &trust {
-            *lock(&self.0.trust) = Some(trust.clone());
+            *lock(&self.shared.trust) = Some(trust.clone());
         }
         let transport = self.transport();
         if let Some(trust) = trust {
@@ -59,7 +59,7 @@ impl Swarm {
     }
 
     pub(crate) fn transport(&self) -> Option<Transport> {
-        self.0.endpoint.transport()
+        self.shared.endpoint.transport()
     }
 
     /// Returns the path MTU to each node for which it is lower than usual.
@@ -78,7 +78,7 @@ impl Swarm {
         listen: SocketAddr,
         member: Option<&Membership>,
     ) -> Result<Transport> {
-        self.0
+        self.shared
             .endpoint
             .open_with(|| self.start_transport(listen, member))
     }
@@ -89,7 +89,7 @@ impl Swarm {
         member: Option<&Membership>,
     ) -> Result<(Transport, Task<()>)> {
         let (key, clock) = {
-            let identity = lock(&self.0.identity);
+            let identity = lock(&self.shared.identity);
             (identity.key()?, identity.clock.clone())
         };
         let settings = Settings {
@@ -105,7 +105,7 @@ impl Swarm {
             ))
         })?;
         // Removed nodes must still be rejected after a restart.
-        if let Some(trust) = &*lock(&self.0.trust) {
+        if let Some(trust) = &*lock(&self.shared.trust) {
             transport.set_trust(trust)?;
         }
         let dispatcher = skep_base::threads::spawn(dispatch_events(self.clone(), events));
@@ -122,7 +122,7 @@ impl Swarm {
 
     /// Closes the connections gracefully, and then the port.
     pub(crate) async fn close(&self) {
-        self.0.endpoint.close().await;
+        self.shared.endpoint.close().await;
     }
 
     /// Opens the port of an existing member, retrying for as long as it is in use. The node's
@@ -132,12 +132,12 @@ impl Swarm {
             let addrs = self.member_addrs(&member);
             match self.open(addrs.listen, Some(&member)) {
                 Ok(_) => {
-                    *lock(&self.0.last_error) = None;
+                    *lock(&self.shared.last_error) = None;
                     break;
                 }
                 Err(error) => {
                     log::error!("{error}; trying again");
-                    *lock(&self.0.last_error) = Some(error.message);
+                    *lock(&self.shared.last_error) = Some(error.message);
                     smol::Timer::after(RETRY_DELAY).await;
                 }
             }
@@ -147,7 +147,7 @@ impl Swarm {
     async fn role_of(&self, peer: &skep_control::engine::Peer) -> NodeRole {
         let node = peer.node.clone();
         let role = peer.role;
-        self.0
+        self.shared
             .engine
             .view(move |view| view.effective_role(&node, role))
             .await
@@ -167,8 +167,8 @@ async fn dispatch_events(swarm: Swarm, events: Receiver<Event>) {
                 let access = match role {
                     NodeRole::Manager => WorkerAccess::Full,
                     NodeRole::Worker => {
-                        let no_worker_requests = swarm.0.flags.no_worker_requests;
-                        swarm.0.engine.worker_access(no_worker_requests).await
+                        let no_worker_requests = swarm.shared.flags.no_worker_requests;
+                        swarm.shared.engine.worker_access(no_worker_requests).await
                     }
                 };
                 let stream = PeerStream {
@@ -179,7 +179,7 @@ async fn dispatch_events(swarm: Swarm, events: Receiver<Event>) {
                 };
                 // If the queue is full, drop the stream. The peer sees it close, and other events
                 // are not delayed.
-                if swarm.0.streams.try_send(stream).is_err() {
+                if swarm.shared.streams.try_send(stream).is_err() {
                     log::warn!(
                         "node {}: too many requests at once; one is refused",
                         from.node
@@ -187,12 +187,12 @@ async fn dispatch_events(swarm: Swarm, events: Receiver<Event>) {
                 }
             }
             Event::Client(client) => {
-                skep_base::threads::spawn(swarm.0.key_clients.clone().serve(client)).detach();
+                skep_base::threads::spawn(swarm.shared.key_clients.clone().serve(client)).detach();
             }
             Event::File { from, stream } => {
                 skep_base::threads::spawn(
                     swarm
-                        .0
+                        .shared
                         .secret_transfer
                         .clone()
                         .serve_file(from.node, stream),
@@ -201,10 +201,12 @@ async fn dispatch_events(swarm: Swarm, events: Receiver<Event>) {
             }
             Event::Image { mut from, stream } => {
                 from.role = swarm.role_of(&from).await;
-                skep_base::threads::spawn(swarm.0.image_sharing.clone().serve_image(from, stream))
-                    .detach();
+                skep_base::threads::spawn(
+                    swarm.shared.image_sharing.clone().serve_image(from, stream),
+                )
+                .detach();
             }
-            Event::Round { from, stream } => swarm.0.replication.receive(from.node, stream),
+            Event::Round { from, stream } => swarm.shared.replication.receive(from.node, stream),
             Event::Join {
                 from,
                 request,

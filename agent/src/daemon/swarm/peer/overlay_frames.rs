@@ -9,11 +9,13 @@ use skep_transport::FrameHandler;
 use std::sync::Arc;
 
 /// Sends frames through the transport. Drops them while the port is closed.
-struct TransportFrameSender(Endpoint);
+struct TransportFrameSender {
+    endpoint: Endpoint,
+}
 
 impl FrameSender for TransportFrameSender {
     fn send_frames(&self, to: &Contact, vni: u32, frames: &[[&[u8]; 2]]) {
-        if let Some(transport) = self.0.transport() {
+        if let Some(transport) = self.endpoint.transport() {
             transport.send_frames(to, vni, frames);
         }
     }
@@ -21,13 +23,15 @@ impl FrameSender for TransportFrameSender {
 
 impl Swarm {
     pub(crate) fn install_frame_sender(&self) {
-        let port = Box::new(TransportFrameSender(self.0.endpoint.clone()));
-        self.0.forwarders.set_sender(port);
+        let port = Box::new(TransportFrameSender {
+            endpoint: self.shared.endpoint.clone(),
+        });
+        self.shared.forwarders.set_sender(port);
     }
 
     /// Returns the callback that delivers frames received from other nodes.
     pub(super) fn frame_handler(&self) -> FrameHandler {
-        let forwarders = self.0.forwarders.clone();
+        let forwarders = self.shared.forwarders.clone();
         Arc::new(move |from, frames| forwarders.deliver(from, frames))
     }
 }

@@ -40,7 +40,7 @@ pub(super) fn sources<'a>(
             exit::warn(&format!("No agent runs here: using the images at {host}."));
         }
         if version.platform.name == "skep" {
-            return Ok(vec![Box::new(NodeSource(client))]);
+            return Ok(vec![Box::new(NodeSource { client })]);
         }
         return dockerd::sources(&client, images, platforms, output);
     }
@@ -50,12 +50,14 @@ pub(super) fn sources<'a>(
     )))
 }
 
-struct NodeSource(Client);
+struct NodeSource {
+    client: Client,
+}
 
 impl Source for NodeSource {
     fn find(&self, name: &Reference) -> Result<Option<Descriptor>> {
         let path = format!("/distribution/{name}/json?local=1");
-        let found = not_found_to_none(self.0.get_as::<DistributionInspect>(&path))?;
+        let found = not_found_to_none(self.client.get_as::<DistributionInspect>(&path))?;
         let invalid = || {
             Error::internal(format!(
                 "invalid response from the node to {path}: no descriptor"
@@ -68,7 +70,8 @@ impl Source for NodeSource {
 
     fn open(&self, blob: &Digest) -> Result<Option<Box<dyn Read + '_>>> {
         let path = format!("/skep/v1/blobs/{blob}");
-        let response = not_found_to_none(self.0.request(Method::GET, &path, RequestBody::Empty))?;
+        let response =
+            not_found_to_none(self.client.request(Method::GET, &path, RequestBody::Empty))?;
         Ok(response.map(|response| Box::new(response) as Box<dyn Read>))
     }
 
@@ -78,7 +81,7 @@ impl Source for NodeSource {
     }
 
     fn name(&self) -> String {
-        format!("the node at {}", self.0.host())
+        format!("the node at {}", self.client.host())
     }
 }
 

@@ -400,8 +400,8 @@ mod tests {
     fn request_from(line: &str) -> Result<Value, String> {
         let values: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
         let table = flags::table(&[FLAGS]);
-        let parsed =
-            flags::parse(&table, &values, FlagOrder::FlagsFirst, opts::check).map_err(|w| w.0)?;
+        let parsed = flags::parse(&table, &values, FlagOrder::FlagsFirst, opts::check)
+            .map_err(|w| w.message)?;
         create_request(&parsed.flags, &parsed.operands[0], &parsed.operands[1..])
             .map(|request| json!(request))
     }

@@ -273,10 +273,12 @@ pub(super) fn run_update(inv: &Invocation) -> CliResult {
             "you must provide one or more flags when using this command",
         ));
     }
-    let request = UpdateRequest(HostConfig {
-        restart_policy: resources::parse_restart_policy(inv.flags.str("restart"))?,
-        ..create_options::limits(&inv.flags)?
-    });
+    let request = UpdateRequest {
+        host_config: HostConfig {
+            restart_policy: resources::parse_restart_policy(inv.flags.str("restart"))?,
+            ..create_options::limits(&inv.flags)?
+        },
+    };
     let mut failures = Vec::new();
     let mut warnings = Vec::new();
     for name in &inv.operands {

@@ -599,7 +599,7 @@ mod tests {
         let args: Vec<String> = args.iter().map(|arg| (*arg).to_owned()).collect();
         let table = flags::table(command.flags);
         let parsed = flags::parse(&table, &args, FlagOrder::FlagsFirst, crate::opts::check);
-        let parsed = parsed.map_err(|error| error.0).unwrap();
+        let parsed = parsed.map_err(|error| error.message).unwrap();
         let result = (command.run)(&Invocation {
             program: "skep".to_owned(),
             path: name.to_owned(),

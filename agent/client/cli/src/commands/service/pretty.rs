@@ -54,11 +54,13 @@ fn ago(time: WallTime) -> String {
 }
 
 /// The `--pretty` output being built.
-struct Page(String);
+struct Page {
+    text: String,
+}
 
 impl Page {
     fn line(&mut self, label: &str, value: impl std::fmt::Display) {
-        self.0 += &format!("{label}{value}\n");
+        self.text += &format!("{label}{value}\n");
     }
 
     /// Adds a line unless the value is empty.
@@ -69,15 +71,17 @@ impl Page {
     }
 
     fn title(&mut self, title: &str) {
-        self.0 += title;
-        self.0.push('\n');
+        self.text += title;
+        self.text.push('\n');
     }
 }
 
 fn render(service: &Service, networks: &[String]) -> String {
     let spec = &service.spec;
     let task = &service.spec.task_template;
-    let mut page = Page("\n".to_owned());
+    let mut page = Page {
+        text: "\n".to_owned(),
+    };
     page.line("ID:\t\t", &service.id);
     page.line("Name:\t\t", &spec.name);
     if !spec.labels.is_empty() {
@@ -124,8 +128,8 @@ fn render(service: &Service, networks: &[String]) -> String {
         write_health(&mut page, health);
     }
     // Each row of a listing ends with an extra newline.
-    page.0.push('\n');
-    page.0
+    page.text.push('\n');
+    page.text
 }
 
 fn write_mode(page: &mut Page, mode: &ServiceMode) {
@@ -310,8 +314,8 @@ fn write_ports(page: &mut Page, ports: &[Port]) {
         page.line("  PublishMode = ", &port.publish_mode);
     }
     // Docker's output has a trailing space after the last port.
-    page.0.pop();
-    page.0 += " \n";
+    page.text.pop();
+    page.text += " \n";
 }
 
 fn write_health(page: &mut Page, health: &HealthConfig) {

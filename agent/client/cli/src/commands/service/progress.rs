@@ -94,7 +94,9 @@ struct Progress {
 
 /// Handles Ctrl-C while waiting. The first press stops waiting and lets the operation continue in
 /// the background. The second exits immediately.
-pub(crate) struct Interrupt(Arc<AtomicBool>);
+pub(crate) struct Interrupt {
+    is_raised: Arc<AtomicBool>,
+}
 
 impl Interrupt {
     /// Takes over SIGINT. Call it before the first request, while there is only one thread. With
@@ -102,7 +104,7 @@ impl Interrupt {
     pub(crate) fn install(detach: bool) -> CliResult<Self> {
         let pressed = Arc::new(AtomicBool::new(false));
         if detach {
-            return Ok(Self(pressed));
+            return Ok(Self { is_raised: pressed });
         }
         let mut signals = Signals::block(&[SIGINT])?;
         let flag = Arc::clone(&pressed);
@@ -113,11 +115,11 @@ impl Interrupt {
                 }
             }
         });
-        Ok(Self(pressed))
+        Ok(Self { is_raised: pressed })
     }
 
     pub(crate) fn is_pressed(&self) -> bool {
-        self.0.load(Ordering::SeqCst)
+        self.is_raised.load(Ordering::SeqCst)
     }
 }
 

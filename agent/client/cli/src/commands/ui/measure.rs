@@ -32,21 +32,27 @@ const FORBIDDEN: &str =
 
 /// The time of each node's last poll.
 #[derive(Default)]
-struct Turns(BTreeMap<String, Instant>);
+struct Turns {
+    last_by_node: BTreeMap<String, Instant>,
+}
 
 impl Turns {
     /// Returns the nodes that have waited longest, of those not asked within `interval`.
     fn take(&mut self, nodes: Vec<String>, interval: Duration) -> Vec<String> {
-        let mut before = std::mem::take(&mut self.0);
-        self.0 = nodes
+        let mut before = std::mem::take(&mut self.last_by_node);
+        self.last_by_node = nodes
             .iter()
             .filter_map(|id| before.remove_entry(id))
             .collect();
         let mut due = nodes;
-        due.retain(|id| self.0.get(id).is_none_or(|at| at.elapsed() >= interval));
-        due.sort_by_key(|id| self.0.get(id).copied());
+        due.retain(|id| {
+            self.last_by_node
+                .get(id)
+                .is_none_or(|at| at.elapsed() >= interval)
+        });
+        due.sort_by_key(|id| self.last_by_node.get(id).copied());
         due.truncate(VITALS_NODES_MAX);
-        self.0
+        self.last_by_node
             .extend(due.iter().map(|id| (id.clone(), Instant::now())));
         due
     }

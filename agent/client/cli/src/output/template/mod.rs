@@ -11,17 +11,19 @@ pub(crate) use scope::Scope;
 
 /// A parsed template.
 #[derive(Debug)]
-pub(crate) struct Template(golang::Template);
+pub(crate) struct Template {
+    parsed: golang::Template,
+}
 
 impl Template {
     /// Parses a template. Error messages match those of Go's parser.
     pub(crate) fn parse(source: &str) -> Result<Self, String> {
-        golang::Template::parse(source, golang::Docker::FUNCTIONS).map(Self)
+        golang::Template::parse(source, golang::Docker::FUNCTIONS).map(|parsed| Self { parsed })
     }
 
     /// Renders the template for `data`.
     pub(crate) fn execute(&self, data: &Value, scope: Scope) -> Result<String, String> {
-        let rendered = self.0.execute(data, &scope);
+        let rendered = self.parsed.execute(data, &scope);
         rendered.map_err(|error| error.to_string())
     }
 }

@@ -34,7 +34,9 @@ const FORWARDED: &[i32] = &[
 ];
 
 /// A set of blocked signals.
-pub(crate) struct Signals(libc::sigset_t);
+pub(crate) struct Signals {
+    set: libc::sigset_t,
+}
 
 impl Signals {
     /// Blocks the signals in this thread and in those that it spawns later.
@@ -60,7 +62,8 @@ impl Signals {
             unsafe { libc::signal(SIGWINCH, keep as *const () as libc::sighandler_t) };
         }
         // SAFETY: the set was initialised above.
-        Ok(Self(unsafe { set.assume_init() }))
+        let set = unsafe { set.assume_init() };
+        Ok(Self { set })
     }
 
     /// Blocks all signals that can be forwarded to a container, and SIGWINCH.
@@ -72,7 +75,7 @@ impl Signals {
     pub(crate) fn next(&mut self) -> io::Result<i32> {
         let mut signal = 0;
         // SAFETY: both pointers are to live values of the right type.
-        match unsafe { libc::sigwait(&self.0, &mut signal) } {
+        match unsafe { libc::sigwait(&self.set, &mut signal) } {
             0 => Ok(signal),
             errno => Err(io::Error::from_raw_os_error(errno)),
         }

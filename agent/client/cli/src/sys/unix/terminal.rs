@@ -5,20 +5,24 @@ use std::io;
 
 /// The settings of the terminal on standard input.
 #[derive(Clone)]
-pub(crate) struct TerminalMode(Termios);
+pub(crate) struct TerminalMode {
+    termios: Termios,
+}
 
 impl TerminalMode {
     pub(crate) fn current() -> io::Result<Self> {
-        Ok(Self(termios::tcgetattr(io::stdin())?))
+        Ok(Self {
+            termios: termios::tcgetattr(io::stdin())?,
+        })
     }
 
     pub(crate) fn raw(mut self) -> Self {
-        self.0.make_raw();
+        self.termios.make_raw();
         self
     }
 
     pub(crate) fn without_echo(mut self) -> Self {
-        self.0.local_modes.remove(LocalModes::ECHO);
+        self.termios.local_modes.remove(LocalModes::ECHO);
         self
     }
 
@@ -26,7 +30,7 @@ impl TerminalMode {
         Ok(termios::tcsetattr(
             io::stdin(),
             OptionalActions::Now,
-            &self.0,
+            &self.termios,
         )?)
     }
 }

@@ -46,7 +46,9 @@ unsafe fn own(handle: HANDLE) -> io::Result<OwnedHandle> {
 }
 
 #[derive(Clone)]
-struct Pipe(Arc<OwnedHandle>);
+struct Pipe {
+    handle: Arc<OwnedHandle>,
+}
 
 impl Pipe {
     /// Starts an operation, waits for its end, and returns the bytes that it transferred.
@@ -57,7 +59,7 @@ impl Pipe {
             hEvent: event.as_raw_handle(),
             ..Default::default()
         };
-        let pipe = self.0.as_raw_handle();
+        let pipe = self.handle.as_raw_handle();
         let state = &raw mut state;
         let mut count = 0;
         if let Err(error) = check(start(pipe, state))
@@ -71,7 +73,7 @@ impl Pipe {
     }
 
     fn into_socket(self, peer: Peer) -> io::Result<Socket> {
-        bridge(self.clone(), Writer(self), peer)
+        bridge(self.clone(), Writer { pipe: self }, peer)
     }
 }
 
@@ -86,7 +88,9 @@ impl Read for Pipe {
     }
 }
 
-struct Writer(Pipe);
+struct Writer {
+    pipe: Pipe,
+}
 
 impl Write for Writer {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
@@ -94,7 +98,7 @@ impl Write for Writer {
         let size = bytes.len().min(BUFFER_BYTES as usize);
         // SAFETY: the buffer outlives the operation.
         let write = |pipe, state| unsafe { WriteFile(pipe, start, size as u32, null_mut(), state) };
-        self.0.complete(write)
+        self.pipe.complete(write)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -133,7 +137,12 @@ pub(crate) fn connect_local(path: &str) -> io::Result<Socket> {
             Err(e) if has_code(&e, ERROR_PIPE_BUSY) && start.elapsed() < BUSY_TIMEOUT => {
                 std::thread::sleep(BUSY_INTERVAL);
             }
-            opened => return Pipe(Arc::new(opened?.into())).into_socket(Peer::Server),
+            opened => {
+                return Pipe {
+                    handle: Arc::new(opened?.into()),
+                }
+                .into_socket(Peer::Server);
+            }
         }
     }
 }
@@ -198,5 +207,7 @@ fn create_instance(path: &str, flags: u32) -> io::Result<Pipe> {
             user.attributes(),
         ))
     };
-    Ok(Pipe(Arc::new(handle?)))
+    Ok(Pipe {
+        handle: Arc::new(handle?),
+    })
 }

@@ -39,7 +39,9 @@ pub(crate) enum StubListener {
 }
 
 #[derive(Clone)]
-pub(crate) struct Stub(Arc<Inner>);
+pub(crate) struct Stub {
+    inner: Arc<Inner>,
+}
 
 struct Inner {
     name: String,
@@ -72,15 +74,17 @@ impl Stub {
             has_quorum: true,
             ..StubState::default()
         };
-        Self(Arc::new(Inner {
-            name: name.to_owned(),
-            lan: lan.clone(),
-            state: Mutex::new(state),
-        }))
+        Self {
+            inner: Arc::new(Inner {
+                name: name.to_owned(),
+                lan: lan.clone(),
+                state: Mutex::new(state),
+            }),
+        }
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, StubState> {
-        self.0.state.lock().unwrap()
+        self.inner.state.lock().unwrap()
     }
 
     fn record(&self, operation: String) {
@@ -91,11 +95,11 @@ impl Stub {
     pub(super) fn serve(&self) -> PathBuf {
         let (to, peers) = bounded(8);
         let listener = StubListener::Open(to);
-        self.0
+        self.inner
             .lan
             .lock()
             .unwrap()
-            .insert(self.0.name.clone(), listener);
+            .insert(self.inner.name.clone(), listener);
         let dir = std::env::temp_dir().join(format!("skep-pass-on-{}", std::process::id()));
         static NEXT: std::sync::atomic::AtomicU32 = std::sync::atomic::AtomicU32::new(0);
         let number = NEXT.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
@@ -117,7 +121,7 @@ fn unsupported<T>() -> Result<T> {
 impl Backend for Stub {
     async fn info(&self) -> NodeInfo {
         let mut info = NodeInfo::default();
-        info.swarm.node_id.clone_from(&self.0.name);
+        info.swarm.node_id.clone_from(&self.inner.name);
         info.swarm.state = SwarmState::Active;
         info
     }
@@ -144,7 +148,7 @@ impl Backend for Stub {
         };
         self.record(format!("{request:?}"));
         match request {
-            Request::NodePrune => Ok(RequestReply::Pruned(vec![self.0.name.as_str().into()])),
+            Request::NodePrune => Ok(RequestReply::Pruned(vec![self.inner.name.as_str().into()])),
             _ => Err(Error::conflict("refused by its leader")),
         }
     }
@@ -177,13 +181,19 @@ impl Backend for Stub {
     }
 
     async fn dial(&self, to: &Contact) -> Result<Box<dyn Duplex>> {
-        let listener = self.0.lan.lock().unwrap().get(to.node.as_str()).cloned();
+        let listener = self
+            .inner
+            .lan
+            .lock()
+            .unwrap()
+            .get(to.node.as_str())
+            .cloned();
         let (local, remote) = UnixStream::pair().unwrap();
         match listener {
             None => return Err(Error::unavailable(format!("node {} is away", to.node))),
             Some(StubListener::Open(listener)) => {
                 let stream = PeerStream {
-                    node: self.0.name.as_str().into(),
+                    node: self.inner.name.as_str().into(),
                     stream: Box::new(remote),
                     is_manager: true,
                     access: WorkerAccess::Full,

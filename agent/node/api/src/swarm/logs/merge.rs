@@ -22,22 +22,24 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The distinct reasons why logs could not be retrieved.
 #[derive(Default)]
-struct MissingLogs(BTreeSet<String>);
+struct MissingLogs {
+    reasons: BTreeSet<String>,
+}
 
 impl MissingLogs {
     fn record(&mut self, error: &Error) {
-        self.0.insert(error.message.clone());
+        self.reasons.insert(error.message.clone());
     }
 
     /// Returns true if this error is already recorded. Used to skip an unresponsive node's other
     /// logs.
     fn contains(&self, error: &Error) -> bool {
-        self.0.contains(&error.message)
+        self.reasons.contains(&error.message)
     }
 
     /// Returns Docker's final "incomplete log stream" error, if any logs are missing.
     fn to_error(&self) -> Option<Error> {
-        let reasons: Vec<&str> = self.0.iter().map(String::as_str).collect();
+        let reasons: Vec<&str> = self.reasons.iter().map(String::as_str).collect();
         (!reasons.is_empty()).then(|| {
             Error::unavailable(format!(
                 "warning: incomplete log stream. some logs could not be retrieved for the \
@@ -49,7 +51,7 @@ impl MissingLogs {
 
     fn record_omitted(&mut self, omitted: usize) {
         if omitted > 0 {
-            self.0.insert(format!(
+            self.reasons.insert(format!(
                 "{omitted} more tasks have logs: request the logs of individual tasks"
             ));
         }
@@ -134,7 +136,7 @@ impl LogMerger {
         for task in tasks {
             match task.await {
                 Ok((cursor, lost)) => {
-                    missing.0.extend(lost.0);
+                    missing.reasons.extend(lost.reasons);
                     cursors.push(cursor);
                 }
                 Err(error) => missing.record(&error),

@@ -12,7 +12,9 @@ use std::collections::{BTreeMap, BTreeSet};
 const ANY_FAMILY: u8 = 0;
 
 /// nf_tables of the network namespace in which it was opened.
-pub(crate) struct Firewall(NetlinkSocket);
+pub(crate) struct Firewall {
+    socket: NetlinkSocket,
+}
 
 /// A ruleset, encoded once for many namespaces.
 #[derive(Debug)]
@@ -47,7 +49,9 @@ impl PreparedTable {
 
 /// The skep tables that exist in a namespace.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct InstalledTables(BTreeMap<String, InstalledTable>);
+pub(crate) struct InstalledTables {
+    by_name: BTreeMap<String, InstalledTable>,
+}
 
 #[derive(Debug, Default, PartialEq, Eq)]
 struct InstalledTable {
@@ -63,26 +67,26 @@ impl InstalledTables {
     }
 
     fn has_content(&self, table: &str, marker: &str) -> bool {
-        let existing = self.0.get(table);
+        let existing = self.by_name.get(table);
         existing
             .is_some_and(|existing| existing.chains.contains(&with_count(marker, existing.uses)))
     }
 
     /// Returns whether the table has this ruleset's marker, even if its rules have since changed.
     fn has_marker(&self, prepared: &PreparedTable) -> bool {
-        let existing = self.0.get(&prepared.table);
+        let existing = self.by_name.get(&prepared.table);
         existing.is_some_and(|existing| existing.chains.contains(&prepared.marker))
     }
 
     /// Names of the tables.
     pub(crate) fn tables(&self) -> impl Iterator<Item = &str> {
-        self.0.keys().map(String::as_str)
+        self.by_name.keys().map(String::as_str)
     }
 }
 
 impl Firewall {
     pub(crate) fn open() -> Result<Self> {
-        NetlinkSocket::open_netfilter().map(Self)
+        NetlinkSocket::open_netfilter().map(|socket| Self { socket })
     }
 
     /// Sets skep's main table to this ruleset. Does nothing if it already matches.
@@ -102,9 +106,9 @@ impl Firewall {
     /// Lists skep's tables in the kernel.
     pub(crate) fn installed(&mut self) -> Result<InstalledTables> {
         let mut installed = InstalledTables::default();
-        for chain in list_chains(&mut self.0)? {
+        for chain in list_chains(&mut self.socket)? {
             if is_ours(&chain.table) {
-                let table = installed.0.entry(chain.table).or_default();
+                let table = installed.by_name.entry(chain.table).or_default();
                 table.chains.insert(chain.name);
                 table.uses = table.uses.wrapping_add(chain.uses);
             }
@@ -132,7 +136,7 @@ impl Firewall {
         if installed.is_current(prepared) {
             return Ok(());
         }
-        let existing = installed.0.get(&prepared.table);
+        let existing = installed.by_name.get(&prepared.table);
         let marker = with_count(
             &prepared.marker,
             existing.map_or(0, |existing| existing.uses),
@@ -144,13 +148,13 @@ impl Firewall {
     fn write(&mut self, installed: &InstalledTables, prepared: &PreparedTable) -> Result<()> {
         let name = &prepared.table;
         let content = &prepared.content;
-        if let Some(InstalledTable { chains, .. }) = installed.0.get(name) {
+        if let Some(InstalledTable { chains, .. }) = installed.by_name.get(name) {
             let stale = StaleObjects {
                 chains: chains.difference(&prepared.chains).cloned().collect(),
                 maps: self.stale_maps(name, chains, prepared)?,
             };
             if self
-                .0
+                .socket
                 .send(&update_batch(name, &stale, content))?
                 .is_empty()
             {
@@ -171,7 +175,7 @@ impl Firewall {
         prepared: &PreparedTable,
     ) -> Result<Vec<String>> {
         let request = message(GET_SET, 0, ANY_FAMILY, Attributes::default());
-        let mut maps = self.0.dump_filtered(&request, |_, payload, _| {
+        let mut maps = self.socket.dump_filtered(&request, |_, payload, _| {
             let attributes = payload.get(4..)?;
             let is_in_table = parse_string(attribute(attributes, 1)?) == table;
             is_in_table.then_some(parse_string(attribute(attributes, 2)?))
@@ -188,7 +192,7 @@ impl Firewall {
     pub(crate) fn counted_packets(&mut self, chain: &str) -> Result<u64> {
         let filter = Attributes::default().text(1, TABLE).text(2, chain);
         let request = message(GET_RULE, 0, ANY_FAMILY, filter);
-        let counts = self.0.dump_filtered(&request, |_, payload, _| {
+        let counts = self.socket.dump_filtered(&request, |_, payload, _| {
             let first = attribute(attribute(payload.get(4..)?, 4)?, 1)?;
             let is_counter = parse_string(attribute(first, 1)?) == "counter";
             let packets = attribute(attribute(first, 2)?, 2).filter(|_| is_counter)?;
@@ -206,7 +210,7 @@ impl Firewall {
     #[cfg(test)]
     pub(crate) fn dump_chains(&mut self) -> Result<Vec<Vec<u8>>> {
         let request = message(GET_CHAIN, 0, ANY_FAMILY, Attributes::default());
-        let replies = self.0.dump(&request)?;
+        let replies = self.socket.dump(&request)?;
         Ok(replies.into_iter().map(|(_, payload)| payload).collect())
     }
 
@@ -217,7 +221,7 @@ impl Firewall {
     }
 
     fn commit(&mut self, batch: &[Message]) -> Result<()> {
-        let errors = self.0.send(batch)?;
+        let errors = self.socket.send(batch)?;
         let Some(error) = errors.first() else {
             return Ok(());
         };
@@ -233,7 +237,7 @@ impl Firewall {
 /// Returns the table and name of each foreign forward chain with a DROP policy, such as dockerd
 /// leaves behind. These chains drop the packets that skep forwards.
 pub(crate) fn drop_policy_chains(firewall: &mut Firewall) -> Result<Vec<String>> {
-    Ok(list_chains(&mut firewall.0)?
+    Ok(list_chains(&mut firewall.socket)?
         .into_iter()
         .filter(|chain| chain.drops_forwarded && !is_ours(&chain.table))
         .map(|chain| format!("{} {}", chain.table, chain.name))

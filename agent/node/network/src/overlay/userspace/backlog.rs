@@ -12,14 +12,16 @@ const FRAMES_PER_DROP: usize = 2000;
 
 /// The frames that a device has delivered since its queue was empty or lost a segment.
 #[derive(Debug, Default)]
-pub(super) struct Backlog(usize);
+pub(super) struct Backlog {
+    frames: usize,
+}
 
 impl Backlog {
     /// Counts the frames of one packet, and returns those to forward.
     pub(super) fn admit<'a, T>(&mut self, frames: &'a [T]) -> &'a [T] {
-        self.0 = self.0.saturating_add(frames.len());
+        self.frames = self.frames.saturating_add(frames.len());
         match frames {
-            [_, rest @ ..] if self.0 > FRAMES_PER_DROP && !rest.is_empty() => {
+            [_, rest @ ..] if self.frames > FRAMES_PER_DROP && !rest.is_empty() => {
                 self.clear();
                 rest
             }
@@ -29,7 +31,7 @@ impl Backlog {
 
     /// Records that the queue is empty.
     pub(super) fn clear(&mut self) {
-        self.0 = 0;
+        self.frames = 0;
     }
 }
 

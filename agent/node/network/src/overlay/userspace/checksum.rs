@@ -3,7 +3,9 @@
 /// A running one's complement sum. Its words have the CPU's byte order, which yields the same bytes
 /// as a big-endian sum.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Checksum(u128);
+pub(super) struct Checksum {
+    sum: u128,
+}
 
 impl Checksum {
     pub(super) fn of(bytes: &[u8]) -> Self {
@@ -15,7 +17,7 @@ impl Checksum {
         let value = |word: &[u8; 8]| u128::from(u64::from_ne_bytes(*word));
         let (words, tail) = bytes.as_chunks::<8>();
         let (blocks, words) = words.as_chunks::<8>();
-        let mut sum = self.0;
+        let mut sum = self.sum;
         // Unrolled by hand, because this crate is optimised for size.
         for [a, b, c, d, e, f, g, h] in blocks {
             sum += value(a) + value(b) + value(c) + value(d);
@@ -31,17 +33,19 @@ impl Checksum {
         if let [last] = odd {
             sum += u128::from(u16::from_ne_bytes([*last, 0]));
         }
-        Self(sum)
+        Self { sum }
     }
 
     /// Adds a 16-bit field.
     pub(super) fn with_field(self, field: u16) -> Self {
-        Self(self.0 + u128::from(field.to_be()))
+        Self {
+            sum: self.sum + u128::from(field.to_be()),
+        }
     }
 
     /// Returns the sum without the final complement, as the kernel stores a partial checksum.
     pub(super) fn partial(self) -> u16 {
-        let (sum, carry) = (self.0 as u64).overflowing_add((self.0 >> 64) as u64);
+        let (sum, carry) = (self.sum as u64).overflowing_add((self.sum >> 64) as u64);
         let sum = sum + u64::from(carry);
         let (sum, carry) = (sum as u32).overflowing_add((sum >> 32) as u32);
         let sum = sum + u32::from(carry);

@@ -6,7 +6,9 @@ use skep_base::error::Kind;
 use skep_control::model::NodeId;
 use std::os::unix::fs::PermissionsExt;
 
-struct TempDir(PathBuf);
+struct TempDir {
+    path: PathBuf,
+}
 
 impl TempDir {
     fn new(name: &str) -> Self {
@@ -14,15 +16,15 @@ impl TempDir {
         let path = std::env::temp_dir().join(name);
         let _ = fs::remove_dir_all(&path);
         fs::create_dir_all(&path).expect("temporary directory");
-        Self(path)
+        Self { path }
     }
 
     fn open(&self) -> Vault {
-        Vault::open(&self.0).expect("opens")
+        Vault::open(&self.path).expect("opens")
     }
 
     fn has(&self, file: &str) -> bool {
-        self.0.join(file).exists()
+        self.path.join(file).exists()
     }
 
     /// Returns whether any file contains `secret`, as raw bytes or as a JSON array.
@@ -34,7 +36,7 @@ impl TempDir {
                 .windows(needle.len())
                 .any(|window| window == needle)
         };
-        let files = fs::read_dir(&self.0).expect("lists");
+        let files = fs::read_dir(&self.path).expect("lists");
         files.into_iter().any(|file| {
             let bytes = fs::read(file.expect("a file").path()).expect("reads");
             has(&bytes, secret) || has(&bytes, json)
@@ -44,7 +46,7 @@ impl TempDir {
 
 impl Drop for TempDir {
     fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.0);
+        let _ = fs::remove_dir_all(&self.path);
     }
 }
 
@@ -78,7 +80,7 @@ fn keys_are_generated_once_with_mode_0600() {
     assert_eq!(keys(&first), keys(&again));
     assert_eq!(node(&first), node(&again));
     for file in [SECRETS_FILE, KEY_FILE] {
-        let mode = fs::metadata(one.0.join(file)).unwrap().permissions();
+        let mode = fs::metadata(one.path.join(file)).unwrap().permissions();
         assert_eq!(mode.mode() & 0o777, 0o600);
     }
     assert!(keys(&other.open()) != keys(&first));
@@ -181,7 +183,7 @@ fn nothing_is_written_when_nothing_changes() {
     let dir = TempDir::new("quiet");
     let mut vault = dir.open();
     let written = || {
-        fs::metadata(dir.0.join(SECRETS_FILE))
+        fs::metadata(dir.path.join(SECRETS_FILE))
             .unwrap()
             .modified()
             .unwrap()
@@ -204,17 +206,17 @@ fn survives_a_power_failure_between_writing_the_two_files() {
     let dir = TempDir::new("cut");
     let mut vault = dir.open();
     let name = node(&vault);
-    let plain = fs::read(dir.0.join(KEY_FILE)).unwrap();
+    let plain = fs::read(dir.path.join(KEY_FILE)).unwrap();
     vault.apply_autolock(&locked_at(1, 5)).unwrap();
     // A crash during a change can leave the plaintext key beside a locked `seal`, which wins.
-    fs::write(dir.0.join(KEY_FILE), &plain).unwrap();
+    fs::write(dir.path.join(KEY_FILE), &plain).unwrap();
     let mut reopened = dir.open();
     assert!(reopened.node_key().is_none() && !dir.has(KEY_FILE));
     reopened.unlock(&unlock_key(1)).unwrap();
     assert_eq!(node(&reopened), name);
     // A truncated file is restored from its copy, which is locked too.
-    let sealed = fs::read(dir.0.join(SECRETS_FILE)).unwrap();
-    fs::write(dir.0.join(SECRETS_FILE), &sealed[..sealed.len() / 2]).unwrap();
+    let sealed = fs::read(dir.path.join(SECRETS_FILE)).unwrap();
+    fs::write(dir.path.join(SECRETS_FILE), &sealed[..sealed.len() / 2]).unwrap();
     dir.open().unlock(&unlock_key(1)).unwrap();
 }
 

@@ -25,7 +25,7 @@ pub(super) fn check(findings: &mut Findings, inv: &Invocation, nodes: &[Node]) {
             findings.add(Severity::Warning, "volume", &text);
         }
     }
-    for location in &volumes.0 {
+    for location in &volumes.locations {
         for warning in &location.warnings {
             let text = format!(
                 "on {}, {warning}. Scale the service to 0, and restore the data with `volume export` and `volume import`. Then run `volume rm {}` on the node that has the other copy, or without one `service update --force`",
