@@ -1,4 +1,4 @@
-//! Tests for source rules that the compiler does not check: module layering, length limits, banned
+//! Tests for source rules that the compiler does not check: module layering, plain Rust, banned
 //! names, and agreement between the docs and the source tree. They work on the source text only.
 //!
 //! Invariant: each rule states its reason, and a failure names the file, the line and the fix.
@@ -6,7 +6,7 @@
 mod compat;
 mod layering;
 mod layers;
-mod lengths;
+mod plain_rust;
 mod released_api;
 mod source;
 mod tree;
