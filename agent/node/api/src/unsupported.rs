@@ -11,8 +11,8 @@ use skep_types::system::BuildPruneResponse;
 const BUILDS: &str =
     "skep does not build images: build them elsewhere and load them with `docker load`";
 const PLUGINS: &str = "skep has no plugins: its drivers are in its one binary";
-const CLUSTER_VOLUMES: &str = "skep has no cluster volumes: their plugins need dockerd; \
-                               use the local driver, with NFS where tasks move";
+pub(crate) const CLUSTER_VOLUMES: &str = "skep has no cluster volumes: their plugins need dockerd; \
+                               for data that moves with its tasks, use the driver \"replicated\"";
 const WEBSOCKETS: &str = "attaching by WebSocket is not supported: POST to /containers/{id}/attach";
 
 const UNSUPPORTED_ROUTES: [(Method, &str, &str); 13] = [

@@ -4,6 +4,7 @@ use crate::http::request::Call;
 use crate::http::response::{self, Reply, created, no_content};
 use crate::http::router::Router;
 use crate::replication;
+use crate::unsupported::CLUSTER_VOLUMES;
 use skep_backend::{Backend, Volume, VolumeCreate};
 use skep_base::error::{Error, Kind, Result};
 use skep_control::model::replication::{DRIVER, diverged_from};
@@ -41,9 +42,7 @@ async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
 async fn create<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     let body: CreateRequest = call.optional_json().await?;
     if body.cluster_volume_spec.is_some() {
-        return Err(Error::not_implemented(
-            "cluster volumes (CSI) are not supported: use a local volume",
-        ));
+        return Err(Error::not_implemented(CLUSTER_VOLUMES));
     }
     let volume = VolumeCreate {
         name: body.name,
