@@ -6,6 +6,7 @@
 mod compat;
 mod layering;
 mod layers;
+mod manual;
 mod plain_rust;
 mod released_api;
 mod source;
