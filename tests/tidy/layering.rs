@@ -1,12 +1,42 @@
 //! Checks imports against the tables in `layers`, and bans names and calls.
 
-use crate::layers::{CONTROL, Row};
+use crate::layers::{CLIENT, CONTROL, Row};
 use crate::source::{self, Source};
 use std::collections::BTreeSet;
 
 #[test]
 fn control_modules_import_only_their_row() {
     check_layers("control/src/", CONTROL);
+}
+
+#[test]
+fn client_modules_import_only_their_row() {
+    check_layers("agent/client/cli/src/", CLIENT);
+}
+
+#[test]
+fn no_table_allows_a_cycle() {
+    let mut violations = Vec::new();
+    for table in [CONTROL, CLIENT] {
+        for (module, ..) in table {
+            if imports_itself(table, module) {
+                violations.push(format!("{module} may import a module that may import it"));
+            }
+        }
+    }
+    report("no cycle of modules", &violations);
+}
+
+/// Returns true if a chain of allowed imports leads from `start` back to it.
+fn imports_itself(table: &[Row], start: &str) -> bool {
+    let mut reached = BTreeSet::new();
+    let mut pending = vec![start];
+    while let Some(next) = pending.pop() {
+        let rows = table.iter().filter(|(module, ..)| *module == next);
+        let allowed = rows.flat_map(|(_, allowed, _)| allowed.iter().copied());
+        pending.extend(allowed.filter(|module| reached.insert(*module)));
+    }
+    reached.contains(start)
 }
 
 /// The agent configures the kernel through netlink, so a node needs no `ip`, `nft` or `iptables`.

@@ -1,5 +1,5 @@
-//! Which modules of `skep-control` each of its modules may import. `layering` checks it. The agent
-//! needs no such table, because its layers are crates.
+//! Which modules each module of `skep-control` and of `skep-cli` may import. `layering` checks it.
+//! The node needs no such table, because its layers are crates.
 //!
 //! A module that is not in the table is an error, so that a new one is placed on purpose.
 
@@ -208,5 +208,42 @@ pub(crate) const CONTROL: &[Row] = &[
             "view",
         ],
         "it only connects the subsystems",
+    ),
+];
+
+/// Leaf modules come first. Only `lib.rs` imports `commands`.
+pub(crate) const CLIENT: &[Row] = &[
+    ("sys", &[], "it only hides the differences between systems"),
+    ("term", &["sys"], "it only controls the terminal"),
+    ("output", &["sys", "term"], "it prints what it is given"),
+    (
+        "files",
+        &["sys", "output"],
+        "it only reads and writes local files",
+    ),
+    (
+        "client",
+        &["sys", "output", "files"],
+        "it sends requests, and does not know the command line",
+    ),
+    (
+        "swarm_query",
+        &["client"],
+        "it only asks the API for the agent",
+    ),
+    (
+        "args",
+        &["output", "client"],
+        "it parses any table of flags, and knows no command",
+    ),
+    (
+        "opts",
+        &["output", "files", "args"],
+        "it converts flags, and sends no request",
+    ),
+    (
+        "commands",
+        &["sys", "term", "output", "files", "client", "args", "opts"],
+        "it only combines the modules below it",
     ),
 ];

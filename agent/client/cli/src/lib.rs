@@ -11,6 +11,7 @@
 mod args;
 mod client;
 mod commands;
+mod files;
 mod opts;
 mod output;
 mod swarm_query;
@@ -24,13 +25,13 @@ pub use swarm_query::{SwarmSummary, query_marker, query_swarm};
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use args::command::{Command, Invocation};
+use args::command::{Command, Group, Invocation};
 use args::flags::Flags;
+use args::suggestion::suggestion;
 use client::Client;
 use client::host::Host;
-use commands::Group;
+use commands::ALL;
 use output::exit::{CliResult, Exit};
-use skep_control::format::json;
 
 /// Runs the client with the process's arguments, the program name first.
 /// Must be called before any thread exists: attaching masks signals.
@@ -55,32 +56,32 @@ fn run(program: &str, argv: &[String]) -> CliResult {
         .split_first()
         .filter(|(first, _)| *first == commands::completion::COMPLETE_COMMAND)
     {
-        return commands::completion::complete(program, line);
+        return commands::completion::complete(&ALL, program, line);
     }
     let top = args::flags::parse(
-        &args::flags::table(&[args::help::GLOBAL_FLAGS]),
+        &args::flags::table(&[args::global::GLOBAL_FLAGS]),
         argv,
         args::flags::FlagOrder::FlagsFirst,
         opts::check,
     )
     .map_err(|error| args::help::flag_error(program, "", "[OPTIONS] COMMAND [ARG...]", error))?;
-    client::context::use_config_flag(&top.flags);
+    client::context::use_config_flag(top.flags.get("config"));
     let rest = &top.operands;
     if top.flags.bool("version") {
         return commands::system::short_version(program);
     }
     if rest.is_empty() {
-        args::help::print_top(program);
+        args::help::print_top(&ALL, program);
         return Ok(());
     }
     if rest[0] == "help" {
-        return args::help::print_for(program, &rest[1..]);
+        return args::help::print_for(&ALL, program, &rest[1..]);
     }
-    let Some((command, used)) = commands::find(rest) else {
+    let Some((command, used)) = ALL.find(rest) else {
         return no_such_command(program, rest);
     };
     if top.flags.bool("help") {
-        return args::help::print_for(program, &rest[..used]);
+        return args::help::print_for(&ALL, program, &rest[..used]);
     }
     run_command(program, command, rest, used, &top.flags)
 }
@@ -103,7 +104,7 @@ fn run_command(
         .map_err(|error| args::help::flag_error(program, &path, command.operands, error))?;
     let bare = command.shows_help_without_flags && parsed.flags.is_empty();
     if bare || parsed.flags.bool("help") {
-        return args::help::print_for(program, &argv[..used]);
+        return args::help::print_for(&ALL, program, &argv[..used]);
     }
     if let Some(message) = command.arity.check(parsed.operands.len()) {
         return Err(args::help::arity_error(
@@ -113,13 +114,14 @@ fn run_command(
             &message,
         ));
     }
-    let host = Host::select(top)?;
+    let host = args::global::select_host(top)?;
     let invocation = Invocation {
         program: program.to_owned(),
         path,
         flags: parsed.flags,
         operands: parsed.operands,
         client: Client::new(host),
+        commands: &ALL,
     };
     let result = (command.run)(&invocation);
     client::fleets::disconnect();
@@ -150,14 +152,14 @@ fn add_hints(program: &str, client: &Client, mut exit: Exit) -> Exit {
 }
 
 fn no_such_command(program: &str, argv: &[String]) -> CliResult {
-    let group = commands::GROUPS.iter().find(|g| g.name == argv[0]);
+    let group = ALL.groups.iter().find(|g| g.name == argv[0]);
     match (group, argv.get(1).map(String::as_str)) {
         (Some(group), Some("--help" | "-h")) => {
-            output::exit::print(&args::help::group_text(program, group))
+            output::exit::print(&args::help::group_text(&ALL, program, group))
         }
         // Like Docker, print a bare group's help to stderr.
         (Some(group), None) => {
-            output::exit::warn(args::help::group_text(program, group).trim_end());
+            output::exit::warn(args::help::group_text(&ALL, program, group).trim_end());
             Ok(())
         }
         (Some(Group { name, .. }), Some(arg)) if arg.starts_with('-') => {
@@ -166,20 +168,20 @@ fn no_such_command(program: &str, argv: &[String]) -> CliResult {
         }
         (Some(Group { name, .. }), Some(arg)) => Err(Exit::failure(format!(
             "{program}: unknown command: {program} {name} {arg}\n{}\nUsage:  {program} {name}\n\nRun '{program} {name} --help' for more information",
-            args::help::suggestion(
+            suggestion(
                 arg,
                 &format!("{program} {name} "),
-                commands::subcommands(name).map(|(arg, _)| arg)
+                ALL.subcommands(name).map(|(arg, _)| arg)
             )
         ))),
         (None, _) => Err(Exit::failure(format!(
             "{program}: unknown command: {program} {}\n{}\nRun '{program} --help' for more information",
             argv[0],
             match alternative_hint(&argv[0]) {
-                "" => args::help::suggestion(
+                "" => suggestion(
                     &argv[0],
                     &format!("{program} "),
-                    commands::subcommands("").map(|(arg, _)| arg)
+                    ALL.subcommands("").map(|(arg, _)| arg)
                 ),
                 hint => hint.to_owned(),
             }

@@ -1,4 +1,5 @@
-//! The definition of a CLI command and the arguments that it is invoked with.
+//! The definition of a CLI command, the table of all commands, and the arguments that a command is
+//! invoked with.
 
 use super::flags::Flags;
 use crate::client::Client;
@@ -53,6 +54,58 @@ impl Command {
     }
 }
 
+/// A command group, such as `service` in `service ls`.
+pub(crate) struct Group {
+    pub(crate) name: &'static str,
+    pub(crate) about: &'static str,
+    /// Whether the group's commands need a swarm.
+    pub(crate) needs_swarm: bool,
+}
+
+/// All commands and their groups. Help, completion and the man pages get it as an argument, so that
+/// they import no command.
+pub(crate) struct CommandTable {
+    pub(crate) groups: &'static [Group],
+    /// The commands of each module.
+    pub(crate) modules: &'static [&'static [Command]],
+}
+
+impl CommandTable {
+    /// Returns all commands.
+    pub(crate) fn all(&self) -> impl Iterator<Item = &'static Command> + use<> {
+        self.modules.iter().flat_map(|table| table.iter())
+    }
+
+    /// Lists the subcommands of `group` with their descriptions. An empty name lists the top-level
+    /// commands and groups.
+    pub(crate) fn subcommands(
+        &self,
+        group: &str,
+    ) -> impl Iterator<Item = (&'static str, &'static str)> {
+        let names = self
+            .all()
+            .flat_map(|command| command.names.iter().map(|name| (*name, command.about)));
+        let groups = self.groups.iter().map(|group| (group.name, group.about));
+        let agent = [("agent", "Run this machine as a node")];
+        names
+            .chain(groups)
+            .chain(agent)
+            .filter_map(move |(name, about)| {
+                let (first, last) = name.rsplit_once(' ').unwrap_or(("", name));
+                (first == group).then_some((last, about))
+            })
+    }
+
+    /// Finds the command that `args` starts with. Also returns the length of its name, in words.
+    pub(crate) fn find(&self, args: &[String]) -> Option<(&'static Command, usize)> {
+        let two = args.get(1).map(|second| format!("{} {second}", args[0]));
+        let named = |name: &str| self.all().find(|c| c.names.contains(&name));
+        two.and_then(|name| named(&name))
+            .map(|c| (c, 2))
+            .or_else(|| named(args.first()?).map(|c| (c, 1)))
+    }
+}
+
 /// How many operands a command takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Arity {
@@ -90,4 +143,5 @@ pub(crate) struct Invocation {
     pub(crate) flags: Flags,
     pub(crate) operands: Vec<String>,
     pub(crate) client: Client,
+    pub(crate) commands: &'static CommandTable,
 }

@@ -4,7 +4,7 @@ use super::command::Command;
 use skep_control::labels::{self, Label, Scope};
 
 /// One command line each. A test parses them with the commands' own flag tables.
-const EXAMPLES: &str = "\
+pub(crate) const EXAMPLES: &str = "\
 skep run -d --name web -p 8080:80 --restart unless-stopped nginx
 skep run --rm -it --device /dev/ttyUSB0 debian bash
 skep exec -it web sh
@@ -96,27 +96,4 @@ pub(crate) fn label_names(command: &Command) -> Vec<(String, String)> {
     };
     let labels = labels_of(command);
     labels.map(|it| (name(it), it.help.to_owned())).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::args::flags;
-    use crate::{commands, opts};
-
-    #[test]
-    fn every_example_is_a_valid_command_line() {
-        for line in EXAMPLES.lines() {
-            let argv = line.split(' ').skip(1).take_while(|arg| *arg != ">");
-            let argv: Vec<String> = argv.map(str::to_owned).collect();
-            let (command, used) = commands::find(&argv).expect(line);
-            let order = match command.flags_end_at_operand {
-                true => flags::FlagOrder::FlagsFirst,
-                false => flags::FlagOrder::Mixed,
-            };
-            let table = flags::table(command.flags);
-            let parsed = flags::parse(&table, &argv[used..], order, opts::check).expect(line);
-            assert_eq!(command.arity.check(parsed.operands.len()), None, "{line}");
-        }
-    }
 }

@@ -13,6 +13,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgAction};
 
 use super::go_literal::{parse_bool, parse_int};
+use super::suggestion::suggestion;
 use crate::output::units;
 
 /// One flag of a table.
@@ -197,7 +198,7 @@ fn to_flag_error(error: &clap::Error, table: &[Flag], args: &[String]) -> FlagEr
                 .split('=')
                 .next()
                 .unwrap_or_default();
-            let hint = super::help::suggestion(word, "--", table.iter().map(|flag| flag.long));
+            let hint = suggestion(word, "--", table.iter().map(|flag| flag.long));
             let text = format!("{}\n{hint}", FlagError::unknown(&invalid_arg).message);
             return FlagError {
                 message: text.trim_end().to_owned(),

@@ -1,23 +1,9 @@
 //! Help texts generated from the command tables, and errors that include a usage line.
 
-use super::command::Command;
+use super::command::{Command, CommandTable, Group};
 use super::flags::{self, FlagError};
-use crate::commands::{self, Group};
+use super::global::GLOBAL_FLAGS;
 use crate::output::exit::{self, CliResult, Exit};
-
-/// Flags accepted before the command name.
-pub(crate) const GLOBAL_FLAGS: &str = "\
-H host list The node to talk to: skep://FLEET, unix://PATH, tcp://HOST:PORT or ssh://[USER@]HOST (default $SKEP_HOST, $DOCKER_HOST, unix:///run/skep/skep.sock)
-D debug bool Accepted, without effect
-l log-level string Accepted, without effect
-c context string The Docker context to use (default $DOCKER_CONTEXT, or the one of docker context use)
-. config string Directory of the client's configuration (default $DOCKER_CONFIG, ~/.docker)
-. tls bool Same as --tlsverify: the server is always verified
-. tlsverify bool Use TLS with a tcp:// host (default $DOCKER_TLS_VERIFY)
-. tlscacert string The CA certificate to trust, PEM (default ca.pem in $DOCKER_CERT_PATH)
-. tlscert string The client certificate, PEM (default cert.pem there)
-. tlskey string The client's private key, PEM (default key.pem there)
-v version bool Print the client's version";
 
 /// Commands a newcomer looks for first.
 const COMMON_COMMANDS: &[&str] = &["run", "exec", "ps", "load", "images", "version", "info"];
@@ -49,24 +35,6 @@ pub(crate) fn arity_error(program: &str, path: &str, operands: &str, problem: &s
     ))
 }
 
-/// Returns a line that suggests the most similar of `candidates`, or an empty string.
-pub(crate) fn suggestion<'a>(
-    word: &str,
-    prefix: &str,
-    candidates: impl Iterator<Item = &'a str>,
-) -> String {
-    let distance = |name: &str| match word.len() > 2 && name.starts_with(word) {
-        true => 1,
-        false => strsim::damerau_levenshtein(&word.to_lowercase(), name),
-    };
-    let nearest = candidates
-        .map(|name| (distance(name), name.len(), name))
-        .min();
-    let near = nearest.filter(|(distance, ..)| *distance <= (word.len() / 3).clamp(1, 2));
-    near.map(|(.., name)| format!("Did you mean '{prefix}{name}'?\n"))
-        .unwrap_or_default()
-}
-
 fn join(program: &str, path: &str) -> String {
     if path.is_empty() {
         program.to_owned()
@@ -84,16 +52,16 @@ fn usage_line(name: &str, operands: &str) -> String {
 }
 
 /// Prints the help for `help COMMAND` and `COMMAND --help`.
-pub(crate) fn print_for(program: &str, args: &[String]) -> CliResult {
+pub(crate) fn print_for(commands: &CommandTable, program: &str, args: &[String]) -> CliResult {
     if args.is_empty() {
-        print_top(program);
+        print_top(commands, program);
         return Ok(());
     }
-    if let Some((command, used)) = commands::find(args) {
+    if let Some((command, used)) = commands.find(args) {
         return exit::print(&command_text(program, &args[..used].join(" "), command));
     }
-    match commands::GROUPS.iter().find(|g| g.name == args[0]) {
-        Some(group) => exit::print(&group_text(program, group)),
+    match commands.groups.iter().find(|g| g.name == args[0]) {
+        Some(group) => exit::print(&group_text(commands, program, group)),
         None => Err(Exit::failure(format!(
             "unknown help topic: {}",
             args.join(" ")
@@ -195,9 +163,10 @@ fn listing(title: &str, rows: &[(&str, &str)]) -> String {
 }
 
 /// Returns the help text that lists a group's commands.
-pub(crate) fn group_text(program: &str, group: &Group) -> String {
+pub(crate) fn group_text(commands: &CommandTable, program: &str, group: &Group) -> String {
     let prefix = format!("{} ", group.name);
-    let mut rows: Vec<(&str, &str)> = commands::all()
+    let mut rows: Vec<(&str, &str)> = commands
+        .all()
         .filter_map(|c| {
             c.names[0]
                 .strip_prefix(prefix.as_str())
@@ -214,7 +183,7 @@ pub(crate) fn group_text(program: &str, group: &Group) -> String {
     )
 }
 
-pub(crate) fn print_top(program: &str) {
+pub(crate) fn print_top(commands: &CommandTable, program: &str) {
     let short = |c: &'static Command| {
         c.names
             .iter()
@@ -222,7 +191,7 @@ pub(crate) fn print_top(program: &str) {
             .find(|n| !n.contains(' '))
             .map(|n| (n, c.about))
     };
-    let mut rows: Vec<(&str, &str)> = commands::all().filter_map(short).collect();
+    let mut rows: Vec<(&str, &str)> = commands.all().filter_map(short).collect();
     rows.sort_unstable();
     let common: Vec<_> = COMMON_COMMANDS
         .iter()
@@ -230,7 +199,8 @@ pub(crate) fn print_top(program: &str) {
         .collect();
     rows.retain(|(name, _)| !COMMON_COMMANDS.contains(name));
     let groups = |swarm| -> Vec<_> {
-        commands::GROUPS
+        commands
+            .groups
             .iter()
             .filter(|g| g.needs_swarm == swarm)
             .map(|g| (g.name, g.about))

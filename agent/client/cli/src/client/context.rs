@@ -2,11 +2,10 @@
 //!
 //! skep reads contexts and does not edit them: `docker context` does.
 
-use crate::args::flags::Flags;
-use crate::json::Value;
-use crate::opts::files;
+use crate::files;
 use crate::output::exit::{CliResult, Exit};
 use skep_base::tls::PemFiles;
+use skep_control::format::json::Value;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
@@ -18,8 +17,8 @@ const FILE_BYTES_MAX: u64 = 4 << 20;
 static CONFIG_FLAG: OnceLock<PathBuf> = OnceLock::new();
 
 /// Records `--config` for the rest of the process.
-pub(crate) fn use_config_flag(top: &Flags) {
-    if let Some(directory) = top.get("config").filter(|value| !value.is_empty()) {
+pub(crate) fn use_config_flag(flag: Option<&str>) {
+    if let Some(directory) = flag.filter(|value| !value.is_empty()) {
         let _ = CONFIG_FLAG.set(directory.into());
     }
 }

@@ -1,12 +1,12 @@
 //! Registry credentials, stored as Docker's client stores them: in its `config.json`, or in the
 //! credential helpers configured there.
 
-use crate::json::{Value, indent};
-use crate::opts::files;
+use crate::files;
 use crate::output::exit::{CliResult, Exit};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
+use skep_control::format::json::{Value, indent};
 use skep_images::registry::Login;
 use skep_images::{DEFAULT_DOMAIN, Reference};
 use std::fs;

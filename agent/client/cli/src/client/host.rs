@@ -5,7 +5,6 @@ use std::process::Command;
 
 use super::connection::Connection;
 use super::context;
-use crate::args::flags::Flags;
 use crate::output::exit::{self, Exit};
 use crate::sys;
 use skep_base::tls::PemFiles;
@@ -37,21 +36,34 @@ pub(crate) enum Host {
     },
 }
 
+/// What the global flags say about the host.
+pub(crate) struct HostFlags<'a> {
+    /// Each `-H`.
+    pub(crate) hosts: &'a [String],
+    pub(crate) context: Option<&'a str>,
+    /// `--tls` or `--tlsverify` is set.
+    pub(crate) uses_tls: bool,
+    /// The paths of the PEM files. An empty one stands for the default.
+    pub(crate) ca: &'a str,
+    pub(crate) cert: &'a str,
+    pub(crate) key: &'a str,
+}
+
 impl Host {
     /// Selects the host in Docker's order of precedence: `--context`, `-H`, `SKEP_HOST`,
     /// `DOCKER_HOST`, `DOCKER_CONTEXT`, the current context, the default socket.
-    pub(crate) fn select(top: &Flags) -> Result<Self, Exit> {
-        let flag = top.list("host");
-        if flag.len() > 1 {
+    pub(crate) fn select(flags: &HostFlags<'_>) -> Result<Self, Exit> {
+        if flags.hosts.len() > 1 {
             return Err(Exit::failure("Specify only one -H"));
         }
-        let context_flag = top.get("context").filter(|name| !name.is_empty());
-        if context_flag.is_some() && !flag.is_empty() {
+        let context_flag = flags.context.filter(|name| !name.is_empty());
+        if context_flag.is_some() && !flags.hosts.is_empty() {
             return Err(Exit::failure(
                 "conflicting options: cannot specify both --host and --context",
             ));
         }
-        let explicit = flag
+        let explicit = flags
+            .hosts
             .first()
             .cloned()
             .or_else(|| env_var("SKEP_HOST"))
@@ -77,7 +89,7 @@ impl Host {
             return Self::parse(&host, files).map_err(Exit::failure);
         }
         let explicit = explicit.as_deref().unwrap_or(DEFAULT_HOST);
-        Self::parse(explicit, tls_files(top)).map_err(Exit::failure)
+        Self::parse(explicit, tls_files(flags)).map_err(Exit::failure)
     }
 
     pub(crate) fn is_default(&self) -> bool {
@@ -173,8 +185,12 @@ impl Host {
                 port,
                 socket,
             } => {
-                let user = user.as_ref().map_or(String::new(), |it| format!("{it}@"));
-                let port = port.as_ref().map_or(String::new(), |it| format!(":{it}"));
+                let user = user
+                    .as_ref()
+                    .map_or(String::new(), |user| format!("{user}@"));
+                let port = port
+                    .as_ref()
+                    .map_or(String::new(), |port| format!(":{port}"));
                 format!(
                     "ssh://{user}{host}{port}{}",
                     socket.as_deref().unwrap_or("")
@@ -245,21 +261,20 @@ fn env_var(name: &str) -> Option<String> {
 }
 
 /// Returns the TLS files from Docker's flags and variables, or `None` if TLS is off.
-fn tls_files(top: &Flags) -> Option<PemFiles> {
-    let from_flag = top.bool("tls") || top.bool("tlsverify");
+fn tls_files(flags: &HostFlags<'_>) -> Option<PemFiles> {
     let from_env = || env_var("DOCKER_TLS").or_else(|| env_var("DOCKER_TLS_VERIFY"));
-    if !from_flag && from_env().is_none() {
+    if !flags.uses_tls && from_env().is_none() {
         return None;
     }
     let dir = env_var("DOCKER_CERT_PATH").map_or_else(context::config_directory, PathBuf::from);
-    let file = |flag: &str, name: &str| match top.str(flag) {
+    let file = |given: &str, name: &str| match given {
         "" => dir.join(name),
         path => PathBuf::from(path),
     };
     Some(PemFiles {
-        ca: file("tlscacert", "ca.pem"),
-        cert: file("tlscert", "cert.pem"),
-        key: file("tlskey", "key.pem"),
+        ca: file(flags.ca, "ca.pem"),
+        cert: file(flags.cert, "cert.pem"),
+        key: file(flags.key, "key.pem"),
     })
 }
 

@@ -9,7 +9,6 @@ pub(crate) mod filters;
 pub(crate) mod fleets;
 pub(crate) mod host;
 mod persistent;
-pub(crate) mod stdcopy;
 
 use std::io::{self, Read};
 use std::sync::OnceLock;
@@ -26,12 +25,12 @@ use skep_images::{HttpStream, http_stream};
 use skep_types::ErrorResponse;
 use smol::io::AsyncReadExt;
 
-use crate::json::Value;
 use crate::output::exit::Exit;
 use crate::sys::{self, Socket};
 use connection::Connection;
 use host::Host;
 pub(crate) use persistent::Download;
+use skep_control::format::json::Value;
 
 pub(crate) use skep_units::percent_encode;
 

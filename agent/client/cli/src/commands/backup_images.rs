@@ -3,7 +3,7 @@
 use super::backup_stream::Frames;
 use crate::args::command::Invocation;
 use crate::client::{RequestBody, Response};
-use crate::opts::files;
+use crate::files;
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::progress;
 use hyper::Method;

@@ -4,13 +4,12 @@
 //! command tables and the node, so an installed script never goes out of date. The output has
 //! Cobra's format: `WORD<tab>DESCRIPTION` lines, then a `:DIRECTIVE` line.
 
-use crate::args::command::{Arity, Command, Invocation};
+use crate::args::command::{Arity, Command, CommandTable, Invocation};
 use crate::args::flags::{self, Flag};
-use crate::args::{examples, help};
-use crate::client::host::Host;
+use crate::args::{examples, global};
 use crate::client::{Client, RequestResult, context};
+use crate::opts;
 use crate::output::exit::{self, CliResult, Exit};
-use crate::{commands, opts};
 use serde::de::DeserializeOwned;
 use skep_control::compose::NAMESPACE_LABEL;
 use skep_types::container::ContainerSummary;
@@ -87,11 +86,11 @@ fn print_script(inv: &Invocation) -> CliResult {
 type Candidate = (String, String);
 
 /// Prints the completions for the last word of a command line.
-pub(crate) fn complete(program: &str, line: &[String]) -> CliResult {
+pub(crate) fn complete(commands: &CommandTable, program: &str, line: &[String]) -> CliResult {
     let (current, before) = line
         .split_last()
         .map_or(("", line), |(last, before)| (last, before));
-    let mut matches = candidates(before, current);
+    let mut matches = candidates(commands, before, current);
     matches
         .retain(|(word, _)| word.starts_with(current) && (program != "docker" || word != "agent"));
     matches.sort();
@@ -109,20 +108,25 @@ pub(crate) fn complete(program: &str, line: &[String]) -> CliResult {
     ))
 }
 
-fn candidates(before: &[String], current: &str) -> Vec<Candidate> {
+fn candidates(commands: &CommandTable, before: &[String], current: &str) -> Vec<Candidate> {
     let to_owned = |(word, about): (&str, &str)| (word.to_owned(), about.to_owned());
-    let global = flags::table(&[help::GLOBAL_FLAGS]);
+    let global_flags = flags::table(&[global::GLOBAL_FLAGS]);
     // This fails if the word is the value of a global flag.
-    let Ok(top) = flags::parse(&global, before, flags::FlagOrder::FlagsFirst, opts::check) else {
+    let Ok(top) = flags::parse(
+        &global_flags,
+        before,
+        flags::FlagOrder::FlagsFirst,
+        opts::check,
+    ) else {
         return Vec::new();
     };
     let words = &top.operands;
-    let Some((command, used)) = commands::find(words) else {
+    let Some((command, used)) = commands.find(words) else {
         return match words.first().map(String::as_str) {
-            None if current.starts_with('-') => flag_names(&global),
+            None if current.starts_with('-') => flag_names(&global_flags),
             Some("agent") if current.starts_with('-') => agent_flags(),
-            None | Some("help") => commands::subcommands("").map(to_owned).collect(),
-            Some(group) if words.len() == 1 => commands::subcommands(group).map(to_owned).collect(),
+            None | Some("help") => commands.subcommands("").map(to_owned).collect(),
+            Some(group) if words.len() == 1 => commands.subcommands(group).map(to_owned).collect(),
             Some(_) => Vec::new(),
         };
     };
@@ -147,8 +151,8 @@ fn candidates(before: &[String], current: &str) -> Vec<Candidate> {
     if kind.contains("bash|") {
         return kind.split('|').map(|shell| to_owned((shell, ""))).collect();
     }
-    context::use_config_flag(&top.flags);
-    let client = Host::select(&top.flags).map(Client::new);
+    context::use_config_flag(top.flags.get("config"));
+    let client = global::select_host(&top.flags).map(Client::new);
     client
         .and_then(|client| object_names(&client, kind))
         .unwrap_or_default()

@@ -2,9 +2,9 @@
 //! that is written back to the daemon, and a response that is printed through a template.
 
 use crate::client::{self, Client, RequestError, RequestResult};
-use crate::json::Value;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use skep_control::format::json::Value;
 
 /// One response in two forms. Commands read `typed` and pass `raw` on.
 pub(super) struct Document<T> {

@@ -6,7 +6,7 @@
 use super::access::fleet::{ADMIN_FILE, next_steps, write_admin_key};
 use super::bundle;
 use crate::args::command::{Arity, Command, Invocation};
-use crate::opts::files;
+use crate::files;
 use crate::output::exit::{self, CliResult, Exit};
 use skep_base::disk::{self, Durability, io_error};
 use skep_base::error::Result;

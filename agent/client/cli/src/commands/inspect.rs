@@ -2,10 +2,10 @@
 
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::{Query, RequestError, RequestResult, percent_encode};
-use crate::json::{self, Value};
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::format::document_template;
 use crate::output::template::Scope;
+use skep_control::format::json::{self, Value};
 
 pub(super) const FLAGS: &str = "f format string Format output using a template, or json";
 

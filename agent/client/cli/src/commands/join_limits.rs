@@ -2,8 +2,8 @@
 
 use crate::args::command::Invocation;
 use crate::client::RequestResult;
-use crate::json::Value;
 use crate::output::exit::{self, CliResult, Exit};
+use skep_control::format::json::Value;
 use skep_control::model::{Labels, NodeRole, SECOND};
 use skep_control::request::{JOIN_RESTART_LABEL, JoinLabels};
 use skep_types::node::role_name;

@@ -2,9 +2,10 @@
 
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::credentials::{Config, server_key};
-use crate::opts::files;
+use crate::files;
 use crate::output::exit::{self, CliResult, Exit};
-use crate::term::{self, prompt};
+use crate::output::prompt;
+use crate::term::{self};
 use skep_images::registry::Login;
 use skep_types::system::AuthResponse;
 use std::io::{self, Write as _};

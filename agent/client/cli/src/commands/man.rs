@@ -1,10 +1,10 @@
 //! Writes man pages from the same tables as `--help`.
 
-use crate::args::command::{Arity, Command, Invocation};
+use crate::args::command::{Arity, Command, CommandTable, Invocation};
 use crate::args::flags;
+use crate::args::global::GLOBAL_FLAGS;
 use crate::args::{examples, help};
-use crate::commands;
-use crate::opts::files;
+use crate::files;
 use crate::output::exit::{CliResult, Exit};
 use roff::{Roff, bold, italic, roman};
 use std::path::Path;
@@ -35,14 +35,21 @@ fn write_all(inv: &Invocation) -> CliResult {
         )
         .map_err(failed)
     };
-    let mut top = index_page("", "A container orchestrator for fleets of small machines");
-    add_options(&mut top, client_options(&[help::GLOBAL_FLAGS]));
+    let mut top = index_page(
+        inv.commands,
+        "",
+        "A container orchestrator for fleets of small machines",
+    );
+    add_options(&mut top, client_options(&[GLOBAL_FLAGS]));
     write("", &top)?;
     write("agent", &agent_page())?;
-    for group in super::GROUPS {
-        write(group.name, &index_page(group.name, group.about))?;
+    for group in inv.commands.groups {
+        write(
+            group.name,
+            &index_page(inv.commands, group.name, group.about),
+        )?;
     }
-    for command in super::all() {
+    for command in inv.commands.all() {
         for name in command.names {
             write(name, &command_page(name, command))?;
         }
@@ -87,10 +94,10 @@ fn new_page(command: &str, about: &str, operands: &str) -> Roff {
 }
 
 /// Builds the index page of the program or of a group.
-fn index_page(group: &str, about: &str) -> Roff {
+fn index_page(all: &CommandTable, group: &str, about: &str) -> Roff {
     let mut page = new_page(group, about, "COMMAND");
     page.control("SH", ["COMMANDS"]);
-    let mut commands: Vec<_> = commands::subcommands(group).collect();
+    let mut commands: Vec<_> = all.subcommands(group).collect();
     commands.sort_unstable();
     for (word, about) in commands {
         let name = page_name(format!("{group} {word}").trim_start());
@@ -125,7 +132,9 @@ fn agent_page() -> Roff {
 type Entry = [String; 3];
 
 fn entry(short: Option<char>, long: &str, value: &str, about: &str) -> Entry {
-    let short = short.map(|it| format!("-{it}, ")).unwrap_or_default();
+    let short = short
+        .map(|letter| format!("-{letter}, "))
+        .unwrap_or_default();
     [format!("{short}--{long}"), value.into(), about.into()]
 }
 
@@ -174,18 +183,17 @@ mod tests {
     fn section(name: &str, operands: &str, about: &str, options: Vec<Entry>) -> String {
         let usage = format!("{name} {operands}");
         let mut text = format!("\n## {name}\n\n    {}\n\n{about}.\n", usage.trim_end());
-        let rows =
-            options
-                .iter()
-                .filter(|it| !it[0].ends_with("--help"))
-                .map(|[names, value, about]| {
-                    let escape = |it: &str| it.trim_end().replace('|', "\\|");
-                    format!(
-                        "| `{}` | {} |\n",
-                        escape(&format!("{names} {value}")),
-                        escape(about).replace('<', "&lt;")
-                    )
-                });
+        let rows = options
+            .iter()
+            .filter(|[names, ..]| !names.ends_with("--help"))
+            .map(|[names, value, about]| {
+                let escape = |cell: &str| cell.trim_end().replace('|', "\\|");
+                format!(
+                    "| `{}` | {} |\n",
+                    escape(&format!("{names} {value}")),
+                    escape(about).replace('<', "&lt;")
+                )
+            });
         let rows = String::from_iter(rows);
         if !rows.is_empty() {
             text += &format!("\n| option | meaning |\n|---|---|\n{rows}");
@@ -196,7 +204,7 @@ mod tests {
     #[test]
     fn the_manual_has_the_reference() {
         let mut page = "# Commands\n\n`--help` and the man pages also have examples.\n".to_owned();
-        let global = client_options(&[help::GLOBAL_FLAGS]);
+        let global = client_options(&[GLOBAL_FLAGS]);
         page += &section(
             "skep",
             "[OPTIONS] COMMAND",
@@ -209,8 +217,8 @@ mod tests {
             "Run this machine as a node",
             agent_options(),
         );
-        let mut all = Vec::from_iter(commands::all());
-        all.sort_by_key(|it| it.names[0]);
+        let mut all = Vec::from_iter(crate::commands::ALL.all());
+        all.sort_by_key(|command| command.names[0]);
         for command in all {
             let about = match &command.names[1..] {
                 [] => command.about.to_owned(),

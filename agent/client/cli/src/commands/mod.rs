@@ -34,17 +34,14 @@ mod volume;
 mod volume_copies;
 mod volume_transfer;
 
-use crate::args::command::Command;
+use crate::args::command::{Command, CommandTable, Group};
 
-/// A command group, such as `service` in `service ls`.
-pub(crate) struct Group {
-    pub(crate) name: &'static str,
-    pub(crate) about: &'static str,
-    /// Whether the group's commands need a swarm.
-    pub(crate) needs_swarm: bool,
-}
+pub(crate) static ALL: CommandTable = CommandTable {
+    groups: GROUPS,
+    modules: MODULES,
+};
 
-pub(crate) const GROUPS: &[Group] = &[
+const GROUPS: &[Group] = &[
     Group {
         name: "access",
         about: "Work with the keys that reach a swarm from other computers",
@@ -122,8 +119,7 @@ pub(crate) const GROUPS: &[Group] = &[
     },
 ];
 
-/// The command tables of all modules.
-const TABLES: &[&[Command]] = &[
+const MODULES: &[&[Command]] = &[
     container::COMMANDS,
     image::COMMANDS,
     login::COMMANDS,
@@ -150,38 +146,10 @@ const TABLES: &[&[Command]] = &[
     &[completion::COMMAND, man::COMMAND],
 ];
 
-/// Returns all commands.
-pub(crate) fn all() -> impl Iterator<Item = &'static Command> {
-    TABLES.iter().flat_map(|table| table.iter())
-}
-
-/// Lists the subcommands of `group` with their descriptions. An empty name lists the top-level
-/// commands and groups.
-pub(crate) fn subcommands(group: &str) -> impl Iterator<Item = (&'static str, &'static str)> {
-    let names = all().flat_map(|command| command.names.iter().map(|name| (*name, command.about)));
-    let groups = GROUPS.iter().map(|group| (group.name, group.about));
-    let agent = [("agent", "Run this machine as a node")];
-    names
-        .chain(groups)
-        .chain(agent)
-        .filter_map(move |(name, about)| {
-            let (first, last) = name.rsplit_once(' ').unwrap_or(("", name));
-            (first == group).then_some((last, about))
-        })
-}
-
-/// Finds the command that `args` starts with. Also returns the length of its name, in words.
-pub(crate) fn find(args: &[String]) -> Option<(&'static Command, usize)> {
-    let two = args.get(1).map(|second| format!("{} {second}", args[0]));
-    let named = |name: &str| all().find(|c| c.names.contains(&name));
-    two.and_then(|name| named(&name))
-        .map(|c| (c, 2))
-        .or_else(|| named(args.first()?).map(|c| (c, 1)))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::args::examples::EXAMPLES;
     use crate::args::flags;
 
     const KINDS: &[&str] = &[
@@ -190,9 +158,26 @@ mod tests {
     ];
 
     #[test]
+    fn every_example_is_a_valid_command_line() {
+        for line in EXAMPLES.lines() {
+            let argv = line.split(' ').skip(1).take_while(|arg| *arg != ">");
+            let argv: Vec<String> = argv.map(str::to_owned).collect();
+            let (command, used) = ALL.find(&argv).expect(line);
+            let order = match command.flags_end_at_operand {
+                true => flags::FlagOrder::FlagsFirst,
+                false => flags::FlagOrder::Mixed,
+            };
+            let table = flags::table(command.flags);
+            let parsed =
+                flags::parse(&table, &argv[used..], order, crate::opts::check).expect(line);
+            assert_eq!(command.arity.check(parsed.operands.len()), None, "{line}");
+        }
+    }
+
+    #[test]
     fn commands_have_unique_names_known_groups_and_valid_flag_tables() {
         let mut names = std::collections::BTreeSet::new();
-        for command in all() {
+        for command in ALL.all() {
             for name in command.names {
                 assert!(names.insert(*name), "{name} names two commands");
                 if let Some((group, _)) = name.split_once(' ') {
@@ -236,7 +221,7 @@ mod tests {
 mod compat {
     use super::*;
     use crate::args::flags::{Flag, table};
-    use crate::args::help;
+    use crate::args::global::GLOBAL_FLAGS;
 
     #[test]
     fn released_commands_and_flags_remain() {
@@ -245,9 +230,9 @@ mod compat {
             let short = short.unwrap_or_default();
             format!("{command} --{}{short} {}", flag.long, flag.kind)
         };
-        let global = table(&[help::GLOBAL_FLAGS]);
+        let global = table(&[GLOBAL_FLAGS]);
         let mut names: Vec<String> = global.iter().map(|flag| line("skep", flag)).collect();
-        for command in all() {
+        for command in ALL.all() {
             let flags = table(command.flags);
             for name in command.names {
                 names.extend(flags.iter().map(|flag| line(name, flag)));

@@ -14,13 +14,13 @@ use super::inspect;
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::filters::Filters;
 use crate::client::{Query, RequestBody, percent_encode};
-use crate::json::Value;
 use crate::opts::{pairs, subnets};
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::format::{Listing, Row};
+use crate::output::prompt;
 use crate::output::time::Timestamp;
 use crate::output::units::natural_key;
-use crate::term::prompt;
+use skep_control::format::json::Value;
 
 pub(super) const COMMANDS: &[Command] = &[
     Command::new(

@@ -1,8 +1,9 @@
 //! `node logs` and `node reboot`.
 
 use crate::args::command::{Arity, Command, Invocation};
-use crate::client::{Query, RequestBody, RequestError, percent_encode, stdcopy};
+use crate::client::{Query, RequestBody, RequestError, percent_encode};
 use crate::output::exit::{self, CliResult, Exit};
+use crate::output::stdcopy;
 use hyper::Method;
 use std::io;
 

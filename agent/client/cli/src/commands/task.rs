@@ -11,12 +11,12 @@ use skep_types::task::Task;
 
 use crate::args::command::Invocation;
 use crate::client::percent_encode;
-use crate::json::Value;
 use crate::opts::reference::without_digest;
 use crate::output::exit::CliResult;
 use crate::output::format::{Listing, Row, ellipsis};
 use crate::output::time::Timestamp;
 use crate::output::units;
+use skep_control::format::json::Value;
 
 pub(super) const FLAGS: &str = "\
 f filter filter Filter the output (id=…, name=…, node=…, desired-state=…, label=…)

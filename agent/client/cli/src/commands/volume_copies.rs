@@ -2,11 +2,11 @@
 
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::{Query, RequestResult};
-use crate::json::Value;
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::format::{Listing, Row};
+use crate::output::prompt;
 use crate::output::units::human_size;
-use crate::term::prompt;
+use skep_control::format::json::Value;
 use skep_control::model::NodeId;
 use skep_control::model::replication::{
     CopyState, CopyStatus, VolumeReply, VolumeRequest, VolumeStatus, duration, lag_text,

@@ -3,11 +3,12 @@
 //! Invariant: an output file gets its name only after the node has confirmed the archive.
 
 use crate::args::command::{Arity, Command, Invocation};
-use crate::client::{Query, RequestBody, percent_encode, stdcopy};
-use crate::opts::files;
+use crate::client::{Query, RequestBody, percent_encode};
+use crate::files;
 use crate::output::draft::Draft;
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::meter::Meter;
+use crate::output::stdcopy;
 use crate::{sys, term};
 use hyper::Method;
 use skep_types::volume::{LOCATIONS_PATH, Location};

@@ -1,6 +1,5 @@
 //! Converts CLI flags to API request bodies, with Docker's error messages.
 
-pub(crate) mod files;
 pub(crate) mod mount;
 pub(crate) mod networks;
 pub(crate) mod pairs;

@@ -3,7 +3,7 @@
 use super::exit::{self, CliResult, Exit};
 use super::table;
 use super::template::{Scope, Template};
-use crate::json::Value;
+use skep_control::format::json::Value;
 
 /// The columns and default templates of a listing.
 pub(crate) struct Listing {

@@ -15,7 +15,7 @@ pub(super) mod stack_file;
 
 use super::inspect;
 use crate::args::command::{Arity, Command, Invocation};
-use crate::opts::files;
+use crate::files;
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::template::Scope;
 use serde::Serialize;

@@ -2,9 +2,9 @@
 //! key derivation and cipher.
 
 use crate::args::command::Invocation;
-use crate::opts::files;
+use crate::files;
 use crate::output::exit::{CliResult, Exit};
-use crate::term::prompt::read_secret;
+use crate::output::prompt::read_secret;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};

@@ -116,7 +116,7 @@ fn run_attached(
     let exec: ExecInspect = client.get_as(&exec_path(id, "/json"))?;
     // On a terminal, the end of the input detaches.
     if exec.running && !streams.tty {
-        return Err(crate::client::stdcopy::truncated().into());
+        return Err(crate::output::stdcopy::truncated().into());
     }
     match exec.exit_code.unwrap_or(0) {
         0 => Ok(()),

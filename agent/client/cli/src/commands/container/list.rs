@@ -5,11 +5,11 @@ use skep_types::container::{ContainerSummary, MountPoint, Port};
 use crate::args::command::Invocation;
 use crate::client::Query;
 use crate::client::filters::Filters;
-use crate::json::Value;
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::format::{Listing, Row, ellipsis, join_host_port, short_id};
 use crate::output::time::Timestamp;
 use crate::output::units;
+use skep_control::format::json::Value;
 
 pub(super) const FLAGS: &str = "\
 a all bool Show stopped containers too

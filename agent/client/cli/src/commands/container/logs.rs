@@ -6,8 +6,9 @@ use hyper::Method;
 
 use super::target::{inspect, path};
 use crate::args::command::Invocation;
-use crate::client::{Query, RequestBody, stdcopy};
+use crate::client::{Query, RequestBody};
 use crate::output::exit::CliResult;
+use crate::output::stdcopy;
 use crate::output::time::Timestamp;
 
 pub(super) const FLAGS: &str = "\

@@ -12,12 +12,12 @@ use crate::args::help;
 use crate::client::filters::Filters;
 use crate::client::{Query, RequestBody};
 use crate::commands::node;
-use crate::opts::files::write_to;
+use crate::files::write_to;
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::format::join_host_port;
+use crate::output::prompt;
 use crate::output::table;
 use crate::output::units::{self, natural_key};
-use crate::term::prompt;
 
 /// Builds the query for `stop` and `restart`.
 fn stop_query(inv: &Invocation) -> Query {

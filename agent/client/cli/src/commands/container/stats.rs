@@ -10,11 +10,11 @@ use skep_types::container::{ContainerStats, ContainerSummary};
 use super::target::path;
 use crate::args::command::Invocation;
 use crate::client::{self, Client, Query, RequestBody};
-use crate::json::Value;
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::format::{Listing, Row, short_id};
 use crate::output::units;
 use crate::term;
+use skep_control::format::json::Value;
 
 pub(super) const FLAGS: &str = "\
 a all bool Show stopped containers too

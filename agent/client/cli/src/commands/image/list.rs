@@ -5,12 +5,12 @@ use skep_types::image::{ImageSummary, NOT_COMPUTED};
 use crate::args::command::Invocation;
 use crate::client::Query;
 use crate::client::filters::Filters;
-use crate::json::Value;
 use crate::opts::reference::{familiar, split_tag};
 use crate::output::exit::CliResult;
 use crate::output::format::{Listing, Row};
 use crate::output::time::Timestamp;
 use crate::output::units;
+use skep_control::format::json::Value;
 
 pub(super) const FLAGS: &str = "\
 a all bool Show intermediate images too

@@ -12,13 +12,13 @@ use super::inspect;
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::filters::Filters;
 use crate::client::{Query, RequestBody, Response, credentials, percent_encode};
-use crate::opts::files::{open, write_to};
+use crate::files::{open, write_to};
 use crate::opts::reference::{split_tag, with_default_tag};
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::format::{Listing, Row, ellipsis};
+use crate::output::prompt;
 use crate::output::time::Timestamp;
 use crate::output::{progress, units};
-use crate::term::prompt;
 use hyper::Method;
 use skep_control::model::ServiceSpec;
 use skep_images::{OciLayout, Platform};
@@ -606,6 +606,7 @@ mod tests {
             flags: parsed.flags,
             operands: parsed.operands,
             client: Client::new(Host::Unix(socket.display().to_string())),
+            commands: &crate::commands::ALL,
         });
         std::fs::remove_file(&socket).unwrap();
         assert!(result.is_err());

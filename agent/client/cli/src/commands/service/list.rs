@@ -3,11 +3,11 @@
 use crate::args::command::Invocation;
 use crate::client::Query;
 use crate::client::filters::Filters;
-use crate::json::Value;
 use crate::opts::reference::without_digest;
 use crate::output::exit::CliResult;
 use crate::output::format::{Listing, Row, short_id};
 use crate::output::units::natural_key;
+use skep_control::format::json::Value;
 use skep_control::model::ServiceMode;
 use skep_types::service::{Port, Service};
 

@@ -286,6 +286,7 @@ mod tests {
             flags: parsed.flags,
             operands: parsed.operands,
             client: Client::new(Host::Unix(String::new())),
+            commands: &crate::commands::ALL,
         };
         let mut document = SpecDocument::decode(spec).unwrap();
         apply_flags(&inv, &mut document).unwrap();

@@ -11,7 +11,7 @@ use crate::args::command::{Arity, Command, Invocation};
 use crate::client::percent_encode;
 use crate::commands::image;
 use crate::commands::service::{self, Interrupt, target};
-use crate::opts::files;
+use crate::files;
 use crate::output::exit::{self, CliResult, Exit};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;

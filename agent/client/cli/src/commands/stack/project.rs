@@ -1,7 +1,7 @@
 //! Finds and reads a stack's files, with the environment and the files that they name.
 
 use crate::args::command::Invocation;
-use crate::opts::files;
+use crate::files;
 use crate::output::exit::{self, CliResult, Exit};
 use skep_control::compose::{
     self, ComposeError, Dialect, FILE_BYTES_MAX, File, Header, Loaded, PROFILES, Surroundings,

@@ -3,10 +3,10 @@
 use crate::args::command::Invocation;
 use crate::commands::document::Document;
 use crate::commands::{container, image, volume};
-use crate::json::Value;
 use crate::output::exit::{self, CliResult};
 use crate::output::format::{Listing, Row};
 use crate::output::units;
+use skep_control::format::json::Value;
 use skep_types::container::ContainerSummary;
 use skep_types::image::{ImageSummary, NOT_COMPUTED};
 use skep_types::system::{BuildCacheRecord, DiskUsage};

@@ -16,14 +16,15 @@ use super::document::{self, Document};
 use super::{container, image, inspect, network, volume};
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::filters::Filters;
-use crate::client::{Query, RequestBody, stdcopy};
-use crate::json::Value;
+use crate::client::{Query, RequestBody};
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::format::document_template;
+use crate::output::prompt;
+use crate::output::stdcopy;
 use crate::output::template::{Scope, Template};
 use crate::output::time::Timestamp;
 use crate::output::{table, units};
-use crate::term::prompt;
+use skep_control::format::json::Value;
 
 pub(super) const COMMANDS: &[Command] = &[
     Command::new(

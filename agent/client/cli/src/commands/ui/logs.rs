@@ -3,9 +3,10 @@
 use super::hub::Hub;
 use super::reply::{self, Reply};
 use super::{REQUEST_TIMEOUT, milliseconds, reason, within};
-use crate::client::{Download, RequestError, RequestResult, stdcopy};
+use crate::client::{Download, RequestError, RequestResult};
 use crate::commands::service::{parse_details, target};
 use crate::output::format::short_id;
+use crate::output::stdcopy;
 use crate::output::time::Timestamp;
 use serde::Serialize;
 use skep_types::service::Service;

@@ -80,6 +80,7 @@ fn run(inv: &Invocation) -> CliResult {
         flags: Flags::default(),
         operands: Vec::new(),
         client: Client::persistent(host.clone()),
+        commands: inv.commands,
     };
     let hub = Arc::new(Hub::new(upstream, access.read_only()));
     let app = Arc::new(routes::App::new(access, hub));

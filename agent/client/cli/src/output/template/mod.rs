@@ -4,8 +4,8 @@
 mod functions;
 mod scope;
 
-use crate::json::Value;
 use skep_control::format::golang;
+use skep_control::format::json::Value;
 
 pub(crate) use scope::Scope;
 

@@ -1,9 +1,9 @@
 //! Emulates the Go types that Docker's client passes to templates.
 
 use super::functions;
-use crate::json::Value;
 use crate::output::time::Timestamp;
 use skep_control::format::golang::{Context, Missing, go_text, kind};
+use skep_control::format::json::Value;
 
 /// The kind of data given to a template. It determines how missing and typed fields behave.
 #[derive(Clone, Copy, Debug)]

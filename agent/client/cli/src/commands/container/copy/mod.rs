@@ -18,7 +18,7 @@ use skep_types::container::PathStat;
 use super::target::path as container_path;
 use crate::args::command::Invocation;
 use crate::client::{Query, RequestBody, RequestResult};
-use crate::opts::files::error_text;
+use crate::files::error_text;
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::units;
 use crate::sys;
@@ -184,7 +184,7 @@ fn copy_from_container(
         bytes: 0,
     };
     if to == "-" {
-        crate::client::stdcopy::copy(&mut tar, &mut io::stdout().lock())?;
+        crate::output::stdcopy::copy(&mut tar, &mut io::stdout().lock())?;
         return Ok(None);
     }
     let is_dir = metadata.is_some_and(|stat| stat.is_dir);

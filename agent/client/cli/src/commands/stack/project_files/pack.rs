@@ -4,7 +4,7 @@
 //! owners, so an unchanged project restarts no service.
 
 use super::shown;
-use crate::opts::files::error_text;
+use crate::files::error_text;
 use crate::output::exit::{self, CliResult};
 use crate::sys;
 use skep_images::Digest;

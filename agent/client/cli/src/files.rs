@@ -1,7 +1,7 @@
 //! Reads and writes local files, with error messages in Go's format.
 
-use crate::client::stdcopy;
 use crate::output::exit::{CliResult, Exit};
+use crate::output::stdcopy;
 use crate::sys;
 use std::fs::File;
 use std::io::{self, Read, Seek as _};

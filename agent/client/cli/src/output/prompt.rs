@@ -27,7 +27,7 @@ pub(crate) fn read_secret(prompt: &str) -> CliResult<String> {
 /// Like `read_secret`, but keeps leading and trailing whitespace.
 pub(crate) fn read_password(prompt: &str) -> CliResult<String> {
     let stdin = io::stdin();
-    let saved = super::stdin_is_terminal()
+    let saved = crate::term::stdin_is_terminal()
         .then(TerminalMode::current)
         .transpose()?;
     if let Some(saved) = &saved {

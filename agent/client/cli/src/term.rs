@@ -1,7 +1,5 @@
 //! Terminal handling: raw mode (always restored), window size and detach keys.
 
-pub(crate) mod prompt;
-
 use std::io::{self, IsTerminal as _, Read};
 use std::sync::Mutex;
 
