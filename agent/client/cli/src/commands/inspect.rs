@@ -110,7 +110,7 @@ fn fetch(
 ) -> RequestResult<(String, Scope)> {
     let query = match prefix {
         "/containers/" => query.flag("size", inv.flags.bool("size")),
-        "/images/" => super::image::with_platform(inv, query),
+        "/images/" => super::platform::with_platform(inv, query),
         "/networks/" if inv.flags.bool("verbose") => query.with("verbose", "true"),
         _ => query,
     };

@@ -22,6 +22,7 @@ mod network;
 mod node;
 mod node_control;
 mod node_volumes;
+mod platform;
 mod secret;
 mod service;
 mod stack;

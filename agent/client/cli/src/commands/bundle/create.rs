@@ -1,7 +1,8 @@
 //! `bundle create`: writes a stack, resolved on this machine, and its images to one file.
 
+use super::keys::KEY_BYTES_MAX;
 use super::stack_file::{self, StackFile};
-use super::{KEY_BYTES_MAX, node, passphrase};
+use super::{node, passphrase};
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::credentials;
 use crate::commands::stack::{self, project_files};

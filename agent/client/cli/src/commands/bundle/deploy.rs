@@ -3,8 +3,9 @@
 //! Invariants: no image is loaded for a stack that the leader would refuse. The swarm is not changed
 //! until the node has accepted the images and the signature, which also covers the stack.
 
+use super::keys::{KEY_FLAGS, parse_keys};
 use super::stack_file::StackFile;
-use super::{KEY_FLAGS, parse_keys, passphrase, relay, secrets};
+use super::{passphrase, relay, secrets};
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::{Query, RequestBody};
 use crate::commands::service::{self, Interrupt};
@@ -25,6 +26,9 @@ use std::time::Duration;
 
 /// The longest wait for one service without the leader. The agent's next bundle waits meanwhile.
 const WAIT_MAX: Duration = Duration::from_secs(1800);
+
+/// Names the origin of a bundle whose file has no name of its own, for the stack's history.
+pub(crate) const SOURCE_VARIABLE: &str = "SKEP_BUNDLE_SOURCE";
 
 pub(super) const COMMAND: Command = Command::new(
     &["bundle deploy"],
@@ -73,7 +77,7 @@ fn run(inv: &Invocation) -> CliResult {
         flags.bool_or("rollback-on-failure", file.settings.rollback_on_failure);
     // An unattended deploy has no operator to rename an edited file.
     options.rotate = true;
-    options.source = std::env::var(super::SOURCE_VARIABLE).unwrap_or(format!("bundle {file_name}"));
+    options.source = std::env::var(SOURCE_VARIABLE).unwrap_or(format!("bundle {file_name}"));
     let mut deployment = Deployment::new(inv, &name, specs, sealed, options)?;
     deployment.dry_run()?;
     upload_bundle(inv, &bundle)?;

@@ -6,6 +6,7 @@
 mod create;
 mod deploy;
 mod dockerd;
+mod keys;
 mod node;
 pub(super) mod passphrase;
 pub(super) mod preflight;
@@ -13,23 +14,17 @@ mod relay;
 mod secrets;
 pub(super) mod stack_file;
 
+pub(super) use deploy::SOURCE_VARIABLE;
+pub(super) use keys::parse_keys;
+
 use super::inspect;
 use crate::args::command::{Arity, Command, Invocation};
-use crate::files;
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::template::Scope;
 use serde::Serialize;
 use skep_images::Digest;
-use skep_images::bundle::{Bundle, PublicKey};
+use skep_images::bundle::Bundle;
 use std::path::Path;
-
-/// Maximum size of a key file. A real one is about a tenth of this.
-const KEY_BYTES_MAX: u64 = 4 << 10;
-const KEY_FLAGS: &str =
-    ". key list Require a signature by this minisign public key, or by the key in this file";
-
-/// Names the origin of a bundle whose file has no name of its own, for the stack's history.
-pub(super) const SOURCE_VARIABLE: &str = "SKEP_BUNDLE_SOURCE";
 
 pub(super) const COMMANDS: &[Command] = &[
     create::COMMAND,
@@ -52,7 +47,7 @@ pub(super) const COMMANDS: &[Command] = &[
         "[OPTIONS] BUNDLE",
         "Verify the integrity and signature of a bundle",
         Arity::Exactly(1),
-        &[KEY_FLAGS],
+        &[keys::KEY_FLAGS],
         verify,
     ),
 ];
@@ -124,19 +119,6 @@ fn verify(inv: &Invocation) -> CliResult {
         (Some(key), false) => format!("signed by {key}"),
     };
     exit::print_line(&format!("{path} is intact, {signed}"))
-}
-
-/// Parses public keys, each given literally or as a file path.
-pub(super) fn parse_keys(values: &[String]) -> CliResult<Vec<PublicKey>> {
-    let read = |text: &String| -> CliResult<PublicKey> {
-        if let Ok(key) = text.parse() {
-            return Ok(key);
-        }
-        let file = files::read_text(text, KEY_BYTES_MAX)?;
-        let key = file.parse::<PublicKey>();
-        key.map_err(|e| Exit::failure(format!("{text}: {e}")))
-    };
-    values.iter().map(read).collect()
 }
 
 /// Decrypts the secrets of a bundle, for a leader that has the passphrase. Blocks.

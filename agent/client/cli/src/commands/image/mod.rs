@@ -9,6 +9,7 @@ use std::io;
 use std::path::Path;
 
 use super::inspect;
+use super::platform::{with_platform, with_platforms};
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::filters::Filters;
 use crate::client::{Query, RequestBody, Response, credentials, percent_encode};
@@ -21,7 +22,7 @@ use crate::output::time::Timestamp;
 use crate::output::{progress, units};
 use hyper::Method;
 use skep_control::model::ServiceSpec;
-use skep_images::{OciLayout, Platform};
+use skep_images::OciLayout;
 use skep_types::image::{DeleteItem, HistoryEntry, PruneResponse};
 
 const PLATFORM_FLAG: &str = ". platform list Only these platforms (os[/arch[/variant]])";
@@ -163,36 +164,6 @@ fn escape_name(name: &str) -> String {
         .replace("%2F", "/")
         .replace("%3A", ":")
         .replace("%40", "@")
-}
-
-/// Adds each `--platform` value to the query as JSON.
-fn with_platforms(inv: &Invocation, query: Query, key: &str) -> Query {
-    inv.flags
-        .list("platform")
-        .iter()
-        .flat_map(|list| list.split(','))
-        .fold(query, |query, platform| {
-            query.with(key, platform_json(platform))
-        })
-}
-
-/// Adds the value of a `--platform` flag that takes a single platform to the query as JSON.
-pub(super) fn with_platform(inv: &Invocation, query: Query) -> Query {
-    match inv.flags.str("platform") {
-        "" => query,
-        platform => query.with("platform", platform_json(platform)),
-    }
-}
-
-fn platform_json(platform: &str) -> String {
-    let mut parts = platform.splitn(3, '/');
-    let mut next = || parts.next().unwrap_or("").to_owned();
-    let platform = Platform {
-        os: next(),
-        architecture: next(),
-        variant: next(),
-    };
-    serde_json::json!(platform).to_string()
 }
 
 fn load(inv: &Invocation) -> CliResult {
@@ -634,13 +605,5 @@ mod tests {
         assert_eq!(canonical_name("a/b:1"), "docker.io/a/b:1");
         assert_eq!(canonical_name("localhost:5000/a"), "localhost:5000/a");
         assert_eq!(canonical_name("reg.example/a/b"), "reg.example/a/b");
-    }
-
-    #[test]
-    fn platforms_are_encoded_as_json() {
-        assert_eq!(
-            platform_json("linux/arm64/v8"),
-            r#"{"architecture":"arm64","os":"linux","variant":"v8"}"#
-        );
     }
 }

@@ -3,23 +3,20 @@
 //! Invariants: the leader takes the whole stack or nothing of it. Deploying the same stack again
 //! changes nothing.
 
-use super::{
-    FILE_FLAGS, PROJECT_FLAGS, Project, check, project_files, rollout, stack_path, stack_query,
-    stepwise, warn_ignored,
-};
+use super::content::{file_body, read_content};
+use super::ignored::warn_ignored;
+use super::name::{check_name, stack_path, stack_query};
+use super::project::{FILE_FLAGS, PROJECT_FLAGS, Project};
+use super::{check, project_files, rollout, stepwise};
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::percent_encode;
 use crate::commands::image;
 use crate::commands::service::{self, Interrupt, target};
-use crate::files;
 use crate::output::exit::{self, CliResult, Exit};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-use skep_control::compose::{IMAGE_LABEL, NewFile, Specs};
+use skep_control::compose::{IMAGE_LABEL, Specs};
 use skep_control::model::stack::{DeployOptions, ServicePhase, StackReport};
 use skep_control::model::{FileKind, ServiceSpec, is_prefetched};
 use skep_types::network::Network;
-use skep_types::secret;
 use skep_types::service::Service;
 use skep_types::stack::{DEPLOY_BYTES_MAX, Deploy, SealedSecrets};
 use std::collections::BTreeSet;
@@ -49,9 +46,7 @@ q quiet bool Suppress progress output
 
 fn run(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
-    inv.operands
-        .iter()
-        .try_for_each(|it| super::check_name(it))?;
+    inv.operands.iter().try_for_each(|name| check_name(name))?;
     let resolve = flags.get("resolve-image").unwrap_or("always");
     if !["always", "changed", "never"].contains(&resolve) {
         return Err(Exit::failure(format!(
@@ -326,28 +321,6 @@ fn distinct_images<'a>(specs: impl Iterator<Item = &'a ServiceSpec>) -> Vec<&'a 
     specs
         .filter(|&spec| seen.insert(image::image_and_constraints(spec)))
         .collect()
-}
-
-/// Returns the content of a secret or config.
-pub(crate) fn read_content(file: &NewFile) -> CliResult<Vec<u8>> {
-    let Some(path) = &file.path else {
-        return Ok(file.spec.data.clone());
-    };
-    let noun = file.kind.noun();
-    let name = &file.spec.name;
-    // Read one byte past the limit, so that oversized content is detected.
-    files::read(path, file.kind.bytes_max() as u64 + 1)
-        .map_err(|exit| Exit::failure(format!("{noun} {name}: {}", exit.message)))
-}
-
-pub(crate) fn file_body(file: &NewFile) -> secret::Spec {
-    secret::Spec {
-        data: Some(STANDARD.encode(&file.spec.data)),
-        driver: None,
-        labels: file.spec.labels.clone(),
-        name: file.spec.name.clone(),
-        templating: file.spec.templating.clone(),
-    }
 }
 
 fn check_external_networks(inv: &Invocation, specs: &Specs) -> CliResult {

@@ -1,6 +1,7 @@
 //! `stack history` and `stack rollback`.
 
-use super::{check_name, rollout, stack_path};
+use super::name::{check_name, stack_path};
+use super::rollout;
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::{Query, RequestError};
 use crate::commands::service::Interrupt;

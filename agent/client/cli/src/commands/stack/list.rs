@@ -1,6 +1,6 @@
 //! `stack ls`, `ps`, `services` and `rm`.
 
-use super::{check_name, stack_query};
+use super::name::{check_name, stack_query};
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::filters::Filters;
 use crate::client::{Query, percent_encode};

@@ -4,28 +4,27 @@
 //! [`skep_control::compose`] interprets the files. `project` reads them and the environment.
 
 pub(super) mod check;
+mod content;
 mod deploy;
 mod history;
+mod ignored;
 mod list;
+mod name;
 mod project;
 pub(super) mod project_files;
 mod rollout;
 mod stepwise;
 
-pub(super) use deploy::{Deployment, file_body, read_content, waits};
+pub(super) use content::{file_body, read_content};
+pub(super) use deploy::{Deployment, waits};
+pub(super) use ignored::warn_ignored;
+pub(super) use name::{ANY_NAME, check_name, stack_path};
 pub(super) use project::{PROJECT_FLAGS, Project};
 
 use crate::args::command::{Arity, Command, Invocation};
-use crate::client::filters::Filters;
-use crate::client::{Query, percent_encode};
-use crate::output::exit::{self, CliResult, Exit};
-use skep_control::compose::{Ineffective, Loaded, NAMESPACE_LABEL};
-use std::collections::BTreeSet;
-
-/// The flags that select stack files, shared by all commands that read them.
-pub(super) const FILE_FLAGS: &str = "\
-c compose-file list Path to a stack file, or - for standard input; later files override earlier ones (default: compose.yaml)
-f file list Same as --compose-file";
+use crate::output::exit::{self, CliResult};
+use ignored::warn_dropped;
+use project::FILE_FLAGS;
 
 pub(super) const COMMANDS: &[Command] = &[
     deploy::COMMAND,
@@ -48,30 +47,6 @@ pub(super) const COMMANDS: &[Command] = &[
         config,
     ),
 ];
-
-/// Stands for a stack's name where that is not known yet.
-pub(super) const ANY_NAME: &str = "STACK";
-
-/// Returns the API path of a stack's resource.
-pub(super) fn stack_path(stack: &str, rest: &str) -> String {
-    format!("/skep/v1/stacks/{}{rest}", percent_encode(stack))
-}
-
-/// Returns a query for all objects with the stack's label.
-fn stack_query(stack: &str) -> Query {
-    let mut filters = Filters::default();
-    filters.add("label", format!("{NAMESPACE_LABEL}={stack}"));
-    Query::new().filters(&filters)
-}
-
-/// Rejects, with Docker's message, a stack name that is empty or contains whitespace or quotes.
-pub(super) fn check_name(stack: &str) -> CliResult {
-    let is_empty = stack.trim().is_empty();
-    match is_empty || stack.contains(|c: char| c.is_whitespace() || "\"'".contains(c)) {
-        true => Err(Exit::failure(format!("invalid stack name: {stack:?}"))),
-        false => Ok(()),
-    }
-}
 
 fn config(inv: &Invocation) -> CliResult {
     let interpolate = !inv.flags.bool("skip-interpolation");
@@ -98,62 +73,4 @@ fn config(inv: &Invocation) -> CliResult {
         exit::warn(&format!("WARNING: a deploy would be refused: {problem}"));
     }
     exit::print(&text)
-}
-
-/// Warns about options that are omitted from the printed stack.
-fn warn_dropped(loaded: &Loaded) {
-    let dropped = &loaded.remarks.ineffective.dropped;
-    let names: Vec<&str> = dropped.iter().map(String::as_str).collect();
-    if !names.is_empty() {
-        exit::warn(&format!(
-            "Ignoring unsupported options: {}",
-            names.join(", ")
-        ));
-    }
-}
-
-/// Warns about options that a deployment ignores, with the messages of Docker's client.
-pub(super) fn warn_ignored(loaded: &Loaded) {
-    for warning in ignored_warnings(&loaded.remarks.ineffective) {
-        exit::warn(&warning);
-    }
-}
-
-fn ignored_warnings(ineffective: &Ineffective) -> Vec<String> {
-    let dropped = ineffective.dropped.iter().map(String::as_str);
-    let names: BTreeSet<&str> = dropped
-        .chain(ineffective.unsupported.iter().copied())
-        .collect();
-    let mut warnings = Vec::new();
-    if !names.is_empty() {
-        let names: Vec<&str> = names.into_iter().collect();
-        warnings.push(format!(
-            "Ignoring unsupported options: {}\n",
-            names.join(", ")
-        ));
-    }
-    if !ineffective.deprecated.is_empty() {
-        warnings.push("Ignoring deprecated options:\n".to_owned());
-        let reasons = ineffective.deprecated.iter();
-        warnings.extend(reasons.map(|(option, reason)| format!("{option}: {reason}\n")));
-    }
-    warnings
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn warnings_about_ignored_options_match_docker() {
-        assert!(ignored_warnings(&Ineffective::default()).is_empty());
-        let ineffective = Ineffective {
-            dropped: BTreeSet::from(["develop".to_owned()]),
-            unsupported: BTreeSet::from(["links", "build"]),
-            deprecated: BTreeSet::from([("expose", "No need.")]),
-        };
-        let expected = "Ignoring unsupported options: build, develop, links\n\n\
-            Ignoring deprecated options:\n\nexpose: No need.\n";
-        assert_eq!(ignored_warnings(&ineffective).join("\n"), expected);
-    }
 }

@@ -12,6 +12,11 @@ use std::path::{Path, PathBuf};
 const FILES_VARIABLE: &str = "COMPOSE_FILE";
 const NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
 
+/// The flags that select stack files, shared by all commands that read them.
+pub(super) const FILE_FLAGS: &str = "\
+c compose-file list Path to a stack file, or - for standard input; later files override earlier ones (default: compose.yaml)
+f file list Same as --compose-file";
+
 /// The flags of every command that reads stack files.
 pub(crate) const PROJECT_FLAGS: &str = "\
 . compose bool Give the files the meaning that Compose gives them

@@ -1,6 +1,7 @@
 //! Follows a stack's rollout to the leader's verdict. The leader's timeouts end every wait.
 
-use super::{history, stack_path};
+use super::history;
+use super::name::stack_path;
 use crate::args::command::Invocation;
 use crate::commands::service::Interrupt;
 use crate::output::exit::{self, CliResult, Exit};

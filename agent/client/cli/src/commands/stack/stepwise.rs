@@ -3,8 +3,9 @@
 //!
 //! Invariant: all that the client can check is checked before the first change.
 
-use super::deploy::file_body;
-use super::{check, stack_query};
+use super::check;
+use super::content::file_body;
+use super::name::stack_query;
 use crate::args::command::Invocation;
 use crate::client::filters::Filters;
 use crate::client::{Query, percent_encode};

@@ -2,7 +2,7 @@
 //! the checks, the progress and the errors are that command's.
 
 use super::reply::{self, Refusal, Reply};
-use super::{REQUEST_TIMEOUT, within};
+use super::upstream::{REQUEST_TIMEOUT, within};
 use crate::client::host::Host;
 use crate::commands::bundle::SOURCE_VARIABLE;
 use crate::commands::stack;

@@ -2,7 +2,8 @@
 
 use super::hub::Hub;
 use super::reply::{self, Reply};
-use super::{REQUEST_TIMEOUT, milliseconds, reason, within};
+use super::time::milliseconds;
+use super::upstream::{REQUEST_TIMEOUT, reason, within};
 use crate::client::{Download, RequestError, RequestResult};
 use crate::commands::service::{parse_details, target};
 use crate::output::format::short_id;

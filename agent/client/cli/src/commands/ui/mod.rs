@@ -17,20 +17,20 @@ mod routes;
 mod search;
 mod server;
 mod state;
+mod time;
+mod upstream;
 mod watch;
 
 use crate::args::command::{Arity, Command, Invocation};
 use crate::args::flags::Flags;
-use crate::client::{Client, RequestError, RequestResult};
+use crate::client::Client;
 use crate::output::exit::{self, CliResult, Exit};
 use access::Access;
 use hub::Hub;
-use skep_base::clock::with_timeout;
 use skep_base::tls::ServerIdentity;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 pub(super) const COMMAND: Command = Command::new(
     &["ui"],
@@ -43,9 +43,6 @@ pub(super) const COMMAND: Command = Command::new(
 . tls-key string The certificate's private key, PEM"],
     run,
 );
-
-/// Timeout for a request to the node. It outlasts ssh's own, and the node's wait for a leader.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(40);
 
 fn run(inv: &Invocation) -> CliResult {
     let address = match inv.flags.get("listen") {
@@ -85,35 +82,4 @@ fn run(inv: &Invocation) -> CliResult {
     let hub = Arc::new(Hub::new(upstream, access.read_only()));
     let app = Arc::new(routes::App::new(access, hub));
     Ok(smol::block_on(server::serve(listener, app))?)
-}
-
-/// Fails a request to the node that takes longer than `timeout`.
-async fn within<T>(
-    timeout: Duration,
-    request: impl Future<Output = RequestResult<T>>,
-) -> RequestResult<T> {
-    let expired = || RequestError::local(format!("The node has not answered for {timeout:?}."));
-    with_timeout(timeout, request).await.ok_or_else(expired)?
-}
-
-/// Returns this machine's time in milliseconds since 1970. It is only shown.
-fn now() -> i64 {
-    milliseconds(crate::output::time::now())
-}
-
-fn milliseconds(time: crate::output::time::Timestamp) -> i64 {
-    time.seconds * 1000 + i64::from(time.nanoseconds / 1_000_000)
-}
-
-/// Formats milliseconds since 1970 as a parameter of the API.
-fn api_time(milliseconds: i64) -> String {
-    let time = milliseconds.max(1);
-    format!("{}.{:03}000000", time / 1000, time % 1000)
-}
-
-/// Returns an error's message as the node has worded it.
-fn reason(error: &RequestError) -> &str {
-    error
-        .message
-        .trim_start_matches("Error response from daemon: ")
 }

@@ -3,7 +3,7 @@
 
 use super::hub::Hub;
 use super::model::NANOS_PER_MILLI;
-use super::{api_time, now};
+use super::time::{api_time, now};
 use crate::client::{RequestError, RequestResult, percent_encode};
 use crate::commands::stack::stack_path;
 use serde::de::DeserializeOwned;

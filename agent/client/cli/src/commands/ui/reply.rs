@@ -58,7 +58,7 @@ impl Refusal {
 
 impl From<RequestError> for Refusal {
     fn from(error: RequestError) -> Self {
-        Self::new(StatusCode::CONFLICT, super::reason(&error))
+        Self::new(StatusCode::CONFLICT, super::upstream::reason(&error))
     }
 }
 

@@ -3,7 +3,8 @@
 use super::access::{Access, Admission};
 use super::hub::Hub;
 use super::reply::{self, Refusal, Reply};
-use super::{REQUEST_TIMEOUT, assets, bundle, logs, queries, search, within};
+use super::upstream::{REQUEST_TIMEOUT, within};
+use super::{assets, bundle, logs, queries, search};
 use crate::args::command::Invocation;
 use crate::client::RequestError;
 use crate::commands::{node, service, stack};

@@ -5,7 +5,8 @@
 use super::logs::{LOGS, Line, Reader};
 use super::model::NANOS_PER_MILLI;
 use super::reply::{self, Refusal, Reply};
-use super::{REQUEST_TIMEOUT, api_time, reason, within};
+use super::time::api_time;
+use super::upstream::{REQUEST_TIMEOUT, reason, within};
 use crate::client::{RequestResult, percent_encode};
 use crate::commands::service::target;
 use hyper::header::{CONTENT_DISPOSITION, HeaderValue};

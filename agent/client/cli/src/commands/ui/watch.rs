@@ -2,7 +2,8 @@
 
 use super::hub::Hub;
 use super::model::SwarmState;
-use super::{REQUEST_TIMEOUT, now, reason, within};
+use super::time::now;
+use super::upstream::{REQUEST_TIMEOUT, reason, within};
 use crate::client::{Download, RequestError, RequestResult, decode};
 use skep_types::node::GossipStatus;
 use skep_types::overview::{Changes, TaskSummary, public_error};

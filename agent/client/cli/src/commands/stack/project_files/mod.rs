@@ -8,7 +8,7 @@ mod swarm;
 
 pub(super) use swarm::{check_data_stays, prepare_deploy, upload};
 
-use super::Project;
+use super::project::Project;
 use crate::output::exit::{self, CliResult};
 use crate::output::units::human_size;
 use crate::sys;

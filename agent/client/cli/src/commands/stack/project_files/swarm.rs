@@ -6,7 +6,8 @@
 use super::{FLAG, carry, has_content, volume_name};
 use crate::args::command::Invocation;
 use crate::client::{RequestBody, host::Host};
-use crate::commands::stack::{Project, stack_query};
+use crate::commands::stack::name::stack_query;
+use crate::commands::stack::project::Project;
 use crate::output::exit::{self, CliResult};
 use crate::output::progress;
 use crate::sys;

@@ -1,8 +1,9 @@
 //! Shows who holds each floating address and mDNS name, or why nobody does.
 
-use super::{Findings, Kind, Severity};
+use super::findings::{Findings, Severity};
 use crate::args::command::Invocation;
 use skep_types::address::{ADDRESSES_ROUTE, FloatingAddress};
+use skep_types::condition::Kind;
 
 pub(super) fn check(findings: &mut Findings, inv: &Invocation) {
     // An older agent lacks the route.

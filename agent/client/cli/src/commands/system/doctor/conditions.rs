@@ -1,6 +1,6 @@
 //! Shows the swarm's conditions, and where its alerts go.
 
-use super::{Findings, Severity};
+use super::findings::{Findings, Severity};
 use crate::args::command::Invocation;
 use skep_types::condition::{self, CONDITIONS_PATH, Conditions};
 

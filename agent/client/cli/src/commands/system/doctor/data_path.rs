@@ -1,6 +1,6 @@
 //! Tests the path of container traffic between this node and each other one that is ready.
 
-use super::{Findings, Severity};
+use super::findings::{Findings, Severity};
 use crate::args::command::Invocation;
 use skep_types::data_path::{DATA_PATH_NODES_MAX, DATA_PATH_ROUTE, PathTest};
 use skep_types::node::Node;

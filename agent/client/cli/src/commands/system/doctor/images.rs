@@ -1,8 +1,9 @@
 //! Has the node verify its images, and says whether the swarm has copied them yet.
 
-use super::{Findings, Kind, Severity};
+use super::findings::{Findings, Severity};
 use crate::args::command::Invocation;
 use skep_control::distribution::copies::COPIES_MIN;
+use skep_types::condition::Kind;
 use skep_types::image_copies::{COPIES_PATH, ImageCopies, VERIFY_PATH};
 
 /// Call it before `/info`, whose warnings name the damage. Other daemons lack the route.

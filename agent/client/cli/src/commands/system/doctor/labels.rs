@@ -1,7 +1,7 @@
 //! Finds stored `skep.*` labels that have no effect. An earlier version may have accepted them in
 //! silence, and the API returns no warnings for nodes, secrets, configs and the swarm.
 
-use super::{Findings, Severity};
+use super::findings::{Findings, Severity};
 use crate::args::command::Invocation;
 use skep_control::catalog;
 use skep_control::labels::{self, Scope};

@@ -1,8 +1,9 @@
 //! `doctor`'s checks of a machine: kernel, disk, power supply and Wi-Fi.
 
-use super::{Findings, Kind, Severity};
+use super::findings::{Findings, Severity};
 use crate::output::units;
 use skep_control::health::low_space_bytes;
+use skep_types::condition::Kind;
 use skep_types::machine::{Disk, Machine};
 
 /// The kernel modules that skep uses, with the severity and the consequence of each one's absence.

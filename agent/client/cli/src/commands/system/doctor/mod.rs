@@ -7,6 +7,7 @@
 mod addresses;
 mod conditions;
 mod data_path;
+mod findings;
 mod images;
 mod labels;
 mod machine;
@@ -21,8 +22,9 @@ use crate::client::host::Host;
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::table;
 use crate::output::time::Timestamp;
+use findings::{Findings, Severity};
 use skep_control::model::{CLOCK_LABEL, CLOCK_UNSET, WORKER_ACCESS_LABEL, WorkerAccess};
-use skep_types::condition::{Condition, Kind};
+use skep_types::condition::Kind;
 use skep_types::machine::NodeReport;
 use skep_types::node::{GossipStatus, Node};
 use skep_types::system::{Info, ManagerAddress, SwarmInfo};
@@ -35,45 +37,6 @@ const DEFAULT_DATA_DIR: &str = "/var/lib/skep";
 /// The start of 2025, in seconds since 1970. This predates skep, so a clock that shows an earlier
 /// time was never set.
 const EARLIEST_VALID_TIME: i64 = 1_735_689_600;
-
-/// The severity of a finding.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Severity {
-    Pass,
-    Warning,
-    Problem,
-}
-
-/// The results of the checks, one line each.
-#[derive(Default)]
-struct Findings {
-    text: String,
-    has_problem: bool,
-    /// The swarm's conditions, which `text` has and no other check repeats.
-    conditions: Vec<Condition>,
-    /// The ID of the node that is examined.
-    node: String,
-}
-
-impl Findings {
-    fn has(&self, kind: Kind, id: &str) -> bool {
-        self.conditions
-            .iter()
-            .any(|it| it.kind == kind && it.object_id == id)
-    }
-
-    fn add(&mut self, severity: Severity, subject: &str, text: &str) {
-        let label = match severity {
-            Severity::Pass => "ok",
-            Severity::Warning => "warning",
-            Severity::Problem => "problem",
-        };
-        // A tab or newline would start another column or finding.
-        let text = text.replace(['\n', '\t'], " ");
-        self.text += &format!("{label}\t{subject}\t{text}\n");
-        self.has_problem |= severity == Severity::Problem;
-    }
-}
 
 #[cfg_attr(not(target_os = "linux"), allow(unused_variables, unused_assignments))]
 pub(super) fn run(inv: &Invocation) -> CliResult {

@@ -1,6 +1,6 @@
 //! Finds tasks that run without their data, volumes on nodes that are down, and replicas that lag.
 
-use super::{Findings, Severity};
+use super::findings::{Findings, Severity};
 use crate::args::command::Invocation;
 use crate::commands::node_volumes::NodeVolumes;
 use skep_types::node::Node;
