@@ -30,7 +30,7 @@ fn select_role(argv0: Option<&OsStr>, first: Option<&OsStr>) -> Role {
 pub(crate) fn run() -> ExitCode {
     let args: Vec<OsString> = std::env::args_os().collect();
     let first = args.get(1).map(OsString::as_os_str);
-    skep_images::registry::set_resolver(skep_base::resolver::resolve_host);
+    skep_http::set_resolver(skep_base::resolver::resolve_host);
     match select_role(args.first().map(OsString::as_os_str), first) {
         Role::Agent => daemon::main(args.get(1..).unwrap_or_default()),
         Role::Shim => skep_shim::main(&args),

@@ -107,7 +107,16 @@ impl From<io::Error> for Error {
         };
         Self {
             kind,
-            message: format_io_error(&e),
+            message: skep_units::format_io_error(&e),
+        }
+    }
+}
+
+impl From<skep_http::Error> for Error {
+    fn from(error: skep_http::Error) -> Self {
+        match error.kind {
+            skep_http::Kind::Invalid => Self::invalid(error.message),
+            skep_http::Kind::Internal => Self::internal(error.message),
         }
     }
 }
@@ -115,17 +124,5 @@ impl From<io::Error> for Error {
 impl From<rustix::io::Errno> for Error {
     fn from(e: rustix::io::Errno) -> Self {
         io::Error::from(e).into()
-    }
-}
-
-/// Formats an I/O error as Docker does: in lower case, without the `(os error 28)` suffix.
-fn format_io_error(e: &io::Error) -> String {
-    if e.kind() == io::ErrorKind::UnexpectedEof {
-        return "unexpected EOF".into();
-    }
-    let text = e.to_string();
-    match (e.raw_os_error(), text.find(" (os error")) {
-        (Some(_), Some(end)) => text[..end].to_lowercase(),
-        _ => text,
     }
 }

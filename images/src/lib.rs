@@ -15,7 +15,6 @@
 //! | `bundle/` | creates, reads and loads bundles (a stack and its images in one file) |
 //! | `chunked/` | transfers images between nodes, each layer in verified segments |
 //! | `registry/` | pull and push; the only module that uses the network |
-//! | `http_stream` | adapts a stream for hyper, here and in the agent |
 //! | `release` | reads and verifies skep's own release archives |
 //! | `store/` | blobs, layers, the table of images and tags, and garbage collection |
 //!
@@ -41,7 +40,6 @@ mod chunker;
 mod compression;
 mod deprecated;
 mod error;
-mod http_stream;
 mod limits;
 mod oci;
 mod oci_layout;
@@ -54,7 +52,6 @@ mod staging;
 mod store;
 mod sys;
 mod tar_reader;
-mod text_file;
 #[cfg(target_os = "linux")]
 mod unpack;
 #[cfg(target_os = "linux")]
@@ -70,20 +67,20 @@ pub use compression::decompress;
 #[cfg(target_os = "linux")]
 pub use deprecated::root::*;
 pub use error::{Error, Kind, Result};
-#[doc(hidden)]
-pub use http_stream::{HttpStream, http_stream};
 pub use oci::config::{ContainerDefaults, Empty, Healthcheck, HistoryStep, ImageConfig, RootFs};
 pub use oci::digest::Digest;
 pub use oci::manifest::Descriptor;
 pub use oci::platform::Platform;
 pub use oci::reference::{DEFAULT_DOMAIN, DEFAULT_TAG, Reference};
 pub use oci_layout::OciLayout;
+pub use skep_http::read_pem_file as read_text;
+#[doc(hidden)]
+pub use skep_http::{HttpStream, http_stream};
 #[cfg(target_os = "linux")]
 pub use store::{
     Blob, Damage, DiskUsage, Distribution, Hold, Image, ImageSummary, ImageUse, ImportOptions,
     InUse, LayerStep, LoadProgress, LoadedImage, PinnedBlob, PruneReport, Removed, Store, Verified,
 };
-pub use text_file::read_text;
 #[cfg(target_os = "linux")]
 pub use unpack::extract;
 #[cfg(target_os = "linux")]

@@ -4,7 +4,7 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::Bytes;
 use hyper::client::conn::http1;
 use serde_json::{Value, json};
-use skep_images::http_stream;
+use skep_http::http_stream;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 

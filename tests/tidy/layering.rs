@@ -59,7 +59,7 @@ fn the_network_runs_no_program() {
 #[test]
 fn the_agents_futures_and_work_run_on_its_own_threads() {
     let mut violations = Vec::new();
-    for file in source::rust_files(&["agent/", "images/src"]) {
+    for file in source::rust_files(&["agent/", "images/"]) {
         if file.path.starts_with("agent/client/cli/src/") || file.path.contains("/tests/") {
             continue;
         }

@@ -9,7 +9,7 @@ use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use skep_base::error::{Error, Result};
 use skep_base::interfaces::listen_tcp;
-use skep_images::http_stream;
+use skep_http::http_stream;
 use smol::future::FutureExt as _;
 use smol::lock::Semaphore;
 use smol::net::{TcpListener, TcpStream};

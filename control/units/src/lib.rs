@@ -1,14 +1,16 @@
 //! Parses and formats values in Docker's syntax: sizes, durations, CPU shares, CIDR blocks and URL
-//! escapes. Also sorts names that contain numbers, and decodes text files. No I/O.
+//! escapes. Also sorts names that contain numbers, decodes text files and words OS errors. No I/O.
 //!
 //! This is a crate of its own because `skep-control` and `skep-images` both need it, and neither
 //! depends on the other.
 
 mod bridge;
+mod io_error;
 mod net;
 pub mod text;
 
 pub use bridge::BridgeAddress;
+pub use io_error::format_io_error;
 pub use net::{parse_cidr, percent_decode, percent_encode};
 
 /// Nanoseconds in a second.

@@ -1,9 +1,9 @@
 //! Registry authentication: parses the credentials that Docker clients send, and responds to a
 //! registry's Basic or Bearer challenge.
 
-use super::http::{Client, HttpRequest, HttpResponse, UploadBody};
+use super::client::Client;
 use super::repository::{REDIRECTS_MAX, response_error};
-use super::{HUB_HOST, HUB_LOGIN_HOST, url};
+use super::{HUB_HOST, HUB_LOGIN_HOST, location};
 use crate::error::{Error, Result};
 use crate::oci::reference::DEFAULT_DOMAIN;
 use base64::{
@@ -15,6 +15,7 @@ use hyper::{
     header::{AUTHORIZATION, CONTENT_TYPE, WWW_AUTHENTICATE},
 };
 use serde::{Deserialize, Serialize};
+use skep_http::{HttpRequest, HttpResponse, UploadBody, url};
 use skep_units::percent_encode;
 use std::fmt;
 
@@ -235,7 +236,7 @@ fn send_token_request(
     headers: &[(hyper::header::HeaderName, String)],
     body: &[u8],
 ) -> Result<HttpResponse> {
-    let first = url::parse(realm)?;
+    let first = location::parse(realm)?;
     let mut target = first.clone();
     for _ in 0..=REDIRECTS_MAX {
         let is_trusted = url::host(&target).eq_ignore_ascii_case(url::host(&first))
@@ -259,7 +260,7 @@ fn send_token_request(
             }),
         };
         let response = client.send(request, &mut |_| Ok(()))?;
-        match response.redirect()? {
+        match location::redirect(&response)? {
             Some(next) => target = next,
             None => return Ok(response),
         }

@@ -3,8 +3,7 @@
 //!
 //! | module | responsibility |
 //! |---|---|
-//! | `http`, `dial`, `proxy`, `url` | a single request and its connection |
-//! | `tls` | TLS: trusted CAs and client certificates |
+//! | `client`, `location` | a single request through `skep-http`, and the URLs in its response |
 //! | `cache` | recent manifests |
 //! | `auth` | credentials and authentication challenges |
 //! | `repository` | manifest and blob requests to one repository |
@@ -13,51 +12,44 @@
 
 mod auth;
 mod cache;
-mod ciphers;
-mod dial;
-mod http;
-mod proxy;
+mod client;
+mod location;
 #[cfg(target_os = "linux")]
 mod pull;
 #[cfg(target_os = "linux")]
 mod push;
 mod repository;
 mod source;
-mod tls;
-mod url;
-mod webhook;
 
+#[doc(hidden)]
+pub use crate::deprecated::Webhook;
+pub use crate::deprecated::post_json;
 #[doc(hidden)]
 pub use crate::deprecated::registry::*;
 pub use auth::Login;
-pub use ciphers::CipherPreference;
-pub use dial::{Resolver, is_in_hosts_file, set_resolver};
-pub use http::post_json;
-pub use proxy::Proxies;
 #[cfg(target_os = "linux")]
 pub use pull::{Progress, Pulled, Step, Transfer};
 #[cfg(target_os = "linux")]
 pub use push::Pushed;
+pub use skep_http::{
+    CipherPreference, Proxies, Resolver, insecure_verifier, is_in_hosts_file, set_resolver,
+    system_ca_bundle,
+};
 pub use source::Remote;
-pub use tls::{insecure_verifier, system_ca_bundle};
-#[doc(hidden)]
-pub use webhook::Webhook;
 
 use crate::error::{Error, Kind, Result};
 use crate::oci::reference::{DEFAULT_DOMAIN, Reference};
 use cache::ManifestCache;
-use http::{Client, ContactState};
+use client::Client;
 use hyper::Uri;
 use repository::Session;
+use skep_http::{CERTS_DIR, ContactState, TlsConfigs, url};
 use std::{net::IpAddr, path::PathBuf, rc::Rc, time::Duration};
-use tls::TlsConfigs;
 
 /// The host behind `docker.io`.
 const HUB_HOST: &str = "registry-1.docker.io";
 /// Docker Hub's host name in the credentials that Docker clients send.
 const HUB_LOGIN_HOST: &str = "index.docker.io";
-/// Docker's directory of per-registry CA and client certificates.
-const CERTS_DIR: &str = "/etc/docker/certs.d";
 
 /// Timeout for each step of a request in a pull or push.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -228,7 +220,7 @@ impl Registries {
             }
             let failure = RegistryFailure {
                 is_unreachable: error.kind == Kind::Internal
-                    && client.contact.get() == ContactState::None,
+                    && client.http.contact.get() == ContactState::None,
                 retry_after: client.throttled.take().map(|(wait, _)| wait),
                 error,
             };

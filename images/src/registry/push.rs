@@ -1,7 +1,6 @@
 //! Pushes an image to a registry: first the layers that it lacks, then the manifests and indexes,
 //! with the tagged one last.
 
-use super::http::UploadBody;
 use super::{Login, Progress, REQUEST_TIMEOUT, Session, Step, Transfer, repository};
 use crate::archive::variant_blobs;
 use crate::error::{Error, Kind, Result};
@@ -10,6 +9,7 @@ use crate::oci::manifest::{Descriptor, Document, Manifest};
 use crate::oci::platform::Platform;
 use crate::oci::reference::Reference;
 use crate::store::{Image, ImageRecord, Lease, Store, Variant, lock, now};
+use skep_http::UploadBody;
 use std::collections::BTreeSet;
 
 /// The result of a push.

@@ -3,8 +3,8 @@
 
 use super::auth::{self, Login};
 use super::cache::ManifestCache;
-use super::http::{Client, ContactState, HttpRequest, HttpResponse, UploadBody, UploadProgress};
-use super::{Endpoint, url};
+use super::client::{Client, UploadProgress};
+use super::{Endpoint, location};
 use crate::error::{Error, Kind, Result};
 use crate::oci::config::null_as_default;
 use crate::oci::digest::Digest;
@@ -16,6 +16,7 @@ use hyper::{
     },
 };
 use serde::Deserialize;
+use skep_http::{ContactState, HttpRequest, HttpResponse, UploadBody, url};
 use std::{
     collections::BTreeMap,
     io::{self, Read},
@@ -79,7 +80,7 @@ impl Session {
             Err(_)
                 if endpoint.is_insecure
                     && http_url != session.base_url
-                    && session.client.contact.get() != ContactState::Responded =>
+                    && session.client.http.contact.get() != ContactState::Responded =>
             {
                 // The registry may not support TLS at all.
                 session.base_url = http_url;
@@ -205,7 +206,7 @@ impl Session {
                 .into_iter()
                 .find(|(_, params)| params.contains("next"));
             let next = next
-                .map(|(target, _)| url::join(&response.url, target))
+                .map(|(target, _)| location::join(&response.url, target))
                 .transpose()?;
             let page: TagList = serde_json::from_slice(&response.read_document()?)
                 .map_err(|e| Error::internal(format!("invalid tag list from the registry: {e}")))?;
@@ -265,9 +266,9 @@ impl Session {
         if response.status() != StatusCode::ACCEPTED {
             return Err(self.response_error(response));
         }
-        let location = url::join(&response.url, response.header(LOCATION))?;
+        let location = location::join(&response.url, response.header(LOCATION))?;
         let separator = if location.query().is_some() { '&' } else { '?' };
-        let url = url::parse(&format!("{location}{separator}digest={digest}"))?;
+        let url = location::parse(&format!("{location}{separator}digest={digest}"))?;
         let headers = [(CONTENT_TYPE, "application/octet-stream".to_owned())];
         let response = self.send_once(&Method::PUT, url, &headers, body, on_progress)?;
         self.check_status(response).map(drop)
@@ -304,7 +305,7 @@ impl Session {
     ) -> Result<HttpResponse> {
         let first = url.to_string();
         let (mut redirects, mut retries, mut challengers) = (0, 0, Vec::new());
-        let wait_max = RETRY_WAIT_MAX.min(self.client.timeout / 2);
+        let wait_max = RETRY_WAIT_MAX.min(self.client.http.timeout / 2);
         while redirects <= REDIRECTS_MAX {
             let body = UploadBody::from_bytes(body.to_vec());
             let response = self.send_once(method, url.clone(), headers, body, &mut |_| Ok(()))?;
@@ -317,7 +318,7 @@ impl Session {
             } else if let Some(wait) = wait.filter(|_| retries < RETRIES_MAX) {
                 retries += 1;
                 std::thread::sleep(wait);
-            } else if let Some(next) = response.redirect()? {
+            } else if let Some(next) = location::redirect(&response)? {
                 redirects += 1;
                 url = next;
             } else {
@@ -350,7 +351,7 @@ impl Session {
     }
 
     fn url(&self, path: &str) -> Result<Uri> {
-        url::parse(&format!("{}{path}", self.base_url))
+        location::parse(&format!("{}{path}", self.base_url))
     }
 
     fn check_status(&self, response: HttpResponse) -> Result<HttpResponse> {

@@ -31,7 +31,7 @@ use skep_base::tls::provider;
 use skep_control::engine::Trust;
 use skep_control::model::{ClusterId, NodeId, NodeRole};
 use skep_control::wire::{VERSION, VERSION_MIN};
-use skep_images::registry::CipherPreference;
+use skep_http::CipherPreference;
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;

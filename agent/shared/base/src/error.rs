@@ -85,6 +85,15 @@ impl From<std::io::Error> for Error {
     }
 }
 
+impl From<skep_http::Error> for Error {
+    fn from(error: skep_http::Error) -> Self {
+        match error.kind {
+            skep_http::Kind::Invalid => Self::invalid(error.message),
+            skep_http::Kind::Internal => Self::internal(error.message),
+        }
+    }
+}
+
 impl From<skep_images::Error> for Error {
     fn from(error: skep_images::Error) -> Self {
         let kind = match error.kind {

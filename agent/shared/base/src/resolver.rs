@@ -7,7 +7,7 @@
 use crate::mdns;
 use simple_dns::rdata::RData;
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, TYPE};
-use skep_images::registry::is_in_hosts_file;
+use skep_http::is_in_hosts_file;
 use smol::Timer;
 use smol::future::FutureExt as _;
 use smol::net::UdpSocket;

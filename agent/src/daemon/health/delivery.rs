@@ -4,7 +4,7 @@ use super::*;
 use skep_base::error::Error;
 use skep_base::threads::unblock;
 use skep_control::health::{Message, Role};
-use skep_images::registry::Webhook;
+use skep_http::Webhook;
 use skep_types::condition::Receiver;
 use std::time::Instant;
 

@@ -21,7 +21,7 @@ use hyper::client::conn::http1::SendRequest;
 use hyper::header::{CONNECTION, CONTENT_TYPE, HOST, HeaderName, UPGRADE};
 use hyper::{Method, Request, StatusCode};
 use serde::{Serialize, de::DeserializeOwned};
-use skep_images::{HttpStream, http_stream};
+use skep_http::{HttpStream, http_stream};
 use skep_types::ErrorResponse;
 use smol::io::AsyncReadExt;
 

@@ -4,7 +4,7 @@ use crate::args::command::{Arity, Command, Invocation};
 use crate::client::RequestError;
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::format::{Listing, Row};
-use skep_images::registry::Webhook;
+use skep_http::Webhook;
 use skep_types::condition::{ALERT_TEST_PATH, ALERTS_PATH, AlertUrls, CONDITIONS_PATH, Conditions};
 
 pub(super) const COMMANDS: &[Command] = &[

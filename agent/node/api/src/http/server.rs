@@ -25,7 +25,7 @@ use skep_backend::{Backend, KeyStream, PeerStreams};
 use skep_base::error::{Error, Result};
 use skep_base::tls::{self, PemFiles};
 use skep_control::model::WorkerAccess;
-use skep_images::http_stream;
+use skep_http::http_stream;
 use smol::channel::Receiver;
 use smol::future::FutureExt as _;
 use smol::io::{AsyncRead, AsyncWrite};

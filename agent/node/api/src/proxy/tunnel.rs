@@ -20,7 +20,7 @@ use skep_backend::Backend;
 use skep_base::clock::with_timeout;
 use skep_base::error::{Error, Kind, Result};
 use skep_control::engine::Contact;
-use skep_images::http_stream;
+use skep_http::http_stream;
 use skep_types::ErrorResponse;
 use smol::Task;
 use smol::future::FutureExt as _;

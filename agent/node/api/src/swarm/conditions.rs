@@ -9,7 +9,7 @@ use skep_backend::Backend;
 use skep_base::error::{Error, Result};
 use skep_control::engine::Operation;
 use skep_control::health::AlertRequest;
-use skep_images::registry::Webhook;
+use skep_http::Webhook;
 use skep_types::condition::{ALERT_TEST_PATH, ALERTS_PATH, AlertUrls, CONDITIONS_PATH, Conditions};
 
 pub(super) fn routes<B: Backend>(router: &mut Router<B>) {

@@ -151,8 +151,7 @@ impl ExternalCaClient {
     }
 
     fn post_request(&self, url: &str, payload: &Value) -> Result<CertificateDer<'static>> {
-        let (status, body) =
-            skep_images::registry::post_json(url, payload, self.tls.clone(), SERVER_TIMEOUT)?;
+        let (status, body) = skep_http::post_json(url, payload, self.tls.clone(), SERVER_TIMEOUT)?;
         let response: Value = serde_json::from_slice(&body).unwrap_or_default();
         let text = |path: &str| response.pointer(path).and_then(Value::as_str);
         let Some(signed) = text("/result/certificate") else {

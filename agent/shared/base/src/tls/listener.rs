@@ -11,7 +11,7 @@ use rustix::io::Errno;
 use rustix::net::sockopt;
 use rustls::server::WebPkiClientVerifier;
 use rustls::{Connection, ServerConfig, ServerConnection};
-use skep_images::registry::CipherPreference;
+use skep_http::CipherPreference;
 use smol::Async;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};

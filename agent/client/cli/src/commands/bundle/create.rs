@@ -12,11 +12,12 @@ use crate::output::prompt;
 use crate::output::units;
 use indicatif::{ProgressBar, ProgressStyle};
 use skep_control::compose::BundleSettings;
+use skep_http::Proxies;
 use skep_images::Platform;
 use skep_images::bundle::{
     Archive, Bundle, BundleOptions, ProjectImages, SecretKey, Source, create,
 };
-use skep_images::registry::{Login, Proxies, Registries, Remote};
+use skep_images::registry::{Login, Registries, Remote};
 use std::collections::BTreeSet;
 use std::path::Path;
 

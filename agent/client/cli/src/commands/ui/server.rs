@@ -5,7 +5,7 @@ use futures_rustls::TlsAcceptor;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use rustix::net::sockopt;
-use skep_images::http_stream;
+use skep_http::http_stream;
 use smol::future::FutureExt as _;
 use smol::io::{AsyncRead, AsyncWrite};
 use smol::lock::Semaphore;

@@ -379,7 +379,7 @@ fn tls_settings(host: &str, options: &Labels) -> ClientTlsOptions {
         path.map(PathBuf::from)
     };
     let name = host.rsplit_once(':').map_or(host, |(name, _)| name);
-    let ca_file = || file("syslog-tls-ca-cert").or_else(skep_images::registry::system_ca_bundle);
+    let ca_file = || file("syslog-tls-ca-cert").or_else(skep_http::system_ca_bundle);
     let cert = file("syslog-tls-cert");
     let key = file("syslog-tls-key");
     ClientTlsOptions {

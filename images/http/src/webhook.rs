@@ -1,13 +1,17 @@
-//! Calls a URL that a user has configured, with the HTTP client, CAs and proxies of the registries.
+//! Calls a URL that a user has configured, with the host's CAs and proxies.
 //!
 //! Invariant: no error quotes more of the URL than its host, because the rest may be a secret.
 
-use super::http::{Client, HttpRequest, UploadBody, timeout_after};
-use super::{CERTS_DIR, Proxies, TlsConfigs, url};
+use crate::client::{Client, HttpRequest, UploadBody};
 use crate::error::{Error, Result};
+use crate::proxy::Proxies;
+use crate::timeout::timeout_after;
+use crate::tls::{CERTS_DIR, TlsConfigs};
+use crate::url;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE};
 use hyper::{Method, Uri};
 use smol::future::{FutureExt as _, block_on};
+use std::ops::ControlFlow;
 use std::time::Duration;
 
 /// Maximum length of a URL, in bytes.
@@ -27,7 +31,7 @@ impl Webhook {
             let whole: Uri = text.parse().ok().filter(|_| text.len() <= URL_BYTES_MAX)?;
             let scheme = whole
                 .scheme_str()
-                .filter(|it| matches!(*it, "http" | "https"))?;
+                .filter(|scheme| matches!(*scheme, "http" | "https"))?;
             let authority = url::authority(&whole);
             let (user, host) = authority.rsplit_once('@').unwrap_or(("", authority));
             let url: Uri = format!("{scheme}://{host}{}", whole.path_and_query()?)
@@ -35,7 +39,7 @@ impl Webhook {
                 .ok()?;
             let authorization = (!user.is_empty()).then(|| url::basic_authorization(user));
             let has_valid_port =
-                url.host() == Some(host) || url.port_u16().is_some_and(|it| it > 0);
+                url.host() == Some(host) || url.port_u16().is_some_and(|port| port > 0);
             (has_valid_port && !url::host(&url).is_empty()).then_some(Self { url, authorization })
         };
         parsed().ok_or_else(|| {
@@ -59,7 +63,10 @@ impl Webhook {
         let content_type = json
             .as_ref()
             .map(|_| (CONTENT_TYPE, "application/json".to_owned()));
-        let authorization = self.authorization.clone().map(|it| (AUTHORIZATION, it));
+        let authorization = self
+            .authorization
+            .clone()
+            .map(|value| (AUTHORIZATION, value));
         let request = HttpRequest {
             method: if json.is_some() {
                 Method::POST
@@ -69,7 +76,7 @@ impl Webhook {
             url: self.url.clone(),
             headers: content_type.into_iter().chain(authorization).collect(),
             body: json
-                .map(|it| UploadBody::from_bytes(it.into_bytes()))
+                .map(|json| UploadBody::from_bytes(json.into_bytes()))
                 .unwrap_or_default(),
         };
         let client = Client::new(
@@ -79,7 +86,7 @@ impl Webhook {
         );
         let status = block_on(
             client
-                .exchange(request, &mut |_| Ok(()))
+                .exchange(request, &mut |_| ControlFlow::Continue(()))
                 .or(timeout_after(timeout)),
         )?
         .status();

@@ -1,9 +1,10 @@
-//! TLS trust for registries: the host's CAs, plus each registry's own CAs from Docker's `certs.d`.
+//! TLS trust for servers: the host's CAs, plus each server's own CAs from Docker's `certs.d`.
 //! No CA list is built in, because it would go stale along with the binary.
 
-use super::{CipherPreference, url};
+use crate::ciphers::CipherPreference;
 use crate::error::{Error, Result};
-use crate::oci::digest::Digest;
+use crate::pem_file::read_pem_file;
+use crate::url;
 use hyper::Uri;
 use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
@@ -21,6 +22,8 @@ use std::{
     sync::Arc,
 };
 
+/// Docker's directory of CA and client certificates, with a subdirectory for each server.
+pub const CERTS_DIR: &str = "/etc/docker/certs.d";
 /// Paths of the system CA bundle on common distributions.
 const CA_BUNDLE_PATHS: [&str; 4] = [
     "/etc/ssl/certs/ca-certificates.crt",
@@ -30,17 +33,17 @@ const CA_BUNDLE_PATHS: [&str; 4] = [
 ];
 
 /// Builds and caches the TLS client configuration for each server.
-pub(super) struct TlsConfigs {
-    /// Has one subdirectory per registry, like `/etc/docker/certs.d`.
+pub struct TlsConfigs {
+    /// Has one subdirectory per server, like `/etc/docker/certs.d`.
     certs_dir: PathBuf,
-    /// Skips certificate verification, because the registry is configured as insecure.
+    /// Skips certificate verification, because the server is configured as insecure.
     skip_verify: bool,
     /// Cached by `HOST[:PORT]`, because loading certificates is slow.
     configs: RefCell<BTreeMap<String, Arc<ClientConfig>>>,
 }
 
 impl TlsConfigs {
-    pub(super) fn new(certs_dir: PathBuf, skip_verify: bool) -> Self {
+    pub fn new(certs_dir: PathBuf, skip_verify: bool) -> Self {
         let configs = RefCell::default();
         Self {
             certs_dir,
@@ -50,7 +53,7 @@ impl TlsConfigs {
     }
 
     /// Uses the caller's configuration for the one server of `url`.
-    pub(super) fn with_config(url: &Uri, config: Arc<ClientConfig>) -> Self {
+    pub(crate) fn with_config(url: &Uri, config: Arc<ClientConfig>) -> Self {
         let mut trust = Self::new(PathBuf::new(), false);
         let authority = url::authority(url).to_owned();
         trust.configs.get_mut().insert(authority, config);
@@ -58,7 +61,7 @@ impl TlsConfigs {
     }
 
     /// Returns the TLS configuration for `HOST[:PORT]`.
-    pub(super) fn config(&self, authority: &str) -> Result<Arc<ClientConfig>> {
+    pub(crate) fn config(&self, authority: &str) -> Result<Arc<ClientConfig>> {
         if let Some(cached) = self.configs.borrow().get(authority) {
             return Ok(Arc::clone(cached));
         }
@@ -82,7 +85,7 @@ impl TlsConfigs {
             if system_ca_bundle().is_none() {
                 roots
                     .store
-                    .add_parsable_certificates(crate::sys::root_certificates());
+                    .add_parsable_certificates(crate::windows_roots::root_certificates());
             }
             for path in system_ca_bundle()
                 .into_iter()
@@ -102,7 +105,7 @@ impl TlsConfigs {
             return Ok(builder.with_no_client_auth());
         };
         let key = certificate.with_extension("key");
-        let text = crate::read_text(&key).map_err(rustls::pki_types::pem::Error::Io);
+        let text = read_pem_file(&key).map_err(rustls::pki_types::pem::Error::Io);
         let secret = text.and_then(|text| PrivateKeyDer::from_pem_slice(text.as_bytes()));
         let secret = secret.map_err(|e| {
             let name = certificate.display();
@@ -115,7 +118,7 @@ impl TlsConfigs {
         config.map_err(|e| invalid(&certificate, &e))
     }
 
-    /// Lists the files with an extension in the registry's directory, sorted.
+    /// Lists the files with an extension in the server's directory, sorted.
     fn cert_files(&self, authority: &str, extension: &str) -> Vec<PathBuf> {
         if cfg!(windows) && !self.certs_dir.is_absolute() {
             return Vec::new();
@@ -158,7 +161,7 @@ fn invalid(path: &Path, reason: &dyn std::fmt::Display) -> Error {
 }
 
 fn load_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
-    let text = crate::read_text(path).map_err(|e| invalid(path, &e))?;
+    let text = read_pem_file(path).map_err(|e| invalid(path, &e))?;
     let all: Result<_, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
     all.map_err(|e| invalid(path, &e))
 }
@@ -168,13 +171,19 @@ fn load_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
 struct TrustedRoots {
     store: RootCertStore,
     /// The certificates' digests, to recognise a server that presents one of them as its own.
-    digests: BTreeSet<Digest>,
+    digests: BTreeSet<Vec<u8>>,
+}
+
+fn sha256(certificate: &[u8]) -> Vec<u8> {
+    ::ring::digest::digest(&::ring::digest::SHA256, certificate)
+        .as_ref()
+        .to_vec()
 }
 
 impl TrustedRoots {
     fn add_file(&mut self, path: &Path) -> Result<()> {
         for certificate in load_certificates(path)? {
-            self.digests.insert(Digest::of(&certificate));
+            self.digests.insert(sha256(&certificate));
             // One that rustls cannot parse must not disable the others.
             let _ = self.store.add(certificate);
         }
@@ -198,7 +207,7 @@ fn is_chain_error(error: &rustls::Error) -> bool {
 }
 
 /// Converts a TLS failure to an error, with Docker's message where one is known.
-pub(super) fn tls_error(e: &io::Error) -> Error {
+pub(crate) fn tls_error(e: &io::Error) -> Error {
     let inner = e.get_ref().and_then(|e| e.downcast_ref::<rustls::Error>());
     let reason = match inner {
         Some(error) if is_chain_error(error) => {
@@ -253,7 +262,7 @@ impl ServerCertVerifier for Verifier {
             now,
             algorithms,
         ) {
-            Err(e) if is_chain_error(&e) && roots.digests.contains(&Digest::of(end_entity)) => {}
+            Err(e) if is_chain_error(&e) && roots.digests.contains(&sha256(end_entity)) => {}
             verified => verified?,
         }
         verify_server_name(&leaf, name)?;

@@ -1,7 +1,7 @@
 //! Resolves a host and opens a TCP connection to the first address that answers.
 
-use super::http::timeout_after;
 use crate::error::{Error, Result};
+use crate::timeout::timeout_after;
 use smol::{
     Timer,
     channel::bounded,
@@ -22,7 +22,7 @@ const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 const DNS_PORT: u16 = 53;
 
 /// Connects to a host. `last` is the address that worked last time, and is tried first.
-pub(super) async fn dial(
+pub(crate) async fn dial(
     (host, port): (&str, u16),
     last: Option<SocketAddr>,
     timeout: Duration,

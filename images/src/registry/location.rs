@@ -1,9 +1,10 @@
-//! Parts of URLs, and the resolution of `Location` headers.
+//! Parses the URLs that a registry returns, as in `Location` headers.
 
 use crate::error::{Error, Result};
-use base64::{Engine as _, engine::general_purpose::STANDARD};
 use hyper::Uri;
-use percent_encoding::percent_decode_str;
+use hyper::header::LOCATION;
+use skep_http::HttpResponse;
+use skep_http::url::authority;
 
 pub(super) fn parse(text: &str) -> Result<Uri> {
     text.parse().map_err(|e| {
@@ -13,39 +14,13 @@ pub(super) fn parse(text: &str) -> Result<Uri> {
     })
 }
 
-pub(super) fn is_tls(url: &Uri) -> bool {
-    url.scheme_str() == Some("https")
-}
-
-/// Returns the host, without the brackets of an IPv6 address.
-pub(super) fn host(url: &Uri) -> &str {
-    url.host().unwrap_or_default().trim_matches(['[', ']'])
-}
-
-pub(super) fn port(url: &Uri) -> u16 {
-    url.port_u16().unwrap_or(if is_tls(url) { 443 } else { 80 })
-}
-
-/// Returns `HOST[:PORT]` as written.
-pub(super) fn authority(url: &Uri) -> &str {
-    url.authority().map_or("", |authority| authority.as_str())
-}
-
-/// Returns the scheme, host and port, which form the scope of a credential.
-pub(super) fn origin(url: &Uri) -> String {
-    let scheme = url.scheme_str().unwrap_or_default();
-    format!(
-        "{scheme}://{}:{}",
-        host(url).to_ascii_lowercase(),
-        port(url)
-    )
-}
-
-/// Converts a URL's `USER[:PASSWORD]` to the header value of basic authentication.
-pub(super) fn basic_authorization(userinfo: &str) -> String {
-    let colon = if userinfo.contains(':') { "" } else { ":" };
-    let pair: Vec<u8> = percent_decode_str(&format!("{userinfo}{colon}")).collect();
-    format!("Basic {}", STANDARD.encode(pair))
+/// Returns the redirect target, if the response is a redirect.
+pub(super) fn redirect(response: &HttpResponse) -> Result<Option<Uri>> {
+    let location = response.header(LOCATION);
+    if location.is_empty() || !response.status().is_redirection() {
+        return Ok(None);
+    }
+    join(&response.url, location).map(Some)
 }
 
 /// Resolves a reference against the URL that it came from (RFC 3986, section 5.2).

@@ -2,21 +2,20 @@
 //! connection. The DNS lookup, the connection, the response and each read of a body all have
 //! timeouts.
 
-use super::dial::dial;
-use super::proxy::{Proxies, Proxy};
-use super::tls::{self, TlsConfigs};
-use super::url;
+use crate::dial::dial;
 use crate::error::{Error, Result};
-use crate::http_stream::http_stream;
-use crate::limits::COPY_BUFFER_BYTES;
-use crate::oci::manifest::DOCUMENT_BYTES_MAX;
+use crate::proxy::{Proxies, Proxy};
+use crate::stream::http_stream;
+use crate::timeout::{timeout_after, timeout_error};
+use crate::tls::{self, TlsConfigs};
+use crate::url;
 use futures_rustls::TlsConnector;
 use hyper::{
     Method, Request, StatusCode, Uri,
     body::{Body, Bytes, Frame, Incoming, SizeHint},
     header::{
-        CONTENT_LENGTH, CONTENT_TYPE, DATE, HOST, HeaderName, LOCATION, PROXY_AUTHORIZATION,
-        RETRY_AFTER, USER_AGENT,
+        CONTENT_LENGTH, CONTENT_TYPE, DATE, HOST, HeaderName, PROXY_AUTHORIZATION, RETRY_AFTER,
+        USER_AGENT,
     },
     http::{request::Builder, response::Parts},
 };
@@ -32,6 +31,7 @@ use std::{
     future::Future,
     io::{self, Read},
     net::SocketAddr,
+    ops::ControlFlow,
     pin::{Pin, pin},
     sync::{
         Arc,
@@ -45,29 +45,33 @@ use std::{
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum size of a proxy's response head, in bytes.
 const PROXY_HEAD_BYTES_MAX: usize = 16 << 10;
-/// The `User-Agent` header, by which registries identify clients.
+/// Maximum size of a JSON response, in bytes. Registries allow manifests of 4 MiB.
+const DOCUMENT_BYTES_MAX: u64 = 8 << 20;
+/// How much of a request body is read at once, in bytes.
+const UPLOAD_CHUNK_BYTES: usize = 128 << 10;
+/// The `User-Agent` header, by which servers identify clients.
 const USER_AGENT_VALUE: &str = concat!("skep/", env!("CARGO_PKG_VERSION"));
 
 /// An HTTP request.
-pub(super) struct HttpRequest {
-    pub(super) method: Method,
-    pub(super) url: Uri,
-    pub(super) headers: Vec<(HeaderName, String)>,
-    pub(super) body: UploadBody,
+pub struct HttpRequest {
+    pub method: Method,
+    pub url: Uri,
+    pub headers: Vec<(HeaderName, String)>,
+    pub body: UploadBody,
 }
 
 /// A request body of known length, read from a stream.
 #[derive(Default)]
-pub(super) struct UploadBody {
+pub struct UploadBody {
     reader: Option<Box<dyn Read + Send>>,
     remaining: u64,
     sent: Arc<AtomicU64>,
 }
 
 /// An HTTP response. Reading its body blocks.
-pub(super) struct HttpResponse {
+pub struct HttpResponse {
     /// The URL that was requested.
-    pub(super) url: Uri,
+    pub url: Uri,
     head: Parts,
     body: Incoming,
     connection: Option<ConnectionFuture>,
@@ -80,13 +84,12 @@ type ConnectionFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
-/// Progress callback that receives the number of body bytes sent. Returning an error aborts the
-/// request.
-pub(super) type UploadProgress<'a> = dyn FnMut(u64) -> Result<()> + 'a;
+/// Progress callback that receives the number of body bytes sent. `Break` aborts the request.
+type UploadProgress<'a> = dyn FnMut(u64) -> ControlFlow<()> + 'a;
 
 /// How far the latest request got.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum ContactState {
+pub enum ContactState {
     /// The DNS lookup or the connection failed, or the response timed out.
     #[default]
     None,
@@ -97,44 +100,37 @@ pub(super) enum ContactState {
 }
 
 /// Sends the requests of one session.
-pub(super) struct Client {
+pub struct Client {
     trust: TlsConfigs,
     proxies: Proxies,
     /// Timeout for the TLS handshake, and separately for the response head.
-    pub(super) timeout: Duration,
+    pub timeout: Duration,
     /// The last working address of each origin.
     addresses: RefCell<BTreeMap<String, SocketAddr>>,
-    pub(super) contact: Cell<ContactState>,
-    /// The server's `Retry-After` delay and error, if the delay was too long to wait for.
-    pub(super) throttled: RefCell<Option<(Duration, Error)>>,
+    pub contact: Cell<ContactState>,
 }
 
 impl Client {
-    pub(super) fn new(trust: TlsConfigs, proxies: Proxies, timeout: Duration) -> Self {
+    pub fn new(trust: TlsConfigs, proxies: Proxies, timeout: Duration) -> Self {
         Self {
             trust,
             proxies,
             timeout,
             addresses: RefCell::default(),
             contact: Cell::default(),
-            throttled: RefCell::default(),
         }
     }
 
     /// Sends a request and waits for the head of the response, whatever its status.
-    pub(super) fn send(
+    pub fn send(
         &self,
         req: HttpRequest,
         on_progress: &mut UploadProgress<'_>,
     ) -> Result<HttpResponse> {
-        if let Some((_, error)) = &*self.throttled.borrow() {
-            return Err(error.clone());
-        }
-        let name = format!("{} \"{}\"", method_label(&req.method), req.url);
-        block_on(self.exchange(req, on_progress)).map_err(|e| e.within(name))
+        block_on(self.exchange(req, on_progress))
     }
 
-    pub(super) async fn exchange(
+    pub(crate) async fn exchange(
         &self,
         mut req: HttpRequest,
         on_progress: &mut UploadProgress<'_>,
@@ -206,7 +202,7 @@ impl Client {
         if status.starts_with('2') {
             return self.start_tls(stream, uri).await;
         }
-        // With 5xx, the proxy could not reach the registry.
+        // With 5xx, the proxy could not reach the server.
         if !status.starts_with('5') {
             self.contact.set(ContactState::Refused);
         }
@@ -241,8 +237,7 @@ async fn send_connect(stream: &mut Box<dyn Duplex>, proxy: &Proxy, uri: &Uri) ->
     Ok(status.unwrap_or_default().1.escape_debug().to_string())
 }
 
-/// Posts JSON to a server other than a registry, so that the binary needs only one HTTP client.
-/// Returns the response's status and body.
+/// Posts JSON, without a proxy. Returns the response's status and body.
 ///
 /// # Errors
 /// Fails if the response is incomplete or exceeds the size limit for documents.
@@ -268,7 +263,7 @@ pub fn post_json(
     // Apply an overall timeout, because the idle timeout for layer transfers is too long here.
     let response = block_on(
         client
-            .exchange(req, &mut |_| Ok(()))
+            .exchange(req, &mut |_| ControlFlow::Continue(()))
             .or(timeout_after(timeout)),
     )?;
     Ok((response.status().as_u16(), response.read_document()?))
@@ -299,7 +294,8 @@ async fn round_trip(
     let response =
         sender.send_request(build_request(req, is_forwarded).map_err(RoundTripError::Other)?);
     let mut response = pin!(response);
-    let (mut is_open, mut reported) = (true, 0);
+    let mut is_open = true;
+    let mut reported = 0;
     let mut idle_timer = Timer::after(timeout);
     let response = poll_fn(|context| {
         if is_open && conn.poll(context).is_ready() {
@@ -308,7 +304,8 @@ async fn round_trip(
         let now = counter.load(Ordering::Relaxed);
         if now != reported {
             reported = now;
-            if let Err(error) = on_progress(now) {
+            if on_progress(now).is_break() {
+                let error = Error::internal("the upload was aborted");
                 return Poll::Ready(Err(RoundTripError::Other(error)));
             }
             idle_timer.set_after(IDLE_TIMEOUT.max(timeout));
@@ -354,15 +351,6 @@ fn build_request(req: HttpRequest, is_forwarded: bool) -> Result<Request<UploadB
         .map_err(|e| Error::invalid(format!("cannot build the HTTP request: {e}")))
 }
 
-pub(super) async fn timeout_after<T>(timeout: Duration) -> Result<T> {
-    Timer::after(timeout).await;
-    Err(timeout_error())
-}
-
-fn timeout_error() -> Error {
-    Error::internal("i/o timeout")
-}
-
 /// Finds the root cause of hyper's error.
 fn classify_error(e: &hyper::Error) -> RoundTripError {
     let mut cause: &(dyn std::error::Error + 'static) = e;
@@ -376,15 +364,9 @@ fn classify_error(e: &hyper::Error) -> RoundTripError {
     }
 }
 
-/// Formats a method as in Docker's error messages, such as `Get`.
-fn method_label(method: &Method) -> String {
-    let (first, rest) = method.as_str().split_at(1);
-    format!("{first}{}", rest.to_ascii_lowercase())
-}
-
 impl UploadBody {
     /// Creates a body of `size` bytes. The stream must provide that many.
-    pub(super) fn new(reader: Box<dyn Read + Send>, size: u64) -> Self {
+    pub fn new(reader: Box<dyn Read + Send>, size: u64) -> Self {
         Self {
             reader: Some(reader),
             remaining: size,
@@ -392,7 +374,7 @@ impl UploadBody {
         }
     }
 
-    pub(super) fn from_bytes(bytes: Vec<u8>) -> Self {
+    pub fn from_bytes(bytes: Vec<u8>) -> Self {
         let size = bytes.len() as u64;
         Self::new(Box::new(io::Cursor::new(bytes)), size)
     }
@@ -412,7 +394,7 @@ impl Body for UploadBody {
             return Poll::Ready(None);
         };
         let size = usize::try_from(this.remaining)
-            .map_or(COPY_BUFFER_BYTES, |left| left.min(COPY_BUFFER_BYTES));
+            .map_or(UPLOAD_CHUNK_BYTES, |left| left.min(UPLOAD_CHUNK_BYTES));
         let mut chunk = vec![0; size];
         Poll::Ready(Some(match reader.read(&mut chunk) {
             Ok(0) => Err(io::ErrorKind::UnexpectedEof.into()),
@@ -436,27 +418,18 @@ impl Body for UploadBody {
 }
 
 impl HttpResponse {
-    pub(super) fn status(&self) -> StatusCode {
+    pub fn status(&self) -> StatusCode {
         self.head.status
     }
 
     /// Returns a header's value, or an empty string if it is absent.
-    pub(super) fn header(&self, name: impl hyper::header::AsHeaderName) -> &str {
+    pub fn header(&self, name: impl hyper::header::AsHeaderName) -> &str {
         let value = self.head.headers.get(name);
         value.and_then(|value| value.to_str().ok()).unwrap_or("")
     }
 
-    /// Returns the redirect target, if the response is a redirect.
-    pub(super) fn redirect(&self) -> Result<Option<Uri>> {
-        let location = Some(self.header(LOCATION)).filter(|value| !value.is_empty());
-        let location = location.filter(|_| self.status().is_redirection());
-        location
-            .map(|target| url::join(&self.url, target))
-            .transpose()
-    }
-
     /// Returns the `Retry-After` delay of a 429 or 503 response.
-    pub(super) fn retry_after(&self) -> Option<Duration> {
+    pub fn retry_after(&self) -> Option<Duration> {
         let overloaded = [
             StatusCode::TOO_MANY_REQUESTS,
             StatusCode::SERVICE_UNAVAILABLE,
@@ -476,7 +449,7 @@ impl HttpResponse {
     }
 
     /// Reads the entire body, up to `DOCUMENT_BYTES_MAX`.
-    pub(super) fn read_document(self) -> Result<Vec<u8>> {
+    pub fn read_document(self) -> Result<Vec<u8>> {
         let mut bytes = Vec::new();
         self.take(DOCUMENT_BYTES_MAX + 1).read_to_end(&mut bytes)?;
         match bytes.len() as u64 > DOCUMENT_BYTES_MAX {
@@ -488,7 +461,8 @@ impl HttpResponse {
     }
 
     fn next_frame(&mut self) -> io::Result<Option<Bytes>> {
-        let (body, conn) = (&mut self.body, &mut self.connection);
+        let body = &mut self.body;
+        let conn = &mut self.connection;
         let mut idle_timer = Timer::after(IDLE_TIMEOUT);
         let frame = block_on(poll_fn(|context| {
             if conn
@@ -522,41 +496,5 @@ impl Read for HttpResponse {
             .unwrap_or_default()
             .copy_from_slice(&chunk);
         Ok(count)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use std::net::TcpListener;
-
-    #[test]
-    fn a_progress_callback_error_aborts_the_upload() {
-        // This server never reads or responds, so the upload stalls once the socket buffers are
-        // full.
-        let registry = TcpListener::bind("127.0.0.1:0").unwrap();
-        let url = format!("http://{}/", registry.local_addr().unwrap());
-        let req = HttpRequest {
-            method: Method::PUT,
-            url: url.parse().unwrap(),
-            headers: Vec::new(),
-            body: UploadBody::new(Box::new(io::repeat(7)), 1 << 40),
-        };
-        let client = Client::new(
-            TlsConfigs::new("/".into(), true),
-            Proxies::default(),
-            IDLE_TIMEOUT,
-        );
-        let mut times = 0;
-        let sent = client.send(req, &mut |_| {
-            times += 1;
-            Err(Error::conflict("the client went away"))
-        });
-        let error = sent.err().expect("the upload should fail");
-        assert_eq!(
-            error.message,
-            format!("Put \"{url}\": the client went away")
-        );
-        assert_eq!(times, 1);
     }
 }

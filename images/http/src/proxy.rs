@@ -1,8 +1,8 @@
 //! Chooses the proxy for a request from `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY`,
 //! by the rules of Go's `httpproxy`, which dockerd uses.
 
-use super::{cidr_contains, url};
 use crate::error::{Error, Result};
+use crate::url;
 use hyper::Uri;
 use std::{fmt, net::IpAddr};
 
@@ -29,11 +29,11 @@ impl fmt::Debug for Proxies {
     }
 }
 
-pub(super) struct Proxy {
+pub(crate) struct Proxy {
     /// Without credentials.
-    pub(super) url: Uri,
+    pub(crate) url: Uri,
     /// The value of `Proxy-Authorization`.
-    pub(super) authorization: Option<String>,
+    pub(crate) authorization: Option<String>,
 }
 
 impl Proxies {
@@ -67,7 +67,7 @@ impl Proxies {
         }
     }
 
-    pub(super) fn proxy_for(&self, target: &Uri) -> Result<Option<Proxy>> {
+    pub(crate) fn proxy_for(&self, target: &Uri) -> Result<Option<Proxy>> {
         let (variable, setting) = match url::is_tls(target) {
             true => ("HTTPS_PROXY", &self.https),
             false => ("HTTP_PROXY", &self.http),
@@ -96,7 +96,9 @@ impl Proxies {
             match (ip, name.trim_start_matches('*')) {
                 _ if entry == "*" => true,
                 (Some(ip), name) => {
-                    cidr_contains(entry, ip) || name.trim_matches(['[', ']']).parse() == Ok(ip)
+                    let block = skep_units::parse_cidr(entry);
+                    block.is_some_and(|block| block.contains(&ip))
+                        || name.trim_matches(['[', ']']).parse() == Ok(ip)
                 }
                 (None, "") => false,
                 (None, domain) if domain.starts_with('.') => host.ends_with(domain),
