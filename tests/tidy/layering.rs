@@ -53,6 +53,23 @@ fn the_network_runs_no_program() {
     );
 }
 
+/// `simple-dns` allocates by the counts in a packet's header, so these must be checked first.
+#[test]
+fn dns_packets_pass_a_guarded_parser() {
+    const GUARDED: [&str; 2] = [
+        "agent/shared/base/src/mdns_packet.rs",
+        "agent/node/network/src/dns/response.rs",
+    ];
+    let mut violations = Vec::new();
+    for file in source::rust_files(&["agent/"]) {
+        let is_test = file.path.contains("/tests/") || file.path.ends_with("/fuzz.rs");
+        if !is_test && !GUARDED.contains(&file.path.as_str()) {
+            violations.extend(occurrences(&file, &file.product_code(), "Packet::parse"));
+        }
+    }
+    report("use skep_base::mdns::parse", &violations);
+}
+
 /// A single future on smol's own thread makes that thread take turns at polling for I/O, which
 /// nearly doubles an idle node's wakeups. smol's thread pool also blocks the agent for as long as
 /// the system refuses it a thread.

@@ -23,12 +23,14 @@
 use crate::discovery_limits::SendLimits;
 use crate::{Shared, limits, random_byte};
 use simple_dns::rdata::{AAAA, PTR, RData, SRV};
-use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, ResourceRecord};
+use simple_dns::{CLASS, Name, Packet, PacketFlag, ResourceRecord};
 use skep_base::interfaces::AddressChanges;
-use skep_base::mdns::{PACKET_MAX, PORT, join, multicast, open, parse};
+use skep_base::mdns::{PACKET_MAX, PORT, join, multicast, open};
 use skep_base::threads::unblock;
 use skep_control::model::NodeId;
-use skep_remote::mdns::{ANY_MANAGER, SERVICE, build_query, is_name, members, service_name};
+use skep_remote::mdns::{
+    ANY_MANAGER, SERVICE, build_query, is_peer_query, parse_response, service_name,
+};
 use smol::Timer;
 use smol::channel::Receiver;
 use smol::future::or;
@@ -227,27 +229,6 @@ pub(crate) fn build_response(
     packet.build_bytes_vec_compressed().ok()
 }
 
-/// Returns true if the packet is another node's query for this cluster.
-pub(crate) fn is_peer_query(bytes: &[u8], cluster: &str, own_id: u16) -> bool {
-    let Some(packet) = parse(bytes) else {
-        return false;
-    };
-    let service = service_name(cluster);
-    let matches_service = |question: &Question<'_>| is_name(&question.qname, &service);
-    !packet.has_flags(PacketFlag::RESPONSE)
-        && packet.id() != own_id
-        && packet.questions.iter().any(matches_service)
-}
-
-/// Returns the node IDs and unverified addresses in a response for this cluster.
-pub(crate) fn parse_response(
-    bytes: &[u8],
-    cluster: &str,
-    from: IpAddr,
-) -> Vec<(NodeId, SocketAddr)> {
-    parse(bytes).map_or_else(Vec::new, |packet| members(&packet, cluster, from))
-}
-
 impl Shared {
     /// Records an address found by mDNS as a dial candidate for a known member.
     fn set_mdns_addr(&self, node: &NodeId, addr: SocketAddr) {
@@ -269,7 +250,7 @@ impl Shared {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_base::mdns::parse_interfaces;
+    use skep_base::mdns::{parse, parse_interfaces};
 
     #[test]
     fn queries_and_responses_match_only_their_own_cluster() {

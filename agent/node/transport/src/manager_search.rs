@@ -7,7 +7,6 @@
 //! at once by a TLS handshake, in which this node sends nothing of its own. False candidates delay
 //! a round by at most one handshake timeout.
 
-use crate::discovery::parse_response;
 use crate::identity::{Certificate, Clock, NodeKey};
 use crate::peer::dial::close_normally;
 use crate::{limits, quic, random_byte, tls};
@@ -16,7 +15,7 @@ use skep_base::interfaces::AddressChanges;
 use skep_base::mdns::{self, PACKET_MAX};
 use skep_control::model::ClusterId;
 use skep_control::wire::Contact;
-use skep_remote::mdns::build_query;
+use skep_remote::mdns::{build_query, parse_response};
 use smol::Timer;
 use smol::future::or;
 use smol::net::UdpSocket;

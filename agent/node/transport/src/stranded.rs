@@ -1,9 +1,10 @@
 //! Lets a node whose managers are gone make itself known to a newer swarm with the same CA. That
 //! swarm's founder asks by mDNS. A response proves nothing, and only leads to a warning.
 
-use crate::discovery::{build_response, is_peer_query};
+use crate::discovery::build_response;
 use skep_base::mdns::{self, PACKET_MAX};
 use skep_control::model::{ClusterId, NodeId};
+use skep_remote::mdns::is_peer_query;
 use std::io;
 use std::time::{Duration, Instant};
 

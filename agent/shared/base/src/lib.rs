@@ -27,6 +27,7 @@ pub mod log_ring;
 pub mod machine;
 #[cfg(target_os = "linux")]
 pub mod mdns;
+mod mdns_packet;
 #[cfg(target_os = "linux")]
 pub mod mirror;
 #[cfg(target_os = "linux")]
@@ -57,6 +58,12 @@ pub mod wifi;
 #[cfg(not(target_os = "linux"))]
 pub mod clock {
     pub use crate::timeout::{with_timeout, with_timeout_or_else};
+}
+
+/// The parser of mDNS packets.
+#[cfg(not(target_os = "linux"))]
+pub mod mdns {
+    pub use crate::mdns_packet::{PACKET_MAX, parse};
 }
 
 /// The system's resolver, which knows `.local` names on macOS and Windows.

@@ -1,13 +1,14 @@
 //! The socket and packet handling of multicast DNS (RFC 6762), shared by the search
 //! for swarm members and the resolver of `.local` names.
 
+pub use crate::mdns_packet::{PACKET_MAX, parse};
+
 use crate::interfaces::{HostAddress, addresses};
 use crate::threads::{is_executor, unblock};
 use rustix::io::Errno;
 use rustix::net::{
     AddressFamily, SocketAddrV4, SocketAddrV6, SocketFlags, SocketType, ipproto, sockopt,
 };
-use simple_dns::Packet;
 use smol::net::UdpSocket;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -17,8 +18,6 @@ const GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0xfb);
 pub const PORT: u16 = 5353;
 /// The IP TTL. Per RFC 6762, 255 shows that a packet crossed no router.
 const HOP_LIMIT: u32 = 255;
-/// Largest packet that is read, in bytes.
-pub const PACKET_MAX: usize = 1500;
 /// The maximum number of network interfaces used.
 const INTERFACES_MAX: usize = 16;
 /// Interfaces of containers and overlays. They would use up the socket's 20 group memberships.
@@ -61,7 +60,10 @@ pub fn parse_interfaces(text: &str) -> Vec<u32> {
         let mut fields = line.split_whitespace();
         let index = fields.next()?.parse().ok()?;
         let name = fields.next()?.trim_end_matches(':');
-        let is_internal = name == "lo" || INTERNAL_PREFIXES.iter().any(|it| name.starts_with(it));
+        let is_internal = name == "lo"
+            || INTERNAL_PREFIXES
+                .iter()
+                .any(|prefix| name.starts_with(prefix));
         (!is_internal).then_some(index)
     };
     // Each interface is followed by its groups, which are indented.
@@ -131,28 +133,11 @@ fn sources(own: &[HostAddress], interface: &str) -> Vec<Ipv4Addr> {
         // An address may have a label, such as `eth0:avahi`.
         let mut own = own
             .iter()
-            .filter(|it| it.interface.split(':').next() == Some(interface));
-        own.find_map(|it| match it.ip {
+            .filter(|address| address.interface.split(':').next() == Some(interface));
+        own.find_map(|address| match address.ip {
             IpAddr::V4(ip) if ip.is_link_local() == is_link_local => Some(ip),
             _ => None,
         })
     };
     [true, false].into_iter().filter_map(first).collect()
-}
-
-/// Parses a packet, or returns `None` if it is malformed. Checks the header's counts first, because
-/// the parser allocates by them and a 12-byte header can claim 65,535 records.
-pub fn parse(bytes: &[u8]) -> Option<Packet<'_>> {
-    /// The root's name, a type and a class.
-    const QUESTION_BYTES_MIN: usize = 5;
-    /// The root name, a type, a class, a TTL and a length.
-    const RECORD_BYTES_MIN: usize = 11;
-    let count = |at: usize| {
-        let bytes = bytes.get(at..at + 2)?;
-        Some(usize::from(u16::from_be_bytes(bytes.try_into().ok()?)))
-    };
-    let records = count(6)? + count(8)? + count(10)?;
-    let min_length = count(4)? * QUESTION_BYTES_MIN + records * RECORD_BYTES_MIN;
-    let fits = min_length <= bytes.len();
-    fits.then(|| Packet::parse(bytes).ok()).flatten()
 }

@@ -3,16 +3,16 @@
 //! The queries come from a free port (RFC 6762, 5.1), so the host's own mDNS responder is not in the
 //! way. Managers answer to that port, and also to the group for hosts with a strict firewall.
 
-use crate::mdns::{ANY_MANAGER, build_query, members};
+use crate::mdns::{ANY_MANAGER, build_query, parse_response};
 use crate::socket;
 use rustix::net::{AddressFamily, SocketType, sockopt};
+use skep_base::mdns::PACKET_MAX;
 use smol::Async;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, SocketAddrV6, UdpSocket};
 
 const GROUP: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(224, 0, 0, 251), 5353);
 const GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0xfb);
-const PACKET_BYTES_MAX: usize = 1500;
 
 type Socket = Option<Async<UdpSocket>>;
 
@@ -36,8 +36,10 @@ impl Lan {
     pub(crate) fn ask(&self) -> bool {
         let query = build_query(ANY_MANAGER, 0).unwrap_or_default();
         let mut interfaces = if_addrs::get_if_addrs().unwrap_or_default();
-        interfaces.retain(|it| !it.is_loopback());
-        let sent = interfaces.iter().filter_map(|it| self.send(&query, it));
+        interfaces.retain(|interface| !interface.is_loopback());
+        let sent = interfaces
+            .iter()
+            .filter_map(|interface| self.send(&query, interface));
         sent.count() > 0
     }
 
@@ -77,13 +79,11 @@ fn bind_group() -> io::Result<Async<UdpSocket>> {
 }
 
 async fn receive(socket: &Socket) -> SocketAddr {
-    let mut bytes = [0; PACKET_BYTES_MAX];
+    let mut bytes = [0; PACKET_MAX];
     while let Some(socket) = socket
         && let Ok((length, from)) = socket.recv_from(&mut bytes).await
     {
-        if let Ok(packet) = simple_dns::Packet::parse(&bytes[..length])
-            && let Some((_, addr)) = members(&packet, ANY_MANAGER, from.ip()).pop()
-        {
+        if let Some((_, addr)) = parse_response(&bytes[..length], ANY_MANAGER, from.ip()).pop() {
             return addr;
         }
         smol::future::yield_now().await;

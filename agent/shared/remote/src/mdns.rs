@@ -2,6 +2,7 @@
 
 use simple_dns::rdata::RData;
 use simple_dns::{CLASS, Name, Packet, PacketFlag, QCLASS, QTYPE, Question, ResourceRecord, TYPE};
+use skep_base::mdns::parse;
 use skep_control::model::NodeId;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
@@ -9,7 +10,7 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 /// may be younger than its key and may have replaced its CA.
 pub const ANY_MANAGER: &str = "managers";
 /// Maximum number of members read from one packet.
-const MEMBERS_MAX: usize = 16;
+pub(crate) const MEMBERS_MAX: usize = 16;
 
 pub fn service_name(cluster: &str) -> String {
     format!("{cluster}._sub.{SERVICE}")
@@ -26,8 +27,23 @@ pub fn build_query(cluster: &str, id: u16) -> Option<Vec<u8>> {
     packet.build_bytes_vec().ok()
 }
 
+/// Returns true if the packet is another node's query for this cluster.
+pub fn is_peer_query(bytes: &[u8], cluster: &str, own_id: u16) -> bool {
+    let Some(packet) = parse(bytes) else {
+        return false;
+    };
+    let service = service_name(cluster);
+    let matches_service = |question: &Question<'_>| is_name(&question.qname, &service);
+    !packet.has_flags(PacketFlag::RESPONSE)
+        && packet.id() != own_id
+        && packet.questions.iter().any(matches_service)
+}
+
 /// Returns the node IDs and unverified addresses in a response for this cluster.
-pub fn members(packet: &Packet<'_>, cluster: &str, from: IpAddr) -> Vec<(NodeId, SocketAddr)> {
+pub fn parse_response(bytes: &[u8], cluster: &str, from: IpAddr) -> Vec<(NodeId, SocketAddr)> {
+    let Some(packet) = parse(bytes) else {
+        return Vec::new();
+    };
     let service = service_name(cluster);
     let is_ours = packet
         .answers
@@ -62,6 +78,6 @@ pub fn members(packet: &Packet<'_>, cluster: &str, from: IpAddr) -> Vec<(NodeId,
     members.take(MEMBERS_MAX).collect()
 }
 
-pub fn is_name(name: &Name<'_>, text: &str) -> bool {
+fn is_name(name: &Name<'_>, text: &str) -> bool {
     name.to_string().eq_ignore_ascii_case(text)
 }
