@@ -53,7 +53,6 @@ mod tests {
         }
         for text in ["", "-", "08", "0x", "--1", "0x-1", "1é"] {
             assert!(parse_int(text).is_err(), "{text}");
-            assert!(crate::opts::check("uint", text).is_err(), "{text}");
         }
     }
 }

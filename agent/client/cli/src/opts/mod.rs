@@ -28,7 +28,7 @@ pub(crate) fn parse_external_ca(text: &str, trust_root: &str) -> Result<External
             "protocol" => return Err(format!("unrecognized external CA protocol {value}")),
             "url" => url = value.to_owned(),
             "cacert" => {
-                cert = skep_images::read_text(value)
+                cert = skep_http::read_pem_file(value)
                     .map_err(|e| format!("unable to read CA cert for external CA: {e}"))?;
             }
             _ => {
@@ -52,7 +52,7 @@ pub(crate) fn parse_external_ca(text: &str, trust_root: &str) -> Result<External
 
 /// Checks that a certificate or key file is readable and in PEM format.
 fn check_pem_file(path: &str) -> Result<(), String> {
-    let text = skep_images::read_text(path).map_err(|e| {
+    let text = skep_http::read_pem_file(path).map_err(|e| {
         let reason = e.to_string().to_lowercase();
         let reason = reason.split(" (os error").next().unwrap_or_default();
         format!("open {path}: {reason}")
@@ -167,3 +167,30 @@ pub(crate) const KINDS: &[&str] = &[
     "ipNetSlice",
     "node-addr",
 ];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::args::flags::{self, FlagOrder};
+
+    #[test]
+    fn invalid_values_are_refused_with_dockers_messages() {
+        let table = flags::table(&["d detach bool Run apart\nm memory bytes Memory"]);
+        for (flag, message) in [
+            (
+                "-mabc",
+                r#"invalid argument "abc" for "-m, --memory" flag: invalid size: 'abc'"#,
+            ),
+            (
+                "--detach=maybe",
+                r#"invalid argument "maybe" for "-d, --detach" flag: strconv.ParseBool: parsing "maybe": invalid syntax"#,
+            ),
+        ] {
+            let parsed = flags::parse(&table, &[flag.to_owned()], FlagOrder::FlagsFirst, check);
+            assert_eq!(parsed.unwrap_err().0, message);
+        }
+        for text in ["", "-", "08", "0x", "--1", "0x-1", "1é"] {
+            assert!(check("uint", text).is_err(), "{text}");
+        }
+    }
+}
