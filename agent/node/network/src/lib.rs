@@ -448,6 +448,7 @@ fn now() -> WallTime {
 #[cfg(feature = "fuzz")]
 pub mod fuzz {
     pub use crate::dns::fuzz::dns_query;
+    pub use crate::floating::fuzz::{arp_frame, mdns_packet, ndp_message};
     use crate::overlay::userspace::neighbor_proxy::{NeighborPacket, parse};
 
     /// Checks that a packet from a TAP device is refused, or splits into frames that merge again.

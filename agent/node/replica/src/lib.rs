@@ -13,6 +13,8 @@
 mod attributes;
 mod blocks;
 mod disk;
+#[cfg(any(test, feature = "fuzz"))]
+pub mod fuzz;
 mod index;
 mod manifest;
 mod primary;

@@ -49,8 +49,7 @@ pub(crate) fn transport_config() -> quinn::TransportConfig {
 pub(crate) async fn offer(shared: &Shared, connection: Connection) -> Option<()> {
     let permit = shared.anonymous.acquire(socket::remote(&connection).ip())?;
     let leaf = protocol::peer_certificate(&connection)?;
-    let key = skep_ca::certificate::parse_x509(&leaf).ok()?;
-    let key_id = skep_ca::node_id(&key.public_key().subject_public_key.data).0;
+    let key_id = protocol::key_id(&leaf)?;
     let (pending, settled) = bounded(1);
     let client = ClientConnection {
         key_id,

@@ -105,7 +105,7 @@ fn build_query(name: &str, kind: TYPE) -> Option<Vec<u8>> {
 
 /// Returns the addresses of `name` in a response. Omits link-local IPv6 addresses, which are
 /// unusable without their interface.
-fn parse_answers(bytes: &[u8], name: &str) -> Vec<IpAddr> {
+pub fn parse_answers(bytes: &[u8], name: &str) -> Vec<IpAddr> {
     let Some(packet) = mdns::parse(bytes).filter(|parsed| parsed.has_flags(PacketFlag::RESPONSE))
     else {
         return Vec::new();

@@ -77,7 +77,7 @@ pub(crate) async fn dial(
         .map_err(explain)?;
     let mut stream = connection.accept_uni().await.map_err(explain)?;
     let bytes = stream.read_to_end(GREETING_BYTES_MAX).await.ok();
-    let greeting = bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok());
+    let greeting = bytes.and_then(|bytes| Greeting::parse(&bytes));
     let greeting = greeting.ok_or_else(|| io::Error::other("an invalid answer"))?;
     let (certificate, trust_root) = protocol::peer_certificate(&connection)
         .and_then(|leaf| trust::verify(trust_root, &leaf, &greeting))
@@ -96,7 +96,7 @@ fn explain(error: ConnectionError) -> io::Error {
     let unknown_protocol = TransportErrorCode::crypto(NO_APPLICATION_PROTOCOL);
     io::Error::other(match error {
         ConnectionError::TimedOut => SILENT,
-        ConnectionError::ConnectionClosed(it) if it.error_code == unknown_protocol => {
+        ConnectionError::ConnectionClosed(close) if close.error_code == unknown_protocol => {
             "an older skep, which takes no access keys"
         }
         _ => "not a manager, or not ready",

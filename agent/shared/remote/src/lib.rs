@@ -5,6 +5,8 @@
 //! manager of the key's CA. No check reads a clock.
 
 mod dial;
+#[cfg(all(target_os = "linux", any(test, feature = "fuzz")))]
+pub mod fuzz;
 mod key_file;
 mod lan;
 pub mod mdns;

@@ -41,6 +41,20 @@ pub struct Greeting {
     pub nodes: usize,
 }
 
+impl Greeting {
+    /// Parses what a peer has sent that is not authenticated yet.
+    pub(crate) fn parse(bytes: &[u8]) -> Option<Self> {
+        serde_json::from_slice(bytes).ok()
+    }
+}
+
+/// Returns the ID of the key in a client's certificate, of which nothing else counts.
+pub fn key_id(leaf: &CertificateDer<'_>) -> Option<String> {
+    let certificate = skep_ca::certificate::parse_x509(leaf).ok()?;
+    let key = &certificate.public_key().subject_public_key.data;
+    Some(skep_ca::node_id(key).as_str().to_owned())
+}
+
 /// Returns the settings that both sides have. They let the peer open no stream.
 pub fn transport_config() -> TransportConfig {
     let mut config = TransportConfig::default();

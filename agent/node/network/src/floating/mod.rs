@@ -4,6 +4,8 @@
 //! takes it. Calls may wait for the kernel's network lock, so the caller needs a thread of its own.
 
 mod address;
+#[cfg(any(test, feature = "fuzz"))]
+pub(crate) mod fuzz;
 mod name;
 mod neighbour;
 mod uplinks;

@@ -36,6 +36,14 @@ pub(super) struct NeighbourSocket {
     pub(super) mac: [u8; 6],
 }
 
+/// A packet to send.
+pub(super) enum Outgoing {
+    /// An Ethernet frame.
+    Arp(Vec<u8>),
+    /// An ICMPv6 message, whose checksum the kernel fills in.
+    Icmp { to: Ipv6Addr, message: Vec<u8> },
+}
+
 impl NeighbourSocket {
     pub(super) fn open(ip: IpAddr, link: u32, mac: [u8; 6]) -> io::Result<Self> {
         let (family, protocol) = match ip {
@@ -58,86 +66,25 @@ impl NeighbourSocket {
 
     /// Asks who has the address, and changes no cache entry for it.
     pub(super) fn probe(&self) -> io::Result<()> {
-        match self.ip {
-            IpAddr::V4(ip) => self.send_arp(Ipv4Addr::UNSPECIFIED, ip, None),
-            IpAddr::V6(ip) => self.send_icmp(group_of(ip), [SOLICITATION, 0], ip, SOURCE_MAC),
-        }
+        self.send(match self.ip {
+            IpAddr::V4(ip) => arp(self.mac, Ipv4Addr::UNSPECIFIED, ip, None),
+            IpAddr::V6(ip) => icmp(self.mac, group_of(ip), [SOLICITATION, 0], ip, SOURCE_MAC),
+        })
     }
 
     /// Points the neighbours' caches at this node.
     pub(super) fn announce(&self) -> io::Result<()> {
-        match self.ip {
-            IpAddr::V4(ip) => self.send_arp(ip, ip, None),
-            IpAddr::V6(ip) => self.send_icmp(ALL_NODES, [ADVERTISEMENT, OVERRIDE], ip, TARGET_MAC),
-        }
+        self.send(announcement(self.ip, self.mac))
     }
 
-    /// Replies to an ARP request or neighbour solicitation for the address. If the send fails, the
-    /// client retransmits.
-    fn answer(&self, packet: &[u8], from: Option<SocketAddrV6>) -> Option<()> {
-        let has = |at, bytes: &[u8]| has(packet, at, bytes);
-        let sent = match self.ip {
-            IpAddr::V4(ip)
-                if has(12, &ARP_HEADER) && has(21, &[ARP_REQUEST]) && has(38, &ip.octets()) =>
-            {
-                self.send_arp(
-                    ip,
-                    Ipv4Addr::from(field::<4>(packet, 28)?),
-                    field(packet, 22),
-                )
+    fn send(&self, packet: Outgoing) -> io::Result<()> {
+        match packet {
+            Outgoing::Arp(frame) => rustix::io::write(&self.socket, &frame)?,
+            Outgoing::Icmp { to, message } => {
+                let to = SocketAddrV6::new(to, 0, 0, self.link);
+                rustix::net::sendto(&self.socket, &message, SendFlags::empty(), &to)?
             }
-            IpAddr::V6(ip) if has(0, &[SOLICITATION, 0]) && has(8, &ip.octets()) => {
-                match *from?.ip() {
-                    // Duplicate address detection.
-                    Ipv6Addr::UNSPECIFIED => self.announce(),
-                    to => self.send_icmp(to, [ADVERTISEMENT, SOLICITED | OVERRIDE], ip, TARGET_MAC),
-                }
-            }
-            _ => return None,
         };
-        sent.ok()
-    }
-
-    /// Replies to `requester`, or broadcasts a request.
-    fn send_arp(
-        &self,
-        sender: Ipv4Addr,
-        target: Ipv4Addr,
-        requester: Option<[u8; 6]>,
-    ) -> io::Result<()> {
-        let mac = &self.mac[..];
-        let sender = sender.octets();
-        let target = target.octets();
-        let frame = [
-            &requester.unwrap_or([0xff; 6]),
-            mac,
-            &ARP_HEADER,
-            &[requester.map_or(ARP_REQUEST, |_| ARP_REPLY)],
-            mac,
-            &sender,
-            &requester.unwrap_or_default(),
-            &target,
-        ];
-        rustix::io::write(&self.socket, &frame.concat())?;
-        Ok(())
-    }
-
-    fn send_icmp(
-        &self,
-        to: Ipv6Addr,
-        [kind, flags]: [u8; 2],
-        ip: Ipv6Addr,
-        option: [u8; 2],
-    ) -> io::Result<()> {
-        let packet = [
-            &[kind, 0, 0, 0, flags, 0, 0, 0][..],
-            &ip.octets(),
-            &option,
-            &self.mac,
-        ]
-        .concat();
-        let to = SocketAddrV6::new(to, 0, 0, self.link);
-        rustix::net::sendto(&self.socket, &packet, SendFlags::empty(), &to)?;
         Ok(())
     }
 
@@ -155,12 +102,80 @@ impl NeighbourSocket {
             if let Some(user) = user_of(self.ip, &packet[..length]) {
                 return Some(user);
             }
-            if answers {
-                self.answer(&packet[..length], from.and_then(|it| it.try_into().ok()));
+            let from = from.and_then(|address| SocketAddrV6::try_from(address).ok());
+            let from = from.map(|address| *address.ip());
+            if answers && let Some(reply) = reply_to(self.ip, self.mac, &packet[..length], from) {
+                // If this fails, the requester retransmits.
+                let _ = self.send(reply);
             }
         }
         None
     }
+}
+
+fn announcement(ip: IpAddr, mac: [u8; 6]) -> Outgoing {
+    match ip {
+        IpAddr::V4(ip) => arp(mac, ip, ip, None),
+        IpAddr::V6(ip) => icmp(mac, ALL_NODES, [ADVERTISEMENT, OVERRIDE], ip, TARGET_MAC),
+    }
+}
+
+/// Returns the reply to an ARP request or neighbour solicitation for `ip`. `from` is the source of a
+/// solicitation.
+pub(super) fn reply_to(
+    ip: IpAddr,
+    mac: [u8; 6],
+    packet: &[u8],
+    from: Option<Ipv6Addr>,
+) -> Option<Outgoing> {
+    let has = |at, bytes: &[u8]| has(packet, at, bytes);
+    match ip {
+        IpAddr::V4(ip)
+            if has(12, &ARP_HEADER) && has(21, &[ARP_REQUEST]) && has(38, &ip.octets()) =>
+        {
+            let requester_ip = Ipv4Addr::from(field::<4>(packet, 28)?);
+            Some(arp(mac, ip, requester_ip, field(packet, 22)))
+        }
+        IpAddr::V6(ip) if has(0, &[SOLICITATION, 0]) && has(8, &ip.octets()) => Some(match from? {
+            // Duplicate address detection.
+            Ipv6Addr::UNSPECIFIED => announcement(ip.into(), mac),
+            to => icmp(
+                mac,
+                to,
+                [ADVERTISEMENT, SOLICITED | OVERRIDE],
+                ip,
+                TARGET_MAC,
+            ),
+        }),
+        _ => None,
+    }
+}
+
+/// Builds a reply to `requester`, or a request to all.
+fn arp(mac: [u8; 6], sender: Ipv4Addr, target: Ipv4Addr, requester: Option<[u8; 6]>) -> Outgoing {
+    let frame = [
+        &requester.unwrap_or([0xff; 6])[..],
+        &mac,
+        &ARP_HEADER,
+        &[requester.map_or(ARP_REQUEST, |_| ARP_REPLY)],
+        &mac,
+        &sender.octets(),
+        &requester.unwrap_or_default(),
+        &target.octets(),
+    ];
+    Outgoing::Arp(frame.concat())
+}
+
+fn icmp(
+    mac: [u8; 6],
+    to: Ipv6Addr,
+    [kind, flags]: [u8; 2],
+    ip: Ipv6Addr,
+    option: [u8; 2],
+) -> Outgoing {
+    let header = [kind, 0, 0, 0, flags, 0, 0, 0];
+    let message = [&header[..], &ip.octets(), &option, &mac].concat();
+    Outgoing::Icmp { to, message }
 }
 
 fn has(packet: &[u8], at: usize, bytes: &[u8]) -> bool {
@@ -171,7 +186,8 @@ fn field<const N: usize>(packet: &[u8], at: usize) -> Option<[u8; N]> {
     packet.get(at..)?.first_chunk().copied()
 }
 
-fn user_of(ip: IpAddr, packet: &[u8]) -> Option<([u8; 6], bool)> {
+/// Returns the MAC address that uses `ip` in a packet, and whether the packet is an announcement.
+pub(super) fn user_of(ip: IpAddr, packet: &[u8]) -> Option<([u8; 6], bool)> {
     let has = |at, bytes: &[u8]| has(packet, at, bytes);
     match ip {
         IpAddr::V4(ip) if has(12, &ARP_HEADER) && has(28, &ip.octets()) => {

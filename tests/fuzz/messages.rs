@@ -1,0 +1,14 @@
+//! Fuzzes the messages between nodes. An accepted message must survive a round trip.
+#![no_main]
+
+use libfuzzer_sys::fuzz_target;
+use skep_control::wire::AnyMessage;
+
+fuzz_target!(|bytes: &[u8]| {
+    let Ok(message) = AnyMessage::read(bytes) else {
+        return;
+    };
+    let encoded = message.to_bytes();
+    let again = AnyMessage::read(&encoded).expect("an encoded message decodes");
+    assert_eq!(again.to_bytes(), encoded);
+});
