@@ -73,9 +73,9 @@ pub use oci::manifest::Descriptor;
 pub use oci::platform::Platform;
 pub use oci::reference::{DEFAULT_DOMAIN, DEFAULT_TAG, Reference};
 pub use oci_layout::OciLayout;
-pub use skep_http::read_pem_file as read_text;
 #[doc(hidden)]
 pub use skep_http::{HttpStream, http_stream};
+pub use skep_text_file::read_text;
 #[cfg(target_os = "linux")]
 pub use store::{
     Blob, Damage, DiskUsage, Distribution, Hold, Image, ImageSummary, ImageUse, ImportOptions,

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `client` | one blocking request and its response |
 //! | `dial`, `proxy` | the connection: name lookup, addresses and proxies |
-//! | `tls`, `ciphers`, `pem_file` | trusted CAs, client certificates and the choice of cipher |
+//! | `tls`, `ciphers` | trusted CAs, client certificates and the choice of cipher |
 //! | `url` | the parts of a URL |
 //! | `webhook` | calls a URL that a user has configured |
 //! | `stream` | adapts a stream for hyper, for clients and servers |
@@ -16,7 +16,6 @@ mod ciphers;
 mod client;
 mod dial;
 mod error;
-mod pem_file;
 mod proxy;
 mod stream;
 mod timeout;
@@ -30,7 +29,6 @@ pub use ciphers::CipherPreference;
 pub use client::{Client, ContactState, HttpRequest, HttpResponse, UploadBody, post_json};
 pub use dial::{Resolver, is_in_hosts_file, set_resolver};
 pub use error::{Error, Kind, Result};
-pub use pem_file::read_pem_file;
 pub use proxy::Proxies;
 pub use stream::{HttpStream, http_stream};
 pub use tls::{CERTS_DIR, TlsConfigs, insecure_verifier, system_ca_bundle};

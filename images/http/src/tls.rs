@@ -3,7 +3,6 @@
 
 use crate::ciphers::CipherPreference;
 use crate::error::{Error, Result};
-use crate::pem_file::read_pem_file;
 use crate::url;
 use hyper::Uri;
 use rustls::{
@@ -105,7 +104,7 @@ impl TlsConfigs {
             return Ok(builder.with_no_client_auth());
         };
         let key = certificate.with_extension("key");
-        let text = read_pem_file(&key).map_err(rustls::pki_types::pem::Error::Io);
+        let text = skep_text_file::read_text(&key).map_err(rustls::pki_types::pem::Error::Io);
         let secret = text.and_then(|text| PrivateKeyDer::from_pem_slice(text.as_bytes()));
         let secret = secret.map_err(|e| {
             let name = certificate.display();
@@ -161,7 +160,7 @@ fn invalid(path: &Path, reason: &dyn std::fmt::Display) -> Error {
 }
 
 fn load_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
-    let text = read_pem_file(path).map_err(|e| invalid(path, &e))?;
+    let text = skep_text_file::read_text(path).map_err(|e| invalid(path, &e))?;
     let all: Result<_, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
     all.map_err(|e| invalid(path, &e))
 }

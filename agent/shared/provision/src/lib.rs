@@ -13,8 +13,7 @@ use agent_flags::HostCheck;
 use settings::Settings;
 use skep_base::provision::SETTINGS_FILE;
 use std::ffi::OsString;
-use std::fs::File;
-use std::io::{self, Read as _};
+use std::io;
 use std::path::Path;
 
 /// Maximum size of a settings or key file. Real ones have about 1 kB.
@@ -47,12 +46,7 @@ pub fn read_text(path: &Path) -> io::Result<String> {
         let message = format!("not a text file of at most {FILE_BYTES_MAX} bytes");
         return Err(io::Error::other(message));
     }
-    // The file may have grown since its size was checked.
-    let mut bytes = Vec::new();
-    File::open(path)?
-        .take(FILE_BYTES_MAX)
-        .read_to_end(&mut bytes)?;
-    Ok(skep_units::text::decode(&bytes))
+    skep_text_file::read_text(path)
 }
 
 /// Returns whether a file with this name counts as a bundle. macOS writes `._NAME` beside each

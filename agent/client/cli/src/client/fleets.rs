@@ -20,7 +20,7 @@ fn with_path(path: &Path, error: &io::Error) -> io::Error {
 }
 
 pub(crate) fn read_key(path: &Path) -> io::Result<KeyFile> {
-    let key = skep_images::read_text(path).and_then(|text| KeyFile::parse(&text));
+    let key = skep_text_file::read_text(path).and_then(|text| KeyFile::parse(&text));
     key.map_err(|e| with_path(path, &e))
 }
 

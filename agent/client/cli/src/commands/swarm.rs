@@ -492,7 +492,7 @@ fn ca(inv: &Invocation) -> CliResult {
     }
     let pem = |flag: &str| match flags.get(flag) {
         None => Ok(String::new()),
-        Some(path) => skep_images::read_text(path).map_err(|e| format!("{path}: {e}")),
+        Some(path) => skep_text_file::read_text(path).map_err(|e| format!("{path}: {e}")),
     };
     let cert = pem("ca-cert")?;
     let key = pem("ca-key")?;

@@ -28,7 +28,7 @@ pub(crate) fn parse_external_ca(text: &str, trust_root: &str) -> Result<External
             "protocol" => return Err(format!("unrecognized external CA protocol {value}")),
             "url" => url = value.to_owned(),
             "cacert" => {
-                cert = skep_http::read_pem_file(value)
+                cert = skep_text_file::read_text(value)
                     .map_err(|e| format!("unable to read CA cert for external CA: {e}"))?;
             }
             _ => {
@@ -52,7 +52,7 @@ pub(crate) fn parse_external_ca(text: &str, trust_root: &str) -> Result<External
 
 /// Checks that a certificate or key file is readable and in PEM format.
 fn check_pem_file(path: &str) -> Result<(), String> {
-    let text = skep_http::read_pem_file(path).map_err(|e| {
+    let text = skep_text_file::read_text(path).map_err(|e| {
         let reason = e.to_string().to_lowercase();
         let reason = reason.split(" (os error").next().unwrap_or_default();
         format!("open {path}: {reason}")
@@ -187,7 +187,7 @@ mod tests {
             ),
         ] {
             let parsed = flags::parse(&table, &[flag.to_owned()], FlagOrder::FlagsFirst, check);
-            assert_eq!(parsed.unwrap_err().0, message);
+            assert_eq!(parsed.unwrap_err().message, message);
         }
         for text in ["", "-", "08", "0x", "--1", "0x-1", "1é"] {
             assert!(check("uint", text).is_err(), "{text}");

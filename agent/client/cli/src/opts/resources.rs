@@ -275,7 +275,7 @@ pub(crate) fn parse_security_opts(parts: &[String]) -> Result<(Vec<String>, bool
             let failed = |what: &str, e: &dyn std::fmt::Display| {
                 format!("{what} seccomp profile ({value}) failed: {e}")
             };
-            let text = skep_images::read_text(value).map_err(|e| failed("opening", &e))?;
+            let text = skep_text_file::read_text(value).map_err(|e| failed("opening", &e))?;
             let profile: serde_json::Value =
                 serde_json::from_str(&text).map_err(|e| failed("compacting json for", &e))?;
             all.push(format!("seccomp={profile}"));

@@ -1,4 +1,7 @@
-//! Reads a file of certificates or keys, whichever editor saved it.
+//! Reads a small text file that a person saved, such as a certificate.
+//!
+//! This is a crate of its own because `skep-http`, the agent and the client all need it, and
+//! `skep-units`, which has the decoder, does no I/O.
 
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -11,7 +14,7 @@ const FILE_BYTES_MAX: u64 = 4 << 20;
 ///
 /// # Errors
 /// The file cannot be read, or is too large.
-pub fn read_pem_file(path: impl AsRef<Path>) -> io::Result<String> {
+pub fn read_text(path: impl AsRef<Path>) -> io::Result<String> {
     let mut bytes = Vec::new();
     let mut file = File::open(path)?.take(FILE_BYTES_MAX + 1);
     file.read_to_end(&mut bytes)?;
