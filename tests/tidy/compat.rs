@@ -62,6 +62,11 @@ fn released_script_arguments_remain() {
         let words = code.flat_map(|line| line.split(|c| !is_word(c)));
         names.extend(words.map(|word| format!("{script} {word}")));
     }
+    // `tests/run` takes these variables from the list.
+    let commits = std::fs::read_to_string(skep_compat::path("released/commits.txt")).unwrap();
+    for released in skep_compat::parse_commits(&commits) {
+        names.push(format!("tests/run {}", released.variable));
+    }
     skep_compat::names("scripts", names);
 }
 

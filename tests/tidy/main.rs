@@ -11,3 +11,4 @@ mod plain_rust;
 mod released_api;
 mod source;
 mod tree;
+mod version;

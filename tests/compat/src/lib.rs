@@ -26,6 +26,30 @@ pub fn path(file: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(file)
 }
 
+/// A line of `released/commits.txt`.
+pub struct Released {
+    pub commit: String,
+    /// The version that its binary prints.
+    pub printed: String,
+    /// The environment variable that names its binary.
+    pub variable: String,
+}
+
+/// Parses the text of `released/commits.txt`.
+#[track_caller]
+pub fn parse_commits(text: &str) -> Vec<Released> {
+    let parse = |line: &str| match Vec::from_iter(line.split(' '))[..] {
+        [commit, printed, variable] if commit.len() == 40 => Released {
+            commit: commit.to_owned(),
+            printed: printed.to_owned(),
+            variable: variable.to_owned(),
+        },
+        _ => panic!("released/commits.txt: expected FULL_COMMIT VERSION VARIABLE: {line:?}"),
+    };
+    let lines = text.lines().filter(|line| !line.starts_with('#'));
+    lines.map(parse).collect()
+}
+
 /// Returns whether this run should write the fixture `file`.
 pub fn should_record(file: &str) -> bool {
     std::env::var_os("SKEP_RECORD_FIXTURES").is_some() && !path(file).exists()
