@@ -178,7 +178,7 @@ fn a_leader_of_0_2_0_serves_no_reader_or_operator() {
     });
     laptop
         .skep("admin", "access ls")
-        .fails_with("newer than 0.2.0");
+        .fails_with("0.3.0 or later");
     for line in ["swarm join-token worker", "service ls"] {
         laptop.skep("reader", line).fails_with("older skep");
     }

@@ -24,7 +24,7 @@ const LISTING: Listing = Listing {
 
 fn fetch(inv: &Invocation) -> CliResult<Vec<AccessKey>> {
     inv.client.get_as(PATH).map_err(|error| match error.is_not_found() {
-        true => Exit::failure("this swarm takes no access keys: this node and the leader need a skep newer than 0.2.0"),
+        true => Exit::failure("this swarm takes no access keys: this node and the leader need skep 0.3.0 or later"),
         false => error.into(),
     })
 }

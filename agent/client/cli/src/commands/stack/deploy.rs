@@ -144,7 +144,7 @@ impl<'a> Deployment<'a> {
             project_files::check_data_stays(inv, stack, &specs.services)?;
         } else if mounts.any(|it| it.project().is_some()) {
             return Err(Exit::failure(
-                "the project's files need access to the swarm, and a skep newer than 0.2.0 on its nodes: \
+                "the project's files need access to the swarm, and skep 0.3.0 or later on its nodes: \
                  upgrade them, or copy the files there and use --project-files=false",
             ));
         }
@@ -174,7 +174,7 @@ impl<'a> Deployment<'a> {
         if !this.is_atomic {
             if this.options.rollback_on_failure {
                 return Err(Exit::failure(
-                    "--rollback-on-failure needs access to the swarm, and a skep newer than 0.2.0 on \
+                    "--rollback-on-failure needs access to the swarm, and skep 0.3.0 or later on \
                      this node and the leader: upgrade them, or deploy with --rollback-on-failure=false",
                 ));
             }

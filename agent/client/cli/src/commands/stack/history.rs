@@ -51,7 +51,7 @@ const LISTING: Listing = Listing {
 pub(super) fn explain(error: RequestError) -> Exit {
     match error.is_not_found() {
         true => Exit::failure(
-            "this swarm keeps no history of stacks: this node and the leader need a skep newer than 0.2.0",
+            "this swarm keeps no history of stacks: this node and the leader need skep 0.3.0 or later",
         ),
         false => error.into(),
     }

@@ -20,8 +20,7 @@ use skep_units::percent_decode;
 use std::collections::BTreeSet;
 
 const HOUR_MS: i64 = 3_600_000;
-const TOO_OLD: &str =
-    "This needs a skep newer than 0.2.0 on the leader and on the node that -H names.";
+const TOO_OLD: &str = "This needs skep 0.3.0 or later on the leader and on the node that -H names.";
 
 /// Returns `None` if `path` is no query.
 pub(super) async fn answer(
