@@ -1,5 +1,8 @@
 //! Tests `cross/package`, and the installation of what it writes.
 
+mod client;
+mod release;
+
 use super::board::{Board, TIMEOUT, WANTS, write_armv7_header, write_script};
 use skep_tests::{CmdOutput, Packages, root, run, run_with_timeout, skep};
 use std::fs;
