@@ -13,6 +13,7 @@ mod release;
 mod system;
 #[cfg(test)]
 mod tests;
+mod version;
 
 use crate::args::command::{Arity, Command, Invocation};
 use crate::output::draft::Draft;
@@ -113,6 +114,8 @@ fn make(options: &Options) -> CliResult<Card> {
     // Everything that can be checked is checked before the slow unpacking.
     let provision = Provision::list(&options.provision)?;
     let bundles = super::board_check::check(&options.provision)?;
+    let files = provision.entries.iter().map(|entry| entry.source.as_path());
+    let needs = version::needs(&options.provision, files)?;
     let named_release = options.release.as_deref().map(Release::open).transpose()?;
     check_output(output, options, &provision)?;
     check_output(&manifest_path, options, &provision)?;
@@ -127,7 +130,7 @@ fn make(options: &Options) -> CliResult<Card> {
         Some(release) => release,
         None => Release::find(system.arch, &options.release_dirs, &options.binary)?,
     };
-    release.check_arch(system.arch)?;
+    release.check(system.arch, &needs)?;
     let cmdline = new_cmdline(&fat, system.arch).with_path(from)?;
     check_space(&fat, &provision, &release).with_path(from)?;
     provision.copy_to(&fat)?;

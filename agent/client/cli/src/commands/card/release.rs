@@ -1,7 +1,8 @@
 //! Chooses the release archive that a card installs, or makes one from this program.
 
 use super::WithPath;
-use crate::output::exit::{CliResult, Exit};
+use super::version::{self, Need, Version};
+use crate::output::exit::{self, CliResult, Exit};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use skep_images::release::{ARCHIVE_BYTES_MAX, Arch, extract_binary};
@@ -10,7 +11,6 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
-const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 macro_rules! from_cross {
     ($directory:literal, $source:literal, $name:literal) => {
@@ -38,16 +38,19 @@ pub(super) struct Release {
     pub(super) source: PathBuf,
     pub(super) archive: Vec<u8>,
     arch: Arch,
+    version: Option<Version>,
 }
 
 impl Release {
     pub(super) fn open(path: &Path) -> CliResult<Self> {
         let archive = read(path)?;
-        let arch = check_archive(&archive)
+        let mut binary = Vec::new();
+        let arch = check_archive(&archive, &mut binary)
             .map_err(|e| format!("{e}; use an intact skep_VERSION_ARCH.tar.gz"));
         Ok(Self {
             source: path.to_owned(),
             arch: arch.with_path(path)?,
+            version: Version::of_archive(&archive, &binary),
             archive,
         })
     }
@@ -55,7 +58,7 @@ impl Release {
     /// Takes this version's archive for `arch` from the first of `dirs` that has it, or else packs
     /// `binary`.
     pub(super) fn find(arch: Arch, dirs: &[PathBuf], binary: &Path) -> CliResult<Self> {
-        let top = format!("skep_{VERSION}_{arch}");
+        let top = format!("skep_{}_{arch}", version::OWN);
         let name = format!("{top}.tar.gz");
         let mut paths = dirs.iter().map(|dir| dir.join(&name));
         if let Some(path) = paths.find(|path| path.exists()) {
@@ -78,10 +81,34 @@ impl Release {
             source: binary.to_owned(),
             archive: pack(&top, &program)?,
             arch,
+            version: Some(Version::own()),
         })
     }
 
-    pub(super) fn check_arch(&self, arch: Arch) -> CliResult {
+    /// Fails unless this skep runs on `arch` and reads all of `needs`. Every archive passes here,
+    /// however it was chosen.
+    pub(super) fn check(&self, arch: Arch, needs: &[Need]) -> CliResult {
+        self.check_arch(arch)?;
+        // Somebody's own build may well work, and nothing here shows that it does not.
+        let Some(found) = self.version else {
+            exit::warn(&format!(
+                "WARNING: {} names no version of skep, so it may not read the card's settings.",
+                self.source.display()
+            ));
+            return Ok(());
+        };
+        let Some(need) = needs.iter().find(|need| need.since > found) else {
+            return Ok(());
+        };
+        Err(format!(
+            "its skep {found} cannot read {}: use the archive of skep {}",
+            need.what,
+            version::OWN
+        ))
+        .with_path(&self.source)
+    }
+
+    fn check_arch(&self, arch: Arch) -> CliResult {
         if self.arch == arch {
             return Ok(());
         }
@@ -105,9 +132,10 @@ fn read(path: &Path) -> CliResult<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Checks that a board can unpack and install an archive. Returns its binary's architecture.
-fn check_archive(archive: &[u8]) -> Result<Arch, String> {
-    let contents = extract_binary(archive, &mut io::sink()).map_err(|e| e.to_string())?;
+/// Checks that a board can unpack and install an archive. Copies its binary, and returns that
+/// binary's architecture.
+fn check_archive(archive: &[u8], binary: &mut Vec<u8>) -> Result<Arch, String> {
+    let contents = extract_binary(archive, binary).map_err(|e| e.to_string())?;
     if !archive.starts_with(GZIP_MAGIC) {
         return Err("it is not compressed with gzip".into());
     }

@@ -5,6 +5,7 @@
 mod boot;
 mod image;
 mod refusals;
+mod versions;
 
 use super::{Card, Options, make};
 use crate::output::exit::CliResult;
