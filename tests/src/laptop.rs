@@ -1,7 +1,7 @@
 //! A computer on the nodes' LAN that runs no agent, and reaches the swarm with access keys.
 
 use crate::{Background, CmdOutput, Lan, Node, run, skep, until};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 
@@ -24,7 +24,12 @@ impl Laptop {
 
     /// Returns skep's client for `fleet`, with the words of `line` as its arguments.
     pub fn command(&self, fleet: &str, line: &str) -> Command {
-        let mut command = self.node.in_netns(&[&skep().to_string_lossy()]);
+        self.command_of(&skep(), fleet, line)
+    }
+
+    /// Like `command`, with another version's `binary`.
+    pub fn command_of(&self, binary: &Path, fleet: &str, line: &str) -> Command {
+        let mut command = self.node.in_netns(&[&binary.to_string_lossy()]);
         command
             .args(line.split_whitespace())
             .current_dir(self.node.dir());

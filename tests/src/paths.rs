@@ -65,22 +65,28 @@ pub fn skep_next() -> PathBuf {
     path.expect("SKEP_NEXT_BIN names no binary: tests/run makes one, or cargo build -p skep --features next")
 }
 
-/// The binary of the release 0.1.0: `SKEP_RELEASED_BIN`.
+/// Returns the released binary that a variable of `tests/compat/released/commits.txt` names.
 ///
 /// # Panics
-/// When the variable is not set.
-pub fn skep_released() -> PathBuf {
-    let path = env::var_os("SKEP_RELEASED_BIN").map(PathBuf::from);
-    path.expect("SKEP_RELEASED_BIN is not set: run this test with `tests/run upgrade`")
+/// If the variable is not set.
+pub fn released_binary(variable: &str) -> PathBuf {
+    let path = env::var_os(variable).map(PathBuf::from);
+    path.unwrap_or_else(|| panic!("{variable} is not set: run this test with `tests/run upgrade`"))
 }
 
-/// The binary of the release 0.2.0: `SKEP_RELEASED_0_2_BIN`.
-///
-/// # Panics
-/// When the variable is not set.
+/// The binary of 0.1.0.
+pub fn skep_released() -> PathBuf {
+    released_binary("SKEP_RELEASED_BIN")
+}
+
+/// The binary of 0.2.0, commit 20588be.
 pub fn skep_released_0_2() -> PathBuf {
-    let path = env::var_os("SKEP_RELEASED_0_2_BIN").map(PathBuf::from);
-    path.expect("SKEP_RELEASED_0_2_BIN is not set: run this test with `tests/run upgrade`")
+    released_binary("SKEP_RELEASED_0_2_BIN")
+}
+
+/// The binary of commit 45b3a276, which also prints 0.2.0.
+pub fn skep_released_45b3a276() -> PathBuf {
+    released_binary("SKEP_RELEASED_45B3A276_BIN")
 }
 
 /// The real docker client, the first in PATH.

@@ -12,7 +12,7 @@ const CARD: &str = "skep card --from system.img --provision dir -o card.img";
 const NO_SYSTEM: &str = "system.img: No such file";
 
 /// Builds the least that passes for a 32-bit Raspberry Pi OS.
-const ARMHF_SYSTEM: &str = r"
+pub(crate) const ARMHF_SYSTEM: &str = r"
 mkdir -p root/etc root/usr/bin root/usr/lib/systemd/system-generators
 ln -s usr/bin usr/lib root
 : >root/usr/lib/systemd/system-generators/systemd-run-generator

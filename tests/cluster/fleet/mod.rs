@@ -1,6 +1,6 @@
 //! Tests of fleets that form from the directories of `skep fleet init`, with no command typed.
 
-mod checks;
+pub(crate) mod checks;
 mod discovery;
 mod first_boot;
 mod releases;

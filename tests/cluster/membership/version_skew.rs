@@ -152,8 +152,8 @@ fn containers(cluster: &Cluster) -> Vec<String> {
     outputs.map(|output| output.ok().to_owned()).collect()
 }
 
-struct StopOnDrop<'a> {
-    stop: &'a AtomicBool,
+pub(super) struct StopOnDrop<'a> {
+    pub(super) stop: &'a AtomicBool,
 }
 
 impl Drop for StopOnDrop<'_> {

@@ -1,12 +1,16 @@
 //! Clusters that a released binary started, upgraded to the current binary.
 
+mod cards;
+mod replicated;
+
 use super::limits::{small_manager, template_bomb};
 use super::self_upgrade::{agent_binary, assert_has, marked, program, release, runs, upgrade};
 use super::version_skew::assert_available_during;
 use crate::compat::fleet::released_fleet;
 use crate::fleet::wait_for_nodes;
 use skep_tests::{
-    Client, Cluster, Lan, Node, skep, skep_released, skep_released_0_2, until, within,
+    Client, Cluster, Lan, Node, skep, skep_released, skep_released_0_2, skep_released_45b3a276,
+    until, within,
 };
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -136,6 +140,12 @@ fn a_cluster_of_0_2_0_upgrades_in_place_and_survives_a_power_cut() {
     upgrade_in_place(&skep_released_0_2());
 }
 
+#[test]
+#[ignore = "needs the binary of 45b3a276: tests/run upgrade"]
+fn a_cluster_of_45b3a276_upgrades_in_place_and_survives_a_power_cut() {
+    upgrade_in_place(&skep_released_45b3a276());
+}
+
 /// Starts a task on the worker whose file `/backends` lists the port of each task of `web`.
 fn start_reader(cluster: &Cluster) {
     let template = br#"{{range service "web"}}{{.Port}} {{end}}"#;
@@ -237,10 +247,8 @@ fn a_swarm_of_0_2_0_falls_back_from_a_broken_binary() {
 }
 
 /// A binary on trial must leave nothing on disk that its predecessor cannot read.
-#[test]
-#[ignore = "needs the binary of 0.2.0: tests/run upgrade"]
-fn a_manager_of_0_2_0_reads_what_the_current_binary_wrote_on_trial() {
-    let mut cluster = Cluster::start_with_binary(Lan::new(), &skep_released_0_2(), 1, 0);
+fn reads_what_was_written_on_trial(released: &Path) {
+    let mut cluster = Cluster::start_with_binary(Lan::new(), released, 1, 0);
     let node = &mut cluster[0];
     node.load("web1");
     let archive = release(node, "current", &marked("current"));
@@ -265,13 +273,24 @@ fn a_manager_of_0_2_0_reads_what_the_current_binary_wrote_on_trial() {
     wait_for_page(node);
 
     node.reboot();
-    let released = skep_released_0_2().canonicalize().unwrap();
-    assert_eq!(agent_binary(node), released);
+    assert_eq!(agent_binary(node), released.canonicalize().unwrap());
     assert_has(&upgrade(node, &[]).out, "n0: failed: the node lost power");
     wait_for_page(node);
     let token = node.skep(&["swarm", "join-token", "worker"]);
     assert_has(token.ok(), "7 more nodes");
     assert!(!node.log().contains("damaged"), "{}", node.log());
+}
+
+#[test]
+#[ignore = "needs the binary of 0.2.0: tests/run upgrade"]
+fn a_manager_of_0_2_0_reads_what_the_current_binary_wrote_on_trial() {
+    reads_what_was_written_on_trial(&skep_released_0_2());
+}
+
+#[test]
+#[ignore = "needs the binary of 45b3a276: tests/run upgrade"]
+fn a_manager_of_45b3a276_reads_what_the_current_binary_wrote_on_trial() {
+    reads_what_was_written_on_trial(&skep_released_45b3a276());
 }
 
 /// Cards are flashed long before they boot, and spare ones wait in a drawer.
