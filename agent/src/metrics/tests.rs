@@ -103,3 +103,17 @@ fn the_manual_has_the_reference() {
     );
     skep_compat::check_reference("metrics.md", &text);
 }
+
+/// `metrics.txt` has only what a healthy node in a test shows: no sensor and no condition.
+#[test]
+fn released_metric_families_remain() {
+    let mut names = Vec::new();
+    let page = page::to_classic(&page(true));
+    for sample in page.lines().filter(|line| !line.starts_with('#')) {
+        let (name, rest) = sample.split_once(['{', ' ']).unwrap();
+        let labels = rest.split("\",").filter_map(|pair| pair.split_once("=\""));
+        names.extend(labels.map(|(label, _)| format!("{name} {label}")));
+        names.push(name.to_owned());
+    }
+    skep_compat::names("metric-families", names);
+}

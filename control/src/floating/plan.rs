@@ -124,3 +124,11 @@ impl Plan {
         all
     }
 }
+
+#[cfg(test)]
+mod compat {
+    #[test]
+    fn reads_format_1() {
+        skep_compat::json::<super::Plan>("floating-plan");
+    }
+}

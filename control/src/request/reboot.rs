@@ -75,3 +75,11 @@ pub(crate) fn evaluate(
         reply: RequestReply::Done.into(),
     })
 }
+
+#[cfg(test)]
+mod compat {
+    #[test]
+    fn reads_format_1() {
+        skep_compat::json::<super::Reboots>("reboots");
+    }
+}

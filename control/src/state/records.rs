@@ -418,3 +418,17 @@ pub(crate) mod tests {
         assert_eq!(JOIN_LEDGER.key("worker").as_str(), "join-token.worker");
     }
 }
+
+#[cfg(test)]
+mod compat {
+    #[test]
+    fn reads_format_1() {
+        skep_compat::json::<crate::model::access_key::AccessKey>("access-key");
+        skep_compat::json::<crate::model::access_key::CaLineage>("ca-lineage");
+        skep_compat::json::<crate::model::alerts::AlertSettings>("alert-settings");
+        skep_compat::json::<crate::model::alerts::Ledger>("alert-ledger");
+        skep_compat::json::<crate::model::health::AutomaticRollback>("automatic-rollback");
+        skep_compat::json::<crate::model::HostPath>("host-path");
+        skep_compat::json::<crate::model::replication::ReplicatedVolume>("replicated-volume");
+    }
+}

@@ -136,3 +136,11 @@ mod tests {
         assert_eq!(record.to_bytes().unwrap(), stored.as_bytes());
     }
 }
+
+#[cfg(test)]
+mod compat {
+    #[test]
+    fn reads_format_1() {
+        skep_compat::json::<super::VolumeRecord>("local-volume");
+    }
+}

@@ -187,3 +187,11 @@ mod tests {
         assert_eq!(AnyMessage::read(&bytes), Ok(message));
     }
 }
+
+#[cfg(test)]
+mod compat {
+    #[test]
+    fn reads_format_1() {
+        skep_compat::postcard::<super::AnyStream>("stream-kind");
+    }
+}

@@ -232,3 +232,12 @@ impl<'a> Wire<'a> {
         })
     }
 }
+
+#[cfg(test)]
+mod compat {
+    #[test]
+    fn reads_version_1() {
+        skep_compat::postcard::<super::Request>("round-request");
+        skep_compat::postcard::<super::Reply>("round-reply");
+    }
+}

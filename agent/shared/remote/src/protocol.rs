@@ -140,3 +140,11 @@ impl ClientCertVerifier for KeyPossession {
 
     verify_signatures!();
 }
+
+#[cfg(test)]
+mod compat {
+    #[test]
+    fn reads_version_1() {
+        skep_compat::json::<super::Greeting>("access-greeting");
+    }
+}

@@ -266,3 +266,11 @@ impl Search<'_> {
         }
     }
 }
+
+#[cfg(test)]
+mod compat {
+    #[test]
+    fn reads_version_1() {
+        skep_compat::json::<super::Memory>("access-memory");
+    }
+}

@@ -273,3 +273,11 @@ impl ImageSharing {
         is_usable.then(|| format!("{tag}@{}", latest.descriptor.digest))
     }
 }
+
+#[cfg(test)]
+mod compat {
+    #[test]
+    fn reads_format_1() {
+        skep_compat::json::<super::LatestLoad>("image-latest-load");
+    }
+}

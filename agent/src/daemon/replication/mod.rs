@@ -289,3 +289,11 @@ fn millis(duration: Duration) -> u64 {
 fn synced_at(instant: Instant) -> Synced {
     Synced::ago(clock::monotonic(), millis(instant.elapsed()))
 }
+
+#[cfg(test)]
+mod compat {
+    #[test]
+    fn reads_format_1() {
+        skep_compat::json::<super::Orders>("replication-orders");
+    }
+}

@@ -353,3 +353,11 @@ fn list(files: &Inode, top: &Path) -> io::Result<Entries> {
     }
     Ok(entries)
 }
+
+#[cfg(test)]
+mod compat {
+    #[test]
+    fn reads_format_1() {
+        skep_compat::json::<super::Ledger>("project-ledger");
+    }
+}
