@@ -3,6 +3,7 @@
 use crate::fleet::checks::ARMHF_SYSTEM;
 use skep_tests::{CmdOutput, Fleet, released_binary, run_with_timeout, sample, skep};
 use std::fs;
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
@@ -10,19 +11,22 @@ use std::time::Duration;
 const TIMEOUT: Duration = Duration::from_secs(300);
 /// The image's FAT partition is tiny, so this follows when the archive was accepted.
 const ACCEPTED: &str = "its FAT partition is too small";
-/// Makes the system one for this machine, and a directory for each thing that 20588be cannot read.
-const DIRECTORIES: &str = r#"
+/// Makes a provisioning directory for each thing that 20588be cannot read.
+const PREPARE: &str = r#"
     "$0" fleet init fleet; cp -r fleet/founder fleet/member .
     cp -r member bip; echo 'bip = "172.30.0.1/24"' >>bip/skep.toml
     cp -r founder keyless; sed -i /^admin-key/d keyless/skep.toml
+    cp -r member rescue; cp "$BACKUP" rescue/swarm.backup; echo open sesame >rescue/backup-passphrase
     cp -r keyless compose
     printf 'x-skep-compose: true\nservices: {web: {image: "web:1"}}\n' >compose.yaml
     "$0" bundle create compose.yaml -o compose/shop.skep --from "$FROM""#;
+const DIRECTORIES: [&str; 6] = ["member", "keyless", "founder", "bip", "rescue", "compose"];
 
 fn sh(dir: &Fleet, script: &str) -> CmdOutput {
     let mut shell = Command::new("sh");
     shell.args(["-ec", script]).arg(skep());
     shell.env("SKEP_CONFIG", dir.path("config"));
+    shell.env("BACKUP", skep_compat::path("format1/swarm.backup"));
     let image = format!("docker-archive:{}", sample("web1").display());
     run_with_timeout(TIMEOUT, shell.env("FROM", image).current_dir(dir.path("")))
 }
@@ -39,14 +43,14 @@ fn each_released_binary_prints_its_listed_version() {
 }
 
 /// Packs `binary` under a name that says nothing, and checks which directories it is refused for.
-fn check(binary: &std::path::Path, refused: &[&str]) {
+fn check(binary: &Path, refused: &[&str]) {
     let dir = Fleet::prepare();
     let system = ARMHF_SYSTEM.replace("\nmke2fs", "\ncp /bin/sh root/usr/bin/sh\nmke2fs");
-    sh(&dir, &format!("{system}{DIRECTORIES}")).ok();
+    sh(&dir, &format!("{system}{PREPARE}")).ok();
     let pack = "touch top/install; tar -I 'gzip -1' -cf archive.tar.gz top";
     let binary = binary.display();
     sh(&dir, &format!("install -D {binary} top/bin/skep; {pack}")).ok();
-    for name in ["member", "keyless", "founder", "bip", "compose"] {
+    for name in DIRECTORIES {
         let flags = "--from system.img --release archive.tar.gz -o card.img";
         let output = sh(&dir, &format!("$0 card {flags} --provision {name}"));
         assert!(!output.err.contains("names no version"), "{output}");
@@ -60,14 +64,13 @@ fn check(binary: &std::path::Path, refused: &[&str]) {
 #[test]
 #[ignore = "needs the binary of 0.1.0: tests/run upgrade"]
 fn no_card_gets_0_1_0() {
-    let all = ["member", "keyless", "founder", "bip", "compose"];
-    check(&skep_tests::skep_released(), &all);
+    check(&skep_tests::skep_released(), &DIRECTORIES);
 }
 
 #[test]
 #[ignore = "needs the binary of 0.2.0: tests/run upgrade"]
 fn a_card_gets_0_2_0_only_with_settings_of_that_time() {
-    let later = ["founder", "bip", "compose"];
+    let later = ["founder", "bip", "rescue", "compose"];
     check(&skep_tests::skep_released_0_2(), &later);
 }
 
