@@ -19,7 +19,8 @@ pub(super) fn unpack(from: &Path, output: &File, to: &Path) -> CliResult {
         return Err(Exit::failure("this is a zip file: unzip it first")).with_path(from);
     }
     let mut input = skep_images::decompress(input).with_path(from)?;
-    let (mut block, zeros) = (Vec::with_capacity(BLOCK_BYTES), vec![0; BLOCK_BYTES]);
+    let mut block = Vec::with_capacity(BLOCK_BYTES);
+    let zeros = vec![0; BLOCK_BYTES];
     let mut size = 0;
     loop {
         block.clear();

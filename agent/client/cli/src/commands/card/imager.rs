@@ -102,7 +102,9 @@ pub(super) fn manifest(
     let url = crate::sys::url_path(&path);
     let url = percent_encode(&url, ESCAPED_IN_URL);
     let today = super::now();
-    let (year, month, day) = (today.year(), today.month(), today.day());
+    let year = today.year();
+    let month = today.month();
+    let day = today.day();
     let manifest = Manifest {
         imager: Imager {
             devices: [Device {

@@ -96,8 +96,10 @@ fn run(inv: &Invocation) -> CliResult {
              the same ssh host keys.",
         );
     }
-    let (output, size) = (options.output.display(), human_size(card.size as f64));
-    let (release, arch) = (card.release.display(), card.system.arch);
+    let output = options.output.display();
+    let size = human_size(card.size as f64);
+    let release = card.release.display();
+    let arch = card.system.arch;
     exit::print_line(&format!("{output}: {size}, installs {release} ({arch})"))?;
     let advice = match card.system.init_format {
         InitFormat::None => "Raspberry Pi Imager can write this system, but has no settings for it",

@@ -76,7 +76,8 @@ pub(super) fn read(image: &Rc<File>) -> io::Result<Vec<Partition>> {
 /// Returns the first sector and the number of sectors of each partition.
 fn gpt_extents(image: &File) -> io::Result<Vec<(u64, u64)>> {
     let header = read_bytes(image, SECTOR_BYTES, SECTOR_BYTES)?;
-    let (count, entry_bytes) = (number(&header[80..84]), number(&header[84..88]));
+    let count = number(&header[80..84]);
+    let entry_bytes = number(&header[84..88]);
     if !header.starts_with(b"EFI PART")
         || entry_bytes < GPT_ENTRY_BYTES_MIN
         || count * entry_bytes > GPT_ENTRIES_BYTES_MAX
@@ -89,7 +90,8 @@ fn gpt_extents(image: &File) -> io::Result<Vec<(u64, u64)>> {
         .chunks(entry_bytes as usize)
         .filter(|entry| entry[..16] != [0; 16]);
     let extent = |entry: &[u8]| {
-        let (first, last) = (number(&entry[32..40]), number(&entry[40..48]));
+        let first = number(&entry[32..40]);
+        let last = number(&entry[40..48]);
         (first, last.saturating_add(1).saturating_sub(first))
     };
     Ok(used.map(extent).collect())

@@ -31,7 +31,7 @@ impl System {
     /// `has_user_data` tells whether the FAT partition has cloud-init's `user-data`.
     pub(super) fn read(partitions: &[Partition], has_user_data: bool) -> CliResult<Self> {
         let root = Root::find(partitions)?;
-        let data = root.0.read_dir("/var/lib/skep");
+        let data = root.ext4.read_dir("/var/lib/skep");
         // Every directory has `.` and `..`.
         if data.is_ok_and(|mut entries| entries.nth(2).is_some()) {
             return Err(Exit::failure(
@@ -91,7 +91,9 @@ fn check_boot_mount(fstab: &str) -> CliResult {
     }
 }
 
-struct Root(Ext4);
+struct Root {
+    ext4: Ext4,
+}
 
 impl Root {
     fn find(partitions: &[Partition]) -> CliResult<Self> {
@@ -101,7 +103,7 @@ impl Root {
             if partition.read_at(&mut magic, EXT_MAGIC_OFFSET).is_err() || magic != EXT_MAGIC {
                 continue;
             }
-            match Ext4::load(Box::new(partition.clone())).map(Self) {
+            match Ext4::load(Box::new(partition.clone())).map(|ext4| Self { ext4 }) {
                 Ok(root) if root.has("/etc/fstab") => return Ok(root),
                 Ok(_) => {}
                 Err(e) => problem = format!("its ext4 partition cannot be read: {e}"),
@@ -111,12 +113,12 @@ impl Root {
     }
 
     fn has(&self, path: &str) -> bool {
-        self.0.exists(path).unwrap_or(false)
+        self.ext4.exists(path).unwrap_or(false)
     }
 
     fn head(&self, path: &str, limit: u64) -> CliResult<Vec<u8>> {
         let failure = |e: &dyn Error| Exit::failure(format!("cannot read its {path}: {e}"));
-        let file = self.0.open(path).map_err(|e| failure(&e))?;
+        let file = self.ext4.open(path).map_err(|e| failure(&e))?;
         let mut bytes = Vec::new();
         let read = file.take(limit).read_to_end(&mut bytes);
         read.map_err(|e| failure(&e))?;

@@ -25,7 +25,8 @@ fn manifest(shop: &Workshop, name: &str) -> Value {
 fn only_the_fat_partition_changes_and_other_tools_read_it() {
     for (label, fat_bits, from) in [("dos", 32, "in.img.xz"), ("gpt", 16, "in.img")] {
         let mut shop = Workshop::new("arm64");
-        (shop.label, shop.fat_bits) = (label, fat_bits);
+        shop.label = label;
+        shop.fat_bits = fat_bits;
         let bundle: Vec<u8> = (0..300_001_u32).map(|n| (n % 251) as u8).collect();
         shop.put("provision/A shop's bundle, größer.skep", bundle);
         shop.put("provision/keys/deeper/.empty", "");
@@ -40,9 +41,11 @@ fn only_the_fat_partition_changes_and_other_tools_read_it() {
         shop.make(|options| options.from = shop.path(from)).unwrap();
 
         assert!(shop.read(from) == input, "the input changed");
-        let (before, after) = (shop.read("in.img"), shop.read("out/card.img"));
+        let before = shop.read("in.img");
+        let after = shop.read("out/card.img");
         let fat = shop.fat_range();
-        let (start, end) = (fat.start as usize, fat.end as usize);
+        let start = fat.start as usize;
+        let end = fat.end as usize;
         assert!(before[..start] == after[..start] && before[end..] == after[end..]);
         shop.extract("got");
         shop.sh("diff -r provision got/skep

@@ -45,7 +45,8 @@ fn elf(arch: &str) -> Vec<u8> {
     };
     let mut head = vec![0; 64];
     head[..6].copy_from_slice(&[0x7f, b'E', b'L', b'F', class, 1]);
-    (head[18], head[37]) = (machine, float_flag);
+    head[18] = machine;
+    head[37] = float_flag;
     head
 }
 
@@ -116,7 +117,8 @@ impl Workshop {
     /// Builds `in.img`.
     fn build(&self) -> &Self {
         let Range { start, end } = self.fat_range();
-        let (fat_sectors, root_sectors) = ((end - start) / 512, ROOT_BYTES / 512);
+        let fat_sectors = (end - start) / 512;
+        let root_sectors = ROOT_BYTES / 512;
         let (number, kind) = match self.label {
             "gpt" => (15, "U"),
             _ => (1, "c"),
