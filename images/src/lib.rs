@@ -6,9 +6,8 @@
 //! | `oci/` | names, documents, and the `-c` instructions of an import or commit; no I/O |
 //! | `compression`, `limits` | decompression and input size limits |
 //! | `pipeline` | reads a stream on one thread and consumes it on another |
-//! | `tar_reader`, `chunker` | read a tar with bounded memory; cut a stream into chunks |
+//! | `tar_limits`, `chunker` | read a tar within limits; cut a stream into chunks |
 //! | `oci_layout` | turns an OCI layout directory into an archive |
-//! | `writeback` | bounds the dirty data of bulk writes |
 //! | `staging/` | stores an arriving tar so that unpacking writes nothing twice |
 //! | `unpack/` | extracts an untrusted tar into a directory, for a layer or for `cp` |
 //! | `archive/` | load, save, import and commit |
@@ -51,11 +50,9 @@ mod staging;
 #[cfg(target_os = "linux")]
 mod store;
 mod sys;
-mod tar_reader;
+mod tar_limits;
 #[cfg(target_os = "linux")]
 mod unpack;
-#[cfg(target_os = "linux")]
-mod writeback;
 
 #[cfg(target_os = "linux")]
 pub use chunked::{
@@ -77,14 +74,14 @@ pub use oci_layout::OciLayout;
 pub use skep_http::{HttpStream, http_stream};
 pub use skep_text_file::read_text;
 #[cfg(target_os = "linux")]
+pub use skep_tree::Writeback;
+#[cfg(target_os = "linux")]
 pub use store::{
     Blob, Damage, DiskUsage, Distribution, Hold, Image, ImageSummary, ImageUse, ImportOptions,
     InUse, LayerStep, LoadProgress, LoadedImage, PinnedBlob, PruneReport, Removed, Store, Verified,
 };
 #[cfg(target_os = "linux")]
 pub use unpack::extract;
-#[cfg(target_os = "linux")]
-pub use writeback::Writeback;
 
 #[cfg(test)]
 mod tests;

@@ -8,12 +8,15 @@ pub(crate) struct Limits {
     pub(crate) layer_entries_max: u64,
     /// Total bytes of file data that one layer may unpack to.
     pub(crate) layer_bytes_max: u64,
+    /// Total bytes of the holes in one layer, which take neither space nor time. With a user ID near
+    /// the maximum, `/var/log/lastlog` has over 1 TiB.
+    pub(crate) layer_holes_max: u64,
     /// Maximum decompression ratio, enforced once the output exceeds `expansion_free_bytes`. Real
     /// layers stay under 20. A gzip bomb reaches 1,000, and a zstd bomb far more.
     pub(crate) expansion_max: u64,
     /// Bytes that any stream may decompress to regardless of its ratio, because small layers of
     /// zeros (such as a preallocated database) are legitimate. Also limits the total size of the
-    /// holes in its sparse files.
+    /// holes in an outer archive.
     pub(crate) expansion_free_bytes: u64,
     /// Entries in the outer archive. Real ones have a few per layer.
     pub(crate) archive_entries_max: u64,
@@ -26,6 +29,7 @@ impl Default for Limits {
         Self {
             layer_entries_max: 2_000_000,
             layer_bytes_max: 64 << 30,
+            layer_holes_max: 4 << 40,
             expansion_max: 200,
             expansion_free_bytes: 512 << 20,
             archive_entries_max: 20_000,
@@ -33,10 +37,6 @@ impl Default for Limits {
         }
     }
 }
-
-/// Maximum bytes of tar headers (long names, PAX records) before one entry. Go limits each such
-/// record to 1 MiB, and an entry may have three.
-pub(crate) const HEADER_BYTES_MAX: u64 = 4 << 20;
 
 /// Maximum number of path components of an entry. overlayfs, `rm -r` and this crate use one file
 /// descriptor per level to walk a tree, and a process is often limited to 1,024.

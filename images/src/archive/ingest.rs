@@ -6,8 +6,9 @@ use crate::compression::Decoder;
 use crate::error::{Error, Result};
 use crate::oci::digest::Digest;
 use crate::store::{Lease, StoreInner, StoredBlob};
-use crate::tar_reader::{TarLimits, drain, for_each_entry};
+use crate::tar_limits::{TarLimits, for_each_entry};
 use crate::unpack::safe_root::normalize_name;
+use skep_tree::{Kind, Member};
 use std::{collections::BTreeMap, io::Read};
 
 /// Maximum number of links followed to find one file. Archives of old Docker versions never chain
@@ -56,44 +57,42 @@ pub(crate) fn from_stream(
 ) -> Result<ArchiveContents> {
     let mut contents = ArchiveContents::default();
     let mut bytes = Decoder::for_archive(reader, inner.limits)?;
-    let bounds = TarLimits {
-        entries_max: inner.limits.archive_entries_max,
-        bytes_max: inner.limits.archive_bytes_max,
-        holes_max: inner.limits.expansion_free_bytes,
-    };
-    for_each_entry(&mut bytes, &bounds, &mut |member, body| {
-        let kind = member.kind;
-        if kind.is_pax_global_extensions() || kind.is_dir() {
-            return normalize_name(&member.name).map(|_| ());
-        }
-        let path = normalize_path(&member.name)?;
-        if kind.is_file() || kind.is_contiguous() || kind.is_gnu_sparse() {
-            let expected = claimed_digest(&path)?;
-            // An existing blob is only verified, so it needs no space.
-            let is_new = expected.is_none_or(|digest| inner.blobs.size(&digest).is_none());
-            if is_new && !inner.has_space(member.size) {
-                inner.ensure_space(member.size, 0)?;
+    let bounds = TarLimits::of_archive(inner.limits);
+    for_each_entry(
+        &mut bytes,
+        &bounds,
+        &mut |Member { entry, body, .. }| {
+            if entry.kind == Kind::Directory {
+                return normalize_name(&entry.path).map(|_| ());
             }
-            let stored = lease.write(body, expected)?;
-            contents.links.remove(&path);
-            contents.files.insert(path, stored);
-        } else if kind.is_symlink() || kind.is_hard_link() {
-            let from_root = kind.is_hard_link() || member.link.starts_with(b"/");
-            let dir = path.rsplit_once('/').map_or("", |(dir, _)| dir);
-            let dir = if from_root { "" } else { dir };
-            let target = [dir.as_bytes(), b"/", &member.link].concat();
-            let target = normalize_path(&target).map_err(|e| e.within("its link"))?;
-            contents.files.remove(&path);
-            contents.links.insert(path, target);
-        } else {
-            return Err(Error::invalid(format!(
-                "an image archive may hold only files, directories and links, not type {}",
-                kind.as_byte()
-            )));
-        }
-        Ok(())
-    })?;
-    drain(&mut bytes)?;
+            let path = normalize_path(&entry.path)?;
+            if entry.kind == Kind::File {
+                let expected = claimed_digest(&path)?;
+                // An existing blob is only verified, so it needs no space.
+                let is_new = expected.is_none_or(|digest| inner.blobs.size(&digest).is_none());
+                if is_new && !inner.has_space(entry.size) {
+                    inner.ensure_space(entry.size, 0)?;
+                }
+                let stored = lease.write(body, expected)?;
+                contents.links.remove(&path);
+                contents.files.insert(path, stored);
+            } else if matches!(entry.kind, Kind::Symlink | Kind::HardLink) {
+                let from_root = entry.kind == Kind::HardLink || entry.link.starts_with(b"/");
+                let dir = path.rsplit_once('/').map_or("", |(dir, _)| dir);
+                let dir = if from_root { "" } else { dir };
+                let target = [dir.as_bytes(), b"/", &entry.link].concat();
+                let target = normalize_path(&target).map_err(|e| e.within("its link"))?;
+                contents.files.remove(&path);
+                contents.links.insert(path, target);
+            } else {
+                return Err(Error::invalid(format!(
+                    "an image archive may hold only files, directories and links, not type {}",
+                    entry.kind.flag().unwrap_or_default()
+                )));
+            }
+            Ok(())
+        },
+    )?;
     Ok(contents)
 }
 

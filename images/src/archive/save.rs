@@ -11,8 +11,8 @@ use crate::oci::manifest::{
 use crate::oci::platform::Platform;
 use crate::oci::reference::Reference;
 use crate::store::{Blob, BlobStore, Image, Lease, Store, StoreInner, find_image, lock};
-use crate::tar_reader::BLOCK_BYTES;
 use serde::Serialize;
+use skep_tree::BLOCK_BYTES;
 use std::{
     collections::{BTreeMap, BTreeSet},
     io::{self, Read, Write},

@@ -12,7 +12,8 @@ use crate::oci::digest::{Digest, HashingReader};
 use crate::oci::manifest::{Descriptor, Document, INDEX_ENTRIES_MAX};
 use crate::oci::platform::Platform;
 use crate::oci::saved::annotated_name;
-use crate::tar_reader::{BLOCK_BYTES, BlockReader, header_error};
+use crate::tar_limits::header_error;
+use skep_tree::{BLOCK_BYTES, Kind, TarReader};
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::File,
@@ -72,25 +73,21 @@ impl Bundle {
         let mut parser = BundleParser::new(keys);
         let mut entries = Vec::new();
         let mut end = 0;
-        let mut last = String::new();
-        let mut tar = tar::Archive::new(BlockReader::new(file.as_ref()));
-        for entry in tar
-            .entries_with_seek()
-            .map_err(|e| header_error(&e, &last))?
-            // Without raw mode, long names and PAX records would be read into memory with no size
-            // limit.
-            .raw(true)
+        let mut last = None;
+        let mut tar = TarReader::seeking(file.as_ref());
+        while let Some(mut member) = tar
+            .next_member()
+            .map_err(|error| header_error(error, last.as_ref()))?
         {
-            let mut entry = entry.map_err(|e| header_error(&e, &last))?;
-            let size = entry.size();
-            let path = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
+            let size = member.entry.size;
+            let path = String::from_utf8_lossy(&member.entry.path).into_owned();
             let add_context = |e: Error| e.within(format_args!("entry {path:?}"));
-            let from = entry.raw_header_position();
-            let start = entry.raw_file_position();
+            let start = member.data_offset;
             let to = start.saturating_add(size.next_multiple_of(BLOCK_BYTES));
             // Extension records between entries would be lost when an entry is omitted.
-            let kind = entry.header().entry_type();
-            if from != end || !(kind.is_file() || kind.is_dir()) {
+            let has_one_header = start == end + BLOCK_BYTES && !member.body.is_sparse();
+            let kind = member.entry.kind;
+            if !has_one_header || !matches!(kind, Kind::File | Kind::Directory) {
                 return Err(add_context(Error::invalid(
                     "a bundle may contain regular files only",
                 )));
@@ -98,10 +95,10 @@ impl Bundle {
             if to > file_size {
                 return Err(add_context(Error::invalid("unexpected EOF")));
             }
-            let layer = match kind.is_dir() {
+            let layer = match kind == Kind::Directory {
                 true => None,
                 false => match parser
-                    .parse_entry(&path, size, &mut entry)
+                    .parse_entry(&path, size, &mut member.body)
                     .map_err(add_context)?
                 {
                     ParsedEntry::Layer(desc, 0) => Some((desc.digest, true)),
@@ -114,14 +111,14 @@ impl Bundle {
                     ParsedEntry::Metadata | ParsedEntry::Document(..) => None,
                 },
             };
-            end = to;
-            last = format!("{path:?}");
             entries.push(Entry {
                 layer,
-                start: from,
+                start: end,
                 end: to,
                 body: (start, size),
             });
+            end = to;
+            last = Some(member.entry);
         }
         parser.finish()?;
         Ok(Self {

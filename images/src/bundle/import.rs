@@ -11,7 +11,8 @@ use crate::error::{Error, Result};
 use crate::oci::digest::Digest;
 use crate::oci::manifest::Descriptor;
 use crate::store::{Blob, Lease, LoadProgress, LoadedImage, Store, StoreInner};
-use crate::tar_reader::{TarLimits, drain, for_each_entry};
+use crate::tar_limits::{TarLimits, for_each_entry};
+use skep_tree::Member;
 use std::{
     cell::Cell,
     io::{self, Read},
@@ -166,44 +167,43 @@ impl BundleReceiver<'_> {
     ) -> Result<()> {
         let limits = self.inner.limits;
         let mut bytes = Decoder::new(reader, limits)?;
-        let bounds = TarLimits {
-            entries_max: limits.archive_entries_max,
-            bytes_max: limits.archive_bytes_max,
-            holes_max: limits.expansion_free_bytes,
-        };
-        for_each_entry(&mut bytes, &bounds, &mut |member, body| {
-            if member.kind.is_dir() {
-                return Ok(());
-            }
-            if !member.kind.is_file() {
-                return Err(Error::invalid("a bundle may contain regular files only"));
-            }
-            let path = std::str::from_utf8(&member.name)
-                .map_err(|_| Error::invalid("its name is not UTF-8"))?;
-            match self.parser.parse_entry(path, member.size, body)? {
-                ParsedEntry::Metadata => Ok(()),
-                ParsedEntry::Document(digest, bytes) => {
-                    self.lease.write(&mut bytes.as_slice(), Some(digest))?;
-                    Ok(())
+        let bounds = TarLimits::of_archive(limits);
+        for_each_entry(
+            &mut bytes,
+            &bounds,
+            &mut |Member { entry, body, .. }| {
+                if entry.kind == skep_tree::Kind::Directory {
+                    return Ok(());
                 }
-                ParsedEntry::Layer(desc, start) => {
-                    self.store_layer(&desc, Some(start), body, progress)
+                if entry.kind != skep_tree::Kind::File || body.is_sparse() {
+                    return Err(Error::invalid("a bundle may contain regular files only"));
                 }
-                // Apply the delta only if the layer is missing.
-                ParsedEntry::Delta(layer, content)
-                    if self.pin_and_check(layer) || self.pin_and_check(content.digest) =>
-                {
-                    Ok(())
+                let path = std::str::from_utf8(&entry.path)
+                    .map_err(|_| Error::invalid("its name is not UTF-8"))?;
+                match self.parser.parse_entry(path, entry.size, body)? {
+                    ParsedEntry::Metadata => Ok(()),
+                    ParsedEntry::Document(digest, bytes) => {
+                        self.lease.write(&mut bytes.as_slice(), Some(digest))?;
+                        Ok(())
+                    }
+                    ParsedEntry::Layer(desc, start) => {
+                        self.store_layer(&desc, Some(start), body, progress)
+                    }
+                    // Apply the delta only if the layer is missing.
+                    ParsedEntry::Delta(layer, content)
+                        if self.pin_and_check(layer) || self.pin_and_check(content.digest) =>
+                    {
+                        Ok(())
+                    }
+                    ParsedEntry::Delta(_, content) => {
+                        let mut open =
+                            |layer: &Digest| self.open_base_layer(*layer, fetch_layer, progress);
+                        let mut body = DeltaReader::new(body, content.size, limits, &mut open)?;
+                        self.store_layer(&content, None, &mut body, progress)
+                    }
                 }
-                ParsedEntry::Delta(_, content) => {
-                    let mut open =
-                        |layer: &Digest| self.open_base_layer(*layer, fetch_layer, progress);
-                    let mut body = DeltaReader::new(body, content.size, limits, &mut open)?;
-                    self.store_layer(&content, None, &mut body, progress)
-                }
-            }
-        })?;
-        drain(&mut bytes)?;
+            },
+        )?;
         self.parser.finish()?;
         let index = self.lease.write(&mut self.parser.index_bytes()?, None)?;
         self.contents.put("index.json", index);

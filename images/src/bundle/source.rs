@@ -10,6 +10,7 @@ use crate::oci::manifest::{
 };
 use crate::oci::reference::Reference;
 use crate::oci::saved::{DockerManifestEntry, annotated_name, layer_type};
+use skep_tree::{Kind, TarReader};
 use std::{
     collections::BTreeMap,
     fs::File,
@@ -201,27 +202,33 @@ impl Files {
         let mut ranges = BTreeMap::new();
         let mut links = BTreeMap::new();
         io::Seek::rewind(&mut file.as_ref())?;
-        let mut tar = tar::Archive::new(file.as_ref());
-        for entry in tar.entries_with_seek()? {
-            let entry = entry?;
+        let mut tar = TarReader::seeking(file.as_ref());
+        while let Some(member) = tar.next_member()? {
+            let entry = &member.entry;
             if ranges.len() + links.len() == FILES_MAX {
                 return Err(Error::invalid(format!(
                     "it has more than {FILES_MAX} files"
                 )));
             }
-            let name = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
+            let name = String::from_utf8_lossy(&entry.path).into_owned();
             let name = name.strip_prefix("./").unwrap_or(&name).to_owned();
-            match entry.link_name_bytes() {
-                None => {
-                    ranges.insert(name, (entry.raw_file_position(), entry.size()));
-                }
-                Some(link) => {
-                    let link = String::from_utf8_lossy(&link).into_owned();
-                    let target = match entry.header().entry_type().is_symlink() {
-                        true => resolve_symlink(&name, &link),
-                        false => link,
-                    };
+            if member.body.is_sparse() {
+                return Err(Error::invalid(format!(
+                    "{name:?} is stored as a sparse file, but the archive is read with random \
+                     access: extract it, and name its directory"
+                )));
+            }
+            let link = String::from_utf8_lossy(&entry.link).into_owned();
+            match entry.kind {
+                Kind::Symlink => {
+                    let target = resolve_symlink(&name, &link);
                     links.insert(name, target);
+                }
+                Kind::HardLink => {
+                    links.insert(name, link);
+                }
+                _ => {
+                    ranges.insert(name, (member.data_offset, entry.size));
                 }
             }
         }

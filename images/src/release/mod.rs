@@ -8,6 +8,7 @@ use crate::bundle::{PublicKey, Signature};
 use crate::compression::decompress;
 use crate::error::{Error, Result};
 use crate::oci::digest::{Digest, HashingReader};
+use skep_tree::{Kind, Member, TarReader};
 use std::io::{self, Read, Write};
 use std::path::Path;
 
@@ -50,18 +51,20 @@ pub fn extract_binary(archive: impl Read, to: &mut dyn Write) -> Result<Contents
     let mut has_installer = false;
     {
         let unpacked = decompress(&mut packed).map_err(invalid)?;
-        let mut tar = tar::Archive::new(unpacked.take(ARCHIVE_BYTES_MAX));
-        for entry in tar.entries().map_err(invalid)? {
-            let entry = entry.map_err(invalid)?;
-            let path = entry.path().map_err(invalid)?;
+        let mut unpacked = unpacked.take(ARCHIVE_BYTES_MAX);
+        let mut tar = TarReader::new(&mut unpacked);
+        while let Some(Member { entry, body, .. }) = tar.next_member().map_err(invalid)? {
+            let path = entry.os_path();
             let is = |wanted: &str| path.iter().skip(1).eq(Path::new(wanted));
             has_installer |= is(INSTALLER_PATH);
-            if is(BINARY_PATH) && found.is_none() && entry.header().entry_type().is_file() {
-                found = Some(copy_binary(entry, to)?);
+            // The limit on the stream does not cover the holes of a sparse file.
+            let is_file = entry.kind == Kind::File && entry.size <= ARCHIVE_BYTES_MAX;
+            if is(BINARY_PATH) && found.is_none() && is_file {
+                found = Some(copy_binary(body, to)?);
             }
         }
         // Reach the end, where the decoder verifies its checksum.
-        io::copy(&mut tar.into_inner(), &mut io::sink()).map_err(invalid)?;
+        io::copy(&mut unpacked, &mut io::sink()).map_err(invalid)?;
     }
     let missing = || invalid(io::Error::other(format!("it has no */{BINARY_PATH}")));
     let (binary, architecture) = found.ok_or_else(missing)?;

@@ -3,9 +3,8 @@
 //! Invariant: a header is read before any byte after it is placed.
 
 use super::file::StagedFile;
-use crate::tar_reader::BLOCK_BYTES;
+use skep_tree::BLOCK_BYTES;
 use std::{fs::File, io, os::unix::fs::FileExt, path::Path, sync::Arc};
-use tar::Header;
 
 pub(crate) struct Appender {
     file: StagedFile,
@@ -24,7 +23,7 @@ impl Appender {
     pub(crate) fn stored_bytes(path: &Path) -> u64 {
         let file = File::open(path).map(|rest| StagedFile::new(path, rest));
         file.and_then(|file| Self::resume(file, u64::MAX))
-            .map_or(0, |it| it.size)
+            .map_or(0, |appender| appender.size)
     }
 
     fn resume(file: StagedFile, keep_bytes: u64) -> io::Result<Self> {
@@ -78,9 +77,9 @@ impl Appender {
     fn advance(&mut self, count: u64) -> io::Result<()> {
         self.size += count;
         if self.header_end == Some(self.size) {
-            let mut header = Header::new_old();
+            let mut header = [0; BLOCK_BYTES as usize];
             self.file
-                .read_exact_at(header.as_mut_bytes(), self.size - BLOCK_BYTES)?;
+                .read_exact_at(&mut header, self.size - BLOCK_BYTES)?;
             self.header_end = self.file.layout.add_entry(&header, self.size);
         }
         Ok(())

@@ -3,9 +3,9 @@
 //! Invariant: a reader keeps working when the files are moved, or deleted in favour of the layer.
 
 use super::layout::Layout;
-use crate::Writeback;
 use crate::store::{Blob, lock};
 use rustix::fs::{AtFlags, Mode, OFlags};
+use skep_tree::Writeback;
 use std::{
     fs::{self, File},
     io,

@@ -3,9 +3,8 @@
 //! Invariant: bodies are in order, do not overlap, and are bounded in number.
 
 use crate::store::Blob;
-use crate::tar_reader::BLOCK_BYTES;
+use skep_tree::{BLOCK_BYTES, RawHeader};
 use std::io;
-use tar::Header;
 
 /// The smallest body. A smaller file takes a whole block in the layer anyway.
 const BODY_BYTES_MIN: u64 = 4 << 10;
@@ -38,10 +37,11 @@ pub(super) struct Place {
 impl Layout {
     /// Reads the headers of a blob. Anything but a tar has no bodies.
     pub(crate) fn of(blob: &Blob) -> io::Result<Self> {
-        let (mut layout, mut header) = (Self::default(), Header::new_old());
+        let mut layout = Self::default();
+        let mut header = [0; BLOCK_BYTES as usize];
         let mut next = Some(BLOCK_BYTES);
         while let Some(end) = next.filter(|end| *end <= blob.size()) {
-            blob.read_exact_at(header.as_mut_bytes(), end - BLOCK_BYTES)?;
+            blob.read_exact_at(&mut header, end - BLOCK_BYTES)?;
             next = layout.add_entry(&header, end);
         }
         Ok(layout)
@@ -60,18 +60,23 @@ impl Layout {
     }
 
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
-        let numbers = self.0.iter().flat_map(|it| [it.start, it.end - it.start]);
+        let numbers = self
+            .0
+            .iter()
+            .flat_map(|body| [body.start, body.end - body.start]);
         numbers.flat_map(u64::to_be_bytes).collect()
     }
 
     /// Adds the entry whose header ends at `start`. Returns where the next header ends, or `None`
     /// if this is no header.
-    pub(super) fn add_entry(&mut self, header: &Header, start: u64) -> Option<u64> {
-        if header.as_ustar().is_none() && header.as_gnu().is_none() {
-            return None;
-        }
-        let end = start.checked_add(header.entry_size().ok()?)?;
-        if header.entry_type().is_file() {
+    pub(super) fn add_entry(
+        &mut self,
+        header: &[u8; BLOCK_BYTES as usize],
+        start: u64,
+    ) -> Option<u64> {
+        let header = RawHeader::parse(header)?;
+        let end = start.checked_add(header.size)?;
+        if header.is_file {
             self.add(start, end);
         }
         end.checked_next_multiple_of(BLOCK_BYTES)?
@@ -116,8 +121,8 @@ impl Layout {
     }
 
     pub(super) fn locate(&self, at: u64) -> Place {
-        let (body, offset, end) = match self.0.get(self.0.partition_point(|it| it.end <= at)) {
-            Some(it) if it.start <= at => (Some(it.start), at - it.start, it.end),
+        let (body, offset, end) = match self.0.get(self.0.partition_point(|body| body.end <= at)) {
+            Some(body) if body.start <= at => (Some(body.start), at - body.start, body.end),
             Some(next) => (None, next.rest_before - (next.start - at), next.start),
             None => (None, self.rest_bytes(at), u64::MAX),
         };

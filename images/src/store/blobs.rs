@@ -5,7 +5,6 @@
 
 use super::blob::Blob;
 use super::tar_split::{TAR_BYTES_MIN, TarSplitStore, is_placeholder};
-use crate::Writeback;
 use crate::compression::Compression;
 use crate::error::{Error, Result};
 use crate::limits::COPY_BUFFER_BYTES;
@@ -13,8 +12,9 @@ use crate::oci::digest::{Digest, Hasher, HashingReader};
 use crate::oci::manifest::DOCUMENT_BYTES_MAX;
 use crate::pipeline::for_each_block;
 use crate::staging::{self, Appender, StagedFile};
-use crate::{tar_reader::drain, unpack::tar_split};
+use crate::{tar_limits::drain, unpack::tar_split};
 use rustix::fs::{CWD, RenameFlags};
+use skep_tree::Writeback;
 use std::{
     collections::BTreeSet,
     fs::{self, File},

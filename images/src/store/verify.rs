@@ -11,7 +11,7 @@ use crate::compression::Decoder;
 use crate::oci::config::ImageConfig;
 use crate::oci::digest::Digest;
 use crate::oci::platform::Platform;
-use crate::tar_reader::drain;
+use crate::tar_limits::drain;
 use crate::unpack::verify::find_difference;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;

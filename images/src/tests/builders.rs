@@ -255,6 +255,7 @@ pub(super) fn small_limits() -> Limits {
     Limits {
         layer_entries_max: 2_000,
         layer_bytes_max: 16 << 20,
+        layer_holes_max: 1 << 20,
         expansion_max: 50,
         expansion_free_bytes: 1 << 20,
         archive_entries_max: 200,

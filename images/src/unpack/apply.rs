@@ -4,16 +4,15 @@
 //! would control overlayfs are never taken from an archive.
 
 use super::dedup::DedupSources;
-use super::entry::{Access, Overwrite, Target, node_type, timestamps};
+use super::entry::{Access, Overwrite, Target, node_type};
 use super::safe_root::{PathComponents, RootDir, join_components, normalize_name};
-use crate::Writeback;
-use crate::error::{Error, Kind, Result};
+use crate::error::{self, Error, Result};
 use crate::limits::{COPY_BUFFER_BYTES, DEFERRED_BYTES_MAX};
-use crate::tar_reader::EntryHeader;
 use rustix::{
     fs::{AtFlags, Dir, FileType, Mode, XattrFlags},
     io::Errno,
 };
+use skep_tree::{Body, Entry, Kind, Time, Writeback, Xattr};
 use std::{
     io::{self, Read, Write},
     os::fd::{AsFd, BorrowedFd, OwnedFd},
@@ -28,6 +27,16 @@ const OPAQUE_XATTR: &str = "trusted.overlay.opaque";
 /// Mode of a directory that has no entry in any layer, as in Docker.
 const IMPLIED_MODE: u32 = 0o755;
 
+/// The content of an entry.
+pub(super) enum Content<'a, 'tar> {
+    /// It is stored as it is, from `offset` in the tar.
+    Whole {
+        offset: u64,
+        body: &'a mut dyn Read,
+    },
+    Sparse(&'a mut Body<'tar>),
+}
+
 /// A layer directory being populated.
 pub(crate) struct LayerWriter {
     root: RootDir,
@@ -38,7 +47,7 @@ pub(crate) struct LayerWriter {
     /// The last parent directory, cached because entries are grouped by directory.
     last_parent: Option<(PathComponents, OwnedFd)>,
     /// Directories whose timestamps are set at the end.
-    deferred: Vec<(PathComponents, (i64, i64))>,
+    deferred: Vec<(PathComponents, Time)>,
     deferred_bytes: usize,
     root_is_opaque: bool,
     size: u64,
@@ -68,17 +77,8 @@ impl LayerWriter {
         Ok(tree)
     }
 
-    /// Unpacks one entry, whose content is at `offset` in the tar.
-    pub(crate) fn unpack_entry(
-        &mut self,
-        entry: &EntryHeader,
-        offset: u64,
-        body: &mut dyn Read,
-    ) -> Result<()> {
-        if entry.kind.is_pax_global_extensions() {
-            return Ok(());
-        }
-        let mut path = normalize_name(&entry.name)?;
+    pub(super) fn unpack_entry(&mut self, entry: &Entry, content: Content<'_, '_>) -> Result<()> {
+        let mut path = normalize_name(&entry.path)?;
         let Some(name) = path.pop() else {
             return self.set_root_metadata(entry);
         };
@@ -99,13 +99,7 @@ impl LayerWriter {
         let parent = self.open_parent(&path)?;
         let result = match hidden {
             Some(hidden) => create_whiteout(layer_target(parent.as_fd(), hidden)),
-            None => self.create_entry(
-                &path,
-                layer_target(parent.as_fd(), &name),
-                entry,
-                offset,
-                body,
-            ),
+            None => self.create_entry(&path, layer_target(parent.as_fd(), &name), entry, content),
         };
         self.last_parent = Some((path, parent));
         result
@@ -119,7 +113,7 @@ impl LayerWriter {
         while let Some((path, mtime)) = self.deferred.pop() {
             // A later entry may have replaced the directory, in which case there is nothing to set.
             if let Ok(dir) = self.root.open_dir_nofollow(&path) {
-                rustix::fs::futimens(&dir, &timestamps(mtime))?;
+                rustix::fs::futimens(&dir, &mtime.into())?;
             }
         }
         self.writeback.finish()?;
@@ -199,16 +193,16 @@ impl LayerWriter {
             clippy::useless_conversion,
             reason = "its type differs between targets"
         )]
-        let mtime = (
-            i64::from(stat.st_mtime),
-            i64::try_from(stat.st_mtime_nsec).unwrap_or(0),
-        );
+        let mtime = Time {
+            seconds: i64::from(stat.st_mtime),
+            nanos: u32::try_from(stat.st_mtime_nsec).unwrap_or(0),
+        };
         self.defer_mtime(path.to_vec(), mtime);
         Ok(())
     }
 
-    fn set_root_metadata(&mut self, entry: &EntryHeader) -> Result<()> {
-        if !entry.kind.is_dir() {
+    fn set_root_metadata(&mut self, entry: &Entry) -> Result<()> {
+        if entry.kind != Kind::Directory {
             return Err(Error::invalid("the root itself can only be a directory"));
         }
         let root = self.root.open_dir(&[])?;
@@ -252,21 +246,25 @@ impl LayerWriter {
         &mut self,
         path: &[Vec<u8>],
         target: Target<'_>,
-        entry: &EntryHeader,
-        offset: u64,
-        body: &mut dyn Read,
+        entry: &Entry,
+        content: Content<'_, '_>,
     ) -> Result<()> {
         let kind = entry.kind;
-        if kind.is_dir() {
+        if kind == Kind::Directory {
             return self.create_dir(path, target, entry);
         }
-        if kind.is_file() || kind.is_contiguous() || kind.is_gnu_sparse() {
-            return self.create_file(path, target, entry, offset, body);
+        if kind == Kind::File {
+            return match content {
+                Content::Whole { offset, body } => {
+                    self.create_file(path, target, entry, offset, body)
+                }
+                Content::Sparse(body) => self.create_sparse_file(target, entry, body),
+            };
         }
-        if kind.is_hard_link() {
+        if kind == Kind::HardLink {
             return self.create_hard_link(target, entry);
         }
-        if kind.is_symlink() {
+        if kind == Kind::Symlink {
             if entry.link.is_empty() || entry.link.contains(&0) {
                 return Err(Error::invalid("a symbolic link without a usable target"));
             }
@@ -275,19 +273,17 @@ impl LayerWriter {
             self.size += entry.link.len() as u64;
         } else {
             let node = node_type(kind).ok_or_else(|| {
-                Error::invalid(format!("unhandled tar header type {}", kind.as_byte()))
+                Error::invalid(format!(
+                    "unhandled tar header type {}",
+                    kind.flag().unwrap_or_default()
+                ))
             })?;
             target.create_node(node, entry.device, access(entry))?;
         }
         Ok(target.set_mtime(entry.mtime)?)
     }
 
-    fn create_dir(
-        &mut self,
-        path: &[Vec<u8>],
-        target: Target<'_>,
-        entry: &EntryHeader,
-    ) -> Result<()> {
+    fn create_dir(&mut self, path: &[Vec<u8>], target: Target<'_>, entry: &Entry) -> Result<()> {
         let was_hidden = target.is_whiteout();
         target.create_dir()?;
         let dir = target.open_dir()?;
@@ -305,7 +301,7 @@ impl LayerWriter {
         &mut self,
         path: &[Vec<u8>],
         target: Target<'_>,
-        entry: &EntryHeader,
+        entry: &Entry,
         offset: u64,
         body: &mut dyn Read,
     ) -> Result<()> {
@@ -344,10 +340,24 @@ impl LayerWriter {
             file
         };
         set_metadata(file.as_fd(), entry)?;
-        Ok(rustix::fs::futimens(&file, &timestamps(entry.mtime))?)
+        Ok(rustix::fs::futimens(&file, &entry.mtime.into())?)
     }
 
-    fn create_hard_link(&self, target: Target<'_>, entry: &EntryHeader) -> Result<()> {
+    /// It shares nothing with other layers, because a comparison would have to read its holes.
+    fn create_sparse_file(
+        &mut self,
+        target: Target<'_>,
+        entry: &Entry,
+        body: &mut Body<'_>,
+    ) -> Result<()> {
+        let file = Arc::new(target.create_file()?);
+        body.write_to(&file, &mut self.writeback)?;
+        self.size += body.data_bytes();
+        set_metadata(file.as_fd(), entry)?;
+        Ok(rustix::fs::futimens(&file, &entry.mtime.into())?)
+    }
+
+    fn create_hard_link(&self, target: Target<'_>, entry: &Entry) -> Result<()> {
         let display = String::from_utf8_lossy(&entry.link).into_owned();
         let invalid =
             |reason: &str| Error::invalid(format!("invalid hardlink to {display:?}: {reason}"));
@@ -370,7 +380,7 @@ impl LayerWriter {
         })
     }
 
-    fn defer_mtime(&mut self, path: PathComponents, mtime: (i64, i64)) {
+    fn defer_mtime(&mut self, path: PathComponents, mtime: Time) {
         let bytes = path
             .iter()
             .map(|name| name.len() + size_of::<Vec<u8>>())
@@ -391,7 +401,7 @@ fn layer_target<'a>(parent: BorrowedFd<'a>, name: &'a [u8]) -> Target<'a> {
     }
 }
 
-fn access(entry: &EntryHeader) -> Access {
+fn access(entry: &Entry) -> Access {
     Access {
         owner: Some((entry.uid, entry.gid)),
         mode: entry.mode,
@@ -428,9 +438,9 @@ fn create_whiteout(target: Target<'_>) -> Result<()> {
 
 /// Sets the owner, mode and xattrs of an open file or directory. The xattrs are set last, because
 /// changing the owner clears capabilities.
-fn set_metadata(fd: BorrowedFd<'_>, entry: &EntryHeader) -> Result<()> {
+fn set_metadata(fd: BorrowedFd<'_>, entry: &Entry) -> Result<()> {
     access(entry).apply(fd)?;
-    for (name, value) in &entry.xattrs {
+    for Xattr { name, value } in &entry.xattrs {
         if !is_allowed_xattr(name) {
             continue;
         }
@@ -469,8 +479,10 @@ fn errno_message(e: Errno) -> String {
 fn parent_error(path: &[Vec<u8>], e: Errno) -> Error {
     let display = String::from_utf8_lossy(&join_components(path)).into_owned();
     let kind = match e {
-        Errno::NOSPC | Errno::IO | Errno::ROFS | Errno::DQUOT | Errno::MFILE => Kind::Internal,
-        _ => Kind::Invalid,
+        Errno::NOSPC | Errno::IO | Errno::ROFS | Errno::DQUOT | Errno::MFILE => {
+            error::Kind::Internal
+        }
+        _ => error::Kind::Invalid,
     };
     Error {
         kind,

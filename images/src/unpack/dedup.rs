@@ -19,8 +19,8 @@ use super::safe_root::RootDir;
 use crate::error::Result;
 use crate::limits::COPY_BUFFER_BYTES;
 use crate::staging::StagedFile;
-use crate::tar_reader::EntryHeader;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags};
+use skep_tree::Entry;
 use std::{
     collections::BTreeSet,
     fs::{File, Metadata},
@@ -105,12 +105,12 @@ impl DedupSources {
         &self,
         parent: BorrowedFd<'_>,
         name: &[u8],
-        entry: &EntryHeader,
+        entry: &Entry,
         offset: u64,
     ) -> Option<File> {
         let staged = self.staged.as_ref()?;
         // A new file may inherit an ACL from its directory.
-        if !entry.kind.is_file() || entry.size < FILE_BYTES_MIN || has_xattrs(parent) {
+        if entry.size < FILE_BYTES_MIN || has_xattrs(parent) {
             return None;
         }
         staged.link(offset, entry.size, parent, name)
@@ -122,7 +122,7 @@ impl DedupSources {
         &self,
         dir_path: &[Vec<u8>],
         name: &[u8],
-        entry: &EntryHeader,
+        entry: &Entry,
     ) -> Option<ReflinkSource> {
         if !self.supports_reflinks || entry.size < FILE_BYTES_MIN {
             return None;
@@ -141,9 +141,9 @@ impl DedupSources {
         dir_path: &[Vec<u8>],
         parent: BorrowedFd<'_>,
         name: &[u8],
-        entry: &EntryHeader,
+        entry: &Entry,
     ) -> Option<DedupCandidate> {
-        let is_plain = entry.kind.is_file() && entry.xattrs.is_empty();
+        let is_plain = entry.xattrs.is_empty();
         let is_worthwhile = entry.size >= FILE_BYTES_MIN && !self.supports_reflinks;
         if !is_plain || !is_worthwhile || self.linked_inodes.len() >= FILES_MAX {
             return None;
@@ -166,13 +166,14 @@ impl DedupSources {
 }
 
 impl DedupCandidate {
-    fn open(dir: OwnedFd, name: &[u8], entry: &EntryHeader) -> Option<Self> {
+    fn open(dir: OwnedFd, name: &[u8], entry: &Entry) -> Option<Self> {
         let (file, metadata) = open_regular(&dir, name)?;
         let is_match = metadata.len() == entry.size
             && metadata.nlink() < LINKS_MAX
             && (metadata.uid(), metadata.gid()) == (entry.uid, entry.gid)
             && metadata.mode() & 0o7777 == entry.mode
-            && (metadata.mtime(), metadata.mtime_nsec()) == entry.mtime
+            && (metadata.mtime(), metadata.mtime_nsec())
+                == (entry.mtime.seconds, entry.mtime.nanos.into())
             && !has_xattrs(file.as_fd());
         is_match.then_some(Self {
             dir,
@@ -185,7 +186,8 @@ impl DedupCandidate {
     /// Reads the body while it matches the candidate, and returns true if all of it does. A corrupt
     /// or unreadable candidate counts as different.
     pub(super) fn matches(&mut self, body: &mut dyn Read) -> Result<bool> {
-        let (mut ours, mut theirs) = (vec![0; COPY_BUFFER_BYTES], Vec::new());
+        let mut ours = vec![0; COPY_BUFFER_BYTES];
+        let mut theirs = Vec::new();
         loop {
             let count = body.read(&mut ours)?;
             if count == 0 {

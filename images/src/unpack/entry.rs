@@ -6,9 +6,10 @@
 
 use super::safe_root::remove_tree;
 use rustix::{
-    fs::{AtFlags, FileType, Gid, Mode, OFlags, Stat, Timespec, Timestamps, Uid},
+    fs::{AtFlags, FileType, Gid, Mode, OFlags, Stat, Uid},
     io::Errno,
 };
+use skep_tree::{Device, Kind, Time};
 use std::{
     fs::File,
     io,
@@ -113,7 +114,7 @@ impl Target<'_> {
     pub(super) fn create_node(
         self,
         kind: FileType,
-        (major, minor): (u32, u32),
+        Device { major, minor }: Device,
         access: Access,
     ) -> io::Result<()> {
         let (mode, device) = (
@@ -139,8 +140,9 @@ impl Target<'_> {
         })
     }
 
-    pub(super) fn set_mtime(self, mtime: (i64, i64)) -> io::Result<()> {
-        let (times, flags) = (timestamps(mtime), AtFlags::SYMLINK_NOFOLLOW);
+    pub(super) fn set_mtime(self, mtime: Time) -> io::Result<()> {
+        let times = mtime.into();
+        let flags = AtFlags::SYMLINK_NOFOLLOW;
         Ok(rustix::fs::utimensat(
             self.parent,
             self.name,
@@ -199,28 +201,12 @@ impl Target<'_> {
 }
 
 /// Returns the file type of a device or FIFO entry, and `None` for any other entry.
-pub(super) fn node_type(kind: tar::EntryType) -> Option<FileType> {
+pub(super) fn node_type(kind: Kind) -> Option<FileType> {
     match kind {
-        tar::EntryType::Char => Some(FileType::CharacterDevice),
-        tar::EntryType::Block => Some(FileType::BlockDevice),
-        tar::EntryType::Fifo => Some(FileType::Fifo),
+        Kind::CharDevice => Some(FileType::CharacterDevice),
+        Kind::BlockDevice => Some(FileType::BlockDevice),
+        Kind::Fifo => Some(FileType::Fifo),
         _ => None,
-    }
-}
-
-/// Converts seconds and nanoseconds to equal access and modification times.
-pub(super) fn timestamps((seconds, nanos): (i64, i64)) -> Timestamps {
-    #[allow(
-        clippy::useless_conversion,
-        reason = "its type differs between targets"
-    )]
-    let time = Timespec {
-        tv_sec: seconds,
-        tv_nsec: nanos.try_into().unwrap_or(0),
-    };
-    Timestamps {
-        last_access: time,
-        last_modification: time,
     }
 }
 

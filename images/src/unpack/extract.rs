@@ -8,10 +8,10 @@
 pub use super::entry::Overwrite;
 pub use super::safe_root::Symlinks;
 
-use super::entry::{Access, Target, node_type, timestamps};
+use super::entry::{Access, Target, node_type};
 use super::safe_root::{PathComponents, RootDir};
-use crate::Writeback;
 use rustix::{fs::Mode, io::Errno};
+use skep_tree::{Entry, Kind, Member, TarReader, Time, Writeback};
 use std::sync::Arc;
 use std::{
     io::{self, Read},
@@ -21,7 +21,6 @@ use std::{
     },
     path::{Component, Path, PathBuf},
 };
-use tar::EntryType;
 
 /// Mode of a parent directory that has no entry in the archive.
 const IMPLIED_MODE: u32 = 0o755;
@@ -99,17 +98,16 @@ pub fn extract(
         dirs: Vec::new(),
         writeback: Writeback::default(),
     };
-    let mut archive = tar::Archive::new(archive);
-    let entries = archive.entries().map_err(ExtractError::Archive)?;
-    for (count, entry) in entries.enumerate() {
+    let mut tar = TarReader::new(archive);
+    let mut count = 0;
+    while let Some(mut member) = tar.next_member().map_err(ExtractError::Archive)? {
         if count >= options.entries_max {
             let message = format!("more than {} entries", options.entries_max);
             return Err(ExtractError::Archive(io::Error::other(message)));
         }
-        let mut entry = entry.map_err(ExtractError::Archive)?;
-        let name = entry.path().map_err(ExtractError::Archive)?.into_owned();
-        let written = writer.write_entry(&name, &mut entry);
-        written.map_err(|error| ExtractError::Entry(name, error))?;
+        count += 1;
+        let written = writer.write_entry(&mut member);
+        written.map_err(|error| ExtractError::Entry(member.entry.os_path().into(), error))?;
     }
     for dir in writer.dirs.iter().rev() {
         // A later entry or another process may have replaced the directory.
@@ -130,7 +128,7 @@ struct EntryPath {
 struct DeferredDir {
     path: EntryPath,
     mode: u32,
-    mtime: (i64, i64),
+    mtime: Time,
 }
 
 struct TreeWriter<'a> {
@@ -143,61 +141,47 @@ struct TreeWriter<'a> {
 impl TreeWriter<'_> {
     fn write_entry(
         &mut self,
-        name: &Path,
-        entry: &mut tar::Entry<'_, &mut dyn Read>,
+        Member { entry, body, .. }: &mut Member<'_>,
     ) -> Result<(), EntryError> {
-        let Some(path) = self.entry_path(name)? else {
+        let Some(path) = self.entry_path(&entry.os_path())? else {
             return Ok(());
         };
-        let header = entry.header().clone();
-        let kind = header.entry_type();
-        if let (Some(_), Some(skip)) = (node_type(kind), self.options.skip_nodes) {
-            skip(name);
+        if let (Some(_), Some(skip)) = (node_type(entry.kind), self.options.skip_nodes) {
+            skip(&entry.os_path());
             return Ok(());
         }
         let parent = self.create_parent(&path.parent)?;
         let target = self.target(&parent, &path);
-        let owner = self.owner(&header, &parent)?;
-        let access = || {
-            header.mode().map(|mode| Access {
-                owner,
-                mode: mode & 0o7777,
-            })
+        let access = Access {
+            owner: self.owner(entry, &parent)?,
+            mode: entry.mode,
         };
-        let mtime = (header.mtime().unwrap_or(0).try_into().unwrap_or(0), 0);
-        match (kind, node_type(kind)) {
-            (EntryType::Directory, _) => {
-                let access = access()?;
+        match (entry.kind, node_type(entry.kind)) {
+            (Kind::Directory, _) => {
                 self.write_dir(target, &path, access)?;
-                let mode = access.mode;
-                self.dirs.push(DeferredDir { path, mode, mtime });
+                self.dirs.push(DeferredDir {
+                    path,
+                    mode: entry.mode,
+                    mtime: entry.mtime,
+                });
                 return Ok(());
             }
-            (EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse, _) => {
-                let (access, size) = (access()?, entry.size());
+            (Kind::File, _) => {
                 let file = Arc::new(target.create_file()?);
-                if self.writeback.copy(entry, &file)? < size {
-                    return Err(EntryError::Io(io::ErrorKind::UnexpectedEof.into()));
-                }
+                body.write_to(&file, &mut self.writeback)?;
                 access.apply(file.as_fd())?;
             }
-            (EntryType::Symlink, _) => {
-                let link = entry.link_name_bytes();
-                let link = link.ok_or(EntryError::Io(io::ErrorKind::InvalidData.into()))?;
-                target.create_symlink(&link, owner)?;
+            (Kind::Symlink, _) if entry.link.is_empty() => {
+                return Err(EntryError::Io(io::ErrorKind::InvalidData.into()));
             }
-            (EntryType::Link, _) => {
-                let source = entry.link_name()?.ok_or(EntryError::NoLinkSource)?;
-                return self.write_hard_link(target, &source);
-            }
-            (_, Some(node)) => {
-                let (major, minor) = (header.device_major()?, header.device_minor()?);
-                target.create_node(node, (major.unwrap_or(0), minor.unwrap_or(0)), access()?)?;
-            }
+            (Kind::Symlink, _) => target.create_symlink(&entry.link, access.owner)?,
+            (Kind::HardLink, _) if entry.link.is_empty() => return Err(EntryError::NoLinkSource),
+            (Kind::HardLink, _) => return self.write_hard_link(target, &entry.os_link()),
+            (_, Some(node)) => target.create_node(node, entry.device, access)?,
             // Skip other entry types, which hold other programs' metadata.
             (_, None) => return Ok(()),
         }
-        Ok(target.set_mtime(mtime)?)
+        Ok(target.set_mtime(entry.mtime)?)
     }
 
     /// Returns the path for a name in the archive, or `None` if it is the destination itself.
@@ -224,10 +208,9 @@ impl TreeWriter<'_> {
         }
     }
 
-    fn owner(&self, header: &tar::Header, parent: &OwnedFd) -> io::Result<Option<(u32, u32)>> {
-        let id = |id: io::Result<u64>| u32::try_from(id.unwrap_or(0)).unwrap_or(0);
+    fn owner(&self, entry: &Entry, parent: &OwnedFd) -> io::Result<Option<(u32, u32)>> {
         Ok(match self.options.owner {
-            Owner::Archive => Some((id(header.uid()), id(header.gid()))),
+            Owner::Archive => Some((entry.uid, entry.gid)),
             Owner::ParentDir => {
                 let stat = rustix::fs::fstat(parent)?;
                 Some((stat.st_uid, stat.st_gid))
@@ -289,7 +272,7 @@ impl TreeWriter<'_> {
         if deferred.mode & OWNER_RWX != OWNER_RWX {
             rustix::fs::fchmod(&dir, Mode::from_raw_mode(deferred.mode))?;
         }
-        Ok(rustix::fs::futimens(&dir, &timestamps(deferred.mtime))?)
+        Ok(rustix::fs::futimens(&dir, &deferred.mtime.into())?)
     }
 
     fn write_hard_link(&self, target: Target<'_>, source: &Path) -> Result<(), EntryError> {

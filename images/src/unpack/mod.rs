@@ -18,8 +18,8 @@ use crate::chunked::ChunkList;
 use crate::error::Result;
 use crate::limits::Limits;
 use crate::oci::digest::Digest;
-use crate::tar_reader::{TarLimits, drain, for_each_entry};
-use apply::LayerWriter;
+use crate::tar_limits::{TarLimits, for_each_entry};
+use apply::{Content, LayerWriter};
 use dedup::DedupSources;
 use safe_root::{RootDir, join_components, normalize_name};
 use std::{
@@ -73,36 +73,34 @@ pub(crate) fn unpack(
         .map(|path| RootDir::open(path))
         .collect::<Result<Vec<_>>>()?;
     let mut tree = LayerWriter::new(RootDir::open(dest)?, parents, dedup_sources)?;
-    let bounds = TarLimits {
-        entries_max: limits.layer_entries_max,
-        bytes_max: limits.layer_bytes_max,
-        holes_max: limits.expansion_free_bytes,
-    };
+    let bounds = TarLimits::of_layer(limits);
     let splitter = TarSplitter {
         tar_split: RefCell::new(tar_split),
         is_content: Cell::new(false),
-        offset: Cell::new(0),
     };
     let mut reader = SplitReader {
         inner: tar,
         splitter: &splitter,
     };
-    for_each_entry(&mut reader, &bounds, &mut |member, body| {
+    for_each_entry(&mut reader, &bounds, &mut |member| {
         progress();
-        if member.kind.is_gnu_sparse() {
+        if member.body.is_sparse() {
             // A sparse file's content differs from its data in the tar, so that data stays in the
-            // tar-split metadata.
-            return tree.unpack_entry(member, splitter.offset.get(), body);
+            // tar-split metadata, in a form that every version reads.
+            return tree.unpack_entry(&member.entry, Content::Sparse(&mut member.body));
         }
-        let mut content = ContentReader {
-            inner: body,
+        let mut body = ContentReader {
+            inner: &mut member.body,
             splitter: &splitter,
             count: 0,
         };
-        tree.unpack_entry(member, splitter.offset.get(), &mut content)?;
-        splitter.record_file(&member.name, content.count)
+        let content = Content::Whole {
+            offset: member.data_offset,
+            body: &mut body,
+        };
+        tree.unpack_entry(&member.entry, content)?;
+        splitter.record_file(&member.entry.path, body.count)
     })?;
-    drain(&mut reader)?;
     progress();
     Ok(UnpackedLayer {
         tar_split: splitter.tar_split.into_inner(),
@@ -115,13 +113,10 @@ struct TarSplitter {
     tar_split: RefCell<Option<TarSplitWriter>>,
     /// True while the bytes being read are file content.
     is_content: Cell<bool>,
-    /// Bytes of the tar read so far.
-    offset: Cell<u64>,
 }
 
 impl TarSplitter {
     fn record_bytes(&self, bytes: &[u8]) {
-        self.offset.set(self.offset.get() + bytes.len() as u64);
         if !self.is_content.get() {
             self.with_writer(|tar_split| tar_split.write_literal(bytes));
         }

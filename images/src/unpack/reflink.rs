@@ -5,9 +5,9 @@
 //! Only complete blocks at the same offset in both files can be shared, so nothing is shared after
 //! an insertion or deletion.
 
-use crate::Writeback;
 use crate::limits::COPY_BUFFER_BYTES;
 use rustix::fs::{Mode, OFlags};
+use skep_tree::Writeback;
 use std::{
     fs::File,
     io::{self, Read},

@@ -4,23 +4,24 @@
 //! the layer mounted.
 
 use super::safe_root::{PathComponents, RootDir, join_components, normalize_name};
-use crate::Writeback;
 use crate::error::Result;
 use crate::limits::Limits;
-use crate::tar_reader::{EntryHeader, TarLimits, drain, for_each_entry};
+use crate::tar_limits::{TarLimits, for_each_entry};
 use rustix::fs::{AtFlags, FileType, Mode, OFlags};
+use skep_tree::{Body, Entry, Kind, Member, Writeback, next_data};
 use std::ffi::OsString;
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read};
+use std::ops::Range;
 use std::os::unix::ffi::OsStringExt as _;
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// Maximum number of differing entries to remember. One is enough to repair the layer.
 const DIFFERENCES_MAX: usize = 1024;
 /// Bytes compared at a time.
-const COMPARED_BYTES: u64 = 32 << 10;
+const COMPARED_BYTES: usize = 32 << 10;
 
 /// Reads `tar` to its end, and returns the path of an entry that `dir` does not match. Whiteouts,
 /// times and extended attributes are not compared, and contents only with `reads_files`.
@@ -31,77 +32,127 @@ pub(crate) fn find_difference(
     limits: Limits,
 ) -> Result<Option<PathBuf>> {
     let root = RootDir::open(dir)?;
-    let bounds = TarLimits {
-        entries_max: limits.layer_entries_max,
-        bytes_max: limits.layer_bytes_max,
-        holes_max: limits.expansion_free_bytes,
-    };
     let mut differences: Vec<PathComponents> = Vec::new();
-    for_each_entry(&mut *tar, &bounds, &mut |entry, body| {
-        if entry.kind.is_pax_global_extensions() {
-            return Ok(());
-        }
-        let path = normalize_name(&entry.name)?;
+    for_each_entry(tar, &TarLimits::of_layer(limits), &mut |member| {
+        let path = normalize_name(&member.entry.path)?;
         // A later entry replaces an earlier one.
-        differences.retain(|it| *it != path && (entry.kind.is_dir() || !it.starts_with(&path)));
-        let body = (reads_files || entry.kind.is_gnu_sparse()).then_some(body);
-        if differences.len() < DIFFERENCES_MAX
-            && !matches(&root, &path, entry, body).unwrap_or(false)
-        {
+        let is_dir = member.entry.kind == Kind::Directory;
+        differences.retain(|earlier| *earlier != path && (is_dir || !earlier.starts_with(&path)));
+        if differences.len() < DIFFERENCES_MAX && !is_intact(&root, &path, member, reads_files) {
             differences.push(path);
         }
         Ok(())
     })?;
-    drain(tar)?;
     let first = differences.first();
     Ok(first.map(|path| dir.join(OsString::from_vec(join_components(path)))))
+}
+
+fn is_intact(root: &RootDir, path: &[Vec<u8>], member: &mut Member<'_>, reads_files: bool) -> bool {
+    // The tar-split metadata has its own copy of a sparse file's data, so the digest misses the file.
+    let body = (reads_files || member.body.is_sparse()).then_some(&mut member.body);
+    let found = matches(root, path, &member.entry, body);
+    if matches!(found, Ok(true)) {
+        return true;
+    }
+    // Before 0.3.0, a PAX sparse file was unpacked in its encoded form. Such a layer is as it was
+    // stored, and its tar is rebuilt from that file.
+    member.encoded_file.as_ref().is_some_and(|encoded| {
+        normalize_name(&encoded.path).is_ok_and(|encoded_path| {
+            let has_no_other_form = found.is_err() || encoded_path == path;
+            has_no_other_form && matches(root, &encoded_path, encoded, None).unwrap_or(false)
+        })
+    })
 }
 
 fn matches(
     root: &RootDir,
     path: &[Vec<u8>],
-    entry: &EntryHeader,
-    body: Option<&mut dyn Read>,
+    entry: &Entry,
+    body: Option<&mut Body<'_>>,
 ) -> io::Result<bool> {
-    let Some((name, parent)) = path.split_last().filter(|it| !it.0.starts_with(b".wh.")) else {
+    let Some((name, parent)) = path
+        .split_last()
+        .filter(|(name, _)| !name.starts_with(b".wh."))
+    else {
         return Ok(true);
     };
-    let (parent, name, kind) = (root.open_dir(parent)?, name.as_slice(), entry.kind);
+    let parent = root.open_dir(parent)?;
+    let name = name.as_slice();
     let stat = rustix::fs::statat(&parent, name, AtFlags::SYMLINK_NOFOLLOW)?;
     let actual = FileType::from_raw_mode(stat.st_mode);
     let size = u64::try_from(stat.st_size).ok();
-    if kind.is_symlink() {
+    if entry.kind == Kind::Symlink {
         // Reading a link would write its access time.
         return Ok(actual == FileType::Symlink && size == Some(entry.link.len() as u64));
     }
-    if !(kind.is_file() || kind.is_contiguous() || kind.is_gnu_sparse()) {
-        return Ok(kind.is_dir() == (actual == FileType::Directory));
+    if entry.kind != Kind::File {
+        return Ok((entry.kind == Kind::Directory) == (actual == FileType::Directory));
     }
     // An ACL changes the mode.
     let has_mode = stat.st_mode & 0o777 == entry.mode & 0o777 || !entry.xattrs.is_empty();
-    if actual != FileType::RegularFile || !has_mode {
+    if actual != FileType::RegularFile || !has_mode || size != Some(entry.size) {
         return Ok(false);
     }
     let Some(body) = body else {
-        return Ok(size == Some(entry.size));
+        return Ok(true);
     };
     let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let open = |flags| rustix::fs::openat(&parent, name, flags, Mode::empty());
-    let file = open(flags | OFlags::NOATIME).or_else(|_| open(flags))?;
-    has_same_bytes(body, &mut File::from(file))
+    let file = File::from(open(flags | OFlags::NOATIME).or_else(|_| open(flags))?);
+    let mut is_equal = true;
+    let mut compared = 0;
+    body.for_each_data(|offset, bytes| {
+        // An error of the file is a difference, and must not leave the tar half read.
+        is_equal = is_equal
+            && is_zero(&file, compared..offset).unwrap_or(false)
+            && has_bytes(&file, offset, bytes).unwrap_or(false);
+        compared = offset + bytes.len() as u64;
+        Ok(())
+    })?;
+    Ok(is_equal && is_zero(&file, compared..entry.size)?)
 }
 
-fn has_same_bytes(one: &mut dyn Read, other: &mut dyn Read) -> io::Result<bool> {
-    let (mut left, mut right) = (Vec::new(), Vec::new());
-    loop {
-        left.clear();
-        right.clear();
-        one.take(COMPARED_BYTES).read_to_end(&mut left)?;
-        other.take(COMPARED_BYTES).read_to_end(&mut right)?;
-        if left != right || left.is_empty() {
-            return Ok(left == right);
+fn has_bytes(file: &File, offset: u64, expected: &[u8]) -> io::Result<bool> {
+    let mut actual = vec![0; expected.len()];
+    file.read_exact_at(&mut actual, offset)?;
+    Ok(actual == expected)
+}
+
+fn is_zero(file: &File, range: Range<u64>) -> io::Result<bool> {
+    all_data(file, range, |_, bytes| {
+        Ok(bytes.iter().all(|byte| *byte == 0))
+    })
+}
+
+/// Reads no range that is a hole in both files.
+fn has_same_content(one: &File, other: &File) -> io::Result<bool> {
+    let size = one.metadata()?.len();
+    Ok(size == other.metadata()?.len()
+        && all_data(one, 0..size, |offset, bytes| {
+            has_bytes(other, offset, bytes)
+        })?
+        && all_data(other, 0..size, |offset, bytes| {
+            has_bytes(one, offset, bytes)
+        })?)
+}
+
+/// Returns true if `check` accepts each part of the data in `range`. It skips the holes.
+fn all_data(
+    file: &File,
+    mut range: Range<u64>,
+    check: impl Fn(u64, &[u8]) -> io::Result<bool>,
+) -> io::Result<bool> {
+    while let Some(data) = next_data(file, range.clone())? {
+        for offset in data.clone().step_by(COMPARED_BYTES) {
+            let mut bytes = vec![0; (data.end - offset).min(COMPARED_BYTES as u64) as usize];
+            file.read_exact_at(&mut bytes, offset)?;
+            if !check(offset, &bytes)? {
+                return Ok(false);
+            }
         }
+        range.start = data.end;
     }
+    Ok(true)
 }
 
 /// Makes `damaged` match `intact`, a fresh copy of the same layer, from which it moves entries.
@@ -109,8 +160,9 @@ fn has_same_bytes(one: &mut dyn Read, other: &mut dyn Read) -> io::Result<bool> 
 pub(crate) fn repair(intact: &Path, damaged: &Path) -> io::Result<()> {
     let mut pending = vec![(intact.to_owned(), damaged.to_owned())];
     while let Some((from, to)) = pending.pop() {
-        let (wanted, actual) = (fs::symlink_metadata(&from)?, fs::symlink_metadata(&to));
-        let identity = |it: &Metadata| (it.mode(), it.uid(), it.gid(), it.rdev());
+        let wanted = fs::symlink_metadata(&from)?;
+        let actual = fs::symlink_metadata(&to);
+        let identity = |meta: &Metadata| (meta.mode(), meta.uid(), meta.gid(), meta.rdev());
         let is_right = match actual {
             Ok(actual) if actual.is_dir() && wanted.is_dir() => {
                 for entry in fs::read_dir(&from)? {
@@ -136,8 +188,13 @@ pub(crate) fn repair(intact: &Path, damaged: &Path) -> io::Result<()> {
 /// Restores a file's content in its inode, which running containers and other layers may share.
 /// Returns false if the file must be replaced instead.
 fn rewrite(from: &Path, to: &Path, wanted: &Metadata) -> io::Result<bool> {
-    if has_same_bytes(&mut File::open(from)?, &mut File::open(to)?)? {
+    let intact = File::open(from)?;
+    if has_same_content(&intact, &File::open(to)?)? {
         return Ok(true);
+    }
+    // A copy would fill the holes.
+    if wanted.len() > 0 && next_data(&intact, 0..wanted.len())? != Some(0..wanted.len()) {
+        return Ok(false);
     }
     // A write clears a file's capabilities.
     if rustix::fs::getxattr(from, "security.capability", &mut [0_u8; 0]).is_ok() {

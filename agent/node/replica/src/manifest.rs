@@ -7,7 +7,7 @@ use crate::attributes::Attributes;
 use crate::blocks::{CHUNK, Hash, digest};
 use crate::disk::{self, Context, ensure, invalid};
 use serde::{Deserialize, Serialize};
-use skep_images::Writeback;
+use skep_tree::Writeback;
 use std::io::{self, BufReader, ErrorKind, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::{fs::File, os::unix::fs::FileExt, sync::Arc};

@@ -10,7 +10,7 @@ use rustix::fs::{
 };
 use skep_base::disk;
 use skep_base::error::Result;
-use skep_images::Writeback;
+use skep_tree::Writeback;
 use std::collections::HashMap;
 use std::ffi::CString;
 use std::fs::{self, Metadata};

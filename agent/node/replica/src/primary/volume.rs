@@ -13,7 +13,7 @@ use crate::manifest::{self, Id, Mark, Origin, Record, State};
 use crate::walk::walk;
 use crate::wire::{Change, Reply, Request, Summary, unexpected};
 use crate::{Check, Epoch, RoundError, VolumeOutcome};
-use skep_images::Writeback;
+use skep_tree::Writeback;
 use std::{collections::HashMap, io, os::unix::fs::FileExt, path::PathBuf, sync::Arc};
 
 /// What a round found equal to the manifest that ends at `mark`.

@@ -8,7 +8,7 @@ use crate::blocks::{
     self, BLOCK, CHUNK, CHUNK_BLOCKS, CHUNK_BYTES, ChunkHashes, Hasher, PUNCH, WRITE,
 };
 use crate::disk::{self, Context};
-use skep_images::Writeback;
+use skep_tree::Writeback;
 use std::path::{Path, PathBuf};
 use std::{fs::File, io, os::unix::fs::FileExt, sync::Arc};
 

@@ -158,7 +158,7 @@ impl<'a> Replica<'a> {
         self.remove_unlisted(&index)?;
         let mut ids = ids_in(&journals)?;
         ids.retain(|id| index.get(*id).is_file());
-        let mut writeback = skep_images::Writeback::default();
+        let mut writeback = skep_tree::Writeback::default();
         for id in &ids {
             let file = self.file(*id);
             let size = index.get(*id).state.size;

@@ -12,7 +12,7 @@ use crate::disk::{self, Context, ensure};
 use crate::index::{IdSet, Index};
 use crate::manifest::{Appender, Id, Origin, Record, State};
 use crate::wire::{Change, Wire};
-use skep_images::Writeback;
+use skep_tree::Writeback;
 use std::{io, os::unix::fs::MetadataExt};
 
 /// Free space is looked up each time that this much has been written.

@@ -12,7 +12,7 @@ use crate::manifest::{self, Appender, Id, Mark, Origin, ROOT, Record, State};
 use crate::{Epoch, Position, attributes::Attributes, walk::walk};
 use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, linkat};
 use rustix::io::Errno;
-use skep_images::Writeback;
+use skep_tree::Writeback;
 use std::path::{Path, PathBuf};
 use std::{collections::HashMap, ffi::OsStr, fs::File, io, os::unix::ffi::OsStrExt};
 

@@ -15,7 +15,7 @@ use super::{DATA, Volumes};
 use serde::{Deserialize, Serialize};
 use skep_base::error::Result;
 use skep_base::{disk, mirror};
-use skep_images::Writeback;
+use skep_tree::Writeback;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind};

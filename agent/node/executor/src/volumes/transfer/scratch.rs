@@ -5,7 +5,7 @@
 
 use crate::volumes::REMOVED_SUFFIX;
 use skep_base::disk;
-use skep_images::Writeback;
+use skep_tree::Writeback;
 use std::fs::{DirBuilder, File};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileExt};
