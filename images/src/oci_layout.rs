@@ -3,6 +3,7 @@
 use crate::error::{Error, Result};
 use crate::oci::manifest::{DOCUMENT_BYTES_MAX, Index, NAME_ANNOTATION};
 use crate::oci::saved::annotated_name;
+use skep_tree::{Entry, Format, TarWriter, tar_path};
 use std::{
     fs::{self, File},
     io::{self, Read, Write},
@@ -39,7 +40,7 @@ impl OciLayout {
         let canonical = dir.canonicalize()?;
         let base = canonical
             .file_name()
-            .map(|it| it.to_string_lossy().to_lowercase());
+            .map(|name| name.to_string_lossy().to_lowercase());
         for descriptor in index
             .manifests
             .iter_mut()
@@ -62,33 +63,22 @@ impl OciLayout {
     /// # Errors
     /// A blob cannot be read, or writing to `writer` fails.
     pub fn pack(self, writer: impl Write) -> Result<()> {
-        let mut tar = tar::Builder::new(writer);
-        let mut add = |name: &Path, size: u64, content: &mut dyn Read| {
-            let mut header = tar::Header::new_gnu();
-            header.set_size(size);
-            header.set_mode(0o644);
-            header.set_uid(0);
-            header.set_gid(0);
-            tar.append_data(&mut header, name, content.take(size))
-        };
-        add(
-            INDEX.as_ref(),
-            self.index.len() as u64,
-            &mut &self.index[..],
+        let mut tar = TarWriter::new(writer, Format::Gnu);
+        tar.append(
+            &Entry::file(INDEX, self.index.len() as u64),
+            &self.index[..],
         )?;
         for blob in self.blobs {
             let blob = blob?;
             let with_path = |e: io::Error| Error::from(e).within(blob.path().display());
             let metadata = fs::metadata(blob.path()).map_err(with_path)?;
             if metadata.is_file() {
-                let mut file = File::open(blob.path()).map_err(with_path)?;
-                add(
-                    &Path::new(BLOBS).join(blob.file_name()),
-                    metadata.len(),
-                    &mut file,
-                )?;
+                let file = File::open(blob.path()).map_err(with_path)?;
+                let path = tar_path(&Path::new(BLOBS).join(blob.file_name()));
+                tar.append(&Entry::file(path, metadata.len()), file)?;
             }
         }
-        Ok(tar.finish()?)
+        tar.finish()?;
+        Ok(())
     }
 }

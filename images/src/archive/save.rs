@@ -3,7 +3,7 @@
 
 use crate::compression::{Compression, Decoder};
 use crate::error::{Error, Result};
-use crate::oci::digest::{Digest, Hasher};
+use crate::oci::digest::{Digest, HashingReader};
 use crate::oci::manifest::{
     Descriptor, Document, INDEX_ENTRIES_MAX, Index, NAME_ANNOTATION, OCI_INDEX, OCI_MANIFEST,
     REF_NAME_ANNOTATION,
@@ -12,19 +12,14 @@ use crate::oci::platform::Platform;
 use crate::oci::reference::Reference;
 use crate::store::{Blob, BlobStore, Image, Lease, Store, StoreInner, find_image, lock};
 use serde::Serialize;
-use skep_tree::BLOCK_BYTES;
+use skep_tree::{Entry, Format, Kind, TarWriter};
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io::{self, Read, Write},
+    io::{self, Write},
     sync::Arc,
 };
-use tar::{Builder, EntryType, Header};
 
-/// Mode of the regular files in the archive.
-const FILE_MODE: u32 = 0o644;
 const DIR_MODE: u32 = 0o755;
-/// Bytes of a blob that are read and written at a time.
-const WRITE_BYTES: usize = 64 << 10;
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
@@ -88,9 +83,14 @@ pub(crate) fn save_as_stored(
 }
 
 fn write_archive(inner: &StoreInner, plan: ExportPlan, writer: &mut dyn Write) -> Result<()> {
-    let mut tar = Builder::new(writer);
+    let mut tar = TarWriter::new(writer, Format::Ustar);
     for dir in ["blobs/", "blobs/sha256/"] {
-        append(&mut tar, dir, EntryType::Directory, 0, &mut io::empty())?;
+        let entry = Entry {
+            kind: Kind::Directory,
+            mode: DIR_MODE,
+            ..Entry::file(dir, 0)
+        };
+        tar.append(&entry, io::empty())?;
     }
     for digest in &plan.blobs {
         append_blob(&mut tar, digest, inner.blobs.reader(digest)?)?;
@@ -105,14 +105,8 @@ fn write_archive(inner: &StoreInner, plan: ExportPlan, writer: &mut dyn Write) -
             &mut Decoder::new(inner.blobs.reader(blob)?, inner.limits)?,
             &mut io::sink(),
         )?;
-        let mut bytes = Decoder::new(inner.blobs.reader(blob)?, inner.limits)?;
-        append(
-            &mut tar,
-            &BlobStore::layout_path(diff_id),
-            EntryType::Regular,
-            size,
-            &mut bytes,
-        )?;
+        let bytes = Decoder::new(inner.blobs.reader(blob)?, inner.limits)?;
+        tar.append(&Entry::file(BlobStore::layout_path(diff_id), size), bytes)?;
     }
     let index = Index {
         schema_version: 2,
@@ -128,7 +122,7 @@ fn write_archive(inner: &StoreInner, plan: ExportPlan, writer: &mut dyn Write) -
         &BTreeMap::from([("imageLayoutVersion", "1.0.0")]),
     )?;
     tar.finish()?;
-    Ok(tar.into_inner()?.flush()?)
+    Ok(())
 }
 
 impl ExportPlan {
@@ -294,62 +288,22 @@ pub(crate) fn variant_blobs(inner: &StoreInner, image: &Image) -> Result<BTreeSe
 
 /// Appends a blob. Fails if it does not match its digest: a truncated archive is obviously invalid,
 /// but a corrupt one may go unnoticed.
-fn append_blob(tar: &mut Builder<&mut dyn Write>, digest: &Digest, mut blob: Blob) -> Result<()> {
-    let path = BlobStore::layout_path(digest);
-    let size = blob.size();
-    // The builder writes only the header, because it would copy the body 8 kB at a time.
-    append(tar, &path, EntryType::Regular, size, &mut io::empty())?;
-    let writer = tar.get_mut();
-    let mut hasher = (!blob.verifies_itself()).then(Hasher::new);
-    let mut buffer = vec![0; WRITE_BYTES];
-    loop {
-        let count = blob.read(&mut buffer)?;
-        let bytes = buffer.get(..count).unwrap_or_default();
-        if bytes.is_empty() {
-            break;
-        }
-        if let Some(hasher) = &mut hasher {
-            hasher.update(bytes);
-        }
-        writer.write_all(bytes)?;
+fn append_blob(tar: &mut TarWriter<&mut dyn Write>, digest: &Digest, blob: Blob) -> Result<()> {
+    let entry = Entry::file(BlobStore::layout_path(digest), blob.size());
+    if blob.verifies_itself() {
+        return Ok(tar.append(&entry, blob)?);
     }
-    if let Some(hasher) = hasher {
-        BlobStore::verify_stored(digest, hasher.finish())?;
-    }
-    let padding = size.next_multiple_of(BLOCK_BYTES) - size;
-    io::copy(&mut io::repeat(0).take(padding), writer)?;
-    Ok(())
+    let mut hashed = HashingReader::new(blob);
+    tar.append(&entry, &mut hashed)?;
+    let (found, _) = hashed.finish();
+    BlobStore::verify_stored(digest, found)
 }
 
 fn append_json(
-    tar: &mut Builder<&mut dyn Write>,
+    tar: &mut TarWriter<&mut dyn Write>,
     path: &str,
     value: &impl Serialize,
 ) -> Result<()> {
     let bytes = serde_json::to_vec(value).map_err(|e| Error::internal(e.to_string()))?;
-    append(
-        tar,
-        path,
-        EntryType::Regular,
-        bytes.len() as u64,
-        &mut bytes.as_slice(),
-    )
-}
-
-fn append(
-    tar: &mut Builder<&mut dyn Write>,
-    path: &str,
-    kind: EntryType,
-    size: u64,
-    body: &mut dyn Read,
-) -> Result<()> {
-    let mut header = Header::new_ustar();
-    header.set_entry_type(kind);
-    header.set_size(size);
-    header.set_mode(if kind.is_dir() { DIR_MODE } else { FILE_MODE });
-    header.set_uid(0);
-    header.set_gid(0);
-    // A fixed mtime makes the archive reproducible.
-    header.set_mtime(0);
-    Ok(tar.append_data(&mut header, path, body)?)
+    Ok(tar.append(&Entry::file(path, bytes.len() as u64), bytes.as_slice())?)
 }

@@ -19,10 +19,11 @@ use crate::oci::manifest::{
 };
 use crate::oci::platform::Platform;
 use crate::oci::reference::Reference;
+use skep_tree::{Entry, Format, Kind, TarWriter};
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::{self, File},
-    io::{Read, Seek, Write},
+    io::{self, Read, Seek, Write},
     path::Path,
 };
 
@@ -323,7 +324,7 @@ impl<'a> BundlePlan<'a> {
             annotations,
         };
         let index = serde_json::to_vec(&index).map_err(|e| Error::internal(e.to_string()))?;
-        let mut tar = tar::Builder::new(writer);
+        let mut tar = TarWriter::new(writer, Format::Ustar);
         append(&mut tar, LAYOUT_FILE, br#"{"imageLayoutVersion":"1.0.0"}"#)?;
         append(&mut tar, INDEX_FILE, &index)?;
         if let Some(key) = self.options.key {
@@ -343,7 +344,7 @@ impl<'a> BundlePlan<'a> {
             progress(written, total);
         }
         tar.finish()?;
-        Ok(tar.into_inner()?.flush()?)
+        Ok(())
     }
 }
 
@@ -518,7 +519,7 @@ fn verify_digest(text: Vec<u8>, expected: &Digest) -> Result<Vec<u8>> {
 
 /// Writes a layer, either as a delta or in full, and verifies its digest.
 fn write_layer(
-    tar: &mut tar::Builder<&mut dyn Write>,
+    tar: &mut TarWriter<&mut dyn Write>,
     layer: &Layer,
     options: &BundleOptions<'_>,
     delta: Option<&Delta>,
@@ -530,11 +531,15 @@ fn write_layer(
         && size < descriptor.size / 4 * 3
     {
         let path = format!("{DELTA_DIR}{}", descriptor.digest.hex());
-        return Ok(tar.append_data(&mut tar_header(size), path, new)?);
+        return Ok(tar.append(&tar_entry(&path, size), new)?);
     }
     let mut bytes = HashingReader::new(layer.open(sources)?.take(descriptor.size));
     let path = format!("{BLOB_DIR}{}", descriptor.digest.hex());
-    tar.append_data(&mut tar_header(descriptor.size), path, &mut bytes)?;
+    // A source that is too short is padded, so that the check below reports it.
+    tar.append(
+        &tar_entry(&path, descriptor.size),
+        (&mut bytes).chain(io::repeat(0)),
+    )?;
     match bytes.finish() {
         (found, size) if found == descriptor.digest && size == descriptor.size => Ok(()),
         (found, size) => Err(Error::invalid(format!(
@@ -555,17 +560,15 @@ fn spool_delta(delta: &Delta, layer: &Layer, options: &BundleOptions<'_>) -> Res
     Ok((spool, size))
 }
 
-fn append(tar: &mut tar::Builder<&mut dyn Write>, path: &str, content: &[u8]) -> Result<()> {
-    Ok(tar.append_data(&mut tar_header(content.len() as u64), path, content)?)
+fn append(tar: &mut TarWriter<&mut dyn Write>, path: &str, content: &[u8]) -> Result<()> {
+    Ok(tar.append(&tar_entry(path, content.len() as u64), content)?)
 }
 
-/// Returns a tar header with fixed metadata, so that the output is reproducible.
-pub(super) fn tar_header(size: u64) -> tar::Header {
-    let mut header = tar::Header::new_ustar();
-    header.set_size(size);
-    header.set_mode(0o644);
-    header.set_uid(0);
-    header.set_gid(0);
-    header.set_mtime(0);
-    header
+/// Returns an entry with fixed metadata, so that every version writes the same bytes.
+pub(super) fn tar_entry(path: &str, size: u64) -> Entry {
+    Entry {
+        // The type flag of a regular file before POSIX, which bundles have always had.
+        kind: Kind::Other(0),
+        ..Entry::file(path, size)
+    }
 }

@@ -1,7 +1,7 @@
 //! Reads a bundle file: lists its contents, verifies it, and streams the parts that a recipient
 //! still needs.
 
-use super::create::tar_header;
+use super::create::tar_entry;
 use super::reader::{BundleParser, ParsedEntry, Role};
 use super::source::FileRange;
 use super::{PublicKey, REMAINDER_DIR, SECRETS_TYPE, STACK_TYPE, UNCOMPRESSED_ANNOTATION};
@@ -13,7 +13,7 @@ use crate::oci::manifest::{Descriptor, Document, INDEX_ENTRIES_MAX};
 use crate::oci::platform::Platform;
 use crate::oci::saved::annotated_name;
 use crate::tar_limits::header_error;
-use skep_tree::{BLOCK_BYTES, Kind, TarReader};
+use skep_tree::{BLOCK_BYTES, Format, Kind, TarReader};
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::File,
@@ -352,13 +352,13 @@ impl Bundle {
         let (layer, _) = entry.layer.filter(|(_, is_full)| *is_full)?;
         let (body, size) = entry.body;
         let received = size.min(*begun.get(&layer)?) / BLOCK_BYTES * BLOCK_BYTES;
-        let mut header = tar_header(size - received);
         let path = format!("{REMAINDER_DIR}{}", layer.hex());
-        header.set_path(path).ok()?;
-        header.set_cksum();
+        let header = Format::Ustar
+            .headers(&tar_entry(&path, size - received))
+            .ok()?;
         let from = body + received;
         let span = FileRange::new(&self.file, from, entry.end - from);
-        Some(io::Cursor::new(header.as_bytes().to_vec()).chain(span))
+        Some(io::Cursor::new(header).chain(span))
     }
 }
 

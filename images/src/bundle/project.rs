@@ -11,6 +11,7 @@ use crate::oci::manifest::{Descriptor, Index, Manifest, OCI_CONFIG, OCI_INDEX, O
 use crate::oci::platform::Platform;
 use crate::oci::reference::Reference;
 use crate::oci::saved::layer_type;
+use skep_tree::{Entry, Format, TarWriter};
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 
@@ -87,17 +88,13 @@ impl ProjectImages {
         let blobs = self
             .blobs
             .into_iter()
-            .map(|(digest, it)| (format!("{BLOB_DIR}{}", digest.hex()), it));
-        let mut tar = tar::Builder::new(writer);
+            .map(|(digest, bytes)| (format!("{BLOB_DIR}{}", digest.hex()), bytes));
+        let mut tar = TarWriter::new(writer, Format::Ustar);
         for (path, bytes) in documents.into_iter().chain(blobs) {
-            let mut header = tar::Header::new_gnu();
-            header.set_size(bytes.len() as u64);
-            header.set_mode(0o644);
-            header.set_uid(0);
-            header.set_gid(0);
-            tar.append_data(&mut header, path, bytes.as_slice())?;
+            tar.append(&Entry::file(path, bytes.len() as u64), bytes.as_slice())?;
         }
-        Ok(tar.finish()?)
+        tar.finish()?;
+        Ok(())
     }
 }
 

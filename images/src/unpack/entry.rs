@@ -114,13 +114,12 @@ impl Target<'_> {
     pub(super) fn create_node(
         self,
         kind: FileType,
-        Device { major, minor }: Device,
+        device: Option<Device>,
         access: Access,
     ) -> io::Result<()> {
-        let (mode, device) = (
-            Mode::from_raw_mode(access.mode),
-            rustix::fs::makedev(major, minor),
-        );
+        let mode = Mode::from_raw_mode(access.mode);
+        let Device { major, minor } = device.unwrap_or_default();
+        let device = rustix::fs::makedev(major, minor);
         self.create(|| rustix::fs::mknodat(self.parent, self.name, kind, mode, device))?;
         self.set_owner(access.owner)?;
         self.set_mode(mode)

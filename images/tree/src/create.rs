@@ -3,7 +3,7 @@
 //! Invariant: the last component of a path is never followed. The caller vouches for the others.
 
 use crate::inode::xattr_names;
-use crate::{Entry, Inode, Kind, Xattr, at, invalid};
+use crate::{Device, Entry, Inode, Kind, Xattr, at, invalid};
 use rustix::fs::{AtFlags, CWD, FileType, Mode, Timespec, Timestamps, XattrFlags};
 use rustix::io::Errno;
 use std::io;
@@ -29,7 +29,8 @@ pub fn create_special(path: &Path, entry: &Entry) -> io::Result<()> {
             return Err(invalid(format!("unsupported type {flag:?}")));
         }
     };
-    let device = rustix::fs::makedev(entry.device.major, entry.device.minor);
+    let Device { major, minor } = entry.device.unwrap_or_default();
+    let device = rustix::fs::makedev(major, minor);
     Ok(rustix::fs::mknodat(
         CWD,
         path,

@@ -17,7 +17,8 @@ pub struct Entry {
     pub uid: u32,
     pub gid: u32,
     pub mtime: Time,
-    pub device: Device,
+    /// The numbers of a device node.
+    pub device: Option<Device>,
     /// A regular file's length, with its holes.
     pub size: u64,
     /// They include ACLs and capabilities.
@@ -39,9 +40,10 @@ impl Entry {
     #[cfg(target_os = "linux")]
     pub fn of_metadata(path: impl Into<Vec<u8>>, metadata: &Metadata) -> Self {
         use std::os::unix::fs::MetadataExt;
+        let kind = Kind::of_mode(metadata.mode());
         Self {
             path: path.into(),
-            kind: Kind::of_mode(metadata.mode()),
+            kind,
             mode: metadata.mode() & 0o7777,
             uid: metadata.uid(),
             gid: metadata.gid(),
@@ -49,10 +51,10 @@ impl Entry {
                 seconds: metadata.mtime(),
                 nanos: metadata.mtime_nsec().try_into().unwrap_or(0),
             },
-            device: Device {
+            device: kind.is_device().then(|| Device {
                 major: rustix::fs::major(metadata.rdev()),
                 minor: rustix::fs::minor(metadata.rdev()),
-            },
+            }),
             size: if metadata.is_file() {
                 metadata.len()
             } else {
@@ -153,6 +155,10 @@ impl Kind {
         }
     }
 
+    pub(crate) fn is_device(self) -> bool {
+        matches!(self, Self::CharDevice | Self::BlockDevice)
+    }
+
     /// Returns the type flag of a tar header.
     pub fn flag(self) -> Option<u8> {
         Some(match self {
@@ -169,20 +175,21 @@ impl Kind {
     }
 }
 
-/// A time since 1970, as in `struct timespec`.
+/// A time since 1970, as in `struct timespec`. Replicas store it, so its fields are fixed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Time {
     pub seconds: i64,
     pub nanos: u32,
 }
 
+/// Replicas store it, so its fields are fixed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Device {
     pub major: u32,
     pub minor: u32,
 }
 
-/// An extended attribute.
+/// An extended attribute. Replicas store it, so its fields are fixed.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Xattr {
     pub name: Vec<u8>,

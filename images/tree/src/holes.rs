@@ -1,4 +1,4 @@
-//! Finds the data of a sparse file.
+//! Finds and copies the data of a sparse file.
 
 use std::fs::File;
 use std::io;
@@ -17,7 +17,31 @@ pub fn next_data(file: &File, range: Range<u64>) -> io::Result<Option<Range<u64>
         // The data may have become a hole between the two calls.
         Ok((start, end)) if start < range.end => Ok(Some(start..end.clamp(start + 1, range.end))),
         Ok(_) | Err(rustix::io::Errno::NXIO) => Ok(None),
+        // The file system cannot tell.
+        Err(rustix::io::Errno::INVAL) => Ok(Some(range)),
         Err(error) => Err(error.into()),
+    }
+}
+
+/// Copies the first `size` bytes of `from` to an empty file, and leaves their holes unallocated.
+#[cfg(target_os = "linux")]
+pub fn copy_sparse(
+    mut from: &File,
+    to: &std::sync::Arc<File>,
+    size: u64,
+    writeback: &mut crate::Writeback,
+) -> io::Result<()> {
+    use std::io::{Read, Seek, SeekFrom};
+    let mut done = 0;
+    while let Some(data) = next_data(from, done..size)? {
+        from.seek(SeekFrom::Start(data.start))?;
+        to.as_ref().seek(SeekFrom::Start(data.start))?;
+        writeback.copy(from.take(data.end - data.start), to)?;
+        done = data.end;
+    }
+    match done < size {
+        true => to.set_len(size),
+        false => Ok(()),
     }
 }
 

@@ -95,11 +95,18 @@ impl Inode {
 
     /// Returns its metadata without extended attributes, under the name `path`.
     pub fn entry(&self, path: impl Into<Vec<u8>>) -> io::Result<Entry> {
-        let mut entry = Entry::of_metadata(path, &self.metadata);
-        if entry.kind == Kind::Symlink {
-            entry.link = rustix::fs::readlinkat(&self.handle, c"", Vec::new())?.into_bytes();
-        }
-        Ok(entry)
+        Ok(Entry {
+            link: self.link()?,
+            ..Entry::of_metadata(path, &self.metadata)
+        })
+    }
+
+    /// Returns the target of a symlink, and otherwise nothing.
+    pub fn link(&self) -> io::Result<Vec<u8>> {
+        Ok(match self.kind() {
+            Kind::Symlink => rustix::fs::readlinkat(&self.handle, c"", Vec::new())?.into_bytes(),
+            _ => Vec::new(),
+        })
     }
 
     /// Returns its extended attributes, in the order of the file system.

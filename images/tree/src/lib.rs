@@ -7,7 +7,7 @@
 //! | `writer` | encodes a tar, in four formats |
 //! | `pax`, `acl` | the records of a PAX header, and the text form of ACLs in them |
 //! | `walk`, `inode`, `links` | read a tree that a container may be changing |
-//! | `holes` | finds the data of a sparse file |
+//! | `holes` | finds and copies the data of a sparse file |
 //! | `ctime` | when a timestamp proves that a file has not changed |
 //! | `create` | creates an entry, and sets its metadata |
 //! | `writeback` | bounds the dirty data of bulk writes |
@@ -38,6 +38,8 @@ pub use body::Body;
 #[cfg(target_os = "linux")]
 pub use create::{Unsupported, create_special, remove_xattrs, set_metadata};
 pub use entry::{Device, Entry, Kind, Time, Xattr, tar_path};
+#[cfg(target_os = "linux")]
+pub use holes::copy_sparse;
 pub use holes::next_data;
 #[cfg(target_os = "linux")]
 pub use inode::Inode;

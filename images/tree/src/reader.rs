@@ -447,10 +447,11 @@ impl Parsed {
 
 fn decode_fields(header: &Header) -> io::Result<Entry> {
     let raw = header.as_old();
+    let kind = Kind::of_flag(header.entry_type().as_byte());
     let device = |number: io::Result<Option<u32>>| number.ok().flatten().unwrap_or(0);
     Ok(Entry {
         path: header.path_bytes().into(),
-        kind: Kind::of_flag(header.entry_type().as_byte()),
+        kind,
         link: header.link_name_bytes().unwrap_or_default().into(),
         mode: numeric_field("mode", &raw.mode, header.mode())? & 0o7777,
         uid: owner_id(numeric_field("uid", &raw.uid, header.uid())?)?,
@@ -460,10 +461,10 @@ fn decode_fields(header: &Header) -> io::Result<Entry> {
             seconds: header.mtime().unwrap_or(0).cast_signed(),
             nanos: 0,
         },
-        device: Device {
+        device: kind.is_device().then(|| Device {
             major: device(header.device_major()),
             minor: device(header.device_minor()),
-        },
+        }),
         size: stored_size(header)?,
         xattrs: Vec::new(),
     })

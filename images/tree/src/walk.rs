@@ -58,13 +58,13 @@ impl<T> Found<'_, T> {
     }
 
     /// The inode's device, number, type and birth time. The last tells apart the uses of one number.
-    pub fn identity(&self) -> [u64; 5] {
-        identity_of(&self.stat)
+    pub fn inode_key(&self) -> [u64; 5] {
+        key_of(&self.stat)
     }
 
     /// Opens the inode that `stat` describes, unless the name has ceased to lead to it.
     pub fn pin(&self) -> io::Result<Option<Inode>> {
-        let handle = open_same(self.dir, self.name, OFlags::PATH, self.identity())?;
+        let handle = open_same(self.dir, self.name, OFlags::PATH, self.inode_key())?;
         handle.map(Inode::new).transpose()
     }
 
@@ -120,7 +120,7 @@ pub fn walk<T: Copy>(
 /// A directory on the way from the top to the current name.
 struct Level<T> {
     dir: Option<File>,
-    identity: [u64; 5],
+    key: [u64; 5],
     value: T,
     /// The names still to visit, last first, each after a slash.
     pending: Vec<u8>,
@@ -158,7 +158,7 @@ impl<T: Copy> Walk<'_, T> {
                 (Some(dir), None) => {
                     if let Some(parent) = levels.last_mut().filter(|parent| parent.dir.is_none()) {
                         parent.dir =
-                            open_same(dir, Path::new(".."), OFlags::DIRECTORY, parent.identity)?;
+                            open_same(dir, Path::new(".."), OFlags::DIRECTORY, parent.key)?;
                     }
                 }
                 (None, _) => self.is_complete = false,
@@ -187,9 +187,9 @@ impl<T: Copy> Walk<'_, T> {
             self.is_complete = false;
             return Ok(None);
         };
-        // A copy-up gives a directory of an overlay another identity, and must not hide its content.
+        // A copy-up gives a directory of an overlay another birth time, and must not hide its content.
         // But the visitor has not agreed to enter a new mount.
-        if identity_of(&opened) != identity_of(&stat) {
+        if key_of(&opened) != key_of(&stat) {
             self.is_complete = false;
             if is_mount_root(&opened) && !is_mount_root(&stat) {
                 return Ok(None);
@@ -201,7 +201,7 @@ impl<T: Copy> Walk<'_, T> {
         };
         Ok(Some(Level {
             dir: Some(dir),
-            identity: identity_of(&opened),
+            key: key_of(&opened),
             value,
             pending,
         }))
@@ -294,7 +294,7 @@ fn is_mount_root(stat: &Statx) -> bool {
     stat.stx_attributes.contains(StatxAttributes::MOUNT_ROOT)
 }
 
-fn identity_of(stat: &Statx) -> [u64; 5] {
+fn key_of(stat: &Statx) -> [u64; 5] {
     [
         rustix::fs::makedev(stat.stx_dev_major, stat.stx_dev_minor),
         stat.stx_ino,
@@ -313,12 +313,7 @@ fn open_and_stat(dir: &File, name: &Path, flags: OFlags) -> io::Result<Option<(F
     Ok(Some((file, stat)))
 }
 
-fn open_same(
-    dir: &File,
-    name: &Path,
-    flags: OFlags,
-    identity: [u64; 5],
-) -> io::Result<Option<File>> {
+fn open_same(dir: &File, name: &Path, flags: OFlags, key: [u64; 5]) -> io::Result<Option<File>> {
     let opened = open_and_stat(dir, name, flags)?;
-    Ok(opened.and_then(|(file, stat)| (identity_of(&stat) == identity).then_some(file)))
+    Ok(opened.and_then(|(file, stat)| (key_of(&stat) == key).then_some(file)))
 }

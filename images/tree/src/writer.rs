@@ -25,7 +25,7 @@ const SPARSE_PREFIX: &[u8] = b"./GNUSparseFile.0/";
 pub enum Format {
     /// Plain headers, for short names. Paths are normalised, and attributes are left out.
     Ustar,
-    /// GNU tar's long names and holes, which every version of skep and Docker reads. Paths are
+    /// GNU tar's long names and holes, which every version of skep reads. Paths are
     /// normalised, and attributes are left out.
     Gnu,
     /// GNU headers, with PAX records only for long names and attributes. It has no holes, which OCI
@@ -182,9 +182,9 @@ fn header(mut header: Header, entry: &Entry) -> io::Result<Header> {
     header.set_gid(entry.gid.into());
     header.set_mtime(entry.mtime.seconds.try_into().unwrap_or(0));
     header.set_size(entry.size);
-    if matches!(entry.kind, Kind::CharDevice | Kind::BlockDevice) {
-        header.set_device_major(entry.device.major)?;
-        header.set_device_minor(entry.device.minor)?;
+    if let Some(device) = entry.device {
+        header.set_device_major(device.major)?;
+        header.set_device_minor(device.minor)?;
     }
     Ok(header)
 }

@@ -1,13 +1,12 @@
 //! File operations that both sides share. Reading through them changes no access time.
 
-use rustix::fs::{CWD, Dir, Mode, OFlags};
+use rustix::fs::{CWD, Mode, OFlags};
 use rustix::io::Errno;
 use serde::{Serialize, de::DeserializeOwned};
-use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::{AsFd, AsRawFd};
-use std::os::unix::{ffi::OsStrExt, fs::DirBuilderExt};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 /// The version of everything on disk. Each file written by `save` starts with it.
@@ -138,21 +137,6 @@ pub(crate) fn rename(from: &Path, to: &Path) -> io::Result<()> {
 pub(crate) fn remove_file(path: &Path) -> io::Result<()> {
     before_write(path);
     if_found(fs::remove_file(path).on("remove", path)).map(drop)
-}
-
-/// Calls `visit` with each name in an open directory.
-pub(crate) fn each_name(
-    dir: &File,
-    mut visit: impl FnMut(&Path) -> io::Result<()>,
-) -> io::Result<()> {
-    for entry in Dir::new(dir.try_clone()?)? {
-        let entry = entry?;
-        let name = entry.file_name().to_bytes();
-        if name != b"." && name != b".." {
-            visit(OsStr::from_bytes(name).as_ref())?;
-        }
-    }
-    Ok(())
 }
 
 /// Removes a quiet directory of any depth, if it exists. It follows no link.

@@ -1,8 +1,9 @@
 //! Access to a container's root file system: `cp`, `export` and `diff`.
 
-pub(crate) mod archive;
+mod archive;
 mod diff;
 mod extract;
+pub(crate) mod pack;
 pub(crate) mod rootfs;
 pub(crate) mod writes;
 

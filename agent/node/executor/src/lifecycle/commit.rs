@@ -7,7 +7,7 @@
 use super::Executor;
 use crate::container::Container;
 use crate::container::record::Status;
-use crate::fs::archive::{ArchiveScope, tar_stream};
+use crate::fs::pack::{ArchiveScope, tar_stream};
 use crate::image;
 use skep_backend::{ByteStream, EventKind};
 use skep_base::error::{Error, Kind, Result};

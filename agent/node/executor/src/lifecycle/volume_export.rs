@@ -7,11 +7,13 @@
 use super::Executor;
 use super::freeze::{Frozen, can_write};
 use crate::container::record::Status;
-use crate::volumes::transfer::{Snapshot, TarWriter};
+use crate::fs::pack::ChunkWriter;
+use crate::volumes::transfer::{Snapshot, append_tree};
 use skep_backend::{ExportItem, ExportStream};
 use skep_base::clock::with_timeout;
 use skep_base::error::{Error, Kind, Result};
 use skep_base::threads::unblock;
+use skep_tree::{Format, TarWriter};
 use smol::channel::{Sender, bounded};
 use smol::future::block_on;
 use smol::lock::{Semaphore, SemaphoreGuard};
@@ -91,11 +93,11 @@ impl Export {
         let total = Snapshot::estimate(&self.root)?;
         let frozen = (!self.has_writers()?).then(|| self.freeze()).transpose()?;
         let send = |chunk| self.send(Ok(ExportItem::Data(chunk)));
-        let mut tar = TarWriter::new(&send);
+        let mut tar = TarWriter::new(ChunkWriter { send: &send }, Format::Pax);
         let mut paused = Duration::ZERO;
         if let Some(frozen) = frozen.filter(|it| it.deadline().is_none()) {
             self.report("Sending", 0, total)?;
-            let written = tar.append_tree(&self.root);
+            let written = append_tree(&mut tar, &self.root);
             if !block_on(frozen.thaw()) {
                 return Err(io::Error::other(DISTURBED));
             }
@@ -103,7 +105,7 @@ impl Export {
         } else {
             paused = self.write_snapshot(&mut tar, total)?;
         }
-        tar.finish().map(|()| paused)
+        tar.finish().map(|_| paused)
     }
 
     /// Returns true if a container must be frozen. Fails before the copy if its shim cannot do that.
@@ -128,7 +130,11 @@ impl Export {
         Ok(!writers.is_empty())
     }
 
-    fn write_snapshot(&self, tar: &mut TarWriter<'_>, total: u64) -> io::Result<Duration> {
+    fn write_snapshot(
+        &self,
+        tar: &mut TarWriter<ChunkWriter<'_>>,
+        total: u64,
+    ) -> io::Result<Duration> {
         let mut snapshot = Snapshot::new(self.executor.inner.mounts.volumes.scratch()?);
         self.prepare(&mut snapshot, "Copying on the node", total)?;
         let mut paused = Duration::ZERO;

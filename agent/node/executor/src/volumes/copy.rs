@@ -4,26 +4,24 @@
 //! Invariant: symlinks in the volume are never followed. A running container may have the volume
 //! mounted and replace a new file with a symlink.
 
-use rustix::fs::{
-    AtFlags, CWD, FileType, Gid, Mode, OFlags, ResolveFlags, Timestamps, Uid, XattrFlags, chownat,
-    linkat, mknodat, openat2, utimensat,
-};
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, ResolveFlags, linkat, openat2};
 use skep_base::disk;
 use skep_base::error::Result;
-use skep_tree::Writeback;
-use std::collections::HashMap;
-use std::ffi::CString;
-use std::fs::{self, Metadata};
+use skep_tree::{Entry, Found, HardLinks, Inode, Kind, Order, Unsupported, WalkError, Writeback};
+use std::collections::HashSet;
+use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// Maximum number of entries to copy. It guards against loops in a corrupt file system.
 const ENTRIES_MAX: usize = 2_000_000;
-/// Maximum size in bytes of the xattr name list and of one value; the kernel's limit for both.
-const XATTR_BYTES_MAX: usize = 64 << 10;
+/// Maximum memory for the files whose other hard links are still to come.
+const LINKS_BYTES_MAX: usize = 96 << 20;
+/// Maximum size of one file's extended attributes. A layer's headers hold no more.
+const XATTRS_BYTES_MAX: usize = 4 << 20;
 
 /// A volume entry, addressed through a descriptor of its parent directory.
 struct PinnedPath {
@@ -56,13 +54,13 @@ fn fd_path(fd: &OwnedFd) -> PathBuf {
 
 /// Fills an empty `volume` from `image`, a directory in a mounted view of the image.
 pub(crate) fn copy_up(image: &Path, volume: &Path) -> Result<()> {
-    let top = fs::File::open(volume).map_err(|e| disk::io_error("read", volume, &e))?;
-    copy_tree(image, &top.into()).map_err(|(path, e)| {
+    let top = File::open(volume).map_err(|e| disk::io_error("read", volume, &e))?;
+    copy_tree(image, &top.into()).map_err(|WalkError { path, error }| {
         // `AlreadyExists` means that another node is filling a shared (NFS) volume: keep its files.
-        if e.kind() != io::ErrorKind::AlreadyExists {
+        if error.kind() != io::ErrorKind::AlreadyExists {
             remove_partial_copy(image, volume);
         }
-        disk::io_error("copy", &path, &e)
+        disk::io_error("copy", &image.join(path), &error)
     })
 }
 
@@ -80,177 +78,94 @@ fn remove_partial_copy(image: &Path, volume: &Path) {
 }
 
 /// Copies what is in `image` into the volume, depth first.
-fn copy_tree(image: &Path, volume: &OwnedFd) -> Result<(), (PathBuf, io::Error)> {
-    // (device, inode) → the first copy: hard links stay hard links.
-    let mut links: HashMap<(u64, u64), PathBuf> = HashMap::new();
-    let mut dirs = vec![PathBuf::new()];
+fn copy_tree(image: &Path, volume: &OwnedFd) -> Result<(), WalkError> {
+    let at_top = |error| WalkError {
+        path: PathBuf::new(),
+        error,
+    };
+    let mut links = HardLinks::new(LINKS_BYTES_MAX);
     let mut writeback = Writeback::default();
-    let mut finished = Vec::new();
+    let mut dirs = Vec::new();
     let mut count = 0;
-    while let Some(dir) = dirs.pop() {
-        let source = image.join(&dir);
-        let with_path = |e| (source.clone(), e);
-        for entry in fs::read_dir(&source).map_err(with_path)? {
-            count += 1;
-            if count > ENTRIES_MAX {
-                return Err((source, io::Error::other("too many entries to copy")));
-            }
-            let relative = dir.join(entry.map_err(with_path)?.file_name());
-            let path = image.join(&relative);
-            let meta = fs::symlink_metadata(&path).map_err(|e| (path.clone(), e))?;
-            copy_entry(
-                &path,
-                (volume, &relative),
-                &meta,
-                &mut links,
-                &mut writeback,
-            )
-            .map_err(|e| (path, e))?;
-            if meta.is_dir() {
-                dirs.push(relative);
-            }
+    let mut visit = |found: &Found<'_, ()>| {
+        count += 1;
+        if count > ENTRIES_MAX {
+            return Err(io::Error::other("too many entries to copy"));
         }
-        finished.push(dir);
-    }
-    writeback.finish().map_err(|e| (image.to_owned(), e))?;
+        let inode = found.open()?.ok_or(io::ErrorKind::NotFound)?;
+        let mut entry = inode.entry(found.path.as_os_str().as_bytes())?;
+        entry.xattrs = inode.xattrs(XATTRS_BYTES_MAX)?;
+        // These attributes are internal to overlayfs.
+        entry
+            .xattrs
+            .retain(|xattr| !xattr.name.starts_with(b"trusted.overlay."));
+        links.apply(&mut entry, &inode)?;
+        if found.depth > 0 {
+            create(volume, &entry, &inode, &mut writeback)?;
+        }
+        if entry.kind == Kind::Directory {
+            dirs.push(entry);
+        }
+        Ok(Some(()))
+    };
+    let top = File::open(image).map_err(at_top)?;
+    skep_tree::walk(&top, Path::new("."), Order::Listed, &mut visit)?;
+    writeback.finish().map_err(at_top)?;
     // Set directory attributes last, because creating entries changes a directory's times.
-    for relative in finished.iter().rev() {
-        let path = image.join(relative);
-        let apply = || {
-            copy_attributes(
-                &path,
-                &PinnedPath::open(volume, relative)?.path,
-                &fs::metadata(&path)?,
-            )
-        };
-        apply().map_err(|e| (path.clone(), e))?;
+    for dir in dirs.iter().rev() {
+        let set = PinnedPath::open(volume, &dir.os_path())
+            .and_then(|pinned| skep_tree::set_metadata(&pinned.path, dir, Unsupported::Skip));
+        set.map_err(|error| WalkError {
+            path: dir.os_path().into(),
+            error,
+        })?;
     }
     Ok(())
 }
 
-fn copy_entry(
-    from: &Path,
-    (volume, relative): (&OwnedFd, &Path),
-    meta: &Metadata,
-    links: &mut HashMap<(u64, u64), PathBuf>,
+/// Creates the copy of `source`. A directory gets no metadata yet.
+fn create(
+    volume: &OwnedFd,
+    entry: &Entry,
+    source: &Inode,
     writeback: &mut Writeback,
 ) -> io::Result<()> {
-    let pinned = PinnedPath::open(volume, relative)?;
+    let pinned = PinnedPath::open(volume, &entry.os_path())?;
     let to = &pinned.path;
-    if meta.is_dir() {
-        return fs::create_dir(to);
-    }
-    if meta.nlink() > 1 {
-        let key = (meta.dev(), meta.ino());
-        if let Some(first) = links.get(&key) {
-            let first = PinnedPath::open(volume, first)?;
+    match entry.kind {
+        Kind::Directory => return fs::create_dir(to),
+        Kind::HardLink => {
+            let first = PinnedPath::open(volume, &entry.os_link())?;
             return Ok(linkat(CWD, &first.path, CWD, to, AtFlags::empty())?);
         }
-        links.insert(key, relative.to_owned());
-    }
-    let kind = meta.file_type();
-    if kind.is_symlink() {
-        std::os::unix::fs::symlink(fs::read_link(from)?, to)?;
-    } else if kind.is_file() {
-        writeback.copy(fs::File::open(from)?, &Arc::new(fs::File::create_new(to)?))?;
-    } else {
-        let file_type = if kind.is_fifo() {
-            FileType::Fifo
-        } else if kind.is_socket() {
-            FileType::Socket
-        } else if kind.is_char_device() {
-            FileType::CharacterDevice
-        } else {
-            FileType::BlockDevice
-        };
-        mknodat(
-            CWD,
-            to,
-            file_type,
-            Mode::from_raw_mode(meta.mode()),
-            meta.rdev(),
-        )?;
-    }
-    copy_attributes(from, to, meta)
-}
-
-/// Copies the owner, mode, times and extended attributes.
-fn copy_attributes(from: &Path, to: &Path, meta: &Metadata) -> io::Result<()> {
-    let owner = (Uid::from_raw(meta.uid()), Gid::from_raw(meta.gid()));
-    chownat(
-        CWD,
-        to,
-        Some(owner.0),
-        Some(owner.1),
-        AtFlags::SYMLINK_NOFOLLOW,
-    )?;
-    // chmod follows symlinks, so open the entry first and check its type.
-    let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let fd = rustix::fs::open(to, flags, Mode::empty())?;
-    if !FileType::from_raw_mode(rustix::fs::fstat(&fd)?.st_mode).is_symlink() {
-        // After the owner: a change of owner clears the set-id bits.
-        rustix::fs::chmod(fd_path(&fd), Mode::from_raw_mode(meta.mode() & 0o7777))?;
-    }
-    copy_xattrs(from, to)?;
-    let times = Timestamps {
-        last_access: rustix::fs::Timespec {
-            tv_sec: meta.atime(),
-            tv_nsec: meta.atime_nsec() as _,
-        },
-        last_modification: rustix::fs::Timespec {
-            tv_sec: meta.mtime(),
-            tv_nsec: meta.mtime_nsec() as _,
-        },
-    };
-    Ok(utimensat(CWD, to, &times, AtFlags::SYMLINK_NOFOLLOW)?)
-}
-
-fn copy_xattrs(from: &Path, to: &Path) -> io::Result<()> {
-    let mut names = vec![0; XATTR_BYTES_MAX];
-    let length = match rustix::fs::llistxattr(from, &mut names[..]) {
-        Ok(length) => length,
-        // The source file system does not support xattrs.
-        Err(rustix::io::Errno::NOTSUP) => return Ok(()),
-        Err(e) => return Err(e.into()),
-    };
-    let names = names.get(..length).unwrap_or_default();
-    for name in names.split(|b| *b == 0).filter(|name| !name.is_empty()) {
-        // These attributes are internal to overlayfs.
-        if name.starts_with(b"trusted.overlay.") {
-            continue;
+        Kind::File => {
+            let file = Arc::new(File::create_new(to)?);
+            skep_tree::copy_sparse(&source.read()?, &file, entry.size, writeback)?;
         }
-        let name = CString::new(name).map_err(io::Error::other)?;
-        let mut value = vec![0; XATTR_BYTES_MAX];
-        let length = rustix::fs::lgetxattr(from, &name, &mut value[..])?;
-        let value = value.get(..length).unwrap_or_default();
-        match rustix::fs::lsetxattr(to, &name, value, XattrFlags::empty()) {
-            // The volume's file system may not support this attribute.
-            Ok(()) | Err(rustix::io::Errno::NOTSUP) => {}
-            Err(e) => return Err(e.into()),
-        }
+        _ => skep_tree::create_special(to, entry)?,
     }
-    Ok(())
+    skep_tree::set_metadata(to, entry, Unsupported::Skip)
 }
 
-/// Returns the total size in bytes of the files under `root`. Skips unreadable entries.
+/// Returns the total size in bytes of the files under `root`, as far as they can be read.
 pub(crate) fn tree_size(root: &Path) -> u64 {
     let mut total = 0_u64;
-    let mut seen: HashMap<(u64, u64), ()> = HashMap::new();
-    let mut dirs = vec![root.to_owned()];
+    let mut seen = HashSet::new();
     let mut count = 0;
-    while let Some(dir) = dirs.pop() {
-        for entry in fs::read_dir(&dir).into_iter().flatten().flatten() {
-            count += 1;
-            if count > ENTRIES_MAX {
-                return total;
-            }
-            let Ok(meta) = entry.metadata() else { continue };
-            if meta.is_dir() {
-                dirs.push(entry.path());
-            } else if meta.nlink() == 1 || seen.insert((meta.dev(), meta.ino()), ()).is_none() {
-                total = total.saturating_add(meta.size());
-            }
+    let mut visit = |found: &Found<'_, ()>| {
+        count += 1;
+        if count > ENTRIES_MAX {
+            return Err(io::Error::other("too many entries to count"));
         }
+        if found.kind() != Kind::Directory
+            && (found.stat.stx_nlink == 1 || seen.insert(found.inode_key()))
+        {
+            total = total.saturating_add(found.stat.stx_size);
+        }
+        Ok(Some(()))
+    };
+    if let Ok(top) = File::open(root) {
+        let _ = skep_tree::walk(&top, Path::new("."), Order::Listed, &mut visit);
     }
     total
 }
@@ -258,7 +173,7 @@ pub(crate) fn tree_size(root: &Path) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::os::unix::fs::PermissionsExt;
+    use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 
     #[test]
     fn copy_up_preserves_the_tree_and_follows_no_symlink_in_the_volume() {
@@ -299,25 +214,29 @@ mod tests {
         fs::write(&outside, "the host's").expect("writes");
         std::os::unix::fs::symlink(&outside, volume.join("b")).expect("links");
         std::os::unix::fs::symlink(&base, volume.join("sub")).expect("links");
-        let (from, links) = (image.join("b"), &mut HashMap::new());
-        let meta = fs::metadata(&from).expect("is there");
+        let source = Inode::open(&image.join("b")).expect("is there");
         for relative in ["b", "sub/outside", "sub/new"] {
-            links.clear();
-            assert!(
-                copy_entry(
-                    &from,
-                    (&top, relative.as_ref()),
-                    &meta,
-                    links,
-                    &mut Writeback::default()
-                )
-                .is_err(),
-                "{relative}"
-            );
+            let entry = source.entry(relative).expect("is described");
+            let created = create(&top, &entry, &source, &mut Writeback::default());
+            assert!(created.is_err(), "{relative}");
         }
-        copy_attributes(&from, &volume.join("b"), &meta).expect("of the link");
+        let entry = source.entry("b").expect("is described");
+        skep_tree::set_metadata(&volume.join("b"), &entry, Unsupported::Skip).expect("of the link");
         assert_eq!(fs::read_to_string(&outside).expect("reads"), "the host's");
         assert_eq!(fs::metadata(&outside).expect("is there").mode() & 0o4000, 0);
         let _ = fs::remove_dir_all(&base);
+    }
+
+    #[test]
+    fn copy_up_keeps_holes() {
+        let image = tempfile::tempdir().unwrap();
+        let volume = tempfile::tempdir().unwrap();
+        let file = File::create(image.path().join("db")).unwrap();
+        file.write_all_at(b"data", 1 << 20).unwrap();
+        file.set_len(8 << 20).unwrap();
+        copy_up(image.path(), volume.path()).unwrap();
+        let copy = volume.path().join("db");
+        assert!(fs::read(&copy).unwrap() == fs::read(image.path().join("db")).unwrap());
+        assert!(copy.metadata().unwrap().blocks() < 1024);
     }
 }

@@ -51,7 +51,7 @@ impl Source {
             epoch,
             verified: None,
             backoff: None,
-            recent: stamps::RECENT,
+            recent: skep_tree::ctime::RECENT,
         }
     }
 }

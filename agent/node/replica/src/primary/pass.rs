@@ -82,7 +82,7 @@ impl Pass<'_, '_, '_> {
         let id = self.identify(entry, linked)?;
         let is_usable = match self.seen.contains(id) {
             // A directory is met twice only if it moved.
-            true => entry.kind() != FileType::Directory,
+            true => entry.file_type() != FileType::Directory,
             false => self.update(entry, id)?,
         };
         if !is_usable {
@@ -113,7 +113,7 @@ impl Pass<'_, '_, '_> {
             return Ok(ROOT);
         }
         let index = &self.volume.index;
-        let fits = |id: &Id| *id != ROOT && index.get(*id).kind == Some(entry.kind());
+        let fits = |id: &Id| *id != ROOT && index.get(*id).kind == Some(entry.file_type());
         if let Some(id) = self.volume.find(entry.identity).filter(fits) {
             return Ok(id);
         }
@@ -173,7 +173,7 @@ impl Pass<'_, '_, '_> {
         if old.state.identity != entry.identity && !old.is_free() {
             self.volume.restamped.insert(id);
         }
-        if entry.kind() != FileType::RegularFile {
+        if entry.file_type() != FileType::RegularFile {
             return self.volume.set_state(self.sender, id, state).map(|()| true);
         }
         disk::ensure(state.size <= FILE_BYTES_MAX, "it exceeds 16 TiB; remove it")?;
@@ -195,7 +195,7 @@ impl Pass<'_, '_, '_> {
         } else {
             OFlags::RDONLY
         };
-        let file = match disk::open_at(CWD, &disk::path_of(&inode), flags) {
+        let file = match disk::open_at(CWD, &inode.path(), flags) {
             Err(rustix::io::Errno::WOULDBLOCK) => return Ok(false),
             other => other?,
         };

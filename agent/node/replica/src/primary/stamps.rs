@@ -9,11 +9,10 @@ use crate::disk::{self, Context};
 use crate::walk::Entry;
 use rustix::fs::{AtFlags, CWD, StatxFlags};
 use rustix::time::{ClockId, clock_gettime};
+use skep_tree::ctime::FileSystem;
 use std::time::{Duration, Instant};
-use std::{fs::File, io, os::fd::AsRawFd, path::Path};
+use std::{fs::File, io, path::Path};
 
-/// An inode that changed this recently can change again and keep its ctime.
-pub(super) const RECENT: Duration = Duration::from_secs(2);
 /// After this many files that waited for the disk, one `syncfs` writes back the rest.
 const SLOW_FILES_MAX: u32 = 1000;
 /// Writing back a clean file takes less than this.
@@ -21,16 +20,12 @@ const SLOW_FILE: Duration = Duration::from_micros(40);
 const NANOS: i128 = 1_000_000_000;
 /// `STATX_MNT_ID_UNIQUE`. Before Linux 6.8 the answer is an ID that is used again.
 const UNIQUE_MOUNT_ID: StatxFlags = StatxFlags::from_bits_retain(0x4000);
-const EXT4: u32 = 0xef53;
-const XFS: u32 = 0x5846_5342;
-const BTRFS: u32 = 0x9123_683e;
-const TMPFS: u32 = 0x0102_1994;
 
 /// The stamps of one pass.
 pub(super) struct Stamps {
     era: [u8; 16],
     recent: Duration,
-    file_system: u32,
+    file_system: FileSystem,
     slow_files: u32,
 }
 
@@ -55,7 +50,7 @@ impl Stamps {
         Ok(Self {
             era: digest(&[&boot, numbers.map(u64::to_le_bytes).as_flattened()]),
             recent: source.recent,
-            file_system: rustix::fs::statfs(data).on("open", data)?.f_type as u32,
+            file_system: FileSystem::of(disk::open(data)?).on("open", data)?,
             slow_files: 0,
         })
     }
@@ -65,10 +60,9 @@ impl Stamps {
         let changed = entry.stat.stx_ctime;
         let changed = i128::from(changed.tv_sec) * NANOS + i128::from(changed.tv_nsec);
         let age = i128::from(disk::wall_nanos()) - changed;
-        // tmpfs has no writeback, so it never notices a store to a mapped page.
-        if age.unsigned_abs() < self.recent.as_nanos()
-            || (self.file_system == TMPFS && entry.size() > 0)
-        {
+        // An unknown file system is trusted, or every round would read all files in its pause.
+        let misses_stores = self.file_system.tracks_mapped_stores() == Some(false);
+        if age.unsigned_abs() < self.recent.as_nanos() || (misses_stores && entry.size() > 0) {
             return 0;
         }
         // A ctime in the future holds only until the clock reaches it.
@@ -85,24 +79,13 @@ impl Stamps {
     }
 
     pub(super) fn expects_reflinks(&self) -> bool {
-        matches!(self.file_system, XFS | BTRFS)
+        self.file_system.may_have_reflinks()
     }
 
-    /// Cleans the file's pages, so that the next store to a mapped one changes its ctime.
+    /// Makes the file's next change show in its stamp.
     pub(super) fn write_back(&mut self, file: &File) -> io::Result<()> {
-        // This takes the inode's lock, so it waits for a long `write` that has already set the ctime.
-        crate::blocks::next_data(file, 0, 1)?;
         let start = Instant::now();
-        let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE
-            | libc::SYNC_FILE_RANGE_WRITE
-            | libc::SYNC_FILE_RANGE_WAIT_AFTER;
-        // It spares the disk a cache flush, but stacked file systems ignore it.
-        let is_clean = matches!(self.file_system, EXT4 | XFS | BTRFS)
-            // SAFETY: the call takes no pointers, and the descriptor is open.
-            && unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, flags) } == 0;
-        if !is_clean {
-            file.sync_data()?;
-        }
+        self.file_system.write_back(file)?;
         if start.elapsed() > SLOW_FILE {
             self.slow_files += 1;
             if self.slow_files == SLOW_FILES_MAX {

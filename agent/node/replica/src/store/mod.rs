@@ -50,7 +50,7 @@ impl Store {
         };
         let mut commits = Vec::new();
         let mut are_finished = true;
-        disk::each_name(&dir, |name| {
+        skep_tree::each_name(&dir, |name| {
             let name = name.to_str().unwrap_or_default();
             if name.starts_with(replica::COMMIT_PREFIX) {
                 commits.push(root.join(name));

@@ -257,7 +257,7 @@ pub(super) fn ids_in(path: &Path) -> io::Result<Vec<Id>> {
             ids.extend(name.to_str().and_then(|name| name.parse::<Id>().ok()));
             Ok(())
         };
-        disk::each_name(&dir, add).on("read", path)?;
+        skep_tree::each_name(&dir, add).on("read", path)?;
     }
     Ok(ids)
 }

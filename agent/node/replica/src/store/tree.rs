@@ -163,8 +163,8 @@ pub(super) fn take(replica: &mut Replica, data: &Path, epoch: Epoch) -> io::Resu
         if id == new {
             let inode = entry.pin()?.ok_or_else(|| invalid(IN_USE))?;
             let mut content = HOLE;
-            if entry.kind() == FileType::RegularFile {
-                let from = disk::path_of(&inode);
+            if entry.file_type() == FileType::RegularFile {
+                let from = inode.path();
                 let to = replica.file(id);
                 match linkat(CWD, &from, CWD, &to, AtFlags::SYMLINK_FOLLOW) {
                     // An immutable file cannot be linked.

@@ -6,6 +6,7 @@ use crate::output::exit::{self, CliResult, Exit};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use skep_images::release::{ARCHIVE_BYTES_MAX, Arch, extract_binary};
+use skep_tree::{Entry, Format, TarWriter};
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -146,18 +147,18 @@ fn check_archive(archive: &[u8], binary: &mut Vec<u8>) -> Result<Arch, String> {
 }
 
 fn pack(top: &str, program: &[u8]) -> io::Result<Vec<u8>> {
-    let mut tar = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::default()));
+    let mut gzip = GzEncoder::new(Vec::new(), Compression::default());
+    let mut tar = TarWriter::new(&mut gzip, Format::Ustar);
     let support = SUPPORT_FILES
         .iter()
         .map(|(name, data)| (*name, *data, 0o644));
     for (name, data, mode) in support.chain([("bin/skep", program, 0o755)]) {
-        let mut header = tar::Header::new_ustar();
-        header.set_size(data.len() as u64);
-        header.set_mode(mode);
-        header.set_uid(0);
-        header.set_gid(0);
-        header.set_mtime(0);
-        tar.append_data(&mut header, format!("{top}/{name}"), data)?;
+        let entry = Entry {
+            mode,
+            ..Entry::file(format!("{top}/{name}"), data.len() as u64)
+        };
+        tar.append(&entry, data)?;
     }
-    tar.into_inner()?.finish()
+    tar.finish()?;
+    gzip.finish()
 }

@@ -15,19 +15,21 @@ use super::{DATA, Volumes};
 use serde::{Deserialize, Serialize};
 use skep_base::error::Result;
 use skep_base::{disk, mirror};
-use skep_tree::Writeback;
+use skep_tree::{Inode, Order, Writeback};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{PermissionsExt, chown, lchown, symlink};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, lchown, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError};
-use tree::{Content, Entry, Inode};
+use tree::{Content, Entry, has, mode_of, owner_of};
 
 const LEDGER: &str = "project";
 const STAGING: &str = "staging";
 /// The most files and directories of one mount. The client packs no more for a whole stack.
 const ENTRIES_MAX: usize = 20_000;
+/// Maximum holes in the files of one mount. A layer may have terabytes, and here they are hashed.
+const HOLES_BYTES_MAX: u64 = 1 << 30;
 const DIR_MODE: u32 = 0o755;
 
 /// By their paths within the volume.
@@ -102,7 +104,7 @@ impl<'a> Update<'a> {
             let content = |it: Option<&Entry>| it.map(|it| it.content.clone());
             // A change of only the mode or the owner is made again.
             if content(stored.written.get(path)) != content(entry.as_ref())
-                && data.has(path, entry.as_ref())?
+                && has(&data, path, entry.as_ref())?
             {
                 ledger.record(path, entry.as_ref());
             }
@@ -142,15 +144,15 @@ impl<'a> Update<'a> {
         {
             // The volume's own directory was made by skep too.
             let made = Entry {
-                mode: self.data.mode(),
-                owner: self.data.owner(),
+                mode: mode_of(&self.data),
+                owner: owner_of(&self.data),
                 ..root.clone()
             };
             self.ledger.written.entry(PathBuf::new()).or_insert(made);
         }
         let mut plan = plan::plan(&self.data, &self.ledger, top, &release)?;
         if !plan.changes.is_empty() {
-            let owner = files.owner();
+            let owner = owner_of(&files);
             self.create_dirs(top.parent().unwrap_or(top), &|| owner)?;
             self.prepare(&files, &plan.changes)?;
             plan.held_back.extend(self.commit(&plan.changes)?);
@@ -213,12 +215,12 @@ impl<'a> Update<'a> {
             match (self.ledger.written.get(path), self.data.find(path)?) {
                 (Some(old), Some(found)) => (
                     if old.mode == new.mode {
-                        found.mode()
+                        mode_of(&found)
                     } else {
                         new.mode
                     },
                     if old.owner == new.owner {
-                        found.owner()
+                        owner_of(&found)
                     } else {
                         new.owner
                     },
@@ -311,8 +313,8 @@ impl<'a> Update<'a> {
         let target = parent.path().join(name);
         let removed = match data.find(path)? {
             None => Ok(()),
-            Some(_) if !data.has(path, self.ledger.written.get(path))? => {
-                return data.has(path, new);
+            Some(_) if !has(data, path, self.ledger.written.get(path))? => {
+                return has(data, path, new);
             }
             Some(found) if found.metadata.is_dir() => fs::remove_dir(&target),
             Some(_) if new.is_none() || new_dir.is_some() => fs::remove_file(&target),
@@ -334,22 +336,41 @@ fn set_access(path: &Path, mode: u32, (uid, gid): (u32, u32)) -> io::Result<()> 
 /// Lists a release's files by the paths that they get at `top`.
 fn list(files: &Inode, top: &Path) -> io::Result<Entries> {
     let mut entries = Entries::new();
-    let mut open = vec![top.to_owned()];
-    while let Some(path) = open.pop() {
-        let found = files
-            .find(path.strip_prefix(top).unwrap_or(&path))?
-            .ok_or(ErrorKind::NotFound)?;
-        if found.metadata.is_dir() {
-            for child in fs::read_dir(found.path())?.take(ENTRIES_MAX) {
-                open.push(path.join(child?.file_name()));
-            }
-        }
-        entries.extend(found.entry()?.map(|it| (path, it)));
-        if entries.len() + open.len() > ENTRIES_MAX {
+    let mut count = 0;
+    let mut holes = 0_u64;
+    let mut add = |inode: &Inode, path: PathBuf| {
+        count += 1;
+        let allocated = inode.metadata.blocks().saturating_mul(512);
+        holes = holes.saturating_add(inode.metadata.len().saturating_sub(allocated));
+        if count > ENTRIES_MAX {
             return Err(io::Error::other(format!(
                 "they are more than {ENTRIES_MAX}: keep them in an image"
             )));
         }
+        if holes > HOLES_BYTES_MAX {
+            return Err(io::Error::other(format!(
+                "their holes exceed {HOLES_BYTES_MAX} bytes: keep them in an image"
+            )));
+        }
+        entries.extend(Entry::of(inode)?.map(|entry| (path, entry)));
+        Ok(())
+    };
+    add(files, top.to_owned())?;
+    if files.metadata.is_dir() {
+        skep_tree::walk(
+            &files.read()?,
+            Path::new("."),
+            Order::Listed,
+            &mut |found| {
+                if found.depth > 0 {
+                    add(
+                        &found.open()?.ok_or(ErrorKind::NotFound)?,
+                        top.join(found.path),
+                    )?;
+                }
+                Ok(Some(()))
+            },
+        )?;
     }
     Ok(entries)
 }

@@ -3,8 +3,9 @@
 //! The files of a database are valid only together, so it is not enough to spare those that the
 //! application has written: [`Claim`] also protects their neighbours.
 
-use super::tree::{Content, Entry, Inode};
+use super::tree::{Content, Entry, has};
 use super::{Changes, Entries, Ledger};
+use skep_tree::Inode;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -54,9 +55,9 @@ pub(super) fn plan(
         if old == new {
             continue;
         }
-        let is_current = data.has(path, new)?;
+        let is_current = has(data, path, new)?;
         let mut is_free =
-            data.has(path, None)? || data.has(path, old)? || is_current && old.is_some();
+            has(data, path, None)? || has(data, path, old)? || is_current && old.is_some();
         let is_binary = old.into_iter().chain(new).any(|it| {
             matches!(
                 it.content,
@@ -92,9 +93,9 @@ pub(super) fn plan(
 }
 
 fn claim(data: &Inode, ledger: &Ledger, path: &Path) -> io::Result<Claim> {
-    let is_unchanged = |path: &Path| data.has(path, ledger.written.get(path));
+    let is_unchanged = |path: &Path| has(data, path, ledger.written.get(path));
     let Some(dir) = data.find_dir(path)? else {
-        let is_free = data.has(path, None)? || is_unchanged(path)?;
+        let is_free = has(data, path, None)? || is_unchanged(path)?;
         return Ok(if is_free { Claim::Nothing } else { Claim::Tree });
     };
     for marker in DATABASE_MARKERS {

@@ -2,25 +2,21 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `entry`, `acl` | one file's metadata, and lists of them on the disk |
-//! | `walk`, `snapshot`, `tar_writer` | read a tree, keep one instant of it, and encode it |
-//! | `tar_reader`, `unpack` | decode an untrusted archive, and build its tree |
-//! | `scratch` | temporary directories beside the volumes |
+//! | `entries`, `snapshot` | list a tree for an export, and keep one instant of it |
+//! | `unpack` | builds the tree of an untrusted archive |
+//! | `scratch`, `list` | temporary directories beside the volumes, and lists in them |
 //!
 //! Invariant: an import changes a volume with one rename, after all its files are durable.
 
-mod acl;
-mod entry;
+mod entries;
+mod list;
 mod scratch;
 mod snapshot;
-mod tar_reader;
-mod tar_writer;
 mod unpack;
-mod walk;
 
+pub(crate) use entries::append_tree;
 pub(crate) use scratch::Scratch;
 pub(crate) use snapshot::Snapshot;
-pub(crate) use tar_writer::TarWriter;
 
 use super::{DATA, RECORD, Volume, Volumes, check_name, read_record};
 use rustix::fs::{CWD, RenameFlags};
@@ -34,6 +30,8 @@ use std::sync::PoisonError;
 
 /// The directory in a [`Scratch`] that has the layout of a volume's.
 const STAGED: &str = "volume";
+/// Maximum directory depth, as for an image layer.
+const DEPTH_MAX: usize = 256;
 
 impl Volumes {
     pub(crate) fn scratch(&self) -> io::Result<Scratch> {
@@ -45,8 +43,8 @@ impl Volumes {
         if self.get(name)?.options.is_empty() {
             return Ok(self.path(name));
         }
-        let bound = self.bound_directory(name).map(|it| resolve_symlinks(&it));
-        let bound = bound.filter(|it| !self.root.starts_with(it));
+        let bound = self.bound_directory(name).map(|dir| resolve_symlinks(&dir));
+        let bound = bound.filter(|dir| !self.root.starts_with(dir));
         let bound = bound.ok_or_else(|| mounts_other_storage(name))?;
         if let Some(disk) = Mounts::read().missing_mount(&bound) {
             return Err(Error::conflict(format!(
@@ -60,7 +58,10 @@ impl Volumes {
     /// Fails if an import must not replace the volume's files, whoever uses them.
     pub(crate) fn check_replaceable(&self, name: &str, force: bool) -> Result<()> {
         check_name(name)?;
-        if self.get(name).is_ok_and(|it| !it.options.is_empty()) {
+        if self
+            .get(name)
+            .is_ok_and(|volume| !volume.options.is_empty())
+        {
             return Err(mounts_other_storage(name));
         }
         match fs::read_dir(self.path(name)).map(|mut all| all.next().is_some()) {
@@ -125,6 +126,14 @@ impl Volumes {
         disk::sync_dir(parent).map_err(|e| disk::io_error("sync", parent, &e))?;
         Ok(is_new)
     }
+}
+
+fn invalid(message: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, message.into())
+}
+
+fn too_deep() -> io::Error {
+    invalid(format!("more than {DEPTH_MAX} directories deep"))
 }
 
 fn mounts_other_storage(name: &str) -> Error {

@@ -7,23 +7,20 @@
 //! Invariant: a *sealed* copy has its source's ctime as its mtime, and equals the source for as
 //! long as that keeps this ctime. So nothing is held in memory.
 
-use super::entry::{BUFFER_BYTES, EntryList};
-use super::walk::{self, Found, next_data};
-use super::{Scratch, TarWriter};
+use super::Scratch;
+use super::entries::{Exported, for_each_entry, for_each_name};
+use super::list::DiskList;
 use rustix::fs::{FallocateFlags, Mode, OFlags};
+use skep_tree::ctime::{FileSystem, RECENT};
+use skep_tree::{BUFFER_BYTES, Inode, Kind, TarWriter, next_data};
 use std::fs::{self, File, Metadata};
-use std::io;
+use std::io::{self, Write};
 use std::ops::Range;
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-/// A write this soon after the last may leave the ctime as it is.
-const CTIME_MARGIN: Duration = Duration::from_secs(2);
-/// ext4, XFS, Btrfs and F2FS, where a store to a clean mapped page changes the ctime.
-const TRACKING_FILE_SYSTEMS: [u32; 4] = [0xef53, 0x5846_5342, 0x9123_683e, 0xf2f5_2010];
 /// The unit in which a copy is compared and rewritten.
 const PAGE_BYTES: usize = 4096;
 
@@ -36,7 +33,9 @@ pub(crate) struct Snapshot {
 }
 
 /// The metadata of one instant. It is valid until the snapshot's next pass.
-pub(crate) struct Listing(EntryList);
+pub(crate) struct Listing {
+    entries: DiskList<Exported>,
+}
 
 impl Snapshot {
     pub(crate) fn new(scratch: Scratch) -> Self {
@@ -47,66 +46,69 @@ impl Snapshot {
     /// Returns about how many bytes of data a tree has.
     pub(crate) fn estimate(root: &Path) -> io::Result<u64> {
         let mut total = 0;
-        walk::paths(root, &mut |_, Found { meta, .. }| {
-            if meta.is_file() {
-                total += meta.len().min(meta.blocks() * 512) / meta.nlink().max(1);
-            }
+        for_each_name(root, &mut |found| {
+            let allocated = found.stat.stx_blocks.saturating_mul(512);
+            total += found.size().min(allocated) / u64::from(found.stat.stx_nlink.max(1));
             Ok(())
         })?;
         Ok(total)
     }
 
     pub(crate) fn prepare(&mut self, root: &Path, step: Step<'_>) -> io::Result<()> {
-        walk::paths(root, &mut |_, found| match self.update(found, true, step) {
-            // The file has shrunk, or has a lease. Its copy stays unsealed.
-            Err(e)
-                if matches!(
-                    e.kind(),
-                    io::ErrorKind::UnexpectedEof | io::ErrorKind::WouldBlock
-                ) =>
-            {
-                Ok(())
+        use io::ErrorKind::{UnexpectedEof, WouldBlock};
+        for_each_name(root, &mut |found| {
+            let Some(inode) = found.open()? else {
+                return Ok(());
+            };
+            match self.update(&inode, true, step) {
+                // The file has shrunk, or has a lease. Its copy stays unsealed.
+                Err(error) if matches!(error.kind(), UnexpectedEof | WouldBlock) => Ok(()),
+                result => result,
             }
-            result => result,
         })?;
         self.scratch.finish_writes()
     }
 
     pub(crate) fn capture(&mut self, root: &Path, step: Step<'_>) -> io::Result<Listing> {
-        let mut list = EntryList::create(&self.scratch.path("list"))?;
-        walk::entries(root, &mut |entry, found| {
-            if !entry.kind().is_hard_link() {
-                self.update(found, false, step)?;
+        let mut entries = DiskList::create(&self.scratch.path("list"))?;
+        for_each_entry(root, &mut |exported, inode| {
+            if exported.entry.kind != Kind::HardLink {
+                self.update(inode, false, step)?;
             }
-            list.push(entry)
+            entries.push(exported)
         })?;
-        Ok(Listing(list))
+        Ok(Listing { entries })
     }
 
-    pub(crate) fn write(mut self, listing: Listing, tar: &mut TarWriter<'_>) -> io::Result<()> {
+    pub(crate) fn write(
+        mut self,
+        listing: Listing,
+        tar: &mut TarWriter<impl Write>,
+    ) -> io::Result<()> {
         self.scratch.finish_writes()?;
-        listing
-            .0
-            .for_each(|entry| tar.append(entry, &|| File::open(self.copy_path(entry.inode))))
+        listing.entries.for_each(|exported| {
+            let appended = exported.append_to(tar, || File::open(self.copy_path(exported.inode)));
+            appended.map_err(|error| skep_tree::at(&exported.entry.path, &error))
+        })
     }
 
-    fn copy_path(&self, (device, inode): (u64, u64)) -> PathBuf {
+    fn copy_path(&self, [device, inode]: [u64; 2]) -> PathBuf {
         self.scratch.path(&format!("{device}-{inode}"))
     }
 
-    fn update(&mut self, found: &Found, may_seal: bool, step: Step<'_>) -> io::Result<()> {
+    fn update(&mut self, inode: &Inode, may_seal: bool, step: Step<'_>) -> io::Result<()> {
         step(0)?;
-        let (path, size) = (self.copy_path(found.inode()), found.meta.len());
-        let ctime = ctime(&found.meta);
+        let (path, size) = (self.copy_path(inode.id()), inode.metadata.len());
+        let ctime = ctime(&inode.metadata);
         let is_current = |copy: Metadata| {
             copy.permissions().readonly() && copy.len() == size && copy.modified().ok() == ctime
         };
-        if !found.meta.is_file() || size == 0 || fs::metadata(&path).is_ok_and(is_current) {
+        if !inode.metadata.is_file() || size == 0 || fs::metadata(&path).is_ok_and(is_current) {
             return Ok(());
         }
         self.scratch.check_room(0)?;
-        let source = found.open()?;
-        let seal = ctime.filter(|it| may_seal && will_show_changes(&source, *it));
+        let source = inode.read_without_waiting()?;
+        let seal = ctime.filter(|ctime| may_seal && will_show_changes(&source, *ctime));
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::CLOEXEC;
         let copy = Arc::new(File::from(rustix::fs::open(&path, flags, Mode::empty())?));
         rustix::fs::fchmod(&copy, Mode::RUSR | Mode::WUSR)?;
@@ -141,7 +143,7 @@ impl Snapshot {
     ) -> io::Result<()> {
         for at in range.clone().step_by(BUFFER_BYTES) {
             let length = (range.end - at).min(BUFFER_BYTES as u64) as usize;
-            let [new, old] = self.buffers.each_mut().map(|it| &mut it[..length]);
+            let [new, old] = self.buffers.each_mut().map(|buffer| &mut buffer[..length]);
             source.read_exact_at(new, at)?;
             copy.read_exact_at(old, at)?;
             let pages = new.chunks(PAGE_BYTES).zip(old.chunks(PAGE_BYTES));
@@ -168,18 +170,12 @@ fn ctime(meta: &Metadata) -> Option<SystemTime> {
     SystemTime::UNIX_EPOCH.checked_add(since)
 }
 
-/// Returns true if any write from now on will change the file's ctime. For that it writes the file
-/// back: a store to a mapped page that is already dirty changes no timestamp.
+/// Returns true if any write from now on will change the file's ctime.
 fn will_show_changes(file: &File, ctime: SystemTime) -> bool {
-    let is_tracking =
-        |it: rustix::fs::StatFs| TRACKING_FILE_SYSTEMS.contains(&(i128::from(it.f_type) as u32));
     let age = ctime.elapsed().unwrap_or_else(|ahead| ahead.duration());
-    if age <= CTIME_MARGIN || !rustix::fs::fstatfs(file).is_ok_and(is_tracking) {
-        return false;
-    }
-    let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE
-        | libc::SYNC_FILE_RANGE_WRITE
-        | libc::SYNC_FILE_RANGE_WAIT_AFTER;
-    // SAFETY: the call takes no pointers, and the descriptor is open.
-    unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, flags) == 0 }
+    // A volume may bind any directory, so an unknown file system gets no trust.
+    age > RECENT
+        && FileSystem::of(file).is_ok_and(|file_system| {
+            file_system.tracks_mapped_stores() == Some(true) && file_system.write_back(file).is_ok()
+        })
 }

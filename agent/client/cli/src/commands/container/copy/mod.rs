@@ -6,6 +6,7 @@
 #[cfg_attr(target_os = "linux", path = "linux.rs")]
 #[cfg_attr(not(target_os = "linux"), path = "portable.rs")]
 mod extract;
+mod pack;
 
 use std::fs;
 use std::io::{self, IsTerminal as _, Read};
@@ -23,6 +24,7 @@ use crate::output::exit::{self, CliResult, Exit};
 use crate::output::units;
 use crate::sys;
 use extract::unpack;
+use pack::pack;
 
 pub(super) const FLAGS: &str = "\
 a archive bool Keep user and group ids
@@ -290,13 +292,19 @@ fn copy_to_container(
     let is_dir = metadata.is_dir() || wants_contents(from) && source.is_dir();
     let (dir, name) = upload_target(from, is_dir, &to, existing.as_ref())?;
     let (reader, writer) = io::pipe()?;
-    let packing = std::thread::spawn(move || pack(writer, &source, &name, is_dir, follow));
+    let packing = std::thread::spawn(move || pack(writer, &source, &name, is_dir || follow));
     let sent = upload_archive(inv, container, &dir, Box::new(reader));
     let packed = packing
         .join()
         .unwrap_or_else(|_| Err(io::Error::other("the archiving thread panicked")));
-    sent?;
-    Ok(Some(packed?))
+    // Either failure causes the other: a truncated archive, or a pipe that nobody reads.
+    match packed {
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error.into()),
+        packed => {
+            sent?;
+            Ok(Some(packed?))
+        }
+    }
 }
 
 /// Returns the container directory to extract into, and the name that `from` gets there. `existing`
@@ -346,45 +354,6 @@ fn upload_archive(
         RequestBody::Tar(tar),
     )?;
     Ok(())
-}
-
-/// Writes a file or directory as a tar archive under `name`. Returns the bytes written.
-fn pack(
-    to: impl io::Write,
-    source: &Path,
-    name: &str,
-    is_dir: bool,
-    follow: bool,
-) -> io::Result<u64> {
-    struct CountingWriter<W> {
-        inner: W,
-        bytes: u64,
-    }
-    impl<W: io::Write> io::Write for CountingWriter<W> {
-        fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
-            let n = self.inner.write(buf)?;
-            self.bytes += n as u64;
-            Ok(n)
-        }
-        fn flush(&mut self) -> io::Result<()> {
-            self.inner.flush()
-        }
-    }
-    let mut archive = tar::Builder::new(CountingWriter {
-        inner: to,
-        bytes: 0,
-    });
-    archive.follow_symlinks(false);
-    if is_dir {
-        archive.append_dir_all(name, source)?;
-    } else if follow {
-        archive.append_path_with_name(source.canonicalize()?, name)?;
-    } else {
-        archive.append_path_with_name(source, name)?;
-    }
-    let mut done = archive.into_inner()?;
-    io::Write::flush(&mut done)?;
-    Ok(done.bytes)
 }
 
 #[cfg(test)]

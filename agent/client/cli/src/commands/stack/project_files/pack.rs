@@ -9,11 +9,11 @@ use crate::output::exit::{self, CliResult};
 use crate::sys;
 use skep_images::Digest;
 use skep_images::bundle::PROJECT_CONTENT;
+use skep_tree::{Entry, Format, Kind, TarWriter, Time, tar_path};
 use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
-use tar::{Builder, EntryType, Header};
 
 /// The most content of all mounts together. The client holds it in memory.
 const BYTES_MAX: u64 = 128 << 20;
@@ -85,9 +85,13 @@ impl<'a> Packer<'a> {
                     continue;
                 }
             };
-            open.extend(children.iter().map(|it| (path.join(it), name.join(it))));
+            open.extend(
+                children
+                    .iter()
+                    .map(|child| (path.join(child), name.join(child))),
+            );
             if metadata.is_symlink()
-                && !fs::canonicalize(&path).is_ok_and(|it| it.starts_with(self.root))
+                && !fs::canonicalize(&path).is_ok_and(|target| target.starts_with(self.root))
             {
                 self.leave_out(
                     &path,
@@ -135,10 +139,10 @@ impl<'a> Packer<'a> {
         reason.map_or(Ok(()), Err)?;
         let metadata = fs::symlink_metadata(path).map_err(|e| unreadable(&e))?;
         let children = match metadata.file_type() {
-            it if it.is_dir() => fs::read_dir(path)
-                .and_then(|all| all.map(|it| Ok(it?.file_name().into())).collect()),
-            it if it.is_file() => File::open(path).map(|_| Vec::new()),
-            it if it.is_symlink() => Ok(Vec::new()),
+            kind if kind.is_dir() => fs::read_dir(path)
+                .and_then(|all| all.map(|child| Ok(child?.file_name().into())).collect()),
+            kind if kind.is_file() => File::open(path).map(|_| Vec::new()),
+            kind if kind.is_symlink() => Ok(Vec::new()),
             _ => return Err(SPECIAL_FILE.into()),
         };
         Ok((metadata, children.map_err(|e| unreadable(&e))?))
@@ -148,22 +152,24 @@ impl<'a> Packer<'a> {
 impl Listing {
     /// Returns `None` if not even a directory was listed.
     pub(super) fn to_tar(&self) -> CliResult<Option<Vec<u8>>> {
-        let mut tar = Builder::new(Vec::new());
+        let mut bytes = Vec::new();
+        let mut tar = TarWriter::new(&mut bytes, Format::Gnu);
         for (name, (path, metadata)) in &self.entries {
             append(&mut tar, name, path, metadata)
                 .map_err(|e| format!("failed to pack {}: {e}", path.display()))?;
         }
-        Ok((!self.entries.is_empty()).then_some(tar.into_inner()?))
+        tar.finish()?;
+        Ok((!self.entries.is_empty()).then_some(bytes))
     }
 }
 
 fn append(
-    tar: &mut Builder<Vec<u8>>,
+    tar: &mut TarWriter<&mut Vec<u8>>,
     name: &Path,
     path: &Path,
     metadata: &Metadata,
 ) -> io::Result<()> {
-    let (mut header, mut bytes) = (Header::new_gnu(), Vec::new());
+    let mut bytes = Vec::new();
     if metadata.is_file() {
         File::open(path)?
             .take(metadata.len() + 1)
@@ -174,8 +180,10 @@ fn append(
             ));
         }
     }
-    header.set_size(bytes.len() as u64);
-    let first_line = bytes.split(|it| *it == b'\n').next().unwrap_or_default();
+    let first_line = bytes
+        .split(|byte| *byte == b'\n')
+        .next()
+        .unwrap_or_default();
     if first_line.starts_with(b"#!") && first_line.ends_with(b"\r") {
         exit::warn(&format!(
             "WARNING: Linux cannot run the script {}, whose lines end with CRLF: save it with LF",
@@ -183,19 +191,23 @@ fn append(
         ));
     }
     let [mode, uid, gid] = sys::mode_and_owner(metadata, &bytes);
-    header.set_mode(mode & if metadata.is_dir() { 0o3777 } else { 0o777 });
-    header.set_uid(uid.into());
-    header.set_gid(gid.into());
     // Web servers make their ETag of the time and the size, so the time must follow the content.
-    header.set_mtime(MTIME_MIN + Digest::of(&bytes).start() % MTIME_RANGE);
+    let seconds = MTIME_MIN + Digest::of(&bytes).start() % MTIME_RANGE;
+    let mut entry = Entry {
+        mode: mode & if metadata.is_dir() { 0o3777 } else { 0o777 },
+        uid,
+        gid,
+        mtime: Time {
+            seconds: seconds.cast_signed(),
+            nanos: 0,
+        },
+        ..Entry::file(tar_path(name), bytes.len() as u64)
+    };
     if metadata.is_symlink() {
-        header.set_entry_type(EntryType::Symlink);
-        return tar.append_link(&mut header, name, fs::read_link(path)?);
+        entry.kind = Kind::Symlink;
+        entry.link = tar_path(&fs::read_link(path)?);
+    } else if metadata.is_dir() {
+        entry.kind = Kind::Directory;
     }
-    header.set_entry_type(if metadata.is_dir() {
-        EntryType::Directory
-    } else {
-        EntryType::Regular
-    });
-    tar.append_data(&mut header, name, bytes.as_slice())
+    tar.append(&entry, bytes.as_slice())
 }
