@@ -1,9 +1,11 @@
 //! Detects a stream's compression by its first bytes, and decodes it with bounded
-//! memory and a bounded expansion ratio.
+//! memory and a bounded expansion ratio. A decoder waits for its share of `decoder_memory`, and
+//! returns it at the end of the stream.
 //!
 //! Layers are plain, gzip or zstd, the formats that have OCI media types. Archives
 //! may also be xz or bzip2.
 
+use crate::decoder_memory::{DECODER_MEMORY, Share};
 use crate::limits::{COPY_BUFFER_BYTES, Limits};
 use bzip2::bufread::MultiBzDecoder;
 use flate2::bufread::MultiGzDecoder;
@@ -25,6 +27,11 @@ use std::{
 const ZSTD_WINDOW_BYTES_MAX: u64 = 64 << 20;
 /// Memory of the xz decoder, in KiB: enough for the dictionary of `xz -9`.
 const XZ_MEMORY_KIB_MAX: u32 = 66 << 10;
+/// Memory of the bzip2 decoder for its largest blocks.
+const BZIP2_MEMORY_BYTES: u64 = 4 << 20;
+/// Memory of the gzip decoder, and of the zstd decoder beside its window, with the input buffer.
+const GZIP_MEMORY_BYTES: u64 = 256 << 10;
+const ZSTD_MEMORY_BYTES: u64 = 1 << 20;
 /// Number of leading bytes needed to detect the format.
 pub(crate) const MAGIC_BYTES: usize = 10;
 
@@ -32,7 +39,8 @@ pub(crate) const MAGIC_BYTES: usize = 10;
 /// as for image layers.
 ///
 /// # Errors
-/// Fails if the first bytes cannot be read or indicate an unsupported format.
+/// Fails if the first bytes cannot be read or indicate an unsupported format, or if other decoders
+/// of this process leave it no memory for ten minutes.
 pub fn decompress<R: Read>(reader: R) -> io::Result<impl Read> {
     Decoder::for_archive(reader, Limits::default())
 }
@@ -143,6 +151,7 @@ type Source<R> = BufReader<Chain<Cursor<Vec<u8>>, CountingReader<R>>>;
 /// A reader that decompresses a stream.
 pub(crate) struct Decoder<R: Read> {
     inner: Inner<R>,
+    share: Share<'static>,
     bytes_read: ReadCount,
     bytes_written: u64,
     limits: Limits,
@@ -154,6 +163,8 @@ enum Inner<R: Read> {
     Zstd(Box<ZstdFrames<Source<R>>>),
     Xz(Box<XzReader<Source<R>>>),
     Bzip2(Box<MultiBzDecoder<Source<R>>>),
+    /// A compressed stream has ended, and its memory is free.
+    Ended,
 }
 
 impl<R: Read> Decoder<R> {
@@ -180,21 +191,33 @@ impl<R: Read> Decoder<R> {
         let archive_format = ArchiveCompression::sniff(&head).filter(|_| is_archive);
         let compression = Compression::sniff(&head);
         let source = BufReader::with_capacity(COPY_BUFFER_BYTES, Cursor::new(head).chain(reader));
+        let mut share = DECODER_MEMORY.share();
         let inner = match archive_format {
-            Some(ArchiveCompression::Xz) => Inner::Xz(Box::new(XzReader::new_mem_limit(
-                source,
-                true,
-                XZ_MEMORY_KIB_MAX,
-            ))),
-            Some(ArchiveCompression::Bzip2) => Inner::Bzip2(Box::new(MultiBzDecoder::new(source))),
+            Some(ArchiveCompression::Xz) => {
+                // Any block may have the largest dictionary, and the decoder does not announce it.
+                share.grow_to(u64::from(XZ_MEMORY_KIB_MAX) << 10, "xz")?;
+                Inner::Xz(Box::new(XzReader::new_mem_limit(
+                    source,
+                    true,
+                    XZ_MEMORY_KIB_MAX,
+                )))
+            }
+            Some(ArchiveCompression::Bzip2) => {
+                share.grow_to(BZIP2_MEMORY_BYTES, "bzip2")?;
+                Inner::Bzip2(Box::new(MultiBzDecoder::new(source)))
+            }
             None => match compression? {
                 Compression::Plain => Inner::Plain(source),
-                Compression::Gzip => Inner::Gzip(Box::new(MultiGzDecoder::new(source))),
-                Compression::Zstd => Inner::Zstd(Box::new(ZstdFrames::new(source))),
+                Compression::Gzip => {
+                    share.grow_to(GZIP_MEMORY_BYTES, "gzip")?;
+                    Inner::Gzip(Box::new(MultiGzDecoder::new(source)))
+                }
+                Compression::Zstd => Inner::Zstd(Box::new(ZstdFrames::open(source, &mut share)?)),
             },
         };
         Ok(Self {
             inner,
+            share,
             bytes_read: read,
             bytes_written: 0,
             limits,
@@ -215,10 +238,13 @@ impl<R: Read> Decoder<R> {
 
 impl<R: Read> Read for Decoder<R> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        if buf.is_empty() {
+            return Ok(0);
+        }
         let n = match &mut self.inner {
             Inner::Plain(source) => return source.read(buf),
             Inner::Gzip(gzip) => gzip.read(buf)?,
-            Inner::Zstd(zstd) => zstd.read(buf)?,
+            Inner::Zstd(zstd) => zstd.read(buf, &mut self.share)?,
             Inner::Xz(xz) => xz.read(buf).map_err(|e| match e.kind() {
                 io::ErrorKind::OutOfMemory => {
                     invalid("xz: its dictionary is larger than 64 MiB: compress it with -9 or less")
@@ -226,7 +252,13 @@ impl<R: Read> Read for Decoder<R> {
                 _ => e,
             })?,
             Inner::Bzip2(bzip2) => bzip2.read(buf)?,
+            Inner::Ended => 0,
         };
+        // The caller may keep this reader while it unpacks what it has read, with other decoders.
+        if n == 0 {
+            self.inner = Inner::Ended;
+            self.share = DECODER_MEMORY.share();
+        }
         self.bytes_written += n as u64;
         let bound = self
             .bytes_read
@@ -275,21 +307,51 @@ struct ZstdFrames<R> {
     in_frame: bool,
 }
 
+/// A reader that keeps a copy of what was read.
+struct Recording<'a, R> {
+    reader: &'a mut R,
+    bytes: Vec<u8>,
+}
+
+impl<R: Read> Read for Recording<'_, R> {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        let count = self.reader.read(buf)?;
+        self.bytes.extend_from_slice(&buf[..count]);
+        Ok(count)
+    }
+}
+
 impl<R: BufRead> ZstdFrames<R> {
-    fn new(reader: R) -> Self {
-        let mut frame = FrameDecoder::new();
-        frame.set_max_window_size(ZSTD_WINDOW_BYTES_MAX);
-        Self {
-            frame,
+    /// Starts the first frame, so that a lack of memory is not taken for damage in the stream.
+    fn open(reader: R, share: &mut Share<'_>) -> io::Result<Self> {
+        let mut frames = Self {
+            frame: FrameDecoder::new(),
             reader,
             in_frame: false,
-        }
+        };
+        frames.in_frame = frames.start_frame(share)?;
+        Ok(frames)
     }
 
     /// Starts the next frame. Returns false at the end of the stream.
-    fn start_frame(&mut self) -> io::Result<bool> {
+    fn start_frame(&mut self, share: &mut Share<'_>) -> io::Result<bool> {
         while !self.reader.fill_buf()?.is_empty() {
-            match self.frame.reset(&mut self.reader) {
+            let mut header = Recording {
+                reader: &mut self.reader,
+                bytes: Vec::new(),
+            };
+            // The decoder tells the size of a window only by refusing it.
+            self.frame.set_max_window_size(0);
+            let mut started = self.frame.reset(&mut header);
+            if let Err(FrameDecoderError::WindowSizeTooBig { requested, .. }) = started {
+                if requested <= ZSTD_WINDOW_BYTES_MAX {
+                    // Its buffer grows in powers of two.
+                    share.grow_to(requested.next_power_of_two() + ZSTD_MEMORY_BYTES, "zstd")?;
+                }
+                self.frame.set_max_window_size(ZSTD_WINDOW_BYTES_MAX);
+                started = self.frame.reset(header.bytes.as_slice());
+            }
+            match started {
                 Ok(()) => return Ok(true),
                 Err(FrameDecoderError::ReadFrameHeaderError(ReadFrameHeaderError::SkipFrame {
                     length,
@@ -317,16 +379,12 @@ impl<R: BufRead> ZstdFrames<R> {
             Err(e) => e,
         }
     }
-}
 
-impl<R: BufRead> Read for ZstdFrames<R> {
-    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        if buf.is_empty() {
-            return Ok(0);
-        }
+    /// `buf` must not be empty.
+    fn read(&mut self, buf: &mut [u8], share: &mut Share<'_>) -> io::Result<usize> {
         loop {
             if !self.in_frame {
-                if !self.start_frame()? {
+                if !self.start_frame(share)? {
                     return Ok(0);
                 }
                 self.in_frame = true;
@@ -404,6 +462,23 @@ mod tests {
         }
         let xz = decode(b"\xfd7zXZ\0rest", Limits::default()).unwrap_err();
         assert!(xz.to_string().contains("xz"));
+    }
+
+    #[test]
+    fn a_decoder_holds_its_memory_until_the_stream_ends() {
+        // These streams are empty. The zstd frame has a window of 8 MiB.
+        let xz = b"\xfd7zXZ\0\0\0\xff\x12\xd9\x41\0\0\0\0\x1c\xdf\x44\x21\x06\x72\x9e\x7a\x01\0\0\0\0\0YZ";
+        for (stream, bytes) in [
+            (gzip(b""), GZIP_MEMORY_BYTES),
+            (b"\x28\xb5\x2f\xfd\0\x68\x01\0\0".to_vec(), 9 << 20),
+            (xz.to_vec(), 66 << 20),
+            (b"plain".to_vec(), 0),
+        ] {
+            let mut decoder = Decoder::for_archive(&stream[..], Limits::default()).unwrap();
+            assert_eq!(decoder.share.bytes(), bytes);
+            decoder.read_to_end(&mut Vec::new()).unwrap();
+            assert_eq!(decoder.share.bytes(), 0);
+        }
     }
 
     #[test]

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `oci/` | names, documents, and the `-c` instructions of an import or commit; no I/O |
 //! | `compression`, `limits` | decompression and input size limits |
+//! | `decoder_memory` | the memory that all decompressors share |
 //! | `pipeline` | reads a stream on one thread and consumes it on another |
 //! | `tar_limits`, `chunker` | read a tar within limits; cut a stream into chunks |
 //! | `oci_layout` | turns an OCI layout directory into an archive |
@@ -37,6 +38,7 @@ pub mod bundle;
 mod chunked;
 mod chunker;
 mod compression;
+mod decoder_memory;
 mod deprecated;
 mod error;
 mod limits;
