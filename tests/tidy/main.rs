@@ -3,6 +3,7 @@
 //!
 //! Invariant: each rule states its reason, and a failure names the file, the line and the fix.
 
+mod archives;
 mod compat;
 mod layering;
 mod layers;

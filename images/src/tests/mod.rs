@@ -15,6 +15,7 @@ mod layers;
 mod names;
 mod registry;
 mod registry_http;
+mod sparse;
 mod staging;
 mod tar_split;
 mod uncompressed;

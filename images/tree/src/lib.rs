@@ -70,3 +70,6 @@ pub fn at(path: &[u8], error: &io::Error) -> io::Error {
 fn invalid(message: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, message.into())
 }
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests;

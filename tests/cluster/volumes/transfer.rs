@@ -438,3 +438,34 @@ fn a_released_agent_and_its_shims_get_a_clear_error() {
         sh(&cluster[0], export).ok();
     }
 }
+
+#[test]
+fn a_sparse_file_in_an_export_survives_cp_import_and_load() {
+    let node = Node::start("one");
+    node.load("busybox");
+    sh(
+        &node,
+        r#"set -o pipefail
+        skep run --rm -v data:/d busybox sh -c 'echo a > /d/db; truncate -s 5000000 /d/db; echo b >> /d/db'
+        skep volume export data -o v.tar; grep -qa GNUSparseFile v.tar
+        skep volume create target; skep create --name box -v target:/r busybox true
+        check() { [ "$(ls "$1")" = db ]; cmp "$1/db" $V/data/_data/db; }
+        has_holes() { [ "$(du -k "$1" | cut -f1)" -lt 100 ]; }
+
+        skep cp - box:/r < v.tar
+        check $V/target/_data; has_holes $V/target/_data/db
+        rm $V/target/_data/db; skep cp $V/data/_data/db box:/r
+        check $V/target/_data; has_holes $V/target/_data/db
+
+        check_image() {
+            skep create --name user sparse:1 /none; rm -rf out; mkdir out
+            skep cp user:/db out; check out; skep rm user
+            has_holes "$(find $V/.. -path '*/layers/*' -name db)"
+        }
+        skep import v.tar sparse:1; check_image
+        skep save sparse:1 -o image.tar; skep rmi sparse:1
+        tar -xOf image.tar "blobs/sha256/$(sha256sum < v.tar | cut -d' ' -f1)" | cmp - v.tar
+        skep load -i image.tar; check_image"#,
+    )
+    .ok();
+}

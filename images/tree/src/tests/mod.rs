@@ -1,0 +1,5 @@
+//! Tests with other programs' archives, with hostile archives, and with trees that change.
+
+mod formats;
+mod interop;
+mod walking;
