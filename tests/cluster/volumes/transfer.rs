@@ -469,3 +469,39 @@ fn a_sparse_file_in_an_export_survives_cp_import_and_load() {
     )
     .ok();
 }
+
+#[test]
+fn a_released_agents_layers_keep_their_digests() {
+    let mut node = Node::prepare(&Arc::new(Lan::new()), "one");
+    node.use_binary(&skep_tests::skep_released_0_2());
+    node.boot();
+    node.load("busybox");
+    // The released agent unpacks the sparse files wrongly. The large one gets tar-split metadata.
+    sh(
+        &node,
+        r#"for size in 1K 300K; do
+            head -c $size /dev/urandom > db; truncate -s 5M db
+            tar -cSf $size.tar --format=pax db; skep import $size.tar sparse:$size
+        done
+        skep run --name box busybox sh -c '
+            long=$(printf %0150d 0); mkdir -p /d/$long; echo a > /d/$long/f; ln /d/$long/f /d.link
+            ln -s /d/$long /symlink; truncate -s 1M /hole; mkfifo /fifo; mknod /null c 1 3
+            rm /bin/ls; rm -r /usr; mkdir /usr'"#,
+    )
+    .ok();
+    let archives = r#"set -o pipefail
+        skep inspect -f '{{.RootFS.Layers}}' $(skep commit box)
+        skep export box | sha256sum; skep cp box:/d - | sha256sum; skep cp box:/d.link - | sha256sum
+        skep save sparse:1K sparse:300K | sha256sum"#;
+    let before = sh(&node, archives).ok().to_owned();
+    node.upgrade(&skep_tests::skep());
+    let doctor = || sh(&node, "skep doctor 2>&1 || true").ok().to_owned();
+    assert!(!doctor().contains("/layers/"), "{}", doctor());
+    assert_eq!(sh(&node, archives).ok(), before);
+    sh(
+        &node,
+        "truncate -s 1 $(find $V/.. -path '*/GNUSparseFile.*/db')",
+    )
+    .ok();
+    assert!(doctor().contains("/layers/"), "{}", doctor());
+}
