@@ -278,11 +278,13 @@ impl<R: Read> Read for Decoder<R> {
 
 /// The number of bytes that a decoder has read from its source.
 #[derive(Clone, Default)]
-pub(crate) struct ReadCount(Arc<AtomicU64>);
+pub(crate) struct ReadCount {
+    bytes: Arc<AtomicU64>,
+}
 
 impl ReadCount {
     pub(crate) fn get(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
+        self.bytes.load(Ordering::Relaxed)
     }
 }
 
@@ -294,7 +296,7 @@ struct CountingReader<R> {
 impl<R: Read> Read for CountingReader<R> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         let n = self.reader.read(buf)?;
-        self.count.0.fetch_add(n as u64, Ordering::Relaxed);
+        self.count.bytes.fetch_add(n as u64, Ordering::Relaxed);
         Ok(n)
     }
 }

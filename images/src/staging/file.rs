@@ -180,10 +180,8 @@ impl StagedFile {
 
     fn open_body(&self, start: u64, flags: OFlags) -> io::Result<File> {
         let dir = self.dir.as_ref().ok_or(io::ErrorKind::NotFound)?;
-        let (flags, mode) = (
-            flags | OFlags::NOATIME | OFlags::CLOEXEC,
-            Mode::RUSR | Mode::WUSR,
-        );
+        let flags = flags | OFlags::NOATIME | OFlags::CLOEXEC;
+        let mode = Mode::RUSR | Mode::WUSR;
         Ok(rustix::fs::openat(dir, start.to_string(), flags, mode)?.into())
     }
 }

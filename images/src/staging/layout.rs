@@ -22,7 +22,9 @@ struct Body {
 }
 
 #[derive(Default)]
-pub(crate) struct Layout(Vec<Body>);
+pub(crate) struct Layout {
+    bodies: Vec<Body>,
+}
 
 /// Where a byte of the blob is kept.
 pub(super) struct Place {
@@ -61,7 +63,7 @@ impl Layout {
 
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
         let numbers = self
-            .0
+            .bodies
             .iter()
             .flat_map(|body| [body.start, body.end - body.start]);
         numbers.flat_map(u64::to_be_bytes).collect()
@@ -84,11 +86,11 @@ impl Layout {
     }
 
     fn add(&mut self, start: u64, end: u64) {
-        let follows = self.0.last().is_none_or(|last| last.end <= start);
+        let follows = self.bodies.last().is_none_or(|last| last.end <= start);
         let is_worthwhile = end - start >= BODY_BYTES_MIN && end > PLAIN_BYTES;
-        if follows && is_worthwhile && self.0.len() < BODIES_MAX {
+        if follows && is_worthwhile && self.bodies.len() < BODIES_MAX {
             let rest_before = self.rest_bytes(start);
-            self.0.push(Body {
+            self.bodies.push(Body {
                 start,
                 end,
                 rest_before,
@@ -98,30 +100,35 @@ impl Layout {
 
     /// Ends the layout at `size`, because a tar may end in the middle of its last entry.
     pub(super) fn truncate(&mut self, size: u64) {
-        if let Some(last) = self.0.last_mut() {
+        if let Some(last) = self.bodies.last_mut() {
             last.end = last.end.min(size);
         }
-        self.0.pop_if(|last| last.end <= last.start);
+        self.bodies.pop_if(|last| last.end <= last.start);
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.bodies.is_empty()
     }
 
     /// Returns how many bytes of a blob of `size` bytes are in no body.
     pub(super) fn rest_bytes(&self, size: u64) -> u64 {
-        self.0.last().map_or(size, |last| {
+        self.bodies.last().map_or(size, |last| {
             last.rest_before + size.saturating_sub(last.end)
         })
     }
 
     /// Returns the total length of the bodies.
     pub(super) fn body_bytes(&self) -> u64 {
-        self.0.last().map_or(0, |last| last.end - last.rest_before)
+        self.bodies
+            .last()
+            .map_or(0, |last| last.end - last.rest_before)
     }
 
     pub(super) fn locate(&self, at: u64) -> Place {
-        let (body, offset, end) = match self.0.get(self.0.partition_point(|body| body.end <= at)) {
+        let (body, offset, end) = match self
+            .bodies
+            .get(self.bodies.partition_point(|body| body.end <= at))
+        {
             Some(body) if body.start <= at => (Some(body.start), at - body.start, body.end),
             Some(next) => (None, next.rest_before - (next.start - at), next.start),
             None => (None, self.rest_bytes(at), u64::MAX),

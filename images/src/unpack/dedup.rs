@@ -131,7 +131,7 @@ impl DedupSources {
         let dirs = dirs.filter_map(|layer| layer.open_dir_nofollow(dir_path).ok());
         let files = dirs.filter_map(|dir| open_regular(&dir, name));
         let (file, _) = files.min_by_key(|(_, metadata)| metadata.len() != entry.size)?;
-        Some(ReflinkSource(file))
+        Some(ReflinkSource { file })
     }
 
     /// Finds a hard-link candidate for the entry `name` in `parent`, which is the directory at

@@ -180,7 +180,8 @@ impl Target<'_> {
 
     fn set_owner(self, owner: Option<(u32, u32)>) -> io::Result<()> {
         if let Some((uid, gid)) = owner {
-            let (uid, gid) = (Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)));
+            let uid = Some(Uid::from_raw(uid));
+            let gid = Some(Gid::from_raw(gid));
             rustix::fs::chownat(self.parent, self.name, uid, gid, AtFlags::SYMLINK_NOFOLLOW)?;
         }
         Ok(())

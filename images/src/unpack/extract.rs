@@ -146,7 +146,9 @@ impl TreeWriter<'_> {
         let Some(path) = self.entry_path(&entry.os_path())? else {
             return Ok(());
         };
-        if let (Some(_), Some(skip)) = (node_type(entry.kind), self.options.skip_nodes) {
+        if node_type(entry.kind).is_some()
+            && let Some(skip) = self.options.skip_nodes
+        {
             skip(&entry.os_path());
             return Ok(());
         }

@@ -31,7 +31,9 @@ pub(super) fn is_supported(dir: &Path) -> bool {
 }
 
 /// A file in another layer that may share many blocks with a new file.
-pub(super) struct ReflinkSource(pub(super) File);
+pub(super) struct ReflinkSource {
+    pub(super) file: File,
+}
 
 impl ReflinkSource {
     /// Fills an empty file with `body` and returns its size in bytes. Corrupt or unreadable blocks
@@ -42,7 +44,8 @@ impl ReflinkSource {
         body: &mut dyn Read,
         writeback: &mut Writeback,
     ) -> io::Result<u64> {
-        let (mut ours, mut theirs) = (Vec::with_capacity(COPY_BUFFER_BYTES), [0; BLOCK_BYTES]);
+        let mut ours = Vec::with_capacity(COPY_BUFFER_BYTES);
+        let mut theirs = [0; BLOCK_BYTES];
         // The pending range: it matches the older file and has not been written yet.
         let mut matching = 0..0;
         loop {
@@ -52,9 +55,10 @@ impl ReflinkSource {
                 return Ok(matching.end);
             }
             for block in ours.chunks(BLOCK_BYTES) {
-                let (offset, end) = (matching.end, matching.end + block.len() as u64);
+                let offset = matching.end;
+                let end = matching.end + block.len() as u64;
                 let theirs = theirs.get_mut(..block.len()).unwrap_or_default();
-                if self.0.read_exact_at(theirs, offset).is_ok() && theirs == block {
+                if self.file.read_exact_at(theirs, offset).is_ok() && theirs == block {
                     matching.end = end;
                     continue;
                 }
@@ -67,13 +71,15 @@ impl ReflinkSource {
     }
 
     fn clone_range(&self, file: &File, bytes: Range<u64>) -> io::Result<()> {
-        let (mut from, mut to) = (bytes.start, bytes.start);
+        let mut from = bytes.start;
+        let mut to = bytes.start;
         while from < bytes.end {
             // Copy at most 1 GiB at a time, which fits a `usize` on every platform and is
             // block-aligned.
             let count = usize::try_from((bytes.end - from).min(1 << 30)).unwrap_or(BLOCK_BYTES);
-            let offsets = (Some(&mut from), Some(&mut to));
-            if rustix::fs::copy_file_range(&self.0, offsets.0, file, offsets.1, count)? == 0 {
+            if rustix::fs::copy_file_range(&self.file, Some(&mut from), file, Some(&mut to), count)?
+                == 0
+            {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
         }

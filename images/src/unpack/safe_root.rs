@@ -278,10 +278,8 @@ mod tests {
         }
         let root = RootDir::open(path).unwrap();
         let same = |fd: OwnedFd, to: &str| {
-            let (a, b) = (
-                rustix::fs::fstat(fd).unwrap(),
-                rustix::fs::stat(path.join(to)).unwrap(),
-            );
+            let a = rustix::fs::fstat(fd).unwrap();
+            let b = rustix::fs::stat(path.join(to)).unwrap();
             (a.st_dev, a.st_ino) == (b.st_dev, b.st_ino)
         };
         type Opener<'a> = &'a dyn Fn(&[u8]) -> Result<OwnedFd, Errno>;

@@ -350,7 +350,8 @@ impl TarSplit {
         let mut bytes = Vec::new();
         let decoded = ZlibDecoder::new(compressed.as_slice()).read_to_end(&mut bytes);
         decoded.map_err(|_| mismatch_error())?;
-        let (mut rest, mut segments) = (bytes.as_slice(), Vec::new());
+        let mut rest = bytes.as_slice();
+        let mut segments = Vec::new();
         while !rest.is_empty() {
             let (length, content) = match take_array::<1>(&mut rest)? {
                 [TAG_LITERAL] => {

@@ -65,7 +65,10 @@ impl Writeback {
 
     /// Returns a paced writer for `file`.
     pub fn writer<'a>(&'a mut self, file: &'a Arc<File>) -> impl Write + 'a {
-        PacedFile(self, file)
+        PacedFile {
+            writeback: self,
+            file,
+        }
     }
 
     /// Accounts for `bytes` that were just written to `file`, and waits if the disk is behind.
@@ -138,12 +141,15 @@ impl Drop for Writeback {
     }
 }
 
-struct PacedFile<'a>(&'a mut Writeback, &'a Arc<File>);
+struct PacedFile<'a> {
+    writeback: &'a mut Writeback,
+    file: &'a Arc<File>,
+}
 
 impl Write for PacedFile<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let count = (&**self.1).write(bytes.get(..BATCH_BYTES_MIN).unwrap_or(bytes))?;
-        self.0.wrote(self.1, count)?;
+        let count = (&**self.file).write(bytes.get(..BATCH_BYTES_MIN).unwrap_or(bytes))?;
+        self.writeback.wrote(self.file, count)?;
         Ok(count)
     }
 

@@ -27,7 +27,9 @@ impl ContainerFs {
     /// Stats a path in the container's file system, without following a final symlink.
     pub async fn archive_stat(&self, name_or_id: &str, path: &str) -> Result<PathStat> {
         let container = self.container_with_layers(name_or_id).await?;
-        let (fs, path, name_or_id) = (self.clone(), path.to_owned(), name_or_id.to_owned());
+        let fs = self.clone();
+        let path = path.to_owned();
+        let name_or_id = name_or_id.to_owned();
         skep_base::threads::unblock(move || {
             let location = fs.resolve_path(&container, &path)?;
             stat(&location, &path).map_err(|e| path_error(&e, &path, &name_or_id))
@@ -43,7 +45,9 @@ impl ContainerFs {
     ) -> Result<(PathStat, ByteStream)> {
         let container = self.container_with_layers(name_or_id).await?;
         self.events.emit(&container, "archive-path", &[]);
-        let (fs, path, name_or_id) = (self.clone(), path.to_owned(), name_or_id.to_owned());
+        let fs = self.clone();
+        let path = path.to_owned();
+        let name_or_id = name_or_id.to_owned();
         skep_base::threads::unblock(move || {
             let location = fs.resolve_path(&container, &path)?;
             let found = stat(&location, &path).map_err(|e| path_error(&e, &path, &name_or_id))?;
@@ -88,7 +92,9 @@ impl ContainerFs {
         self.events.emit(&container, "extract-to-dir", &[]);
         let mounts = container.lock().record.mounts.clone();
         let writing = self.writes.begin(&mounts, "`cp` is writing to it").await;
-        let (fs, path, name_or_id) = (self.clone(), path.to_owned(), name_or_id.to_owned());
+        let fs = self.clone();
+        let path = path.to_owned();
+        let name_or_id = name_or_id.to_owned();
         let put = move |body: &mut dyn io::Read| {
             let location = fs.resolve_path(&container, &path)?;
             if !location.writable {

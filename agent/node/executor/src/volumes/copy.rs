@@ -179,7 +179,8 @@ mod tests {
     fn copy_up_preserves_the_tree_and_follows_no_symlink_in_the_volume() {
         let base = std::env::temp_dir().join(format!("skep-copy-{}", std::process::id()));
         let _ = fs::remove_dir_all(&base);
-        let (image, volume) = (base.join("image"), base.join("volume"));
+        let image = base.join("image");
+        let volume = base.join("volume");
         fs::create_dir_all(image.join("sub")).expect("makes");
         fs::create_dir_all(&volume).expect("makes");
         fs::write(image.join("sub/a"), "text").expect("writes");
@@ -207,10 +208,8 @@ mod tests {
         assert_eq!(left, ["own"]);
 
         // Plant symlinks, as a racing container could.
-        let (outside, top) = (
-            base.join("outside"),
-            fs::File::open(&volume).unwrap().into(),
-        );
+        let outside = base.join("outside");
+        let top = fs::File::open(&volume).unwrap().into();
         fs::write(&outside, "the host's").expect("writes");
         std::os::unix::fs::symlink(&outside, volume.join("b")).expect("links");
         std::os::unix::fs::symlink(&base, volume.join("sub")).expect("links");

@@ -31,7 +31,8 @@ pub(super) struct Stamps {
 
 impl Stamps {
     pub(super) fn new(source: &Source) -> io::Result<Self> {
-        let (data, boot) = (&source.data, Path::new("/proc/sys/kernel/random/boot_id"));
+        let data = &source.data;
+        let boot = Path::new("/proc/sys/kernel/random/boot_id");
         let boot = std::fs::read(boot).on("read", boot)?;
         let mount =
             rustix::fs::statx(CWD, data, AtFlags::empty(), UNIQUE_MOUNT_ID).on("open", data)?;

@@ -71,11 +71,13 @@ pub(super) fn owner_of(inode: &Inode) -> (u32, u32) {
 
 /// Returns true if `path` below `top` has the content of `expected`, or both are absent.
 pub(super) fn has(top: &Inode, path: &Path, expected: Option<&Entry>) -> io::Result<bool> {
-    let found = top.find(path)?;
-    let (Some(found), Some(Entry { content, .. })) = (&found, expected) else {
-        return Ok(found.is_none() && expected.is_none());
+    let Some(found) = top.find(path)? else {
+        return Ok(expected.is_none());
+    };
+    let Some(Entry { content, .. }) = expected else {
+        return Ok(false);
     };
     let has_size = matches!(content, Content::File { size, .. } if *size == found.metadata.len());
     Ok((has_size || !found.metadata.is_file())
-        && Entry::of(found)?.is_some_and(|entry| entry.content == *content))
+        && Entry::of(&found)?.is_some_and(|entry| entry.content == *content))
 }

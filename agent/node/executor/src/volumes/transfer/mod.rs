@@ -92,8 +92,10 @@ impl Volumes {
     pub(crate) fn install(&self, name: &str, scratch: &Scratch, force: bool) -> Result<bool> {
         let _changing = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
         self.check_replaceable(name, force)?;
-        let (staged, dir) = (scratch.path(STAGED), self.root.join(name));
-        let (is_new, has_dir) = (self.get(name).is_err(), dir.exists());
+        let staged = scratch.path(STAGED);
+        let dir = self.root.join(name);
+        let is_new = self.get(name).is_err();
+        let has_dir = dir.exists();
         let mut volume = Volume {
             name: name.to_owned(),
             created: crate::time::now(),

@@ -98,7 +98,8 @@ impl Snapshot {
 
     fn update(&mut self, inode: &Inode, may_seal: bool, step: Step<'_>) -> io::Result<()> {
         step(0)?;
-        let (path, size) = (self.copy_path(inode.id()), inode.metadata.len());
+        let path = self.copy_path(inode.id());
+        let size = inode.metadata.len();
         let ctime = ctime(&inode.metadata);
         let is_current = |copy: Metadata| {
             copy.permissions().readonly() && copy.len() == size && copy.modified().ok() == ctime

@@ -54,10 +54,8 @@ fn split_operand(operand: &str) -> (Option<&str>, &str) {
 }
 
 pub(super) fn run(inv: &Invocation) -> CliResult {
-    let (source, destination) = (
-        split_operand(&inv.operands[0]),
-        split_operand(&inv.operands[1]),
-    );
+    let source = split_operand(&inv.operands[0]);
+    let destination = split_operand(&inv.operands[1]);
     if source.1.is_empty() {
         return Err(Exit::failure("source can not be empty"));
     }

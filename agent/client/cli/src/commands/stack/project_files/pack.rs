@@ -103,7 +103,8 @@ impl<'a> Packer<'a> {
             } else {
                 0
             };
-            (self.bytes, self.entries) = (self.bytes + bytes, self.entries + 1);
+            self.bytes += bytes;
+            self.entries += 1;
             if self.bytes > BYTES_MAX || self.entries > ENTRIES_MAX {
                 return Err(format!(
                     "with {}, the project's files exceed the limit of {} MiB or {ENTRIES_MAX} files (at {}): keep large \
