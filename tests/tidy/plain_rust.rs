@@ -63,13 +63,15 @@ fn tuple_assignments(code: &str) -> Vec<usize> {
     found
 }
 
-/// Whether the closing parenthesis at the end belongs to a tuple, and not to `Some(..)` or a call.
+/// Whether the closing parenthesis at the end belongs to a tuple, and not to a call or a type.
 fn ends_with_tuple(code: &str) -> bool {
     let mut depth = 0;
     for (at, character) in code.char_indices().rev() {
         match character {
             ')' => depth += 1,
-            '(' if depth == 1 => return code[..at].ends_with(char::is_whitespace),
+            '(' if depth == 1 => {
+                return code[..at].ends_with(char::is_whitespace) && !code[..at].ends_with(": ");
+            }
             '(' => depth -= 1,
             _ => {}
         }
@@ -121,6 +123,7 @@ fn the_two_forms_are_told_from_their_neighbours() {
         (" let (a, b) = channel();", 0),
         (" let (a, b) = (x as u32).overflowing_add(1);", 0),
         (" let pair = (1, 2);", 0),
+        (" const PAIR: (u8, u8) = (1, 2);", 0),
         (" *f(x) = (1, 2);", 0),
         (" if (a, b) == (1, 2) {}", 0),
         (" match x { (a, b) => (b, a) }", 0),

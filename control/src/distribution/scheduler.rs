@@ -302,8 +302,10 @@ impl Downloader {
             self.forced_run = (self.forced_run * 2).clamp(1, FORCED_RUN_MAX);
             self.forced_left = self.forced_run;
             let sources = self.sources.values_mut();
-            let healthy = sources.filter(|source| source.failures == 0);
-            healthy.for_each(|source| (source.empty_replies, source.backoff_until) = (0, now));
+            for source in sources.filter(|source| source.failures == 0) {
+                source.empty_replies = 0;
+                source.backoff_until = now;
+            }
         }
         let insists = self.forced_left > 0;
         let free = self.sources.iter_mut();

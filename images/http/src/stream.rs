@@ -83,7 +83,9 @@ mod tests {
     const CHUNK_BYTES: usize = 8192;
     const CHUNKS: usize = 4;
 
-    struct Chunks(usize);
+    struct Chunks {
+        sent: usize,
+    }
 
     impl Body for Chunks {
         type Data = Bytes;
@@ -93,9 +95,9 @@ mod tests {
             mut self: Pin<&mut Self>,
             _: &mut Context<'_>,
         ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-            self.0 += 1;
+            self.sent += 1;
             let chunk = Frame::data(Bytes::from_static(&[0; CHUNK_BYTES]));
-            Poll::Ready((self.0 <= CHUNKS).then_some(Ok(chunk)))
+            Poll::Ready((self.sent <= CHUNKS).then_some(Ok(chunk)))
         }
     }
 
@@ -109,7 +111,9 @@ mod tests {
         waker: Option<std::task::Waker>,
     }
 
-    struct Shared<'a>(&'a RefCell<Socket>);
+    struct Shared<'a> {
+        socket: &'a RefCell<Socket>,
+    }
 
     impl AsyncRead for Shared<'_> {
         fn poll_read(
@@ -117,7 +121,7 @@ mod tests {
             _: &mut Context<'_>,
             buffer: &mut [u8],
         ) -> Poll<io::Result<usize>> {
-            match io::Read::read(&mut self.0.borrow_mut().unread, buffer)? {
+            match io::Read::read(&mut self.socket.borrow_mut().unread, buffer)? {
                 0 => Poll::Pending,
                 count => Poll::Ready(Ok(count)),
             }
@@ -130,7 +134,7 @@ mod tests {
             context: &mut Context<'_>,
             bytes: &[u8],
         ) -> Poll<io::Result<usize>> {
-            let mut socket = self.0.borrow_mut();
+            let mut socket = self.socket.borrow_mut();
             socket.waker = (socket.blocks & 1 == 1).then(|| context.waker().clone());
             socket.blocks >>= 1;
             match socket.waker {
@@ -157,7 +161,7 @@ mod tests {
                 ..Socket::default()
             });
             let executor = LocalExecutor::new();
-            let _task = executor.spawn(send(Shared(&socket)));
+            let _task = executor.spawn(send(Shared { socket: &socket }));
             while executor.try_tick() {
                 if let Some(waker) = socket.borrow_mut().waker.take() {
                     waker.wake();
@@ -175,7 +179,8 @@ mod tests {
     #[test]
     fn a_response_ends_whichever_writes_block() {
         assert_sends_whole_body(b"GET / HTTP/1.1\r\n\r\n", async |socket| {
-            let service = service_fn(|_| async { Ok::<_, Infallible>(Response::new(Chunks(0))) });
+            let service =
+                service_fn(|_| async { Ok::<_, Infallible>(Response::new(Chunks { sent: 0 })) });
             server::conn::http1::Builder::new()
                 .max_buf_size(CHUNK_BYTES)
                 .serve_connection(http_stream(socket), service)
@@ -192,7 +197,8 @@ mod tests {
                 .handshake(http_stream(socket))
                 .await
                 .unwrap();
-            let _response = sender.send_request(Request::post("/").body(Chunks(0)).unwrap());
+            let _response =
+                sender.send_request(Request::post("/").body(Chunks { sent: 0 }).unwrap());
             connection.await.unwrap();
         });
     }

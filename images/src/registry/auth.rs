@@ -82,7 +82,8 @@ impl Login {
         if let Some((name, password)) = pair.as_deref().and_then(|pair| pair.split_once(':')) {
             // Strip legacy NUL padding.
             let password = password.trim_end_matches('\0');
-            (self.username, self.password) = (name.to_owned(), password.to_owned());
+            self.username = name.to_owned();
+            self.password = password.to_owned();
             self.auth.clear();
         }
     }
@@ -192,7 +193,8 @@ fn fetch_token(
         fields.push(("scope", scope));
     }
     let refresh = login.filter(|login| !login.identitytoken.is_empty());
-    let (mut headers, mut address) = (Vec::new(), challenge.realm.clone());
+    let mut headers = Vec::new();
+    let mut address = challenge.realm.clone();
     let (method, body) = match refresh {
         Some(login) => {
             fields.push(("grant_type", "refresh_token"));

@@ -13,13 +13,15 @@ const BYTES_MAX: usize = 512 << 10;
 
 /// Manifests by digest, least recently used first. Clones share the same cache.
 #[derive(Clone, Debug, Default)]
-pub(super) struct ManifestCache(Arc<Mutex<VecDeque<Entry>>>);
+pub(super) struct ManifestCache {
+    entries: Arc<Mutex<VecDeque<Entry>>>,
+}
 
 type Entry = (Digest, Vec<u8>);
 
 impl ManifestCache {
     pub(super) fn get(&self, digest: &Digest) -> Option<Vec<u8>> {
-        let entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
         let found = entries.iter().find(|(key, _)| key == digest);
         found.map(|(_, text)| text.clone())
     }
@@ -28,7 +30,7 @@ impl ManifestCache {
         if text.len() > BYTES_MAX {
             return;
         }
-        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
         entries.retain(|(key, _)| *key != digest);
         entries.push_back((digest, text.to_vec()));
         while entries.iter().map(|(_, text)| text.len()).sum::<usize>() > BYTES_MAX {

@@ -185,8 +185,8 @@ impl Pull<'_, '_> {
             for layer in &manifest.layers {
                 table.retry_blobs.remove(&layer.digest);
             }
-            if let (Some(record), Some(_)) =
-                (table.records.get_mut(&target.digest), self.name.digest)
+            if let Some(record) = table.records.get_mut(&target.digest)
+                && let Some(_) = self.name.digest
             {
                 record.repositories.insert(self.name.repository());
             }
@@ -243,7 +243,8 @@ impl Pull<'_, '_> {
                 desc.size
             )));
         }
-        let (session, path) = (&mut self.session, &self.name.path);
+        let session = &mut self.session;
+        let path = &self.name.path;
         self.lease.download(
             desc,
             &mut |offset| {
@@ -294,8 +295,10 @@ impl Pull<'_, '_> {
 
     /// Downloads one layer and records its arrival in the table.
     fn fetch_layer(&mut self, desc: &Descriptor) -> Result<()> {
-        let (layer, total) = (desc.digest, desc.size);
-        let (lease, session) = (&mut self.lease, &mut self.session);
+        let layer = desc.digest;
+        let total = desc.size;
+        let lease = &mut self.lease;
+        let session = &mut self.session;
         let path = &self.name.path;
         let is_new = lease.download(
             desc,
@@ -382,7 +385,8 @@ fn no_match_error(wanted: &Platform) -> Error {
 
 /// Rewords a registry error to match Docker's pull error messages.
 fn to_docker_error(name: &Reference, failure: RegistryFailure) -> RegistryFailure {
-    let (repository, message) = (name.familiar_repository(), &failure.error.message);
+    let repository = name.familiar_repository();
+    let message = &failure.error.message;
     let message = match message.split(':').next() {
         Some("denied") => format!(
             "pull access denied for {repository}, repository does not exist or may require \

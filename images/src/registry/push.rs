@@ -257,7 +257,8 @@ impl Push<'_, '_> {
             let bytes = doc.bytes.clone();
             self.session
                 .put_manifest(self.path, &reference, bytes, media_type)?;
-            (pushed.digest, pushed.size) = (doc.digest, doc.bytes.len() as u64);
+            pushed.digest = doc.digest;
+            pushed.size = doc.bytes.len() as u64;
         }
         Ok(pushed)
     }

@@ -195,7 +195,8 @@ impl Session {
     /// Lists the tags of a repository, following the `Link` to each next page.
     pub(super) fn list_tags(&mut self, path: &str) -> Result<Vec<String>> {
         let mut url = self.url(&format!("/v2/{path}/tags/list"))?;
-        let (mut tags, mut bytes) = (Vec::new(), 0);
+        let mut tags = Vec::new();
+        let mut bytes = 0;
         for _ in 0..TAG_PAGES_MAX {
             let response = self.get(url, &[])?;
             let links = response
@@ -304,7 +305,9 @@ impl Session {
         authorizes: bool,
     ) -> Result<HttpResponse> {
         let first = url.to_string();
-        let (mut redirects, mut retries, mut challengers) = (0, 0, Vec::new());
+        let mut redirects = 0;
+        let mut retries = 0;
+        let mut challengers = Vec::new();
         let wait_max = RETRY_WAIT_MAX.min(self.client.http.timeout / 2);
         while redirects <= REDIRECTS_MAX {
             let body = UploadBody::from_bytes(body.to_vec());

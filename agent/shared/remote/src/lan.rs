@@ -45,7 +45,8 @@ impl Lan {
 
     fn send(&self, query: &[u8], interface: &if_addrs::Interface) -> Option<usize> {
         let IpAddr::V4(ip) = interface.ip() else {
-            let (socket, index) = (self.v6.as_ref()?.get_ref(), interface.index?);
+            let socket = self.v6.as_ref()?.get_ref();
+            let index = interface.index?;
             let _ = sockopt::set_ipv6_multicast_if(socket, index);
             let group = SocketAddrV6::new(GROUP_V6, GROUP.port(), 0, index);
             return socket.send_to(query, group).ok();

@@ -194,7 +194,10 @@ impl Rounds {
             .await;
         }
         if self.contact().await.is_none() {
-            self.report(|it| (it.fault, it.failures) = (None, 0));
+            self.report(|report| {
+                report.fault = None;
+                report.failures = 0;
+            });
             let to = self.link.to.clone();
             self.node
                 .shared

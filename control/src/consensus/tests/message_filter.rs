@@ -159,8 +159,14 @@ fn a_leader_rejects_append_responses_beyond_its_log() {
     let (mut sim, leader, follower) = stable_cluster(2);
     let forged: &[Forge] = &[
         |m| m.index = 1 << 40,
-        |m| (m.reject, m.reject_hint) = (true, u64::MAX),
-        |m| (m.reject, m.request_snapshot) = (true, 5),
+        |m| {
+            m.reject = true;
+            m.reject_hint = u64::MAX;
+        },
+        |m| {
+            m.reject = true;
+            m.request_snapshot = 5;
+        },
     ];
     for forge in forged {
         let kind = MessageType::MsgAppendResponse;

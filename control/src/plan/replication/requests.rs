@@ -105,9 +105,10 @@ fn begin_move(pass: &mut PlanPass<'_>, group: &mut Group<'_>, to: &Node) -> Resu
         return Err(reasons.next().unwrap_or_default());
     }
     if group.first().primary == to.id {
-        group
-            .records()
-            .for_each(|it| (it.moving, it.failed_move) = (None, None));
+        for record in group.records() {
+            record.moving = None;
+            record.failed_move = None;
+        }
     } else if group
         .first()
         .moving
