@@ -108,6 +108,14 @@ mod compat {
              https,
              no_proxy,
          }| [http, https, no_proxy];
+    #[cfg(target_os = "linux")]
+    const _: fn(&Arc<std::fs::File>) -> io::Result<()> = |file| {
+        let mut writeback = crate::Writeback::default();
+        let _: u64 = writeback.copy(io::empty(), file)?;
+        io::Write::flush(&mut writeback.writer(file))?;
+        writeback.wrote(file, 0_usize)?;
+        writeback.finish()
+    };
 
     #[test]
     fn the_wrappers_return_this_crates_error() {
