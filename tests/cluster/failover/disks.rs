@@ -232,4 +232,8 @@ fn an_idle_manager_writes_nothing() {
             (written() == before).then_some(())
         },
     );
+    // A write each minute would fit between two such pauses.
+    let before = written();
+    std::thread::sleep(Duration::from_secs(125));
+    assert_eq!(written(), before, "the idle agent wrote to its disk");
 }
