@@ -106,11 +106,11 @@ impl History {
 
     /// Records the engine's events.
     pub(super) fn record_all(&self, events: Vec<HistoryEvent>) {
-        for it in events {
-            let mut entry = self.entry(it.event.kind, it.event.action, &it.event.id);
-            entry.attributes = it.event.attributes;
-            entry.witness = it.witness;
-            entry.time = it.event.time.0;
+        for HistoryEvent { event, witness, .. } in events {
+            let mut entry = self.entry(event.kind, event.action, &event.id);
+            entry.attributes = event.attributes;
+            entry.witness = witness;
+            entry.time = event.time.0;
             self.push(entry);
         }
     }
@@ -125,7 +125,8 @@ impl History {
             let unwritten = lock(&shared.journal).unwritten();
             drop(path);
             let newest_first = unwritten.into_iter().rev();
-            let newest_first = newest_first.chain(file::newest_first(&stored).map(|it| it.1));
+            let newest_first =
+                newest_first.chain(file::newest_first(&stored).map(|(_, entry)| entry));
             Ok(dating::select(newest_first, &present, query))
         })
         .await
@@ -153,7 +154,7 @@ impl History {
     }
 
     async fn write_when_due(self, woken: Receiver<()>) {
-        let mut sync_at = None;
+        let mut sync_at: Option<i64> = None;
         let mut has_warned = false;
         loop {
             let now = uptime();
@@ -167,7 +168,10 @@ impl History {
                     with_timeout(Duration::from_millis(next.abs_diff(now)), woken.recv()).await;
                     continue;
                 }
-                _ if sync_at.take_if(|at| *at <= now).is_some() => Durability::Synced,
+                _ if sync_at.is_some_and(|at| at <= now) => {
+                    sync_at = None;
+                    Durability::Synced
+                }
                 _ => {
                     sync_at.get_or_insert(now + SYNC_DELAY_MS);
                     Durability::Cached

@@ -51,7 +51,25 @@ impl Kind {
 
     /// Returns whether only the leader can judge it.
     pub fn needs_leader(self) -> bool {
-        self > Self::AddressUnusable
+        match self {
+            Self::NoQuorum
+            | Self::NodeDown
+            | Self::DiskReadOnly
+            | Self::DiskFull
+            | Self::Undervoltage
+            | Self::Overheating
+            | Self::AddressConflict
+            | Self::AddressUnusable => false,
+            Self::UpdateFailed
+            | Self::CrashLoop
+            | Self::ReplicasMissing
+            | Self::JobFailed
+            | Self::VolumeLagging
+            | Self::VolumeDiverged
+            | Self::LastImageCopy
+            | Self::Test
+            | Self::Other => true,
+        }
     }
 }
 
@@ -158,6 +176,8 @@ pub(crate) struct AutomaticRollback {
 impl AutomaticRollback {
     pub(crate) fn describes(&self, service: &Service) -> bool {
         let status = service.update_status.as_ref();
-        status.is_some_and(|it| it.state.is_rollback() && it.started_at == self.started_at)
+        status.is_some_and(|status| {
+            status.state.is_rollback() && status.started_at == self.started_at
+        })
     }
 }

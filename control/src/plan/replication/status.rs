@@ -10,7 +10,12 @@ pub(super) fn of(
     record: &ReplicatedVolume,
 ) -> VolumeStatus {
     let input = pass.input;
-    let is_listed = |node: &NodeId| record.nodes().chain(&record.released).any(|it| it == node);
+    let is_listed = |node: &NodeId| {
+        record
+            .nodes()
+            .chain(&record.released)
+            .any(|listed| listed == node)
+    };
     let unlisted = input
         .copies(name)
         .filter(|(node, copy)| copy.held.epoch().is_some() && !is_listed(&node.id));
@@ -22,8 +27,8 @@ pub(super) fn of(
             .map(|node| copy(input, group, name, record, node))
             .collect(),
         unavailable: tasks::unavailable(input, name, record),
-        moving_to: record.moving.as_ref().map(|it| it.to.clone()),
-        move_error: record.failed_move.as_ref().map(|it| it.1.clone()),
+        moving_to: record.moving.as_ref().map(|moving| moving.to.clone()),
+        move_error: record.failed_move.as_ref().map(|(_, error)| error.clone()),
         shortfall: None,
         warnings: Vec::new(),
     };
@@ -48,8 +53,8 @@ pub(super) fn of(
             .reaches
             .storage(&node.id)
             .into_iter()
-            .flat_map(|it| it.volumes.iter().flatten());
-        warnings.extend(volumes.filter(|it| diverged_from(it.0) == Some(name)).map(
+            .flat_map(|storage| storage.volumes.iter().flatten());
+        warnings.extend(volumes.filter(|(aside, _)| diverged_from(aside) == Some(name)).map(
             |(aside, _)| {
                 format!(
                     "{host} had data that the primary may lack, and keeps it as the local volume \
@@ -59,8 +64,8 @@ pub(super) fn of(
         ));
         if input
             .copy(&node.id, name)
-            .and_then(|it| it.held.epoch())
-            .is_some_and(|it| it.is_after(record.epoch))
+            .and_then(|copy| copy.held.epoch())
+            .is_some_and(|epoch| epoch.is_after(record.epoch))
         {
             warnings.push(format!(
                 "{host} has a copy that is newer than the swarm's state: promote the node that \
@@ -81,7 +86,7 @@ fn copy(
 ) -> CopyStatus {
     let is_primary = *node == record.primary;
     let link = input.link(name, record, node);
-    let held = input.copy(node, name).and_then(|it| it.held.replica);
+    let held = input.copy(node, name).and_then(|copy| copy.held.replica);
     let state = match () {
         () if input.state.node(node).is_none() => CopyState::Lost,
         () if !input.is_up(node) => CopyState::Down,
@@ -93,10 +98,14 @@ fn copy(
         () => held.map_or(CopyState::Preparing, |_| CopyState::Lagging),
     };
     let sent = link
-        .and_then(|it| it.committed)
+        .and_then(|link| link.committed)
         .filter(|_| state == CopyState::Down);
-    let synced = input.synced(name, record, node).or(sent.map(|it| it.1));
-    let fault = link.and_then(|it| Some(it.fault.as_ref()?.1.as_str()));
+    let synced = input
+        .synced(name, record, node)
+        .or(sent.map(|(_, synced)| synced));
+    let fault = link
+        .and_then(|link| link.fault.as_ref())
+        .map(|(_, message)| message.as_str());
     let (role, hostname) = match is_primary {
         true => ("primary", record.primary_name.clone()),
         false if record.replicas.contains(node) => ("replica", input.node_name(node)),
@@ -107,11 +116,11 @@ fn copy(
         hostname,
         role: role.to_owned(),
         state,
-        lag_ms: synced.map(|it| it.lag_at(input.now)),
+        lag_ms: synced.map(|synced| synced.lag_at(input.now)),
         progress: link
-            .and_then(|it| it.progress)
+            .and_then(|link| link.progress)
             .filter(|_| input.is_up(node) && input.is_up(&record.primary)),
-        totals: link.map(|it| it.totals).unwrap_or_default(),
+        totals: link.map(|link| link.totals).unwrap_or_default(),
         error: input
             .step_error(name, record, node)
             .or(fault)
@@ -126,28 +135,28 @@ fn copy_warnings(group: &Group<'_>, status: &VolumeStatus) -> Vec<String> {
         status
             .copies
             .iter()
-            .filter(|it| is_counted(it.state))
+            .filter(|copy| is_counted(copy.state))
             .count()
     };
-    let is_short = count(|it| it == CopyState::Ready) < wanted;
-    let behind = status.copies.iter().filter(|it| {
-        it.state != CopyState::Down
-            && (!it.error.is_empty() || is_short && it.state != CopyState::Ready)
+    let is_short = count(|state| state == CopyState::Ready) < wanted;
+    let behind = status.copies.iter().filter(|copy| {
+        copy.state != CopyState::Down
+            && (!copy.error.is_empty() || is_short && copy.state != CopyState::Ready)
     });
-    let mut warnings = Vec::from_iter(behind.map(|it| {
-        let lag = match it.lag_ms {
-            _ if it.state == CopyState::Preparing => "is not complete".to_owned(),
+    let mut warnings = Vec::from_iter(behind.map(|copy| {
+        let lag = match copy.lag_ms {
+            _ if copy.state == CopyState::Preparing => "is not complete".to_owned(),
             Some(ms) => format!("lags by {}", lag_text(ms)),
             None => "has an unknown lag".to_owned(),
         };
-        let reason = if it.error.is_empty() {
+        let reason = if copy.error.is_empty() {
             "a round is under way"
         } else {
-            &it.error
+            &copy.error
         };
-        format!("the copy on {} {lag}: {reason}", it.hostname)
+        format!("the copy on {} {lag}: {reason}", copy.hostname)
     }));
-    let living = count(|it| it != CopyState::Down);
+    let living = count(|state| state != CopyState::Down);
     if living < wanted {
         warnings.push(format!(
             "it has {living} of {wanted} copies on nodes that are up: add an active node that its \
@@ -167,20 +176,24 @@ fn takeover_warnings(pass: &mut PlanPass<'_>, group: &Group<'_>) -> Vec<String> 
     if moves::must_leave(input, group) {
         let reason = moves::target(pass, group)
             .err()
-            .or(record.failed_move.clone().map(|it| it.1));
-        warnings.extend(reason.map(|it| format!("it cannot leave {}: {it}", record.primary_name)));
+            .or(record.failed_move.clone().map(|(_, error)| error));
+        warnings.extend(
+            reason.map(|reason| format!("it cannot leave {}: {reason}", record.primary_name)),
+        );
     }
     if options.is_auto_failover {
         let replicas = record
             .replicas
             .iter()
-            .filter(|it| input.is_up(it))
-            .filter_map(|it| input.state.node(it));
-        let obstacle = replicas.map(|it| group.obstacle(pass, it)).min().flatten();
+            .filter(|node| input.is_up(node))
+            .filter_map(|node| input.state.node(node));
+        // One replica without an obstacle is enough for a failover.
+        let obstacles: Option<Vec<_>> = replicas.map(|node| group.obstacle(pass, node)).collect();
+        let obstacle = obstacles.and_then(|obstacles| obstacles.into_iter().min());
         warnings.extend(
             failover::unfenced(input, group)
                 .or(obstacle)
-                .map(|it| format!("it would not fail over: {it}")),
+                .map(|reason| format!("it would not fail over: {reason}")),
         );
     }
     warnings
