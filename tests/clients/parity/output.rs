@@ -371,10 +371,23 @@ impl<'a> Side<'a> {
         (output.code, self.mask(&output.out), self.mask(&output.err))
     }
 
+    /// Masks the engine's version, except where its digits are part of an address.
+    fn mask_version(&self, text: &str) -> String {
+        let mut masked = String::new();
+        let mut rest = text;
+        while let Some((before, after)) = rest.split_once(&self.version) {
+            masked += before;
+            let is_address = before.ends_with(|last: char| last.is_ascii_digit() || last == '.');
+            masked += if is_address { &self.version } else { "VERSION" };
+            rest = after;
+        }
+        masked + rest
+    }
+
     /// Masks varying values and intentional differences in `text`.
     fn mask(&self, text: &str) -> String {
-        let text = text
-            .replace(&self.version, "VERSION")
+        let text = self
+            .mask_version(text)
             .replace(&self.address, "ADDRESS")
             // skep's client prints its own program name.
             .replace("skep: ", "docker: ")
