@@ -4,11 +4,13 @@
 //!
 //! Layers are plain, gzip or zstd, the formats that have OCI media types. Archives
 //! may also be xz or bzip2.
+//!
+//! Invariant: a reader that reaches the end has had every checksum of the stream verified.
 
 use crate::decoder_memory::{DECODER_MEMORY, Share};
 use crate::limits::{COPY_BUFFER_BYTES, Limits};
-use bzip2::bufread::MultiBzDecoder;
-use flate2::bufread::MultiGzDecoder;
+use bzip2::bufread::BzDecoder;
+use flate2::bufread::GzDecoder;
 use lzma_rust2::XzReader;
 use ruzstd::decoding::{
     BlockDecodingStrategy, FrameDecoder,
@@ -159,10 +161,10 @@ pub(crate) struct Decoder<R: Read> {
 
 enum Inner<R: Read> {
     Plain(Source<R>),
-    Gzip(Box<MultiGzDecoder<Source<R>>>),
+    Gzip(Box<GzDecoder<Source<R>>>),
     Zstd(Box<ZstdFrames<Source<R>>>),
     Xz(Box<XzReader<Source<R>>>),
-    Bzip2(Box<MultiBzDecoder<Source<R>>>),
+    Bzip2(Box<BzDecoder<Source<R>>>),
     /// A compressed stream has ended, and its memory is free.
     Ended,
 }
@@ -204,13 +206,13 @@ impl<R: Read> Decoder<R> {
             }
             Some(ArchiveCompression::Bzip2) => {
                 share.grow_to(BZIP2_MEMORY_BYTES, "bzip2")?;
-                Inner::Bzip2(Box::new(MultiBzDecoder::new(source)))
+                Inner::Bzip2(Box::new(BzDecoder::new(source)))
             }
             None => match compression? {
                 Compression::Plain => Inner::Plain(source),
                 Compression::Gzip => {
                     share.grow_to(GZIP_MEMORY_BYTES, "gzip")?;
-                    Inner::Gzip(Box::new(MultiGzDecoder::new(source)))
+                    Inner::Gzip(Box::new(GzDecoder::new(source)))
                 }
                 Compression::Zstd => Inner::Zstd(Box::new(ZstdFrames::open(source, &mut share)?)),
             },
@@ -234,6 +236,54 @@ impl<R: Read> Decoder<R> {
     pub(crate) fn is_compressed(&self) -> bool {
         !matches!(self.inner, Inner::Plain(_))
     }
+
+    /// Reads from the current *member*: one of the concatenated streams of gzip or bzip2. The other
+    /// decoders cross their streams by themselves.
+    fn read_member(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        match &mut self.inner {
+            Inner::Plain(source) => source.read(buf),
+            Inner::Gzip(gzip) => gzip.read(buf),
+            Inner::Zstd(zstd) => zstd.read(buf, &mut self.share),
+            Inner::Xz(xz) => xz.read(buf).map_err(|e| match e.kind() {
+                io::ErrorKind::OutOfMemory => {
+                    invalid("xz: its dictionary is larger than 64 MiB: compress it with -9 or less")
+                }
+                _ => e,
+            }),
+            Inner::Bzip2(bzip2) => bzip2.read(buf),
+            Inner::Ended => Ok(0),
+        }
+    }
+
+    /// Returns false if no member follows the one that has ended.
+    fn start_next_member(&mut self) -> io::Result<bool> {
+        let has_more = match &mut self.inner {
+            Inner::Gzip(gzip) => skip_padding(gzip.get_mut())?,
+            Inner::Bzip2(bzip2) => skip_padding(bzip2.get_mut())?,
+            _ => false,
+        };
+        if has_more {
+            self.inner = match std::mem::replace(&mut self.inner, Inner::Ended) {
+                Inner::Gzip(gzip) => Inner::Gzip(Box::new(GzDecoder::new(gzip.into_inner()))),
+                Inner::Bzip2(bzip2) => Inner::Bzip2(Box::new(BzDecoder::new(bzip2.into_inner()))),
+                other => other,
+            };
+        }
+        Ok(has_more)
+    }
+}
+
+/// Skips zeros, with which bsdtar fills the last block that it writes to a pipe. Returns whether
+/// anything follows them.
+fn skip_padding(source: &mut impl BufRead) -> io::Result<bool> {
+    loop {
+        let buffered = source.fill_buf()?;
+        let zeros = buffered.iter().take_while(|byte| **byte == 0).count();
+        if zeros == 0 {
+            return Ok(!buffered.is_empty());
+        }
+        source.consume(zeros);
+    }
 }
 
 impl<R: Read> Read for Decoder<R> {
@@ -241,19 +291,13 @@ impl<R: Read> Read for Decoder<R> {
         if buf.is_empty() {
             return Ok(0);
         }
-        let n = match &mut self.inner {
-            Inner::Plain(source) => return source.read(buf),
-            Inner::Gzip(gzip) => gzip.read(buf)?,
-            Inner::Zstd(zstd) => zstd.read(buf, &mut self.share)?,
-            Inner::Xz(xz) => xz.read(buf).map_err(|e| match e.kind() {
-                io::ErrorKind::OutOfMemory => {
-                    invalid("xz: its dictionary is larger than 64 MiB: compress it with -9 or less")
-                }
-                _ => e,
-            })?,
-            Inner::Bzip2(bzip2) => bzip2.read(buf)?,
-            Inner::Ended => 0,
-        };
+        if let Inner::Plain(source) = &mut self.inner {
+            return source.read(buf);
+        }
+        let mut n = self.read_member(buf)?;
+        while n == 0 && self.start_next_member()? {
+            n = self.read_member(buf)?;
+        }
         // The caller may keep this reader while it unpacks what it has read, with other decoders.
         if n == 0 {
             self.inner = Inner::Ended;
@@ -337,7 +381,7 @@ impl<R: BufRead> ZstdFrames<R> {
 
     /// Starts the next frame. Returns false at the end of the stream.
     fn start_frame(&mut self, share: &mut Share<'_>) -> io::Result<bool> {
-        while !self.reader.fill_buf()?.is_empty() {
+        while skip_padding(&mut self.reader)? {
             let mut header = Recording {
                 reader: &mut self.reader,
                 bytes: Vec::new(),
@@ -403,6 +447,13 @@ impl<R: BufRead> ZstdFrames<R> {
             if n > 0 {
                 return Ok(n);
             }
+            // The decoder computes the checksum, but leaves the comparison to its caller.
+            let stored = self.frame.get_checksum_from_data();
+            if stored.is_some() && stored != self.frame.get_calculated_checksum() {
+                return Err(invalid(
+                    "zstd: the data does not match its checksum: it is damaged",
+                ));
+            }
             self.in_frame = false;
         }
     }
@@ -464,6 +515,57 @@ mod tests {
         }
         let xz = decode(b"\xfd7zXZ\0rest", Limits::default()).unwrap_err();
         assert!(xz.to_string().contains("xz"));
+    }
+
+    /// Returns bytes that do not compress, and each compressor's stream of them.
+    fn streams_of_noise() -> (Vec<u8>, [(&'static str, Vec<u8>); 3]) {
+        let digests =
+            (0..200_u32).map(|n| ring::digest::digest(&ring::digest::SHA256, &n.to_le_bytes()));
+        let noise: Vec<u8> = digests
+            .flat_map(|digest| digest.as_ref().to_vec())
+            .collect();
+        let mut bzip2 = bzip2::write::BzEncoder::new(Vec::new(), bzip2::Compression::fast());
+        bzip2.write_all(&noise).unwrap();
+        let streams = [
+            ("gzip", gzip(&noise)),
+            (
+                "zstd",
+                compress_to_vec(&noise[..], CompressionLevel::Fastest),
+            ),
+            ("bzip2", bzip2.finish().unwrap()),
+        ];
+        (noise, streams)
+    }
+
+    fn decode_archive(bytes: &[u8]) -> io::Result<Vec<u8>> {
+        let mut out = Vec::new();
+        decompress(bytes)?.read_to_end(&mut out)?;
+        Ok(out)
+    }
+
+    #[test]
+    fn a_flipped_bit_is_an_error_in_every_format() {
+        let (_, streams) = streams_of_noise();
+        for (format, mut stream) in streams {
+            stream[3000] ^= 1;
+            assert!(decode_archive(&stream).is_err(), "{format}");
+        }
+    }
+
+    #[test]
+    fn zeros_and_further_streams_may_follow_a_stream_but_nothing_else() {
+        let (noise, streams) = streams_of_noise();
+        for (format, stream) in streams {
+            let padded = [&stream[..], &[0; 10_240]].concat();
+            assert!(decode_archive(&padded).unwrap() == noise, "{format}");
+            let twice = [&stream[..], &padded].concat();
+            assert!(
+                decode_archive(&twice).unwrap() == noise.repeat(2),
+                "{format}"
+            );
+            let with_garbage = [&padded[..], b"no stream of any format"].concat();
+            assert!(decode_archive(&with_garbage).is_err(), "{format}");
+        }
     }
 
     #[test]

@@ -176,3 +176,24 @@ fn an_unprivileged_user_fills_read_only_and_foreign_directories() {
     );
     assert_eq!(mode_of(&root.join("shared/hard")), 0o444);
 }
+
+#[test]
+fn only_a_container_gets_extended_attributes() {
+    let value = b"\n\0\xff";
+    let records: &[(&str, &[u8])] = &[("SCHILY.xattr.user.a", value)];
+    let tar = super::builders::TarBuilder::new().pax(records).dir("dir");
+    let tar = tar.pax(records).file("dir/file", "").finish();
+    for (rules, expected) in [(AGENT, Some(&value[..])), (CLIENT, None)] {
+        let root = tempfile::tempdir().unwrap();
+        run(root.path(), rules, &tar).unwrap();
+        for name in ["dir", "dir/file"] {
+            let mut found = [0; 8];
+            let length = rustix::fs::getxattr(root.path().join(name), "user.a", &mut found[..]);
+            assert_eq!(
+                length.ok().map(|length| &found[..length]),
+                expected,
+                "{name}"
+            );
+        }
+    }
+}

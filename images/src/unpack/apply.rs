@@ -440,6 +440,17 @@ fn create_whiteout(target: Target<'_>) -> Result<()> {
 /// changing the owner clears capabilities.
 fn set_metadata(fd: BorrowedFd<'_>, entry: &Entry) -> Result<()> {
     access(entry).apply(fd)?;
+    set_xattrs(fd, entry).map_err(|(name, errno)| {
+        let name = String::from_utf8_lossy(name);
+        Error::from(errno).within(format_args!("extended attribute {name}"))
+    })
+}
+
+/// Sets the allowed xattrs of an open file or directory. An error has the name of the one that failed.
+pub(super) fn set_xattrs<'a>(
+    fd: BorrowedFd<'_>,
+    entry: &'a Entry,
+) -> std::result::Result<(), (&'a [u8], Errno)> {
     for Xattr { name, value } in &entry.xattrs {
         if !is_allowed_xattr(name) {
             continue;
@@ -448,10 +459,7 @@ fn set_metadata(fd: BorrowedFd<'_>, entry: &Entry) -> Result<()> {
             // The file system does not support this xattr. Docker ignores that too.
             Ok(()) | Err(Errno::NOTSUP) => {}
             Err(Errno::PERM) if name.starts_with(b"user.") => {}
-            Err(e) => {
-                let name = String::from_utf8_lossy(name);
-                return Err(Error::from(e).within(format_args!("extended attribute {name}")));
-            }
+            Err(errno) => return Err((name, errno)),
         }
     }
     Ok(())

@@ -1,5 +1,5 @@
 //! Extracts an untrusted tar stream into an existing directory tree, for `cp` in both directions.
-//! Unlike in a layer, whiteouts have no meaning here and extended attributes are ignored.
+//! Unlike in a layer, whiteouts have no meaning here.
 //!
 //! Invariant: nothing outside the root is created or changed, whatever the names and link targets
 //! in the archive, and even if another process changes the tree meanwhile. Only device nodes and
@@ -8,6 +8,7 @@
 pub use super::entry::Overwrite;
 pub use super::safe_root::Symlinks;
 
+use super::apply::set_xattrs;
 use super::entry::{Access, Target, node_type};
 use super::safe_root::{PathComponents, RootDir};
 use rustix::{fs::Mode, io::Errno};
@@ -117,6 +118,10 @@ pub fn extract(
     finished.map_err(|e| ExtractError::Entry(".".into(), e.into()))
 }
 
+fn write_xattrs(fd: BorrowedFd<'_>, entry: &Entry) -> io::Result<()> {
+    set_xattrs(fd, entry).map_err(|(name, errno)| skep_tree::at(name, &errno.into()))
+}
+
 /// A path inside the root, split before its last component.
 struct EntryPath {
     parent: PathComponents,
@@ -161,6 +166,9 @@ impl TreeWriter<'_> {
         match (entry.kind, node_type(entry.kind)) {
             (Kind::Directory, _) => {
                 self.write_dir(target, &path, access)?;
+                if self.takes_xattrs(entry) {
+                    write_xattrs(target.open_dir()?.as_fd(), entry)?;
+                }
                 self.dirs.push(DeferredDir {
                     path,
                     mode: entry.mode,
@@ -172,6 +180,9 @@ impl TreeWriter<'_> {
                 let file = Arc::new(target.create_file()?);
                 body.write_to(&file, &mut self.writeback)?;
                 access.apply(file.as_fd())?;
+                if self.takes_xattrs(entry) {
+                    write_xattrs(file.as_fd(), entry)?;
+                }
             }
             (Kind::Symlink, _) if entry.link.is_empty() => {
                 return Err(EntryError::Io(io::ErrorKind::InvalidData.into()));
@@ -184,6 +195,12 @@ impl TreeWriter<'_> {
             (_, None) => return Ok(()),
         }
         Ok(target.set_mtime(entry.mtime)?)
+    }
+
+    /// A container gets the attributes that a layer may have. A user's own directory gets none,
+    /// because a container must not choose the capabilities of a file there.
+    fn takes_xattrs(&self, entry: &Entry) -> bool {
+        self.options.symlinks == Symlinks::InRoot && !entry.xattrs.is_empty()
     }
 
     /// Returns the path for a name in the archive, or `None` if it is the destination itself.

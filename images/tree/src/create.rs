@@ -40,10 +40,16 @@ pub fn create_special(path: &Path, entry: &Entry) -> io::Result<()> {
     )?)
 }
 
-/// Sets the owner, the extended attributes, the mode and the times.
+/// Sets the owner, the mode, the extended attributes and the times.
 pub fn set_metadata(path: &Path, entry: &Entry, unsupported: Unsupported) -> io::Result<()> {
     // This clears setuid and capabilities, so it comes first.
     std::os::unix::fs::lchown(path, Some(entry.uid), Some(entry.gid))?;
+    // chmod follows a symlink, which a container may have put in the entry's place.
+    let inode = Inode::open(path)?;
+    if inode.kind() != Kind::Symlink {
+        rustix::fs::chmod(inode.path(), Mode::from_raw_mode(entry.mode))?;
+    }
+    // An ACL comes after the mode, which would replace its mask: bsdtar stores the group's rights there.
     for Xattr { name, value } in &entry.xattrs {
         match rustix::fs::lsetxattr(path, &name[..], value, XattrFlags::empty()) {
             Err(Errno::NOTSUP) if unsupported == Unsupported::Skip => {}
@@ -53,11 +59,6 @@ pub fn set_metadata(path: &Path, entry: &Entry, unsupported: Unsupported) -> io:
             }
             result => result.map_err(|error| at(name, &error.into()))?,
         }
-    }
-    // chmod follows a symlink, which a container may have put in the entry's place.
-    let inode = Inode::open(path)?;
-    if inode.kind() != Kind::Symlink {
-        rustix::fs::chmod(inode.path(), Mode::from_raw_mode(entry.mode))?;
     }
     let times = entry.mtime.into();
     Ok(rustix::fs::utimensat(

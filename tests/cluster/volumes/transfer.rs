@@ -471,6 +471,37 @@ fn a_sparse_file_in_an_export_survives_cp_import_and_load() {
 }
 
 #[test]
+fn bsdtars_pipes_are_read_and_a_flipped_bit_is_reported() {
+    let node = Node::start("one");
+    node.load("busybox");
+    sh(
+        &node,
+        "skep volume create data; head -c 300000 /dev/urandom > $V/data/_data/file",
+    )
+    .ok();
+    let file = files_of(&node, "data").join("file");
+    // The group has no rights, so they differ from the mask, which the mode shows.
+    let mut acl = ACL.to_vec();
+    acl[22] = 0;
+    lsetxattr(file, "system.posix_acl_access", &acl, XattrFlags::empty()).unwrap();
+    sh(
+        &node,
+        r#"set -o pipefail
+        skep create --name box busybox true
+        refuses() { if skep "$@"; then exit 1; fi; }
+        for compressor in -z -j -J --zstd; do
+            bsdtar -C $V/data/_data -c $compressor -f - . | cat > good
+            skep volume import --force copy good; skep import good; skep cp - box:/ < good
+            python3 -c 'b = bytearray(open("good", "rb").read()); b[150000] ^= 1; open("bad", "wb").write(b)'
+            refuses volume import --force copy bad; refuses import bad; refuses cp - box:/ < bad
+            cmp $V/copy/_data/file $V/data/_data/file
+            [ "$(stat -c %a $V/copy/_data/file)" = "$(stat -c %a $V/data/_data/file)" ]
+        done"#,
+    )
+    .ok();
+}
+
+#[test]
 fn a_released_agents_layers_keep_their_digests() {
     let mut node = Node::prepare(&Arc::new(Lan::new()), "one");
     node.use_binary(&skep_tests::skep_released_0_2());

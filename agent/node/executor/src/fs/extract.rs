@@ -52,7 +52,12 @@ pub(super) fn extract(
     extracted.map_err(|error| match error {
         ExtractError::Archive(error) => Error::invalid(format!("archive: {error}")),
         ExtractError::Entry(name, error) => entry_error(&name, error),
-    })
+    })?;
+    // A decompressor finds damage only at its checksum, which follows the end of the tar.
+    io::copy(&mut reader, &mut io::sink()).map_err(|error| {
+        Error::invalid(format!("archive: {error}: the copied files may be damaged; copy them again from an intact archive"))
+    })?;
+    Ok(())
 }
 
 fn entry_error(name: &Path, error: EntryError) -> Error {
