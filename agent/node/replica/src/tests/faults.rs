@@ -52,7 +52,10 @@ fn an_interrupted_first_copy_resumes() {
                 "no complete copy",
             );
         }
-        assert!(pair.sync().sent < 2 * MB);
+        // 1 of the 10 MB is left. Each cut loses up to a chunk of 256 KiB, and a file of which only
+        // one chunk has arrived starts again. With the records, that can exceed 2 MB.
+        let sent = pair.sync().sent;
+        assert!(sent < 2 * MB + MB / 4, "{sent} bytes");
     }
 }
 
