@@ -492,6 +492,8 @@ fn bsdtars_pipes_are_read_and_a_flipped_bit_is_reported() {
         for compressor in -z -j -J --zstd; do
             bsdtar -C $V/data/_data -c $compressor -f - . | cat > good
             skep volume import --force copy good; skep import good; skep cp - box:/ < good
+            # bsdtar's zstd has no checksum, unlike that of the program zstd.
+            [ $compressor != --zstd ] || bsdtar -C $V/data/_data -cf - . | zstd > good
             python3 -c 'b = bytearray(open("good", "rb").read()); b[150000] ^= 1; open("bad", "wb").write(b)'
             refuses volume import --force copy bad; refuses import bad; refuses cp - box:/ < bad
             cmp $V/copy/_data/file $V/data/_data/file
