@@ -110,7 +110,7 @@ impl Drop for Writer {
     fn drop(&mut self) {
         // A read could take the empty message together with those before it, and miss it.
         // SAFETY: the handle is open.
-        unsafe { FlushFileBuffers(self.0.0.as_raw_handle()) };
+        unsafe { FlushFileBuffers(self.pipe.handle.as_raw_handle()) };
         let _ = self.write(&[]);
     }
 }
