@@ -36,7 +36,7 @@ pub(crate) enum Host {
     },
 }
 
-/// What the global flags say about the host.
+/// The global flags that select the host.
 pub(crate) struct HostFlags<'a> {
     /// Each `-H`.
     pub(crate) hosts: &'a [String],

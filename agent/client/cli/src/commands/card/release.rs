@@ -90,7 +90,7 @@ impl Release {
     /// however it was chosen.
     pub(super) fn check(&self, arch: Arch, needs: &[Need]) -> CliResult {
         self.check_arch(arch)?;
-        // Somebody's own build may well work, and nothing here shows that it does not.
+        // A custom build may name no version and still read the settings, so this is only a warning.
         let Some(found) = self.version else {
             exit::warn(&format!(
                 "WARNING: {} names no version of skep, so it may not read the card's settings.",

@@ -295,7 +295,7 @@ fn copy_to_container(
     let packed = packing
         .join()
         .unwrap_or_else(|_| Err(io::Error::other("the archiving thread panicked")));
-    // Either failure causes the other: a truncated archive, or a pipe that nobody reads.
+    // Either failure causes the other: a truncated archive, or a pipe without a reader.
     match packed {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error.into()),
         packed => {
