@@ -416,24 +416,20 @@ pub(crate) struct RunningTask {
 }
 
 impl RunningTask {
-    /// Returns the assignment's latest attempt if it should receive traffic.
     pub(crate) fn from_attempt(
         assigned: &NodeAssignment,
-        observed: &Observed,
+        attempt: &Attempt,
         node: &NodeId,
-    ) -> Option<Self> {
-        let attempt = observed.latest()?;
-        let is_up = attempt.status.state == TaskState::Running
-            && matches!(attempt.health, Health::None | Health::Healthy);
-        let container = attempt.status.container.as_ref();
-        (is_up && assigned.is_live()).then(|| Self {
+    ) -> Self {
+        let status = attempt.status.container.as_ref();
+        Self {
             service: assigned.service.clone(),
             slot: assigned.slot,
             task: attempt.task.clone(),
             node: node.clone(),
-            container: container.map_or_else(ContainerId::default, |it| it.container.clone()),
+            container: status.map_or_else(ContainerId::default, |status| status.container.clone()),
             addresses: attempt.addresses.clone(),
-        })
+        }
     }
 }
 

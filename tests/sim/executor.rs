@@ -2,7 +2,8 @@
 //! a power cut.
 //!
 //! The image decides what a container does: `bad` is missing, `large` takes seconds to arrive,
-//! `flaky` sometimes exits, `crashing` always fails at once, and `batch` succeeds after seconds.
+//! `flaky` sometimes exits, `crashing` always fails at once, `crashing-after-N` after N
+//! seconds, and `batch` succeeds after seconds.
 
 use crate::rng::Rng;
 use skep_control::model::*;
@@ -36,6 +37,8 @@ pub(crate) struct Container {
 pub(crate) enum ContainerEvent {
     Prepare(TaskId, Box<Container>),
     Reject(TaskId),
+    /// No node that has the image can be reached.
+    MissImage(TaskId),
     Start(TaskId),
     /// Ends the given run, or the current run if `None`, with an exit code.
     Exit(TaskId, Option<u64>, i64),
@@ -47,6 +50,7 @@ impl ContainerEvent {
         match self {
             Self::Prepare(task, _)
             | Self::Reject(task)
+            | Self::MissImage(task)
             | Self::Start(task)
             | Self::Exit(task, ..)
             | Self::Remove(task) => task,
@@ -60,6 +64,8 @@ pub(crate) struct Executor {
     pub(crate) start_ms: u64,
     /// The disk is read-only, so no container is created or started.
     pub(crate) is_read_only: bool,
+    /// No image reaches the node.
+    pub(crate) lacks_images: bool,
     pub(crate) containers: BTreeMap<TaskId, Container>,
     /// Every task whose process ever ran.
     ever_started: BTreeSet<TaskId>,
@@ -98,6 +104,9 @@ impl Executor {
                 // A new prepare step cancels an earlier removal.
                 self.cancelled.remove(&run.task);
                 let image = run.spec.container_spec.image.clone();
+                if self.lacks_images {
+                    return (rng.below(3_000), ContainerEvent::MissImage(run.task));
+                }
                 let fails = image == "bad" || self.is_read_only || (!no_faults && rng.percent(5));
                 if fails {
                     return (1 + rng.below(50), ContainerEvent::Reject(run.task));
@@ -155,6 +164,10 @@ impl Executor {
             }
             ContainerEvent::Reject(task) => {
                 let message = "No such image: bad".into();
+                (Some(Observation::Rejected { task, message }), None)
+            }
+            ContainerEvent::MissImage(task) => {
+                let message = format!("{IMAGE_OUT_OF_REACH}: No such image");
                 (Some(Observation::Rejected { task, message }), None)
             }
             ContainerEvent::Start(task) => self.start(task, no_faults, rng),
@@ -220,7 +233,10 @@ impl Executor {
         let dies = match container.image.as_str() {
             "crashing" => Some((rng.below(800), exit(1))),
             "batch" => Some((4_000, exit(0))),
-            _ => dies,
+            image => match image.strip_prefix("crashing-after-") {
+                Some(seconds) => Some((seconds.parse::<u64>().unwrap() * 1_000, exit(1))),
+                None => dies,
+            },
         };
         (Some(started(&task)), dies)
     }

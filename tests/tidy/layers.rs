@@ -112,7 +112,7 @@ pub(crate) const CONTROL: &[Row] = &[
         "request",
         &[
             "floating", "labels", "catalog", "model", "error", "random", "calendar", "template",
-            "wire", "liveness", "state", "ipam", "format", "limits",
+            "wire", "liveness", "state", "ipam", "format", "limits", "volumes",
         ],
         "it validates requests against the cluster state",
     ),
@@ -172,7 +172,7 @@ pub(crate) const CONTROL: &[Row] = &[
         "stack",
         &[
             "model", "error", "calendar", "template", "liveness", "state", "request", "plan",
-            "view", "ipam", "random",
+            "view", "ipam", "random", "volumes",
         ],
         "it combines requests, and judges their outcome",
     ),
@@ -225,11 +225,6 @@ pub(crate) const CLIENT: &[Row] = &[
         "client",
         &["sys", "output", "files"],
         "it sends requests, and does not know the command line",
-    ),
-    (
-        "swarm_query",
-        &["client"],
-        "it only asks the API for the agent",
     ),
     (
         "args",

@@ -88,7 +88,7 @@ pub(crate) struct ReportedTask {
 /// is about to be stopped.
 pub(crate) fn health_of(endpoint: &Endpoint) -> Option<Health> {
     match (endpoint.state, endpoint.health) {
-        _ if endpoint.serves => Some(Health::Passing),
+        (TaskState::Running, _) if endpoint.serves => Some(Health::Passing),
         (TaskState::Starting, model::Health::Starting) => Some(Health::Warning),
         (TaskState::Starting | TaskState::Running, model::Health::Unhealthy) => {
             Some(Health::Critical)

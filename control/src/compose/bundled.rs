@@ -4,6 +4,7 @@
 use super::section::Section;
 use super::yaml::node::{Entry, Node, Value};
 use super::{ComposeError, Stack, yaml};
+use crate::model::stack::ReleaseNumber;
 
 /// The top-level key of the [`BundleSettings`].
 const SETTINGS_KEY: &str = "x-skep-bundle";
@@ -20,6 +21,9 @@ pub struct BundleSettings {
     pub stack: Option<String>,
     pub prune: bool,
     pub rollback_on_failure: bool,
+    /// The number in the name of the file that it was written to.
+    #[doc(hidden)]
+    pub release: ReleaseNumber,
 }
 
 impl Stack {
@@ -60,7 +64,9 @@ impl Stack {
         stack.extensions.reset(&[SETTINGS_KEY.to_owned()]);
         if *settings != BundleSettings::default() {
             let name = settings.stack.iter().map(|it| ("stack", Value::text(it)));
-            let value = Value::map(name.chain([
+            let release = Some(&settings.release).filter(|number| !number.is_empty());
+            let release = release.map(|number| ("release", Value::text(number.to_string())));
+            let value = Value::map(name.chain(release).chain([
                 ("prune", Value::Bool(settings.prune)),
                 (
                     "rollback_on_failure",
@@ -82,6 +88,7 @@ impl Stack {
         for Entry { key, node, .. } in Node::from(value).entries()? {
             match key.as_str() {
                 "stack" => settings.stack = Some(node.text()?.to_owned()),
+                "release" => settings.release = ReleaseNumber::parse(&node.scalar()?),
                 "prune" => settings.prune = node.boolean()?,
                 "rollback_on_failure" => settings.rollback_on_failure = node.boolean()?,
                 // A later version may record more.

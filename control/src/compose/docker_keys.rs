@@ -6,7 +6,7 @@ use super::compose_merge::{is_blank, let_empty_values_override};
 use super::error::ComposeError;
 use super::section::{DroppedKeys, handle_unknown_key};
 use super::yaml::node::{Entry, MergeMode, Node, Value};
-use super::{Dialect, extensions, security};
+use super::{Dialect, builds, extensions, security};
 use std::collections::BTreeSet;
 
 /// Options that a swarm does not support. A deployment lists them in one warning, as Docker's
@@ -36,7 +36,7 @@ const FORBIDDEN: &[(&str, &str)] = &[(
 )];
 
 /// Keys that take effect, but for which the released [`super::Service`] has no field.
-const KEPT: &[&str] = &["memswap_limit", "volumes_from"];
+const KEPT: &[&str] = &["device_cgroup_rules", "memswap_limit", "volumes_from"];
 
 /// Returns the extension field that holds one of the [`KEPT`] keys.
 pub(super) fn kept_key(key: &str) -> String {
@@ -114,7 +114,9 @@ pub(super) fn translate(
                 .map_err(|problem| problem.within("devices"))?;
         }
     }
-    expand_build(entries, is_compose);
+    for build in entries.iter_mut().filter(|entry| entry.key == "build") {
+        builds::expand(&mut build.node, is_compose, &mut ineffective.dropped);
+    }
     for entry in entries.iter_mut().filter(|it| KEPT.contains(&&*it.key)) {
         entry.key = kept_key(&entry.key);
     }
@@ -130,23 +132,6 @@ pub(super) fn translate(
         let_empty_values_override(entries);
     }
     Ok(())
-}
-
-/// The short form of `build` is its context, which in Compose has a default.
-fn expand_build(entries: &mut [Entry], is_compose: bool) {
-    for build in entries.iter_mut().filter(|entry| entry.key == "build") {
-        if let Value::Text(context) = &build.node.value {
-            build.node.value = Value::map([("context", Value::text(context))]);
-        } else if let Value::Map(options) = &mut build.node.value
-            && is_compose
-        {
-            let context = Entry {
-                node: Value::text(".").into(),
-                ..Entry::default()
-            };
-            insert_if_absent(options, &["context"], context);
-        }
-    }
 }
 
 /// Replaces `cpu_quota` and `cpu_period` with their ratio.

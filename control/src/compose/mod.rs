@@ -20,6 +20,7 @@
 //! | `resolve` | resolve what depends on the whole file and its environment |
 //! | `specs` | convert the stack to API specs |
 
+mod builds;
 mod bundled;
 mod compose_merge;
 mod copies;
@@ -54,6 +55,8 @@ pub mod yaml;
 
 #[doc(hidden)]
 pub use crate::deprecated::compose::*;
+#[doc(hidden)]
+pub use builds::{APPLIED_BUILD_KEYS, BuildRequest};
 pub use bundled::BundleSettings;
 pub use dialect::{Dialect, Header};
 pub use docker_keys::Ineffective;
@@ -118,14 +121,23 @@ impl Surroundings {
 
     /// As [`Self::add_dot_env`], and returns the warnings about the file.
     pub fn read_dot_env(&mut self, file: &File) -> Result<Vec<String>, ComposeError> {
-        let mut read = dotenv::parse(&file.text, &|name| self.variable(name))
-            .map_err(|problem| problem.in_file(&file.name))?;
-        read.variables.append(&mut self.environment);
-        self.environment = read.variables;
-        let warnings = read.skipped.into_iter().chain(read.warnings);
-        Ok(warnings
-            .map(|warning| warning.in_file(&file.name).to_string())
-            .collect())
+        self.read_env_files(std::slice::from_ref(file))
+    }
+
+    /// As [`Self::read_dot_env`], for several files. A later one overrides an earlier one.
+    #[doc(hidden)]
+    pub fn read_env_files(&mut self, files: &[File]) -> Result<Vec<String>, ComposeError> {
+        let given = self.environment.clone();
+        let mut warnings = Vec::new();
+        for file in files {
+            let read = dotenv::parse(&file.text, &|name| self.variable(name))
+                .map_err(|problem| problem.in_file(&file.name))?;
+            self.environment.extend(read.variables);
+            self.environment.extend(given.clone());
+            let found = read.skipped.into_iter().chain(read.warnings);
+            warnings.extend(found.map(|warning| warning.in_file(&file.name).to_string()));
+        }
+        Ok(warnings)
     }
 
     fn variable(&self, name: &str) -> Option<String> {
@@ -191,6 +203,8 @@ pub struct Loaded {
     sources: Vec<(String, Node)>,
     /// Services that are in no active profile.
     inactive: BTreeSet<String>,
+    /// How to build the image of each service that has `build`.
+    builds: BTreeMap<String, BuildRequest>,
 }
 
 /// Parses stack files in order; the first file has no special role. The files that they include or
@@ -202,7 +216,7 @@ pub fn read(files: &[File], context: Surroundings) -> Result<Draft, ComposeError
     let header = has_switch
         .then(|| Header::read(files, &context))
         .transpose()?;
-    read_as(files, context, header.and_then(|it| it.dialect))
+    read_as(files, context, header.and_then(|header| header.dialect))
 }
 
 /// Like [`read`], whichever dialect the files choose. `None` is that of `docker stack`, with a warning
@@ -483,8 +497,10 @@ impl Draft {
         remarks
             .warnings
             .retain(|warning| seen.insert(warning.clone()));
+        let builds = builds::take_requests(&mut stack).map_err(located)?;
         Ok(Loaded {
             stack,
+            builds,
             remarks,
             sources: self.sources,
             inactive: self.inactive,
@@ -503,6 +519,9 @@ impl Draft {
         let mut copies = copies::Copies::default();
         for (index, layer) in self.files.drain(..).enumerate() {
             let mut stack = layer.stack;
+            if is_compose {
+                resolve::resolve_bound_volumes(&mut stack, &layer.context);
+            }
             if let Some(mut earlier) = merged.take_if(|_| is_compose) {
                 compose_merge::merge(&mut earlier, stack);
                 stack = earlier;
@@ -533,6 +552,12 @@ impl Draft {
 }
 
 impl Loaded {
+    /// Returns how to build the image of each service that has `build`, by the service's key.
+    #[doc(hidden)]
+    pub fn builds(&self) -> &BTreeMap<String, BuildRequest> {
+        &self.builds
+    }
+
     /// Returns the API specs for deploying the stack as `name`.
     pub fn specs(&self, name: &str) -> Result<Specs, ComposeError> {
         let specs = specs::build_specs(&self.stack, &self.inactive, name);
@@ -570,7 +595,7 @@ impl Stack {
         let built = self
             .services
             .iter_mut()
-            .filter(|(_, it)| it.image.is_empty() && !it.build.is_empty());
+            .filter(|(_, service)| service.image.is_empty() && !service.build.is_empty());
         built
             .map(|(name, service)| {
                 service.image = format!("{project}-{name}").to_lowercase();
@@ -586,7 +611,10 @@ impl Stack {
             return yaml::print::print_document::<true>(&self.lossless().print());
         }
         let mut stack = self.clone();
-        let mounts = stack.services.values_mut().flat_map(|it| &mut it.volumes.0);
+        let mounts = stack
+            .services
+            .values_mut()
+            .flat_map(|service| &mut service.volumes.0);
         mounts.for_each(|mount| mount.set_creates_source(false));
         let mut root = stack.print();
         if let Value::Map(entries) = &mut root

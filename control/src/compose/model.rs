@@ -91,7 +91,7 @@ record! {
     ignored [
         "annotations", "attach", "blkio_config", "cgroup", "cpu_count", "cpu_percent", "cpu_period",
         "cpu_rt_period", "cpu_rt_runtime", "cpu_shares", "cpuset", "pre_start",
-        "develop", "device_cgroup_rules", "gpus", "mem_swappiness",
+        "develop", "gpus", "mem_swappiness",
         "models", "oom_kill_disable", "platform", "post_start", "pre_stop", "profiles", "provider",
         "pull_policy", "pull_refresh_after", "runtime", "storage_opt", "use_api_socket", "uts",
     ];

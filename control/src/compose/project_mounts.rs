@@ -1,6 +1,7 @@
 //! How a stack file, such as a bundle's, writes a [`ProjectMount`].
 
 use super::error::ComposeError;
+use super::model::Volume;
 use super::mounts::Mount;
 use super::section::{DroppedKeys, Section};
 use super::value::Pairs;
@@ -14,6 +15,21 @@ use crate::model::{
 const PROJECT_KEY: &str = "x-skep-project";
 /// With `false`, the client's content of the directory stays behind.
 const PACK_KEY: &str = "x-skep-pack";
+
+impl Volume {
+    /// Returns the directory of a volume whose options make it a bind mount.
+    #[doc(hidden)]
+    pub fn bound_directory(&self) -> Option<&str> {
+        let options = &self.driver_opts.0;
+        let mut flags = options.get("o")?.split(',');
+        let is_bind = ["", "local"].contains(&self.driver.as_str())
+            && flags.any(|flag| ["bind", "rbind"].contains(&flag));
+        options
+            .get("device")
+            .filter(|_| is_bind)
+            .map(String::as_str)
+    }
+}
 
 impl Mount {
     /// Turns a bind mount into a project mount. `volume` lacks the stack's name.

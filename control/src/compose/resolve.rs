@@ -1,6 +1,7 @@
 //! Resolves the values that depend on the whole file or its environment: names of external objects,
 //! absolute paths and environment variables.
 
+use super::builds;
 use super::error::{ComposeError, Position};
 use super::model::{Content, Service, Stack};
 use super::section::Extensions;
@@ -96,6 +97,7 @@ pub(super) fn resolve_file(
         for path in env_files.chain(&mut service.label_file.0) {
             *path = expand_home(path, context);
         }
+        builds::resolve(&mut service.build, context);
         resolve_bind_mounts(service, context, warnings)
             .map_err(|error| error.within("volumes").within(name).within("services"))?;
         let ports = service.ports.0.iter();
@@ -203,6 +205,16 @@ impl<'a> ObjectRef<'a> {
             content.file = absolute_path(dir, &content.file);
         }
         Ok(())
+    }
+}
+
+/// Makes the directory of each volume that binds one absolute, as Compose does.
+pub(super) fn resolve_bound_volumes(stack: &mut Stack, context: &Surroundings) {
+    for volume in stack.volumes.values_mut() {
+        if let Some(directory) = volume.bound_directory() {
+            let directory = absolute_path(&context.folder, &expand_home(directory, context));
+            volume.driver_opts.0.insert("device".to_owned(), directory);
+        }
     }
 }
 

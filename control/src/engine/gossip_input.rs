@@ -288,7 +288,7 @@ impl Engine {
                 health: latest.health,
                 container: container.map_or_else(ContainerId::default, |it| it.container.clone()),
                 addresses: task_addresses(it, latest),
-                serves: RunningTask::from_attempt(it, observed, &NodeId::default()).is_some(),
+                serves: self.backend_of(it, observed, &NodeId::default()).is_some(),
             };
             Some((it.id.clone(), endpoint))
         });
@@ -408,7 +408,7 @@ impl Engine {
             };
             endpoints
                 .running
-                .extend(RunningTask::from_attempt(assigned, observed, node));
+                .extend(self.backend_of(assigned, observed, node));
             let latest = observed.latest();
             let alive = latest.filter(|latest| !latest.status.state.is_terminal());
             let alive = alive

@@ -32,6 +32,10 @@ pub enum AnyInput {
     Prepared(Observation, Vec<u16>),
     /// The state of a task's catalogue configs has changed.
     Rendered(TaskId, RenderStatus),
+    /// The volumes of a task did not get these files of its project.
+    HeldBack(TaskId, String),
+    /// A task is to be replaced on its node, for this reason. That is no failure.
+    Restart(TaskId, String),
 }
 
 impl From<Input> for AnyInput {

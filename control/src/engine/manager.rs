@@ -438,10 +438,16 @@ impl Engine {
             let since = liveness.and_then(|liveness| liveness.down_since(node));
             since.is_some_and(|since| since.plus(FENCE_LEASE_MS + FENCE_MARGIN_MS) <= at.now)
         };
+        let has_volume = |name: &str| {
+            let leaders = manager.leader_state.iter();
+            let mut reports = leaders.flat_map(|leader| leader.storage.values());
+            reports.any(|storage| storage.backing(name).is_some())
+        };
         let mut context = Context {
             state: &self.state,
             node,
             liveness: &self.liveness,
+            has_volume: &has_volume,
             data_paths: &data_paths,
             listeners: &listeners,
             observed: &self.observed,

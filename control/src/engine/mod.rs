@@ -11,6 +11,7 @@ mod gossip_input;
 mod io;
 mod leader;
 mod log_version;
+mod lone_tasks;
 mod manager;
 mod node_session;
 mod outage;
@@ -295,6 +296,8 @@ pub struct Engine {
     /// Responses that wait for `Stored`.
     pending_responses: VecDeque<(u64, Ticket, AnyReply)>,
     routing: RouteBuilder,
+    /// This node's tasks that receive traffic although they are not healthy.
+    lone_tasks: BTreeSet<AssignmentId>,
     /// The networks that the routes cover.
     routed_networks: BTreeSet<NetworkId>,
     /// Nodes whose routing information may have changed.
@@ -341,6 +344,8 @@ impl Engine {
                 self.worker.set_render_status(&task, status);
                 self.wake(at);
             }
+            AnyInput::HeldBack(task, files) => self.worker.set_held_back(&task, &files),
+            AnyInput::Restart(task, reason) => self.worker.restart_task(at, &task, reason),
         }
         self.settle(at, &mut effects);
         effects
@@ -530,6 +535,7 @@ impl Engine {
             self.confirm_own_starts(at);
             let committed = self.run_manager(at, effects);
             let worked = self.collect_worker_output(effects);
+            self.choose_lone_tasks();
             let has_membership_changes =
                 self.sync_raft_membership() || self.advance_leave(at, effects);
             let has_gossip_changes = self.process_gossip(at, effects) | self.elect_holders(at.now);

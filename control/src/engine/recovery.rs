@@ -97,6 +97,7 @@ impl Engine {
             pending_erases: None,
             pending_responses: VecDeque::new(),
             routing: RouteBuilder::default(),
+            lone_tasks: BTreeSet::new(),
             routed_networks: BTreeSet::new(),
             stale_routes: DirtyNodes::all(),
             routes_throttled_until: Millis::default(),

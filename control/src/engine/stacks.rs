@@ -27,6 +27,7 @@ impl Engine {
             data_paths: &Vec::new,
             listeners: &BTreeMap::new,
             observed: &self.observed,
+            has_volume: &|_| true,
             is_lease_expired: &|_| false,
             time,
             wall: at.wall,

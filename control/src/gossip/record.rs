@@ -34,7 +34,7 @@ pub struct Endpoint {
     pub health: Health,
     pub container: ContainerId,
     pub addresses: Vec<Address>,
-    /// The task is desired, running and healthy, so it may receive traffic.
+    /// The task may receive traffic: it is desired, and either healthy or its service's only one.
     pub serves: bool,
 }
 

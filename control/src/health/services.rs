@@ -5,14 +5,10 @@ use crate::calendar::is_scheduled;
 use crate::model::health::AutomaticRollback;
 use crate::model::redaction::public_error;
 use crate::model::stack::StackHistory;
-use crate::stack::{CRASHES_MIN, Evidence, STABLE_MS, run_ms};
+use crate::stack::Evidence;
 
 /// Time for a task to start before it is missing, in ms, unless it has an error.
 const START_MS: u64 = 60_000;
-/// A failure after a run of this many ms is not part of a crash loop.
-const CRASH_RUN_MS: u64 = 600_000;
-/// The same for an exit with 0, which may be a periodic task's way to work.
-const EXIT_RUN_MS: u64 = 10_000;
 /// Time for a task that has failed once to restart by the default policy, in ms.
 const RESTART_MS: u64 = 10_000;
 
@@ -24,10 +20,19 @@ pub(super) fn find(
     earlier: &dyn Fn(&Key) -> Option<Condition>,
 ) -> Vec<Finding> {
     let state = view.state();
-    let is_waiting = |it: &&Assignment| {
-        it.is_live() && !view.observed.get(&it.id).is_some_and(Observed::is_running)
+    let is_waiting = |task: &&Assignment| {
+        task.is_live()
+            && !view
+                .observed
+                .get(&task.id)
+                .is_some_and(Observed::is_running)
     };
-    let since = |it: &Assignment| (it.id.clone(), waiting.get(&it.id).copied().unwrap_or(now));
+    let since = |task: &Assignment| {
+        (
+            task.id.clone(),
+            waiting.get(&task.id).copied().unwrap_or(now),
+        )
+    };
     *waiting = state.assignments().filter(is_waiting).map(since).collect();
     let evidence = Evidence::of(view);
     let mut all = Vec::new();
@@ -109,10 +114,10 @@ impl Judge<'_> {
         let tasks = self.view.tasks_of(id);
         let failed = tasks
             .iter()
-            .filter(|it| it.status.state.is_terminal() && !it.status.err.is_empty());
+            .filter(|task| task.status.state.is_terminal() && !task.status.err.is_empty());
         let error = failed
-            .max_by_key(|it| (it.revision.number, it.attempt))
-            .map(|it| format!(": {}", reason(it)));
+            .max_by_key(|task| (task.revision.number, task.attempt))
+            .map(|task| format!(": {}", reason(task)));
         let summary = format!(
             "the update of {name} failed, and {what}{}",
             error.unwrap_or_default()
@@ -124,49 +129,39 @@ impl Judge<'_> {
         )
     }
 
-    /// Returns whether the service's tasks exit with 0 and restart after a pause, by design.
-    fn is_periodic(&self) -> bool {
-        let delay = self
-            .service
-            .spec
-            .task_template
-            .restart_policy
-            .as_ref()
-            .and_then(|it| it.delay);
-        Millis(0).plus_nanos(delay.unwrap_or(0)).0 >= EXIT_RUN_MS
-    }
-
     /// Returns the time for a task to start, with what its spec allows for that.
     fn start_ms(&self) -> u64 {
         let container = &self.service.spec.task_template.container_spec;
         let period = container
             .healthcheck
             .as_ref()
-            .map_or(0, |it| it.start_period);
+            .map_or(0, |check| check.start_period);
         Millis(START_MS)
             .plus_nanos(period)
             .plus_nanos(container.stop_grace_period.unwrap_or(0))
             .0
     }
 
-    fn is_crash(&self, attempt: &Attempt) -> bool {
-        match attempt.status.state {
-            TaskState::Complete => !self.is_periodic() && run_ms(attempt) < EXIT_RUN_MS,
-            TaskState::Failed => attempt.has_failed() && run_ms(attempt) < CRASH_RUN_MS,
-            _ => false,
-        }
-    }
-
     fn crash_loop(&self) -> Option<Finding> {
-        let tasks = self.view.state().assignments_of(&self.service.id);
-        tasks
-            .flat_map(|it| self.evidence.attempts(it))
-            .find(|it| self.is_crash(it))?;
-        let slots = self.evidence.slots(self.service, 0);
-        let (count, last) = slots
-            .iter()
-            .filter_map(|it| self.crashes(it))
-            .max_by_key(|it| it.0)?;
+        let mut tasks = self.view.state().assignments_of(&self.service.id);
+        // Most services have no attempt that ended, and need no history.
+        tasks.find(|task| {
+            let observed = self.view.observed.get(&task.id);
+            observed.is_some_and(|observed| {
+                observed
+                    .attempts
+                    .iter()
+                    .any(|attempt| attempt.status.state.is_terminal())
+            })
+        })?;
+        let slots = self.evidence.slots(self.service);
+        let looping = slots.iter().map(|slot| &slot.history);
+        let looping = looping.filter(|history| history.is_crash_loop(self.now));
+        let worst = looping.max_by_key(|history| history.failures)?;
+        let count = worst.failures;
+        // A task that is refused before it starts is missing, and does not crash.
+        let last = worst.last_failure;
+        let last = last.filter(|attempt| attempt.status.state != TaskState::Rejected)?;
         let error = match public_error(&last.status, &self.service.spec.task_template) {
             error if error.is_empty() => {
                 "it exits with 0, but is expected to keep running".to_owned()
@@ -183,34 +178,6 @@ impl Judge<'_> {
         )
     }
 
-    /// Returns the number of crashes in a slot that loops, and the last one.
-    fn crashes(&self, slot: &[&Assignment]) -> Option<(u32, &Attempt)> {
-        let current = self
-            .view
-            .observed
-            .get(&slot.last().filter(|it| it.is_live())?.id)?;
-        let mut count = 0_u32;
-        let mut last = None;
-        for task in slot {
-            // The node drops old attempts, but their numbers remain.
-            let mut number = 0;
-            for attempt in self.evidence.attempts(task) {
-                if self.is_crash(attempt) {
-                    count = count.saturating_add(attempt.number.saturating_sub(number));
-                    last = Some(attempt);
-                } else if attempt.status.state.is_terminal() && attempt.may_have_run() {
-                    count = 0;
-                }
-                number = attempt.number;
-            }
-        }
-        let last = last.filter(|_| count >= CRASHES_MIN && !current.is_exhausted)?;
-        let since = current.outlasts_at(0);
-        let has_recovered =
-            since.is_some_and(|it| self.now.since(it) >= STABLE_MS + 2 * run_ms(last));
-        (!has_recovered).then_some((count, last))
-    }
-
     /// Returns each slot's tasks, newest first, if the slot is wanted.
     fn slots(&self) -> Vec<Vec<Task>> {
         let mut slots = BTreeMap::<_, Vec<Task>>::new();
@@ -218,7 +185,7 @@ impl Judge<'_> {
             let key = (task.slot, task.node.clone().filter(|_| task.slot == 0));
             // The task of a global service that does not fit has no assignment.
             let assignment = self.view.state().assignment(&task.assignment);
-            if assignment.is_none_or(|it| it.desired <= TaskState::Complete) {
+            if assignment.is_none_or(|assignment| assignment.desired <= TaskState::Complete) {
                 slots.entry(key).or_default().push(task);
             }
         }
@@ -241,7 +208,7 @@ impl Judge<'_> {
         let has_waiting = view
             .state()
             .assignments_of(&service.id)
-            .any(|it| waiting.contains_key(&it.id));
+            .any(|assignment| waiting.contains_key(&assignment.id));
         if counts.running >= counts.desired && !has_waiting || self.evidence.awaits_job(service) {
             return None;
         }
@@ -263,7 +230,7 @@ impl Judge<'_> {
             .then(|| (RESTART_MS, "a task waits for its node".to_owned()));
         let (delay_ms, reason) = slots
             .iter()
-            .filter_map(|it| self.vacancy(it, waiting))
+            .filter_map(|slot| self.vacancy(slot, waiting))
             .chain(unfilled)
             .min()?;
         let summary = format!(
@@ -282,36 +249,43 @@ impl Judge<'_> {
         slot: &[Task],
         waiting: &BTreeMap<AssignmentId, Millis>,
     ) -> Option<(u64, String)> {
-        let task = slot
-            .first()
-            .filter(|_| slot.iter().all(|it| it.status.state != TaskState::Running))?;
+        let task = slot.first().filter(|_| {
+            slot.iter()
+                .all(|task| task.status.state != TaskState::Running)
+        })?;
         let is_final = self.view.is_final(task);
-        let ended = slot.iter().find(|it| it.status.state.is_terminal());
+        let ended = slot.iter().find(|task| task.status.state.is_terminal());
         let is_late = waiting
             .get(&task.assignment)
-            .is_none_or(|it| self.now.since(*it) >= self.start_ms());
+            .is_none_or(|time| self.now.since(*time) >= self.start_ms());
         let is_stranded = task
             .node
             .as_ref()
-            .is_some_and(|it| self.view.liveness.is_down(it));
+            .is_some_and(|node| self.view.liveness.is_down(node));
         let has_dependencies =
-            Dependency::all(&self.service.spec.labels).is_ok_and(|it| !it.is_empty());
+            Dependency::all(&self.service.spec.labels).is_ok_and(|all| !all.is_empty());
         let is_refused = task.node.is_none() && !task.status.err.is_empty() && !has_dependencies;
+        let is_unhealthy = matches!(
+            task.status.error(),
+            Some(TaskError::Unhealthy | TaskError::NeverHealthy)
+        );
         match ended {
             _ if is_stranded && !is_final => Some((0, reason(task))),
-            Some(it) if it.status.state == TaskState::Complete => {
-                (is_late && !is_final && !self.is_periodic()).then(|| (0, reason(task)))
+            _ if is_unhealthy => Some((0, reason(task))),
+            Some(task) if task.status.state == TaskState::Complete => {
+                (is_late && !is_final && !self.service.spec.task_template.is_periodic())
+                    .then(|| (0, reason(task)))
             }
-            Some(it) if is_final => Some((
+            Some(task) if is_final => Some((
                 0,
                 format!(
                     "{}, and its restart policy allows no further attempt",
-                    reason(it)
+                    reason(task)
                 ),
             )),
-            Some(it) if it.status.state == TaskState::Rejected => Some((0, reason(it))),
-            Some(it) if it.status.error() != Some(TaskError::NodeDown) => {
-                Some((RESTART_MS, reason(it)))
+            Some(task) if task.status.state == TaskState::Rejected => Some((0, reason(task))),
+            Some(task) if task.status.error() != Some(TaskError::NodeDown) => {
+                Some((RESTART_MS, reason(task)))
             }
             _ => (is_late || is_refused).then(|| (0, reason(task))),
         }
@@ -323,9 +297,9 @@ impl Judge<'_> {
         let name = self.name();
         let mut slots = self.slots();
         slots.retain_mut(|slot| {
-            slot.retain(|it| it.revision.number == service.revision);
+            slot.retain(|task| task.revision.number == service.revision);
             slot.first()
-                .is_some_and(|it| it.status.state != TaskState::Complete)
+                .is_some_and(|task| task.status.state != TaskState::Complete)
         });
         slots.retain(|it| {
             self.view
@@ -341,14 +315,14 @@ impl Judge<'_> {
             )
         };
         let tasks = || slots.iter().flatten();
-        if let Some(task) =
-            tasks().find(|it| matches!(it.status.state, TaskState::Failed | TaskState::Rejected))
+        if let Some(task) = tasks()
+            .find(|task| matches!(task.status.state, TaskState::Failed | TaskState::Rejected))
         {
             return Some(failed(format!("has failed: {}", reason(task))));
         }
         let is_scheduled = is_scheduled(&service.spec.labels);
         let before = earlier(&(Kind::JobFailed, service.id.to_string()))
-            .filter(|it| it.severity == Severity::Critical);
+            .filter(|condition| condition.severity == Severity::Critical);
         if let Some(condition) = before.filter(|_| is_scheduled && !slots.is_empty()) {
             return Some(Finding {
                 condition,

@@ -64,6 +64,8 @@ impl Label {
 pub const TABLE: &[Label] = &[
     label(Service, DEVICES_LABEL, "=/dev/ttyUSB0", "Give devices to the tasks, and place them on nodes that have these")
         .details("A list in the syntax of `run --device`, with commas. Tasks move when the devices move. Also `service create --device`, and `devices:` in stack files"),
+    label(Service, DEVICE_RULES_LABEL, "=c 188:* rmw", "As run --device-cgroup-rule")
+        .details("A list with commas. Also `device_cgroup_rules:`"),
     label(Service, PRIVILEGED_LABEL, "=true", "As run --privileged").requires(Value::Boolean)
         .details("Also `service create --privileged`, and `privileged:`"),
     label(Service, PID_LABEL, "=host", "As run --pid host, or with service:NAME join that service's namespace").requires(Value::Namespace(&["host"])),
@@ -72,8 +74,12 @@ pub const TABLE: &[Label] = &[
         .details("The task restarts when that one does"),
     label(Service, CREATE_DIRS_LABEL, "=/data", "Create the source of the bind mount with this target, unless a node has it")
         .details("A list with commas. See [directories](compose.md#directories-on-the-nodes)"),
-    label(Service, COMPOSE_LABEL, "=true", "Keep the service's data, and order its updates, as Compose does").takes(Value::Boolean)
+    label(Service, COMPOSE_LABEL, "=true", "Treat the service as part of a Compose project").takes(Value::Boolean)
         .details("[`--compose`](compose.md#the-switch) sets it"),
+    label(Service, CONTAINER_NAME_LABEL, "=db", "Let commands find the container of a Compose project's task by this name")
+        .details("`container_name:` sets it"),
+    label(Service, LEAVE_DATA_LABEL, "=/data", "Let the mount with this target get another source, and start without its data")
+        .details("A list with commas. See [data](promises.md#data)"),
     label(Service, STICKY_LABEL, "=true", "Keep each task on the node that has its volumes").requires(Value::Boolean)
         .details("A replacement waits for that node. `false` overrides the swarm's label"),
     label(Service, RESCHEDULE_LABEL, "=10m", "Wait this long for a lost node before replacing its tasks").requires(Value::Duration)

@@ -97,6 +97,8 @@ struct PlanPass<'a> {
     paths: BTreeMap<&'a str, HostPath>,
     /// The single-replica services that have each thing in common, computed on first use.
     sharers: Option<BTreeMap<scheduler::data::Shared<'a>, Vec<&'a Service>>>,
+    /// The Compose projects of the tasks that this pass has tried to place, by their stacks' names.
+    projects: BTreeMap<String, scheduler::project::Project<'a>>,
     /// The node that this pass has chosen for each single-replica service.
     placed: BTreeMap<ServiceId, NodeId>,
     /// Node resource usage, computed on first use.
@@ -296,6 +298,7 @@ impl<'a> PlanPass<'a> {
             replicated: BTreeSet::new(),
             paths: BTreeMap::new(),
             sharers: None,
+            projects: BTreeMap::new(),
             placed: BTreeMap::new(),
             created: Vec::new(),
             ended: BTreeSet::new(),

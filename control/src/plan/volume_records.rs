@@ -24,7 +24,10 @@ pub(super) fn note_starts(pass: &mut PlanPass<'_>) {
         .clone()
         .into_iter()
         .filter_map(|id| input.state.service(id));
-    for service in services.filter(|it| volumes::has_local(&it.spec.task_template)) {
+    let may_have_volumes = |service: &&Service| {
+        volumes::has_local(&service.spec.task_template) || is_compose(&service.spec.labels)
+    };
+    for service in services.filter(may_have_volumes) {
         let has_started = |task: &&Assignment| {
             (1..=SLOT_MAX).contains(&task.slot)
                 && task.desired <= TaskState::Complete
@@ -38,11 +41,39 @@ pub(super) fn note_starts(pass: &mut PlanPass<'_>) {
         started.sort_by_key(|task| (task.slot, std::cmp::Reverse(task.born)));
         started.dedup_by_key(|task| task.slot);
         for task in started {
-            for volume in volumes::of_task(input.state, task) {
+            let mut used = volumes::of_task(input.state, task);
+            used.retain(|volume| !volume.is_kept);
+            used.extend(reported_kept_volumes(input, service, task));
+            for volume in used {
                 note_start(input, pass.volume(&volume.name), service, task, &volume);
             }
         }
     }
+}
+
+/// Returns the volumes that a task's node has named for its slot. Only that node has read the
+/// image, which may declare some.
+fn reported_kept_volumes(
+    input: PlanInput<'_>,
+    service: &Service,
+    task: &Assignment,
+) -> Vec<TaskVolume> {
+    let node = task
+        .node
+        .as_ref()
+        .filter(|_| is_compose(&service.spec.labels));
+    let inventory = node.and_then(|node| input.reaches.storage(node)?.volumes.as_ref());
+    let prefix = kept_volume_prefix(&service.spec.name, task.slot);
+    let names = inventory
+        .into_iter()
+        .flat_map(|all| all.range(prefix.clone()..));
+    let names = names.take_while(|(name, _)| name.starts_with(&prefix));
+    let volumes = names.map(|(name, _)| TaskVolume {
+        name: name.clone(),
+        is_per_slot: true,
+        is_kept: true,
+    });
+    volumes.collect()
 }
 
 fn note_start(
@@ -57,7 +88,7 @@ fn note_start(
         return;
     };
     let storage = input.reaches.storage(&node.id);
-    if storage.and_then(|it| it.backing(&volume.name)) == Some(VolumeBacking::Elsewhere) {
+    if storage.and_then(|storage| storage.backing(&volume.name)) == Some(VolumeBacking::Elsewhere) {
         return;
     }
     let user = User::of(service, task);
@@ -70,7 +101,7 @@ fn note_start(
             let noted = state.assignment(&it.assignment);
             it.user == user && is_gone && noted.is_none_or(|noted| noted.born < task.born)
         };
-        return record.separations.retain(|it| !is_over(it));
+        return record.separations.retain(|separation| !is_over(separation));
     }
     if !task.is_live() && here.is_some_and(|copy| copy.users.is_empty()) && own.is_none() {
         // A job that completed here before the volume's other users moved on.
@@ -80,8 +111,8 @@ fn note_start(
     let shared = record.used_copies().find(|copy| {
         // Services that are pinned to different nodes are meant to have a copy each.
         shares
-            && here.is_none_or(|it| it.users.is_empty())
-            && copy.users.iter().all(|it| may_run_on(state, it, node))
+            && here.is_none_or(|own| own.users.is_empty())
+            && copy.users.iter().all(|user| may_run_on(state, user, node))
     });
     let separation = own.or(shared).map(|from| Separation {
         user: user.clone(),
@@ -90,10 +121,9 @@ fn note_start(
         from_hostname: from.hostname.clone(),
         to: node.id.clone(),
         was_empty: here.is_none()
-            || record
-                .separations
-                .iter()
-                .any(|it| it.was_empty && it.to == node.id && it.from == from.node),
+            || record.separations.iter().any(|separation| {
+                separation.was_empty && separation.to == node.id && separation.from == from.node
+            }),
     });
     let left = own.map(|copy| copy.node.clone()).filter(|_| shares);
     // Users that do not run now will follow this one.
@@ -104,9 +134,11 @@ fn note_start(
     {
         copy.users.retain(|user| has_live_task(state, user));
     }
-    record.separations.retain(|it| it.user != user);
+    record
+        .separations
+        .retain(|separation| separation.user != user);
     record.separations.extend(separation);
-    let created = storage.and_then(|it| it.created(&volume.name));
+    let created = storage.and_then(|storage| storage.created(&volume.name));
     record.add(node, Some(user), created);
     record
         .copies
@@ -115,13 +147,13 @@ fn note_start(
 
 fn may_run_on(state: &State, user: &User, node: &Node) -> bool {
     let service = state.service_named(&user.service);
-    let revision = service.and_then(|it| state.revision(&it.id, it.revision));
-    revision.is_none_or(|it| Requirement::from_revision(it).may_stay_on(node))
+    let revision = service.and_then(|service| state.revision(&service.id, service.revision));
+    revision.is_none_or(|revision| Requirement::from_revision(revision).may_stay_on(node))
 }
 
 fn has_live_task(state: &State, user: &User) -> bool {
     let service = state.service_named(&user.service).into_iter();
-    let mut tasks = service.flat_map(|it| state.assignments_of(&it.id));
+    let mut tasks = service.flat_map(|service| state.assignments_of(&service.id));
     tasks.any(|task| task.slot == user.slot && task.is_live())
 }
 
@@ -136,19 +168,23 @@ pub(super) fn review_copies(pass: &mut PlanPass<'_>) {
             task.desired <= TaskState::Complete
                 && volumes::of_task(state, task)
                     .iter()
-                    .any(|it| it.name == name)
+                    .any(|volume| volume.name == name && !volume.is_kept)
         };
         let is_removed = |node: &NodeId| {
-            let is_lacking = reaches.storage(node).is_some_and(|it| it.lacks(name));
+            let is_lacking = reaches
+                .storage(node)
+                .is_some_and(|storage| storage.lacks(name));
             // A node reports a name with its own part expanded.
             is_lacking && !name.contains("{{") && !state.assignments_on(node).any(mounts)
         };
         let before = record.clone();
         note_losses(pass.input, name, &mut record);
         let has_spare = |node: &Node| {
-            let backing = reaches.storage(&node.id).and_then(|it| it.backing(name));
+            let backing = reaches
+                .storage(&node.id)
+                .and_then(|storage| storage.backing(name));
             backing == Some(VolumeBacking::Local)
-                && before.used_copies().all(|it| it.node != node.id)
+                && before.used_copies().all(|copy| copy.node != node.id)
         };
         record.copies.retain(|copy| match state.node(&copy.node) {
             Some(_) if !is_removed(&copy.node) => true,
@@ -170,19 +206,26 @@ pub(super) fn review_copies(pass: &mut PlanPass<'_>) {
 fn note_losses(input: PlanInput<'_>, name: &str, record: &mut VolumeRecord) {
     for copy in &mut record.copies {
         let storage = input.reaches.storage(&copy.node);
-        let Some(created) = storage.and_then(|it| it.created(name)) else {
+        let Some(created) = storage.and_then(|storage| storage.created(name)) else {
             continue;
         };
-        if copy.created.replace(created).is_none_or(|it| it == created) {
+        if copy
+            .created
+            .replace(created)
+            .is_none_or(|before| before == created)
+        {
             continue;
         }
         for user in &copy.users {
             let service = input.state.service_named(&user.service).into_iter();
-            let tasks = service.flat_map(|it| input.state.assignments_in(&it.id, user.slot));
+            let tasks =
+                service.flat_map(|service| input.state.assignments_in(&service.id, user.slot));
             let Some(task) = tasks.max_by_key(|task| task.born) else {
                 continue;
             };
-            record.separations.retain(|it| it.user != *user);
+            record
+                .separations
+                .retain(|separation| separation.user != *user);
             record.separations.push(Separation {
                 user: user.clone(),
                 assignment: task.id.clone(),

@@ -139,6 +139,7 @@ mod tests {
                 data_paths: &Vec::<IpAddr>::new,
                 listeners: &BTreeMap::<NodeId, Vec<Listener>>::new,
                 observed: &BTreeMap::new(),
+                has_volume: &|_| false,
                 is_lease_expired: &|_| false,
                 time: LeaderTime::default(),
                 wall: WallTime(1),

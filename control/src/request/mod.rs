@@ -13,6 +13,7 @@ mod join;
 mod join_limits;
 mod limits;
 mod macvlan;
+pub(crate) mod mount_sources;
 mod names;
 mod network;
 mod node;
@@ -251,6 +252,8 @@ pub(crate) struct Context<'a> {
     /// Returns the ports used by host processes on each node.
     pub(crate) listeners: &'a dyn Fn() -> BTreeMap<NodeId, Vec<Listener>>,
     pub(crate) observed: &'a BTreeMap<AssignmentId, Observed>,
+    /// Returns true if a node reports a volume of this name.
+    pub(crate) has_volume: &'a dyn Fn(&str) -> bool,
     /// Returns true if a node has been down long enough to have stopped its fenced tasks.
     pub(crate) is_lease_expired: &'a dyn Fn(&NodeId) -> bool,
     pub(crate) time: LeaderTime,

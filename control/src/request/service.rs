@@ -87,6 +87,7 @@ pub(super) fn update(
             "service mode change is not allowed",
         ));
     }
+    let moved_mounts = super::mount_sources::check(context, current, &service.spec)?;
     let is_rescaled = service.spec.keep_scale(Some(&current.spec));
     let (ports, mut warnings) =
         allocate_ports(context, &service.id, &service.spec, &current.ports)?;
@@ -99,6 +100,7 @@ pub(super) fn update(
             &mut service,
         )),
     }
+    warnings.extend(moved_mounts);
     warnings.extend(volume_warnings(&current.spec, &service.spec));
     let outdated = super::secret::outdated(context.state, &service);
     if is_rescaled {

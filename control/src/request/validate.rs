@@ -140,6 +140,7 @@ fn label_modes(spec: &ServiceSpec) -> Result<(), ApiError> {
 fn label_values(labels: &Labels) -> Result<(), ApiError> {
     let invalid = |reason| ApiError::invalid(format!("label {DEVICES_LABEL}: {reason}"));
     DeviceMapping::of_service(labels).map_err(invalid)?;
+    device_rules(labels).map_err(ApiError::invalid)?;
     labels::check(Scope::Service, labels).map_err(ApiError::invalid)
 }
 

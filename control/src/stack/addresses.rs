@@ -54,7 +54,9 @@ fn requests<'a>(
 pub(super) fn skip_taken(transaction: &mut Transaction<'_, '_>, specs: &mut [ServiceSpec]) {
     let state = transaction.state();
     let fixed = state.services_with_fixed_address();
-    let fixed: BTreeSet<_> = fixed.flat_map(|it| requests(state, &it.spec)).collect();
+    let fixed: BTreeSet<_> = fixed
+        .flat_map(|service| requests(state, &service.spec))
+        .collect();
     let mut warnings = Vec::new();
     for spec in specs {
         let Some(current) = state.service_named(&spec.name) else {
@@ -63,13 +65,15 @@ pub(super) fn skip_taken(transaction: &mut Transaction<'_, '_>, specs: &mut [Ser
         for attachment in &mut spec.task_template.networks {
             let Some(network) = state
                 .network_named(&attachment.target)
-                .filter(|it| it.is_overlay())
+                .filter(|network| network.is_overlay())
             else {
                 continue;
             };
             let mut before = current.spec.task_template.networks.iter();
-            let is_dynamic = before
-                .any(|it| it.target == network.id.as_str() && requested_ips(it).next().is_none());
+            let is_dynamic = before.any(|attachment| {
+                attachment.target == network.id.as_str()
+                    && requested_ips(attachment).next().is_none()
+            });
             let taken = requested_ips(attachment).find(|ip| {
                 state.is_address_used(&network.id, *ip)
                     && !fixed.contains(&(network.id.clone(), *ip))
@@ -87,9 +91,9 @@ pub(super) fn skip_taken(transaction: &mut Transaction<'_, '_>, specs: &mut [Ser
     transaction.report.warnings.extend(warnings);
 }
 
-/// Returns a warning if a macvlan network exists with other settings than the file has.
-pub(super) fn unapplied_warning(existing: &NetworkSpec, wanted: &NetworkSpec) -> Option<String> {
-    let has = |new: &IpamConfig| {
+/// Returns a warning if a network exists with other settings than the file has.
+pub fn unapplied_warning(existing: &NetworkSpec, wanted: &NetworkSpec) -> Option<String> {
+    let has_pool = |new: &IpamConfig| {
         existing.ipam.config.iter().any(|old| {
             Subnet::parse(&old.subnet) == Subnet::parse(&new.subnet)
                 && old.ip_range == new.ip_range
@@ -97,10 +101,32 @@ pub(super) fn unapplied_warning(existing: &NetworkSpec, wanted: &NetworkSpec) ->
                 && (new.gateway.is_empty() || old.gateway == new.gateway)
         })
     };
-    let is_same = existing.driver == wanted.driver
-        && existing.options == wanted.options
-        && wanted.ipam.config.iter().all(has);
-    let is_macvlan = existing.is_self_contained_macvlan() || wanted.is_self_contained_macvlan();
-    (is_macvlan && !is_same).then(|| format!(
-        "network {} keeps its driver, driver_opts and ipam: to change them, remove the stack and deploy it again", wanted.name))
+    // The swarm notes the VXLAN identifiers among the options.
+    let chosen_options = |spec: &NetworkSpec| {
+        let mut options = spec.options.clone();
+        options.retain(|key, _| !key.contains("vxlanid_list"));
+        options
+    };
+    let has_ipv6 = |spec: &NetworkSpec| spec.enable_ipv6 == Some(true);
+    let keys = [
+        ("driver", existing.driver == wanted.driver),
+        (
+            "driver_opts",
+            chosen_options(existing) == chosen_options(wanted),
+        ),
+        ("ipam", wanted.ipam.config.iter().all(has_pool)),
+        ("internal", existing.internal == wanted.internal),
+        ("attachable", existing.attachable == wanted.attachable),
+        ("enable_ipv6", has_ipv6(existing) || !has_ipv6(wanted)),
+        ("labels", existing.labels == wanted.labels),
+    ];
+    let changed = keys.iter().filter(|(_, is_same)| !is_same);
+    let changed = Vec::from_iter(changed.map(|(key, _)| *key)).join(", ");
+    (!changed.is_empty()).then(|| {
+        format!(
+            "WARNING: network {} keeps its {changed}, because a network cannot change: give it \
+             another name in the file, or remove the stack and deploy it again",
+            wanted.name
+        )
+    })
 }

@@ -15,6 +15,8 @@ pub(super) fn run(
     let stack = deploy.stack.clone();
     let options = deploy.options.clone();
     let named = service_names(&deploy)?;
+    releases::admit(transaction, &stack, &options)?;
+    moved_data::check(transaction, &stack, &deploy.services, options.prune)?;
     apply(transaction, deploy)?;
     check_dependencies(transaction.state(), &named)?;
     let after = content::capture(transaction.state(), &stack);
@@ -24,10 +26,11 @@ pub(super) fn run(
     let mut history = History::read(evidence.state, &stack);
     let before = content::capture(evidence.state, &stack);
     let is_unchanged = before.services == after.services;
-    let is_current = history.current_content().map(|it| &it.services) == Some(&after.services);
+    let is_current =
+        history.current_content().map(|content| &content.services) == Some(&after.services);
     match history.status().filter(|_| is_current && is_unchanged) {
-        Some(RevisionStatus::Deployed) => {}
-        Some(RevisionStatus::Deploying) => {
+        Some(RevisionStatus::Deployed) if !history.is_open() => {}
+        Some(RevisionStatus::Deploying | RevisionStatus::Deployed) => {
             history.record.rollout.rollback_on_failure |= options.rollback_on_failure;
         }
         _ => {
@@ -72,7 +75,7 @@ fn service_names(deploy: &StackDeploy) -> Result<BTreeSet<String>, ApiError> {
 
 fn check_dependencies(state: &State, names: &BTreeSet<String>) -> Result<(), ApiError> {
     let mut services = names.iter().filter_map(|name| state.service_named(name));
-    match services.find(|it| waits_for_itself(state, it)) {
+    match services.find(|service| waits_for_itself(state, service)) {
         None => Ok(()),
         Some(service) => Err(ApiError::invalid(format!(
             "service {} is in a dependency cycle, and would never start: remove one of the dependencies",
@@ -112,23 +115,28 @@ fn apply(transaction: &mut Transaction<'_, '_>, mut deploy: StackDeploy) -> Resu
 
 /// Records the running stack as a revision, if it works and differs from the current revision.
 /// Docker's client, an older leader or `service update` has then made it.
-fn adopt(history: &mut History<'_>, evidence: Evidence<'_>, found: &StackContent, wall: WallTime) {
-    let current = history.current_content();
-    if found.services.is_empty() || current.is_some_and(|it| content::has_same_tasks(it, found)) {
+pub(super) fn adopt(
+    history: &mut History<'_>,
+    evidence: Evidence<'_>,
+    found: &StackContent,
+    wall: WallTime,
+) {
+    if !history.differs_from(found) {
         return;
     }
     let services = || evidence.state.stack_services(history.stack);
     // Where one service has rolled back by itself, the others still run the failed revision.
-    let mut updates = services().flat_map(|it| &it.update_status);
-    if history.status() == Some(RevisionStatus::Failed) && updates.any(|it| it.state.is_rollback())
+    let mut updates = services().flat_map(|service| &service.update_status);
+    if history.status() == Some(RevisionStatus::Failed)
+        && updates.any(|update| update.state.is_rollback())
     {
         return;
     }
-    let phases = services().map(|it| evidence.assess(it, u64::MAX).progress.phase);
+    let phases = services().map(|service| evidence.assess(service).progress.phase);
     let status = match phases.max() <= Some(ServicePhase::Working) {
         true => RevisionStatus::Deployed,
         // With no history, even a stack that partly works is better than no way back.
-        false if current.is_none() => RevisionStatus::Interrupted,
+        false if history.current_content().is_none() => RevisionStatus::Interrupted,
         false => return,
     };
     history.advance(found.clone(), FOUND_SOURCE, wall);

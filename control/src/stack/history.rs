@@ -4,6 +4,9 @@ use super::*;
 
 /// Revisions kept for each stack. Each holds on to its images, on small disks.
 const REVISIONS_MAX: usize = 3;
+/// A revision on probation fails if it is replaced after this many failures in a row. One may be a
+/// user's `kill`.
+const SUSPICIOUS_FAILURES: u32 = 2;
 /// Maximum length of a revision's source and of its message, in bytes.
 const TEXT_BYTES_MAX: usize = 1 << 10;
 
@@ -20,8 +23,9 @@ impl<'a> History<'a> {
     pub(super) fn read(state: &State, stack: &'a str) -> Self {
         let exists = state.stack_services(stack).next().is_some();
         let record: StackHistory = state.record(stack).filter(|_| exists).unwrap_or_default();
-        let numbers = record.revisions.iter().map(|it| it.number);
-        let contents = numbers.filter_map(|it| Some((it, state.stack_content(stack, it)?)));
+        let numbers = record.revisions.iter().map(|revision| revision.number);
+        let contents =
+            numbers.filter_map(|number| Some((number, state.stack_content(stack, number)?)));
         Self {
             stack,
             contents: contents.collect(),
@@ -34,39 +38,96 @@ impl<'a> History<'a> {
     }
 
     pub(super) fn status(&self) -> Option<RevisionStatus> {
-        self.record.current().map(|it| it.status)
+        self.record.current().map(|revision| revision.status)
     }
 
     fn current_mut(&mut self) -> Option<&mut StackRevision> {
         let mut revisions = self.record.revisions.iter_mut();
-        revisions.find(|it| it.number == self.record.rollout.revision)
+        revisions.find(|revision| revision.number == self.record.rollout.revision)
     }
 
     /// Sets the status of the current revision.
     pub(super) fn set_status(&mut self, status: RevisionStatus, message: &str) {
+        let Some(current) = self.current_mut() else {
+            return;
+        };
+        current.status = status;
+        current.message = shortened(message);
+        current.failed_task = None;
+        let number = current.number;
+        let is_unproven = current.is_unproven;
+        match status {
+            RevisionStatus::Deployed => self.record.last_good = Some(number),
+            // It only seemed to work, and must never be the target of a rollback. One that has
+            // outlasted its probation stays the best that is known.
+            RevisionStatus::Failed if is_unproven && self.record.last_good == Some(number) => {
+                self.record.last_good = self.deployed_before(number);
+            }
+            _ => {}
+        }
+    }
+
+    /// Names the task that made the current revision fail.
+    pub(super) fn blame(&mut self, task: Option<TaskId>) {
         if let Some(current) = self.current_mut() {
-            current.status = status;
-            current.message = shortened(message);
+            current.failed_task = task;
         }
-        if status == RevisionStatus::Deployed {
-            self.record.last_good = Some(self.record.rollout.revision);
+    }
+
+    pub(super) fn end_probation(&mut self) {
+        if let Some(current) = self.current_mut() {
+            current.is_unproven = false;
         }
+    }
+
+    /// Returns whether a crash loop would still fail the current revision.
+    pub(super) fn is_open(&self) -> bool {
+        let current = self.record.current();
+        current
+            .is_none_or(|current| current.status != RevisionStatus::Deployed || current.is_unproven)
+    }
+
+    /// Returns another revision that was deployed: the one that `number` replaced, or the newest.
+    pub(super) fn deployed_before(&self, number: u64) -> Option<u64> {
+        let previous = self.record.revision(number)?.previous;
+        let others = self
+            .record
+            .revisions
+            .iter()
+            .filter(|other| other.number != number && other.status == RevisionStatus::Deployed);
+        let best = others.max_by_key(|other| (Some(other.number) == previous, other.number));
+        best.map(|revision| revision.number)
+    }
+
+    /// Returns whether the stack runs other tasks than its current revision has.
+    pub(super) fn differs_from(&self, running: &StackContent) -> bool {
+        let current = self.current_content();
+        !running.services.is_empty()
+            && current.is_none_or(|current| !content::has_same_tasks(current, running))
     }
 
     /// Ends a rollout that another one replaces, with what is known of it so far.
     pub(super) fn interrupt(&mut self, evidence: Evidence<'_>) {
-        if self.status() != Some(RevisionStatus::Deploying) {
-            return;
-        }
+        let is_deploying = match self.status() {
+            Some(RevisionStatus::Deploying) => true,
+            Some(RevisionStatus::Deployed) if self.is_open() => false,
+            _ => return,
+        };
         let rollout = &self.record.rollout;
         let content = self.current_content();
         let survey =
             content.and_then(|content| evidence.survey(rollout, content, &BTreeMap::new()).ok());
-        match survey.map(|survey| survey.worst) {
-            Some(worst) if worst.phase >= ServicePhase::Restarting => {
-                self.set_status(RevisionStatus::Failed, &worst.reason);
+        let is_stalled = survey.as_ref().is_some_and(|survey| survey.is_stalled);
+        match survey.filter(|_| !is_stalled).map(|survey| survey.all) {
+            Some(all)
+                if all.progress.phase >= ServicePhase::Restarting
+                    && (is_deploying || all.failures >= SUSPICIOUS_FAILURES) =>
+            {
+                self.set_status(RevisionStatus::Failed, &all.progress.reason);
+                self.blame(all.progress.failed_task);
             }
-            Some(worst) if worst.phase == ServicePhase::Converged => {
+            _ if !is_deploying => {}
+            Some(all) if all.progress.phase == ServicePhase::Converged => {
                 self.set_status(RevisionStatus::Deployed, "");
             }
             _ => self.set_status(RevisionStatus::Interrupted, "another revision replaced it"),
@@ -75,12 +136,15 @@ impl<'a> History<'a> {
 
     /// Makes the revision with `content` the current one. Adds it if there is none.
     pub(super) fn advance(&mut self, content: StackContent, source: &str, wall: WallTime) {
-        let previous = self.record.current().and_then(|it| match it.status {
-            RevisionStatus::Failed => self.manual_target(),
-            _ => Some(it.number),
-        });
+        let previous = self
+            .record
+            .current()
+            .and_then(|revision| match revision.status {
+                RevisionStatus::Failed => self.manual_target(),
+                _ => Some(revision.number),
+            });
         let mut contents = self.contents.iter();
-        let known = contents.find(|(_, it)| it.services == content.services);
+        let known = contents.find(|(_, known)| known.services == content.services);
         let number = known.map(|(number, _)| *number).unwrap_or_else(|| {
             let revisions = &mut self.record.revisions;
             let number = revisions.last().map_or(1, |last| last.number + 1);
@@ -88,6 +152,7 @@ impl<'a> History<'a> {
                 number,
                 created_at: wall,
                 source: shortened(source),
+                is_unproven: true,
                 ..StackRevision::default()
             });
             number
@@ -115,21 +180,28 @@ impl<'a> History<'a> {
     /// Returns the last good revision or, if none has proved itself yet, the one before the current.
     pub(super) fn automatic_target(&self) -> Option<u64> {
         let target = self.record.last_good.or(self.previous());
-        target.filter(|it| *it != self.record.rollout.revision)
+        target.filter(|number| *number != self.record.rollout.revision)
     }
 
     /// Drops the revisions beyond the limit: first those that failed, then the oldest.
     fn trim(&mut self) {
         let current = Some(self.record.rollout.revision);
-        let needed = [current, self.record.last_good, self.previous()];
+        let proven =
+            self.record.revisions.iter().rfind(|revision| {
+                revision.status == RevisionStatus::Deployed && !revision.is_unproven
+            });
+        // The last good one may yet fail its probation.
+        let proven = proven.map(|revision| revision.number);
+        let needed = [current, self.record.last_good, self.previous(), proven];
         let revisions = &mut self.record.revisions;
         let mut spare = revisions.clone();
-        spare.retain(|it| !needed.contains(&Some(it.number)));
-        spare.sort_by_key(|it| it.status != RevisionStatus::Failed);
+        spare.retain(|revision| !needed.contains(&Some(revision.number)));
+        spare.sort_by_key(|revision| revision.status != RevisionStatus::Failed);
         spare.truncate(revisions.len().saturating_sub(REVISIONS_MAX));
-        revisions.retain(|it| !spare.contains(it));
+        revisions.retain(|revision| !spare.contains(revision));
         let record = &self.record;
-        self.contents.retain(|it, _| record.revision(*it).is_some());
+        self.contents
+            .retain(|number, _| record.revision(*number).is_some());
     }
 
     /// # Errors
@@ -152,6 +224,14 @@ impl<'a> History<'a> {
     }
 }
 
+/// Returns whether a command or another client has changed a stack's tasks since its current
+/// revision.
+pub fn is_changed_by_hand(state: &State, stack: &str) -> bool {
+    let history = History::read(state, stack);
+    history.status() == Some(RevisionStatus::Deployed)
+        && history.differs_from(&content::capture(state, stack))
+}
+
 /// Returns the changes that remove a stack's history.
 pub(super) fn removal(state: &State, stack: &str) -> Vec<Change> {
     let mut changes = content_removals(state, stack, |_| true);
@@ -161,8 +241,11 @@ pub(super) fn removal(state: &State, stack: &str) -> Vec<Change> {
 
 fn content_removals(state: &State, stack: &str, is_dropped: impl Fn(u64) -> bool) -> Vec<Change> {
     let stored: StackHistory = state.record(stack).unwrap_or_default();
-    let dropped = stored.revisions.iter().filter(|it| is_dropped(it.number));
-    let ids = dropped.map(|it| StackContent::id(stack, it.number));
+    let dropped = stored
+        .revisions
+        .iter()
+        .filter(|revision| is_dropped(revision.number));
+    let ids = dropped.map(|revision| StackContent::id(stack, revision.number));
     ids.filter_map(|id| state.remove_record::<StackContent>(&id))
         .collect()
 }

@@ -6,7 +6,9 @@
 //! | `transaction` | runs several requests against a copy of the state |
 //! | `deploy`, `rollback`, `files` | turn a stack or a revision into those requests |
 //! | `content`, `history` | what a revision holds, and which revisions are kept |
-//! | `progress`, `supervisor` | judge each service, and end or roll back a rollout |
+//! | `releases`, `moved_data` | the guards against an older bundle, and against a start on other data |
+//! | `slot_history`, `progress` | judge each slot, and each service |
+//! | `watch`, `supervisor` | decide a revision's outcome, record it, and roll back |
 //!
 //! Invariants:
 //! - A deploy or rollback is one log entry, together with its history. A refused one changes nothing.
@@ -18,16 +20,26 @@ mod content;
 mod deploy;
 mod files;
 mod history;
+mod moved_data;
 mod offline;
 mod progress;
 mod rehearsal;
+mod releases;
 mod rollback;
+mod slot_history;
 mod supervisor;
 mod transaction;
+mod watch;
 
+#[doc(hidden)]
+pub use addresses::unapplied_warning;
+#[doc(hidden)]
+pub use history::is_changed_by_hand;
+#[doc(hidden)]
+pub use moved_data::check_before_older_leader;
 pub use offline::{check, escape_templates};
+pub(crate) use progress::Evidence;
 pub use progress::progress;
-pub(crate) use progress::{CRASHES_MIN, Evidence, STABLE_MS, run_ms};
 pub use rehearsal::Rehearsal;
 pub(crate) use supervisor::Supervisor;
 
@@ -46,7 +58,7 @@ pub(crate) fn evaluate(
     request: StackRequest,
 ) -> Result<Accepted<AnyReply>, ApiError> {
     let mut transaction = Transaction::new(context);
-    let is_dry_run = matches!(&request, StackRequest::Deploy(it) if it.options.dry_run);
+    let is_dry_run = matches!(&request, StackRequest::Deploy(deploy) if deploy.options.dry_run);
     match request {
         StackRequest::Deploy(deploy) => deploy::run(&mut transaction, evidence, deploy)?,
         StackRequest::Rollback { stack, revision } => {

@@ -1,20 +1,17 @@
-//! Judges from the tasks how far each service of a stack is from running its spec.
+//! Judges from its slots' histories how far each service of a stack is from running its spec.
 //!
 //! Invariant: a task that its node has not reported counts neither as working nor as failed, so a
 //! new leader decides nothing from missing reports.
 
+use super::slot_history::SlotHistory;
 use super::*;
 use crate::calendar::is_scheduled;
 use crate::liveness::Liveness;
+use crate::model::constraint::Constraint;
 use crate::state::spec_diff::{RevisionComparer, is_same_task};
 use crate::view::View;
+use crate::volumes;
 use ServicePhase::*;
-
-/// This many failures in a row are a crash loop. Fewer are common while a database starts.
-pub(crate) const CRASHES_MIN: u32 = 3;
-/// A task that has run for this many ms has worked, however it ends. One that exits with 0 and
-/// restarts after as long is periodic.
-pub(crate) const STABLE_MS: u64 = 60_000;
 
 /// What the leader knows of the tasks.
 #[derive(Clone, Copy)]
@@ -29,19 +26,45 @@ pub(crate) struct Evidence<'a> {
 /// Why services have rolled back by themselves.
 pub(super) type Rollbacks = BTreeMap<ServiceId, ServiceProgress>;
 
+/// A slot that is wanted.
+pub(crate) struct Slot<'a> {
+    /// Its current task.
+    pub(crate) task: &'a Assignment,
+    pub(crate) history: SlotHistory<'a>,
+    /// One of its tasks has started.
+    has_started: bool,
+}
+
+/// A slot whose task keeps failing, or will not work without help.
+#[derive(Clone, Debug)]
+pub(super) struct Breakdown {
+    pub(super) progress: ServiceProgress,
+    /// When its last attempt failed.
+    pub(super) failed_at: Millis,
+}
+
+/// The judgement of a slot, a service or a rollout.
+#[derive(Default)]
 pub(super) struct Assessment {
+    /// Of the part that is furthest from working.
     pub(super) progress: ServiceProgress,
     /// The slots whose task has started at least once.
-    started: u64,
+    pub(super) started: u64,
+    /// The longest series of failures that has not ended.
+    pub(super) failures: u32,
+    /// The one that failed last.
+    pub(super) breakdown: Option<Breakdown>,
 }
 
 /// The services of a rollout together.
 #[derive(Default)]
 pub(super) struct Survey {
-    pub(super) worst: ServiceProgress,
-    pub(super) started: u64,
+    pub(super) all: Assessment,
     /// Some service is still starting for the first time, and others may need it.
     pub(super) is_starting: bool,
+    /// A service of the stack lacks its node or its link. That says nothing of the revision, and
+    /// may be why others fail.
+    pub(super) is_stalled: bool,
     /// The longest pause that a spec asks for between two steps, in ms.
     pub(super) pause_ms: u64,
 }
@@ -49,17 +72,56 @@ pub(super) struct Survey {
 /// Returns the progress of each service of a stack. Only the leader knows the tasks.
 pub fn progress(view: View<'_>, stack: &str) -> BTreeMap<String, ServiceProgress> {
     let evidence = Evidence::of(view);
-    let assess = |it: &Service| (it.spec.name.clone(), evidence.assess(it, u64::MAX).progress);
+    let assess = |service: &Service| {
+        let mut progress = evidence.assess(service).progress;
+        progress.warnings = evidence.warnings(service);
+        (service.spec.name.clone(), progress)
+    };
     view.state.stack_services(stack).map(assess).collect()
 }
 
 fn at(phase: ServicePhase, reason: impl Into<String>) -> ServiceProgress {
-    let reason = reason.into();
-    ServiceProgress { phase, reason }
+    ServiceProgress {
+        phase,
+        reason: reason.into(),
+        ..ServiceProgress::default()
+    }
 }
 
-fn millis(nanos: i64) -> u64 {
-    Millis(0).plus_nanos(nanos).0
+fn blame(phase: ServicePhase, attempt: &Attempt) -> ServiceProgress {
+    ServiceProgress {
+        failed_task: Some(attempt.task.clone()),
+        ..at(phase, error_of(attempt))
+    }
+}
+
+impl From<ServiceProgress> for Assessment {
+    fn from(progress: ServiceProgress) -> Self {
+        Self {
+            progress,
+            ..Self::default()
+        }
+    }
+}
+
+impl Assessment {
+    fn add(&mut self, part: Self) {
+        if part.progress.phase >= self.progress.phase {
+            self.progress = part.progress;
+        }
+        self.started += part.started;
+        self.failures = self.failures.max(part.failures);
+        let both = self.breakdown.take().into_iter().chain(part.breakdown);
+        self.breakdown = both.max_by_key(|breakdown| breakdown.failed_at);
+    }
+
+    /// Begins its reasons with the name of their service.
+    fn name(&mut self, service: &str) {
+        let broken = self.breakdown.iter_mut().map(|broken| &mut broken.progress);
+        for progress in broken.chain([&mut self.progress]) {
+            progress.reason = format!("service {service}: {}", progress.reason);
+        }
+    }
 }
 
 impl<'a> Evidence<'a> {
@@ -69,7 +131,7 @@ impl<'a> Evidence<'a> {
             observed: view.observed,
             unplaced: view.pending,
             liveness: view.liveness,
-            now: view.leader_time.map(|it| it.now).unwrap_or_default(),
+            now: view.leader_time.map(|time| time.now).unwrap_or_default(),
         }
     }
 
@@ -85,10 +147,10 @@ impl<'a> Evidence<'a> {
         for name in &rollout.services {
             let service = self.state.service_named(name).zip(content.service(name));
             let (service, spec) = service.ok_or_else(|| format!("service {name} was removed"))?;
-            let mut assessment = self.assess(service, rollout.since);
-            let update = service.update_status.as_ref().filter(|it| {
-                it.state.is_rollback()
-                    && it.born > rollout.since
+            let mut assessment = self.assess(service);
+            let update = service.update_status.as_ref().filter(|status| {
+                status.state.is_rollback()
+                    && status.born > rollout.since
                     && rollout.rolled_back_from.is_none()
             });
             let task = content::recorded_spec(self.state, service).task_template;
@@ -101,18 +163,18 @@ impl<'a> Evidence<'a> {
             } else if rollout.rollback_on_failure && self.has_lost_all_nodes(service) {
                 assessment.progress = at(Failed, "no node meets its new constraints");
             }
-            let ServiceProgress { phase, reason } = assessment.progress;
-            survey.started += assessment.started;
-            survey.is_starting |= matches!(phase, Starting | Working);
+            survey.is_starting |= matches!(assessment.progress.phase, Starting | Working);
             for config in spec.update_config.iter().chain(&spec.rollback_config) {
-                survey.pause_ms = survey
-                    .pause_ms
-                    .max(millis(config.delay.max(config.monitor)));
+                let pause = Millis(0).plus_nanos(config.delay.max(config.monitor));
+                survey.pause_ms = survey.pause_ms.max(pause.0);
             }
-            if phase > survey.worst.phase {
-                survey.worst = at(phase, format!("service {name}: {reason}"));
-            }
+            assessment.name(name);
+            survey.all.add(assessment);
         }
+        let names = content.services.iter().map(|spec| &spec.name);
+        let mut services = names.filter_map(|name| self.state.service_named(name));
+        survey.is_stalled = survey.all.progress.phase > Converged
+            && services.any(|service| self.is_stalled(service));
         Ok(survey)
     }
 
@@ -121,194 +183,240 @@ impl<'a> Evidence<'a> {
         !had_nodes(&service.spec) && service.previous_spec.as_ref().is_some_and(had_nodes)
     }
 
-    /// Judges one service. Ended tasks count if they were created after the version `since`.
-    pub(super) fn assess(self, service: &Service, since: u64) -> Assessment {
-        let spec = &service.spec;
-        let slots = self.slots(service, since);
-        let has_run = |task: &&Assignment| self.attempts(task).iter().any(Attempt::may_have_run);
-        let started = slots.iter().filter(|it| it.iter().any(has_run)).count() as u64;
-        if is_scheduled(&spec.labels) || self.awaits_job(service) {
-            let progress = ServiceProgress::default();
-            return Assessment { progress, started };
-        }
-        let slots = slots.iter().filter_map(|it| self.assess_slot(service, it));
-        let mut all: Vec<ServiceProgress> = slots.collect();
-        let count = all.len() as u64;
-        let wanted = spec.mode.slots();
-        let ratio = spec
-            .update_config
-            .as_ref()
-            .map_or(0, |it| it.max_failure_ratio);
-        let tolerated = count.max(wanted) * u64::from(ratio.unsigned_abs()) / 1_000_000;
-        let failing = all.iter().filter(|it| it.phase >= Restarting).count() as u64;
-        if failing <= tolerated && failing < count {
-            all.retain(|it| it.phase < Restarting);
-        }
-        match service.update_status.as_ref().map(|it| it.state) {
-            Some(UpdateState::Paused | UpdateState::RollbackPaused) => {
-                all.push(self.update_failure(service, "paused"));
+    /// Returns whether a slot waits for a node that is down, or for a way to its image.
+    fn is_stalled(self, service: &Service) -> bool {
+        let is_unreachable = |task: &Assignment| {
+            let latest = self.attempts(task).last();
+            latest.is_some_and(|attempt| attempt.status.error() == Some(TaskError::ImageOutOfReach))
+        };
+        let mut served = BTreeSet::new();
+        let mut stranded = BTreeSet::new();
+        for task in self.state.assignments_of(&service.id) {
+            let is_done = self.observed.get(&task.id);
+            let is_done = is_done.is_some_and(|observed| observed.is_exhausted);
+            match &task.node {
+                _ if !task.is_live() || is_done => {}
+                // A global service is not expected on a node that is down.
+                Some(node) if self.liveness.is_down(node) && task.slot == 0 => {}
+                Some(node) if self.liveness.is_down(node) => drop(stranded.insert(task.slot)),
+                Some(_) if is_unreachable(task) => return true,
+                Some(_) => drop(served.insert(task.slot)),
+                None if self.awaits_down_node(service, task) => drop(stranded.insert(task.slot)),
+                None => {}
             }
-            Some(state) if state.is_active() => all.push(at(Verifying, "its update is under way")),
-            _ => match &spec.mode.replicated_job {
-                Some(job) if count < job.completions() => {
-                    all.push(at(Working, "the job is running"))
-                }
-                None if count < wanted => all.push(at(Blocked, "a task waits for its node")),
-                _ => {}
-            },
         }
-        if let Some(unplaced) = self.unplaced.get(&service.id) {
-            all.extend(unplaced.nodes.values().map(|reason| at(Blocked, reason)));
-        }
-        let progress = all
-            .into_iter()
-            .max_by_key(|it| it.phase)
-            .unwrap_or_default();
-        Assessment { progress, started }
+        !stranded.is_subset(&served)
     }
 
-    /// Returns the tasks of the current spec for each slot, oldest first.
-    pub(crate) fn slots(&self, service: &Service, since: u64) -> Vec<Vec<&Assignment>> {
+    /// Returns whether a task has no node because its data, or all nodes that meet its
+    /// constraints, are down.
+    fn awaits_down_node(self, service: &Service, task: &Assignment) -> bool {
+        let is_down = |node: &NodeId| self.liveness.is_down(node);
+        let placement = service.spec.task_template.placement.as_ref();
+        let constraints = Constraint::from_placement(placement);
+        let is_allowed = |node: &&Node| constraints.iter().all(|rule| rule.is_met_by(node));
+        let mut allowed = self.state.nodes().filter(is_allowed).peekable();
+        allowed.peek().is_some() && allowed.all(|node| is_down(&node.id))
+            || volumes::holders(self.state, task).iter().any(is_down)
+    }
+
+    /// Judges one service.
+    pub(super) fn assess(self, service: &Service) -> Assessment {
+        let spec = &service.spec;
+        let slots = self.slots(service);
+        let mut whole = Assessment {
+            started: slots.iter().filter(|slot| slot.has_started).count() as u64,
+            ..Assessment::default()
+        };
+        if is_scheduled(&spec.labels) || self.awaits_job(service) {
+            return whole;
+        }
+        let mut parts = Vec::from_iter(slots.iter().map(|slot| self.assess_slot(service, slot)));
+        let count = parts.len() as u64;
+        let wanted = spec.mode.slots();
+        let config = spec.update_config.as_ref();
+        let ratio = config.map_or(0, |config| config.max_failure_ratio);
+        let tolerated = count.max(wanted) * u64::from(ratio.unsigned_abs()) / 1_000_000;
+        let is_failing = |part: &Assessment| part.progress.phase >= Restarting;
+        let failing = parts.iter().filter(|part| is_failing(part)).count() as u64;
+        if failing <= tolerated && failing < count {
+            parts.retain(|part| !is_failing(part));
+        }
+        let update = match service.update_state() {
+            Some(state) if state.is_paused() => Some(self.update_failure(service, "paused")),
+            Some(state) if state.is_active() => Some(at(Verifying, "its update is under way")),
+            _ => match &spec.mode.replicated_job {
+                Some(job) if count < job.completions() => Some(at(Working, "the job is running")),
+                None if count < wanted => Some(at(Blocked, "a task waits for its node")),
+                _ => None,
+            },
+        };
+        let unplaced = self.unplaced.get(&service.id).into_iter();
+        let unplaced = unplaced.flat_map(|unplaced| unplaced.nodes.values());
+        let others = update
+            .into_iter()
+            .chain(unplaced.map(|reason| at(Blocked, reason)));
+        for part in parts.into_iter().chain(others.map(Assessment::from)) {
+            whole.add(part);
+        }
+        whole
+    }
+
+    /// Returns the slots that have a task of the current spec, on a node that is not down.
+    pub(crate) fn slots(self, service: &'a Service) -> Vec<Slot<'a>> {
+        // What ended before the latest update belongs to an earlier try of the same spec.
+        let since = service.update_status.as_ref();
+        let since = since.map_or(0, |status| status.born);
         let mut comparer = RevisionComparer::default();
-        let mut slots = BTreeMap::<_, Vec<&Assignment>>::new();
+        let mut by_slot = BTreeMap::<_, Vec<&Assignment>>::new();
         for task in self.state.assignments_of(&service.id) {
             let node = task.node.as_ref();
-            let is_lost = task.is_live() && node.is_some_and(|it| self.liveness.is_down(it));
-            if (task.desired <= TaskState::Complete || task.born > since)
+            let is_lost = task.is_live() && node.is_some_and(|node| self.liveness.is_down(node));
+            if (task.desired <= TaskState::Complete || task.born >= since)
                 && !is_lost
                 && comparer.is_up_to_date(self.state, service, task.revision, node)
             {
-                let slot = slots.entry((task.slot, node.filter(|_| task.slot == 0)));
-                let slot = slot.or_default();
-                slot.insert(slot.partition_point(|it| it.born < task.born), task);
+                let key = (task.slot, node.filter(|_| task.slot == 0));
+                by_slot.entry(key).or_default().push(task);
             }
         }
-        slots.into_values().collect()
+        let slots = by_slot.into_values().filter_map(|mut tasks| {
+            tasks.sort_by_key(|task| task.born);
+            let has_run =
+                |task: &&Assignment| self.attempts(task).iter().any(Attempt::may_have_run);
+            let has_started = tasks.iter().any(has_run);
+            let index = tasks
+                .iter()
+                .rposition(|task| task.desired <= TaskState::Complete)?;
+            let task = tasks.remove(index);
+            let earlier = tasks.iter().filter_map(|task| self.observed.get(&task.id));
+            Some(Slot {
+                task,
+                history: SlotHistory::new(&service.spec, earlier, self.observed.get(&task.id)),
+                has_started,
+            })
+        });
+        slots.collect()
     }
 
-    /// Returns `None` for a slot that is no longer wanted.
-    fn assess_slot(self, service: &Service, tasks: &[&Assignment]) -> Option<ServiceProgress> {
-        let task = *tasks.iter().rfind(|it| it.desired <= TaskState::Complete)?;
-        if task.desired == TaskState::Complete {
-            return Some(ServiceProgress::default());
+    fn assess_slot(self, service: &Service, slot: &Slot<'_>) -> Assessment {
+        let history = &slot.history;
+        let progress = self.slot_progress(service, slot);
+        let is_loop = progress.phase >= Restarting && history.is_crash_loop(self.now);
+        let failed_at = history.last_failure.and_then(|attempt| attempt.ended);
+        let breakdown = (is_loop || progress.phase == Failed).then(|| Breakdown {
+            progress: progress.clone(),
+            failed_at: failed_at.unwrap_or(self.now),
+        });
+        Assessment {
+            failures: match progress.phase >= Restarting {
+                true => history.failures,
+                false => 0,
+            },
+            progress,
+            started: 0,
+            breakdown,
+        }
+    }
+
+    fn slot_progress(self, service: &Service, slot: &Slot<'_>) -> ServiceProgress {
+        let Slot { task, history, .. } = slot;
+        if task.desired == TaskState::Complete || history.has_completed() {
+            return ServiceProgress::default();
         }
         if task.node.is_none() {
             let unplaced = self.unplaced.get(&service.id);
-            let reason = unplaced.and_then(|it| it.assignments.get(&task.id));
-            return Some(at(Blocked, reason.map_or("a task has no node", |it| it)));
+            let reason = unplaced.and_then(|unplaced| unplaced.assignments.get(&task.id));
+            return at(Blocked, reason.map_or("a task has no node", String::as_str));
         }
-        let spec = &service.spec;
-        let attempts = self.attempts(task);
-        let is_exhausted = self
-            .observed
-            .get(&task.id)
-            .is_some_and(|it| it.is_exhausted);
-        let delay = spec
-            .task_template
-            .restart_policy
-            .as_ref()
-            .and_then(|it| it.delay);
-        let may_exit =
-            is_exhausted || spec.mode.is_job() || millis(delay.unwrap_or(0)) >= STABLE_MS;
-        let ended = attempts.iter().rfind(|it| it.status.state.is_terminal());
-        match ended {
-            Some(it) if may_exit && it.status.state == TaskState::Complete => {
-                return Some(ServiceProgress::default());
-            }
-            Some(it) if is_exhausted => return Some(at(Failed, error_of(it))),
-            _ => {}
+        if let Some(ended) = history.last_ended().filter(|_| history.is_exhausted()) {
+            return blame(Failed, ended);
         }
-        let (failures, last_failure) = self.failures(tasks);
-        let state = attempts
-            .last()
-            .map_or(TaskState::Assigned, |it| it.status.state);
+        let Some(latest) = history.latest() else {
+            return at(Starting, "a task is assigned");
+        };
+        let state = latest.status.state;
         if state == TaskState::Running {
-            let monitor = spec.update_config.as_ref().map(|it| millis(it.monitor));
-            let monitor_ms = monitor
-                .filter(|ms| *ms > 0)
-                .unwrap_or(millis(MONITOR_NANOS));
-            // It must also clearly outlast the attempt that failed.
-            let needed_ms = monitor_ms + 2 * last_failure.map_or(0, run_ms);
-            let since = attempts.last().and_then(|it| it.running_since);
-            let is_proven = since.is_none_or(|it| self.now.since(it) >= needed_ms);
-            return Some(match last_failure.filter(|_| !is_proven) {
-                Some(failure) => at(Restarting, error_of(failure)),
-                None if spec.mode.is_job() => at(Working, "the job is running"),
+            let is_proven = history.is_proven(self.now);
+            return match history.last_failure.filter(|_| !is_proven) {
+                Some(failure) => blame(Restarting, failure),
+                None if service.spec.mode.is_job() => at(Working, "the job is running"),
                 None if is_proven => ServiceProgress::default(),
                 None => at(Verifying, "verifying that its tasks are stable"),
-            });
+            };
         }
-        let error = last_failure.map_or_else(|| "a task has ended".to_owned(), error_of);
-        Some(match failures {
-            0 => at(Starting, format!("a task is {}", state.as_str())),
-            // An attempt that waits for its health check may still succeed.
-            CRASHES_MIN.. if state != TaskState::Starting => at(Crashing, error),
-            _ => at(Restarting, error),
-        })
+        // An attempt that waits for its health check may still succeed.
+        let phase = match history.is_crash_loop(self.now) && state != TaskState::Starting {
+            true => Crashing,
+            false => Restarting,
+        };
+        match (latest.status.error(), history.last_failure) {
+            (Some(TaskError::NeverHealthy), _) => blame(Failed, latest),
+            (Some(TaskError::Unhealthy | TaskError::ImageOutOfReach), _) => {
+                at(Starting, &latest.status.err)
+            }
+            (_, Some(failure)) => blame(phase, failure),
+            _ if history.failures > 0 => at(phase, "a task has ended"),
+            _ if state.is_terminal() || latest.status.err.is_empty() => {
+                at(Starting, format!("a task is {}", state.as_str()))
+            }
+            _ => at(Starting, error_of(latest)),
+        }
     }
 
-    /// Returns how many attempts of a slot have failed since one worked, and the last of them.
-    fn failures(&self, tasks: &[&Assignment]) -> (u32, Option<&Attempt>) {
-        let mut count = 0_u32;
-        let mut last = None;
-        for attempts in tasks.iter().map(|task| self.attempts(task)) {
-            // The node drops old attempts.
-            let dropped = attempts.first().map_or(0, |it| it.number.saturating_sub(1));
-            count = count.saturating_add(dropped);
-            for attempt in attempts {
-                if run_ms(attempt) >= STABLE_MS {
-                    count = 0;
-                    last = None;
-                } else if has_exited(attempt) {
-                    count = count.saturating_add(1);
-                    last = Some(attempt);
-                }
+    /// Returns where the service's tasks do not have the files that its spec suggests.
+    fn warnings(self, service: &Service) -> Vec<String> {
+        let mut warnings = BTreeSet::new();
+        let tasks = self.state.assignments_of(&service.id);
+        for task in tasks.filter(|task| task.is_live()) {
+            let status = self.attempts(task).last().map(|attempt| &attempt.status);
+            let status = status.filter(|status| status.error() == Some(TaskError::FilesHeldBack));
+            warnings.extend(status.map(|status| status.err.clone()));
+            for (volume, separation) in volumes::separations(self.state, task) {
+                warnings.insert(separation.message(&volume));
             }
         }
-        (count, last)
+        warnings.into_iter().collect()
     }
 
-    pub(crate) fn attempts(&self, task: &Assignment) -> &[Attempt] {
-        self.observed.get(&task.id).map_or(&[], |it| &it.attempts)
+    fn attempts(self, task: &Assignment) -> &'a [Attempt] {
+        let observed = self.observed.get(&task.id);
+        observed.map_or(&[], |observed| &observed.attempts)
     }
 
     /// Describes an update that has stopped, with the error of the newest task that failed.
     pub(super) fn update_failure(self, service: &Service, how: &str) -> ServiceProgress {
+        let is_to_blame = |attempt: &&Attempt| {
+            attempt.has_failed()
+                || attempt.status.state == TaskState::Complete
+                || attempt.status.error() == Some(TaskError::NeverHealthy)
+        };
         let failures = self.state.assignments_of(&service.id).filter_map(|task| {
-            let attempt = self.attempts(task).iter().rfind(|it| has_exited(it))?;
+            let attempt = self.attempts(task).iter().rfind(is_to_blame)?;
             Some((task.born, attempt))
         });
-        let reason = match failures.max_by_key(|(born, _)| *born) {
-            Some((_, attempt)) => format!("update {how}: {}", error_of(attempt)),
-            None => format!("update {how}"),
-        };
-        at(Failed, reason)
+        match failures.max_by_key(|(born, _)| *born) {
+            Some((_, attempt)) => ServiceProgress {
+                reason: format!("update {how}: {}", error_of(attempt)),
+                ..blame(Failed, attempt)
+            },
+            None => at(Failed, format!("update {how}")),
+        }
     }
 
     /// Returns whether the service's first start waits for a scheduled job, maybe for weeks.
     pub(crate) fn awaits_job(self, service: &Service) -> bool {
         let labels = &service.spec.labels;
-        let stack = labels.get(STACK_LABEL).map_or("", |it| it);
+        let stack = labels.get(STACK_LABEL).map_or("", String::as_str);
         let is_scheduled_job = |Dependency { service, .. }: &Dependency| {
             let other = self.state.service_named(&format!("{stack}_{service}"));
             let other = other.or(self.state.service_named(service));
-            other.is_some_and(|it| is_scheduled(&it.spec.labels))
+            other.is_some_and(|other| is_scheduled(&other.spec.labels))
         };
         let mut tasks = self.state.assignments_of(&service.id);
         Dependency::all(labels).is_ok_and(|all| all.iter().any(is_scheduled_job))
             && tasks.all(|task| task.node.is_none())
     }
-}
-
-/// Returns whether an attempt ended by itself.
-fn has_exited(attempt: &Attempt) -> bool {
-    attempt.has_failed() || attempt.status.state == TaskState::Complete
-}
-
-/// Returns how long an ended attempt ran, in ms.
-pub(crate) fn run_ms(attempt: &Attempt) -> u64 {
-    let times = attempt.ended.zip(attempt.running_since);
-    times.map_or(0, |(ended, since)| ended.since(since))
 }
 
 fn error_of(attempt: &Attempt) -> String {

@@ -50,6 +50,7 @@ impl Rehearsal {
             data_paths: &Vec::new,
             listeners: &BTreeMap::new,
             observed,
+            has_volume: &|_| false,
             is_lease_expired: &|_| false,
             time: LeaderTime::default(),
             wall: WallTime(1),

@@ -11,11 +11,21 @@ pub(super) fn requested(
     revision: Option<u64>,
 ) -> Result<(), ApiError> {
     let mut history = History::read(evidence.state, stack);
-    let Some(target) = revision.or(history.manual_target()) else {
+    let current = history.record.rollout.revision;
+    let running = content::capture(evidence.state, stack);
+    // A change by hand is the last step, so that is the one to undo.
+    let is_changed = history.current_content().is_some()
+        && history.status() != Some(RevisionStatus::Failed)
+        && history.differs_from(&running);
+    let before_change = is_changed.then_some(current);
+    let Some(target) = revision.or(before_change).or(history.manual_target()) else {
         return Err(unknown_revision(stack, "earlier revision that worked"));
     };
-    if target != history.record.rollout.revision {
+    if target != current || is_changed {
         history.interrupt(evidence);
+    }
+    if is_changed && history.contents.contains_key(&target) {
+        deploy::adopt(&mut history, evidence, &running, transaction.wall());
     }
     run(transaction, history, target, false)
 }
@@ -56,15 +66,20 @@ pub(super) fn run(
     let spare = before
         .networks
         .iter()
-        .filter(|it| !after.networks.contains(it));
+        .filter(|network| !after.networks.contains(network));
+    // A target that has not proved itself may fail too, and an older one may still work.
+    let revision = history.record.revision(target);
+    let may_go_on = is_automatic
+        && revision.is_some_and(|revision| revision.is_unproven)
+        && history.deployed_before(target).is_some();
     history.record.rollout = StackRollout {
         revision: target,
         since,
         services: deploy::unproven_services(&history, &before, &after),
-        rollback_on_failure: false,
+        rollback_on_failure: may_go_on,
         rolled_back_from: Some(from),
         is_automatic,
-        spare_networks: spare.map(|it| it.name.clone()).collect(),
+        spare_networks: spare.map(|network| network.name.clone()).collect(),
     };
     history.contents.insert(target, after);
     history.set_status(RevisionStatus::Deploying, "");
@@ -131,14 +146,15 @@ fn retire_added_files(transaction: &mut Transaction<'_, '_>, stack: &str, before
     let state = transaction.state();
     let containers = state
         .services()
-        .map(|it| &it.spec.task_template.container_spec);
+        .map(|service| &service.spec.task_template.container_spec);
     let used: BTreeSet<&str> = containers
-        .flat_map(|it| it.files())
-        .map(|it| it.id)
+        .flat_map(|container| container.files())
+        .map(|file| file.id)
         .collect();
     let is_added = |file: &&StackFile| {
-        let labels = state.file(&file.id).map(|it| &it.spec.labels);
-        labels.is_some_and(|it| belongs_to(it, stack) && !it.contains_key(VERSION_LABEL))
+        let labels = state.file(&file.id).map(|stored| &stored.spec.labels);
+        labels
+            .is_some_and(|labels| belongs_to(labels, stack) && !labels.contains_key(VERSION_LABEL))
             && !used.contains(file.id.as_str())
     };
     for StackFile { kind, name, .. } in Vec::from_iter(before.files.iter().filter(is_added)) {

@@ -1,51 +1,29 @@
-//! The leader's watch over stacks: decides the outcome of each rollout, rolls a failed one back,
+//! The leader's watch over stacks: records the outcome of each rollout, rolls a failed one back,
 //! and drops the history of a stack that was removed.
 //!
 //! Invariant: only timers and error texts are kept here. A new leader starts the timers again, and
 //! finds all else that it needs in the history.
 
 use super::history::History;
-use super::progress::{Rollbacks, Survey};
+use super::progress::Rollbacks;
+use super::watch::{Stage, Verdict, Watch};
 use super::*;
 
 /// The least time between two checks, in ms.
 const CHECK_INTERVAL_MS: u64 = 500;
 /// Each this many replicas in the swarm add 1 ms to that, because a check may visit them all.
 const REPLICAS_PER_MS: u64 = 20;
-/// How long a rollout with a crash loop may go without progress, in ms.
-const CRASH_WAIT_MS: u64 = 15_000;
-/// The same while another service is starting, which the crashing one may need.
-const DEPENDENCY_WAIT_MS: u64 = 300_000;
-/// How long a rollout may wait for nothing but a node, in ms. A board reboots in less.
-const PLACEMENT_WAIT_MS: u64 = 90_000;
-/// How long any rollout may go without progress, in ms. It covers a large image on Wi-Fi.
-const PROGRESS_WAIT_MS: u64 = 1_800_000;
-/// A failed revision that then works for this many ms counts as deployed.
-const RECOVERY_MS: u64 = 60_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct Supervisor {
     next_check: Millis,
+    /// The version of the state when this node began to lead.
+    inherited_version: Option<u64>,
     /// The version of the state at the last check.
     checked_version: u64,
-    /// The stacks whose current revision is deploying or has failed.
+    /// The stacks whose current revision is deploying, is on probation or has failed.
     watches: BTreeMap<String, Watch>,
     rollbacks: Rollbacks,
-}
-
-#[derive(Debug)]
-struct Watch {
-    /// The version of the history that this was read from.
-    version: u64,
-    rollout: StackRollout,
-    content: StackContent,
-    has_failed: bool,
-    /// The most slots that have started, and when that number was reached.
-    started: (u64, Millis),
-    /// The phase of the worst service, and since when.
-    phase: (ServicePhase, Millis),
-    /// When a service was last seen starting.
-    starting_at: Millis,
 }
 
 impl Supervisor {
@@ -72,6 +50,7 @@ impl Supervisor {
         evidence: Evidence<'_>,
     ) -> (Vec<Change>, Option<Millis>) {
         let Evidence { state, now, .. } = evidence;
+        self.inherited_version.get_or_insert(state.version());
         let is_changed = self.checked_version != state.version();
         let has_stacks = || state.records::<StackHistory>().next().is_some();
         if self.watches.is_empty() && !(is_changed && has_stacks()) {
@@ -89,24 +68,25 @@ impl Supervisor {
             self.checked_version = state.version();
         }
         for (stack, watch) in &mut self.watches {
-            let Some((status, message)) = watch.verdict(evidence, &self.rollbacks) else {
+            let Some(verdict) = watch.verdict(evidence, &self.rollbacks) else {
                 continue;
             };
-            match conclude(context, stack, status, message) {
+            match conclude(context, stack, verdict) {
                 Ok(changes) => return (changes, Some(self.next_check)),
                 Err(error) => log::warn!("stack {stack}: {error}"),
             }
         }
         self.rollbacks.clear();
-        let needs_timer = self.watches.values().any(Watch::needs_timer);
-        (Vec::new(), needs_timer.then_some(self.next_check))
+        let watches = self.watches.values();
+        let due = watches.filter_map(|watch| watch.due(self.next_check)).min();
+        (Vec::new(), due)
     }
 
     /// Updates the watches. Returns the changes that drop the histories of removed stacks.
     fn read_histories(&mut self, state: &State, now: Millis) -> Vec<Change> {
         let labels = state
             .services()
-            .filter_map(|it| it.spec.labels.get(STACK_LABEL));
+            .filter_map(|service| service.spec.labels.get(STACK_LABEL));
         let stacks: BTreeSet<&str> = labels.map(String::as_str).collect();
         let mut known = std::mem::take(&mut self.watches);
         let mut removals = Vec::new();
@@ -115,23 +95,26 @@ impl Supervisor {
                 removals.extend(history::removal(state, stack));
                 continue;
             }
-            let has_failed = match history.current().map(|it| it.status) {
-                Some(RevisionStatus::Deploying) => false,
-                Some(RevisionStatus::Failed) => true,
+            let Some(current) = history.current() else {
+                continue;
+            };
+            let stage = match current.status {
+                RevisionStatus::Deploying => Stage::Deploying,
+                RevisionStatus::Deployed if current.is_unproven => Stage::Probation,
+                RevisionStatus::Failed => Stage::Failed,
                 _ => continue,
             };
             let version = state.record_version::<StackHistory>(stack);
-            let watch = known.remove(stack).filter(|it| it.version == version);
-            let watch = watch.unwrap_or_else(|| Watch {
-                version,
-                content: state
-                    .stack_content(stack, history.rollout.revision)
-                    .unwrap_or_default(),
-                rollout: history.rollout,
-                has_failed,
-                started: (0, now),
-                phase: (ServicePhase::Starting, now),
-                starting_at: now,
+            let watch = known.remove(stack).filter(|watch| watch.version == version);
+            let watch = watch.unwrap_or_else(|| {
+                let content = state.stack_content(stack, history.rollout.revision);
+                let content = content.unwrap_or_default();
+                let mut watch = Watch::new(now, version, stage, history.rollout, content);
+                // Whatever cost the last leader its place may have crashed tasks too.
+                if self.inherited_version >= Some(version) {
+                    watch.disturb(now);
+                }
+                watch
             });
             self.watches.insert(stack.to_owned(), watch);
         }
@@ -139,83 +122,28 @@ impl Supervisor {
     }
 }
 
-impl Watch {
-    /// A failed revision needs a timer only while it may be recovering.
-    fn needs_timer(&self) -> bool {
-        use ServicePhase::*;
-        !self.has_failed || matches!(self.phase.0, Converged | Verifying | Restarting)
-    }
-
-    /// Returns the revision's next status and its message, once that is decided.
-    fn verdict(
-        &mut self,
-        evidence: Evidence<'_>,
-        rollbacks: &Rollbacks,
-    ) -> Option<(RevisionStatus, String)> {
-        let now = evidence.now;
-        let survey = match evidence.survey(&self.rollout, &self.content, rollbacks) {
-            Ok(survey) => survey,
-            Err(change) => {
-                self.phase = (ServicePhase::Failed, now);
-                return (!self.has_failed).then_some((RevisionStatus::Interrupted, change));
-            }
-        };
-        let ServiceProgress { phase, reason } = &survey.worst;
-        if survey.started > self.started.0 {
-            self.started = (survey.started, now);
-        }
-        if *phase != self.phase.0 {
-            self.phase = (*phase, now);
-        }
-        if survey.is_starting {
-            self.starting_at = now;
-        }
-        let deployed = (RevisionStatus::Deployed, String::new());
-        if self.has_failed {
-            let is_steady = now.since(self.phase.1) >= RECOVERY_MS;
-            return (*phase == ServicePhase::Converged && is_steady).then_some(deployed);
-        }
-        (now >= self.deadline(&survey)).then(|| match phase {
-            // A job may take any time.
-            ServicePhase::Converged | ServicePhase::Working => deployed,
-            ServicePhase::Crashing | ServicePhase::Failed => {
-                (RevisionStatus::Failed, reason.clone())
-            }
-            _ => (RevisionStatus::Failed, format!("timed out: {reason}")),
-        })
-    }
-
-    /// Returns when the present phase becomes the outcome.
-    fn deadline(&self, survey: &Survey) -> Millis {
-        let progress_at = self.started.1;
-        let quiet_since = progress_at.max(self.starting_at);
-        let latest = progress_at.plus(PROGRESS_WAIT_MS).plus(survey.pause_ms);
-        match self.phase {
-            (ServicePhase::Converged | ServicePhase::Failed, since) => since,
-            (ServicePhase::Crashing, _) => {
-                let latest = progress_at.plus(DEPENDENCY_WAIT_MS);
-                quiet_since.plus(CRASH_WAIT_MS).min(latest)
-            }
-            (ServicePhase::Blocked, since) => {
-                quiet_since.max(since).plus(PLACEMENT_WAIT_MS).min(latest)
-            }
-            _ => latest,
-        }
-    }
-}
-
-/// Returns the changes that record a rollout's outcome, together with the rollback that it asks for.
+/// Returns the changes that record a verdict, together with the rollback that it asks for.
 fn conclude(
     context: &mut Context<'_>,
     stack: &str,
-    status: RevisionStatus,
-    mut message: String,
+    verdict: Verdict,
 ) -> Result<Vec<Change>, ApiError> {
     let mut history = History::read(context.state, stack);
+    let Verdict::Status {
+        status,
+        mut message,
+        failed_task,
+    } = verdict
+    else {
+        history.end_probation();
+        let change = context.state.put_record(stack, &history.record)?;
+        return Ok(change.into_iter().collect());
+    };
     let rollout = history.record.rollout.clone();
     let subject = format!("revision {} of stack {stack}", rollout.revision);
+    history.set_status(status, &message);
+    history.blame(failed_task.clone());
     if status == RevisionStatus::Failed && rollout.rollback_on_failure {
-        history.set_status(status, &message);
         match roll_back(context, history.clone()) {
             Ok(changes) => {
                 log::warn!("{subject} failed, and is rolled back: {message}");
@@ -223,14 +151,15 @@ fn conclude(
             }
             Err(error) => message = format!("{message}; not rolled back: {error}"),
         }
+        history.set_status(status, &message);
+        history.blame(failed_task);
     }
-    history.set_status(status, &message);
     let mut transaction = Transaction::new(context);
     if status == RevisionStatus::Deployed {
         log::info!("{subject} is deployed");
         for network in std::mem::take(&mut history.record.rollout.spare_networks) {
             let found = transaction.state().network_named(&network);
-            if found.is_some_and(|it| belongs_to(&it.spec.labels, stack)) {
+            if found.is_some_and(|found| belongs_to(&found.spec.labels, stack)) {
                 // A network stays if something else has come to use it.
                 let _ = transaction.request("network", Request::NetworkRemove { network });
             }

@@ -27,6 +27,11 @@ impl<'a, 'b> Transaction<'a, 'b> {
         &self.state
     }
 
+    /// Returns whether a node has a volume of this name.
+    pub(super) fn has_volume(&self, name: &str) -> bool {
+        (self.context.has_volume)(name)
+    }
+
     pub(super) fn wall(&self) -> WallTime {
         self.context.wall
     }

@@ -70,6 +70,9 @@ pub(crate) const STACK: RecordKind = RecordKind::for_managers("stack", 2 << 20);
 /// The objects of each retained revision of a stack. A service takes about 1.5 kB.
 pub(crate) const STACK_CONTENT: RecordKind = RecordKind::for_managers("stack-revision", 8 << 20);
 
+/// The number of each stack's last bundle, under its name. The quota allows about 5,000.
+const STACK_RELEASE: RecordKind = RecordKind::for_managers("stack-release", 256 << 10);
+
 /// The passphrase of the secrets in a fleet's bundles, under the empty ID.
 pub(crate) const BUNDLE_PASSPHRASE: RecordKind =
     RecordKind::for_managers("bundle-passphrase", 32 << 10);
@@ -84,6 +87,7 @@ const CA_LINEAGE: RecordKind = RecordKind::for_managers("ca-lineage", 48 << 10);
 const KINDS: &[&RecordKind] = &[
     &STACK,
     &STACK_CONTENT,
+    &STACK_RELEASE,
     &BUNDLE_PASSPHRASE,
     &ACCESS_KEY,
     &CA_LINEAGE,
@@ -115,7 +119,15 @@ impl RecordKind {
 
     /// Returns true if these records only follow other changes, so that the history omits them.
     pub(crate) fn is_bookkeeping(&self) -> bool {
-        [&STACK, &STACK_CONTENT, &VOLUME, &HOST_PATH, &JOIN_LEDGER].contains(&self)
+        [
+            &STACK,
+            &STACK_CONTENT,
+            &STACK_RELEASE,
+            &VOLUME,
+            &HOST_PATH,
+            &JOIN_LEDGER,
+        ]
+        .contains(&self)
     }
 
     /// Reverses [`Self::key`].
@@ -179,6 +191,10 @@ impl Record for health::AutomaticRollback {
     const KIND: &'static RecordKind = &AUTOMATIC_ROLLBACK;
 }
 
+impl Record for stack::LatestRelease {
+    const KIND: &'static RecordKind = &STACK_RELEASE;
+}
+
 impl Record for HostPath {
     const KIND: &'static RecordKind = &HOST_PATH;
 }
@@ -232,6 +248,12 @@ impl State {
     pub fn records<T: Record>(&self) -> impl Iterator<Item = (&str, T)> {
         let files = self.record_files(T::KIND);
         files.filter_map(|(id, file)| Some((id, T::from_bytes(&file.spec.data)?)))
+    }
+
+    /// Returns the IDs of the records of one kind that begin with `prefix`.
+    pub(crate) fn record_ids<T: Record>(&self, prefix: String) -> impl Iterator<Item = &str> {
+        let files = self.files.range(T::KIND.key(&prefix)..);
+        files.map_while(move |(key, _)| T::KIND.id(key).filter(|id| id.starts_with(&prefix)))
     }
 
     fn record_files(&self, kind: &RecordKind) -> impl Iterator<Item = (&str, &StoredFile)> {

@@ -75,6 +75,7 @@ fn compare(old: &Revision, new: &Revision) -> Difference {
     let host_access = |rev: &Revision| {
         let labels = [
             DEVICES_LABEL,
+            DEVICE_RULES_LABEL,
             PID_LABEL,
             IPC_LABEL,
             NETWORK_MODE_LABEL,

@@ -19,6 +19,8 @@ pub(crate) struct TaskVolume {
     pub(crate) name: String,
     /// A template gives each slot a name of its own.
     pub(crate) is_per_slot: bool,
+    /// The node has named it, because the spec does not: see [`kept_volume_name`].
+    pub(crate) is_kept: bool,
 }
 
 /// Returns the mounts of named local volumes.
@@ -27,10 +29,10 @@ pub(crate) fn local_mounts(task: &TaskSpec) -> impl Iterator<Item = &Mount> {
         let driver = mount
             .volume_options
             .as_ref()
-            .and_then(|it| it.driver_config.as_ref());
+            .and_then(|options| options.driver_config.as_ref());
         let is_local =
-            driver.is_none_or(|it| VolumeBacking::of(&it.options) == VolumeBacking::Local);
-        let is_image = mount.project().is_some_and(|it| it.is_immutable);
+            driver.is_none_or(|driver| VolumeBacking::of(&driver.options) == VolumeBacking::Local);
+        let is_image = mount.project().is_some_and(|project| project.is_immutable);
         mount.kind == "volume" && !mount.source.is_empty() && is_local && !is_image
     })
 }
@@ -39,23 +41,28 @@ pub(crate) fn has_local(task: &TaskSpec) -> bool {
     local_mounts(task).next().is_some()
 }
 
-/// Returns true if the tasks may keep files on their node that no record knows of: in a directory
-/// of the node, or in a volume that the image declares.
-pub(crate) fn may_keep_files(service: &Service) -> bool {
+/// Returns true if a task should not change its node without need: it writes to a directory there,
+/// or belongs with its Compose project.
+pub(crate) fn prefers_its_node(service: &Service) -> bool {
     let mut mounts = service.spec.task_template.container_spec.mounts.iter();
     mounts.any(|mount| matches!(mount.kind.as_str(), "bind" | "") && !mount.read_only)
         || is_compose(&service.spec.labels) && is_single(service)
 }
 
 /// Returns true if the task has a mount in which Compose would keep data.
-pub(crate) fn has_data(task: &TaskSpec) -> bool {
-    /// Compose files often leave out their `ro`.
-    const TIME_ZONE_FILES: [&str; 2] = ["/etc/localtime", "/etc/timezone"];
-    let is_data = |it: &Mount| match it.kind.as_str() {
-        "volume" => it.source.is_empty(),
-        _ => binds_ordinary_path(it) && !it.read_only && !TIME_ZONE_FILES.contains(&&*it.source),
+fn has_data(task: &TaskSpec) -> bool {
+    let is_data = |mount: &Mount| match mount.kind.as_str() {
+        "volume" => mount.source.is_empty(),
+        _ => binds_data(mount),
     };
     has_local(task) || task.container_spec.mounts.iter().any(is_data)
+}
+
+/// Returns true if the task may write its data to a directory or file of the node.
+pub(crate) fn binds_data(mount: &Mount) -> bool {
+    /// Compose files often leave out their `ro`.
+    const TIME_ZONE_FILES: [&str; 2] = ["/etc/localtime", "/etc/timezone"];
+    binds_ordinary_path(mount) && !mount.read_only && !TIME_ZONE_FILES.contains(&&*mount.source)
 }
 
 /// Returns the task's volumes, except those whose name changes with each attempt.
@@ -69,17 +76,58 @@ pub(crate) fn mounted<'a>(
         local_mounts(&revision.task).filter_map(move |mount| {
             let name = expand(mount, revision, slot, "0")?;
             let is_per_slot = expand(mount, revision, slot + 1, "0")? != name;
-            (expand(mount, revision, slot, "1")? == name)
-                .then_some((mount, TaskVolume { name, is_per_slot }))
+            let is_stable = expand(mount, revision, slot, "1")? == name;
+            let volume = TaskVolume {
+                name,
+                is_per_slot,
+                is_kept: false,
+            };
+            is_stable.then_some((mount, volume))
         })
     })
 }
 
 /// Returns those of the task's volumes that are not replicated, or not yet.
 pub(crate) fn of_task(state: &State, task: &Assignment) -> Vec<TaskVolume> {
-    let all = mounted(state, task).map(|(_, volume)| volume);
-    all.filter(|it| state.replicated_volume(&it.name).is_none())
+    let service = state.service(&task.service).into_iter();
+    let kept = service.flat_map(|service| kept_volumes(state, service, task.slot));
+    let kept = kept.map(|name| TaskVolume {
+        name: name.to_owned(),
+        is_per_slot: true,
+        is_kept: true,
+    });
+    let all = mounted(state, task).map(|(_, volume)| volume).chain(kept);
+    all.filter(|volume| state.replicated_volume(&volume.name).is_none())
         .collect()
+}
+
+/// Returns the recorded volumes that nodes have named for a slot of a Compose project's service.
+pub(crate) fn kept_volumes<'a>(
+    state: &'a State,
+    service: &Service,
+    slot: u64,
+) -> impl Iterator<Item = &'a str> + use<'a> {
+    let prefix =
+        is_compose(&service.spec.labels).then(|| kept_volume_prefix(&service.spec.name, slot));
+    prefix
+        .into_iter()
+        .flat_map(|prefix| state.record_ids::<VolumeRecord>(prefix))
+}
+
+/// Returns the nodes that have the data of a task's slot.
+pub(crate) fn holders(state: &State, task: &Assignment) -> Vec<NodeId> {
+    let Some(service) = state.service(&task.service) else {
+        return Vec::new();
+    };
+    let user = User::of(service, task);
+    let local = of_task(state, task).into_iter().filter_map(|volume| {
+        let record: VolumeRecord = state.record(&volume.name)?;
+        Some(record.copy_of(&user)?.node.clone())
+    });
+    let primaries = replicated(state, task).into_iter();
+    let primaries = primaries.map(|(_, record)| record.primary);
+    let nodes = local.chain(primaries);
+    nodes.filter(|node| state.node(node).is_some()).collect()
 }
 
 /// Returns the task's replicated volumes, whether or not its mounts name the driver.
@@ -91,8 +139,9 @@ pub(crate) fn replicated(state: &State, task: &Assignment) -> Vec<(String, Repli
 
 /// Returns true if the service mounts a volume that is replicated, or is to be.
 pub(crate) fn has_replicated(state: &State, service: &Service) -> bool {
-    local_mounts(&service.spec.task_template)
-        .any(|it| Options::of(it).is_some() || state.replicated_volume(&it.source).is_some())
+    local_mounts(&service.spec.task_template).any(|mount| {
+        Options::of(mount).is_some() || state.replicated_volume(&mount.source).is_some()
+    })
 }
 
 /// Expands a volume's name for a task whose ID repeats `digit`. The node's part stays a template,
@@ -130,13 +179,15 @@ pub(crate) fn is_sticky(state: &State, service: &Service) -> bool {
     }
     label_bool(&spec.labels, STICKY_LABEL).unwrap_or_else(|| {
         if is_compose(&spec.labels) {
-            return has_data(&spec.task_template) && !spec.mode.is_global();
+            // Every volume is data, also one that only the image declares.
+            let has_kept = || kept_volumes(state, service, 1).next().is_some();
+            return !spec.mode.is_global() && (has_data(&spec.task_template) || has_kept());
         }
         has_local(&spec.task_template)
             && !spec.mode.is_global()
             && state
                 .cluster()
-                .is_some_and(|it| crate::model::is_sticky(&it.spec.labels))
+                .is_some_and(|cluster| crate::model::is_sticky(&cluster.spec.labels))
     })
 }
 
@@ -154,7 +205,9 @@ pub(crate) fn separations(state: &State, task: &Assignment) -> Vec<(String, Sepa
             .record::<VolumeRecord>(&volume.name)?
             .separations
             .into_iter();
-        let own = all.find(|it| it.user == user && Some(&it.to) == task.node.as_ref());
+        let own = all.find(|separation| {
+            separation.user == user && Some(&separation.to) == task.node.as_ref()
+        });
         Some((volume.name, own?))
     });
     found.collect()

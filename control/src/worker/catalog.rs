@@ -16,7 +16,7 @@ impl Worker {
     }
 
     /// Returns the run whose latest attempt is `task`, unless that has ended.
-    fn run_of(&mut self, task: &TaskId) -> Option<&mut Run> {
+    pub(super) fn run_of(&mut self, task: &TaskId) -> Option<&mut Run> {
         let (id, _) = self.tasks.get(task)?;
         let run = self.runs.get_mut(id)?;
         let latest = run.observed().latest()?;

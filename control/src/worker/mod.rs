@@ -203,6 +203,8 @@ pub struct Worker {
     slots: BTreeMap<(ServiceId, u64), BTreeSet<(u64, AssignmentId)>>,
     /// Untracked containers that are being removed.
     strays: BTreeSet<TaskId>,
+    /// The runs for [`Self::unhealthy_starts`], which the engine asks for after each input.
+    unhealthy_starts: BTreeSet<AssignmentId>,
     /// The secrets and configs in the last `KeepFiles` step.
     files: BTreeSet<FileId>,
     stored_files: BTreeSet<FileId>,
@@ -298,8 +300,8 @@ impl Worker {
             .runs
             .values()
             .map(Run::assigned)
-            .filter(|it| it.is_live());
-        let listed = live.flat_map(|it| it.task.container_spec.files());
+            .filter(|assigned| assigned.is_live());
+        let listed = live.flat_map(|assigned| assigned.task.container_spec.files());
         let files: BTreeSet<FileId> = listed.map(|file| file.id.into()).collect();
         if files != self.files {
             self.files.clone_from(&files);
@@ -458,6 +460,29 @@ impl Worker {
         self.runs.get(id).map(Run::observed)
     }
 
+    /// Replaces a task that runs, whatever its restart policy says.
+    pub(crate) fn restart_task(&mut self, at: Moment, task: &TaskId, reason: String) {
+        if let Some(run) = self.run_of(task) {
+            run.restart(reason);
+            let id = run.assigned().id.clone();
+            self.drive(at, &id);
+        }
+    }
+
+    /// Returns the tasks of Compose projects that have started, and have not been healthy yet.
+    pub(crate) fn unhealthy_starts(&self) -> impl Iterator<Item = &NodeAssignment> {
+        let ids = self.unhealthy_starts.iter();
+        ids.filter_map(|id| Some(self.runs.get(id)?.assigned()))
+    }
+
+    pub(crate) fn set_held_back(&mut self, task: &TaskId, files: &str) {
+        if let Some(run) = self.run_of(task) {
+            run.set_held_back(files);
+            let id = run.assigned().id.clone();
+            self.flush_run(&id);
+        }
+    }
+
     /// Advances one assignment until it must wait for the executor or a timer.
     fn drive(&mut self, at: Moment, id: &AssignmentId) {
         let Some(run) = self.runs.get_mut(id) else {
@@ -501,6 +526,11 @@ impl Worker {
         };
         if run.take_changed() {
             self.out.changed.insert(id.clone());
+        }
+        if run.is_unhealthy_start() {
+            self.unhealthy_starts.insert(id.clone());
+        } else {
+            self.unhealthy_starts.remove(id);
         }
         if run.is_finished() {
             self.drop_run(id);

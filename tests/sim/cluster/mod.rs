@@ -60,6 +60,7 @@ mod rollouts;
 mod safety;
 mod slow_disks;
 mod vault;
+mod verdicts;
 mod version_skew;
 mod wifi;
 

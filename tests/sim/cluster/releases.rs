@@ -102,12 +102,12 @@ fn break_release(rng: &mut Rng, release: &mut StackDeploy) -> &'static str {
     error
 }
 
-struct Owner {
-    cluster: Cluster,
+pub(super) struct Owner {
+    pub(super) cluster: Cluster,
 }
 
 impl Owner {
-    fn leader(&mut self) -> usize {
+    pub(super) fn leader(&mut self) -> usize {
         for _ in 0..ROLLOUT_TIMEOUT_MS / POLL_MS {
             match self.cluster.leader() {
                 Some(leader) => return leader,
@@ -122,7 +122,7 @@ impl Owner {
         self.cluster.view_of(leader).unwrap().state()
     }
 
-    fn history(&mut self) -> StackHistory {
+    pub(super) fn history(&mut self) -> StackHistory {
         self.state().record(STACK).unwrap_or_default()
     }
 
@@ -136,7 +136,7 @@ impl Owner {
         response.expect("the leader responds").is_ok()
     }
 
-    fn deploy(&mut self, release: &StackDeploy) -> bool {
+    pub(super) fn deploy(&mut self, release: &StackDeploy) -> bool {
         self.request(StackRequest::Deploy(release.clone()))
     }
 

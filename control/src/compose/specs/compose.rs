@@ -4,7 +4,6 @@ use super::{SpecBuilder, invalid, swarm_name};
 use crate::compose::error::ComposeError;
 use crate::compose::model::Service;
 use crate::model::*;
-use crate::volumes;
 use std::collections::BTreeSet;
 
 impl SpecBuilder<'_> {
@@ -17,6 +16,10 @@ impl SpecBuilder<'_> {
         spec.labels
             .entry(COMPOSE_LABEL.to_owned())
             .or_insert("true".to_owned());
+        if !service.container_name.is_empty() {
+            let label = spec.labels.entry(CONTAINER_NAME_LABEL.to_owned());
+            label.or_insert_with(|| service.container_name.clone());
+        }
         self.join_namespaces(service, spec)?;
         self.check_drivers(service)?;
         let task = &mut spec.task_template;
@@ -145,23 +148,5 @@ impl SpecBuilder<'_> {
             return Err(invalid(message).within(index.to_string()).within("volumes"));
         }
         Ok(())
-    }
-}
-
-/// Keeps a service on its node if one that joins its namespace has data there.
-pub(super) fn make_owners_sticky(services: &mut [ServiceSpec]) {
-    let is_sticky = |it: &&ServiceSpec| {
-        label_bool(&it.labels, STICKY_LABEL).unwrap_or_else(|| volumes::has_data(&it.task_template))
-    };
-    let owners = services
-        .iter()
-        .filter(is_sticky)
-        .flat_map(|it| namespace_owners(&it.labels));
-    let owners: BTreeSet<String> = owners.map(str::to_owned).collect();
-    for owner in services.iter_mut().filter(|it| owners.contains(&it.name)) {
-        owner
-            .labels
-            .entry(STICKY_LABEL.to_owned())
-            .or_insert("true".to_owned());
     }
 }

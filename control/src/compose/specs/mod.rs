@@ -10,9 +10,11 @@ mod host_namespaces;
 mod mounts;
 mod rollout;
 
+use super::docker_keys::kept_key;
 use super::error::{ComposeError, Position, closest_match};
 use super::extensions;
 use super::model::{Content, Network, Service, Stack};
+use super::yaml::node::Node;
 use crate::model::{
     self, FileKind, FileSpec, Labels, NetworkAttachmentConfig, NetworkSpec, ServiceSpec,
 };
@@ -84,7 +86,6 @@ pub(super) fn build_specs(
         let spec = spec.map_err(|error| error.within(name).within("services"))?;
         specs.services.push(spec);
     }
-    compose::make_owners_sticky(&mut specs.services);
     let used_networks = stack.services.values().flat_map(|service| {
         let names = service.networks.0.keys().map(String::as_str);
         let has_mode = stack.is_compose() && !service.network_mode.is_empty();
@@ -162,7 +163,7 @@ fn undefined<'a>(kind: &str, name: &str, known: impl Iterator<Item = &'a String>
     invalid(format!("undefined {kind} {name:?}: {hint}"))
 }
 
-/// Converts `privileged` and `devices` to labels. Docker's client drops them, because the API has
+/// Converts `privileged`, `devices` and their rules to labels. Docker's client drops them, because the API has
 /// no such fields.
 fn add_hardware_labels(service: &Service, labels: &mut Labels) -> Result<(), ComposeError> {
     if service.privileged {
@@ -176,6 +177,16 @@ fn add_hardware_labels(service: &Service, labels: &mut Labels) -> Result<(), Com
             all.push(',');
         }
         all.push_str(device);
+    }
+    const RULES_KEY: &str = "device_cgroup_rules";
+    if let Some(rules) = service.extensions.get(&kept_key(RULES_KEY)) {
+        let rules = rules.items().and_then(|rules| {
+            let texts = rules.iter().map(Node::text);
+            texts.collect::<Result<Vec<&str>, _>>()
+        });
+        let rules = rules.map_err(|error| error.within(RULES_KEY))?;
+        labels.insert(model::DEVICE_RULES_LABEL.to_owned(), rules.join(","));
+        model::device_rules(labels).map_err(|reason| invalid(reason).within(RULES_KEY))?;
     }
     Ok(())
 }

@@ -11,6 +11,7 @@ mod memory;
 mod multi_node;
 mod net;
 mod networks;
+mod projects;
 mod records;
 mod reports;
 mod requests;
@@ -20,6 +21,7 @@ mod secrets;
 mod stacks;
 mod tasks;
 mod upgrade;
+mod verdicts;
 
 use super::*;
 use crate::wal::format::SEGMENT_BYTES;

@@ -3,7 +3,7 @@
 use super::*;
 use crate::model::stack::{RevisionStatus::*, *};
 
-fn release(image: &str) -> StackDeploy {
+pub(super) fn release(image: &str) -> StackDeploy {
     let mut spec = ServiceSpec {
         name: "shop_web".into(),
         labels: [(STACK_LABEL.into(), "shop".into())].into(),
@@ -18,15 +18,15 @@ fn release(image: &str) -> StackDeploy {
 }
 
 impl TestNode {
-    fn change_stack(&mut self, request: StackRequest) -> Result<RequestReply, ApiError> {
+    pub(super) fn change_stack(&mut self, request: StackRequest) -> Result<RequestReply, ApiError> {
         self.request(Operation::Stack(Box::new(request)))
     }
 
-    fn deploy_stack(&mut self, release: StackDeploy) {
+    pub(super) fn deploy_stack(&mut self, release: StackDeploy) {
         self.change_stack(StackRequest::Deploy(release)).unwrap();
     }
 
-    fn revisions(&self) -> Vec<RevisionStatus> {
+    pub(super) fn revisions(&self) -> Vec<RevisionStatus> {
         let history: StackHistory = self.engine.state.record("shop").unwrap_or_default();
         history.revisions.iter().map(|it| it.status).collect()
     }
@@ -103,6 +103,8 @@ fn a_service_that_recovers_is_deployed_and_the_leader_goes_idle() {
         assert_eq!(node.revisions(), [meanwhile]);
         node.run_containers(200, None);
         assert_eq!(node.revisions(), [Deployed]);
+        // Its first ten minutes are watched.
+        node.run_containers(600, None);
         assert_eq!(node.wake_at, None);
     }
 }

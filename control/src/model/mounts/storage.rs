@@ -74,3 +74,16 @@ impl NodeStorage {
         self.volumes.is_some() && self.backing(volume) != Some(VolumeBacking::Local)
     }
 }
+
+/// Returns the name of a *kept* volume: an anonymous one, or one that the image declares, which the
+/// tasks of a Compose project's slot get again and again.
+#[doc(hidden)]
+pub fn kept_volume_name(service: &str, slot: u64, target: &str) -> String {
+    let hash = crc32c::crc32c(target.trim_end_matches('/').as_bytes());
+    format!("{}{hash:08x}", kept_volume_prefix(service, slot))
+}
+
+#[doc(hidden)]
+pub fn kept_volume_prefix(service: &str, slot: u64) -> String {
+    format!("{service}.{slot}.")
+}

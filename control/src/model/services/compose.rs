@@ -7,6 +7,11 @@ use crate::model::*;
 pub const COMPOSE_LABEL: &str = "skep.compose";
 /// With `service:NAME`, the tasks join the network namespace of that service's task.
 pub const NETWORK_MODE_LABEL: &str = "skep.network-mode";
+/// Another name for the container of the service's task, as `container_name` gives it. A container
+/// has this label too.
+pub const CONTAINER_NAME_LABEL: &str = "skep.container-name";
+/// The targets of the mounts that may get another source, and so leave their data behind.
+pub const LEAVE_DATA_LABEL: &str = "skep.leave-data";
 /// Begins a namespace's mode that names its *owner*: the service whose namespace is joined.
 pub const OWNER_PREFIX: &str = "service:";
 
@@ -18,4 +23,35 @@ pub fn is_compose(labels: &Labels) -> bool {
 pub(crate) fn namespace_owners(labels: &Labels) -> impl Iterator<Item = &str> {
     let modes = [NETWORK_MODE_LABEL, PID_LABEL, IPC_LABEL].into_iter();
     modes.filter_map(|label| labels.get(label)?.strip_prefix(OWNER_PREFIX))
+}
+
+/// The names that Compose gives a container.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug)]
+pub struct ComposeNames<'a> {
+    pub project: &'a str,
+    /// Without the project's name.
+    pub service: &'a str,
+    chosen: Option<&'a String>,
+}
+
+impl<'a> ComposeNames<'a> {
+    /// Returns `None` for a service that is not part of a Compose project.
+    pub fn of(service_name: &'a str, labels: &'a Labels) -> Option<Self> {
+        let project = labels.get(STACK_LABEL).filter(|_| is_compose(labels))?;
+        let service = service_name.strip_prefix(project.as_str())?;
+        Some(Self {
+            project,
+            service: service.strip_prefix('_')?,
+            chosen: labels.get(CONTAINER_NAME_LABEL),
+        })
+    }
+
+    /// Returns the name of a slot's container. A global service has the slot 0 on each node.
+    pub fn container(&self, slot: u64) -> String {
+        match self.chosen.filter(|_| slot <= 1) {
+            Some(chosen) => chosen.clone(),
+            None => format!("{}-{}-{}", self.project, self.service, slot.max(1)),
+        }
+    }
 }

@@ -94,6 +94,34 @@ impl DeviceMapping {
     }
 }
 
+/// Service label. A list with commas in the syntax of `run --device-cgroup-rule`.
+pub const DEVICE_RULES_LABEL: &str = "skep.device-cgroup-rules";
+
+/// Returns the rules of a service's [`DEVICE_RULES_LABEL`].
+///
+/// # Errors
+/// Names a rule that the kernel would not take.
+#[doc(hidden)]
+pub fn device_rules(labels: &Labels) -> Result<Vec<String>, String> {
+    let all = labels.get(DEVICE_RULES_LABEL).map_or("", String::as_str);
+    let is_number = |text: &str| text == "*" || text.parse::<u32>().is_ok();
+    let check = |rule: &str| match rule.split_whitespace().collect::<Vec<_>>()[..] {
+        ["a" | "b" | "c", numbers, access]
+            if numbers
+                .split_once(':')
+                .is_some_and(|(major, minor)| is_number(major) && is_number(minor))
+                && access.chars().all(|right| "rwm".contains(right)) =>
+        {
+            Ok(rule.to_owned())
+        }
+        _ => Err(format!(
+            "invalid device cgroup rule {rule:?}: write it like \"c 188:* rmw\""
+        )),
+    };
+    let rules = all.split(',').map(str::trim);
+    rules.filter(|rule| !rule.is_empty()).map(check).collect()
+}
+
 /// Service label. If `host`, its tasks share the node's PID namespace, as with `run --pid`.
 pub const PID_LABEL: &str = "skep.pid";
 

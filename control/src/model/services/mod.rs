@@ -8,6 +8,7 @@ mod deployment;
 mod device;
 mod fence;
 mod file;
+mod release_number;
 mod service;
 #[doc(hidden)]
 pub mod stack;

@@ -275,6 +275,21 @@ pub struct TaskSpec {
     pub runtime: String,
 }
 
+/// A task that pauses or works for this many ms between its exits with 0 is meant to exit.
+pub(crate) const PERIOD_MS_MIN: u64 = 10_000;
+
+impl TaskSpec {
+    /// Returns whether the task restarts after a pause by design, as a poller does.
+    pub(crate) fn is_periodic(&self) -> bool {
+        self.restart_policy.as_ref().is_some_and(|policy| {
+            let restarts_after_success =
+                policy.condition.unwrap_or_default() == RestartCondition::Any;
+            let delay = Millis(0).plus_nanos(policy.delay.unwrap_or(0));
+            restarts_after_success && delay >= Millis(PERIOD_MS_MIN)
+        })
+    }
+}
+
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ReplicatedService {

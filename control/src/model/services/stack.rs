@@ -1,5 +1,6 @@
 //! Stacks as the leader sees them: the requests that change one, and its revisions.
 
+pub use super::release_number::ReleaseNumber;
 use crate::model::*;
 use std::collections::BTreeSet;
 
@@ -43,6 +44,20 @@ pub struct DeployOptions {
     pub rotate: bool,
     /// What the history shows as the revision's origin.
     pub source: String,
+    /// The number of the bundle that is deployed.
+    #[serde(skip_serializing_if = "ReleaseNumber::is_empty")]
+    pub release: ReleaseNumber,
+    /// It comes from a stick, a directory, a card or a restricted worker, and not from an admin.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_unattended: bool,
+}
+
+/// The last numbered bundle that was deployed as a stack.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+#[non_exhaustive]
+pub struct LatestRelease {
+    pub number: ReleaseNumber,
 }
 
 /// What an accepted [`StackRequest`] did.
@@ -73,7 +88,8 @@ pub struct StackHistory {
 
 impl StackHistory {
     pub fn revision(&self, number: u64) -> Option<&StackRevision> {
-        self.revisions.iter().find(|it| it.number == number)
+        let mut revisions = self.revisions.iter();
+        revisions.find(|revision| revision.number == number)
     }
 
     /// Returns the revision that the latest deploy or rollback applied.
@@ -95,6 +111,12 @@ pub struct StackRevision {
     pub message: String,
     /// The revision that it replaced, passing over those that failed.
     pub previous: Option<u64>,
+    /// It has not yet worked for ten minutes, so a crash loop fails it even once it is deployed.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_unproven: bool,
+    /// The task that made it fail.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failed_task: Option<TaskId>,
 }
 
 /// The outcome of a revision's latest rollout.
@@ -155,7 +177,7 @@ pub struct StackContent {
 
 impl StackContent {
     pub fn service(&self, name: &str) -> Option<&ServiceSpec> {
-        let index = self.services.binary_search_by_key(&name, |it| &it.name);
+        let index = self.services.binary_search_by_key(&name, |spec| &spec.name);
         self.services.get(index.ok()?)
     }
 }
@@ -200,6 +222,12 @@ pub struct ServiceProgress {
     pub phase: ServicePhase,
     /// What it waits for, or its task's error.
     pub reason: String,
+    /// The task that has that error.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failed_task: Option<TaskId>,
+    /// Where its tasks do not have the files that its spec suggests.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// The passphrase that `fleet init` was given. No route returns it.

@@ -18,6 +18,20 @@ pub(crate) const EXPANSION_ERROR_PREFIX: &str = "expanding ";
 /// changed.
 pub(crate) const OUTDATED_MESSAGE: &str = "waiting to be replaced: a config has changed";
 
+/// Part of the error of a task whose node cannot reach the nodes that may have its image. The task
+/// waits, and its node tries again.
+#[doc(hidden)]
+pub const IMAGE_OUT_OF_REACH: &str = "waits for a node that has its image";
+
+/// Error of a task that has never passed its health check, and that its node leaves running.
+pub(crate) const UNHEALTHY_ERROR: &str = "task: unhealthy, and left running";
+/// The same once the task has had its time to become healthy.
+pub(crate) const NEVER_HEALTHY_ERROR: &str =
+    "task: has never passed its health check, and is left running";
+
+/// Prefix of the error of a running task for which its node did not update some project files.
+pub(crate) const HELD_BACK_PREFIX: &str = "held back ";
+
 /// Prefix of the autoscaling reason, which follows the update's result in the status message.
 pub const SCALED_PREFIX: &str = "scaled from ";
 
@@ -40,17 +54,31 @@ pub(crate) enum TaskError {
     NodeDown,
     StartFailed,
     TemplateExpansion,
+    ImageOutOfReach,
+    Unhealthy,
+    NeverHealthy,
+    FilesHeldBack,
+}
+
+impl TaskError {
+    pub(crate) fn of(text: &str) -> Option<Self> {
+        match text {
+            NODE_DOWN_ERROR => Some(Self::NodeDown),
+            UNHEALTHY_ERROR => Some(Self::Unhealthy),
+            NEVER_HEALTHY_ERROR => Some(Self::NeverHealthy),
+            _ if text.starts_with(START_FAILED_PREFIX) => Some(Self::StartFailed),
+            _ if text.starts_with(EXPANSION_ERROR_PREFIX) => Some(Self::TemplateExpansion),
+            _ if text.starts_with(HELD_BACK_PREFIX) => Some(Self::FilesHeldBack),
+            _ if text.contains(IMAGE_OUT_OF_REACH) => Some(Self::ImageOutOfReach),
+            _ => None,
+        }
+    }
 }
 
 impl TaskStatus {
     /// Returns the cause of the task's error, if it is one on which the cluster acts.
     pub(crate) fn error(&self) -> Option<TaskError> {
-        match self.err.as_str() {
-            NODE_DOWN_ERROR => Some(TaskError::NodeDown),
-            err if err.starts_with(START_FAILED_PREFIX) => Some(TaskError::StartFailed),
-            err if err.starts_with(EXPANSION_ERROR_PREFIX) => Some(TaskError::TemplateExpansion),
-            _ => None,
-        }
+        TaskError::of(&self.err)
     }
 
     /// Returns true if the task could not start for lack of something that another node may have.

@@ -46,7 +46,7 @@ impl<'a> Slot<'a> {
             .evicted
             .into_iter()
             .chain([task])
-            .min_by_key(|it| it.born);
+            .min_by_key(|task| task.born);
         self.stopping.extend(input.is_alive(task).then_some(task));
     }
 
@@ -131,7 +131,9 @@ fn collect_slots<'a>(pass: &mut PlanPass<'a>, service: &Service) -> Slots<'a> {
         // Use the task's own revision. The rolling update applies newer requirements.
         let requirement = requirements.entry(assignment.revision).or_insert_with(|| {
             let revision = input.state.revision(&service.id, assignment.revision);
-            revision.map_or_else(Requirement::default, |it| Requirement::from_revision(it))
+            revision.map_or_else(Requirement::default, |revision| {
+                Requirement::from_revision(revision)
+            })
         });
         if assignment.node.is_none() {
             pass.unscheduled.push(assignment);
@@ -176,7 +178,7 @@ fn may_stay(
     }
     if volumes::replicated(input.state, assignment)
         .iter()
-        .any(|(_, it)| it.primary != *id || it.is_stopping())
+        .any(|(_, volume)| volume.primary != *id || volume.is_stopping())
     {
         return false;
     }
@@ -260,8 +262,20 @@ pub(super) fn initial_desired(slot: Option<&Slot<'_>>) -> TaskState {
     }
 }
 
-/// Removes `surplus` slots: first those on drained or down nodes, then those on the nodes with the
-/// most tasks of the service, then those that are not running, then the highest numbers.
+/// A slot's rank when its service is scaled down. The fields decide in their order, and the
+/// greatest slot goes first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Surplus {
+    has_no_node: bool,
+    is_idle: bool,
+    /// Its node is drained or down.
+    is_unavailable: bool,
+    /// Counts the service's slots on its node, so that the rest stay spread.
+    position_on_node: usize,
+    key: SlotKey,
+}
+
+/// Removes `surplus` slots, those that serve least first: see [`Surplus`].
 fn scale_down(pass: &mut PlanPass<'_>, service: &Service, slots: &mut Slots<'_>, surplus: usize) {
     let input = pass.input;
     let desired = match volumes::is_sticky(input.state, service) {
@@ -269,31 +283,28 @@ fn scale_down(pass: &mut PlanPass<'_>, service: &Service, slots: &mut Slots<'_>,
         true => TaskState::Shutdown,
         false => TaskState::Remove,
     };
+    let is_idle = |slot: &Slot<'_>| !slot.live.iter().any(|task| input.is_running(task));
+    let mut filled = Vec::from_iter(slots.iter().filter(|(_, slot)| !slot.live.is_empty()));
+    filled.sort_by_key(|(_, slot)| is_idle(slot));
     let mut by_node: BTreeMap<Option<&NodeId>, usize> = BTreeMap::new();
-    let mut order: Vec<(bool, &SlotKey)> = slots
-        .iter()
-        .filter(|(_, slot)| !slot.live.is_empty())
-        .map(|(key, slot)| {
-            let runs = |task: &&Assignment| input.is_running(task);
-            (!slot.live.iter().any(runs), key)
-        })
-        .collect();
-    // Sort running tasks first, so that idle ones are the first to go on each node.
-    order.sort();
-    let mut ranked: Vec<(bool, usize, bool, SlotKey)> = order
-        .into_iter()
-        .map(|(is_idle, key)| {
-            let last = slots[key].live.last();
-            let is_unavailable = !slots[key].lost.is_empty()
-                || last.is_some_and(|last| input.is_draining(last) || input.is_on_down_node(last));
-            let node = last.and_then(|last| last.node.as_ref());
-            let nth = by_node.entry(node).or_default();
-            *nth += 1;
-            (is_unavailable, *nth, is_idle, key.clone())
-        })
-        .collect();
+    let mut ranked = Vec::new();
+    for (key, slot) in filled {
+        let last = slot.live.last();
+        let node = last.and_then(|last| last.node.as_ref());
+        let position_on_node = by_node.entry(node).or_default();
+        *position_on_node += 1;
+        let is_leaving =
+            |task: &&Assignment| input.is_draining(task) || input.is_on_down_node(task);
+        ranked.push(Surplus {
+            has_no_node: slot.live.iter().all(|task| task.node.is_none()),
+            is_idle: is_idle(slot),
+            is_unavailable: !slot.lost.is_empty() || last.is_some_and(is_leaving),
+            position_on_node: *position_on_node,
+            key: key.clone(),
+        });
+    }
     ranked.sort();
-    for (.., key) in ranked.into_iter().rev().take(surplus) {
+    for Surplus { key, .. } in ranked.into_iter().rev().take(surplus) {
         if let Some(slot) = slots.remove(&key) {
             for assignment in slot.live.into_iter().chain(slot.lost) {
                 pass.end(assignment, desired);

@@ -78,7 +78,7 @@ pub(super) fn candidate<'a>(
 pub(crate) fn is_enabled(state: &State, service: &Service) -> bool {
     let of_swarm = || {
         let is_enabled = label_bool(&state.cluster()?.spec.labels, REBALANCE_LABEL)?;
-        Some(is_enabled && !volumes::may_keep_files(service))
+        Some(is_enabled && !volumes::prefers_its_node(service))
     };
     label_bool(&service.spec.labels, REBALANCE_LABEL).or_else(of_swarm) == Some(true)
 }

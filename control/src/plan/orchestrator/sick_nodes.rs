@@ -81,7 +81,8 @@ fn can_move(
     if namespace_owners(labels).next().is_some() || volumes::has_replicated(input.state, service) {
         return false;
     }
-    let is_sticky = input.is_sticky(task) || is_compose(labels) && volumes::may_keep_files(service);
+    let is_sticky =
+        input.is_sticky(task) || is_compose(labels) && volumes::prefers_its_node(service);
     if is_sticky || volumes::has_local(&service.spec.task_template) {
         let slot = Vec::from_iter(input.state.assignments_in(&service.id, task.slot));
         let is_tied = ties(pass, service, task, &slot)

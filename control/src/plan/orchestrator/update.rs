@@ -100,8 +100,8 @@ pub(super) struct UpdatePolicy {
     failure_ratio_max: i32,
     action: FailureAction,
     pub(super) is_start_first: bool,
-    /// The tasks run once and are expected to exit.
-    runs_once: bool,
+    /// The tasks run once or periodically, and are expected to exit.
+    may_exit: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -145,7 +145,8 @@ impl UpdatePolicy {
                 && !networks.any(|network| network.driver_opts.contains_key(ADDRESS_OPTION)),
             // Excludes `on-failure`: most servers use it, and one that exits with 0 would not even
             // be restarted. In a Compose file, set-up steps have it too.
-            runs_once: condition == Some(RestartCondition::None)
+            may_exit: service.spec.task_template.is_periodic()
+                || condition == Some(RestartCondition::None)
                 || condition == Some(RestartCondition::OnFailure)
                     && is_compose(&service.spec.labels),
         }
@@ -247,8 +248,9 @@ impl Progress {
                 _ => 0,
             };
             // For a long-running task, any exit is a failure, even with code 0.
-            let is_early = !policy.runs_once && attempt.status.state == TaskState::Complete;
-            (attempt.has_failed() || is_early)
+            let is_early = !policy.may_exit && attempt.status.state == TaskState::Complete;
+            let is_overdue = attempt.status.error() == Some(TaskError::NeverHealthy);
+            (attempt.has_failed() || is_early || is_overdue)
                 && Millis(runtime) <= Millis(0).plus_nanos(policy.monitor_nanos)
         });
         if let Some(failed) = failed {

@@ -98,23 +98,6 @@ pub(super) fn nodes_of<'a>(
         .chain(pass.placed.get(&service.id))
 }
 
-/// Returns the other services of a Compose file that keep data, if this one does. They should start
-/// on one node, because a later release may mount the data of several in one service.
-pub(super) fn siblings<'a>(state: &'a State, service: &Service) -> Vec<&'a Service> {
-    let keeps_data = |it: &Service| {
-        is_compose(&it.spec.labels) && volumes::is_single(it) && volumes::is_sticky(state, it)
-    };
-    let stack = service
-        .spec
-        .labels
-        .get(STACK_LABEL)
-        .filter(|_| keeps_data(service));
-    let is_sibling = |it: &&Service| {
-        it.id != service.id && it.spec.labels.get(STACK_LABEL) == stack && keeps_data(it)
-    };
-    stack.map_or_else(Vec::new, |_| state.services().filter(is_sibling).collect())
-}
-
 /// What two services can have in common only on one node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Shared<'a> {
@@ -267,6 +250,8 @@ pub(super) fn wait_reason(
     let used = volumes::of_task(state, task);
     for volume in used
         .iter()
+        // No command moves a volume whose name the user does not choose.
+        .filter(|volume| !volume.is_kept)
         .filter(|_| input.is_sticky(task) && volumes::is_single(group.service))
         .filter(|_| label_bool(&group.service.spec.labels, STICKY_LABEL) != Some(false))
     {

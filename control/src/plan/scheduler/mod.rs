@@ -5,6 +5,7 @@ pub(super) mod filter;
 mod group;
 pub(super) mod namespaces;
 pub(super) mod node_usage;
+pub(super) mod project;
 pub(super) mod rank;
 pub(super) mod sticky;
 
@@ -53,18 +54,16 @@ fn schedule_group<'a>(pass: &mut PlanPass<'a>, service: &'a Service, tasks: Vec<
     let reason = depends_on::wait_reason(input, service)
         .or_else(|| depends_on::update_wait_reason(input, service, &tasks[0].task))
         .or_else(|| {
-            let others = [
-                data::sharers(pass, service),
-                data::siblings(input.state, service),
-            ]
-            .concat();
-            let mut all = others.into_iter().chain([service]);
-            all.find_map(|it| host_paths::unanswered(pass, it))
+            let mut all = data::sharers(pass, service);
+            all.extend(project::awaited_lookups(pass, service));
+            all.push(service);
+            all.into_iter()
+                .find_map(|other| host_paths::unanswered(pass, other))
         });
     if let Some(reason) = reason {
         return tasks
             .into_iter()
-            .for_each(|it| leave_pending(pass, it, reason.clone()));
+            .for_each(|task| leave_pending(pass, task, reason.clone()));
     }
     pass.ensure_loads();
     let Some(mut loads) = pass.loads.take() else {
@@ -106,11 +105,16 @@ fn home(
     group: &Group<'_>,
     task: &Assignment,
 ) -> Result<Option<usize>, String> {
-    let primary = replication::tasks::home(pass.input, task)?.and_then(|it| loads.node_index(&it));
+    let primary =
+        replication::tasks::home(pass.input, task)?.and_then(|node| loads.node_index(&node));
     let owner = namespaces::home(pass, loads, group, task)?;
-    Ok(owner
+    let own = owner
         .or(primary)
-        .or_else(|| data::home(pass, loads, group, task)))
+        .or_else(|| data::home(pass, loads, group, task));
+    match own {
+        Some(index) => Ok(Some(index)),
+        None => project::home(pass, loads, group, task),
+    }
 }
 
 fn leave_pending(pass: &mut PlanPass<'_>, waiting: Unscheduled, reason: String) {
@@ -169,16 +173,7 @@ fn candidates(
             host_paths::affinity(pass, service, node(index))
         });
     }
-    for other in data::siblings(state, group.service) {
-        keep_best(&mut fitting, |index| {
-            let is_there = data::nodes_of(pass, other).any(|id| *id == node(index).id);
-            (
-                is_there,
-                has_paths(other, index),
-                host_paths::affinity(pass, other, node(index)),
-            )
-        });
-    }
+    project::keep_roomiest(pass, loads, group.service, &mut fitting);
     (fitting, obstacles.into_iter().min())
 }
 
@@ -195,7 +190,11 @@ fn schedule_on_nodes(
     tasks: Vec<Unscheduled>,
 ) {
     let input = pass.input;
-    let leaving = group.leaving(pass, loads, &tasks.iter().map(|it| it.task.slot).collect());
+    let leaving = group.leaving(
+        pass,
+        loads,
+        &tasks.iter().map(|waiting| waiting.task.slot).collect(),
+    );
     let mut ranking = Ranking::new(
         loads,
         &group.requirement,
@@ -248,7 +247,7 @@ fn schedule_on_nodes(
         .into_values()
         .for_each(|failure| *counts.entry(failure).or_default() += 1);
     let mut reason = explain(&counts, &group.requirement);
-    reason.extend(obstacle.map(|it| format!(": {}", it.into_reason())));
+    reason.extend(obstacle.map(|obstacle| format!(": {}", obstacle.into_reason())));
     for waiting in unplaced {
         leave_pending(pass, waiting, reason.clone());
     }
@@ -264,7 +263,7 @@ fn stays(
     best: usize,
 ) -> bool {
     let [previous, best] = [previous, best].map(|index| ranking.merit(index, &loads.nodes[index]));
-    previous <= best || previous.0 == best.0 && volumes::may_keep_files(group.service)
+    previous <= best || previous.0 == best.0 && volumes::prefers_its_node(group.service)
 }
 
 /// Makes a start-first task wait for its predecessor to stop, if only then it fits on the node at
@@ -323,8 +322,7 @@ fn assign(
         if host_paths::missing_on(pass, group.service, group.revision, node).is_ok() {
             // It will run there once its directories and volumes exist, so the next tasks must reckon with it.
             loads.bind(index, &mut waiting.task.clone());
-            pass.placed
-                .insert(group.service.id.clone(), node.id.clone());
+            note_placement(pass, group.service, node);
         }
         leave_pending(pass, waiting, reason);
         return false;
@@ -353,14 +351,18 @@ fn assign(
         it.bind(index, &mut task)
     });
     if volumes::is_single(group.service) {
-        pass.placed
-            .insert(task.service.clone(), loads.nodes[index].node.id.clone());
+        note_placement(pass, group.service, node);
     }
     match created {
         Some(index) => pass.created[index] = task,
         None => pass.plan.changes.extend(bind_change(task)),
     }
     true
+}
+
+fn note_placement(pass: &mut PlanPass<'_>, service: &Service, node: &Node) {
+    pass.placed.insert(service.id.clone(), node.id.clone());
+    project::note_placement(pass, service, &node.id);
 }
 
 /// Returns the change that binds a stored assignment to its node.

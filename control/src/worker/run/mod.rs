@@ -7,6 +7,7 @@
 //! ```
 //! Invariant: an attempt's state only advances, and only the latest attempt is alive.
 
+mod health;
 mod stop;
 mod wait;
 
@@ -31,6 +32,9 @@ const STARTED_MESSAGE: &str = "started";
 
 /// Error text for a fenced task that its own node stopped.
 const ISOLATED_ERROR: &str = "the leader is out of reach, and the service is fenced";
+
+/// The time between two tries to get an image that is out of reach, in ms.
+const IMAGE_RETRY_MS: u64 = 5_000;
 
 /// The current time: monotonic for decisions, and wall time for display.
 #[derive(Clone, Copy, Debug, Default)]
@@ -58,6 +62,14 @@ pub(super) struct Run {
     pub(super) confirmation: Confirmation,
     /// Why the node itself stops the latest attempt.
     stop_reason: Option<&'static str>,
+    /// Why the node replaces the latest attempt, which has done nothing wrong.
+    restart_reason: Option<String>,
+    /// When to prepare the latest attempt again.
+    prepare_at: Option<Millis>,
+    /// When the latest attempt, which is unhealthy, has had its time to pass a first health check.
+    overdue_at: Option<Millis>,
+    /// Names the project's files that the latest attempt's volumes did not get.
+    held_back: String,
     is_stopping: bool,
     stop_state: StopState,
     /// When to send the stop, once the task is no longer a backend.
@@ -223,18 +235,21 @@ impl Run {
         if self.start_timer.is_expired(at.now) {
             self.fail_slow_start(at);
         }
+        self.note_overdue_health(at.now);
+        let prepares_again = self.prepare_at.take_if(|due| *due <= at.now).is_some();
         let Some(last) = self.observed.latest() else {
             return;
         };
         let task = last.task.clone();
         match last.status.state {
             TaskState::Accepted => {
-                steps.push(Step::Prepare(Box::new(TaskRun::new(
-                    &self.assigned,
-                    node,
-                    &task,
-                ))));
+                let run = TaskRun::new(&self.assigned, node, &task);
+                steps.push(Step::Prepare(Box::new(run)));
                 self.advance_state(at, TaskState::Preparing, "preparing");
+            }
+            TaskState::Preparing if prepares_again => {
+                let run = TaskRun::new(&self.assigned, node, &task);
+                steps.push(Step::Prepare(Box::new(run)));
             }
             TaskState::Ready if self.may_start() && self.start_at <= at.now => {
                 if !self.confirmation.admit(at.now) {
@@ -245,9 +260,7 @@ impl Run {
                 steps.push(Step::Start { task });
                 self.advance_state(at, TaskState::Starting, "starting");
             }
-            TaskState::Starting | TaskState::Running
-                if (self.stop_reason.is_some() || self.is_isolated) && !self.is_stopping =>
-            {
+            TaskState::Starting | TaskState::Running if self.must_stop() && !self.is_stopping => {
                 if self.is_isolated {
                     self.stop_reason = Some(ISOLATED_ERROR);
                 } else if self.may_be_in_files && !self.is_drained(at.now) {
@@ -256,6 +269,17 @@ impl Run {
                 steps.push(self.stop(at.now, task));
             }
             _ => {}
+        }
+    }
+
+    fn must_stop(&self) -> bool {
+        self.stop_reason.is_some() || self.restart_reason.is_some() || self.is_isolated
+    }
+
+    /// Replaces the latest attempt, whatever the restart policy says, and counts no failure.
+    pub(super) fn restart(&mut self, reason: String) {
+        if self.assigned.is_live() && self.observed.is_active() {
+            self.restart_reason = Some(reason);
         }
     }
 
@@ -322,10 +346,34 @@ impl Run {
         if !(status.error.is_empty() && wait::is_shown(&last.status)) {
             last.status.err = status.error;
         }
+        if last.status.err.is_empty() && last.status.state == TaskState::Running {
+            last.status.err.clone_from(&self.held_back);
+        }
         if last.status.state == TaskState::Running {
             message.clone_into(&mut last.status.message);
         }
         self.is_changed |= last.status != before;
+    }
+
+    /// Notes the files that the latest attempt's volumes did not get. Its status names them while
+    /// it runs.
+    pub(super) fn set_held_back(&mut self, files: &str) {
+        self.held_back = format!(
+            "{HELD_BACK_PREFIX}{files}, because the application has written there: to take the \
+             release's, delete the application's and run `skep service update --force {}`",
+            self.assigned.service_name
+        );
+        self.show_held_back();
+    }
+
+    fn show_held_back(&mut self) {
+        if let Some(Attempt { status, .. }) = self.observed.attempts.last_mut()
+            && status.state == TaskState::Running
+            && status.err.is_empty()
+        {
+            status.err.clone_from(&self.held_back);
+            self.is_changed = true;
+        }
     }
 
     fn running_message(&self) -> &'static str {
@@ -380,6 +428,13 @@ impl Run {
                 self.advance_state(at, TaskState::Ready, "prepared");
             }
             Observation::Preparing { message, .. } => self.set_wait_reason(message),
+            // The image is not at fault, so the attempt goes on, and uses up no restart.
+            Observation::Rejected { message, .. }
+                if TaskError::of(&message) == Some(TaskError::ImageOutOfReach) =>
+            {
+                self.set_wait_reason(message);
+                self.prepare_at = Some(at.now.plus(IMAGE_RETRY_MS));
+            }
             Observation::Rejected { message, .. } => {
                 self.end_attempt(at, TaskState::Rejected, "preparing", message);
             }
@@ -421,30 +476,6 @@ impl Run {
         }
     }
 
-    fn on_health(&mut self, at: Moment, health: Health) {
-        let Some(last) = self.observed.attempts.last_mut() else {
-            return;
-        };
-        // An unhealthy task is about to be stopped, and must not become a backend again.
-        if last.health == Health::Unhealthy && self.stop_reason.is_some() {
-            return;
-        }
-        last.health = health;
-        self.is_changed = true;
-        match health {
-            Health::None | Health::Healthy => {
-                let is_new = last.running_since.is_none();
-                last.running_since.get_or_insert(at.now);
-                self.unstarted = 0;
-                if is_new {
-                    self.advance_state(at, TaskState::Running, self.running_message());
-                }
-            }
-            Health::Starting => {}
-            Health::Unhealthy => self.stop_reason = Some("dockerexec: unhealthy container"),
-        }
-    }
-
     fn on_exited(&mut self, at: Moment, code: i64, oom: bool, message: &str) {
         if let Some(last) = self.observed.attempts.last_mut()
             && let Some(container) = &mut last.status.container
@@ -455,10 +486,15 @@ impl Run {
         if !self.assigned.is_live() {
             return self.end_attempt(at, TaskState::Shutdown, "shutdown", String::new());
         }
-        if self.stop_reason == Some(ISOLATED_ERROR) {
-            // The task did not cause this. It restarts when the leader responds.
+        let excuse = match self.stop_reason {
+            Some(ISOLATED_ERROR) => Some(ISOLATED_ERROR),
+            Some(_) => None,
+            None => self.restart_reason.as_deref(),
+        };
+        if let Some(excuse) = excuse {
+            // The task did not cause this. An isolated one restarts when the leader responds.
             let counted = self.restarts.clone();
-            let err = format!("task: {ISOLATED_ERROR}");
+            let err = format!("task: {excuse}");
             self.end_attempt(at, TaskState::Shutdown, "shutdown", err);
             self.restarts = counted;
             self.observed.is_exhausted = false;
@@ -514,6 +550,10 @@ impl Run {
         self.attempts += 1;
         self.next_at = None;
         self.stop_reason = None;
+        self.restart_reason = None;
+        self.prepare_at = None;
+        self.overdue_at = None;
+        self.held_back.clear();
         self.stop_at = None;
         self.wants_replacement = false;
         self.is_stopping = false;
@@ -635,10 +675,12 @@ impl Run {
             return self.next_at;
         }
         let waits = last.status.state == TaskState::Ready && self.may_start();
-        waits
+        let next_step = waits
             .then_some(self.start_at)
             .or(self.stop_at)
-            .or(self.start_timer.deadline())
+            .or(self.start_timer.deadline());
+        let timers = [next_step, self.prepare_at, self.overdue_at];
+        timers.into_iter().flatten().min()
     }
 
     /// Returns true if the run is retired and all its attempts have been removed.
@@ -664,7 +706,8 @@ impl Run {
 
     /// Returns true if the attempt has not been removed yet.
     pub(super) fn has_attempt(&self, attempt: u32) -> bool {
-        self.observed.attempts.iter().any(|it| it.number == attempt)
+        let mut kept = self.observed.attempts.iter();
+        kept.any(|kept| kept.number == attempt)
     }
     pub(super) fn slot(&self) -> (ServiceId, u64) {
         (self.assigned.service.clone(), self.assigned.slot)

@@ -1,0 +1,230 @@
+//! What counts for and against a revision: late crashes, missing images, health, and its number.
+
+use super::stacks::release;
+use super::*;
+use crate::model::stack::RevisionStatus::{Deployed, Deploying, Failed};
+use crate::model::stack::{ReleaseNumber, StackDeploy, StackRequest};
+
+/// Runs one node's containers. An image's name says what its container does.
+#[derive(Default)]
+struct Containers {
+    /// When each running container exits with 1.
+    crashes: BTreeMap<TaskId, Millis>,
+    images: BTreeMap<TaskId, String>,
+    stops: usize,
+    /// The image `distant` can be fetched.
+    has_link: bool,
+}
+
+impl Containers {
+    fn run(&mut self, node: &mut TestNode, seconds: u64) {
+        for _ in 0..seconds * 4 {
+            for step in std::mem::take(&mut node.steps) {
+                self.take(node, step);
+            }
+            node.now = node.now.plus(250);
+            let now = node.now;
+            let due = Vec::from_iter(self.crashes.extract_if(.., |_, time| *time <= now));
+            for (task, _) in due {
+                node.exit_task(&task, 1);
+            }
+            if node.wake_at.is_some_and(|time| time <= now) {
+                node.input(Input::Wake);
+            }
+        }
+    }
+
+    fn take(&mut self, node: &mut TestNode, step: Step) {
+        match step {
+            Step::Prepare(run) => {
+                let image = run.spec.container_spec.image.clone();
+                node.observe(match image == "distant" && !self.has_link {
+                    true => Observation::Rejected {
+                        task: run.task.clone(),
+                        message: format!("{IMAGE_OUT_OF_REACH}: no route"),
+                    },
+                    false => prepared(&run.task),
+                });
+                self.images.insert(run.task, image);
+            }
+            Step::Start { task } => {
+                let image = &self.images[&task];
+                let mut observation = started(&task);
+                if let Observation::Started { health, .. } = &mut observation
+                    && image == "checked"
+                {
+                    *health = Health::Starting;
+                }
+                if let Some(seconds) = image.strip_prefix("crash-after-") {
+                    let time = node.now.plus(seconds.parse::<u64>().unwrap() * 1_000);
+                    self.crashes.insert(task, time);
+                }
+                node.observe(observation);
+            }
+            Step::Stop { task, .. } => {
+                self.stops += 1;
+                self.crashes.remove(&task);
+                node.exit_task(&task, 0);
+            }
+            Step::Remove { task } => node.observe(Observation::Removed { task }),
+            _ => {}
+        }
+    }
+}
+
+fn guarded(image: &str) -> StackDeploy {
+    let mut deploy = release(image);
+    deploy.options.rollback_on_failure = true;
+    deploy
+}
+
+fn image_of(node: &TestNode) -> String {
+    node.service("shop_web")
+        .spec
+        .task_template
+        .container_spec
+        .image
+}
+
+/// Returns a node whose stack has run `good` for long.
+fn proven() -> (TestNode, Containers) {
+    let mut node = TestNode::with_swarm();
+    let mut containers = Containers::default();
+    node.deploy_stack(guarded("good"));
+    containers.run(&mut node, 700);
+    (node, containers)
+}
+
+fn report_health(node: &mut TestNode, health: Health) {
+    node.observe(Observation::Health {
+        task: node.newest_task(),
+        health,
+        output: String::new(),
+    });
+}
+
+#[test]
+fn a_crash_loop_that_begins_in_the_first_ten_minutes_is_rolled_back() {
+    for (seconds, expected) in [
+        (1, "good"),
+        (20, "good"),
+        (120, "good"),
+        (500, "good"),
+        (700, "crash-after-700"),
+    ] {
+        let (mut node, mut containers) = proven();
+        node.deploy_stack(guarded(&format!("crash-after-{seconds}")));
+        containers.run(&mut node, 2_400);
+        assert_eq!(image_of(&node), expected, "{seconds}");
+    }
+}
+
+#[test]
+fn a_revision_that_crashed_late_is_never_the_target_of_a_rollback() {
+    let (mut node, mut containers) = proven();
+    node.deploy_stack(release("crash-after-20"));
+    containers.run(&mut node, 15);
+    assert_eq!(node.revisions(), [Deployed, Deployed]);
+    containers.run(&mut node, 200);
+    assert_eq!(node.revisions(), [Deployed, Failed]);
+    node.deploy_stack(guarded("crash-after-0"));
+    containers.run(&mut node, 200);
+    assert_eq!(image_of(&node), "good");
+}
+
+#[test]
+fn an_image_out_of_reach_fails_nothing_however_long_it_takes() {
+    let (mut node, mut containers) = proven();
+    node.deploy_stack(guarded("distant"));
+    containers.run(&mut node, 4_000);
+    assert_eq!(node.revisions(), [Deployed, Deploying]);
+    assert_eq!(containers.stops, 0);
+    containers.has_link = true;
+    containers.run(&mut node, 30);
+    assert_eq!(node.revisions(), [Deployed, Deployed]);
+}
+
+#[test]
+fn only_a_project_keeps_a_task_that_has_never_been_healthy() {
+    for (is_compose, was_healthy, stops) in [(true, false, 0), (true, true, 1), (false, false, 1)] {
+        let mut node = TestNode::with_swarm();
+        let mut containers = Containers::default();
+        let mut deploy = release("checked");
+        deploy.services[0]
+            .labels
+            .insert(COMPOSE_LABEL.into(), is_compose.to_string());
+        node.deploy_stack(deploy);
+        containers.run(&mut node, 5);
+        if was_healthy {
+            report_health(&mut node, Health::Healthy);
+        }
+        report_health(&mut node, Health::Unhealthy);
+        containers.run(&mut node, 200);
+        assert_eq!(containers.stops, stops, "{is_compose} {was_healthy}");
+        if stops == 0 {
+            assert_eq!(node.revisions(), [Failed]);
+            report_health(&mut node, Health::Healthy);
+            containers.run(&mut node, 100);
+            assert_eq!(node.revisions(), [Deployed]);
+        }
+    }
+}
+
+#[test]
+fn a_rollback_after_a_change_by_hand_returns_to_the_current_revision() {
+    let (mut node, mut containers) = proven();
+    node.deploy_stack(release("better"));
+    containers.run(&mut node, 30);
+    node.update("shop_web", |spec| {
+        spec.task_template.container_spec.image = "oops".into()
+    })
+    .unwrap();
+    containers.run(&mut node, 30);
+    assert!(crate::stack::is_changed_by_hand(&node.engine.state, "shop"));
+    let stack = "shop".into();
+    node.change_stack(StackRequest::Rollback {
+        stack,
+        revision: None,
+    })
+    .unwrap();
+    assert_eq!(image_of(&node), "better");
+}
+
+#[test]
+fn only_an_admin_deploys_a_lower_release() {
+    let mut node = TestNode::with_swarm();
+    for (file, is_unattended, is_taken) in [
+        ("shop.skep", true, true),
+        ("shop.10.skep", true, true),
+        ("shop.9.skep", true, false),
+        ("shop.skep", true, false),
+        ("shop.10.skep", true, true),
+        ("shop.10.1.skep", true, true),
+        ("shop.3.skep", false, true),
+        ("shop.4.skep", true, true),
+    ] {
+        let mut deploy = release(file);
+        deploy.options.release = ReleaseNumber::of_file(file);
+        deploy.options.is_unattended = is_unattended;
+        let outcome = node.change_stack(StackRequest::Deploy(deploy));
+        assert_eq!(outcome.is_ok(), is_taken, "{file}: {outcome:?}");
+    }
+}
+
+#[test]
+fn scaling_down_ends_the_task_that_serves_least() {
+    let mut node = TestNode::with_swarm();
+    let mut containers = Containers::default();
+    node.create("web", |spec| {
+        spec.set_replicas(3);
+        spec.task_template
+            .placement
+            .get_or_insert_default()
+            .max_replicas = 2;
+    });
+    containers.run(&mut node, 10);
+    node.update("web", |spec| spec.set_replicas(2)).unwrap();
+    containers.run(&mut node, 10);
+    assert_eq!(containers.stops, 0);
+    assert_eq!(node.states(), [TaskState::Running; 2]);
+}

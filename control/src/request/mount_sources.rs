@@ -1,0 +1,370 @@
+//! Guards the data of a service whose mounts get other sources. Every update of a service passes
+//! here, whichever client sends it.
+//!
+//! Invariant: a mount that has held data gets another source only with a warning. In a stack, where
+//! an edit of a file is enough, a source that would start empty is refused.
+
+use super::Context;
+use crate::error::ApiError;
+use crate::model::stack::StackHistory;
+use crate::model::{
+    Assignment, LEAVE_DATA_LABEL, Mount, STACK_LABEL, Service, ServiceSpec, is_compose,
+    kept_volume_name,
+};
+use crate::volumes::{self, VolumeRecord};
+
+/// Returns the warnings of an update of `current` to `new`.
+pub(super) fn check(
+    context: &Context<'_>,
+    current: &Service,
+    new: &ServiceSpec,
+) -> Result<Vec<String>, ApiError> {
+    if mounts(&current.spec) == mounts(new) {
+        return Ok(Vec::new());
+    }
+    let state = context.state;
+    let exists = |volume: &str| {
+        (context.has_volume)(volume)
+            || state.record_version::<VolumeRecord>(volume) > 0
+            || state.replicated_volume(volume).is_some()
+    };
+    let earlier = earlier_specs(context, current);
+    let facts = Facts {
+        exists: &exists,
+        was_written: &|mount| was_written(context, current, mount),
+        was_mounted: &|mount| {
+            let mut all = earlier.iter().flat_map(mounts);
+            all.any(|old| has_same_target(old, mount) && source_of(old) == source_of(mount))
+        },
+    };
+    let mut warnings = compare(&current.spec, new, &facts).map_err(ApiError::invalid)?;
+    warnings.extend(older_kept_volumes(context, current, new));
+    Ok(warnings)
+}
+
+/// What the swarm knows about a service's data.
+pub(crate) struct Facts<'a> {
+    /// Whether a node has the volume of this name.
+    pub(crate) exists: &'a dyn Fn(&str) -> bool,
+    /// Whether a task may have started with this mount of the current spec.
+    pub(crate) was_written: &'a dyn Fn(&Mount) -> bool,
+    /// Whether a spec that the service can be rolled back to has this mount.
+    pub(crate) was_mounted: &'a dyn Fn(&Mount) -> bool,
+}
+
+/// Returns a warning for each mount of `old` whose data `new` leaves behind, or the refusal.
+pub(crate) fn compare(
+    old: &ServiceSpec,
+    new: &ServiceSpec,
+    facts: &Facts<'_>,
+) -> Result<Vec<String>, String> {
+    let name = &new.name;
+    let mut warnings = Vec::new();
+    for before in data_mounts(old, new, facts) {
+        let target = &before.target;
+        let after = mount_at(new, target);
+        let is_still_mounted = mounts(new)
+            .iter()
+            .any(|mount| source_of(mount) == source_of(&before));
+        // Without a mount, a Compose project's task keeps the volume that its image declares.
+        let is_kept = |mount: &Mount| mount.kind == "volume" && mount.source.is_empty();
+        let stays = match after {
+            Some(after) if is_kept(after) => is_kept_volume(new, &before),
+            Some(after) => source_of(after) == source_of(&before),
+            None => is_still_mounted,
+        };
+        if stays {
+            continue;
+        }
+        let data = describe(&before);
+        let Some(after) = after else {
+            warnings.push(format!(
+                "WARNING: service {name} no longer mounts its data in {data} at {target}"
+            ));
+            continue;
+        };
+        let next = describe(after);
+        if is_still_mounted || is_deliberate(&before, after, new, facts) {
+            warnings.push(format!(
+                "WARNING: service {name} gets {next} at {target}, and leaves its data in {data}"
+            ));
+            continue;
+        }
+        return Err(format!(
+            "{target} has its data in {data}, and would start on {next} instead: {}; to leave it \
+             behind, give the service the label {LEAVE_DATA_LABEL}={target}",
+            advice(&before, after)
+        ));
+    }
+    Ok(warnings)
+}
+
+/// Returns the mounts of `old` that hold data, with a name for each volume that has none.
+fn data_mounts(old: &ServiceSpec, new: &ServiceSpec, facts: &Facts<'_>) -> Vec<Mount> {
+    let holds_data = |mount: &&Mount| {
+        let is_packed = mount.project().is_some_and(|project| project.is_immutable);
+        let is_volume = mount.kind == "volume" && !mount.source.is_empty() && !is_packed;
+        (volumes::binds_data(mount) || is_volume && !mount.read_only) && (facts.was_written)(mount)
+    };
+    let mut found = Vec::from_iter(mounts(old).iter().filter(holds_data).cloned());
+    for mount in mounts(new).iter().filter(|_| is_compose(&old.labels)) {
+        let is_unnamed = mount_at(old, &mount.target).is_none_or(|old| old.source.is_empty());
+        let source = kept_volume_name(&old.name, 1, &mount.target);
+        if is_unnamed && (facts.exists)(&source) {
+            found.push(Mount {
+                kind: "volume".to_owned(),
+                source,
+                target: mount.target.clone(),
+                ..Mount::default()
+            });
+        }
+    }
+    found
+}
+
+fn is_kept_volume(spec: &ServiceSpec, mount: &Mount) -> bool {
+    mount.source == kept_volume_name(&spec.name, 1, &mount.target)
+}
+
+/// Returns whether there is a sign that the user knows what the new source holds.
+fn is_deliberate(before: &Mount, after: &Mount, spec: &ServiceSpec, facts: &Facts<'_>) -> bool {
+    let left = spec.labels.get(LEAVE_DATA_LABEL).map_or("", String::as_str);
+    let is_named = |target: &str| trimmed(target.trim()) == trimmed(&after.target);
+    // The leader cannot see what a node's directory holds, and users move directories by hand.
+    let changes_directory = is_bind(before) && is_bind(after);
+    // Nothing can be written to it, so the data cannot part in two.
+    let is_read_only = after.read_only;
+    // Within one project volume, only the subdirectory differs.
+    let is_filled = after.kind == "volume" && (facts.exists)(&after.source);
+    !spec.labels.contains_key(STACK_LABEL)
+        || left.split(',').any(is_named)
+        || changes_directory
+        || is_read_only
+        || is_filled
+        || (facts.was_mounted)(after)
+}
+
+/// Returns how to take the data along.
+fn advice(before: &Mount, after: &Mount) -> String {
+    let volume = &after.source;
+    let is_project = |mount: &Mount| mount.project().is_some();
+    let has_volume = after.kind == "volume" && !volume.is_empty();
+    if is_bind(before) && is_project(after) {
+        format!(
+            "to keep the data, give --project-files=false to skep's \"stack deploy\" or \"bundle \
+             create\", or first copy it into the volume with \"skep volume import {volume}\""
+        )
+    } else if is_project(before) && is_bind(after) {
+        "to keep the data, give --project-files=true to skep's \"stack deploy\" or \"bundle create\"".to_owned()
+    } else if has_volume {
+        format!(
+            "to keep the data, undo that, or first copy it into the volume with \"skep volume import {volume}\""
+        )
+    } else {
+        "to keep the data, undo that".to_owned()
+    }
+}
+
+/// Where a mount's files are.
+#[derive(PartialEq, Eq)]
+struct Source<'a> {
+    is_bind: bool,
+    name: &'a str,
+    subdirectory: &'a str,
+}
+
+fn source_of(mount: &Mount) -> Source<'_> {
+    let subpath = mount.volume_options.as_ref();
+    let subpath = subpath.map_or("", |options| &options.subpath);
+    Source {
+        is_bind: is_bind(mount),
+        name: trimmed(&mount.source),
+        subdirectory: mount.project().map_or(subpath, |project| project.path),
+    }
+}
+
+fn describe(mount: &Mount) -> String {
+    let Source {
+        name, subdirectory, ..
+    } = source_of(mount);
+    match mount.project() {
+        Some(project) if project.is_immutable => format!("the packed files of ./{subdirectory}"),
+        Some(_) => format!("./{subdirectory} of volume {name}"),
+        None if is_bind(mount) => name.to_owned(),
+        None if mount.kind != "volume" => format!("a {}", mount.kind),
+        None if name.is_empty() => "an anonymous volume".to_owned(),
+        None if subdirectory.is_empty() => format!("volume {name}"),
+        None => format!("{subdirectory} of volume {name}"),
+    }
+}
+
+fn is_bind(mount: &Mount) -> bool {
+    matches!(mount.kind.as_str(), "bind" | "")
+}
+
+pub(crate) fn mounts(spec: &ServiceSpec) -> &[Mount] {
+    &spec.task_template.container_spec.mounts
+}
+
+fn mount_at<'a>(spec: &'a ServiceSpec, target: &str) -> Option<&'a Mount> {
+    let mut all = mounts(spec).iter();
+    all.find(|mount| trimmed(&mount.target) == trimmed(target))
+}
+
+fn has_same_target(one: &Mount, other: &Mount) -> bool {
+    trimmed(&one.target) == trimmed(&other.target)
+}
+
+fn trimmed(path: &str) -> &str {
+    path.trim_end_matches('/')
+}
+
+/// Returns false only if the swarm knows that no task has started with the mount.
+fn was_written(context: &Context<'_>, service: &Service, mount: &Mount) -> bool {
+    let has_mount = |task: &&Assignment| {
+        let revision = context.state.revision(&service.id, task.revision);
+        let mut all = revision
+            .iter()
+            .flat_map(|revision| &revision.task.container_spec.mounts);
+        all.any(|other| source_of(other) == source_of(mount))
+    };
+    let may_have_started = |task: &Assignment| {
+        let observed = context.observed.get(&task.id);
+        task.node.is_some() && observed.is_none_or(|observed| observed.has_started())
+    };
+    let is_recorded = context.state.record_version::<VolumeRecord>(&mount.source) > 0;
+    let tasks = context.state.assignments_of(&service.id);
+    let mut tasks = tasks.filter(has_mount).peekable();
+    // A service that is scaled to 0 has no task to tell.
+    is_recorded || tasks.peek().is_none() || tasks.any(may_have_started)
+}
+
+/// Returns the specs that a rollback can return to.
+fn earlier_specs(context: &Context<'_>, service: &Service) -> Vec<ServiceSpec> {
+    let state = context.state;
+    let mut specs = Vec::from_iter(service.previous_spec.clone());
+    if let Some(stack) = service.spec.labels.get(STACK_LABEL) {
+        let history: StackHistory = state.record(stack).unwrap_or_default();
+        for revision in &history.revisions {
+            let content = state.stack_content(stack, revision.number);
+            specs.extend(content.and_then(|content| content.service(&service.spec.name).cloned()));
+        }
+    }
+    specs
+}
+
+/// Warns if a new mount may hide a volume that an older version has named, whose name does not
+/// tell its target.
+fn older_kept_volumes(
+    context: &Context<'_>,
+    current: &Service,
+    new: &ServiceSpec,
+) -> Option<String> {
+    let name = &new.name;
+    let is_added = |mount: &&Mount| {
+        !mount.read_only
+            && mount_at(&current.spec, &mount.target)
+                .is_none_or(|old| old.source.is_empty() && !mount.source.is_empty())
+    };
+    let added = mounts(new).iter().find(is_added)?;
+    let usual_length = kept_volume_name(name, 1, "").len();
+    let older = volumes::kept_volumes(context.state, current, 1);
+    let older = Vec::from_iter(older.filter(|volume| volume.len() != usual_length));
+    (!older.is_empty()).then(|| {
+        format!(
+            "WARNING: if service {name} had a volume at {}, it leaves that data in one of {}",
+            added.target,
+            older.join(", ")
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::{COMPOSE_LABEL, Driver, Labels, PROJECT_DRIVER, VolumeOptions};
+
+    /// Returns a service with one mount at `/data`, of the form that `source` suggests.
+    fn service(source: &str) -> ServiceSpec {
+        let mut mount = Mount {
+            kind: "volume".into(),
+            source: source.into(),
+            target: "/data".into(),
+            ..Mount::default()
+        };
+        if source.starts_with('/') {
+            mount.kind = "bind".into();
+        } else if source == "tmpfs" {
+            mount.kind = "tmpfs".into();
+            mount.source.clear();
+        } else if let Some(path) = source.strip_prefix("./") {
+            mount.source = format!("shop_skep-project.{path}");
+            mount.volume_options = Some(VolumeOptions {
+                driver_config: Some(Driver {
+                    name: PROJECT_DRIVER.into(),
+                    options: Labels::from([("path".into(), path.into())]),
+                }),
+                ..VolumeOptions::default()
+            });
+        }
+        let mut spec = ServiceSpec {
+            name: "shop_db".into(),
+            labels: Labels::from([
+                (STACK_LABEL.into(), "shop".into()),
+                (COMPOSE_LABEL.into(), "true".into()),
+            ]),
+            ..ServiceSpec::default()
+        };
+        let mounts = &mut spec.task_template.container_spec.mounts;
+        mounts.extend((source != "image").then_some(mount));
+        spec
+    }
+
+    fn update(old: &ServiceSpec, new: &ServiceSpec) -> Result<Vec<String>, String> {
+        let kept = kept_volume_name("shop_db", 1, "/data");
+        let facts = Facts {
+            exists: &|volume| volume == "imported" || volume == kept,
+            was_written: &|_| true,
+            was_mounted: &|_| false,
+        };
+        compare(old, new, &facts)
+    }
+
+    #[test]
+    fn no_pair_of_forms_changes_in_silence() {
+        let with_data = ["/srv/a", "./a", "a", "", "image"];
+        let others = ["/srv/b", "./b", "b", "", "tmpfs", "imported", "image"];
+        for (old, new) in with_data
+            .iter()
+            .flat_map(|old| others.map(|new| (*old, new)))
+        {
+            let outcome = update(&service(old), &service(new));
+            let is_unnamed = |source| ["", "image"].contains(&source);
+            let expected = match (old, new) {
+                _ if is_unnamed(old) && is_unnamed(new) => Some(0),
+                ("/srv/a", "/srv/b") | (_, "imported" | "image") => Some(1),
+                _ => None,
+            };
+            let warnings = outcome.as_ref().ok().map(Vec::len);
+            assert_eq!(warnings, expected, "{old:?} to {new:?}: {outcome:?}");
+            assert_eq!(update(&service(old), &service(old)), Ok(Vec::new()));
+        }
+    }
+
+    #[test]
+    fn a_label_or_a_service_of_its_own_turns_the_refusal_into_a_warning() {
+        let mut labelled = service("b");
+        labelled
+            .labels
+            .insert(LEAVE_DATA_LABEL.into(), "/x, /data/".into());
+        let mut alone = service("b");
+        alone.labels.clear();
+        for new in [labelled, alone] {
+            let warnings = update(&service("a"), &new).unwrap();
+            assert!(
+                warnings[0].contains("leaves its data in volume a"),
+                "{warnings:?}"
+            );
+        }
+    }
+}
