@@ -2,6 +2,7 @@
 
 use crate::error::Result;
 use crate::limits::COPY_BUFFER_BYTES;
+use crate::oci::digest::Digest;
 use crate::pipeline::for_each_block;
 use fastcdc::v2020::FastCDC;
 use std::io::Read;
@@ -11,6 +12,21 @@ pub const CHUNK_BYTES_MAX: usize = 64 << 10;
 /// Minimum, average and maximum chunk size. A small file in a package spans one or two chunks, and
 /// each chunk costs about 20 bytes in the chunk list.
 pub(crate) const CHUNK_BYTES: [usize; 3] = [2 << 10, 8 << 10, CHUNK_BYTES_MAX];
+
+/// Length of a chunk's hash, which is a prefix of its digest. It is long enough that finding
+/// another chunk with the same hash is infeasible.
+pub(crate) const HASH_BYTES: usize = 16;
+
+pub(crate) type ChunkHash = [u8; HASH_BYTES];
+
+pub(crate) fn chunk_hash(bytes: &[u8]) -> ChunkHash {
+    let mut hash = ChunkHash::default();
+    let digest = Digest::of(bytes);
+    hash.iter_mut()
+        .zip(digest.bytes())
+        .for_each(|(to, from)| *to = *from);
+    hash
+}
 
 /// Receives a chunk's byte offset and its content.
 type ChunkVisitor<'a> = dyn FnMut(u64, &[u8]) -> Result<()> + Send + 'a;

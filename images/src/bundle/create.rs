@@ -6,8 +6,8 @@ use super::source::read_document;
 use super::variant::{Layer, Variant};
 use super::{
     BASE_ANNOTATION, BASE_COMPRESSED_ANNOTATION, BASE_LAYERS_ANNOTATION, BLOB_DIR, Bundle,
-    CONTENTS_ANNOTATION, DELTA_DIR, INDEX_FILE, Index, LAYOUT_FILE, SECRETS_TYPE, SIGNATURE_FILE,
-    STACK_TYPE, SecretKey, Source, UNCOMPRESSED_ANNOTATION,
+    CONTENTS_ANNOTATION, DELTA_DIR, INDEX_FILE, Index, LAYOUT_FILE, Recipient, SECRETS_TYPE,
+    SIGNATURE_FILE, STACK_TYPE, SecretKey, Source, UNCOMPRESSED_ANNOTATION,
 };
 use crate::compression::decompress;
 use crate::error::{Error, Result};
@@ -26,6 +26,9 @@ use std::{
     io::{self, Read, Seek, Write},
     path::Path,
 };
+
+/// Layers of fewer bytes are sent faster than a recipient's chunk lists are fetched.
+const DELTA_BYTES_MIN: u64 = 256 << 10;
 
 /// The inputs and options for creating a bundle.
 pub struct BundleOptions<'a> {
@@ -58,7 +61,19 @@ pub fn create(
     writer: &mut dyn Write,
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<()> {
-    let mut plan = BundlePlan::new(options);
+    create_for(None, options, writer, progress)
+}
+
+/// Like [`create`]. With a `recipient`, the bundle is for its platforms, and holds only what it
+/// lacks.
+#[doc(hidden)]
+pub fn create_for(
+    recipient: Option<&dyn Recipient>,
+    options: &BundleOptions<'_>,
+    writer: &mut dyn Write,
+    progress: &mut dyn FnMut(u64, u64),
+) -> Result<()> {
+    let mut plan = BundlePlan::new(options, recipient);
     for (media_type, content) in [
         (STACK_TYPE, Some(options.stack)),
         (SECRETS_TYPE, options.secrets),
@@ -77,19 +92,34 @@ pub fn create(
         plan.layers
             .retain(|layer| !in_base.contains(&layer.descriptor.digest));
     }
+    if let Some(recipient) = recipient {
+        // A node that has a layer's content does without its compressed form.
+        let forms = |layer: &Layer| [layer.descriptor.digest].into_iter().chain(layer.diff_id);
+        let missing = recipient.missing(&Vec::from_iter(plan.layers.iter().flat_map(forms)))?;
+        plan.used_contents = plan
+            .layers
+            .iter()
+            .filter_map(|layer| layer.diff_id)
+            .collect();
+        plan.layers
+            .retain(|layer| forms(layer).all(|blob| missing.contains(&blob)));
+    }
     plan.write(writer, progress)
 }
 
 /// The image that one source has under a given name.
-struct SourceImage {
+pub(super) struct SourceImage {
     target: Descriptor,
     /// The indexes between the target and its variants.
     indexes: Vec<Vec<u8>>,
-    variants: Vec<Variant>,
+    pub(super) variants: Vec<Variant>,
 }
 
 struct BundlePlan<'a> {
     options: &'a BundleOptions<'a>,
+    recipient: Option<&'a dyn Recipient>,
+    /// With a recipient, the diff IDs of all layers, including those that it has.
+    used_contents: BTreeSet<Digest>,
     index: Vec<Descriptor>,
     /// Ordered so that each document precedes those that it references.
     documents: Vec<(Digest, Vec<u8>)>,
@@ -101,9 +131,11 @@ struct BundlePlan<'a> {
 }
 
 impl<'a> BundlePlan<'a> {
-    fn new(options: &'a BundleOptions<'a>) -> Self {
+    fn new(options: &'a BundleOptions<'a>, recipient: Option<&'a dyn Recipient>) -> Self {
         Self {
             options,
+            recipient,
+            used_contents: BTreeSet::new(),
             index: Vec::new(),
             documents: Vec::new(),
             layers: Vec::new(),
@@ -135,7 +167,11 @@ impl<'a> BundlePlan<'a> {
                 sources.join(", ")
             )));
         }
-        let selected = select_variants(&images, self.options.platforms)?;
+        let platforms = match self.recipient {
+            Some(recipient) => available(&images, recipient.platforms(text)),
+            None => self.options.platforms.to_vec(),
+        };
+        let selected = select_variants(&images, &platforms)?;
         let is_plain = self.is_uncompressed || self.lacks_any_blob(&selected)?;
         let plain = match is_plain && name.digest.is_none() {
             true => self.uncompressed(&selected)?,
@@ -276,10 +312,12 @@ impl<'a> BundlePlan<'a> {
     /// result is keyed by diff ID.
     fn compute_deltas(&self) -> Result<BTreeMap<Digest, Delta>> {
         let mut deltas = BTreeMap::new();
-        let Some(base) = self.options.base.filter(|_| !self.layers.is_empty()) else {
-            return Ok(deltas);
+        let chunks = match (self.options.base, self.recipient) {
+            _ if self.layers.is_empty() => return Ok(deltas),
+            (Some(base), _) => index_base_chunks(base, self.options, &self.added)?,
+            (None, Some(recipient)) => self.index_older_layers(recipient)?,
+            (None, None) => return Ok(deltas),
         };
-        let chunks = index_base_chunks(base, self.options, &self.added)?;
         for layer in &self.layers {
             if let Some(content) = layer.diff_id.filter(|_| !chunks.is_empty()) {
                 let compare =
@@ -292,6 +330,23 @@ impl<'a> BundlePlan<'a> {
         Ok(deltas)
     }
 
+    /// Builds the chunk index of the recipient's layers that the new images no longer use.
+    fn index_older_layers(&self, recipient: &dyn Recipient) -> Result<ChunkIndex> {
+        let mut chunks = ChunkIndex::default();
+        let bytes: u64 = self.layers.iter().map(|layer| layer.descriptor.size).sum();
+        if bytes < DELTA_BYTES_MIN {
+            return Ok(chunks);
+        }
+        for older in recipient.older_layers() {
+            if !self.used_contents.contains(&older)
+                && let Some(list) = recipient.chunks(&older)?
+            {
+                chunks.add_list(older, &list);
+            }
+        }
+        Ok(chunks)
+    }
+
     fn write(self, writer: &mut dyn Write, progress: &mut dyn FnMut(u64, u64)) -> Result<()> {
         let deltas = self.compute_deltas()?;
         let mut annotations = BTreeMap::new();
@@ -300,10 +355,7 @@ impl<'a> BundlePlan<'a> {
             let mut compressed = base.diff_ids();
             compressed.retain(|layer, content| layer != content);
             let compressed: BTreeMap<_, _> = compressed.values().zip(compressed.keys()).collect();
-            let output_sizes = deltas.iter().map(|(content, it)| (content, it.size));
-            let output_sizes: BTreeMap<_, _> = output_sizes.collect();
             for (name, text) in [
-                (CONTENTS_ANNOTATION, serde_json::to_string(&output_sizes)),
                 (BASE_LAYERS_ANNOTATION, serde_json::to_string(&base.sizes())),
                 (
                     BASE_COMPRESSED_ANNOTATION,
@@ -313,6 +365,12 @@ impl<'a> BundlePlan<'a> {
                 let text = text.map_err(|e| Error::internal(e.to_string()))?;
                 annotations.insert(name.to_owned(), text);
             }
+        }
+        if self.options.base.is_some() || !deltas.is_empty() {
+            let sizes = deltas.iter().map(|(content, delta)| (content, delta.size));
+            let text = serde_json::to_string(&BTreeMap::from_iter(sizes));
+            let text = text.map_err(|e| Error::internal(e.to_string()))?;
+            annotations.insert(CONTENTS_ANNOTATION.to_owned(), text);
         }
         if self.is_uncompressed {
             annotations.insert(UNCOMPRESSED_ANNOTATION.to_owned(), "true".to_owned());
@@ -380,7 +438,7 @@ fn index_base_chunks(
 }
 
 /// Resolves `target` in one source, down to the layers of each available variant.
-fn resolve_image(
+pub(super) fn resolve_image(
     source: &dyn Source,
     source_index: usize,
     target: Descriptor,
@@ -459,6 +517,19 @@ impl<'a> Selection<'a> {
             Self::Subset(variants) => variants.clone(),
         }
     }
+}
+
+/// Returns those of `platforms` that have a variant, or all if none has. In a swarm of several
+/// platforms, an image runs on those that it has.
+fn available(images: &[SourceImage], mut platforms: Vec<Platform>) -> Vec<Platform> {
+    let has_variant = |platform: &Platform| {
+        let mut variants = images.iter().flat_map(|image| &image.variants);
+        variants.any(|variant| platform.rank(&variant.platform).is_some())
+    };
+    if platforms.iter().any(has_variant) {
+        platforms.retain(has_variant);
+    }
+    platforms
 }
 
 /// Selects the variants for `platforms`. If two have the same platform, the first wins.

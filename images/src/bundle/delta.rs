@@ -12,7 +12,7 @@
 //!
 //! Numbers are big-endian. The caller must verify the rebuilt layer against its digest.
 
-use crate::chunker::for_each_chunk;
+use crate::chunker::{ChunkHash, chunk_hash, for_each_chunk};
 #[cfg(target_os = "linux")]
 use crate::compression::Decoder;
 use crate::error::{Error, Result};
@@ -36,8 +36,8 @@ const OP_COPY: u8 = 1;
 #[derive(Default)]
 pub(super) struct ChunkIndex {
     layers: Vec<Digest>,
-    /// Maps a chunk's digest to its layer number and byte offset.
-    locations: HashMap<Digest, (u16, u64)>,
+    /// Maps a chunk's hash to its layer number and byte offset.
+    locations: HashMap<ChunkHash, (u16, u64)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,18 +68,36 @@ impl ChunkIndex {
 
     /// Indexes a layer's chunks. Layers beyond `LAYERS_MAX` are ignored.
     pub(super) fn add_layer(&mut self, digest: Digest, mut layer: impl Read) -> Result<()> {
-        let Some(number) = u16::try_from(self.layers.len())
-            .ok()
-            .filter(|_| self.layers.len() < LAYERS_MAX)
-        else {
+        let Some(number) = self.number_layer(digest) else {
             return Ok(());
         };
-        self.layers.push(digest);
         for_each_chunk(&mut layer, &mut |offset, chunk| {
             let location = (number, offset);
-            self.locations.entry(Digest::of(chunk)).or_insert(location);
+            self.locations.entry(chunk_hash(chunk)).or_insert(location);
             Ok(())
         })
+    }
+
+    /// Like `add_layer`, from a node's list of the layer's chunks: each one's hash and length.
+    pub(super) fn add_list(&mut self, digest: Digest, mut list: &[u8]) {
+        let Some(number) = self.number_layer(digest) else {
+            return;
+        };
+        let mut offset = 0;
+        while let Some((hash, rest)) = list.split_first_chunk()
+            && let Some((length, rest)) = rest.split_first_chunk()
+        {
+            self.locations.entry(*hash).or_insert((number, offset));
+            offset += u64::from(u32::from_be_bytes(*length));
+            list = rest;
+        }
+    }
+
+    fn number_layer(&mut self, digest: Digest) -> Option<u16> {
+        let number = u16::try_from(self.layers.len()).ok();
+        let number = number.filter(|_| self.layers.len() < LAYERS_MAX)?;
+        self.layers.push(digest);
+        Some(number)
     }
 
     /// Computes the delta of `layer` against the indexed layers, and verifies its content against
@@ -89,7 +107,7 @@ impl ChunkIndex {
         let mut steps: Vec<Step> = Vec::new();
         for_each_chunk(&mut bytes, &mut |_, chunk| {
             let length = u32::try_from(chunk.len()).unwrap_or(u32::MAX);
-            let next = match self.locations.get(&Digest::of(chunk)) {
+            let next = match self.locations.get(&chunk_hash(chunk)) {
                 None => Step::Literal { length },
                 Some((layer, offset)) => Step::Copy {
                     layer: *layer,

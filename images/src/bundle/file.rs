@@ -62,11 +62,7 @@ impl Bundle {
 
     fn read(mut file: File, keys: &[PublicKey]) -> Result<Self> {
         let head = compression::read_head(&mut file)?;
-        compression::reject_non_tar(&head)?;
-        if let Some(name) = compression::format_name(&head) {
-            let message = format!("this bundle was compressed with {name}: decompress it first");
-            return Err(Error::invalid(message));
-        }
+        super::head::check_start(&head)?;
         file.rewind()?;
         let file = Arc::new(file);
         let file_size = file.metadata()?.len();
@@ -150,19 +146,14 @@ impl Bundle {
 
     /// Returns the stack file.
     pub fn stack(&self) -> Result<&[u8]> {
-        self.blob_of_type(STACK_TYPE)?
+        self.parser
+            .document_of_type(STACK_TYPE)?
             .ok_or_else(|| Error::invalid("the bundle has no stack"))
     }
 
     /// Returns the passphrase-encrypted secrets, if any.
     pub fn secrets(&self) -> Result<Option<&[u8]>> {
-        self.blob_of_type(SECRETS_TYPE)
-    }
-
-    fn blob_of_type(&self, media_type: &str) -> Result<Option<&[u8]>> {
-        let desc = self.parser.index()?.find_by_type(media_type);
-        let bytes = desc.and_then(|desc| self.parser.documents.get(&desc.digest));
-        Ok(bytes.map(Vec::as_slice))
+        self.parser.document_of_type(SECRETS_TYPE)
     }
 
     /// Lists the bundle's images, with one entry per platform.

@@ -23,21 +23,29 @@
 pub mod create;
 mod delta;
 mod file;
+mod head;
 #[cfg(target_os = "linux")]
 mod import;
 mod project;
 mod reader;
+mod recipient;
 mod sign;
 mod source;
 mod variant;
 
 #[doc(hidden)]
 pub use crate::deprecated::bundle::*;
+#[doc(hidden)]
+pub use create::create_for;
 pub use create::{BundleOptions, create};
 pub use file::{Bundle, BundleImage};
+#[doc(hidden)]
+pub use head::BundleHead;
 #[cfg(target_os = "linux")]
 pub use import::{FetchLayer, Received, Step};
 pub use project::{PROJECT_CONTENT, ProjectImages};
+#[doc(hidden)]
+pub use recipient::{ImageVariant, Recipient, variants};
 pub(crate) use sign::Signature;
 pub use sign::{PublicKey, SecretKey};
 pub use source::{Archive, Source};

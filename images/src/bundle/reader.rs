@@ -132,6 +132,21 @@ impl BundleParser {
         text.ok_or_else(not_a_bundle_error)
     }
 
+    /// Returns the stack or its secrets.
+    pub(super) fn document_of_type(&self, media_type: &str) -> Result<Option<&[u8]>> {
+        let desc = self.index()?.find_by_type(media_type);
+        let bytes = desc.and_then(|desc| self.documents.get(&desc.digest));
+        Ok(bytes.map(Vec::as_slice))
+    }
+
+    /// Returns every layer that the bundle references.
+    pub(super) fn layers(&self) -> impl Iterator<Item = Digest> {
+        let referenced = self.referenced.iter();
+        referenced
+            .filter(|(_, (role, _))| *role == Role::Layer)
+            .map(|(digest, _)| *digest)
+    }
+
     /// Returns the descriptors of the layers that the bundle references but does not contain.
     pub(super) fn omitted_layers(&self) -> impl Iterator<Item = &Descriptor> {
         let referenced = self.referenced.values();

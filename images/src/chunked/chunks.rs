@@ -2,7 +2,8 @@
 //! after an insertion or deletion.
 
 use super::sample::Sample;
-use crate::chunker::{CHUNK_BYTES, CHUNK_BYTES_MAX, for_each_chunk};
+use crate::chunker::{CHUNK_BYTES, CHUNK_BYTES_MAX, HASH_BYTES, for_each_chunk};
+pub(super) use crate::chunker::{ChunkHash, chunk_hash};
 use crate::error::{Error, Result};
 use crate::limits::COPY_BUFFER_BYTES;
 use crate::oci::digest::{Digest, HashingReader};
@@ -14,9 +15,6 @@ use std::ops::Range;
 /// Size of a part, the range of a blob that one request covers. A chunk belongs to the part in
 /// which it starts.
 pub const PART_BYTES: u64 = 1 << 20;
-/// Length of a chunk's hash, which is a prefix of its digest. It is long enough that finding
-/// another chunk with the same hash is infeasible.
-const HASH_BYTES: usize = 16;
 /// Size of a chunk list entry: the hash and the length.
 const ENTRY_BYTES: usize = HASH_BYTES + 4;
 
@@ -45,17 +43,6 @@ pub fn listed_bytes(list: &[u8]) -> u64 {
 /// Maximum size of a chunk list, which stays in memory during the download. Enough for a blob of
 /// about 25 GB.
 const LIST_BYTES_MAX: u64 = 64 << 20;
-
-pub(super) type ChunkHash = [u8; HASH_BYTES];
-
-pub(super) fn chunk_hash(bytes: &[u8]) -> ChunkHash {
-    let mut hash = ChunkHash::default();
-    let digest = Digest::of(bytes);
-    hash.iter_mut()
-        .zip(digest.bytes())
-        .for_each(|(to, from)| *to = *from);
-    hash
-}
 
 /// Returns how many of `chunks`, from the first on, are found one after the other in `bytes`.
 pub(super) fn count_matching(chunks: impl Iterator<Item = Chunk>, mut bytes: &[u8]) -> usize {
