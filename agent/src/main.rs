@@ -2,12 +2,6 @@
 //! On macOS and Windows it is only the client.
 
 #[cfg(target_os = "linux")]
-mod daemon;
-#[cfg(target_os = "linux")]
-mod heap;
-#[cfg(target_os = "linux")]
-mod metrics;
-#[cfg(target_os = "linux")]
 mod role;
 
 fn main() -> std::process::ExitCode {

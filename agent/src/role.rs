@@ -3,7 +3,6 @@
 //! The role is chosen here, before any thread exists. The shim clones the container's init process,
 //! and the clone of a multithreaded process may inherit a lock that is never released.
 
-use crate::daemon;
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
 use std::process::ExitCode;
@@ -32,10 +31,10 @@ pub(crate) fn run() -> ExitCode {
     let first = args.get(1).map(OsString::as_os_str);
     skep_http::set_resolver(skep_base::resolver::resolve_host);
     match select_role(args.first().map(OsString::as_os_str), first) {
-        Role::Agent => daemon::main(args.get(1..).unwrap_or_default()),
+        Role::Agent => skep_daemon::main(args.get(1..).unwrap_or_default()),
         Role::Shim => skep_shim::main(&args),
         Role::Client => {
-            daemon::run_upgraded_client();
+            skep_daemon::run_upgraded_client();
             skep_cli::main(args)
         }
     }

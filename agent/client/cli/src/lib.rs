@@ -14,13 +14,8 @@ mod commands;
 mod files;
 mod opts;
 mod output;
-mod swarm_query;
 mod sys;
 mod term;
-
-pub use commands::bundle::{decrypt_bundle_secrets, stack_of_bundle};
-pub use skep_types::stack::MARKER_PREFIX;
-pub use swarm_query::{SwarmSummary, query_marker, query_swarm};
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -114,13 +109,14 @@ fn run_command(
             &message,
         ));
     }
-    let host = args::global::select_host(top)?;
+    let host = args::global::select_host(top, command.uses_docker_to_build)?;
     let invocation = Invocation {
         program: program.to_owned(),
         path,
         flags: parsed.flags,
         operands: parsed.operands,
         client: Client::new(host),
+        docker_context: top.get("context").map(str::to_owned),
         commands: &ALL,
     };
     let result = (command.run)(&invocation);
@@ -193,12 +189,12 @@ fn no_such_command(program: &str, argv: &[String]) -> CliResult {
 fn alternative_hint(arg: &str) -> &'static str {
     match arg {
         "build" | "builder" | "buildx" => {
-            "skep does not build images: build them elsewhere, then `load` or `pull` them.\n"
+            "skep does not build images: `skep up` has your Docker build those of a Compose project.\n"
         }
         "agent" if !sys::HAS_AGENT => {
             "Nodes run on Linux. On this system, skep is only the client.\n"
         }
-        "compose" => "`stack deploy --compose` runs the same files.\n",
+        "compose" => "`skep up` runs the same files.\n",
         "context" => {
             "`--context` uses the contexts that Docker's client made; `-H` names a node.\n"
         }
@@ -233,7 +229,7 @@ mod tests {
         };
         assert_eq!(
             message("compose"),
-            "skep: unknown command: skep compose\n`stack deploy --compose` runs the same files.\n\n\
+            "skep: unknown command: skep compose\n`skep up` runs the same files.\n\n\
              Run 'skep --help' for more information"
         );
         assert_eq!(

@@ -7,6 +7,7 @@
 //! bounded amount of memory.
 
 mod access;
+mod bundles;
 mod containers;
 mod events;
 mod history;
@@ -50,6 +51,7 @@ fn router<B: Backend>() -> Router<B> {
     replication::routes(&mut router);
     history::routes(&mut router);
     images::routes(&mut router);
+    bundles::routes(&mut router);
     networks::routes(&mut router);
     networks::attachments::routes(&mut router);
     volumes::routes(&mut router);

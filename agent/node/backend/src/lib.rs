@@ -15,7 +15,6 @@ mod event;
 mod exec;
 mod network;
 mod node;
-mod stack;
 mod stats;
 mod stream;
 mod swarm;
@@ -29,7 +28,6 @@ pub use event::*;
 pub use exec::*;
 pub use network::*;
 pub use node::*;
-pub use stack::*;
 pub use stats::*;
 pub use stream::*;
 pub use swarm::*;
@@ -171,8 +169,6 @@ pub trait Backend: Clone + Send + Sync + 'static {
     ) -> later!(Result<BTreeMap<String, Vec<u8>>>);
     /// Returns false if this node refuses all requests of workers, also for signed bundles.
     fn takes_worker_bundles(&self) -> bool;
-    /// Verifies and deploys a bundle, and returns the client's output when its rollout has ended.
-    fn deploy_worker_bundle(&self, bundle: WorkerBundle) -> later!(Result<String>);
 
     // ---- health
 

@@ -30,6 +30,10 @@ pub enum ClusterRequest {
         status: RenderStatus,
         reply: Sender<()>,
     },
+    /// Reports the project's files that a task's volumes did not get.
+    HeldBack { task: TaskId, files: String },
+    /// Has a task replaced on this node, for a reason that is no failure.
+    Restart { task: TaskId, reason: String },
     /// Fetches a missing image from any node that has it.
     Image {
         name: String,
@@ -161,6 +165,20 @@ impl ClusterClient {
             .send(ClusterRequest::Catalog { task, updates })
             .await;
         received
+    }
+
+    pub(crate) async fn report_held_back(&self, task: TaskId, files: String) {
+        let request = ClusterRequest::HeldBack { task, files };
+        // An agent that is stopping has no use for it.
+        let _ = self.requests.send(request).await;
+    }
+
+    pub(crate) async fn restart_task(&self, task: TaskId, reason: String) -> Result<()> {
+        let request = ClusterRequest::Restart { task, reason };
+        self.requests
+            .send(request)
+            .await
+            .map_err(|_| agent_stopping())
     }
 
     /// Reports the state of a task's catalogue configs.

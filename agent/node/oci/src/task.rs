@@ -1,9 +1,10 @@
 //! Translates a service's task into a container create request, as dockerd's swarm executor does.
 
 use skep_control::model::{
-    Address, Argv, Config, ContainerCreate, DeviceMapping, Empty, EndpointSettings, HostConfig,
-    IPC_LABEL, Labels, LogConfig, NETWORK_MODE_LABEL, NetworkAttachmentConfig, NetworkingConfig,
-    OWNER_PREFIX, PID_LABEL, PortBinding, PortConfig, SECOND, ServiceSpec, is_privileged,
+    Address, Argv, CONTAINER_NAME_LABEL, ComposeNames, Config, ContainerCreate, DeviceMapping,
+    Empty, EndpointSettings, HostConfig, IPC_LABEL, Labels, LogConfig, NETWORK_MODE_LABEL,
+    NetworkAttachmentConfig, NetworkingConfig, OWNER_PREFIX, PID_LABEL, PortBinding, PortConfig,
+    SECOND, ServiceSpec, device_rules, is_privileged,
 };
 use std::collections::BTreeMap;
 
@@ -38,8 +39,22 @@ impl TaskIdentity<'_> {
     }
 
     /// Returns the user's labels plus Swarm's task labels, which take precedence.
-    fn labels(&self, user: &Labels) -> Labels {
+    fn labels(&self, user: &Labels, of_service: &Labels) -> Labels {
         let mut labels = user.clone();
+        if let Some(names) = ComposeNames::of(self.service_name, of_service) {
+            for (key, value) in [
+                ("com.docker.compose.project", names.project.to_owned()),
+                ("com.docker.compose.service", names.service.to_owned()),
+                (
+                    "com.docker.compose.container-number",
+                    self.slot.max(1).to_string(),
+                ),
+                ("com.docker.compose.oneoff", "False".to_owned()),
+                (CONTAINER_NAME_LABEL, names.container(self.slot)),
+            ] {
+                labels.entry(key.to_owned()).or_insert(value);
+            }
+        }
         for (key, value) in [
             ("com.docker.swarm.task", String::new()),
             ("com.docker.swarm.task.id", self.task_id.to_owned()),
@@ -73,7 +88,7 @@ pub fn container_create(
         entrypoint: argv(&container.command),
         cmd: argv(&container.args),
         working_dir: container.dir.clone(),
-        labels: task.labels(&container.labels),
+        labels: task.labels(&container.labels, &spec.labels),
         healthcheck: container.healthcheck.clone(),
         stop_signal: container.stop_signal.clone(),
         stop_timeout: Some(container.stop_grace_period.unwrap_or(STOP_GRACE_DEFAULT) / SECOND),
@@ -158,6 +173,7 @@ fn host_config(spec: &ServiceSpec) -> HostConfig {
         privileged: is_privileged(&spec.labels),
         // Invalid values were rejected when the spec was submitted.
         devices: DeviceMapping::of_service(&spec.labels).unwrap_or_default(),
+        device_cgroup_rules: device_rules(&spec.labels).unwrap_or_default(),
         ..HostConfig::default()
     };
     if let Some(dns) = &container.dns_config {

@@ -270,6 +270,17 @@ pub struct PushResult {
     pub tag: String,
 }
 
+/// Returns an image's name as Docker's client writes it into a service's spec: without the default
+/// registry, and with a tag or a digest.
+pub fn image_in_spec(name: &str) -> String {
+    let last_part = name.rsplit('/').next().unwrap_or_default();
+    let is_name = !name.is_empty() && !name.bytes().any(|byte| byte.is_ascii_uppercase());
+    let lacks_tag = is_name && !name.contains('@') && !last_part.contains(':');
+    let short = name.strip_prefix("docker.io/");
+    let short = short.map_or(name, |rest| rest.strip_prefix("library/").unwrap_or(rest));
+    format!("{short}{}", if lacks_tag { ":latest" } else { "" })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

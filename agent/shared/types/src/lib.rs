@@ -8,6 +8,7 @@
 
 pub mod address;
 pub mod backup;
+pub mod bundle;
 pub mod condition;
 pub mod container;
 pub mod data_path;

@@ -51,6 +51,10 @@ pub struct SealedSecrets {
 pub struct Stack {
     pub history: StackHistory,
     pub services: BTreeMap<String, ServiceProgress>,
+    /// A command or another client has changed its tasks since the current revision.
+    pub is_changed_by_hand: bool,
+    /// The leader refuses a deploy that would part a mount from its data. Older ones do not.
+    pub guards_data: bool,
 }
 
 /// A signed bundle whose images the leader has.
@@ -63,7 +67,7 @@ pub struct RelayedBundle {
     pub passphrase: Option<String>,
 }
 
-/// What `bundle deploy` printed on the leader.
+/// The lines that `bundle deploy` would have printed.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct RelayOutcome {

@@ -19,6 +19,8 @@ pub(crate) struct Command {
     pub(crate) flags_end_at_operand: bool,
     /// Shows the help if no flag is given.
     pub(crate) shows_help_without_flags: bool,
+    /// Docker's variables and contexts name the Docker that builds, and not the node.
+    pub(crate) uses_docker_to_build: bool,
     pub(crate) run: fn(&Invocation) -> CliResult,
 }
 
@@ -39,12 +41,18 @@ impl Command {
             flags,
             flags_end_at_operand: false,
             shows_help_without_flags: false,
+            uses_docker_to_build: false,
             run,
         }
     }
 
     pub(crate) const fn flags_first(mut self) -> Self {
         self.flags_end_at_operand = true;
+        self
+    }
+
+    pub(crate) const fn builds_with_docker(mut self) -> Self {
+        self.uses_docker_to_build = true;
         self
     }
 
@@ -143,5 +151,7 @@ pub(crate) struct Invocation {
     pub(crate) flags: Flags,
     pub(crate) operands: Vec<String>,
     pub(crate) client: Client,
+    /// The value of `--context`.
+    pub(crate) docker_context: Option<String>,
     pub(crate) commands: &'static CommandTable,
 }

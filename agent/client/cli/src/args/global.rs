@@ -19,13 +19,17 @@ c context string The Docker context to use (default $DOCKER_CONTEXT, or the one 
 v version bool Print the client's version";
 
 /// Selects the host from the parsed global flags and the environment.
-pub(crate) fn select_host(global: &Flags) -> CliResult<Host> {
-    Host::select(&HostFlags {
+pub(crate) fn select_host(global: &Flags, ignores_docker: bool) -> CliResult<Host> {
+    let flags = HostFlags {
         hosts: global.list("host"),
         context: global.get("context"),
         uses_tls: global.bool("tls") || global.bool("tlsverify"),
         ca: global.str("tlscacert"),
         cert: global.str("tlscert"),
         key: global.str("tlskey"),
-    })
+    };
+    match ignores_docker {
+        true => Host::select_target(&flags),
+        false => Host::select(&flags),
+    }
 }

@@ -6,7 +6,9 @@ use super::global::GLOBAL_FLAGS;
 use crate::output::exit::{self, CliResult, Exit};
 
 /// Commands a newcomer looks for first.
-const COMMON_COMMANDS: &[&str] = &["run", "exec", "ps", "load", "images", "version", "info"];
+const COMMON_COMMANDS: &[&str] = &[
+    "up", "down", "run", "exec", "ps", "load", "images", "version", "info",
+];
 
 /// Returns the error for an invalid flag, with Docker's exit code 125.
 pub(crate) fn flag_error(program: &str, path: &str, operands: &str, error: FlagError) -> Exit {

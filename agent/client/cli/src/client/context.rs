@@ -24,7 +24,7 @@ pub(crate) fn use_config_flag(flag: Option<&str>) {
 }
 
 /// `--config`, else `DOCKER_CONFIG`, else `~/.docker`.
-pub(super) fn config_directory() -> PathBuf {
+pub(crate) fn config_directory() -> PathBuf {
     let from_env = || {
         std::env::var_os("DOCKER_CONFIG")
             .filter(|value| !value.is_empty())

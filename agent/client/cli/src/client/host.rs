@@ -37,6 +37,7 @@ pub(crate) enum Host {
 }
 
 /// The global flags that select the host.
+#[derive(Default)]
 pub(crate) struct HostFlags<'a> {
     /// Each `-H`.
     pub(crate) hosts: &'a [String],
@@ -90,6 +91,33 @@ impl Host {
         }
         let explicit = explicit.as_deref().unwrap_or(DEFAULT_HOST);
         Self::parse(explicit, tls_files(flags)).map_err(Exit::failure)
+    }
+
+    /// Selects the swarm to deploy to, which none of Docker's settings names.
+    pub(crate) fn select_target(flags: &HostFlags<'_>) -> Result<Self, Exit> {
+        let named = match flags.hosts {
+            [] => env_var("SKEP_HOST"),
+            [host] => Some(host.clone()),
+            _ => return Err(Exit::failure("Specify only one -H")),
+        };
+        Self::parse(named.as_deref().unwrap_or(DEFAULT_HOST), tls_files(flags))
+            .map_err(Exit::failure)
+    }
+
+    /// Returns the daemon that `docker` would use, unless that is its default.
+    pub(crate) fn of_docker(context_flag: Option<&str>) -> Result<Option<Self>, Exit> {
+        let context = match (context_flag, env_var("DOCKER_HOST")) {
+            (Some(name), _) => Some(name.to_owned()),
+            (None, None) => env_var("DOCKER_CONTEXT").or_else(context::current),
+            (None, Some(host)) => {
+                return Ok(Some(Self::parse(&host, tls_files(&HostFlags::default()))?));
+            }
+        };
+        let endpoint = context.as_deref().map(context::endpoint).transpose()?;
+        let host = endpoint
+            .flatten()
+            .map(|(host, files)| Self::parse(&host, files));
+        Ok(host.transpose()?)
     }
 
     pub(crate) fn is_default(&self) -> bool {
@@ -170,39 +198,6 @@ impl Host {
                 })
             }
             _ => Err(format!("unable to parse docker host `{text}`")),
-        }
-    }
-
-    /// Makes `command`, another run of this program, select the same host.
-    pub(crate) fn pass_to(&self, command: &mut Command) {
-        for name in ["DOCKER_CONTEXT", "DOCKER_TLS", "DOCKER_TLS_VERIFY"] {
-            command.env_remove(name);
-        }
-        let url = match self {
-            Self::Ssh {
-                user,
-                host,
-                port,
-                socket,
-            } => {
-                let user = user
-                    .as_ref()
-                    .map_or(String::new(), |user| format!("{user}@"));
-                let port = port
-                    .as_ref()
-                    .map_or(String::new(), |port| format!(":{port}"));
-                format!(
-                    "ssh://{user}{host}{port}{}",
-                    socket.as_deref().unwrap_or("")
-                )
-            }
-            _ => self.to_string(),
-        };
-        command.args(["-H", &url]);
-        if let Self::Tls(_, files) = self {
-            command.args(["--tlsverify", "--tlscacert"]).arg(&files.ca);
-            command.arg("--tlscert").arg(&files.cert);
-            command.arg("--tlskey").arg(&files.key);
         }
     }
 

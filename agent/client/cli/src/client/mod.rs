@@ -9,6 +9,7 @@ pub(crate) mod filters;
 pub(crate) mod fleets;
 pub(crate) mod host;
 mod persistent;
+mod transport;
 
 use std::io::{self, Read};
 use std::sync::OnceLock;
@@ -247,18 +248,6 @@ impl Client {
     pub(crate) fn get_as<T: DeserializeOwned + Default>(&self, path: &str) -> RequestResult<T> {
         self.request(Method::GET, path, RequestBody::Empty)?
             .decode()
-    }
-
-    /// Like `get_as`, without an API version in the path, as agents ask each other.
-    pub(crate) fn get_unversioned<T: DeserializeOwned + Default>(
-        &self,
-        path: &str,
-    ) -> RequestResult<T> {
-        let response = Response {
-            inner: smol::block_on(self.send(Method::GET, path, Vec::new(), empty_body()))?,
-            pending: Bytes::new(),
-        };
-        response.error_for_status(false, &self.host, path)?.decode()
     }
 
     /// Posts `body` and decodes the response.

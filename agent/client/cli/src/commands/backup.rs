@@ -1,8 +1,6 @@
 //! `swarm backup` and `swarm init --restore`. The passphrase never leaves the client.
 
-use super::backup_file::{self, Sealed};
 use super::backup_images;
-use super::backup_stream::{self, Frames};
 use super::bundle::passphrase;
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::{Query, RequestBody, RequestError};
@@ -10,6 +8,8 @@ use crate::files;
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::prompt;
 use hyper::Method;
+use skep_backup::file::{self as backup_file, Sealed};
+use skep_backup::stream::{self as backup_stream, Frames};
 use skep_control::format::json::Value;
 use skep_types::backup::{BACKUP_PATH, RESTORE_PATH, UNCONFIRMED_HEADER};
 use skep_types::system::Info;

@@ -1,12 +1,12 @@
 //! Moves the swarm's images into a backup, and from a backup into a node.
 
-use super::backup_stream::Frames;
 use crate::args::command::Invocation;
 use crate::client::{RequestBody, Response};
 use crate::files;
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::progress;
 use hyper::Method;
+use skep_backup::stream::Frames;
 use skep_types::image_copies::{ARCHIVE_PATH, ImageCopies, NEEDED_PATH};
 use std::collections::BTreeSet;
 use std::io::{self, Read};

@@ -2,12 +2,13 @@
 //!
 //! What the board would refuse is an error. What it would ignore is a warning.
 
-use super::backup_file::Sealed;
-use super::backup_stream;
-use super::bundle::passphrase::Passphrase;
-use super::bundle::{self, preflight, stack_file::StackFile};
+use super::bundle::{self, preflight};
 use crate::output::exit::{self, CliResult, Exit};
+use skep_backup::file::Sealed;
+use skep_backup::stream as backup_stream;
 use skep_base::provision::{BACKUP_FILE, FOUNDER_FILE, TOKEN_FILE};
+use skep_bundle::passphrase::Passphrase;
+use skep_bundle::stack_file::StackFile;
 use skep_control::labels::BUNDLE_KEYS_LABEL;
 use skep_images::Platform;
 use skep_images::bundle::Bundle;
@@ -83,9 +84,8 @@ fn about(path: &Path) -> impl Fn(Exit) -> Exit {
 fn check_backup(path: &Path, passphrase: &str) -> CliResult {
     let (file, _) = backup_stream::read_state(&mut File::open(path)?)?;
     let sealed = Sealed::parse(&file).map_err(|why| format!("it {why}"))?;
-    Passphrase::new(passphrase.as_bytes())
-        .unlock(|form| sealed.open(form))
-        .map(drop)
+    Passphrase::new(passphrase.as_bytes()).unlock(|form| sealed.open(form))?;
+    Ok(())
 }
 
 impl Bundles {
@@ -105,8 +105,9 @@ impl Bundles {
             bundles.push((path, bundle));
         }
         for (path, bundle) in &bundles {
-            let name = StackFile::parse(bundle.stack()?).and_then(|it| it.name(path, None));
-            name.and_then(|name| preflight::check(bundle, &name, passphrase, &digests))
+            let name = StackFile::parse(bundle.stack()?).and_then(|file| file.name(path, None));
+            name.map_err(Exit::failure)
+                .and_then(|name| preflight::check(bundle, &name, passphrase, &digests))
                 .map_err(about(path))?;
         }
         preflight::rehearse(bundles.iter().map(|(path, it)| (path.as_path(), it)))?;

@@ -152,7 +152,7 @@ fn candidates(commands: &CommandTable, before: &[String], current: &str) -> Vec<
         return kind.split('|').map(|shell| to_owned((shell, ""))).collect();
     }
     context::use_config_flag(top.flags.get("config"));
-    let client = global::select_host(&top.flags).map(Client::new);
+    let client = global::select_host(&top.flags, false).map(Client::new);
     client
         .and_then(|client| object_names(&client, kind))
         .unwrap_or_default()

@@ -5,19 +5,21 @@
 
 use super::access::fleet::{ADMIN_FILE, next_steps, write_admin_key};
 use super::bundle;
+use super::stack::project_files::known_passphrases;
 use crate::args::command::{Arity, Command, Invocation};
 use crate::files;
 use crate::output::exit::{self, CliResult, Exit};
 use skep_base::disk::{self, Durability, io_error};
 use skep_base::error::Result;
 use skep_base::provision::{self, FleetKeys, MANAGERS, MANAGERS_DEFAULT};
+use skep_bundle::passphrase::PASSPHRASE_BYTES_MAX;
+use skep_bundle::stack_file::StackFile;
 use skep_images::bundle::{Bundle, PublicKey};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-const PASSPHRASE_BYTES_MAX: u64 = 4 << 10;
 const ROLES: [&str; 2] = ["founder", "member"];
 
 pub(super) const COMMANDS: &[Command] = &[Command::new(
@@ -87,6 +89,9 @@ fn init(inv: &Invocation) -> CliResult {
         passphrase,
     };
     write(dir, &fleet).map_err(|error| Exit::failure(error.message))?;
+    if let Some(passphrase) = &fleet.passphrase {
+        known_passphrases::remember(passphrase);
+    }
     exit::print_line(&format!(
         "Wrote {}, for exactly one board, and {}, for all others.\n\
          Both hold keys of the fleet: keep them private. Their settings are in {}.\n{}",
@@ -164,9 +169,9 @@ fn check_bundles(
             .map_err(|e| format!("{e}\n--bundle takes a whole file from \"skep bundle create\""))?;
         let opened = Bundle::open(Path::new(path), keys)?;
         let with_path = |message: String| Exit::failure(format!("{path}: {message}"));
-        let file = bundle::stack_file::StackFile::parse(opened.stack()?);
+        let file = StackFile::parse(opened.stack()?);
         let stack = file.and_then(|file| file.name(Path::new(path), None));
-        let stack = &stack.map_err(|e| with_path(e.message))?;
+        let stack = &stack.map_err(with_path)?;
         let name = format!("{stack}.skep");
         // FAT ignores case.
         if bundles.keys().any(|it| it.eq_ignore_ascii_case(&name)) {

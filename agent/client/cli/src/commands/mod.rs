@@ -3,11 +3,9 @@
 mod access;
 mod alert;
 mod backup;
-mod backup_file;
 mod backup_images;
-mod backup_stream;
 mod board_check;
-pub(crate) mod bundle;
+mod bundle;
 mod card;
 pub(crate) mod completion;
 mod container;
@@ -30,6 +28,7 @@ pub(crate) mod swarm;
 pub(crate) mod system;
 mod task;
 mod ui;
+mod up;
 mod upgrade;
 mod volume;
 mod volume_copies;
@@ -137,6 +136,7 @@ const MODULES: &[&[Command]] = &[
     service::COMMANDS,
     secret::SECRETS,
     secret::CONFIGS,
+    up::COMMANDS,
     stack::COMMANDS,
     bundle::COMMANDS,
     fleet::COMMANDS,

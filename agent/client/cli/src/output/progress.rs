@@ -27,7 +27,7 @@ pub(crate) fn show_on_stderr(from: impl Read, quiet: bool) -> CliResult {
 }
 
 fn show_with(from: impl Read, quiet: bool, print: impl Fn(&str) -> CliResult) -> CliResult {
-    let mut bars = (!quiet && crate::term::stdout_is_terminal()).then(Bars::default);
+    let mut display = Display::default();
     let mut from = BufReader::new(from);
     loop {
         let mut line = Vec::new();
@@ -51,12 +51,27 @@ fn show_with(from: impl Read, quiet: bool, print: impl Fn(&str) -> CliResult) ->
         if !error.is_empty() {
             return Err(Exit::failure(error));
         }
-        if quiet {
-            continue;
+        if !quiet {
+            display.show(&message, &print)?;
         }
-        match &mut bars {
-            Some(bars) => bars.update(&message)?,
-            None => print(&plain_line(&message))?,
+    }
+}
+
+/// Shows messages one by one. Dropping it leaves its bars on the screen.
+#[derive(Default)]
+pub(crate) struct Display {
+    bars: Option<Bars>,
+}
+
+impl Display {
+    pub(crate) fn show(
+        &mut self,
+        message: &ProgressMessage,
+        print: impl Fn(&str) -> CliResult,
+    ) -> CliResult {
+        match crate::term::stdout_is_terminal() {
+            true => self.bars.get_or_insert_default().update(message),
+            false => print(&plain_line(message)),
         }
     }
 }

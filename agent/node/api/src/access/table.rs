@@ -125,14 +125,19 @@ pub(super) static ROWS: &[Row] = rows! {
         GET "/skep/v1/stacks/{name}" Reader Full "Show a stack's revisions and progress";
         POST "/skep/v1/stacks/{name}/deploy" Admin Full "Deploy a stack";
         POST "/skep/v1/stacks/{name}/rollback" Admin Full "Roll a stack back";
-        POST "/skep/v1/bundles" Admin Full "Load a bundle";
+        POST "/skep/v1/stacks/{name}/images" Admin Full "Fetch a stack's images to this node";
+        GET "/skep/v1/directory" Admin Full "Identify a directory of this node";
+        GET "/skep/v1/packed-credentials" Reader Full "List the credentials among services' packed files";
+        POST "/skep/v1/bundles/deploy" Admin Any "Deploy a bundle; a restricted worker only a signed one";
+        POST "/skep/v1/bundles" Admin Full "Load a bundle's images";
         POST "/skep/v1/bundles/secrets/check" Admin Full "Check that a bundle's secrets decrypt";
         GET "/skep/v1/bundles/marker" Admin Any "Ask whether a bundle was deployed";
-        POST "/skep/v1/bundles/relay/images" Admin Any "Load a signed bundle's images";
-        POST "/skep/v1/bundles/relay/deploy" Admin Any "Deploy a signed bundle";
+        POST "/skep/v1/bundles/relay/images" Admin Any "For older workers: load a signed bundle's images";
+        POST "/skep/v1/bundles/relay/deploy" Admin Any "For older workers: deploy a signed bundle";
         POST "/skep/v1/blobs/missing" Admin Full "Ask which blobs an upload must contain";
         POST "/skep/v1/blobs/begun" Admin Full "Ask where an upload resumes";
         GET "/skep/v1/blobs/{digest}" Admin Full "Download a blob";
+        GET "/skep/v1/blobs/{digest}/chunks" Admin Full "List a layer's chunks";
     }
     "Secrets and configs" {
         GET "/secrets" Admin Full "List secrets";

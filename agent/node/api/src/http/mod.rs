@@ -6,6 +6,7 @@ mod connection_limit;
 mod disconnect;
 pub(crate) mod filters;
 pub(crate) mod hijack;
+pub(crate) mod internal;
 mod lenient_uri;
 pub(crate) mod omitempty;
 pub(crate) mod query;

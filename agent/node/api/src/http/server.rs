@@ -501,7 +501,7 @@ fn split_version(path: &str) -> (Option<&str>, &str) {
 }
 
 /// Returns the minor API version, or an error if the version is unsupported.
-fn parse_version(version: Option<&str>) -> Result<u16> {
+pub(super) fn parse_version(version: Option<&str>) -> Result<u16> {
     let parse = |text: &str| -> Option<(u16, u16)> {
         let (major, minor) = text.split_once('.')?;
         Some((major.parse().ok()?, minor.parse().ok()?))

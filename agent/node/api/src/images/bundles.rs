@@ -2,8 +2,7 @@
 //! to build one.
 //!
 //! Invariant: a swarm with configured signing keys accepts only bundles signed by them, and a node
-//! that cannot reach its leader accepts none. The client deploys the bundle's stack, like any other
-//! stack.
+//! that cannot reach its leader accepts none.
 
 use super::transfer::{ProgressThrottle, report_loaded, stream_lines};
 use super::{blocking_io, registry, with_store};
@@ -19,6 +18,7 @@ use skep_control::model::Labels;
 use skep_images::bundle::{FetchLayer, PublicKey, Step};
 use skep_images::registry::Transfer;
 use skep_images::{Digest, Hold, LoadProgress, Store};
+use skep_types::image::ProgressMessage;
 use skep_types::swarm::Swarm;
 use smol::channel::bounded;
 use std::time::Duration;
@@ -34,6 +34,7 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
     router.post("/skep/v1/blobs/missing", missing_blobs);
     router.post("/skep/v1/blobs/begun", upload_offsets);
     router.get("/skep/v1/blobs/{digest}", get_blob);
+    router.get("/skep/v1/blobs/{digest}/chunks", get_chunks);
 }
 
 /// Loads the images of a bundle. The bundle may omit layers that are already present.
@@ -43,38 +44,50 @@ async fn load_bundle<B: Backend>(call: Call<B>) -> Result<Reply> {
 }
 
 /// If there are `keys`, one of them must have signed the bundle.
-pub(super) fn load_signed<B: Backend>(call: Call<B>, keys: Vec<PublicKey>) -> Reply {
-    let quiet = call.query.flag("quiet");
+pub(crate) fn load_signed<B: Backend>(call: Call<B>, keys: Vec<PublicKey>) -> Reply {
+    let is_quiet = call.query.flag("quiet");
     let expected_id = call.query.text("id").to_owned();
     let node = call.node.clone();
-    let store = node.images().clone();
     let body = blocking_io::TimeoutReader {
         reader: call.into_reader(),
     };
     stream_lines(move |emit| {
-        let mut progress = ProgressThrottle::default();
-        let fetch: &mut FetchLayer<'_> =
-            &mut |layer, size, report| fetch_layer(&node, layer, size, report);
-        let received = store.receive(body, &keys, fetch, &mut |step, update| {
-            let status = match step {
-                Step::Receive => "Receiving layer",
-                Step::Fetch => "Fetching layer from other nodes",
-                Step::Unpack => "Loading layer",
-            };
-            if !quiet && let Some(line) = progress.line(status, &update) {
-                emit(line);
-            }
-        })?;
-        report_loaded(&node, &received.images, emit);
-        schedule_gc(&store, &received.new_images);
+        let bundle = load(&node, body, &keys, is_quiet, emit)?;
         // The client deploys the stack that it read, which must be the signed one.
-        if !expected_id.is_empty() && expected_id != received.bundle.to_string() {
+        if !expected_id.is_empty() && expected_id != bundle.to_string() {
             return Err(Error::invalid(
                 "the bundle's file changed while it was sent: deploy it again",
             ));
         }
         Ok(())
     })
+}
+
+/// Loads a bundle's images, and returns its digest. Blocks.
+pub(crate) fn load<B: Backend>(
+    node: &B,
+    bundle: impl std::io::Read,
+    keys: &[PublicKey],
+    is_quiet: bool,
+    emit: &mut dyn FnMut(ProgressMessage) -> bool,
+) -> Result<Digest> {
+    let store = node.images();
+    let mut progress = ProgressThrottle::default();
+    let fetch: &mut FetchLayer<'_> =
+        &mut |layer, size, report| fetch_layer(node, layer, size, report);
+    let received = store.receive(bundle, keys, fetch, &mut |step, update| {
+        let status = match step {
+            Step::Receive => "Receiving layer",
+            Step::Fetch => "Fetching layer from other nodes",
+            Step::Unpack => "Loading layer",
+        };
+        if !is_quiet && let Some(line) = progress.line(status, &update) {
+            emit(line);
+        }
+    })?;
+    report_loaded(node, &received.images, emit);
+    schedule_gc(store, &received.new_images);
+    Ok(received.bundle)
 }
 
 /// Makes a bundle's images eligible for garbage collection once no service needs them. Otherwise
@@ -124,8 +137,11 @@ fn fetch_layer<B: Backend>(
 /// Returns the requested digests that are not stored here, so the client sends only those.
 async fn missing_blobs<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     let blobs = parse_digests(&mut call).await?;
+    let verifies = !call.query.flag("unverified");
     let missing = with_store(&call.node, move |store| {
-        store.verify_blobs(&blobs);
+        if verifies {
+            store.verify_blobs(&blobs);
+        }
         Ok(store.missing(&blobs))
     })
     .await?;
@@ -168,6 +184,13 @@ async fn get_blob<B: Backend>(call: Call<B>) -> Result<Reply> {
         std::io::copy(&mut bytes, sink)?;
         Ok(())
     })))
+}
+
+/// Lists a layer's chunks, so that a client can send another layer as a delta against it.
+async fn get_chunks<B: Backend>(call: Call<B>) -> Result<Reply> {
+    let digest: Digest = call.param("digest").parse()?;
+    let chunks = with_store(&call.node, move |store| store.chunks(&digest));
+    Ok(response::binary(chunks.await?))
 }
 
 /// Returns the keys trusted to sign bundles. An empty list means that any bundle is accepted.

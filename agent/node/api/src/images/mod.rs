@@ -2,7 +2,6 @@
 //! with images on other nodes and in registries (`registry`).
 
 pub(crate) mod blocking_io;
-mod bundle_relay;
 pub(crate) mod bundles;
 mod copies;
 mod list;
@@ -28,7 +27,6 @@ pub(crate) use list::disk_usage;
 
 pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
     bundles::routes(router);
-    bundle_relay::routes(router);
     copies::routes(router);
     prefetch::routes(router);
     registry::routes(router);
@@ -47,7 +45,7 @@ pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
 }
 
 /// Runs a store operation on a blocking thread.
-async fn with_store<B, T, F>(node: &B, operation: F) -> Result<T>
+pub(crate) async fn with_store<B, T, F>(node: &B, operation: F) -> Result<T>
 where
     B: Backend,
     T: Send + 'static,

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use skep_backend::{Backend, Container, Leadership};
 use skep_base::error::{Error, Kind, Result};
 use skep_control::engine::Contact;
+use skep_control::model::CONTAINER_NAME_LABEL;
 use skep_control::model::NodeId;
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -115,7 +116,10 @@ pub(super) async fn find_container<B: Backend>(
 fn is_short_name(name: &str, container: &Container) -> bool {
     let name = name.strip_prefix('/').unwrap_or(name);
     let rest = container.name.strip_prefix(name);
+    let compose_name = container.create.config.labels.get(CONTAINER_NAME_LABEL);
+    // Either name stands for a slot, whose current task may be on another node.
     rest.is_some_and(|rest| rest.starts_with('.'))
+        || compose_name.is_some_and(|compose_name| compose_name == name)
 }
 
 /// Queries the leader for a container's node. Returns `None` if the container is unknown or there

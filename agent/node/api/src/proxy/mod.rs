@@ -17,7 +17,7 @@ mod tunnel;
 
 pub(crate) use leader::{get_from_leader, get_json_from_leader, request_leader};
 pub(crate) use locate::{RemoteExecs, routes};
-pub(crate) use tunnel::{get, get_json, post_json, post_stream};
+pub(crate) use tunnel::{error_from_response, get, get_json, post_json, post_stream};
 
 use crate::http::request::RawRequest;
 use crate::http::response::Reply;

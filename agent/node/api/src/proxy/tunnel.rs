@@ -356,7 +356,7 @@ impl PeerResponse {
 }
 
 /// Converts another node's error response to an error with the same message and kind.
-fn error_from_response(status: StatusCode, body: &[u8]) -> Error {
+pub(crate) fn error_from_response(status: StatusCode, body: &[u8]) -> Error {
     let response = serde_json::from_slice::<ErrorResponse>(body).unwrap_or_default();
     let message = Some(response.message.as_str()).filter(|message| !message.is_empty());
     Error {

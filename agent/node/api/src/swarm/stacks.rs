@@ -27,7 +27,12 @@ async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
         let services = skep_control::stack::progress(view, &name);
         let history = view.state().record(&name).filter(|_| !services.is_empty());
         let history = history.unwrap_or_default();
-        Ok(Stack { history, services })
+        Ok(Stack {
+            history,
+            services,
+            is_changed_by_hand: skep_control::stack::is_changed_by_hand(view.state(), &name),
+            guards_data: true,
+        })
     });
     Ok(response::json(&stack.await?))
 }

@@ -3,7 +3,7 @@
 use super::record::Status;
 use super::{Container, names};
 use skep_base::error::{Error, Result};
-use skep_control::model::TaskId;
+use skep_control::model::{CONTAINER_NAME_LABEL, TaskId};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -117,6 +117,10 @@ impl Table {
         if name.is_empty() {
             return Err(missing());
         }
+        // Before the prefixes, because a name such as `db` is also the start of some IDs.
+        if let Some(found) = self.find_by_compose_name(name) {
+            return Ok(found);
+        }
         let mut prefixed = self
             .containers
             .range(name.to_owned()..)
@@ -128,6 +132,23 @@ impl Table {
             ))),
             _ => self.find_task(name).ok_or_else(missing),
         }
+    }
+
+    /// Returns the container of the task that Compose would call `name`: the one that runs, or else
+    /// the one that ran last.
+    fn find_by_compose_name(&self, name: &str) -> Option<Arc<Container>> {
+        let has_name = |container: &&Arc<Container>| {
+            let record = &container.lock().record;
+            let label = record.create.config.labels.get(CONTAINER_NAME_LABEL);
+            label.is_some_and(|label| label == name)
+        };
+        let containers = self.tasks.values().filter_map(|id| self.containers.get(id));
+        let current = containers.filter(has_name).max_by_key(|container| {
+            let inner = container.lock();
+            let has_run = inner.state.status != Status::Created;
+            (inner.state.is_running(), has_run, inner.record.created)
+        });
+        current.cloned()
     }
 
     /// Finds a task's container by task ID, unique task ID prefix, or slot. A slot such as `web.2`

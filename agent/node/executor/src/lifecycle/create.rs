@@ -96,7 +96,7 @@ impl Executor {
         validate(&create)?;
         let _holds = self.fetch_project_files(&mut create, task).await?;
         if let Some(kept) = &request.kept_volumes {
-            kept.name_volumes(&mut create)?;
+            kept.name_volumes(&mut create, &self.inner.mounts.volumes)?;
         }
         self.fill_defaults(id, &mut create)?;
         let (path, args) = split_command(&create)?;

@@ -16,6 +16,7 @@ mod start;
 mod start_check;
 mod stop;
 mod task;
+mod task_containers;
 mod update;
 mod volume_export;
 mod volume_import;

@@ -86,6 +86,15 @@ impl Executor {
                  {files}: to take the release's, delete the application's and restart the service",
                 container.lock().record.name
             );
+            let task = container.lock().record.task.clone();
+            if let Some(task) = task {
+                let listed = match held_back.len().saturating_sub(NAMED_FILES_MAX) {
+                    0 => files.clone(),
+                    others => format!("{files} and {others} more"),
+                };
+                let cluster = &self.inner.images.cluster;
+                cluster.report_held_back(task, listed).await;
+            }
             self.inner.events.emit(
                 container,
                 "files_held_back",

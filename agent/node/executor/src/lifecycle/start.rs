@@ -33,6 +33,7 @@ impl Executor {
     pub async fn start(&self, name_or_id: &str) -> Result<()> {
         let container = self.inner.containers.find(name_or_id)?;
         let _guard = container.op_lock.lock().await;
+        super::task_containers::check_start(&container)?;
         self.start_locked(&container, Initiator::User).await
     }
 

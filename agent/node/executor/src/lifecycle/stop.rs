@@ -38,6 +38,7 @@ impl Executor {
         grace_seconds: Option<i64>,
     ) -> Result<()> {
         let container = self.inner.containers.find(name_or_id)?;
+        super::task_containers::check_stop(&container)?;
         let _guard = container.op_lock.lock().await;
         if container.lock().state.status == Status::Restarting {
             return self.cancel_restart(&container).await;
@@ -203,6 +204,9 @@ impl Executor {
         grace_seconds: Option<i64>,
     ) -> Result<()> {
         let container = self.inner.containers.find(name_or_id)?;
+        if super::task_containers::is_engines(&container) {
+            return self.restart_task(&container).await;
+        }
         let _guard = container.op_lock.lock().await;
         // Validate the signal before anything is stopped.
         if !signal.is_empty() {

@@ -288,9 +288,10 @@ fn to_create_request(run: TaskRun, files: Vec<RenderedFile>) -> CreateRequest {
         task: Some(run.task),
         host_ports,
         files,
-        kept_volumes: skep_control::model::is_compose(&run.service_labels).then(|| KeptVolumes {
+        kept_volumes: skep_control::model::is_compose(&run.service_labels).then_some(KeptVolumes {
             service: run.service,
-            prefix: format!("{}.{}", run.service_name, run.slot),
+            service_name: run.service_name,
+            slot: run.slot,
         }),
         is_fenced: skep_control::model::is_fenced(&run.service_labels),
     }

@@ -21,14 +21,14 @@ impl ContainerMounts {
         {
             return Ok(PathState::Present);
         }
-        let parent = path.ancestors().find(|it| it.exists()).unwrap_or(&path);
+        let parent = path.ancestors().find(|dir| dir.exists()).unwrap_or(&path);
         let is_on_disk = Mounts::read()
             .mount_point_of(parent)
-            .is_some_and(|it| it != "/" && !is_volatile(it));
+            .is_some_and(|point| point != "/" && !is_volatile(point));
         let is_for_disks = DISK_PARENTS
             .iter()
             .any(|top| parent.starts_with(top) && parent != *top);
-        if is_for_disks && !is_on_disk && is_empty(parent) {
+        if is_for_disks && !is_on_disk && is_empty(parent) && !self.sources.has_created(parent) {
             return Err(not_mounted(
                 &path,
                 parent,
@@ -43,8 +43,12 @@ impl ContainerMounts {
             });
         }
         std::fs::create_dir_all(&path).map_err(|e| disk::io_error("mkdir", &path, &e))?;
+        if DISK_PARENTS.iter().any(|top| path.starts_with(top)) {
+            let made = path.ancestors().take_while(|dir| *dir != parent);
+            self.sources.note_created(made)?;
+        }
         // The leader would not have it created again after a power cut.
-        for dir in path.ancestors().take_while(|it| it.starts_with(parent)) {
+        for dir in path.ancestors().take_while(|dir| dir.starts_with(parent)) {
             disk::sync_dir(dir).map_err(|e| disk::io_error("sync", dir, &e))?;
         }
         log::info!("created the directory {}", path.display());

@@ -1,32 +1,46 @@
 //! Gives the tasks of one slot the same anonymous volumes, as Compose does when it restarts or
-//! replaces a container. A service that is created again gets new ones.
+//! replaces a container. They belong to the service's name, so they outlast `skep down` too.
 
 use super::parse::parse;
 use crate::paths::clean_path;
+use crate::volumes::Volumes;
 use skep_base::error::Result;
-use skep_control::model::{ContainerCreate, Mount, ServiceId};
+use skep_control::model::{
+    ContainerCreate, Mount, ServiceId, kept_volume_name, kept_volume_prefix,
+};
 use skep_images::Digest;
 
-/// The hexadecimal digits that tell a slot's volumes apart.
-const HASH_DIGITS: usize = 12;
+/// The hexadecimal digits in a name that an older version has chosen.
+const OLDER_HASH_DIGITS: usize = 12;
 
 pub(crate) struct KeptVolumes {
     pub(crate) service: ServiceId,
-    /// `SERVICE.SLOT`.
-    pub(crate) prefix: String,
+    pub(crate) service_name: String,
+    pub(crate) slot: u64,
 }
 
 impl KeptVolumes {
     /// Names the anonymous volumes of a request, including those that its image declares.
-    pub(crate) fn name_volumes(&self, create: &mut ContainerCreate) -> Result<()> {
-        for request in parse(create)?.into_iter().filter(|it| it.mount.anonymous) {
+    pub(crate) fn name_volumes(
+        &self,
+        create: &mut ContainerCreate,
+        volumes: &Volumes,
+    ) -> Result<()> {
+        for request in parse(create)? {
+            if !request.mount.anonymous {
+                continue;
+            }
             let target = request.mount.destination;
-            let hash = Digest::of(format!("{}{target}", self.service).as_bytes()).to_string();
-            let source = format!("{}.{}", self.prefix, &hash[hash.len() - HASH_DIGITS..]);
+            let older = self.older_name(&target);
+            // A service that an older version has run has its data there.
+            let source = match volumes.get(&older) {
+                Ok(_) => older,
+                Err(_) => kept_volume_name(&self.service_name, self.slot, &target),
+            };
             let mounts = &mut create.host.mounts;
             match mounts
                 .iter_mut()
-                .find(|it| clean_path(&it.target) == target)
+                .find(|mount| clean_path(&mount.target) == target)
             {
                 Some(mount) => mount.source = source,
                 None => mounts.push(Mount {
@@ -38,5 +52,11 @@ impl KeptVolumes {
             }
         }
         Ok(())
+    }
+
+    fn older_name(&self, target: &str) -> String {
+        let hash = Digest::of(format!("{}{target}", self.service).as_bytes()).to_string();
+        let prefix = kept_volume_prefix(&self.service_name, self.slot);
+        format!("{prefix}{}", &hash[hash.len() - OLDER_HASH_DIGITS..])
     }
 }

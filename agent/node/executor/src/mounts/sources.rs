@@ -19,6 +19,10 @@ use std::sync::{Mutex, PoisonError};
 
 /// The file in the data directory that lists the mount points on which containers have had sources.
 const DISKS_FILE: &str = "node/disks";
+/// The file that lists the directories that skep has created where disks are usually mounted.
+const CREATED_FILE: &str = "node/created-directories";
+/// Maximum number of those. The oldest are forgotten.
+const CREATED_MAX: usize = 1_024;
 /// Maximum number of recorded mount points.
 const DISKS_MAX: usize = 256;
 /// Virtual file systems that are recreated at boot. Mount points under them are not recorded.
@@ -43,6 +47,31 @@ impl BindSources {
             api_socket,
             disks: Mutex::new(disks.unwrap_or_default()),
         }
+    }
+
+    fn created_directories(&self) -> Vec<PathBuf> {
+        let remedy = "an empty directory below /mnt or /media may be taken for a missing disk: \
+            remove this file";
+        let file = self.paths.data_dir().join(CREATED_FILE);
+        mirror::read_or_report(&file, remedy).unwrap_or_default()
+    }
+
+    /// Returns whether skep has created the directory, which then is no disk's mount point.
+    pub(super) fn has_created(&self, directory: &Path) -> bool {
+        self.created_directories()
+            .iter()
+            .any(|created| created == directory)
+    }
+
+    pub(super) fn note_created<'a>(
+        &self,
+        directories: impl Iterator<Item = &'a Path>,
+    ) -> Result<()> {
+        let _one_writer = self.disks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut created = self.created_directories();
+        created.extend(directories.map(Path::to_owned));
+        created.drain(..created.len().saturating_sub(CREATED_MAX));
+        mirror::write(&self.paths.data_dir().join(CREATED_FILE), &created)
     }
 
     /// Resolves a bind source. One of dockerd's paths, such as its socket, maps to skep's equivalent

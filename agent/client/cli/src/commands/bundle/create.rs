@@ -1,7 +1,7 @@
 //! `bundle create`: writes a stack, resolved on this machine, and its images to one file.
 
+use super::contents::Contents;
 use super::keys::KEY_BYTES_MAX;
-use super::stack_file::{self, StackFile};
 use super::{node, passphrase};
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::credentials;
@@ -11,14 +11,15 @@ use crate::output::exit::{self, CliResult, Exit};
 use crate::output::prompt;
 use crate::output::units;
 use indicatif::{ProgressBar, ProgressStyle};
+use skep_bundle::stack_file::{self, StackFile};
 use skep_control::compose::BundleSettings;
+use skep_control::model::stack::ReleaseNumber;
 use skep_http::Proxies;
 use skep_images::Platform;
 use skep_images::bundle::{
     Archive, Bundle, BundleOptions, ProjectImages, SecretKey, Source, create,
 };
 use skep_images::registry::{Login, Registries, Remote};
-use std::collections::BTreeSet;
 use std::path::Path;
 
 pub(super) const COMMAND: Command = Command::new(
@@ -55,6 +56,7 @@ fn run(inv: &Invocation) -> CliResult {
             "an output file for the bundle is required: use -o FILE",
         ));
     }
+    check_output(inv)?;
     let platforms = flags
         .list("platform")
         .iter()
@@ -70,32 +72,34 @@ fn run(inv: &Invocation) -> CliResult {
     };
     let (mut project, settings) = load_project(inv, base.as_ref())?;
     let packed = pack_project(inv, &mut project)?;
-    let loaded = project.loaded;
-    let (specs, secrets) = stack_file::read_specs(&loaded, &settings, flags.bool("with-secrets"))?;
-    stack::check::offline(specs.clone())?;
-    let text = stack_file::print(&loaded.stack, &settings, &specs)?;
-    let secrets = match secrets.is_empty() {
+    let contents = Contents::read(&project, &settings, flags.bool("with-secrets"))?;
+    stack::check::offline(contents.specs)?;
+    let secrets = match contents.secrets.is_empty() {
         true => None,
         false => {
             let passphrase = passphrase::read(inv, "Passphrase for the secrets: ")?;
-            Some(passphrase::encrypt(&secrets, &passphrase.text)?)
+            Some(skep_bundle::passphrase::encrypt(
+                &contents.secrets,
+                &passphrase.text,
+            )?)
         }
     };
-    let images: BTreeSet<String> = loaded
-        .stack
-        .services
-        .values()
-        .map(|s| s.image.clone())
-        .collect();
-    let mut images: Vec<String> = images.into_iter().collect();
-    let mut sources = open_sources(inv, &images, &platforms)?;
+    let services = &project.loaded.stack.services;
+    let built = project
+        .loaded
+        .builds()
+        .keys()
+        .filter_map(|name| services.get(name));
+    let built = Vec::from_iter(built.map(|service| service.image.clone()));
+    let mut images = contents.images;
+    let mut sources = open_sources(inv, &images, &built, &platforms)?;
     if !packed.names().is_empty() {
         images.extend(packed.names());
         sources.insert(0, Box::new(packed));
     }
     let spool = format!("{output}.{}.new", std::process::id());
     let recipe = BundleOptions {
-        stack: text.as_bytes(),
+        stack: contents.stack_file.as_bytes(),
         secrets: secrets.as_deref(),
         images: &images,
         platforms: &platforms,
@@ -109,18 +113,37 @@ fn run(inv: &Invocation) -> CliResult {
     write_bundle(output, &recipe)
 }
 
+/// Returns the paths of the archives and layouts that `--from` names.
+fn archives(inv: &Invocation) -> impl Iterator<Item = &str> {
+    let sources = inv.flags.list("from").iter().map(String::as_str);
+    let archives = sources.filter(|source| !["socket", "registry"].contains(source));
+    archives.map(|source| source.split_once(':').map_or(source, |(_, path)| path))
+}
+
+/// The output replaces its file, which must not be the only copy of an input.
+fn check_output(inv: &Invocation) -> CliResult {
+    let output = inv.flags.str("output");
+    let Ok(replaced) = std::fs::canonicalize(output) else {
+        return Ok(());
+    };
+    let named = ["base", "sign", "passphrase-file"].map(|flag| inv.flags.str(flag));
+    let stack_files = inv.operands.iter().map(String::as_str);
+    let mut inputs = archives(inv).chain(named).chain(stack_files);
+    match inputs.any(|input| std::fs::canonicalize(input).is_ok_and(|input| input == replaced)) {
+        true => Err(Exit::failure(format!(
+            "the bundle would replace {output}, which it is made from: give -o another name"
+        ))),
+        false => Ok(()),
+    }
+}
+
 fn pack_project(inv: &Invocation, project: &mut stack::Project) -> CliResult<ProjectImages> {
     let flags = &inv.flags;
     if !flags.bool_or(project_files::FLAG, true) {
         return Ok(ProjectImages::default());
     }
-    let archives = flags
-        .list("from")
-        .iter()
-        .filter(|it| !["socket", "registry"].contains(&it.as_str()));
-    let archives = archives.map(|it| it.split_once(':').map_or(it.as_str(), |(_, path)| path));
-    let named = ["output", "base", "sign", "passphrase-file"].map(|it| flags.str(it));
-    project_files::carry(project, &Vec::from_iter(archives.chain(named)))
+    let named = ["output", "base", "sign", "passphrase-file"].map(|flag| flags.str(flag));
+    project_files::carry(project, &Vec::from_iter(archives(inv).chain(named)))
 }
 
 fn write_bundle(output: &str, recipe: &BundleOptions<'_>) -> CliResult {
@@ -148,12 +171,22 @@ fn load_project(
     let mut settings = BundleSettings::default();
     settings.prune = inv.flags.bool("prune");
     settings.rollback_on_failure = inv.flags.bool("rollback-on-failure");
+    // Under a signature, the number keeps a renamed file from passing as a newer release.
+    if inv.flags.changed("sign") {
+        let file_name = Path::new(inv.flags.str("output")).file_name();
+        settings.release = ReleaseNumber::of_file(&file_name.unwrap_or_default().to_string_lossy());
+    }
     let requested = match (inv.flags.get("stack"), base) {
         (Some(name), _) => Some(name.to_owned()),
         (None, Some(base)) => StackFile::parse(base.stack()?)?.settings.stack,
         (None, None) => None,
     };
-    let mut project = stack::Project::load(inv, &inv.operands, requested, true)?;
+    let mut project = stack::Project::load(
+        inv,
+        &inv.operands,
+        requested,
+        stack::Reading::from_flags(inv),
+    )?;
     stack::warn_ignored(&project.loaded);
     settings.stack.clone_from(&project.name);
     let name_of_file = || stack_file::name_of_file(Path::new(inv.flags.str("output")));
@@ -182,17 +215,11 @@ fn load_project(
 fn open_sources<'a>(
     inv: &'a Invocation,
     images: &[String],
+    built: &[String],
     platforms: &[Platform],
 ) -> CliResult<Vec<Box<dyn Source + 'a>>> {
     let values = inv.flags.list("from");
-    let socket = || {
-        node::sources(
-            inv.client.host(),
-            images,
-            platforms,
-            inv.flags.str("output"),
-        )
-    };
+    let socket = || node::sources(inv, images, built, platforms, inv.flags.str("output"));
     if values.is_empty() {
         return socket();
     }
@@ -221,7 +248,7 @@ fn open_sources<'a>(
 }
 
 /// Returns the user's credentials for a registry. Warns and returns `None` if they are unreadable.
-fn registry_login(domain: &str) -> Option<Login> {
+pub(crate) fn registry_login(domain: &str) -> Option<Login> {
     credentials::login_for_registry(domain).unwrap_or_else(|exit| {
         exit::warn(&exit.message);
         None

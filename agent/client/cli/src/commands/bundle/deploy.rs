@@ -1,34 +1,19 @@
-//! `bundle deploy`: uploads the layers that the node lacks, then deploys the stack.
-//!
-//! Invariants: no image is loaded for a stack that the leader would refuse. The swarm is not changed
-//! until the node has accepted the images and the signature, which also covers the stack.
+//! `bundle deploy`: sends a bundle to the route that deploys it, and shows what happens.
 
 use super::keys::{KEY_FLAGS, parse_keys};
-use super::stack_file::StackFile;
-use super::{passphrase, relay, secrets};
+use super::{older, passphrase};
 use crate::args::command::{Arity, Command, Invocation};
-use crate::client::{Query, RequestBody};
-use crate::commands::service::{self, Interrupt};
-use crate::commands::stack::{self, Deployment};
+use crate::commands::service::Interrupt;
+use crate::commands::stack::rollout::Screen;
 use crate::output::exit::{self, CliResult};
-use crate::output::progress;
-use hyper::Method;
-use skep_control::compose::NAMESPACE_LABEL;
-use skep_control::model::stack::DeployOptions;
-use skep_images::Digest;
+use crate::term;
+use skep_bundle::route::{Events, Upload};
+use skep_bundle::stack_file::StackFile;
 use skep_images::bundle::Bundle;
-use skep_types::service::Service;
-use skep_types::stack::Stack;
-use std::collections::{BTreeMap, BTreeSet};
+use skep_types::bundle::{Cause, DeployEvent, DeployRequest, Failure, Step};
 use std::path::Path;
-use std::sync::mpsc;
-use std::time::Duration;
 
-/// The longest wait for one service without the leader. The agent's next bundle waits meanwhile.
-const WAIT_MAX: Duration = Duration::from_secs(1800);
-
-/// Names the origin of a bundle whose file has no name of its own, for the stack's history.
-pub(crate) const SOURCE_VARIABLE: &str = "SKEP_BUNDLE_SOURCE";
+const PROMPT: &str = "Passphrase of the secrets: ";
 
 pub(super) const COMMAND: Command = Command::new(
     &["bundle deploy"],
@@ -39,7 +24,7 @@ pub(super) const COMMAND: Command = Command::new(
         KEY_FLAGS,
         passphrase::FLAGS,
         "\
-d detach bool Do not wait for the services to converge (the default)
+d detach bool Do not wait for the services to converge (the default without a terminal)
 . prune bool Remove services that the bundle no longer names
 q quiet bool Print no progress
 . rollback-on-failure bool Have the leader roll the whole stack back if a service fails",
@@ -47,106 +32,117 @@ q quiet bool Print no progress
     run,
 );
 
+/// A revision that the leader has committed.
+pub(crate) struct Accepted {
+    pub(crate) stack: String,
+    pub(crate) services: Vec<String>,
+    /// `None` if the route has already given the verdict.
+    pub(crate) revision: Option<u64>,
+}
+
 fn run(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
     let path = Path::new(&inv.operands[0]);
     let bundle = Bundle::open(path, &parse_keys(flags.list("key"))?)?;
     let file = StackFile::parse(bundle.stack()?)?;
-    let operand = inv.operands.get(1);
-    let name = file.name(path, operand)?;
-    let file_name = path.file_name().unwrap_or_default().to_string_lossy();
-    let mut specs = file.specs(&name)?;
-    let interrupt = Interrupt::install(!stack::waits(inv))?;
-    match inv.client.get_as::<Stack>(&stack::stack_path(&name, "")) {
-        Err(error) if error.status == Some(403) => {
-            let file_name = operand.map_or(file_name.into_owned(), |_| format!("{name}.skep"));
-            return relay::deploy(inv, &bundle, &file.settings, file_name);
-        }
-        Ok(found)
-            if found.services.is_empty() && operand.or(file.settings.stack.as_ref()).is_none() =>
-        {
-            warn_of_new_stack(inv, &name)?;
-        }
-        Err(error) if !error.is_not_found() => return Err(error.into()),
-        _ => {}
-    }
-    let sealed = secrets::fill(inv, &bundle, file.stack(), &mut specs)?;
-    let mut options = DeployOptions::default();
-    options.prune = flags.bool_or("prune", file.settings.prune);
-    options.rollback_on_failure =
-        flags.bool_or("rollback-on-failure", file.settings.rollback_on_failure);
-    // An unattended deploy has no operator to rename an edited file.
-    options.rotate = true;
-    options.source = std::env::var(SOURCE_VARIABLE).unwrap_or(format!("bundle {file_name}"));
-    let mut deployment = Deployment::new(inv, &name, specs, sealed, options)?;
-    deployment.dry_run()?;
-    upload_bundle(inv, &bundle)?;
-    for service in deployment.run("always", &interrupt)? {
-        wait_for_service(inv, &service, &interrupt)?;
-    }
-    Ok(())
-}
-
-/// A renamed file makes a second stack.
-fn warn_of_new_stack(inv: &Invocation, name: &str) -> CliResult {
-    let services: Vec<Service> = inv.client.get_as("/services")?;
-    let stacks = services
-        .iter()
-        .filter_map(|it| it.spec.labels.get(NAMESPACE_LABEL));
-    let stacks: BTreeSet<&str> = stacks.map(String::as_str).collect();
-    if !stacks.is_empty() {
-        exit::warn(&format!(
-            "WARNING: the file's name makes {name} a new stack, beside {}: to update one of those, \
-             rename the file, or create the bundle with --stack",
-            Vec::from_iter(stacks).join(", ")
-        ));
-    }
-    Ok(())
-}
-
-/// Waits for a service on which the leader gives no verdict. Ends the process after [`WAIT_MAX`].
-fn wait_for_service(inv: &Invocation, name: &str, interrupt: &Interrupt) -> CliResult {
-    let (_waiting, done) = mpsc::channel::<()>();
-    let message = format!(
-        "the bundle is deployed, but service {name} has not converged within {WAIT_MAX:?}: see \
-         \"skep service ps {name}\""
-    );
-    std::thread::spawn(move || {
-        if done.recv_timeout(WAIT_MAX) == Err(mpsc::RecvTimeoutError::Timeout) {
-            exit::warn(&message);
-            std::process::exit(1);
-        }
-    });
-    service::wait(inv, name, inv.flags.bool("quiet"), interrupt)
-}
-
-/// Uploads the layers that the node lacks, resuming any interrupted upload.
-fn upload_bundle(inv: &Invocation, bundle: &Bundle) -> CliResult {
-    let layers = bundle.kept_as();
-    let blobs: Vec<&Digest> = layers.values().collect();
-    let missing: Vec<Digest> = inv.client.post_as("/skep/v1/blobs/missing", &blobs)?;
-    let present: BTreeSet<Digest> = layers
-        .into_iter()
-        .filter(|(_, blob)| !missing.contains(blob))
-        .map(|(layer, _)| layer)
-        .collect();
-    let (rest, _) = bundle.without(&present, &upload_offsets(inv, &missing)?);
-    let quiet = inv.flags.bool("quiet");
-    let id = bundle.digest()?.to_string();
-    let query = Query::new().flag("quiet", quiet).with("id", id);
-    let path = query.append_to("/skep/v1/bundles");
-    let upload = RequestBody::Tar(Box::new(rest));
-    progress::show(inv.client.request(Method::POST, &path, upload)?, quiet)
-}
-
-/// Returns the partially uploaded layers and how many bytes the node has of each.
-fn upload_offsets(inv: &Invocation, missing: &[Digest]) -> CliResult<BTreeMap<Digest, u64>> {
-    let offsets: Vec<u64> = match inv.client.post_as("/skep/v1/blobs/begun", &missing) {
-        Ok(offsets) => offsets,
-        // Older nodes do not keep partial layers.
-        Err(error) if error.is_not_found() => return Ok(BTreeMap::new()),
-        Err(error) => return Err(error.into()),
+    file.name(path, inv.operands.get(1))?;
+    // Scripts rely on a deploy that returns at once. A person wants to know how it went.
+    let waits = !flags.bool_or("detach", !term::stdout_is_terminal());
+    let interrupt = Interrupt::install(!waits)?;
+    let stated = |flag| flags.changed(flag).then(|| flags.bool(flag));
+    let mut request = DeployRequest {
+        file_name: path
+            .file_name()
+            .unwrap_or_default()
+            .to_string_lossy()
+            .into_owned(),
+        stack: inv.operands.get(1).cloned(),
+        prune: stated("prune"),
+        rollback_on_failure: stated("rollback-on-failure"),
+        until: Step::Accepted,
+        is_quiet: flags.bool("quiet"),
+        ..DeployRequest::default()
     };
-    let offsets = missing.iter().copied().zip(offsets);
-    Ok(offsets.filter(|(_, bytes)| *bytes > 0).collect())
+    let mut given = None;
+    if flags.changed("passphrase-file") && bundle.secrets()?.is_some() {
+        given = passphrase::read_if_given(inv, PROMPT)?;
+    }
+    let mut screen = Screen::new(&inv.client, request.is_quiet);
+    let accepted = loop {
+        request.passphrases = given.iter().flat_map(|given| given.forms()).collect();
+        let upload = Upload::prepare(&inv.client, &bundle, &request);
+        let events = upload.and_then(|upload| upload.send(&inv.client, &request));
+        let failure = match events {
+            Ok(events) => match show_events(events, &mut screen)? {
+                Ok(accepted) => break accepted,
+                Err(failure) => failure,
+            },
+            Err(failure) => failure,
+        };
+        match failure.cause {
+            Cause::Unsupported => return older::deploy(inv, &bundle, &file, given, &interrupt),
+            Cause::Passphrase if given.is_none() => {
+                given = Some(passphrase::read_if_given(inv, PROMPT)?.ok_or(failure.message)?);
+            }
+            _ => return Err(screen.explain(&failure)),
+        }
+    };
+    let Accepted {
+        stack,
+        services,
+        revision,
+    } = accepted;
+    match revision {
+        Some(revision) if waits => screen
+            .follow(&stack, revision, services, &interrupt)
+            .map(drop),
+        Some(revision) if !flags.changed("detach") && !request.is_quiet => {
+            exit::print_line(&format!(
+                "Revision {revision} of stack {stack} is accepted, and may still fail: --detach=false \
+             waits for it."
+            ))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Shows the route's response. Returns the deploy's failure as a value, because its cause may have
+/// a remedy.
+pub(crate) fn show_events(
+    mut events: Events,
+    screen: &mut Screen<'_>,
+) -> CliResult<Result<Accepted, Failure>> {
+    let mut judged = None;
+    loop {
+        let event = match events.next_event() {
+            Ok(event) => event,
+            Err(failure) => return Ok(Err(failure)),
+        };
+        screen.show(&event)?;
+        match event {
+            DeployEvent::Accepted {
+                stack,
+                services,
+                report,
+                has_verdict,
+            } => {
+                let revision = report.revision.filter(|_| !has_verdict);
+                let accepted = Accepted {
+                    stack,
+                    services,
+                    revision,
+                };
+                match has_verdict {
+                    true => judged = Some(accepted),
+                    false => return Ok(Ok(accepted)),
+                }
+            }
+            DeployEvent::Deployed(_) => {
+                if let Some(accepted) = judged.take() {
+                    return Ok(Ok(accepted));
+                }
+            }
+            _ => {}
+        }
+    }
 }

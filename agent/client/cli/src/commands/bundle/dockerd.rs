@@ -15,12 +15,12 @@ use std::path::Path;
 const PLATFORM_VERSION: (u32, u32) = (1, 48);
 
 /// Saves those of `images` that dockerd has, next to `output`.
-pub(super) fn sources<'a>(
+pub(super) fn sources(
     client: &Client,
     images: &[String],
     platforms: &[Platform],
     output: &str,
-) -> CliResult<Vec<Box<dyn Source + 'a>>> {
+) -> CliResult<Vec<Box<dyn Source>>> {
     let name = format!("the Docker daemon at {}", client.host());
     let can_select = !platforms.is_empty() && client.api_version()? >= PLATFORM_VERSION;
     let mut archives = Vec::new();

@@ -3,18 +3,18 @@
 //! [`skep_images::bundle`] defines the format. This module handles the files, the node and the
 //! stack, which is resolved at creation and deployed like any other.
 
-mod create;
-mod deploy;
+pub(super) mod contents;
+pub(super) mod create;
+pub(super) mod deploy;
+pub(super) mod docker;
 mod dockerd;
 mod keys;
-mod node;
+pub(super) mod node;
+mod older;
 pub(super) mod passphrase;
 pub(super) mod preflight;
-mod relay;
-mod secrets;
-pub(super) mod stack_file;
+pub(super) mod selected;
 
-pub(super) use deploy::SOURCE_VARIABLE;
 pub(super) use keys::parse_keys;
 
 use super::inspect;
@@ -119,26 +119,4 @@ fn verify(inv: &Invocation) -> CliResult {
         (Some(key), false) => format!("signed by {key}"),
     };
     exit::print_line(&format!("{path} is intact, {signed}"))
-}
-
-/// Decrypts the secrets of a bundle, for a leader that has the passphrase. Blocks.
-pub fn decrypt_bundle_secrets(
-    encrypted: &[u8],
-    passphrase: &str,
-) -> Result<passphrase::Secrets, String> {
-    passphrase::Passphrase::new(passphrase.as_bytes())
-        .decrypt(encrypted)
-        .map_err(|exit| exit.message)
-}
-
-/// Returns the stack that the bundle at `path` deploys, or that an unreadable one is named for.
-pub fn stack_of_bundle(path: &Path) -> Option<String> {
-    let recorded = || {
-        let bundle = Bundle::open(path, &[]).ok()?;
-        stack_file::StackFile::parse(bundle.stack().ok()?)
-            .ok()?
-            .settings
-            .stack
-    };
-    recorded().or_else(|| stack_file::name_of_file(path).ok())
 }

@@ -1,6 +1,9 @@
 //! Finds the daemon that has a bundle's images, and reads them from a skep node.
 
+use super::docker::Docker;
 use super::dockerd;
+use super::selected::Selected;
+use crate::args::command::Invocation;
 use crate::client::host::Host;
 use crate::client::{Client, RequestBody, RequestError, RequestErrorKind};
 use crate::output::exit::{self, CliResult, Exit};
@@ -13,14 +16,16 @@ use std::io::Read;
 
 const OTHER_SOURCES: &str = "name Docker's socket or a node with -H (as in -H unix:///var/run/docker.sock), or use --from registry or --from docker-archive:FILE";
 
-/// Returns the daemon at `host` as image sources. Docker stands in for a local agent that does not
-/// run. Temporary files go next to `output`.
-pub(super) fn sources<'a>(
-    host: &Host,
+/// Returns the daemon that `inv` names as image sources. Docker stands in for a local agent that does
+/// not run. `built` are the images of services with `build`. Temporary files go next to `output`.
+pub(super) fn sources(
+    inv: &Invocation,
     images: &[String],
+    built: &[String],
     platforms: &[Platform],
     output: &str,
-) -> CliResult<Vec<Box<dyn Source + 'a>>> {
+) -> CliResult<Vec<Box<dyn Source>>> {
+    let host = inv.client.host();
     let mut tried = Vec::new();
     for host in std::iter::once(host.clone()).chain(host.docker_fallbacks()) {
         let client = Client::new(host.clone());
@@ -39,10 +44,21 @@ pub(super) fn sources<'a>(
         if !tried.is_empty() {
             exit::warn(&format!("No agent runs here: using the images at {host}."));
         }
-        if version.platform.name == "skep" {
-            return Ok(vec![Box::new(NodeSource { client })]);
+        if version.platform.name != "skep" {
+            return dockerd::sources(&client, images, platforms, output);
         }
-        return dockerd::sources(&client, images, platforms, output);
+        let newer = match inv.flags.changed("from") {
+            true => Vec::new(),
+            false => docker_first(inv, images, built, platforms, output)?,
+        };
+        let rest = images
+            .iter()
+            .filter(|image| newer.iter().all(|source| !source.offers(image)));
+        let rest = Selected::new(Box::new(NodeSource::new(client)), rest)?;
+        let all = newer.into_iter().chain([rest]);
+        return Ok(all
+            .map(|source| Box::new(source) as Box<dyn Source>)
+            .collect());
     }
     Err(Exit::failure(format!(
         "cannot read the stack's images, because no daemon answers at {}: {OTHER_SOURCES}",
@@ -50,8 +66,52 @@ pub(super) fn sources<'a>(
     )))
 }
 
-struct NodeSource {
+/// Returns Docker's images where the node's may be stale: the node of a deploy has the last release,
+/// and not the next.
+fn docker_first(
+    inv: &Invocation,
+    images: &[String],
+    built: &[String],
+    platforms: &[Platform],
+    output: &str,
+) -> CliResult<Vec<Selected>> {
+    let host = inv.client.host();
+    let is_remote = !matches!(host, Host::Unix(_));
+    let suspect = if is_remote { images } else { built };
+    if suspect.is_empty() {
+        return Ok(Vec::new());
+    }
+    let docker = Docker::find(inv).ok();
+    let mut found = Vec::new();
+    for image in suspect {
+        match &docker {
+            Some(docker) if docker.inspect(image, None)?.is_some() => found.push(image.clone()),
+            _ if is_remote && built.contains(image) => {
+                return Err(Exit::failure(format!(
+                    "no Docker of this computer has the image {image}, and {host} has at most its \
+                     last release: build it, or take that one with --from socket"
+                )));
+            }
+            _ => exit::warn(&format!("Using the image {image} that {host} has.")),
+        }
+    }
+    let Some(docker) = docker.filter(|_| !found.is_empty()) else {
+        return Ok(Vec::new());
+    };
+    let sources = docker.sources(&found, platforms, output)?.into_iter();
+    sources
+        .map(|source| Selected::new(source, &found))
+        .collect()
+}
+
+pub(crate) struct NodeSource {
     client: Client,
+}
+
+impl NodeSource {
+    pub(crate) fn new(client: Client) -> Self {
+        Self { client }
+    }
 }
 
 impl Source for NodeSource {
@@ -86,7 +146,7 @@ impl Source for NodeSource {
 }
 
 /// Maps a 404 response to `None`.
-pub(super) fn not_found_to_none<T>(
+pub(crate) fn not_found_to_none<T>(
     response: std::result::Result<T, RequestError>,
 ) -> Result<Option<T>> {
     match response {

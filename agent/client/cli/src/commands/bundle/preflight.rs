@@ -1,9 +1,9 @@
 //! Checks that a bundle can be deployed to a new swarm, where nobody will be there to see it fail.
 
-use super::passphrase;
-use super::stack_file::StackFile;
 use crate::commands::stack;
 use crate::output::exit::{CliResult, Exit};
+use skep_bundle::passphrase;
+use skep_bundle::stack_file::StackFile;
 use skep_control::model::FileKind;
 use skep_control::model::stack::StackDeploy;
 use skep_control::stack::{Rehearsal, escape_templates};

@@ -4,7 +4,6 @@ mod list;
 
 pub(super) use list::{LISTING, summary_rows};
 
-use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 
@@ -21,7 +20,7 @@ use crate::output::prompt;
 use crate::output::time::Timestamp;
 use crate::output::{progress, units};
 use hyper::Method;
-use skep_control::model::ServiceSpec;
+use skep_bundle::specs::Prefetch;
 use skep_images::OciLayout;
 use skep_types::image::{DeleteItem, HistoryEntry, PruneResponse};
 
@@ -273,20 +272,9 @@ fn prefetch(inv: &Invocation) -> CliResult {
 }
 
 /// Prefetches a service's image to the nodes that can run it. Progress goes to stderr.
-pub(super) fn prefetch_for(inv: &Invocation, spec: &ServiceSpec) -> CliResult {
-    let (image, constraints) = image_and_constraints(spec);
-    let response = request_prefetch(inv, image, constraints.into_iter())?;
+pub(super) fn prefetch_for(inv: &Invocation, wanted: Prefetch<'_>) -> CliResult {
+    let response = request_prefetch(inv, wanted.image, wanted.constraints.into_iter())?;
     progress::show_on_stderr(response, inv.flags.bool("quiet"))
-}
-
-/// Returns a service's image and its set of placement constraints.
-pub(super) fn image_and_constraints(spec: &ServiceSpec) -> (&str, BTreeSet<&str>) {
-    let task = &spec.task_template;
-    let constraints = task.placement.iter().flat_map(|p| &p.constraints);
-    (
-        &task.container_spec.image,
-        constraints.map(String::as_str).collect(),
-    )
 }
 
 fn request_prefetch<'a>(
@@ -577,6 +565,7 @@ mod tests {
             flags: parsed.flags,
             operands: parsed.operands,
             client: Client::new(Host::Unix(socket.display().to_string())),
+            docker_context: None,
             commands: &crate::commands::ALL,
         });
         std::fs::remove_file(&socket).unwrap();

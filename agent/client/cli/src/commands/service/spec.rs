@@ -6,7 +6,6 @@ use crate::args::command::Invocation;
 use crate::args::flags::Flags;
 use crate::client::filters::Filters;
 use crate::client::{Query, RequestBody, Response, percent_encode};
-use crate::opts::reference::{familiar, with_default_tag};
 use crate::opts::service::{
     normalize_capability, parse_credential_spec, parse_file_reference, parse_publish,
 };
@@ -15,11 +14,10 @@ use crate::output::exit::{CliResult, Exit};
 use hyper::Method;
 use skep_control::model::{
     ConfigReference, ContainerSpec, Driver, FileKind, FileTarget, Mount, NetworkAttachmentConfig,
-    Platform, PortConfig, ResourceRequirements, RestartPolicy, SecretReference, ServiceSpec,
-    UpdateConfig,
+    PortConfig, ResourceRequirements, RestartPolicy, SecretReference, ServiceSpec, UpdateConfig,
 };
 use skep_control::request::insert_defaults;
-use skep_types::image::DistributionInspect;
+use skep_types::image::{DistributionInspect, image_in_spec};
 use skep_types::network::Network;
 use skep_types::secret::Secret;
 
@@ -314,7 +312,7 @@ pub(crate) fn pin_image(
     auth: Option<&str>,
 ) -> Option<String> {
     let task = &mut spec.task_template;
-    let image = familiar(&with_default_tag(&task.container_spec.image));
+    let image = image_in_spec(&task.container_spec.image);
     task.container_spec.image.clone_from(&image);
     if !resolve {
         return None;
@@ -332,19 +330,7 @@ pub(crate) fn pin_image(
             "image {image} could not be accessed on a registry to record\nits digest. Each node will access {image} independently,\npossibly leading to different nodes running different\nversions of the image.\n"
         ));
     };
-    if let Some(descriptor) = distribution.descriptor.filter(|_| !image.contains('@')) {
-        task.container_spec.image = format!("{image}@{}", descriptor.digest);
-    }
-    if !distribution.platforms.is_empty() {
-        let platforms = distribution.platforms.into_iter().map(|platform| Platform {
-            // Omit the architecture for ARM: nodes report `armv7l` but images say `arm`.
-            architecture: match platform.architecture.eq_ignore_ascii_case("arm") {
-                true => String::new(),
-                false => platform.architecture,
-            },
-            os: platform.os,
-        });
-        task.placement.get_or_insert_default().platforms = platforms.collect();
-    }
+    let digest = distribution.descriptor.map(|descriptor| descriptor.digest);
+    skep_bundle::specs::pin(spec, digest, distribution.platforms);
     distribution.warning.filter(|text| !text.is_empty())
 }

@@ -72,7 +72,7 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
         warning = pin_image(inv, spec, !flags.bool("no-resolve-image"), auth);
     }
     if flags.bool("prefetch") {
-        image::prefetch_for(inv, spec)?;
+        image::prefetch_for(inv, skep_bundle::specs::Prefetch::of(spec))?;
     }
     update.submit(inv, rollback, auth)?;
     if let Some(warning) = warning {
@@ -286,6 +286,7 @@ mod tests {
             flags: parsed.flags,
             operands: parsed.operands,
             client: Client::new(Host::Unix(String::new())),
+            docker_context: None,
             commands: &crate::commands::ALL,
         };
         let mut document = SpecDocument::decode(spec).unwrap();

@@ -3,26 +3,26 @@
 //! Invariants: the leader takes the whole stack or nothing of it. Deploying the same stack again
 //! changes nothing.
 
-use super::content::{file_body, read_content};
+use super::content::read_content;
 use super::ignored::warn_ignored;
 use super::name::{check_name, stack_path, stack_query};
 use super::project::{FILE_FLAGS, PROJECT_FLAGS, Project};
-use super::{check, project_files, rollout, stepwise};
+use super::rollout::Screen;
+use super::{check, project_files, stepwise};
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::percent_encode;
 use crate::commands::image;
 use crate::commands::service::{self, Interrupt, target};
 use crate::output::exit::{self, CliResult, Exit};
-use skep_control::compose::{IMAGE_LABEL, Specs};
-use skep_control::model::stack::{DeployOptions, ServicePhase, StackReport};
-use skep_control::model::{FileKind, ServiceSpec, is_prefetched};
+use skep_bundle::specs;
+use skep_control::compose::{IMAGE_LABEL, Loaded, Specs};
+use skep_control::model::ServiceSpec;
+use skep_control::model::stack::{DeployOptions, StackReport};
+use skep_images::Platform;
 use skep_types::network::Network;
 use skep_types::service::Service;
-use skep_types::stack::{DEPLOY_BYTES_MAX, Deploy, SealedSecrets};
-use std::collections::BTreeSet;
-
-/// Room in a deploy's request for each service's digest and platforms, in bytes.
-const PIN_BYTES: usize = 1 << 10;
+use skep_types::stack::{Deploy, SealedSecrets, Stack};
+use skep_types::system::Info;
 
 pub(super) const COMMAND: Command = Command::new(
     &["stack deploy", "stack up"],
@@ -53,14 +53,12 @@ fn run(inv: &Invocation) -> CliResult {
             "Invalid option {resolve} for flag --resolve-image"
         )));
     }
-    let mut project = Project::from_flags(inv, true)?;
+    let mut project = Project::from_flags(inv)?;
     let stack = &project.name.clone().ok_or_else(|| Exit::failure("the stack has no name: give one as the argument, or use --compose for the project's name"))?;
     warn_ignored(&project.loaded);
     let images = project_files::prepare_deploy(inv, &mut project, stack)?;
     let mut loaded = project.loaded;
-    for image in loaded.stack.name_built_images(stack) {
-        check_built_image(inv, stack, &image)?;
-    }
+    check_built_images(inv, stack, &mut loaded)?;
     let specs = loaded.specs(stack);
     let mut specs = specs.map_err(|problem| Exit::failure(problem.to_string()))?;
     for file in &mut specs.files {
@@ -74,7 +72,7 @@ fn run(inv: &Invocation) -> CliResult {
     options.source = "stack deploy".to_owned();
     let interrupt = Interrupt::install(!waits(inv))?;
     let mut deployment = Deployment::new(inv, stack, specs, None, options)?;
-    if let Some(images) = images.filter(|it| !it.names().is_empty()) {
+    if let Some(images) = images.filter(|images| !images.names().is_empty()) {
         deployment.dry_run()?;
         project_files::upload(inv, images)?;
     }
@@ -84,25 +82,43 @@ fn run(inv: &Invocation) -> CliResult {
     Ok(())
 }
 
-fn check_built_image(inv: &Invocation, stack: &str, image: &str) -> CliResult {
-    let find = |kind: &str| {
-        inv.client
-            .get_text(&format!("/{kind}/{}:latest/json", percent_encode(image)))
-    };
-    match find("images") {
-        Err(error) if error.is_not_found() => find("distribution").map(drop).map_err(|_| {
-            Exit::failure(format!(
-                "no node has the image {image}, and skep does not build: run \"docker compose -p {stack} build\" \
-                 and \"docker save -o {image}.tar {image}\" with Docker, and then \"skep load -i {image}.tar\""
-            ))
-        }),
+/// This command builds nothing, so the swarm must have the images of the services with `build`.
+fn check_built_images(inv: &Invocation, stack: &str, loaded: &mut Loaded) -> CliResult {
+    let mut missing = loaded.stack.name_built_images(stack);
+    missing.retain(|image| {
+        let find = |kind| {
+            inv.client
+                .get_text(&format!("/{kind}/{}:latest/json", percent_encode(image)))
+        };
         // Any other error recurs in the deploy.
-        _ => Ok(()),
+        find("images").is_err_and(|error| error.is_not_found()) && find("distribution").is_err()
+    });
+    if let Some(first) = missing.first() {
+        let file = format!("{first}.tar");
+        let info: Info = inv.client.get_as("/info")?;
+        let platform = format!("linux/{}", info.architecture)
+            .parse::<Platform>()?
+            .normalised();
+        return Err(Exit::failure(format!(
+            "no node has the image {}, and \"stack deploy\" builds none: \"skep up {stack}\" has \
+             your Docker build for {platform}, and sends the result. Or build it yourself, and run \
+             \"docker save -o {file} {}\" and \"skep load -i {file}\"",
+            missing.join(" or "),
+            missing.join(" ")
+        )));
     }
+    if loaded.stack.is_compose() && !loaded.builds().is_empty() {
+        exit::warn(&format!(
+            "WARNING: nothing is built for {}, so the image that the swarm has will run: \"skep up\" \
+             builds and sends a new one",
+            Vec::from_iter(loaded.builds().keys().cloned()).join(", ")
+        ));
+    }
+    Ok(())
 }
 
 /// A deploy waits only with an explicit `--detach=false`, as with Docker's client.
-pub(crate) fn waits(inv: &Invocation) -> bool {
+fn waits(inv: &Invocation) -> bool {
     !inv.flags.bool_or("detach", true)
 }
 
@@ -127,22 +143,23 @@ impl<'a> Deployment<'a> {
         sealed_secrets: Option<SealedSecrets>,
         options: DeployOptions,
     ) -> CliResult<Self> {
-        check::escape_templates(&mut specs);
-        check::warn_of_resource_labels(&specs);
-        let is_atomic = match inv.client.get_text(&stack_path(stack, "")) {
-            Ok(_) => true,
+        check::prepare(&mut specs);
+        let state = match inv.client.get_as::<Stack>(&stack_path(stack, "")) {
+            Ok(state) => Some(state),
             // A proxy in front of Docker forbids the routes that it does not know.
-            Err(error) if matches!(error.status, Some(403 | 404)) => false,
+            Err(error) if matches!(error.status, Some(403 | 404)) => None,
             Err(error) => return Err(error.into()),
         };
+        let is_atomic = state.is_some();
         check_external_networks(inv, &specs)?;
-        let mut mounts = specs
+        let containers = specs
             .services
             .iter()
-            .flat_map(|it| &it.task_template.container_spec.mounts);
-        if is_atomic {
-            project_files::check_data_stays(inv, stack, &specs.services)?;
-        } else if mounts.any(|it| it.project().is_some()) {
+            .map(|spec| &spec.task_template.container_spec);
+        let mut mounts = containers.flat_map(|container| &container.mounts);
+        if state.is_some_and(|state| !state.guards_data) {
+            guard_data(inv, stack, &specs)?;
+        } else if !is_atomic && mounts.any(|mount| mount.project().is_some()) {
             return Err(Exit::failure(
                 "the project's files need access to the swarm, and skep 0.3.0 or later on its nodes: \
                  upgrade them, or copy the files there and use --project-files=false",
@@ -156,13 +173,7 @@ impl<'a> Deployment<'a> {
             options,
             is_atomic,
         };
-        let bytes = serde_json::to_vec(&this.body()?)
-            .map_err(|e| e.to_string())?
-            .len();
-        if is_atomic && bytes + PIN_BYTES * this.specs.services.len() > DEPLOY_BYTES_MAX {
-            let problem = format!(
-                "with its secrets and configs, stack {stack} exceeds the {DEPLOY_BYTES_MAX} bytes of one request"
-            );
+        if is_atomic && let Err(problem) = specs::check_size(stack, &this.body()?) {
             if this.options.rollback_on_failure || this.sealed_secrets.is_some() {
                 return Err(format!("{problem}: keep large files in an image").into());
             }
@@ -197,49 +208,28 @@ impl<'a> Deployment<'a> {
         self.pin_images(resolve)?;
         let inv = self.inv;
         let services = &self.specs.services;
-        let prefetched = distinct_images(services.iter().filter(|it| is_prefetched(&it.labels)));
+        let prefetched = specs::prefetches(services);
         if !prefetched.is_empty() {
             self.dry_run()?;
         }
-        for spec in prefetched {
-            image::prefetch_for(inv, spec)?;
+        for wanted in prefetched {
+            image::prefetch_for(inv, wanted)?;
         }
         let mut report = StackReport::default();
         match self.is_atomic {
             true => report = self.submit(false)?,
             false => stepwise::deploy(inv, self.stack, &self.specs, self.options.prune)?,
         }
-        rollout::print_report(&report)?;
+        let mut screen = Screen::new(&inv.client, inv.flags.bool("quiet"));
+        screen.show_report(&report)?;
+        let names = Vec::from_iter(services.iter().map(|spec| spec.name.clone()));
         match report.revision {
             _ if !waits(inv) => Ok(Vec::new()),
-            Some(revision) => self.wait(revision, interrupt),
-            None => Ok(services.iter().map(|it| it.name.clone()).collect()),
+            Some(revision) => screen
+                .follow(self.stack, revision, names, interrupt)
+                .map(|_| Vec::new()),
+            None => Ok(names),
         }
-    }
-
-    fn wait(&self, revision: u64, interrupt: &Interrupt) -> CliResult<Vec<String>> {
-        let mut unfinished = Vec::new();
-        let Some(stack) = rollout::wait(self.inv, self.stack, revision, interrupt)? else {
-            return Ok(unfinished);
-        };
-        // The verdict covers only the services that the revision changed.
-        let names = self.specs.services.iter().map(|it| &it.name);
-        for (name, progress) in names.filter_map(|it| stack.services.get_key_value(it)) {
-            match progress.phase {
-                ServicePhase::Converged if self.inv.flags.bool("quiet") => {}
-                ServicePhase::Converged => exit::print_line(&format!("Service {name} converged"))?,
-                ServicePhase::Working | ServicePhase::Verifying | ServicePhase::Starting => {
-                    unfinished.push(name.clone());
-                }
-                _ => {
-                    return Err(Exit::failure(format!(
-                        "revision {revision} is deployed, but service {name} does not work: {}",
-                        progress.reason
-                    )));
-                }
-            }
-        }
-        Ok(unfinished)
     }
 
     fn pin_images(&mut self, resolve: &str) -> CliResult {
@@ -252,9 +242,9 @@ impl<'a> Deployment<'a> {
         };
         for spec in &mut self.specs.services {
             let image = &mut spec.task_template.container_spec.image;
-            let mut existing = existing.iter().map(|it| &it.spec);
+            let mut existing = existing.iter().map(|service| &service.spec);
             let same = existing
-                .find(|it| it.name == spec.name && it.labels.get(IMAGE_LABEL) == Some(image));
+                .find(|old| old.name == spec.name && old.labels.get(IMAGE_LABEL) == Some(image));
             if let Some(ServiceSpec {
                 task_template: task,
                 ..
@@ -262,7 +252,10 @@ impl<'a> Deployment<'a> {
             {
                 image.clone_from(&task.container_spec.image);
                 // The platforms were resolved together with the digest.
-                let platforms = task.placement.iter().flat_map(|it| it.platforms.clone());
+                let platforms = task
+                    .placement
+                    .iter()
+                    .flat_map(|placement| placement.platforms.clone());
                 spec.task_template
                     .placement
                     .get_or_insert_default()
@@ -278,20 +271,15 @@ impl<'a> Deployment<'a> {
     }
 
     fn body(&self) -> CliResult<Deploy> {
-        let files = |kind| self.specs.files.iter().filter(move |it| it.kind == kind);
         let mut body = Deploy {
-            networks: self.specs.networks.clone(),
-            secrets: files(FileKind::Secret).map(file_body).collect(),
-            configs: files(FileKind::Config).map(file_body).collect(),
             sealed_secrets: self.sealed_secrets.clone(),
-            services: self.specs.services.clone(),
             options: self.options.clone(),
-            ..Deploy::default()
+            ..specs::request(&self.specs)
         };
         for spec in &body.services {
             let auth = target::registry_auth(self.inv, spec)?;
             body.registry_auth
-                .extend(auth.map(|it| (spec.name.clone(), it)));
+                .extend(auth.map(|auth| (spec.name.clone(), auth)));
         }
         Ok(body)
     }
@@ -315,70 +303,27 @@ impl<'a> Deployment<'a> {
     }
 }
 
-/// Keeps one service for each distinct combination of image and constraints.
-fn distinct_images<'a>(specs: impl Iterator<Item = &'a ServiceSpec>) -> Vec<&'a ServiceSpec> {
-    let mut seen = BTreeSet::new();
-    specs
-        .filter(|&spec| seen.insert(image::image_and_constraints(spec)))
-        .collect()
-}
-
 fn check_external_networks(inv: &Invocation, specs: &Specs) -> CliResult {
-    for name in &specs.external_networks {
-        if ["host", "bridge", "none", "default"].contains(&name.as_str()) {
-            continue;
-        }
-        let found = inv
-            .client
-            .get_as::<Network>(&format!("/networks/{}", percent_encode(name)));
-        let create = format!("\"skep network create -d overlay --attachable {name}\"");
-        match found {
-            Ok(Network { scope, .. }) if scope != "swarm" => {
-                return Err(Exit::failure(format!(
-                    "network {name:?} is declared as external, but it is not in the right scope: {scope:?} instead of \"swarm\": remove it, and run {create}"
-                )));
-            }
-            Ok(_) => {}
-            Err(error) if error.is_not_found() => {
-                return Err(Exit::failure(format!(
-                    "network {name:?} is declared as external, but could not be found. You need to create a swarm-scoped network before the stack is deployed: run {create}"
-                )));
-            }
+    for name in specs::external_networks(specs) {
+        let path = format!("/networks/{}", percent_encode(name));
+        let scope = match inv.client.get_as::<Network>(&path) {
+            Ok(network) => Some(network.scope),
+            Err(error) if error.is_not_found() => None,
             Err(error) => return Err(error.into()),
-        }
+        };
+        specs::check_external_network(name, scope.as_deref())?;
     }
     Ok(())
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use serde_json::json;
-
-    #[test]
-    fn an_image_is_prefetched_once_per_set_of_constraints() {
-        let service = |name: &str, image: &str, constraints: &[&str]| {
-            skep_types::decode::<ServiceSpec>(json!({
-                "Name": name,
-                "TaskTemplate": {
-                    "ContainerSpec": {"Image": image},
-                    "Placement": {"Constraints": constraints},
-                },
-            }))
-            .unwrap()
-        };
-        let worker = "node.role==worker";
-        let ssd = "node.labels.disk==ssd";
-        let all = [
-            service("web", "app:1", &[]),
-            service("queue", "app:1", &[]),
-            service("db", "db:1", &[]),
-            service("near", "app:1", &[worker, ssd]),
-            service("far", "app:1", &[ssd, worker]),
-            service("any", "app:1", &[worker]),
-        ];
-        let names = distinct_images(all.iter()).into_iter();
-        let names: Vec<&str> = names.map(|service| service.name.as_str()).collect();
-        assert_eq!(names, ["web", "db", "near", "any"]);
+/// An older leader leaves this guard to its clients.
+fn guard_data(inv: &Invocation, stack: &str, specs: &Specs) -> CliResult {
+    let deployed: Vec<Service> = inv
+        .client
+        .get_as(&stack_query(stack).append_to("/services"))?;
+    let volumes = project_files::all_volumes(inv)?;
+    for warning in specs::guard_data(stack, specs, &deployed, &volumes)? {
+        exit::warn(&warning);
     }
+    Ok(())
 }

@@ -1,7 +1,7 @@
 //! `stack history` and `stack rollback`.
 
 use super::name::{check_name, stack_path};
-use super::rollout;
+use super::rollout::Screen;
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::{Query, RequestError};
 use crate::commands::service::Interrupt;
@@ -73,6 +73,11 @@ fn history(inv: &Invocation) -> CliResult {
     let row = |revision: &StackRevision| {
         let is_current = revision.number == history.rollout.revision;
         let message = match history.rollout.rolled_back_from {
+            _ if is_current && stack.is_changed_by_hand => {
+                format!("changed by hand since; {}", revision.message)
+                    .trim_end_matches([';', ' '])
+                    .to_owned()
+            }
             Some(from) if is_current && revision.message.is_empty() => {
                 format!("rolled back from revision {from}")
             }
@@ -110,9 +115,10 @@ fn roll_back(inv: &Invocation) -> CliResult {
     let interrupt = Interrupt::install(detaches)?;
     let path = query.append_to(&stack_path(name, "/rollback"));
     let report: StackReport = inv.client.post_as(&path, &()).map_err(explain)?;
-    rollout::print_report(&report)?;
+    let mut screen = Screen::new(&inv.client, inv.flags.bool("quiet"));
+    screen.show_report(&report)?;
     if let Some(revision) = report.revision.filter(|_| !detaches)
-        && rollout::wait(inv, name, revision, &interrupt)?.is_some()
+        && screen.follow(name, revision, Vec::new(), &interrupt)?
     {
         exit::print_line(&format!("Stack {name} is at revision {revision}"))?;
     }

@@ -121,27 +121,34 @@ fn stack_filters(inv: &Invocation, stack: &str) -> CliResult<Filters> {
 }
 
 fn remove(inv: &Invocation) -> CliResult {
-    for stack in &inv.operands {
+    remove_stacks(inv, &inv.operands, !inv.flags.bool_or("detach", true))
+}
+
+/// Removes all of the stacks but their volumes. With `waits`, returns when their tasks have ended.
+pub(crate) fn remove_stacks(inv: &Invocation, stacks: &[String], waits: bool) -> CliResult {
+    for stack in stacks {
         check_name(stack)?;
     }
     let mut failures = Vec::new();
-    for stack in &inv.operands {
-        let mut is_empty = true;
-        // Remove services first, so that the objects they use are no longer in use.
+    for stack in stacks {
+        // All is listed first, so that a key which may not see it all removes nothing.
+        let mut objects = Vec::new();
+        // Services go first, so that the objects they use are no longer in use.
         for noun in ["service", "secret", "config", "network"] {
-            for (name, id) in list_objects(inv, stack, noun)? {
-                is_empty = false;
-                exit::print_line(&format!("Removing {noun} {name}"))?;
-                let path = format!("/{noun}s/{}", percent_encode(&id));
-                if let Err(error) = inv.client.delete(&path) {
-                    failures.push(format!("Failed to remove {noun} {name}: {error}"));
-                }
+            let listed = list_objects(inv, stack, noun)?.into_iter();
+            objects.extend(listed.map(|(name, id)| (noun, name, id)));
+        }
+        for (noun, name, id) in &objects {
+            exit::print_line(&format!("Removing {noun} {name}"))?;
+            let path = format!("/{noun}s/{}", percent_encode(id));
+            if let Err(error) = inv.client.delete(&path) {
+                failures.push(format!("Failed to remove {noun} {name}: {error}"));
             }
         }
-        if is_empty {
+        if objects.is_empty() {
             exit::warn(&format!("Nothing found in stack: {stack}"));
         }
-        if inv.flags.changed("detach") && !inv.flags.bool("detach") {
+        if waits && failures.is_empty() {
             wait_for_tasks(inv, stack)?;
         }
     }
@@ -173,11 +180,23 @@ fn list_objects(inv: &Invocation, stack: &str, noun: &str) -> CliResult<Vec<(Str
 /// Waits until all of a stack's tasks are in a terminal state.
 fn wait_for_tasks(inv: &Invocation, stack: &str) -> CliResult {
     const POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(200);
+    /// The time after which the user is told what takes so long.
+    const PATIENCE: std::time::Duration = std::time::Duration::from_secs(2);
+    let mut tells_at = Some(std::time::Instant::now() + PATIENCE);
     loop {
         let tasks: Vec<Task> = inv.client.get_as(&stack_query(stack).append_to("/tasks"))?;
-        let is_terminal = |task: &Task| service::is_terminal(&task.status.state);
-        if tasks.iter().all(is_terminal) {
+        let is_live = |task: &&Task| !service::is_terminal(&task.status.state);
+        let live = tasks.iter().filter(is_live).count();
+        if live == 0 {
             return Ok(());
+        }
+        if tells_at
+            .take_if(|time| *time <= std::time::Instant::now())
+            .is_some()
+        {
+            exit::warn(&format!(
+                "Waiting for {live} of the tasks of {stack} to stop."
+            ));
         }
         std::thread::sleep(POLL_INTERVAL);
     }

@@ -12,19 +12,21 @@ mod list;
 mod name;
 mod project;
 pub(super) mod project_files;
-mod rollout;
+pub(super) mod rollout;
 mod stepwise;
 
-pub(super) use content::{file_body, read_content};
-pub(super) use deploy::{Deployment, waits};
+pub(super) use content::read_content;
+pub(super) use deploy::Deployment;
 pub(super) use ignored::warn_ignored;
-pub(super) use name::{ANY_NAME, check_name, stack_path};
-pub(super) use project::{PROJECT_FLAGS, Project};
+pub(super) use list::remove_stacks;
+pub(super) use name::{check_name, stack_path, stack_query};
+pub(super) use project::{PROJECT_FLAGS, Project, Reading};
 
 use crate::args::command::{Arity, Command, Invocation};
 use crate::output::exit::{self, CliResult};
 use ignored::warn_dropped;
 use project::FILE_FLAGS;
+use skep_bundle::stack_file::ANY_NAME;
 
 pub(super) const COMMANDS: &[Command] = &[
     deploy::COMMAND,
@@ -52,7 +54,7 @@ fn config(inv: &Invocation) -> CliResult {
     let interpolate = !inv.flags.bool("skip-interpolation");
     let Project {
         mut loaded, name, ..
-    } = Project::from_flags(inv, interpolate)?;
+    } = Project::from_flags(inv)?;
     for warning in &loaded.remarks.unprintable {
         exit::warn(&format!("WARNING: {warning}"));
     }

@@ -10,6 +10,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 const FILES_VARIABLE: &str = "COMPOSE_FILE";
+const ENV_FILES_VARIABLE: &str = "COMPOSE_ENV_FILES";
 const NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
 
 /// The flags that select stack files, shared by all commands that read them.
@@ -20,6 +21,7 @@ f file list Same as --compose-file";
 /// The flags of every command that reads stack files.
 pub(crate) const PROJECT_FLAGS: &str = "\
 . compose bool Give the files the meaning that Compose gives them
+. env-file list Read variables from this file, and not from .env (default $COMPOSE_ENV_FILES)
 . profile list Also include the services of this profile";
 
 /// A stack as read from its files.
@@ -29,6 +31,28 @@ pub(crate) struct Project {
     pub(crate) dir: PathBuf,
     /// The requested name, or else the one that Compose gives the project if it has that meaning.
     pub(crate) name: Option<String>,
+    /// The files of variables that were read for it.
+    pub(crate) env_files: Vec<PathBuf>,
+}
+
+/// How to read a stack's files.
+#[derive(Clone, Copy)]
+pub(crate) struct Reading {
+    /// They have the meaning that Compose gives them, whatever they say.
+    pub(crate) is_compose: bool,
+    pub(crate) interpolates: bool,
+    /// Only the name is wanted, so nothing about the services is worth a warning.
+    pub(crate) is_quiet: bool,
+}
+
+impl Reading {
+    pub(crate) fn from_flags(inv: &Invocation) -> Self {
+        Self {
+            is_compose: inv.flags.bool("compose"),
+            interpolates: !inv.flags.bool("skip-interpolation"),
+            is_quiet: false,
+        }
+    }
 }
 
 fn to_exit(problem: ComposeError) -> Exit {
@@ -37,9 +61,14 @@ fn to_exit(problem: ComposeError) -> Exit {
 
 impl Project {
     /// Loads the files that the flags of a `stack` command name.
-    pub(super) fn from_flags(inv: &Invocation, interpolate: bool) -> CliResult<Self> {
+    pub(super) fn from_flags(inv: &Invocation) -> CliResult<Self> {
         let paths = [inv.flags.list("compose-file"), inv.flags.list("file")].concat();
-        Self::load(inv, &paths, inv.operands.first().cloned(), interpolate)
+        Self::load(
+            inv,
+            &paths,
+            inv.operands.first().cloned(),
+            Reading::from_flags(inv),
+        )
     }
 
     /// Loads the files, or the default ones, and prints any warnings.
@@ -47,26 +76,27 @@ impl Project {
         inv: &Invocation,
         paths: &[String],
         mut name: Option<String>,
-        interpolate: bool,
+        reading: Reading,
     ) -> CliResult<Self> {
-        let is_compose = inv.flags.bool("compose");
+        let is_compose = reading.is_compose;
+        let chosen_env_files = chosen_env_files(inv);
         // Docker's flag accepts comma-separated paths.
         let mut paths: Vec<String> = paths
             .iter()
-            .flat_map(|it| it.split(','))
+            .flat_map(|list| list.split(','))
             .map(str::to_owned)
             .collect();
         if paths.is_empty() {
-            paths = default_files(is_compose)?;
+            paths = default_files(is_compose, &chosen_env_files)?;
             exit::warn(&format!("Using {}", paths.join(", ")));
         }
         let files: Vec<File> = paths
             .iter()
-            .map(|it| read_file(it))
+            .map(|path| read_file(path))
             .collect::<CliResult<_>>()?;
-        let (mut context, warnings) = surroundings(parent_dir(&paths[0])?)?;
+        let (mut context, warnings) = surroundings(parent_dir(&paths[0])?, &chosen_env_files)?;
         print_warnings(&warnings);
-        context.interpolates = interpolate;
+        context.interpolates = reading.interpolates;
         let header = Header::read(&files, &context).map_err(to_exit)?;
         let dir = PathBuf::from(&context.folder);
         let dialect = is_compose.then_some(Dialect::Compose).or(header.dialect);
@@ -75,12 +105,12 @@ impl Project {
         if dialect == Some(Dialect::Compose) {
             let chosen = variables
                 .get(NAME_VARIABLE)
-                .filter(|it| !it.is_empty())
+                .filter(|text| !text.is_empty())
                 .cloned()
                 .or(header.name);
             let of_dir = || Some(dir.file_name()?.to_string_lossy().into_owned());
             name = name.or_else(|| project_name(&chosen.or_else(of_dir)?));
-            variables.extend(name.clone().map(|it| (NAME_VARIABLE.to_owned(), it)));
+            variables.extend(name.clone().map(|name| (NAME_VARIABLE.to_owned(), name)));
             // In Compose, the flag replaces the variable.
             variables.retain(|key, _| key != PROFILES || profiles.is_empty());
         }
@@ -94,26 +124,58 @@ impl Project {
             .map(|path| (path.clone(), read_text(&path)))
             .collect();
         let loaded = draft.finish(&texts).map_err(to_exit)?;
-        print_warnings(&loaded.remarks.warnings);
-        Ok(Self { loaded, dir, name })
+        if !reading.is_quiet {
+            print_warnings(&loaded.remarks.warnings);
+        }
+        // Those of services are relative to their own files, which may be elsewhere.
+        let stated = loaded
+            .stack
+            .services
+            .values()
+            .flat_map(|service| &service.env_file.0);
+        let stated = Vec::from_iter(stated.map(|file| Path::new(&file.path).file_name()));
+        let named = texts.keys().map(PathBuf::from);
+        let named = named.filter(|path| stated.contains(&path.file_name()));
+        let env_files = named
+            .chain(chosen_env_files.iter().map(PathBuf::from))
+            .collect();
+        Ok(Self {
+            loaded,
+            dir,
+            name,
+            env_files,
+        })
     }
 }
 
 fn print_warnings(warnings: &[String]) {
     warnings
         .iter()
-        .for_each(|it| exit::warn(&format!("WARNING: {it}")));
+        .for_each(|warning| exit::warn(&format!("WARNING: {warning}")));
 }
 
 /// Keeps the characters that Compose allows in a project's name.
 fn project_name(text: &str) -> Option<String> {
     let mut name = text.to_lowercase();
     name.retain(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
-    Some(name.trim_start_matches(['-', '_']).to_owned()).filter(|it| !it.is_empty())
+    Some(name.trim_start_matches(['-', '_']).to_owned()).filter(|text| !text.is_empty())
 }
 
-/// Returns the environment with the directory's `.env`, and the warnings about that file.
-fn surroundings(folder: String) -> CliResult<(Surroundings, Vec<String>)> {
+/// Returns the files that take the place of `.env`.
+fn chosen_env_files(inv: &Invocation) -> Vec<String> {
+    match inv.flags.list("env-file") {
+        [] => {
+            let list = std::env::var(ENV_FILES_VARIABLE).unwrap_or_default();
+            let paths = list.split(',').filter(|path| !path.is_empty());
+            paths.map(str::to_owned).collect()
+        }
+        paths => paths.to_vec(),
+    }
+}
+
+/// Returns the environment with `env_files`, or else the directory's `.env`, and the warnings about
+/// those files.
+fn surroundings(folder: String, env_files: &[String]) -> CliResult<(Surroundings, Vec<String>)> {
     let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
     let dot_env = format!("{folder}/.env");
     let mut context = Surroundings {
@@ -131,28 +193,28 @@ fn surroundings(folder: String) -> CliResult<(Surroundings, Vec<String>)> {
             .entry("HOME".to_owned())
             .or_insert(text(home.into()));
     }
-    let warnings = match Path::new(&dot_env).is_file() {
-        true => context
-            .read_dot_env(&read_file(&dot_env)?)
-            .map_err(to_exit)?,
-        false => Vec::new(),
-    };
+    let has_dot_env = env_files.is_empty() && Path::new(&dot_env).is_file();
+    let paths = env_files.iter().chain(has_dot_env.then_some(&dot_env));
+    let files: Vec<File> = paths
+        .map(|path| read_file(path))
+        .collect::<CliResult<_>>()?;
+    let warnings = context.read_env_files(&files).map_err(to_exit)?;
     Ok((context, warnings))
 }
 
 /// Returns the files of `COMPOSE_FILE`, else the current directory's Compose file and its override
 /// file. Compose also takes the variable from `.env`, and searches the parent directories.
-fn default_files(is_compose: bool) -> CliResult<Vec<String>> {
+fn default_files(is_compose: bool, env_files: &[String]) -> CliResult<Vec<String>> {
     let list = match is_compose {
-        true => surroundings(".".to_owned())?
-            .0
-            .environment
-            .remove(FILES_VARIABLE),
+        true => {
+            let (mut context, _) = surroundings(".".to_owned(), env_files)?;
+            context.environment.remove(FILES_VARIABLE)
+        }
         false => std::env::var(FILES_VARIABLE).ok(),
     };
-    if let Some(list) = list.filter(|it| !it.is_empty()) {
+    if let Some(list) = list.filter(|text| !text.is_empty()) {
         return Ok(std::env::split_paths(&list)
-            .map(|it| it.display().to_string())
+            .map(|path| path.display().to_string())
             .collect());
     }
     let current = std::env::current_dir()?;
@@ -176,9 +238,12 @@ fn default_files(is_compose: bool) -> CliResult<Vec<String>> {
             return Ok([main].into_iter().chain(find(".override")).collect());
         }
     }
-    Err(Exit::failure(
-        "specify a Compose file (with --compose-file)",
-    ))
+    Err(Exit::failure(match is_compose {
+        true => {
+            "no compose.yaml is in this directory or above it: specify a Compose file (with -f)"
+        }
+        false => "specify a Compose file (with --compose-file)",
+    }))
 }
 
 /// Returns the absolute directory of a stack file, the base for its relative paths.

@@ -1,105 +1,167 @@
-//! Follows a stack's rollout to the leader's verdict. The leader's timeouts end every wait.
+//! Shows a deploy or a rollback on the terminal, up to the leader's verdict.
 
 use super::history;
 use super::name::stack_path;
-use crate::args::command::Invocation;
+use crate::client::{Client, RequestBody, percent_encode};
 use crate::commands::service::Interrupt;
 use crate::output::exit::{self, CliResult, Exit};
-use skep_control::model::stack::{RevisionStatus, StackHistory, StackReport};
+use crate::output::text::printable;
+use crate::output::{progress, stdcopy};
+use hyper::Method;
+use skep_bundle::follower::Follower;
+use skep_bundle::route::{output_of, warnings_of};
+use skep_control::model::TaskId;
+use skep_control::model::stack::StackReport;
+use skep_types::bundle::{DeployEvent, Failure};
 use skep_types::stack::Stack;
-use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::io::Read as _;
+use std::sync::mpsc;
+use std::time::Duration;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// How long the agent or the leader may be away. It covers an election and an agent's restart.
-const OUTAGE_MAX: Duration = Duration::from_secs(120);
+/// How much of a failed task's output is shown.
+const LAST_LINES: usize = 20;
+const LAST_BYTES_MAX: u64 = 64 << 10;
+/// How long to wait for it. The task's node may be gone.
+const LOGS_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) fn print_report(report: &StackReport) -> CliResult {
-    report
-        .actions
-        .iter()
-        .try_for_each(|it| exit::print_line(it))?;
-    report.warnings.iter().for_each(|it| exit::warn(it));
-    Ok(())
+pub(crate) struct Screen<'a> {
+    client: &'a Client,
+    is_quiet: bool,
+    /// It lists the images that a bundle has loaded, whether or not they were new.
+    names_images: bool,
+    progress: progress::Display,
+    /// Of the task that failed last. They are read at once, because a rollback may remove the task.
+    last_lines: String,
 }
 
-/// Returns the stack once `revision` is deployed, or `None` if the user stops waiting.
-///
-/// # Errors
-/// Says why the revision is not deployed, and what runs instead.
-pub(super) fn wait(
-    inv: &Invocation,
-    name: &str,
-    revision: u64,
-    interrupt: &Interrupt,
-) -> CliResult<Option<Stack>> {
-    let mut shown = BTreeMap::new();
-    let mut answered = Instant::now();
-    let mut show = |subject: &str, text: &str| {
-        let is_new = shown.insert(subject.to_owned(), text.to_owned()).as_deref() != Some(text);
-        match is_new && !text.is_empty() && !inv.flags.bool("quiet") {
-            true => exit::print_line(&format!("{subject}: {text}")),
-            false => Ok(()),
+impl<'a> Screen<'a> {
+    pub(crate) fn new(client: &'a Client, is_quiet: bool) -> Self {
+        Self {
+            client,
+            is_quiet,
+            names_images: true,
+            progress: progress::Display::default(),
+            last_lines: String::new(),
         }
-    };
-    while !interrupt.is_pressed() {
-        match inv.client.get_as::<Stack>(&stack_path(name, "")) {
-            Ok(stack) => {
-                answered = Instant::now();
-                let outcome = is_deployed(&stack.history, revision);
-                if outcome.map_err(|why| format!("revision {revision} of stack {name} {why}"))? {
-                    return Ok(Some(stack));
-                }
-                let current = stack.history.rollout.revision;
-                if current != revision {
-                    show(name, &format!("rolling back to revision {current}"))?;
-                }
-                for (service, progress) in &stack.services {
-                    show(service, &progress.reason)?;
-                }
-            }
-            Err(error)
-                if error.status.is_none_or(|it| it >= 500) && answered.elapsed() < OUTAGE_MAX =>
-            {
-                show(name, &error.message)?;
-            }
-            Err(error) => {
-                return Err(Exit::failure(format!(
-                    "revision {revision} of stack {name} was accepted, but its outcome is unknown: {}",
-                    history::explain(error).message
-                )));
-            }
-        }
-        std::thread::sleep(POLL_INTERVAL);
     }
-    exit::print_line("Operation continuing in background.")?;
-    Ok(None)
+
+    pub(crate) fn without_image_names(mut self) -> Self {
+        self.names_images = false;
+        self
+    }
+
+    pub(crate) fn show_report(&self, report: &StackReport) -> CliResult {
+        for action in &report.actions {
+            exit::print_line(action)?;
+        }
+        for warning in &report.warnings {
+            exit::warn(&printable(warning));
+        }
+        Ok(())
+    }
+
+    /// # Errors
+    /// The event is the deploy's failure.
+    pub(crate) fn show(&mut self, event: &DeployEvent) -> CliResult {
+        if let DeployEvent::Progress(message) = event {
+            let is_name = !message.stream.is_empty();
+            return match self.is_quiet || is_name && !self.names_images {
+                true => Ok(()),
+                false => self.progress.show(message, exit::print),
+            };
+        }
+        self.progress = progress::Display::default();
+        match event {
+            DeployEvent::Failed(failure) => return Err(self.explain(failure)),
+            DeployEvent::Accepted { report, .. } => return self.show_report(report),
+            DeployEvent::TaskFailed(task) => self.read_last_lines(task),
+            _ => {}
+        }
+        for line in output_of(event).iter().filter(|_| !self.is_quiet) {
+            exit::print_line(&printable(line))?;
+        }
+        for warning in warnings_of(event) {
+            exit::warn(&printable(warning));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn explain(&self, failure: &Failure) -> Exit {
+        Exit::failure(printable(&format!(
+            "{}{}",
+            self.last_lines, failure.message
+        )))
+    }
+
+    /// Returns true once `revision` is deployed and `services` work, or false if the user stops
+    /// waiting.
+    pub(crate) fn follow(
+        &mut self,
+        stack: &str,
+        revision: u64,
+        services: Vec<String>,
+        interrupt: &Interrupt,
+    ) -> CliResult<bool> {
+        let mut follower = Follower::new(stack, revision, services, false);
+        while !interrupt.is_pressed() {
+            for event in look(self.client, stack, &mut follower) {
+                self.show(&event)?;
+            }
+            match follower.pause() {
+                Some(pause) => std::thread::sleep(pause),
+                None => return Ok(true),
+            }
+        }
+        exit::print_line("Operation continuing in background.")?;
+        Ok(false)
+    }
+
+    fn read_last_lines(&mut self, task: &TaskId) {
+        let client = Client::new(self.client.host().clone());
+        let id = percent_encode(task.as_str());
+        let (sender, receiver) = mpsc::channel();
+        std::thread::spawn(move || sender.send(last_lines(&client, &id)));
+        if let Ok(Some(lines)) = receiver.recv_timeout(LOGS_TIMEOUT) {
+            self.last_lines = format!(
+                "The last lines of the failed task {}:\n{lines}",
+                task.as_str()
+            );
+        }
+    }
 }
 
-/// Returns false while the revision, or the rollback from it, is under way.
-fn is_deployed(history: &StackHistory, revision: u64) -> Result<bool, String> {
-    let Some(own) = history.revision(revision) else {
-        return Err("was removed".to_owned());
-    };
-    let Some(current) = history.current() else {
-        return Err("was removed".to_owned());
-    };
-    let failure = match own.status {
-        RevisionStatus::Deploying => return Ok(false),
-        RevisionStatus::Deployed => return Ok(true),
-        RevisionStatus::Failed => format!("failed: {}", own.message),
-        _ => return Err(format!("was interrupted: {}", own.message)),
-    };
-    let number = current.number;
-    let message = &current.message;
-    let sequel = match current.status {
-        _ if number == revision => "The stack stays at this revision.".to_owned(),
-        _ if history.rollout.rolled_back_from != Some(revision) => {
-            format!("Revision {number} has replaced it.")
+/// Asks for the stack's state once, and returns what is new.
+pub(crate) fn look(client: &Client, stack: &str, follower: &mut Follower) -> Vec<DeployEvent> {
+    match client.get_as::<Stack>(&stack_path(stack, "")) {
+        Ok(state) => follower.on_state(&state),
+        Err(error) => {
+            let may_pass = error.status.is_none_or(|status| status >= 500);
+            follower.on_error(&history::explain(error).message, may_pass)
         }
-        RevisionStatus::Deploying => return Ok(false),
-        RevisionStatus::Deployed => format!("The stack was rolled back to revision {number}."),
-        _ => format!("The rollback to revision {number} did not succeed: {message}"),
-    };
-    Err(format!("{failure}\n{sequel}"))
+    }
+}
+
+/// Returns a task's last lines, indented, if it has any.
+fn last_lines(client: &Client, task: &str) -> Option<String> {
+    let path = format!("/tasks/{task}/logs?stdout=1&stderr=1&tail={LAST_LINES}");
+    let response = client
+        .request(Method::GET, &path, RequestBody::Empty)
+        .ok()?;
+    let mut raw = Vec::new();
+    response.take(LAST_BYTES_MAX).read_to_end(&mut raw).ok()?;
+    let mut output = Vec::new();
+    let mut rest = raw.as_slice();
+    // The output of a task with a terminal has no frames.
+    if !matches!(rest, [1 | 2, 0, 0, 0, ..]) {
+        output.clone_from(&raw);
+        rest = &[];
+    }
+    while let Ok(Some(frame)) = stdcopy::next_frame(&mut rest) {
+        let (content, later) = rest.split_at(frame.length.min(rest.len()));
+        output.extend(content);
+        rest = later;
+    }
+    let text = String::from_utf8_lossy(&output);
+    let lines = Vec::from_iter(text.lines().map(|line| format!("  {line}\n")));
+    (!lines.is_empty()).then(|| lines.concat())
 }

@@ -4,7 +4,6 @@
 //! Invariant: all that the client can check is checked before the first change.
 
 use super::check;
-use super::content::file_body;
 use super::name::stack_query;
 use crate::args::command::Invocation;
 use crate::client::filters::Filters;
@@ -12,6 +11,7 @@ use crate::client::{Query, percent_encode};
 use crate::commands::service::target;
 use crate::output::exit::{self, CliResult, Exit};
 use serde::de::IgnoredAny;
+use skep_bundle::specs::file_body;
 use skep_control::compose::{NewFile, Specs};
 use skep_control::model::{FileKind, NetworkSpec, ServiceSpec};
 use skep_types::network::Network;
@@ -69,8 +69,10 @@ fn create_networks(inv: &Invocation, stack: &str, specs: &Specs) -> CliResult {
     let existing: Vec<Network> = inv
         .client
         .get_as(&stack_query(stack).append_to("/networks"))?;
-    let exists = |spec: &NetworkSpec| existing.iter().any(|network| network.name == spec.name);
-    for spec in specs.networks.iter().filter(|spec| !exists(spec)) {
+    for spec in &specs.networks {
+        if existing.iter().any(|network| network.name == spec.name) {
+            continue;
+        }
         exit::print_line(&format!("Creating network {}", spec.name))?;
         let body = NetworkSpec {
             scope: "swarm".to_owned(),

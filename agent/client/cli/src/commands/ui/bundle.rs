@@ -1,30 +1,29 @@
-//! Deploys a bundle that was dropped on the page. It runs `bundle deploy` as a child process, so
-//! the checks, the progress and the errors are that command's.
+//! Deploys a bundle that was dropped on the page, through the route that takes every bundle.
 
 use super::reply::{self, Refusal, Reply};
 use super::upstream::{REQUEST_TIMEOUT, within};
+use crate::client::Client;
 use crate::client::host::Host;
-use crate::commands::bundle::SOURCE_VARIABLE;
 use crate::commands::stack;
 use crate::sys::{self, ScratchFile};
 use http_body_util::BodyExt as _;
 use hyper::StatusCode;
 use hyper::body::{Body as _, Incoming};
 use serde::Serialize;
+use skep_bundle::route::{Transcript, Upload, output_of};
+use skep_images::bundle::Bundle;
+use skep_types::bundle::{Cause, DeployEvent, DeployRequest, Failure};
 use smol::channel::Sender;
 use smol::io::AsyncWriteExt as _;
 use smol::lock::SemaphoreGuardArc;
 use smol::stream::StreamExt as _;
-use std::io::{self, BufRead as _, BufReader, Read as _};
+use std::io;
 use std::path::Path;
-use std::process::Stdio;
 
 /// An upload must leave this much of the disk free.
 const FREE_BYTES_MIN: u64 = 64 << 20;
 /// Lines of progress that wait for the page. Further ones are dropped.
 const LINES_MAX: usize = 256;
-/// Standard error beyond this size is dropped.
-const ERROR_BYTES_MAX: u64 = 64 << 10;
 
 #[derive(Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -34,13 +33,18 @@ enum Message {
     Error(String),
 }
 
+/// `stack` overrides the name that the bundle or `file_name` gives.
 pub(super) async fn deploy(
     host: &Host,
-    name: &str,
+    file_name: String,
+    stack: Option<String>,
     body: Incoming,
     permit: SemaphoreGuardArc,
 ) -> Result<Reply, Refusal> {
-    stack::check_name(name).map_err(|exit| Refusal::new(StatusCode::BAD_REQUEST, exit.message))?;
+    stack
+        .as_deref()
+        .map_or(Ok(()), stack::check_name)
+        .map_err(|exit| Refusal::new(StatusCode::BAD_REQUEST, exit.message))?;
     let directory = sys::temp_dir();
     let file = receive(&directory, body).await.map_err(|e| {
         let text = format!(
@@ -50,15 +54,19 @@ pub(super) async fn deploy(
         Refusal::new(StatusCode::INSUFFICIENT_STORAGE, text)
     })?;
     let (progress, messages) = smol::channel::bounded(LINES_MAX);
-    let host = host.clone();
-    let name = name.to_owned();
+    let client = Client::new(host.clone());
+    let request = DeployRequest {
+        file_name,
+        stack,
+        is_quiet: true,
+        ..DeployRequest::default()
+    };
     // Closing the page does not stop this: half a stack is worse than a whole one.
     smol::spawn(async move {
         let lines = progress.clone();
-        let last = smol::unblock(move || run(&host, &file, &name, &lines)).await;
+        let last = smol::unblock(move || run(&client, &file, &request, &lines)).await;
         drop(permit);
-        let failed = |e| Message::Error(format!("Failed to run `bundle deploy`: {e}"));
-        let _ = progress.send(last.unwrap_or_else(failed)).await;
+        let _ = progress.send(last).await;
     })
     .detach();
     let lines = messages.map(|message| reply::json_line(&message));
@@ -85,43 +93,65 @@ async fn receive(directory: &Path, mut body: Incoming) -> io::Result<ScratchFile
     }
 }
 
-/// Runs the command to its end, and returns the last message. Blocks.
+/// Returns the last message. Blocks.
 fn run(
-    host: &Host,
-    bundle: &ScratchFile,
-    name: &str,
+    client: &Client,
+    file: &ScratchFile,
+    request: &DeployRequest,
     progress: &Sender<Message>,
-) -> io::Result<Message> {
-    let path = bundle.path.display().to_string();
-    let mut command = sys::this_program()?;
-    host.pass_to(&mut command);
-    command.args(["bundle", "deploy", "--", &path, name]);
-    command.env(SOURCE_VARIABLE, "bundle from the dashboard");
-    command.stdin(Stdio::null());
-    let command = command.stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.spawn()?;
-    let stdout = child.stdout.take();
-    let stderr = child.stderr.take();
-    let errors = smol::unblock(move || {
-        let mut text = Vec::new();
-        if let Some(mut stderr) = stderr {
-            let _ = stderr.by_ref().take(ERROR_BYTES_MAX).read_to_end(&mut text);
-            let _ = io::copy(&mut stderr, &mut io::sink());
+) -> Message {
+    let mut transcript = Transcript::default();
+    let mut on_event = |event: &DeployEvent| {
+        transcript.add(event);
+        for line in output_of(event) {
+            let _ = progress.try_send(Message::Progress(line));
         }
-        text
-    });
-    let lines = stdout.into_iter().flat_map(|it| BufReader::new(it).lines());
-    for line in lines.map_while(Result::ok) {
-        let _ = progress.try_send(Message::Progress(line));
-    }
-    let status = child.wait()?;
-    let errors = String::from_utf8_lossy(&smol::block_on(errors)).replace(&path, "the file");
-    Ok(match errors.trim() {
-        warnings if status.success() => {
-            let text = format!("Deployed the stack {name}.\n{warnings}");
+    };
+    match send(client, &file.path, request, &mut on_event) {
+        Ok(stack) => {
+            let text = format!(
+                "Deployed the stack {stack}.
+{}",
+                transcript.warnings()
+            );
             Message::Done(text.trim_end().to_owned())
         }
-        "" => Message::Error(format!("`bundle deploy` ended with {status}.")),
-        errors => Message::Error(errors.to_owned()),
-    })
+        Err(mut failure) => {
+            if failure.cause == Cause::Unsupported {
+                failure.message += ". For an older swarm, use `skep bundle deploy`.";
+            }
+            let text = transcript.of_failure(&failure);
+            Message::Error(
+                text.trim_end()
+                    .replace(&file.path.display().to_string(), "the file"),
+            )
+        }
+    }
+}
+
+/// Returns the stack's name once the leader has found its revision deployed.
+fn send(
+    client: &Client,
+    path: &Path,
+    request: &DeployRequest,
+    on_event: &mut dyn FnMut(&DeployEvent),
+) -> Result<String, Failure> {
+    let bundle =
+        Bundle::open(path, &[]).map_err(|error| Failure::new(Cause::Refused, error.message))?;
+    let mut events = Upload::prepare(client, &bundle, request)?.send(client, request)?;
+    let mut name = String::new();
+    loop {
+        let event = events.next_event()?;
+        on_event(&event);
+        match event {
+            DeployEvent::Accepted {
+                stack,
+                has_verdict: false,
+                ..
+            } => return Ok(stack),
+            DeployEvent::Accepted { stack, .. } => name = stack,
+            DeployEvent::Deployed(_) => return Ok(name),
+            _ => {}
+        }
+    }
 }

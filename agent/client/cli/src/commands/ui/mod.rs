@@ -77,6 +77,7 @@ fn run(inv: &Invocation) -> CliResult {
         flags: Flags::default(),
         operands: Vec::new(),
         client: Client::persistent(host.clone()),
+        docker_context: None,
         commands: inv.commands,
     };
     let hub = Arc::new(Hub::new(upstream, access.read_only()));

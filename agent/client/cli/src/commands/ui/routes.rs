@@ -109,8 +109,10 @@ impl App {
             }
             (&Method::POST, ["api", "bundles"]) => {
                 let permit = permit(&self.deployments, "Another bundle is being deployed.")?;
-                let stack = reply::parameter(head, "stack").unwrap_or_default();
-                bundle::deploy(self.hub.client().host(), &stack, body, permit).await
+                let stack = reply::parameter(head, "stack");
+                let file = reply::parameter(head, "file");
+                let file = file.unwrap_or_else(|| "from the dashboard".to_owned());
+                bundle::deploy(self.hub.client().host(), file, stack, body, permit).await
             }
             _ => Err(not_found()),
         }

@@ -12,24 +12,13 @@ use chrono::FixedOffset;
 use std::fs::{self, File, Metadata};
 use std::io;
 use std::os::fd::AsFd;
-use std::os::unix::{fs::MetadataExt as _, process::CommandExt as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
-use std::process::Command;
 
 pub(crate) fn hostname() -> String {
     let system = rustix::system::uname();
     let name = system.nodename().to_string_lossy();
     name.trim_end_matches(".local").to_owned()
-}
-
-/// Returns a command that runs this program, on Linux even if its file was replaced.
-pub(crate) fn this_program() -> io::Result<Command> {
-    let mut command = match cfg!(target_os = "linux") {
-        true => Command::new("/proc/self/exe"),
-        false => Command::new(std::env::current_exe()?),
-    };
-    command.arg0("skep");
-    Ok(command)
 }
 
 /// Returns standard input or output without its buffer.

@@ -15,7 +15,6 @@ use std::fs::{self, File, Metadata};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::os::windows::io::AsHandle;
 use std::path::Path;
-use std::process::Command;
 use std::ptr::{null, null_mut};
 use windows_sys::Win32::Storage::FileSystem::GetDiskFreeSpaceExW;
 use windows_sys::Win32::System::Time::{
@@ -46,10 +45,6 @@ impl FileExt for File {
 
 pub(crate) fn hostname() -> String {
     std::env::var("COMPUTERNAME").unwrap_or_default()
-}
-
-pub(crate) fn this_program() -> io::Result<Command> {
-    std::env::current_exe().map(Command::new)
 }
 
 pub(crate) fn unbuffered(stream: impl AsHandle) -> io::Result<File> {

@@ -386,9 +386,6 @@ impl Backend for Stub {
     fn takes_worker_bundles(&self) -> bool {
         false
     }
-    async fn deploy_worker_bundle(&self, _bundle: WorkerBundle) -> Result<String> {
-        unsupported()
-    }
     async fn containers(&self, _sizes: bool) -> Vec<Container> {
         Default::default()
     }

@@ -1,24 +1,29 @@
 //! Turns the bind mounts of a project's files into project mounts, whose content travels as images.
 //!
-//! Invariants: nothing outside the project directory is packed. A path's volume depends only on its
-//! first component, unless the project directory itself needs a volume.
+//! Invariants: nothing outside the project directory is packed, and no credential. A path's volume
+//! depends only on its first component, unless the project directory itself needs a volume.
 
+pub(crate) mod dockerignore;
+pub(crate) mod known_passphrases;
 mod pack;
 mod swarm;
 
-pub(super) use swarm::{check_data_stays, prepare_deploy, upload};
+pub(crate) use pack::is_env_name;
+pub(super) use swarm::{all_volumes, prepare_deploy, upload};
 
 use super::project::Project;
 use crate::output::exit::{self, CliResult};
 use crate::output::units::human_size;
 use crate::sys;
+use dockerignore::DockerIgnore;
+use known_passphrases::KnownPassphrases;
 use pack::Packer;
 use skep_base::files::resolve_symlinks;
-use skep_control::compose::Mount;
+use skep_control::compose::{Mount, Stack, Volume};
 use skep_control::model::{PROJECT_DRIVER, ProjectMount, is_ordinary_path};
 use skep_images::Digest;
 use skep_images::bundle::ProjectImages;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -46,13 +51,26 @@ const NAME_CHARS_MAX: usize = 64;
 /// `own_files` are the command's inputs and outputs, which are not packed.
 pub(crate) fn carry(project: &mut Project, own_files: &[&str]) -> CliResult<ProjectImages> {
     let root = fs::canonicalize(&project.dir)?;
-    let mut packer = Packer::new(&root);
+    let mut packer = Packer::new(&root, KnownPassphrases::find(&root, own_files));
+    let builds = project.loaded.builds().values();
+    let contexts = builds.filter_map(|build| fs::canonicalize(&build.context).ok());
+    for dir in BTreeSet::from_iter(contexts.chain([root.clone()])) {
+        if dir.starts_with(&root) && dir.is_dir() {
+            let file = dir.join(".dockerignore");
+            packer.ignores.push(DockerIgnore::read(&dir, &file)?);
+        }
+    }
     mark_private(&mut packer, project, own_files);
     let stack = &mut project.loaded.stack;
+    bind_volumes(stack, &project.dir);
+    packer.mount_points = mount_points(stack);
     let mut mounts = Vec::new();
-    let all = stack.services.values_mut().flat_map(|it| &mut it.volumes.0);
+    let all = stack
+        .services
+        .values_mut()
+        .flat_map(|service| &mut service.volumes.0);
     let is_file = |path: &str| is_ordinary_path(path) || sys::is_windows_path(path);
-    for mount in all.filter(|it| it.kind == "bind" && is_file(&it.source)) {
+    for mount in all.filter(|mount| mount.kind == "bind" && is_file(&mount.source)) {
         match locate(mount, &root, &project.dir) {
             Ok(path) => mounts.push((path, mount)),
             Err(reason) => leave_on_node(mount, &reason, &project.dir, &mut packer)?,
@@ -79,23 +97,21 @@ pub(crate) fn carry(project: &mut Project, own_files: &[&str]) -> CliResult<Proj
         }
         print_packed(path, listing);
     }
-    for (path, reason) in &packer.left_out {
-        exit::warn(&format!("Not packed: {path}: {reason}"));
-    }
+    packer.print_left_out();
     let written: Vec<PathBuf> = mounts
         .iter()
-        .filter(|(_, it)| !it.read_only)
+        .filter(|(_, mount)| !mount.read_only)
         .map(|(path, _)| path.clone())
         .collect();
     let is_immutable = |path: &PathBuf| {
         listings[path].files > 0
             && !written
                 .iter()
-                .any(|it| it.starts_with(path) || path.starts_with(it))
+                .any(|other| other.starts_with(path) || path.starts_with(other))
     };
     let is_whole = listings
         .keys()
-        .any(|it| it.as_os_str().is_empty() && !is_immutable(it));
+        .any(|path| path.as_os_str().is_empty() && !is_immutable(path));
     for (path, mount) in mounts {
         let text = sys::with_slashes(&path);
         let image = names.get(&path).map(String::as_str);
@@ -106,23 +122,59 @@ pub(crate) fn carry(project: &mut Project, own_files: &[&str]) -> CliResult<Proj
 }
 
 fn mark_private(packer: &mut Packer<'_>, project: &Project, own_files: &[&str]) {
-    let root = &project.dir;
-    let stack = &project.loaded.stack;
-    let secrets = stack
-        .secrets
-        .values()
-        .map(|it| (Path::new(&it.file), "it is a secret of the stack"));
-    let own = own_files
-        .iter()
-        .map(|it| (Path::new(it), "this command reads or writes it"));
-    for (path, reason) in secrets
-        .chain(own)
-        .chain([(&*root.join(".env"), "it may hold passwords")])
-    {
-        packer
-            .private
-            .extend(fs::canonicalize(path).map(|it| (it, reason)));
+    let mut mark = |path: &Path, reason| {
+        let found = fs::canonicalize(path);
+        packer.private.extend(found.map(|path| (path, reason)));
+    };
+    for secret in project.loaded.stack.secrets.values() {
+        mark(secret.file.as_ref(), "it is a secret of the stack");
     }
+    for path in own_files {
+        mark(path.as_ref(), "this command reads or writes it");
+    }
+    // `.env` may be a link to a file of any name.
+    for path in project.env_files.iter().chain([&project.dir.join(".env")]) {
+        mark(path, pack::ENV_FILE);
+    }
+}
+
+/// Returns the directory of a mount whose volume only binds one.
+fn bound_directory<'a>(volumes: &'a BTreeMap<String, Volume>, mount: &Mount) -> Option<&'a str> {
+    let volume = volumes
+        .get(&mount.source)
+        .filter(|_| mount.kind == "volume")?;
+    volume.bound_directory()
+}
+
+/// Turns the mounts of volumes that bind a directory of the project into bind mounts.
+fn bind_volumes(stack: &mut Stack, dir: &Path) {
+    let services = stack.services.values_mut();
+    for mount in services.flat_map(|service| &mut service.volumes.0) {
+        let bound = bound_directory(&stack.volumes, mount);
+        if let Some(source) = bound.filter(|source| Path::new(source).starts_with(dir)) {
+            let subpath = mount.volume.take().unwrap_or_default().subpath;
+            mount.source = format!("{source}/{subpath}")
+                .trim_end_matches('/')
+                .to_owned();
+            mount.kind = "bind".to_owned();
+            mount.set_creates_source(true);
+        }
+    }
+}
+
+/// Returns the paths in bind mounts' sources over which a service mounts something else.
+fn mount_points(stack: &Stack) -> BTreeSet<PathBuf> {
+    let mut points = BTreeSet::new();
+    for service in stack.services.values() {
+        let mounts = &service.volumes.0;
+        for outer in mounts.iter().filter(|mount| mount.kind == "bind") {
+            let source = resolve_symlinks(outer.source.as_ref());
+            let targets = mounts.iter().map(|mount| Path::new(&mount.target));
+            let below = targets.filter_map(|target| target.strip_prefix(&outer.target).ok());
+            points.extend(below.map(|path| source.join(path)));
+        }
+    }
+    points
 }
 
 fn print_packed(path: &Path, listing: &pack::Listing) {
@@ -144,7 +196,7 @@ fn locate(mount: &Mount, root: &Path, dir: &Path) -> Result<PathBuf, String> {
     }
     let source = resolve_symlinks(Path::new(&mount.source));
     let path = match source.strip_prefix(root) {
-        Ok(path) if root.parent().is_some() && !path.iter().any(|it| it == "..") => path,
+        Ok(path) if root.parent().is_some() && !path.iter().any(|part| part == "..") => path,
         Err(_) if Path::new(&mount.source).starts_with(dir) => {
             return Err("it leads out of the project".into());
         }
@@ -153,7 +205,7 @@ fn locate(mount: &Mount, root: &Path, dir: &Path) -> Result<PathBuf, String> {
     if mount
         .bind
         .as_ref()
-        .is_some_and(|it| !["", "private", "rprivate"].contains(&&*it.propagation))
+        .is_some_and(|bind| !["", "private", "rprivate"].contains(&&*bind.propagation))
     {
         return Err("it shares mounts with the node".into());
     }
@@ -162,8 +214,8 @@ fn locate(mount: &Mount, root: &Path, dir: &Path) -> Result<PathBuf, String> {
     }
     let may_be_missing = mount.creates_source() || mount.packs_content().is_ok_and(|packs| !packs);
     let found = match fs::metadata(&source) {
-        Ok(it) if it.is_dir() => Ok(()),
-        Ok(it) if it.is_file() => fs::File::open(&source).map(drop),
+        Ok(metadata) if metadata.is_dir() => Ok(()),
+        Ok(metadata) if metadata.is_file() => fs::File::open(&source).map(drop),
         Ok(_) => return Err(pack::SPECIAL_FILE.into()),
         Err(e) if e.kind() == ErrorKind::NotFound && may_be_missing => Ok(()),
         Err(e) => Err(e),
@@ -189,7 +241,7 @@ fn leave_on_node(
         .into());
     }
     let source = PathBuf::from(&mount.source);
-    if NODE_PATHS.iter().any(|it| Path::new(it) == source) {
+    if NODE_PATHS.iter().any(|path| Path::new(path) == source) {
         return Ok(());
     }
     if has_content(&source) || dir.parent().is_some() && source.starts_with(dir) {
@@ -209,7 +261,7 @@ fn leave_on_node(
 fn has_content(source: &Path) -> bool {
     let listed = fs::read_dir(source);
     source.is_absolute()
-        && NODE_PATHS.iter().all(|it| Path::new(it) != source)
+        && NODE_PATHS.iter().all(|path| Path::new(path) != source)
         && listed.map_or_else(
             |e| e.kind() != ErrorKind::NotFound,
             |mut all| all.next().is_some(),

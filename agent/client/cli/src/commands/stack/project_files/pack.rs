@@ -3,14 +3,17 @@
 //! Invariants: no symbolic link is followed. The archive depends only on names, content, modes and
 //! owners, so an unchanged project restarts no service.
 
+use super::dockerignore::DockerIgnore;
+use super::known_passphrases::KnownPassphrases;
 use super::shown;
 use crate::files::error_text;
 use crate::output::exit::{self, CliResult};
+use crate::output::text::printable;
 use crate::sys;
 use skep_images::Digest;
 use skep_images::bundle::PROJECT_CONTENT;
 use skep_tree::{Entry, Format, Kind, TarWriter, Time, tar_path};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -22,6 +25,10 @@ const ENTRIES_MAX: usize = 20_000;
 /// Modification times lie in the years from 2001 to 2018.
 const MTIME_MIN: u64 = 1_000_000_000;
 const MTIME_RANGE: u64 = 1 << 29;
+/// The most paths that are listed for one reason.
+const LISTED_MAX: usize = 20;
+pub(super) const ENV_FILE: &str = "it may hold passwords";
+const IGNORED: &str = ".dockerignore excludes it";
 pub(super) const SPECIAL_FILE: &str = "it is a socket, a pipe or a device";
 
 pub(super) fn unreadable(error: &io::Error) -> String {
@@ -34,6 +41,11 @@ pub(super) struct Packer<'a> {
     pub(super) mounted: BTreeMap<PathBuf, bool>,
     /// What is packed only if a mount names it, and why.
     pub(super) private: BTreeMap<PathBuf, &'static str>,
+    /// What must exist, if only as an empty directory, because a service mounts over it.
+    pub(super) mount_points: BTreeSet<PathBuf>,
+    /// Those of the project and of its builds' contexts.
+    pub(super) ignores: Vec<DockerIgnore>,
+    passphrases: KnownPassphrases,
     /// What was not packed, and why.
     pub(super) left_out: BTreeMap<String, String>,
     bytes: u64,
@@ -50,14 +62,34 @@ pub(super) struct Listing {
 }
 
 impl<'a> Packer<'a> {
-    pub(super) fn new(root: &'a Path) -> Self {
+    pub(super) fn new(root: &'a Path, passphrases: KnownPassphrases) -> Self {
         Self {
             root,
+            mount_points: BTreeSet::new(),
+            ignores: Vec::new(),
+            passphrases,
             mounted: BTreeMap::new(),
             private: BTreeMap::new(),
             left_out: BTreeMap::new(),
             bytes: 0,
             entries: 0,
+        }
+    }
+
+    pub(super) fn print_left_out(&self) {
+        let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+        for (path, reason) in &self.left_out {
+            let count = counts.entry(reason).or_default();
+            *count += 1;
+            if *count <= LISTED_MAX {
+                exit::warn(&printable(&format!("Not packed: {path}: {reason}")));
+            }
+        }
+        for (reason, count) in counts.into_iter().filter(|(_, count)| *count > LISTED_MAX) {
+            exit::warn(&format!(
+                "Not packed: {} more paths, each because {reason}",
+                count - LISTED_MAX
+            ));
         }
     }
 
@@ -72,6 +104,18 @@ impl<'a> Packer<'a> {
             )
             .into());
         }
+        // An empty directory would take its place, and the service would fail without a reason.
+        if source.is_file()
+            && let Some(credential) = self.passphrases.credential_in(&source)?
+        {
+            return Err(format!(
+                "cannot mount {}: it is {}, which skep never packs: if the service needs it, give \
+                 it as one of the stack's secrets",
+                shown(top),
+                credential.noun()
+            )
+            .into());
+        }
         let mut open = Vec::from_iter(
             source
                 .exists()
@@ -81,7 +125,13 @@ impl<'a> Packer<'a> {
             let (metadata, children) = match self.inspect(&path) {
                 Ok(found) => found,
                 Err(reason) => {
+                    let is_needed = reason == IGNORED && self.mount_points.contains(&path);
                     self.leave_out(&path, reason);
+                    if is_needed && path.is_dir() {
+                        listing
+                            .entries
+                            .insert(name, (path.clone(), fs::symlink_metadata(path)?));
+                    }
                     continue;
                 }
             };
@@ -124,9 +174,28 @@ impl<'a> Packer<'a> {
             .insert(shown(path.strip_prefix(self.root).unwrap_or(path)), reason);
     }
 
+    /// A hard link is the same file under another name.
+    fn private_reason(&self, path: &Path) -> Option<&'static str> {
+        let is_same = |private: &Path| {
+            private == path || !path.is_symlink() && sys::is_same_file(private, path)
+        };
+        let found = self.private.iter().find(|(private, _)| is_same(private));
+        found.map(|(_, reason)| *reason)
+    }
+
+    fn is_ignored(&self, path: &Path) -> bool {
+        // What a mount names is wanted, so only a pattern for something in it counts.
+        let mount = path
+            .ancestors()
+            .find(|above| self.mounted.contains_key(*above));
+        let mut ignores = self.ignores.iter();
+        ignores.any(|ignore| ignore.excludes(path, mount.unwrap_or(self.root)))
+    }
+
     /// Returns an entry's metadata and the names in it, or why it is not packed.
     fn inspect(&self, path: &Path) -> Result<(Metadata, Vec<PathBuf>), String> {
         let name = path.file_name().unwrap_or_default().to_str();
+        let private = self.private_reason(path);
         let reason = match (self.mounted.get(path), name) {
             (Some(true), _) => None,
             (Some(false), _) => Some("its mount has x-skep-pack: false"),
@@ -135,19 +204,33 @@ impl<'a> Packer<'a> {
             (_, Some(".DS_Store")) if cfg!(target_os = "macos") => Some("it belongs to the Finder"),
             (_, Some(name)) if name.ends_with(".skep") && path.is_file() => Some("it is a bundle"),
             (_, Some(name)) if name.starts_with(".wh.") => Some("images reserve such names"),
-            _ => self.private.get(path).copied(),
+            _ if private.is_some() => private,
+            (_, Some(name)) if is_env_name(name) && !path.is_dir() => Some(ENV_FILE),
+            _ => self.is_ignored(path).then_some(IGNORED),
         };
         reason.map_or(Ok(()), Err)?;
         let metadata = fs::symlink_metadata(path).map_err(|e| unreadable(&e))?;
         let children = match metadata.file_type() {
             kind if kind.is_dir() => fs::read_dir(path)
                 .and_then(|all| all.map(|child| Ok(child?.file_name().into())).collect()),
-            kind if kind.is_file() => File::open(path).map(|_| Vec::new()),
+            kind if kind.is_file() => match self.passphrases.credential_in(path) {
+                Ok(Some(credential)) => return Err(format!("it is {}", credential.noun())),
+                checked => checked.map(|_| Vec::new()),
+            },
             kind if kind.is_symlink() => Ok(Vec::new()),
             _ => return Err(SPECIAL_FILE.into()),
         };
         Ok((metadata, children.map_err(|e| unreadable(&e))?))
     }
+}
+
+pub(crate) fn is_env_name(name: &str) -> bool {
+    let name = name.to_ascii_lowercase();
+    let mut parts = name.rsplit('.');
+    // `.env.local` and `shop.env`, but not a program's `env` or `config.env.js`.
+    name.starts_with(".env.")
+        || name == ".envrc"
+        || parts.next() == Some("env") && parts.next().is_some()
 }
 
 impl Listing {

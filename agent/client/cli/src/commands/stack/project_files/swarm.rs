@@ -1,20 +1,16 @@
 //! Decides whether a deploy sends the project's files to the swarm, and sends them.
-//!
-//! Invariant: a deploy that would move a service between the project directory and a project
-//! volume, or between two of those, is refused.
 
-use super::{FLAG, carry, has_content, volume_name};
+use super::{FLAG, bound_directory, carry, has_content, volume_name};
 use crate::args::command::Invocation;
-use crate::client::{RequestBody, host::Host};
-use crate::commands::stack::name::stack_query;
+use crate::client::{Query, RequestBody, host::Host};
 use crate::commands::stack::project::Project;
 use crate::output::exit::{self, CliResult};
 use crate::output::progress;
 use crate::sys;
 use hyper::Method;
-use skep_control::model::{Mount, ServiceSpec, is_ordinary_path};
+use skep_control::model::is_ordinary_path;
 use skep_images::bundle::ProjectImages;
-use skep_types::service::Service;
+use skep_types::bundle::DirectoryIdentity;
 use skep_types::system::Info;
 use skep_types::volume::{LOCATIONS_PATH, Location};
 use std::collections::BTreeSet;
@@ -36,9 +32,11 @@ pub(crate) fn prepare_deploy(
         .stack
         .services
         .values_mut()
-        .flat_map(|it| &mut it.volumes.0);
-    let own = Vec::from_iter(mounts.filter(|it| {
-        it.creates_source() && is_ordinary_path(&it.source) && has_content(it.source.as_ref())
+        .flat_map(|service| &mut service.volumes.0);
+    let own = Vec::from_iter(mounts.filter(|mount| {
+        mount.creates_source()
+            && is_ordinary_path(&mount.source)
+            && has_content(mount.source.as_ref())
     }));
     if !own.is_empty() && !node_sees(inv, &project.dir)? {
         for mount in own {
@@ -61,10 +59,12 @@ fn should_travel(inv: &Invocation, project: &Project, stack: &str) -> CliResult<
         .stack
         .services
         .values()
-        .flat_map(|it| &it.volumes.0);
+        .flat_map(|service| &service.volumes.0);
     if inv.flags.changed(FLAG)
         || !project.loaded.stack.is_compose()
-        || !mounts.any(|it| it.kind == "bind")
+        || !mounts.any(|mount| {
+            mount.kind == "bind" || bound_directory(&project.loaded.stack.volumes, mount).is_some()
+        })
     {
         return Ok(inv.flags.bool(FLAG));
     }
@@ -86,7 +86,21 @@ fn node_sees(inv: &Invocation, dir: &Path) -> CliResult<bool> {
     let Host::Unix(socket) = inv.client.host() else {
         return Ok(false);
     };
+    let dir = fs::canonicalize(dir)?;
     // The socket may be forwarded, or mounted into a container.
+    let query = Query::new().with("path", dir.to_string_lossy());
+    match inv
+        .client
+        .get_as::<DirectoryIdentity>(&query.append_to("/skep/v1/directory"))
+    {
+        Ok(seen) => Ok(DirectoryIdentity::of(&dir) == Some(seen)),
+        Err(error) if matches!(error.status, Some(403 | 404)) => seems_to_see(inv, socket, &dir),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Guesses the same of a daemon that cannot be asked.
+fn seems_to_see(inv: &Invocation, socket: &str, dir: &Path) -> CliResult<bool> {
     let info: Info = inv.client.get_as("/info")?;
     if !sys::HAS_AGENT || matches!(fs::exists(&info.docker_root_dir), Ok(false)) {
         return Ok(false);
@@ -94,111 +108,23 @@ fn node_sees(inv: &Invocation, dir: &Path) -> CliResult<bool> {
     // Only root may look through the agent's root directory.
     let root = sys::peer_pid(socket)
         .map(|pid| format!("/proc/{pid}/root"))
-        .filter(|it| Path::new(it).exists());
-    let dir = fs::canonicalize(dir)?;
-    Ok(
-        root.is_none_or(|root| {
-            sys::is_same_file(format!("{root}{}", dir.display()).as_ref(), &dir)
-        }),
-    )
+        .filter(|root| Path::new(root).exists());
+    Ok(root.is_none_or(|root| sys::is_same_file(format!("{root}{}", dir.display()).as_ref(), dir)))
+}
+
+/// Returns the volumes of all nodes, as far as the daemon tells.
+pub(crate) fn all_volumes(inv: &Invocation) -> CliResult<Vec<Location>> {
+    match inv.client.get_as(LOCATIONS_PATH) {
+        Err(error) if matches!(error.status, Some(403 | 404)) => Ok(Vec::new()),
+        all => Ok(all?),
+    }
 }
 
 /// Returns the stack's project volumes on all nodes. They outlast `stack rm`.
 fn project_volumes(inv: &Invocation, stack: &str) -> CliResult<BTreeSet<String>> {
-    let all: Vec<Location> = match inv.client.get_as(LOCATIONS_PATH) {
-        Err(error) if matches!(error.status, Some(403 | 404)) => Vec::new(),
-        all => all?,
-    };
     let prefix = format!("{stack}_{}", volume_name(""));
-    Ok(all
-        .into_iter()
-        .map(|it| it.name)
-        .filter(|it| it.starts_with(&prefix))
-        .collect())
-}
-
-fn mounts(spec: &ServiceSpec) -> &[Mount] {
-    &spec.task_template.container_spec.mounts
-}
-
-/// Returns the path within the project, if the mount has a project volume.
-fn data_path(mount: &Mount) -> Option<&str> {
-    mount
-        .project()
-        .filter(|it| !it.is_immutable)
-        .map(|it| it.path)
-}
-
-/// Refuses services that would start on other data than the stack has now.
-pub(crate) fn check_data_stays(inv: &Invocation, stack: &str, specs: &[ServiceSpec]) -> CliResult {
-    let new = || specs.iter().flat_map(mounts);
-    if !new().any(|it| it.kind == "bind" || it.project().is_some()) {
-        return Ok(());
-    }
-    let refused = |why: String| format!("stack {stack} is refused, and nothing was changed: {why}");
-    let deployed: Vec<Service> = inv
-        .client
-        .get_as(&stack_query(stack).append_to("/services"))?;
-    for service in &deployed {
-        check_service(&service.spec, specs).map_err(refused)?;
-    }
-    let wanted: BTreeSet<&String> = new()
-        .filter(|it| data_path(it).is_some())
-        .map(|it| &it.source)
-        .collect();
-    if wanted.is_empty() {
-        return Ok(());
-    }
-    let whole = format!("{stack}_{}", volume_name(""));
-    let existing = project_volumes(inv, stack)?;
-    for volume in wanted.into_iter().filter(|it| !existing.contains(*it)) {
-        if let Some(other) = existing.iter().find(|it| **it == whole || *volume == whole) {
-            return Err(refused(format!(
-                "it adds or removes a mount of the whole project directory, so it would start on the volume {volume} \
-                 and not on its data in {other}: undo that, or create the new volume and move the data there"
-            )).into());
-        }
-        exit::warn(&format!(
-            "Volume {volume} is new: it starts with only the packed files."
-        ));
-    }
-    Ok(())
-}
-
-/// Compares the mounts of a deployed service with those that take their place.
-fn check_service(deployed: &ServiceSpec, specs: &[ServiceSpec]) -> Result<(), String> {
-    let name = &deployed.name;
-    // A service that is gone may have been renamed.
-    let is_kept = specs.iter().any(|it| it.name == *name);
-    let successors = specs.iter().filter(|it| !is_kept || it.name == *name);
-    for new in successors.flat_map(mounts) {
-        for old in mounts(deployed).iter().filter(|it| it.target == new.target) {
-            let stands_for = |bind: &Mount, other: &Mount| {
-                bind.kind == "bind"
-                    && data_path(other)
-                        .is_some_and(|path| is_kept || Path::new(&bind.source).ends_with(path))
-            };
-            if !old.read_only && (stands_for(old, new) || stands_for(new, old)) {
-                return Err(format!(
-                    "service {name} has its data in {}, and would start on {} instead: to keep the data, give --{FLAG}={} \
-                     to \"stack deploy\" or \"bundle create\"; to leave it behind, first run \"skep service rm {name}\"",
-                    old.source,
-                    new.source,
-                    old.kind != "bind"
-                ));
-            }
-            let is_packed = new
-                .project()
-                .is_some_and(|it| it.is_immutable || old.kind == "bind");
-            if is_kept && is_packed && (old.kind == "bind" || data_path(old).is_some()) {
-                exit::warn(&format!(
-                    "WARNING: service {name} gets the packed files at {}, and no longer those in {}",
-                    new.target, old.source
-                ));
-            }
-        }
-    }
-    Ok(())
+    let names = all_volumes(inv)?.into_iter().map(|volume| volume.name);
+    Ok(names.filter(|name| name.starts_with(&prefix)).collect())
 }
 
 /// Loads the images on the node, from which the other nodes fetch them.

@@ -6,6 +6,7 @@
 
 mod addresses;
 mod conditions;
+mod credentials;
 mod data_path;
 mod findings;
 mod images;
@@ -195,6 +196,7 @@ fn check_members(findings: &mut Findings, inv: &Invocation, swarm: &SwarmInfo) {
             data_path::check(findings, inv, swarm, &nodes);
             volumes::check(findings, inv, &nodes);
             images::check_copies(findings, inv, nodes.len());
+            credentials::check(findings, inv);
             check_worker_access(findings, swarm, &nodes);
             labels::check(findings, inv, swarm, &nodes);
         }

@@ -28,12 +28,11 @@ async function deploy(files) {
   if (!file) return;
   const text = files.length > 1 ? "Drop one bundle at a time." : obstacle();
   if (text) return void notify({ tone: "problem", title: `Could not deploy ${file.name}`, text });
-  const value = file.name.replace(/\.[^.]*$/, "").replace(/[^\w-]+/g, "-");
   const stack = await ask({
     title: `Deploy ${file.name}?`,
     text: `The swarm will load the bundle (${bytes(file.size)}) and run it. If the stack exists, its services will be updated.`,
     confirm: "Deploy",
-    field: { label: "Stack name", input: { value, autocapitalize: "none", spellcheck: "false" } },
+    field: { label: "Stack name", input: { required: false, placeholder: "As the bundle says", autocapitalize: "none", spellcheck: "false" } },
   });
   if (stack !== null) upload(file, stack.trim());
 }
@@ -54,10 +53,10 @@ function lastMessage(response) {
 /**
  * Uses XMLHttpRequest, because `fetch` does not report how much it has sent.
  * @param {File} file
- * @param {string} stack
+ * @param {string} stack Empty if the bundle or its file names the stack.
  */
 function upload(file, stack) {
-  const title = `Deploying ${stack}`;
+  const title = `Deploying ${stack || file.name}`;
   const show = notify({ tone: "busy", title, text: "Sending the bundle", part: 0 });
   const request = new XMLHttpRequest();
   request.upload.onprogress = ({ loaded }) =>
@@ -73,11 +72,15 @@ function upload(file, stack) {
       error: `The file could not be read or sent, or ${NO_ANSWER}`,
     };
     // The lines after the first are warnings.
-    if ("done" in last) return show({ tone: "ok", title: `Deployed ${stack}`, text: last.done.replace(/.*\n?/, "") });
+    if ("done" in last) {
+      const [first = "", ...warnings] = last.done.split("\n");
+      return show({ tone: "ok", title: first.replace(/ the stack (.*)\.$/, " $1"), text: warnings.join("\n") });
+    }
     const text = "error" in last ? last.error : "The connection ended early. Check the stack's services.";
     show({ tone: "problem", title: `Could not deploy ${file.name}`, text });
   };
-  request.open("POST", `api/bundles?stack=${encodeURIComponent(stack)}`);
+  const chosen = stack && `&stack=${encodeURIComponent(stack)}`;
+  request.open("POST", `api/bundles?file=${encodeURIComponent(file.name)}${chosen}`);
   request.setRequestHeader("Content-Type", "application/octet-stream");
   request.send(file);
   isDeploying = true;

@@ -1,0 +1,61 @@
+//! `bundle deploy` on a restricted worker of an older version, which hands the bundle to the leader.
+
+use crate::args::command::Invocation;
+use crate::client::{RequestBody, RequestError};
+use crate::output::exit::{self, CliResult, Exit};
+use crate::output::progress;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use hyper::Method;
+use skep_bundle::passphrase::Passphrase;
+use skep_control::compose::BundleSettings;
+use skep_images::bundle::Bundle;
+use skep_types::stack::{RELAY_DEPLOY_PATH, RELAY_IMAGES_PATH, RelayOutcome, RelayedBundle};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Read as _;
+
+/// Returns when the rollout has ended, because this node may not ask about it later.
+pub(super) fn deploy(
+    inv: &Invocation,
+    bundle: &Bundle,
+    settings: &BundleSettings,
+    file_name: String,
+    passphrase: Option<Passphrase>,
+) -> CliResult {
+    for (flag, recorded) in [
+        ("prune", settings.prune),
+        ("rollback-on-failure", settings.rollback_on_failure),
+    ] {
+        if inv.flags.bool_or(flag, recorded) != recorded {
+            return Err(Exit::failure(format!(
+                "a restricted worker deploys a bundle only as it was signed: give --{flag} to \
+                 \"bundle create\", or use a manager"
+            )));
+        }
+    }
+    let mut documents = Vec::new();
+    let (mut stream, _) = bundle.without(&bundle.brings(), &BTreeMap::new());
+    stream.read_to_end(&mut documents)?;
+    let body = RelayedBundle {
+        file_name,
+        bundle: STANDARD.encode(documents),
+        passphrase: passphrase.map(|given| given.text),
+    };
+    let (whole, _) = bundle.without(&BTreeSet::new(), &BTreeMap::new());
+    let upload = RequestBody::Tar(Box::new(whole));
+    progress::show(
+        inv.client
+            .request(Method::POST, RELAY_IMAGES_PATH, upload)?,
+        true,
+    )?;
+    exit::print_line("The leader deploys the bundle for this worker.")?;
+    let body = RequestBody::json(&body)?;
+    let response = inv.client.request(Method::POST, RELAY_DEPLOY_PATH, body)?;
+    let outcome: RelayOutcome = response.decode().map_err(|error: RequestError| {
+        format!("lost the leader, so the outcome is unknown: deploy the bundle again: {error}")
+    })?;
+    match outcome.deployed {
+        true => exit::print(&outcome.output),
+        false => Err(Exit::failure(outcome.output.trim_end())),
+    }
+}

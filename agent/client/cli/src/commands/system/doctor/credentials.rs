@@ -1,0 +1,33 @@
+//! Names the services whose packed files hold a credential, which older clients did not leave out.
+
+use super::findings::{Findings, Severity};
+use crate::args::command::Invocation;
+use crate::output::text::printable;
+use skep_types::bundle::{CREDENTIALS_PATH, PackedCredential};
+
+pub(super) fn check(findings: &mut Findings, inv: &Invocation) {
+    match inv.client.get_as::<Vec<PackedCredential>>(CREDENTIALS_PATH) {
+        Ok(found) => {
+            for PackedCredential {
+                service,
+                path,
+                kind,
+                remedy,
+            } in found
+            {
+                let text = format!(
+                    "service {service} has {kind} among its packed files, at ./{path}: deploy the \
+                     project again, which leaves it out, and {remedy}"
+                );
+                findings.add(Severity::Problem, "credential", &printable(&text));
+            }
+        }
+        // An older leader lacks the route, and a restricted worker may not ask.
+        Err(error) if matches!(error.status, Some(403 | 404)) => {}
+        Err(error) => findings.add(
+            Severity::Warning,
+            "credential",
+            &format!("not checked: {error}"),
+        ),
+    }
+}

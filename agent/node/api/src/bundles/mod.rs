@@ -1,0 +1,316 @@
+//! `/skep/v1/bundles/deploy`: the one way by which a bundle becomes a revision of its stack.
+//!
+//! The node that gets the request verifies the bundle and loads its images. The leader guards and
+//! commits the stack, and gives the verdict. A restricted worker passes the whole request on.
+//!
+//! Invariants:
+//! - No image is loaded for a stack that the leader would refuse, and the swarm is not changed
+//!   until the images are loaded.
+//! - A restricted worker is not trusted. It deploys only a signed bundle, as it was signed.
+
+mod plan;
+mod project_images;
+mod relay;
+
+use crate::http::internal::InternalClient;
+use crate::http::request::Call;
+use crate::http::response::{self, Reply};
+use crate::http::router::{RouteTarget, Router};
+use crate::images::{blocking_io, bundles, with_store};
+use crate::proxy;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use plan::{Plan, stack_path};
+use skep_backend::{Backend, Leadership};
+use skep_base::error::{Error, Kind, Result};
+use skep_base::threads::{spawn, unblock};
+use skep_bundle::follower::Follower;
+use skep_bundle::marker::{self, Marker};
+use skep_control::error::NO_LEADER;
+use skep_images::Digest;
+use skep_images::bundle::{BundleHead, PublicKey};
+use skep_types::bundle::{
+    BundleOrigin, Cause, DEPLOY_PATH, DeployEvent, DeployRequest, Failure, Step,
+};
+use skep_types::secret;
+use skep_types::stack::Stack;
+use skep_types::swarm::Swarm;
+use smol::channel::{Receiver, Sender, bounded};
+use smol::lock::Semaphore;
+use smol::stream::StreamExt as _;
+use std::io::{BufRead, BufReader, Read};
+
+/// Events that wait for a slow client.
+const EVENTS_MAX: usize = 64;
+/// The most bytes of the line before the bundle.
+const REQUEST_BYTES_MAX: u64 = 64 << 10;
+/// The deploys of restricted workers that may be without a verdict at one time.
+static WORKER_DEPLOYS: Semaphore = Semaphore::new(8);
+
+type Upload = Box<dyn BufRead + Send>;
+
+pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
+    router.with_target(RouteTarget::AnyNode, |router| {
+        router.post(DEPLOY_PATH, deploy);
+    });
+    project_images::routes(router);
+    relay::routes(router);
+}
+
+async fn deploy<B: Backend>(call: Call<B>) -> Result<Reply> {
+    let api = InternalClient::new(call.node.clone(), call.caller.clone());
+    if call.origin.is_node() {
+        if !matches!(call.node.leader().await, Leadership::Local) {
+            return Err(Error::unavailable(NO_LEADER));
+        }
+    } else if let Err(error) = api.get::<Stack>(&stack_path("any", "")).await {
+        return match (error.kind, call.node.leader().await) {
+            (Kind::Forbidden, Leadership::Remote(leader)) => {
+                proxy::post_stream(call, &leader, DEPLOY_PATH).await
+            }
+            _ => Err(error),
+        };
+    }
+    let is_restricted = !call.origin.is_trusted();
+    let reader = call.into_reader();
+    let upload = Box::new(BufReader::new(blocking_io::TimeoutReader { reader }));
+    let events = start(api, is_restricted, None, upload);
+    Ok(response::ndjson(events.map(Ok)))
+}
+
+/// Starts a deploy, which goes on if its caller leaves after the upload. Without a `request`, the
+/// upload may begin with one.
+fn start<B: Backend>(
+    api: InternalClient<B>,
+    is_restricted: bool,
+    request: Option<DeployRequest>,
+    upload: Upload,
+) -> Receiver<DeployEvent> {
+    let (events, receiver) = bounded(EVENTS_MAX);
+    let deploy = Deploy {
+        api,
+        events,
+        is_restricted,
+    };
+    let run = async move {
+        if let Err(failure) = deploy.run(request, upload).await {
+            deploy.emit(DeployEvent::Failed(failure)).await;
+        }
+    };
+    spawn(Box::pin(run)).detach();
+    receiver
+}
+
+/// One bundle on its way into the swarm.
+struct Deploy<B> {
+    api: InternalClient<B>,
+    events: Sender<DeployEvent>,
+    /// The caller is a worker without access to the swarm.
+    is_restricted: bool,
+}
+
+fn failure(error: impl Into<Error>) -> Failure {
+    let error = error.into();
+    let cause = match error.kind {
+        Kind::Unavailable | Kind::NoLeader => Cause::Unavailable,
+        _ => Cause::Refused,
+    };
+    Failure::new(cause, error.message)
+}
+
+fn refusal(message: impl Into<String>) -> Failure {
+    Failure::new(Cause::Refused, message)
+}
+
+impl<B: Backend> Deploy<B> {
+    async fn emit(&self, event: DeployEvent) {
+        // The caller may have left.
+        let _ = self.events.send(event).await;
+    }
+
+    async fn run(&self, request: Option<DeployRequest>, mut upload: Upload) -> Result<(), Failure> {
+        let busy = || {
+            failure(Error::unavailable(
+                "the leader is deploying other bundles: try again later",
+            ))
+        };
+        let mut permit = match self.is_restricted {
+            true => Some(WORKER_DEPLOYS.try_acquire().ok_or_else(busy)?),
+            false => None,
+        };
+        let mut request = match request {
+            Some(request) => request,
+            None => {
+                let read = unblock(move || (read_request(&mut upload), upload));
+                let (request, rest) = read.await;
+                upload = rest;
+                request?
+            }
+        };
+        let keys = self.admit(&mut request).await?;
+        let trusted = keys.clone();
+        let read = unblock(move || (BundleHead::read(&mut upload, &trusted), upload));
+        let (head, rest) = read.await;
+        let mut head = head.map_err(failure)?;
+        let whole = head.rejoin(rest);
+        if request.until == Step::Loaded {
+            self.load(whole, keys, &request).await?;
+            self.emit(DeployEvent::Loaded).await;
+            return Ok(());
+        }
+        let mut plan = Plan::new(self, &head, &request, !keys.is_empty()).await?;
+        plan.submit(true).await?;
+        if request.until == Step::Checked {
+            return self
+                .report_missing(head.layer_blobs(), request.origin)
+                .await;
+        }
+        self.load(whole, keys, &request).await?;
+        plan.pin_images(&head).await?;
+        plan.prefetch().await?;
+        let report = plan.submit(false).await?;
+        let (stack, services) = plan.into_names();
+        let digest = head.digest().map_err(failure)?;
+        drop(head);
+        let revision = report.revision.filter(|_| request.until >= Step::Judged);
+        let follower = revision.map(|revision| {
+            Follower::new(
+                &stack,
+                revision,
+                services.clone(),
+                request.until == Step::Proven,
+            )
+        });
+        self.emit(DeployEvent::Accepted {
+            stack: stack.clone(),
+            services,
+            report,
+            has_verdict: follower.is_some(),
+        })
+        .await;
+        let Some(mut follower) = follower else {
+            self.leave_marker(&request, digest).await;
+            return Ok(());
+        };
+        let mut owes_marker = request.leaves_marker;
+        while owes_marker || !self.events.is_closed() {
+            for event in self.look(&stack, &mut follower).await {
+                if matches!(event, DeployEvent::Deployed(_)) {
+                    self.leave_marker(&request, digest).await;
+                    owes_marker = false;
+                    permit.take();
+                }
+                self.emit(event).await;
+            }
+            let Some(pause) = follower.pause() else { break };
+            smol::Timer::after(pause).await;
+        }
+        Ok(())
+    }
+
+    /// Limits the request to its caller's rights. Returns the keys of which one must have signed
+    /// the bundle.
+    async fn admit(&self, request: &mut DeployRequest) -> Result<Vec<PublicKey>, Failure> {
+        let name = &request.file_name;
+        if name.contains(|letter: char| letter == '/' || letter.is_control()) {
+            return Err(refusal(format!("invalid file name {name:?}")));
+        }
+        let node = &self.api.node;
+        if self.is_restricted {
+            request.origin = BundleOrigin::Unattended;
+            // The worker can neither record the deploy, nor ask for its outcome later.
+            request.leaves_marker = true;
+            if request.until == Step::Accepted {
+                request.until = Step::Judged;
+            }
+            return relay::required_keys(node).await.map_err(failure);
+        }
+        match request.origin {
+            // Its caller may `load` and `stack deploy` the same without any signature.
+            BundleOrigin::Project => Ok(Vec::new()),
+            _ => bundles::trusted_keys(node).await.map_err(failure),
+        }
+    }
+
+    async fn report_missing(
+        &self,
+        blobs: Vec<Digest>,
+        origin: BundleOrigin,
+    ) -> Result<(), Failure> {
+        let missing = with_store(&self.api.node, move |store| {
+            // A damaged layer counts as missing, so that the bundle repairs it. `skep up` has
+            // already left out all that the node has.
+            if origin != BundleOrigin::Project {
+                store.verify_blobs(&blobs);
+            }
+            let missing = store.missing(&blobs).into_iter();
+            Ok(missing.map(|blob| (blob, store.begun(&blob))).collect())
+        });
+        let missing = missing.await.map_err(failure)?;
+        self.emit(DeployEvent::Missing(missing)).await;
+        Ok(())
+    }
+
+    async fn load(
+        &self,
+        bundle: impl Read + Send + 'static,
+        keys: Vec<PublicKey>,
+        request: &DeployRequest,
+    ) -> Result<(), Failure> {
+        let node = self.api.node.clone();
+        let events = self.events.clone();
+        let is_quiet = request.is_quiet;
+        let load = unblock(move || {
+            let mut emit = |line| events.send_blocking(DeployEvent::Progress(line)).is_ok();
+            bundles::load(&node, bundle, &keys, is_quiet, &mut emit)
+        });
+        load.await.map(drop).map_err(failure)
+    }
+
+    async fn look(&self, stack: &str, follower: &mut Follower) -> Vec<DeployEvent> {
+        match self.api.get::<Stack>(&stack_path(stack, "")).await {
+            Ok(state) => follower.on_state(&state),
+            Err(error) => {
+                let may_pass = !matches!(error.kind, Kind::NotFound | Kind::Forbidden);
+                follower.on_error(&error.message, may_pass)
+            }
+        }
+    }
+
+    async fn leave_marker(&self, request: &DeployRequest, bundle: Digest) {
+        if !request.leaves_marker {
+            return;
+        }
+        let create = async {
+            let swarm: Swarm = self.api.get("/swarm").await?;
+            let heading = marker::heading(&bundle.to_string(), &swarm.id);
+            let Marker { name, content } = Marker::new(&request.file_name, &heading);
+            let config = secret::Spec {
+                name,
+                data: Some(STANDARD.encode(content)),
+                ..secret::Spec::default()
+            };
+            self.api.post("/configs/create", &config).await
+        };
+        match create.await {
+            // An earlier deploy of the same bundle has left it.
+            Err(error) if error.kind != Kind::Conflict => {
+                let warning = format!("WARNING: other nodes may deploy this bundle again: {error}");
+                self.emit(DeployEvent::Warning(warning)).await;
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Reads the line of JSON that may precede the bundle. No tar begins with a brace. Blocks.
+fn read_request(upload: &mut Upload) -> Result<DeployRequest, Failure> {
+    if upload.fill_buf().map_err(failure)?.first() != Some(&b'{') {
+        return Ok(DeployRequest::default());
+    }
+    let mut line = Vec::new();
+    let mut limited = upload.by_ref().take(REQUEST_BYTES_MAX);
+    limited.read_until(b'\n', &mut line).map_err(failure)?;
+    let request = serde_json::from_slice(&line);
+    request.map_err(|error| refusal(format!("invalid JSON before the bundle: {error}")))
+}

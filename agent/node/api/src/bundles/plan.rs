@@ -1,0 +1,305 @@
+//! Turns a bundle's documents into the request that deploys its stack.
+//!
+//! Invariant: a secret that the bundle carries is applied, or the caller is told that it was not.
+
+use super::{Deploy, failure, refusal};
+use crate::http::internal::decode;
+use crate::images::with_store;
+use skep_backend::Backend;
+use skep_base::error::Kind;
+use skep_base::threads::unblock;
+use skep_bundle::passphrase::{self, Secrets};
+use skep_bundle::specs;
+use skep_bundle::stack_file::{BundledSecret, StackFile};
+use skep_control::compose::{BundleSettings, Specs};
+use skep_control::model::STACK_LABEL;
+use skep_control::model::stack::{DeployOptions, ReleaseNumber, StackReport};
+use skep_images::Reference;
+use skep_images::bundle::BundleHead;
+use skep_types::bundle::{BundleOrigin, Cause, DeployEvent, DeployRequest, Failure};
+use skep_types::image::{ProgressMessage, image_in_spec};
+use skep_types::network::Network;
+use skep_types::service::Service;
+use skep_types::stack::{self, CHECK_SECRETS_PATH, SealedSecrets};
+use skep_types::volume::{LOCATIONS_PATH, Location};
+use std::collections::BTreeSet;
+use std::path::Path;
+
+pub(super) fn stack_path(stack: &str, rest: &str) -> String {
+    format!("/skep/v1/stacks/{}{rest}", escaped(stack))
+}
+
+/// Escapes a segment of a path.
+fn escaped(text: &str) -> String {
+    let parts = form_urlencoded::byte_serialize(text.as_bytes());
+    parts.collect::<String>().replace('+', "%20")
+}
+
+pub(super) struct Plan<'a, B> {
+    deploy: &'a Deploy<B>,
+    stack: String,
+    request: stack::Deploy,
+}
+
+impl<'a, B: Backend> Plan<'a, B> {
+    pub(super) async fn new(
+        deploy: &'a Deploy<B>,
+        head: &BundleHead,
+        request: &DeployRequest,
+        is_signed: bool,
+    ) -> Result<Self, Failure> {
+        let text = head.stack().map_err(failure)?.to_vec();
+        let asked = request.clone();
+        let read = unblock(move || {
+            let file = StackFile::parse(&text)?;
+            let stack = file.name(Path::new(&asked.file_name), asked.stack.as_ref())?;
+            let mut specs = file.specs(&stack)?;
+            let secrets = file.take_secrets(&mut specs);
+            Ok::<_, String>((file.settings, stack, specs, secrets))
+        });
+        let (settings, stack, mut specs, secrets) = read.await.map_err(refusal)?;
+        let mut plan = Self {
+            deploy,
+            stack,
+            request: stack::Deploy::default(),
+        };
+        let options = plan.options(&settings, request, is_signed)?;
+        if request.stack.is_none() && settings.stack.is_none() {
+            plan.warn_of_new_stack().await?;
+        }
+        let encrypted = head.secrets().map_err(failure)?;
+        let sealed = plan
+            .fill_secrets(&mut specs, secrets, encrypted, request)
+            .await?;
+        for warning in specs::prepare(&mut specs) {
+            deploy.emit(DeployEvent::Warning(warning)).await;
+        }
+        plan.check_external_networks(&specs).await?;
+        plan.guard_data_for_older_leader(&specs).await?;
+        plan.request = stack::Deploy {
+            sealed_secrets: sealed,
+            options,
+            ..specs::request(&specs)
+        };
+        specs::check_size(&plan.stack, &plan.request).map_err(|problem| {
+            let message = format!("{problem}: keep large files in an image");
+            Failure::new(Cause::Unsupported, message)
+        })?;
+        Ok(plan)
+    }
+
+    fn options(
+        &self,
+        settings: &BundleSettings,
+        request: &DeployRequest,
+        is_signed: bool,
+    ) -> Result<DeployOptions, Failure> {
+        let choose = |flag: &str, asked: Option<bool>, recorded: bool| match asked {
+            Some(asked) if asked != recorded && self.deploy.is_restricted => Err(refusal(format!(
+                "a restricted worker deploys a bundle only as it was signed: give --{flag} to \
+                 \"bundle create\", or use a manager"
+            ))),
+            asked => Ok(asked.unwrap_or(recorded)),
+        };
+        let mut options = DeployOptions::default();
+        options.prune = choose("prune", request.prune, settings.prune)?;
+        options.rollback_on_failure = choose(
+            "rollback-on-failure",
+            request.rollback_on_failure,
+            settings.rollback_on_failure,
+        )?;
+        // An unattended deploy has no operator to rename an edited file.
+        options.rotate = true;
+        options.is_unattended = request.origin == BundleOrigin::Unattended;
+        // Anyone can rename a file, but nobody can change a number that is signed.
+        let named = ReleaseNumber::of_file(&request.file_name);
+        options.release = match named.is_empty() || is_signed && !settings.release.is_empty() {
+            true => settings.release.clone(),
+            false => named,
+        };
+        options.source = match request.origin {
+            BundleOrigin::Project => "skep up".to_owned(),
+            _ => format!("bundle {}", request.file_name)
+                .trim_end()
+                .to_owned(),
+        };
+        Ok(options)
+    }
+
+    /// A renamed file makes a second stack.
+    async fn warn_of_new_stack(&self) -> Result<(), Failure> {
+        let services = self.deploy.api.get::<Vec<Service>>("/services").await;
+        let services = services.map_err(failure)?;
+        let labels = services.iter().map(|service| &service.spec.labels);
+        let stacks = labels.filter_map(|labels| Some(labels.get(STACK_LABEL)?.as_str()));
+        let stacks: BTreeSet<&str> = stacks.collect();
+        if !stacks.is_empty() && !stacks.contains(self.stack.as_str()) {
+            let warning = format!(
+                "WARNING: the file's name makes {} a new stack, beside {}: to update one of those, \
+                 rename the file, or create the bundle with --stack",
+                self.stack,
+                Vec::from_iter(stacks).join(", ")
+            );
+            self.deploy.emit(DeployEvent::Warning(warning)).await;
+        }
+        Ok(())
+    }
+
+    /// Adds to `specs` the secrets whose content is known. Returns those for the leader to decrypt.
+    async fn fill_secrets(
+        &self,
+        specs: &mut Specs,
+        secrets: Vec<BundledSecret>,
+        encrypted: Option<&[u8]>,
+        request: &DeployRequest,
+    ) -> Result<Option<SealedSecrets>, Failure> {
+        let api = &self.deploy.api;
+        let mut missing = BTreeSet::new();
+        for secret in &secrets {
+            let path = format!("/secrets/{}", escaped(&secret.file.spec.name));
+            match api.get::<serde_json::Value>(&path).await {
+                Ok(_) => {}
+                Err(error) if error.kind == Kind::NotFound => {
+                    missing.insert(secret.key.clone());
+                }
+                Err(error) => return Err(failure(error)),
+            }
+        }
+        let mut contents = Secrets::new();
+        if let Some(encrypted) = encrypted.filter(|_| !request.passphrases.is_empty()) {
+            let encrypted = encrypted.to_vec();
+            let forms = request.passphrases.clone();
+            let decrypted = unblock(move || passphrase::decrypt_with_any(&encrypted, &forms));
+            contents = decrypted.await.map_err(refusal)?;
+        } else if let Some(encrypted) = encrypted {
+            let sealed = BundledSecret::sealed(&secrets, encrypted);
+            let needed = |problem| {
+                Err(Failure::new(
+                    Cause::Passphrase,
+                    passphrase::ask_for(problem),
+                ))
+            };
+            match api.post(CHECK_SECRETS_PATH, &sealed).await {
+                Ok(_) => return Ok(Some(sealed)),
+                Err(error) if error.kind == Kind::Invalid => {
+                    return needed(passphrase::NOT_THE_FLEETS);
+                }
+                Err(error) if error.kind != Kind::NotFound => return Err(failure(error)),
+                Err(_) if !missing.is_empty() => return needed(passphrase::NONE_GIVEN),
+                Err(_) => {
+                    let warning = passphrase::NOT_APPLIED.to_owned();
+                    self.deploy.emit(DeployEvent::Warning(warning)).await;
+                }
+            }
+        }
+        BundledSecret::fill(specs, secrets, contents, &missing).map_err(refusal)?;
+        Ok(None)
+    }
+
+    async fn check_external_networks(&self, specs: &Specs) -> Result<(), Failure> {
+        for name in Vec::from_iter(specs::external_networks(specs)) {
+            let path = format!("/networks/{}", escaped(name));
+            let scope = match self.deploy.api.get::<Network>(&path).await {
+                Ok(network) => Some(network.scope),
+                Err(error) if error.kind == Kind::NotFound => None,
+                Err(error) => return Err(failure(error)),
+            };
+            specs::check_external_network(name, scope.as_deref()).map_err(refusal)?;
+        }
+        Ok(())
+    }
+
+    /// During an upgrade, the leader may be of a version that left this guard to its clients.
+    async fn guard_data_for_older_leader(&self, specs: &Specs) -> Result<(), Failure> {
+        let api = &self.deploy.api;
+        let state: stack::Stack = api
+            .get(&stack_path(&self.stack, ""))
+            .await
+            .map_err(failure)?;
+        if state.guards_data {
+            return Ok(());
+        }
+        let services: Vec<Service> = api.get("/services").await.map_err(failure)?;
+        let volumes: Vec<Location> = api.get(LOCATIONS_PATH).await.map_err(failure)?;
+        let warnings = specs::guard_data(&self.stack, specs, &services, &volumes);
+        for warning in warnings.map_err(refusal)? {
+            self.deploy.emit(DeployEvent::Warning(warning)).await;
+        }
+        Ok(())
+    }
+
+    /// Ties each service to the bundle's own image, whatever its tag means by now.
+    pub(super) async fn pin_images(&mut self, head: &BundleHead) -> Result<(), Failure> {
+        let node = &self.deploy.api.node;
+        for spec in &mut self.request.services {
+            let image = &mut spec.task_template.container_spec.image;
+            *image = image_in_spec(image);
+            let reference = image.parse::<Reference>().map_err(failure)?.tagged();
+            let found = match head.target_of(&reference) {
+                Some(digest) => {
+                    let pinned = Reference {
+                        digest: Some(digest),
+                        ..reference
+                    };
+                    with_store(node, move |store| store.distribution(&pinned.to_string())).await
+                }
+                None => node.resolve_image(image).await.map(|(found, _)| found),
+            };
+            let found = found.map_err(|e| failure(e.context(format_args!("image {image}"))))?;
+            specs::pin(spec, Some(found.descriptor.digest), found.platforms);
+        }
+        Ok(())
+    }
+
+    pub(super) async fn prefetch(&self) -> Result<(), Failure> {
+        for prefetch in specs::prefetches(&self.request.services) {
+            let image = prefetch.image;
+            let constraints = prefetch.constraints.iter();
+            let constraints = constraints.map(|rule| format!("&constraint={}", escaped(rule)));
+            let query = format!(
+                "image={}{}",
+                escaped(image),
+                constraints.collect::<String>()
+            );
+            let subject = image.split('@').next().unwrap_or(image).to_owned();
+            let text = "sending the image to the nodes".to_owned();
+            self.deploy
+                .emit(DeployEvent::Status { subject, text })
+                .await;
+            let path = format!("/skep/v1/images/prefetch?{query}");
+            let lines = self.deploy.api.post(&path, &()).await.map_err(failure)?;
+            for line in lines
+                .split(|byte| *byte == b'\n')
+                .filter(|line| !line.is_empty())
+            {
+                let progress: ProgressMessage = decode(&path, line).map_err(failure)?;
+                if !progress.error.is_empty() {
+                    return Err(refusal(progress.error));
+                }
+                self.deploy.emit(DeployEvent::Progress(progress)).await;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn submit(&mut self, is_dry_run: bool) -> Result<StackReport, Failure> {
+        self.request.options.dry_run = is_dry_run;
+        let stack = &self.stack;
+        let path = stack_path(stack, "/deploy");
+        match self.deploy.api.post(&path, &self.request).await {
+            Ok(report) => decode(&path, &report).map_err(failure),
+            Err(error) if error.kind == Kind::Invalid => Err(refusal(format!(
+                "stack {stack} is refused, and nothing was changed: {error}"
+            ))),
+            Err(error) => Err(failure(
+                error.context(format_args!("failed to deploy stack {stack}")),
+            )),
+        }
+    }
+
+    /// Returns the names of the stack and of its services.
+    pub(super) fn into_names(self) -> (String, Vec<String>) {
+        let services = self.request.services.into_iter();
+        (self.stack, services.map(|spec| spec.name).collect())
+    }
+}

@@ -1,0 +1,79 @@
+//! Serves the executor's requests for what only the swarm has: secrets, configs, images and the
+//! service catalogue.
+
+use super::backend::Node;
+use super::catalog::{self, Subscription};
+use super::engine_handle::Message;
+use super::stored_files;
+use skep_base::threads::spawn;
+use skep_control::engine::AnyInput;
+use skep_executor::ClusterRequest;
+use smol::channel::{Receiver, Sender, bounded};
+
+/// Maximum number of queued subscriptions to the catalogue. Further ones wait.
+const SUBSCRIPTIONS_MAX: usize = 8;
+
+/// Serves the executor's requests, each in its own task.
+pub(super) async fn serve(requests: Receiver<ClusterRequest>, node: Node) {
+    let (subscribe, subscriptions) = bounded(SUBSCRIPTIONS_MAX);
+    spawn(catalog::run(node.clone(), subscriptions)).detach();
+    while let Ok(request) = requests.recv().await {
+        spawn(handle(request, node.clone(), subscribe.clone())).detach();
+    }
+}
+
+/// Handles one request. Send errors are ignored, because the caller may have given up.
+async fn handle(request: ClusterRequest, node: Node, subscribe: Sender<Subscription>) {
+    let engine = &node.subsystems.engine;
+    let images = &node.subsystems.image_sharing;
+    match request {
+        ClusterRequest::File { file, reply } => {
+            let _ = reply.try_send(stored_files::fetch(&node, &file).await);
+        }
+        ClusterRequest::Catalog { task, updates } => {
+            let _ = subscribe.send(Subscription { task, updates }).await;
+        }
+        ClusterRequest::Rendered {
+            task,
+            status,
+            reply,
+        } => {
+            let input = AnyInput::Rendered(task, status);
+            engine.send(Message::Input(input)).await;
+            let _ = reply.try_send(());
+        }
+        ClusterRequest::HeldBack { task, files } => {
+            let input = AnyInput::HeldBack(task, files);
+            engine.send(Message::Input(input)).await;
+        }
+        ClusterRequest::Restart { task, reason } => {
+            let input = AnyInput::Restart(task, reason);
+            engine.send(Message::Input(input)).await;
+        }
+        ClusterRequest::Image {
+            name,
+            platform,
+            reply,
+        } => images.start_image_fetch(name, platform, reply),
+        ClusterRequest::MustKeep {
+            image,
+            removal,
+            reply,
+        } => {
+            let _ = reply.try_send(images.must_keep_image(image, removal).await);
+        }
+        ClusterRequest::IsSuccessor { task, reply } => {
+            let _ = reply.try_send(engine.view(move |view| view.is_successor(&task)).await);
+        }
+        ClusterRequest::NewerImage { name, reply } => {
+            let _ = reply.try_send(images.newer_image(&name).await);
+        }
+        ClusterRequest::PullLease {
+            image,
+            status,
+            reply,
+        } => {
+            let _ = reply.try_send(images.request_pull_lease(image, status).await);
+        }
+    }
+}

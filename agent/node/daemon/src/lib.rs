@@ -1,0 +1,446 @@
+//! The agent daemon: connects the subsystems and runs the single loop that drives the
+//! engine (`engine_loop`). It makes no decisions itself. `log_writer` is the log writer thread.
+//!
+//! ```text
+//!   api ──request──► loop  ──step──► engine
+//!    ▲                 │ writes ► writer ─► storage ──Stored──► loop
+//!    └───response──────┤ routes ► network
+//!                      └ steps ─► executor ──observations─────► loop
+//! ```
+
+mod api_dialer;
+mod backend;
+mod bundles;
+mod catalog;
+mod cluster_requests;
+mod collect_metrics;
+mod endpoint;
+mod engine_handle;
+mod engine_loop;
+mod floating;
+mod health;
+mod heap;
+mod history;
+mod host;
+mod host_paths;
+mod image_sharing;
+mod key_clients;
+mod load_monitor;
+mod logger;
+mod metrics;
+mod mutex;
+mod provision;
+mod recovery;
+mod replication;
+mod secrets;
+mod shutdown;
+mod stacks;
+mod storage_monitor;
+mod stored_files;
+mod swarm;
+mod upgrade;
+mod watchdog;
+
+pub use upgrade::run_upgraded_client;
+
+use async_signal::{Signal, Signals};
+use backend::{Node, Subsystems};
+use clap::Parser;
+use endpoint::Endpoint;
+use engine_handle::{EngineHandle, Message};
+use engine_loop::EngineLoop;
+use engine_loop::log_writer::LogWriter;
+use image_sharing::ImageSharing;
+use metrics::Metrics;
+use provision::Provision;
+use recovery::open_engine;
+use replication::Replication;
+use secrets::SecretTransfer;
+use skep_api::Server;
+use skep_backend::{EventLog, NodeInfo, PeerStream};
+use skep_base::clock;
+use skep_base::error::Result;
+use skep_base::reactor::Timer;
+use skep_base::storage;
+use skep_base::{files::resolve_symlinks, mount_check::Mounts};
+use skep_control::engine::Input;
+use skep_executor::{ClusterRequest, Executor, Settings, StableApiSocket};
+use skep_http::Proxies;
+use skep_images::registry::Registries;
+use skep_network::Network;
+use skep_provision::flags::Flags;
+use skep_transport::identity::Identity;
+use smol::channel::{Receiver, Sender};
+use smol::stream::StreamExt as _;
+use std::ffi::OsString;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::Duration;
+use swarm::Swarm;
+
+/// Maximum number of observations queued for the engine loop.
+const OBSERVATIONS_MAX: usize = 1024;
+/// Maximum number of incoming peer streams queued for the API server. Further ones wait at the
+/// sender.
+const PEER_STREAMS_MAX: usize = 64;
+/// Maximum number of queued requests to fetch from other nodes. Each task sends one at a time.
+const FETCH_REQUESTS_MAX: usize = 64;
+/// Only root may access the data directory: layers contain setuid programs, and records contain
+/// environment variables.
+const DATA_MODE: u32 = 0o700;
+/// Other users may traverse the run directory but not list it, so that the API socket's group can
+/// reach the socket.
+const RUN_MODE: u32 = 0o711;
+/// Interval between checks for containers that left swarm networks. The check reads an in-memory
+/// table that is empty on most nodes.
+const ATTACHMENT_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Interval between checks that the data directory's disk is mounted.
+const DISK_RETRY: Duration = Duration::from_secs(1);
+/// Exit code for invalid flags, the same as Docker's.
+const USAGE_EXIT_CODE: u8 = 125;
+
+/// Runs the agent. The first element of `args` is `agent`.
+pub fn main(args: &[OsString]) -> ExitCode {
+    let flags = match Flags::try_parse_from(args) {
+        Ok(flags) => flags,
+        Err(error) => {
+            upgrade::launch_with_unknown_flags(args);
+            let _ = error.print();
+            return match error.use_stderr() {
+                true => ExitCode::from(USAGE_EXIT_CODE),
+                false => ExitCode::SUCCESS,
+            };
+        }
+    };
+    logger::install(flags.log_level);
+    skep_shim::nofile_limit::raise();
+    // Not `smol::block_on`, which would make this thread take turns running the reactor.
+    match smol::future::block_on(run(flags, args)) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            log::error!("{error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+async fn run(mut flags: Flags, args: &[OsString]) -> Result<()> {
+    if flags.stop_containers {
+        upgrade::launch(&flags.data_dir)?;
+        return shutdown::stop_containers(&flags).await;
+    }
+    if let Some(device) = &flags.deploy_stick {
+        upgrade::launch(&flags.data_dir)?;
+        return bundles::deploy_stick(&flags, device);
+    }
+    wait_for_disk(&flags.data_dir).await;
+    upgrade::launch(&flags.data_dir)?;
+    skep_shim::systemd_scope::configure(&flags.cgroup_parent);
+    create_dir(&flags.data_dir, DATA_MODE)?;
+    create_dir(&flags.run_dir, RUN_MODE)?;
+    let _lock = storage::lock(&flags.data_dir)?;
+    let provision = Provision::load(&mut flags, args).await;
+    serve(flags, provision).await
+}
+
+/// Waits until the data directory's disk is mounted. With an empty mount point, the agent would
+/// start as a new node.
+async fn wait_for_disk(data_dir: &Path) {
+    let mut is_logged = false;
+    while let Some(mount_point) = Mounts::read().missing_mount(&resolve_symlinks(data_dir)) {
+        if !std::mem::replace(&mut is_logged, true) {
+            log::warn!(
+                "waiting for {} to be mounted: /etc/fstab lists it, and the data directory is on it",
+                mount_point.display()
+            );
+        }
+        smol::Timer::after(DISK_RETRY).await;
+    }
+}
+
+async fn serve(flags: Flags, provision: Option<Provision>) -> Result<()> {
+    let signals = Signals::new([Signal::Term, Signal::Int])?;
+    // Bind first, so that a second agent on the same socket fails here.
+    let mut server = Server::bind(&flags.api_hosts(), flags.tls_files().as_ref())?;
+    let api_socket = open_container_socket(&flags, &mut server);
+    let metrics_server = flags.metrics_addr.map(metrics::Server::bind).transpose()?;
+    let metrics = Metrics::default();
+    let events = EventLog::default();
+    let facts = host::info::read(&flags).inspect(log_startup)?;
+    let images = open_images(&flags).await?;
+    let (seen_tx, observations) = smol::channel::bounded(OBSERVATIONS_MAX);
+    let (fetch_tx, fetch_rx) = smol::channel::bounded(FETCH_REQUESTS_MAX);
+    let executor = open_executor(&flags, &images, &events, seen_tx, fetch_tx, api_socket).await?;
+    let (handle, messages) = EngineHandle::new();
+    let replication = Replication::open(&handle, Endpoint::default(), &executor);
+    let adopted = executor.adopt().await?;
+    executor.start_image_gc(flags.image_gc_high_threshold);
+    let identity = Identity::open(&flags.data_dir)?;
+    let (mut engine, logs) = open_engine(&flags, &identity, &executor, adopted, &handle).await?;
+    let installer = upgrade::Installer::open(&flags, &mut engine);
+    let log_writer = LogWriter::start(logs, handle.clone(), metrics.clone())?;
+    let (peers, from_peers) = smol::channel::bounded(PEER_STREAMS_MAX);
+    let description = host::info::describe(&facts);
+    let api = (peers, key_clients::KeyClients::new(&handle, &mut server));
+    let services = peer_services(&flags, &handle, api, &executor, &images, &replication).await;
+    let endpoint = services.endpoint.clone();
+    let sharing = services.image_sharing.clone();
+    let swarm = Swarm::new(&flags, handle.clone(), description, identity, services);
+    let write_error = log_writer.error();
+    let history = history::History::start(&flags.data_dir, &flags.run_dir, &facts.hostname);
+    let engine_loop = EngineLoop::new(
+        engine,
+        log_writer,
+        swarm.clone(),
+        executor.clone(),
+        (events.clone(), history.clone()),
+        metrics.clone(),
+    );
+    let engine_thread = engine_loop.start(messages, observations)?;
+    swarm.send_description().await;
+    swarm.start();
+    let subsystems = Arc::new(Subsystems {
+        floating: floating::Floating::start(&handle, &flags.data_dir),
+        condition: load_monitor::spawn(&handle, &swarm, &sharing, &executor, &images, facts.cpus),
+        executor,
+        images,
+        events,
+        history,
+        engine: handle,
+        facts,
+        swarm,
+        endpoint,
+        image_sharing: sharing,
+        metrics,
+        health: health::Health::default(),
+        write_error,
+        provision,
+        takes_worker_bundles: !flags.no_worker_requests,
+        installer,
+        replication,
+    });
+    let node = Node {
+        subsystems: subsystems.clone(),
+    };
+    spawn_background_tasks(&flags, metrics_server, fetch_rx, &node);
+    let (stop, stopped) = smol::channel::bounded::<()>(1);
+    let serving = skep_base::threads::spawn(server.run(node, from_peers, stopped));
+    log::info!("serving {}", flags.api_hosts().join(", "));
+    shut_down(&flags, signals, &subsystems, (stop, serving), engine_thread).await
+}
+
+/// Waits for a signal or an upgrade, and stops the API, the transport and the engine. After a
+/// signal, also stops the containers if `--drain-on-exit` is set or the host is shutting down.
+async fn shut_down(
+    flags: &Flags,
+    signals: Signals,
+    subsystems: &Subsystems,
+    (stop, serving): (smol::channel::Sender<()>, impl Future),
+    engine_thread: std::thread::JoinHandle<()>,
+) -> Result<()> {
+    let watchdog = watchdog::Watchdog::arm(&subsystems.engine);
+    let is_upgrade = wait_for_exit(signals, &subsystems.installer).await;
+    drop(watchdog);
+    let drains = !is_upgrade && (flags.drain_on_exit || shutdown::is_host_stopping().await);
+    log::info!("stopping; containers {}", shutdown_text(drains));
+    drop(stop);
+    smol::future::zip(serving, subsystems.swarm.prepare_exit(!drains)).await;
+    subsystems.floating.hand_over().await;
+    subsystems.swarm.close().await;
+    // Stop the engine first, so that it does not see the containers' exits as failures.
+    subsystems.engine.send(Message::Stop).await;
+    let _ = skep_base::threads::unblock(move || engine_thread.join()).await;
+    subsystems.history.stop(&subsystems.facts.hostname).await;
+    if drains {
+        subsystems.executor.stop_all().await;
+    }
+    log::info!("stopped");
+    match is_upgrade {
+        true => upgrade::Installer::hand_over(),
+        false => Ok(()),
+    }
+}
+
+/// Creates the endpoint, and the parts of this node that other nodes can access through it.
+async fn peer_services(
+    flags: &Flags,
+    engine: &EngineHandle,
+    (streams, key_clients): (Sender<PeerStream>, key_clients::KeyClients),
+    executor: &Executor,
+    images: &skep_images::Store,
+    replication: &Replication,
+) -> swarm::PeerServices {
+    let endpoint = replication.endpoint();
+    swarm::PeerServices {
+        replication: replication.clone(),
+        streams,
+        key_clients,
+        forwarders: executor.network().forwarders().await,
+        image_sharing: ImageSharing::new(flags, engine.clone(), endpoint.clone(), images.clone()),
+        secret_transfer: SecretTransfer::new(engine.clone(), endpoint.clone()),
+        endpoint,
+    }
+}
+
+/// Starts the background tasks that run for the lifetime of the agent.
+fn spawn_background_tasks(
+    flags: &Flags,
+    metrics_server: Option<metrics::Server>,
+    fetch_rx: Receiver<ClusterRequest>,
+    node: &Node,
+) {
+    let Subsystems {
+        executor,
+        engine: handle,
+        ..
+    } = &*node.subsystems;
+    skep_base::threads::spawn(cluster_requests::serve(fetch_rx, node.clone())).detach();
+    skep_base::threads::spawn(forward_names(executor.clone(), handle.clone())).detach();
+    skep_base::threads::spawn(executor.stdio().clone().compress_logs()).detach();
+    skep_base::threads::spawn(executor.networks().clone().watch_resolvers()).detach();
+    skep_base::threads::spawn(stored_files::keep(node.clone())).detach();
+    skep_base::threads::spawn(heap::trim_periodically()).detach();
+    skep_base::threads::spawn(host::follow_devices(node.subsystems.executor.clone())).detach();
+    storage_monitor::spawn(handle, executor);
+    health::start(node);
+    node.subsystems.replication.start();
+    bundles::publish_stick_settings(flags);
+    collect_metrics::serve(metrics_server, node);
+    bundles::watch_directory(flags, node);
+    provision::start(flags, node);
+    upgrade::start(node);
+    node.subsystems.image_sharing.start();
+    skep_base::threads::spawn(release_stale_attachments(node.clone())).detach();
+}
+
+/// Periodically notifies the leader of containers that have left swarm networks.
+async fn release_stale_attachments(node: Node) {
+    loop {
+        Timer::next_tick(ATTACHMENT_CHECK_INTERVAL).await;
+        skep_api::release_orphaned_addresses(&node).await;
+    }
+}
+
+/// Forwards the names of standalone containers to the engine, which publishes them to the swarm.
+async fn forward_names(executor: Executor, handle: EngineHandle) {
+    let names = executor.network().subscribe_names().await;
+    while let Ok(names) = names.recv().await {
+        handle.send(Message::input(Input::Named(names))).await;
+    }
+}
+
+/// Opens the image store and configures its registry access.
+async fn open_images(flags: &Flags) -> Result<skep_images::Store> {
+    let registries = Registries::new(&flags.registry_mirrors, &flags.insecure_registries)?;
+    let registries = registries.with_proxies(Proxies::from_environment());
+    let data_dir = flags.data_dir.clone();
+    let images = skep_base::threads::unblock(move || skep_images::Store::open(&data_dir)).await?;
+    images.reach(registries);
+    images.share_all_files(flags.image_share_all);
+    Ok(images)
+}
+
+/// Opens the stable API socket that containers mount instead of the agent's own sockets. On
+/// failure, the only effect is that containers lose API access when this agent exits.
+fn open_container_socket(flags: &Flags, server: &mut Server) -> Option<StableApiSocket> {
+    let opened = StableApiSocket::open(&flags.run_dir, &server.paths()).and_then(
+        |(api_socket, listeners)| {
+            server.add(listeners)?;
+            Ok(api_socket)
+        },
+    );
+    let warning = "containers that mount the API socket will lose API access when this agent exits";
+    opened
+        .inspect_err(|error| log::warn!("{warning}: {error}"))
+        .ok()
+}
+
+/// Opens the node's networks and creates the executor. Existing containers are not adopted yet.
+async fn open_executor(
+    flags: &Flags,
+    images: &skep_images::Store,
+    events: &EventLog,
+    observation_tx: Sender<Box<skep_control::worker::Observation>>,
+    fetch_tx: Sender<ClusterRequest>,
+    api_socket: Option<StableApiSocket>,
+) -> Result<Executor> {
+    let network = Network::open(skep_network::Options {
+        data_dir: flags.data_dir.clone(),
+        run_dir: flags.run_dir.clone(),
+        no_vxlan: flags.no_vxlan,
+        is_router: flags.ip_forward_no_drop,
+        bip: flags.bip,
+    })
+    .await?;
+    let settings = Settings {
+        data_dir: flags.data_dir.clone(),
+        run_dir: flags.run_dir.clone(),
+        cgroup_parent: flags.cgroup_parent.clone(),
+        json_logs: flags.json_logs,
+    };
+    Executor::new(
+        settings,
+        images.clone(),
+        network,
+        events.clone(),
+        observation_tx,
+        fetch_tx,
+        api_socket,
+    )
+}
+
+/// Logs the version, the host name and any startup warnings.
+fn log_startup(facts: &NodeInfo) {
+    log::info!("skep {} on {}", skep_base::VERSION, facts.hostname);
+    for warning in &facts.warnings {
+        log::warn!("{}", warning.trim_start_matches("WARNING: "));
+    }
+}
+
+/// Returns the log text for what happens to the containers at shutdown.
+fn shutdown_text(drains: bool) -> &'static str {
+    match drains {
+        true => "will be stopped too",
+        false => "run on",
+    }
+}
+
+fn create_dir(dir: &Path, mode: u32) -> Result<()> {
+    let existed = dir.exists();
+    fs::create_dir_all(dir).map_err(|e| skep_base::disk::io_error("mkdir", dir, &e))?;
+    if !existed {
+        fs::set_permissions(dir, Permissions::from_mode(mode))
+            .map_err(|e| skep_base::disk::io_error("chmod", dir, &e))?;
+    }
+    Ok(())
+}
+
+/// Waits for the first signal, or for an upgrade to end this agent, and returns true for the
+/// latter. A signal after that exits the process immediately.
+async fn wait_for_exit(mut signals: Signals, installer: &upgrade::Installer) -> bool {
+    let signalled = async {
+        if let Some(Ok(signal)) = signals.next().await {
+            log::info!("{signal:?} received");
+        }
+        false
+    };
+    let upgraded = async {
+        installer.exit_requested().await;
+        true
+    };
+    let is_upgrade = smol::future::or(signalled, upgraded).await;
+    let again = async move {
+        if let Some(Ok(signal)) = signals.next().await {
+            log::warn!(
+                "{signal:?} received again: exiting immediately, without waiting for \
+                 operations in progress"
+            );
+            std::process::exit(128 + signal as i32);
+        }
+    };
+    skep_base::threads::spawn(again).detach();
+    is_upgrade
+}

@@ -1,0 +1,232 @@
+//! Deploys the founder's bundles, each once, to the swarm that it founded.
+//!
+//! Invariant: a bundle that failed is not tried again at a later start. By then the user may have
+//! deployed a newer version.
+
+use super::Shared;
+use super::problems::Topic;
+use super::record::{Founded, Record, Stage};
+use super::second_founder::is_in;
+use crate::backend::Node;
+use crate::bundles::{self, LocalApi, Rollout, file_name};
+use crate::stacks;
+use skep_backend::Leadership;
+use skep_base::disk;
+use skep_base::error::{Error, Result};
+use skep_base::threads::unblock;
+use skep_bundle::passphrase::Passphrase;
+use skep_control::model::stack::{BundlePassphrase, RevisionStatus, StackHistory, StackRequest};
+use skep_provision::flags::Flags;
+use skep_types::bundle::Step;
+use smol::Timer;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+/// The deployment starts when no node has joined for this long. Running tasks do not move, so
+/// without the wait all would stay on the founder.
+const QUIET_TIME: Duration = Duration::from_secs(3);
+/// The deployment starts after this long even if nodes keep joining.
+const QUIET_WAIT_MAX: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const ROLLOUT_POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// Attempts for one bundle. A change of leader fails one.
+const ATTEMPTS_MAX: u32 = 4;
+/// The pause after the first failed attempt. It doubles.
+const PAUSE_MIN: Duration = Duration::from_secs(2);
+
+/// Deploys the bundles that are left, and reports those that fail.
+pub(super) async fn run(shared: &Shared, flags: &Flags, node: &Node) {
+    let mut failures = Vec::new();
+    let is_first = matches!(shared.progress.get().stage, Stage::Deploy { .. });
+    if let Err(error) = deploy_all(shared, flags, node, &mut failures).await {
+        failures.push(format!("failed to deploy the fleet's bundles: {error}"));
+    }
+    shared
+        .problems
+        .set_all(Topic::Deploy, failures.clone())
+        .await;
+    if is_first {
+        report_rollouts(shared, node, &failures).await;
+    }
+}
+
+/// Reports the stacks that have failed, until all are deployed. No bundle waits for the rollout of
+/// the one before it, which may need a board that is still off.
+async fn report_rollouts(shared: &Shared, node: &Node, failures: &[String]) {
+    let mut reported = Vec::new();
+    loop {
+        let revisions =
+            node.subsystems.engine.view(|view| {
+                let histories = view.state().records::<StackHistory>();
+                Vec::from_iter(histories.filter_map(|(name, history)| {
+                    Some((name.to_owned(), history.current()?.clone()))
+                }))
+            });
+        let revisions = revisions.await;
+        let with = |status| {
+            revisions
+                .iter()
+                .filter(move |(_, revision)| revision.status == status)
+        };
+        let failed = with(RevisionStatus::Failed);
+        let failed = Vec::from_iter(
+            failed.map(|(name, revision)| format!("stack {name} failed: {}", revision.message)),
+        );
+        if failed != reported {
+            shared
+                .problems
+                .set_all(Topic::Deploy, [failures, &failed].concat())
+                .await;
+            reported = failed;
+        }
+        if reported.is_empty() && with(RevisionStatus::Deploying).next().is_none() {
+            return;
+        }
+        Timer::after(ROLLOUT_POLL_INTERVAL).await;
+    }
+}
+
+/// Stores the passphrase in the swarm, for the secrets of later bundles.
+async fn keep_passphrase(node: &Node, passphrase: &str) -> Result<()> {
+    let passphrase = BundlePassphrase::from(passphrase.trim().to_owned());
+    let mut failed = 0;
+    loop {
+        if node
+            .subsystems
+            .engine
+            .view(|view| view.state().record_version::<BundlePassphrase>("") > 0)
+            .await
+        {
+            return Ok(());
+        }
+        let outcome = stacks::change(node, StackRequest::KeepPassphrase(passphrase.clone())).await;
+        if outcome.is_ok() || failed + 1 == ATTEMPTS_MAX {
+            return outcome.map(drop);
+        }
+        Timer::after(PAUSE_MIN * (1 << failed)).await;
+        failed += 1;
+    }
+}
+
+async fn deploy_all(
+    shared: &Shared,
+    flags: &Flags,
+    node: &Node,
+    failures: &mut Vec<String>,
+) -> Result<()> {
+    let record = shared.progress.get();
+    let Stage::Deploy {
+        passphrase,
+        handled,
+    } = record.stage
+    else {
+        return Ok(());
+    };
+    let Some(founded) = record.founded else {
+        return Ok(());
+    };
+    if let Some(passphrase) = passphrase.as_ref().filter(|_| is_in(node, &founded))
+        && let Err(error) = keep_passphrase(node, passphrase).await
+    {
+        failures.push(format!(
+            "the swarm does not keep the bundles' passphrase: {error}; set bundle-passphrase-file on the boards"
+        ));
+    }
+    let dir = shared.dir.clone();
+    // A directory that is not there now must not count as one without bundles.
+    std::fs::metadata(&dir).map_err(|e| disk::io_error("read", &dir, &e))?;
+    let mut bundles = unblock(move || bundles::bundles_in(&dir)).await;
+    bundles.retain(|path| !handled.contains(&file_name(path)));
+    if !bundles.is_empty() {
+        wait_for_members(node).await;
+    }
+    for bundle in bundles {
+        if let Err(error) = deploy(flags, node, &founded, &bundle, passphrase.as_deref()).await {
+            failures.push(format!(
+                "{} is not deployed: {error}; deploy it on a manager with \"skep bundle deploy\"",
+                bundle.display()
+            ));
+            shared
+                .problems
+                .set_all(Topic::Deploy, failures.clone())
+                .await;
+        }
+        let mark = |record: &mut Record| {
+            if let Stage::Deploy { handled, .. } = &mut record.stage {
+                handled.push(file_name(&bundle));
+            }
+        };
+        shared.progress.update(mark).await?;
+    }
+    shared
+        .progress
+        .update(|record| record.stage = Stage::Done)
+        .await
+}
+
+async fn wait_for_members(node: &Node) {
+    let started = Instant::now();
+    let mut nodes = 0;
+    let mut changed = started;
+    while changed.elapsed() < QUIET_TIME && started.elapsed() < QUIET_WAIT_MAX {
+        let count = node
+            .subsystems
+            .engine
+            .view(|view| view.state().nodes().count());
+        let count = count.await;
+        if count != nodes {
+            nodes = count;
+            changed = Instant::now();
+        }
+        Timer::after(POLL_INTERVAL).await;
+    }
+}
+
+/// Deploys one bundle. Does nothing if this node has left the swarm.
+async fn deploy(
+    flags: &Flags,
+    node: &Node,
+    founded: &Founded,
+    bundle: &Path,
+    passphrase: Option<&str>,
+) -> Result<()> {
+    let mut failed = 0;
+    while is_in(node, founded) {
+        if !matches!(
+            node.subsystems.swarm.leader().await,
+            Leadership::Local | Leadership::Remote(_)
+        ) {
+            Timer::after(PAUSE_MIN).await;
+            continue;
+        }
+        let outcome = attempt(flags, node, bundle, passphrase).await;
+        if outcome.is_ok() || failed + 1 == ATTEMPTS_MAX {
+            return outcome;
+        }
+        Timer::after(PAUSE_MIN * (1 << failed)).await;
+        failed += 1;
+    }
+    Ok(())
+}
+
+async fn attempt(
+    flags: &Flags,
+    node: &Node,
+    bundle: &Path,
+    passphrase: Option<&str>,
+) -> Result<()> {
+    let no_socket = || Error::invalid("the agent has no unix:// address in --host");
+    let api = LocalApi::new(flags).ok_or_else(no_socket)?;
+    let mut request = bundles::unattended(bundle, Step::Accepted);
+    if let Some(passphrase) = passphrase {
+        request.passphrases = Passphrase::new(passphrase.as_bytes()).forms();
+    }
+    let path = bundle.to_owned();
+    let outcome = unblock(move || Rollout::start(&api, &path, request)?.verdict()).await;
+    let outcome = outcome.map_err(|failure| failure.message);
+    bundles::report(node, bundle, &outcome);
+    let one_line = |text: String| text.split_whitespace().collect::<Vec<_>>().join(" ");
+    outcome
+        .map(drop)
+        .map_err(|text| Error::internal(one_line(text)))
+}

@@ -1,0 +1,100 @@
+//! Sends a round to every replica at a client's request.
+
+use super::*;
+use skep_replica::Check;
+use skep_types::replication::SyncedCopy;
+
+/// How long to wait for the replicas of a new volume or epoch to be chosen.
+const LINK_WAIT: Duration = Duration::from_secs(10);
+/// How often the volume's nodes may change during one request.
+const ATTEMPTS: usize = 5;
+
+impl Replication {
+    /// Returns once each replica has an instant that is later than the call, or has failed.
+    pub(crate) async fn sync(&self, name: &str, verifies: bool) -> Result<Vec<SyncedCopy>> {
+        let check = if verifies {
+            Check::Contents
+        } else {
+            Check::Timestamps
+        };
+        for _ in 0..ATTEMPTS {
+            if let Some(copies) = order(&self.links(name).await?, name, check).await {
+                return Ok(copies);
+            }
+        }
+        Err(Error::conflict(format!(
+            "the nodes of volume {name} keep changing: see `skep volume ps`"
+        )))
+    }
+
+    /// Starts a round to each replica of the volume, if it has any. The links report the results.
+    pub(crate) fn start_rounds(&self, name: &str) {
+        let mut links = lock(&self.shared.table).senders.clone();
+        let name = name.to_owned();
+        links.retain(|it| it.volumes.contains_key(&name));
+        threads::spawn(async move { order(&links, &name, Check::Timestamps).await }).detach();
+    }
+
+    async fn links(&self, name: &str) -> Result<Vec<Arc<sender::Link>>> {
+        let began = Instant::now();
+        loop {
+            let (mut links, record) = {
+                let table = lock(&self.shared.table);
+                (
+                    table.senders.clone(),
+                    table.orders.volumes.get(name).cloned().unwrap_or_default(),
+                )
+            };
+            links.retain(|it| it.volumes.get(name) == Some(&record.epoch) && !it.is_cancelled());
+            let is_late = began.elapsed() > LINK_WAIT;
+            if links.len() == record.replicas.len()
+                && (is_late || links.len() + 1 >= record.options.copies)
+            {
+                return Ok(links);
+            } else if is_late {
+                return Err(Error::conflict(format!(
+                    "the primary of volume {name} is not ready: see `skep volume ps`"
+                )));
+            }
+            smol::Timer::after(POLL).await;
+        }
+    }
+}
+
+/// Returns `None` if a link has ended first.
+async fn order(links: &[Arc<sender::Link>], name: &str, check: Check) -> Option<Vec<SyncedCopy>> {
+    let replies = Vec::from_iter(links.iter().map(|link| {
+        let (reply, replied) = bounded(1);
+        let mut orders = lock(&link.orders);
+        orders.retain(|it| !it.1.is_closed());
+        orders.extend((!link.is_cancelled()).then_some((check, reply)));
+        link.wake();
+        replied
+    }));
+    let mut copies = Vec::new();
+    for (link, replied) in links.iter().zip(replies) {
+        let copy = SyncedCopy {
+            node_id: link.to.clone(),
+            ..SyncedCopy::default()
+        };
+        copies.push(match replied.recv().await.ok()? {
+            Ok(outcome) => {
+                let sent = outcome
+                    .volumes
+                    .get(link.volumes.keys().position(|it| it == name)?)?;
+                SyncedCopy {
+                    files: sent.files,
+                    bytes: sent.bytes,
+                    sent_bytes: sent.sent,
+                    repaired: sent.damaged.clone(),
+                    ..copy
+                }
+            }
+            Err((_, error)) => SyncedCopy {
+                error: Some(error),
+                ..copy
+            },
+        });
+    }
+    Some(copies)
+}

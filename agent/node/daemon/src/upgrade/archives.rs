@@ -1,0 +1,132 @@
+//! Keeps the archives of an unfinished upgrade on every manager, and fetches them from there.
+//!
+//! An archive travels as a blob of the image store, in verified parts that upgrading nodes also pass
+//! to each other. The store deletes such blobs when the agent starts, so each manager also keeps the
+//! archive as a file.
+
+use super::binaries::{create_dirs, publish, remove_except};
+use crate::backend::Node;
+use skep_base::damage;
+use skep_base::disk::io_error;
+use skep_base::error::Result;
+use skep_base::threads::unblock;
+use skep_control::engine::View;
+use skep_control::model::ReleaseArchive;
+use skep_images::{Digest, PinnedBlob, Writeback};
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Delay before a manager tries again to get an archive. It doubles up to the maximum.
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(2);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(300);
+
+/// Returns the version of the stored upgrade, once this node's state can be trusted to be recent.
+fn settled_version(view: View<'_>) -> Option<u64> {
+    view.is_connected().then(|| view.state().upgrade_version())
+}
+
+/// Keeps exactly the archives that the stored upgrade needs. Never returns.
+pub(super) async fn keep(node: Node) {
+    let engine = &node.subsystems.engine;
+    let dir = node.subsystems.installer.binaries.archives();
+    let mut kept: BTreeMap<Digest, PinnedBlob> = BTreeMap::new();
+    let mut handled = None;
+    let mut delay = RETRY_DELAY_MIN;
+    loop {
+        let changed = engine.wait_for(move |view| {
+            let version = settled_version(view).filter(|it| Some(*it) != handled)?;
+            Some((version, view.state().upgrade()))
+        });
+        let (version, upgrade) = changed.await;
+        let needed = upgrade.filter(|it| !it.is_over());
+        let needed = needed.map_or_else(Vec::new, |it| it.spec.archives);
+        let digests = needed.iter().filter_map(|it| it.digest.parse().ok());
+        let digests: Vec<Digest> = digests.collect();
+        let unused: Vec<_> = kept.extract_if(.., |it, _| !digests.contains(it)).collect();
+        if !unused.is_empty() || dir.exists() {
+            let dir = dir.clone();
+            let digests = digests.clone();
+            unblock(move || {
+                drop(unused);
+                remove_except(&dir, &digests);
+            })
+            .await;
+        }
+        for archive in &needed {
+            if let Err(error) = add(&node, &dir, archive, &mut kept).await {
+                log::warn!("this manager has no copy of {}: {error}", archive.name);
+            }
+        }
+        if digests.iter().all(|digest| kept.contains_key(digest)) {
+            handled = Some(version);
+            delay = RETRY_DELAY_MIN;
+        } else {
+            smol::Timer::after(delay).await;
+            delay = RETRY_DELAY_MAX.min(delay * 2);
+        }
+    }
+}
+
+/// Makes sure that an archive is both in `dir` and pinned in the image store.
+async fn add(
+    node: &Node,
+    dir: &Path,
+    archive: &ReleaseArchive,
+    kept: &mut BTreeMap<Digest, PinnedBlob>,
+) -> Result<()> {
+    let digest: Digest = archive.digest.parse()?;
+    if kept.contains_key(&digest) {
+        return Ok(());
+    }
+    let store = node.subsystems.images.clone();
+    let path = dir.join(digest.hex());
+    let file = path.clone();
+    let restored = unblock(move || {
+        let mut blob = store.pin_blob(digest);
+        let written = blob.write(&mut File::open(&file).ok()?);
+        if written
+            .as_ref()
+            .is_err_and(|e| e.kind == skep_images::Kind::Invalid)
+        {
+            damage::report(&file, "it is fetched again, if another manager has it");
+        }
+        written.ok()?;
+        Some(blob)
+    });
+    let blob = match restored.await {
+        Some(blob) => blob,
+        None => {
+            let blob = fetch(node, archive).await?;
+            let dir = dir.to_owned();
+            unblock(move || save(&blob, &dir, &path).map(|()| blob)).await?
+        }
+    };
+    kept.insert(digest, blob);
+    Ok(())
+}
+
+fn save(blob: &PinnedBlob, dir: &Path, path: &Path) -> Result<()> {
+    create_dirs(dir)?;
+    let temp = dir.join("new");
+    let mut source = blob.open()?;
+    let copied = File::create(&temp)
+        .map(Arc::new)
+        .and_then(|file| Writeback::default().copy(&mut source, &file).map(|_| file));
+    let file = copied.map_err(|e| io_error("write", &temp, &e))?;
+    publish(&file, &temp, path)?;
+    damage::resolve(path, "it was fetched again");
+    Ok(())
+}
+
+/// Returns an archive in the image store. Fetches it from the managers unless it is there.
+pub(super) async fn fetch(node: &Node, archive: &ReleaseArchive) -> Result<PinnedBlob> {
+    let store = node.subsystems.images.clone();
+    let digest = archive.digest.parse()?;
+    let blob = unblock(move || store.pin_blob(digest)).await;
+    let sharing = &node.subsystems.image_sharing;
+    let fetched = sharing.download_from_managers(digest, archive.size).await;
+    unblock(move || fetched.map(|()| blob)).await
+}

@@ -1,0 +1,214 @@
+//! Carries out the leader's order on this node: fetches and verifies the binary, and ends the agent
+//! for the trial. The leader repeats its order, and each response says how far the node is.
+
+use super::binaries::{Binaries, Installed, Record, SELF_EXE, TrialRecord, digest_of};
+use super::launcher::{Stage, is_on_trial};
+use super::{archives, client, heartbeat};
+use crate::Flags;
+use crate::backend::Node;
+use skep_base::error::{Error, Kind, Result};
+use skep_base::threads::{spawn, unblock};
+use skep_control::engine::Engine;
+use skep_control::model::{ReleaseArchive, UpgradeOrder, UpgradeReport, UpgradeSpec};
+use skep_images::Digest;
+use skep_images::release::OWN_ARCHITECTURE;
+use smol::Task;
+use smol::channel::{Receiver, Sender, bounded};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// Attempts to fetch the release. The managers that have it may be restarting.
+const ATTEMPTS_MAX: u32 = 6;
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// This node's part in upgrades.
+pub(crate) struct Installer {
+    pub(super) binaries: Binaries,
+    state: smol::lock::Mutex<State>,
+    exit: (Sender<()>, Receiver<()>),
+}
+
+struct State {
+    record: Record,
+    /// The preparation for an order, and that order's ID.
+    job: Option<(String, Job)>,
+}
+
+enum Job {
+    Running(Task<Self>),
+    /// The binary is verified and stored.
+    Ready(Digest, Installed),
+    Ended(UpgradeReport),
+}
+
+impl Installer {
+    /// Brings the record up to date with the binary that runs, and tells `engine` about a trial.
+    /// The caller must have locked the data directory.
+    pub(crate) fn open(flags: &Flags, engine: &mut Engine) -> Self {
+        let binaries = Binaries::new(&flags.data_dir);
+        let stored = binaries.read();
+        let mut record = stored.clone();
+        if let Some(trial) = stored.trial.as_ref().filter(|_| is_on_trial()) {
+            engine.begin_trial(trial.log_version);
+        } else {
+            let reason = "the node lost power or the agent was stopped during the trial";
+            record.end_trial(Err(reason.to_owned()));
+            // The launcher has preferred the installed binary.
+            record.current = record.current.filter(|_| Stage::own().is_some());
+            let stored = match record == stored {
+                true => Ok(()),
+                false => binaries.write(&record),
+            };
+            match stored {
+                Ok(()) => binaries.prune(&record),
+                Err(error) => log::error!("{error}"),
+            }
+            client::publish(&flags.run_dir, &binaries, &record);
+        }
+        Self {
+            binaries,
+            state: smol::lock::Mutex::new(State { record, job: None }),
+            exit: bounded(1),
+        }
+    }
+
+    /// Takes the next step that `order` allows.
+    pub(crate) async fn obey(&self, node: &Node, order: UpgradeOrder) -> UpgradeReport {
+        let mut state = self.state.lock().await;
+        match (&state.record.trial, &state.record.outcome) {
+            (Some(_), _) => return UpgradeReport::Trying,
+            (None, Some((id, report))) if *id == order.id => return report.clone(),
+            _ => {}
+        }
+        let (id, job) = match state.job.take() {
+            Some((id, Job::Running(task))) if task.is_finished() => (id, task.await),
+            // The job of an earlier order ends first, because both write the same files.
+            Some((id, job)) if id == order.id || matches!(job, Job::Running(_)) => (id, job),
+            _ => {
+                let task = spawn(prepare(
+                    node.clone(),
+                    order.spec.clone(),
+                    state.record.clone(),
+                ));
+                (order.id.clone(), Job::Running(task))
+            }
+        };
+        let (binary, installed) = match &state.job.insert((id, job)) {
+            (id, _) if *id != order.id => return UpgradeReport::Fetching,
+            (_, Job::Running(_)) => return UpgradeReport::Fetching,
+            (_, Job::Ended(report)) => return report.clone(),
+            (_, Job::Ready(..)) if !order.may_restart => return UpgradeReport::Ready,
+            (_, Job::Ready(binary, installed)) => (*binary, installed.clone()),
+        };
+        let record = Record {
+            installed: Some(installed),
+            trial: Some(TrialRecord {
+                order: order.id.clone(),
+                spec: order.spec,
+                binary,
+                log_version: skep_control::state::VERSION,
+                had_peers: node.subsystems.engine.view(heartbeat::has_peers).await,
+            }),
+            ..state.record.clone()
+        };
+        let binaries = self.binaries.clone();
+        let written = record.clone();
+        if let Err(error) = unblock(move || binaries.write(&written)).await {
+            let report = UpgradeReport::Failed(error.message);
+            state.job = Some((order.id, Job::Ended(report.clone())));
+            return report;
+        }
+        state.record = record;
+        log::info!("restarting to try the binary {}", binary.short());
+        self.request_exit();
+        UpgradeReport::Trying
+    }
+
+    /// Returns whether the trial requires this binary to reach another node.
+    pub(super) async fn needs_peers(&self) -> bool {
+        let state = self.state.lock().await;
+        state.record.trial.as_ref().is_some_and(|it| it.had_peers)
+    }
+
+    pub(super) fn request_exit(&self) {
+        let _ = self.exit.0.try_send(());
+    }
+
+    /// Resolves when the agent must stop, with its containers running on, to begin or end a trial.
+    pub(crate) async fn exit_requested(&self) {
+        let _ = self.exit.1.recv().await;
+    }
+
+    /// Continues after that stop: an agent on trial exits, and any other becomes the supervisor.
+    ///
+    /// # Errors
+    /// This binary cannot be run again.
+    pub(crate) fn hand_over() -> Result<()> {
+        match is_on_trial() {
+            true => Ok(()),
+            false => Err(Stage::Supervisor.exec(Path::new(SELF_EXE))),
+        }
+    }
+}
+
+/// Gets the binary for this node's architecture ready.
+async fn prepare(node: Node, spec: UpgradeSpec, record: Record) -> Job {
+    let mut archives = spec.archives.iter();
+    let Some(archive) = archives.find(|it| it.architecture == OWN_ARCHITECTURE) else {
+        let reason = format!("no archive for {OWN_ARCHITECTURE} was given");
+        return Job::Ended(UpgradeReport::Unsupported(reason));
+    };
+    let mut attempts = 1;
+    loop {
+        match stage(&node, &spec, archive, record.clone()).await {
+            Ok(job) => return job,
+            Err(error) if error.kind == Kind::Unavailable && attempts < ATTEMPTS_MAX => {
+                log::warn!("fetching {}: {error}; trying again", archive.name);
+            }
+            Err(error) => {
+                log::error!("the upgrade to {} failed: {error}", archive.name);
+                return Job::Ended(UpgradeReport::Failed(error.message));
+            }
+        }
+        attempts += 1;
+        smol::Timer::after(RETRY_DELAY).await;
+    }
+}
+
+async fn stage(
+    node: &Node,
+    spec: &UpgradeSpec,
+    archive: &ReleaseArchive,
+    record: Record,
+) -> Result<Job> {
+    skep_api::verify_release(node, spec).await?;
+    let digest = archive.digest.parse()?;
+    let blob = archives::fetch(node, archive).await?;
+    let binaries = node.subsystems.installer.binaries.clone();
+    unblock(move || {
+        binaries.prune(&record);
+        let added = binaries.add(blob.open()?, digest);
+        let binary = added.inspect_err(|_| binaries.prune(&record))?;
+        if binary == digest_of(Path::new(SELF_EXE))? {
+            binaries.prune(&record);
+            return Ok(Job::Ended(UpgradeReport::Upgraded));
+        }
+        Ok(Job::Ready(binary, installed(&record)?))
+    })
+    .await
+}
+
+/// Identifies the binary that the service manager would start now.
+fn installed(record: &Record) -> Result<Installed> {
+    let path = match (&record.installed, record.current) {
+        (Some(installed), Some(_)) => installed.path.clone(),
+        _ => {
+            // A package may have replaced the file since this process started.
+            let own = std::env::current_exe()?;
+            let replaced = own.to_str().and_then(|it| it.strip_suffix(" (deleted)"));
+            replaced.map_or(own.clone(), PathBuf::from)
+        }
+    };
+    let digest = digest_of(&path).map_err(|e: Error| e.context("the installed binary"))?;
+    Ok(Installed { path, digest })
+}

@@ -1,0 +1,40 @@
+//! Upgrades the agents of a swarm from release archives. `skep_control::upgrade` decides.
+//!
+//! ```text
+//!   rollout     on the leader: sends nodes their orders, and stores their progress
+//!   archives    on managers: keeps the archives, for the nodes to fetch like layers
+//!   installer   on a node whose turn it is: fetches and verifies the binary, and restarts
+//!   binaries    the node's binaries and their record, in the data directory
+//!   launcher    at startup: runs the binary that the record names
+//!   supervisor  in the old binary: runs the new one on trial, and keeps or drops it
+//!   heartbeat   in the new binary: tells the supervisor that it works
+//!   client      makes the installed `skep` command run the agent's binary
+//! ```
+//!
+//! Invariants: the installed binary is never changed. The record names a binary as current only
+//! after its trial, so a power cut at any moment leaves the node with one that has worked.
+
+mod archives;
+mod binaries;
+mod client;
+mod heartbeat;
+mod installer;
+mod launcher;
+mod rollout;
+mod supervisor;
+
+pub use client::run_upgraded_client;
+pub(super) use installer::Installer;
+pub(super) use launcher::{is_on_trial, launch, launch_with_unknown_flags};
+
+use super::backend::Node;
+use skep_base::threads::spawn;
+
+/// Starts this node's tasks. They sleep without a timer until the swarm has an upgrade.
+pub(super) fn start(node: &Node) {
+    spawn(rollout::run(node.clone())).detach();
+    spawn(archives::keep(node.clone())).detach();
+    if is_on_trial() {
+        heartbeat::start(node);
+    }
+}

@@ -1,0 +1,6 @@
+//! Writes and reads the file of `swarm backup`. The client restores one, and so does a founder's card.
+//!
+//! Errors are sentences for the user.
+
+pub mod file;
+pub mod stream;

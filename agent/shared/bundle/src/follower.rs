@@ -1,0 +1,219 @@
+//! Turns the states of a stack, as its leader reports them, into the events of one revision's
+//! rollout. Every deploy and rollback that waits does so through this.
+//!
+//! Invariant: the verdict is the leader's. This only decides when to stop waiting for one.
+
+use skep_control::model::TaskId;
+use skep_control::model::stack::{RevisionStatus, ServicePhase, StackHistory, StackRevision};
+use skep_types::bundle::{Cause, DeployEvent, Failure};
+use skep_types::stack::Stack;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+/// How long the leader may be away. It covers an election and an agent's restart.
+const OUTAGE_MAX: Duration = Duration::from_secs(120);
+/// How long to wait for nothing but a node. The leader fails a task that fits on none sooner.
+const NODE_WAIT_MAX: Duration = Duration::from_secs(120);
+/// How long to wait for anything else while nothing changes.
+const SILENCE_MAX: Duration = Duration::from_secs(1900);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const PROBATION_POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+pub struct Follower {
+    stack: String,
+    revision: u64,
+    /// The services of the deploy. The leader's verdict covers only those that it changed.
+    services: Vec<String>,
+    /// It waits for as long as the leader does, and through the revision's first ten minutes.
+    is_patient: bool,
+    is_deployed: bool,
+    is_finished: bool,
+    statuses: BTreeMap<String, String>,
+    failed_tasks: BTreeSet<TaskId>,
+    changed_at: Instant,
+    answered_at: Instant,
+}
+
+impl Follower {
+    pub fn new(stack: &str, revision: u64, services: Vec<String>, is_patient: bool) -> Self {
+        Self {
+            stack: stack.to_owned(),
+            revision,
+            services,
+            is_patient,
+            is_deployed: false,
+            is_finished: false,
+            statuses: BTreeMap::new(),
+            failed_tasks: BTreeSet::new(),
+            changed_at: Instant::now(),
+            answered_at: Instant::now(),
+        }
+    }
+
+    /// Returns the time until the next look at the stack, or `None` after the last event.
+    pub fn pause(&self) -> Option<Duration> {
+        match self.is_deployed {
+            _ if self.is_finished => None,
+            true => Some(PROBATION_POLL_INTERVAL),
+            false => Some(POLL_INTERVAL),
+        }
+    }
+
+    /// Returns the events for a request that failed.
+    pub fn on_error(&mut self, message: &str, may_pass: bool) -> Vec<DeployEvent> {
+        if may_pass && self.answered_at.elapsed() < OUTAGE_MAX {
+            let stack = self.stack.clone();
+            return Vec::from_iter(self.status(&stack, message));
+        }
+        let message = format!("was accepted, but its outcome is unknown: {message}");
+        vec![self.fail(Cause::Unavailable, &message)]
+    }
+
+    pub fn on_state(&mut self, stack: &Stack) -> Vec<DeployEvent> {
+        self.answered_at = Instant::now();
+        let history = &stack.history;
+        let Some(own) = history.revision(self.revision) else {
+            return self.end(Cause::Rollout, "was removed");
+        };
+        let mut events = Vec::from_iter(self.blame(own.failed_task.as_ref()));
+        let is_current = history.rollout.revision == self.revision;
+        match own.status {
+            RevisionStatus::Deployed if self.is_deployed => {
+                self.is_finished = !is_current || !own.is_unproven;
+            }
+            RevisionStatus::Deployed => events.extend(self.finish(stack, is_current)),
+            RevisionStatus::Deploying if self.is_deployed => self.is_finished = true,
+            RevisionStatus::Deploying => events.extend(self.wait(stack)),
+            RevisionStatus::Failed => match sequel(history, own) {
+                Some(sequel) => {
+                    let message = format!("failed: {}\n{sequel}", own.message);
+                    events.push(self.fail(Cause::Rollout, &message));
+                }
+                None => {
+                    let name = self.stack.clone();
+                    let target = history.rollout.revision;
+                    let text = format!("rolling back to revision {target}");
+                    events.extend(self.status(&name, &text));
+                    events.extend(self.wait(stack));
+                }
+            },
+            _ => events
+                .extend(self.end(Cause::Rollout, &format!("was interrupted: {}", own.message))),
+        }
+        events
+    }
+
+    /// Shows what the services wait for, and gives up if that does not change.
+    fn wait(&mut self, stack: &Stack) -> Vec<DeployEvent> {
+        let mut events = Vec::new();
+        for (name, progress) in &stack.services {
+            events.extend(self.status(name, &progress.reason));
+            events.extend(self.blame(progress.failed_task.as_ref()));
+        }
+        let worst = stack
+            .services
+            .iter()
+            .max_by_key(|(_, progress)| progress.phase);
+        let Some((name, progress)) = worst.filter(|_| !self.is_patient) else {
+            return events;
+        };
+        let has_phase = |phase| stack.services.values().any(|other| other.phase == phase);
+        let limit = match progress.phase {
+            ServicePhase::Blocked if !has_phase(ServicePhase::Working) => NODE_WAIT_MAX,
+            // An update may pause between two tasks for as long as its spec says.
+            _ if has_phase(ServicePhase::Verifying) => Duration::MAX,
+            _ => SILENCE_MAX,
+        };
+        if self.changed_at.elapsed() >= limit {
+            let message = format!(
+                "is not deployed yet: service {name}: {}\nThe leader goes on with it: see \"skep \
+                 stack history {}\".",
+                progress.reason, self.stack
+            );
+            events.push(self.fail(Cause::Rollout, &message));
+        }
+        events
+    }
+
+    /// Ends the wait for a revision that is deployed, once its unchanged services work too.
+    fn finish(&mut self, stack: &Stack, is_current: bool) -> Vec<DeployEvent> {
+        let own = self.services.iter().filter(|_| is_current);
+        let own = Vec::from_iter(own.filter_map(|name| stack.services.get_key_value(name)));
+        let mut events = Vec::new();
+        for (name, progress) in &own {
+            match progress.phase {
+                ServicePhase::Converged => {}
+                ServicePhase::Working | ServicePhase::Verifying | ServicePhase::Starting => {
+                    return self.wait(stack);
+                }
+                _ => {
+                    let reason = &progress.reason;
+                    let message =
+                        format!("is deployed, but service {name} does not work: {reason}");
+                    events.extend(self.blame(progress.failed_task.as_ref()));
+                    events.push(self.fail(Cause::Rollout, &message));
+                    return events;
+                }
+            }
+        }
+        for (name, progress) in &own {
+            for warning in &progress.warnings {
+                let warning = format!("WARNING: service {name}: {warning}");
+                events.push(DeployEvent::Warning(warning));
+            }
+        }
+        let names = own.into_iter().map(|(name, _)| name.clone());
+        events.push(DeployEvent::Deployed(names.collect()));
+        self.is_deployed = true;
+        self.is_finished = !self.is_patient;
+        events
+    }
+
+    fn status(&mut self, subject: &str, text: &str) -> Option<DeployEvent> {
+        let before = self.statuses.insert(subject.to_owned(), text.to_owned());
+        if before.as_deref() == Some(text) {
+            return None;
+        }
+        self.changed_at = Instant::now();
+        (!text.is_empty()).then(|| DeployEvent::Status {
+            subject: subject.to_owned(),
+            text: text.to_owned(),
+        })
+    }
+
+    fn blame(&mut self, task: Option<&TaskId>) -> Option<DeployEvent> {
+        let task = task.filter(|task| self.failed_tasks.insert((*task).clone()));
+        task.cloned().map(DeployEvent::TaskFailed)
+    }
+
+    /// Like `fail`, but what replaces or removes a revision that was deployed is no news of it.
+    fn end(&mut self, cause: Cause, what: &str) -> Vec<DeployEvent> {
+        let failure = self.fail(cause, what);
+        Vec::from_iter((!self.is_deployed).then_some(failure))
+    }
+
+    fn fail(&mut self, cause: Cause, what: &str) -> DeployEvent {
+        self.is_finished = true;
+        let message = format!("revision {} of stack {} {what}", self.revision, self.stack);
+        DeployEvent::Failed(Failure::new(cause, message))
+    }
+}
+
+/// Says what runs instead of a revision that failed. Returns `None` while a rollback is under way.
+fn sequel(history: &StackHistory, failed: &StackRevision) -> Option<String> {
+    let current = history.current()?;
+    let number = current.number;
+    // The leader may roll back further, if the first target fails too.
+    let is_rollback = history.rollout.rolled_back_from == Some(failed.number)
+        || history.rollout.is_automatic && number < failed.number;
+    Some(match current.status {
+        _ if number == failed.number => "The stack stays at this revision.".to_owned(),
+        _ if !is_rollback => format!("Revision {number} has replaced it."),
+        RevisionStatus::Deploying => return None,
+        RevisionStatus::Deployed => format!("The stack was rolled back to revision {number}."),
+        _ => format!(
+            "The rollback to revision {number} did not succeed: {}",
+            current.message
+        ),
+    })
+}

@@ -1,0 +1,175 @@
+//! The steps from a stack's specs to the request that deploys them, which are the same for a
+//! client's stack and a bundle's.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use skep_control::compose::{NewFile, Specs};
+use skep_control::labels::{self, Scope};
+use skep_control::model::{FileKind, Platform, STACK_LABEL, ServiceSpec, is_prefetched};
+use skep_control::stack;
+use skep_images::Digest;
+use skep_types::secret;
+use skep_types::service::Service;
+use skep_types::stack::{DEPLOY_BYTES_MAX, Deploy};
+use skep_types::volume::Location;
+use std::collections::BTreeSet;
+
+/// Room in a deploy's request for each service's digest and platforms, in bytes.
+const PIN_BYTES: usize = 1 << 10;
+
+/// Prepares the services' environments. Returns the warnings that the leader does not give.
+pub fn prepare(specs: &mut Specs) -> Vec<String> {
+    let services = specs.services.iter_mut();
+    let templates = services.flat_map(stack::escape_templates);
+    let networks = specs.networks.iter();
+    let networks = networks.flat_map(|network| labels::warnings(Scope::Resource, &network.labels));
+    let files = specs.files.iter();
+    let files = files.flat_map(|file| labels::warnings(Scope::File, &file.spec.labels));
+    let templates = templates.map(|warning| format!("WARNING: {warning}"));
+    templates.chain(networks).chain(files).collect()
+}
+
+/// Returns the request for specs whose secrets and configs have their content.
+pub fn request(specs: &Specs) -> Deploy {
+    let files = |kind| specs.files.iter().filter(move |file| file.kind == kind);
+    Deploy {
+        networks: specs.networks.clone(),
+        secrets: files(FileKind::Secret).map(file_body).collect(),
+        configs: files(FileKind::Config).map(file_body).collect(),
+        services: specs.services.clone(),
+        ..Deploy::default()
+    }
+}
+
+/// Fails if the request will be too large once its images are pinned.
+pub fn check_size(stack: &str, request: &Deploy) -> Result<(), String> {
+    let json = serde_json::to_vec(request).map_err(|error| error.to_string())?;
+    match json.len() + PIN_BYTES * request.services.len() > DEPLOY_BYTES_MAX {
+        false => Ok(()),
+        true => Err(format!(
+            "with its secrets and configs, stack {stack} exceeds the {DEPLOY_BYTES_MAX} bytes of one request"
+        )),
+    }
+}
+
+pub fn file_body(file: &NewFile) -> secret::Spec {
+    secret::Spec {
+        data: Some(STANDARD.encode(&file.spec.data)),
+        driver: None,
+        labels: file.spec.labels.clone(),
+        name: file.spec.name.clone(),
+        templating: file.spec.templating.clone(),
+    }
+}
+
+/// Returns the networks that the swarm must already have.
+pub fn external_networks(specs: &Specs) -> impl Iterator<Item = &String> {
+    let is_predefined = |name: &str| ["host", "bridge", "none", "default"].contains(&name);
+    let names = specs.external_networks.iter();
+    names.filter(move |name| !is_predefined(name))
+}
+
+/// Checks such a network. `scope` is `None` if it was not found.
+pub fn check_external_network(name: &str, scope: Option<&str>) -> Result<(), String> {
+    let create = format!("\"skep network create -d overlay --attachable {name}\"");
+    match scope {
+        Some("swarm") => Ok(()),
+        Some(scope) => Err(format!(
+            "network {name:?} is declared as external, but it is not in the right scope: {scope:?} instead of \"swarm\": remove it, and run {create}"
+        )),
+        None => Err(format!(
+            "network {name:?} is declared as external, but could not be found. You need to create a swarm-scoped network before the stack is deployed: run {create}"
+        )),
+    }
+}
+
+/// Checks that no mount is parted from its data, for a leader that does not. Returns the warnings.
+pub fn guard_data(
+    stack: &str,
+    specs: &Specs,
+    services: &[Service],
+    volumes: &[Location],
+) -> Result<Vec<String>, String> {
+    let deployed = services.iter().map(|service| &service.spec);
+    let is_own = |spec: &&ServiceSpec| spec.labels.get(STACK_LABEL).is_some_and(|own| own == stack);
+    let deployed = Vec::from_iter(deployed.filter(is_own));
+    let existing = volumes.iter().map(|volume| volume.name.as_str()).collect();
+    stack::check_before_older_leader(stack, &deployed, &specs.services, &existing)
+        .map_err(|why| format!("stack {stack} is refused, and nothing was changed: {why}"))
+}
+
+/// Ties a service to one image, and to the nodes that can run it.
+pub fn pin(spec: &mut ServiceSpec, digest: Option<Digest>, platforms: Vec<skep_images::Platform>) {
+    let task = &mut spec.task_template;
+    let image = &mut task.container_spec.image;
+    if let Some(digest) = digest.filter(|_| !image.contains('@')) {
+        *image = format!("{image}@{digest}");
+    }
+    if !platforms.is_empty() {
+        let platforms = platforms.into_iter().map(|platform| Platform {
+            // Omit the architecture for ARM: nodes report `armv7l` but images say `arm`.
+            architecture: match platform.architecture.eq_ignore_ascii_case("arm") {
+                true => String::new(),
+                false => platform.architecture,
+            },
+            os: platform.os,
+        });
+        task.placement.get_or_insert_default().platforms = platforms.collect();
+    }
+}
+
+/// An image that nodes must have before the stack is deployed.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Prefetch<'a> {
+    pub image: &'a str,
+    /// They select the nodes.
+    pub constraints: BTreeSet<&'a str>,
+}
+
+impl<'a> Prefetch<'a> {
+    pub fn of(spec: &'a ServiceSpec) -> Self {
+        let task = &spec.task_template;
+        let constraints = task.placement.iter();
+        let constraints = constraints.flat_map(|placement| &placement.constraints);
+        Self {
+            image: &task.container_spec.image,
+            constraints: constraints.map(String::as_str).collect(),
+        }
+    }
+}
+
+pub fn prefetches(services: &[ServiceSpec]) -> BTreeSet<Prefetch<'_>> {
+    let labelled = services.iter().filter(|spec| is_prefetched(&spec.labels));
+    labelled.map(Prefetch::of).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn an_image_is_prefetched_once_per_set_of_constraints() {
+        let service = |image: &str, constraints: &[&str]| {
+            skep_types::decode::<ServiceSpec>(json!({
+                "Labels": {"skep.prefetch": "true"},
+                "TaskTemplate": {
+                    "ContainerSpec": {"Image": image},
+                    "Placement": {"Constraints": constraints},
+                },
+            }))
+            .unwrap()
+        };
+        let worker = "node.role==worker";
+        let ssd = "node.labels.disk==ssd";
+        let all = [
+            service("app:1", &[]),
+            service("app:1", &[]),
+            service("db:1", &[]),
+            service("app:1", &[worker, ssd]),
+            service("app:1", &[ssd, worker]),
+            service("app:1", &[worker]),
+        ];
+        assert_eq!(prefetches(&all).len(), 4);
+    }
+}
