@@ -30,6 +30,7 @@ mod sizes;
 mod slow;
 mod soak;
 mod start;
+mod up;
 mod volumes;
 mod working_set;
 
@@ -39,7 +40,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 /// A named group of measurements that share their setup.
 type Group = (&'static str, fn(&mut Report));
 
-const GROUPS: [Group; 26] = [
+const GROUPS: [Group; 27] = [
     ("sizes", sizes::measure),
     ("start", start::measure),
     ("service", service::measure),
@@ -56,6 +57,7 @@ const GROUPS: [Group; 26] = [
     ("catalog", catalog::measure),
     ("fleet", fleet::measure),
     ("bundle", bundle::measure),
+    ("up", up::measure),
     ("network", network::measure),
     ("address", address::measure),
     ("endpoints", network::measure_endpoints),

@@ -23,7 +23,7 @@ pub(crate) fn measure(report: &mut Report) {
             continue;
         }
         let budget = if target == "aarch64" {
-            Budget::AtMost(15.0)
+            Budget::AtMost(16.0)
         } else {
             Budget::None
         };

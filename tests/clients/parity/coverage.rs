@@ -66,7 +66,7 @@ const UNSUPPORTED_COMMANDS: [(&str, &str); 7] = [
         "manifest,search",
         "`pull`, `push` and `login` are what registries are asked for",
     ),
-    ("compose", "`stack deploy --compose` runs the same files"),
+    ("compose", "`skep up` runs the same files"),
     (
         "context",
         "`--context` uses the contexts that Docker's client made",

@@ -1,7 +1,10 @@
 //! Tests that run real applications and tutorials.
 
+mod credentials;
 mod guestbook;
 mod project_files;
+mod projects;
 mod redis_cluster;
 mod tutorials;
+mod up;
 mod voting;

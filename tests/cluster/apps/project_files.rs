@@ -152,6 +152,14 @@ fn a_remote_deploy_updates_files_and_keeps_what_the_application_wrote() {
     prints(&cluster, "shop_app", all, "a1 own d r1");
 
     set(&cluster, 1, "drain");
+    until("the whole project waits for its data", || {
+        let tasks = skep(&cluster, "service ps --no-trunc shop_web");
+        tasks.contains("its project's data is on n1").then_some(())
+    });
+    skep(
+        &cluster,
+        "service update -d --label-add skep.sticky=false shop_web",
+    );
     cluster.wait_for_tasks(0, "shop_web", 1, &[1]);
     prints(&cluster, "shop_web", "cat /site/page", "p1");
     assert_eq!(skep(&cluster, "ps -aq -f name=shop_app").trim(), "");

@@ -137,3 +137,32 @@ fn a_restricted_worker_takes_signed_releases_and_a_bad_one_is_rolled_back() {
     let history = founder.skep(&["stack", "history", "--format", format, "shop"]);
     assert_eq!(history.lines(), ["1* deployed", "2 deployed", "3 failed"]);
 }
+
+#[test]
+fn the_highest_release_is_wanted_and_interrupts_an_older_one() {
+    let fleet = Fleet::prepare();
+    let mut node = Node::prepare(&Arc::new(Lan::new()), "till");
+    watch_bundles(&mut node, &[]);
+    node.start_agent();
+    node.skep(&["swarm", "init"]).ok();
+    let create = |keys: &str| {
+        fleet.create_bundle(
+            &format!("services: {{web: {{image: 'web:1', {keys}}}}}"),
+            &[],
+        )
+    };
+    create("healthcheck: {test: [CMD, 'false'], start_period: 10m}");
+    fs::copy(fleet.path("shop.skep"), node.dir().join("drop/shop.8.skep")).unwrap();
+    within(TIMEOUT, "the first release is under way", || {
+        node.skep(&["stack", "history", "shop"])
+            .out
+            .contains("deploying")
+            .then_some(())
+    });
+    create("hostname: ten");
+    drop_bundle(&fleet, &node, "shop.10.skep").unwrap();
+    create("hostname: nine");
+    let skipped = drop_bundle(&fleet, &node, "shop.9.skep").unwrap_err();
+    assert!(skipped.contains("10"), "{skipped}");
+    assert_eq!(node.skep(&["exec", "shop_web.1", "hostname"]).ok(), "ten");
+}

@@ -30,6 +30,8 @@ struct Site {
     /// Stands in for the computer's Docker, which has pulled the image.
     docker: Node,
     computer: Fleet,
+    /// Where the reader's shell is, on that computer.
+    directory: String,
     lan: Arc<Lan>,
 }
 
@@ -56,7 +58,10 @@ impl Site {
             ("ARCH", arch),
             ("DOCKER_HOST", &self.docker.host()),
         ]);
-        run_with_timeout(TIMEOUT, command.current_dir(self.computer.path("")))
+        run_with_timeout(
+            TIMEOUT,
+            command.current_dir(self.computer.path(&self.directory)),
+        )
     }
 
     /// Does what a section asks of the reader's hands.
@@ -85,7 +90,10 @@ impl Site {
         }
     }
 
-    fn type_in(&self, line: &str) {
+    fn type_in(&mut self, line: &str) {
+        if let Some(directory) = line.strip_prefix("cd ") {
+            return directory.clone_into(&mut self.directory);
+        }
         let output = within(TIMEOUT, line, || {
             let output = self.shell(line);
             std::thread::sleep(Duration::from_millis(200));
@@ -103,11 +111,13 @@ fn every_command_of_the_tutorial_does_what_it_says() {
         boards: Vec::new(),
         docker: Node::start("docker"),
         computer: Fleet::prepare(),
+        directory: String::new(),
         lan: Arc::new(Lan::with_subnet([192, 168, 1])),
     };
     site.docker.load("python");
     site.shell(&format!("skep tag python:sample python:3-slim{DOWNLOADS}"))
         .ok();
+    fs::create_dir(site.computer.path("app")).unwrap();
     let page = fs::read_to_string(root().join("docs/tutorial.md")).unwrap();
     for pair in Vec::from_iter(page.split("```")).chunks_exact(2) {
         let prose = pair[0];

@@ -143,15 +143,15 @@ fn a_signed_bundle_deploys_once_and_a_failed_one_is_tried_again() {
     until("the worker is restricted", || {
         (worker.skep(&["config", "ls"]).code != 0).then_some(())
     });
-    stick.edit("cp ../unsigned.skep shop.1.skep; cp ../signed.skep shop.2.skep");
+    stick.edit("cp ../signed.skep shop.2.skep; cp ../unsigned.skep shop.9.skep");
 
     stick.plug(worker).fails_with("is not signed");
-    assert_eq!(stick.results(), "shop.1.skep.failed shop.2.skep.done");
+    assert_eq!(stick.results(), "shop.2.skep.done shop.9.skep.failed");
     assert_eq!(services(manager), "shop_idle");
 
     // Neither an older bundle nor a fresh copy of the deployed one brings the stack back.
     manager.skep(&["stack", "rm", "shop"]).ok();
-    stick.edit("cp ../signed.skep shop.1.skep; rm shop.2.skep.done");
+    stick.edit("cp ../signed.skep shop.1.skep; rm shop.2.skep.done shop.9.*");
     stick.plug(worker).ok();
     assert_eq!(services(manager), "");
     let result = stick.edit("cat shop.2.skep.done");
