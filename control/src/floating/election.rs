@@ -134,6 +134,8 @@ impl Election {
         };
         if sighting.is_announcement && is_outranked {
             seat.back_off(now, None);
+        } else if sighting.is_announcement {
+            seat.defend();
         }
     }
 

@@ -22,6 +22,8 @@ const VACANCY_MS: u64 = 60_000;
 const UNSERVED_MS: u64 = 20_000;
 /// How long a rival's claim must last, in ms. A node that returns is up before its record arrives.
 const RIVAL_MS: u64 = 1_000;
+/// The least time between two answers to other members' announcements, in ms.
+const DEFENCE_MS: u64 = 2_000;
 /// A holder that began without knowing the other nodes has this term, until it has been unopposed
 /// among them for `CONFIRM_MS`.
 const UNCONFIRMED_TERM: u64 = 0;
@@ -88,6 +90,9 @@ pub(super) struct Seat {
     pub(super) due: Option<Millis>,
     series: u32,
     has_rival: bool,
+    /// Another member has announced the target, and this holder has not answered yet.
+    is_challenged: bool,
+    defended_at: Option<Millis>,
     is_retry: bool,
     probes_from: Millis,
     vacant_since: Option<Millis>,
@@ -151,6 +156,11 @@ impl Seat {
         self.enter(Role::Probing(foreign.filter(|_| is_certain)));
         self.is_retry = true;
         self.probes_from = now.plus(RETRY_MS);
+    }
+
+    /// Has a holder announce its target again, because clients follow the latest announcement.
+    pub(super) fn defend(&mut self) {
+        self.is_challenged = true;
     }
 
     pub(super) fn announce(&mut self) {
@@ -260,6 +270,14 @@ impl Seat {
         if std::mem::replace(&mut self.has_rival, rival.is_some()) != self.has_rival
             && winner.is_none()
         {
+            self.announce();
+        }
+        // As in RFC 5227, 2.4. An answer that is not due yet is delayed, and never dropped.
+        if self.is_challenged
+            && (self.defended_at.is_none() || self.has_lasted(now, self.defended_at, DEFENCE_MS))
+        {
+            self.is_challenged = false;
+            self.defended_at = Some(now);
             self.announce();
         }
         let has_yielded = |node: &NodeId| {

@@ -317,6 +317,30 @@ fn a_drained_or_stopping_holder_hands_over_without_a_gap() {
 }
 
 #[test]
+fn the_holder_has_the_last_word_after_a_members_late_announcement() {
+    let mut site = Site::new(2, 0);
+    site.run(30_000, |holders| holders.len() == 1);
+    let holder = site.holder();
+    let member = (holder + 1) % site.agents.len();
+    // The second and third come while the holder must still keep quiet.
+    for _ in 0..3 {
+        let before = site.duty(holder);
+        site.sight(holder, mac(member), true);
+        site.run(
+            if before == site.duty(holder) {
+                2_100
+            } else {
+                0
+            },
+            |holders| holders == [holder],
+        );
+        assert_ne!(site.duty(holder), before);
+    }
+    site.run(10_000, |holders| holders == [holder]);
+    assert!(site.agents[holder].announces_until < site.cluster.now);
+}
+
+#[test]
 fn no_node_fights_for_an_address_that_a_foreign_machine_uses() {
     let mut site = Site::new(2, 0);
     site.has_foreigner = true;
