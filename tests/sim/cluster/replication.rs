@@ -501,6 +501,28 @@ fn a_users_failed_move_does_not_delay_a_drain() {
 }
 
 #[test]
+fn a_drain_whose_target_dies_tries_the_next_while_the_task_runs() {
+    run_seeds("a_drain_whose_target_dies", 2, |seed| {
+        let mut site = Site::new(seed * 2, false);
+        let from = site.primary();
+        let replica = site.replicas()[0];
+        site.switch(replica, false);
+        site.run(1_000);
+        site.set_availability(from, Availability::Drain);
+        site.until("the drain", |site| {
+            site.writers.contains(&true) && !site.writers[from]
+        });
+        let times = Vec::from_iter(site.written.iter().map(|(time, _)| *time));
+        let gap_ms = times
+            .windows(2)
+            .map(|pair| pair[1] - pair[0])
+            .max()
+            .unwrap();
+        assert!(gap_ms < 20_000, "no write for {gap_ms} ms");
+    });
+}
+
+#[test]
 fn a_replica_takes_over_only_as_the_options_allow() {
     run_seeds("a_replica_takes_over", 4, |seed| {
         let mut site = Site::new(seed, seed % 4 != 0);

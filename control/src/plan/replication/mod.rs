@@ -22,8 +22,8 @@ use group::Group;
 /// What the planner remembers between passes.
 #[derive(Debug, Default)]
 pub(super) struct Timers {
-    /// When a group whose move has failed may try again.
-    retries: BTreeMap<String, Millis>,
+    /// When a group may try again to move to a node to which that has failed.
+    retries: BTreeMap<(String, NodeId), Millis>,
     /// When to review the groups if no event occurs first.
     pub(super) due: Option<Millis>,
 }

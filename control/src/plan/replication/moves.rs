@@ -5,7 +5,7 @@
 
 use super::*;
 
-/// The pause before a drain tries a failed move again, in milliseconds.
+/// The pause before a drain tries a move to the same node again, in milliseconds.
 const RETRY_MS: u64 = 30_000;
 
 pub(super) fn review(pass: &mut PlanPass<'_>, group: &mut Group<'_>, timers: &mut Timers) {
@@ -27,20 +27,27 @@ pub(super) fn review(pass: &mut PlanPass<'_>, group: &mut Group<'_>, timers: &mu
         );
         // A user's move is not retried, and must not delay a drain that follows it.
         if is_unfit(input, group) {
-            timers
-                .retries
-                .insert(group.name().to_owned(), input.now.plus(RETRY_MS));
+            timers.retries.insert(
+                (group.name().to_owned(), to.clone()),
+                input.now.plus(RETRY_MS),
+            );
         }
         for record in group.records() {
             record.moving = None;
             record.failed_move = Some((to.clone(), error.clone()));
         }
     }
-    let retry = timers.retries.get(group.name()).copied();
-    if must_leave(input, group)
-        && retry.is_none_or(|time| timers.has_passed(input.now, time))
-        && let Ok(node) = target(pass, group)
-    {
+    if !must_leave(input, group) {
+        return;
+    }
+    // The next move begins in this very pass, because a drain stops the tasks that have none.
+    let mut paused = BTreeSet::new();
+    for ((name, node), time) in timers.retries.clone() {
+        if name == group.name() && !timers.has_passed(input.now, time) {
+            paused.insert(node);
+        }
+    }
+    if let Ok(node) = target(pass, group, &paused) {
         begin(pass, group, node);
     }
 }
@@ -60,11 +67,16 @@ pub(super) fn must_leave(input: PlanInput<'_>, group: &Group<'_>) -> bool {
     group.first().moving.is_none() && group.is_served(input) && is_unfit(input, group)
 }
 
-/// Returns the best node to move to, or why none fits.
-pub(super) fn target<'a>(pass: &mut PlanPass<'a>, group: &Group<'_>) -> Result<&'a Node, String> {
+/// Returns the best node to move to that is not among `except`, or why none fits.
+pub(super) fn target<'a>(
+    pass: &mut PlanPass<'a>,
+    group: &Group<'_>,
+    except: &BTreeSet<NodeId>,
+) -> Result<&'a Node, String> {
     let input = pass.input;
     let record = group.first();
-    let mut nodes = Vec::from_iter(input.state.nodes().filter(|it| it.id != record.primary));
+    let mut nodes = Vec::from_iter(input.state.nodes().filter(|node| node.id != record.primary));
+    nodes.retain(|node| !except.contains(&node.id));
     nodes.sort_by_cached_key(|node| {
         let has_failed = record
             .failed_move

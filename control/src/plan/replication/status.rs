@@ -174,7 +174,7 @@ fn takeover_warnings(pass: &mut PlanPass<'_>, group: &Group<'_>) -> Vec<String> 
     let mut warnings =
         Vec::from_iter(options.failover_warning(input.state.nodes_managing().count()));
     if moves::must_leave(input, group) {
-        let reason = moves::target(pass, group)
+        let reason = moves::target(pass, group, &BTreeSet::new())
             .err()
             .or(record.failed_move.clone().map(|(_, error)| error));
         warnings.extend(
