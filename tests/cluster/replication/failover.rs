@@ -167,6 +167,38 @@ fn a_swarm_that_is_restored_to_before_the_adoption_follows_the_data() {
 }
 
 #[test]
+fn a_restored_swarm_follows_a_volume_to_a_node_that_it_did_not_list() {
+    let cluster = start(1, 2, "interval: 1s, copies: 2");
+    let manager = &cluster[0];
+    if copies(&cluster, 0, 2)[1] == 2 {
+        skep(manager, "node update --availability drain n2").ok();
+        until("the replica has left", || {
+            (copies(&cluster, 0, 2) == [1, 0]).then_some(())
+        });
+        skep(manager, "node update --availability active n2").ok();
+    }
+    let dir = manager.dir().display().to_string();
+    fs::write(format!("{dir}/phrase"), "open sesame, please").unwrap();
+    let backup = format!("{dir}/backup --passphrase-file {dir}/phrase");
+    skep(manager, &format!("swarm backup -o {backup}")).ok();
+    move_to(&cluster, 0, 2).ok();
+    skep(manager, "swarm leave --force").ok();
+    let address = manager.address();
+    skep(
+        manager,
+        &format!("swarm init --advertise-addr {address} --restore {backup}"),
+    )
+    .ok();
+    wait_for_text(
+        manager,
+        "volume ps shop_data --format {{.Role}}:{{.Node}}",
+        "primary:n2",
+    );
+    wait_for_text(manager, "service ls", "1/1");
+    wait_for_writes(&cluster[2]);
+}
+
+#[test]
 fn a_replica_takes_over_from_a_read_only_card() {
     // Node 1 is a Raft follower, and node 0 is the leader.
     for primary in [1, 0] {

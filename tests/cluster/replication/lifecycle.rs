@@ -75,6 +75,38 @@ fn a_volume_is_verified_rebuilt_and_removed_on_all_nodes() {
 }
 
 #[test]
+fn a_restricted_worker_holds_only_what_its_services_could_mount() {
+    let cluster = Cluster::start(1, 2);
+    cluster.load("busybox");
+    let manager = &cluster[0];
+    skep(manager, "swarm update --worker-access none").ok();
+    skep(manager, "volume create -d replicated -o copies=3 shop_data").ok();
+    let nodes = || {
+        skep(manager, "volume ps shop_data --format {{.Node}}")
+            .out
+            .lines()
+            .count()
+    };
+    assert_eq!(nodes(), 1);
+    let options = replicated("interval: 1s, copies: 3");
+    deploy(manager, &options, "").ok();
+    copies(&cluster, 0, 3);
+    deploy(
+        manager,
+        &options,
+        "placement: {constraints: [node.hostname!=n2]}",
+    )
+    .ok();
+    let replicas = cluster[2].data_dir().join("volumes/.replication/replicas");
+    until("the worker has deleted its replica", || {
+        (!replicas.join(DATA).exists()).then_some(())
+    });
+    skep(manager, "stack rm shop").ok();
+    skep(manager, "volume ps").ok();
+    assert_eq!(nodes(), 2);
+}
+
+#[test]
 fn a_round_that_cannot_fit_its_pause_says_so_and_a_move_still_works() {
     let mut cluster = Cluster::unjoined(2);
     // The test's own directory may have reflinks.

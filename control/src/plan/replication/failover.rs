@@ -126,11 +126,17 @@ pub(super) fn promote(
 /// Corrects records that a restore of the swarm has set back. Returns true if there were any.
 pub(super) fn follow_later_epoch(input: PlanInput<'_>, group: &mut Group<'_>) -> bool {
     let mut has_changed = false;
+    // The volume may have moved to any node since, but a restricted worker's word is not enough.
+    let holders = input.copies(group.name()).map(|(node, _)| node);
+    let believed = holders.filter(|node| group.may_hold(input.state, node));
+    let believed = BTreeSet::from_iter(believed.map(|node| &node.id));
     for (name, record) in &mut group.volumes {
         let is_unknown = record.primary == NodeId::default();
-        let marks = input
-            .copies(name)
-            .filter(|(node, _)| is_unknown || record.nodes().any(|it| *it == node.id));
+        let marks = input.copies(name).filter(|(node, _)| {
+            is_unknown
+                || believed.contains(&node.id)
+                || record.nodes().any(|listed| *listed == node.id)
+        });
         let later: Option<(&Node, Epoch)> = marks
             .filter_map(|(node, copy)| Some((node, copy.held.primary?.epoch)))
             .filter(|it| it.1.is_after(record.epoch) || is_unknown && it.1 == record.epoch)

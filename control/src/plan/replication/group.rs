@@ -185,6 +185,18 @@ impl<'a> Group<'a> {
         revisions.all(|it| Requirement::from_revision(it).may_run_on(node))
     }
 
+    /// Returns true if the node may have a copy. A restricted worker has no data that it could not
+    /// mount. While no service says which that is, it only keeps what it has.
+    pub(super) fn may_hold(&self, state: &State, node: &Node) -> bool {
+        let access = state.cluster().map(|cluster| cluster.worker_access());
+        let is_trusted = access == Some(WorkerAccess::Full) || node.spec.role == NodeRole::Manager;
+        match self.users.is_empty() {
+            _ if is_trusted => true,
+            true => self.replicas().contains(&node.id),
+            false => self.allows(state, node),
+        }
+    }
+
     /// Returns why the group's tasks could not start on `node` with all their data.
     pub(super) fn obstacle(&self, pass: &mut PlanPass<'_>, node: &Node) -> Option<String> {
         let input = pass.input;

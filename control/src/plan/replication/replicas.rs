@@ -1,7 +1,7 @@
 //! Chooses the nodes of a group's replicas.
 //!
 //! Invariant: a replica is released only while the primary and enough other replicas are up and
-//! current, and never if it may be newer than the primary.
+//! current, or if its node may not hold it. It is never released if it may be newer than the primary.
 
 use super::*;
 
@@ -57,6 +57,13 @@ pub(super) fn review(
     let mut is_complete = false;
     if group.is_served(input) && group.first().moving.is_none() {
         let wanted = group.options().copies.saturating_sub(1);
+        let is_forbidden =
+            |node: &mut &Node| !group.may_hold(state, node) && may_release(input, group, &node.id);
+        released.extend(
+            replicas
+                .extract_if(.., is_forbidden)
+                .map(|node| node.id.clone()),
+        );
         let mut sound = replicas.clone();
         sound.retain(|it| is_sound(input, group, it, timers));
         sound
@@ -94,7 +101,13 @@ pub(super) fn review(
     released.retain(|it| state.node(it).is_some() && !replicas.contains(it));
     // While the others are in doubt, a replica that has not been deleted yet is kept.
     let is_kept = |node: &NodeId| {
+        // Without its primary, any copy may be the only one.
+        let is_forbidden = group.is_served(input)
+            && state
+                .node(node)
+                .is_some_and(|node| !group.may_hold(state, node));
         !is_complete
+            && !is_forbidden
             && group
                 .volumes
                 .iter()
@@ -110,7 +123,7 @@ pub(super) fn review(
 /// Returns true if the replica on `node` needs no replacement.
 fn is_sound(input: PlanInput<'_>, group: &Group<'_>, node: &Node, timers: &mut Timers) -> bool {
     let id = &node.id;
-    if node.spec.availability == Availability::Drain {
+    if node.spec.availability == Availability::Drain || !group.may_hold(input.state, node) {
         return false;
     }
     let Some(since) = input.reaches.down_since(id) else {
@@ -134,20 +147,17 @@ fn may_release(input: PlanInput<'_>, group: &Group<'_>, node: &NodeId) -> bool {
     input.is_up(node) && group.volumes.iter().all(is_covered)
 }
 
-/// Returns the best node for another replica. A restricted worker gets no data that it could not mount.
+/// Returns the best node for another replica.
 fn candidate<'a>(input: PlanInput<'a>, group: &Group<'_>, counts: &Counts) -> Option<&'a Node> {
     let state = input.state;
     let taken = group.replicas();
-    let is_restricted = state.cluster()?.worker_access() != WorkerAccess::Full;
     let free = state
         .nodes()
         .filter(|it| it.id != group.first().primary && !taken.contains(&it.id));
     let able = free.filter(|it| {
         input.is_up(&it.id) && it.takes_tasks() && !input.reaches.has_disk_error(&it.id)
     });
-    let trusted = able.filter(|it| {
-        !is_restricted || it.spec.role == NodeRole::Manager || group.allows(state, it)
-    });
+    let trusted = able.filter(|node| group.may_hold(state, node));
     trusted.min_by_key(|it| {
         (
             !group.allows(state, it),
