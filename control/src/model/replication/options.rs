@@ -104,10 +104,40 @@ impl Options {
         })
     }
 
+    /// Returns the options that are known to be someone's choice, because they are not the defaults.
+    #[doc(hidden)]
+    pub fn chosen(self) -> Labels {
+        let defaults = Self::default().to_labels();
+        let mut labels = self.to_labels();
+        labels.retain(|key, value| defaults.get(key) != Some(value));
+        labels
+    }
+
+    /// Returns the options of volumes that share their rounds. One that is `written` wins over a
+    /// default, and the strictest of several wins.
+    #[doc(hidden)]
+    pub fn merged(written: &[Labels]) -> Self {
+        let mut merged = Self::default();
+        for key in merged.to_labels().into_keys() {
+            let values = written.iter().filter_map(|labels| labels.get(&key));
+            let each = values.filter_map(|value| {
+                let mut options = merged;
+                options.set(&key, value).ok().map(|()| options)
+            });
+            merged = Self::strictest(each).unwrap_or(merged);
+        }
+        merged
+    }
+
+    /// Returns the driver options of a mount that names the driver, as they are written.
+    pub(crate) fn written(mount: &Mount) -> Option<&Labels> {
+        let driver = mount.volume_options.as_ref()?.driver_config.as_ref()?;
+        (driver.name == DRIVER).then_some(&driver.options)
+    }
+
     /// Returns the options of a mount that names the driver.
     pub fn of(mount: &Mount) -> Option<Result<Self, String>> {
-        let driver = mount.volume_options.as_ref()?.driver_config.as_ref()?;
-        (driver.name == DRIVER).then(|| Self::parse(&mount.source, &driver.options))
+        Self::written(mount).map(|written| Self::parse(&mount.source, written))
     }
 
     /// Returns why an automatic failover could not be relied on.
@@ -173,7 +203,21 @@ pub fn check_name(name: &str) -> Result<(), String> {
 
 /// Validates the mounts of a service that name the driver.
 pub(crate) fn check_mounts(spec: &ServiceSpec) -> Result<(), String> {
-    for mount in &spec.task_template.container_spec.mounts {
+    let mounts = &spec.task_template.container_spec.mounts;
+    let with_failover = |wanted: &str| {
+        let failover = |mount| Options::written(mount)?.get("failover");
+        mounts
+            .iter()
+            .find(|mount| failover(mount).is_some_and(|value| value == wanted))
+    };
+    if let Some((auto, manual)) = with_failover("auto").zip(with_failover("manual")) {
+        return Err(format!(
+            "volume {} has failover=auto and volume {} has failover=manual, but they fail over \
+             together: choose one for both",
+            auto.source, manual.source
+        ));
+    }
+    for mount in mounts {
         let name = &mount.source;
         if Options::of(mount).transpose()?.is_none() {
             continue;
@@ -200,6 +244,63 @@ pub(crate) fn check_mounts(spec: &ServiceSpec) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn labels(text: &str) -> Labels {
+        let pairs = text
+            .split_whitespace()
+            .filter_map(|pair| pair.split_once('='));
+        pairs
+            .map(|(key, value)| (key.into(), value.into()))
+            .collect()
+    }
+
+    #[test]
+    fn a_written_option_wins_over_a_default() {
+        for (one, other, expected) in [
+            ("failover=auto", "", "failover=auto"),
+            (
+                "interval=1h max-pause=5s",
+                "copies=1",
+                "interval=1h max-pause=5s copies=1",
+            ),
+            ("interval=1h max-loss=2h", "interval=1m", "max-loss=2h"),
+            ("copies=3", "copies=4", "copies=4"),
+            // Only a spec that an older version has stored has both.
+            ("failover=auto", "failover=manual", ""),
+        ] {
+            let expected = Options::parse("data", &labels(expected)).unwrap();
+            assert_eq!(
+                Options::merged(&[labels(one), labels(other)]),
+                expected,
+                "{one}"
+            );
+            assert_eq!(Options::merged(&[expected.chosen()]), expected);
+        }
+    }
+
+    #[test]
+    fn a_service_cannot_have_both_kinds_of_failover() {
+        let mount = |options: &str| Mount {
+            source: "data".into(),
+            volume_options: Some(VolumeOptions {
+                driver_config: Some(Driver {
+                    name: DRIVER.into(),
+                    options: labels(options),
+                }),
+                ..VolumeOptions::default()
+            }),
+            ..Mount::default()
+        };
+        for (other, is_valid) in [
+            ("", true),
+            ("failover=auto", true),
+            ("failover=manual", false),
+        ] {
+            let mut spec = ServiceSpec::default();
+            spec.task_template.container_spec.mounts = vec![mount("failover=auto"), mount(other)];
+            assert_eq!(check_mounts(&spec).is_ok(), is_valid, "{other}");
+        }
+    }
 
     #[test]
     fn options_round_trip_and_mistakes_are_named() {

@@ -21,6 +21,8 @@ pub(super) struct Group<'a> {
     pub(super) users: Vec<User<'a>>,
     /// The volumes for which a service names the driver.
     pub(super) declared: BTreeSet<&'a str>,
+    /// The driver options of those mounts, and the chosen options of the other volumes.
+    written: Vec<Labels>,
 }
 
 /// Returns one user for each set of volumes that the service's slots mount.
@@ -52,7 +54,7 @@ impl<'a> Group<'a> {
     /// Groups the volumes, and gives them the options that their services declare.
     pub(super) fn all(state: &'a State, records: BTreeMap<&'a str, ReplicatedVolume>) -> Vec<Self> {
         let mut keys: BTreeMap<&str, &str> = records.keys().map(|it| (*it, *it)).collect();
-        let mut mounts: BTreeMap<&str, Vec<(User<'a>, Option<Options>)>> = BTreeMap::new();
+        let mut mounts: BTreeMap<&str, Vec<(User<'a>, Option<&Labels>)>> = BTreeMap::new();
         let services = state
             .services()
             .filter(|it| volumes::has_local(&it.spec.task_template));
@@ -65,7 +67,7 @@ impl<'a> Group<'a> {
                 mounts
                     .entry(name)
                     .or_default()
-                    .push((user.clone(), Options::of(mount).and_then(Result::ok)));
+                    .push((user.clone(), Options::written(mount)));
                 let pair = [
                     keys[name],
                     keys[*first_on.entry(&record.primary).or_insert(name)],
@@ -85,12 +87,25 @@ impl<'a> Group<'a> {
             let group = groups
                 .entry((record.group.clone(), record.primary.clone()))
                 .or_default();
-            if let Some(options) = Options::strictest(mounts.iter().filter_map(|it| it.1)) {
-                record.options = options;
-                group.declared.insert(name);
+            let written = Vec::from_iter(mounts.iter().filter_map(|(_, written)| written.cloned()));
+            match written.is_empty() {
+                true => group.written.push(record.options.chosen()),
+                false => {
+                    group.written.extend(written);
+                    group.declared.insert(name);
+                }
             }
             group.users.extend(mounts.into_iter().map(|it| it.0));
             group.volumes.push((name, record));
+        }
+        for group in groups.values_mut() {
+            // `volume inspect` then shows what applies, and the primary's node agrees.
+            let options = group.options();
+            for (name, record) in &mut group.volumes {
+                if group.declared.contains(name) {
+                    record.options = options;
+                }
+            }
         }
         groups.into_values().collect()
     }
@@ -108,7 +123,7 @@ impl<'a> Group<'a> {
     }
 
     pub(super) fn options(&self) -> Options {
-        Options::strictest(self.volumes.iter().map(|it| it.1.options)).unwrap_or_default()
+        Options::merged(&self.written)
     }
 
     pub(super) fn replicas(&self) -> BTreeSet<NodeId> {

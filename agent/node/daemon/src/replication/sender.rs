@@ -125,7 +125,9 @@ impl Rounds {
             .map(|it| it.moving.as_ref())
             .reduce(|one, other| one.filter(|_| one == other));
         (
-            Options::strictest(records().map(|it| it.options)).unwrap_or_default(),
+            Options::merged(&Vec::from_iter(
+                records().map(|record| record.options.chosen()),
+            )),
             moving.flatten().filter(|it| it.to == self.link.to).cloned(),
         )
     }
