@@ -46,6 +46,31 @@ fn a_promotion_states_its_loss_and_the_old_primary_keeps_its_data() {
 }
 
 #[test]
+fn after_a_power_cut_the_newest_replica_is_named_and_promoted() {
+    let mut cluster = start(1, 2, "interval: 1s, copies: 3");
+    copies(&cluster, 0, 3);
+    // Were the first of equals taken, it would be the manager.
+    cluster[0].power_off();
+    let synced = wait_for_writes(&cluster[1]);
+    wait_for_text(&cluster[1], "volume sync shop_data", ": current");
+    cluster[1].power_off();
+    cluster[2].power_cycle();
+    cluster[0].power_on();
+    wait_for_text(
+        &cluster[0],
+        "volume ps shop_data",
+        "the newest first: n2 (epoch 1, last change at 20",
+    );
+    let asked = skep(&cluster[0], "volume promote shop_data n0");
+    assert!(
+        asked.code == 1 && asked.out.contains("The replica on n2 is newer"),
+        "{asked}"
+    );
+    skep(&cluster[0], "volume promote -f shop_data").ok();
+    assert!(rows(&cluster[2], DATA) >= synced);
+}
+
+#[test]
 fn an_isolated_primary_stops_before_a_replica_takes_over() {
     let cluster = start(3, 0, "interval: 1s, failover: auto");
     let replica = copies(&cluster, 0, 2)[1];
@@ -85,6 +110,10 @@ fn an_older_or_missing_primary_overwrites_nothing() {
         while_off(&mut cluster, script);
         wait_for_text(&cluster[0], "volume ps", warning);
         skep(&cluster[0], "volume sync shop_data").fails();
+        wait_for_text(&cluster[0], "service ps --no-trunc shop_db", warning);
+        until("the task has stopped", || {
+            (cluster.container_count(1, "shop_db") == 0).then_some(())
+        });
         assert_eq!(files(&cluster[1], DATA).exists(), script.contains("image"));
         promote(&cluster, 0, 0).ok();
         assert_eq!(

@@ -179,6 +179,7 @@ fn may_stay(
     if volumes::replicated(input.state, assignment)
         .iter()
         .any(|(_, volume)| volume.primary != *id || volume.is_stopping())
+        || input.has_older_primary(assignment)
     {
         return false;
     }

@@ -38,6 +38,14 @@ impl Timers {
     }
 }
 
+/// What a replica has stored about its content. The newer one is the greater.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct ReplicaAge {
+    epoch: u64,
+    /// By the clock of that epoch's primary.
+    changed: WallTime,
+}
+
 impl<'a> PlanInput<'a> {
     fn is_up(&self, node: &NodeId) -> bool {
         self.reaches.of(node) == NodeLiveness::Up
@@ -95,6 +103,42 @@ impl<'a> PlanInput<'a> {
         sent.filter(|(round, _)| position.includes(*round))
             .map(|(_, time)| time)
             .max(copy.synced)
+    }
+
+    /// Returns the replicas that are up and complete, the newest first. What each has stored decides,
+    /// because no lag is known after a power cut.
+    fn newest_replicas(
+        &self,
+        volume: &str,
+        record: &ReplicatedVolume,
+    ) -> Vec<(&'a Node, ReplicaAge)> {
+        let replicas = self
+            .copies(volume)
+            .filter(|(node, _)| node.id != record.primary && self.is_up(&node.id));
+        let mut all = Vec::from_iter(replicas.filter_map(|(node, copy)| {
+            let epoch = copy.held.replica?.epoch;
+            let age = ReplicaAge {
+                epoch: epoch.number,
+                changed: copy.changed,
+            };
+            let is_known =
+                record.replicas.contains(&node.id) && epoch.volume == record.epoch.volume;
+            is_known.then_some((node, age))
+        }));
+        // A step of the primary's clock can make the stored times lie, and a known lag cannot.
+        let synced = |node: &Node| self.synced(volume, record, &node.id);
+        let knows_lags = all.iter().all(|(node, _)| synced(node).is_some());
+        all.sort_by_key(|(node, age)| {
+            std::cmp::Reverse((synced(node).filter(|_| knows_lags), *age))
+        });
+        all
+    }
+
+    /// Returns a replica that has writes which the primary has lost, as after a card's restore.
+    fn newer_replica(&self, volume: &str, record: &ReplicatedVolume) -> Option<&'a NodeId> {
+        let mut links = self.primary_copy(volume, record)?.links.iter();
+        let newer = links.find(|(_, link)| matches!(link.fault, Some((Fault::PrimaryIsOlder, _))));
+        newer.map(|(node, _)| node)
     }
 
     fn node_name(&self, node: &NodeId) -> String {

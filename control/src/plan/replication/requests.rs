@@ -49,8 +49,12 @@ pub(crate) fn evaluate<'a>(
         Move { node, .. } => begin_move(&mut pass, &mut group, state.find_node(node, None)?)
             .map_err(|it| refused("move", it))?,
         Promote { node, .. } => {
-            reply.consequences = promote(&mut pass, &mut group, name, state.find_node(node, None)?)
-                .map_err(|it| refused("promote", it))?
+            let node = match node.as_str() {
+                "" => newest(input, &group, name).map_err(|reason| refused("promote", reason))?,
+                named => state.find_node(named, None)?,
+            };
+            reply.consequences =
+                promote(&mut pass, &mut group, name, node).map_err(|it| refused("promote", it))?
         }
         Remove { .. } => remove(input, &mut group, name).map_err(|it| refused("remove", it))?,
         Show { .. } | Create { .. } => {}
@@ -121,6 +125,15 @@ fn begin_move(pass: &mut PlanPass<'_>, group: &mut Group<'_>, to: &Node) -> Resu
     Ok(())
 }
 
+fn newest<'a>(input: PlanInput<'a>, group: &Group<'_>, name: &str) -> Result<&'a Node, String> {
+    let own = group.volumes.iter().filter(|(volume, _)| *volume == name);
+    let mut replicas = own.flat_map(|(_, record)| input.newest_replicas(name, record));
+    let node = replicas.next().map(|(node, _)| node);
+    node.ok_or_else(|| {
+        format!("no node that is up has a complete replica: see `skep volume ps {name}`")
+    })
+}
+
 /// Returns the consequences.
 fn promote(
     pass: &mut PlanPass<'_>,
@@ -143,6 +156,15 @@ fn promote(
                 "The disk of {old} takes no writes. Once it does, its data will be kept there as \
                  {named}.diverged-N."
             ),
+            true if group
+                .faults(input)
+                .any(|fault| fault == Fault::PrimaryIsOlder) =>
+            {
+                format!(
+                    "{old} has lost writes that a replica has. Its data will be kept there as \
+                 {named}.diverged-N."
+                )
+            }
             true => format!(
                 "{old} is up, so `skep volume move` would lose nothing. Its data will be kept \
                  there as {named}.diverged-N."
@@ -209,14 +231,16 @@ fn loss(input: PlanInput<'_>, name: &str, record: &ReplicatedVolume, node: &Node
             record.primary_name
         );
     }
-    let newer = record
-        .replicas
+    let replicas = input.newest_replicas(name, record);
+    let own = replicas
         .iter()
-        .find(|it| input.synced(name, record, it) > synced);
-    let newer = newer.map(|it| {
+        .find(|(other, _)| other.id == node.id)
+        .map(|(_, age)| age);
+    let newer = replicas.first().filter(|(_, age)| Some(age) != own);
+    let newer = newer.map(|(other, _)| {
         format!(
             " The replica on {} is newer, and will be overwritten.",
-            input.node_name(it)
+            other.display_name()
         )
     });
     format!(

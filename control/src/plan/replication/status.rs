@@ -41,6 +41,14 @@ pub(super) fn of(
     if is_working {
         warnings.extend(takeover_warnings(pass, group));
     }
+    if !is_working
+        && status
+            .copies
+            .iter()
+            .any(|copy| copy.role == "replica" && copy.lag_ms.is_none())
+    {
+        warnings.extend(replica_ages(input, name, record));
+    }
     if input.state.replicated_volume(name).is_none() {
         warnings.push(format!(
             "these copies are from an earlier state of the swarm, and get no rounds: to use them, \
@@ -127,6 +135,23 @@ fn copy(
             .unwrap_or_default()
             .to_owned(),
     }
+}
+
+/// Says what the replicas have, for a user who must choose one without knowing their lags.
+fn replica_ages(input: PlanInput<'_>, name: &str, record: &ReplicatedVolume) -> Option<String> {
+    let replicas = input.newest_replicas(name, record).into_iter();
+    let ages = Vec::from_iter(replicas.map(|(node, ReplicaAge { epoch, changed })| {
+        format!(
+            "{} (epoch {epoch}, last change at {changed})",
+            node.display_name()
+        )
+    }));
+    (!ages.is_empty()).then(|| {
+        format!(
+            "its replicas, the newest first: {}: `skep volume promote {name}` takes the first",
+            ages.join(", ")
+        )
+    })
 }
 
 fn copy_warnings(group: &Group<'_>, status: &VolumeStatus) -> Vec<String> {

@@ -12,6 +12,12 @@ impl PlanInput<'_> {
         })
     }
 
+    /// Returns true if the task must not write to a volume, because a replica has later data.
+    pub(in crate::plan) fn has_older_primary(&self, task: &Assignment) -> bool {
+        let mut all = volumes::replicated(self.state, task).into_iter();
+        all.any(|(name, record)| self.newer_replica(&name, &record).is_some())
+    }
+
     /// Returns the move of one of the task's volumes.
     pub(in crate::plan) fn volume_move(&self, task: &Assignment) -> Option<Move> {
         volumes::replicated(self.state, task)
@@ -47,6 +53,12 @@ pub(super) fn unavailable(
         format!("its primary is on {host}, which does not answer")
     } else if record.origin.is_some() || copy.is_some_and(|it| !it.is_open) {
         format!("waits for {host} to prepare it")
+    } else if let Some(newer) = input.newer_replica(name, record) {
+        format!(
+            "the replica on {} is newer than the primary on {host}, whose disk seems to have been \
+             restored: {remedy}",
+            input.node_name(newer)
+        )
     } else if copy.is_none() {
         format!("{host} has lost its primary: {remedy}")
     } else {

@@ -55,9 +55,9 @@ pub(super) const COMMANDS: &[Command] = &[
     ),
     Command::new(
         &["volume promote"],
-        "[OPTIONS] VOLUME NODE",
-        "Make a node's copy the primary, and lose what it lacks",
-        Arity::Exactly(2),
+        "[OPTIONS] VOLUME [NODE]",
+        "Make the newest replica, or a node's copy, the primary, and lose what it lacks",
+        Arity::Between(1, 2),
         &["f force bool Do not prompt for confirmation"],
         promote,
     ),
@@ -235,9 +235,8 @@ fn move_to(inv: &Invocation) -> CliResult {
 }
 
 fn promote(inv: &Invocation) -> CliResult {
-    let ask = |is_dry_run| -> RequestResult<VolumeReply> {
+    let ask = |node: String, is_dry_run| -> RequestResult<VolumeReply> {
         let name = inv.operands[0].clone();
-        let node = inv.operands[1].clone();
         inv.client.post_as(
             PATH,
             &VolumeRequest::Promote {
@@ -248,14 +247,17 @@ fn promote(inv: &Invocation) -> CliResult {
         )
     };
     let is_forced = inv.flags.bool("force");
-    let reply = ask(!is_forced)?;
+    let reply = ask(inv.operands.get(1).cloned().unwrap_or_default(), !is_forced)?;
     exit::print_line(&reply.consequences.join("\n"))?;
     if is_forced {
         return follow(inv, reply);
     }
     prompt::confirm(false, "Are you sure you want to continue?")
         .map_err(|_| Exit::failure("nothing was promoted: answer y, or use --force"))?;
-    follow(inv, ask(false)?)
+    // The user has agreed to this very copy.
+    let mut copies = reply.volumes.iter().flat_map(|volume| &volume.copies);
+    let chosen = copies.next().map(|primary| primary.node_id.to_string());
+    follow(inv, ask(chosen.unwrap_or_default(), false)?)
 }
 
 /// Waits until the node that the leader has accepted has the primary.
@@ -272,7 +274,7 @@ fn follow(inv: &Invocation, mut reply: VolumeReply) -> CliResult {
     while let Some(stage) = stage(&status, &to).map_err(|it| {
         Exit::failure(format!(
             "volume {name} did not get to {}: {it}",
-            inv.operands[1]
+            inv.operands.get(1).map_or(to.as_str(), String::as_str)
         ))
     })? {
         if stage != shown {

@@ -197,7 +197,10 @@ impl Rounds {
         }
         if self.contact().await.is_none() {
             self.report(|report| {
-                report.fault = None;
+                // The replica's absence does not make the primary's data any newer.
+                report
+                    .fault
+                    .take_if(|(fault, _)| *fault != Fault::PrimaryIsOlder);
                 report.failures = 0;
             });
             let to = self.link.to.clone();
