@@ -71,6 +71,28 @@ fn after_a_power_cut_the_newest_replica_is_named_and_promoted() {
 }
 
 #[test]
+fn a_shutdown_loses_no_row_and_an_agents_exit_none_from_before_it() {
+    for is_shutdown in [true, false] {
+        let mut cluster = Cluster::start(1, 1);
+        if is_shutdown {
+            cluster[1].stop_agent();
+            cluster[1].set_flags(&["--drain-on-exit"]);
+            cluster[1].start_agent();
+        }
+        start_service(&cluster, "interval: 1h");
+        let mut written = wait_for_writes(&cluster[1]);
+        cluster[1].stop_agent();
+        cluster[1].power_off();
+        if is_shutdown {
+            written = rows(&cluster[1], DATA);
+        }
+        skep(&cluster[0], "service scale -d shop_db=0").ok();
+        promote(&cluster, 0, 0).ok();
+        assert!(rows(&cluster[0], DATA) >= written, "{is_shutdown}");
+    }
+}
+
+#[test]
 fn an_isolated_primary_stops_before_a_replica_takes_over() {
     let cluster = start(3, 0, "interval: 1s, failover: auto");
     let replica = copies(&cluster, 0, 2)[1];

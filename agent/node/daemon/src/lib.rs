@@ -247,6 +247,8 @@ async fn shut_down(
     let drains = !is_upgrade && (flags.drain_on_exit || shutdown::is_host_stopping().await);
     log::info!("stopping; containers {}", shutdown_text(drains));
     drop(stop);
+    // First, because the time until a failover counts from when the swarm hears of the exit.
+    subsystems.replication.send_last_rounds(drains).await;
     smol::future::zip(serving, subsystems.swarm.prepare_exit(!drains)).await;
     subsystems.floating.hand_over().await;
     subsystems.swarm.close().await;

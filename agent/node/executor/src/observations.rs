@@ -8,6 +8,7 @@ use skep_control::worker::Observation;
 use skep_network::Sandbox;
 use smol::channel::Sender;
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -21,6 +22,7 @@ pub(crate) struct Observer {
     sender: Sender<Box<Observation>>,
     /// The tasks within [`Observer::explain`] whose status gives no reason yet.
     silent: Arc<Mutex<BTreeSet<TaskId>>>,
+    is_muted: Arc<AtomicBool>,
 }
 
 impl Observer {
@@ -28,7 +30,13 @@ impl Observer {
         Self {
             sender,
             silent: Arc::default(),
+            is_muted: Arc::default(),
         }
+    }
+
+    /// Tells the engine nothing more. The next agent reports what has happened meanwhile.
+    pub(crate) fn mute(&self) {
+        self.is_muted.store(true, Ordering::SeqCst);
     }
 
     fn silent(&self) -> MutexGuard<'_, BTreeSet<TaskId>> {
@@ -76,8 +84,8 @@ impl Observer {
         if let Observation::Preparing { task, .. } = &observation {
             self.silent().remove(task);
         }
-        let sent = self.sender.send(Box::new(observation)).await;
-        if sent.is_err() {
+        let is_muted = self.is_muted.load(Ordering::SeqCst);
+        if is_muted || self.sender.send(Box::new(observation)).await.is_err() {
             log::debug!("dropped an observation during shutdown");
         }
     }

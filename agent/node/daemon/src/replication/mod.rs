@@ -56,6 +56,8 @@ struct Table {
     synced: BTreeMap<String, (Position, Synced)>,
     senders: Vec<Arc<sender::Link>>,
     receivers: Vec<receiver::Incoming>,
+    /// The last rounds before a shutdown have begun, so no container may write again.
+    is_shutting_down: bool,
 }
 
 struct Shared {
@@ -245,6 +247,11 @@ impl Replication {
                 changed: replica.map_or(WallTime::NEVER, |it| WallTime(it.wall_nanos)),
                 ..CopyReport::default()
             };
+            let refusal = refusal.or_else(|| {
+                table
+                    .is_shutting_down
+                    .then(|| "this node is shutting down".into())
+            });
             refusals.extend(refusal.map(|it| (name.clone(), it)));
             reports.insert(name.clone(), report);
         }

@@ -1,4 +1,4 @@
-//! Sends a round to every replica at a client's request.
+//! Sends a round to every replica at a client's request, or before the agent exits.
 
 use super::*;
 use skep_replica::Check;
@@ -8,6 +8,10 @@ use skep_types::replication::SyncedCopy;
 const LINK_WAIT: Duration = Duration::from_secs(10);
 /// How often the volume's nodes may change during one request.
 const ATTEMPTS: usize = 5;
+/// How long the last rounds may delay a shutdown. systemd kills the agent after 90 s.
+const SHUTDOWN_WAIT: Duration = Duration::from_secs(45);
+/// How long they may delay an agent that is probably back in a moment.
+const RESTART_WAIT: Duration = Duration::from_secs(5);
 
 impl Replication {
     /// Returns once each replica has an instant that is later than the call, or has failed.
@@ -35,6 +39,40 @@ impl Replication {
         threads::spawn(async move { order(&links, &name, Check::Timestamps).await }).detach();
     }
 
+    /// Brings the replicas up to date before the agent exits, in case this node does not return.
+    /// Before a shutdown it first stops the volumes' containers, so that nothing is lost.
+    pub(crate) async fn send_last_rounds(&self, is_shutdown: bool) {
+        let links = lock(&self.shared.table).senders.clone();
+        let volumes = links.iter().flat_map(|link| link.volumes.keys().cloned());
+        let volumes = Vec::from_iter(BTreeSet::from_iter(volumes));
+        if volumes.is_empty() {
+            return;
+        }
+        log::info!("sending the last changes of {}", volumes.join(", "));
+        if is_shutdown {
+            {
+                let mut table = lock(&self.shared.table);
+                table.is_shutting_down = true;
+                self.survey(&table);
+            }
+            self.shared
+                .executor
+                .stop_writers_for_shutdown(&volumes)
+                .await;
+        }
+        let limit = if is_shutdown {
+            SHUTDOWN_WAIT
+        } else {
+            RESTART_WAIT
+        };
+        let rounds = links
+            .into_iter()
+            .map(|link| threads::spawn(send_last_round(link, limit)));
+        for round in Vec::from_iter(rounds) {
+            round.await;
+        }
+    }
+
     async fn links(&self, name: &str) -> Result<Vec<Arc<sender::Link>>> {
         let began = Instant::now();
         loop {
@@ -58,6 +96,24 @@ impl Replication {
             }
             smol::Timer::after(POLL).await;
         }
+    }
+}
+
+async fn send_last_round(link: Arc<sender::Link>, limit: Duration) {
+    let Some(name) = link.volumes.keys().next() else {
+        return;
+    };
+    let sent = order(std::slice::from_ref(&link), name, Check::Timestamps);
+    let error = match clock::with_timeout(limit, sent).await {
+        Some(Some(mut copies)) => copies.pop().and_then(|copy| copy.error),
+        Some(None) => Some("the volume's nodes have changed".to_owned()),
+        None => Some(format!("the round took more than {limit:?}")),
+    };
+    if let Some(error) = error {
+        log::warn!(
+            "volume {name}: the replica on node {} lacks the last changes: {error}",
+            link.to
+        );
     }
 }
 

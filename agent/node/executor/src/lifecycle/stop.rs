@@ -331,7 +331,22 @@ impl Executor {
     /// user's stop, so restart policies apply when the next agent starts. Tasks are marked as
     /// `cut_off`.
     pub async fn stop_all(&self) {
-        let mut running = self.inner.containers.all();
+        self.stop_for_shutdown(self.inner.containers.all()).await;
+    }
+
+    /// Does the same for the containers that mount these volumes, while the engine still runs. It
+    /// does not hear of that, so it neither counts a failure nor starts them again.
+    pub async fn stop_writers_for_shutdown(&self, volumes: &[String]) {
+        self.inner.observer.mute();
+        let primaries = self.primaries();
+        let writers = volumes.iter().flat_map(|volume| primaries.writers(volume));
+        let names = std::collections::BTreeSet::from_iter(writers.map(|writer| writer.name));
+        let mut containers = self.inner.containers.all();
+        containers.retain(|container| names.contains(&container.name()));
+        self.stop_for_shutdown(containers).await;
+    }
+
+    async fn stop_for_shutdown(&self, mut running: Vec<std::sync::Arc<Container>>) {
         running.retain(|container| container.lock().state.is_running());
         // Mark all of them first, because stopping one container may make another exit.
         let marks: Vec<_> = running
