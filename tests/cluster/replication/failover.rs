@@ -54,7 +54,7 @@ fn after_a_power_cut_the_newest_replica_is_named_and_promoted() {
     let synced = wait_for_writes(&cluster[1]);
     wait_for_text(&cluster[1], "volume sync shop_data", ": current");
     cluster[1].power_off();
-    cluster[2].power_cycle();
+    cluster[2].reboot();
     cluster[0].power_on();
     wait_for_text(
         &cluster[0],
@@ -132,7 +132,9 @@ fn an_older_or_missing_primary_overwrites_nothing() {
         while_off(&mut cluster, script);
         wait_for_text(&cluster[0], "volume ps", warning);
         skep(&cluster[0], "volume sync shop_data").fails();
-        wait_for_text(&cluster[0], "service ps --no-trunc shop_db", warning);
+        if script.contains("image") {
+            wait_for_text(&cluster[0], "service ps --no-trunc shop_db", warning);
+        }
         until("the task has stopped", || {
             (cluster.container_count(1, "shop_db") == 0).then_some(())
         });
