@@ -205,6 +205,8 @@ pub struct Worker {
     strays: BTreeSet<TaskId>,
     /// The runs for [`Self::unhealthy_starts`], which the engine asks for after each input.
     unhealthy_starts: BTreeSet<AssignmentId>,
+    /// The runs that wait for a removed task of their slot to end.
+    successors: BTreeSet<AssignmentId>,
     /// The secrets and configs in the last `KeepFiles` step.
     files: BTreeSet<FileId>,
     stored_files: BTreeSet<FileId>,
@@ -485,9 +487,14 @@ impl Worker {
 
     /// Advances one assignment until it must wait for the executor or a timer.
     fn drive(&mut self, at: Moment, id: &AssignmentId) {
+        let awaits_predecessor = self.awaits_predecessor(id);
+        self.successors.remove(id);
+        self.successors
+            .extend(awaits_predecessor.then(|| id.clone()));
         let Some(run) = self.runs.get_mut(id) else {
             return;
         };
+        run.awaits_predecessor = awaits_predecessor;
         let before = run.observed().attempts.len();
         run.may_be_in_files = self.is_catalog_in_use;
         run.slowdown = self.slowdown;
@@ -497,8 +504,34 @@ impl Worker {
             self.tasks.insert(task, (id.clone(), attempt.number));
         }
         let slot = run.slot();
+        let has_left = run.assigned().desired == TaskState::Remove && !run.observed().is_active();
         self.trim_history(&slot);
         self.flush_run(id);
+        if has_left {
+            for successor in std::mem::take(&mut self.successors) {
+                self.drive(at, &successor);
+            }
+        }
+    }
+
+    /// Returns true if a task is ready to start on data that a removed task of its slot still uses.
+    /// The leader cannot order the two: it has forgotten that one, or was restored without it.
+    fn awaits_predecessor(&self, id: &AssignmentId) -> bool {
+        let ready = self
+            .runs
+            .get(id)
+            .filter(|run| run.observed().state() == TaskState::Ready);
+        let Some(own) = ready.map(Run::assigned).filter(|own| own.is_live()) else {
+            return false;
+        };
+        let writes = |mount: &Mount| !mount.read_only && !mount.source.is_empty();
+        let is_predecessor = |run: &Run| {
+            let other = run.assigned();
+            other.desired == TaskState::Remove
+                && run.observed().is_active()
+                && (&other.service_name, other.slot) == (&own.service_name, own.slot)
+        };
+        own.task.container_spec.mounts.iter().any(writes) && self.runs.values().any(is_predecessor)
     }
 
     /// Removes the slot's attempts beyond the history limit.

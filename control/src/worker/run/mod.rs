@@ -90,6 +90,8 @@ pub(super) struct Run {
     is_isolated: bool,
     /// It is fenced and may not start yet, for example because no leader has responded.
     is_start_blocked: bool,
+    /// A removed task of its slot still runs on its data.
+    pub(super) awaits_predecessor: bool,
     /// It is no longer in the leader's assignment set.
     is_retired: bool,
     /// The state must be persisted.
@@ -163,6 +165,7 @@ impl Run {
         self.assigned.desired == TaskState::Running
             && !self.is_isolated
             && !self.is_start_blocked
+            && !self.awaits_predecessor
             && self.confirmation != Confirmation::Awaited
     }
 
