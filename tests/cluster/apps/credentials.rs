@@ -7,11 +7,8 @@ use std::process::Command;
 
 const LIST: &str = "find /www -type f -o -name modules";
 
-#[test]
-fn no_way_of_deploying_packs_a_credential_under_any_name() {
-    let mut owner = Owner::new(1, 0);
-    let _dockerd = owner.start_docker();
-    owner.cluster.load("busybox");
+/// Fills the project with all that must stay behind, and a few files that must not.
+fn write_private_files(owner: &Owner) {
     fs::write(owner.laptop.path("phrase"), "open sesame\n").unwrap();
     for (name, text) in [
         ("index.html", "shop"),
@@ -48,6 +45,14 @@ fn no_way_of_deploying_packs_a_credential_under_any_name() {
         fs::copy(owner.path("fleet").join(from), owner.path("notes").join(to)).unwrap();
     }
     fs::hard_link(owner.path(".env"), owner.path("notes/linked")).unwrap();
+}
+
+#[test]
+fn no_way_of_deploying_packs_a_credential_under_any_name() {
+    let mut owner = Owner::new(1, 0);
+    let _dockerd = owner.start_docker();
+    owner.cluster.load("busybox");
+    write_private_files(&owner);
     let service = "command: [sleep, 1d], stop_signal: KILL, env_file: variables";
     let mounts = "volumes: ['.:/www:ro', './named.env:/named:ro', /www/modules]";
     owner.write(

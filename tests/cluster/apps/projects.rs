@@ -182,3 +182,41 @@ fn each_difference_from_the_file_is_refused_or_named() {
         "{deployed}"
     );
 }
+
+#[test]
+fn a_directory_that_skep_has_made_is_not_taken_for_a_missing_disk() {
+    let mut owner = Owner::new(1, 0);
+    owner.cluster[0].stop_agent();
+    owner.cluster[0].set_private_mounts("mount -t tmpfs none /mnt");
+    owner.cluster[0].start_agent();
+    owner.cluster.load("busybox");
+    let mounts = "['/mnt/volumes/proxy:/etc/proxy', '/mnt/volumes/proxy/logs:/logs']";
+    owner.write(
+        "compose.yaml",
+        &format!("services: {{proxy: {{{SLEEPER}, volumes: {mounts}}}}}"),
+    );
+    owner.skep("stack deploy --compose --detach=false").ok();
+    owner.skep("exec shop-proxy-1 test -d /etc/proxy/logs").ok();
+}
+
+#[test]
+fn a_working_task_is_not_stopped_for_a_program_of_another_architecture() {
+    let owner = Owner::new(1, 0);
+    owner.cluster.load("busybox");
+    // An ELF header with a machine number that no emulator has.
+    let script = r"printf '\177ELF\2\1\1\0\0\0\0\0\0\0\0\0\2\0\143\0' >/app; chmod +x /app";
+    let node = &owner.cluster[0];
+    node.skep(&["run", "--name", "maker", "busybox", "sh", "-c", script])
+        .ok();
+    node.skep(&["commit", "maker", "foreign"]).ok();
+    let deploy = "stack deploy --compose --detach=false";
+    owner.write("compose.yaml", &format!("services: {{web: {{{SLEEPER}}}}}"));
+    owner.skep(deploy).ok();
+    let working = container(&owner.cluster, "shop_web");
+    owner.write(
+        "compose.yaml",
+        "services: {web: {image: foreign, command: [/app], restart: always}}",
+    );
+    owner.skep(deploy).fails_with("another architecture");
+    assert_eq!(container(&owner.cluster, "shop_web"), working);
+}

@@ -119,6 +119,14 @@ fn a_restricted_worker_takes_signed_releases_and_a_bad_one_is_rolled_back() {
     ] {
         assert!(result.contains(text), "{result}");
     }
+    let older = drop_bundle(&fleet, &worker, "shop.2.skep").unwrap_err();
+    assert!(older.contains("newer"), "{older}");
+    let removals = "events --since 1h --until 0s --filter type=service --filter event=remove";
+    let removals = founder.skep(&Vec::from_iter(removals.split(' ')));
+    assert!(
+        removals.ok().contains(&info(&worker, "{{.Name}}")),
+        "{removals}"
+    );
     let path = fleet.path("shop.skep").display().to_string();
     let deploy = |more: &[&str]| worker.skep(&[&["bundle", "deploy", &path], more].concat());
     deploy(&["other"]).fails_with("was made for the stack shop");

@@ -20,7 +20,8 @@ pub(crate) struct FakeDevice {
 impl FakeDevice {
     /// Adds the device to a node that has not started yet.
     pub(crate) fn plug_into(node: &mut Node) -> Self {
-        let dir = PathBuf::from(format!("/dev/skep-test-{}", std::process::id()));
+        let pid = std::process::id();
+        let dir = PathBuf::from(format!("/dev/skep-test-{pid}-{}", node.hostname()));
         fs::create_dir_all(&dir).expect("create the device directory");
         let mount_point = dir.display();
         node.set_private_mounts(&format!(
@@ -46,6 +47,32 @@ impl Drop for FakeDevice {
     fn drop(&mut self) {
         drop(fs::remove_dir(&self.path));
     }
+}
+
+#[test]
+fn a_task_follows_a_device_that_returns_under_another_number() {
+    let mut node = Node::start("hub");
+    node.stop_agent();
+    let fake_device = FakeDevice::plug_into(&mut node);
+    node.start_agent();
+    node.load("busybox");
+    node.skep(&["swarm", "init"]).ok();
+    let label = format!("skep.devices={}:/dev/radio", fake_device.path());
+    create_service(&node, "x", 1, &["--label", &label]);
+    let wait_for_minor = |minor: &str| {
+        within(
+            HOTPLUG_TIMEOUT,
+            &format!("the task has device {minor}"),
+            || {
+                let shown = node.skep(&["exec", "x.1", "stat", "-c", "%T", "/dev/radio"]);
+                (shown.out.trim() == minor).then_some(())
+            },
+        );
+    };
+    wait_for_minor("5");
+    let replace = "mknod /plugs/new c 1 3 && mv /plugs/new /plugs/radio";
+    fake_device.run(&node, &["sh", "-c", replace]);
+    wait_for_minor("3");
 }
 
 /// Runs the scenarios of this module. Node 2 must have the device.
