@@ -79,7 +79,7 @@ async function aStackReturnsToARevision(page) {
   await assertFitsPhone(page);
   await button(page, "Roll back to 1").click();
   await button(page.getByRole("dialog", { name: "Roll back shop to revision 1?" }), "Roll back").click();
-  await see(page, ".revision", /Revision 1.*bundle from the dashboard.*Current/);
+  await see(page, ".revision", /Revision 1.*bundle shop.skep.*Current/);
   assert.equal(replicas(), "1");
 }
 
