@@ -1,9 +1,10 @@
 //! Turns a bundle's documents into the request that deploys its stack.
 //!
-//! Invariant: a secret that the bundle carries is applied, or the caller is told that it was not.
+//! Invariant: the node applies each secret in the bundle, or reports a warning or an error.
 
 use super::{Deploy, failure, refusal};
 use crate::http::internal::decode;
+use crate::http::query::percent_encode;
 use crate::images::with_store;
 use skep_backend::Backend;
 use skep_base::error::Kind;
@@ -26,13 +27,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 pub(super) fn stack_path(stack: &str, rest: &str) -> String {
-    format!("/skep/v1/stacks/{}{rest}", escaped(stack))
-}
-
-/// Escapes a segment of a path.
-fn escaped(text: &str) -> String {
-    let parts = form_urlencoded::byte_serialize(text.as_bytes());
-    parts.collect::<String>().replace('+', "%20")
+    format!("/skep/v1/stacks/{}{rest}", percent_encode(stack))
 }
 
 pub(super) struct Plan<'a, B> {
@@ -156,7 +151,7 @@ impl<'a, B: Backend> Plan<'a, B> {
         let api = &self.deploy.api;
         let mut missing = BTreeSet::new();
         for secret in &secrets {
-            let path = format!("/secrets/{}", escaped(&secret.file.spec.name));
+            let path = format!("/secrets/{}", percent_encode(&secret.file.spec.name));
             match api.get::<serde_json::Value>(&path).await {
                 Ok(_) => {}
                 Err(error) if error.kind == Kind::NotFound => {
@@ -198,7 +193,7 @@ impl<'a, B: Backend> Plan<'a, B> {
 
     async fn check_external_networks(&self, specs: &Specs) -> Result<(), Failure> {
         for name in Vec::from_iter(specs::external_networks(specs)) {
-            let path = format!("/networks/{}", escaped(name));
+            let path = format!("/networks/{}", percent_encode(name));
             let scope = match self.deploy.api.get::<Network>(&path).await {
                 Ok(network) => Some(network.scope),
                 Err(error) if error.kind == Kind::NotFound => None,
@@ -255,10 +250,11 @@ impl<'a, B: Backend> Plan<'a, B> {
         for prefetch in specs::prefetches(&self.request.services) {
             let image = prefetch.image;
             let constraints = prefetch.constraints.iter();
-            let constraints = constraints.map(|rule| format!("&constraint={}", escaped(rule)));
+            let constraints =
+                constraints.map(|rule| format!("&constraint={}", percent_encode(rule)));
             let query = format!(
                 "image={}{}",
-                escaped(image),
+                percent_encode(image),
                 constraints.collect::<String>()
             );
             let subject = image.split('@').next().unwrap_or(image).to_owned();

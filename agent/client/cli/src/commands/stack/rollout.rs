@@ -130,8 +130,8 @@ impl<'a> Screen<'a> {
     }
 }
 
-/// Asks for the stack's state once, and returns what is new.
-pub(crate) fn look(client: &Client, stack: &str, follower: &mut Follower) -> Vec<DeployEvent> {
+/// Polls the stack's state once, and returns the events since the previous poll.
+fn look(client: &Client, stack: &str, follower: &mut Follower) -> Vec<DeployEvent> {
     match client.get_as::<Stack>(&stack_path(stack, "")) {
         Ok(state) => follower.on_state(&state),
         Err(error) => {

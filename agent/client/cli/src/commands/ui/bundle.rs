@@ -109,11 +109,7 @@ fn run(
     };
     match send(client, &file.path, request, &mut on_event) {
         Ok(stack) => {
-            let text = format!(
-                "Deployed the stack {stack}.
-{}",
-                transcript.warnings()
-            );
+            let text = format!("Deployed the stack {stack}.\n{}", transcript.warnings());
             Message::Done(text.trim_end().to_owned())
         }
         Err(mut failure) => {
