@@ -218,7 +218,7 @@ impl<B: Backend> Deploy<B> {
         let node = &self.api.node;
         if self.is_restricted {
             request.origin = BundleOrigin::Unattended;
-            // The worker can neither record the deploy, nor ask for its outcome later.
+            // A restricted worker can neither create the marker nor read the stack's state later.
             request.leaves_marker = true;
             if request.until == Step::Accepted {
                 request.until = Step::Judged;

@@ -180,7 +180,7 @@ fn list_objects(inv: &Invocation, stack: &str, noun: &str) -> CliResult<Vec<(Str
 /// Waits until all of a stack's tasks are in a terminal state.
 fn wait_for_tasks(inv: &Invocation, stack: &str) -> CliResult {
     const POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(200);
-    /// The time after which the user is told what takes so long.
+    /// The delay before the client prints what it is waiting for.
     const PATIENCE: std::time::Duration = std::time::Duration::from_secs(2);
     let mut tells_at = Some(std::time::Instant::now() + PATIENCE);
     loop {

@@ -38,7 +38,7 @@ pub(crate) struct Project {
 /// How to read a stack's files.
 #[derive(Clone, Copy)]
 pub(crate) struct Reading {
-    /// They have the meaning that Compose gives them, whatever they say.
+    /// Apply Compose's semantics instead of Swarm's, regardless of the files' content.
     pub(crate) is_compose: bool,
     pub(crate) interpolates: bool,
     /// Only the name is wanted, so nothing about the services is worth a warning.

@@ -134,7 +134,7 @@ fn build(mut command: Command, request: &BuildRequest, project: &Project) -> Cli
     };
     let status = child.wait()?;
     match written {
-        // Docker has said why it stopped reading.
+        // EPIPE means that `docker build` exited early, and it prints its own error.
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error.into()),
         _ if status.success() => Ok(()),
         _ => Err(Exit::failure(format!("docker build ended with {status}"))),

@@ -16,7 +16,7 @@ use std::rc::Rc;
 use std::sync::mpsc;
 use std::time::Duration;
 
-/// How long the node may take to fetch the stack's images before the user is told.
+/// The delay before the client prints that the node is fetching the stack's images.
 const PATIENCE: Duration = Duration::from_secs(2);
 /// The most bytes of a layer's list of chunks.
 const CHUNK_LIST_BYTES_MAX: u64 = 64 << 20;

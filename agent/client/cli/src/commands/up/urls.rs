@@ -1,4 +1,4 @@
-//! Says where a stack's services can be reached.
+//! Prints the URLs of a stack's services.
 
 use crate::client::Client;
 use crate::commands::stack::stack_query;

@@ -1,7 +1,7 @@
 //! Finds the content of a bundle's secrets: with the user's passphrase, with the swarm's, or in the
 //! swarm.
 //!
-//! Invariant: a secret that the bundle carries is applied, or the user is told that it was not.
+//! Invariant: the client applies each secret in the bundle, or prints a warning or an error.
 
 use crate::args::command::Invocation;
 use crate::client::percent_encode;

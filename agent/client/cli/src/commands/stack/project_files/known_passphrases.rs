@@ -17,7 +17,8 @@ const NAMES: [&str; 2] = [PASSPHRASE_FILE, BACKUP_PASSPHRASE_FILE];
 const SEARCH_DEPTH: usize = 2;
 /// The file in skep's settings with a fingerprint on each line.
 const FINGERPRINTS_FILE: &str = "passphrase-fingerprints";
-/// Enough to tell a project's files apart, and too few to confirm a guess of a good passphrase.
+/// A fingerprint is long enough to make false matches among a project's files unlikely, and too
+/// short to verify a guess of a strong passphrase.
 const FINGERPRINT_DIGITS: usize = 8;
 
 pub(crate) struct KnownPassphrases {

@@ -99,7 +99,7 @@ fn node_sees(inv: &Invocation, dir: &Path) -> CliResult<bool> {
     }
 }
 
-/// Guesses the same of a daemon that cannot be asked.
+/// The fallback of `node_sees` for a daemon that lacks or forbids the directory route.
 fn seems_to_see(inv: &Invocation, socket: &str, dir: &Path) -> CliResult<bool> {
     let info: Info = inv.client.get_as("/info")?;
     if !sys::HAS_AGENT || matches!(fs::exists(&info.docker_root_dir), Ok(false)) {
@@ -112,7 +112,7 @@ fn seems_to_see(inv: &Invocation, socket: &str, dir: &Path) -> CliResult<bool> {
     Ok(root.is_none_or(|root| sys::is_same_file(format!("{root}{}", dir.display()).as_ref(), dir)))
 }
 
-/// Returns the volumes of all nodes, as far as the daemon tells.
+/// Returns the volumes of all nodes, or none if the daemon lacks or forbids the route.
 pub(crate) fn all_volumes(inv: &Invocation) -> CliResult<Vec<Location>> {
     match inv.client.get_as(LOCATIONS_PATH) {
         Err(error) if matches!(error.status, Some(403 | 404)) => Ok(Vec::new()),

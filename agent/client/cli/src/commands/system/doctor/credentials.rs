@@ -22,7 +22,7 @@ pub(super) fn check(findings: &mut Findings, inv: &Invocation) {
                 findings.add(Severity::Problem, "credential", &printable(&text));
             }
         }
-        // An older leader lacks the route, and a restricted worker may not ask.
+        // An older leader lacks the route (404), and a restricted worker is denied it (403).
         Err(error) if matches!(error.status, Some(403 | 404)) => {}
         Err(error) => findings.add(
             Severity::Warning,
