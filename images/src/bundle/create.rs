@@ -168,7 +168,7 @@ impl<'a> BundlePlan<'a> {
             )));
         }
         let platforms = match self.recipient {
-            Some(recipient) => available(&images, recipient.platforms(text)),
+            Some(recipient) => available(&images, recipient.platforms()),
             None => self.options.platforms.to_vec(),
         };
         let selected = select_variants(&images, &platforms)?;

@@ -4,7 +4,7 @@
 use super::create::tar_entry;
 use super::reader::{BundleParser, ParsedEntry, Role};
 use super::source::FileRange;
-use super::{PublicKey, REMAINDER_DIR, SECRETS_TYPE, STACK_TYPE, UNCOMPRESSED_ANNOTATION};
+use super::{PublicKey, REMAINDER_DIR, SECRETS_TYPE, UNCOMPRESSED_ANNOTATION};
 use crate::compression::{self, decompress};
 use crate::error::{Error, Result};
 use crate::oci::config::ImageConfig;
@@ -146,9 +146,7 @@ impl Bundle {
 
     /// Returns the stack file.
     pub fn stack(&self) -> Result<&[u8]> {
-        self.parser
-            .document_of_type(STACK_TYPE)?
-            .ok_or_else(|| Error::invalid("the bundle has no stack"))
+        self.parser.stack()
     }
 
     /// Returns the passphrase-encrypted secrets, if any.

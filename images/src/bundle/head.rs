@@ -1,7 +1,7 @@
 //! Reads the start of a bundle that arrives as a stream: all its documents, and none of its layers.
 
 use super::reader::{BundleParser, ParsedEntry};
-use super::{PublicKey, SECRETS_TYPE, STACK_TYPE};
+use super::{PublicKey, SECRETS_TYPE};
 use crate::compression::{self, reject_non_tar};
 use crate::error::{Error, Result};
 use crate::oci::digest::Digest;
@@ -62,8 +62,7 @@ impl BundleHead {
     }
 
     pub fn stack(&self) -> Result<&[u8]> {
-        let stack = self.parser.document_of_type(STACK_TYPE)?;
-        stack.ok_or_else(|| Error::invalid("the bundle has no stack"))
+        self.parser.stack()
     }
 
     pub fn secrets(&self) -> Result<Option<&[u8]>> {

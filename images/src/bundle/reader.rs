@@ -132,6 +132,12 @@ impl BundleParser {
         text.ok_or_else(not_a_bundle_error)
     }
 
+    /// Returns the stack file, which every bundle must have.
+    pub(super) fn stack(&self) -> Result<&[u8]> {
+        let stack = self.document_of_type(STACK_TYPE)?;
+        stack.ok_or_else(|| Error::invalid("the bundle has no stack"))
+    }
+
     /// Returns the stack or its secrets.
     pub(super) fn document_of_type(&self, media_type: &str) -> Result<Option<&[u8]>> {
         let desc = self.index()?.find_by_type(media_type);

@@ -9,8 +9,8 @@ use crate::oci::reference::Reference;
 use std::collections::BTreeSet;
 
 pub trait Recipient {
-    /// Returns the platforms on which it may run an image.
-    fn platforms(&self, image: &str) -> Vec<Platform>;
+    /// Returns the platforms of its nodes.
+    fn platforms(&self) -> Vec<Platform>;
     /// Returns those of `blobs` that it lacks.
     fn missing(&self, blobs: &[Digest]) -> Result<BTreeSet<Digest>>;
     /// Returns the diff IDs of the layers that the bundle's layers may resemble.

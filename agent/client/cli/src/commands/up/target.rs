@@ -123,7 +123,7 @@ fn failed(error: RequestError) -> Error {
 }
 
 impl Recipient for Target {
-    fn platforms(&self, _image: &str) -> Vec<Platform> {
+    fn platforms(&self) -> Vec<Platform> {
         self.platforms.clone()
     }
 
