@@ -54,6 +54,8 @@ impl Format {
     }
 }
 
+type FindData<'a> = &'a dyn Fn(Range<u64>) -> io::Result<Option<Range<u64>>>;
+
 /// Writes an archive to `W` in chunks of about `BUFFER_BYTES`.
 pub struct TarWriter<W> {
     output: W,
@@ -85,18 +87,29 @@ impl<W: Write> TarWriter<W> {
 
     /// Appends a regular file, without its holes if the format allows that.
     pub fn append_sparse(&mut self, entry: &Entry, mut file: &File) -> io::Result<()> {
+        let source = file;
+        self.append_extents(entry, &mut file, &|range| next_data(source, range))
+    }
+
+    /// Like `append_sparse`, for content of which `find_data` returns the first extent in a range.
+    pub fn append_extents(
+        &mut self,
+        entry: &Entry,
+        content: &mut (impl Read + Seek),
+        find_data: FindData<'_>,
+    ) -> io::Result<()> {
         let extents_max = match self.format {
             Format::Ustar | Format::Layer => 1,
             Format::Gnu => GNU_EXTENTS_MAX,
             Format::Pax => EXTENTS_MAX,
         };
-        let extents = find_extents(file, entry.size, extents_max)?;
+        let extents = find_extents(find_data, entry.size, extents_max)?;
         let has_holes = data_bytes(&extents) < entry.size;
         let headers = self.format.encode(entry, has_holes.then_some(&extents))?;
         self.begin(&headers)?;
         for extent in extents {
-            file.seek(SeekFrom::Start(extent.start))?;
-            self.copy(&mut file, extent.end - extent.start)?;
+            content.seek(SeekFrom::Start(extent.start))?;
+            self.copy(content, extent.end - extent.start)?;
         }
         self.pad();
         Ok(())
@@ -153,12 +166,16 @@ impl<W: Write> TarWriter<W> {
 
 /// Returns at most `count_max` ranges to store, which include any further holes. The last one
 /// reaches the end of the file, even if it is empty.
-fn find_extents(file: &File, size: u64, count_max: usize) -> io::Result<Vec<Range<u64>>> {
+fn find_extents(
+    find_data: FindData<'_>,
+    size: u64,
+    count_max: usize,
+) -> io::Result<Vec<Range<u64>>> {
     let mut extents = Vec::new();
     let mut done = 0;
     while done < size {
         let extent = match extents.len() + 1 < count_max {
-            true => next_data(file, done..size)?.unwrap_or(size..size),
+            true => find_data(done..size)?.unwrap_or(size..size),
             false => done..size,
         };
         done = extent.end;

@@ -58,7 +58,7 @@ impl Attributes {
         skep_tree::set_metadata(path, &self.to_entry(), Unsupported::Fail)
     }
 
-    fn to_entry(&self) -> Entry {
+    pub(crate) fn to_entry(&self) -> Entry {
         Entry {
             kind: Kind::of_mode(self.mode.into()),
             link: self.target.clone(),

@@ -52,6 +52,30 @@ impl Hasher {
         }
         hashes
     }
+
+    /// Hashes the first `size` bytes of a file. `progress` gets the length of each chunk.
+    pub(crate) fn file(
+        &self,
+        file: &File,
+        size: u64,
+        buffer: &mut [u8],
+        progress: &mut dyn FnMut(u64) -> io::Result<()>,
+    ) -> io::Result<Hash> {
+        let mut content = HOLE;
+        let mut from = 0;
+        while let Some(chunk) =
+            next_data(file, from, CHUNK_BYTES)?.filter(|chunk| chunk * CHUNK_BYTES < size)
+        {
+            let length = (size - chunk * CHUNK_BYTES).min(CHUNK_BYTES) as usize;
+            let padded = &mut buffer[..length.next_multiple_of(BLOCK)];
+            read_padded(file, &mut padded[..length], chunk * CHUNK_BYTES)?;
+            padded[length..].fill(0);
+            content = extend(content, chunk, &self.chunk(padded));
+            progress(length as u64)?;
+            from = chunk + 1;
+        }
+        Ok(content)
+    }
 }
 
 fn prefix<const N: usize>(hash: blake3::Hash) -> [u8; N] {

@@ -14,6 +14,10 @@ const FORMAT: u8 = 1;
 /// More than any file written by `save` holds.
 const SAVED_BYTES_MAX: u64 = 4096;
 
+/// What ext4 writes for one sync besides the data: a transaction of its journal, and later the
+/// same blocks in place. `the_reported_writes_are_those_of_the_disk` holds it to the device's count.
+pub(crate) const SYNC_BYTES: u64 = 28 << 10;
+
 /// Adds the action and its object to an error.
 pub(crate) trait Context<T> {
     fn on(self, action: &str, path: &Path) -> io::Result<T>;
@@ -132,6 +136,11 @@ pub(crate) fn rename(from: &Path, to: &Path) -> io::Result<()> {
     before_write(to);
     fs::rename(from, to).on("replace", to)?;
     sync_parent(to)
+}
+
+pub(crate) fn link(from: &Path, to: &Path) -> io::Result<()> {
+    before_write(to);
+    fs::hard_link(from, to).on("create", to)
 }
 
 pub(crate) fn remove_file(path: &Path) -> io::Result<()> {

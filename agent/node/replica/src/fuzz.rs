@@ -163,7 +163,7 @@ impl Write for Peer<'_> {
     }
 }
 
-struct NoWriters;
+pub(crate) struct NoWriters;
 
 impl Pause for NoWriters {
     fn freeze(&mut self) -> io::Result<Option<Instant>> {

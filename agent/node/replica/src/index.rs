@@ -8,7 +8,7 @@ use crate::blocks::{FILE_BYTES_MAX, Hasher};
 use crate::disk::{Context, ensure, invalid};
 use crate::manifest::{self, Id, LinkKey, Mark, Origin, ROOT, Record, State};
 use rustix::fs::FileType;
-use std::{collections::HashMap, io, path::Path};
+use std::{collections::HashMap, fs::File, io, path::Path};
 
 /// The most inodes, and the most names, of a volume. Their index takes about 130 MB.
 const FILES_MAX: usize = 1_000_000;
@@ -110,6 +110,40 @@ impl Index {
         Ok(self
             .hasher
             .hash(&postcard::to_stdvec(attributes).map_err(io::Error::other)?))
+    }
+
+    /// Returns the ID that a name in the directory `parent` has.
+    pub(crate) fn child(&self, parent: Id, name: &[u8]) -> Option<Id> {
+        let link = self.links.get(&self.link_key(parent, name))?;
+        Some(link.child)
+    }
+
+    /// Reads an inode's attributes from the manifest that this index was loaded from.
+    pub(crate) fn attributes(&self, manifest: &File, id: Id) -> io::Result<Attributes> {
+        match manifest::read_at(manifest, self.get(id).offset)? {
+            Record::Attributes(found, attributes) if found == id => Ok(attributes),
+            _ => Err(invalid("the manifest is damaged")),
+        }
+    }
+
+    /// Returns the parent and the record's offset of each name, sorted.
+    pub(crate) fn sorted_links(&self, path: &Path, committed: Mark) -> io::Result<Vec<(Id, u32)>> {
+        let mut links = Vec::new();
+        manifest::scan(
+            path,
+            Mark::default(),
+            committed.offset,
+            &mut |record, offset| {
+                if let Record::Link { parent, .. } = record
+                    && self.is_current(&record, offset)
+                {
+                    links.push((parent, offset));
+                }
+                Ok(())
+            },
+        )?;
+        links.sort_unstable();
+        Ok(links)
     }
 
     /// Returns whether a record of attributes or of a link is still in force.

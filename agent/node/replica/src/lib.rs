@@ -8,7 +8,9 @@
 //! - After a power cut at any write, a replica recovers to one committed round.
 //! - The replica's manifest says what it has. The primary's copy of it and its block hashes are
 //!   caches, which are checked before each use.
-//! - A round that finds no change writes nothing and freezes nothing.
+//! - A round that finds no change freezes nothing. It writes only what the last change has left to
+//!   do: a restore point, or the witness of a large file.
+//! - Content that changed on the primary without a write never replaces the replica's.
 
 mod attributes;
 mod blocks;
@@ -18,14 +20,19 @@ pub mod fuzz;
 mod index;
 mod manifest;
 mod primary;
+mod recording;
 mod store;
 #[cfg(test)]
 mod tests;
+mod unsent;
 mod walk;
 mod wire;
+mod witness;
 
 pub use primary::{Source, send_round};
-pub use store::Store;
+pub use recording::{record_round, replay_round};
+pub use store::{PointReader, Store};
+pub use unsent::Unsent;
 
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
@@ -58,13 +65,17 @@ pub trait Pause {
     fn freeze(&mut self) -> io::Result<Option<Instant>>;
     /// Returns false if a writer may have run since `freeze`.
     fn thaw(&mut self) -> bool;
+    /// Returns how long a freeze would last at most, if that is known and a writer runs.
+    fn limit(&self) -> Option<Duration> {
+        None
+    }
 }
 
 /// How a round finds differences.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Check {
     Timestamps,
-    /// Both sides read and hash every byte before the pause. The round repairs what differs.
+    /// Both sides read and hash every byte before the pause. The round repairs the replica.
     Contents,
 }
 
@@ -93,14 +104,24 @@ pub struct VolumeOutcome {
     /// The replica's round. It advances only if the volume changed.
     pub round: u64,
     pub sent: u64,
-    /// Bytes that the replica wrote, its journal included.
+    /// Bytes that the replica's disk took, with its journal, its points and an estimate of the file
+    /// system's own share.
     pub written: u64,
     /// The volume's inodes of every type, without its root.
     pub files: u64,
     /// The sum of their sizes.
     pub bytes: u64,
-    /// Up to 20 paths whose copy had rotted or vanished, or that changed without their timestamps.
-    pub damaged: Vec<String>,
+    /// Up to 20 paths whose copy on the replica had rotted or vanished.
+    pub repaired: Vec<String>,
+    /// Up to 20 of the primary's files whose content has changed without a write.
+    pub damaged: Vec<DamagedFile>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DamagedFile {
+    pub path: String,
+    /// The replica still has the content that was written.
+    pub is_intact_on_replica: bool,
 }
 
 /// A successful round, as the replica saw it.
@@ -152,7 +173,11 @@ impl fmt::Display for RoundError {
                         " and read {megabytes} MB that keep changing, above all {largest:?}"
                     )?;
                 }
-                write!(f, "; raise max-pause, or keep large files on XFS or Btrfs")
+                write!(
+                    f,
+                    "; put an SQLite database into WAL mode (PRAGMA journal_mode=WAL), raise \
+                     max-pause, or keep large files on XFS or Btrfs"
+                )
             }
             Self::PrimaryIsOlder { volume } => write!(
                 f,

@@ -4,7 +4,8 @@
 
 use crate::blocks::digest;
 use crate::disk::{self, Context};
-use crate::manifest::Id;
+use crate::index::Index;
+use crate::manifest::{Id, ROOT};
 use rustix::fs::{CWD, FileType, OFlags};
 use skep_tree::{Found, Order};
 use std::os::unix::{ffi::OsStrExt, fs::MetadataExt};
@@ -19,6 +20,15 @@ pub(crate) struct Entry<'a> {
 impl Entry<'_> {
     pub(crate) fn file_type(&self) -> FileType {
         crate::attributes::kind_of(self.stat.stx_mode)
+    }
+
+    /// Returns the ID that this name has in `index`, if the visitor has returned its parent's.
+    pub(crate) fn id_in(&self, index: &Index) -> Option<Id> {
+        let id = match self.parent {
+            Some(parent) => index.child(parent, self.name.as_os_str().as_bytes())?,
+            None => ROOT,
+        };
+        (index.get(id).kind == Some(self.file_type())).then_some(id)
     }
 }
 

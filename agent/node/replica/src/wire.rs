@@ -110,6 +110,15 @@ pub(crate) fn encode(
     Ok((8 + message.len() + data.len()) as u64)
 }
 
+/// Returns the message and the length of the first frame in `bytes`, if all of it is there.
+pub(crate) fn split_frame(bytes: &[u8]) -> Option<(&[u8], usize)> {
+    let (message, rest) = bytes.split_first_chunk()?;
+    let (data, rest) = rest.split_first_chunk()?;
+    let message = u32::from_le_bytes(*message) as usize;
+    let length = message.checked_add(u32::from_le_bytes(*data) as usize)?;
+    Some((&rest.get(..length)?[..message], 8 + length))
+}
+
 pub(crate) fn unexpected() -> io::Error {
     invalid("the other node sent an unexpected message; run the same version of skep on both")
 }

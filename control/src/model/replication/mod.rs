@@ -5,12 +5,14 @@
 //! sends the leader a [`CopyReport`].
 
 mod options;
+mod points;
 mod record;
 mod report;
 mod request;
 mod step;
 
 pub use options::*;
+pub use points::*;
 pub use record::*;
 pub use report::*;
 pub use request::*;

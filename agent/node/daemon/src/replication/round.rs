@@ -236,11 +236,11 @@ impl Rounds {
                 totals.written_bytes_per_day =
                     Some((written[index] as f64 * DAY.div_duration_f64(since.elapsed())) as u64);
             }
-            if !sent.damaged.is_empty() {
+            if !sent.repaired.is_empty() {
                 log::warn!(
                     "volume {name}: the replica on node {} differed, and is repaired: {:?}",
                     self.link.to,
-                    sent.damaged
+                    sent.repaired
                 );
             }
         }

@@ -142,7 +142,7 @@ async fn order(links: &[Arc<sender::Link>], name: &str, check: Check) -> Option<
                     files: sent.files,
                     bytes: sent.bytes,
                     sent_bytes: sent.sent,
-                    repaired: sent.damaged.clone(),
+                    repaired: sent.repaired.clone(),
                     ..copy
                 }
             }

@@ -6,7 +6,7 @@
 
 use super::{sender::Sender, volume::Volume};
 use crate::blocks::{
-    self, BLOCK, CHUNK_BLOCKS, CHUNK_BYTES, ChunkHashes, HOLE, HOLES, Hash, UNKNOWN,
+    self, BLOCK, CHUNK_BLOCKS, CHUNK_BYTES, ChunkHashes, HOLE, HOLES, Hash, Hasher, UNKNOWN,
 };
 use crate::disk::{self, Context};
 use crate::manifest::{Id, Origin, Record, State};
@@ -164,6 +164,20 @@ pub(super) fn run(
         false => volume.record(sender, Record::State(id, state, Origin::Primary))?,
     }
     Ok(true)
+}
+
+/// Returns the hash of a file's first `size` bytes, and puts nothing.
+pub(super) fn hash(
+    hasher: Hasher,
+    sender: &mut Sender,
+    file: &File,
+    size: u64,
+    buffer: &mut [u8],
+) -> io::Result<Hash> {
+    hasher.file(file, size, buffer, &mut |length| {
+        sender.progress.read.fetch_add(length, Relaxed);
+        sender.tick()
+    })
 }
 
 pub(super) fn finish_deferred(volume: &mut Volume, sender: &mut Sender) -> io::Result<()> {

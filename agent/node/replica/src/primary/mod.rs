@@ -5,6 +5,7 @@
 mod diff;
 mod pass;
 mod sender;
+mod settle;
 mod stamps;
 mod volume;
 
@@ -26,6 +27,9 @@ const SHORT_PASS: Duration = Duration::from_millis(100);
 /// After each further overrun, one more round leaves its pause unused, up to this many. A round
 /// with better chances uses it.
 const BACKOFF_ROUNDS_MAX: u32 = 7;
+/// An estimate is taken in competition with the writers, so only this multiple of the pause is
+/// hopeless.
+const ESTIMATE_MARGIN: u32 = 2;
 /// The longest pause that is used. The stream is silent during it.
 const PAUSE_MAX: Duration = Duration::from_secs(90);
 
@@ -34,6 +38,8 @@ pub struct Source {
     name: String,
     data: PathBuf,
     state: PathBuf,
+    /// The volume's witnesses. Without them, no damage is noticed.
+    witnesses: Option<PathBuf>,
     epoch: Epoch,
     verified: Option<Verified>,
     backoff: Option<Backoff>,
@@ -48,10 +54,19 @@ impl Source {
             name: name.to_owned(),
             data: data.to_owned(),
             state: state.to_owned(),
+            witnesses: None,
             epoch,
             verified: None,
             backoff: None,
             recent: skep_tree::ctime::RECENT,
+        }
+    }
+
+    /// Names the file of the volume's witnesses, which the sources for all its replicas share.
+    pub fn with_witnesses(self, path: &Path) -> Self {
+        Self {
+            witnesses: Some(path.to_owned()),
+            ..self
         }
     }
 }
@@ -160,10 +175,13 @@ impl<'a> Round<'a> {
     }
 
     /// Repeats passes for as long as they get shorter.
-    fn catch_up(&mut self, mut cost: Cost) -> io::Result<Cost> {
+    fn catch_up(&mut self, pause: &dyn Pause, mut cost: Cost) -> io::Result<Cost> {
         let mut before = Duration::MAX;
         for _ in 0..PASSES_MAX {
-            if cost.copying < SHORT_PASS || cost.copying > before / 3 * 2 {
+            if is_hopeless(pause, &cost)
+                || cost.copying < SHORT_PASS
+                || cost.copying > before / 3 * 2
+            {
                 break;
             }
             before = cost.copying;
@@ -186,10 +204,19 @@ impl<'a> Round<'a> {
                 self.sender.sleep(self.volumes[0].source.recent)?;
             }
             // A round's first pass may have met cold caches, which spoils its estimate.
-            if tries > 0 || backoff.is_some() {
+            if (tries > 0 || backoff.is_some()) && !is_hopeless(pause, &cost) {
                 cost = self.pass(Check::Timestamps)?;
             }
-            cost = self.catch_up(cost)?;
+            cost = self.catch_up(pause, cost)?;
+            if is_hopeless(pause, &cost) {
+                self.sender.confirm(&Request::GiveUp)?;
+                return Err(RoundError::PauseTooShort {
+                    needed: cost.restless.reading,
+                    largest: cost.restless.largest,
+                    bytes: cost.restless.bytes,
+                    files: cost.files,
+                });
+            }
             match self.attempt(pause, &cost, backoff)? {
                 Attempt::Instant { at, wall_nanos } => {
                     self.commit(wall_nanos)?;
@@ -242,8 +269,7 @@ impl<'a> Round<'a> {
             skipped: 0,
         };
         let refusal = match backoff {
-            // The estimate was taken in competition with the writers, so it gets a margin.
-            _ if now.estimate / 2 > allowed => Some(Backoff { rounds: 0, ..now }),
+            _ if now.estimate / ESTIMATE_MARGIN > allowed => Some(Backoff { rounds: 0, ..now }),
             Some(last) if last.skipped < last.rounds && !now.is_better_than(&last) => {
                 Some(Backoff {
                     skipped: last.skipped + 1,
@@ -293,6 +319,13 @@ impl<'a> Round<'a> {
         }
         Ok(())
     }
+}
+
+/// Returns true if the files that are written faster than they can be read do not fit into a pause.
+/// Further passes would only wear the disk.
+fn is_hopeless(pause: &dyn Pause, cost: &Cost) -> bool {
+    let limit = pause.limit();
+    limit.is_some_and(|limit| cost.restless.reading / ESTIMATE_MARGIN > limit)
 }
 
 impl Backoff {

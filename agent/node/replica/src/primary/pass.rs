@@ -9,7 +9,8 @@ use super::{sender::Sender, volume::Volume};
 use crate::blocks::{CHUNK, CHUNK_BYTES, FILE_BYTES_MAX, HOLE};
 use crate::manifest::{Id, Origin, ROOT, Record, State};
 use crate::walk::{Entry, walk};
-use crate::{Check, attributes::Attributes, disk, index::IdSet};
+use crate::witness::Version;
+use crate::{Check, DamagedFile, attributes::Attributes, disk, index::IdSet};
 use rustix::fs::{CWD, FileType, OFlags};
 use std::{fs::File, io, os::unix::ffi::OsStrExt, time::Instant};
 
@@ -19,6 +20,8 @@ const DAMAGED_MAX: usize = 20;
 const CLONE_BYTES_MIN: u64 = 1 << 20;
 /// The most clones of a volume in a pause. Each holds a descriptor.
 const CLONES_MAX: usize = 128;
+/// This much of a file that keeps changing is read again, to estimate the time for all of it.
+const SAMPLE_BYTES: u64 = 16 << 20;
 
 struct Pass<'p, 'v, 's> {
     volume: &'p mut Volume<'v>,
@@ -42,6 +45,8 @@ pub(super) fn run(
     let stamps = Stamps::new(volume.source)?;
     volume.outcome.files = 0;
     volume.outcome.bytes = 0;
+    volume.outcome.damaged.clear();
+    volume.unsettled.clear();
     volume.stamp_sum = Some(0);
     volume
         .index
@@ -137,23 +142,41 @@ impl Pass<'_, '_, '_> {
         let old = self.volume.index.get(id);
         let stamp = self.stamps.of(entry);
         let looks_unchanged = stamp != 0 && stamp == old.state.stamp;
+        let is_file = entry.file_type() == FileType::RegularFile;
+        let version = is_file.then(|| self.volume.witnesses.version(&entry.stat));
+        if let Some(version) = version.filter(|_| looks_unchanged) {
+            // An older version of skep has stamped files without a witness.
+            self.volume.witnesses.add(version, old.state.content);
+        }
+        let mut is_done = true;
         if looks_unchanged && self.check == Check::Timestamps {
             self.volume.bind(id, entry.identity);
-            return Ok(true);
+        } else {
+            let start = Instant::now();
+            let result = self.copy(entry, id, stamp);
+            self.sender.cost.copying += start.elapsed();
+            is_done = result?;
         }
-        let start = Instant::now();
-        let result = self.copy(entry, id, stamp, looks_unchanged);
-        self.sender.cost.copying += start.elapsed();
-        result
+        if let Some(version) = version.filter(|version| self.volume.witnesses.is_damaged(*version))
+            && self.volume.outcome.damaged.len() < DAMAGED_MAX
+        {
+            let file = DamagedFile {
+                path: entry.path.display().to_string(),
+                is_intact_on_replica: self.replica_has(id, version),
+            };
+            self.volume.outcome.damaged.push(file);
+        }
+        Ok(is_done)
     }
 
-    fn copy(
-        &mut self,
-        entry: &Entry,
-        id: Id,
-        stamp: u64,
-        looks_unchanged: bool,
-    ) -> io::Result<bool> {
+    /// Returns true if the replica's file has the content that was witnessed in this version.
+    fn replica_has(&self, id: Id, version: Version) -> bool {
+        let inode = self.volume.index.get(id);
+        inode.origin == Origin::Primary
+            && self.volume.witnesses.matches(version, inode.state.content) == Some(true)
+    }
+
+    fn copy(&mut self, entry: &Entry, id: Id, stamp: u64) -> io::Result<bool> {
         let old = self.volume.index.get(id);
         let Some(inode) = entry.pin()? else {
             return Ok(false);
@@ -199,22 +222,103 @@ impl Pass<'_, '_, '_> {
             Err(rustix::io::Errno::WOULDBLOCK) => return Ok(false),
             other => other?,
         };
+        let version = self.volume.witnesses.version(&entry.stat);
+        if old.state.size == state.size
+            && self.replica_has(id, version)
+            && self.check_unwritten(&file, entry, id, version)?
+        {
+            let content = old.state.content;
+            self.volume
+                .set_state(self.sender, id, State { content, ..state })?;
+            return Ok(true);
+        }
         let cost = &mut self.sender.cost;
         cost.bytes = cost.bytes.saturating_add(state.size);
         if state.size > cost.largest.0 {
             cost.largest = (state.size, entry.path.to_owned());
         }
-        let is_done = self.read(&file, id, state)?;
-        let differs =
-            looks_unchanged && self.volume.index.get(id).state.content != old.state.content;
-        let is_damaged = old.origin == Origin::Damage || (differs && has_same_ctime(&file, entry)?);
-        if is_damaged && self.volume.outcome.damaged.len() < DAMAGED_MAX {
-            self.volume
-                .outcome
-                .damaged
-                .push(entry.path.display().to_string());
+        if !self.read(&file, id, state)? {
+            return Ok(false);
         }
-        Ok(is_done)
+        let repaired = &mut self.volume.outcome.repaired;
+        if old.origin == Origin::Damage && repaired.len() < DAMAGED_MAX {
+            repaired.push(entry.path.display().to_string());
+        }
+        let is_paused = self.sender.is_paused();
+        if is_paused || stamp == 0 {
+            self.volume.unsettled.add(entry, id, version);
+        }
+        if is_paused {
+            return Ok(true);
+        }
+        if !has_same_ctime(&file, entry)? {
+            self.note_restless(&file, entry)?;
+            return Ok(true);
+        }
+        let content = self.volume.index.get(id).state.content;
+        match self.volume.witnesses.matches(version, content) {
+            // This replica lacked the file, and a damaged copy is better than none.
+            Some(is_intact) => self.volume.witnesses.set_damaged(version, !is_intact),
+            None if stamp != 0 => self.volume.witnesses.add(version, content),
+            None => {}
+        }
+        Ok(true)
+    }
+
+    /// Returns true if nothing has written to a file whose witnessed content the replica has. It
+    /// reads the file only to notice damage, so none of it reaches the replica.
+    fn check_unwritten(
+        &mut self,
+        file: &File,
+        entry: &Entry,
+        id: Id,
+        version: Version,
+    ) -> io::Result<bool> {
+        if self.sender.is_paused() {
+            return Ok(true);
+        }
+        let start = Instant::now();
+        let index = &self.volume.index;
+        let hashed = diff::hash(
+            index.hasher,
+            self.sender,
+            file,
+            entry.size(),
+            &mut self.buffer,
+        );
+        self.sender.cost.avoidable += start.elapsed();
+        let is_damaged = match hashed {
+            // A bad sector.
+            Err(error) if error.raw_os_error() == Some(libc::EIO) => true,
+            hashed => hashed? != index.get(id).state.content,
+        };
+        let is_unwritten = has_same_ctime(file, entry)?;
+        if is_unwritten {
+            self.volume.witnesses.set_damaged(version, is_damaged);
+        }
+        Ok(is_unwritten)
+    }
+
+    /// Estimates the time that a pause would need for a file that was written while it was read.
+    fn note_restless(&mut self, file: &File, entry: &Entry) -> io::Result<()> {
+        let size = entry.size();
+        if size < 2 * SAMPLE_BYTES || self.stamps.expects_reflinks() {
+            return Ok(());
+        }
+        // The file's start is the first part to have left the page cache.
+        let start = Instant::now();
+        let hasher = self.volume.index.hasher;
+        diff::hash(hasher, self.sender, file, SAMPLE_BYTES, &mut self.buffer)?;
+        self.sender.cost.avoidable += start.elapsed();
+        let stored = size.min(entry.stat.stx_blocks.saturating_mul(512));
+        let restless = &mut self.sender.cost.restless;
+        restless.reading += start.elapsed().mul_f64(stored as f64 / SAMPLE_BYTES as f64);
+        restless.bytes = restless.bytes.saturating_add(stored);
+        if stored > restless.largest_bytes {
+            restless.largest_bytes = stored;
+            entry.path.clone_into(&mut restless.largest);
+        }
+        Ok(())
     }
 
     fn read(&mut self, file: &File, id: Id, mut state: State) -> io::Result<bool> {

@@ -36,6 +36,17 @@ pub(super) struct Cost {
     pub(super) largest: (u64, PathBuf),
     /// It had to leave something out.
     pub(super) is_disturbed: bool,
+    pub(super) restless: Restless,
+}
+
+/// The large files that were written while a pass read them.
+#[derive(Default)]
+pub(super) struct Restless {
+    pub(super) bytes: u64,
+    /// An estimate of the time to read them again.
+    pub(super) reading: Duration,
+    pub(super) largest: PathBuf,
+    pub(super) largest_bytes: u64,
 }
 
 impl Cost {

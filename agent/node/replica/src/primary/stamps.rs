@@ -79,6 +79,11 @@ impl Stamps {
         ]))
     }
 
+    /// Returns true if a file's content cannot change while its ctime stays.
+    pub(super) fn sees_all_writes(&self) -> bool {
+        self.file_system.tracks_mapped_stores() == Some(true)
+    }
+
     pub(super) fn expects_reflinks(&self) -> bool {
         self.file_system.may_have_reflinks()
     }

@@ -1,10 +1,12 @@
 //! What the primary knows of one replica during a round, and keeps for the next.
 //!
 //! The state directory holds `offered`, the last round that the replica was asked to commit;
-//! `manifest`, a copy of the replica's; and the block hashes of each large file in `hashes/`.
+//! `manifest`, a copy of the replica's; `acknowledged`, where the last committed round ends in that
+//! copy; and the block hashes of each large file in `hashes/`.
 //!
-//! Invariant: `offered` is durable before the request. Nothing else is synced, or trusted unchecked.
+//! Invariant: `offered` is durable before the request. Nothing else is trusted unchecked.
 
+use super::settle::Unsettled;
 use super::{Source, diff::Deferred, sender::Sender, stamps};
 use crate::blocks::CHUNK_BYTES;
 use crate::disk::{self, Context, ensure};
@@ -12,7 +14,8 @@ use crate::index::{IdSet, Index};
 use crate::manifest::{self, Id, Mark, Origin, Record, State};
 use crate::walk::walk;
 use crate::wire::{Change, Reply, Request, Summary, unexpected};
-use crate::{Check, Epoch, RoundError, VolumeOutcome};
+use crate::witness::Witnesses;
+use crate::{Check, DamagedFile, Epoch, RoundError, VolumeOutcome, unsent};
 use skep_tree::Writeback;
 use std::{collections::HashMap, io, os::unix::fs::FileExt, path::PathBuf, sync::Arc};
 
@@ -24,6 +27,7 @@ pub(super) struct Verified {
     stamps: Vec<(Id, [u8; 8])>,
     files: u64,
     bytes: u64,
+    damaged: Vec<DamagedFile>,
 }
 
 pub(super) struct Volume<'a> {
@@ -40,6 +44,8 @@ pub(super) struct Volume<'a> {
     pub(super) restamped: IdSet,
     pub(super) stamp_sum: Option<u64>,
     pub(super) deferred: Vec<Deferred>,
+    pub(super) witnesses: Witnesses,
+    pub(super) unsettled: Unsettled,
     pub(super) is_changed: bool,
     pub(super) outcome: VolumeOutcome,
 }
@@ -77,6 +83,8 @@ impl<'a> Volume<'a> {
             restamped: IdSet::default(),
             stamp_sum: None,
             deferred: Vec::new(),
+            witnesses: Witnesses::default(),
+            unsettled: Unsettled::default(),
             is_changed: !summary.is_settled,
             outcome: VolumeOutcome {
                 round,
@@ -104,6 +112,7 @@ impl<'a> Volume<'a> {
         })?;
         self.outcome.files = verified.files;
         self.outcome.bytes = verified.bytes;
+        self.outcome.damaged.clone_from(&verified.damaged);
         Ok(is_complete && sum == verified.stamp_sum)
     }
 
@@ -114,6 +123,11 @@ impl<'a> Volume<'a> {
             disk::create_dir(&self.source.state.join("hashes"))?;
             manifest::scan(&path, Mark::default(), u32::MAX, &mut |_, _| Ok(()))
         })?;
+        if let Some(path) = &self.source.witnesses
+            && stamps::Stamps::new(self.source)?.sees_all_writes()
+        {
+            self.witnesses = Witnesses::load(path, self.source.epoch)?;
+        }
         let mut committed = self.summary.committed;
         if self.is_changed || self.mark != committed || check == Check::Contents {
             committed = self.fetch_manifest(sender, check)?;
@@ -288,8 +302,12 @@ impl<'a> Volume<'a> {
     /// Ends a successful round, so that the next has nothing to write if nothing changes.
     pub(super) fn remember(&mut self, sender: &mut Sender) -> io::Result<()> {
         if self.is_changed {
-            self.fetch_manifest(sender, Check::Timestamps)?;
+            let committed = self.fetch_manifest(sender, Check::Timestamps)?;
+            unsent::acknowledge(&self.source.state, self.source.epoch, committed)?;
         }
+        super::settle::run(self, sender)?;
+        self.witnesses
+            .store(&self.source.data, self.outcome.files)?;
         let restamped = self.index.ids().filter(|id| self.restamped.contains(*id));
         self.source.backoff = None;
         self.source.verified = Some(Verified {
@@ -300,6 +318,7 @@ impl<'a> Volume<'a> {
                 .collect(),
             files: self.outcome.files,
             bytes: self.outcome.bytes,
+            damaged: self.outcome.damaged.clone(),
         });
         Ok(())
     }

@@ -18,10 +18,10 @@ pub(super) fn run(replica: &mut Replica) -> io::Result<()> {
     let old = replica.manifest();
     let head = replica.head;
     let manifest = head.manifest ^ 1;
-    let mut new = Appender::open(
-        replica.dir.join(format!("manifest-{manifest}")),
-        Mark::default(),
-    )?;
+    let path = replica.dir.join(format!("manifest-{manifest}"));
+    // A manifest that an interrupted compaction left there is also a restore point's.
+    disk::remove_file(&path)?;
+    let mut new = Appender::open(path, Mark::default())?;
     let copy_current =
         |index: &Index, new: &mut Appender, from, to| {
             manifest::scan(&old, from, to, &mut |record, offset| match index

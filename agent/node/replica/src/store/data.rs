@@ -19,23 +19,31 @@ const GROUP_BYTES: u64 = BLOCK_BYTES + GROUP_SPAN;
 const GROUP_CHUNKS: u64 = GROUP_SPAN / CHUNK_BYTES;
 
 /// Returns where a journal has the action and the data for an offset of its file.
-fn places(offset: u64) -> (u64, u64) {
+pub(super) fn places(offset: u64) -> (u64, u64) {
     let group = offset / GROUP_SPAN * GROUP_BYTES;
     let within = offset % GROUP_SPAN;
     (group + within / BLOCK_BYTES, group + BLOCK_BYTES + within)
 }
 
 /// Returns the first chunk at or after `chunk` that a journal may change.
-fn next_in_journal(journal: &File, chunk: u64) -> io::Result<Option<u64>> {
+pub(super) fn next_in_journal(journal: &File, chunk: u64) -> io::Result<Option<u64>> {
     let group = blocks::next_data(journal, chunk / GROUP_CHUNKS, GROUP_BYTES)?;
     Ok(group.map(|group| chunk.max(group * GROUP_CHUNKS)))
 }
 
-/// Lays a journal's blocks of a chunk over `buffer`, and returns their actions.
-fn overlay(journal: &File, chunk: u64, buffer: &mut [u8]) -> io::Result<[u8; CHUNK_BLOCKS]> {
+/// What a journal does to each block of a chunk.
+pub(super) type Actions = [u8; CHUNK_BLOCKS];
+
+pub(super) fn actions(journal: &File, chunk: u64) -> io::Result<Actions> {
     let mut actions = [0; CHUNK_BLOCKS];
-    let (action_place, data_place) = places(chunk * CHUNK_BYTES);
-    blocks::read_padded(journal, &mut actions, action_place)?;
+    let (action_place, _) = places(chunk * CHUNK_BYTES);
+    blocks::read_padded(journal, &mut actions, action_place).map(|()| actions)
+}
+
+/// Lays a journal's blocks of a chunk over `buffer`, and returns their actions.
+pub(super) fn overlay(journal: &File, chunk: u64, buffer: &mut [u8]) -> io::Result<Actions> {
+    let actions = actions(journal, chunk)?;
+    let (_, data_place) = places(chunk * CHUNK_BYTES);
     for (action, range) in blocks::runs(&actions) {
         match action {
             WRITE => blocks::read_padded(
@@ -232,7 +240,7 @@ impl Reader {
 }
 
 /// Copies a file to another file system. Blocks of zeros become holes.
-pub(super) fn copy(from: &Path, to: &Path, writeback: &mut Writeback) -> io::Result<()> {
+pub(crate) fn copy(from: &Path, to: &Path, writeback: &mut Writeback) -> io::Result<()> {
     let file = disk::open(from)?;
     let mut writer = Writer::open(to.to_owned(), false)?;
     let mut buffer = vec![0; CHUNK];

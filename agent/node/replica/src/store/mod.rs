@@ -4,11 +4,15 @@
 
 mod compact;
 mod data;
+mod points;
 mod receive;
 mod replica;
 mod space;
 mod stage;
 mod tree;
+
+pub(crate) use data::copy as copy_file;
+pub use points::PointReader;
 
 use crate::disk::{self, Context};
 use crate::{Epoch, Position, Received, index::is_file_name, wire::Wire};
@@ -17,6 +21,7 @@ use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 /// What is known of a replica between calls.
 #[derive(Clone, Copy, Default)]
@@ -28,6 +33,8 @@ struct Status {
     /// Files are missing or have the wrong size. The next round verifies all.
     is_damaged: bool,
     is_locked: bool,
+    /// The bytes written for restore points that the primary has yet to hear of.
+    points_written: u64,
 }
 
 /// All replicas of a node. Calls that change the same volume wait for each other.
@@ -35,6 +42,7 @@ pub struct Store {
     root: PathBuf,
     replicas: Mutex<BTreeMap<String, Status>>,
     unlocked: Condvar,
+    points: points::Points,
 }
 
 impl Store {
@@ -44,6 +52,7 @@ impl Store {
             root: root.to_owned(),
             replicas: Mutex::default(),
             unlocked: Condvar::new(),
+            points: points::Points::new(root),
         };
         let Some(dir) = disk::if_found(disk::open(root))? else {
             return Ok(store);
@@ -69,6 +78,10 @@ impl Store {
         {
             log::warn!("{error}");
         }
+        if let Err(error) = store.resume_retirements() {
+            log::warn!("cannot separate restore points from their primary: {error}");
+        }
+        store.points.lock().count();
         Ok(store)
     }
 
@@ -114,7 +127,7 @@ impl Store {
         }
     }
 
-    /// Durably removes a replica, if it exists.
+    /// Durably removes a replica, if it exists. Its restore points go with it.
     pub fn remove(&self, name: &str) -> io::Result<()> {
         self.lock(name)?.remove()
     }
@@ -129,6 +142,14 @@ impl Store {
 
     /// Takes all locks at once, so that two rounds cannot deadlock.
     fn lock_all(&self, names: &[&str]) -> io::Result<Vec<Replica<'_>>> {
+        self.lock_all_until(names, None)
+    }
+
+    fn lock_all_until(
+        &self,
+        names: &[&str],
+        deadline: Option<Instant>,
+    ) -> io::Result<Vec<Replica<'_>>> {
         for (place, name) in names.iter().enumerate() {
             let is_valid = is_file_name(name.as_bytes()) && !name.starts_with('.');
             if !is_valid || names[..place].contains(name) {
@@ -142,9 +163,16 @@ impl Store {
             .iter()
             .any(|name| statuses.get(*name).is_some_and(|status| status.is_locked))
         {
-            statuses = self
+            let left = deadline.map_or(Duration::MAX, |deadline| deadline - Instant::now());
+            if left.is_zero() {
+                return Err(io::Error::new(
+                    io::ErrorKind::TimedOut,
+                    "the replica is still receiving a round",
+                ));
+            }
+            (statuses, _) = self
                 .unlocked
-                .wait(statuses)
+                .wait_timeout(statuses, left)
                 .unwrap_or_else(PoisonError::into_inner);
         }
         let lock = |name: &&str| {

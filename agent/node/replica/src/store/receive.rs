@@ -4,7 +4,7 @@
 //! round gives way only to a later round of its epoch, or to a later epoch of its lineage.
 
 use super::replica::{self, Head, Replica};
-use super::{Store, data::Reader, space::Space, stage::Stage};
+use super::{Store, data::Reader, points, space::Space, stage::Stage};
 use crate::blocks::{self, CHUNK, Hasher};
 use crate::disk::{self, Context, ensure};
 use crate::manifest::{Id, Mark};
@@ -57,7 +57,7 @@ pub(super) fn run<'a>(store: &'a Store, wire: Wire<'a>, admit: Admit<'a>) -> io:
             }
         }
     };
-    let mut volumes = Vec::new();
+    let mut replicas = Vec::new();
     for Member {
         mut replica, stage, ..
     } in session.members
@@ -68,8 +68,12 @@ pub(super) fn run<'a>(store: &'a Store, wire: Wire<'a>, admit: Admit<'a>) -> io:
         if session.has_tried_commit {
             result = result.and(replica.recover());
         }
-        volumes.push(replica.name.clone());
+        replicas.push(replica);
     }
+    if result.is_ok() {
+        points::after_round(&mut replicas, session.is_committed);
+    }
+    let volumes = Vec::from_iter(replicas.iter().map(|replica| replica.name.clone()));
     result.map(|()| Received {
         volumes,
         instant: session.instant,
@@ -110,9 +114,15 @@ impl Session<'_> {
                 stage: None,
             })
             .collect();
-        let summaries = self
-            .wire
-            .during(|| self.members.iter_mut().map(Member::begin).collect())?;
+        let summaries = self.wire.during(|| {
+            let summaries: io::Result<_> = self.members.iter_mut().map(Member::begin).collect();
+            let summaries = summaries?;
+            let members = self.members.iter();
+            points::before_round(&Vec::from_iter(
+                members.map(|member| (&member.replica, member.epoch)),
+            ));
+            Ok(summaries)
+        })?;
         self.store
             .publish(self.members.iter().map(|member| &member.replica));
         self.instant = Instant::now();
@@ -248,6 +258,7 @@ impl Session<'_> {
             });
             let (stage, replica) = member.open(&mut self.wire)?;
             growth += self.wire.during(|| stage.prepare(replica))?;
+            self.wire.during(|| self.store.points.make_room(growth))?;
             Space::of(&replica.dir)?.with_reserve().require(growth)?;
             let serial = replica.head.serial + 1;
             let committed = stage.manifest.end;
@@ -271,10 +282,11 @@ impl Session<'_> {
             .for_each(|(replica, _)| replica.status.is_damaged = false);
         self.store
             .publish(self.members.iter().map(|member| &member.replica));
-        let written = self
-            .members
-            .iter()
-            .map(|member| member.stage.as_ref().map_or(0, |stage| stage.written));
+        let written = self.members.iter_mut().map(|member| {
+            // The points are written after this reply, so they count for the next one.
+            let points = std::mem::take(&mut member.replica.status.points_written);
+            points + member.stage.as_ref().map_or(0, |stage| stage.written)
+        });
         Ok(Reply::Committed(written.collect()))
     }
 }

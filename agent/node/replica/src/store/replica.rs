@@ -6,12 +6,13 @@
 //! | `manifest-0` or `-1` | committed records, then staged ones |
 //! | `files/ID` | the data of a regular file. A new file is written here at once |
 //! | `journal-N/ID` | what commit N changes in a file of the commit before |
+//! | `points/` | the [restore points](super::points) |
 //! | `next` | the head of a commit of several volumes. It counts once `../.commit-ID` exists |
 //!
 //! Invariants: a committed file changes only by a committed journal. That is applied, any number
 //! of times, and durably removed before anything more is staged.
 
-use super::{Status, Store, data};
+use super::{Status, Store, data, points};
 use crate::Position;
 use crate::disk::{self, Context};
 use crate::index::Index;
@@ -22,7 +23,10 @@ use std::path::{Path, PathBuf};
 
 pub(super) const COMMIT_PREFIX: &str = ".commit-";
 /// Up to this many files are synced one by one, which leaves the dirty data of others alone.
-const FSYNCS_MAX: usize = 32;
+pub(super) const FSYNCS_MAX: usize = 32;
+/// Follows the head in its file. A version without restore points ignores it, and omits it when it
+/// commits: its commits have then replaced blocks that the points needed.
+const KEEPS_POINTS: u8 = 1;
 
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
 pub(super) struct Head {
@@ -39,7 +43,7 @@ pub(super) struct Head {
 
 /// A locked replica.
 pub(super) struct Replica<'a> {
-    store: &'a Store,
+    pub(super) store: &'a Store,
     pub(super) name: String,
     pub(super) dir: PathBuf,
     pub(super) head: Head,
@@ -107,6 +111,14 @@ impl<'a> Replica<'a> {
         if length < self.head.committed.offset.into() || disk::size_of(&self.files())?.is_none() {
             self.head = Head::default();
         }
+        if points::exist(&self.dir) && disk::load::<(Head, u8)>(&head)?.is_none() {
+            log::warn!(
+                "volume {}: an older version has changed the replica, so its restore points are \
+                 deleted",
+                self.name
+            );
+            self.store.points.lock().discard(&self.dir)?;
+        }
         self.apply_journals()?;
         self.status.position = self.head.position;
         Ok(())
@@ -155,9 +167,12 @@ impl<'a> Replica<'a> {
         // A process that was killed may have left the head's new name unsynced.
         disk::sync(&self.dir)?;
         let index = self.index()?;
-        self.remove_unlisted(&index)?;
         let mut ids = ids_in(&journals)?;
         ids.retain(|id| index.get(*id).is_file());
+        // Until the end, so that no reader of a point sees a file that is half updated.
+        let mut points = self.store.points.lock();
+        self.status.points_written += points.keep_replaced(self, &index, &journals, &ids)?;
+        self.remove_unlisted(&index)?;
         let mut writeback = skep_tree::Writeback::default();
         for id in &ids {
             let file = self.file(*id);
@@ -191,7 +206,7 @@ impl<'a> Replica<'a> {
     }
 
     pub(super) fn set_head(&mut self, head: Head) -> io::Result<()> {
-        disk::save(&self.dir.join("head"), &head)?;
+        disk::save(&self.dir.join("head"), &(head, KEEPS_POINTS))?;
         self.head = head;
         self.status.position = head.position;
         Ok(())
@@ -215,6 +230,7 @@ impl<'a> Replica<'a> {
         self.status.position = None;
         self.store.publish([&*self].into_iter());
         if disk::size_of(&self.dir)?.is_some() {
+            self.store.points.lock().discard(&self.dir)?;
             disk::remove_file(&self.dir.join("head"))?;
             disk::remove_file(&self.dir.join("next"))?;
             disk::sync(&self.dir)?;
@@ -237,7 +253,7 @@ pub(super) fn commit(members: &mut [(&mut Replica, Head)]) -> io::Result<()> {
         [(replica, head), ..] => (replica.store, replica.commit_path(head.commit)),
     };
     for (replica, head) in &*members {
-        disk::save(&replica.dir.join("next"), head)?;
+        disk::save(&replica.dir.join("next"), &(head, KEEPS_POINTS))?;
     }
     disk::open_rw(&record)?;
     disk::sync(&store.root)?;

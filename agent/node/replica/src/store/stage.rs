@@ -5,7 +5,7 @@
 //! staged data is hashed again.
 
 use super::data::{Reader, Writer};
-use super::replica::{Replica, ids_in};
+use super::replica::{FSYNCS_MAX, Replica, ids_in};
 use super::{compact, space::Space};
 use crate::blocks::{self, BLOCK, CHUNK_BYTES, FILE_BYTES_MAX, HOLE, UNKNOWN};
 use crate::disk::{self, Context, ensure};
@@ -17,6 +17,8 @@ use std::{io, os::unix::fs::MetadataExt};
 
 /// Free space is looked up each time that this much has been written.
 const SPACE_CHECK_BYTES: u64 = CHUNK_BYTES;
+/// The syncs of every commit: of the manifest, the head and the directories.
+const COMMIT_SYNCS: usize = 6;
 
 pub(super) struct Stage {
     pub(super) index: Index,
@@ -169,6 +171,7 @@ impl Stage {
         let is_removal = matches!(change, Change::Record(Record::Remove(_)));
         let check = &mut self.space_checks[usize::from(takes_space)];
         if self.written >= *check && !is_removal {
+            replica.store.points.make_room(2 * SPACE_CHECK_BYTES)?;
             let space = Space::of(&replica.dir)?;
             if takes_space {
                 space
@@ -299,6 +302,9 @@ impl Stage {
             .index
             .ids()
             .filter(|id| self.index.get(*id).is_file() && !self.index.get(*id).is_committed);
+        // A journal is synced, and then the file to which it is applied.
+        let syncs = new.clone().count().min(FSYNCS_MAX) + 2 * journals.len().min(FSYNCS_MAX);
+        self.written += (COMMIT_SYNCS + syncs) as u64 * disk::SYNC_BYTES;
         replica.sync(
             new.map(|id| replica.file(id))
                 .chain(journals.iter().map(|id| replica.journal(*id))),

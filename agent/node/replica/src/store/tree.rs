@@ -34,21 +34,7 @@ pub(super) fn build(replica: &mut Replica, target: &Path) -> io::Result<()> {
     )?;
     let index = replica.index()?;
     let path = replica.manifest();
-    let mut links = Vec::new();
-    manifest::scan(
-        &path,
-        Mark::default(),
-        replica.head.committed.offset,
-        &mut |record, offset| {
-            if let Record::Link { parent, .. } = record
-                && index.is_current(&record, offset)
-            {
-                links.push((parent, offset));
-            }
-            Ok(())
-        },
-    )?;
-    links.sort_unstable();
+    let links = index.sorted_links(&path, replica.head.committed)?;
     disk::remove_tree(target)?;
     let scratch = target.join(format!(".skep-{:016x}", disk::random()?));
     disk::create_dir(&scratch)?;
@@ -112,10 +98,7 @@ impl Builder<'_, '_> {
     }
 
     fn attributes(&self, id: Id) -> io::Result<Attributes> {
-        match manifest::read_at(&self.manifest, self.index.get(id).offset)? {
-            Record::Attributes(found, attributes) if found == id => Ok(attributes),
-            _ => Err(invalid("the manifest is damaged")),
-        }
+        self.index.attributes(&self.manifest, id)
     }
 
     fn link(&mut self, id: Id, dir: &File, name: &Path) -> io::Result<()> {

@@ -67,7 +67,7 @@ impl Disk {
     }
 
     /// Syncs, and returns the device's count of bytes written.
-    fn written(&self) -> u64 {
+    pub(super) fn written(&self) -> u64 {
         disk::sync_file_system(&self.path).unwrap();
         let device = self.path.metadata().unwrap().dev();
         let stat = format!(
@@ -89,6 +89,22 @@ impl Disk {
 impl Drop for Disk {
     fn drop(&mut self) {
         rustix::mount::unmount(self.dir.path(), rustix::mount::UnmountFlags::DETACH).unwrap();
+    }
+}
+
+impl Disk {
+    /// Changes the bytes that follow `marker` on the device, as a worn card does, and mounts it again.
+    pub(super) fn rot(&self, marker: &[u8]) {
+        run(self.dir.path(), "umount disk");
+        let path = self.dir.path().join("image");
+        let image = fs::read(&path).unwrap();
+        let blocks = (0..).step_by(1024).zip(image.chunks(1024));
+        let offsets = Vec::from_iter(blocks.filter(|(_, block)| block.starts_with(marker)));
+        assert!(!offsets.is_empty());
+        for (offset, _) in offsets {
+            patch(&path, offset + marker.len() as u64, 16);
+        }
+        run(self.dir.path(), "mount -o loop,strictatime image disk");
     }
 }
 
@@ -120,6 +136,7 @@ fn cut_at_every_write(flush: fn(&Path)) {
         pair.round().unwrap();
     }
     let old = originals(&pair.primary);
+    let at_point = points::add(&pair, "before");
     for (name, offset) in [("a/db", 0), ("a/db", 299_000), ("a/new", 0), ("b/log", 0)] {
         patch(&pair.path(name), offset, 5000);
     }
@@ -153,6 +170,7 @@ fn cut_at_every_write(flush: fn(&Path)) {
         assert!(pair.store.list().values().all(Option::is_some));
         outcomes.push(pair.copies());
         pair.sync();
+        assert_eq!(points::read(&pair, "before"), at_point);
     }
     outcomes.dedup();
     assert_eq!(outcomes, [old, new]);
@@ -242,6 +260,33 @@ fn an_idle_volume_is_never_written_or_paused() {
         );
         assert!(pair.trace.traffic.load(Relaxed) < 500);
         assert!(!matches!(step, 2 | 4) || pair.trace.progress.read.load(Relaxed) == 0);
+    }
+}
+
+#[test]
+fn the_reported_writes_are_those_of_the_disk() {
+    for (files, bytes) in [(1, 100), (8, 100), (1, MB)] {
+        let disk = Disk::new(
+            "mkfs.ext4 -b 4096 -E lazy_itable_init=0,lazy_journal_init=0",
+            128,
+        );
+        let mut pair = Pair::on(None, Some(&disk.path));
+        let mut round = || {
+            (0..files).for_each(|file| patch(&pair.path(&format!("a/{file}")), 0, bytes));
+            pair.round().unwrap().volumes[0].written
+        };
+        round();
+        round();
+        round();
+        let before = disk.written();
+        let mut reported = 0;
+        for _ in 0..5 {
+            reported += round();
+            // Rounds are a minute apart, so the kernel has written all before the next.
+            disk.written();
+        }
+        let ratio = reported as f64 / (disk.written() - before) as f64;
+        assert!((0.6..1.6).contains(&ratio), "{files} of {bytes}: {ratio}");
     }
 }
 

@@ -82,10 +82,10 @@ fn a_check_of_contents_finds_and_repairs_damage() {
         .unwrap();
     pair.check = Check::Contents;
     let mut outcome = pair.sync();
-    outcome.damaged.sort();
-    assert_eq!(outcome.damaged, ["cut", "gone", "large", "small"]);
+    outcome.repaired.sort();
+    assert_eq!(outcome.repaired, ["cut", "gone", "large", "small"]);
     assert!(outcome.sent < 20_000);
-    assert!(pair.sync().damaged.is_empty());
+    assert!(pair.sync().repaired.is_empty());
 
     patch(&pair.stored(30), 30, 1);
     assert_fails(

@@ -1,8 +1,10 @@
 //! A primary and a replica, joined by a socket pair. These tests need root.
 
+mod damage;
 mod disks;
 mod faults;
 mod pauses;
+mod points;
 mod rounds;
 mod trees;
 
@@ -86,6 +88,10 @@ struct Freezer<'a, 'w> {
 }
 
 impl Pause for Freezer<'_, '_> {
+    fn limit(&self) -> Option<Duration> {
+        self.writers.allowed
+    }
+
     fn freeze(&mut self) -> io::Result<Option<Instant>> {
         (self.writers.before_freeze)();
         self.trace.freezes.fetch_add(1, Relaxed);
@@ -208,6 +214,7 @@ impl Pair {
                 &self.path("state").join(name),
                 epoch,
             )
+            .with_witnesses(&self.path("state").join(format!("{name}.witnesses")))
         };
         self.sources = NAMES.map(source).into();
         self.sources

@@ -59,6 +59,34 @@ fn a_hopeless_pause_is_reported_and_not_used() {
 }
 
 #[test]
+fn a_file_that_changes_faster_than_it_is_read_costs_one_pass() {
+    let mut pair = Pair::new();
+    let path = pair.path("a/db");
+    patch(&path, 0, 64 * MB);
+    let is_done = AtomicBool::new(false);
+    let result = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_done.load(Relaxed) {
+                patch(&path, 0, 8);
+                std::thread::sleep(Duration::from_millis(5));
+            }
+        });
+        let result = pair.round_with(Writers {
+            allowed: Some(Duration::from_millis(1)),
+            ..Writers::default()
+        });
+        is_done.store(true, Relaxed);
+        result
+    });
+    assert_fails(
+        result,
+        "above all \"db\"; put an SQLite database into WAL mode",
+    );
+    assert!(pair.trace.progress.read.load(Relaxed) <= 80 * MB);
+    assert_eq!(pair.trace.freezes.load(Relaxed), 0);
+}
+
+#[test]
 fn the_buffer_limits_only_a_real_pause() {
     let mut pair = Pair::new();
     let db = pair.path("a/db");

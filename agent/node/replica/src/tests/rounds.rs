@@ -48,7 +48,7 @@ fn random_rounds(seed: u64, rounds: u32) {
                 outcome
                     .volumes
                     .iter()
-                    .all(|volume| volume.damaged.is_empty())
+                    .all(|volume| volume.damaged.is_empty() && volume.repaired.is_empty())
             ),
             Err(error) => assert!(
                 choice <= 5
@@ -134,7 +134,7 @@ fn only_differences_are_sent() {
         (first.round, first.files, first.bytes),
         (1, 301, 20 * MB + 300_000)
     );
-    assert!(first.written < 22 * MB, "{first:?}");
+    assert!(first.written < 23 * MB, "{first:?}");
 
     (0..100).for_each(|page| patch(&pair.path("a/db"), page * 50 * 4096, 100));
     let second = pair.sync();
