@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import { readFileSync } from "node:fs";
+import { setTimeout as sleep } from "node:timers/promises";
 import { MARKUP, assertFitsPhone, assertMarkupIsText, button, drive, drop, see, setting, tile } from "./browser.js";
 
 function skep(...args) {
@@ -140,6 +141,20 @@ async function volumesShowTheirCopies(page) {
   await assertFitsPhone(page);
 }
 
+async function aVolumeShowsItsRestorePoints(page) {
+  const listed = () => skep("volume", "points", "--format", "{{.Name}} {{.Node}} {{.ChangedAt}}", "data");
+  // The replica makes its first point after its first round. main.rs ends a script that waits for too long.
+  while (!listed()) await sleep(200);
+  const [name, node, changedAt] = listed().split("\n").at(-1).split(" ");
+  assert.equal(await button(page, "Restore points").count(), 1);
+  await button(page.getByRole("region", { name: "data" }), "Restore points").click();
+  await button(page, name).click();
+  await see(page, ".points .command", `skep volume restore data ${name}`);
+  const cells = await page.locator(".points tbody tr").first().locator("td").allTextContents();
+  assert.deepEqual(cells.slice(0, 3), [changedAt.slice(0, 19).replace("T", " "), node, "0 B"]);
+  assert.match(cells[3], /^Hourly/);
+}
+
 async function theTimelineTellsWhatHappened(page) {
   await go(page, "Timeline");
   const events = ["Node n2 went down", /backup had a task fail.*exit \(2\)/, /shop began a rollback.*by root on n0/];
@@ -232,6 +247,7 @@ const steps = [
   oldLinesAreFoundAndDownloaded,
   deadServicesAreCountedAndExplained,
   volumesShowTheirCopies,
+  aVolumeShowsItsRestorePoints,
   markupStaysText,
   aNodeShowsFindingsAndGraphs,
   drainAsksFirstByKeyboard,

@@ -7,6 +7,8 @@ import { generate, serve } from "./stand-in.js";
 
 /** The changes to the document that one changed node may cause. Its tile has about 50 parts. */
 const MUTATIONS_MAX = 50;
+/** The shortest time between two requests for a volume's restore points. */
+const POINTS_REFRESH_MS = 15_000;
 
 const swarm = generate(500, 20, 250);
 const line = (at) => ({ time: 1e12 + at, task: "web.1", node: "pi1", stream: "stdout", text: `line ${at}.` });
@@ -87,6 +89,46 @@ async function aLongTimelineIsBoundedAndStaysText(page) {
   await see(page, ".timeline", "Service web0. had a task fail");
 }
 
+async function restorePointsAreAskedForRarelyAndStayText(page) {
+  const asked = [];
+  const began = Date.now();
+  const record = (request) => request.url().endsWith("/points") && asked.push(new URL(request.url()).pathname);
+  const refresh = () => page.waitForResponse(/api\/volumes$/);
+  const names = () => page.locator(".points tbody th").allTextContents();
+  const copies = [{ node: "node1", role: "primary", state: "Ready", lag: null, error: "" }];
+  const point = (_, at) => ({ name: `p${at}`, time: 1e12 + at, cause: MARKUP, node: "pi2", size: 2048 });
+  const oddPoint = { ...point(null, 80), name: "it's new" };
+  first.volumes = ["db", "files"].map((name) => ({ name, services: [], notes: [], copies }));
+  first.points = { points: [...Array.from({ length: 80 }, point), oddPoint], warnings: [MARKUP] };
+  page.on("request", record);
+  await page.goto(`${server.url}#/volumes`);
+  const toggle = button(page.getByRole("region", { name: "db" }), "Restore points");
+  await toggle.click();
+  await assertMarkupIsText(page, ".points td");
+  await refresh();
+  await refresh();
+  page.off("request", record);
+  assert.deepEqual([...new Set(asked)], ["/api/volumes/db/points"]);
+  assert.ok(asked.length <= 1 + (Date.now() - began) / POINTS_REFRESH_MS, `${asked.length} requests`);
+  await assertMarkupIsText(page, ".points .banner");
+  await see(page, ".points tr", /^p792001-09-\d\d [\d:]{8}pi22.0 KiB/);
+  assert.deepEqual(await names(), ["it's new", "p79", "p78", "p77", "p76"]);
+  await button(page, "it's new").click();
+  await see(page, ".points .command", String.raw`skep volume restore db 'it'\''s new'`);
+  await assertFitsPhone(page);
+  await button(page, "Show earlier points").click();
+  await button(page, "p51").waitFor();
+  assert.equal((await names()).length, 30);
+  await toggle.click();
+  await page.locator(".points table").waitFor({ state: "detached" });
+  first.points = { points: [], warnings: [] };
+  await toggle.click();
+  await see(page, ".points .note", "No points.");
+  first.points = null;
+  await button(page.getByRole("region", { name: "files" }), "Restore points").click();
+  await see(page, "[aria-label=files] .banner", "The stand-in refuses.");
+}
+
 async function logsAreBoundedAndWaitForTheReader(page) {
   const atEnd = () => page.$eval("#log", (log) => log.scrollHeight - log.scrollTop - log.clientHeight < 2);
   await page.goto(`${server.url}#/services/service0`);
@@ -160,6 +202,7 @@ const steps = [
   updatesKeepFocusAndTypedText,
   onlyConditionsAreTrouble,
   aLongTimelineIsBoundedAndStaysText,
+  restorePointsAreAskedForRarelyAndStayText,
   logsAreBoundedAndWaitForTheReader,
   aHiddenTabClosesItsStreams,
   aFailedActionShowsItsError,

@@ -26,6 +26,7 @@ const FILES: &[(&str, &[u8])] = embed![
     "model.js",
     "node.js",
     "notices.js",
+    "points.js",
     "search.js",
     "service.js",
     "services.js",

@@ -1,5 +1,5 @@
-//! What a view asks for while it is shown: the timeline, volumes, a stack's revisions, and the
-//! output of a health check. As in `model`, each member is copied by name.
+//! What a view asks for while it is shown: the timeline, volumes and their restore points, a stack's
+//! revisions, and the output of a health check. As in `model`, each member is copied by name.
 
 use super::hub::Hub;
 use super::model::NANOS_PER_MILLI;
@@ -12,7 +12,7 @@ use skep_control::model::replication::VolumeReply;
 use skep_types::container::ContainerInspect;
 use skep_types::history::{TIMELINE_PATH, Timeline};
 use skep_types::overview::hide_values;
-use skep_types::replication;
+use skep_types::replication::{self, POINTS_PATH, PointList};
 use skep_types::stack::Stack;
 use skep_types::task::Task;
 use skep_types::volume::{LOCATIONS_PATH, Location};
@@ -21,6 +21,8 @@ use std::collections::BTreeSet;
 
 const HOUR_MS: i64 = 3_600_000;
 const TOO_OLD: &str = "This needs skep 0.3.0 or later on the leader and on the node that -H names.";
+const NO_POINTS: &str =
+    "This swarm has no restore points: upgrade the leader and the node that -H names.";
 
 /// Returns `None` if `path` is no query.
 pub(super) async fn answer(
@@ -31,6 +33,7 @@ pub(super) async fn answer(
     Ok(Some(match path {
         ["timeline"] => timeline(hub, hours).await?,
         ["volumes"] => volumes(hub).await?,
+        ["volumes", name, "points"] => points(hub, &percent_decode(name)).await?,
         ["stacks", name] => revisions(hub, &percent_decode(name)).await?,
         ["tasks", id, "check"] => check(hub, &percent_decode(id)).await?,
         _ => return Ok(None),
@@ -76,8 +79,8 @@ async fn volumes(hub: &Hub) -> RequestResult<Value> {
             notes.extend(volume.warnings.iter().chain(&volume.unavailable));
             copies.extend(volume.copies.iter().map(|it| {
                 let node = &it.node_id;
-let lag = it.lag_ms;
-let error = &it.error;
+                let lag = it.lag_ms;
+                let error = &it.error;
                 json!({"node": node, "role": it.role, "state": it.state, "lag": lag, "error": error})
             }));
         }
@@ -86,6 +89,27 @@ let error = &it.error;
         }));
         json!({"name": name, "services": services, "notes": notes, "copies": copies})
     })))
+}
+
+async fn points(hub: &Hub, volume: &str) -> RequestResult<Value> {
+    let path = format!("{POINTS_PATH}?name={}", percent_encode(volume));
+    let PointList { points, warnings } = match hub.client().fetch(&path).await {
+        // Only the text tells a missing route from a missing volume.
+        Err(error) if error.is_not_found() && error.message == "page not found" => {
+            return Err(RequestError::local(NO_POINTS));
+        }
+        result => result?,
+    };
+    let points = Value::from_iter(points.iter().map(|point| {
+        json!({
+            "name": point.label.name,
+            "time": point.changed_at.0 / NANOS_PER_MILLI,
+            "cause": point.label.cause,
+            "node": point.hostname,
+            "size": point.bytes,
+        })
+    }));
+    Ok(json!({"points": points, "warnings": warnings}))
 }
 
 async fn revisions(hub: &Hub, stack: &str) -> RequestResult<Value> {

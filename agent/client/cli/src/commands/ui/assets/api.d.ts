@@ -9,6 +9,7 @@
 //   GET  api/tasks/ID/check            `Check`, or null
 //   GET  api/timeline?hours=N          `Timeline`; all of it without `hours`
 //   GET  api/volumes                   `Volume[]`
+//   GET  api/volumes/NAME/points       `Points`
 //   GET  api/stacks/NAME               `Revision[]`, oldest first
 //   POST api/stacks/NAME/rollback?revision=N
 //   POST api/services/ID/scale         body: `Scale`
@@ -260,6 +261,25 @@ export interface Copy {
   /** Milliseconds. */
   lag: number | null;
   error: string;
+}
+
+/** The restore points of a replicated volume. */
+export interface Points {
+  /** Oldest first. */
+  points: Point[];
+  /** Why the list may be incomplete. */
+  warnings: string[];
+}
+
+export interface Point {
+  name: string;
+  /** Of the last change that the point has. */
+  time: number;
+  cause: string;
+  /** The name of the node that keeps it. */
+  node: string;
+  /** Of the blocks that only this point and earlier ones have. */
+  size: number;
 }
 
 export interface Revision {

@@ -1,9 +1,10 @@
-// The volumes that services use, with the node and the lag of each copy, trouble first.
+// The volumes that services use, with their copies and restore points, trouble first.
 
 import { Query } from "./connection.js";
 import { h } from "./dom.js";
 import { UNKNOWN, capitalized, duration } from "./format.js";
 import { model } from "./model.js";
+import { createPointList } from "./points.js";
 import { troubleCard } from "./trouble.js";
 import { card, createFilter, emptyState, heading, prose, queryNote, statusLine, table, urlOf } from "./widgets.js";
 
@@ -18,6 +19,17 @@ export function volumesView() {
   const filter = createFilter("Filter volumes");
   /** @type {Query<Volume[]>} */
   const query = new Query();
+  /** By the volume's name. @type {Map<string, ReturnType<typeof createPointList>>} */
+  const pointLists = new Map();
+  const pointsOf = (/** @type {string} */ name) => {
+    const list = pointLists.get(name) ?? createPointList(name);
+    pointLists.set(name, list);
+    return list.render();
+  };
+  const close = () => {
+    query.close();
+    for (const list of pointLists.values()) list.close();
+  };
   const render = () => {
     const conditions = (model.health.conditions ?? []).filter((one) => one.ObjectType === "volume");
     const rank = (/** @type {Volume} */ { name }) => Number(!conditions.some((one) => one.ObjectName === name));
@@ -31,12 +43,13 @@ export function volumesView() {
         h("div.volume", { key: name },
           card(name, services.length > 0 && `Used by ${services.join(", ")}`,
             table(["Node", "State", "Copy", "Lag", "Details"], copies.map(row)),
-            notes.map((note) => h("p.note", {}, prose(capitalized(note))))))),
+            notes.map((note) => h("p.note", {}, prose(capitalized(note)))),
+            copies.some((copy) => copy.role !== "local") && pointsOf(name)))),
       volumes?.length === 0 && emptyState("volume", "h2", "No volumes",
         h("p", {}, "This view lists replicated volumes, and the local volumes of services.")),
     ];
   };
-  return { title: () => "Volumes", render, close: query.close };
+  return { title: () => "Volumes", render, close };
 }
 
 /** @param {Copy} copy */
