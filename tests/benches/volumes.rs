@@ -3,6 +3,9 @@
 //! Bytes are counted at the links and the loop devices. Pauses are those that the primary reports.
 //! rsync talks to its own daemon without encryption, and a `syncfs` makes its copy durable.
 
+#[path = "volume_points.rs"]
+mod points;
+
 use crate::api::ApiClient;
 use crate::report::{Budget, Report, median, medians};
 use rustix::fs::{Advice, fadvise, syncfs};
@@ -32,6 +35,10 @@ const UPDATE: &str = "UPDATE t SET v = randomblob(1000) WHERE n % 97 = 0 AND n <
 const WRITER: &str = "while :; do [ ! -e /v/busy ] || printf S 1<> /v/file; usleep 200000; done";
 
 pub(crate) fn measure(report: &mut Report) {
+    points::measure(report);
+    if std::env::var_os("SKEP_ONLY_POINTS").is_some() {
+        return;
+    }
     let mut pair = Pair::start();
     idle(&pair, report);
     database(&pair, report);
@@ -92,7 +99,7 @@ fn database(pair: &Pair, report: &mut Report) {
             "MB",
             ours.written[1],
             Some(peer.written[1]),
-            Budget::AtMost(12.0),
+            Budget::AtMost(points::ROUND_MEGABYTES_MAX),
         );
         report.add_row(
             &label("primary writes"),
@@ -383,9 +390,12 @@ impl Volume<'_> {
 
     /// Adopts the volume, and waits for its first copy.
     fn replicate(&self, interval: &str) {
-        let options = format!("-o interval={interval} -o max-pause=60s");
+        self.replicate_with(&format!("-o interval={interval}"));
+    }
+
+    fn replicate_with(&self, options: &str) {
         self.pair.skep(&format!(
-            "volume create -d replicated {options} {}",
+            "volume create -d replicated {options} -o max-pause=60s {}",
             self.name
         ));
         self.pair.api.wait_until("the first copy is complete", |_| {
