@@ -42,6 +42,7 @@ mod ports;
 mod project_mounts;
 mod references;
 mod relations;
+mod replicate;
 mod resolve;
 mod section;
 mod security;

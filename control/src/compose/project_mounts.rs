@@ -61,6 +61,14 @@ impl Mount {
         packs.map_err(|problem| problem.within(PACK_KEY))
     }
 
+    /// Leaves the source's content behind, unless the stack file says otherwise.
+    #[doc(hidden)]
+    pub fn leave_content(&mut self) {
+        if self.extensions.get(PACK_KEY).is_none() {
+            self.extensions.set(PACK_KEY, Value::Bool(false));
+        }
+    }
+
     pub(super) fn is_project(&self) -> bool {
         self.extensions.get(PROJECT_KEY).is_some()
     }

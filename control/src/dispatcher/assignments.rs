@@ -74,6 +74,10 @@ fn service_labels(revision: &Revision) -> Labels {
     if revision.job.is_some() && label_bool(&labels, OFFLINE_START_LABEL).is_none() {
         labels.insert(OFFLINE_START_LABEL.to_owned(), false.to_string());
     }
+    match revision.fence_delay_ms() {
+        FENCE_DELAY_MS_MIN => labels.remove(FENCE_DELAY_LABEL),
+        delay_ms => labels.insert(FENCE_DELAY_LABEL.to_owned(), delay_ms.to_string()),
+    };
     labels
 }
 

@@ -36,6 +36,9 @@ pub enum AnyInput {
     HeldBack(TaskId, String),
     /// A task is to be replaced on its node, for this reason. That is no failure.
     Restart(TaskId, String),
+    /// What `Copies` has no field for. Sent before it.
+    #[doc(hidden)]
+    Notes(crate::model::replication::StorageNotes),
 }
 
 impl From<Input> for AnyInput {

@@ -436,7 +436,11 @@ impl Engine {
             .map(|leader_state| &leader_state.liveness);
         let has_lapsed = |node: &NodeId| {
             let since = liveness.and_then(|liveness| liveness.down_since(node));
-            since.is_some_and(|since| since.plus(FENCE_LEASE_MS + FENCE_MARGIN_MS) <= at.now)
+            let tasks = self.state.assignments_on(node);
+            let revisions =
+                tasks.filter_map(|task| self.state.revision(&task.service, task.revision));
+            let delay_ms = revisions.map(|revision| revision.fence_delay_ms()).max();
+            since.is_some_and(|since| since.plus(delay_ms.unwrap_or(FENCE_DELAY_MS_MIN)) <= at.now)
         };
         let has_volume = |name: &str| {
             let leaders = manager.leader_state.iter();
@@ -466,6 +470,9 @@ impl Engine {
         let outcome = match (request, &manager.leader_state) {
             (Operation::Stack(request), _) => stack::evaluate(&mut context, evidence, *request),
             (Operation::Volume(request), Some(leader)) => leader.evaluate_volume(context, &request),
+            (Operation::RestorePoints(request), Some(leader)) => {
+                leader.evaluate_restore(context, evidence, &request)
+            }
             (Operation::Reboot(node, step), _) => {
                 let boot_id = |id: &NodeId| gossip.as_ref().map_or(0, |it| it.boot_id(id));
                 request::reboot::evaluate(&context, manager.raft.voters(), &boot_id, &node, step)

@@ -27,6 +27,10 @@ impl Engine {
         self.change_storage(|storage| storage.copies = Some(copies));
     }
 
+    pub(super) fn set_notes(&mut self, notes: replication::StorageNotes) {
+        self.change_storage(|storage| storage.notes = Some(notes));
+    }
+
     fn change_storage(&mut self, change: impl FnOnce(&mut NodeStorage)) {
         let mut storage = NodeStorage::clone(&self.storage);
         change(&mut storage);
@@ -77,13 +81,8 @@ impl crate::view::VolumeStatuses for Engine {
 }
 
 impl LeaderState {
-    /// Evaluates a request about replicated volumes, with what the nodes have reported of them.
-    pub(super) fn evaluate_volume(
-        &self,
-        context: Context<'_>,
-        request: &VolumeRequest,
-    ) -> Result<Accepted<AnyReply>, ApiError> {
-        let input = PlanInput {
+    fn plan_input<'a>(&'a self, context: &Context<'a>) -> PlanInput<'a> {
+        PlanInput {
             state: context.state,
             seen: context.observed,
             usage: &self.usage,
@@ -92,7 +91,44 @@ impl LeaderState {
             leader: context.node,
             now: context.time.now,
             wall: context.wall,
-        };
+        }
+    }
+
+    /// Orders a restore. A stack's rollback is in the same log entry, so that no task of either
+    /// revision starts on the other's data.
+    pub(super) fn evaluate_restore(
+        &self,
+        mut context: Context<'_>,
+        evidence: crate::stack::Evidence<'_>,
+        request: &replication::RestoreRequest,
+    ) -> Result<Accepted<AnyReply>, ApiError> {
+        let input = self.plan_input(&context);
+        let (id, mut changes) = plan::order_restore(input, context.random, request)?;
+        let mut report = Box::default();
+        if let Some(step) = &request.rollback {
+            let rollback = crate::model::stack::StackRequest::Rollback {
+                stack: step.stack.clone(),
+                revision: Some(step.to),
+            };
+            let accepted = crate::stack::evaluate(&mut context, evidence, rollback)?;
+            changes.extend(accepted.changes);
+            if let AnyReply::Stack(rolled_back) = accepted.reply {
+                report = rolled_back;
+            }
+        }
+        Ok(Accepted {
+            changes,
+            reply: AnyReply::Restoring(id, report),
+        })
+    }
+
+    /// Evaluates a request about replicated volumes, with what the nodes have reported of them.
+    pub(super) fn evaluate_volume(
+        &self,
+        context: Context<'_>,
+        request: &VolumeRequest,
+    ) -> Result<Accepted<AnyReply>, ApiError> {
+        let input = self.plan_input(&context);
         let (changes, reply) = plan::evaluate_volume_request(input, context.random, request)?;
         Ok(Accepted {
             changes,
@@ -155,6 +191,9 @@ fn truncate_copies(copies: &mut CopyReports) {
 
 fn truncate(storage: &mut NodeStorage) {
     storage.copies.iter_mut().for_each(truncate_copies);
+    if let Some(notes) = &mut storage.notes {
+        notes.truncate();
+    }
     let mut room = 0..HOST_PATHS_MAX;
     storage
         .paths

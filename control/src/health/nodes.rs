@@ -129,7 +129,7 @@ fn machine(view: View<'_>, node: &Node, object: Object<'_>) -> Vec<Finding> {
     if faults.is_disk_read_only {
         all.push(object.critical(
             Kind::DiskReadOnly,
-            format!("the disk of {name} is read-only, so no task starts there"),
+            format!("the disk of {name} is read-only or hangs, so no task starts there"),
             "the card may be worn: export its volumes, and replace it".into(),
         ));
     } else if faults.is_disk_full || faults.is_disk_low {

@@ -9,6 +9,14 @@ const TRANSFER_MS: u64 = 600_000;
 pub(super) fn find(view: View<'_>, images: &[copies::Status<'_>]) -> Vec<Finding> {
     let mut all = Vec::from_iter(view.volumes.statuses().iter().filter_map(volume));
     for (node, storage) in view.storage.into_iter().flatten() {
+        for (name, notes) in storage.notes.iter().flat_map(|notes| &notes.volumes) {
+            for found in view.volume_damage(node, name, &notes.damage) {
+                let id = format!("{name}@{}", found.node);
+                let summary = format!("{name}: {}", found.summary);
+                let object = Object::new(ObjectType::Volume, &id, name);
+                all.push(object.critical(Kind::VolumeDamaged, summary, found.remedy));
+            }
+        }
         for aside in storage.volumes.iter().flat_map(BTreeMap::keys) {
             let Some(name) = diverged_from(aside) else {
                 continue;
@@ -24,7 +32,7 @@ pub(super) fn find(view: View<'_>, images: &[copies::Status<'_>]) -> Vec<Finding
                          volume {aside}",
                         host.display_name()
                     ),
-                    "export what you need, and remove it there".into(),
+                    crate::model::replication::diverged_remedy(aside, host.display_name()),
                 ),
             );
         }

@@ -90,6 +90,10 @@ pub const TABLE: &[Label] = &[
         .details("See [a boot without a manager](security.md#secrets-and-configs-on-disk)"),
     label(Service, FENCE_LABEL, "=true", "Never run a slot's task twice: stop it when its node is cut off").takes(Value::Boolean)
         .details("It is stopped when no leader, or no agent, has answered for six seconds. `SKEP_FENCE` holds its fencing token"),
+    label(Service, FENCE_DELAY_LABEL, "=120000", ""),
+    label(Service, replication::REPLICATE_LABEL, "=true", "Replicate all volumes of the service")
+        .details("Or options, such as `copies=3,keep=30d`. [`x-skep-replicate`](replicated-volumes.md) sets it"),
+    label(Service, replication::ADOPT_LABEL, "=NODE:/srv/shop", ""),
     label(Service, OFFLINE_START_LABEL, "=false", "Start or restart a task only when the leader confirms it").takes(Value::Boolean)
         .details("The default for jobs"),
     label(Service, BALANCE_LABEL, "=local", "Prefer tasks on the caller's own node").takes(Value::Word(&["local"])),

@@ -25,9 +25,9 @@ pub use crate::deprecated::plan::*;
 pub use crate::state::spec_diff::RevisionComparer;
 pub use node_availability::{LivenessTracker, NodeLiveness};
 pub use planner::Planner;
+pub(crate) use replication::orders::order_restore;
 pub(crate) use replication::requests::evaluate as evaluate_volume_request;
 
-use crate::format::units;
 use crate::ipam::allocator::{AllocationError, Allocator};
 use crate::model::*;
 use crate::random::Random;
@@ -160,7 +160,7 @@ impl<'a> PlanInput<'a> {
         {
             return false;
         }
-        if self.is_undelivered(task, liveness, observed) {
+        if self.is_undelivered(task, liveness, observed) || self.is_killed_on_hung_disk(task) {
             return false;
         }
         // Until its node learns that the task was stopped, it may start another attempt.
@@ -183,8 +183,13 @@ impl PlanInput<'_> {
     /// Returns until when a fenced task may still be running on its node, if that node is down.
     fn fenced_until(&self, assignment: &Assignment) -> Option<Millis> {
         let since = self.reaches.down_since(assignment.node.as_ref()?)?;
-        let until = since.plus(FENCE_LEASE_MS + FENCE_MARGIN_MS);
+        let until = since.plus(self.fence_delay_ms(assignment));
         (until > self.now && self.is_fenced(assignment)).then_some(until)
+    }
+
+    fn fence_delay_ms(&self, task: &Assignment) -> u64 {
+        let revision = self.state.revision(&task.service, task.revision);
+        revision.map_or(FENCE_DELAY_MS_MIN, |revision| revision.fence_delay_ms())
     }
 
     /// Returns true if the task's node is down.
@@ -212,10 +217,10 @@ impl PlanInput<'_> {
         let node = self.state.node(id)?;
         let since = self.reaches.down_since(id)?;
         let service = self.state.service(&assignment.service)?;
-        let delay = service.spec.labels.get(RESCHEDULE_LABEL);
-        // Invalid durations were rejected on submission.
-        let delay = delay.and_then(|text| units::parse_duration(text).ok());
-        let until = since.plus_nanos(delay.unwrap_or(0));
+        // No successor could start before a long lease has ended, so the task stays for that long.
+        let lease_ms = Some(self.fence_delay_ms(assignment)).filter(|ms| *ms > FENCE_DELAY_MS_MIN);
+        let delay_ms = reschedule_ms(&service.spec.labels).or(lease_ms);
+        let until = since.plus(delay_ms.unwrap_or(0));
         let is_awaited = until > self.now
             && assignment.is_live()
             && node.spec.availability != Availability::Drain

@@ -24,10 +24,7 @@ pub(super) fn note_starts(pass: &mut PlanPass<'_>) {
         .clone()
         .into_iter()
         .filter_map(|id| input.state.service(id));
-    let may_have_volumes = |service: &&Service| {
-        volumes::has_local(&service.spec.task_template) || is_compose(&service.spec.labels)
-    };
-    for service in services.filter(may_have_volumes) {
+    for service in services.filter(|service| volumes::may_have_volumes(service)) {
         let has_started = |task: &&Assignment| {
             (1..=SLOT_MAX).contains(&task.slot)
                 && task.desired <= TaskState::Complete
@@ -61,13 +58,17 @@ fn reported_kept_volumes(
     let node = task
         .node
         .as_ref()
-        .filter(|_| is_compose(&service.spec.labels));
+        .filter(|_| crate::model::replication::keeps_volumes(&service.spec.labels));
     let inventory = node.and_then(|node| input.reaches.storage(node)?.volumes.as_ref());
     let prefix = kept_volume_prefix(&service.spec.name, task.slot);
     let names = inventory
         .into_iter()
         .flat_map(|all| all.range(prefix.clone()..));
     let names = names.take_while(|(name, _)| name.starts_with(&prefix));
+    let names = names.filter(|(name, _)| {
+        let is_set_aside = crate::model::replication::diverged_from(name).is_some();
+        input.state.replicated_volume(name).is_none() && !is_set_aside
+    });
     let volumes = names.map(|(name, _)| TaskVolume {
         name: name.clone(),
         is_per_slot: true,

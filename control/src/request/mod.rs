@@ -164,6 +164,9 @@ pub enum Operation {
     Alerts(crate::model::alerts::AlertRequest),
     /// Creates or revokes a client's key.
     Access(access_key::AccessRequest),
+    /// Returns replicated volumes to restore points. The reply has the order's ID.
+    #[doc(hidden)]
+    RestorePoints(replication::RestoreRequest),
 }
 
 impl From<Request> for Operation {
@@ -223,6 +226,9 @@ pub enum AnyReply {
     Stored(String),
     Stack(Box<stack::StackReport>),
     Volume(replication::VolumeReply),
+    /// The ID of an order to restore volumes, and what the stack's rollback has changed.
+    #[doc(hidden)]
+    Restoring(u64, Box<stack::StackReport>),
 }
 
 impl From<RequestReply> for AnyReply {
@@ -236,7 +242,9 @@ impl AnyReply {
     pub fn into_released(self) -> RequestReply {
         match self {
             Self::Released(reply) => reply,
-            Self::Stored(_) | Self::Stack(_) | Self::Volume(_) => RequestReply::Done,
+            Self::Stored(_) | Self::Stack(_) | Self::Volume(_) | Self::Restoring(..) => {
+                RequestReply::Done
+            }
         }
     }
 }
@@ -284,7 +292,7 @@ pub(crate) fn evaluate(context: &mut Context<'_>, operation: Operation) -> Outco
         Operation::Alerts(request) => alerts::evaluate(context.state, request)?,
         Operation::Restore(_) => return Err(swarm::already_in_swarm()),
         Operation::Stack(_) => return Err(ApiError::internal("a stack is not a single request")),
-        Operation::Volume(_) | Operation::Reboot(..) => {
+        Operation::Volume(_) | Operation::RestorePoints(_) | Operation::Reboot(..) => {
             return Err(ApiError::unavailable(crate::error::NOT_THE_LEADER));
         }
         Operation::Upgrade(request) => upgrade::evaluate(context, *request)?,

@@ -6,6 +6,7 @@
 
 use super::Context;
 use crate::error::ApiError;
+use crate::model::replication::is_adopted;
 use crate::model::stack::StackHistory;
 use crate::model::{
     Assignment, LEAVE_DATA_LABEL, Mount, STACK_LABEL, Service, ServiceSpec, is_compose,
@@ -84,6 +85,12 @@ pub(crate) fn compare(
             continue;
         };
         let next = describe(after);
+        if is_adopted(&before, after, new) && !(facts.exists)(&after.source) {
+            warnings.push(format!(
+                "Service {name} takes its data in {data} along to {next}, and no longer uses that path."
+            ));
+            continue;
+        }
         if is_still_mounted || is_deliberate(&before, after, new, facts) {
             warnings.push(format!(
                 "WARNING: service {name} gets {next} at {target}, and leaves its data in {data}"

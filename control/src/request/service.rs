@@ -44,6 +44,7 @@ pub(super) fn create(context: &mut Context<'_>, mut spec: ServiceSpec) -> Outcom
 
 fn accept_revision(state: &State, mut service: Service, mut warnings: Vec<String>) -> Accepted {
     warnings.extend(replication_warnings(state, &service.spec));
+    warnings.extend(crate::volumes::unprotected::warnings(state, &service.spec));
     warnings.extend(labels::service_warnings(&service.spec));
     warnings.extend(floating::validate::warning(state, &service.spec));
     warnings.extend(floating::validate::subnet_warning(state, &service.spec));

@@ -17,6 +17,7 @@ pub(super) fn run(
     let named = service_names(&deploy)?;
     releases::admit(transaction, &stack, &options)?;
     moved_data::check(transaction, &stack, &deploy.services, options.prune)?;
+    check_failover(transaction.state(), &deploy.services)?;
     apply(transaction, deploy)?;
     check_dependencies(transaction.state(), &named)?;
     let after = content::capture(transaction.state(), &stack);
@@ -71,6 +72,41 @@ fn service_names(deploy: &StackDeploy) -> Result<BTreeSet<String>, ApiError> {
         }
     }
     Ok(names)
+}
+
+/// Refuses both kinds of failover for volumes that would be one group. Each service alone is valid,
+/// and must be, or no deploy could change the option of two of them.
+fn check_failover(state: &State, specs: &[ServiceSpec]) -> Result<(), ApiError> {
+    let with_failover = |wanted: &'static str| {
+        specs.iter().flat_map(move |spec| {
+            let mounts = crate::volumes::local_mounts(&spec.task_template);
+            let mounts = mounts.filter(move |mount| {
+                replication::written_failover(spec, Some(mount)).as_deref() == Some(wanted)
+            });
+            mounts.map(move |mount| (spec, &mount.source))
+        })
+    };
+    let constraints = |spec: &ServiceSpec| {
+        let placement = spec.task_template.placement.as_ref();
+        placement
+            .map(|placement| placement.constraints.clone())
+            .unwrap_or_default()
+    };
+    let primary = |name: &str| Some(state.replicated_volume(name)?.primary);
+    for (one, auto) in with_failover("auto") {
+        for (other, manual) in with_failover("manual") {
+            let are_apart = constraints(one) != constraints(other)
+                || primary(auto)
+                    .zip(primary(manual))
+                    .is_some_and(|(here, there)| here != there);
+            if !are_apart {
+                return Err(ApiError::invalid(replication::failover_conflict(
+                    auto, manual,
+                )));
+            }
+        }
+    }
+    Ok(())
 }
 
 fn check_dependencies(state: &State, names: &BTreeSet<String>) -> Result<(), ApiError> {

@@ -41,6 +41,8 @@ pub use offline::{check, escape_templates};
 pub(crate) use progress::Evidence;
 pub use progress::progress;
 pub use rehearsal::Rehearsal;
+#[doc(hidden)]
+pub use rollback::rollback_step;
 pub(crate) use supervisor::Supervisor;
 
 use crate::error::ApiError;

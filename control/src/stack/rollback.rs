@@ -14,9 +14,7 @@ pub(super) fn requested(
     let current = history.record.rollout.revision;
     let running = content::capture(evidence.state, stack);
     // A change by hand is the last step, so that is the one to undo.
-    let is_changed = history.current_content().is_some()
-        && history.status() != Some(RevisionStatus::Failed)
-        && history.differs_from(&running);
+    let is_changed = is_changed(&history, &running);
     let before_change = is_changed.then_some(current);
     let Some(target) = revision.or(before_change).or(history.manual_target()) else {
         return Err(unknown_revision(stack, "earlier revision that worked"));
@@ -28,6 +26,39 @@ pub(super) fn requested(
         deploy::adopt(&mut history, evidence, &running, transaction.wall());
     }
     run(transaction, history, target, false)
+}
+
+fn is_changed(history: &History<'_>, running: &StackContent) -> bool {
+    history.current_content().is_some()
+        && history.status() != Some(RevisionStatus::Failed)
+        && history.differs_from(running)
+}
+
+/// Returns the step of `stack rollback --with-data`, and whether it undoes a change by hand.
+///
+/// # Errors
+/// The stack has no such revision.
+pub fn rollback_step(
+    state: &State,
+    stack: &str,
+    revision: Option<u64>,
+) -> Result<(replication::ReleaseStep, bool), ApiError> {
+    let history = History::read(state, stack);
+    let rollout = &history.record.rollout;
+    let is_changed = is_changed(&history, &content::capture(state, stack));
+    // After an automatic rollback, only the failed release's data is left to undo.
+    let current = (is_changed || rollout.is_automatic).then_some(rollout.revision);
+    let target = revision.or(current).or(history.manual_target());
+    let target = target.ok_or_else(|| unknown_revision(stack, "earlier revision that worked"))?;
+    if !history.contents.contains_key(&target) {
+        return Err(unknown_revision(stack, &format!("revision {target}")));
+    }
+    let step = replication::ReleaseStep {
+        stack: stack.to_owned(),
+        from: rollout.revision,
+        to: target,
+    };
+    Ok((step, is_changed && target == rollout.revision))
 }
 
 fn unknown_revision(stack: &str, what: &str) -> ApiError {

@@ -9,9 +9,10 @@ mod allocated;
 mod backup;
 mod change;
 pub(crate) mod dependencies;
+#[doc(hidden)]
+pub(crate) mod fencing;
 mod lookup;
 mod network_index;
-#[doc(hidden)]
 pub mod records;
 mod revise;
 mod snapshot;

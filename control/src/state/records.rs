@@ -46,6 +46,28 @@ pub(crate) const REPLICATED_VOLUME: RecordKind = RecordKind {
     ..RecordKind::for_managers("replicated-volume", 512 << 10)
 };
 
+/// What a replicated volume's own record has no field for, each under the volume's name.
+const POINT_POLICY: RecordKind = RecordKind {
+    is_sent_to_nodes: true,
+    ..RecordKind::for_managers("volume-points", 512 << 10)
+};
+const PROMOTION: RecordKind = RecordKind {
+    is_sent_to_nodes: true,
+    ..RecordKind::for_managers("volume-promotion", 256 << 10)
+};
+const ADOPTION: RecordKind = RecordKind {
+    affects_plans: true,
+    is_sent_to_nodes: true,
+    ..RecordKind::for_managers("volume-adoption", 256 << 10)
+};
+
+/// The orders about restore points that are under way, under their IDs.
+const POINT_ORDER: RecordKind = RecordKind {
+    affects_plans: true,
+    is_sent_to_nodes: true,
+    ..RecordKind::for_managers("point-order", 256 << 10)
+};
+
 /// The swarm's latest upgrade, under the empty ID. Its quota allows 2 kB for each of 1,000 nodes.
 pub(crate) const UPGRADE: RecordKind = RecordKind::for_managers("upgrade", 2 << 20);
 
@@ -98,6 +120,10 @@ const KINDS: &[&RecordKind] = &[
     &HOST_PATH,
     &REBOOTS,
     &REPLICATED_VOLUME,
+    &POINT_POLICY,
+    &PROMOTION,
+    &ADOPTION,
+    &POINT_ORDER,
     &IMAGE_TAG,
     &UPGRADE,
     &JOIN_LEDGER,
@@ -125,6 +151,9 @@ impl RecordKind {
             &STACK_RELEASE,
             &VOLUME,
             &HOST_PATH,
+            &POINT_POLICY,
+            &PROMOTION,
+            &ADOPTION,
             &JOIN_LEDGER,
         ]
         .contains(&self)
@@ -201,6 +230,22 @@ impl Record for HostPath {
 
 impl Record for replication::ReplicatedVolume {
     const KIND: &'static RecordKind = &REPLICATED_VOLUME;
+}
+
+impl Record for replication::PointPolicy {
+    const KIND: &'static RecordKind = &POINT_POLICY;
+}
+
+impl Record for replication::Promotion {
+    const KIND: &'static RecordKind = &PROMOTION;
+}
+
+impl Record for replication::Adoption {
+    const KIND: &'static RecordKind = &ADOPTION;
+}
+
+impl Record for replication::PointOrder {
+    const KIND: &'static RecordKind = &POINT_ORDER;
 }
 
 impl Record for Upgrade {

@@ -7,9 +7,11 @@ impl State {
     pub(crate) fn revise_service(&self, mut service: Service) -> Vec<Change> {
         let mut changes = Vec::new();
         let mut next = build_revision(&service);
-        if self.fails_over(&next.task) {
-            next.service_labels
-                .insert(FENCE_LABEL.to_owned(), true.to_string());
+        next.service_labels.remove(FENCE_DELAY_LABEL);
+        if let Some(delay_ms) = fencing::delay_ms(self, &service) {
+            let labels = &mut next.service_labels;
+            labels.insert(FENCE_LABEL.to_owned(), true.to_string());
+            labels.insert(FENCE_DELAY_LABEL.to_owned(), delay_ms.to_string());
         }
         let current = self.revision(&service.id, service.revision);
         if current.is_none_or(|current| !is_equivalent(current, &next)) {
@@ -22,17 +24,6 @@ impl State {
         }
         changes.push(Change::PutService(Box::new(service)));
         changes
-    }
-
-    /// Returns true if the task mounts a volume with `failover: auto`.
-    fn fails_over(&self, task: &TaskSpec) -> bool {
-        task.container_spec.mounts.iter().any(|mount| {
-            let stored = || Some(self.replicated_volume(&mount.source)?.options);
-            let declared = replication::Options::of(mount).and_then(Result::ok);
-            declared
-                .or_else(stored)
-                .is_some_and(|it| it.is_auto_failover)
-        })
     }
 
     /// Returns the record of a replicated volume that has not been removed.

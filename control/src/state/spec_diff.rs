@@ -83,12 +83,14 @@ fn compare(old: &Revision, new: &Revision) -> Difference {
             STORE_LABEL,
         ];
         let values = labels.map(|label| rev.service_labels.get(label).cloned());
-        (values, is_privileged(&rev.service_labels))
+        let keeps_volumes = replication::keeps_volumes(&rev.service_labels);
+        (values, is_privileged(&rev.service_labels), keeps_volumes)
     };
     let start_rules = |rev: &Revision| {
         let starts_offline = label_bool(&rev.service_labels, OFFLINE_START_LABEL);
         (
             is_fenced(&rev.service_labels),
+            rev.fence_delay_ms(),
             starts_offline.unwrap_or(rev.job.is_none()),
         )
     };

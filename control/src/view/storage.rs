@@ -101,6 +101,7 @@ impl View<'_> {
             }
             let users = state.services().filter(|it| {
                 volumes::local_mounts(&it.spec.task_template).any(|mount| mount.source == name)
+                    || volumes::kept_volumes(state, it, 1).any(|kept| kept == name)
             });
             let location = all.entry((name.to_owned(), record.primary)).or_default();
             location.is_replicated = true;
@@ -108,6 +109,16 @@ impl View<'_> {
                 .services
                 .extend(users.map(|it| it.spec.name.clone()));
         }
+    }
+
+    /// Describes the damage that `reporter` has noted of a volume.
+    pub(crate) fn volume_damage(
+        &self,
+        reporter: &NodeId,
+        name: &str,
+        damage: &[crate::model::replication::Damage],
+    ) -> Vec<volumes::damage::DamageFinding> {
+        volumes::damage::findings(self.state, reporter, name, damage)
     }
 
     /// Returns the records that the leader has sent. The pointer changes when they do.
@@ -118,15 +129,54 @@ impl View<'_> {
     /// Returns the swarm's replicated volumes by name, on any node.
     #[doc(hidden)]
     pub fn replicated_volumes(&self) -> BTreeMap<String, ReplicatedVolume> {
+        self.node_records_of()
+    }
+
+    /// Returns the records of one kind that the leader has sent, by their IDs.
+    #[doc(hidden)]
+    pub fn node_records_of<T: crate::state::records::Record>(&self) -> BTreeMap<String, T> {
         let records = self.node_records.iter();
-        records
-            .filter_map(|(key, bytes)| {
-                Some((
-                    REPLICATED_VOLUME.id(key)?.to_owned(),
-                    ReplicatedVolume::from_bytes(bytes)?,
-                ))
-            })
+        let own = records.filter_map(|(key, bytes)| Some((T::KIND.id(key)?, bytes)));
+        own.filter_map(|(id, bytes)| Some((id.to_owned(), T::from_bytes(bytes)?)))
             .collect()
+    }
+
+    /// Returns the nodes that have restore points of a volume. Only the leader knows them.
+    #[doc(hidden)]
+    pub fn point_holders(&self, volume: &str) -> Vec<NodeId> {
+        let holders = self.storage.into_iter().flatten().filter(|(_, storage)| {
+            let notes = storage
+                .notes
+                .as_ref()
+                .and_then(|notes| notes.volumes.get(volume));
+            notes.is_some_and(|notes| notes.points > 0)
+        });
+        holders.map(|(node, _)| node.clone()).collect()
+    }
+
+    /// Returns the replicated volumes that the tasks of a stack's revision would mount.
+    #[doc(hidden)]
+    pub fn stack_volumes(&self, stack: &str, revision: u64) -> BTreeSet<String> {
+        let state = self.state;
+        let specs = state
+            .stack_content(stack, revision)
+            .unwrap_or_default()
+            .services;
+        let mut names = BTreeSet::new();
+        for spec in &specs {
+            let mounts = Vec::from_iter(volumes::local_mounts(&spec.task_template));
+            names.extend(mounts.iter().map(|mount| mount.source.clone()));
+            // Only a task tells the names that a template or the node gives.
+            let service = state.service_named(&spec.name).into_iter();
+            let tasks = service.flat_map(|service| state.assignments_of(&service.id));
+            let all = tasks.flat_map(|task| volumes::all_of(state, task));
+            let own = all.filter(|(mount, _)| {
+                mount.is_none_or(|mount| mounts.iter().any(|own| own.source == mount.source))
+            });
+            names.extend(own.map(|(_, volume)| volume.name));
+        }
+        names.retain(|name| state.replicated_volume(name).is_some());
+        names
     }
 
     /// Returns the host paths that this node is to look for.

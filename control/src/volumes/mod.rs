@@ -4,11 +4,14 @@
 //! independent. A *user* is a slot of a service, known by the service's name, so that it
 //! outlasts `stack rm`.
 
+pub(crate) mod damage;
 mod record;
+pub(crate) mod unprotected;
 
+pub(crate) use crate::model::{binds_data, has_local, is_single, local_mounts, may_have_volumes};
 pub(crate) use record::{Separation, User, VolumeRecord};
 
-use crate::model::replication::{Options, ReplicatedVolume};
+use crate::model::replication::{Options, ReplicatedVolume, keeps_volumes};
 use crate::model::*;
 use crate::state::State;
 use crate::template::TaskContext;
@@ -21,24 +24,6 @@ pub(crate) struct TaskVolume {
     pub(crate) is_per_slot: bool,
     /// The node has named it, because the spec does not: see [`kept_volume_name`].
     pub(crate) is_kept: bool,
-}
-
-/// Returns the mounts of named local volumes.
-pub(crate) fn local_mounts(task: &TaskSpec) -> impl Iterator<Item = &Mount> {
-    task.container_spec.mounts.iter().filter(|mount| {
-        let driver = mount
-            .volume_options
-            .as_ref()
-            .and_then(|options| options.driver_config.as_ref());
-        let is_local =
-            driver.is_none_or(|driver| VolumeBacking::of(&driver.options) == VolumeBacking::Local);
-        let is_image = mount.project().is_some_and(|project| project.is_immutable);
-        mount.kind == "volume" && !mount.source.is_empty() && is_local && !is_image
-    })
-}
-
-pub(crate) fn has_local(task: &TaskSpec) -> bool {
-    local_mounts(task).next().is_some()
 }
 
 /// Returns true if a task should not change its node without need: it writes to a directory there,
@@ -56,13 +41,6 @@ fn has_data(task: &TaskSpec) -> bool {
         _ => binds_data(mount),
     };
     has_local(task) || task.container_spec.mounts.iter().any(is_data)
-}
-
-/// Returns true if the task may write its data to a directory or file of the node.
-pub(crate) fn binds_data(mount: &Mount) -> bool {
-    /// Compose files often leave out their `ro`.
-    const TIME_ZONE_FILES: [&str; 2] = ["/etc/localtime", "/etc/timezone"];
-    binds_ordinary_path(mount) && !mount.read_only && !TIME_ZONE_FILES.contains(&&*mount.source)
 }
 
 /// Returns the task's volumes, except those whose name changes with each attempt.
@@ -87,8 +65,11 @@ pub(crate) fn mounted<'a>(
     })
 }
 
-/// Returns those of the task's volumes that are not replicated, or not yet.
-pub(crate) fn of_task(state: &State, task: &Assignment) -> Vec<TaskVolume> {
+/// Returns the task's volumes with their mounts, and those that its node has named, which have none.
+pub(crate) fn all_of<'a>(
+    state: &'a State,
+    task: &Assignment,
+) -> Vec<(Option<&'a Mount>, TaskVolume)> {
     let service = state.service(&task.service).into_iter();
     let kept = service.flat_map(|service| kept_volumes(state, service, task.slot));
     let kept = kept.map(|name| TaskVolume {
@@ -96,22 +77,31 @@ pub(crate) fn of_task(state: &State, task: &Assignment) -> Vec<TaskVolume> {
         is_per_slot: true,
         is_kept: true,
     });
-    let all = mounted(state, task).map(|(_, volume)| volume).chain(kept);
+    let named = mounted(state, task).map(|(mount, volume)| (Some(mount), volume));
+    named.chain(kept.map(|volume| (None, volume))).collect()
+}
+
+/// Returns those of the task's volumes that are not replicated, or not yet.
+pub(crate) fn of_task(state: &State, task: &Assignment) -> Vec<TaskVolume> {
+    let all = all_of(state, task).into_iter().map(|(_, volume)| volume);
     all.filter(|volume| state.replicated_volume(&volume.name).is_none())
         .collect()
 }
 
-/// Returns the recorded volumes that nodes have named for a slot of a Compose project's service.
+/// Returns the recorded volumes that nodes have named for a slot of a service that keeps them.
 pub(crate) fn kept_volumes<'a>(
     state: &'a State,
     service: &Service,
     slot: u64,
 ) -> impl Iterator<Item = &'a str> + use<'a> {
-    let prefix =
-        is_compose(&service.spec.labels).then(|| kept_volume_prefix(&service.spec.name, slot));
-    prefix
-        .into_iter()
-        .flat_map(|prefix| state.record_ids::<VolumeRecord>(prefix))
+    let mut names = std::collections::BTreeSet::new();
+    if keeps_volumes(&service.spec.labels) {
+        let prefix = kept_volume_prefix(&service.spec.name, slot);
+        names.extend(state.record_ids::<VolumeRecord>(prefix.clone()));
+        let replicated = state.record_ids::<ReplicatedVolume>(prefix);
+        names.extend(replicated.filter(|name| state.replicated_volume(name).is_some()));
+    }
+    names.into_iter()
 }
 
 /// Returns the nodes that have the data of a task's slot.
@@ -132,7 +122,9 @@ pub(crate) fn holders(state: &State, task: &Assignment) -> Vec<NodeId> {
 
 /// Returns the task's replicated volumes, whether or not its mounts name the driver.
 pub(crate) fn replicated(state: &State, task: &Assignment) -> Vec<(String, ReplicatedVolume)> {
-    let all = mounted(state, task).map(|(_, volume)| volume.name);
+    let all = all_of(state, task)
+        .into_iter()
+        .map(|(_, volume)| volume.name);
     all.filter_map(|name| state.replicated_volume(&name).map(|record| (name, record)))
         .collect()
 }
@@ -140,8 +132,9 @@ pub(crate) fn replicated(state: &State, task: &Assignment) -> Vec<(String, Repli
 /// Returns true if the service mounts a volume that is replicated, or is to be.
 pub(crate) fn has_replicated(state: &State, service: &Service) -> bool {
     local_mounts(&service.spec.task_template).any(|mount| {
-        Options::of(mount).is_some() || state.replicated_volume(&mount.source).is_some()
-    })
+        Options::requested(&service.spec, Some(mount)).is_some()
+            || state.replicated_volume(&mount.source).is_some()
+    }) || kept_volumes(state, service, 1).any(|name| state.replicated_volume(name).is_some())
 }
 
 /// Expands a volume's name for a task whose ID repeats `digit`. The node's part stays a template,
@@ -189,12 +182,6 @@ pub(crate) fn is_sticky(state: &State, service: &Service) -> bool {
                 .cluster()
                 .is_some_and(|cluster| crate::model::is_sticky(&cluster.spec.labels))
     })
-}
-
-/// Returns true if the service runs at most one task at a time, and so shares its volumes with the
-/// other such services.
-pub(crate) fn is_single(service: &Service) -> bool {
-    !service.spec.mode.is_global() && service.spec.mode.replicas() <= 1
 }
 
 /// Returns the volumes whose data the task's slot has left on another node.

@@ -83,8 +83,12 @@ impl AnyMessage {
                 Ok(records) => Self::ClusterInfo(info, records),
                 Err(_) => Message::Bulletin(info).into(),
             },
-            (Message::Report(report), rest) => match postcard::from_bytes(rest) {
-                Ok(storage) => Self::Report(report, storage),
+            (Message::Report(report), rest) => match postcard::take_from_bytes(rest) {
+                Ok((storage, rest)) => {
+                    let json = postcard::from_bytes(rest).unwrap_or_default();
+                    let notes = serde_json::from_str(json).ok();
+                    Self::Report(report, Arc::new(NodeStorage { notes, ..storage }))
+                }
                 Err(_) => Message::Report(report).into(),
             },
             (message, _) => message.into(),
@@ -101,7 +105,13 @@ impl Serialize for AnyMessage {
         match self {
             Self::Released(message) => message.serialize(serializer),
             Self::ClusterInfo(info, records) => (BULLETIN, info, records).serialize(serializer),
-            Self::Report(report, storage) => (REPORT, report, storage).serialize(serializer),
+            Self::Report(report, storage) => match &storage.notes {
+                Some(notes) => {
+                    let json = serde_json::to_string(notes).map_err(serde::ser::Error::custom)?;
+                    (REPORT, report, storage, json).serialize(serializer)
+                }
+                None => (REPORT, report, storage).serialize(serializer),
+            },
         }
     }
 }
@@ -121,6 +131,9 @@ pub enum AnyStream {
     Exchange(Channel),
     /// One round of replicated volumes, from their primary to a replica.
     Round,
+    /// One request of a volume's primary about its restore points.
+    #[doc(hidden)]
+    Point,
 }
 
 impl From<StreamKind> for AnyStream {
@@ -149,7 +162,8 @@ impl AnyStream {
             | Self::File
             | Self::Frames
             | Self::Image
-            | Self::Round => role.is_some(),
+            | Self::Round
+            | Self::Point => role.is_some(),
         }
     }
 }

@@ -15,10 +15,23 @@ pub(super) struct Fence {
     expires_at: Option<Millis>,
     /// When the last renewal request was sent.
     requested_at: Option<Millis>,
-    pub(super) is_isolated: bool,
+    /// The time up to which the tasks' leases have been enforced.
+    enforced_at: Millis,
     /// No leader has responded since the agent started. Running tasks may continue for
     /// `FIRST_RESPONSE_MS`, and none may start.
     pub(super) is_start_blocked: bool,
+}
+
+impl Fence {
+    /// Returns when a fenced task must get its stop signal.
+    fn expiry(&self, run: &Run) -> Option<Millis> {
+        Some(self.expires_at?.plus(run.fence_timing.extra_ms))
+    }
+
+    pub(super) fn has_expired(&self, run: &Run) -> bool {
+        self.expiry(run)
+            .is_none_or(|until| until <= self.enforced_at)
+    }
 }
 
 impl Worker {
@@ -61,7 +74,7 @@ impl Worker {
     }
 
     /// Gives already running tasks only `FIRST_RESPONSE_MS` at startup, because the agent's
-    /// downtime is unknown.
+    /// downtime is unknown. Their shims know it, and stop those that have a longer lease in time.
     pub(super) fn init_fence(&mut self, at: Moment) {
         self.fence.expires_at = Some(at.now.plus(FIRST_RESPONSE_MS));
         self.fence.is_start_blocked = true;
@@ -76,17 +89,16 @@ impl Worker {
     /// Stops or releases the fenced tasks when the lease expires or is regained. `force` forces
     /// an update after another change, such as to `is_blocked`.
     pub(super) fn enforce_fence(&mut self, at: Moment, force: bool) {
-        let is_isolated = self.fence.expires_at.is_none_or(|until| until <= at.now);
-        if is_isolated == self.fence.is_isolated && !force {
-            return;
-        }
-        self.fence.is_isolated = is_isolated;
+        self.fence.enforced_at = at.now;
         let is_blocked = self.is_start_blocked();
+        let fence = &self.fence;
         let fenced = self.runs.iter_mut().filter(|(_, run)| run.is_fenced());
         let ids: Vec<AssignmentId> = fenced
-            .map(|(id, run)| {
+            .filter_map(|(id, run)| {
+                let is_isolated = fence.has_expired(run);
+                let has_changed = is_isolated != run.is_isolated() || force;
                 run.set_fence_state(is_isolated, is_blocked);
-                id.clone()
+                has_changed.then(|| id.clone())
             })
             .collect();
         for id in ids {
@@ -97,8 +109,12 @@ impl Worker {
     /// Returns the time of the next renewal or of the lease's expiry, whichever is earlier.
     pub(super) fn fence_due(&self) -> Option<Millis> {
         let renewal = self.renewal_due()?;
-        let expiry = self.fence.expires_at.filter(|_| !self.fence.is_isolated);
-        expiry.into_iter().chain([renewal]).min()
+        let leased = self
+            .runs
+            .values()
+            .filter(|run| run.is_fenced() && !run.is_isolated());
+        let expiries = leased.filter_map(|run| self.fence.expiry(run));
+        expiries.chain([renewal]).min()
     }
 
     fn renewal_due(&self) -> Option<Millis> {

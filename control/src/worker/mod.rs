@@ -595,7 +595,7 @@ impl Worker {
     }
 
     fn insert(&mut self, mut run: Run) {
-        run.set_fence_state(self.fence.is_isolated, self.is_start_blocked());
+        run.set_fence_state(self.fence.has_expired(&run), self.is_start_blocked());
         let id = run.assigned().id.clone();
         let slot_runs = self.slots.entry(run.slot()).or_default();
         slot_runs.insert((run.assigned().born, id.clone()));

@@ -108,7 +108,15 @@ fn read_launch() -> Option<(LaunchSpec, Vec<OwnedFd>)> {
             return None;
         }
     }
-    Some((postcard::from_bytes(&bytes).ok()?, connections))
+    let (mut launch, rest): (LaunchSpec, _) = postcard::take_from_bytes(&bytes).ok()?;
+    if let Some((lease, timing)) = launch
+        .lease
+        .as_mut()
+        .zip(postcard::from_bytes(rest).unwrap_or(None))
+    {
+        lease.timing = timing;
+    }
+    Some((launch, connections))
 }
 
 /// Sends the response to the launch, then redirects fd 0 to /dev/null, because the agent reads

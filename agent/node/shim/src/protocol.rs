@@ -94,6 +94,9 @@ pub struct Lease {
     pub file: PathBuf,
     /// The signal sent at expiry, before SIGKILL.
     pub stop_signal: i32,
+    /// It follows the launch in its message, whose encoding is released.
+    #[serde(skip)]
+    pub timing: skep_control::model::FenceTiming,
 }
 
 /// The result of a successful start.

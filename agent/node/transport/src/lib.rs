@@ -101,6 +101,8 @@ pub enum Event {
     Image { from: Peer, stream: Stream },
     /// A node sends a round of replicated volumes.
     Round { from: Peer, stream: Stream },
+    /// A node sends a request about a restore point.
+    Point { from: Peer, stream: Stream },
     /// A node requests to join or to renew its certificate.
     Join {
         /// The request's source address, which is the node's own UDP port.

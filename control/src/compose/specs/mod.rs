@@ -76,10 +76,17 @@ pub(super) fn build_specs(
     };
     address::check_macvlan(stack)?;
     let mut specs = Specs::default();
+    let replicate = stack.replicate_label()?;
     for (name, service) in &stack.services {
         let spec = builder.service(name, service).and_then(|mut spec| {
             if stack.is_compose() {
                 builder.apply_compose(name, service, &mut spec)?;
+            }
+            if let Some(options) = &replicate {
+                let label = spec
+                    .labels
+                    .entry(model::replication::REPLICATE_LABEL.to_owned());
+                label.or_insert_with(|| options.clone());
             }
             Ok(spec)
         });

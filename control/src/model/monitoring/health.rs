@@ -18,6 +18,7 @@ pub enum Kind {
     CrashLoop,
     ReplicasMissing,
     JobFailed,
+    VolumeDamaged,
     VolumeLagging,
     VolumeDiverged,
     LastImageCopy,
@@ -31,7 +32,7 @@ pub enum Kind {
 
 impl Kind {
     /// Every kind that this version finds.
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 16] = [
         Self::NoQuorum,
         Self::NodeDown,
         Self::DiskReadOnly,
@@ -44,6 +45,7 @@ impl Kind {
         Self::CrashLoop,
         Self::ReplicasMissing,
         Self::JobFailed,
+        Self::VolumeDamaged,
         Self::VolumeLagging,
         Self::VolumeDiverged,
         Self::LastImageCopy,
@@ -64,6 +66,7 @@ impl Kind {
             | Self::CrashLoop
             | Self::ReplicasMissing
             | Self::JobFailed
+            | Self::VolumeDamaged
             | Self::VolumeLagging
             | Self::VolumeDiverged
             | Self::LastImageCopy

@@ -1,10 +1,12 @@
 //! The data that tasks mount: local volumes, host paths and a project's files.
 
+mod data_mounts;
 mod host_path;
 mod project_mount;
 mod storage;
 mod volume;
 
+pub(crate) use data_mounts::*;
 pub use host_path::*;
 pub use project_mount::*;
 pub use storage::*;

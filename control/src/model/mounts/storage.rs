@@ -57,6 +57,10 @@ pub struct NodeStorage {
     pub paths: PathInventory,
     /// Its copies of replicated volumes. `None` until it has read them.
     pub copies: Option<replication::CopyReports>,
+    /// `None` from a version without restore points. In a report, it follows the other fields.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub notes: Option<replication::StorageNotes>,
 }
 
 impl NodeStorage {

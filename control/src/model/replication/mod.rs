@@ -4,15 +4,21 @@
 //! The leader writes a volume's [`ReplicatedVolume`]. Each node derives its [`Step`]s from that, and
 //! sends the leader a [`CopyReport`].
 
+mod notes;
 mod options;
 mod points;
+mod project;
+mod promotion;
 mod record;
 mod report;
 mod request;
 mod step;
 
+pub use notes::*;
 pub use options::*;
 pub use points::*;
+pub use project::*;
+pub use promotion::*;
 pub use record::*;
 pub use report::*;
 pub use request::*;

@@ -51,6 +51,14 @@ impl Options {
         Ok(options)
     }
 
+    /// Like `parse`, for options that belong to no one volume.
+    pub(crate) fn check(given: &Labels) -> Result<(), String> {
+        given.iter().try_for_each(|(key, value)| {
+            let result = Self::default().set(key, value);
+            result.map_err(|remedy| format!("invalid option {key}={value:?}: {remedy}"))
+        })
+    }
+
     fn set(&mut self, key: &str, value: &str) -> Result<(), String> {
         match key {
             "copies" => {
@@ -68,9 +76,12 @@ impl Options {
                 self.is_auto_failover = value == "auto"
             }
             "failover" => return Err("use manual or auto".into()),
+            // The volume's `PointPolicy` holds it.
+            super::KEEP_OPTION => drop(super::parse_keep(value)?),
             _ => {
                 return Err(
-                    "the options are copies, interval, max-pause, failover and max-loss".into(),
+                    "the options are copies, interval, max-pause, failover, max-loss and keep"
+                        .into(),
                 );
             }
         }
@@ -201,21 +212,36 @@ pub fn check_name(name: &str) -> Result<(), String> {
     })
 }
 
+pub(super) fn varies_with_task(name: &str) -> bool {
+    let mut fields = [".Node", ".Task.ID", ".Task.Name"].into_iter();
+    fields.any(|field| name.contains(field))
+}
+
+/// Returns the value of `failover` that a service writes for one of its volumes.
+pub(crate) fn written_failover(spec: &ServiceSpec, mount: Option<&Mount>) -> Option<String> {
+    Options::requested(spec, mount)?.remove("failover")
+}
+
+pub(crate) fn failover_conflict(auto: &str, manual: &str) -> String {
+    format!(
+        "volume {auto} has failover=auto and volume {manual} has failover=manual, but they fail \
+         over together: choose one for both"
+    )
+}
+
 /// Validates the mounts of a service that name the driver.
 pub(crate) fn check_mounts(spec: &ServiceSpec) -> Result<(), String> {
     let mounts = &spec.task_template.container_spec.mounts;
+    if let Some(written) = super::replicate_options(&spec.labels) {
+        let label = super::REPLICATE_LABEL;
+        Options::check(&written).map_err(|why| format!("label {label}: {why}"))?;
+    }
     let with_failover = |wanted: &str| {
-        let failover = |mount| Options::written(mount)?.get("failover");
-        mounts
-            .iter()
-            .find(|mount| failover(mount).is_some_and(|value| value == wanted))
+        let mut all = local_mounts(&spec.task_template);
+        all.find(|mount| written_failover(spec, Some(mount)).as_deref() == Some(wanted))
     };
     if let Some((auto, manual)) = with_failover("auto").zip(with_failover("manual")) {
-        return Err(format!(
-            "volume {} has failover=auto and volume {} has failover=manual, but they fail over \
-             together: choose one for both",
-            auto.source, manual.source
-        ));
+        return Err(failover_conflict(&auto.source, &manual.source));
     }
     for mount in mounts {
         let name = &mount.source;
@@ -228,10 +254,7 @@ pub(crate) fn check_mounts(spec: &ServiceSpec) -> Result<(), String> {
             ));
         } else if !name.contains("{{") {
             check_name(name)?;
-        } else if [".Node", ".Task.ID", ".Task.Name"]
-            .iter()
-            .any(|it| name.contains(it))
-        {
+        } else if varies_with_task(name) {
             return Err(format!(
                 "volume {name} is replicated, so its name must not change with the node or the \
                  task: use .Service or .Task.Slot"
@@ -281,6 +304,7 @@ mod tests {
     #[test]
     fn a_service_cannot_have_both_kinds_of_failover() {
         let mount = |options: &str| Mount {
+            kind: "volume".into(),
             source: "data".into(),
             volume_options: Some(VolumeOptions {
                 driver_config: Some(Driver {

@@ -131,8 +131,7 @@ pub struct PointPolicy {
     pub barred: BTreeSet<NodeId>,
     /// What the volume's services ran when the leader last ordered a point.
     pub release: Option<RunningRelease>,
-    /// The latest order. It stays when it has ended, so that a client can read its outcome.
-    pub order: Option<PointOrder>,
+    pub last_restore: Option<RestoreOutcome>,
 }
 
 impl PointPolicy {
@@ -142,11 +141,6 @@ impl PointPolicy {
             true => 0,
             false => self.keep_ms.unwrap_or(KEEP_MS_DEFAULT),
         }
-    }
-
-    /// Returns the order, unless it has ended.
-    pub fn open_order(&self) -> Option<&PointOrder> {
-        self.order.as_ref().filter(|order| order.outcome.is_none())
     }
 }
 
@@ -159,28 +153,56 @@ pub struct RunningRelease {
     pub revision: u64,
 }
 
-/// An order to make a point of the present, and with `restore` to then return to another one.
+/// How a volume's part of an order to restore has ended.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct RestoreOutcome {
+    pub order: u64,
+    pub is_restored: bool,
+    /// How to undo the restore, or why it failed.
+    pub message: String,
+}
+
+/// An order to make a point of the present, and to then return the volumes that have a source to
+/// another one. Raft holds it under [`PointOrder::key`] until it ends.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PointOrder {
-    /// Random. The volumes whose orders have one ID pass each stage together.
+    /// Random.
     pub id: u64,
-    /// The order fails if this epoch ends.
-    pub epoch: Epoch,
     /// Of the point of the present.
     pub label: PointLabel,
+    /// The order fails if one of these epochs ends.
+    pub volumes: BTreeMap<String, Epoch>,
+    pub sources: BTreeMap<String, PointSource>,
     /// Until the order ends, no new task of these stacks starts.
     pub stacks: BTreeSet<String>,
-    pub restore: Option<PointSource>,
     pub stage: OrderStage,
-    /// A remark for the user, which may be empty, or why the order failed.
-    pub outcome: Option<Result<String, String>>,
 }
 
 impl PointOrder {
-    /// Returns true if the volume's tasks, and those of `stacks`, must not run.
+    pub fn key(&self) -> String {
+        format!("{:016x}", self.id)
+    }
+
+    pub fn is_restore(&self) -> bool {
+        !self.sources.is_empty()
+    }
+
+    /// Returns true if the volumes' tasks, and those of `stacks`, must not run.
     pub fn stops_tasks(&self) -> bool {
-        self.restore.is_some() && self.outcome.is_none() && self.stage != OrderStage::Fetching
+        self.is_restore() && self.stage != OrderStage::Fetching
+    }
+
+    /// Says what the order waits for.
+    pub fn describe(&self) -> String {
+        let names = Vec::from_iter(self.volumes.keys().map(String::as_str)).join(", ");
+        match self.stage {
+            _ if !self.is_restore() => format!("making a restore point of {names}"),
+            OrderStage::Fetching => format!("fetching the restore point of {names}"),
+            OrderStage::Stopping => format!("stopping the tasks to restore {names}"),
+            OrderStage::Applying => format!("saving the present state, and restoring {names}"),
+        }
     }
 }
 

@@ -101,6 +101,14 @@ pub fn diverged_from(name: &str) -> Option<&str> {
     number.parse::<u64>().ok().map(|_| volume)
 }
 
+/// Says what to do about the volume `aside` on `host`.
+pub(crate) fn diverged_remedy(aside: &str, host: &str) -> String {
+    format!(
+        "save what you need with `skep volume export --node {host} {aside}`, and then run `skep \
+         volume rm --node {host} {aside}`"
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

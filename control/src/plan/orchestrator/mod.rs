@@ -180,6 +180,8 @@ fn may_stay(
         .iter()
         .any(|(_, volume)| volume.primary != *id || volume.is_stopping())
         || input.has_older_primary(assignment)
+        || input.is_stopped_for_restore(assignment)
+        || input.binds_adopted_path(assignment)
     {
         return false;
     }

@@ -77,11 +77,14 @@ pub(super) fn is_needed(input: PlanInput<'_>, name: &str) -> bool {
     });
     let services = state
         .services()
-        .filter(|it| volumes::has_local(&it.spec.task_template) && !it.spec.mode.is_global());
+        .filter(|it| volumes::may_have_volumes(it) && !it.spec.mode.is_global());
     !has_local
-        && services
-            .flat_map(|it| group::users(state, it))
-            .any(|user| volumes::mounted(state, &user.next).any(|it| it.1.name == name))
+        && services.flat_map(|it| group::users(state, it)).any(|user| {
+            let prefix = kept_volume_prefix(&user.service.spec.name, user.next.slot);
+            let keeps = crate::model::replication::keeps_volumes(&user.service.spec.labels);
+            keeps && name.starts_with(&prefix)
+                || volumes::mounted(state, &user.next).any(|(_, volume)| volume.name == name)
+        })
 }
 
 /// Returns the first record of a volume: on the node that has its data, or else on `preferred`.
@@ -223,11 +226,21 @@ fn holds(input: PlanInput<'_>, node: &NodeId, name: &str, record: &ReplicatedVol
     })
 }
 
-/// Returns true if every node of a removed volume has deleted its copy.
+/// Returns true if every node of a removed volume has deleted its copy and its restore points.
 pub(super) fn is_deleted(input: PlanInput<'_>, name: &str, record: &ReplicatedVolume) -> bool {
     let mut nodes = record
         .nodes()
         .chain(&record.released)
         .filter(|it| input.state.node(it).is_some());
+    let mut holders = input
+        .reaches
+        .holders()
+        .filter(|(node, _)| input.is_up(node));
+    let has_points = |node: &NodeId| {
+        input
+            .volume_notes(node, name)
+            .is_some_and(|notes| notes.points > 0)
+    };
     nodes.all(|it| input.is_up(it) && !holds(input, it, name, record))
+        && !holders.any(|(node, _)| has_points(node))
 }

@@ -11,7 +11,7 @@ pub(super) fn review(pass: &mut PlanPass<'_>, group: &mut Group<'_>, timers: &mu
     let Some(since) = group.failed_since(input) else {
         return;
     };
-    if timers.has_passed(input.now, since.plus(delay_ms(group)))
+    if timers.has_passed(input.now, since.plus(delay_ms(input, group)))
         && let Ok(node) = successor(pass, group, since)
     {
         log::warn!(
@@ -27,8 +27,10 @@ pub(super) fn review(pass: &mut PlanPass<'_>, group: &mut Group<'_>, timers: &mu
 }
 
 /// Returns how long the primary's failure must have lasted, in milliseconds.
-pub(super) fn delay_ms(group: &Group<'_>) -> u64 {
-    group.reschedule_ms().max(FENCE_LEASE_MS + FENCE_MARGIN_MS)
+pub(super) fn delay_ms(input: PlanInput<'_>, group: &Group<'_>) -> u64 {
+    // A task keeps the lease that it started with, whatever its service's label says now.
+    let leases = writers(input, group).map(|task| input.fence_delay_ms(task));
+    leases.fold(group.reschedule_ms().max(FENCE_DELAY_MS_MIN), u64::max)
 }
 
 /// Returns the node that takes over from a primary that failed at `since`, or why none does.
@@ -69,13 +71,12 @@ pub(super) fn successor<'a>(
     Err(first.unwrap_or_else(|| "no replica's lag is known".into()))
 }
 
-/// Names a service whose task would keep running on a primary that is cut off.
-pub(super) fn unfenced(input: PlanInput<'_>, group: &Group<'_>) -> Option<String> {
+/// Returns the tasks that may be running with one of the group's primaries.
+fn writers<'a>(input: PlanInput<'a>, group: &Group<'_>) -> impl Iterator<Item = &'a Assignment> {
     let state = input.state;
-    let primary = &group.first().primary;
     let mounts = |task: &Assignment| {
-        volumes::mounted(state, task)
-            .any(|(_, volume)| group.volumes.iter().any(|it| it.0 == volume.name))
+        let mut all = volumes::all_of(state, task).into_iter();
+        all.any(|(_, volume)| group.volumes.iter().any(|(name, _)| *name == volume.name))
     };
     // A new leader has no report from a node that is down. A task with a successor there has stopped.
     let is_replaced = |task: &Assignment| {
@@ -88,9 +89,14 @@ pub(super) fn unfenced(input: PlanInput<'_>, group: &Group<'_>) -> Option<String
             && input.is_alive(task)
             && (task.is_live() || !is_replaced(task))
     };
-    let task = state
-        .assignments_on(primary)
-        .find(|it| !input.is_fenced(it) && mounts(it) && may_run(it))?;
+    let tasks = state.assignments_on(&group.first().primary);
+    Vec::from_iter(tasks.filter(|task| mounts(task) && may_run(task))).into_iter()
+}
+
+/// Names a service whose task would keep running on a primary that is cut off.
+pub(super) fn unfenced(input: PlanInput<'_>, group: &Group<'_>) -> Option<String> {
+    let state = input.state;
+    let task = writers(input, group).find(|task| !input.is_fenced(task))?;
     let service = &state.revision(&task.service, task.revision)?.service_name;
     Some(format!(
         "a task of service {service} is not fenced: give it the label {FENCE_LABEL}=true"
@@ -119,7 +125,22 @@ pub(super) fn promote(
         _ if held.primary.is_some() || has_local && !held.has_replica => Origin::Directory,
         _ => return None,
     };
+    let synced = |node: &NodeId| input.synced(name, record, node);
+    let is_older =
+        |other: &&NodeId| synced(other).is_some_and(|time| Some(time) <= synced(&node.id));
+    let older = record.replicas.iter().filter(is_older).cloned().collect();
     begin_epoch(pass, name, record, node, origin);
+    if let Origin::Replica(position) = origin {
+        let promotion = Promotion {
+            epoch: record.epoch,
+            replica_epoch: position.epoch.number,
+            replica_changed: input.copy(&node.id, name)?.changed,
+            older,
+        };
+        // Without it, a newer replica's writes are still kept in a restore point.
+        let stored = input.state.put_record(name, &promotion);
+        pass.plan.changes.extend(stored.ok().flatten());
+    }
     Some(origin)
 }
 

@@ -1,10 +1,9 @@
 //! The volumes that share their rounds, replicas and moves, and the tasks that mount them.
 
+use super::grouping::{Keys, Use};
 use super::*;
 use crate::error::ApiError;
-
-/// How long a node may be down before its copy is replaced, in milliseconds. A reboot takes less.
-const RESCHEDULE_MS: u64 = 120_000;
+use crate::model::replication::replicate_options;
 
 /// A service that mounts a volume of the group.
 #[derive(Clone)]
@@ -14,15 +13,22 @@ pub(super) struct User<'a> {
     pub(super) next: Assignment,
 }
 
+impl User<'_> {
+    pub(super) fn allows(&self, state: &State, node: &Node) -> bool {
+        let revision = state.revision(&self.service.id, self.service.revision);
+        revision.is_none_or(|revision| Requirement::from_revision(revision).may_run_on(node))
+    }
+}
+
 #[derive(Default)]
 pub(super) struct Group<'a> {
     /// The drafts of the records. There is at least one, and all have the same primary.
     pub(super) volumes: Vec<(&'a str, ReplicatedVolume)>,
     pub(super) users: Vec<User<'a>>,
-    /// The volumes for which a service names the driver.
+    /// The volumes that a service wants replicated.
     pub(super) declared: BTreeSet<&'a str>,
     /// The driver options of those mounts, and the chosen options of the other volumes.
-    written: Vec<Labels>,
+    pub(super) written: Vec<Labels>,
 }
 
 /// Returns one user for each set of volumes that the service's slots mount.
@@ -31,7 +37,9 @@ pub(super) fn users<'a>(
     service: &'a Service,
 ) -> impl Iterator<Item = User<'a>> + use<'a> {
     let mut slots = BTreeSet::from([1]);
-    if volumes::local_mounts(&service.spec.task_template).any(|it| it.source.contains("{{")) {
+    if volumes::local_mounts(&service.spec.task_template).any(|it| it.source.contains("{{"))
+        || volumes::kept_volumes(state, service, 2).next().is_some()
+    {
         slots.extend(
             state
                 .assignments_of(&service.id)
@@ -53,41 +61,35 @@ pub(super) fn users<'a>(
 impl<'a> Group<'a> {
     /// Groups the volumes, and gives them the options that their services declare.
     pub(super) fn all(state: &'a State, records: BTreeMap<&'a str, ReplicatedVolume>) -> Vec<Self> {
-        let mut keys: BTreeMap<&str, &str> = records.keys().map(|it| (*it, *it)).collect();
-        let mut mounts: BTreeMap<&str, Vec<(User<'a>, Option<&Labels>)>> = BTreeMap::new();
-        let services = state
-            .services()
-            .filter(|it| volumes::has_local(&it.spec.task_template));
+        let mut keys = Keys::of(&records);
+        let mut mounts: BTreeMap<&str, Vec<Use<'a>>> = BTreeMap::new();
+        let services = state.services().filter(|it| volumes::may_have_volumes(it));
         for user in services.flat_map(|it| users(state, it)) {
             let mut first_on: BTreeMap<&NodeId, &str> = BTreeMap::new();
-            for (mount, volume) in volumes::mounted(state, &user.next) {
+            for (mount, volume) in volumes::all_of(state, &user.next) {
                 let Some((name, record)) = records.get_key_value(volume.name.as_str()) else {
                     continue;
                 };
-                mounts
-                    .entry(name)
-                    .or_default()
-                    .push((user.clone(), Options::written(mount)));
-                let pair = [
-                    keys[name],
-                    keys[*first_on.entry(&record.primary).or_insert(name)],
-                ];
-                keys.values_mut()
-                    .filter(|it| pair.contains(it))
-                    .for_each(|it| *it = pair[0].min(pair[1]));
+                mounts.entry(name).or_default().push(Use {
+                    user: user.clone(),
+                    written: Options::requested(&user.service.spec, mount),
+                    is_one_of_many: volume.is_per_slot && !volumes::is_single(user.service),
+                });
+                keys.join(name, first_on.entry(&record.primary).or_insert(name));
             }
         }
+        keys.join_stacks(state, &records, &mounts);
         let mut groups: BTreeMap<(String, NodeId), Self> = BTreeMap::new();
         for (name, mut record) in records {
             let mounts = mounts.remove(name).unwrap_or_default();
             // A group outlasts `stack rm`.
             if !mounts.is_empty() {
-                keys[name].clone_into(&mut record.group);
+                keys.by_volume[name].clone_into(&mut record.group);
             }
             let group = groups
                 .entry((record.group.clone(), record.primary.clone()))
                 .or_default();
-            let written = Vec::from_iter(mounts.iter().filter_map(|(_, written)| written.cloned()));
+            let written = Vec::from_iter(mounts.iter().filter_map(|mount| mount.written.clone()));
             match written.is_empty() {
                 true => group.written.push(record.options.chosen()),
                 false => {
@@ -95,10 +97,17 @@ impl<'a> Group<'a> {
                     group.declared.insert(name);
                 }
             }
-            group.users.extend(mounts.into_iter().map(|it| it.0));
+            group
+                .users
+                .extend(mounts.into_iter().map(|mount| mount.user));
             group.volumes.push((name, record));
         }
         for group in groups.values_mut() {
+            if group.is_auto_by_default(state) {
+                group
+                    .written
+                    .push([("failover".into(), "auto".into())].into());
+            }
             // `volume inspect` then shows what applies, and the primary's node agrees.
             let options = group.options();
             for (name, record) in &mut group.volumes {
@@ -108,6 +117,22 @@ impl<'a> Group<'a> {
             }
         }
         groups.into_values().collect()
+    }
+
+    /// Returns true if the group is a project's, no failover is written, and the swarm allows one.
+    fn is_auto_by_default(&self, state: &State) -> bool {
+        let mut labels = self.users.iter().map(|user| &user.service.spec.labels);
+        // The manager that the swarm has just lost may be the primary's, so it stays on.
+        let was_auto = self
+            .volumes
+            .iter()
+            .any(|(_, record)| record.options.is_auto_failover);
+        labels.any(|labels| replicate_options(labels).is_some())
+            && self
+                .written
+                .iter()
+                .all(|written| !written.contains_key("failover"))
+            && (was_auto || crate::state::fencing::allows_auto(state, &self.options().to_labels()))
     }
 
     pub(super) fn name(&self) -> &'a str {
@@ -181,23 +206,16 @@ impl<'a> Group<'a> {
 
     /// Returns how long to wait for a node that is down, in milliseconds.
     pub(super) fn reschedule_ms(&self) -> u64 {
-        let labels = self
-            .users
-            .iter()
-            .filter_map(|it| it.service.spec.labels.get(RESCHEDULE_LABEL));
-        let longest = labels
-            .filter_map(|text| units::parse_duration(text).ok())
-            .max();
-        longest.map_or(RESCHEDULE_MS, |nanos| Millis(0).plus_nanos(nanos).0)
+        let labels = self.users.iter().map(|user| &user.service.spec.labels);
+        labels
+            .filter_map(reschedule_ms)
+            .max()
+            .unwrap_or(FAILOVER_DELAY_MS)
     }
 
     /// Returns true if the placement of every service allows the node.
     pub(super) fn allows(&self, state: &State, node: &Node) -> bool {
-        let mut revisions = self
-            .users
-            .iter()
-            .filter_map(|it| state.revision(&it.service.id, it.service.revision));
-        revisions.all(|it| Requirement::from_revision(it).may_run_on(node))
+        self.users.iter().all(|user| user.allows(state, node))
     }
 
     /// Returns true if the node may have a copy. A restricted worker has no data that it could not

@@ -1,12 +1,16 @@
 //! The leader's decisions about replicated volumes: where the copies are, and when an epoch ends.
 //!
-//! Volumes that a task mounts together form a *group*. A pass that changes a record changes nothing
-//! else, so the other stages read the records from the state.
+//! The volumes of one task, and those of one stack on one node, form a *group*. A pass that changes a
+//! record changes nothing else, so the other stages read the records from the state.
 
+mod adoption;
 mod creation;
 mod failover;
 mod group;
+mod grouping;
 mod moves;
+pub(super) mod orders;
+mod points;
 mod replicas;
 pub(crate) mod requests;
 mod status;
@@ -14,8 +18,8 @@ pub(super) mod tasks;
 
 use super::*;
 use crate::model::replication::{
-    CopyReport, Epoch, Fault, LinkReport, Move, Options, Origin, Position, ReplicatedVolume,
-    Synced, lag_text,
+    Adoption, CopyReport, Epoch, Fault, LinkReport, Move, Options, Origin, PointOrder, PointPolicy,
+    Position, Promotion, ReplicatedVolume, StorageNotes, Synced, VolumeNotes, lag_text,
 };
 use group::Group;
 
@@ -24,6 +28,8 @@ use group::Group;
 pub(super) struct Timers {
     /// When a group may try again to move to a node to which that has failed.
     retries: BTreeMap<(String, NodeId), Millis>,
+    /// When this leader first saw each order about restore points.
+    orders: BTreeMap<u64, Millis>,
     /// When to review the groups if no event occurs first.
     pub(super) due: Option<Millis>,
 }
@@ -58,6 +64,15 @@ impl<'a> PlanInput<'a> {
     /// Returns what a node last reported of its copy.
     fn copy(&self, node: &NodeId, volume: &str) -> Option<&'a CopyReport> {
         self.reaches.storage(node)?.copies.as_ref()?.get(volume)
+    }
+
+    /// Returns `None` if the node's version has no restore points, or it has not reported yet.
+    fn notes(&self, node: &NodeId) -> Option<&'a StorageNotes> {
+        self.reaches.storage(node)?.notes.as_ref()
+    }
+
+    fn volume_notes(&self, node: &NodeId, volume: &str) -> Option<&'a VolumeNotes> {
+        self.notes(node)?.volumes.get(volume)
     }
 
     fn copies(self, volume: &str) -> impl Iterator<Item = (&'a Node, &'a CopyReport)> {
@@ -157,6 +172,19 @@ pub(super) fn review(
 ) -> Vec<Change> {
     timers.due = None;
     timers.retries.retain(|_, time| *time > input.now);
+    // First, so that the groups have their options before services are fenced for them.
+    let mut changes = review_groups(input, random, timers);
+    if changes.is_empty() {
+        changes = crate::state::fencing::revise(input.state);
+    }
+    if changes.is_empty() {
+        changes = orders::advance(input, timers);
+        changes.extend(adoption::review(input, random));
+    }
+    changes
+}
+
+fn review_groups(input: PlanInput<'_>, random: &mut Random, timers: &mut Timers) -> Vec<Change> {
     let mut changes = Vec::new();
     let mut records: BTreeMap<&str, ReplicatedVolume> = input.state.records().collect();
     let mut orphans = creation::orphans(input, &records);
@@ -167,14 +195,14 @@ pub(super) fn review(
     }
     for (name, record) in records.extract_if(.., |_, it| it.is_removed) {
         if creation::is_deleted(input, name, &record) {
-            changes.extend(input.state.remove_record::<ReplicatedVolume>(name));
+            changes.extend(removal(input.state, name));
         }
     }
     let mut pass = scratch_pass(input, random);
     let mut counts = replicas::Counts::of(records.values());
     for mut group in Group::all(input.state, records) {
         if let Some(name) = creation::failed_adoption(input, &group) {
-            changes.extend(input.state.remove_record::<ReplicatedVolume>(name));
+            changes.extend(removal(input.state, name));
             continue;
         }
         changes.extend(creation::establish(input, &mut group));
@@ -183,7 +211,8 @@ pub(super) fn review(
             failover::review(&mut pass, &mut group, timers);
             replicas::review(input, &mut group, &mut counts, timers);
         }
-        match group.changes(input.state) {
+        let of_points = points::review(&mut pass, &group);
+        match of_points.and_then(|()| group.changes(input.state)) {
             Ok(more) => changes.extend(more),
             Err(error) => log::error!(
                 "cannot record the copies of volume {}: {}",
@@ -192,13 +221,27 @@ pub(super) fn review(
             ),
         }
     }
+    changes.append(&mut pass.plan.changes);
     changes
 }
 
-/// Returns a pass that can tell where a task would fit. Its plan is discarded.
+/// Returns the changes that remove all records of a volume.
+fn removal(state: &State, name: &str) -> impl Iterator<Item = Change> {
+    let all = [
+        state.remove_record::<ReplicatedVolume>(name),
+        state.remove_record::<PointPolicy>(name),
+        state.remove_record::<Promotion>(name),
+        state.remove_record::<Adoption>(name),
+    ];
+    all.into_iter().flatten()
+}
+
+/// Returns a pass that can tell where a task would fit. Its plan gathers the changes of the records
+/// beside the volumes' own.
 fn scratch_pass<'a>(input: PlanInput<'a>, random: &'a mut Random) -> PlanPass<'a> {
     let mut pass = PlanPass::new(input, BTreeSet::new(), random);
     host_paths::review(&mut pass);
+    pass.plan.changes.clear();
     pass
 }
 

@@ -82,7 +82,12 @@ pub(super) fn target<'a>(
             .failed_move
             .as_ref()
             .is_some_and(|it| it.0 == node.id);
-        (has_failed, std::cmp::Reverse(group.synced(input, &node.id)))
+        let lacks_good_bytes = !replicas::has_good_bytes(input, group, &node.id);
+        (
+            has_failed,
+            lacks_good_bytes,
+            std::cmp::Reverse(group.synced(input, &node.id)),
+        )
     });
     let mut first = None;
     for node in nodes {
@@ -150,7 +155,14 @@ fn advance(pass: &mut PlanPass<'_>, group: &mut Group<'_>, moving: &Move) -> Res
             .and_then(|it| it.held.primary?.seal);
         rounds.extend(seal.filter(|it| it.move_id == moving.id).map(|it| it.round));
     }
-    if !moving.is_stopping && is_prepared {
+    // A restore that is under way has the tasks to itself.
+    let is_ordered = orders::open(input.state).any(|order| {
+        group
+            .volumes
+            .iter()
+            .any(|(name, _)| order.volumes.contains_key(*name))
+    });
+    if !moving.is_stopping && is_prepared && !is_ordered {
         group.obstacle(pass, to).map_or(Ok(()), Err)?;
         set(
             group,

@@ -66,8 +66,18 @@ pub(super) fn review(
         );
         let mut sound = replicas.clone();
         sound.retain(|it| is_sound(input, group, it, timers));
-        sound
-            .sort_by_cached_key(|it| (!group.allows(state, it), !is_current(input, group, &it.id)));
+        // Of two that are as good, the one with more restore points stays.
+        sound.sort_by_cached_key(|node| {
+            let points = input
+                .volume_notes(&node.id, group.name())
+                .map(|notes| notes.points);
+            let is_current = is_current(input, group, &node.id);
+            (
+                !group.allows(state, node),
+                !is_current,
+                std::cmp::Reverse(points),
+            )
+        });
         sound.truncate(wanted);
         is_complete =
             sound.len() == wanted && sound.iter().all(|it| is_current(input, group, &it.id));
@@ -136,6 +146,15 @@ fn is_sound(input: PlanInput<'_>, group: &Group<'_>, node: &Node, timers: &mut T
     had_copy && !timers.has_passed(input.now, since.plus(group.reschedule_ms()))
 }
 
+/// Returns true if the replica on `node` has the good bytes of a file that the primary has damaged.
+pub(super) fn has_good_bytes(input: PlanInput<'_>, group: &Group<'_>, node: &NodeId) -> bool {
+    group.volumes.iter().any(|(name, record)| {
+        let notes = input.volume_notes(&record.primary, name);
+        let mut damage = notes.iter().flat_map(|notes| &notes.damage);
+        damage.any(|file| file.intact_on.as_ref() == Some(node))
+    })
+}
+
 fn may_release(input: PlanInput<'_>, group: &Group<'_>, node: &NodeId) -> bool {
     let is_covered = |(name, record): &(&str, ReplicatedVolume)| {
         let held = input.copy(node, name).and_then(|it| it.held.replica);
@@ -144,7 +163,7 @@ fn may_release(input: PlanInput<'_>, group: &Group<'_>, node: &NodeId) -> bool {
             record.epoch.is_after(held.epoch) || sent.is_some_and(|it| it.0.includes(held))
         })
     };
-    input.is_up(node) && group.volumes.iter().all(is_covered)
+    input.is_up(node) && group.volumes.iter().all(is_covered) && !has_good_bytes(input, group, node)
 }
 
 /// Returns the best node for another replica.

@@ -2,7 +2,9 @@
 
 use super::*;
 use crate::error::ApiError;
-use crate::model::replication::{VolumeReply, VolumeRequest, VolumeStatus};
+use crate::model::replication::{
+    KEEP_OPTION, VolumeReply, VolumeRequest, VolumeStatus, diverged_from, parse_keep,
+};
 
 /// Returns the changes for a request, and its reply.
 pub(crate) fn evaluate<'a>(
@@ -28,8 +30,16 @@ pub(crate) fn evaluate<'a>(
             options,
             labels,
         } => {
+            let keep_ms = options
+                .get(KEEP_OPTION)
+                .and_then(|text| parse_keep(text).ok());
             let options = Options::parse(name, options).map_err(ApiError::invalid)?;
             if state.replicated_volume(name).is_none() {
+                let policy = PointPolicy {
+                    keep_ms,
+                    ..PointPolicy::default()
+                };
+                pass.plan.changes.extend(state.put_record(name, &policy)?);
                 creation::all_have_reported(input, name).map_err(ApiError::conflict)?;
                 let node = state.find_node(node.as_str(), None)?;
                 let record = creation::first_record(&mut pass, name, node, options, labels.clone());
@@ -66,7 +76,7 @@ pub(crate) fn evaluate<'a>(
         | Promote {
             is_dry_run: true, ..
         } => Ok((Vec::new(), reply)),
-        _ => Ok((group.changes(state)?, reply)),
+        _ => Ok(([group.changes(state)?, pass.plan.changes].concat(), reply)),
     }
 }
 
@@ -74,12 +84,14 @@ fn find<'a>(groups: Vec<Group<'a>>, name: &str) -> Result<Group<'a>, ApiError> {
     let found = groups
         .into_iter()
         .find(|group| group.volumes.iter().any(|it| it.0 == name));
-    found.ok_or_else(|| {
-        ApiError::not_found(format!(
-            "no such replicated volume: {name}: `skep volume ps` lists those with the driver \
+    found.ok_or_else(|| unknown_volume(name))
+}
+
+pub(super) fn unknown_volume(name: &str) -> ApiError {
+    ApiError::not_found(format!(
+        "no such replicated volume: {name}: `skep volume ps` lists those with the driver \
              replicated"
-        ))
-    })
+    ))
 }
 
 fn show(pass: &mut PlanPass<'_>, group: &Group<'_>) -> Vec<VolumeStatus> {
@@ -153,7 +165,7 @@ fn promote(
         let is_disk = |it| matches!(it, Fault::PrimaryDisk | Fault::PrimaryIsReadOnly(_));
         notes.push(match group.is_served(input) {
             true if group.faults(input).any(is_disk) => format!(
-                "The disk of {old} takes no writes. Once it does, its data will be kept there as \
+                "The disk of {old} takes no writes. Once it does, the files that only it has will be kept there as \
                  {named}.diverged-N."
             ),
             true if group
@@ -161,16 +173,16 @@ fn promote(
                 .any(|fault| fault == Fault::PrimaryIsOlder) =>
             {
                 format!(
-                    "{old} has lost writes that a replica has. Its data will be kept there as \
+                    "{old} has lost writes that a replica has. The files that only it has will be kept there as \
                  {named}.diverged-N."
                 )
             }
             true => format!(
-                "{old} is up, so `skep volume move` would lose nothing. Its data will be kept \
+                "{old} is up, so `skep volume move` would lose nothing. The files that only it has will be kept \
                  there as {named}.diverged-N."
             ),
             false => format!(
-                "If {old} returns with its data, that is kept there as {named}.diverged-N. If it \
+                "If {old} returns, the files that only it has are kept there as {named}.diverged-N. If it \
                  is only cut off, tasks that are not fenced run there until then."
             ),
         });
@@ -179,6 +191,21 @@ fn promote(
             notes.push(format!(
                 "The tasks will wait until {old} answers, is removed or counts as down, which \
                  takes a minute after a power cut."
+            ));
+        }
+        let lease_end = input
+            .reaches
+            .down_since(&group.first().primary)
+            .filter(|_| group.options().is_auto_failover);
+        let left_ms = lease_end.map_or(0, |since| {
+            since
+                .plus(failover::delay_ms(input, group))
+                .since(input.now)
+        });
+        if left_ms > 0 {
+            notes.push(format!(
+                "The tasks will wait {}, until those on {old} must have stopped.",
+                lag_text(left_ms)
             ));
         }
         notes.extend(
@@ -196,9 +223,14 @@ fn promote(
                  have will be lost."
             ),
             None if *name == named => {
+                let volumes = input.reaches.storage(&node.id).into_iter();
+                let mut volumes = volumes.flat_map(|storage| storage.volumes.iter().flatten());
+                let aside = volumes.rfind(|(aside, _)| diverged_from(aside) == Some(name));
+                let aside = aside.map(|(aside, _)| format!(". {host} has files of it in volume {aside}"));
                 return Err(format!(
                     "{host} has no complete copy: see `skep volume ps {name}`. If no node has \
-                     one, remove its services, run `volume rm`, import an export, and deploy again"
+                     one, remove its services, run `volume rm`, import an export, and deploy again{}",
+                    aside.unwrap_or_default()
                 ));
             }
             None => format!(
@@ -239,7 +271,7 @@ fn loss(input: PlanInput<'_>, name: &str, record: &ReplicatedVolume, node: &Node
     let newer = replicas.first().filter(|(_, age)| Some(age) != own);
     let newer = newer.map(|(other, _)| {
         format!(
-            " The replica on {} is newer, and will be overwritten.",
+            " The replica on {} is newer, and will be kept there as {name}.diverged-N.",
             other.display_name()
         )
     });
@@ -254,7 +286,11 @@ fn remove(input: PlanInput<'_>, group: &mut Group<'_>, name: &str) -> Result<(),
     let state = input.state;
     let live = state.assignments().filter(|it| it.is_live());
     let mut tasks = group.users.iter().map(|it| &it.next).chain(live);
-    let task = tasks.find(|task| volumes::mounted(state, task).any(|it| it.1.name == name));
+    let task = tasks.find(|task| {
+        volumes::all_of(state, task)
+            .iter()
+            .any(|(_, volume)| volume.name == name)
+    });
     if let Some(service) = task.and_then(|it| state.service(&it.service)) {
         return Err(format!("volume is in use by service {}", service.spec.name));
     }

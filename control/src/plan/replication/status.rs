@@ -1,7 +1,9 @@
 //! Shows a volume's copies, and says what is wrong with them.
 
 use super::*;
-use crate::model::replication::{CopyState, CopyStatus, VolumeStatus, diverged_from};
+use crate::model::replication::{
+    CopyState, CopyStatus, VolumeStatus, diverged_from, diverged_remedy,
+};
 
 pub(super) fn of(
     pass: &mut PlanPass<'_>,
@@ -38,6 +40,10 @@ pub(super) fn of(
         false => Vec::from_iter(outage_warning(pass, group, &status)),
     };
     status.shortfall = (!warnings.is_empty()).then(|| warnings.join("; "));
+    let noted = input.volume_notes(&record.primary, name);
+    let noted = noted.map_or(&[][..], |notes| &notes.damage);
+    let found = volumes::damage::findings(input.state, &record.primary, name, noted).into_iter();
+    warnings.extend(found.map(|found| format!("{}: {}", found.summary, found.remedy)));
     if is_working {
         warnings.extend(takeover_warnings(pass, group));
     }
@@ -66,7 +72,8 @@ pub(super) fn of(
             |(aside, _)| {
                 format!(
                     "{host} had data that the primary may lack, and keeps it as the local volume \
-                     {aside}: export what you need, and remove it there"
+                     {aside}: {}",
+                    diverged_remedy(aside, host)
                 )
             },
         ));
@@ -231,11 +238,16 @@ fn outage_warning(
 ) -> Option<String> {
     let input = pass.input;
     let host = &group.first().primary_name;
+    let notes = input.notes(&group.first().primary);
+    let disk_failure = match notes.is_some_and(|notes| notes.is_disk_hung) {
+        true => "has a disk on which writes hang",
+        false => "has a read-only disk",
+    };
     let (failure, reason) = match group.read_only_since(input) {
         Some(_) => (
-            "has a read-only disk",
+            disk_failure,
             format!(
-                "its primary on {host} has a read-only disk: repair that, or choose a copy with \
+                "its primary on {host} {disk_failure}: repair that, or choose a copy with \
                  `skep volume promote {} NODE`",
                 status.name
             ),
@@ -245,7 +257,11 @@ fn outage_warning(
     let Some(since) = group.failed_since(input) else {
         return Some(reason);
     };
-    let left = lag_text(since.plus(failover::delay_ms(group)).since(input.now));
+    let left = lag_text(
+        since
+            .plus(failover::delay_ms(input, group))
+            .since(input.now),
+    );
     Some(match failover::successor(pass, group, since) {
         Ok(node) => format!(
             "its primary on {host} {failure}: it fails over to {} in {left}",

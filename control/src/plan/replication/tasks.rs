@@ -18,6 +18,13 @@ impl PlanInput<'_> {
         all.any(|(name, record)| self.newer_replica(&name, &record).is_some())
     }
 
+    /// Returns true if the task only waits for its hung disk to let it exit, and its volume has a new
+    /// primary. Its node has killed it, so it will run no further instruction.
+    pub(in crate::plan) fn is_killed_on_hung_disk(&self, task: &Assignment) -> bool {
+        let notes = task.node.as_ref().and_then(|node| self.notes(node));
+        notes.is_some_and(|notes| notes.is_disk_hung) && self.has_lost_primary(task)
+    }
+
     /// Returns the move of one of the task's volumes.
     pub(in crate::plan) fn volume_move(&self, task: &Assignment) -> Option<Move> {
         volumes::replicated(self.state, task)
@@ -74,6 +81,7 @@ pub(in crate::plan) fn home(
     input: PlanInput<'_>,
     task: &Assignment,
 ) -> Result<Option<NodeId>, String> {
+    orders::wait_reason(input.state, task).map_or(Ok(()), Err)?;
     let all = volumes::replicated(input.state, task);
     for (name, record) in &all {
         let (other, first) = &all[0];
@@ -118,22 +126,62 @@ pub(in crate::plan) fn claim(
         ));
     }
     let mut result = Ok(());
-    for (mount, volume) in volumes::mounted(state, task) {
+    let Some(service) = state.service(&task.service) else {
+        return Ok(());
+    };
+    for (mount, volume) in volumes::all_of(state, task) {
         let name = volume.name;
-        if let Some(options) = Options::of(mount).transpose()?
+        let names_driver = mount.and_then(Options::written).is_some();
+        if let Some(written) = Options::requested(&service.spec, mount)
             && state.replicated_volume(&name).is_none()
             && !pass.replicated.contains(&name)
+            && (names_driver || volumes::unprotected::reason(state, &name).is_none())
         {
-            let labels = mount.volume_options.clone().unwrap_or_default().labels;
-            let record = creation::first_record(pass, &name, node, options, labels)?;
-            pass.plan
-                .changes
-                .extend(state.put_record(&name, &record).map_err(|it| it.message)?);
-            pass.replicated.insert(name.clone());
+            let options = Options::parse(&name, &written)?;
+            let labels = mount.and_then(|mount| mount.volume_options.as_ref());
+            let labels = labels
+                .map(|options| options.labels.clone())
+                .unwrap_or_default();
+            create(pass, &name, node, options, labels)?;
         }
         if pass.replicated.contains(&name) {
             result = Err(format!("volume {name} is being created"));
         }
     }
     result
+}
+
+fn create(
+    pass: &mut PlanPass<'_>,
+    name: &str,
+    preferred: &Node,
+    options: Options,
+    labels: Labels,
+) -> Result<(), String> {
+    let input = pass.input;
+    let state = input.state;
+    let source = adoption::source(state, name);
+    let node = source.as_ref().map_or(preferred, |(node, _)| node);
+    let record = creation::first_record(pass, name, node, options, labels)?;
+    let mut changes = Vec::new();
+    // A volume that exists has newer data than the paths from which it may once have been copied.
+    if let Some((node, adoption)) = source.filter(|_| record.origin == Some(Origin::Empty)) {
+        if !input.is_up(&node.id) || input.notes(&node.id).is_none() {
+            return Err(format!(
+                "the data of volume {name} is on {}, which is down or has an older skep",
+                node.display_name()
+            ));
+        }
+        changes.push(state.put_record(name, &adoption));
+    }
+    changes.push(state.put_record(name, &record));
+    let changes: Result<Vec<_>, _> = changes.into_iter().collect();
+    pass.plan.changes.extend(
+        changes
+            .map_err(|error| error.message)?
+            .into_iter()
+            .flatten(),
+    );
+    pass.replicated.insert(name.to_owned());
+    Ok(())
 }

@@ -75,6 +75,7 @@ fn data_nodes(pass: &mut PlanPass<'_>, service: &Service) -> Vec<NodeId> {
     }
     let mounts = volumes::local_mounts(&service.spec.task_template);
     let mut names = Vec::from_iter(mounts.map(|mount| mount.source.as_str()));
+    names.extend(volumes::kept_volumes(state, service, 1));
     // A replicated volume takes its service along when it moves, whatever else that has.
     let replicated = names
         .iter()
@@ -86,7 +87,6 @@ fn data_nodes(pass: &mut PlanPass<'_>, service: &Service) -> Vec<NodeId> {
     }
     if nodes.is_empty() {
         // The volumes outlast `skep down`.
-        names.extend(volumes::kept_volumes(state, service, 1));
         for name in &names {
             let latest = pass.volume(name).used_copies().next();
             nodes.extend(latest.map(|copy| copy.node.clone()));

@@ -86,6 +86,7 @@ pub(super) struct Run {
     removing: BTreeSet<u32>,
     /// Its service is fenced.
     is_fenced: bool,
+    pub(super) fence_timing: FenceTiming,
     /// It is fenced and the leader is unreachable, so it may not run.
     is_isolated: bool,
     /// It is fenced and may not start yet, for example because no leader has responded.
@@ -104,6 +105,7 @@ impl Run {
     pub(super) fn new(assigned: NodeAssignment) -> Self {
         Self {
             is_fenced: is_fenced(&assigned.service_labels),
+            fence_timing: FenceTiming::of(&assigned.service_labels, &assigned.task.container_spec),
             start_timer: StartTimer::from_labels(&assigned.service_labels),
             confirmation: Confirmation::from_labels(&assigned.service_labels),
             assigned,
@@ -148,6 +150,9 @@ impl Run {
     pub(super) fn set_fence_state(&mut self, is_isolated: bool, is_blocked: bool) {
         self.is_isolated = self.is_fenced && is_isolated;
         self.is_start_blocked = self.is_fenced && is_blocked;
+    }
+    pub(super) fn is_isolated(&self) -> bool {
+        self.is_isolated
     }
     pub(super) fn is_fenced(&self) -> bool {
         self.is_fenced

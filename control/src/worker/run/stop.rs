@@ -33,7 +33,7 @@ impl Run {
         let grace = container.stop_grace_period.unwrap_or(GRACE_NANOS);
         let grace_ms = Millis(0).plus_nanos(grace).0;
         let grace_ms = match self.is_isolated {
-            true => grace_ms.min(FENCE_GRACE_MS),
+            true => grace_ms.min(self.fence_timing.grace_ms),
             false => grace_ms,
         };
         self.is_stopping = true;

@@ -48,6 +48,8 @@ pub(crate) struct Record {
     pub(crate) files: Vec<PathBuf>,
     /// Whether it may run only while a lease is valid. See [`skep_shim::Lease`].
     pub(crate) is_fenced: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) fence_timing: Option<skep_control::model::FenceTiming>,
 }
 
 /// A mount, resolved at create.

@@ -32,7 +32,8 @@ pub(super) struct CreateRequest {
     pub(super) files: Vec<RenderedFile>,
     pub(super) kept_volumes: Option<mounts::KeptVolumes>,
     /// Whether the task's service is fenced.
-    pub(super) is_fenced: bool,
+    /// Set for a fenced task.
+    pub(super) fence_timing: Option<skep_control::model::FenceTiming>,
 }
 
 impl Executor {
@@ -51,7 +52,7 @@ impl Executor {
             host_ports: Vec::new(),
             files: Vec::new(),
             kept_volumes: None,
-            is_fenced: false,
+            fence_timing: None,
         };
         self.create_container(request)
             .await
@@ -115,7 +116,8 @@ impl Executor {
             task: task.cloned(),
             host_ports: request.host_ports,
             files: Vec::new(),
-            is_fenced: request.is_fenced,
+            is_fenced: request.fence_timing.is_some(),
+            fence_timing: request.fence_timing,
         };
         let executor = self.clone();
         let files = request.files;

@@ -20,6 +20,7 @@ mod task_containers;
 mod update;
 mod volume_export;
 mod volume_import;
+pub(crate) mod volume_restore;
 
 use crate::cluster_requests::{ClusterClient, ClusterRequest};
 use crate::container::index::ContainerIndex;

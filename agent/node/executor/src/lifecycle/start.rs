@@ -315,6 +315,7 @@ impl Executor {
             early_clients: Vec::new(),
             lease: record.is_fenced.then(|| Lease {
                 file: self.inner.paths.lease_file(),
+                timing: record.fence_timing.unwrap_or_default(),
                 stop_signal: signal::parse(&record.create.config.stop_signal)
                     .unwrap_or(signal::TERM),
             }),

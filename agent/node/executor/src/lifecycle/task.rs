@@ -288,11 +288,17 @@ fn to_create_request(run: TaskRun, files: Vec<RenderedFile>) -> CreateRequest {
         task: Some(run.task),
         host_ports,
         files,
-        kept_volumes: skep_control::model::is_compose(&run.service_labels).then_some(KeptVolumes {
-            service: run.service,
-            service_name: run.service_name,
-            slot: run.slot,
+        kept_volumes: skep_control::model::replication::keeps_volumes(&run.service_labels)
+            .then_some(KeptVolumes {
+                service: run.service,
+                service_name: run.service_name,
+                slot: run.slot,
+            }),
+        fence_timing: skep_control::model::is_fenced(&run.service_labels).then(|| {
+            skep_control::model::FenceTiming::of(
+                &run.service_labels,
+                &spec.task_template.container_spec,
+            )
         }),
-        is_fenced: skep_control::model::is_fenced(&run.service_labels),
     }
 }

@@ -61,7 +61,7 @@ impl Executor {
         .await
     }
 
-    fn watch_unused(&self, name: &str) -> Result<Watch> {
+    pub(super) fn watch_unused(&self, name: &str) -> Result<Watch> {
         let in_use =
             |why: &str| Error::conflict(format!("volume {name} is in use: {why}: {REMEDY}"));
         // A container that mounts a directory above the volume sees the exchange.

@@ -12,7 +12,7 @@ use skep_base::{damage, disk, mirror};
 use skep_control::model::Labels;
 use skep_control::model::replication::{DIVERGED, Mark};
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 use std::sync::{Arc, PoisonError};
 use std::{fs, io};
 
@@ -42,6 +42,21 @@ impl Volumes {
             "replicated volume {name}: {reason}"
         )))
     }
+}
+
+fn copy_host_path(from: &Path, to: &Path) -> io::Result<()> {
+    use std::os::unix::fs::{MetadataExt, chown};
+    let found = match from.metadata() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        found => found?,
+    };
+    if found.is_dir() {
+        fs::create_dir_all(to)?;
+        return super::copy_up(&from.canonicalize()?, to).map_err(io::Error::other);
+    }
+    to.parent().map_or(Ok(()), fs::create_dir_all)?;
+    fs::copy(from, to)?;
+    chown(to, Some(found.uid()), Some(found.gid()))
 }
 
 /// A container that runs or starts with a volume.
@@ -77,6 +92,10 @@ impl Primaries {
 
     pub fn rounds_dir(&self, name: &str) -> PathBuf {
         self.volumes.root.join(name).join(ROUNDS_DIR)
+    }
+
+    pub fn witnesses_file(&self, name: &str) -> PathBuf {
+        self.rounds_dir(name).join("witnesses")
     }
 
     pub fn is_read_only(&self, name: &str) -> bool {
@@ -144,6 +163,33 @@ impl Primaries {
         mirror::write(&volumes.root.join(name).join(RECORD), &volume)?;
         volumes.state().volumes.insert(name.to_owned(), volume);
         Ok(())
+    }
+
+    /// Creates a primary from copies of the host's `paths`, given by their paths within the volume.
+    /// One that is missing is left out.
+    pub fn adopt(
+        &self,
+        name: &str,
+        mark: Mark,
+        labels: &Labels,
+        paths: &BTreeMap<String, String>,
+    ) -> Result<()> {
+        self.install(name, Some(mark), labels, |data| {
+            fs::create_dir(data)?;
+            let mut copied: Vec<&Path> = Vec::new();
+            for (path, source) in paths {
+                let path = Path::new(path);
+                let is_plain = path
+                    .components()
+                    .all(|part| matches!(part, Component::Normal(_)));
+                if is_plain && !copied.iter().any(|above| path.starts_with(above)) {
+                    copy_host_path(source.as_ref(), &data.join(path))
+                        .map_err(|error| io::Error::other(format!("copy {source}: {error}")))?;
+                    copied.push(path);
+                }
+            }
+            Ok(rustix::fs::syncfs(fs::File::open(data)?)?)
+        })
     }
 
     /// Creates a volume from the directory that `build` makes.

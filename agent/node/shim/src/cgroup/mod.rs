@@ -227,7 +227,7 @@ fn collect_pids(dir: &Path, pids: &mut Vec<i32>) -> std::io::Result<()> {
 }
 
 /// Kills every process in the cgroup.
-pub(crate) fn kill(cgroup: &Path) -> Result<()> {
+pub fn kill(cgroup: &Path) -> Result<()> {
     if let Some(dir) = unified_dir(cgroup)
         && write_existing(&dir.join("cgroup.kill"), "1").is_ok()
     {

@@ -414,7 +414,9 @@ fn spawn(
         exit_code: 128,
         message: format!("container {}: cannot start its shim: {e}", launch.id),
     };
-    let bytes = postcard::to_allocvec(launch).map_err(|e| fail(std::io::Error::other(e)))?;
+    let timing = launch.lease.as_ref().map(|lease| lease.timing);
+    let bytes =
+        postcard::to_allocvec(&(launch, timing)).map_err(|e| fail(std::io::Error::other(e)))?;
     if bytes.len() > LAUNCH_BYTES_MAX {
         return Err(fail(std::io::Error::other(format!(
             "its launch request has {} bytes, more than {LAUNCH_BYTES_MAX}",

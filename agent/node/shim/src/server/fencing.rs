@@ -8,7 +8,6 @@
 use super::Monitor;
 use crate::protocol::Lease;
 use rustix::event::Timespec;
-use skep_control::model::FENCE_GRACE_MS;
 
 /// Maximum milliseconds between checks. Timers do not count suspended time, but leases expire
 /// during it. Each check rereads the lease, so there are several attempts before expiry.
@@ -56,9 +55,13 @@ impl LeaseWatchdog {
         if !self.stop_sent && (is_expired || self.read_at <= now) {
             self.read_at = now.saturating_add(POLL_INTERVAL_MS);
             let text = std::fs::read_to_string(&self.lease.file).unwrap_or_default();
-            self.expires_at = text.parse().unwrap_or(self.expires_at);
+            let extra_ms = self.lease.timing.extra_ms;
+            let until = text
+                .parse()
+                .map(|until: u64| until.saturating_add(extra_ms));
+            self.expires_at = until.unwrap_or(self.expires_at);
         }
-        let kill_at = self.expires_at.saturating_add(FENCE_GRACE_MS);
+        let kill_at = self.expires_at.saturating_add(self.lease.timing.grace_ms);
         let next = match self.stop_sent {
             true => kill_at,
             false => self.expires_at.saturating_add(AGENT_GRACE_MS),
@@ -113,6 +116,7 @@ pub(crate) fn now() -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use skep_control::model::{FENCE_GRACE_MS, FenceTiming};
 
     #[test]
     fn an_expired_lease_stops_and_then_kills_the_container() {
@@ -122,6 +126,7 @@ mod tests {
         let lease = Lease {
             file: file.clone(),
             stop_signal: libc::SIGTERM,
+            timing: FenceTiming::default(),
         };
         let mut watchdog = LeaseWatchdog::new(lease.clone());
         renew(6_000);
@@ -162,6 +167,18 @@ mod tests {
             watchdog.poll(killed + POLL_INTERVAL_MS),
             (LeaseAction::Kill, POLL_INTERVAL_MS)
         );
+
+        let timing = FenceTiming {
+            extra_ms: 100_000,
+            grace_ms: 10_000,
+        };
+        let mut watchdog = LeaseWatchdog::new(Lease {
+            timing,
+            ..lease.clone()
+        });
+        let actions = [120_000, 121_000, 129_999, 130_000].map(|now| watchdog.poll(now).0);
+        use LeaseAction::{Kill, Nothing, Stop};
+        assert_eq!(actions, [Nothing, Stop, Nothing, Kill]);
 
         std::fs::remove_file(&file).unwrap();
         let mut watchdog = LeaseWatchdog::new(lease);

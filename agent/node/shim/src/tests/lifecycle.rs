@@ -335,6 +335,7 @@ fn a_container_is_stopped_when_its_lease_expires() {
     let until = crate::server::fencing::now() + 3_000;
     std::fs::write(&file, until.to_string()).unwrap();
     fixture.launch.lease = Some(Lease {
+        timing: Default::default(),
         file,
         stop_signal: libc::SIGTERM,
     });

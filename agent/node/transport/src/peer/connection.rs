@@ -378,6 +378,12 @@ async fn serve(
             let from = link.peer();
             shared.emit(Event::Round { from, stream }).await;
         }
+        Ok(AnyStream::Point) => {
+            let _ = send.set_priority(limits::IMAGE_PRIORITY);
+            let stream = Stream::new(send, receive, guard);
+            let from = link.peer();
+            shared.emit(Event::Point { from, stream }).await;
+        }
         Ok(AnyStream::Join) => {
             let from = link.remote();
             if let Err(error) = join::serve(shared, from, &mut send, &mut receive).await {

@@ -211,7 +211,7 @@ pub(crate) async fn open(shared: &Arc<Shared>, to: &Contact, kind: AnyStream) ->
         let guard = StreamGuard::new(link.clone());
         let streams = link.connection.open_bi().await;
         let (mut send, receive) = streams.map_err(|e| unreachable(&e.to_string()))?;
-        if kind == AnyStream::Round {
+        if matches!(kind, AnyStream::Round | AnyStream::Point) {
             let _ = send.set_priority(limits::IMAGE_PRIORITY);
         }
         let hello = codec::write_hello(&mut send, link.version, kind).await;

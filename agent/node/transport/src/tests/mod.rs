@@ -266,7 +266,7 @@ fn describe(event: &Event) -> String {
         Event::File { .. } => "File".into(),
         Event::Image { .. } => "Image".into(),
         Event::Client(_) => "Client".into(),
-        Event::Round { .. } => "Round".into(),
+        Event::Round { .. } | Event::Point { .. } => "Round".into(),
         Event::Join { .. } => "Join".into(),
         Event::RejectedAsRemoved(node) => format!("Unwelcome({node})"),
         Event::RejectedAsExpired(node) => format!("Expired({node})"),

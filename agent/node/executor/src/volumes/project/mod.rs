@@ -59,6 +59,15 @@ impl Ledger {
 }
 
 impl Volumes {
+    /// Empties the ledger of a volume that has got other files.
+    pub(crate) fn forget_project_files(&self, name: &str) -> Result<()> {
+        let path = self.root.join(name).join(LEDGER);
+        match path.exists() {
+            true => mirror::write(&path, &Ledger::default()),
+            false => Ok(()),
+        }
+    }
+
     /// Updates `top` in a volume from `source`, whose content never changes. Without a source, a
     /// missing `top` becomes a directory of `owner`. Returns the files that were held back.
     pub(crate) fn update_project(
@@ -68,11 +77,14 @@ impl Volumes {
         source: Option<&Path>,
         owner: &dyn Fn() -> (u32, u32),
     ) -> Result<Vec<PathBuf>> {
-        self.get(name)?;
+        let is_replicated = self.get(name)?.primary.is_some();
         let dir = self.root.join(name);
         let lock = self.volume_lock(name);
         let _guard = lock.lock().unwrap_or_else(PoisonError::into_inner);
-        let held_back = Update::open(&dir, top).and_then(|it| it.run(source, owner));
+        let held_back = Update::open(&dir, top).and_then(|mut update| {
+            update.adopts_equal = is_replicated && !update.stored.mounted.contains(top);
+            update.run(source, owner)
+        });
         // It would otherwise keep a full disk full.
         let _ = fs::remove_dir_all(dir.join(STAGING));
         held_back.map_err(|e| {
@@ -91,6 +103,9 @@ struct Update<'a> {
     data: Inode,
     ledger: Ledger,
     stored: Ledger,
+    /// The files have come from a replica or a restore point, which have no ledger. Those that equal
+    /// the release's then count as skep's, or no later release would update them.
+    adopts_equal: bool,
 }
 
 impl<'a> Update<'a> {
@@ -120,6 +135,7 @@ impl<'a> Update<'a> {
             data,
             ledger,
             stored,
+            adopts_equal: false,
         })
     }
 
@@ -149,6 +165,11 @@ impl<'a> Update<'a> {
                 ..root.clone()
             };
             self.ledger.written.entry(PathBuf::new()).or_insert(made);
+        }
+        for (path, entry) in release.iter().filter(|_| self.adopts_equal) {
+            if has(&self.data, path, Some(entry))? {
+                self.ledger.record(path, Some(entry));
+            }
         }
         let mut plan = plan::plan(&self.data, &self.ledger, top, &release)?;
         if !plan.changes.is_empty() {

@@ -33,6 +33,13 @@ const STAGED: &str = "volume";
 /// Maximum directory depth, as for an image layer.
 const DEPTH_MAX: usize = 256;
 
+impl Scratch {
+    /// Returns the directory that `stage` has filled. After `install` it has the volume's old files.
+    pub(crate) fn staged_data(&self) -> PathBuf {
+        self.path(STAGED).join(DATA)
+    }
+}
+
 impl Volumes {
     pub(crate) fn scratch(&self) -> io::Result<Scratch> {
         Scratch::create(&self.root)
@@ -78,7 +85,7 @@ impl Volumes {
     /// Unpacks an archive, which may be compressed, and makes its files durable.
     pub(crate) fn stage(&self, archive: impl Read) -> io::Result<Scratch> {
         let mut scratch = self.scratch()?;
-        let data = scratch.path(STAGED).join(DATA);
+        let data = scratch.staged_data();
         fs::create_dir_all(&data)?;
         // Opened first, because `syncfs` reports the write errors since then.
         let root = File::open(&data)?;

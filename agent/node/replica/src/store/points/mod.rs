@@ -53,6 +53,7 @@ pub(super) struct Points {
     state: Mutex<State>,
     /// These never wait for the disk.
     keep_ms: Mutex<BTreeMap<String, u64>>,
+    lineages: Mutex<BTreeMap<String, u64>>,
     counts: Mutex<BTreeMap<String, usize>>,
 }
 
@@ -80,6 +81,7 @@ impl Points {
             root: root.to_owned(),
             state: Mutex::default(),
             keep_ms: Mutex::default(),
+            lineages: Mutex::default(),
             counts: Mutex::default(),
         }
     }
@@ -215,7 +217,18 @@ impl Locked<'_> {
 
     /// Deletes the points of a chain that are no longer to be kept.
     fn expire(&mut self, chain: &mut Chain) -> io::Result<()> {
-        let keep_ms = self.points.keep_ms(&chain.volume);
+        let lineage = lock(&self.points.lineages).get(&chain.volume).copied();
+        let own = chain
+            .points
+            .first()
+            .map(|point| point.stored.position.epoch.volume);
+        // This node was down when their volume was removed, and a new one has its name.
+        let is_stale = chain.is_retired && lineage.is_some() && lineage != own;
+        let keep_ms = if is_stale {
+            0
+        } else {
+            self.points.keep_ms(&chain.volume)
+        };
         let now = chain.now();
         let before = chain.points.len();
         loop {
@@ -349,6 +362,11 @@ impl Store {
     /// Sets how long the points of each volume are kept, in milliseconds. This never waits.
     pub fn set_keep(&self, keep_ms: BTreeMap<String, u64>) {
         *lock(&self.points.keep_ms) = keep_ms;
+    }
+
+    /// Sets the ID of each volume's lineage. This never waits.
+    pub fn set_lineages(&self, lineages: BTreeMap<String, u64>) {
+        *lock(&self.points.lineages) = lineages;
     }
 
     /// Returns the number of points of each volume that has any. This never waits.

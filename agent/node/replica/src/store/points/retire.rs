@@ -31,6 +31,11 @@ impl Store {
         self.retire(self.lock(name)?, false).map(drop)
     }
 
+    /// Like `release`, for a replica from which a volume has been built that stays local.
+    pub fn release_built(&self, name: &str) -> io::Result<()> {
+        self.retire_built(self.lock(name)?)
+    }
+
     /// Like `release`, for the replica from which the primary `data` of `epoch` has been built. The
     /// primary's `witnesses` learn its files. Nothing may have written to it yet.
     pub fn release_promoted(
@@ -42,6 +47,18 @@ impl Store {
     ) -> io::Result<()> {
         let mut replica = self.lock(name)?;
         let index = replica.recover().and_then(|()| replica.index());
+        self.retire_built(replica)?;
+        let witness = |index: Index| Witnesses::load(witnesses, epoch)?.add_tree(data, &index);
+        if let Err(error) = index.and_then(witness) {
+            log::warn!(
+                "volume {name}: damage in the promoted replica would pass unnoticed: {error}"
+            );
+        }
+        Ok(())
+    }
+
+    fn retire_built(&self, replica: Replica) -> io::Result<()> {
+        let name = replica.name.clone();
         if let Some(mut chain) = self.retire(replica, true)?
             && let Err(error) = unshare_likely(self, &chain)
         {
@@ -50,12 +67,6 @@ impl Store {
             points.discard(&chain.dir)?;
             chain.points.clear();
             chain.remove_if_empty()?;
-        }
-        let witness = |index: Index| Witnesses::load(witnesses, epoch)?.add_tree(data, &index);
-        if let Err(error) = index.and_then(witness) {
-            log::warn!(
-                "volume {name}: damage in the promoted replica would pass unnoticed: {error}"
-            );
         }
         Ok(())
     }

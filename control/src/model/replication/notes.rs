@@ -1,0 +1,71 @@
+//! What a node reports to the leader beside its [`CopyReport`](super::CopyReport)s, whose encoding
+//! cannot grow. It travels as JSON, so a new field needs only a default.
+
+use super::OrderStage;
+use crate::model::*;
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StorageNotes {
+    /// Writes to the volumes' disk hang. The node has sent SIGKILL to the containers of the volumes
+    /// that fail over by themselves, which cannot exit until the disk answers.
+    pub is_disk_hung: bool,
+    /// By the volume's name.
+    pub volumes: BTreeMap<String, VolumeNotes>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct VolumeNotes {
+    /// The number of its restore points on this node.
+    pub points: usize,
+    /// What the primary's rounds have found on either side.
+    pub damage: Vec<Damage>,
+    pub order: Option<OrderProgress>,
+}
+
+/// A file whose content has changed without a write.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Damage {
+    /// The node whose disk has the damage.
+    pub node: NodeId,
+    pub path: String,
+    /// A node that has the file as it was written.
+    pub intact_on: Option<NodeId>,
+}
+
+/// The stage of a [`PointOrder`](super::PointOrder) that the primary's node has finished.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct OrderProgress {
+    pub order: u64,
+    pub stage: OrderStage,
+    pub has_failed: bool,
+    /// For the user.
+    pub message: String,
+}
+
+impl StorageNotes {
+    /// Bounds what the leader keeps of another node's notes.
+    pub(crate) fn truncate(&mut self) {
+        const VOLUMES_MAX: usize = 512;
+        const DAMAGE_MAX: usize = 8;
+        const TEXT_BYTES_MAX: usize = 600;
+        let shorten = |text: &mut String| text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX));
+        let mut room = 0..VOLUMES_MAX;
+        self.volumes
+            .retain(|name, _| super::check_name(name).is_ok() && room.next().is_some());
+        for notes in self.volumes.values_mut() {
+            notes.damage.retain(|damage| {
+                let mut nodes = damage.intact_on.iter().chain([&damage.node]);
+                nodes.all(|node| node.as_str().len() <= ID_LEN)
+            });
+            notes.damage.truncate(DAMAGE_MAX);
+            let paths = notes.damage.iter_mut().map(|damage| &mut damage.path);
+            let message = notes.order.as_mut().map(|order| &mut order.message);
+            paths.chain(message).for_each(shorten);
+        }
+    }
+}

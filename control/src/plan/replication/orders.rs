@@ -1,0 +1,218 @@
+//! Takes an order about restore points through its stages, and holds the tasks back meanwhile.
+//!
+//! Invariants: no task of a release starts before its point is made, or has been given up. The files
+//! of a restore are exchanged only once no task that it concerns runs.
+
+use super::*;
+use crate::error::ApiError;
+use crate::model::replication::{
+    OrderProgress, OrderStage, PointLabel, RestoreOutcome, RestoreRequest,
+};
+
+/// How long a release waits for its point, in milliseconds. The primary's node gives up earlier.
+const RELEASE_WAIT_MS: u64 = 60_000;
+
+pub(super) fn open(state: &State) -> impl Iterator<Item = PointOrder> {
+    state.records::<PointOrder>().map(|(_, order)| order)
+}
+
+fn concerns(state: &State, order: &PointOrder, task: &Assignment) -> bool {
+    let service = state.service(&task.service);
+    let stack = service.and_then(|service| service.spec.labels.get(STACK_LABEL));
+    stack.is_some_and(|stack| order.stacks.contains(stack))
+        || volumes::all_of(state, task)
+            .iter()
+            .any(|(_, volume)| order.volumes.contains_key(&volume.name))
+}
+
+impl PlanInput<'_> {
+    pub(in crate::plan) fn is_stopped_for_restore(&self, task: &Assignment) -> bool {
+        open(self.state).any(|order| order.stops_tasks() && concerns(self.state, &order, task))
+    }
+}
+
+/// Returns why the task may not be placed yet.
+pub(super) fn wait_reason(state: &State, task: &Assignment) -> Option<String> {
+    let order = open(state).find(|order| concerns(state, order, task))?;
+    Some(format!("waits while skep is {}", order.describe()))
+}
+
+/// Returns the ID of an order to restore, and the change that stores it.
+pub(crate) fn order_restore(
+    input: PlanInput<'_>,
+    random: &mut Random,
+    request: &RestoreRequest,
+) -> Result<(u64, Vec<Change>), ApiError> {
+    let state = input.state;
+    let mut volumes = BTreeMap::new();
+    for (name, source) in &request.sources {
+        let record = state.replicated_volume(name);
+        let record = record.ok_or_else(|| requests::unknown_volume(name))?;
+        let other = open(state).find(|order| order.volumes.contains_key(name));
+        let obstacle = match other {
+            Some(other) => Some(format!(
+                "skep is {}: try again after that",
+                other.describe()
+            )),
+            None if record.moving.is_some() => Some("it is moving: try again after that".into()),
+            None if !input.is_up(&source.holder) => Some(format!(
+                "{} has the point, and is not reachable",
+                input.node_name(&source.holder)
+            )),
+            None => tasks::unavailable(input, name, &record).or_else(|| {
+                let is_old = input.notes(&record.primary).is_none();
+                is_old
+                    .then(|| format!("the skep of {} is too old: upgrade it", record.primary_name))
+            }),
+        };
+        if let Some(obstacle) = obstacle {
+            return Err(ApiError::conflict(format!(
+                "cannot restore volume {name}: {obstacle}"
+            )));
+        }
+        volumes.insert(name.clone(), record.epoch);
+    }
+    let id = random.next_u64();
+    let cause = match &request.rollback {
+        Some(step) => format!(
+            "before the rollback of {} to revision {}",
+            step.stack, step.to
+        ),
+        None => "before a restore".to_owned(),
+    };
+    let order = PointOrder {
+        id,
+        label: PointLabel {
+            release: request.rollback.clone(),
+            ..PointLabel::new(input.wall, id, cause)
+        },
+        volumes,
+        sources: request.sources.clone(),
+        stacks: request
+            .rollback
+            .iter()
+            .map(|step| step.stack.clone())
+            .collect(),
+        stage: OrderStage::Fetching,
+    };
+    Ok((id, Vec::from_iter(state.put_record(&order.key(), &order)?)))
+}
+
+/// Returns the changes of the orders that reach another stage, or end.
+pub(super) fn advance(input: PlanInput<'_>, timers: &mut Timers) -> Vec<Change> {
+    let state = input.state;
+    let all = Vec::from_iter(open(state));
+    timers
+        .orders
+        .retain(|id, _| all.iter().any(|order| order.id == *id));
+    let mut changes = Vec::new();
+    for order in all {
+        let since = *timers.orders.entry(order.id).or_insert(input.now);
+        let is_late =
+            !order.is_restore() && timers.has_passed(input.now, since.plus(RELEASE_WAIT_MS));
+        let results = order
+            .volumes
+            .keys()
+            .map(|name| (name, result(input, &order, name)));
+        let results = BTreeMap::from_iter(results);
+        let failure = results.values().flatten().find(|result| result.has_failed);
+        let is_complete = results.values().all(Option::is_some);
+        let next = match order.stage {
+            // Some files may be exchanged already, so each volume needs its own outcome.
+            OrderStage::Applying if is_complete || is_late => None,
+            OrderStage::Applying => continue,
+            _ if failure.is_some() => None,
+            OrderStage::Fetching if is_complete => Some(OrderStage::Stopping),
+            OrderStage::Stopping if have_tasks_stopped(input, &order) => Some(OrderStage::Applying),
+            _ => continue,
+        };
+        if let Some(stage) = next {
+            let order = PointOrder {
+                stage,
+                ..order.clone()
+            };
+            changes.extend(state.put_record(&order.key(), &order).ok().flatten());
+            continue;
+        }
+        changes.extend(state.remove_record::<PointOrder>(&order.key()));
+        for (name, own) in &results {
+            let own = own.as_ref().filter(|_| order.stage == OrderStage::Applying);
+            changes.extend(conclude(state, &order, name, own.or(failure)));
+        }
+    }
+    changes
+}
+
+/// Returns how the volume's part of the current stage has ended, if it has.
+fn result(input: PlanInput<'_>, order: &PointOrder, name: &str) -> Option<OrderProgress> {
+    let failed = |message: String| OrderProgress {
+        has_failed: true,
+        message,
+        ..OrderProgress::default()
+    };
+    let record = input.state.replicated_volume(name);
+    let Some(record) = record.filter(|record| order.volumes.get(name) == Some(&record.epoch))
+    else {
+        return Some(failed(format!(
+            "volume {name} has got another primary meanwhile"
+        )));
+    };
+    let notes = input.volume_notes(&record.primary, name);
+    let progress = notes.and_then(|notes| notes.order.clone());
+    let progress =
+        progress.filter(|progress| progress.order == order.id && progress.stage == order.stage);
+    let is_gone = input.reaches.of(&record.primary) == NodeLiveness::Down
+        || input.state.node(&record.primary).is_none();
+    let is_old = input.is_up(&record.primary) && input.notes(&record.primary).is_none();
+    let is_hung = input
+        .notes(&record.primary)
+        .is_some_and(|notes| notes.is_disk_hung);
+    progress.or_else(|| {
+        let host = &record.primary_name;
+        (is_gone || is_old || is_hung).then(|| {
+            failed(format!(
+                "{host} has failed meanwhile: check the volume's files when it is back"
+            ))
+        })
+    })
+}
+
+fn have_tasks_stopped(input: PlanInput<'_>, order: &PointOrder) -> bool {
+    // A task on a node that is down reaches no service, and must not hold the restore up for good.
+    let mut reachable = input
+        .state
+        .assignments()
+        .filter(|task| task.node.is_some() && !input.is_on_down_node(task) && input.is_alive(task));
+    !reachable.any(|task| concerns(input.state, order, task))
+}
+
+/// Returns the change that records the outcome of a restore. That of a release is only logged.
+fn conclude(
+    state: &State,
+    order: &PointOrder,
+    name: &str,
+    result: Option<&OrderProgress>,
+) -> Option<Change> {
+    let is_done = result.is_some_and(|result| !result.has_failed);
+    let message = result.map_or("its primary's node did not answer in time", |result| {
+        &result.message
+    });
+    if !order.is_restore() {
+        if !is_done {
+            log::warn!(
+                "volume {name} has no restore point {}: {message}",
+                order.label.cause
+            );
+        }
+        return None;
+    }
+    let policy = PointPolicy {
+        last_restore: Some(RestoreOutcome {
+            order: order.id,
+            is_restored: is_done,
+            message: message.to_owned(),
+        }),
+        ..state.record(name).unwrap_or_default()
+    };
+    state.put_record(name, &policy).ok().flatten()
+}
