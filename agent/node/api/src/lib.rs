@@ -17,6 +17,7 @@ mod images;
 mod networks;
 mod proxy;
 mod replication;
+mod restore_points;
 mod swarm;
 mod system;
 mod time;
@@ -49,6 +50,7 @@ fn router<B: Backend>() -> Router<B> {
     swarm::routes(&mut router);
     swarm::upgrade::routes(&mut router);
     replication::routes(&mut router);
+    restore_points::routes(&mut router);
     history::routes(&mut router);
     images::routes(&mut router);
     bundles::routes(&mut router);

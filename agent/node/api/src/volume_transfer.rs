@@ -11,6 +11,7 @@ use skep_backend::{Backend, ExportItem};
 use skep_base::error::{Error, Kind, Result};
 use skep_control::engine::Contact;
 use skep_control::model::NodeId;
+use skep_control::model::replication::DRIVER;
 use skep_types::node::Node;
 use skep_types::volume::{LOCATIONS_PATH, Location};
 use skep_types::volume_transfer::{DATA_STREAM, ExportStatus, Holder, STATUS_STREAM};
@@ -27,7 +28,9 @@ const PAUSE_MS_MAX: i64 = 3_600_000;
 pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
     router.get("/skep/v1/volumes/{name}/holder", holder);
     router.get("/skep/v1/volumes/{name}/export", export);
+    router.get("/skep/v1/volumes/{name}/export-point", export_point);
     router.post("/skep/v1/volumes/{name}/import", import);
+    router.post("/skep/v1/volumes/{name}/remove", remove);
 }
 
 /// Names the node, and fails if it would refuse the export or, with `import`, the import.
@@ -49,6 +52,7 @@ async fn holder<B: Backend>(call: Call<B>) -> Result<Reply> {
             Err(error) if error.kind == Kind::Unavailable => holder.wait_reason = error.message,
             checked => checked?,
         },
+        None if node.has_replica(name) => {}
         None => drop(node.volume(name).await?),
     }
     if is_import && !call.origin.is_node() {
@@ -74,28 +78,95 @@ async fn export<B: Backend>(call: Call<B>) -> Result<Reply> {
         ));
     }
     if let (holder, Some(contact)) = find(&call).await? {
-        let uri = uri(name, &format!("export?maxPauseMs={pause_ms}"));
-        let relayed = async {
-            proxy::get(node, &contact, &uri, TIMEOUT)
-                .await?
-                .into_stream()
-                .await
-        };
-        let chunks = relayed
-            .await
-            .map_err(|e| remote_error(node, name, &holder, e))?;
-        return Ok(response::streaming(
-            MULTIPLEXED_STREAM,
-            chunks.map(|it| it.map(Vec::from)),
-        ));
+        return relay_export(
+            &call,
+            &holder,
+            &contact,
+            &format!("export?maxPauseMs={pause_ms}"),
+        )
+        .await;
     }
-    let items = node
-        .volume_export(name, Duration::from_millis(pause_ms.unsigned_abs()))
-        .await?;
+    let items = match node.volume(name).await {
+        Err(_) if node.has_replica(name) => node.replica_export(name, None)?,
+        _ => {
+            node.volume_export(name, Duration::from_millis(pause_ms.unsigned_abs()))
+                .await?
+        }
+    };
     Ok(response::streaming(
         MULTIPLEXED_STREAM,
-        items.map(|it| Ok(frame(it))),
+        items.map(|item| Ok(frame(item))),
     ))
+}
+
+/// It has a route of its own, because an older node would ignore a parameter and send the present.
+async fn export_point<B: Backend>(call: Call<B>) -> Result<Reply> {
+    let point = call.query.text("at");
+    if let (holder, Some(contact)) = find(&call).await? {
+        return relay_export(
+            &call,
+            &holder,
+            &contact,
+            &format!("export-point?at={}", percent_encode(point)),
+        )
+        .await;
+    }
+    let items = call.node.replica_export(call.param("name"), Some(point))?;
+    Ok(response::streaming(
+        MULTIPLEXED_STREAM,
+        items.map(|item| Ok(frame(item))),
+    ))
+}
+
+async fn relay_export<B: Backend>(
+    call: &Call<B>,
+    holder: &Holder,
+    contact: &Contact,
+    route: &str,
+) -> Result<Reply> {
+    let node = &call.node;
+    let name = call.param("name");
+    let uri = uri(name, route);
+    let relayed = async {
+        proxy::get(node, contact, &uri, TIMEOUT)
+            .await?
+            .into_stream()
+            .await
+    };
+    let chunks = relayed
+        .await
+        .map_err(|error| remote_error(node, name, holder, error))?;
+    Ok(response::streaming(
+        MULTIPLEXED_STREAM,
+        chunks.map(|chunk| chunk.map(Vec::from)),
+    ))
+}
+
+/// Removes a local volume on the requested node, or on the only one that has it.
+pub(crate) async fn remove<B: Backend>(call: Call<B>) -> Result<Reply> {
+    /// Deleting many files from a card takes minutes.
+    const REMOVE_TIMEOUT: Duration = Duration::from_secs(3_600);
+    let node = &call.node;
+    let name = call.param("name");
+    let force = call.query.flag("force");
+    match find(&call).await? {
+        (holder, Some(contact)) => {
+            let uri = uri(name, &format!("remove?force={force}"));
+            let removed = proxy::post_json(node, &contact, &uri, &(), REMOVE_TIMEOUT).await;
+            removed.map_err(|error| remote_error(node, name, &holder, error))?;
+        }
+        _ if node
+            .volume(name)
+            .await
+            .is_ok_and(|volume| volume.driver == DRIVER) =>
+        {
+            return Err(Error::invalid(format!(
+                "volume {name} is replicated, and is removed from all nodes or none: leave out --node"
+            )));
+        }
+        _ => node.volume_remove(name, force).await?,
+    }
+    Ok(response::no_content())
 }
 
 fn frame(item: Result<ExportItem>) -> Vec<u8> {
@@ -144,7 +215,7 @@ fn remote_error<B: Backend>(node: &B, name: &str, holder: &Holder, error: Error)
     // Only the text tells a missing route from a missing volume.
     let error = match error.kind {
         Kind::NotFound if error.message == "page not found" => {
-            Error::not_implemented("its skep is too old to export or import volumes: upgrade it")
+            Error::not_implemented("its skep is too old for this: upgrade it")
         }
         Kind::Unavailable if node.replicated_volumes().contains_key(name) => {
             Error::unavailable(format!(

@@ -7,7 +7,9 @@ use crate::replication;
 use crate::unsupported::CLUSTER_VOLUMES;
 use skep_backend::{Backend, Volume, VolumeCreate};
 use skep_base::error::{Error, Kind, Result};
-use skep_control::model::replication::{DRIVER, diverged_from};
+use skep_control::model::replication::{
+    DRIVER, KEEP_MS_DEFAULT, KEEP_OPTION, PointPolicy, diverged_from, keep_text,
+};
 use skep_types::volume::{self, CreateRequest, ListResponse, PruneResponse, UsageData};
 
 pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
@@ -61,6 +63,16 @@ async fn create<B: Backend>(mut call: Call<B>) -> Result<Reply> {
 async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
     let mut body = volume_body(replication::find(&call.node, call.param("name")).await?);
     if body.driver == DRIVER {
+        let name = body.name.clone();
+        let policy = call
+            .node
+            .view(move |view| view.node_record::<PointPolicy>(&name))
+            .await;
+        let keep_ms = policy
+            .and_then(|policy| policy.keep_ms)
+            .unwrap_or(KEEP_MS_DEFAULT);
+        body.options
+            .insert(KEEP_OPTION.to_owned(), keep_text(keep_ms));
         body.status = Some(replication::status(&call.node, &body.name).await);
     } else if !call.origin.is_trusted() {
         body.options.clear();
@@ -76,6 +88,11 @@ fn is_dangling(volume: &Volume) -> bool {
 async fn remove<B: Backend>(call: Call<B>) -> Result<Reply> {
     if replication::remove(&call.node, call.param("name")).await? {
         return Ok(no_content());
+    }
+    // skep has chosen that node, so the user should not have to find it.
+    let name = call.param("name");
+    if diverged_from(name).is_some() && call.node.volume(name).await.is_err() {
+        return crate::volume_transfer::remove(call).await;
     }
     call.node
         .volume_remove(call.param("name"), call.query.flag("force"))

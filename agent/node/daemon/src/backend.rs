@@ -10,7 +10,9 @@ use skep_base::error::Result;
 use skep_control::distribution::copies::Removal;
 use skep_control::engine::Operation;
 use skep_control::engine::{Contact, Request, RequestReply, View};
-use skep_control::model::replication::{ReplicatedVolume, VolumeReply, VolumeRequest};
+use skep_control::model::replication::{
+    ReplicatedVolume, RestorePoint, RestoreRequest, VolumeReply, VolumeRequest,
+};
 use skep_control::model::stack::{StackReport, StackRequest};
 use skep_control::model::{
     Cluster, Config, ContainerCreate, ContainerId, EndpointSettings, Network, NetworkId,
@@ -516,6 +518,39 @@ impl Backend for Node {
 
     async fn sync_volume(&self, name: &str, verifies: bool) -> Result<Vec<SyncedCopy>> {
         self.subsystems.replication.sync(name, verifies).await
+    }
+
+    fn has_replica(&self, name: &str) -> bool {
+        self.subsystems.replication.has_replica(name)
+    }
+
+    fn replica_export(
+        &self,
+        name: &str,
+        point: Option<&str>,
+    ) -> Result<skep_backend::ExportStream> {
+        self.subsystems.replication.export(name, point)
+    }
+
+    async fn restore_points(&self, name: &str) -> Result<Vec<RestorePoint>> {
+        self.subsystems.replication.points(name).await
+    }
+
+    async fn restore_volumes(
+        &self,
+        request: RestoreRequest,
+    ) -> Result<(u64, skep_control::model::stack::StackReport)> {
+        match self
+            .subsystems
+            .engine
+            .operate(Operation::RestorePoints(request))
+            .await?
+        {
+            skep_control::engine::AnyReply::Restoring(order, report) => Ok((order, *report)),
+            other => Err(skep_base::error::Error::internal(format!(
+                "unexpected reply {other:?}"
+            ))),
+        }
     }
 
     fn replicated_volumes(&self) -> std::collections::BTreeMap<String, ReplicatedVolume> {

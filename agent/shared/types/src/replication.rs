@@ -2,6 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 use skep_control::model::NodeId;
+use skep_control::model::replication::{RestoreOutcome, RestorePoint};
+use skep_control::model::stack::StackReport;
+use std::collections::BTreeMap;
 
 /// `GET` shows all volumes or `?name=`, and `POST` takes a `VolumeRequest`. Both return a `VolumeReply`.
 pub const PATH: &str = "/skep/v1/replicated-volumes";
@@ -25,7 +28,56 @@ pub struct SyncedCopy {
     pub files: u64,
     pub bytes: u64,
     pub sent_bytes: u64,
-    /// Some of the paths that differed although they had not changed.
+    /// Some of the paths that had rotted or vanished on the replica.
     pub repaired: Vec<String>,
+    /// Some of the primary's files whose content has changed without a write.
+    pub damaged: Vec<String>,
     pub error: Option<String>,
+}
+
+/// `GET` with `?name=` returns a [`PointList`].
+pub const POINTS_PATH: &str = "/skep/v1/replicated-volumes/points";
+/// `POST` takes a [`Restore`] and returns a [`Restoring`]. `GET` with `?name=` and `order=` returns a
+/// [`RestoreStatus`].
+pub const RESTORE_PATH: &str = "/skep/v1/replicated-volumes/restore";
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct PointList {
+    /// The oldest is first. One that several nodes have is listed once.
+    pub points: Vec<RestorePoint>,
+    /// Why the list may be incomplete.
+    pub warnings: Vec<String>,
+}
+
+/// Names a volume and a point, or else a stack and optionally a revision.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Restore {
+    pub volume: String,
+    pub point: String,
+    pub stack: String,
+    pub revision: Option<u64>,
+    /// Only chooses the points.
+    pub dry_run: bool,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Restoring {
+    /// By the volume's name.
+    pub points: BTreeMap<String, RestorePoint>,
+    /// The revision that a stack returns to.
+    pub revision: Option<u64>,
+    /// A string, because JavaScript's numbers cannot hold it.
+    pub order: String,
+    pub report: StackReport,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct RestoreStatus {
+    /// What the leader waits for, until there is an outcome.
+    pub stage: String,
+    pub outcome: Option<RestoreOutcome>,
 }

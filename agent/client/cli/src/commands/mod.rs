@@ -32,6 +32,7 @@ mod up;
 mod upgrade;
 mod volume;
 mod volume_copies;
+mod volume_points;
 mod volume_transfer;
 
 use crate::args::command::{Command, CommandTable, Group};
@@ -128,6 +129,7 @@ const MODULES: &[&[Command]] = &[
     volume_transfer::COMMANDS,
     volume::COMMANDS,
     volume_copies::COMMANDS,
+    volume_points::COMMANDS,
     system::COMMANDS,
     swarm::COMMANDS,
     alert::COMMANDS,

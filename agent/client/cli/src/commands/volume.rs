@@ -2,7 +2,7 @@
 
 use hyper::Method;
 use skep_control::labels::Scope;
-use skep_types::volume::{CreateRequest, ListResponse, PruneResponse, Volume};
+use skep_types::volume::{CreateRequest, LOCATIONS_PATH, ListResponse, PruneResponse, Volume};
 
 use super::inspect;
 use crate::args::command::{Arity, Command, Invocation};
@@ -52,7 +52,9 @@ q quiet bool Only display volume names"],
         "[OPTIONS] VOLUME [VOLUME...]",
         "Remove volumes",
         Arity::AtLeast(1),
-        &["f force bool Remove the volume even if its driver returns an error"],
+        &["\
+f force bool Remove the volume even if its driver returns an error
+. node string Node whose local volume to remove"],
         remove,
     ),
     Command::new(
@@ -145,16 +147,25 @@ pub(super) fn row(volume: &Volume) -> Value {
 }
 
 fn remove(inv: &Invocation) -> CliResult {
-    let query = Query::new()
-        .flag("force", inv.flags.bool("force"))
-        .append_to("");
+    let query = Query::new().flag("force", inv.flags.bool("force"));
     let mut failures = Vec::new();
     for name in &inv.operands {
-        match inv
-            .client
-            .delete(&format!("/volumes/{}{query}", percent_encode(name)))
-        {
-            Ok(_) => exit::print_line(name)?,
+        let encoded = percent_encode(name);
+        let removed = match inv.flags.str("node") {
+            "" => inv
+                .client
+                .delete(&query.clone().append_to(&format!("/volumes/{encoded}")))
+                .map(drop),
+            node => {
+                let path = format!("{LOCATIONS_PATH}/{encoded}/remove");
+                let path = query.clone().with("node", node).append_to(&path);
+                inv.client
+                    .request(Method::POST, &path, RequestBody::Empty)
+                    .map(drop)
+            }
+        };
+        match removed {
+            Ok(()) => exit::print_line(name)?,
             Err(error) => failures.push(error.to_string()),
         }
     }

@@ -40,7 +40,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::new(
         &["volume verify"],
         "VOLUME",
-        "Compare every byte of a replicated volume's copies, and repair them",
+        "Compare every byte of a replicated volume's copies, and repair its replicas",
         Arity::Exactly(1),
         &[],
         |inv| sync(inv, true),
@@ -158,27 +158,24 @@ fn progress(copy: &CopyStatus) -> String {
         .unwrap_or_default()
 }
 
-fn sync(inv: &Invocation, verifies: bool) -> CliResult {
-    let name = &inv.operands[0];
+/// Rounds need no leader, so without one this returns nothing and the command goes on.
+fn copies(inv: &Invocation, name: &str) -> Vec<CopyStatus> {
+    let volumes = get(inv, name).into_iter().flatten();
+    volumes.flat_map(|volume| volume.copies).collect()
+}
+
+/// Has a round sent to each replica, and shows its progress.
+fn send_rounds(inv: &Invocation, name: &str, verifies: bool) -> RequestResult<SyncResponse> {
     let path = Query::new()
         .with("name", name)
         .flag("verify", verifies)
         .append_to(SYNC_PATH);
-    // Rounds need no leader, so the command works without these.
-    let copies = || {
-        Vec::from_iter(
-            get(inv, name)
-                .into_iter()
-                .flatten()
-                .flat_map(|it| it.copies),
-        )
-    };
-    let SyncResponse { wanted, replicas } = std::thread::scope(|scope| {
+    std::thread::scope(|scope| {
         let (_running, ended) = channel::<()>();
         scope.spawn(move || {
             while ended.recv_timeout(PROGRESS_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 let busy = Vec::from_iter(
-                    copies()
+                    copies(inv, name)
                         .iter()
                         .filter(|it| it.progress.is_some())
                         .map(|it| format!(": {}{}", it.hostname, progress(it))),
@@ -187,8 +184,46 @@ fn sync(inv: &Invocation, verifies: bool) -> CliResult {
             }
         });
         inv.client.post_as(&path, &())
-    })?;
-    let copies = copies();
+    })
+}
+
+/// Returns the node of a replica to export in place of the volume's primary, which spares that
+/// node a copy on its disk. It is current, unless the primary has failed.
+pub(super) fn replica_to_export(inv: &Invocation, name: &str) -> Option<NodeId> {
+    let copies = copies(inv, name);
+    let (primary, replicas) = copies.split_first()?;
+    if primary.state == CopyState::Ready {
+        let is_ready = |copy: &CopyStatus| copy.state == CopyState::Ready;
+        // The user wants the primary's own pause, or no round is likely to succeed.
+        if inv.flags.changed("max-pause") || !replicas.iter().any(is_ready) {
+            return None;
+        }
+        let mut synced = send_rounds(inv, name, false).ok()?.replicas.into_iter();
+        return synced
+            .find(|copy| copy.error.is_none())
+            .map(|copy| copy.node_id);
+    }
+    let request = VolumeRequest::Promote {
+        name: name.to_owned(),
+        node: String::new(),
+        is_dry_run: true,
+    };
+    let mut reply: VolumeReply = inv.client.post_as(PATH, &request).ok()?;
+    let newest = reply.volumes.pop()?.copies.into_iter().next()?.node_id;
+    let replica = replicas.iter().find(|copy| copy.node_id == newest)?;
+    exit::warn(&format!(
+        "WARNING: the primary on {} is not available, so this is the replica on {}, whose lag is {}",
+        primary.hostname,
+        replica.hostname,
+        replica.lag_ms.map_or("unknown".to_owned(), lag_text)
+    ));
+    Some(newest)
+}
+
+fn sync(inv: &Invocation, verifies: bool) -> CliResult {
+    let name = &inv.operands[0];
+    let SyncResponse { wanted, replicas } = send_rounds(inv, name, verifies)?;
+    let copies = copies(inv, name);
     let mut failures = Vec::new();
     let current = replicas.iter().filter(|it| it.error.is_none()).count();
     for replica in &replicas {
@@ -202,9 +237,17 @@ fn sync(inv: &Invocation, verifies: bool) -> CliResult {
             // The leader has released a surplus replica during the round.
             Some(_) if current >= wanted.max(1) && copy.is_none() && !copies.is_empty() => {}
             Some(error) => failures.push(format!("the replica on {host} is not current: {error}")),
+            None if !replica.damaged.is_empty() => failures.push(format!(
+                "the disk of the primary{} has damaged {:?}: see `skep volume ps {name}`",
+                copies
+                    .first()
+                    .map(|primary| format!(" on {}", primary.hostname))
+                    .unwrap_or_default(),
+                replica.damaged
+            )),
             None if verifies && !replica.repaired.is_empty() => failures.push(format!(
-                "the replica on {host} differed in {:?}, and now matches the primary: check the \
-                 disks of both",
+                "the replica on {host} differed in {:?}, and now matches the primary: check that \
+                 node's disk",
                 replica.repaired
             )),
             None if verifies => exit::print_line(&format!("{host}: identical ({content})"))?,

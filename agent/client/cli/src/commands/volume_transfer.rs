@@ -2,6 +2,7 @@
 //!
 //! Invariant: an output file gets its name only after the node has confirmed the archive.
 
+use super::{volume_copies, volume_points};
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::{Query, RequestBody, percent_encode};
 use crate::files;
@@ -33,8 +34,9 @@ pub(super) const COMMANDS: &[Command] = &[
         "Export one instant of a volume as a tar archive",
         Arity::Exactly(1),
         &["\
+. at string Export this restore point of a replicated volume
 . max-pause duration Longest pause of the containers that write to the volume (default 5s)
-. node string Node whose volume to export, if several have one of that name
+. node string Node whose volume or replica to export
 o output string Write to a file instead of standard output
 q quiet bool Do not show progress"],
         export,
@@ -57,11 +59,11 @@ fn path(inv: &Invocation, route: &str, query: Query) -> String {
     query.append_to(&format!("{LOCATIONS_PATH}/{name}/{route}"))
 }
 
-fn find_holder(inv: &Invocation, query: Query) -> CliResult<Holder> {
+fn find_holder(inv: &Invocation, query: Query, node: &str) -> CliResult<Holder> {
     if inv.operands[0].is_empty() {
         return Err(Exit::failure("the volume's name is empty"));
     }
-    let query = query.with_nonempty("node", inv.flags.str("node"));
+    let query = query.with_nonempty("node", node);
     match inv.client.get_as(&path(inv, "holder", query)) {
         // Only the text tells a missing route from a missing volume.
         Err(error) if error.is_not_found() && error.message == "page not found" => {
@@ -71,6 +73,36 @@ fn find_holder(inv: &Invocation, query: Query) -> CliResult<Holder> {
             )))
         }
         found => Ok(found?),
+    }
+}
+
+fn export_source(inv: &Invocation) -> CliResult<Holder> {
+    let name = &inv.operands[0];
+    let on = |node: &str| find_holder(inv, Query::new(), node);
+    match (inv.flags.str("node"), inv.flags.str("at")) {
+        ("", "") if inv.flags.changed("at") => {
+            Err(Exit::failure("--at is empty: name a restore point"))
+        }
+        ("", "") => {
+            let replica = volume_copies::replica_to_export(inv, name);
+            // A replica of an older version cannot be exported.
+            replica
+                .and_then(|node| on(node.as_str()).ok())
+                .map_or_else(|| on(""), Ok)
+        }
+        ("", at) => {
+            let points = volume_points::get(inv, name)?.points;
+            let point = points
+                .iter()
+                .find(|point| point.label.name == at)
+                .ok_or_else(|| {
+                    format!(
+                        "volume {name} has no restore point {at:?}: see `skep volume points {name}`"
+                    )
+                })?;
+            on(point.node_id.as_str())
+        }
+        (node, _) => on(node),
     }
 }
 
@@ -95,14 +127,22 @@ fn export(inv: &Invocation) -> CliResult {
     };
     let Holder {
         node_id, hostname, ..
-    } = find_holder(inv, Query::new())?;
-    let mut query = Query::new().with("node", node_id);
+    } = export_source(inv)?;
+    let point = inv.flags.str("at");
+    let route = if point.is_empty() {
+        "export"
+    } else {
+        "export-point"
+    };
+    let mut query = Query::new()
+        .with("node", node_id)
+        .with_nonempty("at", point);
     if let Some(nanos) = inv.flags.duration("max-pause") {
         query = query.with("maxPauseMs", (nanos / 1_000_000).to_string());
     }
     let mut response =
         inv.client
-            .request(Method::GET, &path(inv, "export", query), RequestBody::Empty)?;
+            .request(Method::GET, &path(inv, route, query), RequestBody::Empty)?;
     let mut meter = Meter::new(quiet);
     let received = match &draft {
         #[cfg(not(target_os = "linux"))]
@@ -219,7 +259,7 @@ fn wait_until_unused(inv: &Invocation, query: &Query) -> CliResult<Holder> {
     let start = Instant::now();
     let mut shown = String::new();
     loop {
-        let holder = find_holder(inv, query.clone())?;
+        let holder = find_holder(inv, query.clone(), inv.flags.str("node"))?;
         if holder.wait_reason.is_empty() {
             return Ok(holder);
         }

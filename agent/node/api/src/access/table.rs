@@ -221,12 +221,18 @@ pub(super) static ROWS: &[Row] = rows! {
         GET "/volumes/{name}" Reader Full "Inspect a volume";
         DELETE "/volumes/{name}" Admin Full "Remove a volume";
         GET "/skep/v1/volumes" Reader Full "List which nodes hold which volumes";
+        GET "/skep/v1/volumes/{name}/export-point" Admin Full "Export a restore point";
+        POST "/skep/v1/volumes/{name}/remove" Admin Full "Remove the local volume of any node";
         GET "/skep/v1/volumes/{name}/holder" Admin Full "Find the node for an export or import";
         GET "/skep/v1/volumes/{name}/export" Admin Full "Download a volume";
         POST "/skep/v1/volumes/{name}/import" Admin Full "Upload a volume";
         GET "/skep/v1/replicated-volumes" Reader Read "Show replicated volumes";
         POST "/skep/v1/replicated-volumes" Admin Full "Change a replicated volume";
         POST "/skep/v1/replicated-volumes/sync" Admin Full "Update or verify its replicas";
+        GET "/skep/v1/replicated-volumes/points" Reader Read "List a volume's restore points";
+        GET "/skep/v1/replicated-volumes/own-points" Reader Full "List those on this node";
+        POST "/skep/v1/replicated-volumes/restore" Admin Full "Return a volume or a stack to restore points";
+        GET "/skep/v1/replicated-volumes/restore" Reader Read "Show the progress of a restore";
         GET "/skep/v1/replicated-volumes/users" Reader Full "Count its containers on this node";
     }
     "Docker's routes for what skep lacks" {

@@ -2,6 +2,7 @@
 //! client asks.
 
 mod delivery;
+mod hung_disk;
 mod sensors;
 
 pub(super) use delivery::test;

@@ -3,11 +3,14 @@
 //!
 //! Invariant: a healthy node sends nothing.
 
+use super::hung_disk::{HANG_LIMIT, WriteProbe};
 use super::*;
 use crate::engine_handle::Message;
 use skep_base::machine::{self, VoltageAlarm};
 use skep_base::threads::unblock;
 use skep_control::engine::AnyInput;
+use skep_control::health::Reading;
+use std::time::Instant;
 
 /// It shares its wake-up with the load monitor's.
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -16,39 +19,73 @@ const VOLTAGE_INTERVAL: Duration = Duration::from_millis(1_500);
 
 pub(super) async fn run(node: Node) {
     let parts = &node.subsystems;
-    let mut was_read_only = false;
+    let mut was_failed = false;
     let mut voltage = None;
+    let data_dir = std::path::Path::new(&parts.facts.data_dir);
+    let mut probes = [data_dir.to_owned(), data_dir.join("volumes")].map(WriteProbe::new);
+    let mut reading = Default::default();
     loop {
         // The sensor's module may load after the agent has started.
         let data_dir = parts.facts.data_dir.clone();
         let lacks_alarm = voltage.as_ref().is_none_or(Task::is_finished);
-        let (mut reading, alarm) = unblock(move || {
+        let began = Instant::now();
+        let mut measuring = unblock(move || {
+            let stalled_since = probes.iter_mut().filter_map(WriteProbe::look).min();
+            let reading = machine::reading(&data_dir);
             (
-                machine::reading(&data_dir),
+                probes,
+                stalled_since,
+                reading,
                 lacks_alarm.then(VoltageAlarm::find),
             )
-        })
-        .await;
+        });
+        let measured = match clock::with_timeout(HANG_LIMIT, &mut measuring).await {
+            Some(measured) => measured,
+            None => {
+                report(&node, reading, Some(began), &mut was_failed).await;
+                measuring.await
+            }
+        };
+        let stalled_since;
+        let alarm;
+        (probes, stalled_since, reading, alarm) = measured;
         if let Some(alarm) = alarm.flatten() {
             voltage = Some(spawn(watch_voltage(node.clone(), alarm)));
         }
-        if std::mem::replace(&mut was_read_only, reading.is_read_only) != reading.is_read_only {
-            let error =
-                was_read_only.then(|| format!("{}: read-only file system", parts.facts.data_dir));
-            parts
-                .engine
-                .send(Message::input(AnyInput::DiskError(error)))
-                .await;
-        }
-        reading.refuses_writes |= lock(&parts.write_error).is_some();
-        let faults = lock(&parts.health.sensors).update(clock::monotonic(), reading);
-        if let Some(faults) = faults {
-            parts
-                .engine
-                .send(Message::input(AnyInput::Machine(faults)))
-                .await;
-        }
+        let hung_since = stalled_since.filter(|since| since.elapsed() >= HANG_LIMIT);
+        report(&node, reading, hung_since, &mut was_failed).await;
         Timer::next_tick(INTERVAL).await;
+    }
+}
+
+/// A disk that hangs counts as read-only.
+async fn report(
+    node: &Node,
+    mut reading: Reading,
+    hung_since: Option<Instant>,
+    was_failed: &mut bool,
+) {
+    let parts = &node.subsystems;
+    parts.replication.set_hung(hung_since);
+    reading.is_read_only |= hung_since.is_some();
+    if std::mem::replace(was_failed, reading.is_read_only) != reading.is_read_only {
+        let failure = match hung_since {
+            Some(_) => "writes have hung for a minute",
+            None => "read-only file system",
+        };
+        let error = was_failed.then(|| format!("{}: {failure}", parts.facts.data_dir));
+        parts
+            .engine
+            .send(Message::input(AnyInput::DiskError(error)))
+            .await;
+    }
+    reading.refuses_writes |= lock(&parts.write_error).is_some();
+    let faults = lock(&parts.health.sensors).update(clock::monotonic(), reading);
+    if let Some(faults) = faults {
+        parts
+            .engine
+            .send(Message::input(AnyInput::Machine(faults)))
+            .await;
     }
 }
 

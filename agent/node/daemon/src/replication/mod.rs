@@ -4,7 +4,12 @@
 //!
 //! Invariant: a volume has either one step or its rounds under way, never both.
 
+mod damage;
+mod hung_disk;
 mod pipe;
+mod point_orders;
+mod point_stream;
+mod points;
 mod receiver;
 mod round;
 mod sender;
@@ -19,7 +24,8 @@ use skep_base::error::{Error, Result};
 use skep_base::{clock, disk, mirror, threads};
 use skep_control::engine::AnyInput;
 use skep_control::model::replication::{
-    CopyReport, CopyReports, Epoch, Holdings, Position, ReplicatedVolume, Synced,
+    Adoption, CopyReport, CopyReports, Epoch, Holdings, PointOrder, PointPolicy, Position,
+    Promotion, ReplicatedVolume, Step, StorageNotes, Synced,
 };
 use skep_control::model::{NodeId, WallTime};
 use skep_control::wire::NodeRecords;
@@ -45,6 +51,50 @@ const ORDERS_FILE: &str = "records";
 struct Orders {
     node: NodeId,
     volumes: BTreeMap<String, ReplicatedVolume>,
+    /// How long this node keeps each volume's restore points, in milliseconds.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    keep_ms: BTreeMap<String, u64>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    promotions: BTreeMap<String, Promotion>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    adoptions: BTreeMap<String, Adoption>,
+    /// Never stored: only a living leader may have files exchanged.
+    #[serde(skip)]
+    points: BTreeMap<String, PointOrder>,
+}
+
+impl Orders {
+    fn of(view: skep_control::view::View<'_>) -> Self {
+        let node = view.node_id().cloned().unwrap_or_default();
+        let volumes = view.replicated_volumes();
+        let policies = view.node_records_of::<PointPolicy>();
+        let keep_ms = volumes.iter().map(|(name, record)| {
+            let policy = policies.get(name).cloned().unwrap_or_default();
+            let keep_ms = if record.is_removed {
+                0
+            } else {
+                policy.keep_ms_on(&node)
+            };
+            (name.clone(), keep_ms)
+        });
+        Self {
+            keep_ms: keep_ms.collect(),
+            node,
+            volumes,
+            promotions: view.node_records_of(),
+            adoptions: view.node_records_of(),
+            points: view.node_records_of(),
+        }
+    }
+
+    /// Returns the next step of this node's copy.
+    fn step(&self, name: &str, report: &CopyReport) -> Option<Step> {
+        let record = self.volumes.get(name)?;
+        let promotion = self.promotions.get(name);
+        report
+            .held
+            .next_step(&self.node, record, promotion, report.changed)
+    }
 }
 
 #[derive(Default)]
@@ -58,6 +108,32 @@ struct Table {
     receivers: Vec<receiver::Incoming>,
     /// The last rounds before a shutdown have begun, so no container may write again.
     is_shutting_down: bool,
+    /// Since when writes to the disk have hung.
+    hung_since: Option<Synced>,
+    point_orders: point_orders::Runs,
+}
+
+/// Wakes one task. Several signals before it looks are one.
+struct Signal {
+    sender: Sender<()>,
+    receiver: Receiver<()>,
+}
+
+impl Signal {
+    fn new() -> Self {
+        let (sender, receiver) = bounded(1);
+        Self { sender, receiver }
+    }
+
+    fn raise(&self) {
+        // If the channel is full, the task has yet to look.
+        let _ = self.sender.try_send(());
+    }
+
+    async fn wait(&self) {
+        // The channel stays open, because `self` has its sender.
+        let _ = self.receiver.recv().await;
+    }
 }
 
 struct Shared {
@@ -67,8 +143,10 @@ struct Shared {
     primaries: Primaries,
     store: OnceLock<Store>,
     table: Mutex<Table>,
-    wake: (Sender<()>, Receiver<()>),
+    wake: Signal,
     rounds: Semaphore,
+    /// Has a message once this node's restore points may need work.
+    points_changed: Signal,
 }
 
 #[derive(Clone)]
@@ -97,14 +175,18 @@ impl Replication {
                     orders,
                     ..Table::default()
                 }),
-                wake: bounded(1),
+                wake: Signal::new(),
+                points_changed: Signal::new(),
                 rounds: Semaphore::new(ROUNDS_MAX),
             }),
         };
         if let Err(error) = replication.open_store() {
             log::error!("cannot open this node's replicas: {error}");
         }
-        replication.survey(&lock(&replication.shared.table));
+        let table = lock(&replication.shared.table);
+        replication.set_keep(&Orders::default(), &table.orders);
+        replication.survey(&table);
+        drop(table);
         replication
     }
 
@@ -138,11 +220,11 @@ impl Replication {
     pub(super) fn start(&self) {
         threads::spawn(self.clone().follow_leader()).detach();
         threads::spawn(self.clone().supervise()).detach();
+        threads::spawn(self.clone().tend_points()).detach();
     }
 
     fn wake(&self) {
-        // If the channel is full, the supervisor has yet to look.
-        let _ = self.shared.wake.0.try_send(());
+        self.shared.wake.raise();
     }
 
     async fn follow_leader(self) {
@@ -156,27 +238,27 @@ impl Replication {
                 .wait_for(move |view| {
                     let is_new = !Arc::ptr_eq(view.node_records(), &seen)
                         && (view.is_connected() || !view.is_member());
-                    is_new.then(|| {
-                        let node = view.node_id().cloned().unwrap_or_default();
-                        (
-                            view.node_records().clone(),
-                            Orders {
-                                node,
-                                volumes: view.replicated_volumes(),
-                            },
-                        )
-                    })
+                    is_new.then(|| (view.node_records().clone(), Orders::of(view)))
                 })
                 .await;
             let mut own = orders.clone();
             let primaries = &self.shared.primaries;
+            let points = self.store().map(Store::point_counts).unwrap_or_default();
+            own.points.clear();
             own.volumes.retain(|name, it| {
                 it.nodes().any(|node| *node == orders.node)
                     || primaries.exists(name)
                     || primaries.has_users(name)
+                    || points.contains_key(name)
             });
+            own.keep_ms.retain(|name, _| own.volumes.contains_key(name));
+            own.promotions
+                .retain(|name, _| own.volumes.contains_key(name));
+            own.adoptions
+                .retain(|name, _| own.volumes.contains_key(name));
+            stored.node.clone_from(&own.node);
             // First, so that no restart pairs a copy with an older record.
-            if own.volumes != stored.volumes {
+            if own != stored {
                 let dir = primaries.replication_dir();
                 let write = move || {
                     std::fs::create_dir_all(&dir).map_err(|e| disk::io_error("mkdir", &dir, &e))?;
@@ -190,6 +272,7 @@ impl Replication {
                 }
             }
             let mut table = lock(&self.shared.table);
+            self.set_keep(&table.orders, &orders);
             table.orders = orders;
             self.survey(&table);
             table.senders.iter().for_each(|it| it.wake());
@@ -199,14 +282,13 @@ impl Replication {
 
     async fn supervise(self) {
         loop {
-            let (reports, has_errors) = self.reconcile();
-            self.shared
-                .engine
-                .send(Message::input(AnyInput::Copies(reports)))
-                .await;
+            let (reports, notes, has_errors) = self.reconcile();
+            for input in [AnyInput::Notes(notes), AnyInput::Copies(reports)] {
+                self.shared.engine.send(Message::input(input)).await;
+            }
             match has_errors {
-                true => drop(clock::with_timeout(RETRY, self.shared.wake.1.recv()).await),
-                false => drop(self.shared.wake.1.recv().await),
+                true => drop(clock::with_timeout(RETRY, self.shared.wake.wait()).await),
+                false => self.shared.wake.wait().await,
             }
         }
     }
@@ -215,7 +297,7 @@ impl Replication {
     fn survey(&self, table: &Table) -> CopyReports {
         let marks = self.shared.primaries.marks();
         let replicas = self.store().map(Store::list).unwrap_or_default();
-        let Orders { node, volumes } = &table.orders;
+        let Orders { node, volumes, .. } = &table.orders;
         let mut reports = CopyReports::new();
         let mut refusals = BTreeMap::new();
         for name in BTreeSet::from_iter(volumes.keys().chain(marks.keys()).chain(replicas.keys())) {
@@ -252,6 +334,8 @@ impl Replication {
                     .is_shutting_down
                     .then(|| "this node is shutting down".into())
             });
+            let refusal =
+                refusal.or_else(|| table.hung_since.map(|_| "this node's disk hangs".into()));
             refusals.extend(refusal.map(|it| (name.clone(), it)));
             reports.insert(name.clone(), report);
         }
@@ -260,17 +344,24 @@ impl Replication {
     }
 
     /// Starts and ends steps and rounds. Also returns whether a failed step is to be retried.
-    fn reconcile(&self) -> (CopyReports, bool) {
+    fn reconcile(&self) -> (CopyReports, StorageNotes, bool) {
         let mut table = lock(&self.shared.table);
         let mut reports = self.survey(&table);
         receiver::cancel_unwanted(&table, &reports);
         self.update_senders(&mut table, &mut reports);
         self.start_steps(&mut table, &mut reports);
+        let mut notes = StorageNotes::default();
+        for (name, points) in self.store().map(Store::point_counts).unwrap_or_default() {
+            notes.volumes.entry(name).or_default().points = points;
+        }
+        self.start_point_orders(&mut table, &mut notes);
+        damage::note(&table, &mut notes);
+        hung_disk::note(&table, &mut reports, &mut notes);
         table
             .synced
             .retain(|name, _| reports.get(name).is_some_and(|it| it.held.has_replica));
         reports.retain(|_, it| !it.held.is_empty() || it.error.is_some());
-        (reports, !table.errors.is_empty())
+        (reports, notes, !table.errors.is_empty())
     }
 }
 

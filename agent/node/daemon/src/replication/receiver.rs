@@ -24,7 +24,7 @@ fn is_wanted(
     let own = &table.orders.node;
     let known = table.orders.volumes.get(name).zip(reports.get(name));
     known.is_some_and(|(record, it)| {
-        it.held.admits(own, record, from, epoch) && it.held.step(own, record).is_none()
+        it.held.admits(own, record, from, epoch) && table.orders.step(name, it).is_none()
     }) && !table.busy.contains(name)
 }
 

@@ -29,6 +29,8 @@ pub(super) struct Rounds {
     /// The bytes that the replica has written for each volume since then.
     recent: Option<(Instant, Vec<u64>)>,
     read_only_since: Option<Synced>,
+    /// The limit that the latest round had.
+    pub(super) max_pause_ms: u64,
 }
 
 struct Freezer {
@@ -40,6 +42,14 @@ struct Freezer {
 }
 
 impl Pause for Freezer {
+    fn limit(&self) -> Option<Duration> {
+        let primaries = self.executor.primaries();
+        let mut names = self.link.volumes.keys();
+        names
+            .any(|name| !primaries.writers(name).is_empty())
+            .then_some(self.limit)
+    }
+
     fn freeze(&mut self) -> io::Result<Option<Instant>> {
         let names = Vec::from_iter(self.link.volumes.keys().cloned());
         let frozen = block_on(self.executor.freeze_volumes(&names, self.limit))
@@ -78,6 +88,7 @@ impl Rounds {
                 &primaries.rounds_dir(name).join(link.to.as_str()),
                 replica_epoch(*epoch),
             )
+            .with_witnesses(&primaries.witnesses_file(name))
         });
         Self {
             sources: sources.collect(),
@@ -86,6 +97,7 @@ impl Rounds {
             latest: None,
             recent: None,
             read_only_since: None,
+            max_pause_ms: 0,
         }
     }
 
@@ -122,6 +134,7 @@ impl Rounds {
         }
         if let Ok(outcome) = &result {
             self.count(outcome);
+            self.note_damage(outcome, check).await;
         }
         self.report(|it| {
             it.fault = result.as_ref().err().cloned();
@@ -171,6 +184,7 @@ impl Rounds {
         let node = self.node.clone();
         let link = self.link.clone();
         let limit_ms = self.duty().0.max_pause_ms;
+        self.max_pause_ms = limit_ms;
         let cancelled = async {
             let _ = link.cancellation.1.recv().await;
             Err(Error::unavailable("the volume's nodes have changed"))
@@ -216,9 +230,7 @@ impl Rounds {
 
     fn count(&mut self, outcome: &Outcome) {
         let mut reports = lock(&self.link.reports);
-        for (index, ((name, epoch), sent)) in
-            self.link.volumes.iter().zip(&outcome.volumes).enumerate()
-        {
+        for (index, (epoch, sent)) in self.link.volumes.values().zip(&outcome.volumes).enumerate() {
             let LinkReport {
                 committed, totals, ..
             } = &mut reports[index];
@@ -235,13 +247,6 @@ impl Rounds {
                 written[index] += sent.written;
                 totals.written_bytes_per_day =
                     Some((written[index] as f64 * DAY.div_duration_f64(since.elapsed())) as u64);
-            }
-            if !sent.repaired.is_empty() {
-                log::warn!(
-                    "volume {name}: the replica on node {} differed, and is repaired: {:?}",
-                    self.link.to,
-                    sent.repaired
-                );
             }
         }
         let (since, written) = self

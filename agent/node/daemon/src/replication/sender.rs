@@ -13,6 +13,10 @@ const VERIFY_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
 /// The pause after a failed round. It doubles, up to the volume's interval.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_DOUBLINGS_MAX: u32 = 6;
+/// After a round whose pause was too short, the disk rests for this many times as long as the round
+/// took. That doubles too, up to `REST_MAX`.
+const REST_FACTOR: u32 = 4;
+const REST_MAX: Duration = Duration::from_secs(3_600);
 /// The attempts at each round of a move.
 const MOVE_ATTEMPTS: usize = 3;
 
@@ -27,6 +31,7 @@ pub(super) struct Link {
     /// One for each client that waits.
     pub(super) orders: Mutex<Vec<Order>>,
     pub(super) progress: Progress,
+    pub(super) damage: Mutex<super::damage::Findings>,
     pub(super) breaker: Mutex<Option<Breaker>>,
     wake: (Sender<()>, Receiver<()>),
     /// Closed when the link is cancelled.
@@ -101,6 +106,7 @@ impl Replication {
                 volumes,
                 orders: Mutex::default(),
                 progress: Progress::default(),
+                damage: Mutex::default(),
                 breaker: Mutex::default(),
                 wake: bounded(1),
                 cancellation: bounded(1),
@@ -182,12 +188,18 @@ impl Rounds {
         let interval = Duration::from_millis(options.interval_ms);
         if let Some((began, ended)) = self.latest {
             let report = lock(&self.link.reports)[0].clone();
+            let factor = 1 << report.failures.saturating_sub(1).min(BACKOFF_DOUBLINGS_MAX);
             smol::Timer::at(match report.fault {
                 Some((fault, _)) if fault.is_transient() => {
+                    ended + (BACKOFF_MIN * factor).min(interval.max(BACKOFF_MIN))
+                }
+                // With another limit the next round may succeed.
+                Some((Fault::PauseTooShort, _)) if options.max_pause_ms != self.max_pause_ms => {
                     ended
-                        + (BACKOFF_MIN
-                            * (1 << report.failures.saturating_sub(1).min(BACKOFF_DOUBLINGS_MAX)))
-                        .min(interval.max(BACKOFF_MIN))
+                }
+                Some((Fault::PauseTooShort, _)) => {
+                    let rest = (ended - began) * REST_FACTOR * factor;
+                    ended + rest.min(REST_MAX).max(interval)
                 }
                 Some(_) => ended + interval,
                 // Rounds that take longer than the interval leave the disk some rest.
@@ -229,6 +241,9 @@ impl Rounds {
                 smol::Timer::after(BACKOFF_MIN).await;
                 result = self.round(check).await;
             }
+        }
+        if let Ok(outcome) = &result {
+            super::damage::check_move(&self.link, outcome)?;
         }
         match result {
             // The last round needs no pause.

@@ -73,7 +73,7 @@ impl Replication {
         }
     }
 
-    async fn links(&self, name: &str) -> Result<Vec<Arc<sender::Link>>> {
+    pub(super) async fn links(&self, name: &str) -> Result<Vec<Arc<sender::Link>>> {
         let began = Instant::now();
         loop {
             let (mut links, record) = {
@@ -118,7 +118,11 @@ async fn send_last_round(link: Arc<sender::Link>, limit: Duration) {
 }
 
 /// Returns `None` if a link has ended first.
-async fn order(links: &[Arc<sender::Link>], name: &str, check: Check) -> Option<Vec<SyncedCopy>> {
+pub(super) async fn order(
+    links: &[Arc<sender::Link>],
+    name: &str,
+    check: Check,
+) -> Option<Vec<SyncedCopy>> {
     let replies = Vec::from_iter(links.iter().map(|link| {
         let (reply, replied) = bounded(1);
         let mut orders = lock(&link.orders);
@@ -143,6 +147,7 @@ async fn order(links: &[Arc<sender::Link>], name: &str, check: Check) -> Option<
                     bytes: sent.bytes,
                     sent_bytes: sent.sent,
                     repaired: sent.repaired.clone(),
+                    damaged: sent.damaged.iter().map(|file| file.path.clone()).collect(),
                     ..copy
                 }
             }

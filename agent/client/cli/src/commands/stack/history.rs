@@ -5,10 +5,12 @@ use super::rollout::Screen;
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::{Query, RequestError};
 use crate::commands::service::Interrupt;
+use crate::commands::volume_points;
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::format::{Listing, Row};
 use crate::output::time::Timestamp;
 use skep_control::model::stack::{StackReport, StackRevision};
+use skep_types::replication::Restore;
 use skep_types::stack::Stack;
 
 pub(super) const HISTORY: Command = Command::new(
@@ -27,9 +29,13 @@ pub(super) const ROLLBACK: Command = Command::new(
     "[OPTIONS] STACK [REVISION]",
     "Return a stack to the revision before the current one, or to the given one",
     Arity::Between(1, 2),
-    &["\
+    &[
+        "\
 d detach bool Do not wait for the services to converge
-q quiet bool Suppress progress output"],
+f force bool Do not prompt for confirmation of --with-data
+q quiet bool Suppress progress output
+. with-data bool Also return its replicated volumes to the point before the release that is undone",
+    ],
     roll_back,
 );
 
@@ -102,21 +108,44 @@ fn history(inv: &Invocation) -> CliResult {
 fn roll_back(inv: &Invocation) -> CliResult {
     let name = &inv.operands[0];
     check_name(name)?;
-    let mut query = Query::new();
-    if let Some(text) = inv.operands.get(1) {
-        let invalid =
-            |_| format!("invalid revision {text:?}: give a number from \"stack history {name}\"");
-        query = query.with(
-            "revision",
-            text.parse::<u32>().map_err(invalid)?.to_string(),
-        );
-    }
+    let revision = inv.operands.get(1).map(|text| {
+        text.parse::<u32>().map_err(|_| {
+            format!("invalid revision {text:?}: give a number from \"stack history {name}\"")
+        })
+    });
+    let revision = revision.transpose()?;
+    let restoring = inv.flags.bool("with-data").then(|| {
+        let request = Restore {
+            stack: name.clone(),
+            revision: revision.map(u64::from),
+            ..Restore::default()
+        };
+        volume_points::begin(inv, request)
+    });
+    let restoring = restoring.transpose()?;
     let detaches = inv.flags.bool("detach");
-    let interrupt = Interrupt::install(detaches)?;
-    let path = query.append_to(&stack_path(name, "/rollback"));
-    let report: StackReport = inv.client.post_as(&path, &()).map_err(explain)?;
+    let report: StackReport = match &restoring {
+        Some(restoring) => restoring.report.clone(),
+        None => {
+            let revision = revision
+                .map(|number| number.to_string())
+                .unwrap_or_default();
+            let query = Query::new().with_nonempty("revision", &revision);
+            let path = query.append_to(&stack_path(name, "/rollback"));
+            inv.client.post_as(&path, &()).map_err(explain)?
+        }
+    };
     let mut screen = Screen::new(&inv.client, inv.flags.bool("quiet"));
     screen.show_report(&report)?;
+    // Even with --detach, because the services' state would not show a restore that has failed.
+    if let Some(restoring) = &restoring {
+        volume_points::follow(inv, restoring).map_err(|Exit { message, .. }| {
+            Exit::failure(format!(
+                "the services of {name} are rolled back, but {message}"
+            ))
+        })?;
+    }
+    let interrupt = Interrupt::install(detaches)?;
     if let Some(revision) = report.revision.filter(|_| !detaches)
         && screen.follow(name, revision, Vec::new(), &interrupt)?
     {

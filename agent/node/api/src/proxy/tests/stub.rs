@@ -9,7 +9,9 @@ use skep_control::engine::Operation;
 use skep_control::engine::{
     Config, Contact, Engine, LogKey, Recovered, Request, RequestReply, View,
 };
-use skep_control::model::replication::{ReplicatedVolume, VolumeReply, VolumeRequest};
+use skep_control::model::replication::{
+    ReplicatedVolume, RestorePoint, RestoreRequest, VolumeReply, VolumeRequest,
+};
 use skep_control::model::stack::{StackReport, StackRequest};
 use skep_control::model::{
     Cluster, ContainerCreate, ContainerId, EndpointSettings, Millis, NetworkId, NetworkSpec,
@@ -508,6 +510,21 @@ impl Backend for Stub {
         Default::default()
     }
     async fn change_volume(&self, _: VolumeRequest) -> Result<VolumeReply> {
+        unsupported()
+    }
+    fn has_replica(&self, _: &str) -> bool {
+        false
+    }
+    fn replica_export(&self, _: &str, _: Option<&str>) -> Result<skep_backend::ExportStream> {
+        unsupported()
+    }
+    async fn restore_points(&self, _: &str) -> Result<Vec<RestorePoint>> {
+        unsupported()
+    }
+    async fn restore_volumes(
+        &self,
+        _: RestoreRequest,
+    ) -> Result<(u64, skep_control::model::stack::StackReport)> {
         unsupported()
     }
     async fn sync_volume(&self, _: &str, _: bool) -> Result<Vec<SyncedCopy>> {

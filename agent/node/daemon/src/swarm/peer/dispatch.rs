@@ -207,6 +207,9 @@ async fn dispatch_events(swarm: Swarm, events: Receiver<Event>) {
                 .detach();
             }
             Event::Round { from, stream } => swarm.shared.replication.receive(from.node, stream),
+            Event::Point { from, stream } => {
+                swarm.shared.replication.serve_point(from.node, stream)
+            }
             Event::Join {
                 from,
                 request,

@@ -61,6 +61,7 @@ pub(crate) fn carry(project: &mut Project, own_files: &[&str]) -> CliResult<Proj
         }
     }
     mark_private(&mut packer, project, own_files);
+    let is_replicated = replicates(project);
     let stack = &mut project.loaded.stack;
     bind_volumes(stack, &project.dir);
     packer.mount_points = mount_points(stack);
@@ -95,7 +96,7 @@ pub(crate) fn carry(project: &mut Project, own_files: &[&str]) -> CliResult<Proj
         if let Some(layer) = listing.to_tar()? {
             names.insert(path, images.add(layer)?);
         }
-        print_packed(path, listing);
+        print_packed(path, listing, is_replicated);
     }
     packer.print_left_out();
     let written: Vec<PathBuf> = mounts
@@ -177,10 +178,17 @@ fn mount_points(stack: &Stack) -> BTreeSet<PathBuf> {
     points
 }
 
-fn print_packed(path: &Path, listing: &pack::Listing) {
+/// An invalid `x-skep-replicate` is reported when the specs are built.
+fn replicates(project: &Project) -> bool {
+    let label = project.loaded.stack.replicate_label();
+    label.is_ok_and(|label| label.is_some())
+}
+
+fn print_packed(path: &Path, listing: &pack::Listing, is_replicated: bool) {
     let path = shown(path);
     let size = human_size(listing.bytes as f64);
     exit::warn(&match listing.files {
+        0 if is_replicated => format!("Directory {path}: is replicated, and has no packed files"),
         0 => format!("Directory {path}: starts empty, and stays on its node"),
         1 => format!("Packed {path}: 1 file, {size}"),
         files => format!("Packed {path}: {files} files, {size}"),

@@ -1,16 +1,19 @@
 //! Decides whether a deploy sends the project's files to the swarm, and sends them.
 
-use super::{FLAG, bound_directory, carry, has_content, volume_name};
+use super::{FLAG, bound_directory, carry, has_content, replicates, volume_name};
 use crate::args::command::Invocation;
 use crate::client::{Query, RequestBody, host::Host};
+use crate::commands::stack::name::stack_query;
 use crate::commands::stack::project::Project;
 use crate::output::exit::{self, CliResult};
 use crate::output::progress;
 use crate::sys;
 use hyper::Method;
 use skep_control::model::is_ordinary_path;
+use skep_control::model::replication::ADOPT_LABEL;
 use skep_images::bundle::ProjectImages;
 use skep_types::bundle::DirectoryIdentity;
+use skep_types::service::Service;
 use skep_types::system::Info;
 use skep_types::volume::{LOCATIONS_PATH, Location};
 use std::collections::BTreeSet;
@@ -25,6 +28,7 @@ pub(crate) fn prepare_deploy(
     stack: &str,
 ) -> CliResult<Option<ProjectImages>> {
     if should_travel(inv, project, stack)? {
+        adopt_in_place(inv, project, stack)?;
         return carry(project, &[]).map(Some);
     }
     let mounts = project
@@ -60,15 +64,17 @@ fn should_travel(inv: &Invocation, project: &Project, stack: &str) -> CliResult<
         .services
         .values()
         .flat_map(|service| &service.volumes.0);
+    // Only a volume can be replicated.
+    let is_replicated = replicates(project);
     if inv.flags.changed(FLAG)
-        || !project.loaded.stack.is_compose()
+        || !(project.loaded.stack.is_compose() || is_replicated)
         || !mounts.any(|mount| {
             mount.kind == "bind" || bound_directory(&project.loaded.stack.volumes, mount).is_some()
         })
     {
         return Ok(inv.flags.bool(FLAG));
     }
-    if !node_sees(inv, &project.dir)? {
+    if is_replicated || !node_sees(inv, &project.dir)? {
         return Ok(true);
     }
     let volumes = Vec::from_iter(project_volumes(inv, stack)?);
@@ -79,6 +85,50 @@ fn should_travel(inv: &Invocation, project: &Project, stack: &str) -> CliResult<
         ));
     }
     Ok(!volumes.is_empty())
+}
+
+/// Has the node copy the directories that a replicated project writes to, if they are its own. They
+/// may be large and in use, so they are not packed.
+fn adopt_in_place(inv: &Invocation, project: &mut Project, stack: &str) -> CliResult {
+    if !replicates(project) || !node_sees(inv, &project.dir)? {
+        return Ok(());
+    }
+    let deployed: Vec<Service> = inv
+        .client
+        .get_as(&stack_query(stack).append_to("/services"))?;
+    let has_adopted = deployed
+        .iter()
+        .any(|service| service.spec.labels.contains_key(ADOPT_LABEL));
+    // Its files have been packed so far, and their changes should go on arriving.
+    if !deployed.is_empty() && !has_adopted && !project_volumes(inv, stack)?.is_empty() {
+        return Ok(());
+    }
+    let info: Info = inv.client.get_as("/info")?;
+    let dir = fs::canonicalize(&project.dir)?;
+    let label = format!("{}:{}", info.swarm.node_id, dir.display());
+    for service in project.loaded.stack.services.values_mut() {
+        let written = service.volumes.0.iter_mut().filter(|mount| {
+            let source = fs::canonicalize(&mount.source);
+            mount.kind == "bind"
+                && !mount.read_only
+                && source.is_ok_and(|source| source.starts_with(&dir))
+        });
+        for mount in written {
+            service
+                .deploy
+                .labels
+                .0
+                .insert(ADOPT_LABEL.to_owned(), label.clone());
+            if Path::new(&mount.source).is_dir() {
+                mount.leave_content();
+                exit::warn(&format!(
+                    "The node copies {} into a replicated volume once, and then no longer uses it. Mount it :ro if your changes there should arrive.",
+                    mount.source
+                ));
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Returns true if the node has this very directory under the same path.

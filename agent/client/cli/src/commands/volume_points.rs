@@ -1,0 +1,182 @@
+//! The commands that list a volume's restore points, and return to one.
+
+use crate::args::command::{Arity, Command, Invocation};
+use crate::client::{Query, RequestError};
+use crate::output::exit::{self, CliResult, Exit};
+use crate::output::format::{Listing, Row};
+use crate::output::prompt;
+use crate::output::time::Timestamp;
+use crate::output::units::human_size;
+use skep_control::model::replication::RestorePoint;
+use skep_types::replication::{
+    POINTS_PATH, PointList, RESTORE_PATH, Restore, RestoreStatus, Restoring,
+};
+use std::time::{Duration, Instant};
+
+const POLL: Duration = Duration::from_millis(50);
+/// How long the command outlasts the lack of a leader.
+const LEADER_WAIT: Duration = Duration::from_secs(60);
+
+pub(super) const COMMANDS: &[Command] = &[
+    Command::new(
+        &["volume points"],
+        "[OPTIONS] VOLUME",
+        "List a replicated volume's restore points, oldest first",
+        Arity::Exactly(1),
+        &["\
+. format string Format output using a template, table TEMPLATE, or json
+q quiet bool Print only the names"],
+        list,
+    ),
+    Command::new(
+        &["volume restore"],
+        "[OPTIONS] VOLUME POINT",
+        "Return a replicated volume to a restore point, after making one of the present",
+        Arity::Exactly(2),
+        &["f force bool Do not prompt for confirmation"],
+        restore_volume,
+    ),
+];
+
+const LISTING: Listing = Listing {
+    row_type: "formatter.restorePointContext",
+    columns: "{{.Name}}\\t{{.ChangedAt}}\\t{{.Cause}}\\t{{.Node}}\\t{{.Size}}",
+    quiet: "{{.Name}}",
+    headers: &[
+        ("Name", "POINT"),
+        ("ChangedAt", "LAST CHANGE"),
+        ("CreatedAt", "CREATED AT"),
+        ("Cause", "CAUSE"),
+        ("Epoch", "EPOCH"),
+        ("Node", "NODE"),
+        ("Size", "SIZE"),
+    ],
+};
+
+fn explain(error: RequestError) -> Exit {
+    // Only the text tells a missing route from a missing volume.
+    match error.is_not_found() && error.message == "page not found" {
+        true => Exit::failure("this swarm has no restore points: upgrade this node and the leader"),
+        false => error.into(),
+    }
+}
+
+pub(super) fn get(inv: &Invocation, volume: &str) -> CliResult<PointList> {
+    let path = Query::new().with("name", volume).append_to(POINTS_PATH);
+    inv.client.get_as(&path).map_err(explain)
+}
+
+fn changed_at(point: &RestorePoint) -> String {
+    Timestamp::from(point.changed_at).local_rfc3339()
+}
+
+fn list(inv: &Invocation) -> CliResult {
+    let PointList { points, warnings } = get(inv, &inv.operands[0])?;
+    let rows = points.iter().map(|point| {
+        Row::new()
+            .with("Name", point.label.name.as_str())
+            .with("ChangedAt", changed_at(point))
+            .with(
+                "CreatedAt",
+                Timestamp::from(point.created_at).local_rfc3339(),
+            )
+            .with("Cause", point.label.cause.as_str())
+            .with("Epoch", point.epoch.to_string())
+            .with("Node", point.hostname.as_str())
+            .with("Size", human_size(point.bytes as f64))
+            .build()
+    });
+    let format = LISTING.resolve_format(inv.flags.str("format"), inv.flags.bool("quiet"));
+    LISTING.print(&format, &Vec::from_iter(rows))?;
+    for warning in warnings {
+        exit::warn(&format!("WARNING: {warning}"));
+    }
+    if points.is_empty() {
+        exit::warn(
+            "Only a replica keeps restore points, and only if `keep` is not 0: see `skep volume ps`.",
+        );
+    }
+    Ok(())
+}
+
+fn restore_volume(inv: &Invocation) -> CliResult {
+    let request = Restore {
+        volume: inv.operands[0].clone(),
+        point: inv.operands[1].clone(),
+        ..Restore::default()
+    };
+    follow(inv, &begin(inv, request)?)?;
+    exit::print_line(&inv.operands[0])
+}
+
+/// Says what a restore would do, asks unless `--force` is given, and orders it.
+pub(super) fn begin(inv: &Invocation, mut request: Restore) -> CliResult<Restoring> {
+    request.dry_run = true;
+    let planned: Restoring = inv
+        .client
+        .post_as(RESTORE_PATH, &request)
+        .map_err(explain)?;
+    for (volume, point) in &planned.points {
+        exit::warn(&format!(
+            "Volume {volume} returns to point {} ({}), last changed at {}.",
+            point.label.name,
+            point.label.cause,
+            changed_at(point)
+        ));
+    }
+    let question = "Its tasks stop meanwhile, and its present state is kept. Are you sure you want to continue?";
+    prompt::confirm(inv.flags.bool("force"), question)
+        .map_err(|_| Exit::failure("nothing was restored: answer y, or use --force"))?;
+    request.dry_run = false;
+    // The user has agreed to this very revision.
+    request.revision = planned.revision;
+    inv.client.post_as(RESTORE_PATH, &request).map_err(explain)
+}
+
+/// Waits until the volumes have their points' files. The leader goes on without this client.
+pub(super) fn follow(inv: &Invocation, restoring: &Restoring) -> CliResult {
+    let mut shown = String::new();
+    let mut failures = Vec::new();
+    for volume in restoring.points.keys() {
+        let query = Query::new()
+            .with("name", volume)
+            .with("order", &restoring.order);
+        let path = query.append_to(RESTORE_PATH);
+        let mut answered = Instant::now();
+        let outcome = loop {
+            let stage = match inv.client.get_as::<RestoreStatus>(&path) {
+                Ok(RestoreStatus {
+                    outcome: Some(outcome),
+                    ..
+                }) => break outcome,
+                Ok(RestoreStatus { stage, .. }) => {
+                    answered = Instant::now();
+                    format!("Waiting: {stage}")
+                }
+                Err(error)
+                    if answered.elapsed() > LEADER_WAIT
+                        || error.is_not_found()
+                        || inv.client.is_unreachable() =>
+                {
+                    return Err(Exit::failure(format!(
+                        "the outcome is unknown: see `skep volume points {volume}`: {error}"
+                    )));
+                }
+                Err(error) => format!("Waiting for the leader: {error}"),
+            };
+            if stage != shown {
+                exit::warn(&stage);
+                shown = stage;
+            }
+            std::thread::sleep(POLL);
+        };
+        match outcome.is_restored {
+            true => exit::warn(&format!("Restored volume {volume}. {}", outcome.message)),
+            false => failures.push(format!(
+                "volume {volume} was not restored: {}",
+                outcome.message
+            )),
+        }
+    }
+    Exit::from_failures(failures)
+}

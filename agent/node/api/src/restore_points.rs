@@ -1,0 +1,218 @@
+//! The routes that list a volume's restore points, and return volumes to them.
+
+use crate::http::request::Call;
+use crate::http::response::{self, Reply};
+use crate::http::router::{RouteTarget, Router};
+use crate::proxy;
+use skep_backend::Backend;
+use skep_base::error::{Error, Result};
+use skep_control::model::NodeId;
+use skep_control::model::replication::{
+    PointOrder, PointPolicy, PointSource, RestorePoint, RestoreRequest, VolumeRequest,
+    point_of_revision,
+};
+use skep_types::replication::{
+    POINTS_PATH, PointList, RESTORE_PATH, Restore, RestoreStatus, Restoring,
+};
+use skep_units::percent_encode;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// Returns this node's points of the volume `?name=`.
+const OWN_POINTS_PATH: &str = "/skep/v1/replicated-volumes/own-points";
+const NODE_TIMEOUT: Duration = Duration::from_secs(20);
+
+pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
+    router.with_target(RouteTarget::Leader, |router| {
+        router.get(POINTS_PATH, list);
+        router.post(RESTORE_PATH, restore);
+        router.get(RESTORE_PATH, status);
+    });
+    router.with_target(RouteTarget::AnyNode, |router| {
+        router.get(OWN_POINTS_PATH, own_points);
+    });
+}
+
+async fn own_points<B: Backend>(call: Call<B>) -> Result<Reply> {
+    Ok(response::json(
+        &call.node.restore_points(call.query.text("name")).await?,
+    ))
+}
+
+async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
+    Ok(response::json(
+        &gather(&call.node, call.query.text("name")).await?,
+    ))
+}
+
+/// Asks each node that has, or may have, points of the volume.
+async fn gather<B: Backend>(node: &B, name: &str) -> Result<PointList> {
+    let show = VolumeRequest::Show {
+        name: Some(name.to_owned()),
+    };
+    let status = node
+        .change_volume(show)
+        .await?
+        .volumes
+        .pop()
+        .unwrap_or_default();
+    let volume = name.to_owned();
+    let holders = node.view(move |view| view.point_holders(&volume)).await;
+    // A replica's first point may be newer than its node's last report.
+    let copies = status.copies.iter().map(|copy| copy.node_id.clone());
+    let mut list = PointList::default();
+    let mut lists = 0;
+    for id in BTreeSet::from_iter(copies.chain(holders.clone())) {
+        let has_reported = holders.contains(&id);
+        match points_on(node, id, name).await {
+            Ok(points) => {
+                lists += usize::from(!points.is_empty());
+                list.points.extend(points);
+            }
+            Err(error) if has_reported => list.warnings.push(error.message),
+            Err(_) => {}
+        }
+    }
+    // A node lists its own in their true order, which a step of a clock does not change.
+    list.points
+        .sort_by_key(|point| (point.epoch, (lists > 1).then_some(point.changed_at)));
+    let mut names = BTreeSet::new();
+    list.points
+        .retain(|point| names.insert(point.label.name.clone()));
+    Ok(list)
+}
+
+async fn points_on<B: Backend>(node: &B, id: NodeId, name: &str) -> Result<Vec<RestorePoint>> {
+    let node_id = id.clone();
+    let (hostname, is_own, contact) = node
+        .view(move |view| {
+            let hostname = view
+                .state()
+                .node(&id)
+                .map(|node| node.description.hostname.clone());
+            let contact = view.contact(&id).filter(|_| view.is_up(&id));
+            (
+                hostname.unwrap_or_default(),
+                view.node_id() == Some(&id),
+                contact,
+            )
+        })
+        .await;
+    let uri = format!("{OWN_POINTS_PATH}?name={}", percent_encode(name));
+    let listed = match contact {
+        _ if is_own => node.restore_points(name).await,
+        Some(contact) => proxy::get_json(node, &contact, &uri, NODE_TIMEOUT).await,
+        None => Err(Error::unavailable("it is not reachable")),
+    };
+    let mut points =
+        listed.map_err(|error| error.context(format!("the points on {hostname} are missing")))?;
+    for point in &mut points {
+        point.node_id.clone_from(&node_id);
+        point.hostname.clone_from(&hostname);
+    }
+    Ok(points)
+}
+
+fn missing(list: &PointList, what: String) -> Error {
+    let warnings = list.warnings.iter().map(|warning| format!("; {warning}"));
+    Error::invalid(format!("{what}{}", String::from_iter(warnings)))
+}
+
+async fn restore<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+    let body: Restore = call.json().await?;
+    let node = &call.node;
+    let mut request = RestoreRequest::default();
+    let mut points = BTreeMap::new();
+    if body.stack.is_empty() {
+        let Restore { volume, point, .. } = &body;
+        let list = gather(node, volume).await?;
+        let found = list
+            .points
+            .iter()
+            .find(|listed| listed.label.name == *point);
+        let found = found.ok_or_else(|| {
+            missing(&list, format!("volume {volume} has no restore point {point:?}: see `skep volume points {volume}`"))
+        })?;
+        points.insert(volume.clone(), found.clone());
+    } else {
+        let stack = body.stack.clone();
+        let chosen = node.view(move |view| {
+            let (step, is_by_hand) =
+                skep_control::stack::rollback_step(view.state(), &stack, body.revision)?;
+            Ok::<_, Error>((view.stack_volumes(&stack, step.to), step, is_by_hand))
+        });
+        let (volumes, step, is_by_hand) = chosen.await?;
+        let stack = &step.stack;
+        if volumes.is_empty() {
+            return Err(Error::invalid(format!(
+                "revision {} of stack {stack} has no replicated volume, and so no restore points: leave out --with-data",
+                step.to
+            )));
+        }
+        for volume in volumes {
+            let list = gather(node, &volume).await?;
+            let found = point_of_revision(&list.points, stack, step.to, is_by_hand).ok_or_else(|| {
+                missing(&list, format!(
+                    "volume {volume} has no restore point from the end of revision {}: roll back without \
+                     --with-data, and choose one of `skep volume points {volume}`",
+                    step.to
+                ))
+            })?;
+            points.insert(volume, found.clone());
+        }
+        request.rollback = Some(step);
+    }
+    let sources = points.iter().map(|(volume, point)| {
+        let source = PointSource {
+            point: point.label.name.clone(),
+            holder: point.node_id.clone(),
+        };
+        (volume.clone(), source)
+    });
+    request.sources = sources.collect();
+    let mut reply = Restoring {
+        points,
+        revision: request.rollback.as_ref().map(|step| step.to),
+        ..Restoring::default()
+    };
+    if !body.dry_run {
+        let (order, report) = node.restore_volumes(request).await?;
+        reply.order = order.to_string();
+        reply.report = report;
+    }
+    Ok(response::json(&reply))
+}
+
+async fn status<B: Backend>(call: Call<B>) -> Result<Reply> {
+    let name = call.query.text("name").to_owned();
+    let id: u64 = call
+        .query
+        .text("order")
+        .parse()
+        .map_err(|_| Error::invalid("invalid order: give the one of the restore's reply"))?;
+    let status = call.node.view(move |view| {
+        let state = view.state();
+        if let Some((_, order)) = state
+            .records::<PointOrder>()
+            .find(|(_, order)| order.id == id)
+        {
+            return Ok(RestoreStatus {
+                stage: order.describe(),
+                outcome: None,
+            });
+        }
+        let outcome = state
+            .record::<PointPolicy>(&name)
+            .and_then(|policy| policy.last_restore);
+        match outcome.filter(|outcome| outcome.order == id) {
+            None => Err(Error::not_found(format!(
+                "volume {name} has been removed or restored again since"
+            ))),
+            outcome => Ok(RestoreStatus {
+                stage: String::new(),
+                outcome,
+            }),
+        }
+    });
+    Ok(response::json(&status.await?))
+}

@@ -1,0 +1,142 @@
+//! This node's restore points: their upkeep, their list, and their export.
+
+use super::*;
+use skep_backend::{ExportItem, ExportStream};
+use skep_control::model::replication::RestorePoint;
+use smol::future::block_on;
+use std::io::{self, Write};
+
+/// How often points expire and give way on a node that has any.
+const TEND_INTERVAL: Duration = Duration::from_secs(300);
+/// How long an export of a replica waits for a round that is under way.
+const ROUND_WAIT: Duration = Duration::from_secs(600);
+/// A client that reads nothing for this long loses its export.
+const STALL_TIMEOUT: Duration = Duration::from_secs(600);
+/// The most exports of replicas and points at a time. Each has a thread and an index.
+const EXPORTS_MAX: usize = 4;
+
+struct ExportWriter {
+    items: Sender<Result<ExportItem>>,
+}
+
+impl ExportWriter {
+    fn send(&self, item: Result<ExportItem>) -> io::Result<()> {
+        match block_on(clock::with_timeout(STALL_TIMEOUT, self.items.send(item))) {
+            Some(Ok(())) => Ok(()),
+            _ => Err(io::Error::other("the client has stopped reading")),
+        }
+    }
+
+    fn report(&self, status: &'static str, total: u64) -> io::Result<()> {
+        self.send(Ok(ExportItem::Progress {
+            status,
+            current: 0,
+            total,
+        }))
+    }
+}
+
+impl Write for ExportWriter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.send(Ok(ExportItem::Data(bytes.to_vec())))?;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl Replication {
+    /// Applies the times for which the `new` orders keep points.
+    pub(super) fn set_keep(&self, old: &Orders, new: &Orders) {
+        let Ok(store) = self.store() else { return };
+        let lineages = |orders: &Orders| {
+            let records = orders.volumes.iter();
+            BTreeMap::from_iter(records.map(|(name, record)| (name.clone(), record.epoch.volume)))
+        };
+        if old.keep_ms != new.keep_ms || lineages(old) != lineages(new) {
+            store.set_lineages(lineages(new));
+            store.set_keep(new.keep_ms.clone());
+            self.shared.points_changed.raise();
+        }
+    }
+
+    pub(super) async fn tend_points(self) {
+        loop {
+            // A round makes a replica's first point, and needs no help with it.
+            let has_any = self
+                .store()
+                .is_ok_and(|store| !store.point_counts().is_empty() || !store.list().is_empty());
+            if has_any {
+                let this = self.clone();
+                let tended = threads::unblock(move || Ok::<_, Error>(this.store()?.tend_points()?));
+                if let Err(error) = tended.await {
+                    log::warn!("cannot update this node's restore points: {error}");
+                }
+                self.wake();
+            }
+            let changed = self.shared.points_changed.wait();
+            match has_any {
+                true => drop(clock::with_timeout(TEND_INTERVAL, changed).await),
+                false => changed.await,
+            }
+        }
+    }
+
+    /// Returns true if this node has a complete replica of the volume, or points of it.
+    pub(crate) fn has_replica(&self, name: &str) -> bool {
+        self.store().is_ok_and(|store| {
+            store.list().get(name).is_some_and(Option::is_some)
+                || store.point_counts().contains_key(name)
+        })
+    }
+
+    pub(crate) async fn points(&self, name: &str) -> Result<Vec<RestorePoint>> {
+        let this = self.clone();
+        let name = name.to_owned();
+        threads::unblock(move || Ok(this.store()?.points(&name)?)).await
+    }
+
+    /// Streams a point as a tar, or without one the replica's last round.
+    pub(crate) fn export(&self, name: &str, point: Option<&str>) -> Result<ExportStream> {
+        static EXPORTS: Semaphore = Semaphore::new(EXPORTS_MAX);
+        let permit = EXPORTS.try_acquire().ok_or_else(|| {
+            Error::conflict(format!(
+                "the node already exports {EXPORTS_MAX} replicas: try again later"
+            ))
+        })?;
+        let this = self.clone();
+        let name = name.to_owned();
+        let point = point.map(str::to_owned);
+        let (items, stream) = bounded(2);
+        threads::unblock(move || {
+            let mut writer = ExportWriter { items };
+            let result = this.write_export(&name, point.as_deref(), &mut writer);
+            drop(permit);
+            this.shared.points_changed.raise();
+            let paused = Duration::ZERO;
+            // The client may be gone.
+            let _ = writer.send(result.map(|()| ExportItem::Done { paused }));
+        })
+        .detach();
+        Ok(Box::pin(stream))
+    }
+
+    /// Blocks.
+    fn write_export(
+        &self,
+        name: &str,
+        point: Option<&str>,
+        writer: &mut ExportWriter,
+    ) -> Result<()> {
+        let store = self.store()?;
+        writer.report("Waiting for the replica's round", 0)?;
+        let mut reader = match point {
+            Some(point) => store.open_point(name, point)?,
+            None => store.open_replica(name, Instant::now() + ROUND_WAIT)?,
+        };
+        writer.report("Sending", reader.bytes())?;
+        Ok(reader.write_tar(writer)?)
+    }
+}
