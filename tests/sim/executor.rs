@@ -64,6 +64,8 @@ pub(crate) struct Executor {
     pub(crate) start_ms: u64,
     /// The disk is read-only, so no container is created or started.
     pub(crate) is_read_only: bool,
+    /// The disk hangs, so no container exits.
+    pub(crate) is_hung: bool,
     /// No image reaches the node.
     pub(crate) lacks_images: bool,
     pub(crate) containers: BTreeMap<TaskId, Container>,
@@ -176,7 +178,7 @@ impl Executor {
                     return (None, None);
                 };
                 let is_current = run.is_none_or(|run| run == container.run);
-                if container.phase != Phase::Running || !is_current {
+                if container.phase != Phase::Running || !is_current || self.is_hung {
                     return (None, None);
                 }
                 container.phase = Phase::Exited(code);

@@ -32,6 +32,17 @@ pub(crate) struct Disk {
     bytes_per_second: Option<u64>,
 }
 
+/// Lets a disk take writes again when it is dropped, without which no process on it could end.
+pub struct HungDisk {
+    mount_point: std::path::PathBuf,
+}
+
+impl Drop for HungDisk {
+    fn drop(&mut self) {
+        run(Command::new("fsfreeze").arg("-u").arg(&self.mount_point));
+    }
+}
+
 impl Node {
     /// Puts the data directory on a new disk of `megabytes` MiB.
     ///
@@ -149,6 +160,51 @@ impl Node {
     pub fn fail_disk(&self) {
         let trigger = format!("/sys/fs/ext4/{}/trigger_fs_error", self.device().name);
         fs::write(trigger, "test").expect("ext4 takes the error");
+    }
+
+    /// Makes writes to the disk hang without an error, until the result is dropped.
+    ///
+    /// # Panics
+    /// If the node has no disk.
+    pub fn hang_disk(&self) -> HungDisk {
+        assert!(self.disk.is_some(), "this would freeze the machine's disk");
+        run(Command::new("fsfreeze").arg("-f").arg(self.data_dir())).ok();
+        HungDisk {
+            mount_point: self.data_dir(),
+        }
+    }
+
+    /// Changes 16 bytes in the middle of a large file on the device itself, as a worn card does.
+    ///
+    /// # Panics
+    /// If the node has no disk, or the file is not on it.
+    pub fn rot_file(&self, path: &std::path::Path) {
+        use std::os::unix::fs::FileExt;
+        /// The request that maps a block of a file to one of its device.
+        const FIBMAP: u32 = 1;
+        let file = File::open(path).expect("open the file");
+        file.sync_all().expect("sync the file");
+        let found = file.metadata().expect("stat the file");
+        let device = fs::metadata(self.device().path()).expect("stat the disk");
+        assert_eq!(found.dev(), device.rdev(), "the file is on another disk");
+        let mut block = i32::try_from(found.len() / 2 / found.blksize()).expect("a small file");
+        // SAFETY: the descriptor is open, and the request reads and writes one `int`.
+        let result = unsafe { libc::ioctl(file.as_raw_fd(), FIBMAP as _, &raw mut block) };
+        assert!(result == 0 && block > 0, "{}", io::Error::last_os_error());
+        let image = fs::read_to_string(format!(
+            "/sys/block/{}/loop/backing_file",
+            self.device().name
+        ));
+        let image = OpenOptions::new()
+            .write(true)
+            .open(image.expect("find the image").trim_end());
+        let offset = u64::from(block.cast_unsigned()) * found.blksize();
+        let written = image.and_then(|image| image.write_all_at(b"rot rot rot rot ", offset));
+        written.expect("write to the image");
+        // SAFETY: the descriptor is open, and the call takes no pointers.
+        let result =
+            unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
+        assert_eq!(result, 0, "the file stays in the page cache");
     }
 
     /// Returns a counter of the bytes that have reached the disk. It does not start at 0.

@@ -1,7 +1,7 @@
 //! The faults. Each begins in a settled swarm, and ends with all nodes switched on and connected.
 
 use super::ledger::now;
-use super::swarm::{NODES, PATIENCE, Status, Swarm, VOLUME};
+use super::swarm::{COLD_BYTES, COLD_FILE, NODES, PATIENCE, Status, Swarm, VOLUME};
 use skep_tests::generated::Random;
 use skep_tests::{Client, Node, within};
 use std::thread::{scope, sleep};
@@ -52,12 +52,26 @@ pub(super) enum Fault {
     Move,
     Drain,
     InterruptedMove(Outage),
+    /// The primary's node shuts down, and is replaced.
+    Shutdown,
+    HungCard,
+    RottenPrimary,
+    RottenReplica,
+    Restore,
 }
 
 impl Fault {
     pub(super) fn choose(is_auto: bool, random: &mut Random) -> Self {
         use Outage::*;
         let outage = random.pick(&[PowerCut, PowerCut, Partition, KilledAgent]);
+        match random.below(32) {
+            24 | 25 => return Self::Shutdown,
+            26 => return Self::HungCard,
+            27 => return Self::RottenPrimary,
+            28 => return Self::RottenReplica,
+            29.. => return Self::Restore,
+            _ => {}
+        }
         match random.below(12) {
             0 => Self::Move,
             1 => Self::Drain,
@@ -73,6 +87,7 @@ impl Fault {
     }
 
     /// If it promotes a replica, returns the time up to which that was reported to have all writes.
+    /// For a restore, that is the time of its point.
     pub(super) fn inject(
         self,
         swarm: &mut Swarm,
@@ -98,7 +113,8 @@ impl Fault {
         match self {
             Self::Failover(outage) | Self::Promotion(outage) => {
                 outage.begin(&mut swarm.cluster[primary]);
-                return Some(replace_primary(swarm, claims, replica, outage));
+                let end = |node: &mut Node| outage.end(node);
+                return Some(replace_primary(swarm, claims, replica, end));
             }
             Self::PromotionAfterBlackout => {
                 scope(|scope| {
@@ -107,8 +123,39 @@ impl Fault {
                     }
                 });
                 swarm.cluster[replica].power_on();
-                return Some(replace_primary(swarm, claims, replica, Outage::PowerCut));
+                return Some(replace_primary(swarm, claims, replica, Node::power_on));
             }
+            Self::Shutdown => {
+                swarm.cluster[primary].stop_agent();
+                swarm.cluster[primary].pull_plug();
+                replace_primary(swarm, claims, replica, Node::power_on);
+            }
+            Self::HungCard => return replace_hung_primary(swarm, claims, replica),
+            Self::RottenPrimary => {
+                let node = &swarm.cluster[primary];
+                node.rot_file(
+                    &node
+                        .data_dir()
+                        .join(format!("volumes/{VOLUME}/_data/{COLD_FILE}")),
+                );
+                swarm.verify_fails_with(&format!("has damaged [\"{COLD_FILE}\"]"));
+                swarm.retry(&move_to(replica));
+                swarm.check_cold_file(replica);
+            }
+            Self::RottenReplica => {
+                let node = &swarm.cluster[replica];
+                let dir = node
+                    .data_dir()
+                    .join(format!("volumes/.replication/replicas/{VOLUME}/files"));
+                let mut files = std::fs::read_dir(dir).unwrap().flatten();
+                let cold = files.find(|file| {
+                    file.metadata()
+                        .is_ok_and(|found| found.len() == COLD_BYTES as u64)
+                });
+                node.rot_file(&cold.unwrap().path());
+                swarm.verify_fails_with(&format!("[\"{COLD_FILE}\"], and now matches"));
+            }
+            Self::Restore => return Some(release_and_restore(swarm, primary)),
             Self::PrimaryReturns(outage) => outage.pass(&mut swarm.cluster[primary], random),
             Self::ReplicaReturns(outage) => outage.pass(&mut swarm.cluster[replica], random),
             Self::Move => swarm.retry(&move_to(target)),
@@ -165,7 +212,12 @@ impl Claims {
 }
 
 /// Gets the databases running on a replica, and then ends the primary's outage.
-fn replace_primary(swarm: &mut Swarm, mut claims: Claims, replica: usize, outage: Outage) -> f64 {
+fn replace_primary(
+    swarm: &mut Swarm,
+    mut claims: Claims,
+    replica: usize,
+    end_outage: impl FnOnce(&mut Node),
+) -> f64 {
     let old = claims.primary;
     let began = now();
     if !swarm.setup.is_auto {
@@ -184,9 +236,53 @@ fn replace_primary(swarm: &mut Swarm, mut claims: Claims, replica: usize, outage
     within(PATIENCE, "the databases write to the promoted copy", || {
         swarm.writers(new, began)
     });
-    outage.end(&mut swarm.cluster[old]);
+    end_outage(&mut swarm.cluster[old]);
     swarm.remove_diverged(old);
     claims.synced[new].expect("the promoted copy had a reported lag")
+}
+
+fn replace_hung_primary(swarm: &mut Swarm, mut claims: Claims, replica: usize) -> Option<f64> {
+    let primary = claims.primary;
+    let hung = swarm.cluster[primary].hang_disk();
+    within(PATIENCE, "the leader knows of the hang", || {
+        sleep(Duration::from_secs(1));
+        swarm
+            .skep("volume ps")
+            .err
+            .contains("writes hang")
+            .then_some(())
+    });
+    // Its rounds found the volume idle meanwhile, which is no claim about lost rows.
+    let synced = claims.synced;
+    if !swarm.setup.is_auto {
+        swarm.retry(&format!("volume promote --force {VOLUME} n{replica}"));
+    }
+    let new = claims.watch(swarm, "a replica is promoted", |it| {
+        it.copies[0].node != primary
+    });
+    let began = now();
+    within(PATIENCE, "the databases write", || {
+        swarm.writers(new, began)
+    });
+    drop(hung);
+    swarm.remove_diverged(primary);
+    synced[new]
+}
+
+/// Returns the time before which the restored point has all rows.
+fn release_and_restore(swarm: &mut Swarm, primary: usize) -> f64 {
+    let released = now();
+    swarm.deploy(&released.to_string());
+    // Both databases commit rows in the new release, which the restore then takes back.
+    within(PATIENCE, "the release runs", || {
+        sleep(Duration::from_millis(250));
+        let writers = swarm.writers(primary, released)?;
+        let mut runs = swarm.ledgers.iter().zip(&writers);
+        runs.all(|(ledger, run)| ledger.started(run) > released)
+            .then_some(())
+    });
+    swarm.retry("stack rollback --with-data --force --detach db");
+    released
 }
 
 /// Returns when a replica's disk is written, which mostly means that it takes a round.

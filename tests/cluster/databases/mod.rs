@@ -3,6 +3,7 @@
 //! Invariants:
 //! - At each start, a database passes its own check and has an unbroken prefix of the rows.
 //! - Only a promotion loses rows, and none that was acknowledged before the reported lag.
+//! - Each restore point passes the databases' own checks.
 //! - After an automatic failover, the old primary commits nothing once the new one has started.
 
 mod faults;
@@ -53,6 +54,8 @@ struct Summary {
     databases: BTreeMap<&'static str, (usize, usize)>,
     /// The most by which a lost row was older than the reported lag, in seconds.
     excess: f64,
+    /// The restore points that were checked.
+    points: usize,
 }
 
 #[test]
@@ -90,6 +93,10 @@ fn every_copy_is_sound_and_within_its_reported_lag() {
         "a loss exceeded the reported lag by at most {:.2} s",
         summary.excess
     );
+    println!(
+        "{} restore points passed the databases' checks",
+        summary.points
+    );
     let survived: usize = summary.faults.values().map(|it| it.0).sum();
     println!(
         "{survived} of {faults} faults survived in {:.0} s, with SKEP_FAULT_SEED={seed}",
@@ -124,12 +131,14 @@ fn run(setup: Setup, count: usize, mut random: Random, summary: &Mutex<Summary>)
     }
     for node in 0..swarm::NODES {
         // What a move repairs, or `verify` in the other volume, is only logged.
-        assert!(
-            !swarm.cluster[node].log().contains("differed"),
-            "n{node} has repaired a replica"
-        );
+        let log = swarm.cluster[node].log();
+        let mut repairs = log.lines().filter(|line| line.contains("differed"));
+        let repair = repairs.find(|line| !line.contains(swarm::COLD_FILE));
+        assert_eq!(repair, None, "n{node} has repaired a replica");
     }
+    let points = swarm.check_points();
     let mut summary = summary.lock().unwrap();
+    summary.points += points;
     for ledger in &swarm.ledgers {
         let total = summary.databases.entry(ledger.name).or_default();
         *total = (total.0 + ledger.checks, total.1 + ledger.commits());

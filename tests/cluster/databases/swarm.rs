@@ -11,7 +11,10 @@ pub(super) const NODES: usize = 3;
 pub(super) const VOLUME: &str = "db_data";
 /// Covers a failover and a new copy on a busy machine.
 pub(super) const PATIENCE: Duration = Duration::from_secs(180);
-const DISK_MEGABYTES: u64 = 600;
+/// No database writes it, so a change of its content is damage.
+pub(super) const COLD_FILE: &str = "photo";
+pub(super) const COLD_BYTES: usize = 1_000_003;
+const DISK_MEGABYTES: u64 = 900;
 const LOG_LINES_SHOWN: usize = 30;
 
 #[derive(Clone, Copy, Debug)]
@@ -28,6 +31,8 @@ pub(super) struct Swarm {
     pub(super) ledgers: [Ledger; 2],
     /// The node that takes the commands.
     pub(super) via: usize,
+    /// These may be from before the databases existed.
+    first_points: Vec<String>,
 }
 
 /// One answer of the leader.
@@ -47,18 +52,45 @@ pub(super) struct VolumeCopy {
 
 impl Swarm {
     pub(super) fn start(setup: Setup) -> Self {
-        let cluster = Cluster::start_on_disks(NODES, DISK_MEGABYTES);
+        let mut cluster = Cluster::start_on_disks(NODES, DISK_MEGABYTES);
+        for node in 0..NODES {
+            // Without systemd, this makes the agent's exit a shutdown.
+            cluster[node].set_flags(&["--drain-on-exit"]);
+        }
+        cluster.on_all(|node| {
+            node.kill_agent();
+            node.start_agent();
+        });
+        cluster.leader();
         cluster.load("sql");
         let dir = cluster[0].dir().join("ledger");
         fs::create_dir(&dir).unwrap();
         fs::write(dir.join("writer.sh"), include_str!("writer.sh")).unwrap();
         let ledgers = ["postgres", "sqlite"].map(|name| Ledger::create(&dir, name));
-        let ledger = format!("{}:/ledger", dir.display());
+        let mut swarm = Self {
+            cluster,
+            setup,
+            ledgers,
+            via: 0,
+            first_points: Vec::new(),
+        };
+        swarm.deploy("first");
+        let (status, _) = swarm.settle();
+        fs::write(swarm.cold_file(status.copies[0].node), vec![7; COLD_BYTES]).unwrap();
+        // A copy from the middle of `initdb` is no database.
+        swarm.retry(&format!("volume sync {VOLUME}"));
+        swarm.first_points = swarm.points();
+        swarm
+    }
+
+    pub(super) fn deploy(&self, release: &str) {
+        let setup = self.setup;
+        let ledger = format!("{}/ledger:/ledger", self.cluster[0].dir().display());
         let service = |name: &str, volumes: &[&str]| {
             json!({
                 "image": "sql:sample",
                 "command": ["sh", "/ledger/writer.sh", name],
-                "environment": {"NODE": "{{.Node.Hostname}}", "JOURNAL": setup.journal},
+                "environment": {"NODE": "{{.Node.Hostname}}", "JOURNAL": setup.journal, "RELEASE": release},
                 "volumes": volumes,
                 "deploy": {
                     "labels": {"skep.reschedule-after": "10s"},
@@ -78,19 +110,79 @@ impl Swarm {
             "volumes": {"data": volume, "wal": volume},
         });
         let deploy = ["stack", "deploy", "-d", "-c", "-", "db"];
-        cluster[0]
+        self.cluster[self.via]
             .client_with_input(Client::Skep, &deploy, stack.to_string().as_bytes())
             .ok();
-        let mut swarm = Self {
-            cluster,
-            setup,
-            ledgers,
-            via: 0,
-        };
-        swarm.settle();
-        // A copy from the middle of `initdb` is no database.
-        swarm.retry(&format!("volume sync {VOLUME}"));
-        swarm
+    }
+
+    fn cold_file(&self, node: usize) -> std::path::PathBuf {
+        self.cluster[node]
+            .data_dir()
+            .join(format!("volumes/{VOLUME}/_data/{COLD_FILE}"))
+    }
+
+    pub(super) fn check_cold_file(&self, node: usize) {
+        assert!(fs::read(self.cold_file(node)).unwrap() == vec![7; COLD_BYTES]);
+    }
+
+    pub(super) fn verify_fails_with(&self, text: &str) {
+        self.skep(&format!("volume verify {VOLUME}"))
+            .fails_with(text);
+    }
+
+    /// Returns the points that both volumes have.
+    pub(super) fn points(&self) -> Vec<String> {
+        let of_wal = self.skep("volume points -q db_wal");
+        let all = self.skep(&format!("volume points -q {VOLUME}"));
+        let both = all
+            .ok()
+            .lines()
+            .filter(|point| of_wal.lines().contains(point));
+        both.map(str::to_owned).collect()
+    }
+
+    /// Starts both databases on each point, where they run their own checks. Returns how many.
+    pub(super) fn check_points(&mut self) -> usize {
+        let mut points = self.points();
+        points.retain(|point| !self.first_points.contains(point));
+        let node = &self.cluster[self.via];
+        let dir = node.dir().join("points");
+        let ledger = dir.join("ledger");
+        for point in &points {
+            for (volume, path) in [(VOLUME, "data"), ("db_wal", "wal")] {
+                fs::create_dir_all(dir.join(path)).unwrap();
+                let tar = dir.join("tar").display().to_string();
+                self.skep(&format!("volume export --at {point} -o {tar} {volume}"))
+                    .ok();
+                node.run(&[
+                    "tar",
+                    "-xpf",
+                    &tar,
+                    "--numeric-owner",
+                    "-C",
+                    &dir.join(path).display().to_string(),
+                ])
+                .ok();
+            }
+            fs::create_dir(&ledger).unwrap();
+            let mounts = ["data", "wal", "ledger"]
+                .map(|path| format!("-v {}/{path}:/{path}", dir.display()))
+                .join(" ");
+            fs::write(ledger.join("writer.sh"), include_str!("writer.sh")).unwrap();
+            for name in ["postgres", "sqlite"] {
+                Ledger::create(&ledger, name);
+                // With an earlier start in the ledger, the writer creates no database.
+                fs::write(ledger.join(name), " found\n").unwrap();
+                self.skep(&format!("run --rm --network none -e NODE=check -e CHECKS_ONLY=1 {mounts} sql:sample sh /ledger/writer.sh {name}")).ok();
+                let noted = fs::read_to_string(ledger.join(name)).unwrap();
+                assert!(
+                    !noted.contains("failed") && noted.matches(" found").count() == 2,
+                    "{point}: {noted}"
+                );
+            }
+            fs::remove_dir_all(&dir).unwrap();
+        }
+        points.len()
     }
 
     pub(super) fn skep(&self, command: &str) -> CmdOutput {
@@ -167,16 +259,22 @@ impl Swarm {
         listed.lines().filter(is_up).count() == NODES
     }
 
-    /// Waits until a former primary has set both volumes aside, and removes them.
+    /// Waits until a former primary has given both volumes up, and removes what it has kept aside.
     pub(super) fn remove_diverged(&self, node: usize) {
         let node = &self.cluster[node];
-        let listed = within(PATIENCE, "the old primary keeps its data aside", || {
+        within(PATIENCE, "the old primary gives its volumes up", || {
             std::thread::sleep(Duration::from_millis(250));
-            let listed = node.skep(&["volume", "ls", "-q", "--filter", "name=diverged"]);
-            (listed.lines().len() == 2).then_some(listed)
+            let mut dirs = [VOLUME, "db_wal"]
+                .into_iter()
+                .map(|name| node.data_dir().join("volumes").join(name));
+            dirs.all(|dir| !dir.exists()).then_some(())
         });
-        node.skep(&[&["volume", "rm"], &listed.lines()[..]].concat())
-            .ok();
+        for name in node
+            .skep(&["volume", "ls", "-q", "--filter", "name=diverged"])
+            .lines()
+        {
+            node.skep(&["volume", "rm", name]).ok();
+        }
     }
 }
 

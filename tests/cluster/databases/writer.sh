@@ -63,6 +63,7 @@ spans=$(echo "SELECT run, min(n), max(n), count(*) FROM numbered GROUP BY run OR
 n=$(echo "SELECT count(*) FROM numbered;" | sql)
 # shellcheck disable=SC2086 # one word for each span
 note found $spans
+[ -z "${CHECKS_ONLY:-}" ] || { stop; exit; }
 
 mkfifo "/tmp/$run.in" "/tmp/$run.out"
 sql <"/tmp/$run.in" >"/tmp/$run.out" &

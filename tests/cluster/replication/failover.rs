@@ -42,7 +42,10 @@ fn a_promotion_states_its_loss_and_the_old_primary_keeps_its_data() {
     skep(&cluster[1], "volume prune -af").ok();
     assert!(rows(&cluster[1], "shop_data.diverged-1") >= written);
     assert_eq!(cluster.container_count(1, "shop_db"), 0);
-    skep(&cluster[1], "volume rm shop_data.diverged-1").ok();
+    skep(&cluster[0], "volume rm shop_data.diverged-1").ok();
+    skep(&cluster[2], "volume rm --node n1 shop_log.diverged-1").ok();
+    assert!(!files(&cluster[1], "shop_data.diverged-1").exists());
+    assert!(!files(&cluster[1], "shop_log.diverged-1").exists());
 }
 
 #[test]
@@ -66,8 +69,62 @@ fn after_a_power_cut_the_newest_replica_is_named_and_promoted() {
         asked.code == 1 && asked.out.contains("The replica on n2 is newer"),
         "{asked}"
     );
-    skep(&cluster[0], "volume promote -f shop_data").ok();
-    assert!(rows(&cluster[2], DATA) >= synced);
+    let asked = skep(&cluster[0], "volume promote shop_data");
+    assert!(asked.out.contains("of shop_data on n2"), "{asked}");
+    promote(&cluster, 0, 0).ok();
+    wait_for_text(
+        &cluster[0],
+        "volume ps",
+        "n2 had data that the primary may lack",
+    );
+    wait_for_text(&cluster[0], "volume ps shop_data", "shop_data.diverged-1");
+    assert!(rows(&cluster[2], "shop_data.diverged-1") >= synced);
+}
+
+#[test]
+fn a_returning_primary_becomes_a_replica_and_keeps_only_what_it_never_sent() {
+    let mut cluster = Cluster::start(1, 1);
+    skep(
+        &cluster[1],
+        "volume create -d replicated -o interval=1h shop_data",
+    )
+    .ok();
+    fs::write(files(&cluster[1], DATA).join("large"), vec![7; 4 << 20]).unwrap();
+    for has_late_write in [false, true] {
+        wait_for_text(&cluster[0], "volume sync shop_data", ": current");
+        if has_late_write {
+            fs::write(files(&cluster[1], DATA).join("late"), "sale").unwrap();
+        }
+        cluster[1].power_off();
+        promote(&cluster, 0, 0).ok();
+        let sent = cluster[0].sent_bytes();
+        cluster[1].power_on();
+        assert_eq!(copies(&cluster, 0, 2), [0, 1]);
+        assert!(cluster[0].sent_bytes() - sent < 1 << 20);
+        let kept = fs::read_dir(files(&cluster[1], "shop_data.diverged-1"));
+        let kept = kept.map(|all| Vec::from_iter(all.map(|file| file.unwrap().file_name())));
+        assert_eq!(kept.ok(), has_late_write.then(|| vec!["late".into()]));
+        move_to(&cluster, 0, 1).ok();
+    }
+}
+
+#[test]
+fn a_routers_reboot_does_not_stop_a_task_that_could_fail_over() {
+    let cluster = Cluster::start(3, 0);
+    cluster.load("busybox");
+    deploy(&cluster[0], &replicated("failover: auto"), "").ok();
+    let primary = &cluster[copies(&cluster, 0, 2)[0]];
+    wait_for_writes(primary);
+    let container = skep(primary, "ps -q").ok().to_owned();
+    let before = rows(primary, DATA);
+    (0..3).for_each(|node| cluster[node].disconnect());
+    // At five rows a second, that is twice the shortest lease.
+    within(PATIENCE, "the task writes on", || {
+        (rows(primary, DATA) > before + 60).then_some(())
+    });
+    (0..3).for_each(|node| cluster[node].reconnect());
+    copies(&cluster, 0, 2);
+    assert_eq!(skep(primary, "ps -q").ok(), container);
 }
 
 #[test]
@@ -293,7 +350,7 @@ fn errors_of_the_primarys_disk_name_that_side_and_a_remedy_that_works() {
         });
         skep(
             manager,
-            &format!("volume export shop_data -o {}", file.display()),
+            &format!("volume export shop_data --node n1 -o {}", file.display()),
         )
         .fails_with("pause or stop");
     }
@@ -328,8 +385,13 @@ fn an_import_reaches_the_replica_and_replaces_a_volume_whose_primary_is_dead() {
 
     cluster[1].power_off();
     wait_for_text(&cluster[0], "volume ps", "which is down");
-    skep(&cluster[0], &export).fails_with("volume promote shop_data");
-    skep(&cluster[0], &format!("{export} --node n0")).fails_with("its primary is on n1");
+    let exported = skep(&cluster[0], &export);
+    assert!(
+        exported.code == 0 && exported.err.contains("this is the replica on n0"),
+        "{exported}"
+    );
+    skep(&cluster[0], &format!("{export} --node n0")).ok();
+    skep(&cluster[0], &format!("{export} --node n1")).fails_with("volume promote shop_data");
     skep(&cluster[0], "volume rm shop_data").ok();
     skep(&cluster[0], &import).ok();
     assert!(files(&cluster[0], DATA).join("file").exists());

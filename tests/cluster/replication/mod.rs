@@ -1,8 +1,11 @@
 //! Replicated volumes on real nodes. The service `shop_db` appends numbered rows to two volumes.
 
+mod cards;
 mod failover;
 mod lifecycle;
 mod moves;
+mod points;
+mod projects;
 
 use skep_tests::{Client, Cluster, CmdOutput, Node, until, within};
 use std::fs;

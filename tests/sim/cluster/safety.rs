@@ -238,7 +238,9 @@ impl Cluster {
                 container.is_fenced
                     && (&container.service, container.slot) == (&one.service, one.slot)
             };
-            let all = self.nodes.iter().flat_map(|node| node.executor.running());
+            // A killed container on a hung disk has not exited, and runs no instruction.
+            let nodes = self.nodes.iter().filter(|node| !node.executor.is_hung);
+            let all = nodes.flat_map(|node| node.executor.running());
             let count = all.map(|(_, container)| container).filter(same).count();
             assert_eq!(
                 count, 1,

@@ -1,5 +1,6 @@
 //! Runs the decisions about replicated volumes against real engines, and models the nodes' disks.
-//! A volume's content is the list of its writes. One service mounts two volumes.
+//! A volume's content is the list of its writes. Two volumes are mounted by one service, or by two
+//! of one project.
 //!
 //! Invariants:
 //! - Without a promotion, the primary has every write.
@@ -7,16 +8,19 @@
 //! - An automatic promotion loses no more than `max-loss` and the lease, and never has two writers.
 //! - After a calm the task runs, the volume has its copies, and the records stop changing.
 
+mod failover;
+mod owner;
+
 use super::Cluster;
 use super::node::id;
 use super::operators::Subject;
 use super::wifi::cluster_with_service;
-use crate::replay::run_seeds;
 use crate::single_node::random_spec;
 use skep_control::engine::{AnyInput, Operation, Request};
 use skep_control::model::replication::*;
 use skep_control::model::{
-    Availability, Driver, FENCE_LEASE_MS, Mount, RESCHEDULE_LABEL, VolumeInventory, VolumeOptions,
+    Availability, COMPOSE_LABEL, Driver, FENCE_LEASE_MS, Mount, RESCHEDULE_LABEL, STACK_LABEL,
+    ServiceSpec, VolumeInventory, VolumeOptions, WallTime,
 };
 use std::collections::BTreeMap;
 
@@ -34,6 +38,12 @@ struct Held {
     record: Option<ReplicatedVolume>,
     primary: Option<(Mark, Rows)>,
     replica: Option<(Position, Rows)>,
+    /// When the replica's content last changed.
+    changed: WallTime,
+    /// Its copy has a file that a card has damaged.
+    is_rotten: bool,
+    points: BTreeMap<String, Rows>,
+    promotion: Option<Promotion>,
     aside: Vec<Rows>,
     /// Lost with the agent.
     memory: CopyReport,
@@ -60,7 +70,8 @@ impl Held {
     fn take_step(&mut self, n: usize) -> Option<()> {
         let record = self.record.as_ref()?;
         let epoch = record.epoch;
-        let step = self.holdings().step(&id(n), record)?;
+        let held = self.holdings();
+        let step = held.next_step(&id(n), record, self.promotion.as_ref(), self.changed)?;
         let mark = Mark { epoch, seal: None };
         self.memory = CopyReport::default();
         match step {
@@ -69,10 +80,16 @@ impl Held {
             Step::Demote => {
                 self.replica = Some((Position { epoch, round: 0 }, self.primary.take().unwrap().1))
             }
-            Step::SetAside => self.aside.push(self.primary.take().unwrap().1),
+            Step::SetAside => {
+                let (_, rows) = self.primary.take().unwrap();
+                let rejoining = held.rejoining_epoch(&id(n), record);
+                self.replica = rejoining.map(|epoch| (Position { epoch, round: 0 }, rows.clone()));
+                self.aside.push(rows);
+            }
+            Step::SetReplicaAside => self.aside.push(self.replica.take().unwrap().1),
             Step::RemovePrimary => self.primary = None,
             Step::RemoveReplica => self.replica = None,
-            Step::SetReplicaAside | Step::Fail => panic!("{n}: {step:?}"),
+            Step::Fail => panic!("{n}: {step:?}"),
         }
         Some(())
     }
@@ -89,6 +106,14 @@ struct Site {
     are_rounds_blocked: bool,
     /// The node whose disk is read-only, and since when by its clock.
     read_only: Option<(usize, Synced)>,
+    /// That disk hangs, so the node's containers cannot exit.
+    is_hung: bool,
+    /// The node whose disk is full.
+    full: Option<usize>,
+    /// The services whose tasks must run for a write.
+    images: &'static [&'static str],
+    /// The last round that the primary's disk knows of. Only an old image of it forgets any.
+    offered: u64,
     has_promoted: bool,
     /// The content of the latest epoch's primary.
     latest: (u64, Rows),
@@ -96,6 +121,16 @@ struct Site {
 
 impl Site {
     fn new(seed: u64, is_auto_failover: bool) -> Self {
+        Self::with_services(seed, is_auto_failover, &["db"], "12s")
+    }
+
+    /// With two services, only the first writes the options, and the second has the project's label.
+    fn with_services(
+        seed: u64,
+        is_auto_failover: bool,
+        images: &'static [&'static str],
+        delay: &str,
+    ) -> Self {
         let options = Options {
             copies: 2 + seed as usize % 2,
             interval_ms: 1_000,
@@ -104,24 +139,36 @@ impl Site {
             ..Options::default()
         };
         let mut cluster = cluster_with_service(seed, 3, NODES - 3);
-        let mut spec = random_spec("db", 1, "db", &mut cluster.rng);
-        spec.labels.insert(RESCHEDULE_LABEL.into(), "12s".into());
-        let driver_config = Some(Driver {
-            name: DRIVER.into(),
-            options: options.to_labels(),
-        });
-        spec.task_template.container_spec.mounts = Vec::from(NAMES.map(|name| Mount {
-            kind: "volume".into(),
-            source: name.into(),
-            target: format!("/{name}"),
-            volume_options: Some(VolumeOptions {
-                driver_config: driver_config.clone(),
-                ..VolumeOptions::default()
-            }),
-            ..Mount::default()
-        }));
-        let leader = cluster.wait_for_leader();
-        cluster.write_via(leader, &Request::ServiceCreate(Box::new(spec)));
+        for (image, names) in images.iter().zip(NAMES.chunks(NAMES.len() / images.len())) {
+            let mut spec: ServiceSpec = random_spec(image, 1, image, &mut cluster.rng);
+            let is_first = *image == images[0];
+            let driver_config = is_first.then(|| Driver {
+                name: DRIVER.into(),
+                options: options.to_labels(),
+            });
+            let mounts = names.iter().map(|name| Mount {
+                kind: "volume".into(),
+                source: (*name).into(),
+                target: format!("/{name}"),
+                volume_options: Some(VolumeOptions {
+                    driver_config: driver_config.clone(),
+                    ..VolumeOptions::default()
+                }),
+                ..Mount::default()
+            });
+            spec.task_template.container_spec.mounts = mounts.collect();
+            let labels = [
+                (RESCHEDULE_LABEL, delay, is_first),
+                (STACK_LABEL, "shop", images.len() > 1),
+                (COMPOSE_LABEL, "true", images.len() > 1),
+                (REPLICATE_LABEL, "true", !is_first),
+            ];
+            for (key, value, _) in labels.into_iter().filter(|(.., applies)| *applies) {
+                spec.labels.insert(key.into(), value.into());
+            }
+            let leader = cluster.wait_for_leader();
+            cluster.write_via(leader, &Request::ServiceCreate(Box::new(spec)));
+        }
         let mut site = Self {
             cluster,
             options,
@@ -131,6 +178,10 @@ impl Site {
             writers: [false; NODES],
             are_rounds_blocked: false,
             read_only: None,
+            is_hung: false,
+            full: None,
+            images,
+            offered: u64::MAX,
             has_promoted: false,
             latest: Default::default(),
         };
@@ -161,10 +212,13 @@ impl Site {
     }
 
     fn write(&mut self, n: usize) {
-        let runs = self.cluster.nodes[n]
-            .executor
-            .running()
-            .any(|it| it.1.image == "db");
+        let executor = &self.cluster.nodes[n].executor;
+        let mut images = self.images.iter();
+        let runs = images.all(|image| {
+            executor
+                .running()
+                .any(|(_, container)| container.image == *image)
+        });
         let may_write = |it: &Held| it.is_open(n) || self.writers[n] && it.primary.is_some();
         self.writers[n] = runs && !self.is_read_only(n) && self.nodes[n].iter().all(may_write);
         if !self.writers[n] {
@@ -203,22 +257,31 @@ impl Site {
         let is_new = std::mem::replace(&mut self.incarnations[n], incarnation) != incarnation;
         let view = self.cluster.view_of(n).expect("it serves");
         let mut records = view.is_connected().then(|| view.replicated_volumes());
+        let mut promotions = view.node_records_of::<Promotion>();
+        let orders = view.node_records_of::<PointOrder>();
         for (name, held) in NAMES.iter().zip(&mut self.nodes[n]) {
             if is_new {
                 held.memory = CopyReport::default();
             }
             if let Some(records) = &mut records {
                 held.record = records.remove(*name);
+                held.promotion = promotions.remove(*name);
             }
             let read_only = self.read_only.filter(|it| it.0 == n);
             for link in held.memory.links.values_mut() {
-                link.fault = read_only.map(|it| (Fault::PrimaryIsReadOnly(it.1), String::new()));
+                let is_older = matches!(link.fault, Some((Fault::PrimaryIsOlder, _)));
+                if !is_older {
+                    link.fault =
+                        read_only.map(|it| (Fault::PrimaryIsReadOnly(it.1), String::new()));
+                }
             }
             if read_only.is_none() && self.cluster.rng.percent(70) {
                 held.take_step(n);
             }
         }
         (0..NODES).for_each(|to| self.send_round(n, to));
+        let notes = self.notes(n, orders.values().next());
+        self.cluster.input(n, AnyInput::Notes(notes));
         let reports = NAMES
             .iter()
             .zip(&self.nodes[n])
@@ -229,6 +292,7 @@ impl Site {
                 CopyReport {
                     held: it.holdings(),
                     is_open: it.is_open(n),
+                    changed: it.changed,
                     ..it.memory.clone()
                 },
             )
@@ -236,6 +300,67 @@ impl Site {
         self.cluster.input(n, AnyInput::Copies(reports.collect()));
         self.cluster
             .input(n, AnyInput::Volumes(VolumeInventory::new()));
+    }
+
+    /// Also does the primary's part of an order, once a replica has all its writes.
+    fn notes(&mut self, n: usize, order: Option<&PointOrder>) -> StorageNotes {
+        let mut notes = StorageNotes {
+            is_disk_hung: self.is_hung && self.is_read_only(n),
+            ..StorageNotes::default()
+        };
+        for (volume, name) in NAMES.iter().enumerate() {
+            let held = &self.nodes[n][volume];
+            let own = notes.volumes.entry((*name).to_owned()).or_default();
+            own.points = held.points.len();
+            let Some((_, rows)) = held.primary.clone() else {
+                continue;
+            };
+            let replicas =
+                || (0..NODES).filter(|other| self.nodes[*other][volume].replica.is_some());
+            let intact =
+                replicas().filter(|other| held.is_rotten && !self.nodes[*other][volume].is_rotten);
+            own.damage.extend(intact.map(|other| Damage {
+                node: id(n),
+                path: "file".into(),
+                intact_on: Some(id(other)),
+            }));
+            let Some(order) = order.filter(|order| order.stage != OrderStage::Stopping) else {
+                continue;
+            };
+            let label = &order.label.name;
+            let is_done = self
+                .nodes
+                .iter()
+                .any(|node| node[volume].points.contains_key(label));
+            if order.stage == OrderStage::Applying && !is_done {
+                let has_all = |other: &usize| {
+                    self.nodes[*other][volume]
+                        .replica
+                        .as_ref()
+                        .is_some_and(|(_, own)| *own == rows)
+                };
+                let Some(replica) = replicas().find(has_all) else {
+                    continue;
+                };
+                self.nodes[replica][volume]
+                    .points
+                    .insert(label.clone(), rows);
+                if let Some(PointSource { point, .. }) = order.sources.get(*name) {
+                    assert!(!self.writers[n], "a task runs during its restore");
+                    let restored = self
+                        .nodes
+                        .iter()
+                        .find_map(|node| node[volume].points.get(point));
+                    self.nodes[n][volume].primary.as_mut().unwrap().1 = restored.unwrap().clone();
+                }
+            }
+            own.order = Some(OrderProgress {
+                order: order.id,
+                stage: order.stage,
+                ..OrderProgress::default()
+            });
+        }
+        notes
     }
 
     fn send_round(&mut self, from: usize, to: usize) {
@@ -257,8 +382,10 @@ impl Site {
             });
         let is_reached =
             self.cluster.nodes[to].is_serving() && self.cluster.can_communicate(from, to);
-        let is_blocked =
-            self.are_rounds_blocked || self.is_read_only(from) || self.is_read_only(to);
+        let is_blocked = self.are_rounds_blocked
+            || self.is_read_only(from)
+            || self.is_read_only(to)
+            || self.full == Some(to);
         if !is_agreed || !is_reached || is_blocked || self.cluster.rng.percent(70) {
             return;
         }
@@ -272,6 +399,20 @@ impl Site {
                 epoch: mark.epoch,
                 round,
             };
+            let link = sender.memory.links.entry(id(to)).or_default();
+            let had = receiver.replica.as_ref();
+            let offered = link
+                .committed
+                .map_or(self.offered, |(position, _)| position.round);
+            if had.is_some_and(|(own, _)| own.epoch == mark.epoch && own.round > offered) {
+                link.fault = Some((Fault::PrimaryIsOlder, String::new()));
+                continue;
+            }
+            // A replica that has the good bytes of a damaged file keeps them.
+            receiver.is_rotten = sender.is_rotten && (had.is_none() || receiver.is_rotten);
+            if had.is_none_or(|(_, own)| own != rows) {
+                receiver.changed = WallTime(round.cast_signed());
+            }
             receiver.replica = Some((position, rows.clone()));
             receiver.memory.synced = Some(received);
             let moving = sender
@@ -280,9 +421,13 @@ impl Site {
                 .unwrap()
                 .moving
                 .filter(|it| it.to == id(to));
-            let link = sender.memory.links.entry(id(to)).or_default();
             link.committed = Some((position, sent));
-            link.prepared = moving.as_ref().map(|it| (it.id, Ok(())));
+            let result = if receiver.is_rotten {
+                Err(String::new())
+            } else {
+                Ok(())
+            };
+            link.prepared = moving.as_ref().map(|it| (it.id, result));
             mark.seal = moving
                 .filter(|it| it.is_stopping && !self.writers[from])
                 .map(|it| Seal {
@@ -356,6 +501,7 @@ impl Site {
             it[0]
                 .aside
                 .iter()
+                .chain(it[0].points.values())
                 .chain(it[0].primary.as_ref().map(|it| &it.1))
         });
         let kept = std::collections::BTreeSet::from_iter(all.flatten());
@@ -437,174 +583,4 @@ impl Site {
         }
         self.run(15_000);
     }
-}
-
-#[test]
-fn a_move_loses_nothing_whatever_fails_meanwhile() {
-    run_seeds("a_move_loses_nothing", 4, |seed| {
-        let mut site = Site::new(seed, seed % 4 == 3);
-        for turn in 0..6 {
-            let from = site.primary();
-            let leader = site.leader();
-            let to = (from + 1 + site.cluster.rng.below(3) as usize) % NODES;
-            if turn % 2 == 0 {
-                let is_accepted = site.ask(Operation::Volume(VolumeRequest::Move {
-                    name: NAMES[0].into(),
-                    node: id(to).0,
-                }));
-                assert!(is_accepted || turn > 0);
-                site.disturb(&[from, to, leader]);
-            } else {
-                site.set_availability(from, Availability::Drain);
-                site.disturb(&[from, to, leader]);
-                site.until("the drain", |site| {
-                    site.writers.contains(&true) && !site.writers[from]
-                });
-                site.set_availability(from, Availability::Active);
-            }
-            site.settle();
-        }
-        site.run(30_000);
-        let version = |site: &Site| {
-            site.cluster
-                .view_of(0)
-                .unwrap()
-                .state()
-                .record_version::<ReplicatedVolume>(NAMES[0])
-        };
-        let before = version(&site);
-        site.run(30_000);
-        assert_eq!(version(&site), before);
-    });
-}
-
-#[test]
-fn a_users_failed_move_does_not_delay_a_drain() {
-    run_seeds("a_users_failed_move", 1, |seed| {
-        let mut site = Site::new(seed, false);
-        let from = site.primary();
-        let leader = site.leader();
-        let to = (0..NODES).find(|n| ![from, leader].contains(n)).unwrap();
-        site.are_rounds_blocked = true;
-        assert!(site.ask(Operation::Volume(VolumeRequest::Move {
-            name: NAMES[0].into(),
-            node: id(to).0,
-        })));
-        site.switch(to, false);
-        site.until("the move fails", |site| {
-            site.record().is_some_and(|it| it.failed_move.is_some())
-        });
-        site.set_availability(from, Availability::Drain);
-        site.run(5_000);
-        assert!(site.record().unwrap().moving.is_some());
-    });
-}
-
-#[test]
-fn a_drain_whose_target_dies_tries_the_next_while_the_task_runs() {
-    run_seeds("a_drain_whose_target_dies", 2, |seed| {
-        let mut site = Site::new(seed * 2, false);
-        let from = site.primary();
-        let replica = site.replicas()[0];
-        site.switch(replica, false);
-        site.run(1_000);
-        site.set_availability(from, Availability::Drain);
-        site.until("the drain", |site| {
-            site.writers.contains(&true) && !site.writers[from]
-        });
-        let times = Vec::from_iter(site.written.iter().map(|(time, _)| *time));
-        let gap_ms = times
-            .windows(2)
-            .map(|pair| pair[1] - pair[0])
-            .max()
-            .unwrap();
-        assert!(gap_ms < 20_000, "no write for {gap_ms} ms");
-    });
-}
-
-#[test]
-fn a_replica_takes_over_only_as_the_options_allow() {
-    run_seeds("a_replica_takes_over", 4, |seed| {
-        let mut site = Site::new(seed, seed % 4 != 0);
-        for case in ["dies", "is cut off", "lags", "blackout", "a replica dies"] {
-            let old = site.primary();
-            let replica = site.replicas()[0];
-            let failed = if case == "a replica dies" {
-                replica
-            } else {
-                old
-            };
-            site.are_rounds_blocked = case == "lags";
-            site.run(if case == "lags" { MAX_LOSS_MS } else { 2_000 });
-            match case {
-                "is cut off" => site.cluster.isolate(old),
-                _ => site.switch(failed, false),
-            }
-            (0..NODES)
-                .filter(|_| case == "blackout")
-                .for_each(|n| site.cluster.power_off(n));
-            site.are_rounds_blocked = false;
-            site.run(if case == "blackout" { 200_000 } else { 70_000 });
-            let is_automatic =
-                site.options.is_auto_failover && ["dies", "is cut off"].contains(&case);
-            assert_eq!(site.primary() != old, is_automatic, "{case}");
-            if failed == old && !is_automatic {
-                assert!((0..NODES).all(|n| n == old || !site.writers[n]), "{case}");
-                assert!(!site.promote(old) && site.promote(replica), "{case}");
-                site.until("the promotion", |site| site.writers[replica]);
-            }
-            site.cluster.heal();
-            site.settle();
-            site.switch(failed, true);
-            site.run(20_000);
-            site.settle();
-            site.has_promoted = false;
-        }
-        let remove = || {
-            Operation::Volume(VolumeRequest::Remove {
-                name: NAMES[0].into(),
-            })
-        };
-        assert!(
-            !site.ask(remove())
-                && site.ask(
-                    Request::ServiceRemove {
-                        service: "db".into()
-                    }
-                    .into()
-                )
-                && site.ask(remove())
-        );
-        site.until("the removal", |site| site.record().is_none());
-        assert!(site.nodes.iter().all(|it| it[0].holdings().is_empty()));
-        assert!(site.nodes.iter().any(|it| it[1].primary.is_some()));
-    });
-}
-
-#[test]
-fn a_read_only_primary_is_replaced_only_as_the_options_allow() {
-    run_seeds("a_read_only_primary", 1, |seed| {
-        for (is_auto, lag_ms, is_replaced) in [
-            (true, 0, true),
-            (true, MAX_LOSS_MS + 1_000, false),
-            (false, 0, false),
-        ] {
-            let mut site = Site::new(seed, is_auto);
-            let old = site.primary();
-            site.are_rounds_blocked = true;
-            site.run(lag_ms);
-            let now = site.cluster.nodes[old].clock(site.cluster.now);
-            site.read_only = Some((old, Synced::ago(now, 0)));
-            site.are_rounds_blocked = false;
-            site.run(8_000);
-            assert_eq!(site.primary(), old, "before skep.reschedule-after");
-            site.run(60_000);
-            assert_eq!(
-                (site.primary() != old, site.writers.contains(&true)),
-                (is_replaced, is_replaced)
-            );
-            site.read_only = None;
-            site.settle();
-        }
-    });
 }
