@@ -11,6 +11,7 @@ mod image_tag;
 mod ipam;
 mod join;
 mod join_limits;
+mod last_backup;
 mod limits;
 mod macvlan;
 pub(crate) mod mount_sources;
@@ -21,6 +22,7 @@ mod ports;
 pub(crate) mod reboot;
 mod registry_auth;
 mod restore;
+mod restored_volumes;
 mod routes;
 mod secret;
 mod service;
@@ -41,6 +43,8 @@ pub(crate) use network::check_network;
 pub use reboot::RebootStep;
 pub use restore::SwarmRestore;
 pub(crate) use restore::demote_other_managers;
+#[doc(hidden)]
+pub use restored_volumes::VolumeRestore;
 pub(crate) use routes::with_route_warnings;
 pub(crate) use secret::{check as check_file, superseded, unused_versions};
 pub use service::insert_defaults;
@@ -164,6 +168,10 @@ pub enum Operation {
     Alerts(crate::model::alerts::AlertRequest),
     /// Creates or revokes a client's key.
     Access(access_key::AccessRequest),
+    /// Records that a client has written a backup.
+    NoteBackup {
+        has_volumes: bool,
+    },
 }
 
 impl From<Request> for Operation {
@@ -282,6 +290,7 @@ pub(crate) fn evaluate(context: &mut Context<'_>, operation: Operation) -> Outco
         Operation::TagImage(tag, load) => image_tag::evaluate(context.state, tag, &load)?,
         Operation::Access(request) => access_keys::evaluate(context.state, request)?,
         Operation::Alerts(request) => alerts::evaluate(context.state, request)?,
+        Operation::NoteBackup { has_volumes } => last_backup::evaluate(context, has_volumes)?,
         Operation::Restore(_) => return Err(swarm::already_in_swarm()),
         Operation::Stack(_) => return Err(ApiError::internal("a stack is not a single request")),
         Operation::Volume(_) | Operation::Reboot(..) => {

@@ -69,6 +69,11 @@ impl Backup {
         &self.state
     }
 
+    /// Applies changes as if the swarm had made them just before the backup.
+    pub(crate) fn amend(&mut self, wall: WallTime, changes: Vec<Change>) {
+        self.state.apply(self.state.version + 1, wall, changes);
+    }
+
     pub(crate) fn into_state(self) -> State {
         self.state
     }

@@ -83,6 +83,9 @@ const ACCESS_KEY: RecordKind = RecordKind::for_managers("access-key", 128 << 10)
 /// The cross-signed certificates of past CA rotations, under the empty ID.
 const CA_LINEAGE: RecordKind = RecordKind::for_managers("ca-lineage", 48 << 10);
 
+/// When the swarm was last backed up, under the empty ID.
+const LAST_BACKUP: RecordKind = RecordKind::for_managers("last-backup", 1 << 10);
+
 /// Every kind that this version knows.
 const KINDS: &[&RecordKind] = &[
     &STACK,
@@ -101,6 +104,7 @@ const KINDS: &[&RecordKind] = &[
     &IMAGE_TAG,
     &UPGRADE,
     &JOIN_LEDGER,
+    &LAST_BACKUP,
     #[cfg(test)]
     &tests::NOTE,
 ];
@@ -177,6 +181,10 @@ impl Record for access_key::AccessKey {
 
 impl Record for access_key::CaLineage {
     const KIND: &'static RecordKind = &CA_LINEAGE;
+}
+
+impl Record for crate::model::backup::LastBackup {
+    const KIND: &'static RecordKind = &LAST_BACKUP;
 }
 
 impl Record for alerts::AlertSettings {
@@ -450,6 +458,7 @@ mod compat {
         skep_compat::json::<crate::model::alerts::AlertSettings>("alert-settings");
         skep_compat::json::<crate::model::alerts::Ledger>("alert-ledger");
         skep_compat::json::<crate::model::health::AutomaticRollback>("automatic-rollback");
+        skep_compat::json::<crate::model::backup::LastBackup>("last-backup");
         skep_compat::json::<crate::model::HostPath>("host-path");
         skep_compat::json::<crate::model::replication::ReplicatedVolume>("replicated-volume");
     }

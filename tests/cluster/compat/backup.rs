@@ -6,6 +6,7 @@ use std::fs;
 
 const VERSION_1: &str = "format1/swarm.backup";
 const VERSION_2: &str = "format1/swarm-with-images.backup";
+const VERSION_3: &str = "format1/swarm-with-volumes.backup";
 const PASSPHRASE: &str = "open sesame";
 
 fn record(fixture: &str, flags: &[&str]) {
@@ -32,11 +33,29 @@ fn record(fixture: &str, flags: &[&str]) {
          --mount type=bind,src={BUSYBOX},dst={BUSYBOX},ro app:1 {BUSYBOX} sleep 1d"
     );
     skep(&node, &create).ok();
+    if fixture == VERSION_3 {
+        add_volumes(&node);
+    }
     let file = node.dir().join("backup");
     let args = [&["swarm", "backup", "-o", file.to_str().unwrap()], flags].concat();
     node.client_with_input(Client::Skep, &args, PASSPHRASE.as_bytes())
         .ok();
     fs::write(skep_compat::path(fixture), fs::read(file).unwrap()).unwrap();
+}
+
+/// Creates a sticky service for a local volume, and one for a replicated volume.
+fn add_volumes(node: &Node) {
+    for driver in ["local", "replicated"] {
+        let create = format!(
+            "service create -d --name {driver} --no-resolve-image --label skep.sticky=true \
+             --mount src={driver},dst=/volume,volume-driver={driver},volume-label=kind={driver} \
+             --mount type=bind,src={BUSYBOX},dst={BUSYBOX},ro app:1 {BUSYBOX} sleep 1d"
+        );
+        skep(node, &create).ok();
+        wait_for_file(node, driver, "/data", &data(1));
+        let file = format!("volumes/{driver}/_data/file");
+        fs::write(node.data_dir().join(file), driver).unwrap();
+    }
 }
 
 #[test]
@@ -46,7 +65,7 @@ fn a_backup_of_format_1_restores() {
     }
     let node = Node::start("blank");
     import_image(&node, 1);
-    restore(node, VERSION_1, &[]);
+    restore(&node, VERSION_1, &[]);
 }
 
 #[test]
@@ -54,7 +73,27 @@ fn a_backup_of_version_2_restores_with_its_images() {
     if skep_compat::should_record(VERSION_2) {
         record(VERSION_2, &["--with-images"]);
     }
-    restore(Node::start("blank"), VERSION_2, &[]);
+    restore(&Node::start("blank"), VERSION_2, &[]);
+}
+
+#[test]
+fn a_backup_of_version_3_restores_with_its_volumes() {
+    if skep_compat::should_record(VERSION_3) {
+        record(VERSION_3, &["--with-images", "--with-volumes"]);
+    }
+    let node = Node::start("blank");
+    restore(&node, VERSION_3, &[]);
+    for driver in ["local", "replicated"] {
+        wait_for_file(&node, driver, "/volume/file", driver);
+        let inspect = [
+            "volume",
+            "inspect",
+            "-f",
+            "{{.Driver}} {{.Labels.kind}}",
+            driver,
+        ];
+        assert_eq!(node.skep(&inspect).ok(), format!("{driver} {driver}"));
+    }
 }
 
 #[test]
@@ -64,11 +103,11 @@ fn a_backup_whose_images_are_cut_off_restores_without_them() {
     let whole = fs::read(skep_compat::path(VERSION_2)).unwrap();
     let cut = node.dir().join("cut");
     fs::write(&cut, &whole[..whole.len() - 100]).unwrap();
-    restore(node, cut.to_str().unwrap(), &["--skip-images"]);
+    restore(&node, cut.to_str().unwrap(), &["--skip-images"]);
 }
 
 /// Restores a fixture, or the file at an absolute path.
-fn restore(node: Node, file: &str, flags: &[&str]) {
+fn restore(node: &Node, file: &str, flags: &[&str]) {
     let file = skep_compat::path(file);
     let args = [
         &["swarm", "init", "--restore", file.to_str().unwrap()],
@@ -77,18 +116,18 @@ fn restore(node: Node, file: &str, flags: &[&str]) {
     .concat();
     node.client_with_input(Client::Skep, &args, PASSPHRASE.as_bytes())
         .ok();
-    wait_for_file(&node, "app", "/run/secrets/secret", "hunter2");
-    wait_for_file(&node, "app", "/data", &data(1));
-    wait_for_file(&node, "app", "/config", "a page");
+    wait_for_file(node, "app", "/run/secrets/secret", "hunter2");
+    wait_for_file(node, "app", "/data", &data(1));
+    wait_for_file(node, "app", "/config", "a page");
     assert!(
-        skep(&node, "network inspect front")
+        skep(node, "network inspect front")
             .ok()
             .contains("10.9.8.0/24")
     );
     assert!(
-        skep(&node, "swarm join-token worker")
+        skep(node, "swarm join-token worker")
             .ok()
             .contains("7 more nodes")
     );
-    assert!(skep(&node, "doctor").out.contains("worker access is read"));
+    assert!(skep(node, "doctor").out.contains("worker access is read"));
 }

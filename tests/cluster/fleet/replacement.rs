@@ -107,6 +107,25 @@ fn the_only_managers_new_card_restores_a_backup() {
 }
 
 #[test]
+fn a_new_card_restores_a_backups_volumes() {
+    let fleet = Fleet::prepare();
+    let [mut founder, _member] = boot_pair(&fleet, &[]);
+    let order = |node: &Node| node.data_dir().join("volumes/data/_data/order");
+    skep(&founder, "volume create data").ok();
+    fs::write(order(&founder), "tea").unwrap();
+    let dir = fleet.path("member").display().to_string();
+    fs::write(fleet.path("member/backup-passphrase"), "word").unwrap();
+    let files = format!("-o {dir}/swarm.backup --passphrase-file {dir}/backup-passphrase");
+    skep(&founder, &format!("swarm backup --with-volumes {files}")).ok();
+    reflash(&fleet, &mut founder, "member");
+    founder.boot();
+    wait("the swarm is restored", || {
+        swarm_state(&founder) == "active"
+    });
+    assert_eq!(fs::read_to_string(order(&founder)).unwrap(), "tea");
+}
+
+#[test]
 fn both_sides_report_a_new_founder_and_the_token_moves_a_member() {
     let fleet = Fleet::prepare();
     let [mut founder, mut member] = boot_pair(&fleet, &[]);

@@ -2,6 +2,7 @@
 
 pub(crate) mod address_change;
 pub(crate) mod backup;
+mod backup_volumes;
 mod clock_steps;
 mod host_changes;
 mod join_leave;

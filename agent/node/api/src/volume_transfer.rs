@@ -21,8 +21,8 @@ use std::time::Duration;
 /// Timeout for the head of the holder's response.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// The default and the maximum of an export's `maxPauseMs`.
-const PAUSE_MS_DEFAULT: i64 = 5_000;
-const PAUSE_MS_MAX: i64 = 3_600_000;
+pub(crate) const PAUSE_MS_DEFAULT: i64 = 5_000;
+pub(crate) const PAUSE_MS_MAX: i64 = 3_600_000;
 
 pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
     router.get("/skep/v1/volumes/{name}/holder", holder);
@@ -98,7 +98,7 @@ async fn export<B: Backend>(call: Call<B>) -> Result<Reply> {
     ))
 }
 
-fn frame(item: Result<ExportItem>) -> Vec<u8> {
+pub(crate) fn frame(item: Result<ExportItem>) -> Vec<u8> {
     let mut body = ExportStatus::default();
     match item {
         Ok(ExportItem::Data(bytes)) => return frame_with_type(DATA_STREAM, &bytes),

@@ -21,6 +21,7 @@ mod swarm;
 mod unlock;
 mod volume;
 mod volume_export;
+mod volume_restore;
 
 pub use container::*;
 pub use drivers::{LOG_DRIVERS, NETWORK_DRIVERS, unknown_log_driver};
@@ -34,6 +35,7 @@ pub use swarm::*;
 pub use unlock::*;
 pub use volume::*;
 pub use volume_export::*;
+pub use volume_restore::*;
 
 use skep_base::error::Result;
 use skep_control::distribution::copies::Removal;
@@ -176,6 +178,29 @@ pub trait Backend: Clone + Send + Sync + 'static {
     fn conditions(&self, with_counts: bool) -> later!(Result<skep_types::condition::Conditions>);
     /// Calls the webhook and the heartbeat URL, and returns a line for each.
     fn test_alerts(&self) -> later!(Result<Vec<String>>);
+
+    // ---- backups with volumes
+
+    /// Streams one instant of several volumes, without a copy on the node's disk.
+    fn record_volumes(
+        &self,
+        names: Vec<String>,
+        max_pause: std::time::Duration,
+    ) -> later!(Result<ExportStream>);
+    /// Returns this node's copies of replicated volumes.
+    fn held_copies(&self) -> BTreeMap<String, skep_control::model::backup::HeldCopy>;
+    /// Checks a restore, and returns a session for the volumes that it needs.
+    fn begin_restore(&self, restore: RestoreWithVolumes) -> later!(Result<RestoreProgress>);
+    /// Stores volumes for a restore. They are not visible before it finishes.
+    fn stage_volumes(&self, session: &str, upload: VolumeUpload) -> later!(Result<()>);
+    /// Creates the staged volumes, and restores the swarm.
+    fn finish_restore(
+        &self,
+        session: &str,
+        restore: RestoreWithVolumes,
+    ) -> later!(Result<RestoreProgress>);
+    /// Deletes the staged volumes.
+    fn cancel_restore(&self, session: &str) -> later!(Result<()>);
 
     // ---- replicated volumes
 

@@ -534,6 +534,51 @@ impl Backend for Node {
         self.executor().volumes().create(create).await
     }
 
+    async fn record_volumes(
+        &self,
+        names: Vec<String>,
+        max_pause: std::time::Duration,
+    ) -> Result<skep_backend::ExportStream> {
+        self.executor().record_volumes(names, max_pause).await
+    }
+
+    fn held_copies(
+        &self,
+    ) -> std::collections::BTreeMap<String, skep_control::model::backup::HeldCopy> {
+        self.subsystems.replication.held_copies()
+    }
+
+    async fn begin_restore(
+        &self,
+        restore: skep_backend::RestoreWithVolumes,
+    ) -> Result<skep_backend::RestoreProgress> {
+        let swarm = &self.subsystems.swarm;
+        let staging = self.executor().restore_staging();
+        swarm.begin_restore(restore, staging, self).await
+    }
+
+    async fn stage_volumes(&self, session: &str, upload: skep_backend::VolumeUpload) -> Result<()> {
+        let staging = self.executor().restore_staging();
+        let session = session.to_owned();
+        skep_base::threads::unblock(move || staging.stage(&session, upload)).await
+    }
+
+    async fn finish_restore(
+        &self,
+        session: &str,
+        restore: skep_backend::RestoreWithVolumes,
+    ) -> Result<skep_backend::RestoreProgress> {
+        let swarm = &self.subsystems.swarm;
+        let staging = self.executor().restore_staging();
+        swarm.finish_restore(session, restore, staging, self).await
+    }
+
+    async fn cancel_restore(&self, session: &str) -> Result<()> {
+        let staging = self.executor().restore_staging();
+        let session = session.to_owned();
+        skep_base::threads::unblock(move || staging.remove(&session)).await
+    }
+
     async fn volume_export(
         &self,
         name: &str,

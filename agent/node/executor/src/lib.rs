@@ -76,4 +76,5 @@ pub use network::NetworkService;
 pub use paths::Settings;
 pub use time::now;
 pub use volumes::primary::{Primaries, Writer};
+pub use volumes::restore_staging::RestoreStaging;
 pub use volumes::service::VolumeService;

@@ -114,7 +114,7 @@ mod tests {
             assert_ne!(problem(&flipped), "", "{at}");
         }
         assert!(problem(b"").contains("is not a file of"));
-        assert!(problem(&rewrite(&file, MAGIC.len(), b"3")).contains("newer format"));
+        assert!(problem(&rewrite(&file, MAGIC.len(), b"4")).contains("newer format"));
         for rounds in [[0; 4], [0xff; 4]] {
             let file = rewrite(&file, MAGIC.len() + VERSION.len(), &rounds);
             assert!(problem(&file).contains("damaged"));

@@ -3,4 +3,6 @@
 //! Errors are sentences for the user.
 
 pub mod file;
+pub mod restore;
+pub mod sections;
 pub mod stream;

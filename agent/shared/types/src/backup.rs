@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 use skep_control::engine::Contact;
+use skep_control::model::backup::{HeldCopy, SavedVolume};
+use std::collections::BTreeMap;
 
 /// `GET` returns the swarm's state, unencrypted.
 pub const BACKUP_PATH: &str = "/skep/v1/swarm/backup";
@@ -9,6 +11,27 @@ pub const BACKUP_PATH: &str = "/skep/v1/swarm/backup";
 pub const RESTORE_PATH: &str = "/skep/v1/swarm/restore";
 /// `GET` returns a [`Position`].
 pub const POSITION_PATH: &str = "/skep/v1/swarm/position";
+/// `GET` returns a [`BackupAge`]. `POST` records a backup, which had the volumes if `volumes` is set.
+pub const LATEST_PATH: &str = "/skep/v1/swarm/backup/latest";
+/// `GET` returns an [`Inventory`].
+pub const INVENTORY_PATH: &str = "/skep/v1/swarm/backup/volumes";
+/// `GET` returns one instant of the volumes `name`, which repeats, on the node with the ID `node`.
+/// The response has the frames of a volume's export, and `maxPauseMs` limits the pause.
+pub const RECORDING_PATH: &str = "/skep/v1/swarm/backup/recording";
+
+/// `POST` begins a restore with volumes, and returns a [`RestoreSession`]. The body is a line with
+/// the JSON list of the backup's volumes, and then the state. `init` is as for [`RESTORE_PATH`].
+pub const BEGIN_PATH: &str = "/skep/v1/swarm/restore/begin";
+/// `POST` takes a recording, or with `tar` one volume's archive. `session` names the restore. Each
+/// `volume` is `NUMBER:NAME`, and selects one to keep.
+pub const STAGE_PATH: &str = "/skep/v1/swarm/restore/volumes";
+/// `POST` takes the same as [`BEGIN_PATH`] and `session`, and returns a [`RestoreReport`].
+pub const FINISH_PATH: &str = "/skep/v1/swarm/restore/finish";
+/// `POST` deletes what the restore `session` has sent.
+pub const CANCEL_PATH: &str = "/skep/v1/swarm/restore/cancel";
+
+/// Maximum size of the JSON list of a backup's volumes.
+pub const VOLUME_LIST_BYTES_MAX: usize = 16 << 20;
 
 /// Set on a backup if no leader confirmed that it has the latest changes.
 pub const UNCONFIRMED_HEADER: &str = "skep-unconfirmed";
@@ -23,4 +46,65 @@ pub struct Position {
     pub is_manager: bool,
     /// The leader that the node knows.
     pub leader: Option<Contact>,
+    /// The node's copies of replicated volumes. Older versions do not tell.
+    pub copies: Option<BTreeMap<String, HeldCopy>>,
+}
+
+/// How long ago the swarm was backed up, by the leader's clock. `None` means never.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct BackupAge {
+    pub seconds: Option<i64>,
+    /// The same for the last backup that had the volumes.
+    pub volumes_seconds: Option<i64>,
+    /// A service uses a named volume.
+    pub needs_volumes: bool,
+}
+
+/// The named volumes of a swarm.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Inventory {
+    pub volumes: Vec<ListedVolume>,
+    /// A sentence about each volume that is left out, or may be.
+    pub warnings: Vec<String>,
+    /// The volumes that the backup should have and cannot get.
+    pub missing: Vec<MissingVolume>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ListedVolume {
+    pub volume: SavedVolume,
+    /// A node's volumes with the same group belong in one recording.
+    pub group: String,
+    /// The node has only a replica, which its export route serves.
+    pub is_replica: bool,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct MissingVolume {
+    pub volume: SavedVolume,
+    pub reason: String,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct RestoreSession {
+    #[serde(rename = "ID")]
+    pub id: String,
+    /// The numbers of the volumes that no surviving node has.
+    pub wanted: Vec<usize>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct RestoreReport {
+    #[serde(rename = "NodeID")]
+    pub node_id: String,
+    /// A sentence about each volume.
+    pub notes: Vec<String>,
+    /// What the user must still do.
+    pub warnings: Vec<String>,
 }

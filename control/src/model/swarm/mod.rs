@@ -3,6 +3,8 @@
 mod access;
 #[doc(hidden)]
 pub mod access_key;
+#[doc(hidden)]
+pub mod backup;
 mod cluster;
 pub(crate) mod dirty_nodes;
 mod image_tag;

@@ -1,7 +1,7 @@
 //! `swarm backup` and `swarm init --restore`. The passphrase never leaves the client.
 
-use super::backup_images;
 use super::bundle::passphrase;
+use super::{backup_images, backup_volumes};
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::{Query, RequestBody, RequestError};
 use crate::files;
@@ -9,9 +9,10 @@ use crate::output::exit::{self, CliResult, Exit};
 use crate::output::prompt;
 use hyper::Method;
 use skep_backup::file::{self as backup_file, Sealed};
-use skep_backup::stream::{self as backup_stream, Frames};
+use skep_backup::sections::SectionWriter;
+use skep_backup::stream::{self as backup_stream, Frames, Rest};
 use skep_control::format::json::Value;
-use skep_types::backup::{BACKUP_PATH, RESTORE_PATH, UNCONFIRMED_HEADER};
+use skep_types::backup::{BACKUP_PATH, LATEST_PATH, RESTORE_PATH, UNCONFIRMED_HEADER};
 use skep_types::system::Info;
 use std::io::{self, IsTerminal as _, Read as _, Write as _};
 
@@ -22,8 +23,10 @@ pub(super) const COMMAND: Command = Command::new(
     Arity::Exactly(0),
     &["\
 o output string File to write
+. max-pause duration Longest pause of the containers that write to a volume (default 5s)
 . passphrase-file string Read the passphrase from this file, not from standard input
-. with-images bool Include the images that services need or would roll back to"],
+. with-images bool Include the images that services need or would roll back to
+. with-volumes bool Include the named volumes of all nodes"],
     backup,
 );
 
@@ -32,7 +35,8 @@ pub(super) const RESTORE_FLAGS: &str = "\
 # Restore
 . restore string Revive the swarm from this file of \"swarm backup\"
 . passphrase-file string Read the backup's passphrase from this file, not from standard input
-. skip-images bool Restore only the state of a backup that has images";
+. skip-images bool Leave out the backup's images
+. skip-volumes bool Leave out the backup's volumes";
 
 /// The flags of `swarm init` that a restore cannot honor.
 const NOT_WITH_RESTORE: [&str; 4] = [
@@ -47,6 +51,8 @@ fn backup(inv: &Invocation) -> CliResult {
     if matches!(output, "" | "-") {
         return Err(Exit::failure("name the backup's file with -o FILE"));
     }
+    let has_volumes = inv.flags.bool("with-volumes");
+    let max_pause_ms = backup_volumes::max_pause_ms(inv)?;
     let response = inv
         .client
         .request(Method::GET, BACKUP_PATH, RequestBody::Empty);
@@ -66,32 +72,87 @@ fn backup(inv: &Invocation) -> CliResult {
     let passphrase = new_passphrase(inv)?;
     let file = backup_file::seal(state, &passphrase)?;
     let images = backup_images::gather(inv, needed.as_deref().unwrap_or_default())?;
+    let inventory = has_volumes.then(|| backup_volumes::list(inv)).transpose()?;
+    let mut lacking = Vec::new();
     files::write_private(output, |to| {
-        if images.digests.is_empty() {
+        let copy_failed = |error: io::Error| {
+            Exit::failure(format!(
+                "failed to copy the images: {error}: see \"skep doctor\""
+            ))
+        };
+        let has_images = !images.digests.is_empty();
+        if let Some(inventory) = inventory {
+            let unwritable = |error| backup_volumes::write_error(output, &error);
+            let frames = Frames::create_for_sections(to, &file, &passphrase).map_err(unwritable)?;
+            let index = backup_volumes::index(&inventory, has_images);
+            let mut sections = SectionWriter::new(frames.writer(to), &index).map_err(unwritable)?;
+            lacking = backup_volumes::write(inv, &inventory, max_pause_ms, &mut sections)
+                .map_err(unwritable)?;
+            if has_images {
+                let mut archive = backup_images::download(inv, &images)?;
+                backup_volumes::write_images(&mut archive, &mut sections).map_err(copy_failed)?;
+            }
+            return sections.finish().map_err(unwritable);
+        }
+        if !has_images {
             return Ok(to.write_all(&file)?);
         }
         let frames = Frames::create(to, &file, &passphrase)?;
         let written = frames.encrypt(&mut backup_images::download(inv, &images)?, to);
-        written.map_err(|e| {
-            Exit::failure(format!(
-                "failed to copy the images: {e}: see \"skep doctor\""
-            ))
-        })
+        written.map_err(copy_failed)
     })?;
     if !is_confirmed {
         let warning = "WARNING: no leader confirmed that this manager has the latest changes";
         writeln!(io::stderr(), "{warning}")?;
     }
+    let mut gaps = Vec::new();
+    if !lacking.is_empty() {
+        gaps.push(format!(
+            "these volumes: {}: see the reasons above",
+            lacking.join(", ")
+        ));
+    }
     if !images.incomplete.is_empty() {
-        return Err(Exit::failure(format!(
-            "{output} was written, but lacks the images of these services: {}: load or prefetch them, and back up again",
+        gaps.push(format!(
+            "the images of these services: {}: load or prefetch them",
             Vec::from_iter(images.incomplete).join(", ")
+        ));
+    }
+    if !gaps.is_empty() {
+        return Err(Exit::failure(format!(
+            "{output} was written, but lacks {}, and back up again",
+            gaps.join("; and ")
         )));
     }
-    exit::print_line(&match needed {
-        Some(_) => format!("Swarm and images backed up to {output}. Volumes are not included."),
-        None => format!("Swarm backed up to {output}. Volumes and images are not included."),
+    // Without a leader, the request would only wait and fail.
+    if is_confirmed {
+        record_backup(inv, has_volumes);
+    }
+    exit::print_line(&match (needed.is_some(), has_volumes) {
+        (true, true) => format!("Swarm, volumes and images backed up to {output}."),
+        (false, true) => {
+            format!("Swarm and volumes backed up to {output}. Images are not included.")
+        }
+        (true, false) => {
+            format!("Swarm and images backed up to {output}. Volumes are not included.")
+        }
+        (false, false) => {
+            format!("Swarm backed up to {output}. Volumes and images are not included.")
+        }
     })
+}
+
+/// Tells the swarm of a complete backup, so that `doctor` knows its age.
+fn record_backup(inv: &Invocation, has_volumes: bool) {
+    let query = Query::new().flag("volumes", has_volumes);
+    let uri = query.append_to(LATEST_PATH);
+    match inv.client.request(Method::POST, &uri, RequestBody::Empty) {
+        // An older leader lacks the route.
+        Err(error) if !error.is_not_found() => exit::warn(&format!(
+            "WARNING: the backup is complete, but \"doctor\" will not know of it: {error}"
+        )),
+        _ => {}
+    }
 }
 
 /// Reads the passphrase. A person types it twice, because a typo would make the backup useless.
@@ -118,8 +179,8 @@ pub(super) fn restore(inv: &Invocation, init: &Value) -> CliResult<String> {
         path => Box::new(files::open(path)?),
     };
     let read = backup_stream::read_state(&mut from);
-    let (file, has_images) = read.map_err(|error| backup_images::read_error(path, &error))?;
-    if has_images && path == "-" && inv.flags.str("passphrase-file").is_empty() {
+    let (file, rest) = read.map_err(|error| backup_images::read_error(path, &error))?;
+    if rest != Rest::Nothing && path == "-" && inv.flags.str("passphrase-file").is_empty() {
         return Err(Exit::failure("--restore - needs --passphrase-file"));
     }
     let sealed = Sealed::parse(&file).map_err(|why| Exit::failure(format!("{path} {why}")))?;
@@ -133,8 +194,13 @@ pub(super) fn restore(inv: &Invocation, init: &Value) -> CliResult<String> {
     }
     let passphrase = passphrase::read(inv, "Passphrase of the backup: ")?;
     let (state, passphrase) = passphrase.unlock(|form| sealed.open(form))?;
+    if rest == Rest::Sections {
+        let frames = Frames::open(&mut from, &file, passphrase)?;
+        drop(file);
+        return backup_volumes::restore(inv, &init.to_json(), state, frames, from);
+    }
     // The images come first, so that the first tasks find them.
-    if has_images && !inv.flags.bool("skip-images") {
+    if rest == Rest::Images && !inv.flags.bool("skip-images") {
         let frames = Frames::open(&mut from, &file, passphrase)?;
         backup_images::load(inv, path, frames, from).map_err(|Exit { message, .. }| {
             Exit::failure(format!(

@@ -4,6 +4,7 @@ mod access;
 mod alert;
 mod backup;
 mod backup_images;
+mod backup_volumes;
 mod board_check;
 mod bundle;
 mod card;

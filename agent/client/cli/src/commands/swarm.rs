@@ -193,7 +193,7 @@ fn init(inv: &Invocation) -> CliResult {
         ))?;
         return print_unlock_command(inv, &fetch_unlock_key(inv)?);
     }
-    for flag in ["passphrase-file", "skip-images"] {
+    for flag in ["passphrase-file", "skip-images", "skip-volumes"] {
         if inv.flags.changed(flag) {
             return Err(Exit::failure(format!("--{flag} needs --restore")));
         }

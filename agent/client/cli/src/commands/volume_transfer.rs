@@ -139,7 +139,11 @@ fn export(inv: &Invocation) -> CliResult {
 
 /// Returns the pause in milliseconds. Writes only whole frames, which end where any tar notices a
 /// cut.
-fn receive(from: &mut impl Read, to: &mut dyn Write, meter: &mut Meter) -> Result<u64, String> {
+pub(super) fn receive(
+    from: &mut impl Read,
+    to: &mut dyn Write,
+    meter: &mut Meter,
+) -> Result<u64, String> {
     let lost = |error: io::Error| format!("the connection was lost ({error}): export again");
     let mut bytes = Vec::new();
     loop {

@@ -65,7 +65,15 @@ pub(super) static ROWS: &[Row] = rows! {
         GET "/skep/v1/swarm/backup/images" Admin Full "List the images that a backup needs";
         POST "/skep/v1/swarm/backup/images" Admin Full "Fetch one of them to this manager";
         POST "/skep/v1/swarm/backup/archive" Admin Full "Download a backup's images";
+        GET "/skep/v1/swarm/backup/volumes" Admin Full "List the volumes that a backup needs";
+        GET "/skep/v1/swarm/backup/recording" Admin Full "Download one instant of some of them";
+        GET "/skep/v1/swarm/backup/latest" Reader Read "Show the last backup's age";
+        POST "/skep/v1/swarm/backup/latest" Admin Full "Record that a backup was written";
         POST "/skep/v1/swarm/restore" Admin Full "Restore a backup";
+        POST "/skep/v1/swarm/restore/begin" Admin Full "Begin to restore a backup with volumes";
+        POST "/skep/v1/swarm/restore/volumes" Admin Full "Upload some of its volumes";
+        POST "/skep/v1/swarm/restore/finish" Admin Full "Create its volumes and its swarm";
+        POST "/skep/v1/swarm/restore/cancel" Admin Full "Delete its uploaded volumes";
         GET "/skep/v1/swarm/position" Reader Own "Show this node's log position";
         GET "/skep/v1/swarm/position/leader" Reader Full "Show the leader's log position";
         GET "/skep/v1/history" Reader Full "Merge the histories of all nodes";

@@ -84,16 +84,9 @@ async fn catch_up<B: Backend>(node: &B) -> bool {
 }
 
 async fn restore<B: Backend>(mut call: Call<B>) -> Result<Reply> {
-    let init = match call.query.text("init") {
-        "" => Default::default(),
-        json => parse_json(json.as_bytes())?,
-    };
-    let backup = Backup::decode(&call.bytes(BACKUP_BYTES_MAX).await?)?;
-    let request = Operation::Restore(Box::new(SwarmRestore {
-        init,
-        backup,
-        witnessed: Vec::new(),
-    }));
+    let state = call.bytes(BACKUP_BYTES_MAX).await?;
+    let request = Operation::Restore(parse_restore(call.query.text("init"), &state)?);
+    drop(state);
     // A client that disconnects must not stop the restore halfway.
     let (reply_tx, reply) = smol::channel::bounded(1);
     let node = call.node;
@@ -108,8 +101,22 @@ async fn restore<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     }
 }
 
+pub(super) fn parse_restore(init: &str, state: &[u8]) -> Result<Box<SwarmRestore>> {
+    let init = match init {
+        "" => Default::default(),
+        json => parse_json(json.as_bytes())?,
+    };
+    Ok(Box::new(SwarmRestore {
+        init,
+        backup: Backup::decode(state)?,
+        witnessed: Vec::new(),
+    }))
+}
+
 async fn position<B: Backend>(call: Call<B>) -> Result<Reply> {
+    let copies = Some(call.node.held_copies());
     let position = call.node.view(|view| Position {
+        copies,
         term: view.log_position().term,
         index: view.log_position().index,
         is_manager: view.is_manager(),

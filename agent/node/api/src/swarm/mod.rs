@@ -5,6 +5,9 @@
 
 mod addresses;
 mod backup;
+mod backup_age;
+mod backup_inventory;
+mod backup_recording;
 pub(crate) mod catalog;
 mod cluster;
 pub(crate) mod conditions;
@@ -17,6 +20,7 @@ mod nodes;
 mod operator;
 mod overview;
 pub(crate) mod redact;
+mod restore_volumes;
 mod secrets;
 mod services;
 mod spec;
@@ -37,6 +41,10 @@ pub(crate) use cluster::summary;
 pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
     addresses::routes(router);
     backup::routes(router);
+    router.with_target(RouteTarget::Leader, backup_age::routes);
+    router.with_target(RouteTarget::AnyNode, backup_inventory::routes);
+    router.with_target(RouteTarget::AnyNode, backup_recording::routes);
+    router.with_target(RouteTarget::Local, restore_volumes::routes);
     catalog::routes(router);
     cluster::routes(router);
     conditions::routes(router);

@@ -4,6 +4,7 @@
 //!
 //! Invariant: a volume has either one step or its rounds under way, never both.
 
+mod held;
 mod pipe;
 mod receiver;
 mod round;

@@ -20,6 +20,7 @@ mod task_containers;
 mod update;
 mod volume_export;
 mod volume_import;
+mod volume_recording;
 
 use crate::cluster_requests::{ClusterClient, ClusterRequest};
 use crate::container::index::ContainerIndex;

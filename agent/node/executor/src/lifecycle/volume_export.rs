@@ -24,9 +24,9 @@ use std::time::{Duration, Instant};
 /// Maximum concurrent exports and imports. Each has a thread and some buffers.
 const TRANSFERS_MAX: usize = 8;
 /// The items that are produced ahead of the client.
-const ITEMS_AHEAD: usize = 2;
+pub(super) const ITEMS_AHEAD: usize = 2;
 /// A client that reads nothing for this long loses its export, and the snapshot is removed.
-const STALL_TIMEOUT: Duration = Duration::from_secs(600);
+pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// Maximum freezes for one export.
 const FREEZES_MAX: usize = 3;
 /// Minimum interval between progress reports.

@@ -10,6 +10,7 @@ mod copy;
 mod options;
 pub(crate) mod primary;
 mod project;
+pub(crate) mod restore_staging;
 pub(crate) mod service;
 pub(crate) mod transfer;
 

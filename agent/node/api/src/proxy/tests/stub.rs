@@ -522,6 +522,41 @@ impl Backend for Stub {
     async fn volume_create(&self, _create: VolumeCreate) -> Result<Volume> {
         unsupported()
     }
+    async fn record_volumes(
+        &self,
+        _names: Vec<String>,
+        _max_pause: std::time::Duration,
+    ) -> Result<skep_backend::ExportStream> {
+        unsupported()
+    }
+    fn held_copies(
+        &self,
+    ) -> std::collections::BTreeMap<String, skep_control::model::backup::HeldCopy> {
+        Default::default()
+    }
+    async fn begin_restore(
+        &self,
+        _restore: skep_backend::RestoreWithVolumes,
+    ) -> Result<skep_backend::RestoreProgress> {
+        unsupported()
+    }
+    async fn stage_volumes(
+        &self,
+        _session: &str,
+        _upload: skep_backend::VolumeUpload,
+    ) -> Result<()> {
+        unsupported()
+    }
+    async fn finish_restore(
+        &self,
+        _session: &str,
+        _restore: skep_backend::RestoreWithVolumes,
+    ) -> Result<skep_backend::RestoreProgress> {
+        unsupported()
+    }
+    async fn cancel_restore(&self, _session: &str) -> Result<()> {
+        unsupported()
+    }
     async fn volume_export(
         &self,
         _name: &str,

@@ -9,4 +9,5 @@ mod leave;
 mod removal;
 mod renewal;
 mod restore;
+mod restore_volumes;
 pub(super) mod unattended;

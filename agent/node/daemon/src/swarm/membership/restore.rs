@@ -9,12 +9,23 @@ use crate::swarm::{Swarm, already_in_swarm, lock};
 use skep_backend::Backend;
 use skep_base::error::{Error, Result};
 use skep_control::engine::{Contact, Operation, RequestReply};
+use skep_control::model::NodeId;
+use skep_control::model::backup::{SavedVolume, Survivor};
 use skep_control::request::SwarmRestore;
 use skep_control::state::LogPosition;
-use std::collections::BTreeSet;
+use skep_transport::identity::Membership;
+use skep_types::backup::Position;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The nodes in the backup are asked first, then the leaders that only they know.
 const ROUNDS: usize = 2;
+
+/// A restore that nothing has refused.
+pub(super) struct Checked {
+    addrs: NodeAddrs,
+    member: Membership,
+    pub(super) survivors: BTreeMap<NodeId, Survivor>,
+}
 
 impl Swarm {
     /// Restores the swarm. `api` reaches other nodes' APIs.
@@ -24,6 +35,17 @@ impl Swarm {
         api: &impl Backend,
     ) -> Result<RequestReply> {
         let guard = self.shared.membership_lock.lock().await;
+        let checked = self.check_restore(&mut restore, &[], api).await?;
+        self.complete_restore(restore, checked, guard).await
+    }
+
+    /// Does all that can refuse a restore, and writes nothing. The caller has the membership lock.
+    pub(super) async fn check_restore(
+        &self,
+        restore: &mut SwarmRestore,
+        volumes: &[SavedVolume],
+        api: &impl Backend,
+    ) -> Result<Checked> {
         let is_member = self.shared.engine.view(|view| view.is_member()).await;
         if is_member || self.membership().is_some() || lock(&self.shared.joining).is_pending() {
             return Err(already_in_swarm());
@@ -46,11 +68,37 @@ impl Swarm {
         let member = issued.map_err(|e| e.context("the swarm's CA did not certify this node"))?;
 
         self.open(addrs.listen, Some(&member))?;
-        let witnessed = ask_witnesses(api, restore.witnesses()).await;
+        let witnesses = match volumes {
+            [] => restore.witnesses(),
+            _ => restore.witnesses_of(volumes),
+        };
+        let answers = ask_witnesses(api, witnesses).await;
         // The engine tracks only the connections that are made once it is a member.
         self.close().await;
-        restore.witnessed = witnessed?;
+        let mut survivors = BTreeMap::new();
+        for (node, answer) in answers? {
+            restore.witnessed.push(LogPosition {
+                term: answer.term,
+                index: answer.index,
+            });
+            let copies = answer.copies;
+            survivors.insert(node, Survivor { copies });
+        }
+        Ok(Checked {
+            addrs,
+            member,
+            survivors,
+        })
+    }
 
+    /// Makes this node the swarm's manager. `guard` is that of the membership lock.
+    pub(super) async fn complete_restore(
+        &self,
+        restore: Box<SwarmRestore>,
+        checked: Checked,
+        guard: smol::lock::MutexGuard<'_, ()>,
+    ) -> Result<RequestReply> {
+        let Checked { addrs, member, .. } = checked;
         let reply = match self.commit_restore(restore, addrs).await {
             Ok(reply) => reply,
             Err(error) => {
@@ -88,13 +136,16 @@ impl Swarm {
     }
 }
 
-/// Returns the log positions of the nodes that respond.
+/// Returns the answers of the nodes that respond.
 ///
 /// # Errors
 /// One of them is a manager. The restore would take the workers from it and erase its state.
-async fn ask_witnesses(api: &impl Backend, mut nodes: Vec<Contact>) -> Result<Vec<LogPosition>> {
+async fn ask_witnesses(
+    api: &impl Backend,
+    mut nodes: Vec<Contact>,
+) -> Result<BTreeMap<NodeId, Position>> {
     let mut known: BTreeSet<Contact> = nodes.iter().cloned().collect();
-    let mut positions = Vec::new();
+    let mut positions = BTreeMap::new();
     for _ in 0..ROUNDS {
         let ask = |node: Contact| {
             let api = api.clone();
@@ -116,10 +167,9 @@ async fn ask_witnesses(api: &impl Backend, mut nodes: Vec<Contact>) -> Result<Ve
                     "node {node} at {addr} still manages this swarm, so nothing was restored: to keep its newer state, run \"skep swarm init --force-new-cluster\" there if it has no quorum; to go back to the backup, stop all managers first"
                 )));
             }
-            let term = position.term;
-            let index = position.index;
-            positions.push(LogPosition { term, index });
-            nodes.extend(position.leader.filter(|it| known.insert(it.clone())));
+            let leader = position.leader.clone();
+            nodes.extend(leader.filter(|leader| known.insert(leader.clone())));
+            positions.insert(node, position);
         }
     }
     log::info!("{} nodes answered before the restore", positions.len());

@@ -24,7 +24,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError};
 use tree::{Content, Entry, has, mode_of, owner_of};
 
-const LEDGER: &str = "project";
+pub(super) const LEDGER: &str = "project";
 const STAGING: &str = "staging";
 /// The most files and directories of one mount. The client packs no more for a whole stack.
 const ENTRIES_MAX: usize = 20_000;

@@ -29,7 +29,7 @@ use std::path::PathBuf;
 use std::sync::PoisonError;
 
 /// The directory in a [`Scratch`] that has the layout of a volume's.
-const STAGED: &str = "volume";
+pub(super) const STAGED: &str = "volume";
 /// Maximum directory depth, as for an image layer.
 const DEPTH_MAX: usize = 256;
 

@@ -5,6 +5,7 @@
 //! does it only when the client connects through a Unix socket.
 
 mod addresses;
+mod backup;
 mod conditions;
 mod credentials;
 mod data_path;
@@ -195,6 +196,7 @@ fn check_members(findings: &mut Findings, inv: &Invocation, swarm: &SwarmInfo) {
             check_node_clocks(findings, &nodes);
             data_path::check(findings, inv, swarm, &nodes);
             volumes::check(findings, inv, &nodes);
+            backup::check(findings, inv);
             images::check_copies(findings, inv, nodes.len());
             credentials::check(findings, inv);
             check_worker_access(findings, swarm, &nodes);

@@ -1,0 +1,76 @@
+//! Reports the age of the swarm's last backup.
+
+use super::findings::{Findings, Severity};
+use crate::args::command::Invocation;
+use skep_types::backup::{BackupAge, LATEST_PATH};
+
+/// A backup that is older gets a warning. A weekly one stays below this.
+const AGE_SECONDS_MAX: i64 = 8 * 24 * 3_600;
+
+pub(super) fn check(findings: &mut Findings, inv: &Invocation) {
+    match inv.client.get_as::<BackupAge>(LATEST_PATH) {
+        Ok(age) => report(findings, &age),
+        // An older leader lacks the route (404), and a restricted worker is denied it (403).
+        Err(error) if matches!(error.status, Some(403 | 404)) => {}
+        Err(error) => {
+            let text = format!("not checked: {error}");
+            findings.add(Severity::Warning, "backup", &text);
+        }
+    }
+}
+
+fn report(findings: &mut Findings, age: &BackupAge) {
+    let ago = |seconds| skep_units::human_duration(seconds).to_lowercase() + " ago";
+    let mut text = match (age.seconds, age.volumes_seconds) {
+        (None, _) => "none is recorded".to_owned(),
+        (Some(last), None) => format!("the last was {}, without volumes", ago(last)),
+        (Some(last), Some(volumes)) if last == volumes => {
+            format!("the last was {}, with volumes", ago(last))
+        }
+        (Some(last), Some(volumes)) => format!(
+            "the last was {}, and the last with volumes {}",
+            ago(last),
+            ago(volumes)
+        ),
+    };
+    let is_old = |seconds: i64| seconds > AGE_SECONDS_MAX;
+    let lacks_volumes = age.needs_volumes && age.volumes_seconds.is_none_or(is_old);
+    let is_due = lacks_volumes || age.seconds.is_some_and(is_old);
+    if lacks_volumes {
+        text += ": services keep data in volumes, so run `swarm backup --with-volumes`";
+    } else if is_due || age.seconds.is_none() {
+        text += ": `swarm backup` makes one";
+    }
+    let severity = match is_due {
+        true => Severity::Warning,
+        false => Severity::Pass,
+    };
+    findings.add(severity, "backup", &text);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_old_backup_and_volumes_without_one_are_warnings() {
+        let old = Some(AGE_SECONDS_MAX + 1);
+        for (seconds, volumes_seconds, needs_volumes, start) in [
+            (None, None, false, "ok\tbackup\tnone is"),
+            (None, None, true, "warning\tbackup\tnone is"),
+            (Some(7_200), None, false, "ok\tbackup\tthe last was 2 hours"),
+            (Some(5), Some(5), true, "ok"),
+            (Some(5), old, true, "warning"),
+            (old, None, false, "warning"),
+        ] {
+            let mut findings = Findings::default();
+            let age = BackupAge {
+                seconds,
+                volumes_seconds,
+                needs_volumes,
+            };
+            report(&mut findings, &age);
+            assert!(findings.text.starts_with(start), "{}", findings.text);
+        }
+    }
+}

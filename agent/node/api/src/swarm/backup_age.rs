@@ -1,0 +1,40 @@
+//! The routes that record a backup, and show how old the last one is.
+
+use super::read_state;
+use crate::http::request::Call;
+use crate::http::response::{self, Reply};
+use crate::http::router::Router;
+use skep_backend::Backend;
+use skep_base::error::Result;
+use skep_control::engine::Operation;
+use skep_control::model::WallTime;
+use skep_control::model::backup::LastBackup;
+use skep_types::backup::{BackupAge, LATEST_PATH};
+
+pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
+    router.get(LATEST_PATH, show);
+    router.post(LATEST_PATH, record);
+}
+
+async fn show<B: Backend>(call: Call<B>) -> Result<Reply> {
+    let now = crate::time::now();
+    let age = read_state(&call.node, move |view| {
+        let last: Option<LastBackup> = view.state().record("");
+        // An earlier leader's clock may have been ahead.
+        let age = |time: WallTime| (now.seconds() - time.seconds()).max(0);
+        let mut locations = view.volume_locations().into_iter();
+        Ok(BackupAge {
+            seconds: last.as_ref().map(|last| age(last.time)),
+            volumes_seconds: last.and_then(|last| last.with_volumes).map(age),
+            needs_volumes: locations.any(|location| !location.services.is_empty()),
+        })
+    });
+    Ok(response::json(&age.await?))
+}
+
+async fn record<B: Backend>(call: Call<B>) -> Result<Reply> {
+    let has_volumes = call.query.flag("volumes");
+    let operation = Operation::NoteBackup { has_volumes };
+    call.node.request(operation).await?;
+    Ok(response::no_content())
+}

@@ -1,0 +1,254 @@
+//! The route that lists the volumes for a backup. A manager asks every node for its own.
+//!
+//! Invariant: each named volume that the swarm knows of is listed, or named as missing or left out.
+
+use super::read_state;
+use crate::http::request::Call;
+use crate::http::response::{self, Reply};
+use crate::http::router::Router;
+use crate::proxy;
+use serde::{Deserialize, Serialize};
+use skep_backend::Backend;
+use skep_base::error::{Error, Kind, Result};
+use skep_control::engine::{Contact, View};
+use skep_control::model::backup::SavedVolume;
+use skep_control::model::replication::ReplicatedVolume;
+use skep_control::model::{Labels, NodeId, STACK_LABEL, WallTime};
+use skep_types::backup::{INVENTORY_PATH, Inventory, ListedVolume, MissingVolume};
+use skep_types::volume::{LOCATIONS_PATH, Location};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Timeout for another node's list, including the connection.
+const TIMEOUT: Duration = Duration::from_secs(15);
+/// The most nodes that are asked at once.
+const QUESTIONS_MAX: usize = 32;
+
+/// What one node tells the manager.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct NodeVolumes {
+    time: WallTime,
+    /// The labels of each volume that is a plain directory.
+    plain: BTreeMap<String, Labels>,
+    /// The volumes that mount other storage.
+    mounted: Vec<String>,
+    /// The time of each complete replica's last change.
+    replicas: BTreeMap<String, WallTime>,
+}
+
+struct Member {
+    id: NodeId,
+    hostname: String,
+    is_own: bool,
+    /// `None` if the node is down.
+    contact: Option<Contact>,
+}
+
+/// What the manager's state says.
+struct Swarm {
+    members: Vec<Member>,
+    replicated: BTreeMap<String, ReplicatedVolume>,
+    /// The stack of each service that has one.
+    stacks: BTreeMap<String, String>,
+}
+
+struct Answer<'a> {
+    member: &'a Member,
+    volumes: Result<NodeVolumes>,
+}
+
+pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
+    router.get(INVENTORY_PATH, list);
+}
+
+async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
+    let node = &call.node;
+    if call.origin.is_node() {
+        return Ok(response::json(&own_volumes(node).await));
+    }
+    let swarm = read_state(node, |view| Ok(Swarm::of(&view))).await?;
+    // Only the leader knows the volumes that no task has used.
+    let locations = match proxy::get_json_from_leader(node, LOCATIONS_PATH).await {
+        Ok(Some(locations)) => locations,
+        _ => super::volumes::locations(node).await?,
+    };
+    let mut answers = Vec::new();
+    for members in swarm.members.chunks(QUESTIONS_MAX) {
+        let questions = Vec::from_iter(members.iter().map(|member| {
+            let question = ask(node.clone(), member.is_own, member.contact.clone());
+            skep_base::threads::spawn(question)
+        }));
+        for (member, question) in members.iter().zip(questions) {
+            let volumes = question.await;
+            answers.push(Answer { member, volumes });
+        }
+    }
+    let mut inventory = Inventory::default();
+    for answer in &answers {
+        swarm.add_node(&mut inventory, answer, &locations);
+    }
+    swarm.add_lost_primaries(&mut inventory, &answers);
+    Ok(response::json(&inventory))
+}
+
+async fn own_volumes<B: Backend>(node: &B) -> NodeVolumes {
+    let mut own = NodeVolumes {
+        time: crate::time::now(),
+        ..NodeVolumes::default()
+    };
+    let volumes = node.volumes(false).await.into_iter();
+    for volume in volumes.filter(|volume| !volume.anonymous) {
+        if volume.options.is_empty() {
+            own.plain.insert(volume.name, volume.labels);
+        } else {
+            own.mounted.push(volume.name);
+        }
+    }
+    for (name, copy) in node.held_copies() {
+        if copy.held.replica.is_some() {
+            own.replicas.insert(name, copy.changed);
+        }
+    }
+    own
+}
+
+async fn ask<B: Backend>(node: B, is_own: bool, contact: Option<Contact>) -> Result<NodeVolumes> {
+    if is_own {
+        return Ok(own_volumes(&node).await);
+    }
+    let contact = contact.ok_or_else(|| Error::unavailable("the node is down"))?;
+    let answer = proxy::get_json(&node, &contact, INVENTORY_PATH, TIMEOUT).await;
+    answer.map_err(|error| match error.kind {
+        Kind::NotFound => Error::not_implemented("the node's skep is too old: upgrade it"),
+        _ => error,
+    })
+}
+
+impl Member {
+    fn volume(&self, name: &str) -> SavedVolume {
+        SavedVolume {
+            name: name.to_owned(),
+            node: self.id.clone(),
+            hostname: self.hostname.clone(),
+            current_at: WallTime::NEVER,
+            ..SavedVolume::default()
+        }
+    }
+}
+
+impl Swarm {
+    fn of(view: &View<'_>) -> Self {
+        let state = view.state();
+        let members = state.nodes().map(|node| Member {
+            id: node.id.clone(),
+            hostname: node.description.hostname.clone(),
+            is_own: view.node_id() == Some(&node.id),
+            contact: view.contact(&node.id).filter(|_| !view.is_down(&node.id)),
+        });
+        let replicated = state.records::<ReplicatedVolume>();
+        let replicated = replicated.filter(|(_, record)| !record.is_removed);
+        let stacks = state.services().filter_map(|service| {
+            let stack = service.spec.labels.get(STACK_LABEL)?;
+            Some((service.spec.name.clone(), stack.clone()))
+        });
+        Self {
+            members: members.collect(),
+            replicated: replicated
+                .map(|(name, record)| (name.to_owned(), record))
+                .collect(),
+            stacks: stacks.collect(),
+        }
+    }
+
+    fn add_node(&self, inventory: &mut Inventory, answer: &Answer<'_>, locations: &[Location]) {
+        let member = answer.member;
+        let hostname = &member.hostname;
+        let known = locations
+            .iter()
+            .filter(|location| location.node_id == member.id.as_str());
+        let found = match &answer.volumes {
+            Ok(found) => found,
+            Err(error) => {
+                inventory
+                    .warnings
+                    .push(format!("failed to list the volumes of {hostname}: {error}"));
+                let local = known.filter(|location| !location.is_replicated);
+                inventory
+                    .missing
+                    .extend(local.map(|location| MissingVolume {
+                        volume: member.volume(&location.name),
+                        reason: error.message.clone(),
+                    }));
+                return;
+            }
+        };
+        inventory.warnings.extend(found.mounted.iter().map(|name| {
+            format!("volume {name} of {hostname} is skipped, because it mounts other storage: back that up by other means")
+        }));
+        for (name, labels) in &found.plain {
+            let record = self.replicated.get(name);
+            let record = record.filter(|record| record.primary == member.id);
+            let location = known.clone().find(|location| location.name == *name);
+            let service = location.and_then(|location| location.services.first());
+            // A volume that was created by hand has no label, but belongs with its service's others.
+            let group = service
+                .and_then(|service| self.stacks.get(service))
+                .or(labels.get(STACK_LABEL))
+                .or(service)
+                .or(record.map(|record| &record.group));
+            inventory.volumes.push(ListedVolume {
+                volume: SavedVolume {
+                    labels: labels.clone(),
+                    is_replicated: record.is_some(),
+                    current_at: found.time,
+                    ..member.volume(name)
+                },
+                group: group.unwrap_or(name).clone(),
+                is_replica: false,
+            });
+        }
+    }
+
+    /// Lists the newest replica of each replicated volume whose primary is not listed.
+    fn add_lost_primaries(&self, inventory: &mut Inventory, answers: &[Answer<'_>]) {
+        for (name, record) in &self.replicated {
+            let mut listed = inventory.volumes.iter();
+            if listed.any(|listed| listed.volume.is_replicated && listed.volume.name == *name) {
+                continue;
+            }
+            let volume = SavedVolume {
+                name: name.clone(),
+                node: record.primary.clone(),
+                hostname: record.primary_name.clone(),
+                labels: record.labels.clone(),
+                is_replicated: true,
+                current_at: WallTime::NEVER,
+            };
+            let replicas = answers.iter().filter_map(|answer| {
+                let changed = answer.volumes.as_ref().ok()?.replicas.get(name)?;
+                let is_known = record.replicas.contains(&answer.member.id);
+                is_known.then_some((answer.member, *changed))
+            });
+            let Some((member, changed)) = replicas.max_by_key(|(_, changed)| *changed) else {
+                let reason =
+                    "no node that answers has a complete copy: see `skep volume ps`".into();
+                inventory.missing.push(MissingVolume { volume, reason });
+                continue;
+            };
+            inventory.warnings.push(format!(
+                "{} does not offer volume {name}, so the backup takes its replica on {}, which lags: it last changed at {changed}",
+                record.primary_name, member.hostname
+            ));
+            inventory.volumes.push(ListedVolume {
+                volume: SavedVolume {
+                    node: member.id.clone(),
+                    hostname: member.hostname.clone(),
+                    ..volume
+                },
+                group: name.clone(),
+                is_replica: true,
+            });
+        }
+    }
+}

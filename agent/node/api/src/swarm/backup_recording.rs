@@ -1,0 +1,68 @@
+//! The route that streams one instant of a node's volumes. A manager relays it to its client.
+
+use super::read_state;
+use crate::http::request::Call;
+use crate::http::response::{self, MULTIPLEXED_STREAM, Reply};
+use crate::http::router::Router;
+use crate::proxy;
+use crate::volume_transfer::{PAUSE_MS_DEFAULT, PAUSE_MS_MAX, frame};
+use skep_backend::Backend;
+use skep_base::error::{Error, Result};
+use skep_control::engine::{ApiError, Contact};
+use skep_control::model::NodeId;
+use skep_types::backup::RECORDING_PATH;
+use skep_units::percent_encode;
+use smol::stream::StreamExt as _;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// Timeout for the head of the other node's response.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
+    router.get(RECORDING_PATH, record);
+}
+
+async fn record<B: Backend>(call: Call<B>) -> Result<Reply> {
+    let node = &call.node;
+    let names = BTreeSet::from_iter(call.query.all("name").into_iter().map(str::to_owned));
+    if names.is_empty() {
+        return Err(Error::invalid("name at least one volume to record"));
+    }
+    let pause_ms = call.query.number("maxPauseMs")?.unwrap_or(PAUSE_MS_DEFAULT);
+    if !(1..=PAUSE_MS_MAX).contains(&pause_ms) {
+        return Err(Error::invalid(
+            "the maximum pause must be between 1ms and 1h",
+        ));
+    }
+    if !call.origin.is_node()
+        && let Some(holder) = other_node(node, call.query.text("node").into()).await?
+    {
+        let mut uri = format!("{RECORDING_PATH}?maxPauseMs={pause_ms}");
+        for name in &names {
+            uri += &format!("&name={}", percent_encode(name));
+        }
+        let relayed = proxy::get(node, &holder, &uri, TIMEOUT).await?;
+        let chunks = relayed.into_stream().await?;
+        let chunks = chunks.map(|chunk| chunk.map(Vec::from));
+        return Ok(response::streaming(MULTIPLEXED_STREAM, chunks));
+    }
+    let max_pause = Duration::from_millis(pause_ms.unsigned_abs());
+    let items = node
+        .record_volumes(Vec::from_iter(names), max_pause)
+        .await?;
+    let frames = items.map(|item| Ok(frame(item)));
+    Ok(response::streaming(MULTIPLEXED_STREAM, frames))
+}
+
+/// Returns the contact of the node `id`, unless that is this node.
+async fn other_node<B: Backend>(node: &B, id: NodeId) -> Result<Option<Contact>> {
+    read_state(node, move |view| {
+        if view.node_id() == Some(&id) {
+            return Ok(None);
+        }
+        let unknown = || ApiError::unavailable(format!("node {id} has no known address"));
+        view.contact(&id).map(Some).ok_or_else(unknown)
+    })
+    .await
+}

@@ -1,0 +1,95 @@
+//! The routes that restore a backup with volumes, on a node that is in no swarm.
+
+use super::backup::parse_restore;
+use crate::http::request::Call;
+use crate::http::response::{self, Reply};
+use crate::http::router::Router;
+use crate::images::blocking_io::TimeoutReader;
+use skep_backend::{Backend, RestoreWithVolumes, VolumeUpload};
+use skep_base::error::{Error, Result};
+use skep_control::state::BACKUP_BYTES_MAX;
+use skep_types::backup::{
+    BEGIN_PATH, CANCEL_PATH, FINISH_PATH, RestoreReport, RestoreSession, STAGE_PATH,
+    VOLUME_LIST_BYTES_MAX,
+};
+use std::collections::BTreeMap;
+
+pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
+    router.post(BEGIN_PATH, begin);
+    router.post(STAGE_PATH, stage);
+    router.post(FINISH_PATH, finish);
+    router.post(CANCEL_PATH, cancel);
+}
+
+async fn begin<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+    let restore = read_restore(&mut call).await?;
+    let node = call.node;
+    let progress = uninterrupted(async move { node.begin_restore(restore).await }).await?;
+    Ok(response::json(&RestoreSession {
+        id: progress.session,
+        wanted: progress.plan.names.into_keys().collect(),
+    }))
+}
+
+async fn stage<B: Backend>(call: Call<B>) -> Result<Reply> {
+    let mut names = BTreeMap::new();
+    for text in call.query.all("volume") {
+        let invalid = || Error::invalid(format!("invalid volume {text:?}: use NUMBER:NAME"));
+        let (number, name) = text.split_once(':').ok_or_else(invalid)?;
+        names.insert(number.parse().map_err(|_| invalid())?, name.to_owned());
+    }
+    let node = call.node.clone();
+    let session = call.query.text("session").to_owned();
+    let upload = VolumeUpload {
+        names,
+        is_tar: call.query.flag("tar"),
+        data: Box::new(TimeoutReader {
+            reader: call.into_reader(),
+        }),
+    };
+    node.stage_volumes(&session, upload).await?;
+    Ok(response::no_content())
+}
+
+async fn finish<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+    let restore = read_restore(&mut call).await?;
+    let session = call.query.text("session").to_owned();
+    let node = call.node;
+    let finished = uninterrupted(async move { node.finish_restore(&session, restore).await });
+    let progress = finished.await?;
+    Ok(response::json(&RestoreReport {
+        node_id: progress.node.to_string(),
+        notes: progress.plan.notes,
+        warnings: progress.plan.warnings,
+    }))
+}
+
+async fn cancel<B: Backend>(call: Call<B>) -> Result<Reply> {
+    call.node.cancel_restore(call.query.text("session")).await?;
+    Ok(response::no_content())
+}
+
+async fn read_restore<B: Backend>(call: &mut Call<B>) -> Result<RestoreWithVolumes> {
+    let body = call.bytes(VOLUME_LIST_BYTES_MAX + BACKUP_BYTES_MAX).await?;
+    let mut parts = body.splitn(2, |byte| *byte == b'\n');
+    let list = parts.next().unwrap_or_default();
+    let state = parts.next().unwrap_or_default();
+    if list.len() > VOLUME_LIST_BYTES_MAX {
+        return Err(Error::invalid("the backup's list of volumes is too long"));
+    }
+    Ok(RestoreWithVolumes {
+        volumes: serde_json::from_slice(list)
+            .map_err(|error| Error::invalid(format!("invalid list of volumes: {error}")))?,
+        swarm: parse_restore(call.query.text("init"), state)?,
+    })
+}
+
+/// Runs a step to its end, also if the client disconnects.
+async fn uninterrupted<T: Send + 'static>(
+    step: impl Future<Output = Result<T>> + Send + 'static,
+) -> Result<T> {
+    let (sender, result) = smol::channel::bounded(1);
+    skep_base::threads::spawn(async move { drop(sender.try_send(step.await)) }).detach();
+    let lost = |_| Error::internal("the restore ended without a result: see the agent's log");
+    result.recv().await.map_err(lost)?
+}

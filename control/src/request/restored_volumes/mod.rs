@@ -1,0 +1,159 @@
+//! Decides which volumes of a backup the restoring node takes, and points the state at them.
+//!
+//! A node that answers before the restore is a *survivor*, and every other node is *lost*.
+//!
+//! Invariants:
+//! - The backup's data replaces only that of lost nodes.
+//! - No change makes a node delete or overwrite data, also if a lost node returns.
+
+mod local;
+mod replicated;
+#[cfg(test)]
+mod tests;
+
+use super::*;
+use crate::model::backup::{SavedVolume, Survivor, VolumePlan};
+use crate::model::replication::ReplicatedVolume;
+use crate::volumes::{self, VolumeRecord};
+use crate::wire::Contact;
+
+/// What the agent knows of the volumes when it restores a backup.
+#[doc(hidden)]
+pub struct VolumeRestore<'a> {
+    pub volumes: &'a [SavedVolume],
+    /// The numbers of the volumes whose data is at hand.
+    pub available: &'a BTreeSet<usize>,
+    pub survivors: &'a BTreeMap<NodeId, Survivor>,
+    /// That of the restoring node.
+    pub hostname: &'a str,
+    pub wall: WallTime,
+    pub seed: [u8; 32],
+}
+
+/// The decisions so far.
+struct Draft<'a> {
+    state: &'a State,
+    own: &'a NodeId,
+    input: &'a VolumeRestore<'a>,
+    plan: VolumePlan,
+    /// The lost node from which each volume comes that keeps its name.
+    taken: BTreeMap<&'a str, &'a NodeId>,
+    changes: Vec<Change>,
+}
+
+impl SwarmRestore {
+    /// Returns the [witnesses](Self::witnesses), and every other node that has a copy of a volume.
+    /// One that was not asked would count as lost.
+    #[doc(hidden)]
+    pub fn witnesses_of(&self, volumes: &[SavedVolume]) -> Vec<Contact> {
+        let state = self.backup.state();
+        let mut holders = BTreeSet::from_iter(volumes.iter().map(|volume| volume.node.clone()));
+        for (_, record) in state.records::<ReplicatedVolume>() {
+            holders.extend(record.nodes().cloned());
+        }
+        holders.remove(&self.init.founding.node);
+        let mut contacts = self.witnesses();
+        for contact in &contacts {
+            holders.remove(&contact.node);
+        }
+        contacts.extend(holders.into_iter().filter_map(|node| {
+            let addr = state.node(&node)?.addr.parse().ok()?;
+            Some(Contact { node, addr })
+        }));
+        contacts
+    }
+
+    /// Changes the backup's state, so that the services use the volumes that the plan names. The
+    /// agent must create those before it hands the restore to the engine.
+    ///
+    /// # Errors
+    /// A record would exceed its quota.
+    #[doc(hidden)]
+    pub fn take_volumes(&mut self, input: &VolumeRestore<'_>) -> Result<VolumePlan, ApiError> {
+        let mut draft = Draft {
+            state: self.backup.state(),
+            own: &self.init.founding.node,
+            input,
+            plan: VolumePlan::default(),
+            taken: BTreeMap::new(),
+            changes: Vec::new(),
+        };
+        local::decide(&mut draft)?;
+        replicated::decide(&mut draft)?;
+        draft.release_tasks();
+        let Draft { plan, changes, .. } = draft;
+        self.backup.amend(input.wall, changes);
+        Ok(plan)
+    }
+}
+
+impl<'a> Draft<'a> {
+    fn is_lost(&self, node: &NodeId) -> bool {
+        !self.input.survivors.contains_key(node)
+    }
+
+    /// Returns the record of a volume that the backup has as a replicated one.
+    fn replicated_record(&self, volume: &SavedVolume) -> Option<ReplicatedVolume> {
+        let record = self.state.replicated_volume(&volume.name);
+        record.filter(|_| volume.is_replicated)
+    }
+
+    /// Gives the volume to the restoring node under its own name, in place of the copy on `from`.
+    fn take(&mut self, number: usize, volume: &'a SavedVolume, from: &'a NodeId) {
+        let SavedVolume { name, hostname, .. } = volume;
+        self.plan.names.insert(number, name.clone());
+        self.taken.insert(name, from);
+        let note = format!("Volume {name} of {hostname} is restored on this node");
+        self.plan.notes.push(note);
+    }
+
+    fn warn_of_missing(&mut self, volume: &SavedVolume) {
+        let SavedVolume { name, hostname, .. } = volume;
+        self.plan.warnings.push(format!(
+            "volume {name} of {hostname} is not restored, because this node did not get its data: bring {hostname} back, or use `skep volume import`"
+        ));
+    }
+
+    /// Removes the tasks that would wait for a lost node, although all their data is here now.
+    fn release_tasks(&mut self) {
+        let state = self.state;
+        let mut released = BTreeSet::new();
+        let mut services = BTreeSet::new();
+        for task in state.assignments().filter(|task| task.slot != 0) {
+            let local = volumes::of_task(state, task);
+            let replicated = volumes::replicated(state, task);
+            let is_local_here = local.iter().all(|volume| {
+                let from = self.taken.get(volume.name.as_str());
+                from.is_some_and(|from| Some(*from) == task.node.as_ref())
+            });
+            let is_replicated_here = replicated
+                .iter()
+                .all(|(name, _)| self.taken.contains_key(name.as_str()));
+            let has_volumes = !local.is_empty() || !replicated.is_empty();
+            if has_volumes && is_local_here && is_replicated_here {
+                services.insert(&task.service);
+                // A sticky task also waits for the slot's earlier tasks to stop, which a lost node
+                // never reports. A completed one is the only record that its job has run.
+                let slot = state.assignments_in(&task.service, task.slot);
+                let stranded = slot.filter(|other| {
+                    other.desired != TaskState::Complete
+                        && other.node.as_ref().is_some_and(|node| self.is_lost(node))
+                });
+                released.extend(stranded.map(|other| other.id.clone()));
+            }
+        }
+        self.changes
+            .extend(released.into_iter().map(Change::RemoveAssignment));
+        for service in services.into_iter().filter_map(|id| state.service(id)) {
+            let placement = service.spec.task_template.placement.as_ref();
+            if let Some(placement) = placement.filter(|placement| !placement.constraints.is_empty())
+            {
+                self.plan.warnings.push(format!(
+                    "service {} has its data on this node now, and runs here only if this node meets {}: if it does not, label the node or change the constraint",
+                    service.spec.name,
+                    placement.constraints.join(" and ")
+                ));
+            }
+        }
+    }
+}
