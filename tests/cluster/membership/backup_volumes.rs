@@ -170,6 +170,64 @@ fn a_surviving_workers_newer_data_wins() {
 }
 
 #[test]
+fn a_restricted_worker_is_backed_up_and_counts_as_a_survivor() {
+    let mut cluster = Cluster::unjoined(3);
+    cluster.init();
+    skep(&cluster[0], "swarm update --worker-access none").ok();
+    cluster.join(1, "worker").ok();
+    cluster.wait_for_node(0, 1, "ready", |node| node.status == "Ready");
+    create_volume(&cluster[1], "data", b"1\n");
+    let (file, output) = backup(&cluster[0], "");
+    output.ok();
+    let path = "/skep/v1/swarm/backup/recording?name=data";
+    assert_ne!(cluster[1].api_text("GET", path, None).status, 200);
+    cluster[0].power_off();
+
+    let restored = restore(&cluster[2], &file, "");
+    restored.ok();
+    assert!(restored.err.contains("data stays on n1"), "{restored}");
+}
+
+#[test]
+fn a_compose_project_comes_back_with_both_kinds_of_volume_and_its_files() {
+    let mut cluster = Cluster::unjoined(2);
+    cluster.init();
+    cluster[0].load("busybox");
+    let project = cluster[1].dir().join("shop");
+    fs::create_dir_all(project.join("conf")).unwrap();
+    let stack = "services: {db: {image: busybox, stop_signal: KILL, \
+        command: [sh, -c, 'while :; do cp /conf/rows /data; cp /conf/rows /log; sleep 1; done'], \
+        volumes: ['data:/data', 'log:/log', './conf:/conf']}}\n\
+        volumes: {log: {}, data: {driver: replicated}}";
+    let file = project.join("compose.yml");
+    fs::write(&file, stack).unwrap();
+    let deploy = format!("stack deploy -d -c {} shop", file.display());
+    let release = |node: &Node, content: &str| {
+        fs::write(project.join("conf/rows"), content).unwrap();
+        let mut command = node.client_command(Client::Skep);
+        run(command
+            .args(deploy.split(' '))
+            .args(["--compose", "--project-files"]))
+        .ok();
+        within(PATIENCE, "the task has the release's file", || {
+            let has_it = |volume| {
+                let text = fs::read_to_string(files(node, volume).join("rows"));
+                text.is_ok_and(|text| text == content)
+            };
+            [DATA, LOG].into_iter().all(has_it).then_some(())
+        });
+    };
+    release(&cluster[0], "1\n");
+    let (file, output) = backup(&cluster[0], "--with-images");
+    output.ok();
+    cluster[0].power_off();
+
+    restore(&cluster[1], &file, "").ok();
+    assert_eq!(cluster.wait_for_tasks(1, "shop_db", 1, &[]), [1]);
+    release(&cluster[1], "1\n2\n");
+}
+
+#[test]
 fn a_surviving_replica_that_is_newer_than_the_backup_wins() {
     let mut cluster = start_shop();
     cluster[2].load("busybox");

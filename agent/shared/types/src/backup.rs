@@ -70,6 +70,8 @@ pub struct Inventory {
     pub warnings: Vec<String>,
     /// The volumes that the backup should have and cannot get.
     pub missing: Vec<MissingVolume>,
+    /// The hostnames of the nodes that are not down, and did not list their volumes.
+    pub unlisted: Vec<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -126,6 +126,9 @@ pub(super) fn write(
         warn(&format!("failed to back up {label}: {}", missing.reason));
         lacking.push(label);
     }
+    for hostname in &inventory.unlisted {
+        lacking.push(format!("any others of {}", printable(hostname)));
+    }
     for part in parts(inventory, max_pause_ms) {
         let labels = Vec::from_iter(part.volumes.into_iter().map(label));
         let subject = labels.join(", ");

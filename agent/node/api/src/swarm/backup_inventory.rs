@@ -173,6 +173,10 @@ impl Swarm {
                 inventory
                     .warnings
                     .push(format!("failed to list the volumes of {hostname}: {error}"));
+                // A dead node that nobody has removed must not fail every later backup.
+                if member.contact.is_some() {
+                    inventory.unlisted.push(hostname.clone());
+                }
                 let local = known.filter(|location| !location.is_replicated);
                 inventory
                     .missing
