@@ -5,6 +5,7 @@
 //! Invariant: a volume has either one step or its rounds under way, never both.
 
 mod damage;
+mod held;
 mod hung_disk;
 mod pipe;
 mod point_orders;
