@@ -151,6 +151,23 @@ fn a_blank_node_runs_the_stack_with_its_data_and_returning_nodes_keep_theirs() {
 }
 
 #[test]
+fn the_replica_of_a_dead_primary_is_backed_up_and_restored() {
+    let mut cluster = start_shop();
+    let synced = wait_for_writes(&cluster[1], DATA);
+    skep(&cluster[0], "volume sync shop_data").ok();
+    cluster[1].power_off();
+    wait_for_text(&cluster[0], "volume ps shop_data", "Down");
+    let (file, output) = backup(&cluster[0], "");
+    assert!(output.err.contains("takes its replica on n2"), "{output}");
+    cluster[0].power_off();
+    cluster[2].power_off();
+    cluster[3].load("busybox");
+    restore(&cluster[3], &file, "").ok();
+    assert!(wait_for_writes(&cluster[3], DATA) > synced);
+    assert!(rows(&cluster[3], DATA) > synced);
+}
+
+#[test]
 fn a_surviving_workers_newer_data_wins() {
     let mut cluster = start_shop();
     let (file, output) = backup(&cluster[0], "");

@@ -23,3 +23,15 @@ pub use record::*;
 pub use report::*;
 pub use request::*;
 pub use step::*;
+
+#[cfg(test)]
+mod compat {
+    #[test]
+    fn reads_the_records_beside_a_volumes_own() {
+        skep_compat::json::<super::PointPolicy>("volume-points");
+        skep_compat::json::<super::PointOrder>("point-order");
+        skep_compat::json::<super::Promotion>("volume-promotion");
+        skep_compat::json::<super::Adoption>("volume-adoption");
+        skep_compat::json::<super::StorageNotes>("storage-notes");
+    }
+}

@@ -142,6 +142,25 @@ impl<'a> Draft<'a> {
                 released.extend(stranded.map(|other| other.id.clone()));
             }
         }
+        // The rest of their stacks would wait for the lost nodes too, and then for their leases.
+        let labels = services
+            .iter()
+            .filter_map(|id| Some(&state.service(id)?.spec.labels));
+        let stacks = BTreeSet::from_iter(labels.filter_map(|labels| labels.get(STACK_LABEL)));
+        for service in stacks
+            .into_iter()
+            .flat_map(|stack| state.stack_services(stack))
+        {
+            let stateless = state.assignments_of(&service.id).filter(|task| {
+                task.slot != 0
+                    && task.desired != TaskState::Complete
+                    && task.node.as_ref().is_some_and(|node| self.is_lost(node))
+                    && volumes::all_of(state, task).is_empty()
+            });
+            if !volumes::is_sticky(state, service) && !is_fenced(&service.spec.labels) {
+                released.extend(stateless.map(|task| task.id.clone()));
+            }
+        }
         self.changes
             .extend(released.into_iter().map(Change::RemoveAssignment));
         for service in services.into_iter().filter_map(|id| state.service(id)) {

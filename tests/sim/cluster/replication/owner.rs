@@ -176,7 +176,7 @@ impl Site {
     fn release_and_restore(&mut self) {
         let leader = self.leader();
         let view = self.cluster.view_of(leader).unwrap();
-        let mut service = view.state().service_named("web").unwrap().clone();
+        let mut service = view.state().service_named("uploads").unwrap().clone();
         let release = self.cluster.now.to_string();
         service.spec.task_template.container_spec.args = vec![release.clone()];
         self.nodes.iter_mut().flatten().for_each(|held| {
@@ -185,7 +185,7 @@ impl Site {
         });
         let before = self.rows();
         let update = Request::ServiceUpdate {
-            service: "web".into(),
+            service: "uploads".into(),
             version: service.meta.version.index,
             spec: Box::new(service.spec),
             rollback: false,
@@ -227,7 +227,7 @@ impl Site {
 #[test]
 fn a_shops_data_survives_its_cards_and_its_releases() {
     run_seeds("a_shops_data_survives", 4, |seed| {
-        let mut site = Site::with_services(seed, true, &["db", "web"], DELAY);
+        let mut site = Site::with_services(seed, true, &["db", "uploads"], DELAY);
         let mut events = Event::ALL.to_vec();
         while !events.is_empty() {
             let event = events.swap_remove(site.cluster.rng.below(events.len() as u64) as usize);

@@ -139,7 +139,7 @@ fn only_differences_are_sent() {
     (0..100).for_each(|page| patch(&pair.path("a/db"), page * 50 * 4096, 100));
     let second = pair.sync();
     assert!(
-        second.sent < 102 * 4096 && second.written < 210 * 4096,
+        second.sent < 102 * 4096 && second.written < 210 * 4096 + 8 * disk::SYNC_BYTES,
         "{second:?}"
     );
     assert_eq!(pair.store.list()["b"].unwrap().round, 1);

@@ -203,3 +203,11 @@ pub(super) fn bytes_in(path: &Path) -> io::Result<u64> {
 pub(super) fn point_bytes(point: &Path) -> io::Result<u64> {
     Ok(bytes_in(&point.join(UNDO_DIR))? + bytes_in(&point.join(WHOLE_DIR))?)
 }
+
+#[cfg(test)]
+mod compat {
+    #[test]
+    fn reads_version_1() {
+        skep_compat::postcard::<super::Stored>("restore-point");
+    }
+}
