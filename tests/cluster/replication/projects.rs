@@ -6,7 +6,7 @@ use std::path::Path;
 const SLEEPER: &str = "image: busybox, command: [sleep, 1d], stop_signal: KILL, restart: always";
 
 fn deploy_project(node: &Node, dir: &Path, top: &str) -> CmdOutput {
-    let outside = node.dir().join("outside");
+    let outside = dir.with_file_name("outside");
     fs::create_dir_all(&outside).unwrap();
     let file = format!(
         "{top}\nservices:
@@ -90,6 +90,8 @@ fn one_edit_replicates_a_running_project_which_then_fails_over_as_one() {
     assert_eq!(web, (new, "photo conf first".into()));
     assert_eq!(exec(&cluster, "proxy", "true").0, new);
 
+    cluster[old].power_on();
+    exec(&cluster, "other", "true");
     fs::write(dir.join("site.ini"), "second\n").unwrap();
     deploy_project(&cluster[new], &dir, "x-skep-replicate: true").ok();
     assert_eq!(exec(&cluster, "web", "cat /site.ini").1, "second");

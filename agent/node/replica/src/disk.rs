@@ -109,7 +109,7 @@ pub(crate) fn sync_file_system(path: &Path) -> io::Result<()> {
     rustix::fs::syncfs(open(path)?).on("sync", path)
 }
 
-fn sync_parent(path: &Path) -> io::Result<()> {
+pub(crate) fn sync_parent(path: &Path) -> io::Result<()> {
     sync(
         path.parent()
             .filter(|dir| *dir != Path::new(""))

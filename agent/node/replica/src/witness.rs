@@ -2,8 +2,8 @@
 //! inode number, size and ctime. Every write gives a file another version, so other content in the
 //! same version is damage. Unlike a stamp, a witness outlasts a reboot.
 //!
-//! The file is a list of 16-byte entries, each a key and a value. It is never synced: an entry that
-//! a power cut loses only makes damage pass unnoticed.
+//! The file is a list of 16-byte entries, each a key and a value. It is synced, because a card is
+//! most likely to damage a file when it loses power.
 //!
 //! Invariant: content is witnessed only if it was read from clean pages, after the clock had left
 //! the tick of its ctime.
@@ -136,9 +136,13 @@ impl Witnesses {
             if length % ENTRY_BYTES as u64 != 0 {
                 file.set_len(length - length % ENTRY_BYTES as u64)?;
             }
-            return file
-                .write_all(&std::mem::take(&mut self.unstored))
-                .on("write", &path);
+            file.write_all(&std::mem::take(&mut self.unstored))
+                .and_then(|()| file.sync_data())
+                .on("write", &path)?;
+            return match length {
+                0 => disk::sync_parent(&path),
+                _ => Ok(()),
+            };
         }
         let mut current = Vec::new();
         walk(data, &mut |entry| {
@@ -155,7 +159,8 @@ impl Witnesses {
         let new = path.with_extension(format!("{:016x}", disk::random()?));
         let written = disk::open_rw(&new)?.write_all(&current);
         written
-            .and_then(|()| std::fs::rename(&new, &path))
+            .and_then(|()| disk::sync(&new))
+            .and_then(|()| disk::rename(&new, &path))
             .inspect_err(|_| drop(disk::remove_file(&new)))
             .on("write", &path)
     }

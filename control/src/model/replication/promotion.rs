@@ -53,8 +53,8 @@ impl Holdings {
     pub fn rejoining_epoch(&self, own: &NodeId, record: &ReplicatedVolume) -> Option<Epoch> {
         let epoch = self.primary?.epoch;
         let is_replaced = record.epoch.is_after(epoch) && record.primary != *own;
-        let is_wanted = !record.is_removed && record.replicas.contains(own);
-        (is_replaced && is_wanted).then_some(epoch)
+        // Even if the leader has released this node, or it would keep the whole volume aside.
+        (is_replaced && !record.is_removed).then_some(epoch)
     }
 }
 

@@ -144,11 +144,9 @@ impl Site {
         self.run(10_000);
         self.switch(primary, false);
         // The owner has destroyed these writes, and skep has not.
-        let sent = self
-            .replicas()
-            .into_iter()
-            .map(|node| self.nodes[node][0].replica.clone().unwrap().1);
-        let last_sent = *sent.max_by_key(Vec::len).unwrap().last().unwrap();
+        let replicas = self.nodes.iter().filter_map(|node| node[0].replica.clone());
+        let sent = replicas.map(|(_, rows)| rows);
+        let last_sent = sent.filter_map(|rows| rows.last().copied()).max().unwrap();
         self.written.retain(|row| *row <= last_sent);
         self.nodes[primary] = image;
         self.offered = imaged_at;

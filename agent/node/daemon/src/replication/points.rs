@@ -64,10 +64,12 @@ impl Replication {
 
     pub(super) async fn tend_points(self) {
         loop {
-            // A round makes a replica's first point, and needs no help with it.
-            let has_any = self
-                .store()
-                .is_ok_and(|store| !store.point_counts().is_empty() || !store.list().is_empty());
+            // A round can make a volume's first point at any time.
+            let has_volumes = !lock(&self.shared.table).orders.volumes.is_empty();
+            let has_any = has_volumes
+                || self
+                    .store()
+                    .is_ok_and(|store| !store.point_counts().is_empty());
             if has_any {
                 let this = self.clone();
                 let tended = threads::unblock(move || Ok::<_, Error>(this.store()?.tend_points()?));

@@ -98,6 +98,10 @@ pub(crate) fn carry(project: &mut Project, own_files: &[&str]) -> CliResult<Proj
         }
         print_packed(path, listing, is_replicated);
     }
+    // A directory that the node adopts has been named already.
+    packer
+        .left_out
+        .retain(|_, reason| !is_replicated || reason != pack::NOT_TO_PACK);
     packer.print_left_out();
     let written: Vec<PathBuf> = mounts
         .iter()

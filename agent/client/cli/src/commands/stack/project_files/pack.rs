@@ -29,6 +29,7 @@ const MTIME_RANGE: u64 = 1 << 29;
 const LISTED_MAX: usize = 20;
 pub(super) const ENV_FILE: &str = "it may hold passwords";
 const IGNORED: &str = ".dockerignore excludes it";
+pub(super) const NOT_TO_PACK: &str = "its mount has x-skep-pack: false";
 pub(super) const SPECIAL_FILE: &str = "it is a socket, a pipe or a device";
 
 pub(super) fn unreadable(error: &io::Error) -> String {
@@ -198,7 +199,7 @@ impl<'a> Packer<'a> {
         let private = self.private_reason(path);
         let reason = match (self.mounted.get(path), name) {
             (Some(true), _) => None,
-            (Some(false), _) => Some("its mount has x-skep-pack: false"),
+            (Some(false), _) => Some(NOT_TO_PACK),
             (_, None) => Some("its name is not UTF-8"),
             (_, Some(".git" | ".gitignore" | ".gitkeep")) => Some("it belongs to Git"),
             (_, Some(".DS_Store")) if cfg!(target_os = "macos") => Some("it belongs to the Finder"),
