@@ -121,6 +121,16 @@ impl View<'_> {
         volumes::damage::findings(self.state, reporter, name, damage)
     }
 
+    /// Returns the damaged files that a primary has noted of its own copy. Only the leader knows them.
+    #[doc(hidden)]
+    pub fn damaged_files(&self, node: &NodeId, volume: &str) -> Vec<String> {
+        let storage = self.storage.and_then(|storage| storage.get(node));
+        let notes = storage.and_then(|storage| storage.notes.as_ref()?.volumes.get(volume));
+        let damage = notes.into_iter().flat_map(|notes| &notes.damage);
+        let own = damage.filter(|damage| damage.node == *node);
+        own.map(|damage| damage.path.clone()).collect()
+    }
+
     /// Returns the records that the leader has sent. The pointer changes when they do.
     pub fn node_records(&self) -> &NodeRecords {
         self.node_records

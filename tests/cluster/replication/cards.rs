@@ -46,6 +46,15 @@ fn rot_on_either_card_is_named_and_the_good_bytes_survive() {
         "before damage spread",
     );
 
+    let passphrase = cluster[0].dir().join("passphrase");
+    fs::write(&passphrase, "a long enough passphrase\n").unwrap();
+    let backup = format!(
+        "swarm backup --with-volumes --passphrase-file {} -o {}",
+        passphrase.display(),
+        cluster[0].dir().join("backup").display()
+    );
+    skep(&cluster[0], &backup).fails_with("has the damaged files [\"photo\"]");
+
     move_to(&cluster, 0, 2 - replica).fails_with("has no good copy");
     move_to(&cluster, 0, replica).ok();
     assert_eq!(

@@ -80,6 +80,8 @@ pub struct ListedVolume {
     pub volume: SavedVolume,
     /// A node's volumes with the same group belong in one recording.
     pub group: String,
+    /// Some of its files whose content has changed without a write.
+    pub damaged: Vec<String>,
     /// The node has only a replica, which its export route serves.
     pub is_replica: bool,
 }

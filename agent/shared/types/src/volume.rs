@@ -42,6 +42,9 @@ pub struct Location {
     pub warnings: Vec<String>,
     /// It is the primary of a replicated volume.
     pub is_replicated: bool,
+    /// Some of its files whose content has changed without a write.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub damaged: Vec<String>,
 }
 
 /// A volume's disk usage. dockerd reports -1 for a value that it does not know.

@@ -126,6 +126,17 @@ pub(super) fn write(
         warn(&format!("failed to back up {label}: {}", missing.reason));
         lacking.push(label);
     }
+    // A replica has the good file, but not at the instant of the group's other volumes.
+    for listed in &inventory.volumes {
+        if !listed.damaged.is_empty() {
+            let label = label(&listed.volume);
+            warn(&format!(
+                "{label} has the damaged files {:?}, and the backup has them as they are: see \"skep doctor\" for the repair",
+                listed.damaged
+            ));
+            lacking.push(format!("an intact copy of {label}"));
+        }
+    }
     for hostname in &inventory.unlisted {
         lacking.push(format!("any others of {}", printable(hostname)));
     }

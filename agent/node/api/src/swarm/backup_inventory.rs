@@ -209,6 +209,7 @@ impl Swarm {
                     ..member.volume(name)
                 },
                 group: group.unwrap_or(name).clone(),
+                damaged: location.map_or_else(Vec::new, |location| location.damaged.clone()),
                 is_replica: false,
             });
         }
@@ -251,6 +252,7 @@ impl Swarm {
                     ..volume
                 },
                 group: name.clone(),
+                damaged: Vec::new(),
                 is_replica: true,
             });
         }

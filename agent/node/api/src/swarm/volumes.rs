@@ -22,6 +22,7 @@ pub(crate) async fn locations<B: Backend>(node: &B) -> Result<Vec<Location>> {
             Some(Location {
                 hostname: view.state().node(&it.node)?.description.hostname.clone(),
                 is_replicated: it.is_replicated,
+                damaged: view.damaged_files(&it.node, &it.name),
                 name: it.name,
                 node_id: it.node.0,
                 services: it.services.into_iter().collect(),
