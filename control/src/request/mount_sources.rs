@@ -12,6 +12,7 @@ use crate::model::{
     Assignment, LEAVE_DATA_LABEL, Mount, STACK_LABEL, Service, ServiceSpec, is_compose,
     kept_volume_name,
 };
+use crate::state::revise::leaves_data;
 use crate::volumes::{self, VolumeRecord};
 
 /// Returns the warnings of an update of `current` to `new`.
@@ -135,8 +136,6 @@ fn is_kept_volume(spec: &ServiceSpec, mount: &Mount) -> bool {
 
 /// Returns whether there is a sign that the user knows what the new source holds.
 fn is_deliberate(before: &Mount, after: &Mount, spec: &ServiceSpec, facts: &Facts<'_>) -> bool {
-    let left = spec.labels.get(LEAVE_DATA_LABEL).map_or("", String::as_str);
-    let is_named = |target: &str| trimmed(target.trim()) == trimmed(&after.target);
     // The leader cannot see what a node's directory holds, and users move directories by hand.
     let changes_directory = is_bind(before) && is_bind(after);
     // Nothing can be written to it, so the data cannot part in two.
@@ -144,7 +143,7 @@ fn is_deliberate(before: &Mount, after: &Mount, spec: &ServiceSpec, facts: &Fact
     // Within one project volume, only the subdirectory differs.
     let is_filled = after.kind == "volume" && (facts.exists)(&after.source);
     !spec.labels.contains_key(STACK_LABEL)
-        || left.split(',').any(is_named)
+        || leaves_data(&spec.labels, &after.target)
         || changes_directory
         || is_read_only
         || is_filled

@@ -88,6 +88,7 @@ pub(super) fn update(
             "service mode change is not allowed",
         ));
     }
+    let kept_mounts = context.state.keep_replicated_mounts(&mut service);
     let moved_mounts = super::mount_sources::check(context, current, &service.spec)?;
     let is_rescaled = service.spec.keep_scale(Some(&current.spec));
     let (ports, mut warnings) =
@@ -101,6 +102,7 @@ pub(super) fn update(
             &mut service,
         )),
     }
+    warnings.extend(kept_mounts);
     warnings.extend(moved_mounts);
     warnings.extend(volume_warnings(&current.spec, &service.spec));
     let outdated = super::secret::outdated(context.state, &service);

@@ -3,6 +3,7 @@
 
 use super::transaction::Transaction;
 use crate::error::ApiError;
+use crate::model::replication::replicate_options;
 use crate::model::{Mount, PROJECT_DRIVER, STACK_LABEL, Service, ServiceSpec};
 use crate::request::mount_sources::{self, Facts, mounts};
 use crate::state::State;
@@ -117,6 +118,15 @@ fn check_names(
                  the volume {volume} and not on its data in {other}: undo that, or create the new \
                  volume and move the data there"
             ));
+        }
+        // The leader may fill it from a directory, and the service's own warning then says so.
+        let mut replicating = specs
+            .iter()
+            .filter(|spec| replicate_options(&spec.labels).is_some());
+        if replicating.any(|spec| {
+            project_volumes(std::slice::from_ref(spec)).any(|mounted| mounted == *volume)
+        }) {
+            continue;
         }
         warnings.push(format!(
             "Volume {volume} is new: it starts with only the packed files."

@@ -14,7 +14,7 @@ pub(crate) mod fencing;
 mod lookup;
 mod network_index;
 pub mod records;
-mod revise;
+pub(crate) mod revise;
 mod snapshot;
 pub(crate) mod spec_diff;
 mod stacks;

@@ -1,10 +1,13 @@
 //! Creates revisions, the numbered versions of a service's task template.
 
 use super::*;
+use std::path::Path;
 
 impl State {
     /// Returns the changes that store a service, with a new revision if its task template changed.
     pub(crate) fn revise_service(&self, mut service: Service) -> Vec<Change> {
+        // A rollback that the leader starts by itself passes only here.
+        self.keep_replicated_mounts(&mut service);
         let mut changes = Vec::new();
         let mut next = build_revision(&service);
         next.service_labels.remove(FENCE_DELAY_LABEL);
@@ -24,6 +27,37 @@ impl State {
         }
         changes.push(Change::PutService(Box::new(service)));
         changes
+    }
+
+    /// Keeps a service on the replicated project volumes that have its data, where its new spec binds
+    /// their directories, which are stale. Returns a warning for each.
+    pub(crate) fn keep_replicated_mounts(&self, service: &mut Service) -> Vec<String> {
+        let Some(current) = self.service(&service.id) else {
+            return Vec::new();
+        };
+        let mounted = &current.spec.task_template.container_spec.mounts;
+        let spec = &mut service.spec;
+        let mut warnings = Vec::new();
+        for bind in &mut spec.task_template.container_spec.mounts {
+            let volume = mounted.iter().find(|volume| {
+                replication::stands_for(volume, bind)
+                    && self.replicated_volume(&volume.source).is_some()
+            });
+            let Some(volume) = volume.filter(|_| !leaves_data(&spec.labels, &bind.target)) else {
+                continue;
+            };
+            warnings.push(format!(
+                "WARNING: service {} keeps the replicated volume {} at {target}, because {} lacks \
+                 its data; to bind that all the same, give the service the label \
+                 {LEAVE_DATA_LABEL}={target}",
+                spec.name,
+                volume.source,
+                bind.source,
+                target = bind.target
+            ));
+            *bind = volume.clone();
+        }
+        warnings
     }
 
     /// Returns the record of a replicated volume that has not been removed.
@@ -60,6 +94,13 @@ impl State {
         let is_excluded = |node| all.iter().any(|it| !it.is_met_by(node));
         spec.mode.is_global() && !all.is_empty() && self.nodes().all(is_excluded)
     }
+}
+
+/// Returns true if a service's labels allow it to leave the data that it has at `target` behind.
+pub(crate) fn leaves_data(labels: &Labels, target: &str) -> bool {
+    let left = labels.get(LEAVE_DATA_LABEL).map_or("", String::as_str);
+    left.split(',')
+        .any(|named| Path::new(named.trim()) == Path::new(target))
 }
 
 /// Returns true if both revisions produce the same tasks.

@@ -81,7 +81,19 @@ fn one_edit_replicates_a_running_project_which_then_fails_over_as_one() {
     let before = tasks();
     deploy_project(&cluster[0], &dir, "x-skep-replicate: true").ok();
     assert_eq!(tasks(), before);
-    skep(&cluster[0], "volume sync shop_named").ok();
+    // Neither way back returns the service to its stale directory.
+    skep(&cluster[0], "service rollback --detach shop_db").ok();
+    let mounts = "service inspect shop_db -f {{.Spec.TaskTemplate.ContainerSpec.Mounts}}";
+    let mounts = skep(&cluster[0], mounts).ok().to_owned();
+    assert!(!mounts.contains("bind"), "{mounts}");
+    let unprotected = deploy_project(&cluster[0], &dir, "");
+    unprotected.ok();
+    assert_eq!(exec(&cluster, "db", "cat /data/rows").1, "sale more");
+    deploy_project(&cluster[0], &dir, "x-skep-replicate: true").ok();
+    within(PATIENCE, "the replica has the last writes", || {
+        let synced = skep(&cluster[0], "volume sync shop_named");
+        (synced.code == 0).then_some(())
+    });
 
     cluster[old].power_off();
     let (new, data) = exec(&cluster, "db", "cat /data/rows /named/key");

@@ -68,11 +68,15 @@ pub(crate) fn obstacle(mount: &Mount) -> Option<&'static str> {
 /// Returns true if the leader has the files of the bind mount `before` copied into the project volume
 /// that takes its place in `spec`.
 pub(crate) fn is_adopted(before: &Mount, after: &Mount, spec: &ServiceSpec) -> bool {
-    let project = after.project().filter(|project| !project.is_immutable);
-    binds_data(before)
-        && Path::new(&before.target) == Path::new(&after.target)
-        && project.is_some_and(|project| Path::new(&before.source).ends_with(project.path))
-        && Options::requested(spec, Some(after)).is_some()
+    stands_for(after, before) && Options::requested(spec, Some(after)).is_some()
+}
+
+/// Returns true if `volume` mounts the project volume for the directory that `bind` writes to.
+pub(crate) fn stands_for(volume: &Mount, bind: &Mount) -> bool {
+    let project = volume.project().filter(|project| !project.is_immutable);
+    binds_data(bind)
+        && Path::new(&bind.target) == Path::new(&volume.target)
+        && project.is_some_and(|project| Path::new(&bind.source).ends_with(project.path))
 }
 
 /// The host directories that a new volume's first primary copies. Raft holds it under the volume's
