@@ -122,17 +122,12 @@ impl<'a> Group<'a> {
     /// Returns true if the group is a project's, no failover is written, and the swarm allows one.
     fn is_auto_by_default(&self, state: &State) -> bool {
         let mut labels = self.users.iter().map(|user| &user.service.spec.labels);
-        // The manager that the swarm has just lost may be the primary's, so it stays on.
-        let was_auto = self
-            .volumes
-            .iter()
-            .any(|(_, record)| record.options.is_auto_failover);
         labels.any(|labels| replicate_options(labels).is_some())
             && self
                 .written
                 .iter()
                 .all(|written| !written.contains_key("failover"))
-            && (was_auto || crate::state::fencing::allows_auto(state, &self.options().to_labels()))
+            && crate::state::fencing::allows_auto(state, &self.options().to_labels())
     }
 
     pub(super) fn name(&self) -> &'a str {
