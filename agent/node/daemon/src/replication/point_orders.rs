@@ -8,11 +8,14 @@ use super::*;
 use skep_control::model::replication::{OrderProgress, OrderStage};
 use skep_executor::StagedFiles;
 use skep_replica::Check;
+use std::sync::atomic::Ordering;
 
 /// How long a release waits for a round. After that its point has the replica's last one.
 const RELEASE_ROUND_WAIT: Duration = Duration::from_secs(30);
 /// The same for a restore, whose tasks are stopped meanwhile.
 const RESTORE_ROUND_WAIT: Duration = Duration::from_secs(120);
+/// How long an order waits for the links to its volumes' replicas to start.
+const LINK_WAIT: Duration = Duration::from_secs(5);
 /// How long a restore waits for the containers that the leader counts as stopped.
 const STOP_WAIT: Duration = Duration::from_secs(30);
 /// In a volume's directory of rounds: the ID of the last order that has exchanged its files.
@@ -139,14 +142,28 @@ impl Run {
         Ok(())
     }
 
+    /// Returns the links of the order's volumes. A change of the group replaces them, so a volume
+    /// may be without one for a moment.
+    async fn wait_for_links(&self) -> Vec<Arc<sender::Link>> {
+        let began = Instant::now();
+        loop {
+            let mut links = lock(&self.node.shared.table).senders.clone();
+            links.retain(|link| {
+                let mut names = self.volumes.iter();
+                !link.progress.is_cancelled.load(Ordering::Relaxed)
+                    && names.any(|name| link.volumes.contains_key(name))
+            });
+            let has_link = |name: &String| links.iter().any(|link| link.volumes.contains_key(name));
+            if self.volumes.iter().all(has_link) || began.elapsed() > LINK_WAIT {
+                return links;
+            }
+            smol::Timer::after(POLL).await;
+        }
+    }
+
     /// Sends a round to each replica, and has it made a point. Succeeds if each volume has one.
     async fn add_point(&self, order: &PointOrder) -> Result<()> {
-        let mut links = lock(&self.node.shared.table).senders.clone();
-        links.retain(|link| {
-            self.volumes
-                .iter()
-                .any(|name| link.volumes.contains_key(name))
-        });
+        let links = self.wait_for_links().await;
         let tasks = links.iter().map(|link| {
             threads::spawn(
                 self.node

@@ -278,6 +278,10 @@ impl Pass<'_, '_, '_> {
             return Ok(true);
         }
         let start = Instant::now();
+        if self.check == Check::Contents {
+            // The page cache may still have what the disk has lost.
+            rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed)?;
+        }
         let index = &self.volume.index;
         let hashed = diff::hash(
             index.hasher,

@@ -140,8 +140,10 @@ fn roll_back(inv: &Invocation) -> CliResult {
     // Even with --detach, because the services' state would not show a restore that has failed.
     if let Some(restoring) = &restoring {
         volume_points::follow(inv, restoring).map_err(|Exit { message, .. }| {
+            // Without a number, a second rollback would undo this one.
             Exit::failure(format!(
-                "the services of {name} are rolled back, but {message}"
+                "the services of {name} are rolled back, but {message}; to try again, name the \
+                 revision from \"stack history {name}\""
             ))
         })?;
     }

@@ -194,6 +194,9 @@ impl Locked<'_> {
         }
         loop {
             chains.retain(|(_, chain)| !chain.points.is_empty());
+            if chains.is_empty() {
+                return Ok(());
+            }
             let space = Space::of(root)?;
             let taken: u64 = chains.iter().map(|(taken, _)| taken).sum();
             if space.has_room_for_points(bytes) && taken <= space.points_bytes_max() {
