@@ -127,8 +127,12 @@ impl Fault {
             }
             Self::Shutdown => {
                 swarm.cluster[primary].stop_agent();
+                let stopped = now();
                 swarm.cluster[primary].pull_plug();
                 replace_primary(swarm, claims, replica, Node::power_on);
+                // No row from before the shutdown may be lost. With manual failover, the old primary
+                // writes others between its boot and the news of the promotion.
+                return Some(stopped + super::REPORT_DELAY);
             }
             Self::HungCard => return replace_hung_primary(swarm, claims, replica),
             Self::RottenPrimary => {
@@ -244,17 +248,14 @@ fn replace_primary(
 fn replace_hung_primary(swarm: &mut Swarm, mut claims: Claims, replica: usize) -> Option<f64> {
     let primary = claims.primary;
     let hung = swarm.cluster[primary].hang_disk();
-    within(PATIENCE, "the leader knows of the hang", || {
-        sleep(Duration::from_secs(1));
-        swarm
-            .skep("volume ps")
-            .err
-            .contains("writes hang")
-            .then_some(())
-    });
     // Its rounds found the volume idle meanwhile, which is no claim about lost rows.
     let synced = claims.synced;
     if !swarm.setup.is_auto {
+        within(PATIENCE, "the leader knows of the hang", || {
+            sleep(Duration::from_secs(1));
+            let listed = swarm.skep("volume ps");
+            listed.err.contains("writes hang").then_some(())
+        });
         swarm.retry(&format!("volume promote --force {VOLUME} n{replica}"));
     }
     let new = claims.watch(swarm, "a replica is promoted", |it| {
