@@ -221,7 +221,17 @@ fn a_power_cut_on_the_primary_hides_no_difference() {
     pair.primary = rebooted.path.join("primary");
     assert_ne!(originals(&pair.primary), pair.copies());
     pair.restart(EPOCH);
-    assert!(pair.sync().sent < 30_000);
+    let outcomes = pair.round().unwrap().volumes;
+    assert!(outcomes[0].damaged.is_empty());
+    let lost = crate::DamagedFile {
+        path: "file".to_owned(),
+        is_intact_on_replica: true,
+    };
+    assert_eq!(outcomes[1].damaged, [lost]);
+    assert!(pair.trace.traffic.load(Relaxed) < 30_000);
+    // Only that file still differs.
+    fs::write(pair.path("b/file"), "written again").unwrap();
+    assert!(pair.sync().sent < 1000);
 }
 
 #[test]
