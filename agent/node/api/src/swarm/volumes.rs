@@ -7,6 +7,7 @@ use crate::http::router::Router;
 use skep_backend::Backend;
 use skep_base::error::Result;
 use skep_types::volume::{LOCATIONS_PATH, Location};
+use std::collections::BTreeSet;
 
 pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
     router.get(LOCATIONS_PATH, list);
@@ -19,10 +20,12 @@ async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
 pub(crate) async fn locations<B: Backend>(node: &B) -> Result<Vec<Location>> {
     let locations = read_state(node, |view| {
         let all = view.volume_locations().into_iter().filter_map(|it| {
+            // The rounds to each replica note the same file.
+            let damaged = BTreeSet::from_iter(view.damaged_files(&it.node, &it.name));
             Some(Location {
                 hostname: view.state().node(&it.node)?.description.hostname.clone(),
                 is_replicated: it.is_replicated,
-                damaged: view.damaged_files(&it.node, &it.name),
+                damaged: Vec::from_iter(damaged),
                 name: it.name,
                 node_id: it.node.0,
                 services: it.services.into_iter().collect(),
