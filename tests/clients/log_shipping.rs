@@ -75,9 +75,12 @@ fn log_path_is_empty_or_a_file_of_json_lines() {
     );
     let exists = [1, 2, 3].map(|number| fs::exists(format!("{path}.{number}")).unwrap());
     assert_eq!(exists, [true, true, false]);
-    let shipper =
-        "skep run --rm -v /var/lib/docker/containers:/c:ro busybox sh -c 'cat /c/*/*-json.log'";
-    assert_eq!(sh(&node, shipper).out, text);
+    // With every container's log, the shipper would read its own output.
+    let id = sh(&node, "skep inspect -f '{{.Id}}' box").ok().to_owned();
+    let shipper = format!(
+        "skep run --rm -v /var/lib/docker/containers:/c:ro busybox sh -c 'cat /c/{id}/*-json.log'"
+    );
+    assert_eq!(sh(&node, &shipper).out, text);
 }
 
 #[test]
