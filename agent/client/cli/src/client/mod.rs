@@ -81,6 +81,12 @@ impl RequestError {
     pub(crate) fn is_not_found(&self) -> bool {
         self.status == Some(404)
     }
+
+    /// Returns true if the daemon lacks the route. A missing object has the same status, so only the
+    /// message differs.
+    pub(crate) fn is_missing_route(&self) -> bool {
+        self.is_not_found() && self.message == "page not found"
+    }
 }
 
 /// Decodes a response body. An empty or null body is the default value.

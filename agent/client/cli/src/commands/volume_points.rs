@@ -54,8 +54,7 @@ const LISTING: Listing = Listing {
 };
 
 fn explain(error: RequestError) -> Exit {
-    // Only the text tells a missing route from a missing volume.
-    match error.is_not_found() && error.message == "page not found" {
+    match error.is_missing_route() {
         true => Exit::failure("this swarm has no restore points: upgrade this node and the leader"),
         false => error.into(),
     }

@@ -65,13 +65,10 @@ fn find_holder(inv: &Invocation, query: Query, node: &str) -> CliResult<Holder> 
     }
     let query = query.with_nonempty("node", node);
     match inv.client.get_as(&path(inv, "holder", query)) {
-        // Only the text tells a missing route from a missing volume.
-        Err(error) if error.is_not_found() && error.message == "page not found" => {
-            Err(Exit::failure(format!(
-                "the daemon at {} is not skep, or too old to export or import volumes: upgrade it",
-                inv.client.host()
-            )))
-        }
+        Err(error) if error.is_missing_route() => Err(Exit::failure(format!(
+            "the daemon at {} is not skep, or too old to export or import volumes: upgrade it",
+            inv.client.host()
+        ))),
         found => Ok(found?),
     }
 }

@@ -94,8 +94,7 @@ async fn volumes(hub: &Hub) -> RequestResult<Value> {
 async fn points(hub: &Hub, volume: &str) -> RequestResult<Value> {
     let path = format!("{POINTS_PATH}?name={}", percent_encode(volume));
     let PointList { points, warnings } = match hub.client().fetch(&path).await {
-        // Only the text tells a missing route from a missing volume.
-        Err(error) if error.is_not_found() && error.message == "page not found" => {
+        Err(error) if error.is_missing_route() => {
             return Err(RequestError::local(NO_POINTS));
         }
         result => result?,
