@@ -45,7 +45,7 @@ async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
     ))
 }
 
-/// Asks each node that has, or may have, points of the volume.
+/// Lists the volume's points from each node that has, or may have, some.
 async fn gather<B: Backend>(node: &B, name: &str) -> Result<PointList> {
     let show = VolumeRequest::Show {
         name: Some(name.to_owned()),

@@ -142,7 +142,7 @@ fn backup(inv: &Invocation) -> CliResult {
     })
 }
 
-/// Tells the swarm of a complete backup, so that `doctor` knows its age.
+/// Records a complete backup in the swarm, so that `doctor` can report its age.
 fn record_backup(inv: &Invocation, has_volumes: bool) {
     let query = Query::new().flag("volumes", has_volumes);
     let uri = query.append_to(LATEST_PATH);

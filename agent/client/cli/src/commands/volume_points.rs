@@ -108,7 +108,7 @@ fn restore_volume(inv: &Invocation) -> CliResult {
     exit::print_line(&inv.operands[0])
 }
 
-/// Says what a restore would do, asks unless `--force` is given, and orders it.
+/// Prints what a restore would do, prompts unless `--force` is given, and requests it.
 pub(super) fn begin(inv: &Invocation, mut request: Restore) -> CliResult<Restoring> {
     request.dry_run = true;
     let planned: Restoring = inv

@@ -1,4 +1,4 @@
-//! The route that lists the volumes for a backup. A manager asks every node for its own.
+//! The route that lists the volumes for a backup. The manager queries every node.
 //!
 //! Invariant: each named volume that the swarm knows of is listed, or named as missing or left out.
 
@@ -21,10 +21,10 @@ use std::time::Duration;
 
 /// Timeout for another node's list, including the connection.
 const TIMEOUT: Duration = Duration::from_secs(15);
-/// The most nodes that are asked at once.
+/// The maximum number of concurrent requests to nodes.
 const QUESTIONS_MAX: usize = 32;
 
-/// What one node tells the manager.
+/// One node's response to the manager.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct NodeVolumes {
@@ -45,7 +45,7 @@ struct Member {
     contact: Option<Contact>,
 }
 
-/// What the manager's state says.
+/// The part of the manager's Raft state that the inventory needs.
 struct Swarm {
     members: Vec<Member>,
     replicated: BTreeMap<String, ReplicatedVolume>,
