@@ -421,7 +421,7 @@ impl Transport {
             smol::Timer::after(limits::SHUTDOWN_TIMEOUT).await;
         })
         .await;
-        quic::socket::release(&self.shared.endpoint);
+        quic::socket::release(&self.shared.endpoint).await;
     }
 }
 

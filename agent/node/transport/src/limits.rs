@@ -54,6 +54,10 @@ pub(crate) const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(6);
 /// Timeout for sending the final packets at shutdown.
 pub(crate) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for the last holder of a closed endpoint's socket to drop it, on a busy node.
+pub(crate) const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often the node tries whether that port is free. The kernel gives no event for it.
+pub(crate) const PORT_RELEASE_POLL: Duration = Duration::from_millis(10);
 
 /// Idle timeout of a frame connection. NAT routers drop their mapping after 30 s.
 pub(crate) const FRAMES_IDLE_TIMEOUT: Duration = Duration::from_secs(25);

@@ -31,7 +31,7 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Length of a connection ID. It is long enough for 1000 random IDs not to collide, and short
 /// because every packet carries one.
@@ -59,15 +59,26 @@ pub(crate) fn rebind(endpoint: &Endpoint, listen: SocketAddr) -> io::Result<()> 
     endpoint.rebind_abstract(Arc::new(bind(listen)?))
 }
 
-/// Frees the port immediately, even if the closed endpoint is still referenced, so that the next
-/// endpoint can bind it.
-pub(crate) fn release(endpoint: &Endpoint) {
+/// Frees the port, even if the closed endpoint is still referenced, so that the next endpoint can
+/// bind it.
+pub(crate) async fn release(endpoint: &Endpoint) {
+    let Ok(listen) = endpoint.local_addr() else {
+        return;
+    };
     // Rebind twice: quinn keeps the previous socket open for late packets.
     for _ in 0..2 {
         let throwaway = (Ipv4Addr::LOCALHOST, 0).into();
         if let Err(e) = rebind(endpoint, throwaway) {
             log::debug!("cannot release the UDP port yet: {e}");
         }
+    }
+    // A draining connection holds the socket until its task next runs, and a forked child until
+    // it calls exec.
+    let deadline = Instant::now() + limits::PORT_RELEASE_TIMEOUT;
+    while UdpSocket::bind(listen).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
+        && Instant::now() < deadline
+    {
+        smol::Timer::after(limits::PORT_RELEASE_POLL).await;
     }
 }
 
