@@ -378,9 +378,11 @@ fn an_import_reaches_the_replica_and_replaces_a_volume_whose_primary_is_dead() {
     let import = format!("volume import shop_data {file}");
     let export = format!("volume export shop_data -o {file}");
     skep(&cluster[0], &import).ok();
-    let replicas = cluster[0].data_dir().join("volumes/.replication");
-    until("the replica has it", || {
-        skep_tests::dir_contains(&replicas, "precious").then_some(())
+    // A round that has only staged the file is lost with the primary.
+    until("the replica has committed it", || {
+        let exported = skep(&cluster[0], &format!("{export} --node n0"));
+        let archive = String::from_utf8_lossy(&fs::read(&file).ok()?).into_owned();
+        (exported.code == 0 && archive.contains("precious")).then_some(())
     });
 
     cluster[1].power_off();
