@@ -56,6 +56,9 @@ pub(super) fn review(
         BTreeSet::from_iter(group.volumes.iter().flat_map(|it| it.1.released.clone()));
     let mut is_complete = false;
     if group.is_served(input) && group.first().moving.is_none() {
+        // A new epoch forgets which nodes were released, and one of them may not have deleted its
+        // copy yet. It is released again, and so is listed again while the others are in doubt.
+        released.extend(left_over(input, group).cloned());
         let wanted = group.options().copies.saturating_sub(1);
         let is_forbidden =
             |node: &mut &Node| !group.may_hold(state, node) && may_release(input, group, &node.id);
@@ -128,6 +131,21 @@ pub(super) fn review(
         record.replicas.clone_from(&replicas);
         record.released.clone_from(&released);
     }
+}
+
+/// Returns the nodes that the records do not name, and that have a replica of an earlier epoch.
+fn left_over<'a>(input: PlanInput<'a>, group: &Group<'_>) -> impl Iterator<Item = &'a NodeId> {
+    let holders = group.volumes.iter().flat_map(move |(name, record)| {
+        input.copies(name).filter(|(node, copy)| {
+            let is_earlier = |held: Position| record.epoch.is_after(held.epoch);
+            copy.held.replica.is_some_and(is_earlier)
+                && record.nodes().all(|listed| *listed != node.id)
+        })
+    });
+    // A restricted worker's word must not get it listed, because it would then receive the data.
+    let holders = holders.filter(move |(node, _)| group.may_hold(input.state, node));
+    let holders = holders.map(|(node, _)| &node.id);
+    holders.filter(move |node| may_release(input, group, node))
 }
 
 /// Returns true if the replica on `node` needs no replacement.

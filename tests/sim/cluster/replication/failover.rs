@@ -172,3 +172,27 @@ fn a_read_only_primary_is_replaced_only_as_the_options_allow() {
         }
     });
 }
+
+#[test]
+fn a_released_copy_is_deleted_although_another_epoch_begins_first() {
+    run_seeds("a_released_copy_is_deleted", 1, |seed| {
+        let mut site = Site::new(seed * 2, false);
+        let old = site.primary();
+        let replica = site.replicas()[0];
+        let now = site.cluster.nodes[old].clock(site.cluster.now);
+        site.read_only = Some((old, Synced::ago(now, 0)));
+        site.cluster
+            .input(old, AnyInput::DiskError(Some("read-only".into())));
+        assert!(site.promote(replica));
+        site.until("the old primary is released", |site| {
+            site.record()
+                .is_some_and(|record| record.released.contains(&id(old)))
+        });
+        // As a client does whose first request has timed out.
+        assert!(site.promote(replica));
+        site.run(5_000);
+        site.read_only = None;
+        site.cluster.input(old, AnyInput::DiskError(None));
+        site.settle();
+    });
+}

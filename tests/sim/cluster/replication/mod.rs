@@ -492,7 +492,12 @@ impl Site {
                             || site.cluster.nodes[n].is_on()
                                 && site.nodes[n][0].primary.is_some() == site.writers[n])
                 };
-                it.moving.is_none() && (0..NODES).all(is_right)
+                let is_listed = |n: usize| {
+                    site.nodes[n][0].replica.is_none()
+                        || !site.cluster.nodes[n].is_on()
+                        || it.replicas.contains(&id(n))
+                };
+                it.moving.is_none() && (0..NODES).all(is_right) && (0..NODES).all(is_listed)
             };
             site.record().is_some_and(is_calm) && site.replicas().len() == site.options.copies - 1
         });
