@@ -148,12 +148,18 @@ impl Swarm {
         let node = &self.cluster[self.via];
         let dir = node.dir().join("points");
         let ledger = dir.join("ledger");
-        for point in &points {
+        let mut checked = 0;
+        'points: for point in &points {
             for (volume, path) in [(VOLUME, "data"), ("db_wal", "wal")] {
                 fs::create_dir_all(dir.join(path)).unwrap();
                 let tar = dir.join("tar").display().to_string();
-                self.skep(&format!("volume export --at {point} -o {tar} {volume}"))
-                    .ok();
+                let export = self.skep(&format!("volume export --at {point} -o {tar} {volume}"));
+                // The databases still write, and old points give way on these small disks.
+                if export.code != 0 && !self.points().contains(point) {
+                    fs::remove_dir_all(&dir).unwrap();
+                    continue 'points;
+                }
+                export.ok();
                 node.run(&[
                     "tar",
                     "-xpf",
@@ -173,16 +179,25 @@ impl Swarm {
                 Ledger::create(&ledger, name);
                 // With an earlier start in the ledger, the writer creates no database.
                 fs::write(ledger.join(name), " found\n").unwrap();
-                self.skep(&format!("run --rm --network none -e NODE=check -e CHECKS_ONLY=1 {mounts} sql:sample sh /ledger/writer.sh {name}")).ok();
+                let check = self.skep(&format!(
+                    "run --rm --network none -e NODE=check -e CHECKS_ONLY=1 {mounts} sql:sample sh \
+                     /ledger/writer.sh {name}"
+                ));
                 let noted = fs::read_to_string(ledger.join(name)).unwrap();
                 assert!(
-                    !noted.contains("failed") && noted.matches(" found").count() == 2,
-                    "{point}: {noted}"
+                    check.code == 0
+                        && !noted.contains("failed")
+                        && noted.matches(" found").count() == 2,
+                    "{point}: {noted}\n{}\n{}\n{}",
+                    fs::read_to_string(ledger.join(format!("{name}.log"))).unwrap_or_default(),
+                    self.skep(&format!("volume points {VOLUME}")),
+                    self.skep("volume points db_wal")
                 );
             }
             fs::remove_dir_all(&dir).unwrap();
+            checked += 1;
         }
-        points.len()
+        checked
     }
 
     pub(super) fn skep(&self, command: &str) -> CmdOutput {

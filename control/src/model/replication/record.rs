@@ -3,7 +3,7 @@
 use super::Options;
 use crate::model::*;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The time during which one node has the primary.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -92,6 +92,43 @@ impl ReplicatedVolume {
     }
 }
 
+/// The volumes of one group that a primary sends to one replica in each round.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RoundPlan {
+    pub to: NodeId,
+    pub volumes: BTreeMap<String, Epoch>,
+}
+
+/// Returns the rounds that the node `own` is to send. `is_ready` tells whether it has a volume's
+/// primary, with no step under way.
+///
+/// A round has all volumes of its group, or is not sent. A round without one of them would leave the
+/// replicas at two instants, which a failover or a restore point would then keep.
+pub fn plan_rounds(
+    own: &NodeId,
+    records: &BTreeMap<String, ReplicatedVolume>,
+    is_ready: impl Fn(&str, &ReplicatedVolume) -> bool,
+) -> Vec<RoundPlan> {
+    let mut groups: BTreeMap<(&str, &NodeId), BTreeMap<String, Epoch>> = BTreeMap::new();
+    for (name, record) in records {
+        // The leader ends the origins of a group together. So a volume that has one while the others
+        // have none is new, and they do not wait for it.
+        if record.primary != *own || record.is_removed || record.origin.is_some() {
+            continue;
+        }
+        for to in &record.replicas {
+            let volumes = groups.entry((&record.group, to)).or_default();
+            volumes.insert(name.clone(), record.epoch);
+        }
+    }
+    groups.retain(|_, volumes| volumes.keys().all(|name| is_ready(name, &records[name])));
+    let plans = groups.into_iter().map(|((_, to), volumes)| RoundPlan {
+        to: to.clone(),
+        volumes,
+    });
+    plans.collect()
+}
+
 /// What the name of a volume that was set aside has between its old name and its number.
 pub const DIVERGED: &str = ".diverged-";
 
@@ -112,6 +149,35 @@ pub(crate) fn diverged_remedy(aside: &str, host: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_round_has_all_volumes_of_its_group_or_is_not_sent() {
+        let own = NodeId::from("a");
+        let settled = ReplicatedVolume {
+            group: "data".into(),
+            primary: own.clone(),
+            replicas: BTreeSet::from([NodeId::from("b")]),
+            ..ReplicatedVolume::default()
+        };
+        let with = |change: &dyn Fn(&mut ReplicatedVolume)| {
+            let mut record = settled.clone();
+            change(&mut record);
+            record
+        };
+        let cases = [
+            (settled.clone(), true, "data wal"),
+            (settled.clone(), false, ""),
+            (with(&|wal| wal.origin = Some(Origin::Empty)), false, "data"),
+            (with(&|wal| wal.is_removed = true), false, "data"),
+            (with(&|wal| wal.group = "wal".into()), false, "data"),
+        ];
+        for (wal, is_wal_ready, expected) in cases {
+            let records = BTreeMap::from([("data".into(), settled.clone()), ("wal".into(), wal)]);
+            let plans = plan_rounds(&own, &records, |name, _| name == "data" || is_wal_ready);
+            let sent = Vec::from_iter(plans.into_iter().flat_map(|plan| plan.volumes.into_keys()));
+            assert_eq!(sent.join(" "), expected, "{:?}", records["wal"]);
+        }
+    }
 
     #[test]
     fn the_stored_form_stays_readable() {

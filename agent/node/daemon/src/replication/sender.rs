@@ -3,7 +3,9 @@
 use super::pipe::Breaker;
 use super::round::{Failed, Rounds};
 use super::*;
-use skep_control::model::replication::{Fault, LinkReport, Mark, Move, Options, Seal};
+use skep_control::model::replication::{
+    Fault, LinkReport, Mark, Move, Options, RoundPlan, Seal, plan_rounds,
+};
 use skep_replica::{Check, Outcome, Progress};
 use smol::future::or;
 use std::sync::atomic::Ordering;
@@ -60,26 +62,16 @@ impl Link {
 impl Replication {
     /// Keeps one link for each group and replica, and adds their reports.
     pub(super) fn update_senders(&self, table: &mut Table, reports: &mut CopyReports) {
-        let mut wanted: BTreeMap<(&str, &NodeId), BTreeMap<String, Epoch>> = BTreeMap::new();
-        for (name, record) in &table.orders.volumes {
-            if record.origin.is_none()
-                && reports
-                    .get(name)
-                    .is_some_and(|it| it.held.is_primary(record))
+        let orders = &table.orders;
+        let wanted = plan_rounds(&orders.node, &orders.volumes, |name, record| {
+            let report = reports.get(name);
+            report.is_some_and(|report| report.held.is_primary(record))
                 && !table.busy.contains(name)
-            {
-                for to in &record.replicas {
-                    wanted
-                        .entry((&record.group, to))
-                        .or_default()
-                        .insert(name.clone(), record.epoch);
-                }
-            }
-        }
+        });
         for link in &table.senders {
             if !wanted
                 .iter()
-                .any(|((_, to), volumes)| **to == link.to && *volumes == link.volumes)
+                .any(|plan| plan.to == link.to && plan.volumes == link.volumes)
             {
                 link.cancel();
                 continue;
@@ -92,16 +84,16 @@ impl Replication {
                     .insert(link.to.clone(), report.clone());
             }
         }
-        for ((_, to), volumes) in wanted {
+        for RoundPlan { to, volumes } in wanted {
             if table
                 .senders
                 .iter()
-                .any(|it| it.to == *to && volumes.keys().any(|name| it.volumes.contains_key(name)))
+                .any(|it| it.to == to && volumes.keys().any(|name| it.volumes.contains_key(name)))
             {
                 continue;
             }
             let link = Arc::new(Link {
-                to: to.clone(),
+                to,
                 reports: Mutex::new(vec![LinkReport::default(); volumes.len()]),
                 volumes,
                 orders: Mutex::default(),
