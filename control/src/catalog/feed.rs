@@ -6,7 +6,9 @@
 use super::listing::Listing;
 use super::{Catalog, Health, Instance, Node, Service};
 use crate::gossip::{Endpoint, Stamp};
-use crate::model::{self, Address, Millis, NetworkId, NodeId, ServiceId, TaskId, TaskState};
+use crate::model::{
+    self, Address, AssignmentId, Labels, Millis, NetworkId, NodeId, ServiceId, TaskId, TaskState,
+};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -78,6 +80,8 @@ pub(crate) struct NodeReport {
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ReportedTask {
     pub(crate) id: TaskId,
+    #[serde(default)]
+    pub(crate) assignment: AssignmentId,
     pub(crate) service: ServiceId,
     pub(crate) health: Health,
     pub(crate) addresses: Vec<Address>,
@@ -200,27 +204,34 @@ impl Feed {
     pub fn catalog(&self, listing: &Listing, networks: &[NetworkId]) -> Catalog {
         let listed = listing.services.iter();
         let visible = listed.filter(|(_, it)| it.networks.iter().any(|id| networks.contains(id)));
-        let services = visible.map(|(id, listed)| {
-            let service = Service {
+        // The key's number is 0 for a service's current spec, and counts the earlier ones from 1.
+        let mut services = BTreeMap::<(&ServiceId, usize), Service>::new();
+        let mut earlier_specs = BTreeMap::new();
+        for (id, listed) in visible {
+            let service = |labels: &Labels, published: &[u16]| Service {
                 name: listed.name.clone(),
-                labels: listed.labels.clone(),
-                published: listed.published.clone(),
+                labels: labels.clone(),
+                published: published.to_vec(),
                 ..Service::default()
             };
-            (id, service)
-        });
-        let mut services: BTreeMap<&ServiceId, Service> = services.collect();
+            services.insert((id, 0), service(&listed.labels, &listed.published));
+            for (number, spec) in (1..).zip(&listed.earlier) {
+                services.insert((id, number), service(&spec.labels, &spec.published));
+                earlier_specs.extend(spec.assignments.iter().map(|task| (task, number)));
+            }
+        }
+        let spec_of = |task: &ReportedTask| earlier_specs.get(&task.assignment).map_or(0, |it| *it);
         let mut served = BTreeSet::new();
         for (node, entry) in &self.nodes {
             for task in &entry.report.tasks {
-                let service = services.get_mut(&task.service);
+                let service = services.get_mut(&(&task.service, spec_of(task)));
                 if task.add_to(service, node, networks) && task.health == Health::Passing {
                     served.insert(&task.service);
                 }
             }
         }
         for Lingering { node, task, .. } in &self.lingering {
-            let service = services.get_mut(&task.service);
+            let service = services.get_mut(&(&task.service, spec_of(task)));
             task.add_to(
                 service.filter(|_| !served.contains(&task.service)),
                 node,
@@ -276,6 +287,7 @@ mod tests {
         NodeReport {
             hostname: node.to_string(),
             tasks: vec![ReportedTask {
+                assignment: AssignmentId::default(),
                 id: node.as_str().into(),
                 service: "web".into(),
                 health: Health::Passing,

@@ -8,9 +8,12 @@
 
 use super::reload::Reload;
 use super::{DRIVER, used_labels};
+use crate::labels::{PORT_LABEL, ROUTE_LABEL};
 use crate::model::{
-    FileId, FileKind, Labels, NetworkId, NodeId, Service, ServiceId, StoredFile, TaskSpec,
+    AssignmentId, FileId, FileKind, Labels, NetworkId, NodeId, PortConfig, Service, ServiceId,
+    StoredFile, TaskSpec,
 };
+use crate::state::spec_diff::is_same_task;
 use crate::state::{Change, State};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,6 +40,19 @@ pub(super) struct ListedService {
     pub(super) labels: Labels,
     pub(super) published: Vec<u16>,
     pub(super) networks: Vec<NetworkId>,
+    /// The earlier specs whose tasks an update has yet to replace, if they name other ports.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) earlier: Vec<EarlierSpec>,
+}
+
+/// The ports at which some tasks of a service listen, which are no longer the service's.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(super) struct EarlierSpec {
+    /// Only those that name ports.
+    pub(super) labels: Labels,
+    pub(super) published: Vec<u16>,
+    pub(super) assignments: BTreeSet<AssignmentId>,
 }
 
 /// What a reader may see.
@@ -71,6 +87,7 @@ impl Listing {
             let mut listed = ListedService::new(service);
             listed.networks.retain(|it| listing.networks.contains(it));
             if !listed.networks.is_empty() {
+                listed.earlier = EarlierSpec::all(state, service);
                 listing.services.insert(service.id.clone(), listed);
             }
         }
@@ -99,16 +116,60 @@ impl Listing {
 
 impl ListedService {
     fn new(service: &Service) -> Self {
-        let ports = service.ports.iter();
         Self {
             name: service.spec.name.clone(),
             labels: used_labels(&service.spec.labels),
-            published: ports
-                .filter_map(|it| it.target_port.try_into().ok())
-                .collect(),
+            published: target_ports(&service.ports),
             networks: networks_of(&service.spec.task_template).collect(),
+            earlier: Vec::new(),
         }
     }
+}
+
+impl EarlierSpec {
+    fn new(labels: &Labels, ports: &[PortConfig]) -> Self {
+        let mut labels = used_labels(labels);
+        labels.retain(|name, _| [PORT_LABEL, ROUTE_LABEL].contains(&name.as_str()));
+        Self {
+            labels,
+            published: target_ports(ports),
+            assignments: BTreeSet::new(),
+        }
+    }
+
+    fn all(state: &State, service: &Service) -> Vec<Self> {
+        let current = Self::new(&service.spec.labels, &service.ports);
+        let mut by_revision = BTreeMap::<u64, BTreeSet<AssignmentId>>::new();
+        for task in state.assignments_of(&service.id) {
+            if task.revision != service.revision {
+                let tasks = by_revision.entry(task.revision).or_default();
+                tasks.insert(task.id.clone());
+            }
+        }
+        let specs = by_revision.into_iter().filter_map(|(number, assignments)| {
+            let revision = state.revision(&service.id, number)?;
+            // A change of labels alone replaces no task, and so corrects the port of those that run.
+            if is_same_task(&revision.task, &service.spec.task_template) {
+                return None;
+            }
+            // For the same reason, the previous spec may have newer labels than the revision.
+            let previous = service.previous_spec.as_ref();
+            let previous =
+                previous.filter(|spec| is_same_task(&revision.task, &spec.task_template));
+            let labels = previous.map_or(&revision.service_labels, |spec| &spec.labels);
+            let spec = Self::new(labels, &revision.ports);
+            (spec != current).then_some(Self {
+                assignments,
+                ..spec
+            })
+        });
+        specs.collect()
+    }
+}
+
+fn target_ports(ports: &[PortConfig]) -> Vec<u16> {
+    let targets = ports.iter().map(|port| port.target_port.try_into());
+    targets.filter_map(Result::ok).collect()
 }
 
 /// Returns a task's swarm networks. Each node has its own `host`, `bridge` and `none`.
@@ -229,6 +290,24 @@ mod tests {
         assert!(listing.includes(Some(7)) && !listing.includes(Some(8)));
         let other = Listing::for_node(&state, &"other".into());
         assert!(other.services.is_empty() && other.readers.is_empty());
+    }
+
+    #[test]
+    fn a_task_keeps_its_port_until_an_update_has_replaced_it() {
+        let mut state = swarm();
+        let mut earlier_ports = |index, port: &str, image: &str| {
+            let mut web = state.service(&"web".into()).unwrap().clone();
+            web.previous_spec = Some(web.spec.clone());
+            web.spec.labels.insert("skep.port".into(), port.into());
+            web.spec.task_template.container_spec.image = image.into();
+            let changes = state.revise_service(web);
+            state.apply(index, WallTime(1), changes);
+            let listing = Listing::for_node(&state, &"edge".into());
+            let specs = listing.services[&"web".into()].earlier.iter();
+            Vec::from_iter(specs.map(|spec| spec.labels["skep.port"].clone()))
+        };
+        assert_eq!(earlier_ports(8, "82", ""), [""; 0]);
+        assert_eq!(earlier_ports(9, "90", "web:2"), ["82"]);
     }
 
     #[test]

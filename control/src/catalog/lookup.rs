@@ -79,6 +79,8 @@ fn status(health: Health) -> &'static str {
 #[derive(Clone, Copy)]
 struct Located<'a> {
     service: &'a Service,
+    /// The service as it was when the instance was made. An update may have changed its ports.
+    own_spec: &'a Service,
     instance: &'a Instance,
     node: &'a Node,
     /// 0 if the instance has none.
@@ -89,6 +91,17 @@ impl<'a> Located<'a> {
     fn tags(self) -> BTreeSet<&'a str> {
         let of_service = labels::tags(&self.service.labels);
         of_service.chain(labels::tags(&self.node.labels)).collect()
+    }
+
+    /// Returns the port at which the instance takes the requests of one of its service's routes.
+    fn port_for(&self, route: &Route) -> u16 {
+        if std::ptr::eq(self.service, self.own_spec) {
+            return route.port.unwrap_or(self.port);
+        }
+        // The update may have renamed the route too. The spec's first one is then the best guess.
+        let own = labels::routes(&self.own_spec.labels);
+        let own = own.min_by_key(|own| own.precedence() != route.precedence());
+        own.map_or(route.port, |own| own.port).unwrap_or(self.port)
     }
 
     fn is_serving(&self) -> bool {
@@ -182,26 +195,30 @@ impl<'a> Index<'a> {
         let mut nodes: BTreeMap<_, _> = listed
             .map(|node| (node.id.as_str(), (node, Vec::new())))
             .collect();
-        let mut services = BTreeMap::new();
+        let mut services = BTreeMap::<&str, (&Service, Vec<Located<'_>>)>::new();
         for service in catalog.services.iter().filter(|it| is_name(&it.name)) {
             let mut seen = BTreeSet::new();
             let instances = service.instances.iter();
             let instances = instances.filter(|it| is_name(&it.task) && seen.insert(&it.task));
             let chosen = labels::port(&service.labels).or(service.published.first().copied());
             let lowest = |ports: &[u16]| ports.iter().min().copied();
+            let (current, located) = services
+                .entry(&service.name)
+                .or_insert((service, Vec::new()));
+            let current = *current;
             let locate = |instance: &'a Instance| {
                 let node = nodes.get(instance.node.as_str());
                 let exposed = || lowest(&instance.exposed).or_else(|| lowest(&service.exposed));
                 Located {
                     port: chosen.or_else(exposed).unwrap_or(0),
-                    service,
+                    service: current,
+                    own_spec: service,
                     instance,
                     node: node.map_or(&UNKNOWN_NODE, |it| it.0),
                 }
             };
-            let mut located: Vec<_> = instances.map(locate).collect();
+            located.extend(instances.map(locate));
             located.sort_by_key(|it| (&it.node.name, &it.instance.task));
-            services.insert(service.name.as_str(), (service, located));
         }
         for located in services.values().flat_map(|(_, all)| all) {
             if let Some((_, here)) = nodes.get_mut(located.node.id.as_str()) {
@@ -346,7 +363,7 @@ impl<'a> Index<'a> {
         for (number, (route, service, instances)) in claims.into_iter().enumerate() {
             work.spend(1 + instances.len(), STEP_BYTES)?;
             let at_port = instances.iter().map(|it| Located {
-                port: route.port.unwrap_or(it.port),
+                port: it.port_for(&route),
                 ..*it
             });
             // Without tags and metadata, which would multiply the cost of a service's routes.

@@ -38,7 +38,8 @@ pub struct Catalog {
     pub nodes: Vec<Node>,
 }
 
-/// A service. One without instances still has its routes.
+/// A service. One without instances still has its routes. A further entry of the same name holds
+/// the tasks of an earlier spec, whose labels and ports only say where those tasks listen.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Service {
     pub name: String,

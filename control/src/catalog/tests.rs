@@ -388,3 +388,24 @@ fn work_grows_with_the_size_of_the_catalogue() {
         }
     }
 }
+
+#[test]
+fn each_task_is_asked_at_the_port_of_its_own_spec() {
+    let template = "{{range routes}}{{.Host}}{{range .Instances}} {{.Port}}{{end}}{{end}}";
+    for (old, new, expected) in [
+        ("a.lan:81", "a.lan:90", "a.lan 81 90"),
+        ("b.lan:70,a.lan:81", "a.lan:90", "a.lan 81 90"),
+        ("b.lan:81", "a.lan:90", "a.lan 81 90"),
+        ("a.lan", "a.lan:90", "a.lan 80 90"),
+    ] {
+        let earlier = Service {
+            instances: vec![instance("old", "n1", 1, Health::Passing)],
+            ..service("web", &[("skep.route", old)])
+        };
+        let catalog = Catalog {
+            services: vec![service("web", &[("skep.route", new)]), earlier],
+            ..catalog()
+        };
+        assert_eq!(render_within(template, &catalog, None).unwrap(), expected);
+    }
+}

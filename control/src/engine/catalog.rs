@@ -82,6 +82,7 @@ impl Engine {
                     health,
                     addresses: it.addresses,
                     exposed: exposed.remove(&assignment).unwrap_or_default(),
+                    assignment,
                 })
             });
         NodeReport {
