@@ -41,6 +41,7 @@ mod compression;
 mod decoder_memory;
 mod deprecated;
 mod error;
+mod file_kind;
 mod limits;
 mod oci;
 mod oci_layout;

@@ -460,10 +460,10 @@ impl HttpResponse {
         }
     }
 
-    fn next_frame(&mut self) -> io::Result<Option<Bytes>> {
+    pub(crate) fn next_frame(&mut self, timeout: Duration) -> io::Result<Option<Bytes>> {
         let body = &mut self.body;
         let conn = &mut self.connection;
-        let mut idle_timer = Timer::after(IDLE_TIMEOUT);
+        let mut idle_timer = Timer::after(timeout);
         let frame = block_on(poll_fn(|context| {
             if conn
                 .as_mut()
@@ -485,7 +485,7 @@ impl HttpResponse {
 impl Read for HttpResponse {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         while self.buffered.is_empty() {
-            match self.next_frame()? {
+            match self.next_frame(IDLE_TIMEOUT)? {
                 Some(chunk) => self.buffered = chunk,
                 None => return Ok(0),
             }

@@ -32,4 +32,4 @@ pub use error::{Error, Kind, Result};
 pub use proxy::Proxies;
 pub use stream::{HttpStream, http_stream};
 pub use tls::{CERTS_DIR, TlsConfigs, insecure_verifier, system_ca_bundle};
-pub use webhook::Webhook;
+pub use webhook::{Verdict, Webhook};

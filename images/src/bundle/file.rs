@@ -5,7 +5,7 @@ use super::create::tar_entry;
 use super::reader::{BundleParser, ParsedEntry, Role};
 use super::source::FileRange;
 use super::{PublicKey, REMAINDER_DIR, SECRETS_TYPE, UNCOMPRESSED_ANNOTATION};
-use crate::compression::{self, decompress};
+use crate::compression::decompress;
 use crate::error::{Error, Result};
 use crate::oci::config::ImageConfig;
 use crate::oci::digest::{Digest, HashingReader};
@@ -61,7 +61,7 @@ impl Bundle {
     }
 
     fn read(mut file: File, keys: &[PublicKey]) -> Result<Self> {
-        let head = compression::read_head(&mut file)?;
+        let head = crate::file_kind::read_start(&mut file)?;
         super::head::check_start(&head)?;
         file.rewind()?;
         let file = Arc::new(file);

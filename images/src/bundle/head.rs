@@ -28,7 +28,7 @@ impl BundleHead {
             inner: reader.take(HEAD_BYTES_MAX),
             consumed: Vec::new(),
         };
-        let start = compression::read_head(&mut recorder)?;
+        let start = crate::file_kind::read_start(&mut recorder)?;
         check_start(&start)?;
         let mut parser = BundleParser::new(keys);
         let mut tar = TarReader::new(Cursor::new(start).chain(&mut recorder));
@@ -110,7 +110,12 @@ pub(super) fn check_start(start: &[u8]) -> Result<()> {
         let message = format!("this bundle was compressed with {name}: decompress it first");
         return Err(Error::invalid(message));
     }
-    Ok(())
+    match crate::file_kind::other_than_tar(start) {
+        Some(kind) => Err(Error::invalid(format!(
+            "this is {kind}, and not a bundle: `skep bundle create` makes one from a Compose file"
+        ))),
+        None => Ok(()),
+    }
 }
 
 /// Keeps a copy of what is read through it.

@@ -50,7 +50,14 @@ pub fn extract_binary(archive: impl Read, to: &mut dyn Write) -> Result<Contents
     let mut found = None;
     let mut has_installer = false;
     {
-        let unpacked = decompress(&mut packed).map_err(invalid)?;
+        let mut unpacked = decompress(&mut packed).map_err(invalid)?;
+        let start = crate::file_kind::read_start(&mut unpacked).map_err(invalid)?;
+        if let Some(kind) = crate::file_kind::other_than_tar(&start) {
+            return Err(invalid(io::Error::other(format!(
+                "it is {kind}: use skep_VERSION_ARCH.tar.gz"
+            ))));
+        }
+        let unpacked = start.as_slice().chain(unpacked);
         let mut unpacked = unpacked.take(ARCHIVE_BYTES_MAX);
         let mut tar = TarReader::new(&mut unpacked);
         while let Some(Member { entry, body, .. }) = tar.next_member().map_err(invalid)? {
@@ -127,8 +134,9 @@ pub fn verify(
         signature.verify(checksums.as_bytes(), keys)?;
     }
     let hex = archive.hex();
-    let mut listed = checksums.lines().filter_map(|line| line.split(' ').next());
-    match listed.any(|listed| listed == hex) {
+    // Tools put the digest before the name or after it, in either case, and some write a BOM.
+    let mut words = checksums.split(|letter: char| !letter.is_ascii_alphanumeric());
+    match words.any(|word| word.eq_ignore_ascii_case(&hex)) {
         true => Ok(()),
         false => Err(Error::invalid(
             "SHA256SUMS does not list its checksum: it is damaged, or of another release",
@@ -218,5 +226,25 @@ mod tests {
         ] {
             assert!(result.unwrap_err().to_string().contains(reason), "{reason}");
         }
+    }
+
+    #[test]
+    fn checksums_are_read_as_any_tool_writes_them() {
+        let digest = Digest::of(b"archive");
+        let hex = digest.hex();
+        for text in [
+            format!("\u{feff}{hex}  skep.tar.gz\r\n"),
+            format!("{} *skep.tar.gz", hex.to_uppercase()),
+            format!("SHA256 (skep.tar.gz) = {hex}"),
+        ] {
+            assert!(verify(&digest, &text, "", &[]).is_ok(), "{text}");
+        }
+        assert!(verify(&digest, &format!("0{hex}"), "", &[]).is_err());
+    }
+
+    #[test]
+    fn a_debian_package_is_named() {
+        let error = extract_binary(&b"!<arch>\ndebian-binary"[..], &mut io::sink()).unwrap_err();
+        assert!(error.message.contains("it is a Debian package"), "{error}");
     }
 }
