@@ -233,8 +233,11 @@ impl LeaderState {
 
     /// Records a node's description and notifies the planner if it changed.
     pub(super) fn set_description(&mut self, node: &NodeId, description: &NodeDescription) {
-        if self.descriptions.get(node) != Some(description) {
-            self.descriptions.insert(node.clone(), description.clone());
+        // The leader's own has passed no decoder, and would differ from the stored one for ever.
+        let mut description = description.clone();
+        description.hostname = crate::model::clean_name(&description.hostname);
+        if self.descriptions.get(node) != Some(&description) {
+            self.descriptions.insert(node.clone(), description);
             self.planner.described(node);
         }
     }

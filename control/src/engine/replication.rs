@@ -339,10 +339,12 @@ impl Engine {
         &mut self,
         caller: &str,
         at: Moment,
-        changes: Vec<Change>,
+        mut changes: Vec<Change>,
         reply: Reply,
         effects: &mut AnyEffects,
     ) {
+        // Users, autopilot, joins and restores all demote managers, and each passes here.
+        changes.extend(crate::state::key_holders::follow(&self.state, &changes));
         let required = crate::state::required_version(&changes);
         let outdated = self.outdated_managers(required);
         if !outdated.is_empty() {

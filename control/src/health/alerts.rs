@@ -1,25 +1,22 @@
-//! Decides which manager sends which alert, and when.
+//! Decides which conditions are alerts, and which manager sends them.
 //!
 //! Invariants:
 //! - An alert is sent at least once as firing, and then at least once as resolved, unless
 //!   the ledger overflows.
+//! - One cause is one alert. Its effects are only named in it.
 //! - Sending never waits for a disk or a quorum. The leader stores its ledger afterwards, so that
 //!   its successor repeats nothing.
 //! - The ledger is the queue. It has one entry for each condition, however often that comes and
 //!   goes while the webhook is unreachable.
 
+use super::outbox::Outbox;
 use super::*;
 use crate::model::alerts::Alert;
 
-/// How long a condition must last before it fires, and be gone before it is resolved, in ms.
-const HOLD_MS: u64 = 24_000;
-/// A change that has lasted this long joins one that is due, so that a cause and its effects are
-/// one message.
+/// A change that has lasted this long joins one that is due, so that they can share a message.
 const JOIN_MS: u64 = 9_000;
 /// The size of the ledger. Further conditions are only counted until there is room.
-const ALERTS_MAX: usize = 128;
-/// The longest pause between two attempts, in ms.
-const RETRY_MS_MAX: u64 = 30_000;
+pub(super) const ALERTS_MAX: usize = 128;
 
 /// What a manager does about alerts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -28,7 +25,7 @@ pub enum Role {
     /// The manager with the lowest ID among those that are up, while it knows no leader. It sends
     /// the alerts that the last leader has not.
     Deputy,
-    /// It only resolves what it has sent as a deputy.
+    /// It only hands over or resolves what it has sent in another role.
     #[default]
     Follower,
 }
@@ -42,7 +39,7 @@ impl Role {
         let first = voters.map(|it| &it.id).filter(|it| view.is_up(it)).min();
         match view.leader {
             _ if view.is_leader() => Self::Leader,
-            None if first == view.node_id() => Self::Deputy,
+            None if first.is_some() && first == view.node_id() => Self::Deputy,
             _ => Self::Follower,
         }
     }
@@ -50,22 +47,27 @@ impl Role {
 
 #[derive(Default)]
 pub struct Notifier {
-    role: Role,
-    swarm: String,
-    settings: AlertSettings,
-    ledger: Ledger,
+    pub(super) role: Role,
+    pub(super) swarm: String,
+    pub(super) settings: AlertSettings,
+    pub(super) ledger: Ledger,
     /// The ledger in the replicated state.
-    stored: Ledger,
+    pub(super) stored: Ledger,
+    pub(super) outbox: Outbox,
+    /// The conditions for which the ledger has no room.
+    pub(super) overflow: usize,
+    /// No other node answers.
+    pub(super) is_alone: bool,
+    /// A condition may soon be an alert.
+    pub(super) has_news: bool,
     /// Since when the condition of each firing alert is gone.
     gone: BTreeMap<Key, Millis>,
-    /// The conditions for which the ledger has no room.
-    overflow: usize,
-    failures: u64,
-    retry_at: Millis,
+    /// The conditions that would fire if they were not effects. The history has them all the same.
+    effects: BTreeMap<Key, Condition>,
 }
 
 impl Notifier {
-    /// Follows an assessment. Returns the conditions that began to fire (true), or ended.
+    /// Follows an assessment. Returns the conditions that began (true), or ended.
     pub fn advance(
         &mut self,
         now: Millis,
@@ -74,17 +76,19 @@ impl Notifier {
         monitor: &Monitor,
     ) -> Vec<(Condition, bool)> {
         self.follow(view);
-        let ended = self
-            .resolve(now, wall, monitor)
-            .into_iter()
-            .map(|it| (it, false));
-        let changes = ended
-            .chain(
-                self.fire(now, wall, monitor)
-                    .into_iter()
-                    .map(|it| (it, true)),
-            )
-            .collect();
+        // A leader that is cut off sees every other node down, and none of that need be true.
+        let (ended, mut began) = match self.role == Role::Leader && self.outbox.is_quiet(now) {
+            true => (Vec::new(), self.report_cut_off(now, wall, view, monitor)),
+            false => (
+                self.resolve(now, wall, monitor),
+                self.fire(now, wall, monitor),
+            ),
+        };
+        began.retain(|condition| self.effects.remove(&condition.key()).is_none());
+        let ended = ended.into_iter().map(|condition| (condition, false));
+        let began = began.into_iter().map(|condition| (condition, true));
+        let mut changes = Vec::from_iter(ended.chain(began));
+        changes.extend(self.follow_effects(now, monitor));
         if self.settings.webhook.is_empty() {
             self.ledger.alerts.retain(|it| it.ends_at.is_none());
             self.ledger
@@ -92,32 +96,36 @@ impl Notifier {
                 .iter_mut()
                 .for_each(|it| it.is_sent = true);
         }
+        self.outbox.follow(&self.ledger);
         changes
     }
 
     /// Adopts the settings, and takes over or gives up the stored alerts.
     fn follow(&mut self, view: View<'_>) {
-        let swarm = view.cluster().map_or("", |it| it.id.as_str());
+        let swarm = view.cluster_id().map_or("", |id| id.as_str());
         if self.swarm != swarm {
             *self = Self {
                 swarm: swarm.to_owned(),
                 ..Self::default()
             };
         }
-        self.settings = view.state().record("").unwrap_or_default();
+        // A demoted manager has no state, and needs the last settings to resolve what it has sent.
+        if view.is_manager() {
+            self.settings = view.state().record("").unwrap_or_default();
+            self.stored = Ledger {
+                generation: self.settings.generation,
+                ..view.state().record("").unwrap_or_default()
+            };
+        }
+        self.is_alone = nodes::hears_nobody(view);
         let generation = self.settings.generation;
-        self.stored = Ledger {
-            generation,
-            ..view.state().record("").unwrap_or_default()
-        };
         let ledger = &mut self.ledger;
         let stored = &self.stored;
         let role = Role::of(view);
         if std::mem::replace(&mut ledger.generation, generation) != generation {
             ledger.alerts.iter_mut().for_each(|it| it.is_sent = false);
-            (self.failures, self.retry_at) = Default::default();
+            self.outbox = Outbox::default();
         }
-        let is_own = |it: &Alert| stored.firing(&it.condition.key()).is_none();
         match (std::mem::replace(&mut self.role, role), role) {
             (Role::Leader, Role::Leader) => {}
             (_, Role::Leader) => {
@@ -129,12 +137,61 @@ impl Notifier {
                 ledger.alerts.splice(..0, inherited);
                 ledger.dropped = stored.dropped;
             }
-            (_, Role::Deputy) => ledger.alerts.retain(is_own),
-            // What it could not send is probably the view of a node whose cable was pulled.
-            (_, Role::Follower) => ledger
-                .alerts
-                .retain(|it| is_own(it) && it.is_sent && !it.condition.kind.needs_leader()),
+            (_, Role::Deputy) => ledger.alerts.retain(|alert| !stored.covers(alert)),
+            // What it could not send is probably the view of a node whose cable was pulled. Of what
+            // only a leader can judge, a manager keeps what it must hand over.
+            (_, Role::Follower) => ledger.alerts.retain(|alert| {
+                let may_hand_over = view.is_manager() && !self.settings.webhook.is_empty();
+                !stored.covers(alert)
+                    && alert.is_sent
+                    && (may_hand_over || !alert.condition.kind.needs_leader())
+            }),
         }
+    }
+
+    /// Has a leader that is cut off say only that, once it has lasted.
+    fn report_cut_off(
+        &mut self,
+        now: Millis,
+        wall: WallTime,
+        view: View<'_>,
+        monitor: &Monitor,
+    ) -> Vec<Condition> {
+        let has_lasted = |tracked: &&Tracked| {
+            tracked.finding.condition.kind == Kind::NodeDown
+                && now.since(tracked.since) >= HOLD_MS
+                && self
+                    .ledger
+                    .firing(&tracked.finding.condition.key())
+                    .is_none()
+        };
+        let is_due = self.is_alone && monitor.listed().iter().any(has_lasted);
+        let own = nodes::cut_off(view);
+        let own = own.filter(|own| is_due && self.ledger.firing(&own.key()).is_none());
+        let starts_at = before(wall, HOLD_MS);
+        Vec::from_iter(own.filter(|own| self.admit(own.clone(), String::new(), starts_at)))
+    }
+
+    /// Returns the effects that began (true) or ended.
+    fn follow_effects(&mut self, now: Millis, monitor: &Monitor) -> Vec<(Condition, bool)> {
+        let ended = self
+            .effects
+            .extract_if(.., |key, _| !monitor.tracked.contains_key(key));
+        let mut changes = Vec::from_iter(ended.map(|(_, condition)| (condition, false)));
+        if self.role == Role::Follower || self.role == Role::Leader && self.outbox.is_quiet(now) {
+            return changes;
+        }
+        for tracked in monitor.listed() {
+            let condition = &tracked.finding.condition;
+            let key = condition.key();
+            if tracked.explained_at.is_some()
+                && self.ledger.firing(&key).is_none()
+                && self.effects.insert(key, condition.clone()).is_none()
+            {
+                changes.push((condition.clone(), true));
+            }
+        }
+        changes
     }
 
     fn resolve(&mut self, now: Millis, wall: WallTime, monitor: &Monitor) -> Vec<Condition> {
@@ -160,19 +217,42 @@ impl Notifier {
         ended.collect()
     }
 
+    /// Returns a condition under the name of the alert that fires for its object, if there is one. A
+    /// service that goes back and forth between crashing and waiting is one alert.
+    fn as_alert(&self, condition: &Condition) -> Condition {
+        let sibling = match condition.kind {
+            Kind::CrashLoop => Kind::ReplicasMissing,
+            Kind::ReplicasMissing => Kind::CrashLoop,
+            kind => kind,
+        };
+        let mut condition = condition.clone();
+        let fires = |kind| {
+            self.ledger
+                .firing(&(kind, condition.object_id.clone()))
+                .is_some()
+        };
+        if !fires(condition.kind) && fires(sibling) {
+            condition.kind = sibling;
+        }
+        condition
+    }
+
     fn fire(&mut self, now: Millis, wall: WallTime, monitor: &Monitor) -> Vec<Condition> {
-        let mut new = monitor.listed();
-        new.retain(|it| {
-            let condition = &it.finding.condition;
-            let key = it.finding.condition.key();
+        let is_news = |tracked: &&Tracked| {
+            let condition = self.as_alert(&tracked.finding.condition);
+            let key = condition.key();
             let is_ours = self.role == Role::Leader
                 || self.role == Role::Deputy && self.stored.firing(&key).is_none();
-            let is_news = self
-                .ledger
-                .firing(&key)
-                .is_none_or(|known| condition.severity < known.severity);
-            is_ours && is_news && now.since(it.since) >= JOIN_MS
-        });
+            let known = self.ledger.firing(&key);
+            is_ours
+                && known.is_none_or(|known| condition.severity < known.severity)
+                && monitor.cause_of(tracked).is_none()
+        };
+        let mut new = monitor.listed();
+        new.retain(is_news);
+        self.has_news = monitor.tracked.values().any(|tracked| is_news(&tracked));
+        let age_ms = |tracked: &Tracked| now.since(tracked.unexplained_since());
+        new.retain(|tracked| age_ms(tracked) >= JOIN_MS);
         // One that waits for room must not make the younger ones due.
         let count = new.len();
         new.retain(|it| {
@@ -180,13 +260,15 @@ impl Notifier {
                 || self.replaceable(&it.finding.condition).is_some()
         });
         self.overflow = count - new.len();
-        if new.iter().all(|it| now.since(it.since) < HOLD_MS) {
+        if new.iter().all(|tracked| age_ms(tracked) < HOLD_MS) {
             return Vec::new();
         }
         let mut fired = Vec::new();
         for tracked in new {
-            let condition = tracked.finding.condition.clone();
-            match self.admit(condition.clone(), before(wall, now.since(tracked.since))) {
+            let condition = self.as_alert(&tracked.finding.condition);
+            let effects = monitor.describe_effects(tracked);
+            let starts_at = before(wall, now.since(tracked.since));
+            match self.admit(condition.clone(), effects, starts_at) {
                 true => fired.push(condition),
                 false => self.overflow += 1,
             }
@@ -212,7 +294,7 @@ impl Notifier {
     }
 
     /// Returns false if the ledger has no room.
-    fn admit(&mut self, condition: Condition, mut starts_at: WallTime) -> bool {
+    fn admit(&mut self, condition: Condition, effects: String, mut starts_at: WallTime) -> bool {
         let replaceable = self.replaceable(&condition);
         let ledger = &mut self.ledger;
         if let Some(index) = ledger.position(&condition.key()) {
@@ -229,6 +311,7 @@ impl Notifier {
             starts_at,
             ends_at: None,
             is_sent: false,
+            effects,
         });
         true
     }
@@ -239,58 +322,6 @@ impl Notifier {
 
     pub fn settings(&self) -> &AlertSettings {
         &self.settings
-    }
-
-    /// Returns the number of alerts whose beginning or end the webhook has yet to accept.
-    pub fn queued(&self) -> usize {
-        self.ledger
-            .alerts
-            .iter()
-            .filter(|it| !it.is_sent || it.ends_at.is_some())
-            .count()
-    }
-
-    /// Returns the message to send now. Report its outcome before asking for another.
-    pub fn next_message(&self, now: Millis) -> Option<Message> {
-        let alerts = &self.ledger.alerts;
-        let is_firing = alerts.iter().any(|it| !it.is_sent);
-        let due = alerts.iter().filter(|it| {
-            if is_firing {
-                !it.is_sent
-            } else {
-                it.ends_at.is_some()
-            }
-        });
-        let message = Message {
-            swarm: self.swarm.clone(),
-            generation: self.ledger.generation,
-            is_firing,
-            alerts: due.cloned().collect(),
-            truncated: self.ledger.dropped + self.overflow,
-        };
-        (now >= self.retry_at && !message.alerts.is_empty()).then_some(message)
-    }
-
-    pub fn on_outcome(&mut self, now: Millis, message: &Message, is_accepted: bool) {
-        if message.generation != self.ledger.generation {
-            return;
-        }
-        if !is_accepted {
-            self.retry_at =
-                now.plus((self.failures * INTERVAL_MS).clamp(INTERVAL_MS / 2, RETRY_MS_MAX));
-            self.failures += 1;
-            return;
-        }
-        self.failures = 0;
-        self.ledger.dropped = 0;
-        self.ledger.alerts.retain_mut(|alert| {
-            let is_included = message
-                .alerts
-                .iter()
-                .any(|it| it.condition == alert.condition);
-            alert.is_sent |= is_included && message.is_firing;
-            !(is_included && !message.is_firing && alert.is_sent && alert.ends_at.is_some())
-        });
     }
 
     /// Returns the request that stores the leader's ledger, if that has changed.

@@ -1,13 +1,25 @@
-//! The body of a webhook request: version 4 of the JSON that Alertmanager sends.
+//! The body of a webhook request: version 4 of the JSON that Alertmanager sends, with the same news
+//! as plain text in the fields that Slack, Telegram and Discord read.
+//!
+//! Invariant: a message fits the smallest limit of those receivers and of ntfy.
 
 use super::*;
 use crate::model::alerts::Alert;
 use serde_json::{Value, json};
 
-/// Alerts that all fire, or are all resolved.
+/// ntfy takes a larger body for an attachment.
+const BODY_BYTES_MAX: usize = 4_096;
+/// Discord's limit, which counts characters.
+const TEXT_BYTES_MAX: usize = 2_000;
+/// The lengths to which a message's texts are cut, until it fits. The first cuts nothing.
+const FIELD_BYTES: [usize; 5] = [usize::MAX, 500, 350, 200, 80];
+
+/// Alerts of one kind that all fire, or are all resolved.
 #[derive(Clone, Debug)]
 pub struct Message {
     pub(super) swarm: String,
+    /// The fleet's name. It may be empty.
+    pub(super) name: String,
     pub(super) generation: u64,
     pub(super) is_firing: bool,
     pub(super) alerts: Vec<Alert>,
@@ -27,10 +39,11 @@ impl Message {
             condition: finding.condition,
             starts_at: wall,
             ends_at: Some(wall),
-            is_sent: false,
+            ..Alert::default()
         };
         [true, false].map(|is_firing| Self {
             swarm: swarm.to_owned(),
+            name: String::new(),
             generation: 0,
             is_firing,
             alerts: vec![alert.clone()],
@@ -38,26 +51,75 @@ impl Message {
         })
     }
 
+    /// Sets the fleet's name.
+    pub fn named(mut self, name: &str) -> Self {
+        name.clone_into(&mut self.name);
+        self
+    }
+
     pub fn to_json(&self) -> Value {
+        let mut json = Value::Null;
+        for field_bytes in FIELD_BYTES {
+            json = self.json_with(field_bytes);
+            if fits(&json) {
+                break;
+            }
+        }
+        json
+    }
+
+    /// Returns true if no text needs to be cut.
+    pub(super) fn fits_whole(&self) -> bool {
+        fits(&self.json_with(usize::MAX))
+    }
+
+    fn fleet(&self) -> String {
+        match self.name.as_str() {
+            "" => format!("swarm {}", self.swarm),
+            name => name.to_owned(),
+        }
+    }
+
+    fn json_with(&self, field_bytes: usize) -> Value {
         let status = if self.is_firing { "firing" } else { "resolved" };
-        let alerts = Vec::from_iter(self.alerts.iter().map(|alert| {
-            let it = &alert.condition;
-            json!({
+        let fleet = self.fleet();
+        let mut lines = Vec::new();
+        let mut alerts = Vec::new();
+        for alert in &self.alerts {
+            let condition = &alert.condition;
+            let mut summary = cut(&condition.summary, field_bytes);
+            let remedy = cut(&condition.remedy, field_bytes);
+            if self.is_firing && !alert.effects.is_empty() {
+                summary += &format!(". Affected: {}", cut(&alert.effects, field_bytes));
+            }
+            lines.push(match self.is_firing {
+                true => format!(
+                    "{fleet}: {summary} ({})\nWhat to do: {remedy}",
+                    condition.severity.as_str()
+                ),
+                false => format!("{fleet}, resolved: {summary}"),
+            });
+            let mut labels = json!({
+                "alertname": condition.kind,
+                "severity": condition.severity,
+                "instance": cut(&condition.object_name, field_bytes),
+                "type": condition.object_type,
+                "swarm": self.swarm,
+            });
+            if !self.name.is_empty() {
+                labels["fleet"] = json!(self.name);
+            }
+            let identity = format!("{} {} {}", self.swarm, condition.kind, condition.object_id);
+            alerts.push(json!({
                 "status": status,
-                "labels": {
-                    "alertname": it.kind,
-                    "severity": it.severity,
-                    "instance": it.object_name,
-                    "type": it.object_type,
-                    "swarm": self.swarm,
-                },
-                "annotations": {"summary": it.summary, "description": it.remedy},
+                "labels": labels,
+                "annotations": {"summary": summary, "description": remedy},
                 "startsAt": alert.starts_at,
                 "endsAt": alert.ends_at.filter(|_| !self.is_firing).unwrap_or_default(),
                 "generatorURL": "",
-                "fingerprint": fingerprint(&format!("{} {} {}", self.swarm, it.kind, it.object_id)),
-            })
-        }));
+                "fingerprint": fingerprint(&identity),
+            }));
+        }
         let common = |field: &str| {
             let mut pairs = alerts
                 .first()
@@ -66,7 +128,12 @@ impl Message {
             pairs.retain(|key, value| alerts.iter().all(|it| it[field][key] == *value));
             pairs
         };
+        let text = without_markup(&lines.join("\n\n"));
         json!({
+            "text": text,
+            "content": text,
+            "mrkdwn": false,
+            "allowed_mentions": {"parse": []},
             "version": "4",
             "groupKey": format!("{{}}:{{swarm={:?}}}", self.swarm),
             "truncatedAlerts": self.truncated,
@@ -81,10 +148,53 @@ impl Message {
     }
 }
 
+fn fits(json: &Value) -> bool {
+    let text = json["text"].as_str().unwrap_or_default();
+    text.len() <= TEXT_BYTES_MAX && json.to_string().len() <= BODY_BYTES_MAX
+}
+
+fn cut(text: &str, bytes_max: usize) -> String {
+    match text.len() <= bytes_max {
+        true => text.to_owned(),
+        false => format!("{}…", &text[..text.floor_char_boundary(bytes_max)]),
+    }
+}
+
+/// A summary quotes names and errors that others chose. Slack reads `<…>` as a mention or a link,
+/// and Discord `[…](…)`. Their escapes would show in the other receivers, which get the same text.
+fn without_markup(text: &str) -> String {
+    text.replace('<', "‹")
+        .replace('>', "›")
+        .replace("](", "] (")
+}
+
 /// FNV-1a in hexadecimal, as in Alertmanager.
 fn fingerprint(text: &str) -> String {
     let hash = text.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
     });
     format!("{hash:016x}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_alert_fits_every_receiver_and_has_no_markup() {
+        for letters in ["a", "\"", "é", "<!channel>", "[a](b)", "\u{1f41d}"] {
+            let long = letters.repeat(2_000);
+            let object = Object::new(ObjectType::Service, "id", &long);
+            let finding = object.critical(Kind::CrashLoop, long.clone(), long.clone());
+            for mut message in Message::test(&"s".repeat(25), WallTime(1)) {
+                message.name = "\"".repeat(64);
+                message.alerts[0].condition = finding.condition.clone();
+                message.alerts[0].effects = long.clone();
+                let json = message.to_json();
+                let text = json["text"].as_str().unwrap();
+                assert!(fits(&json), "{json}");
+                assert!(!text.contains('<') && !text.contains("]("), "{text}");
+            }
+        }
+    }
 }

@@ -4,17 +4,23 @@
 //! | module | purpose |
 //! |---|---|
 //! | `sensors` | what a node concludes from its own measurements, and gossips |
-//! | `nodes`, `services`, `storage` | find the conditions of each type of object |
+//! | `nodes`, `services`, `storage`, `keys` | find the conditions of each type of object |
+//! | `causes` | which condition is only an effect of another |
 //! | `counts` | the tasks and failures of each service, for the metrics |
-//! | `alerts`, `message` | which manager sends what to the webhook, and its JSON |
+//! | `alerts`, `handover` | which manager sends which alert to the webhook |
+//! | `outbox`, `message` | when a message is sent, and its JSON |
 //!
 //! Invariant: only the leader knows the tasks and the copies. A manager without one judges the
 //! nodes, and neither reports nor resolves the other kinds.
 
 mod alerts;
+mod causes;
 mod counts;
+mod handover;
+mod keys;
 mod message;
 mod nodes;
+mod outbox;
 mod sensors;
 mod services;
 mod storage;
@@ -23,8 +29,10 @@ pub use crate::model::alerts::{AlertRequest, AlertSettings};
 pub use crate::model::health::{Condition, Kind, ObjectType, Severity};
 pub use alerts::{Notifier, Role};
 pub use counts::{ServiceTally, TaskCounts};
+pub use handover::SentAlerts;
 pub use message::Message;
 pub use sensors::{Reading, Sensors, low_space_bytes};
+pub use storage::BACKUP_AGE_SECONDS_MAX;
 
 use crate::distribution::copies;
 use crate::model::alerts::Ledger;
@@ -38,6 +46,8 @@ pub const INTERVAL_MS: u64 = 5_000;
 /// A finding that is gone for less than this many ms keeps its age, as a task does that fails, runs
 /// for a moment, and fails again.
 const GAP_MS: u64 = 8_000;
+/// How long a condition must last before it fires, and be gone before it is resolved, in ms.
+const HOLD_MS: u64 = 24_000;
 /// Maximum length of a summary, which may quote another node, in bytes.
 const SUMMARY_BYTES_MAX: usize = 700;
 
@@ -46,6 +56,8 @@ const SUMMARY_BYTES_MAX: usize = 700;
 struct Finding {
     condition: Condition,
     delay_ms: u64,
+    /// The conditions that would explain this one, if they were found too.
+    possible_causes: Vec<Key>,
 }
 
 /// The object of a finding.
@@ -86,6 +98,7 @@ impl<'a> Object<'a> {
         Finding {
             condition,
             delay_ms: 0,
+            possible_causes: Vec::new(),
         }
     }
 
@@ -107,6 +120,11 @@ impl Finding {
     fn after(self, delay_ms: u64) -> Self {
         Self { delay_ms, ..self }
     }
+
+    fn explained_by(mut self, causes: impl IntoIterator<Item = Key>) -> Self {
+        self.possible_causes.extend(causes);
+        self
+    }
 }
 
 #[derive(Debug)]
@@ -117,6 +135,8 @@ struct Tracked {
     is_present: bool,
     /// It has outlasted its delay.
     is_listed: bool,
+    /// When it was last the effect of a condition that had lasted long enough to fire.
+    explained_at: Option<Millis>,
 }
 
 /// One manager's memory of how long each finding has lasted.
@@ -126,9 +146,15 @@ pub struct Monitor {
     /// When the leader first saw each task that does not run.
     waiting: BTreeMap<AssignmentId, Millis>,
     tallies: counts::Tallies,
+    wall: Option<WallTime>,
 }
 
 impl Monitor {
+    /// Sets the wall time for the next assessment. Without it, the age of backups is not judged.
+    pub fn set_wall_time(&mut self, wall: WallTime) {
+        self.wall = Some(wall);
+    }
+
     /// Judges the swarm as this node sees it. `images` are the leader's.
     pub fn assess(&mut self, now: Millis, view: View<'_>, images: &[copies::Status<'_>]) {
         if !view.is_manager() {
@@ -146,6 +172,8 @@ impl Monitor {
             };
             findings.extend(services::find(now, view, &mut self.waiting, &earlier));
             findings.extend(storage::find(view, images));
+            findings.extend(self.wall.and_then(|wall| storage::backup(view, wall)));
+            findings.extend(keys::find(view));
             self.tallies.update(view);
         } else {
             (self.waiting, self.tallies) = Default::default();
@@ -157,6 +185,7 @@ impl Monitor {
             let key = finding.condition.key();
             let before = self.tracked.get(&key);
             let since = before.map_or(now, |it| it.since);
+            let explained_at = before.and_then(|it| it.explained_at);
             let is_listed =
                 before.is_some_and(|it| it.is_listed) || now.since(since) >= finding.delay_ms;
             self.tracked.insert(
@@ -167,6 +196,7 @@ impl Monitor {
                     last_seen: now,
                     is_present: true,
                     is_listed,
+                    explained_at,
                 },
             );
         }
@@ -174,6 +204,7 @@ impl Monitor {
         self.tracked.retain(|key, it| {
             it.is_present || key.0.needs_leader() && now.since(it.last_seen) < GAP_MS
         });
+        self.note_explanations(now);
     }
 
     /// Returns the conditions that the last assessment found, worst first.
@@ -206,11 +237,18 @@ impl Monitor {
     }
 
     fn listed(&self) -> Vec<&Tracked> {
-        let mut all = Vec::from_iter(
-            self.tracked
-                .values()
-                .filter(|it| it.is_present && it.is_listed),
-        );
+        // A crash loop stays listed between two crashes, and in place of the service's other
+        // condition, so that a scrape never sees the service as healthy or as broken twice.
+        let is_looping = |id: &String| self.tracked.contains_key(&(Kind::CrashLoop, id.clone()));
+        let is_shown = |tracked: &&Tracked| {
+            let condition = &tracked.finding.condition;
+            match condition.kind {
+                Kind::CrashLoop => true,
+                Kind::ReplicasMissing if is_looping(&condition.object_id) => false,
+                _ => tracked.is_present && tracked.is_listed,
+            }
+        };
+        let mut all = Vec::from_iter(self.tracked.values().filter(is_shown));
         all.sort_by_key(|it| {
             let condition = &it.finding.condition;
             (condition.severity, condition.kind, &condition.object_name)

@@ -1,8 +1,11 @@
 //! Finds the conditions that gossip shows to every manager: of the quorum, the nodes, their
 //! machines and the floating addresses.
 
+use super::causes::short_list;
 use super::sensors::{HOT_CELSIUS, UNDERVOLTAGE_MINUTES};
 use super::*;
+use crate::labels::{ADDRESS_LABEL, MDNS_LABEL};
+use crate::state::key_holders;
 use crate::view::Reachability;
 
 /// A node that does not answer for this many ms is down, even if its tasks still wait for it.
@@ -14,13 +17,36 @@ const ELECTION_MS: u64 = 10_000;
 
 pub(super) fn find(view: View<'_>) -> Vec<Finding> {
     let mut all = Vec::from_iter(quorum(view));
+    // Its own cable is a likelier cause than the death of all others.
+    let is_cut_off = view.leader.is_none() && hears_nobody(view);
     for node in view.state().nodes() {
         let object = Object::new(ObjectType::Node, node.id.as_str(), node.display_name());
-        all.extend(absence(view, node, object));
+        all.extend(absence(view, node, object).filter(|_| !is_cut_off));
         all.extend(machine(view, node, object));
     }
     all.extend(addresses(view));
     all
+}
+
+/// Returns true if the swarm has other nodes, and none of them answers this one.
+pub(super) fn hears_nobody(view: View<'_>) -> bool {
+    let nodes = view.state().nodes();
+    let mut others = nodes
+        .filter(|node| Some(&node.id) != view.node_id())
+        .peekable();
+    others.peek().is_some() && others.all(|node| !view.is_up(&node.id))
+}
+
+/// Returns what a leader says of itself while it reaches neither a node nor the webhook.
+pub(super) fn cut_off(view: View<'_>) -> Option<Condition> {
+    let own = view.state().node(view.node_id()?)?;
+    let name = own.display_name();
+    let finding = Object::new(ObjectType::Node, own.id.as_str(), name).critical(
+        Kind::NodeDown,
+        format!("{name} was cut off: it reached no other node, and not the webhook"),
+        "check its cable, its switch and its Wi-Fi".into(),
+    );
+    Some(finding.condition)
 }
 
 fn addresses(view: View<'_>) -> Vec<Finding> {
@@ -40,7 +66,15 @@ fn addresses(view: View<'_>) -> Vec<Finding> {
                 status.services.join(", "),
                 status.message
             ),
-            "change the label with `skep service update --label-add`".into(),
+            format!(
+                "give it a free address or name of the nodes' LAN: `skep service update \
+                 --label-add {} {}`",
+                match target.parse::<std::net::IpAddr>() {
+                    Ok(_) => format!("{ADDRESS_LABEL}=ADDRESS"),
+                    Err(_) => format!("{MDNS_LABEL}=NAME"),
+                },
+                status.services.first().map_or("SERVICE", String::as_str)
+            ),
         );
         Some(finding.after(delay_ms))
     }))
@@ -58,22 +92,38 @@ fn quorum(view: View<'_>) -> Option<Finding> {
     let count = |wanted| voters.iter().filter(|it| it.reachability == wanted).count();
     let reached = count(Reachability::Reachable);
     let lost = count(Reachability::Unreachable);
-    let remedy = match reached * 2 > voters.len() {
-        true => "check the managers' disks and the network between them",
-        false => {
-            "bring the other managers back, or if they are permanently lost, run `skep swarm init \
-             --force-new-cluster` on one remaining manager"
+    let own = view.state().node(view.node_id()?)?.display_name();
+    let recovery = format!(
+        "bring the other managers back, or if they are permanently lost, run `skep --node {own} \
+         swarm init --force-new-cluster`"
+    );
+    let remedy = match () {
+        () if reached * 2 > voters.len() => {
+            "check the managers' disks and the network between them".to_owned()
         }
+        () if hears_nobody(view) => format!("check the network of {own} first. Then {recovery}"),
+        () => recovery,
+    };
+    let services = view.state().services();
+    let fenced = services.filter(|service| {
+        let revision = view.state().revision(&service.id, service.revision);
+        revision.is_some_and(|revision| is_fenced(&revision.service_labels))
+    });
+    let tasks = match short_list(fenced.map(|service| service.spec.name.clone())) {
+        names if names.is_empty() => "tasks keep running".to_owned(),
+        names => format!("the fenced services {names} stop, and other tasks keep running"),
+    };
+    let answers = match hears_nobody(view) {
+        true => format!("{own} is cut off or all other nodes are down"),
+        false => format!("{reached} of {} managers answer", voters.len()),
     };
     let summary = format!(
-        "the swarm has no leader, and {reached} of {} managers answer: tasks keep running, but \
-         none is replaced on another node",
-        voters.len()
+        "the swarm has no leader, and {answers}: {tasks}, but none is replaced on another node"
     );
     let finding = Object::new(ObjectType::Swarm, view.cluster_id()?.as_str(), "swarm").critical(
         Kind::NoQuorum,
         summary,
-        remedy.into(),
+        remedy,
     );
     Some(finding.after(if lost * 2 >= voters.len() {
         0
@@ -95,27 +145,33 @@ fn absence(view: View<'_>, node: &Node, object: Object<'_>) -> Option<Finding> {
     };
     let mut summary = format!("{name} at {} {state}", view.node_status(node).addr);
     let is_successor = |it: &Node| it.id != *id && it.display_name() == name && view.is_up(&it.id);
-    let remedy = if view.state().nodes().any(is_successor) {
+    let has_successor = view.state().nodes().any(is_successor);
+    let mut namesakes = view.state().nodes().filter(|it| it.id != *id);
+    let target = match namesakes.any(|it| it.display_name() == name) {
+        true => id.as_str(),
+        false => name,
+    };
+    let mut removal = format!("`skep node rm {target}`");
+    if node.spec.role == NodeRole::Manager {
+        removal = format!("`skep node demote {target}` and {removal}");
+    }
+    let remedy = if has_successor {
         summary += ", and another node of that name is ready";
-        let demote = match node.spec.role {
-            NodeRole::Manager => format!("`skep node demote {id}` and "),
-            NodeRole::Worker => String::new(),
-        };
-        format!(
-            "if the board has a new card, remove its old entry with {demote}`skep node rm {id}`"
-        )
+        format!("if the board has a new card, remove its old entry with {removal}")
     } else {
         let port = view.contact(id).map_or(2377, |it| it.addr.port());
+        let keys = match key_holders::has_held_ca_key(view.state(), node) {
+            true => ". Its card has the CA's key, so then run `skep swarm ca --rotate`",
+            false => "",
+        };
         format!(
-            "check its power and its network, and that UDP traffic to and from its port {port} is \
-             allowed"
+            "check its power, its network and UDP port {port}. If the board is gone for good, run \
+             {removal}{keys}"
         )
     };
-    Some(
-        object
-            .critical(Kind::NodeDown, summary, remedy)
-            .after(delay_ms),
-    )
+    let finding = object.critical(Kind::NodeDown, summary, remedy);
+    let no_quorum = view.cluster_id().map(|id| (Kind::NoQuorum, id.to_string()));
+    Some(finding.after(delay_ms).explained_by(no_quorum))
 }
 
 /// A node that is down keeps its last faults, which may be the cause.
@@ -130,7 +186,11 @@ fn machine(view: View<'_>, node: &Node, object: Object<'_>) -> Vec<Finding> {
         all.push(object.critical(
             Kind::DiskReadOnly,
             format!("the disk of {name} is read-only or hangs, so no task starts there"),
-            "the card may be worn: export its volumes, and replace it".into(),
+            format!(
+                "the card may be worn: save what `skep --node {name} volume ls` lists with `volume \
+                 export`, and replace the card. `skep node reboot {name}` may bring it back for a \
+                 while"
+            ),
         ));
     } else if faults.is_disk_full || faults.is_disk_low {
         let state = if faults.is_disk_full {
@@ -138,12 +198,14 @@ fn machine(view: View<'_>, node: &Node, object: Object<'_>) -> Vec<Finding> {
         } else {
             "is nearly full"
         };
-        let remedy = "remove data from its volumes, move a service away, or run `skep system \
-                      prune -a` there";
+        let remedy = format!(
+            "run `skep --node {name} system prune -a`. If that is not enough, `skep --node {name} \
+             system df -v` shows which volume to empty or remove"
+        );
         let finding = object.warning(
             Kind::DiskFull,
             format!("the disk of {name} {state}"),
-            remedy.into(),
+            remedy,
         );
         all.push(finding.critical_if(faults.is_disk_full));
     }
@@ -161,7 +223,7 @@ fn machine(view: View<'_>, node: &Node, object: Object<'_>) -> Vec<Finding> {
         all.push(object.warning(
             Kind::Overheating,
             format!("{name} has reached {HOT_CELSIUS} °C"),
-            "cool it, or move a service away".into(),
+            format!("cool it, or empty it with `skep node update --availability drain {name}`"),
         ));
     }
     all

@@ -2,10 +2,11 @@
 
 use super::*;
 use crate::calendar::is_scheduled;
+use crate::model::constraint::Eligibility;
 use crate::model::health::AutomaticRollback;
-use crate::model::redaction::public_error;
 use crate::model::stack::StackHistory;
 use crate::stack::Evidence;
+use std::collections::BTreeSet;
 
 /// Time for a task to start before it is missing, in ms, unless it has an error.
 const START_MS: u64 = 60_000;
@@ -46,10 +47,11 @@ pub(super) fn find(
             object,
         };
         all.extend(judge.update());
-        all.extend(match service.spec.mode.is_job() {
+        let finding = match service.spec.mode.is_job() {
             true => judge.job(earlier),
             false => judge.crash_loop().or_else(|| judge.missing(waiting)),
-        });
+        };
+        all.extend(finding.map(|finding| finding.explained_by(judge.possible_causes())));
     }
     all.extend(
         state
@@ -92,6 +94,29 @@ impl Judge<'_> {
             "see `skep service ps {0}` and `skep service logs {0}`",
             self.name()
         )
+    }
+
+    /// Returns the paused update, and the failures of the nodes that the service's tasks need.
+    fn possible_causes(&self) -> Vec<Key> {
+        let state = self.view.state();
+        let id = &self.service.id;
+        let runs = |task: &Assignment| {
+            let observed = self.view.observed.get(&task.id);
+            let is_up = task.node.as_ref().is_some_and(|node| self.view.is_up(node));
+            is_up && observed.is_some_and(Observed::is_running)
+        };
+        let live = state.assignments_of(id).filter(|task| task.is_live());
+        let stuck = Vec::from_iter(live.filter(|task| !runs(task)));
+        let mut nodes = BTreeSet::from_iter(stuck.iter().filter_map(|task| task.node.as_ref()));
+        // A task that no node takes may be waiting for one that it could run on.
+        if nodes.is_empty() || stuck.iter().any(|task| task.node.is_none()) {
+            let placement = self.service.spec.task_template.placement.as_ref();
+            let eligibility = Eligibility::from_placement(placement);
+            let eligible = state.nodes().filter(|node| eligibility.includes(node));
+            nodes.extend(eligible.map(|node| &node.id));
+        }
+        let failures = nodes.into_iter().flat_map(causes::failures_of);
+        Vec::from_iter(failures.chain([(Kind::UpdateFailed, id.to_string())]))
     }
 
     fn update(&self) -> Option<Finding> {
@@ -162,7 +187,7 @@ impl Judge<'_> {
         // A task that is refused before it starts is missing, and does not crash.
         let last = worst.last_failure;
         let last = last.filter(|attempt| attempt.status.state != TaskState::Rejected)?;
-        let error = match public_error(&last.status, &self.service.spec.task_template) {
+        let error = match last.status.public_error() {
             error if error.is_empty() => {
                 "it exits with 0, but is expected to keep running".to_owned()
             }
@@ -201,7 +226,10 @@ impl Judge<'_> {
             return Some(self.object.warning(
                 Kind::ReplicasMissing,
                 summary,
-                "label a node, or change the constraints".into(),
+                format!(
+                    "label a node with `skep node update --label-add KEY=VALUE NODE`, or run `skep \
+                     service update --constraint-rm CONSTRAINT {name}`"
+                ),
             ));
         }
         let counts = view.counts(service);
@@ -327,29 +355,31 @@ impl Judge<'_> {
             return Some(Finding {
                 condition,
                 delay_ms: 0,
+                possible_causes: Vec::new(),
             });
         }
         let leader = self.view.state().node(self.view.node_id()?)?;
-        let cause =
-            match leader.description.engine.labels.get(CLOCK_LABEL) {
-                Some(clock) if is_scheduled && clock == CLOCK_UNSET => {
-                    "the leader's clock is not set".to_owned()
-                }
-                _ if self.evidence.awaits_job(service) => return None,
-                _ => reason(tasks().find(|it| {
-                    it.status.state <= TaskState::Assigned && !it.status.err.is_empty()
-                })?),
-            };
-        Some(
-            failed(format!("cannot run: {cause}"))
-                .critical_if(false)
-                .after(RESTART_MS),
-        )
+        let clock = leader.description.engine.labels.get(CLOCK_LABEL);
+        let lacks_time = is_scheduled && clock.is_some_and(|clock| clock == CLOCK_UNSET);
+        let is_refused =
+            |task: &&Task| task.status.state <= TaskState::Assigned && !task.status.err.is_empty();
+        let finding = if lacks_time {
+            self.object.warning(
+                Kind::JobFailed,
+                format!("the job {name} cannot run: the leader's clock is not set"),
+                "run `skep fleet set-clock`".into(),
+            )
+        } else if self.evidence.awaits_job(service) {
+            return None;
+        } else {
+            failed(format!("cannot run: {}", reason(tasks().find(is_refused)?))).critical_if(false)
+        };
+        Some(finding.after(RESTART_MS))
     }
 }
 
 fn reason(task: &Task) -> String {
-    match public_error(&task.status, &task.revision.task) {
+    match task.status.public_error() {
         error if !error.is_empty() => error,
         _ if task.status.state == TaskState::Starting => {
             "a task has not passed its health check".to_owned()

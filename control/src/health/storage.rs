@@ -1,13 +1,21 @@
 //! Finds the images and volumes that one more lost card would cost.
 
 use super::*;
+use crate::model::backup::LastBackup;
 use crate::model::replication::{CopyState, CopyStatus, VolumeStatus, diverged_from};
 
 /// Time for a copy that is on its way to arrive, in ms.
 const TRANSFER_MS: u64 = 600_000;
+/// Time for autopilot to make the managers that a new fleet's failover needs, in ms.
+const SETTLING_MS: u64 = 120_000;
+/// A backup that is older is overdue. A weekly one stays below this.
+pub const BACKUP_AGE_SECONDS_MAX: i64 = 8 * 24 * 3_600;
 
 pub(super) fn find(view: View<'_>, images: &[copies::Status<'_>]) -> Vec<Finding> {
-    let mut all = Vec::from_iter(view.volumes.statuses().iter().filter_map(volume));
+    let statuses = view.volumes.statuses();
+    let mut all = Vec::from_iter(statuses.iter().filter_map(|status| volume(view, status)));
+    all.extend(statuses.iter().filter_map(|status| risk(view, status)));
+    all.extend(left_behind(view));
     for (node, storage) in view.storage.into_iter().flatten() {
         for (name, notes) in storage.notes.iter().flat_map(|notes| &notes.volumes) {
             for found in view.volume_damage(node, name, &notes.damage) {
@@ -44,7 +52,87 @@ pub(super) fn find(view: View<'_>, images: &[copies::Status<'_>]) -> Vec<Finding
     all
 }
 
-fn volume(status: &VolumeStatus) -> Option<Finding> {
+/// Finds a backup that was once made, and has not been repeated. An owner who has never made one
+/// gets `doctor`'s advice, and no alert.
+pub(super) fn backup(view: View<'_>, wall: WallTime) -> Option<Finding> {
+    let last: LastBackup = view.state().record("")?;
+    let (time, kind, flag) = match last.with_volumes {
+        Some(time) => (time, "backup with volumes", " --with-volumes"),
+        None => (last.time, "backup", ""),
+    };
+    let seconds = wall.seconds() - time.seconds();
+    let object = Object::new(ObjectType::Swarm, view.cluster_id()?.as_str(), "swarm");
+    (seconds > BACKUP_AGE_SECONDS_MAX).then(|| {
+        object.warning(
+            Kind::BackupOverdue,
+            format!("the last {kind} is {} days old", seconds / (24 * 3_600)),
+            format!("run `skep swarm backup{flag} -o FILE`"),
+        )
+    })
+}
+
+/// Finds the tasks that run without the data that their slot had on another node.
+fn left_behind(view: View<'_>) -> Vec<Finding> {
+    let state = view.state();
+    let mut all = Vec::new();
+    for task in state.assignments().filter(|task| task.is_live()) {
+        let Some(service) = state.service(&task.service) else {
+            continue;
+        };
+        let name = &service.spec.name;
+        for (volume, separation) in crate::volumes::separations(state, task) {
+            let host = |id| state.node(id).map(Node::display_name);
+            let to = host(&separation.to).unwrap_or("NODE");
+            let acceptance = match host(&separation.from) {
+                // The containers of the service's ended tasks keep the volume in use.
+                Some(from) if separation.from != separation.to => format!(
+                    "`skep --node {from} container prune --filter \
+                     label=com.docker.swarm.service.name={name}` and `skep --node {from} volume rm \
+                     {volume}`"
+                ),
+                _ => format!("`skep service update --force {name}`"),
+            };
+            let id = format!("{volume}@{}", separation.to);
+            let finding = Object::new(ObjectType::Volume, &id, &volume).warning(
+                Kind::DataLeftBehind,
+                format!(
+                    "on {to}, {name}.{} {}",
+                    task.slot,
+                    separation.message(&volume)
+                ),
+                format!(
+                    "to bring the data back, scale the service to 0, and use `volume export` and \
+                     `volume import --node {to}`. When {to} has the data that you want, run \
+                     {acceptance}"
+                ),
+            );
+            all.push(finding.explained_by(causes::failures_of(&separation.from)));
+        }
+    }
+    all
+}
+
+/// Finds a volume whose copies are current, and that would still not survive its node.
+fn risk(view: View<'_>, status: &VolumeStatus) -> Option<Finding> {
+    let name = &status.name;
+    let finding = Object::new(ObjectType::Volume, name, name).warning(
+        Kind::VolumeAtRisk,
+        format!("{name}: {}", status.risks.first()?),
+        format!("see `skep volume ps {name}`"),
+    );
+    Some(finding.after(SETTLING_MS).explained_by(absences(view)))
+}
+
+/// Returns the condition of each node that does not answer.
+fn absences(view: View<'_>) -> impl Iterator<Item = Key> {
+    let silent = view
+        .state()
+        .nodes()
+        .filter(move |node| !view.is_up(&node.id));
+    silent.map(|node| (Kind::NodeDown, node.id.to_string()))
+}
+
+fn volume(view: View<'_>, status: &VolumeStatus) -> Option<Finding> {
     let name = &status.name;
     let summary = format!("{name}: {}", status.shortfall.as_ref()?);
     let is_stuck = |it: &CopyStatus| {
@@ -61,8 +149,15 @@ fn volume(status: &VolumeStatus) -> Option<Finding> {
         summary,
         format!("see `skep volume ps {name}`"),
     );
+    let holders = status.copies.iter().map(|copy| &copy.node_id);
+    let mut causes = Vec::from_iter(holders.flat_map(causes::failures_of));
+    // With no copy in trouble, a node is lacking for one more.
+    if !status.copies.iter().any(is_stuck) {
+        causes.extend(absences(view));
+    }
     Some(
         finding
+            .explained_by(causes)
             .critical_if(status.unavailable.is_some())
             .after(if is_under_way { TRANSFER_MS } else { 0 }),
     )
@@ -79,17 +174,17 @@ fn image(view: View<'_>, status: &copies::Status<'_>) -> Option<Finding> {
         Some(node) => format!("{} has the only copy of", host(node)),
         None => "no node that is up has confirmed a copy of".to_owned(),
     };
+    let name = image.reference.split('@').next().unwrap_or_default();
     let remedy = match status.failure {
         Some((node, error)) => format!("{} cannot take one: {error}", host(node)),
         None if status.is_pending => "the leader is asking nodes for one".into(),
         None if status.holders.is_empty() => {
-            "load it, or `image prefetch` it from its registry".into()
+            format!("deploy or load it again, or run `skep image prefetch {name}`")
         }
-        None => {
-            "start or join another node, or label a restricted worker skep.prefetch=true".into()
-        }
+        None => "start or join another node, or let a restricted worker keep copies with `skep \
+                 node update --label-add skep.prefetch=true NODE`"
+            .into(),
     };
-    let name = image.reference.split('@').next().unwrap_or_default();
     let purpose = if image.is_current {
         ""
     } else {
@@ -102,6 +197,14 @@ fn image(view: View<'_>, status: &copies::Status<'_>) -> Option<Finding> {
     let id = format!("{} {architecture}", image.reference);
     let finding =
         Object::new(ObjectType::Image, &id, name).warning(Kind::LastImageCopy, summary, remedy);
+    let service = view.state().service_named(&image.service);
+    // A service whose image does not exist has said so.
+    let missing = service
+        .filter(|_| status.holders.is_empty())
+        .map(|service| (Kind::ReplicasMissing, service.id.to_string()));
+    let refusals = status.failure.into_iter();
+    let refusals = refusals.flat_map(|(node, _)| causes::failures_of(node));
+    let finding = finding.explained_by(absences(view).chain(refusals).chain(missing));
     Some(
         finding.after(if status.is_pending && status.failure.is_none() {
             TRANSFER_MS

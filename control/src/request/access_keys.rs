@@ -47,7 +47,7 @@ fn remove(state: &State, name: &str, force: bool) -> Result<Option<Change>, ApiE
     let admins = keys(state).filter(|it| it.role == Role::Admin).count();
     if key.role == Role::Admin && admins == 1 && !force {
         return Err(ApiError::conflict(format!(
-            "{name} is the last admin key, and without one only a login on a manager can change \
+            "{name} is the last admin key, and without one only a manager's socket or card can change \
              this swarm: create another first, or use --force"
         )));
     }

@@ -3,6 +3,9 @@
 use super::*;
 use crate::model::alerts::{AlertRequest, AlertSettings, Ledger};
 
+/// The name begins each message, and must leave room for the cause on a phone's lock screen.
+const NAME_BYTES_MAX: usize = 64;
+
 pub(super) fn evaluate(state: &State, request: AlertRequest) -> Outcome<AnyReply> {
     let mut settings = state.record::<AlertSettings>("").unwrap_or_default();
     let mut changes = Vec::new();
@@ -20,6 +23,15 @@ pub(super) fn evaluate(state: &State, request: AlertRequest) -> Outcome<AnyReply
             changes.extend(state.put_record("", &ledger)?);
         }
         AlertRequest::Store(_) => {}
+        AlertRequest::Name(name) => {
+            if name.len() > NAME_BYTES_MAX || name.contains(char::is_control) {
+                return Err(ApiError::invalid(format!(
+                    "invalid name for alerts: use one line of at most {NAME_BYTES_MAX} bytes"
+                )));
+            }
+            settings.name = name;
+            changes.extend(state.put_record("", &settings)?);
+        }
     }
     let reply = RequestReply::Done.into();
     Ok(Accepted { changes, reply })

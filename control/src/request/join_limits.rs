@@ -245,7 +245,7 @@ pub(super) fn use_token(context: &Context<'_>, role: NodeRole) -> Result<Option<
     let refused = |problem: &str, flag: &str| {
         let role = role_name(role);
         ApiError::invalid(format!(
-            "the {role} join token {problem}: on a manager, extend it with \"skep swarm join-token {flag} {role}\", or replace it with --rotate"
+            "the {role} join token {problem}: extend it with \"skep swarm join-token {flag} {role}\", or replace it with --rotate"
         ))
     };
     if left.millis == Some(0) {

@@ -11,6 +11,7 @@ mod change;
 pub(crate) mod dependencies;
 #[doc(hidden)]
 pub(crate) mod fencing;
+pub(crate) mod key_holders;
 mod lookup;
 mod network_index;
 pub mod records;

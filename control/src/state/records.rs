@@ -108,6 +108,9 @@ const CA_LINEAGE: RecordKind = RecordKind::for_managers("ca-lineage", 48 << 10);
 /// When the swarm was last backed up, under the empty ID.
 const LAST_BACKUP: RecordKind = RecordKind::for_managers("last-backup", 1 << 10);
 
+/// The former managers, under their IDs. The quota allows about 500.
+const KEY_HOLDER: RecordKind = RecordKind::for_managers("key-holder", 128 << 10);
+
 /// Every kind that this version knows.
 const KINDS: &[&RecordKind] = &[
     &STACK,
@@ -131,6 +134,7 @@ const KINDS: &[&RecordKind] = &[
     &UPGRADE,
     &JOIN_LEDGER,
     &LAST_BACKUP,
+    &KEY_HOLDER,
     #[cfg(test)]
     &tests::NOTE,
 ];
@@ -159,6 +163,7 @@ impl RecordKind {
             &PROMOTION,
             &ADOPTION,
             &JOIN_LEDGER,
+            &KEY_HOLDER,
         ]
         .contains(&self)
     }
@@ -214,6 +219,10 @@ impl Record for access_key::CaLineage {
 
 impl Record for crate::model::backup::LastBackup {
     const KIND: &'static RecordKind = &LAST_BACKUP;
+}
+
+impl Record for super::key_holders::KeyHolder {
+    const KIND: &'static RecordKind = &KEY_HOLDER;
 }
 
 impl Record for alerts::AlertSettings {
@@ -504,6 +513,7 @@ mod compat {
         skep_compat::json::<crate::model::alerts::Ledger>("alert-ledger");
         skep_compat::json::<crate::model::health::AutomaticRollback>("automatic-rollback");
         skep_compat::json::<crate::model::backup::LastBackup>("last-backup");
+        skep_compat::json::<crate::state::key_holders::KeyHolder>("key-holder");
         skep_compat::json::<crate::model::HostPath>("host-path");
         skep_compat::json::<crate::model::replication::ReplicatedVolume>("replicated-volume");
     }

@@ -4,7 +4,6 @@
 
 use super::events::event_for_change;
 use crate::model::access_key::AccessKey;
-use crate::model::redaction::{hide_values, public_error};
 use crate::model::stack::{RevisionStatus, StackHistory};
 use crate::model::*;
 use crate::state::records::{Record, STACK};
@@ -157,12 +156,7 @@ impl Commit<'_> {
         {
             let mut outcome = event(now.status.as_str(), now.number);
             if !now.message.is_empty() {
-                let services = self.before.stack_services(stack);
-                let content = self.before.stack_content(stack, now.number);
-                let specs = services.flat_map(|it| it.previous_spec.iter().chain([&it.spec]));
-                let specs = specs.chain(content.iter().flat_map(|it| &it.services));
-                let hide = |text: String, it: &ServiceSpec| hide_values(&text, &it.task_template);
-                outcome = outcome.with("error", &specs.fold(now.message.clone(), hide));
+                outcome = outcome.with("error", &now.message);
             }
             events.push(outcome);
         }
@@ -196,7 +190,7 @@ pub(crate) fn task_failures(
         let mut failure = HistoryEvent::named("task", "fail", name, time);
         failure.event.id = it.task.to_string();
         failure.witness = Witness::Node;
-        failure.with("error", &public_error(&it.status, &task.task))
+        failure.with("error", &it.status.public_error())
     });
     events.collect()
 }

@@ -1,11 +1,12 @@
 //! Runs `skep_control::health` on every node, and checks what the webhook receives.
 
+use super::node::id;
 use super::wifi::cluster_with_service;
 use super::{Cluster, Event};
 use crate::replay::run_seeds;
 use crate::single_node::random_spec;
 use skep_control::engine::{AnyInput, Operation, Request, Ticket};
-use skep_control::health::{AlertRequest, INTERVAL_MS, Monitor, Notifier};
+use skep_control::health::{AlertRequest, INTERVAL_MS, Monitor, Notifier, Role};
 use skep_control::model::WallTime;
 
 const STEP_MS: u64 = 500;
@@ -15,14 +16,27 @@ struct Site {
     cluster: Cluster,
     agents: Vec<(Monitor, Notifier)>,
     has_uplink: bool,
+    /// The node whose cable is out, so that it reaches neither the others nor the webhook.
+    unplugged: Option<usize>,
+    /// The receiver answers 400 to a message that has this text.
+    refuses: Option<&'static str>,
+    /// The `text` of each accepted message.
+    texts: Vec<String>,
     steps: u64,
     truncated: u64,
 }
 
 impl Site {
     fn new(seed: u64) -> Self {
+        Self::with_managers(seed, 3)
+    }
+
+    fn with_managers(seed: u64, managers: usize) -> Self {
         let mut site = Self {
-            cluster: cluster_with_service(seed, 3, 2),
+            cluster: cluster_with_service(seed, managers, 5 - managers),
+            unplugged: None,
+            refuses: None,
+            texts: Vec::new(),
             agents: Vec::from_iter((0..5).map(|_| Default::default())),
             has_uplink: true,
             steps: seed,
@@ -33,6 +47,9 @@ impl Site {
             heartbeat: None,
         };
         site.submit(site.leader(), Operation::Alerts(request));
+        site.cluster.run(1_000);
+        let name = AlertRequest::Name("shop".into());
+        site.submit(site.leader(), Operation::Alerts(name));
         assert_eq!(site.run(30_000), NOTHING);
         site
     }
@@ -66,8 +83,41 @@ impl Site {
             if let Some(request) = self.tick(n, &mut received) {
                 self.submit(n, Operation::Alerts(request));
             }
+            self.hand_over(n);
         }
         received
+    }
+
+    fn hand_over(&mut self, n: usize) -> Option<()> {
+        let (_, notifier) = self.agents.get(n)?;
+        self.cluster.view_of(n)?.leader()?;
+        let sent = notifier.handover()?;
+        let leader = self.cluster.leader()?;
+        let (_, notifier) = &mut self.agents[leader];
+        (notifier.role() == Role::Leader).then(|| notifier.adopt(sent.clone()))?;
+        let (_, notifier) = &mut self.agents[n];
+        notifier.on_handed_over(&sent);
+        Some(())
+    }
+
+    /// Creates a service that only node `n` may run.
+    fn pin_service(&mut self, name: &str, image: &str, n: usize) {
+        let mut spec = random_spec(name, 1, image, &mut self.cluster.rng);
+        let placement = spec.task_template.placement.get_or_insert_default();
+        placement.constraints.push(format!("node.id=={}", id(n)));
+        self.submit(self.leader(), Request::ServiceCreate(Box::new(spec)).into());
+        self.cluster.run(100);
+    }
+
+    fn pull_cable(&mut self, n: usize, ms: u64) -> Vec<String> {
+        self.cluster.isolate(n);
+        self.unplugged = Some(n);
+        let during = self.run(ms);
+        // The webhook answers before the other nodes do.
+        self.unplugged = None;
+        let early = self.run(10_000);
+        self.cluster.heal();
+        [during, early, self.run(240_000)].concat()
     }
 
     fn tick(&mut self, n: usize, received: &mut Vec<String>) -> Option<AlertRequest> {
@@ -77,9 +127,20 @@ impl Site {
         let now = cluster.nodes[n].clock(cluster.now);
         monitor.assess(now, view, &[]);
         notifier.advance(now, WallTime(cluster.now as i64 * 1_000_000), view, monitor);
+        let has_uplink = self.has_uplink && self.unplugged != Some(n);
+        if notifier.wants_probe() {
+            notifier.on_probe(now, has_uplink);
+        }
         while let Some(message) = notifier.next_message(now) {
-            notifier.on_outcome(now, &message, self.has_uplink);
             let json = message.to_json();
+            assert!(json.to_string().len() <= 4_096, "{json}");
+            let text = json["text"].as_str().unwrap();
+            if has_uplink && self.refuses.is_some_and(|word| text.contains(word)) {
+                notifier.on_refusal(now, &message);
+                continue;
+            }
+            notifier.on_outcome(now, &message, has_uplink);
+            self.texts.extend(has_uplink.then(|| text.to_owned()));
             let names = json["alerts"]
                 .as_array()
                 .unwrap()
@@ -89,7 +150,7 @@ impl Site {
                 .into_iter()
                 .chain(names)
                 .map(|it| it.as_str().unwrap());
-            received.extend(self.has_uplink.then(|| Vec::from_iter(words).join(" ")));
+            received.extend(has_uplink.then(|| Vec::from_iter(words).join(" ")));
             self.truncated = json["truncatedAlerts"].as_u64().unwrap();
         }
         notifier.unsaved()
@@ -162,25 +223,27 @@ fn the_last_manager_reports_the_lost_quorum_and_its_return() {
             let dead = [seed as usize % 3, (seed as usize + 1) % 3];
             dead.iter()
                 .for_each(|n| site.cluster.power_off_permanently(*n));
-            assert_eq!(site.run(60_000), ["firing NoQuorum NodeDown NodeDown"]);
+            assert_eq!(site.run(60_000), ["firing NoQuorum"]);
+            assert!(
+                site.texts[0].contains("Affected: node pi"),
+                "{:?}",
+                site.texts
+            );
             dead.iter().for_each(|n| site.power_on(*n));
-            assert_eq!(site.run(120_000), ["resolved NoQuorum NodeDown NodeDown"]);
+            assert_eq!(site.run(120_000), ["resolved NoQuorum"]);
         },
     );
 }
 
 #[test]
-fn a_crash_loop_that_gives_up_is_not_resolved() {
+fn a_crash_loop_that_gives_up_is_one_alert_and_is_not_resolved() {
     let mut site = Site::new(0);
     let mut spec = random_spec("loop", 1, "crashing", &mut site.cluster.rng);
     let policy = spec.task_template.restart_policy.get_or_insert_default();
     policy.max_attempts = Some(8);
     policy.delay = Some(0);
     site.submit(site.leader(), Request::ServiceCreate(Box::new(spec)).into());
-    assert_eq!(
-        site.run(300_000),
-        ["firing CrashLoop", "firing ReplicasMissing"]
-    );
+    assert_eq!(site.run(300_000), ["firing CrashLoop"]);
 }
 
 #[test]
@@ -234,7 +297,75 @@ fn a_full_queue_counts_the_rest_and_still_takes_a_dead_board() {
         site.submit(site.leader(), Request::ServiceCreate(Box::new(spec)).into());
         site.cluster.run(100);
     }
-    assert_eq!((site.run(60_000).len(), site.truncated), (1, 12));
+    let alerts = site.run(60_000).concat().matches("ReplicasMissing").count();
+    assert_eq!((alerts, site.truncated), (128, 12));
     site.cluster.power_off_permanently(4);
     assert_eq!(site.run(60_000), ["firing NodeDown"]);
+}
+
+#[test]
+fn a_dead_board_with_twelve_services_is_one_alert_that_hides_no_later_one() {
+    run_seeds("a_dead_board_with_twelve_services", 2, |seed| {
+        let mut site = Site::new(seed);
+        let dead = [4, site.leader()][seed as usize % 2];
+        for number in 0..12 {
+            site.pin_service(&format!("s{number}"), "ok", dead);
+        }
+        assert_eq!(site.run(30_000), NOTHING);
+        site.cluster.power_off_permanently(dead);
+        assert_eq!(site.run(400_000), ["firing NodeDown"]);
+        let text = &site.texts[0];
+        assert!(text.starts_with(&format!("shop: pi{dead} at ")), "{text}");
+        assert!(
+            text.contains("service s0, ") && text.contains("and 6 more"),
+            "{text}"
+        );
+        site.pin_service("later", "ok", dead);
+        assert_eq!(site.run(60_000), ["firing ReplicasMissing"]);
+        site.power_on(dead);
+        let mut ends = site.run(240_000);
+        ends.sort();
+        assert_eq!(ends, ["resolved NodeDown", "resolved ReplicasMissing"]);
+    });
+}
+
+#[test]
+fn a_loose_cable_is_one_alert_for_that_board() {
+    run_seeds("a_loose_cable", 6, |seed| {
+        let managers = [3, 3, 1][seed as usize % 3];
+        let mut site = Site::with_managers(seed, managers);
+        let loose = (site.leader() + seed as usize % 3) % managers;
+        let received = site.pull_cable(loose, [32_000, 100_000][seed as usize / 3 % 2]);
+        assert_eq!(received, ["firing NodeDown", "resolved NodeDown"]);
+        let named = format!("shop: pi{loose} ");
+        assert!(site.texts[0].starts_with(&named), "{:?}", site.texts);
+    });
+}
+
+#[test]
+fn a_leader_resolves_what_a_manager_sent_that_has_died_since() {
+    run_seeds("a_leader_resolves", 2, |seed| {
+        let mut site = Site::new(seed);
+        let alone = (site.leader() + 1) % 3;
+        site.cluster.isolate(alone);
+        let mut received = site.run(60_000);
+        received.sort();
+        assert_eq!(received, ["firing NoQuorum", "firing NodeDown"]);
+        site.cluster.heal();
+        assert_eq!(site.run(15_000), NOTHING);
+        site.cluster.power_off_permanently(alone);
+        assert_eq!(site.run(120_000), ["resolved NoQuorum"]);
+    });
+}
+
+#[test]
+fn a_refused_alert_blocks_nothing_and_arrives_once_it_is_taken() {
+    let mut site = Site::new(0);
+    site.refuses = Some("broken");
+    site.pin_service("broken", "bad", 3);
+    assert_eq!(site.run(120_000), NOTHING);
+    site.cluster.power_off_permanently(4);
+    assert_eq!(site.run(60_000), ["firing NodeDown"]);
+    site.refuses = None;
+    assert_eq!(site.run(300_000), ["firing ReplicasMissing"]);
 }

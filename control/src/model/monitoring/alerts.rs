@@ -12,6 +12,9 @@ pub struct AlertSettings {
     pub heartbeat: String,
     /// Counts the changes of the webhook.
     pub generation: u64,
+    /// The fleet's name in messages.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub name: String,
 }
 
 #[derive(Clone)]
@@ -23,6 +26,8 @@ pub enum AlertRequest {
         heartbeat: Option<String>,
     },
     Store(Ledger),
+    /// Sets the fleet's name in messages.
+    Name(String),
 }
 
 impl std::fmt::Debug for AlertRequest {
@@ -41,6 +46,9 @@ pub(crate) struct Alert {
     pub(crate) ends_at: Option<WallTime>,
     /// The webhook has accepted it as firing.
     pub(crate) is_sent: bool,
+    /// Names the objects whose conditions follow from this one, and get no alert of their own.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(crate) effects: String,
 }
 
 /// The alerts that fire, or whose end the webhook has yet to accept: all that a new leader needs to
@@ -57,6 +65,16 @@ pub struct Ledger {
 }
 
 impl Ledger {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.alerts.is_empty()
+    }
+
+    /// Returns true if the owner of this ledger will send the end of `alert`.
+    pub(crate) fn covers(&self, alert: &Alert) -> bool {
+        let key = alert.condition.key();
+        self.firing(&key).is_some() || alert.ends_at.is_some() && self.position(&key).is_some()
+    }
+
     pub(crate) fn position(&self, (kind, id): &Key) -> Option<usize> {
         self.alerts
             .iter()

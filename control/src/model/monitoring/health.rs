@@ -3,6 +3,7 @@
 use crate::model::*;
 
 /// What is wrong. Causes come before their usual effects.
+// Programs may have cast the released kinds to numbers, so later kinds get the numbers above them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Kind {
@@ -18,21 +19,26 @@ pub enum Kind {
     CrashLoop,
     ReplicasMissing,
     JobFailed,
-    VolumeDamaged,
     VolumeLagging,
     VolumeDiverged,
     LastImageCopy,
     /// Only `alert test` sends it.
     Test,
+    VolumeDamaged = 17,
+    VolumeAtRisk,
+    DataLeftBehind,
+    BackupOverdue,
+    KeysExposed,
+    RotationStalled,
     /// A kind of a later version.
     #[default]
     #[serde(other)]
-    Other,
+    Other = 16,
 }
 
 impl Kind {
-    /// Every kind that this version finds.
-    pub const ALL: [Self; 16] = [
+    /// The kinds that 0.2.0 finds. Its length is part of its type: see [`Self::every`].
+    pub const ALL: [Self; 15] = [
         Self::NoQuorum,
         Self::NodeDown,
         Self::DiskReadOnly,
@@ -45,11 +51,22 @@ impl Kind {
         Self::CrashLoop,
         Self::ReplicasMissing,
         Self::JobFailed,
-        Self::VolumeDamaged,
         Self::VolumeLagging,
         Self::VolumeDiverged,
         Self::LastImageCopy,
     ];
+
+    /// Returns every kind that this version finds.
+    pub fn every() -> impl Iterator<Item = Self> {
+        Self::ALL.into_iter().chain([
+            Self::VolumeDamaged,
+            Self::VolumeAtRisk,
+            Self::DataLeftBehind,
+            Self::BackupOverdue,
+            Self::KeysExposed,
+            Self::RotationStalled,
+        ])
+    }
 
     /// Returns whether only the leader can judge it.
     pub fn needs_leader(self) -> bool {
@@ -67,6 +84,11 @@ impl Kind {
             | Self::ReplicasMissing
             | Self::JobFailed
             | Self::VolumeDamaged
+            | Self::VolumeAtRisk
+            | Self::DataLeftBehind
+            | Self::BackupOverdue
+            | Self::KeysExposed
+            | Self::RotationStalled
             | Self::VolumeLagging
             | Self::VolumeDiverged
             | Self::LastImageCopy

@@ -54,6 +54,10 @@ pub struct VolumeStatus {
     pub move_error: Option<String>,
     /// Why it has fewer current copies than it should. The warnings say so too.
     pub shortfall: Option<String>,
+    /// Why it would not fail over or move, although its copies may be current. The warnings say so
+    /// too.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub risks: Vec<String>,
     /// Each says what is wrong and what to do.
     pub warnings: Vec<String>,
 }

@@ -63,14 +63,16 @@ pub struct NodeSpec {
 #[serde(rename_all = "PascalCase", default)]
 pub struct Platform {
     /// As reported by the kernel: `x86_64`, `aarch64`, `armv7l`.
+    #[serde(deserialize_with = "read_name")]
     pub architecture: String,
-    #[serde(rename = "OS")]
+    #[serde(rename = "OS", deserialize_with = "read_name")]
     pub os: String,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct EngineDescription {
+    #[serde(deserialize_with = "read_name")]
     pub engine_version: String,
     pub labels: Labels,
     pub plugins: Vec<PluginDescription>,
@@ -88,12 +90,27 @@ pub struct PluginDescription {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct NodeDescription {
+    #[serde(deserialize_with = "read_name")]
     pub hostname: String,
     pub platform: Platform,
     pub resources: Resources,
     pub engine: EngineDescription,
     #[serde(rename = "TLSInfo")]
     pub tls: TlsDescription,
+}
+
+/// Returns a name that a node has chosen, with `_` for each character that a terminal would obey or
+/// that would break a line or its direction.
+pub fn clean_name(name: &str) -> String {
+    let is_unsafe = |letter: char| {
+        letter.is_control() || matches!(letter, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+    };
+    name.replace(is_unsafe, "_")
+}
+
+/// A description reaches this node only through a decoder: from a join, from gossip or from the log.
+fn read_name<'de, D: serde::Deserializer<'de>>(from: D) -> Result<String, D::Error> {
+    String::deserialize(from).map(|name| clean_name(&name))
 }
 
 /// The issuer of a node's certificate and the CAs that the node trusts.
@@ -159,4 +176,23 @@ pub struct Listener {
     pub port: u16,
     /// For display: `sshd`, `container web`. Empty for a kernel socket.
     pub process: String,
+}
+
+#[cfg(test)]
+mod name_tests {
+    use super::*;
+
+    #[test]
+    fn a_description_is_decoded_without_what_a_terminal_would_obey() {
+        let raw = "pi\x1b[31m\n\u{202e}é";
+        let mut description = NodeDescription {
+            hostname: raw.into(),
+            ..NodeDescription::default()
+        };
+        description.engine.engine_version = raw.into();
+        let bytes = postcard::to_allocvec(&description).unwrap();
+        let decoded: NodeDescription = postcard::from_bytes(&bytes).unwrap();
+        assert_eq!(decoded.hostname, "pi_[31m__é");
+        assert_eq!(decoded.engine.engine_version, decoded.hostname);
+    }
 }

@@ -3,8 +3,6 @@
 mod assignment;
 mod container;
 mod observed;
-#[doc(hidden)]
-pub mod redaction;
 mod signal;
 mod status_text;
 mod task;

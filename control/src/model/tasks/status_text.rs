@@ -92,6 +92,15 @@ impl TaskStatus {
         self.error() == Some(TaskError::TemplateExpansion)
     }
 
+    /// Returns the error for those who may not see the task's spec. Only an error in a template
+    /// quotes that spec: a node leaves arguments, environment values and options out of all others.
+    pub fn public_error(&self) -> String {
+        match self.has_expansion_error() {
+            true => "expanding a template failed".to_owned(),
+            false => self.err.clone(),
+        }
+    }
+
     /// Returns true if the task's node asks to have it replaced.
     pub(crate) fn wants_replacement(&self) -> bool {
         self.message == OUTDATED_MESSAGE

@@ -32,6 +32,7 @@ pub(super) fn of(
         moving_to: record.moving.as_ref().map(|moving| moving.to.clone()),
         move_error: record.failed_move.as_ref().map(|(_, error)| error.clone()),
         shortfall: None,
+        risks: Vec::new(),
         warnings: Vec::new(),
     };
     let is_working = group.is_served(input) && group.read_only_since(input).is_none();
@@ -45,7 +46,7 @@ pub(super) fn of(
     let found = volumes::damage::findings(input.state, &record.primary, name, noted).into_iter();
     warnings.extend(found.map(|found| format!("{}: {}", found.summary, found.remedy)));
     if is_working {
-        warnings.extend(takeover_warnings(pass, group));
+        status.risks.extend(takeover_warnings(pass, group));
     }
     if !is_working
         && status
@@ -56,7 +57,7 @@ pub(super) fn of(
         warnings.extend(replica_ages(input, name, record));
     }
     if input.state.replicated_volume(name).is_none() {
-        warnings.push(format!(
+        status.risks.push(format!(
             "these copies are from an earlier state of the swarm, and get no rounds: to use them, \
              run `volume create --driver replicated {name}`"
         ));
@@ -82,13 +83,13 @@ pub(super) fn of(
             .and_then(|copy| copy.held.epoch())
             .is_some_and(|epoch| epoch.is_after(record.epoch))
         {
-            warnings.push(format!(
+            status.risks.push(format!(
                 "{host} has a copy that is newer than the swarm's state: promote the node that \
                  had the primary last"
             ));
         }
     }
-    status.warnings = warnings;
+    status.warnings = [warnings, status.risks.clone()].concat();
     status
 }
 

@@ -1,0 +1,67 @@
+//! Finds the steps that are still open after a manager's card has left the fleet.
+
+use super::causes::short_list;
+use super::*;
+use crate::state::key_holders::KeyHolder;
+
+/// Time for a node that is up to get a certificate of the new CA, in ms.
+const RENEWAL_MS: u64 = 60_000;
+
+pub(super) fn find(view: View<'_>) -> Vec<Finding> {
+    let holders = view.state().records::<KeyHolder>();
+    let removed = holders.filter(|(id, _)| view.state().node(&(*id).into()).is_none());
+    let exposures = removed.filter_map(|(id, holder)| exposure(view, id, &holder));
+    Vec::from_iter(exposures.chain(rotation(view)))
+}
+
+fn exposure(view: View<'_>, id: &str, holder: &KeyHolder) -> Option<Finding> {
+    let rotate = "run `skep swarm ca --rotate`";
+    let change = "run `skep swarm update --bundle-passphrase-file FILE` with a new passphrase";
+    let state = view.state();
+    let (keys, steps) = match (holder.has_ca_key(state), holder.has_passphrase(state)) {
+        (false, false) => return None,
+        (true, false) => ("the CA's key", rotate.to_owned()),
+        (false, true) => ("the bundles' passphrase", change.to_owned()),
+        (true, true) => (
+            "the CA's key, the bundles' passphrase",
+            format!("{rotate}, and {change}"),
+        ),
+    };
+    let name = &holder.hostname;
+    Some(Object::new(ObjectType::Node, id, name).warning(
+        Kind::KeysExposed,
+        format!(
+            "the removed node {name} was a manager, so its card may hold {keys} and the secrets"
+        ),
+        format!("{steps}. If others may have the card, deploy new secrets too"),
+    ))
+}
+
+fn rotation(view: View<'_>) -> Option<Finding> {
+    let cluster = view.cluster().filter(|cluster| cluster.is_rotating_ca())?;
+    let state = view.state();
+    // The leader is the first to have a certificate of the new CA.
+    let issuer = &state.node(view.node_id()?)?.description.tls;
+    let is_behind = |node: &&Node| {
+        let own = &node.description.tls;
+        own.cert_issuer_public_key != issuer.cert_issuer_public_key
+    };
+    let behind = Vec::from_iter(state.nodes().filter(is_behind));
+    let down = behind.iter().find(|node| view.is_down(&node.id));
+    let first = *down.or(behind.first())?;
+    let name = first.display_name();
+    let remedy = match (down, first.spec.role) {
+        (None, _) => format!("see `skep node logs {name}`"),
+        (Some(_), NodeRole::Worker) => format!("switch {name} on, or run `skep node rm {name}`"),
+        (Some(_), NodeRole::Manager) => {
+            format!("switch {name} on, or run `skep node demote {name}` and `skep node rm {name}`")
+        }
+    };
+    let names = short_list(behind.iter().map(|node| node.display_name().to_owned()));
+    let finding = Object::new(ObjectType::Swarm, cluster.id.as_str(), "swarm").warning(
+        Kind::RotationStalled,
+        format!("the CA's rotation waits for {names}, and until then the old CA stays trusted"),
+        remedy,
+    );
+    Some(finding.after(down.map_or(RENEWAL_MS, |_| 0)))
+}
