@@ -7,6 +7,7 @@
 //! bounded amount of memory.
 
 mod access;
+mod board;
 mod bundles;
 mod containers;
 mod events;
@@ -25,13 +26,14 @@ mod unsupported;
 mod volume_transfer;
 mod volumes;
 
+pub use access::keys::enrol_admin_key;
 use http::router::{RouteTarget, Router};
 #[allow(unused_imports, reason = "the daemon makes it")]
 pub use http::server::Server;
 pub use networks::attachments::release_orphaned_addresses;
 use skep_backend::Backend;
 pub use swarm::catalog::fetch_listing;
-pub use swarm::conditions::fetch_conditions;
+pub use swarm::conditions::{fetch_conditions, hand_over_alerts};
 pub use swarm::position_of;
 pub use swarm::upgrade::{send_upgrade_order, verify_release};
 
@@ -44,6 +46,7 @@ pub(crate) const API_VERSION_MIN: &str = "1.24";
 fn router<B: Backend>() -> Router<B> {
     let mut router = Router::new();
     system::routes(&mut router);
+    board::routes(&mut router);
     unsupported::routes(&mut router);
     containers::routes(&mut router);
     containers::exec::routes(&mut router);

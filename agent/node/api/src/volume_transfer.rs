@@ -274,6 +274,17 @@ async fn find<B: Backend>(call: &Call<B>) -> Result<(Holder, Option<Contact>)> {
     ))
 }
 
+/// Returns the other node that alone has the local volume `name`, or `None` if no other has it.
+pub(crate) async fn other_holder<B: Backend>(node: &B, name: &str) -> Result<Option<NodeId>> {
+    let own_id = node.view(|view| view.node_id().cloned()).await;
+    let own = (
+        own_id.clone().unwrap_or_default().0,
+        node.info().await.hostname,
+    );
+    let (holder, _) = only_holder(node, name, &own).await?;
+    Ok(Some(NodeId::from(holder.as_str())).filter(|holder| Some(holder) != own_id.as_ref()))
+}
+
 /// A node's ID and host name.
 type Named = (String, String);
 

@@ -2,7 +2,7 @@
 
 use crate::http::request::Call;
 use crate::http::response::{self, Reply, created, no_content};
-use crate::http::router::Router;
+use crate::http::router::{RouteTarget, Router};
 use crate::replication;
 use crate::unsupported::CLUSTER_VOLUMES;
 use skep_backend::{Backend, Volume, VolumeCreate};
@@ -16,8 +16,10 @@ pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
     router.get("/volumes", list);
     router.post("/volumes/create", create);
     router.post("/volumes/prune", prune);
-    router.get("/volumes/{name}", inspect);
-    router.delete("/volumes/{name}", remove);
+    router.with_target(RouteTarget::Volume, |router| {
+        router.get("/volumes/{name}", inspect);
+        router.delete("/volumes/{name}", remove);
+    });
 }
 
 async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {

@@ -74,6 +74,10 @@ pub trait Backend: Clone + Send + Sync + 'static {
     fn check_reboot(&self) -> Result<()>;
     /// Resolves when an orderly reboot of the machine has started.
     fn reboot(&self) -> later!(Result<()>);
+    /// Sets the machine's clock, unless NTP keeps it. Fails if this agent shares its machine.
+    fn set_clock(&self, time: WallTime) -> later!(Result<skep_types::machine::ClockChange>);
+    /// Makes the board's LED flash from now on, for `duration`. Returns the LED's name.
+    fn blink(&self, duration: std::time::Duration) -> later!(Result<String>);
     /// The image store; cheap to clone, but its calls block (use `unblock`).
     fn images(&self) -> &skep_images::Store;
     /// Resolves an image name to its latest load in the swarm, or else with a warning to another.
@@ -180,6 +184,9 @@ pub trait Backend: Clone + Send + Sync + 'static {
     fn conditions(&self, with_counts: bool) -> later!(Result<skep_types::condition::Conditions>);
     /// Calls the webhook and the heartbeat URL, and returns a line for each.
     fn test_alerts(&self) -> later!(Result<Vec<String>>);
+    /// Takes over the alerts that another manager has sent, on the leader. Resolves when they are
+    /// stored.
+    fn adopt_alerts(&self, sent: skep_control::health::SentAlerts) -> later!(Result<()>);
 
     // ---- backups with volumes
 

@@ -51,6 +51,8 @@ pub(super) struct Subsystems {
     pub(super) takes_worker_bundles: bool,
     pub(super) replication: super::Replication,
     pub(super) installer: super::upgrade::Installer,
+    pub(super) led: super::host::led::Led,
+    pub(super) run_dir: std::path::PathBuf,
 }
 
 impl Node {
@@ -276,6 +278,27 @@ impl Backend for Node {
 
     async fn swarm_unlock(&self, key: &str) -> Result<()> {
         self.subsystems.swarm.unlock(key).await
+    }
+
+    async fn adopt_alerts(&self, sent: skep_control::health::SentAlerts) -> Result<()> {
+        super::health::adopt(self, sent).await
+    }
+
+    async fn set_clock(&self, time: WallTime) -> Result<skep_types::machine::ClockChange> {
+        let run_dir = self.subsystems.run_dir.clone();
+        let set = skep_base::threads::unblock(move || super::host::clock::set(&run_dir, time));
+        let change = set.await?;
+        if !change.is_synchronized {
+            let hostname = self.subsystems.swarm.hostname();
+            self.subsystems
+                .history
+                .record("node", "set-clock", &hostname);
+        }
+        Ok(change)
+    }
+
+    async fn blink(&self, duration: std::time::Duration) -> Result<String> {
+        self.subsystems.led.blink(duration).await
     }
 
     fn check_reboot(&self) -> Result<()> {

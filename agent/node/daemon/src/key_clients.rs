@@ -66,7 +66,7 @@ impl KeyClients {
     fn admit(&self, key: Option<AccessKey>) -> Result<Arc<AccessKey>, &'static str> {
         let key = Arc::new(key.ok_or(
             "this access key was revoked, or never registered: get a new one from `skep access \
-             create`, with an admin key or on a manager",
+             create`, with an admin key, or `skep access recover`",
         )?);
         let mut all = lock(&self.connected);
         all.retain(|it| it.strong_count() > 0);

@@ -218,6 +218,8 @@ async fn serve(flags: Flags, provision: Option<Provision>) -> Result<()> {
         health: health::Health::default(),
         write_error,
         provision,
+        led: host::led::Led::default(),
+        run_dir: flags.run_dir.clone(),
         takes_worker_bundles: !flags.no_worker_requests,
         installer,
         replication,

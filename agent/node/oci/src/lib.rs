@@ -40,7 +40,9 @@ pub use inputs::{
 };
 pub use merge::merge;
 pub use mounts::{MASKED_PATHS, READONLY_PATHS};
-pub use process::{DEFAULT_PATH, ExecConfig, exec_process, has_temporary_capabilities};
+pub use process::{
+    DEFAULT_PATH, ExecConfig, exec_process, has_temporary_capabilities, program_name,
+};
 pub use spec::{LaunchPlan, check_security, runtime_spec};
 pub use user::resolve as resolve_user;
 

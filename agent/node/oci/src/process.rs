@@ -232,6 +232,15 @@ pub fn exec_process(
     Ok((process, capabilities))
 }
 
+/// Returns the name by which an error calls a program. A whole command line may have been given as
+/// the program, and those who read a task's error may not see its arguments.
+pub fn program_name(program: &str) -> String {
+    match program.find(|letter: char| letter.is_whitespace() || letter == '=') {
+        Some(end) => format!("{} [and more, all in one item]", &program[..end]),
+        None => program.to_owned(),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

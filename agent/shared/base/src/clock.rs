@@ -4,8 +4,9 @@
 //! and may be weeks behind.
 
 use crate::disk::{self, Durability};
-use rustix::time::{ClockId, clock_gettime};
-use skep_control::model::Millis;
+use crate::error::Result;
+use rustix::time::{ClockId, Timespec, clock_gettime, clock_settime};
+use skep_control::model::{Millis, SECOND, WallTime};
 use std::path::Path;
 
 pub use crate::timeout::{with_timeout, with_timeout_or_else};
@@ -14,8 +15,10 @@ pub use crate::timeout::{with_timeout, with_timeout_or_else};
 const SAVED_TIME_FILES: [&str; 2] = ["/etc/fake-hwclock.data", "/var/lib/systemd/timesync/clock"];
 /// The real-time clock from which the kernel takes the time at boot.
 const RTC_DIR: &str = "/sys/class/rtc/rtc0";
-/// The start of 2025, in seconds since 1970. An RTC that shows less has lost its power.
-const RTC_TIME_MIN: i64 = 1_735_689_600;
+const RTC_DEVICE: &str = "/dev/rtc0";
+/// The start of 2025, in seconds since 1970. A clock that shows less was never set, or has lost its
+/// power.
+pub const TIME_MIN: i64 = 1_735_689_600;
 /// By how many seconds an RTC may differ from the system time that was taken from it.
 const RTC_DRIFT_MAX: u64 = 60;
 /// A jump of more than this many seconds relative to the boot-time clock means that the time was
@@ -31,7 +34,7 @@ pub fn monotonic() -> Millis {
 }
 
 /// Returns whether the kernel's clock is synchronized by NTP.
-pub(crate) fn is_synchronized() -> bool {
+pub fn is_synchronized() -> bool {
     // SAFETY: all zeros is a valid `timex`, and with `modes` 0 the call only reads.
     let state = unsafe { libc::adjtimex(&mut std::mem::zeroed()) };
     state >= 0 && state != libc::TIME_ERROR
@@ -52,6 +55,47 @@ pub fn is_restored(run_dir: &Path) -> bool {
     )
 }
 
+/// Sets the wall clock, and the RTC if there is one. [`is_restored`] is false from then on, however
+/// small the step was.
+///
+/// # Errors
+/// The kernel refuses the time, or `run_dir` takes no record.
+pub fn set(run_dir: &Path, time: WallTime) -> Result<()> {
+    let timespec = Timespec {
+        tv_sec: time.seconds(),
+        tv_nsec: time.0.rem_euclid(SECOND) as _,
+    };
+    clock_settime(ClockId::Realtime, timespec).map_err(std::io::Error::from)?;
+    // Only under NTP does the kernel copy the time there itself.
+    match set_rtc(time) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+            log::warn!("the RTC keeps its old time: {RTC_DEVICE}: {error}");
+        }
+        _ => {}
+    }
+    disk::write_record(&run_dir.join("clock"), &None::<i64>, Durability::Cached)
+}
+
+fn set_rtc(time: WallTime) -> std::io::Result<()> {
+    use chrono::{Datelike as _, Timelike as _};
+    /// `RTC_SET_TIME`, whose `struct rtc_time` is the first nine fields of `struct tm`.
+    const SET_TIME: rustix::ioctl::Opcode = rustix::ioctl::opcode::write::<[i32; 9]>(b'p', 0x0a);
+    let device = std::fs::File::open(RTC_DEVICE)?;
+    let utc = chrono::DateTime::from_timestamp(time.seconds(), 0).unwrap_or_default();
+    let [second, minute, hour, day, month] = [
+        utc.second(),
+        utc.minute(),
+        utc.hour(),
+        utc.day(),
+        utc.month0(),
+    ]
+    .map(u32::cast_signed);
+    let fields = [second, minute, hour, day, month, utc.year() - 1900, 0, 0, 0];
+    // SAFETY: the opcode reads exactly these nine integers.
+    unsafe { rustix::ioctl::ioctl(device, rustix::ioctl::Setter::<SET_TIME, _>::new(fields)) }?;
+    Ok(())
+}
+
 /// Reads the RTC only once: the result describes the boot, and a read can be an I2C transfer.
 fn has_time_from_rtc() -> bool {
     static ANSWER: std::sync::LazyLock<bool> = std::sync::LazyLock::new(|| {
@@ -67,8 +111,7 @@ fn has_time_from_rtc() -> bool {
 
 /// `hctosys` is 1 if the kernel could read the RTC, as it can on a Pi 5 without a battery.
 fn is_rtc_trusted(hctosys: Option<i64>, rtc: Option<i64>, now: i64) -> bool {
-    hctosys == Some(1)
-        && rtc.is_some_and(|it| it >= RTC_TIME_MIN && it.abs_diff(now) <= RTC_DRIFT_MAX)
+    hctosys == Some(1) && rtc.is_some_and(|it| it >= TIME_MIN && it.abs_diff(now) <= RTC_DRIFT_MAX)
 }
 
 /// Returns whether the clock has been set since boot, and updates `record`. The record holds the

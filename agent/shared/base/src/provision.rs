@@ -8,6 +8,8 @@ pub const SETTINGS_FILE: &str = "skep.toml";
 pub const TOKEN_FILE: &str = "join-token";
 /// The CA's certificate followed by its key. The node that has this file founds the swarm.
 pub const FOUNDER_FILE: &str = "founder.pem";
+/// The CA's certificate, which is public. A manager's agent keeps it up to date.
+pub const CA_FILE: &str = "swarm-ca.crt";
 /// The passphrase of the bundles' secrets.
 pub const PASSPHRASE_FILE: &str = "bundle-passphrase";
 /// A file of `swarm backup`. A member that has it restores the swarm if no manager answers.

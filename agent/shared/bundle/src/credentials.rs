@@ -60,7 +60,9 @@ impl Credential {
             Self::SigningKey => {
                 "make a new key with `minisign -G`, and set it with `skep swarm update --bundle-key`"
             }
-            Self::Passphrase => "change the secrets that it has encrypted",
+            Self::Passphrase => {
+                "change the secrets that it has encrypted, and run `skep swarm update --bundle-passphrase-file`"
+            }
         }
     }
 

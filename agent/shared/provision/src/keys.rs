@@ -46,7 +46,10 @@ pub fn hash(token: &JoinToken) -> String {
 pub fn read_card(dir: &Path, used: &str) -> Result<Card> {
     let read = |name: &str| match read_text(&dir.join(name)) {
         Ok(text) => Ok(Some(text)),
-        Err(e) if e.kind() == ErrorKind::NotFound => Ok(None),
+        Err(e) if e.kind() == ErrorKind::NotFound => match crate::misnamed(dir, name) {
+            Some(advice) => Err(Error::invalid(advice)),
+            None => Ok(None),
+        },
         Err(e) => Err(io_error("read", &dir.join(name), &e)),
     };
     let Some(text) = read(TOKEN_FILE)? else {

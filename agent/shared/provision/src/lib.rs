@@ -26,7 +26,10 @@ pub fn check_settings(
     on_host: HostCheck,
 ) -> Result<(String, Settings), Vec<String>> {
     let path = dir.join(SETTINGS_FILE);
-    let text = read_text(&path).map_err(|e| vec![format!("{}: {e}", path.display())])?;
+    let text = read_text(&path).map_err(|error| {
+        let advice = misnamed(dir, SETTINGS_FILE).filter(|_| !path.exists());
+        vec![advice.unwrap_or_else(|| format!("{}: {error}", path.display()))]
+    })?;
     let (settings, mut mistakes) = settings::parse(&text);
     mistakes.extend(agent_flags::merge(args, &settings.flags, on_host).1);
     if mistakes.is_empty() {
@@ -36,6 +39,24 @@ pub fn check_settings(
     let lines = mistakes.iter().take(settings::MISTAKES_MAX);
     let lines = lines.map(|it| format!("{}, line {}: {}", path.display(), it.line, it.message));
     Err(lines.collect())
+}
+
+/// Names a file of `dir` that is probably the missing file `wanted`. Editors add `.txt`, which
+/// Windows hides. The file is not read in its place, because a key under that name would not be
+/// erased.
+pub fn misnamed(dir: &Path, wanted: &str) -> Option<String> {
+    let is_meant = |name: &String| {
+        let name = name.to_lowercase().replace(['_', ' '], "-");
+        let mut endings = ["", ".txt", ".rtf", ".text"].into_iter();
+        endings.any(|ending| name.strip_suffix(ending) == Some(wanted))
+    };
+    let entries = std::fs::read_dir(dir).ok()?.flatten();
+    let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
+    let found = names.filter(is_meant).min()?;
+    Some(format!(
+        "{} is not read under that name: rename it to {wanted}",
+        dir.join(found).display()
+    ))
 }
 
 /// Reads a small text file that any editor may have saved.

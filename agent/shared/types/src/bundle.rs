@@ -11,6 +11,8 @@ use std::collections::BTreeMap;
 pub const DEPLOY_PATH: &str = "/skep/v1/bundles/deploy";
 /// Returns a [`PackedCredential`] for each credential among the project files of the services.
 pub const CREDENTIALS_PATH: &str = "/skep/v1/packed-credentials";
+/// `POST` takes a JSON string, which replaces the passphrase that the swarm keeps for bundles.
+pub const PASSPHRASE_PATH: &str = "/skep/v1/bundles/passphrase";
 
 /// How a bundle is to be deployed, where the bundle does not say.
 #[derive(Clone, Default, Serialize, Deserialize)]

@@ -43,8 +43,8 @@ impl Conditions {
         let failures = receivers.into_iter().filter_map(|(name, receiver)| {
             let Receiver { origin, error } = receiver.as_ref()?;
             Some(format!(
-                "the {name} at {origin} fails, and is retried: {}: check the uplink, or correct \
-                 `swarm update --alert-{name}`",
+                "the {name} at {origin} fails, and is retried: {}: check that server and the way \
+                 to it, or correct `skep swarm update --alert-{name} URL`",
                 error.as_ref()?
             ))
         });
@@ -61,4 +61,10 @@ impl Conditions {
 pub struct AlertUrls {
     pub webhook: Option<String>,
     pub heartbeat: Option<String>,
+    /// The fleet's name in messages.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+    /// The name, unless the swarm has one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub default_name: Option<String>,
 }

@@ -20,6 +20,7 @@ pub mod network;
 pub mod node;
 pub mod overview;
 pub mod replication;
+pub mod routing;
 pub mod secret;
 pub mod service;
 pub mod stack;

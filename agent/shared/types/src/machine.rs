@@ -4,6 +4,23 @@ use crate::system::Event;
 use serde::{Deserialize, Serialize};
 use skep_control::model::WallTime;
 
+/// `POST` with `time` in nanoseconds since 1970 sets the node's clock, and returns a [`ClockChange`].
+pub const CLOCK_PATH: &str = "/skep/v1/clock";
+/// `POST` with `seconds` makes the board's LED flash, and returns the LED's name.
+pub const BLINK_PATH: &str = "/skep/v1/blink";
+/// The longest flashing, in seconds.
+pub const BLINK_SECONDS_MAX: u64 = 3_600;
+
+/// What a node has done with a time that it was given.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ClockChange {
+    /// How far the node's clock was behind that time. It is negative if the clock was ahead.
+    pub behind_seconds: i64,
+    /// NTP keeps the clock, so the node has left it as it is.
+    pub is_synchronized: bool,
+}
+
 /// The most nodes that one request for vitals may name. The receiving node asks them all at once.
 pub const VITALS_NODES_MAX: usize = 16;
 

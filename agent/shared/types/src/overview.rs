@@ -6,7 +6,6 @@ use crate::service::Service;
 use crate::system::Event;
 use serde::{Deserialize, Serialize};
 use skep_control::model::ServiceSpec;
-pub use skep_control::model::redaction::{hide_values, public_error};
 
 /// The objects that have changed since the previous line. The stream starts with all objects, and
 /// has at least one line a second unless the leader is overloaded.
@@ -47,7 +46,7 @@ pub struct TaskSummary {
     pub state: String,
     pub desired_state: String,
     pub message: String,
-    /// See [`public_error`].
+    /// See [`skep_control::model::TaskStatus::public_error`].
     pub err: String,
     /// Whether the task has its service's current spec.
     pub up_to_date: bool,

@@ -1,12 +1,14 @@
 //! `/skep/v1/access`: lists, registers and revokes clients' keys.
 
+use super::Caller;
+use crate::http::internal::InternalClient;
 use crate::http::request::Call;
 use crate::http::response::{self, Reply};
 use crate::http::router::Router;
 use skep_backend::Backend;
 use skep_base::error::Result;
 use skep_control::engine::Operation;
-use skep_control::model::access_key::{AccessKey, AccessRequest};
+use skep_control::model::access_key::{AccessKey, AccessRequest, Role};
 
 pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
     router.get("/skep/v1/access", list);
@@ -40,4 +42,22 @@ async fn change<B: Backend>(call: Call<B>, request: AccessRequest, done: String)
     call.node.request(Operation::Access(request)).await?;
     log::info!("{caller} {done}");
     Ok(response::no_content())
+}
+
+/// Registers the admin key with this ID for the holder of this manager's card, unless the swarm has
+/// it. It is named after its ID, because the lost key usually has the name `admin`.
+///
+/// # Errors
+/// No leader answers.
+pub async fn enrol_admin_key<B: Backend>(node: &B, id: &str) -> Result<()> {
+    const PATH: &str = "/skep/v1/access";
+    let client = InternalClient::new(node.clone(), Caller::local("the card"));
+    let keys: Vec<AccessKey> = client.get(PATH).await?;
+    if keys.iter().all(|key| key.id != id) {
+        let name = format!("admin-{}", id.get(..8).unwrap_or(id));
+        client
+            .post(PATH, &AccessKey::new(id, &name, Role::Admin))
+            .await?;
+    }
+    Ok(())
 }

@@ -15,6 +15,7 @@ use crate::http::request::{Origin, RawRequest};
 use crate::http::response::Reply;
 use hyper::StatusCode;
 use skep_base::error::{Error, Result};
+use skep_control::model::NodeId;
 use table::{ROWS, Row, Workers};
 
 pub(crate) const RESTRICTED_PREFIX: &str = "/skep/v1/restricted";
@@ -24,6 +25,18 @@ pub(crate) const RESTRICTED_HEADER: &str = "skep-restricted";
 /// Marks the requests of a connection from a manager, which may vouch for their callers.
 #[derive(Clone, Copy)]
 pub(crate) struct MayVouch;
+
+/// Makes a request that a manager has passed on to this very node count as its client's own.
+pub(crate) fn accept_for_client(request: &mut RawRequest) -> Result<()> {
+    let extensions = &mut request.head.extensions;
+    let manager = extensions.remove::<NodeId>();
+    let manager = manager.filter(|_| extensions.remove::<MayVouch>().is_some());
+    let caller = manager.and_then(|manager| Caller::read(&request.head.headers, &manager));
+    request.caller = caller
+        .ok_or_else(|| Error::forbidden("only a manager passes requests on to a chosen node"))?;
+    request.origin = Origin::Client;
+    Ok(())
+}
 
 /// Identifies the caller, checks its role, and rewrites the headers and the URI for forwarding.
 pub(crate) fn authorize(request: &mut RawRequest, pattern: &str) -> Result<()> {
@@ -94,7 +107,10 @@ fn check(
 
 /// Explains the `page not found` of a node that does not know [`RESTRICTED_PREFIX`].
 pub(crate) fn explain_older_node(reply: Reply) -> Result<Reply> {
-    if reply.status() != StatusCode::NOT_FOUND || reply.headers().contains_key(RESTRICTED_HEADER) {
+    let knows_roles = [RESTRICTED_HEADER, skep_types::routing::NODE_HEADER]
+        .iter()
+        .any(|name| reply.headers().contains_key(*name));
+    if reply.status() != StatusCode::NOT_FOUND || knows_roles {
         return Ok(reply);
     }
     Err(Error::unavailable(

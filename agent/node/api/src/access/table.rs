@@ -50,6 +50,8 @@ pub(super) static ROWS: &[Row] = rows! {
         GET "/info" Reader Full "Describe the node";
         GET "/system/df" Reader Full "Show the disk usage";
         GET "/events" Reader Read "Stream events";
+        POST "/skep/v1/clock" Admin Full "Set the node's clock";
+        POST "/skep/v1/blink" Operator Full "Make the board's LED flash";
         POST "/auth" Admin Full "Check a registry login";
     }
     "The swarm" {
@@ -83,6 +85,7 @@ pub(super) static ROWS: &[Row] = rows! {
         GET "/skep/v1/conditions" Reader Read "List what is wrong with the swarm";
         POST "/skep/v1/alerts" Admin Full "Set the webhook and the heartbeat URL";
         POST "/skep/v1/alerts/test" Operator Full "Send a test alert and a heartbeat";
+        POST "/skep/v1/alerts/sent" Admin Full "Between managers: have the leader resolve alerts";
         GET "/skep/v1/catalog" Admin Own "Get the catalogue for a node's tasks";
         GET "/skep/v1/data-path" Reader Full "Test the overlay's path to each node";
         GET "/skep/v1/data-path/echo" Reader Read "Take part in that test";
@@ -139,6 +142,7 @@ pub(super) static ROWS: &[Row] = rows! {
         POST "/skep/v1/bundles/deploy" Admin Any "Deploy a bundle; a restricted worker only a signed one";
         POST "/skep/v1/bundles" Admin Full "Load a bundle's images";
         POST "/skep/v1/bundles/secrets/check" Admin Full "Check that a bundle's secrets decrypt";
+        POST "/skep/v1/bundles/passphrase" Admin Full "Replace the passphrase of bundles' secrets";
         GET "/skep/v1/bundles/marker" Admin Any "Ask whether a bundle was deployed";
         POST "/skep/v1/bundles/relay/images" Admin Any "For older workers: load a signed bundle's images";
         POST "/skep/v1/bundles/relay/deploy" Admin Any "For older workers: deploy a signed bundle";

@@ -31,12 +31,14 @@ pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
     router.get("/containers/json", list::list);
     router.post("/containers/create", create::create);
     router.post("/containers/prune", prune);
-    router.post("/containers/{id}/start", start);
-    router.post("/containers/{id}/restart", restart);
-    router.post("/containers/{id}/rename", rename);
-    router.post("/containers/{id}/update", update);
-    // A link is named `CONTAINER/ALIAS`.
-    router.delete("/containers/{id...}", remove);
+    router.with_target(RouteTarget::OwnContainer, |router| {
+        router.post("/containers/{id}/start", start);
+        router.post("/containers/{id}/restart", restart);
+        router.post("/containers/{id}/rename", rename);
+        router.post("/containers/{id}/update", update);
+        // A link is named `CONTAINER/ALIAS`.
+        router.delete("/containers/{id...}", remove);
+    });
     // For a task's container, these are forwarded to the node that runs it.
     router.with_target(RouteTarget::Container, |router| {
         router.get("/containers/{id}/json", inspect::inspect);

@@ -5,7 +5,7 @@
 
 use super::body::{RequestBody, copy_into};
 use super::filters::Filters;
-use super::query::Query;
+use super::query::{Query, percent_encode};
 use crate::access::Caller;
 use hyper::body::Bytes;
 use hyper::header::HeaderValue;
@@ -123,8 +123,24 @@ impl RawRequest {
 
     /// Returns the route's `{id}` parameter.
     pub(crate) fn id(&self) -> &str {
-        let id = self.params.iter().find(|(name, _)| *name == "id");
-        id.map_or("", |(_, value)| value)
+        self.param("id")
+    }
+
+    pub(crate) fn param(&self, name: &str) -> &str {
+        let param = self.params.iter().find(|(key, _)| *key == name);
+        param.map_or("", |(_, value)| value)
+    }
+
+    /// Makes a request about a container name it by `id`, here and on the node that it goes to.
+    pub(crate) fn set_container(&mut self, id: &str) -> Result<()> {
+        let uri = self.head.uri.to_string();
+        if let Some((start, rest)) = uri.split_once("/containers/") {
+            let end = rest.find(['/', '?']).map_or("", |index| &rest[index..]);
+            let uri = format!("{start}/containers/{}{end}", percent_encode(id)).parse();
+            self.head.uri = uri.map_err(|e| Error::invalid(format!("invalid path: {e}")))?;
+        }
+        self.params = vec![("id", id.to_owned())];
+        Ok(())
     }
 }
 

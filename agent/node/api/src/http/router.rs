@@ -33,6 +33,10 @@ pub(crate) enum RouteTarget {
     ExecCreate,
     /// The node on which exec `{id}` was created.
     Exec,
+    /// Like `Local`, unless the client has the node with volume `{name}` found.
+    Volume,
+    /// Like `Local`, unless the client has the node with container `{id}` found.
+    OwnContainer,
 }
 
 pub(crate) struct Router<B> {

@@ -16,7 +16,7 @@ use crate::proxy::{self, RemoteExecs};
 use crate::{API_VERSION, API_VERSION_MIN};
 use hyper::Request;
 use hyper::body::Incoming;
-use hyper::header::{HeaderValue, SERVER, UPGRADE};
+use hyper::header::{DATE, HeaderValue, SERVER, UPGRADE};
 use hyper::http::Extensions;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -419,6 +419,11 @@ async fn handle_request<B: Backend>(
     if is_restricted {
         headers.insert(RESTRICTED_HEADER, HeaderValue::from_static("true"));
     }
+    // Clients tell this node's time by it. hyper's own stands still after the clock is set back.
+    let now = httpdate::fmt_http_date(std::time::SystemTime::now());
+    if let Ok(now) = HeaderValue::try_from(now) {
+        headers.entry(DATE).or_insert(now);
+    }
     headers.insert("Api-Version", HeaderValue::from_static(API_VERSION));
     headers.insert("Docker-Experimental", HeaderValue::from_static("false"));
     headers.insert("Ostype", HeaderValue::from_static("linux"));
@@ -434,6 +439,7 @@ async fn dispatch<B: Backend>(
     origin: Origin,
     mut request: Request<Incoming>,
 ) -> Result<Reply> {
+    let chosen = proxy::chosen::take_prefix(&mut request)?;
     let path = request.uri().path();
     let inner = path
         .strip_prefix(RESTRICTED_PREFIX)
@@ -461,13 +467,26 @@ async fn dispatch<B: Backend>(
         body: RequestBody::new(body),
         upgrade,
     };
+    if chosen.is_some() && origin.is_node() {
+        access::accept_for_client(&mut raw)?;
+    }
     access::authorize(&mut raw, route.pattern)?;
     let is_restricted = raw.origin == Origin::RestrictedClient;
     // Run the handler in its own task. hyper drops this future when the client disconnects, which
     // could leave a half-created container.
     let (done, result) = smol::channel::bounded(1);
     skep_base::threads::spawn(async move {
-        let mut reply = proxy::handle(app.node.clone(), &app.execs, route, raw).await;
+        let node = app.node.clone();
+        let mut reply = match chosen {
+            None => proxy::handle(node, &app.execs, route, raw).await,
+            Some(name) => {
+                let chosen = proxy::chosen::Choice {
+                    name,
+                    is_passed_on: origin.is_node(),
+                };
+                Box::pin(proxy::chosen::handle(node, &app.execs, route, raw, chosen)).await
+            }
+        };
         if is_restricted {
             reply = reply.and_then(access::explain_older_node);
         }

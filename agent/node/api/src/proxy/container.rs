@@ -1,7 +1,8 @@
 //! Forwards container and exec requests to the node that has the container.
 
-use super::locate::{self, Location, RemoteExecs};
+use super::locate::{Location, RemoteExecs};
 use super::tunnel::{self, RequestHead};
+use super::{chosen, names};
 use crate::http::body::RequestBody;
 use crate::http::request::{JSON_BYTES_MAX, Origin, RawRequest, read_body};
 use crate::http::response::{self, Reply};
@@ -21,11 +22,36 @@ const EXEC_CREATE_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) async fn handle<B: Backend>(
     node: B,
     handler: Handler<B>,
-    request: RawRequest,
+    mut request: RawRequest,
 ) -> Result<Reply> {
-    match remote_node(&node, &request).await? {
-        Some(contact) => forward(&node, &contact, with_strict_inspect(request)).await,
-        None => handler(request.into_call(node)).await,
+    let is_reported = names::is_reported(&request);
+    let remote = remote_node(&node, &mut request).await?;
+    let reply = match &remote {
+        Some(contact) => forward(&node, contact, with_strict_inspect(request)).await?,
+        None => handler(request.into_call(node.clone())).await?,
+    };
+    match is_reported && reply.status().is_success() {
+        true => Ok(chosen::with_node_header(&node, remote.as_ref(), reply).await),
+        false => Ok(reply),
+    }
+}
+
+/// Handles a request that a node takes only from a client, here or on the container's node.
+pub(super) async fn handle_own<B: Backend>(
+    node: B,
+    handler: Handler<B>,
+    mut request: RawRequest,
+) -> Result<Reply> {
+    let is_link = request.id().trim_matches('/').contains('/');
+    if is_link || !names::Reach::of(&request).has_other_nodes {
+        return handler(request.into_call(node)).await;
+    }
+    match remote_node(&node, &mut request).await? {
+        Some(contact) => chosen::pass_on(&node, &contact, request).await,
+        None => {
+            let reply = handler(request.into_call(node.clone())).await?;
+            Ok(chosen::with_node_header(&node, None, reply).await)
+        }
     }
 }
 
@@ -43,16 +69,19 @@ fn with_strict_inspect(mut request: RawRequest) -> RawRequest {
 
 /// Returns the container's node. `None` means that it is local or unknown, and the local handler
 /// responds.
-async fn remote_node<B: Backend>(node: &B, request: &RawRequest) -> Result<Option<Contact>> {
-    if request.origin.is_node() {
+async fn remote_node<B: Backend>(node: &B, request: &mut RawRequest) -> Result<Option<Contact>> {
+    if request.origin.is_node() || chosen::is_pinned(request) {
         return Ok(None);
     }
-    Ok(
-        match locate::find_container(node, request.origin, request.id()).await? {
-            Location::Remote(contact) => Some(contact),
-            Location::Local | Location::Unknown => None,
-        },
-    )
+    let reach = names::Reach::of(request);
+    let found = names::find_container(node, request.origin, reach, request.id()).await?;
+    if let Some(id) = &found.container {
+        request.set_container(id)?;
+    }
+    Ok(match found.location {
+        Location::Remote(contact) => Some(contact),
+        Location::Local | Location::Unknown => None,
+    })
 }
 
 /// Creates an exec. If it is on another node, records that node for later requests.
@@ -62,7 +91,7 @@ pub(super) async fn handle_exec_create<B: Backend>(
     handler: Handler<B>,
     mut request: RawRequest,
 ) -> Result<Reply> {
-    let Some(contact) = remote_node(&node, &request).await? else {
+    let Some(contact) = remote_node(&node, &mut request).await? else {
         return handler(request.into_call(node)).await;
     };
     let head = request_head(&request);
@@ -100,7 +129,11 @@ fn request_head(request: &RawRequest) -> RequestHead {
     }
 }
 
-async fn forward<B: Backend>(node: &B, to: &Contact, mut request: RawRequest) -> Result<Reply> {
+pub(super) async fn forward<B: Backend>(
+    node: &B,
+    to: &Contact,
+    mut request: RawRequest,
+) -> Result<Reply> {
     let head = request_head(&request);
     let upgrade = request.upgrade.take();
     let empty = || RequestBody::from_bytes(Bytes::new());

@@ -6,18 +6,17 @@
 //! Invariant: the list of remote execs is bounded. An evicted exec yields `No such exec instance`.
 
 use super::leader::get_json_from_leader;
+use super::names::{self, Reach};
 use crate::http::query::percent_encode;
 use crate::http::request::{Call, Origin};
 use crate::http::response::{self, Reply};
 use crate::http::router::Router;
-use serde::{Deserialize, Serialize};
 use skep_backend::{Backend, Container, Leadership};
 use skep_base::error::{Error, Kind, Result};
 use skep_control::engine::Contact;
 use skep_control::model::CONTAINER_NAME_LABEL;
-use skep_control::model::NodeId;
+use skep_types::routing::Place;
 use std::collections::VecDeque;
-use std::net::SocketAddr;
 use std::sync::{Mutex, PoisonError};
 
 /// Maximum remote execs to track. Clients start an exec right after creating it.
@@ -45,38 +44,28 @@ impl RemoteExecs {
     }
 }
 
-/// Registers the route by which other nodes query the leader. Clients do not need it.
+/// Registers the route by which other nodes query the leader, and clients find a container's node.
 pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
     router.get("/skep/v1/places/{id}", get_location);
 }
 
-/// The location of a container or task: either `here`, or another node's ID and address.
-#[derive(Default, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct LocationResponse {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    addr: Option<SocketAddr>,
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    here: bool,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    node: Option<NodeId>,
-}
-
 async fn get_location<B: Backend>(call: Call<B>) -> Result<Reply> {
     let name = call.param("id");
-    let location = match find_container(&call.node, call.origin, name).await? {
-        Location::Local => LocationResponse {
-            here: true,
-            ..LocationResponse::default()
-        },
-        Location::Remote(contact) => LocationResponse {
-            addr: Some(contact.addr),
-            here: false,
-            node: Some(contact.node),
-        },
-        Location::Unknown => return Err(Error::not_found(format!("No such container: {name}"))),
+    let reach = Reach::new(call.query.text("resolve"), &call.caller, call.origin);
+    let found = names::find_container(&call.node, call.origin, reach, name).await?;
+    let mut place = Place {
+        container: found.container,
+        ..Place::default()
     };
-    Ok(response::json(&location))
+    match found.location {
+        Location::Local => place.here = true,
+        Location::Remote(contact) => {
+            place.addr = Some(contact.addr);
+            place.node = Some(contact.node);
+        }
+        Location::Unknown => return Err(Error::not_found(format!("No such container: {name}"))),
+    }
+    Ok(response::json(&place))
 }
 
 pub(super) enum Location {
@@ -90,7 +79,7 @@ pub(super) enum Location {
 ///
 /// # Errors
 /// The name is ambiguous on this node.
-pub(super) async fn find_container<B: Backend>(
+pub(super) async fn find_here_or_task<B: Backend>(
     node: &B,
     origin: Origin,
     name: &str,
@@ -130,7 +119,7 @@ async fn query_leader<B: Backend>(node: &B, name: &str) -> Option<Contact> {
         return None;
     };
     let uri = format!("/skep/v1/places/{}", percent_encode(name));
-    let response: LocationResponse = match get_json_from_leader(node, &uri).await {
+    let response: Place = match get_json_from_leader(node, &uri).await {
         Ok(response) => response?,
         Err(error) => {
             log::debug!("failed to locate container {name}: {error}");

@@ -4,13 +4,17 @@
 //! connections, and reports an unreachable target to the client.
 //!
 //! Invariants:
-//! - A request is forwarded at most once. A forwarded request is handled here or rejected, so nodes
-//!   with different views of the cluster cannot create a loop.
-//! - Other nodes can use only swarm-wide routes, never this node's local ones.
+//! - A request is forwarded at most once, and once more if its client has chosen a node. A forwarded
+//!   request is handled here or rejected, so nodes with different views of the cluster cannot create a
+//!   loop.
+//! - Other nodes can use only swarm-wide routes. Only a manager may pass on a request for this node's
+//!   local ones, and only for a client.
 
+pub(crate) mod chosen;
 mod container;
 mod leader;
 mod locate;
+mod names;
 #[cfg(test)]
 pub(crate) mod tests;
 mod tunnel;
@@ -54,12 +58,18 @@ async fn dispatch<B: Backend>(
         handler, target, ..
     } = route;
     match target {
-        RouteTarget::Local if request.origin.is_node() => Err(Error::forbidden(format!(
-            "{} {} is not available to other nodes: send the request to that node's own socket",
-            request.head.method,
-            request.head.uri.path()
-        ))),
+        RouteTarget::Local | RouteTarget::Volume | RouteTarget::OwnContainer
+            if request.origin.is_node() =>
+        {
+            Err(Error::forbidden(format!(
+                "{} {} is not available to other nodes: send the request to that node's own socket",
+                request.head.method,
+                request.head.uri.path()
+            )))
+        }
         RouteTarget::Local | RouteTarget::AnyNode => handler(request.into_call(node)).await,
+        RouteTarget::Volume => names::handle_volume(node, handler, request).await,
+        RouteTarget::OwnContainer => container::handle_own(node, handler, request).await,
         RouteTarget::Leader => leader::handle(node, handler, request).await,
         RouteTarget::Container => container::handle(node, handler, request).await,
         RouteTarget::ExecCreate => {

@@ -8,9 +8,11 @@ use crate::proxy;
 use skep_backend::Backend;
 use skep_base::error::{Error, Result};
 use skep_control::engine::Operation;
-use skep_control::health::AlertRequest;
+use skep_control::health::{AlertRequest, AlertSettings, SentAlerts};
 use skep_http::Webhook;
 use skep_types::condition::{ALERT_TEST_PATH, ALERTS_PATH, AlertUrls, CONDITIONS_PATH, Conditions};
+
+const SENT_PATH: &str = "/skep/v1/alerts/sent";
 
 pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
     router.with_target(RouteTarget::AnyNode, |router| {
@@ -19,6 +21,7 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
     router.with_target(RouteTarget::Leader, |router| {
         router.post(ALERTS_PATH, configure);
         router.post(ALERT_TEST_PATH, test);
+        router.post(SENT_PATH, adopt);
     });
 }
 
@@ -48,11 +51,25 @@ pub async fn fetch_conditions<B: Backend>(node: &B, with_counts: bool) -> Result
 }
 
 async fn configure<B: Backend>(mut call: Call<B>) -> Result<Reply> {
-    let AlertUrls { webhook, heartbeat } = call.json().await?;
+    let AlertUrls {
+        webhook,
+        heartbeat,
+        name,
+        default_name,
+    } = call.json().await?;
     for (field, url) in [("Webhook", &webhook), ("Heartbeat", &heartbeat)] {
         if let Some(url) = url.as_ref().filter(|it| !it.is_empty()) {
             Webhook::parse(url).map_err(|e| Error::from(e).context(field))?;
         }
+    }
+    let has_name = read_state(&call.node, |view| {
+        let settings = view.state().record::<AlertSettings>("");
+        Ok(settings.is_some_and(|settings| !settings.name.is_empty()))
+    });
+    let has_name = has_name.await?;
+    if let Some(name) = name.or(default_name.filter(|_| !has_name)) {
+        let request = Operation::Alerts(AlertRequest::Name(name));
+        call.node.request(request).await?;
     }
     call.node
         .request(Operation::Alerts(AlertRequest::Configure {
@@ -66,4 +83,25 @@ async fn configure<B: Backend>(mut call: Call<B>) -> Result<Reply> {
 async fn test<B: Backend>(call: Call<B>) -> Result<Reply> {
     read_state(&call.node, |_| Ok(())).await?;
     Ok(response::json(&call.node.test_alerts().await?))
+}
+
+async fn adopt<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+    if !call.is_from_manager {
+        return Err(Error::forbidden("only a manager hands alerts over"));
+    }
+    let sent = call.json().await?;
+    call.node.adopt_alerts(sent).await?;
+    Ok(response::no_content())
+}
+
+/// Has the leader store the alerts that this manager has sent.
+///
+/// # Errors
+/// No other node leads the swarm, or the leader is too old.
+pub async fn hand_over_alerts<B: Backend>(node: &B, sent: &SentAlerts) -> Result<()> {
+    let body = super::to_json(sent);
+    let response = proxy::request_leader(node, hyper::Method::POST, SENT_PATH, Some(&body)).await?;
+    response
+        .map(drop)
+        .ok_or_else(|| Error::unavailable("no other node is the leader"))
 }

@@ -16,7 +16,7 @@ use skep_base::error::Result;
 use skep_control::engine::View;
 use skep_control::model::{NodeId, Service, ServiceId, WallTime, WorkerAccess};
 use skep_control::plan::RevisionComparer;
-use skep_types::overview::{Changes, TaskSummary, public_error};
+use skep_types::overview::{Changes, TaskSummary};
 use smol::stream::{Boxed, StreamExt as _};
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -217,7 +217,7 @@ impl SentService {
                 state: task.status.state.as_str().to_owned(),
                 desired_state: task.desired.as_str().to_owned(),
                 message: task.status.message.clone(),
-                err: public_error(&task.status, &revision.task),
+                err: task.status.public_error(),
                 up_to_date: comparer.is_up_to_date(view.state(), service, revision.number, node),
                 time_nano: task.status.timestamp.0,
             };

@@ -15,7 +15,7 @@ pub(super) fn service(service: &mut Service) {
 pub(super) fn tasks(tasks: &mut [Task]) {
     let mut revisions = BTreeMap::new();
     for task in tasks {
-        task.status.err = skep_types::overview::public_error(&task.status, &task.revision.task);
+        task.status.err = task.status.public_error();
         let entry = revisions.entry((task.service.clone(), task.revision.number));
         let redacted = entry.or_insert_with(|| {
             let mut revision = task.revision.clone();

@@ -9,6 +9,7 @@ use crate::http::response::{self, Reply};
 use crate::http::router::Router;
 use skep_backend::Backend;
 use skep_base::error::{Error, Result};
+use skep_bundle::passphrase::PASSPHRASE_BYTES_MAX;
 use skep_control::model::stack::{StackDeploy, StackRequest};
 use skep_control::model::{FileKind, FileSpec};
 use skep_images::registry::Login;
@@ -19,6 +20,7 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
     router.post("/skep/v1/stacks/{name}/deploy", deploy);
     router.post("/skep/v1/stacks/{name}/rollback", roll_back);
     router.post(CHECK_SECRETS_PATH, check_secrets);
+    router.post(skep_types::bundle::PASSPHRASE_PATH, keep_passphrase);
 }
 
 async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
@@ -85,6 +87,20 @@ async fn roll_back<B: Backend>(call: Call<B>) -> Result<Reply> {
 async fn check_secrets<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     let sealed = call.json().await?;
     unseal(&call.node, sealed).await?;
+    Ok(response::no_content())
+}
+
+async fn keep_passphrase<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+    let body = call.bytes(crate::http::request::JSON_BYTES_MAX).await?;
+    let text: String = serde_json::from_slice(&body).unwrap_or_default();
+    let text = text.trim().to_owned();
+    if text.is_empty() || text.len() as u64 > PASSPHRASE_BYTES_MAX {
+        return Err(Error::invalid(format!(
+            "the passphrase must be a JSON string of 1 to {PASSPHRASE_BYTES_MAX} bytes"
+        )));
+    }
+    let request = StackRequest::KeepPassphrase(text.into());
+    call.node.change_stack(request).await?;
     Ok(response::no_content())
 }
 

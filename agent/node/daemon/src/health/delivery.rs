@@ -4,12 +4,14 @@ use super::*;
 use skep_base::error::Error;
 use skep_base::threads::unblock;
 use skep_control::health::{Message, Role};
-use skep_http::Webhook;
+use skep_http::{Verdict, Webhook};
 use skep_types::condition::Receiver;
 use std::time::Instant;
 
 /// Timeout of one request. `alert test` makes three before a forwarded request times out.
 const TIMEOUT: Duration = Duration::from_secs(9);
+/// Timeout of a probe of the webhook's server, which ends before the next assessment.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(INTERVAL_MS - 1_000);
 /// The time from one heartbeat to the next, less half an interval of the assessment.
 const HEARTBEAT_PAUSE: Duration = Duration::from_millis(60_000 - INTERVAL_MS / 2);
 /// The same after a failure.
@@ -26,6 +28,20 @@ struct Attempt {
 #[derive(Default)]
 pub(super) struct LastCall {
     attempt: Mutex<Option<Attempt>>,
+    /// The receiver's reason for its last refusal, which a later success does not undo.
+    refusal: Mutex<Option<String>>,
+}
+
+/// A request that was not accepted.
+struct Failure {
+    message: String,
+    is_refusal: bool,
+}
+
+impl From<Failure> for Error {
+    fn from(failure: Failure) -> Self {
+        Self::internal(failure.message)
+    }
 }
 
 impl LastCall {
@@ -33,16 +49,21 @@ impl LastCall {
         lock(&self.attempt).clone().filter(|it| it.url == url)
     }
 
-    pub(super) fn describe(&self, url: &str) -> Option<Receiver> {
+    /// `has_refused` says that an alert still waits which the receiver has refused.
+    pub(super) fn describe(&self, url: &str, has_refused: bool) -> Option<Receiver> {
+        let refusal = lock(&self.refusal).clone().filter(|_| has_refused);
         Some(Receiver {
             origin: Webhook::parse(url).ok()?.origin(),
-            error: self.to(url).and_then(|it| it.error),
+            error: self.to(url).and_then(|it| it.error).or(refusal),
         })
     }
 
     /// Sends a message, or a heartbeat. Returns a line about the outcome either way.
-    async fn call(&self, url: &str, message: Option<&Message>) -> Result<String> {
-        let hook = Webhook::parse(url)?;
+    async fn call(&self, url: &str, message: Option<&Message>) -> Result<String, Failure> {
+        let hook = Webhook::parse(url).map_err(|error| Failure {
+            message: error.to_string(),
+            is_refusal: false,
+        })?;
         let began = Instant::now();
         let name = format!(
             "the {} at {}",
@@ -50,10 +71,19 @@ impl LastCall {
             hook.origin()
         );
         let body = message.map(|it| it.to_json().to_string());
-        let error = unblock(move || hook.call(body, TIMEOUT))
-            .await
-            .err()
-            .map(|e| e.to_string());
+        let verdict = unblock(move || match body {
+            Some(body) => hook.post_alert(body, TIMEOUT),
+            None => hook.call(None, TIMEOUT).map(|()| Verdict::Accepted),
+        });
+        let (error, is_refusal) = match verdict.await {
+            Ok(Verdict::Accepted) => (None, false),
+            Ok(Verdict::Refused(reason)) => (Some(reason), true),
+            Ok(Verdict::Busy(reason)) => (Some(reason), false),
+            Err(error) => (Some(error.to_string()), false),
+        };
+        if is_refusal {
+            lock(&self.refusal).clone_from(&error);
+        }
         let before = lock(&self.attempt).replace(Attempt {
             url: url.to_owned(),
             began,
@@ -62,10 +92,29 @@ impl LastCall {
         let Some(error) = error else {
             return Ok(format!("{name} accepted the request"));
         };
+        let message = format!("{name} failed: {error}");
         if before.is_none_or(|it| it.error.is_none()) {
-            log::warn!("{name} failed: {error}");
+            log::warn!("{message}");
         }
-        Err(Error::internal(format!("{name} failed: {error}")))
+        Err(Failure {
+            message,
+            is_refusal,
+        })
+    }
+}
+
+/// Tries whether the webhook's server answers, if this manager may be the one that is cut off.
+pub(super) async fn probe(node: Node) {
+    let notifier = &node.subsystems.health.notifier;
+    let url = {
+        let notifier = lock(notifier);
+        notifier
+            .wants_probe()
+            .then(|| notifier.settings().webhook.clone())
+    };
+    if let Some(Ok(hook)) = url.as_deref().map(Webhook::parse) {
+        let has_answered = unblock(move || hook.probe(PROBE_TIMEOUT)).await;
+        lock(notifier).on_probe(clock::monotonic(), has_answered);
     }
 }
 
@@ -79,10 +128,18 @@ pub(super) async fn send_alerts(node: Node) {
         ))
     };
     while let Some((message, url)) = next() {
-        let is_accepted = health.webhook.call(&url, Some(&message)).await.is_ok();
-        lock(&health.notifier).on_outcome(clock::monotonic(), &message, is_accepted);
-        // At once, so that a leader that dies now causes no repetition.
-        clock::with_timeout(TIMEOUT, save(node.clone())).await;
+        let outcome = health.webhook.call(&url, Some(&message)).await;
+        let now = clock::monotonic();
+        match outcome {
+            Err(failure) if failure.is_refusal => lock(&health.notifier).on_refusal(now, &message),
+            outcome => lock(&health.notifier).on_outcome(now, &message, outcome.is_ok()),
+        }
+        // At once, so that a manager that dies now causes no repetition, and no alert without an end.
+        let is_leader = lock(&health.notifier).role() == Role::Leader;
+        match is_leader {
+            true => clock::with_timeout(TIMEOUT, save(node.clone())).await,
+            false => clock::with_timeout(TIMEOUT, handover::keep(&node, false)).await,
+        };
     }
 }
 
@@ -111,7 +168,8 @@ pub(crate) async fn test(node: &Node) -> Result<Vec<String>> {
     let (settings, swarm) = read.await.unwrap_or_default();
     let health = &node.subsystems.health;
     let mut lines = Vec::new();
-    let [firing, resolved] = Message::test(swarm.as_str(), skep_executor::now());
+    let [firing, resolved] =
+        Message::test(swarm.as_str(), skep_executor::now()).map(|it| it.named(&settings.name));
     if !settings.webhook.is_empty() {
         health
             .webhook

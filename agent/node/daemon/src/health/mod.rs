@@ -2,10 +2,12 @@
 //! client asks.
 
 mod delivery;
+mod handover;
 mod hung_disk;
 mod sensors;
 
 pub(super) use delivery::test;
+pub(super) use handover::adopt;
 
 use super::backend::Node;
 use super::mutex::lock;
@@ -27,6 +29,7 @@ pub(super) struct Health {
     sensors: Mutex<Sensors>,
     webhook: delivery::LastCall,
     heartbeat: delivery::LastCall,
+    kept: handover::Kept,
 }
 
 impl Health {
@@ -50,6 +53,7 @@ async fn assess<T: Send + 'static>(
     let parts = node.subsystems.clone();
     let assessed = node.subsystems.engine.view(move |view| {
         let mut monitor = lock(&parts.health.monitor);
+        monitor.set_wall_time(skep_executor::now());
         parts.image_sharing.read_copies(view, |images| {
             monitor.assess(clock::monotonic(), view, images)
         });
@@ -62,12 +66,15 @@ pub(super) async fn report(node: &Node, with_counts: bool) -> Result<Conditions>
     let report = assess(node, move |health, monitor, view| {
         view.managed()?;
         let settings: AlertSettings = view.state().record("").unwrap_or_default();
+        let notifier = lock(&health.notifier);
         Ok(Conditions {
             conditions: monitor.conditions(),
             is_partial: !view.is_leader(),
-            webhook: health.webhook.describe(&settings.webhook),
-            heartbeat: health.heartbeat.describe(&settings.heartbeat),
-            queued: lock(&health.notifier).queued(),
+            webhook: health
+                .webhook
+                .describe(&settings.webhook, notifier.has_refused()),
+            heartbeat: health.heartbeat.describe(&settings.heartbeat, false),
+            queued: notifier.queued(),
             counts: with_counts.then(|| monitor.counts(view)).flatten(),
         })
     });
@@ -79,6 +86,8 @@ async fn run(node: Node) {
     let mut sending = None;
     let mut beating = None;
     let mut saving = None;
+    let mut probing = None;
+    let mut handing_over = None;
     loop {
         Timer::next_tick(Duration::from_millis(INTERVAL_MS)).await;
         let assessed = assess(&node, |health, monitor, view| {
@@ -86,9 +95,10 @@ async fn run(node: Node) {
             (
                 notifier.advance(clock::monotonic(), skep_executor::now(), view, monitor),
                 view.is_manager(),
+                notifier.sent_alerts().is_some(),
             )
         });
-        let (changes, is_manager) = assessed.await;
+        let (changes, is_manager, owes_ends) = assessed.await;
         for (condition, is_firing) in changes {
             node.subsystems.history.record_condition(
                 &condition.kind.to_string(),
@@ -101,7 +111,8 @@ async fn run(node: Node) {
                 false => log::info!("{} of {} has ended", condition.kind, condition.object_name),
             }
         }
-        if !is_manager {
+        if !is_manager && !owes_ends {
+            handover::keep(&node, false).await;
             node.subsystems
                 .engine
                 .wait_for(|view| view.is_manager().then_some(()))
@@ -109,6 +120,8 @@ async fn run(node: Node) {
             continue;
         }
         start_unless_running(&mut saving, save(node.clone()));
+        start_unless_running(&mut handing_over, handover::run(node.clone(), is_manager));
+        start_unless_running(&mut probing, delivery::probe(node.clone()));
         start_unless_running(&mut sending, delivery::send_alerts(node.clone()));
         start_unless_running(&mut beating, delivery::send_heartbeat(node.clone()));
     }

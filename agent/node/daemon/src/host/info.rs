@@ -65,7 +65,7 @@ pub(crate) fn node_name(flags: &Flags) -> String {
             .to_string_lossy()
             .into_owned()
     };
-    flags.node_name.clone().unwrap_or_else(hostname)
+    skep_control::model::clean_name(&flags.node_name.clone().unwrap_or_else(hostname))
 }
 
 /// Returns whether IPv4 forwarding is currently enabled. The network module enables it.

@@ -70,9 +70,7 @@ pub(super) fn register_swarm(registry: &mut Registry, report: &Conditions) {
         "1 for each current condition",
         each.collect(),
     );
-    let judged = Kind::ALL
-        .into_iter()
-        .filter(|it| !(report.is_partial && it.needs_leader()));
+    let judged = Kind::every().filter(|it| !(report.is_partial && it.needs_leader()));
     let count = |kind| {
         report
             .conditions

@@ -129,7 +129,7 @@ async fn deploy_all(
         && let Err(error) = keep_passphrase(node, passphrase).await
     {
         failures.push(format!(
-            "the swarm does not keep the bundles' passphrase: {error}; set bundle-passphrase-file on the boards"
+            "the swarm does not keep the bundles' passphrase: {error}; run \"skep swarm update --bundle-passphrase-file FILE\""
         ));
     }
     let dir = shared.dir.clone();
@@ -143,7 +143,7 @@ async fn deploy_all(
     for bundle in bundles {
         if let Err(error) = deploy(flags, node, &founded, &bundle, passphrase.as_deref()).await {
             failures.push(format!(
-                "{} is not deployed: {error}; deploy it on a manager with \"skep bundle deploy\"",
+                "{} is not deployed: {error}; deploy it with \"skep bundle deploy\"",
                 bundle.display()
             ));
             shared

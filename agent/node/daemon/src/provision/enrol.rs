@@ -232,7 +232,9 @@ impl Attempts<'_> {
         self.patience = (self.patience * 2).min(PATIENCE_MAX);
         let Some(first) = managers.first().cloned() else {
             let message = "no manager of this fleet answers, and this node keeps looking: check \
-                 that the founder runs on this network, or set manager-addresses in skep.toml";
+                 that the founder runs on this network, or set manager-addresses in skep.toml. If \
+                 the fleet's CA was rotated since this card was made, its token is too old: make \
+                 another with \"skep fleet member\"";
             self.report_if_late(message).await;
             return Ok(());
         };

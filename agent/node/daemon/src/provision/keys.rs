@@ -178,6 +178,23 @@ mod tests {
     }
 
     #[test]
+    fn a_file_that_an_editor_has_renamed_is_named() {
+        let (dir, _) = write_card("renamed");
+        for (name, saved) in [
+            (TOKEN_FILE, "join-token.txt"),
+            (TOKEN_FILE, "Join_Token"),
+            (FOUNDER_FILE, "founder.pem.TXT"),
+        ] {
+            fs::rename(dir.join(name), dir.join(saved)).unwrap();
+            let error = read_card(&dir, "").err().unwrap();
+            let advice = format!("{saved} is not read under that name: rename it to {name}");
+            assert!(error.message.ends_with(&advice), "{error}");
+            fs::rename(dir.join(saved), dir.join(name)).unwrap();
+        }
+        fs::remove_dir_all(dir).unwrap();
+    }
+
+    #[test]
     fn the_files_of_two_fleets_do_not_mix() {
         let (dir, _) = write_card("mixed");
         let other = skep_ca::create_fleet_keys().unwrap();

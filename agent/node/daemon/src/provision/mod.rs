@@ -5,6 +5,7 @@
 //!   when            modules                           what they do
 //!   at each start   skep_provision, hostname          apply skep.toml
 //!   once            keys, enrol, deploy               import keys, create or join the swarm, deploy
+//!   on a manager    lost_key                          enrol an admin key that the card names
 //!   on the founder  second_founder                    detect a duplicate founder node
 //!   with no leader  stranded                          detect a founder with a new card
 //! ```
@@ -18,6 +19,7 @@ mod deploy;
 mod enrol;
 mod hostname;
 mod keys;
+mod lost_key;
 mod problems;
 mod record;
 mod restore;
@@ -66,7 +68,11 @@ impl Provision {
         let progress = Progress::open(&flags.data_dir);
         let (applied, is_current) = match check_settings(&dir, args, check_ports) {
             Ok((text, settings)) => {
-                if let Err(error) = progress.update(|it| it.settings = text).await {
+                let note = |record: &mut record::Record| {
+                    lost_key::note(record, &settings);
+                    record.settings = text;
+                };
+                if let Err(error) = progress.update(note).await {
                     log::warn!("no copy of {SETTINGS_FILE} is kept: {error}");
                 }
                 (settings, true)
@@ -140,11 +146,9 @@ pub(super) fn start(flags: &Flags, node: &Node) {
         Box::pin(enrol::run(shared, &flags, &node.subsystems.swarm)).await;
         let deploying = deploy::run(shared, &flags, &node);
         let founder = smol::future::zip(deploying, second_founder::watch(shared, &node));
-        smol::future::zip(
-            Box::pin(founder),
-            stranded::watch(shared, &flags, &node, spare),
-        )
-        .await;
+        let stranded = stranded::watch(shared, &flags, &node, spare);
+        let member = smol::future::zip(stranded, lost_key::run(shared, &node));
+        smol::future::zip(Box::pin(founder), Box::pin(member)).await;
     })
     .detach();
 }

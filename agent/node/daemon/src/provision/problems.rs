@@ -20,6 +20,7 @@ pub(super) enum Topic {
     Enrol,
     SecondFounder,
     Stranded,
+    AdminKey,
     Deploy,
 }
 

@@ -26,6 +26,9 @@ pub(super) struct Record {
     pub(super) stage: Stage,
     /// The swarm that this node founded.
     pub(super) founded: Option<Founded>,
+    /// The ID of an admin key that has appeared in `skep.toml`, and is not enrolled yet.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) new_admin_key: Option<String>,
 }
 
 /// The next step. Secrets are kept only for as long as a step needs them.

@@ -119,6 +119,7 @@ fn check_program(image: &ImageFiles, record: &Record, workdir: &Path) -> Result<
         Err(reason) => Some(reason),
     };
     reason.map_or(Ok(()), |reason| {
+        let name = skep_oci::program_name(name);
         Err(Error::invalid(format!("exec: \"{name}\": {reason}")))
     })
 }

@@ -103,17 +103,16 @@ impl DeviceMount {
     /// Mounts the device at `target`.
     ///
     /// # Errors
-    /// The mount arguments and the kernel's error, in Docker's format.
+    /// The kernel's error, with the file system's type or the directory of a bind.
     pub(super) fn mount(&self, target: &Path) -> Result<(), String> {
         let data = self.resolved_data()?;
         self.mount_syscall(target, &data).map_err(|error| {
-            let mut call = format!("mount {}:{}", self.source, target.display());
-            if self.flags != 0 {
-                call += &format!(", flags: {:#x}", self.flags);
-            }
-            if !data.is_empty() {
-                call += &format!(", data: {}", mask_passwords(&data));
-            }
+            // Readers see a task's error, and the options may hold a password in any place.
+            let source = match self.bound_directory() {
+                Some(_) => self.source.as_str(),
+                None => self.kind.as_str(),
+            };
+            let call = format!("mount {source}:{}", target.display());
             let reason = error.to_string().to_lowercase();
             let reason = reason.split(" (os error").next().unwrap_or_default();
             format!("failed to mount local volume: {call}: {reason}")
@@ -140,21 +139,11 @@ fn resolve(name: &str) -> Result<IpAddr, String> {
     if let Ok(address) = name.parse() {
         return Ok(address);
     }
-    let error = |reason: &str| {
-        format!("error resolving passed in network volume address: {name}: {reason}")
-    };
+    let error =
+        |reason: &str| format!("error resolving passed in network volume address: {reason}");
     let found = skep_base::resolver::resolve_host(name, 0).map_err(|e| error(&e.to_string()))?;
     let address = found.first().ok_or_else(|| error("no such host"))?;
     Ok(address.ip())
-}
-
-/// Masks the passwords in mount data, for error messages.
-fn mask_passwords(data: &str) -> String {
-    let parts = data.split(',').map(|option| match option.split_once('=') {
-        Some((name @ ("password" | "pass"), _)) => format!("{name}=********"),
-        _ => option.to_owned(),
-    });
-    parts.collect::<Vec<_>>().join(",")
 }
 
 /// Returns true if `target` is a mount point.

@@ -107,23 +107,24 @@ fn resolve_program(spec: &Spec) -> Result<PathBuf, (i32, String)> {
     use rustix::fs::{Access, access};
     let args = args(spec);
     let name = args.first().map(String::as_str).unwrap_or_default();
+    let shown = skep_oci::program_name(name);
     let executable = |path: &str| access(path, Access::EXEC_OK);
     if name.contains('/') {
         let metadata = std::fs::metadata(name).map_err(|e| match e.kind() {
             std::io::ErrorKind::PermissionDenied => {
-                (126, format!("exec: \"{name}\": permission denied"))
+                (126, format!("exec: \"{shown}\": permission denied"))
             }
             _ => (
                 127,
-                format!("exec: \"{name}\": stat {name}: {}", os_error_text(&e)),
+                format!("exec: \"{shown}\": stat {shown}: {}", os_error_text(&e)),
             ),
         })?;
         if metadata.is_dir() {
-            return Err((126, format!("exec: \"{name}\": is a directory")));
+            return Err((126, format!("exec: \"{shown}\": is a directory")));
         }
         return match executable(name) {
             Ok(()) => Ok(PathBuf::from(name)),
-            Err(_) => Err((126, format!("exec: \"{name}\": permission denied"))),
+            Err(_) => Err((126, format!("exec: \"{shown}\": permission denied"))),
         };
     }
     let env = env(spec);
@@ -141,6 +142,6 @@ fn resolve_program(spec: &Spec) -> Result<PathBuf, (i32, String)> {
     }
     Err((
         127,
-        format!("exec: \"{name}\": executable file not found in $PATH"),
+        format!("exec: \"{shown}\": executable file not found in $PATH"),
     ))
 }

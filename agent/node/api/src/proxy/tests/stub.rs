@@ -364,6 +364,15 @@ impl Backend for Stub {
     async fn swarm_unlock(&self, _key: &str) -> Result<()> {
         unsupported()
     }
+    async fn adopt_alerts(&self, _: skep_control::health::SentAlerts) -> Result<()> {
+        unsupported()
+    }
+    async fn set_clock(&self, _: WallTime) -> Result<skep_types::machine::ClockChange> {
+        unsupported()
+    }
+    async fn blink(&self, _: std::time::Duration) -> Result<String> {
+        unsupported()
+    }
     fn check_reboot(&self) -> Result<()> {
         unsupported()
     }

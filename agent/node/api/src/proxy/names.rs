@@ -1,0 +1,263 @@
+//! Finds what a name means across the swarm: a task, a container, a volume, or a service with one
+//! task. Only a client that asks for that gets more than tasks, because Docker's own client tries a
+//! name as a container before it tries it as a service.
+//!
+//! Invariants:
+//! - A name with several meanings is an error that lists them. Nothing is done to any of them.
+//! - At a node's own socket, a change reaches only tasks and that node's objects. A script there may
+//!   remove a name "if it exists", and means no other board.
+
+use super::chosen;
+use super::locate::{self, Location};
+use crate::access::Caller;
+use crate::http::query::percent_encode;
+use crate::http::request::{Origin, RawRequest};
+use crate::http::response::Reply;
+use crate::http::router::Handler;
+use crate::volume_transfer;
+use skep_backend::Backend;
+use skep_base::error::{Error, Kind, Result};
+use skep_base::threads::spawn;
+use skep_control::engine::{Contact, View};
+use skep_control::model::{NodeId, TaskState};
+use skep_types::routing::{OBJECTS, RESOLVE_HEADER, SERVICES};
+use std::time::Duration;
+
+/// The nodes that are asked for a container at once, and the time that each has.
+const NODES_AT_ONCE: usize = 32;
+const NODE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The meanings that an error lists.
+const MATCHES_MAX: usize = 10;
+/// A name of this many characters that begins a container's ID means that container. A client
+/// prints IDs at this length.
+const SHORT_ID_CHARS: usize = 12;
+const TASK_LABEL: &str = "com.docker.swarm.task.id";
+
+/// How far a request's names are looked for, beyond this node and the swarm's tasks.
+#[derive(Clone, Copy)]
+pub(super) struct Reach {
+    pub(super) has_services: bool,
+    pub(super) has_other_nodes: bool,
+}
+
+impl Reach {
+    /// `wanted` is the value of [`RESOLVE_HEADER`].
+    pub(super) fn new(wanted: &str, caller: &Caller, origin: Origin) -> Self {
+        let is_wanted = [OBJECTS, SERVICES].contains(&wanted) && !origin.is_node();
+        Self {
+            has_services: is_wanted && wanted == SERVICES,
+            has_other_nodes: is_wanted && matches!(caller, Caller::Key { .. }),
+        }
+    }
+
+    pub(super) fn of(request: &RawRequest) -> Self {
+        let wanted = request.head.headers.get(RESOLVE_HEADER);
+        let wanted = wanted.and_then(|value| value.to_str().ok());
+        let mut reach = Self::new(wanted.unwrap_or_default(), &request.caller, request.origin);
+        reach.has_services &= reach.has_other_nodes || !changes_object(request);
+        reach
+    }
+}
+
+/// Returns true if a request stops, removes or otherwise changes the object that it names.
+fn changes_object(request: &RawRequest) -> bool {
+    let path = request.head.uri.path();
+    let mut sessions = ["/attach", "/resize", "/wait", "/exec", "/archive"].into_iter();
+    !request.head.method.is_safe() && !sessions.any(|end| path.ends_with(end))
+}
+
+/// Returns true if the client is to be told which node has acted.
+pub(super) fn is_reported(request: &RawRequest) -> bool {
+    Reach::of(request).has_other_nodes && changes_object(request)
+}
+
+pub(super) struct Found {
+    pub(super) location: Location,
+    /// The container's ID, if the name was a service's.
+    pub(super) container: Option<String>,
+}
+
+/// One meaning of a name.
+struct Match {
+    /// `None` for this node.
+    contact: Option<Contact>,
+    container: String,
+    /// Such as `web.1 on board2`.
+    description: String,
+}
+
+pub(super) async fn find_container<B: Backend>(
+    node: &B,
+    origin: Origin,
+    reach: Reach,
+    name: &str,
+) -> Result<Found> {
+    let as_named = |location| Found {
+        location,
+        container: None,
+    };
+    let location = locate::find_here_or_task(node, origin, name).await?;
+    let mut matches = Vec::new();
+    match location {
+        Location::Unknown => {}
+        Location::Local if reach.has_other_nodes => {
+            let own = node.container(name, false).await?;
+            let is_id = name.len() >= SHORT_ID_CHARS && own.id.as_str().starts_with(name);
+            // A task's name means one container in the whole swarm.
+            if is_id || own.create.config.labels.contains_key(TASK_LABEL) {
+                return Ok(as_named(location));
+            }
+            matches.push(plain_match(node, None, own.id.to_string()).await);
+        }
+        Location::Local | Location::Remote(_) => return Ok(as_named(location)),
+    }
+    if reach.has_services {
+        let service = name.to_owned();
+        matches.extend(node.view(move |view| tasks_of(view, &service)).await);
+    }
+    if reach.has_other_nodes {
+        matches.extend(plain_containers(node, name).await);
+    }
+    Ok(match only(name, matches)? {
+        Some(found) => Found {
+            location: found.contact.map_or(Location::Local, Location::Remote),
+            container: Some(found.container),
+        },
+        None => as_named(Location::Unknown),
+    })
+}
+
+fn only(name: &str, mut matches: Vec<Match>) -> Result<Option<Match>> {
+    if matches.len() <= 1 {
+        return Ok(matches.pop());
+    }
+    let mut descriptions = Vec::from_iter(matches.into_iter().map(|found| found.description));
+    descriptions.sort();
+    let more = descriptions.len().saturating_sub(MATCHES_MAX);
+    descriptions.truncate(MATCHES_MAX);
+    descriptions.extend((more > 0).then(|| format!("and {more} more")));
+    Err(Error::conflict(format!(
+        "{name} means several containers: {}: name one of them, or its node with --node",
+        descriptions.join(", ")
+    )))
+}
+
+/// Returns the container of a service's only task on a node, which is this one if `on` is `None`.
+pub(super) async fn task_on<B: Backend>(
+    node: &B,
+    service: &str,
+    on: Option<NodeId>,
+) -> Result<Option<String>> {
+    let name = service.to_owned();
+    let mut tasks = node.view(move |view| tasks_of(view, &name)).await;
+    tasks.retain(|task| task.contact.as_ref().map(|contact| &contact.node) == on.as_ref());
+    Ok(only(service, tasks)?.map(|task| task.container))
+}
+
+/// Returns a service's running tasks. Without one it returns the newest that has a container, so
+/// that the log of a service which crashes can be read.
+fn tasks_of(view: View<'_>, name: &str) -> Vec<Match> {
+    let Some(service) = view.state().service_named(name) else {
+        return Vec::new();
+    };
+    let mut tasks = view.tasks_of(&service.id);
+    tasks.retain(|task| {
+        task.status.container.is_some() && task.node.as_ref().is_some_and(|id| !view.is_down(id))
+    });
+    let has_started = |state: TaskState| matches!(state, TaskState::Starting | TaskState::Running);
+    if tasks.iter().any(|task| has_started(task.status.state)) {
+        tasks.retain(|task| has_started(task.status.state));
+    } else {
+        tasks.sort_by_key(|task| !task.status.state.is_terminal());
+        tasks.truncate(1);
+    }
+    let matches = tasks.iter().filter_map(|task| {
+        let id = task.node.as_ref()?;
+        let host = &view.state().node(id)?.description.hostname;
+        let contact = match view.node_id() == Some(id) {
+            true => None,
+            false => Some(view.contact(id)?),
+        };
+        let label = match task.slot {
+            0 => task.id.to_string(),
+            slot => format!("{name}.{slot}"),
+        };
+        Some(Match {
+            contact,
+            container: task.status.container.as_ref()?.container.to_string(),
+            description: format!("{label} on {host}"),
+        })
+    });
+    matches.collect()
+}
+
+async fn plain_match<B: Backend>(node: &B, contact: Option<Contact>, container: String) -> Match {
+    let host = chosen::hostname(node, contact.as_ref().map(|it| it.node.clone())).await;
+    let short_id = container.get(..SHORT_ID_CHARS).unwrap_or(&container);
+    Match {
+        description: format!("{short_id} on {host}"),
+        contact,
+        container,
+    }
+}
+
+/// Asks every other node that is up. Only its own node knows a container that is no task.
+async fn plain_containers<B: Backend>(node: &B, name: &str) -> Vec<Match> {
+    let contacts = node.view(|view| {
+        let ids = view.state().nodes().map(|node| &node.id);
+        let others = ids.filter(|id| view.node_id() != Some(id) && view.is_up(id));
+        Vec::from_iter(others.filter_map(|id| view.contact(id)))
+    });
+    let uri = format!("/containers/{}/json?strict=1", percent_encode(name));
+    let mut matches = Vec::new();
+    for batch in contacts.await.chunks(NODES_AT_ONCE) {
+        let questions = Vec::from_iter(batch.iter().cloned().map(|contact| {
+            let node = node.clone();
+            let uri = uri.clone();
+            spawn(async move {
+                let answer = super::get_json(&node, &contact, &uri, NODE_TIMEOUT).await;
+                (contact, answer)
+            })
+        }));
+        for question in questions {
+            let (contact, answer): (_, Result<skep_types::container::IdResponse>) = question.await;
+            match answer {
+                Ok(found) => matches.push(plain_match(node, Some(contact), found.id).await),
+                Err(error) if error.kind == Kind::NotFound => {}
+                Err(error) => log::debug!("node {} was not searched: {error}", contact.node),
+            }
+        }
+    }
+    matches
+}
+
+/// Handles a request about one volume here, or on the only node that has it.
+pub(super) async fn handle_volume<B: Backend>(
+    node: B,
+    handler: Handler<B>,
+    request: RawRequest,
+) -> Result<Reply> {
+    let name = request.param("name");
+    // A replicated volume belongs to the swarm, and any manager answers for it.
+    let is_anywhere = Reach::of(&request).has_other_nodes
+        && !chosen::is_pinned(&request)
+        && !node.replicated_volumes().contains_key(name);
+    if !is_anywhere {
+        return handler(request.into_call(node)).await;
+    }
+    let is_reported = is_reported(&request);
+    let mut reply = match volume_transfer::other_holder(&node, name).await? {
+        Some(holder) => {
+            let contact = chosen::contact_of(&node, holder).await?;
+            chosen::pass_on(&node, &contact, request).await?
+        }
+        None => {
+            let reply = handler(request.into_call(node.clone())).await?;
+            chosen::with_node_header(&node, None, reply).await
+        }
+    };
+    if !is_reported && reply.status().is_success() {
+        reply.headers_mut().remove(skep_types::routing::NODE_HEADER);
+    }
+    Ok(reply)
+}
