@@ -9,7 +9,7 @@ const MAKE_CARDS: &str = r#"set -eu
 cd "${3%/*}"
 echo "services: {web: {image: 'web:1', ports: ['8080:8000'], deploy: {mode: global}}}" >shop.yml
 "$0" bundle create shop.yml -o shop.skep --from "docker-archive:$1"
-"$0" fleet init fleet --managers 1 --bundle shop.skep
+SKEP_CONFIG=$PWD/config "$0" fleet init fleet --managers 1 --bundle shop.skep
 "$0" card --from "$2" --provision fleet/founder -o "$3"
 "$0" card --from "$2" --provision fleet/member -o "$4"
 "#;

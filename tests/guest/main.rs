@@ -4,6 +4,7 @@
 
 mod bare_switch;
 mod cards;
+mod clock;
 mod floating;
 mod package;
 mod replication;

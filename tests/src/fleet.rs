@@ -79,6 +79,7 @@ impl Fleet {
         let host = format!("unix://{}", self.path("no-agent.sock").display());
         let mut command = Command::new(skep());
         command.env("DOCKER_CONFIG", self.path("docker"));
+        command.env("SKEP_CONFIG", self.path("config"));
         run(command
             .current_dir(self.name.dir())
             .args(["-H", &host])

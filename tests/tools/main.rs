@@ -1,9 +1,10 @@
-//! Unmodified Traefik, Compose 5 and docker 29 against a node, and Nomad as an oracle.
+//! Unmodified Traefik, ntfy, Compose 5 and docker 29 against a node, and Nomad as an oracle.
 //!
 //! Run these with `tests/run tools`, which installs the programs from conda-forge.
 
 mod compose_keys;
 mod nomad;
+mod ntfy;
 
 use serde_json::{Value, json};
 use skep_tests::{Client, CmdOutput, Lan, Node, generated, run, until};

@@ -3,6 +3,7 @@
 pub(crate) mod checks;
 mod discovery;
 mod first_boot;
+mod losses;
 mod releases;
 mod replacement;
 mod settings;
@@ -54,6 +55,8 @@ fn card_files(node: &Node) -> Vec<String> {
     let mut names: Vec<String> = entries
         .map(|it| it.file_name().display().to_string())
         .collect();
+    // A manager writes it at some moment after it has joined.
+    names.retain(|name| name != "swarm-ca.crt");
     names.sort();
     names
 }

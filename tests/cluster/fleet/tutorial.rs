@@ -1,5 +1,5 @@
 //! Runs the files and commands of `docs/tutorial.md`, on a computer in the boards' LAN. A comment
-//! after a command is what it must print.
+//! after a command is what it must print. The boards' clocks are half a year behind the computer's.
 
 use skep_tests::{CmdOutput, Fleet, Lan, Node, root, run_with_timeout, skep, within};
 use std::fs;
@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(300);
+const HALF_A_YEAR: i64 = 183 * 24 * 3_600;
 
 /// Makes an image with the layout of Raspberry Pi OS, and a release archive. Neither is booted.
 const DOWNLOADS: &str = "
@@ -42,21 +43,20 @@ impl Site {
         } else {
             "arm64"
         };
-        let line = line
-            .replace("docker pull --platform linux/arm64", "skep image inspect")
-            .replace("arm64", arch);
         let functions = r#"skep() { "$SKEP" "$@"; }; curl() { command curl -fsS --connect-timeout 2 -m 20 --noproxy '*' "$@"; }"#;
         let mut command = Command::new("nsenter");
         command.arg(format!("--net={}", self.lan.netns_path().display()));
         command.args(["bash", "-ec", &format!("{functions}\n{line}")]);
         command.envs([
             ("SKEP", skep()),
+            ("DOCKER", skep_tests::docker()),
             ("SKEP_CONFIG", self.computer.path("config")),
+            ("DOCKER_CONFIG", self.computer.path("docker")),
         ]);
         command.envs([
             ("VERSION", env!("CARGO_PKG_VERSION")),
             ("ARCH", arch),
-            ("DOCKER_HOST", &self.docker.host()),
+            ("DESKTOP", &self.docker.host()),
         ]);
         run_with_timeout(
             TIMEOUT,
@@ -71,22 +71,47 @@ impl Site {
                 self.shell(&format!("rm -rf skep; mcopy -s -i {role}.img@@1M ::skep ."))
                     .ok();
                 let mut board = self.computer.flash(&self.lan, "skep");
+                board.use_own_clock();
+                board.step_clock(-HALF_A_YEAR);
                 board.start_agent();
                 self.boards.push(board);
             }
-        } else if heading == "Update" {
+        } else if heading == "Deploy" {
             within(TIMEOUT, "there are three managers", || {
                 std::thread::sleep(Duration::from_secs(2));
-                let nodes = self.shell("skep -H skep://shop node ls").out;
+                let nodes = self.shell("skep node ls").out;
                 (nodes.matches("Reachable").count() == 2).then_some(())
             });
         } else if heading == "Pull a plug" {
+            let tasks = self.shell("skep service ps shop_web");
+            assert!(!tasks.ok().contains("months"), "{tasks}");
+            let write = "import os; os.fsync(os.open('/data/unsent', os.O_CREAT)); os.sync()";
+            self.shell(&format!("skep exec shop_web python3 -c \"{write}\""))
+                .ok();
             let runs_task = |board: &&mut Node| !board.skep(&["ps", "-q"]).ok().is_empty();
             self.boards
                 .iter_mut()
                 .find(runs_task)
                 .expect("the shop runs")
                 .power_off();
+        } else if heading == "Plug it in again" {
+            let mut boards = self.boards.iter_mut();
+            boards.find(|board| !board.has_agent()).unwrap().power_on();
+            let remedy = within(TIMEOUT, "the board has kept its file", || {
+                let status = self.shell("skep status").out;
+                let mut commands = status.split('`');
+                commands
+                    .find(|it| it.starts_with("skep volume rm"))
+                    .map(str::to_owned)
+            });
+            self.shell(&remedy).ok();
+            within(TIMEOUT, "no condition is left", || {
+                std::thread::sleep(Duration::from_secs(1));
+                let listed = self.shell("skep alert ls --format '{{.Summary}}'");
+                listed.ok().is_empty().then_some(())
+            });
+            let status = self.shell("skep status");
+            assert!(status.ok().contains("clock is 6 months behind"), "{status}");
         }
     }
 
@@ -115,10 +140,16 @@ fn every_command_of_the_tutorial_does_what_it_says() {
         lan: Arc::new(Lan::with_subnet([192, 168, 1])),
     };
     site.docker.load("python");
-    site.shell(&format!("skep tag python:sample python:3-slim{DOWNLOADS}"))
-        .ok();
+    // As Docker Desktop does.
+    let context = r#""$DOCKER" context create desktop --docker "host=$DESKTOP"; "$DOCKER" context use desktop"#;
+    site.shell(&format!(
+        "{context}; skep tag python:sample python:3-slim{DOWNLOADS}"
+    ))
+    .ok();
     fs::create_dir(site.computer.path("app")).unwrap();
     let page = fs::read_to_string(root().join("docs/tutorial.md")).unwrap();
+    let (to_first_page, _) = page.split_once("\ncurl ").unwrap();
+    assert_eq!(to_first_page.matches("\nskep ").count(), 5);
     for pair in Vec::from_iter(page.split("```")).chunks_exact(2) {
         let prose = pair[0];
         let (language, code) = pair[1].split_once('\n').unwrap();
@@ -131,5 +162,5 @@ fn every_command_of_the_tutorial_does_what_it_says() {
             _ => fs::write(site.computer.path(prose.rsplit('`').nth(1).unwrap()), code).unwrap(),
         }
     }
-    assert_eq!(site.boards.iter().filter(|it| it.has_agent()).count(), 2);
+    assert_eq!(site.boards.iter().filter(|it| it.has_agent()).count(), 3);
 }

@@ -20,6 +20,23 @@ struct Receiver {
     is_down: AtomicBool,
 }
 
+/// Returns why Slack, Discord, Telegram or ntfy would refuse a message, by their published rules.
+fn refusal(head: &str, body: &[u8], json: &Value) -> Option<&'static str> {
+    let length = |field: &str| json[field].as_str().map_or(0, |text| text.chars().count());
+    let text = json["text"].as_str().unwrap_or_default();
+    Some(match () {
+        () if !head.starts_with("POST") => return None,
+        () if !head.contains("content-type: application/json") => "invalid_payload",
+        () if length("text") == 0 => "no_text",
+        () if length("text") > 4_096 => "Bad Request: message is too long",
+        () if length("content") == 0 => "Cannot send an empty message",
+        () if length("content") > 2_000 => "content: Must be 2000 or fewer in length.",
+        () if body.len() > 4_096 => "invalid request: attachments not allowed",
+        () if text.contains("unwelcome") => "blocked by the moderation of /hook-s3cret",
+        () => return None,
+    })
+}
+
 impl Receiver {
     fn start(lan: &Lan) -> Arc<Self> {
         let netns = std::fs::File::open(lan.netns_path()).unwrap();
@@ -52,10 +69,15 @@ impl Receiver {
         if self.is_down.load(SeqCst) {
             return stream.write_all(b"HTTP/1.1 503 Down\r\ncontent-length: 0\r\n\r\n");
         }
-        self.requests
-            .lock()
-            .unwrap()
-            .push((head, serde_json::from_slice(&body).unwrap_or_default()));
+        let json = serde_json::from_slice(&body).unwrap_or_default();
+        if let Some(reason) = refusal(&head, &body, &json) {
+            let length = reason.len();
+            return write!(
+                stream,
+                "HTTP/1.1 400 Bad Request\r\ncontent-length: {length}\r\n\r\n{reason}"
+            );
+        }
+        self.requests.lock().unwrap().push((head, json));
         stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n")
     }
 
@@ -146,4 +168,72 @@ fn a_dead_leader_is_one_message_and_its_return_waits_for_the_uplink() {
     });
     receiver.is_down.store(false, SeqCst);
     receiver.expect_episode("NodeDown", cluster[leader].hostname());
+}
+
+#[test]
+fn a_dead_board_with_twelve_services_is_one_message_behind_a_refused_one() {
+    let mut cluster = Cluster::start(1, 1);
+    cluster.load("busybox");
+    let receiver = Receiver::start(cluster[0].lan());
+    let laptop = skep_tests::Laptop::new(cluster[0].lan());
+    laptop.add_key(&cluster[0], "admin");
+    laptop.skep("admin", &format!("swarm update {URLS}")).ok();
+    let create = |name: &str, node: &str| {
+        let line = format!("--name {name} --constraint node.hostname=={node} busybox sleep 1d");
+        skep(&cluster[0], &format!("service create -d {line}")).ok();
+    };
+    create("unwelcome", "none");
+    for number in 0..12 {
+        create(&format!("s{number}"), "n1");
+    }
+    let reason = "it answered 400 Bad Request: blocked by the moderation of /…";
+    let is_shown = |node: &Node| skep(node, "alert ls").err.contains(reason);
+    within(TIMEOUT, "the reason is shown", || {
+        is_shown(&cluster[0]).then_some(())
+    });
+    cluster[1].power_off();
+    let (_, body) = receiver.wait_for("POST", 1).remove(0);
+    let text = body["text"].as_str().unwrap();
+    assert!(
+        text.starts_with("admin: n1 at ") && text.contains("service s0, "),
+        "{text}"
+    );
+    assert!(is_shown(&cluster[0]));
+    cluster[1].power_on();
+    receiver.expect_episode("NodeDown", "n1");
+}
+
+#[test]
+fn a_loose_cable_of_a_manager_is_one_alert() {
+    let cluster = Cluster::start(3, 0);
+    let receiver = Receiver::start(cluster[0].lan());
+    skep(&cluster[0], &format!("swarm update {URLS}")).ok();
+    let loose = &cluster[cluster.leader()];
+    loose.disconnect();
+    receiver.wait_for("POST", 1);
+    std::thread::sleep(Duration::from_secs(5));
+    loose.reconnect();
+    receiver.expect_episode("NodeDown", loose.hostname());
+}
+
+#[test]
+fn an_alert_sent_without_a_quorum_is_resolved_after_its_senders_restart() {
+    let mut cluster = Cluster::start(3, 0);
+    let receiver = Receiver::start(cluster[0].lan());
+    skep(&cluster[0], &format!("swarm update {URLS}")).ok();
+    receiver.wait_for("GET /beat-s3cret", 1);
+    for number in [0, 1] {
+        cluster[number].power_off();
+    }
+    receiver.wait_for("POST", 1);
+    within(TIMEOUT, "the sender has noted it", || {
+        cluster[2]
+            .data_dir()
+            .join("sent-alerts")
+            .exists()
+            .then_some(())
+    });
+    cluster[2].power_off();
+    cluster.on_all(Node::power_on);
+    receiver.expect_episode("NoQuorum", "swarm");
 }

@@ -49,7 +49,7 @@ const SERVICES: [(&str, &str, &str); 12] = [
     ),
     (
         "unknown",
-        "--restart-condition none -e A=hunter2 busybox /hunter2",
+        "--restart-condition none -e A=hunter2 busybox /nosuch hunter2",
         "ReplicasMissing",
     ),
     (

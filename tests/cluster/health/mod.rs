@@ -2,6 +2,8 @@
 
 mod alerts;
 mod conditions;
+mod errors;
+pub(crate) mod remedies;
 
 use crate::services::waits::skep;
 use skep_tests::{Node, within};

@@ -1,8 +1,10 @@
 //! Tests of a swarm that is run from a laptop, with access keys.
 
+mod chosen_node;
 mod finding;
 mod keys;
 mod roles;
+mod short_way;
 mod status;
 mod streams;
 

@@ -59,7 +59,7 @@ fn the_key_of_fleet_init_finds_the_fleet_until_it_is_revoked() {
 fn two_swarms_of_one_fleet_are_reported_and_never_confused() {
     let fleet = Fleet::prepare();
     let lan = Arc::new(Lan::new());
-    assert!(fleet.init(&[]).ok().contains("skep fleet status"));
+    assert!(fleet.init(&[]).ok().contains("skep status"));
     let [mut first, mut second] = ["founder"; 2].map(|role| fleet.flash(&lan, role));
     let laptop = Laptop::new(&lan);
     let key = fleet.path("admin.access");

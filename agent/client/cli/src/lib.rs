@@ -25,7 +25,7 @@ use args::flags::Flags;
 use args::suggestion::suggestion;
 use client::Client;
 use client::host::Host;
-use commands::ALL;
+use commands::{ALL, scope};
 use output::exit::{CliResult, Exit};
 
 /// Runs the client with the process's arguments, the program name first.
@@ -54,7 +54,7 @@ fn run(program: &str, argv: &[String]) -> CliResult {
         return commands::completion::complete(&ALL, program, line);
     }
     let top = args::flags::parse(
-        &args::flags::table(&[args::global::GLOBAL_FLAGS]),
+        &args::global::top_table(),
         argv,
         args::flags::FlagOrder::FlagsFirst,
         opts::check,
@@ -75,7 +75,7 @@ fn run(program: &str, argv: &[String]) -> CliResult {
     let Some((command, used)) = ALL.find(rest) else {
         return no_such_command(program, rest);
     };
-    if top.flags.bool("help") {
+    if args::global::wants_help(&top.flags) {
         return args::help::print_for(&ALL, program, &rest[..used]);
     }
     run_command(program, command, rest, used, &top.flags)
@@ -89,16 +89,16 @@ fn run_command(
     top: &Flags,
 ) -> CliResult {
     let path = argv[..used].join(" ");
-    let table = args::flags::table(command.flags);
+    let table = args::global::command_table(command.flags);
     let order = if command.flags_end_at_operand {
         args::flags::FlagOrder::FlagsFirst
     } else {
         args::flags::FlagOrder::Mixed
     };
-    let parsed = args::flags::parse(&table, &argv[used..], order, opts::check)
+    let mut parsed = args::flags::parse(&table, &argv[used..], order, opts::check)
         .map_err(|error| args::help::flag_error(program, &path, command.operands, error))?;
     let bare = command.shows_help_without_flags && parsed.flags.is_empty();
-    if bare || parsed.flags.bool("help") {
+    if bare || args::global::wants_help(&parsed.flags) {
         return args::help::print_for(&ALL, program, &argv[..used]);
     }
     if let Some(message) = command.arity.check(parsed.operands.len()) {
@@ -109,7 +109,11 @@ fn run_command(
             &message,
         ));
     }
-    let host = args::global::select_host(top, command.uses_docker_to_build)?;
+    let host = args::global::select_host(top, &parsed.flags, scope::host_sources(command))?;
+    let node = scope::chosen_node(command, top, &mut parsed.flags)?;
+    // A client that stands in for `docker` takes names as Docker does.
+    let resolve = scope::resolution(command).filter(|_| program != "docker");
+    client::routing::set_target(&host, node, resolve);
     let invocation = Invocation {
         program: program.to_owned(),
         path,
@@ -119,9 +123,10 @@ fn run_command(
         docker_context: top.get("context").map(str::to_owned),
         commands: &ALL,
     };
-    let result = (command.run)(&invocation);
+    let result = scope::prepare(command, &invocation).and_then(|()| (command.run)(&invocation));
+    let result = result.map_err(|exit| add_hints(program, &invocation.client, exit));
     client::fleets::disconnect();
-    result.map_err(|exit| add_hints(program, &invocation.client, exit))
+    result
 }
 
 /// Rewrites Docker's messages, which the API keeps, to name `skep` commands, because the node may
@@ -137,14 +142,39 @@ fn add_hints(program: &str, client: &Client, mut exit: Exit) -> Exit {
             exit.message = exit.message.replace(&theirs, &ours);
         }
     }
-    if sys::HAS_AGENT
-        && client.is_unreachable()
-        && !matches!(client.host(), Host::Fleet(_))
-        && !exit.message.is_empty()
-    {
-        exit.message += "\nStart it with `systemctl start skep` or `skep agent`. `skep doctor` checks why it does not run.";
+    if exit.message.is_empty() {
+        return exit;
+    }
+    if !client.is_unreachable() {
+        exit.message += &commands::name_hints::for_error(client, &exit.message);
+    } else if let Some(fleet) = fleet_meant_by(client.host()) {
+        exit.message += &format!(
+            "
+To reach the fleet {fleet}, write -H skep://{fleet}."
+        );
+    } else if sys::HAS_AGENT && !matches!(client.host(), Host::Fleet(_)) {
+        exit.message += "
+Start it with `systemctl start skep` or `skep agent`. `skep doctor` checks why it does not run.";
+        let fleets = client::fleets::names();
+        if let Some(fleet) = fleets.first().filter(|_| client.host().is_default()) {
+            exit.message += &format!(
+                "
+To talk to a fleet instead, run `skep use {fleet}`."
+            );
+        }
     }
     exit
+}
+
+/// Returns the imported fleet whose name was given as a host, which makes that a TCP address.
+fn fleet_meant_by(host: &Host) -> Option<String> {
+    let Host::Tcp(address) = host else {
+        return None;
+    };
+    let (name, _) = address.rsplit_once(':')?;
+    client::fleets::names()
+        .into_iter()
+        .find(|fleet| fleet == name)
 }
 
 fn no_such_command(program: &str, argv: &[String]) -> CliResult {

@@ -20,7 +20,12 @@ skep push registry.lan/team/web:2
 skep login -u ann registry.lan
 skep image prefetch web:3
 skep card --from raspios-lite.img.xz --provision fleet/member -o member.img
+skep use shop
+skep status --wait 5m
 skep fleet status --wait 5m shop
+skep fleet member shop/member
+skep node blink --for 2m pi2
+skep access recover shop /media/ann/bootfs
 skep access import shop/admin.access
 skep access create ann --role operator -o ann.access
 skep proxy shop.sock

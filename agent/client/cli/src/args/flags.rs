@@ -198,7 +198,14 @@ fn to_flag_error(error: &clap::Error, table: &[Flag], args: &[String]) -> FlagEr
                 .split('=')
                 .next()
                 .unwrap_or_default();
-            let hint = suggestion(word, "--", table.iter().map(|flag| flag.long));
+            let hint = suggestion(
+                word,
+                "--",
+                table
+                    .iter()
+                    .filter(|flag| !flag.about.is_empty())
+                    .map(|flag| flag.long),
+            );
             let text = format!("{}\n{hint}", FlagError::unknown(&invalid_arg).message);
             return FlagError {
                 message: text.trim_end().to_owned(),
@@ -240,6 +247,11 @@ fn to_flag_error(error: &clap::Error, table: &[Flag], args: &[String]) -> FlagEr
 }
 
 impl Flags {
+    /// Gives a flag a value, as if the command line had.
+    pub(crate) fn set(&mut self, long: &'static str, value: String) {
+        self.values.insert(long, vec![value]);
+    }
+
     /// Whether no flag was given at all.
     pub(crate) fn is_empty(&self) -> bool {
         self.values.is_empty()

@@ -5,9 +5,18 @@ use super::flags::{self, FlagError};
 use super::global::GLOBAL_FLAGS;
 use crate::output::exit::{self, CliResult, Exit};
 
-/// Commands a newcomer looks for first.
-const COMMON_COMMANDS: &[&str] = &[
-    "up", "down", "run", "exec", "ps", "load", "images", "version", "info",
+/// What the owner of a fleet needs, in the order of a first day.
+const OWNER_COMMANDS: [&str; 10] = [
+    "fleet init",
+    "card",
+    "use",
+    "status",
+    "up",
+    "logs",
+    "exec",
+    "stack rollback",
+    "doctor",
+    "ui",
 ];
 
 /// Returns the error for an invalid flag, with Docker's exit code 125.
@@ -195,11 +204,14 @@ pub(crate) fn print_top(commands: &CommandTable, program: &str) {
     };
     let mut rows: Vec<(&str, &str)> = commands.all().filter_map(short).collect();
     rows.sort_unstable();
-    let common: Vec<_> = COMMON_COMMANDS
-        .iter()
-        .filter_map(|name| rows.iter().find(|(n, _)| n == name).copied())
-        .collect();
-    rows.retain(|(name, _)| !COMMON_COMMANDS.contains(name));
+    let about = |name| {
+        commands
+            .all()
+            .find(|it| it.names.contains(&name))
+            .map(|it| (name, it.about))
+    };
+    let common: Vec<_> = OWNER_COMMANDS.into_iter().filter_map(about).collect();
+    rows.retain(|(name, _)| !OWNER_COMMANDS.contains(name));
     let groups = |swarm| -> Vec<_> {
         commands
             .groups

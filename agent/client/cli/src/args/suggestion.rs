@@ -10,8 +10,9 @@ pub(crate) fn suggestion<'a>(
         true => 1,
         false => strsim::damerau_levenshtein(&word.to_lowercase(), name),
     };
+    // Whoever writes `--env` wants to add one.
     let nearest = candidates
-        .map(|name| (distance(name), name.len(), name))
+        .map(|name| (distance(name), name.ends_with("-rm"), name.len(), name))
         .min();
     let near = nearest.filter(|(distance, ..)| *distance <= (word.len() / 3).clamp(1, 2));
     near.map(|(.., name)| format!("Did you mean '{prefix}{name}'?\n"))

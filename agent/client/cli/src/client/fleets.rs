@@ -36,7 +36,7 @@ pub(crate) fn write_new(path: &Path, text: &str) -> io::Result<()> {
     })
 }
 
-fn replace(path: &Path, text: &str) -> io::Result<()> {
+pub(super) fn replace(path: &Path, text: &str) -> io::Result<()> {
     let partial = path.with_extension(format!("{}.partial", std::process::id()));
     let _ = fs::remove_file(&partial);
     write_new(&partial, text)?;
@@ -47,7 +47,7 @@ fn directory() -> io::Result<PathBuf> {
     Ok(sys::config_dir()?.join("fleets"))
 }
 
-fn key_path(name: &str) -> io::Result<PathBuf> {
+pub(crate) fn key_path(name: &str) -> io::Result<PathBuf> {
     check_name(name).map_err(io::Error::other)?;
     Ok(directory()?.join(format!("{name}.access")))
 }
@@ -75,7 +75,8 @@ pub(crate) fn import(name: &str, key: &KeyFile) -> io::Result<()> {
     replace(&path, &key.to_text()?)
 }
 
-fn unknown_fleet() -> io::Error {
+/// Returns the names of the imported fleets, sorted.
+pub(crate) fn names() -> Vec<String> {
     let files = directory()
         .and_then(fs::read_dir)
         .into_iter()
@@ -91,6 +92,11 @@ fn unknown_fleet() -> io::Error {
     };
     let mut names: Vec<String> = files.filter_map(name).collect();
     names.sort();
+    names
+}
+
+pub(crate) fn unknown_fleet() -> io::Error {
+    let names = names();
     let mut text = "unknown fleet: import its key with `skep access import FILE`".to_owned();
     if !names.is_empty() {
         text += &format!(", or use one of: {}", names.join(", "));
@@ -124,13 +130,17 @@ pub(crate) fn use_key(key: KeyFile) -> &'static Session {
     SESSION.get_or_init(|| Session::new(key, Memory::default(), Box::new(|_| ())))
 }
 
-/// A process talks to one fleet only. Blocks.
+/// A process talks to one fleet only.
+pub(crate) fn session(name: &str) -> io::Result<&'static Session> {
+    match SESSION.get() {
+        Some(session) => Ok(session),
+        None => load(name).map(|session| SESSION.get_or_init(|| session)),
+    }
+}
+
+/// Blocks.
 pub(super) fn connect(name: &str) -> io::Result<Connection> {
-    let session = match SESSION.get() {
-        Some(session) => session,
-        None => load(name).map(|session| SESSION.get_or_init(|| session))?,
-    };
-    smol::block_on(session.open()).map(Connection::stream)
+    smol::block_on(session(name)?.open()).map(Connection::stream)
 }
 
 pub(crate) fn disconnect() {

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use super::connection::Connection;
-use super::context;
+use super::{context, remembered};
 use crate::output::exit::{self, Exit};
 use crate::sys;
 use skep_base::tls::PemFiles;
@@ -48,11 +48,13 @@ pub(crate) struct HostFlags<'a> {
     pub(crate) ca: &'a str,
     pub(crate) cert: &'a str,
     pub(crate) key: &'a str,
+    /// The target of `skep use` counts.
+    pub(crate) uses_remembered: bool,
 }
 
 impl Host {
     /// Selects the host in Docker's order of precedence: `--context`, `-H`, `SKEP_HOST`,
-    /// `DOCKER_HOST`, `DOCKER_CONTEXT`, the current context, the default socket.
+    /// `DOCKER_HOST`, `DOCKER_CONTEXT`, `skep use`, the current context, the default socket.
     pub(crate) fn select(flags: &HostFlags<'_>) -> Result<Self, Exit> {
         if flags.hosts.len() > 1 {
             return Err(Exit::failure("Specify only one -H"));
@@ -63,12 +65,15 @@ impl Host {
                 "conflicting options: cannot specify both --host and --context",
             ));
         }
-        let explicit = flags
+        let mut explicit = flags
             .hosts
             .first()
             .cloned()
             .or_else(|| env_var("SKEP_HOST"))
             .or_else(|| env_var("DOCKER_HOST"));
+        if explicit.is_none() && context_flag.is_none() && env_var("DOCKER_CONTEXT").is_none() {
+            explicit = remembered_host(flags)?;
+        }
         let context = match (context_flag, &explicit, env_var("DOCKER_CONTEXT")) {
             (Some(context_flag), ..) => Some(context_flag.to_owned()),
             (None, None, from_env) => from_env.or_else(context::current),
@@ -96,7 +101,10 @@ impl Host {
     /// Selects the swarm to deploy to, which none of Docker's settings names.
     pub(crate) fn select_target(flags: &HostFlags<'_>) -> Result<Self, Exit> {
         let named = match flags.hosts {
-            [] => env_var("SKEP_HOST"),
+            [] => match env_var("SKEP_HOST") {
+                None => remembered_host(flags)?,
+                named => named,
+            },
             [host] => Some(host.clone()),
             _ => return Err(Exit::failure("Specify only one -H")),
         };
@@ -120,6 +128,11 @@ impl Host {
         Ok(host.transpose()?)
     }
 
+    /// Returns true if this machine has the default socket.
+    pub(crate) fn has_local_agent() -> bool {
+        PathBuf::from(DEFAULT_HOST.trim_start_matches("unix://")).exists()
+    }
+
     pub(crate) fn is_default(&self) -> bool {
         self.to_string() == DEFAULT_HOST
     }
@@ -133,7 +146,7 @@ impl Host {
     }
 
     /// Parses a host URL. TCP uses TLS if `files` is set.
-    fn parse(text: &str, files: Option<PemFiles>) -> Result<Self, String> {
+    pub(crate) fn parse(text: &str, files: Option<PemFiles>) -> Result<Self, String> {
         let text = text.trim();
         let (scheme, rest) = text.split_once("://").unwrap_or(("tcp", text));
         match scheme {
@@ -250,8 +263,17 @@ impl std::fmt::Display for Host {
     }
 }
 
+fn remembered_host(flags: &HostFlags<'_>) -> Result<Option<String>, Exit> {
+    if !flags.uses_remembered {
+        return Ok(None);
+    }
+    let remembered =
+        remembered::read()?.filter(|target| !(target.yields_to_agent && Host::has_local_agent()));
+    Ok(remembered.map(|target| target.host))
+}
+
 /// Returns an environment variable if it is set and not empty.
-fn env_var(name: &str) -> Option<String> {
+pub(crate) fn env_var(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 

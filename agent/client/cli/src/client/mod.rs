@@ -9,6 +9,8 @@ pub(crate) mod filters;
 pub(crate) mod fleets;
 pub(crate) mod host;
 mod persistent;
+pub(crate) mod remembered;
+pub(crate) mod routing;
 mod transport;
 
 use std::io::{self, Read};
@@ -140,6 +142,7 @@ pub(crate) struct Client {
     is_unreachable: AtomicBool,
     /// `None` unless the client is persistent.
     pool: Option<persistent::Pool>,
+    routing: routing::Routing,
 }
 
 /// A request body.
@@ -201,6 +204,7 @@ impl Query {
 impl Client {
     pub(crate) fn new(host: Host) -> Self {
         Self {
+            routing: routing::Routing::of(&host),
             host,
             ping: OnceLock::new(),
             is_unreachable: AtomicBool::new(false),
@@ -227,7 +231,10 @@ impl Client {
         if let Some(ping) = self.ping.get() {
             return Ok(ping);
         }
-        let response = smol::block_on(self.send(Method::HEAD, "/_ping", Vec::new(), empty_body()))?;
+        let response = match self.node() {
+            Some(node) => self.ping_node(node)?,
+            None => smol::block_on(self.send(Method::HEAD, "/_ping", Vec::new(), empty_body()))?,
+        };
         let header = |name: &str| {
             response
                 .headers()
@@ -360,17 +367,21 @@ impl Client {
 
     fn versioned(&self, path: &str) -> RequestResult<String> {
         let (major, minor) = self.ping()?.version;
-        Ok(format!("/v{major}.{minor}{path}"))
+        Ok(format!("{}/v{major}.{minor}{path}", self.routing.prefix()))
     }
 
     async fn send(
         &self,
         method: Method,
         path: &str,
-        headers: Vec<(HeaderName, String)>,
+        mut headers: Vec<(HeaderName, String)>,
         body: Body,
     ) -> RequestResult<hyper::Response<Incoming>> {
+        headers.extend(self.routing.header());
         let result = self.connect_and_send(method, path, headers, body).await;
+        if let Ok(response) = &result {
+            self.routing.observe(response);
+        }
         let is_unreachable = matches!(&result, Err(e) if e.kind == RequestErrorKind::Unreachable);
         self.is_unreachable.store(is_unreachable, Ordering::Relaxed);
         result
@@ -438,7 +449,7 @@ impl Client {
             _ if !sys::HAS_AGENT && host.is_default() => (
                 RequestErrorKind::Unreachable,
                 "No fleet is selected, and this system cannot be a node: name one with \
-                 -H skep://NAME or SKEP_HOST."
+                 `skep use NAME`, -H skep://NAME or SKEP_HOST."
                     .to_owned(),
             ),
             (io::ErrorKind::PermissionDenied, Host::Unix(path)) => (

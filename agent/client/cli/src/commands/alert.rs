@@ -2,10 +2,13 @@
 
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::RequestError;
+use crate::client::host::Host;
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::format::{Listing, Row};
 use skep_http::Webhook;
-use skep_types::condition::{ALERT_TEST_PATH, ALERTS_PATH, AlertUrls, CONDITIONS_PATH, Conditions};
+use skep_types::condition::{
+    ALERT_TEST_PATH, ALERTS_PATH, AlertUrls, CONDITIONS_PATH, Conditions, Kind,
+};
 
 pub(super) const COMMANDS: &[Command] = &[
     Command::new(
@@ -29,7 +32,8 @@ pub(super) const COMMANDS: &[Command] = &[
 pub(super) const URL_FLAGS: &str = "\
 # Alerts
 . alert-heartbeat string The leader requests this URL every minute (\"\" removes it)
-. alert-webhook string Post alerts to this URL as Alertmanager's JSON (\"\" removes it)";
+. alert-name string The fleet's name in alerts (default: its name on the computer that sets the webhook)
+. alert-webhook string Post alerts to this URL, of ntfy, Slack, Discord, Telegram or any receiver of Alertmanager's JSON (\"\" removes it)";
 
 const LISTING: Listing = Listing {
     row_type: "formatter.conditionContext",
@@ -93,7 +97,35 @@ pub(super) fn parse_urls(inv: &Invocation) -> CliResult<Option<AlertUrls>> {
     };
     let webhook = parse("alert-webhook")?;
     let heartbeat = parse("alert-heartbeat")?;
-    Ok((webhook.is_some() || heartbeat.is_some()).then_some(AlertUrls { webhook, heartbeat }))
+    let name = inv
+        .flags
+        .get("alert-name")
+        .map(|name| name.trim().to_owned());
+    let is_changed = webhook.is_some() || heartbeat.is_some() || name.is_some();
+    let default_name = match inv.client.host() {
+        Host::Fleet(fleet) if webhook.is_some() => Some(fleet.clone()),
+        _ => None,
+    };
+    Ok(is_changed.then_some(AlertUrls {
+        webhook,
+        heartbeat,
+        name,
+        default_name,
+    }))
+}
+
+/// Prints the steps that the removal of these nodes has left open.
+pub(super) fn warn_of_exposed_keys(inv: &Invocation, ids: &[String]) {
+    // Docker and an older leader have no such condition.
+    let report: Conditions = inv.client.get_as(CONDITIONS_PATH).unwrap_or_default();
+    for condition in &report.conditions {
+        if condition.kind == Kind::KeysExposed && ids.contains(&condition.object_id) {
+            exit::warn(&format!(
+                "WARNING: {}: {}",
+                condition.summary, condition.remedy
+            ));
+        }
+    }
 }
 
 pub(super) fn store_urls(inv: &Invocation, urls: &AlertUrls) -> CliResult {

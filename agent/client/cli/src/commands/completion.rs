@@ -7,18 +7,20 @@
 use crate::args::command::{Arity, Command, CommandTable, Invocation};
 use crate::args::flags::{self, Flag};
 use crate::args::{examples, global};
+use crate::client::host::Host;
 use crate::client::{Client, RequestResult, context};
 use crate::opts;
 use crate::output::exit::{self, CliResult, Exit};
 use serde::de::DeserializeOwned;
 use skep_control::compose::NAMESPACE_LABEL;
+use skep_control::model::access_key::AccessKey;
 use skep_types::container::ContainerSummary;
 use skep_types::image::ImageSummary;
 use skep_types::network::Network;
 use skep_types::node::Node;
 use skep_types::secret::Secret;
 use skep_types::service::Service;
-use skep_types::volume::ListResponse;
+use skep_types::volume::{LOCATIONS_PATH, ListResponse, Location};
 
 /// The hidden command that the scripts call.
 pub(crate) const COMPLETE_COMMAND: &str = "__complete";
@@ -111,7 +113,15 @@ pub(crate) fn complete(commands: &CommandTable, program: &str, line: &[String]) 
 fn candidates(commands: &CommandTable, before: &[String], current: &str) -> Vec<Candidate> {
     let to_owned = |(word, about): (&str, &str)| (word.to_owned(), about.to_owned());
     let global_flags = flags::table(&[global::GLOBAL_FLAGS]);
-    // This fails if the word is the value of a global flag.
+    // The word may be the value of a flag that any command takes.
+    let (before, wanted) = match before.split_last() {
+        Some((last, _)) if last == "-H" || last == "--host" && before.len() == 1 => {
+            return fleet_names("skep://");
+        }
+        Some((last, rest)) if last == "--node" => (rest, Some("NODE")),
+        _ => (before, None),
+    };
+    // This fails if the word is the value of another global flag.
     let Ok(top) = flags::parse(
         &global_flags,
         before,
@@ -120,6 +130,20 @@ fn candidates(commands: &CommandTable, before: &[String], current: &str) -> Vec<
     ) else {
         return Vec::new();
     };
+    context::use_config_flag(top.flags.get("config"));
+    let objects = |kind: &str, own: &flags::Flags| {
+        let sources = global::HostSources {
+            dockers: true,
+            remembered: true,
+        };
+        let client = global::select_host(&top.flags, own, sources).map(Client::new);
+        let node = top.flags.get("node").or(own.get("node"));
+        let names = client.and_then(|client| object_names(&client.on_node(node), kind));
+        names.unwrap_or_default()
+    };
+    if let Some(kind) = wanted {
+        return objects(kind, &flags::Flags::default());
+    }
     let words = &top.operands;
     let Some((command, used)) = commands.find(words) else {
         return match words.first().map(String::as_str) {
@@ -135,7 +159,9 @@ fn candidates(commands: &CommandTable, before: &[String], current: &str) -> Vec<
         true => flags::FlagOrder::FlagsFirst,
         false => flags::FlagOrder::Mixed,
     };
-    let kind = match flags::parse(&table, &words[used..], order, opts::check) {
+    let accepted = global::command_table(command.flags);
+    let parsed = flags::parse(&accepted, &words[used..], order, opts::check);
+    let kind = match &parsed {
         Ok(parsed) if command.flags_end_at_operand && !parsed.operands.is_empty() => {
             return Vec::new();
         }
@@ -144,18 +170,40 @@ fn candidates(commands: &CommandTable, before: &[String], current: &str) -> Vec<
         Err(_) => match words.last().map_or("", String::as_str) {
             "--network" | "--network-add" | "--network-rm" => "NETWORK",
             "--image" => "IMAGE",
+            "--role" if command.names[0] == "access create" => "reader|operator|admin",
             "--label" | "-l" | "--label-add" => return examples::label_names(command),
             _ => "",
         },
     };
-    if kind.contains("bash|") {
-        return kind.split('|').map(|shell| to_owned((shell, ""))).collect();
+    if kind.contains("bash|") || kind.contains("reader|") {
+        return kind.split('|').map(|word| to_owned((word, ""))).collect();
     }
-    context::use_config_flag(top.flags.get("config"));
-    let client = global::select_host(&top.flags, false).map(Client::new);
-    client
-        .and_then(|client| object_names(&client, kind))
-        .unwrap_or_default()
+    if kind.contains("FLEET") {
+        return fleet_names("");
+    }
+    let kind = if command.names[0] == "access rm" {
+        "KEY"
+    } else {
+        kind
+    };
+    objects(kind, &parsed.map(|parsed| parsed.flags).unwrap_or_default())
+}
+
+fn fleet_names(prefix: &str) -> Vec<Candidate> {
+    let names = crate::client::fleets::names().into_iter();
+    names
+        .map(|name| (format!("{prefix}{name}"), "fleet".to_owned()))
+        .collect()
+}
+
+/// Returns the services, and the short names of their tasks on any node.
+fn task_names(client: &Client) -> RequestResult<Vec<String>> {
+    list(client, "/services", |service: Service| {
+        let replicas = service.spec.mode.replicated.and_then(|mode| mode.replicas);
+        let name = service.spec.name;
+        let slots = (1..=replicas.unwrap_or(0)).map(|slot| format!("{name}.{slot}"));
+        Vec::from_iter(slots.chain([name.clone()]))
+    })
 }
 
 fn flag_names(table: &[Flag]) -> Vec<Candidate> {
@@ -186,7 +234,8 @@ fn operand_kind(usage: &str, index: usize) -> &str {
 
 /// Lists the node's objects of the kind that a word of a usage line names.
 fn object_names(client: &Client, kind: &str) -> CliResult<Vec<Candidate>> {
-    const NOUNS: [&str; 9] = [
+    const NOUNS: [&str; 10] = [
+        "KEY",
         "CONTAINER",
         "IMAGE",
         "SERVICE",
@@ -197,12 +246,18 @@ fn object_names(client: &Client, kind: &str) -> CliResult<Vec<Candidate>> {
         "CONFIG",
         "STACK",
     ];
-    let noun = NOUNS.into_iter().find(|noun| kind.contains(noun));
+    let is_named = |noun: &&str| kind == *noun || *noun != "KEY" && kind.contains(noun);
+    let noun = NOUNS.into_iter().find(is_named);
     let noun = noun.unwrap_or_default();
     let names = match noun {
-        "CONTAINER" => list(client, "/containers/json?all=1", |c: ContainerSummary| {
-            c.names
-        })?,
+        "KEY" => list(client, "/skep/v1/access", |key: AccessKey| [key.name])?,
+        "CONTAINER" => {
+            let own = list(client, "/containers/json?all=1", |c: ContainerSummary| {
+                c.names
+            })?;
+            // A node outside a swarm has no services.
+            [own, task_names(client).unwrap_or_default()].concat()
+        }
         "IMAGE" => list(client, "/images/json", |image: ImageSummary| {
             image.repo_tags
         })?,
@@ -211,7 +266,12 @@ fn object_names(client: &Client, kind: &str) -> CliResult<Vec<Candidate>> {
         "NETWORK" => list(client, "/networks", |network: Network| [network.name])?,
         "VOLUME" => {
             let volumes = client.get_as::<ListResponse>("/volumes")?.volumes;
-            volumes.into_iter().map(|volume| volume.name).collect()
+            let mut names = Vec::from_iter(volumes.into_iter().map(|volume| volume.name));
+            if matches!(client.host(), Host::Fleet(_)) && client.node().is_none() {
+                let all = list(client, LOCATIONS_PATH, |volume: Location| [volume.name]);
+                names.extend(all.unwrap_or_default());
+            }
+            names
         }
         "SECRET" => list(client, "/secrets", |secret: Secret| [secret.spec.name])?,
         "CONFIG" => list(client, "/configs", |config: Secret| [config.spec.name])?,

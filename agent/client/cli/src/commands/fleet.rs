@@ -1,9 +1,10 @@
-//! `fleet init`: writes the provisioning directories of a new fleet. It needs no agent.
+//! `fleet init`, which writes the provisioning directories of a new fleet and needs no agent, and
+//! `fleet member`, which writes one for a fleet that runs.
 //!
-//! Invariant: the command checks all its input before it writes, and never replaces the keys of an
+//! Invariant: `fleet init` checks all its input before it writes, and never replaces the keys of an
 //! existing fleet.
 
-use super::access::fleet::{ADMIN_FILE, next_steps, write_admin_key};
+use super::access::fleet::{ADMIN_FILE, adopt, write_admin_key};
 use super::bundle;
 use super::stack::project_files::known_passphrases;
 use crate::args::command::{Arity, Command, Invocation};
@@ -35,6 +36,15 @@ pub(super) const COMMANDS: &[Command] = &[Command::new(
 . token-expires duration The members' token expires this long after the swarm is founded
 . token-uses uint The members' token admits this many nodes"],
     init,
+)
+.builds_with_docker(),
+Command::new(
+    &["fleet member"],
+    "DIR",
+    "Write the provisioning directory of a new board, or renew the token in one",
+    Arity::Exactly(1),
+    &[],
+    member,
 )];
 
 /// The part of `skep.toml` that every node has.
@@ -98,7 +108,41 @@ fn init(inv: &Invocation) -> CliResult {
         founder.display(),
         member.display(),
         provision::SETTINGS_FILE,
-        next_steps(dir)
+        adopt(inv, dir)
+    ))
+}
+
+fn member(inv: &Invocation) -> CliResult {
+    let dir = Path::new(&inv.operands[0]);
+    let settings = dir.join(provision::SETTINGS_FILE);
+    let is_empty = fs::read_dir(dir).map_or(!dir.exists(), |mut entries| entries.next().is_none());
+    if dir.join(provision::FOUNDER_FILE).exists() || !is_empty && !settings.exists() {
+        return Err(Exit::failure(format!(
+            "{} is not a member's directory: name one, or a new directory",
+            dir.display()
+        )));
+    }
+    let swarm: skep_types::swarm::Swarm = inv.client.get_as("/swarm")?;
+    let token = swarm.join_tokens.unwrap_or_default().worker;
+    if token.is_empty() {
+        return Err(Exit::failure(
+            "the swarm does not show its token to this client: use an admin's key",
+        ));
+    }
+    let put = |path: &Path, text: &str| {
+        disk::write(path, text.as_bytes(), Durability::Synced).map_err(|error| error.message)
+    };
+    crate::sys::create_private_dir(dir).map_err(|e| io_error("mkdir", dir, &e).message)?;
+    // The owner may have edited them.
+    if !settings.exists() {
+        put(&settings, NODE_SETTINGS)?;
+    }
+    put(&dir.join(provision::TOKEN_FILE), &format!("{token}\n"))?;
+    exit::print_line(&format!(
+        "Wrote {0}. It holds the fleet's worker token: keep it private.\n\
+         `skep swarm join-token worker` shows whether that token has limits. Next:\n  \
+         skep card --from OS.img.xz --provision {0} -o member.img",
+        dir.display()
     ))
 }
 

@@ -12,25 +12,30 @@ pub(crate) mod completion;
 mod container;
 mod document;
 pub(crate) mod fleet;
+mod fleet_clock;
 mod image;
 mod inspect;
 mod join_limits;
 mod login;
 mod man;
+pub(crate) mod name_hints;
 mod network;
 mod node;
 mod node_control;
 mod node_volumes;
 mod platform;
+pub(crate) mod scope;
 mod secret;
 mod service;
 mod stack;
+mod status;
 pub(crate) mod swarm;
 pub(crate) mod system;
 mod task;
 mod ui;
 mod up;
 mod upgrade;
+mod use_target;
 mod volume;
 mod volume_copies;
 mod volume_points;
@@ -143,6 +148,7 @@ const MODULES: &[&[Command]] = &[
     stack::COMMANDS,
     bundle::COMMANDS,
     fleet::COMMANDS,
+    &[fleet_clock::COMMAND, status::COMMAND, use_target::COMMAND],
     access::COMMANDS,
     node::COMMANDS,
     node_control::COMMANDS,

@@ -243,8 +243,9 @@ fn connect(inv: &Invocation) -> CliResult {
         };
         options.insert(key.trim().to_owned(), value.trim().into());
     }
+    let (client, container) = inv.client.at_container(&inv.operands[1])?;
     let request = ConnectRequest {
-        container: inv.operands[1].clone(),
+        container,
         endpoint_config: EndpointSettings {
             ipam_config: Some(EndpointIpamConfig {
                 ipv4_address: flags.str("ip").into(),
@@ -259,17 +260,18 @@ fn connect(inv: &Invocation) -> CliResult {
         },
     };
     let path = format!("/networks/{}/connect", percent_encode(&inv.operands[0]));
-    inv.client.post_as::<IgnoredAny>(&path, &request)?;
+    client.post_as::<IgnoredAny>(&path, &request)?;
     Ok(())
 }
 
 fn disconnect(inv: &Invocation) -> CliResult {
+    let (client, container) = inv.client.at_container(&inv.operands[1])?;
     let request = DisconnectRequest {
-        container: inv.operands[1].clone(),
+        container,
         force: inv.flags.bool("force"),
     };
     let path = format!("/networks/{}/disconnect", percent_encode(&inv.operands[0]));
-    inv.client.post_as::<IgnoredAny>(&path, &request)?;
+    client.post_as::<IgnoredAny>(&path, &request)?;
     Ok(())
 }
 

@@ -486,6 +486,7 @@ fn remove(inv: &Invocation) -> CliResult {
             Ok(_) => {
                 if let Ok(node) = node {
                     NodeVolumes::warn_of_removal(&volumes, node.id.as_str());
+                    super::alert::warn_of_exposed_keys(inv, &[node.id.to_string()]);
                 }
                 exit::print_line(name)?;
             }
@@ -514,6 +515,8 @@ fn prune(inv: &Invocation) -> CliResult {
     deleted
         .iter()
         .for_each(|id| NodeVolumes::warn_of_removal(&volumes, id.as_str()));
+    let ids = Vec::from_iter(deleted.iter().map(ToString::to_string));
+    super::alert::warn_of_exposed_keys(inv, &ids);
     let lines: String = deleted.iter().map(|id| format!("{id}\n")).collect();
     exit::print_line(&format!("Deleted Nodes:\n{lines}"))
 }

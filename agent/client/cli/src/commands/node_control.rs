@@ -1,10 +1,12 @@
-//! `node logs` and `node reboot`.
+//! `node logs`, `node reboot` and `node blink`.
 
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::{Query, RequestBody, RequestError, percent_encode};
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::stdcopy;
+use crate::output::units::SECOND;
 use hyper::Method;
+use skep_types::machine::{BLINK_PATH, BLINK_SECONDS_MAX};
 use std::io;
 
 pub(super) const COMMANDS: &[Command] = &[
@@ -25,6 +27,14 @@ n tail string Show that many lines from the end"],
         Arity::Exactly(1),
         &["f force bool Reboot a manager even if the swarm loses its quorum"],
         reboot,
+    ),
+    Command::new(
+        &["node blink"],
+        "[OPTIONS] NODE",
+        "Make a board's LED flash, to tell it from the others",
+        Arity::Exactly(1),
+        &[". for duration How long the LED flashes (default 30s)"],
+        blink,
     ),
 ];
 
@@ -65,4 +75,16 @@ fn reboot(inv: &Invocation) -> CliResult {
     let response = inv.client.request(Method::POST, &path, RequestBody::Empty);
     response.map_err(explain_missing_route)?;
     exit::print_line(&format!("{node} is rebooting."))
+}
+
+fn blink(inv: &Invocation) -> CliResult {
+    let node = &inv.operands[0];
+    let seconds = inv.flags.duration("for").map_or(30, |nanos| nanos / SECOND);
+    if !(1..=BLINK_SECONDS_MAX.cast_signed()).contains(&seconds) {
+        return Err(Exit::failure("--for must be from 1s to 1h"));
+    }
+    let path = Query::new().with("seconds", seconds.to_string());
+    let client = inv.client.on_node(Some(node));
+    let led: String = client.post_as(&path.append_to(BLINK_PATH), &())?;
+    exit::print_line(&format!("The LED {led} of {node} flashes for {seconds} s."))
 }

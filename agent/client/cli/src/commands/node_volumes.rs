@@ -82,7 +82,7 @@ impl NodeVolumes {
                 "WARNING: these volumes stay behind on {hostname}: {volumes}. {outcome}"
             )),
             Err(error) => exit::warn(&format!(
-                "WARNING: failed to list the volumes that stay behind on node {node}: {error}: run `volume ls` there"
+                "WARNING: failed to list the volumes that stay behind on node {node}: {error}: see `skep --node {node} volume ls`"
             )),
         }
     }

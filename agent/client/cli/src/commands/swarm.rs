@@ -9,10 +9,13 @@ use crate::output::exit::{self, CliResult, Exit};
 use crate::output::prompt;
 use hyper::Method;
 use serde::de::IgnoredAny;
+use skep_bundle::passphrase::PASSPHRASE_BYTES_MAX;
 use skep_control::format::json::Value;
 use skep_control::labels::{AUTOPILOT_LABEL, BUNDLE_KEYS_LABEL, REBALANCE_LABEL, Scope};
 use skep_control::model::{NodeRole, STICKY_LABEL, WORKER_ACCESS_LABEL, WorkerAccess};
 use skep_control::request::SwarmInit;
+use skep_types::bundle::PASSPHRASE_PATH;
+use skep_types::condition::{CONDITIONS_PATH, Conditions, Kind};
 use skep_types::node::{ManagerStatus, Node, role_name};
 use skep_types::swarm::{JoinRequest, Swarm, UnlockKey};
 use skep_types::system::Info;
@@ -92,6 +95,7 @@ pub(super) const COMMANDS: &[Command] = &[
 . autolock bool Require an unlock key to restart a manager (true|false)
 . autopilot uint Promote and demote nodes to keep this many live managers (0 = off)
 . bundle-key list Accept only bundles signed by this minisign public key or key file; repeatable (\"\" accepts any bundle)
+. bundle-passphrase-file string Replace the passphrase that the swarm keeps for bundles' secrets by the one in this file
 . rebalance bool Move replicas that keep no data on their node to nodes that join (true|false)
 . sticky bool Make services with a named local volume wait for the node that has it (true|false)",
             alert::URL_FLAGS,
@@ -376,6 +380,7 @@ fn leave(inv: &Invocation) -> CliResult {
 
 fn update(inv: &Invocation) -> CliResult {
     let alert_urls = alert::parse_urls(inv)?;
+    let passphrase = read_bundle_passphrase(inv)?;
     let mut swarm = Document::<Swarm>::get(&inv.client, "/swarm")?;
     let spec = swarm.raw.at_mut("Spec");
     apply_flags(inv, spec, &swarm.typed.tls_info.trust_root)?;
@@ -406,12 +411,30 @@ fn update(inv: &Invocation) -> CliResult {
     if let Some(urls) = alert_urls {
         alert::store_urls(inv, &urls)?;
     }
+    if let Some(passphrase) = passphrase {
+        let body = Some(serde_json::json!(passphrase));
+        inv.client.post(PASSPHRASE_PATH, body).map_err(|error| match error.is_not_found() {
+            true => Exit::failure("this node or its leader is too old to change the passphrase: run `skep swarm upgrade`"),
+            false => error.into(),
+        })?;
+        super::stack::project_files::known_passphrases::remember(&passphrase);
+    }
     exit::warn_of_labels(Scope::Swarm, &swarm.typed.spec.labels);
     exit::print_line("Swarm updated.")?;
     if inv.flags.bool("autolock") && !swarm.typed.spec.encryption_config.auto_lock_managers {
         print_unlock_command(inv, &fetch_unlock_key(inv)?)?;
     }
     Ok(())
+}
+
+fn read_bundle_passphrase(inv: &Invocation) -> CliResult<Option<String>> {
+    let Some(path) = inv.flags.get("bundle-passphrase-file") else {
+        return Ok(None);
+    };
+    match crate::files::read_text(path, PASSPHRASE_BYTES_MAX)?.trim() {
+        "" => Err(format!("{path} is empty: write the new passphrase into it").into()),
+        text => Ok(Some(text.to_owned())),
+    }
 }
 
 fn fetch_unlock_key(inv: &Invocation) -> CliResult<String> {
@@ -523,6 +546,7 @@ const ROTATION_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_mi
 /// Waits until every node has a certificate from the new root CA.
 fn wait_for_rotation(inv: &Invocation) -> CliResult {
     let mut last_line = String::new();
+    let mut last_warning = String::new();
     loop {
         let swarm: Swarm = inv.client.get_as("/swarm")?;
         let nodes: Vec<Node> = inv.client.get_as("/nodes")?;
@@ -536,6 +560,14 @@ fn wait_for_rotation(inv: &Invocation) -> CliResult {
         }
         if !swarm.root_rotation_in_progress {
             return Ok(());
+        }
+        let report: Conditions = inv.client.get_as(CONDITIONS_PATH).unwrap_or_default();
+        let mut conditions = report.conditions.iter();
+        if let Some(stall) = conditions.find(|it| it.kind == Kind::RotationStalled)
+            && last_warning != stall.summary
+        {
+            exit::warn(&format!("WARNING: {}: {}", stall.summary, stall.remedy));
+            last_warning.clone_from(&stall.summary);
         }
         std::thread::sleep(ROTATION_POLL_INTERVAL);
     }

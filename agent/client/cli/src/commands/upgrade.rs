@@ -7,6 +7,7 @@ use hyper::Method;
 use skep_control::model::{ReleaseArchive, UpgradeProgress, UpgradeSpec};
 use skep_images::release;
 use skep_types::upgrade::{UpgradeState, UpgradeStatus};
+use skep_units::text::decode;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, BufReader, Read as _};
@@ -106,10 +107,19 @@ fn read_spec(inv: &Invocation) -> CliResult<UpgradeSpec> {
         given.map_or(default, |it| u32::try_from(it / 1_000_000_000).unwrap_or(0))
     };
     let defaults = UpgradeSpec::default();
+    let signature = read_optional(&first.with_file_name("SHA256SUMS.minisig"))?;
+    let checksums = read_optional(&first.with_file_name("SHA256SUMS"))?;
+    // A signature covers the bytes. Without one they may be made plain, for nodes that read no other
+    // encoding or case.
+    let checksums = match String::from_utf8(checksums) {
+        Ok(text) if !signature.is_empty() => text,
+        Ok(text) => decode(text.as_bytes()).to_lowercase(),
+        Err(error) => decode(error.as_bytes()).to_lowercase(),
+    };
     let mut spec = UpgradeSpec {
         archives: Vec::new(),
-        checksums: read_optional(&first.with_file_name("SHA256SUMS"))?,
-        signature: read_optional(&first.with_file_name("SHA256SUMS.minisig"))?,
+        checksums,
+        signature: decode(&signature).to_string(),
         timeout_seconds: seconds("timeout", defaults.timeout_seconds),
         monitor_seconds: seconds("monitor", defaults.monitor_seconds),
     };
@@ -128,11 +138,14 @@ fn read_spec(inv: &Invocation) -> CliResult<UpgradeSpec> {
     Ok(spec)
 }
 
-/// Returns a file's text, or an empty string if it does not exist.
-fn read_optional(path: &Path) -> CliResult<String> {
-    match File::open(path).and_then(|file| io::read_to_string(file.take(CHECKSUMS_BYTES_MAX))) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
-        read => Ok(read.map_err(|e| format!("{}: {e}", path.display()))?),
+/// Returns a file's content, or nothing if it does not exist.
+fn read_optional(path: &Path) -> CliResult<Vec<u8>> {
+    let mut bytes = Vec::new();
+    match File::open(path).and_then(|file| file.take(CHECKSUMS_BYTES_MAX).read_to_end(&mut bytes)) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(format!("{}: {error}", path.display()).into())
+        }
+        _ => Ok(bytes),
     }
 }
 

@@ -1,18 +1,24 @@
-//! The `volume` commands, which manage the volumes of the node that the client is connected to.
+//! The `volume` commands, which manage one node's volumes. With a fleet's key, a name is found
+//! on any node.
 
 use hyper::Method;
 use skep_control::labels::Scope;
-use skep_types::volume::{CreateRequest, LOCATIONS_PATH, ListResponse, PruneResponse, Volume};
+use skep_control::model::replication::DRIVER;
+use skep_types::volume::{
+    CreateRequest, LOCATIONS_PATH, ListResponse, Location, PruneResponse, Volume,
+};
 
 use super::inspect;
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::filters::Filters;
+use crate::client::host::Host;
 use crate::client::{Query, RequestBody, percent_encode};
 use crate::opts::pairs;
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::format::{Listing, Row};
-use crate::output::prompt;
+use crate::output::text::printable;
 use crate::output::units::{self, natural_key};
+use crate::output::{prompt, table};
 use skep_control::format::json::Value;
 
 pub(super) const COMMANDS: &[Command] = &[
@@ -114,6 +120,18 @@ fn create(inv: &Invocation) -> CliResult {
 fn list(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
     let query = Query::new().filters(&Filters::parse(flags.list("filter"))?);
+    let is_fleet = matches!(inv.client.host(), Host::Fleet(_)) && inv.client.node().is_none();
+    // A script may pipe any other form into `volume rm`, which must not widen to the fleet.
+    let is_for_people = !["filter", "format", "quiet"]
+        .iter()
+        .any(|flag| flags.changed(flag));
+    if is_fleet
+        && is_for_people
+        && let Ok(locations) = inv.client.get_as(LOCATIONS_PATH)
+    {
+        return print_locations(inv, locations);
+    }
+    super::scope::name_answering_node(inv)?;
     let ListResponse { mut volumes, .. } = inv.client.get_as(&query.append_to("/volumes"))?;
     volumes.sort_by_cached_key(|volume| natural_key(&volume.name));
     let rows: Vec<Value> = volumes.iter().map(row).collect();
@@ -121,6 +139,36 @@ fn list(inv: &Invocation) -> CliResult {
         &LISTING.resolve_format(flags.str("format"), flags.bool("quiet")),
         &rows,
     )
+}
+
+/// Lists the volumes of all nodes. A replicated one is listed once, with its primary's node.
+fn print_locations(inv: &Invocation, mut locations: Vec<Location>) -> CliResult {
+    // The leader hears of a new volume a moment later, and never of one that mounts a device.
+    let own_name = inv.client.get_as::<skep_types::system::Info>("/info")?.name;
+    for volume in inv.client.get_as::<ListResponse>("/volumes")?.volumes {
+        let is_listed = |known: &Location| {
+            known.name == volume.name && (known.is_replicated || known.hostname == own_name)
+        };
+        if !locations.iter().any(is_listed) {
+            locations.push(Location {
+                is_replicated: volume.driver == DRIVER,
+                name: volume.name,
+                hostname: own_name.clone(),
+                ..Location::default()
+            });
+        }
+    }
+    locations.sort_by_cached_key(|volume| (natural_key(&volume.name), volume.hostname.clone()));
+    let mut text = "DRIVER\tVOLUME NAME\tNODE\n".to_owned();
+    for volume in &locations {
+        let driver = if volume.is_replicated {
+            DRIVER
+        } else {
+            "local"
+        };
+        text += &format!("{driver}\t{}\t{}\n", volume.name, volume.hostname);
+    }
+    exit::print(&table::align(&printable(&text), 10, 3))
 }
 
 /// Builds the listing row for a volume.

@@ -1,5 +1,6 @@
 //! Timestamps: RFC 3339 parsing and formatting, Docker's `--since` syntax, and local time.
 
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use chrono::{DateTime, FixedOffset, NaiveDate, NaiveTime, SecondsFormat, Utc};
@@ -30,7 +31,41 @@ impl From<WallTime> for Timestamp {
     }
 }
 
+/// A node's time comes in whole seconds, and late. A smaller difference says nothing.
+const SKEW_SECONDS_MIN: i64 = 3;
+
+static NODE_AHEAD_SECONDS: AtomicI64 = AtomicI64::new(0);
+
+/// Takes the time of the node that has answered from an HTTP `Date`. A fleet without internet may be
+/// months behind this computer.
+pub(crate) fn follow_node_clock(date: &str) {
+    if let Ok(date) = DateTime::parse_from_rfc2822(date) {
+        let ahead = date.timestamp() - own_now().seconds;
+        let ahead = if ahead.abs() < SKEW_SECONDS_MIN {
+            0
+        } else {
+            ahead
+        };
+        NODE_AHEAD_SECONDS.store(ahead, Ordering::Relaxed);
+    }
+}
+
+/// Returns how far the clock of the node that answered last is ahead of this computer's.
+pub(crate) fn node_ahead_seconds() -> i64 {
+    NODE_AHEAD_SECONDS.load(Ordering::Relaxed)
+}
+
+/// Returns the time by that node's clock, against which its ages and relative times count.
 pub(crate) fn now() -> Timestamp {
+    let own = own_now();
+    Timestamp {
+        seconds: own.seconds + node_ahead_seconds(),
+        ..own
+    }
+}
+
+/// Returns the time by this computer's clock.
+pub(crate) fn own_now() -> Timestamp {
     let since = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();

@@ -3,20 +3,15 @@
 use crate::args::command::Invocation;
 use crate::client::host::Host;
 use crate::client::{Client, fleets};
-use crate::commands::service;
+use crate::commands::{service, status, use_target};
 use crate::output::exit::{self, CliResult};
-use crate::output::table;
 use skep_control::model::access_key::check_name;
 use skep_remote::KeyFile;
-use skep_types::condition::{CONDITIONS_PATH, Conditions};
-use skep_types::node::{GossipStatus, Node};
 use skep_types::service::Service;
 use std::io;
 use std::path::Path;
-use std::time::Duration;
 
 pub(crate) const ADMIN_FILE: &str = "admin.access";
-const WAIT_DEFAULT: Duration = Duration::from_secs(10);
 
 /// A fleet is named after its directory.
 fn fleet_name(dir: &Path) -> String {
@@ -38,20 +33,42 @@ pub(crate) fn write_admin_key(dir: &Path, ca_certificate: &str) -> io::Result<St
     ))
 }
 
-pub(crate) fn next_steps(dir: &Path) -> String {
+/// Imports the admin key of the fleet in `dir`, and returns what to do next.
+pub(crate) fn adopt(inv: &Invocation, dir: &Path) -> String {
     let [key, founder, member] = [ADMIN_FILE, "founder", "member"].map(|it| quoted(&dir.join(it)));
+    let name = fleet_name(dir);
+    let imported =
+        fleets::read_key(&dir.join(ADMIN_FILE)).and_then(|key| fleets::import(&name, &key));
+    // The directories are written, and are of use without the import.
+    let selection = match imported {
+        Ok(()) if use_target::choose_first(inv, &name) => {
+            exit::warn(&format!(
+                "Commands on this computer now go to the fleet {name}."
+            ));
+            String::new()
+        }
+        Ok(()) => format!(
+            "  skep use {name}
+"
+        ),
+        Err(error) => {
+            exit::warn(&format!("WARNING: the key is not imported: {error}"));
+            format!(
+                "  skep access import --name NAME {key}
+  skep use NAME
+"
+            )
+        }
+    };
     format!(
         "{key} is your key to the fleet: back it up, and put it on no card.
 
 Next, make the two images, flash them, and switch the boards on:
   skep card --from OS.img.xz --provision {founder} -o founder.img
   skep card --from OS.img.xz --provision {member} -o member.img
-Then find the fleet, and run it from this computer:
-  skep fleet status --wait 5m {}
-  skep access import {key}
-  skep -H skep://{} ui",
-        quoted(dir),
-        fleet_name(dir)
+Then find the fleet, and deploy from your Compose project's directory:
+{selection}  skep status --wait 5m
+  skep up"
     )
 }
 
@@ -69,64 +86,30 @@ pub(super) fn status(inv: &Invocation) -> CliResult {
     } else {
         dir.to_owned()
     };
+    // A colleague has the imported key, and no directory.
+    let imported = fleets::key_path(&inv.operands[0]).ok();
+    let imported = imported.filter(|imported| !path.exists() && imported.exists());
+    let path = imported.unwrap_or(path);
     if !path.exists() {
         return Err(format!(
-            "{} does not exist: name the directory that `skep fleet init` wrote. If skep 0.2.0 \
+            "{} does not exist: name an imported fleet, or the directory that `skep fleet init` wrote. If skep 0.2.0 \
              wrote it, run `skep access create admin --role admin` on an upgraded manager, and \
              copy {ADMIN_FILE} into it",
             path.display()
         )
         .into());
     }
-    let wait = match inv.flags.duration("wait") {
-        None => WAIT_DEFAULT,
-        Some(nanos @ 1..) => Duration::from_nanos(nanos.unsigned_abs()),
-        Some(_) => return Err("--wait must be positive, such as 5m".to_owned().into()),
-    };
     let session = fleets::use_key(super::keys::read(inv, &path)?);
-    exit::warn(&format!(
-        "Waiting up to {wait:?} for a manager to answer. A first boot takes a few minutes."
-    ));
-    let manager = smol::block_on(session.connect(wait))?;
-    exit::print_line(&format!("Connected to {manager}.\n"))?;
-    let client = Client::new(Host::Fleet(fleet_name(dir)));
-    let listed = print_boards(&client).and_then(|()| print_services(inv, &client));
-    listed.and(print_conditions(&client))
-}
-
-fn print_boards(client: &Client) -> CliResult {
-    let nodes = client.get_as::<Vec<Node>>("/nodes");
-    let mut rows: Vec<String> = match &nodes {
-        Ok(nodes) => nodes.iter().map(board_row).collect(),
-        // Without a leader, the manager still knows whom it hears.
-        Err(_) => {
-            let heard: Vec<GossipStatus> = client.get_as("/skep/v1/nodes")?;
-            let state = |is_up| if is_up { "up" } else { "down" };
-            let row = |it: &GossipStatus| format!("{}\t-\t-\t{}\n", it.hostname, state(it.up));
-            heard.iter().map(row).collect()
-        }
-    };
-    rows.sort();
-    let text = format!("BOARD\tADDRESS\tROLE\tSTATE\n{}", rows.concat());
-    exit::print(&table::align(&text, 0, 3))?;
-    Ok(nodes.map(drop)?)
-}
-
-fn board_row(node: &Node) -> String {
-    let role = match &node.manager_status {
-        Some(manager) if manager.leader => "leader",
-        _ => &node.spec.role,
-    };
-    let availability = match node.spec.availability.as_str() {
-        "active" => String::new(),
-        other => format!(" ({other})"),
-    };
-    let name = &node.description.hostname;
-    let status = &node.status;
-    format!(
-        "{name}\t{}\t{role}\t{}{availability}\n",
-        status.addr, status.state
-    )
+    let manager = status::wait_for_manager(inv, session)?;
+    exit::print_line(&format!(
+        "Connected to {manager}.
+"
+    ))?;
+    let client = Client::new(Host::Fleet(fleet_name(dir))).following_clock();
+    let nodes = status::print_boards(&client, usize::MAX);
+    let listed = nodes.and_then(|nodes| print_services(inv, &client).map(|()| nodes));
+    let trouble = status::print_trouble(&client, listed.as_deref().unwrap_or_default(), usize::MAX);
+    listed.and(trouble)
 }
 
 fn print_services(inv: &Invocation, client: &Client) -> CliResult {
@@ -136,30 +119,4 @@ fn print_services(inv: &Invocation, client: &Client) -> CliResult {
     }
     exit::print_line("")?;
     service::print(inv, services)
-}
-
-fn print_conditions(client: &Client) -> CliResult {
-    let body: Conditions = client.get_as(CONDITIONS_PATH)?;
-    let mut text = String::new();
-    for it in &body.conditions {
-        text += &format!(
-            "\n{}: {}\n  {}",
-            it.severity.as_str(),
-            it.summary,
-            it.remedy
-        );
-    }
-    for warning in body.warnings() {
-        text += &format!("\nwarning: {warning}");
-    }
-    // Such as a bundle that the founder could not deploy, but not the limits that its kernel lacks.
-    let warnings = client.get_as::<skep_types::system::Info>("/info")?.warnings;
-    for warning in warnings.iter().filter(|it| !it.ends_with(" support")) {
-        text += &format!("\n{warning}");
-    }
-    exit::print_line(if text.is_empty() {
-        "\nNo problems. A task that is still starting counts as one after a minute."
-    } else {
-        &text
-    })
 }

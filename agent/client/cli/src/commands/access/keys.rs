@@ -140,7 +140,7 @@ pub(super) fn import(inv: &Invocation) -> CliResult {
     check_name(name).map_err(|e| format!("{e}; --name sets the fleet's name"))?;
     fleets::import(name, &key)?;
     exit::print_line(&format!(
-        "Imported the key of fleet {name}. Set SKEP_HOST=skep://{name}, or name it each time:\n  \
-         skep -H skep://{name} node ls"
+        "Imported the key of fleet {name}. Run `skep use {name}`, or name it each time:\n  \
+         skep -H skep://{name} status"
     ))
 }

@@ -3,6 +3,7 @@
 pub(super) mod fleet;
 mod keys;
 mod proxy;
+mod recover;
 
 use crate::args::command::{Arity, Command};
 
@@ -41,7 +42,7 @@ q quiet bool Only display names"],
     Command::new(
         &["access import"],
         "[OPTIONS] FILE",
-        "Store a key on this computer, for -H skep://FLEET",
+        "Store a key on this computer, for `skep use FLEET` and -H skep://FLEET",
         Arity::Exactly(1),
         &[
             ADDRESS_FLAG,
@@ -50,14 +51,20 @@ q quiet bool Only display names"],
         keys::import,
     ),
     Command::new(
+        &["access recover"],
+        "NAME CARD",
+        "Make a new admin key for the fleet NAME, with a manager's card mounted at CARD",
+        Arity::Exactly(2),
+        &[],
+        recover::run,
+    )
+    .builds_with_docker(),
+    Command::new(
         &["fleet status"],
-        "[OPTIONS] DIR",
+        "[OPTIONS] DIR|FLEET",
         "Find a fleet with the key in DIR, and show its boards, services and problems",
         Arity::Exactly(1),
-        &[
-            ADDRESS_FLAG,
-            ". wait duration How long to look for a manager (default 10s)",
-        ],
+        &[ADDRESS_FLAG, super::status::WAIT_FLAG],
         fleet::status,
     ),
     Command::new(

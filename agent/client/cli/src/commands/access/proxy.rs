@@ -17,7 +17,7 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
     let host = inv.client.host();
     let Host::Fleet(name) = host else {
         return Err(Exit::failure(
-            "no fleet is selected: name one with -H skep://NAME or SKEP_HOST",
+            "no fleet is selected: name one with `skep use NAME`, -H skep://NAME or SKEP_HOST",
         ));
     };
     let path = match inv.operands.first() {

@@ -29,6 +29,9 @@ impl Provision {
     pub(super) fn list(dir: &Path) -> CliResult<Self> {
         fs::read_dir(dir).with_path(dir)?;
         if !dir.join("skep.toml").is_file() {
+            if let Some(advice) = skep_provision::misnamed(dir, "skep.toml") {
+                return Err(advice.into());
+            }
             let advice = match dir.join("member/skep.toml").is_file() {
                 true => "name its subdirectory founder or member",
                 false => "`skep fleet init` writes provisioning directories",

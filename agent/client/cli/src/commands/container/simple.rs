@@ -196,8 +196,9 @@ pub(super) fn diff(inv: &Invocation) -> CliResult {
 
 pub(super) fn commit(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
+    let (client, container) = inv.client.at_container(&inv.operands[0])?;
     let query = Query::new()
-        .with("container", &inv.operands[0])
+        .with("container", container)
         .with_nonempty("repo", inv.operands.get(1).map_or("", String::as_str))
         .with_nonempty("author", flags.str("author"))
         .with_nonempty("comment", flags.str("message"))
@@ -206,7 +207,7 @@ pub(super) fn commit(inv: &Invocation) -> CliResult {
         .list("change")
         .iter()
         .fold(query, |query, change| query.with("changes", change));
-    let created: IdResponse = post_empty(&inv.client, &query.append_to("/commit"))?;
+    let created: IdResponse = post_empty(&client, &query.append_to("/commit"))?;
     exit::print_line(&created.id)
 }
 

@@ -27,7 +27,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(6);
 const GOSSIP_INTERVAL: Duration = Duration::from_secs(60);
 
 const NO_CONDITIONS: &str = "Trouble is not shown, because the node that -H names has a version of skep that does not judge it. Upgrade it with `skep swarm upgrade`.";
-const TOO_OLD: &str = "This node, or the one that -H names, has a version of skep that sends no findings or measurements. Upgrade it, or run `skep doctor` there.";
+const TOO_OLD: &str = "This node, or the one that -H names, has a version of skep that sends no findings or measurements. Upgrade it with `skep swarm upgrade`.";
 const FORBIDDEN: &str =
     "A restricted worker may not ask other nodes for their findings. Name a manager with -H.";
 

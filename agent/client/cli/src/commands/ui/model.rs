@@ -6,7 +6,7 @@
 use serde::Serialize;
 use skep_control::model::{Labels, STACK_LABEL};
 use skep_types::condition::Condition;
-use skep_types::overview::{TaskSummary, hide_values};
+use skep_types::overview::TaskSummary;
 use skep_types::{node, service, system};
 
 pub(super) const NANOS_PER_MILLI: i64 = 1_000_000;
@@ -188,14 +188,6 @@ impl Service {
     }
 }
 
-/// Removes from `text` the values of the service's current and previous spec.
-pub(super) fn hide_service_values(service: &service::Service, text: &str) -> String {
-    let specs = service.previous_spec.iter().chain([&service.spec]);
-    specs.fold(text.to_owned(), |text, spec| {
-        hide_values(&text, &spec.task_template)
-    })
-}
-
 fn without_digest(image: &str) -> String {
     image.split('@').next().unwrap_or(image).to_owned()
 }
@@ -235,7 +227,7 @@ impl From<TaskSummary> for Task {
             message: task.message,
             error: task.err,
             up_to_date: task.up_to_date,
-            since: task.time_nano / NANOS_PER_MILLI,
+            since: super::time::from_node(task.time_nano),
         }
     }
 }
@@ -296,7 +288,7 @@ impl From<&system::Event> for NodeEvent {
             }
         }
         Self {
-            time: event.time_nano / NANOS_PER_MILLI,
+            time: super::time::from_node(event.time_nano),
             text,
         }
     }

@@ -11,7 +11,6 @@ use serde_json::{Value, json};
 use skep_control::model::replication::VolumeReply;
 use skep_types::container::ContainerInspect;
 use skep_types::history::{TIMELINE_PATH, Timeline};
-use skep_types::overview::hide_values;
 use skep_types::replication::{self, POINTS_PATH, PointList};
 use skep_types::stack::Stack;
 use skep_types::task::Task;
@@ -102,7 +101,7 @@ async fn points(hub: &Hub, volume: &str) -> RequestResult<Value> {
     let points = Value::from_iter(points.iter().map(|point| {
         json!({
             "name": point.label.name,
-            "time": point.changed_at.0 / NANOS_PER_MILLI,
+            "time": super::time::from_node(point.changed_at.0),
             "cause": point.label.cause,
             "node": point.hostname,
             "size": point.bytes,
@@ -116,10 +115,10 @@ async fn revisions(hub: &Hub, stack: &str) -> RequestResult<Value> {
     Ok(Value::from_iter(history.revisions.iter().map(|it| {
         json!({
             "number": it.number,
-            "time": it.created_at.0 / NANOS_PER_MILLI,
+            "time": super::time::from_node(it.created_at.0),
             "source": it.source,
             "status": it.status.as_str(),
-            "message": hub.state().hide_stack_values(stack, &it.message),
+            "message": it.message,
             "current": it.number == history.rollout.revision,
         })
     })))
@@ -138,9 +137,9 @@ async fn check(hub: &Hub, id: &str) -> RequestResult<Value> {
     let health = container.state.health.unwrap_or_default();
     match health.log.last() {
         Some(probe) => Ok(json!({
-            "time": probe.end.0 / NANOS_PER_MILLI,
+            "time": super::time::from_node(probe.end.0),
             "code": probe.exit_code,
-            "output": hide_values(&probe.output, &task.spec),
+            "output": probe.output,
         })),
         None if health.failing_streak == 0 => Ok(Value::Null),
         None => Err(RequestError::local(

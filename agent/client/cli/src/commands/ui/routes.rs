@@ -127,7 +127,7 @@ impl App {
             let result = action(&hub.upstream, &id);
             hub.release_connections();
             drop(permit);
-            result.map_err(|exit| RequestError::local(hub.state().hide_values(&id, &exit.message)))
+            result.map_err(|exit| RequestError::local(exit.message))
         });
         within(REQUEST_TIMEOUT, done).await?;
         Ok(reply::empty(StatusCode::NO_CONTENT))

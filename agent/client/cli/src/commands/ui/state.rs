@@ -2,7 +2,6 @@
 
 use super::model::{self, Finding, NodeDetail, NodeEvent, Sample, Swarm, SwarmState, Update};
 use crate::commands::system::doctor;
-use skep_control::model::STACK_LABEL;
 use skep_types::machine::{NodeReport, Vitals};
 use skep_types::node::{GossipStatus, Load, Node};
 use skep_types::overview::Changes;
@@ -214,28 +213,6 @@ impl State {
         Some(match task.slot {
             0 => (service.clone(), node),
             slot => (format!("{service}.{slot}"), node),
-        })
-    }
-
-    /// Removes the environment values of the service `id` from an error about it.
-    pub(super) fn hide_values(&self, id: &str, text: &str) -> String {
-        match self.services.get(id) {
-            Some(service) => model::hide_service_values(service, text),
-            None => text.to_owned(),
-        }
-    }
-
-    /// Like `hide_values`, for all services of a stack.
-    pub(super) fn hide_stack_values(&self, stack: &str, text: &str) -> String {
-        let is_member = |it: &&Service| {
-            it.spec
-                .labels
-                .get(STACK_LABEL)
-                .is_some_and(|it| it == stack)
-        };
-        let members = self.services.values().filter(is_member);
-        members.fold(text.to_owned(), |text, it| {
-            model::hide_service_values(it, &text)
         })
     }
 

@@ -4,7 +4,15 @@ use crate::output::time::{self, Timestamp};
 
 /// Returns this machine's time in milliseconds since 1970. It is only shown.
 pub(super) fn now() -> i64 {
-    milliseconds(time::now())
+    milliseconds(time::own_now())
+}
+
+/// Converts a node's time in nanoseconds to this machine's, against which the page counts ages.
+pub(super) fn from_node(nanoseconds: i64) -> i64 {
+    match nanoseconds {
+        0 => 0,
+        _ => nanoseconds / 1_000_000 - time::node_ahead_seconds() * 1000,
+    }
 }
 
 pub(super) fn milliseconds(time: Timestamp) -> i64 {

@@ -6,7 +6,7 @@ use super::time::now;
 use super::upstream::{REQUEST_TIMEOUT, reason, within};
 use crate::client::{Download, RequestError, RequestResult, decode};
 use skep_types::node::GossipStatus;
-use skep_types::overview::{Changes, TaskSummary, public_error};
+use skep_types::overview::{Changes, TaskSummary};
 use skep_types::service::Service;
 use skep_types::system::{Info, SwarmInfo};
 use skep_types::task::Task;
@@ -194,7 +194,7 @@ fn summarize(task: Task, services: &[Service]) -> TaskSummary {
         ..Default::default()
     };
     TaskSummary {
-        err: public_error(&status, &task.spec),
+        err: status.public_error(),
         up_to_date: current.is_some_and(|spec| {
             spec.force_update == task.spec.force_update
                 && spec.container_spec == task.spec.container_spec

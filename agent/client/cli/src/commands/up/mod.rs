@@ -8,7 +8,7 @@ mod build;
 mod context;
 mod images;
 mod target;
-mod urls;
+pub(super) mod urls;
 
 use super::bundle::contents::Contents;
 use super::bundle::deploy::show_events;

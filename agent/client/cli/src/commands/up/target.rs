@@ -49,8 +49,8 @@ pub(super) fn nodes(client: &Client) -> CliResult<Vec<Node>> {
     client.get_as("/nodes").map_err(|error| {
         match error.kind == RequestErrorKind::Unreachable && client.host().is_default() {
             true => Exit::failure(format!(
-                "no fleet is selected, and no agent answers at {}: name the fleet with -H skep://FLEET \
-                 or SKEP_HOST. DOCKER_HOST names only the Docker that builds.",
+                "no fleet is selected, and no agent answers at {}: name the fleet with `skep use FLEET`, \
+                 -H skep://FLEET or SKEP_HOST. DOCKER_HOST names only the Docker that builds.",
                 client.host()
             )),
             false => error.into(),

@@ -42,7 +42,7 @@ pub(super) fn print(client: &Client, stack: &str) -> CliResult {
     Ok(())
 }
 
-fn urls_of(service: &Service, tasks: &[Task], nodes: &[Node]) -> Vec<String> {
+pub(crate) fn urls_of(service: &Service, tasks: &[Task], nodes: &[Node]) -> Vec<String> {
     let labels = &service.spec.labels;
     let floating = labels
         .get(ADDRESS_LABEL)

@@ -2,12 +2,15 @@
 
 use super::findings::{Findings, Severity};
 use crate::args::command::Invocation;
+use skep_control::health::BACKUP_AGE_SECONDS_MAX as AGE_SECONDS_MAX;
 use skep_types::backup::{BackupAge, LATEST_PATH};
-
-/// A backup that is older gets a warning. A weekly one stays below this.
-const AGE_SECONDS_MAX: i64 = 8 * 24 * 3_600;
+use skep_types::condition::Kind;
 
 pub(super) fn check(findings: &mut Findings, inv: &Invocation) {
+    let mut conditions = findings.conditions.iter();
+    if conditions.any(|condition| condition.kind == Kind::BackupOverdue) {
+        return;
+    }
     match inv.client.get_as::<BackupAge>(LATEST_PATH) {
         Ok(age) => report(findings, &age),
         // An older leader lacks the route (404), and a restricted worker is denied it (403).

@@ -44,22 +44,38 @@ const EARLIEST_VALID_TIME: i64 = 1_735_689_600;
 pub(super) fn run(inv: &Invocation) -> CliResult {
     let mut findings = Findings::default();
     let host = inv.client.host();
-    let is_local = crate::sys::HAS_AGENT && matches!(host, Host::Unix(_));
+    let is_local =
+        crate::sys::HAS_AGENT && matches!(host, Host::Unix(_)) && inv.client.node().is_none();
     images::verify(&mut findings, inv);
     let info = inv.client.get_as::<Info>("/info");
     let mut is_disk_reported = false;
     match &info {
         Ok(info) => {
             let version = &info.server_version;
-            findings.add(Severity::Pass, "agent", &format!("{version} at {host}"));
+            let place = match matches!(host, Host::Fleet(_)) || inv.client.node().is_some() {
+                true => format!("{host}, on {}", info.name),
+                false => host.to_string(),
+            };
+            findings.add(Severity::Pass, "agent", &format!("{version} at {place}"));
             is_disk_reported = check_warnings(&mut findings, &info.warnings);
-            check_clock(&mut findings, &info.system_time);
+            match crate::commands::fleet_clock::describe_skew() {
+                Some(skew) if !is_local => findings.add(Severity::Warning, "clock", &skew),
+                _ => check_clock(&mut findings, &info.system_time),
+            }
+            let report = format!("/skep/v1/nodes/{}/report", info.swarm.node_id);
+            if let Some(Ok(report)) = inv
+                .client
+                .node()
+                .map(|_| inv.client.get_as::<NodeReport>(&report))
+            {
+                machine::check(&mut findings, &report.machine, is_disk_reported);
+            }
             check_swarm(&mut findings, &info.swarm);
             if info.swarm.local_node_state == "active" {
                 check_members(&mut findings, inv, &info.swarm);
             }
         }
-        Err(error) if matches!(host, Host::Fleet(_)) => {
+        Err(error) if matches!(host, Host::Fleet(_)) || inv.client.node().is_some() => {
             findings.add(Severity::Problem, "fleet", &error.message)
         }
         Err(error) => report_unreachable_agent(&mut findings, error, is_local),
@@ -141,7 +157,7 @@ fn check_clock(findings: &mut Findings, time: &str) {
     match Timestamp::parse(time) {
         Some(timestamp) if timestamp.seconds < EARLIEST_VALID_TIME => {
             let text = format!(
-                "the clock is not set ({time}): scheduled jobs wait until NTP or `date -s` sets it"
+                "the clock is not set ({time}): scheduled jobs wait until NTP or `skep fleet set-clock` sets it"
             );
             findings.add(Severity::Warning, "clock", &text);
         }
@@ -194,7 +210,10 @@ fn check_members(findings: &mut Findings, inv: &Invocation, swarm: &SwarmInfo) {
         Ok(nodes) => {
             check_nodes(findings, &nodes);
             check_node_clocks(findings, &nodes);
-            data_path::check(findings, inv, swarm, &nodes);
+            // The manager that is reached would test its own paths, and not the chosen node's.
+            if inv.client.node().is_none() {
+                data_path::check(findings, inv, swarm, &nodes);
+            }
             volumes::check(findings, inv, &nodes);
             backup::check(findings, inv);
             images::check_copies(findings, inv, nodes.len());
@@ -263,8 +282,8 @@ fn check_node(findings: &mut Findings, node: &Node) {
     match node.status.state.as_str() {
         "ready" if is_manager && is_unreachable => {
             let text = format!(
-                "{name} at {addr} is up, but unreachable as a manager: run `info` on \
-                     that node for the cause"
+                "{name} at {addr} is up, but unreachable as a manager: `skep --node {name} \
+                 info` shows the cause"
             );
             findings.add(Severity::Problem, "node", &text);
         }
@@ -297,7 +316,7 @@ fn check_node_clocks(findings: &mut Findings, nodes: &[Node]) {
         if clock.is_some_and(|clock| clock == CLOCK_UNSET) {
             let name = &node.description.hostname;
             let text = format!(
-                "{name} has the time of its last shutdown, which may be long ago: set its clock, by NTP or `date -s`"
+                "{name} has the time of its last shutdown, which may be long ago: give it NTP, or run `skep fleet set-clock`"
             );
             findings.add(Severity::Warning, "clock", &text);
         }
@@ -359,7 +378,7 @@ fn check_managers(findings: &mut Findings, managers: &[ManagerAddress], peers: &
         .iter()
         .any(|it| it.kind == Kind::NoQuorum);
     if lost > 0 && lost * 2 >= managers.len() && !is_advised {
-        let text = "if those managers are permanently lost, run `swarm init --force-new-cluster` on one remaining manager";
+        let text = "if those managers are permanently lost, run `skep --node NODE swarm init --force-new-cluster` for one remaining manager";
         findings.add(Severity::Warning, "swarm", text);
     }
 }

@@ -3,7 +3,9 @@
 use super::findings::{Findings, Severity};
 use crate::args::command::Invocation;
 use crate::commands::node_volumes::NodeVolumes;
+use skep_types::condition::Kind;
 use skep_types::node::Node;
+use skep_types::volume::Location;
 
 pub(super) fn check(findings: &mut Findings, inv: &Invocation, nodes: &[Node]) {
     let volumes = match NodeVolumes::get(inv) {
@@ -11,8 +13,7 @@ pub(super) fn check(findings: &mut Findings, inv: &Invocation, nodes: &[Node]) {
         // A restricted worker may not ask.
         Err(error) if error.status == Some(403) => return,
         Err(error) => {
-            let text =
-                format!("failed to list the swarm's volumes: {error}: try again on a manager");
+            let text = format!("failed to list the swarm's volumes: {error}");
             return findings.add(Severity::Warning, "volume", &text);
         }
     };
@@ -25,10 +26,18 @@ pub(super) fn check(findings: &mut Findings, inv: &Invocation, nodes: &[Node]) {
             findings.add(Severity::Warning, "volume", &text);
         }
     }
-    for location in &volumes.locations {
+    // An older leader lacks the condition.
+    let is_condition = |volume: &Location| {
+        findings.has(
+            Kind::DataLeftBehind,
+            &format!("{}@{}", volume.name, volume.node_id),
+        )
+    };
+    let unreported = Vec::from_iter(volumes.locations.iter().filter(|it| !is_condition(it)));
+    for location in unreported {
         for warning in &location.warnings {
             let text = format!(
-                "on {}, {warning}. Scale the service to 0, and restore the data with `volume export` and `volume import`. Then run `volume rm {}` on the node that has the other copy, or without one `service update --force`",
+                "on {}, {warning}. Scale the service to 0, and restore the data with `volume export` and `volume import`. Then remove the other copy with `volume rm --node NODE {}`, or without one `service update --force`",
                 location.hostname, location.name
             );
             findings.add(Severity::Warning, "volume", &text);
@@ -54,9 +63,7 @@ fn check_replicas(findings: &mut Findings, inv: &Invocation) {
         })),
         // The leader is too old to have any.
         Err(error) if error.is_not_found() => return,
-        Err(error) => vec![format!(
-            "failed to list the replicated volumes: {error}: try again on a manager"
-        )],
+        Err(error) => vec![format!("failed to list the replicated volumes: {error}")],
     };
     for text in warnings {
         findings.add(Severity::Warning, "volume", &text);

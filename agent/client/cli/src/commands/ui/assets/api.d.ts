@@ -237,7 +237,7 @@ export interface Timeline {
   gaps: [string, string][];
 }
 
-/** An event of docs/history.md. */
+/** An event of the history, as docs/monitoring.md lists them. */
 export interface Happening {
   time: number;
   kind: string;

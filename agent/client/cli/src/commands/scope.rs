@@ -1,0 +1,149 @@
+//! Says what each command is about: the swarm, one node, or objects that may be on any node.
+//!
+//! Invariant: `skep://FLEET` reaches an arbitrary manager, so a command that acts on one node and was
+//! given none names that node first. No such command ever covers the fleet.
+
+use crate::args::command::{Command, Invocation};
+use crate::args::flags::{self, Flags};
+use crate::args::global::HostSources;
+use crate::client::host::Host;
+use crate::client::routing;
+use crate::output::exit::{CliResult, Exit};
+use skep_types::routing::{OBJECTS, SERVICES};
+use skep_types::system::Info;
+
+/// The commands that act on the node that answers, by their first names.
+const ON_ONE_NODE: [&str; 22] = [
+    "container create",
+    "container ls",
+    "container prune",
+    "container run",
+    "image history",
+    "image import",
+    "image inspect",
+    "image load",
+    "image ls",
+    "image prune",
+    "image pull",
+    "image push",
+    "image rm",
+    "image save",
+    "image tag",
+    "network prune",
+    "swarm init",
+    "swarm leave",
+    "system df",
+    "system prune",
+    "volume create",
+    "volume prune",
+];
+/// The commands that hand on a whole connection, or make no request.
+const WITHOUT_NODE: [&str; 4] = ["proxy", "system dial-stdio", "ui", "use"];
+/// The commands that must work whatever `skep use` has stored. A bundle's images come from Docker,
+/// and not from the fleet that it is for.
+const WITHOUT_REMEMBERED: [&str; 4] = ["bundle create", "card", "completion", "use"];
+
+fn is_among(command: &Command, names: &[&str]) -> bool {
+    command.names.iter().any(|name| names.contains(name))
+}
+
+pub(crate) fn host_sources(command: &Command) -> HostSources {
+    HostSources {
+        dockers: !command.uses_docker_to_build,
+        remembered: !is_among(command, &WITHOUT_REMEMBERED),
+    }
+}
+
+/// Returns the node to which the command's requests go. A command with a `--node` of its own gets
+/// the name there instead, and sends it with its request.
+pub(crate) fn chosen_node(
+    command: &Command,
+    global: &Flags,
+    own: &mut Flags,
+) -> CliResult<Option<String>> {
+    let given = [global.list("node"), own.list("node")].concat();
+    let Some(node) = given.first() else {
+        return Ok(None);
+    };
+    if given.iter().any(|other| other != node) {
+        return Err(Exit::failure("Specify only one --node"));
+    }
+    if flags::table(command.flags)
+        .iter()
+        .any(|flag| flag.long == "node")
+    {
+        own.set("node", node.clone());
+        return Ok(None);
+    }
+    // An unset variable in a script must not select whichever manager answers.
+    if node.is_empty() {
+        return Err(Exit::failure(
+            "--node is empty: `skep status` lists the boards",
+        ));
+    }
+    if is_among(command, &WITHOUT_NODE) {
+        return Err(format!(
+            "{} is not about one node: leave out --node",
+            command.names[0]
+        )
+        .into());
+    }
+    Ok(Some(node.clone()))
+}
+
+/// Returns how far the names among the command's operands are looked for.
+pub(crate) fn resolution(command: &Command) -> Option<&'static str> {
+    match command.operands.contains("CONTAINER") {
+        true => Some(SERVICES),
+        // For `inspect`, a service's name means the service.
+        false => is_among(command, &["inspect", "volume inspect", "volume rm"]).then_some(OBJECTS),
+    }
+}
+
+/// Does what precedes any command: it names the node, and learns that node's time.
+pub(crate) fn prepare(command: &Command, inv: &Invocation) -> CliResult {
+    let lists_all = is_among(command, &["container stats"]) && inv.operands.is_empty();
+    if lists_all || is_among(command, &ON_ONE_NODE) {
+        name_answering_node(inv)?;
+    }
+    if inv.flags.changed("since") || inv.flags.changed("until") {
+        // The command itself reports a node that does not answer, after any error in its flags.
+        let _ = inv.client.api_version();
+    }
+    Ok(())
+}
+
+/// Names the manager that a fleet's client has reached, unless the user has chosen a node.
+pub(super) fn name_answering_node(inv: &Invocation) -> CliResult {
+    if matches!(inv.client.host(), Host::Fleet(_)) && inv.client.node().is_none() {
+        let info: Info = inv.client.get_as("/info")?;
+        routing::name_node(&info.name, " only. --node selects another.");
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::ALL;
+
+    #[test]
+    fn the_tables_name_commands_and_no_prune_is_left_out() {
+        for name in [&ON_ONE_NODE[..], &WITHOUT_NODE, &WITHOUT_REMEMBERED].concat() {
+            assert!(
+                ALL.all().any(|command| is_among(command, &[name])),
+                "{name}"
+            );
+        }
+        for command in ALL
+            .all()
+            .filter(|command| command.names[0].ends_with("prune"))
+        {
+            let name = command.names[0];
+            assert!(
+                is_among(command, &ON_ONE_NODE) || name == "node prune",
+                "{name}"
+            );
+        }
+    }
+}

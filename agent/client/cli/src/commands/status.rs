@@ -1,0 +1,251 @@
+//! `status`: one screen of a fleet's boards, its applications with their URLs, and its trouble.
+
+use super::fleet_clock;
+use super::up::urls::urls_of;
+use crate::args::command::{Arity, Command, Invocation};
+use crate::client::host::Host;
+use crate::client::{Client, fleets};
+use crate::output::exit::{self, CliResult};
+use crate::output::table;
+use crate::output::text::printable;
+use skep_control::compose::NAMESPACE_LABEL;
+use skep_control::model::{CLOCK_LABEL, CLOCK_UNSET};
+use skep_remote::Session;
+use skep_types::condition::{CONDITIONS_PATH, Conditions};
+use skep_types::node::{GossipStatus, Node};
+use skep_types::service::Service;
+use skep_types::system::Info;
+use skep_types::task::Task;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+pub(super) const COMMAND: Command = Command::new(
+    &["status"],
+    "[OPTIONS]",
+    "Show the fleet's boards, its applications with their URLs, and any trouble",
+    Arity::Exactly(0),
+    &[WAIT_FLAG],
+    run,
+);
+
+pub(super) const WAIT_FLAG: &str = ". wait duration How long to look for a manager (default 10s)";
+const WAIT_DEFAULT: Duration = Duration::from_secs(10);
+/// The rows of each part, so that all fit one screen.
+const ROWS_MAX: usize = 10;
+/// The boards and the URLs in an application's row.
+const ITEMS_MAX: usize = 3;
+
+fn run(inv: &Invocation) -> CliResult {
+    let client = &inv.client;
+    if let Host::Fleet(name) = client.host() {
+        let session = fleets::session(name).map_err(|error| format!("skep://{name}: {error}"))?;
+        if inv.flags.changed("wait") {
+            wait_for_manager(inv, session)?;
+        }
+    }
+    let info: Info = client.get_as("/info")?;
+    exit::print_line(&format!("{}, through {}\n", client.host(), info.name))?;
+    let listed = print_boards(client, ROWS_MAX).and_then(|nodes| {
+        print_applications(client, &nodes)?;
+        Ok(nodes)
+    });
+    let trouble = print_trouble(client, listed.as_deref().unwrap_or_default(), ROWS_MAX);
+    listed.and(trouble)
+}
+
+/// Returns a description of the manager that has answered within `--wait`.
+pub(super) fn wait_for_manager(inv: &Invocation, session: &Session) -> CliResult<String> {
+    let wait = match inv.flags.duration("wait") {
+        None => WAIT_DEFAULT,
+        Some(nanos @ 1..) => Duration::from_nanos(nanos.unsigned_abs()),
+        Some(_) => return Err("--wait must be positive, such as 5m".to_owned().into()),
+    };
+    exit::warn(&format!(
+        "Waiting up to {wait:?} for a manager to answer. A first boot takes a few minutes."
+    ));
+    Ok(smol::block_on(session.connect(wait))?.to_string())
+}
+
+/// Prints a table. Rows beyond `rows_max` are counted, with the command that lists them.
+fn print_table(heading: &str, mut rows: Vec<String>, rows_max: usize, command: &str) -> CliResult {
+    let more = rows.len().saturating_sub(rows_max);
+    rows.truncate(rows_max);
+    let text = printable(&format!("{heading}\n{}", rows.concat()));
+    exit::print(&table::align(&text, 0, 3))?;
+    match more {
+        0 => Ok(()),
+        _ => exit::print_line(&format!("and {more} more: see `skep {command}`")),
+    }
+}
+
+/// Fails without a leader, after it has printed what the manager knows.
+pub(super) fn print_boards(client: &Client, rows_max: usize) -> CliResult<Vec<Node>> {
+    let nodes = client.get_as::<Vec<Node>>("/nodes");
+    let mut rows: Vec<(bool, String)> = match &nodes {
+        Ok(nodes) => nodes
+            .iter()
+            .map(|node| (node.status.state == "ready", board_row(node)))
+            .collect(),
+        // Without a leader, the manager still knows whom it hears.
+        Err(error) => {
+            let heard: Vec<GossipStatus> = client.get_as("/skep/v1/nodes").unwrap_or_default();
+            if heard.is_empty() {
+                return Err(error.to_string().into());
+            }
+            let state = |is_up| if is_up { "up" } else { "down" };
+            let row = |it: &GossipStatus| format!("{}\t-\t-\t{}\n", it.hostname, state(it.up));
+            heard.iter().map(|node| (node.up, row(node))).collect()
+        }
+    };
+    // If some are left out, those in trouble are not.
+    let is_cut = rows.len() > rows_max;
+    rows.sort_by_cached_key(|(is_ready, row)| (is_cut && *is_ready, row.clone()));
+    let rows = rows.into_iter().map(|(_, row)| row).collect();
+    print_table("BOARD\tADDRESS\tROLE\tSTATE", rows, rows_max, "node ls")?;
+    Ok(nodes?)
+}
+
+fn board_row(node: &Node) -> String {
+    let role = match &node.manager_status {
+        Some(manager) if manager.leader => "leader",
+        _ => &node.spec.role,
+    };
+    let availability = match node.spec.availability.as_str() {
+        "active" => String::new(),
+        other => format!(" ({other})"),
+    };
+    let name = &node.description.hostname;
+    let status = &node.status;
+    format!(
+        "{name}\t{}\t{role}\t{}{availability}\n",
+        status.addr, status.state
+    )
+}
+
+/// A stack, or a service that is in none.
+#[derive(Default)]
+struct Application {
+    running: u64,
+    desired: u64,
+    boards: BTreeSet<String>,
+    urls: Vec<String>,
+}
+
+fn print_applications(client: &Client, nodes: &[Node]) -> CliResult {
+    let mut services: Vec<Service> = client.get_as("/services?status=true")?;
+    if services.is_empty() {
+        return exit::print_line("\nNo applications yet. `skep up` deploys a Compose project.");
+    }
+    services.sort_by(|one, other| one.spec.name.cmp(&other.spec.name));
+    let mut filters = crate::client::filters::Filters::default();
+    filters.add("desired-state", "running");
+    let path = crate::client::Query::new()
+        .filters(&filters)
+        .append_to("/tasks");
+    let mut tasks = BTreeMap::<String, Vec<Task>>::new();
+    for task in client.get_as::<Vec<Task>>(&path)? {
+        tasks
+            .entry(task.service_id.to_string())
+            .or_default()
+            .push(task);
+    }
+    let hostnames = nodes
+        .iter()
+        .map(|node| (node.id.as_str(), &node.description.hostname));
+    let hostnames = BTreeMap::from_iter(hostnames);
+    let mut applications = BTreeMap::<&str, Application>::new();
+    for service in &services {
+        let name = service.spec.labels.get(NAMESPACE_LABEL);
+        let application = applications
+            .entry(name.unwrap_or(&service.spec.name))
+            .or_default();
+        let own = tasks
+            .get(service.id.as_str())
+            .map_or(&[][..], Vec::as_slice);
+        // A job that has completed lacks no task.
+        if let Some(counts) = service
+            .service_status
+            .as_ref()
+            .filter(|_| !service.spec.mode.is_job())
+        {
+            application.running += counts.running_tasks;
+            application.desired += counts.desired_tasks;
+        }
+        let running = own.iter().filter(|task| task.status.state == "running");
+        let boards = running.filter_map(|task| hostnames.get(task.node_id.as_str()));
+        application
+            .boards
+            .extend(boards.map(|name| name.to_string()));
+        application.urls.extend(urls_of(service, own, nodes));
+    }
+    let mut applications = Vec::from_iter(applications);
+    applications.sort_by_key(|(_, application)| application.running >= application.desired);
+    let rows = applications.into_iter().map(|(name, application)| {
+        format!(
+            "{name}\t{}/{}\t{}\t{}\n",
+            application.running,
+            application.desired,
+            first_items(Vec::from_iter(application.boards)),
+            first_items(application.urls)
+        )
+    });
+    exit::print_line("")?;
+    print_table(
+        "APPLICATION\tTASKS\tBOARDS\tURLS",
+        rows.collect(),
+        ROWS_MAX,
+        "service ls",
+    )
+}
+
+fn first_items(items: Vec<String>) -> String {
+    let shown = items[..items.len().min(ITEMS_MAX)].join(", ");
+    match items.len() {
+        0 => "-".to_owned(),
+        1..=ITEMS_MAX => shown,
+        count => format!("{shown} and {} more", count - ITEMS_MAX),
+    }
+}
+
+pub(super) fn print_trouble(client: &Client, nodes: &[Node], rows_max: usize) -> CliResult {
+    let body: Conditions = client.get_as(CONDITIONS_PATH)?;
+    let mut text = String::new();
+    for condition in body.conditions.iter().take(rows_max) {
+        let severity = condition.severity.as_str();
+        text += &format!(
+            "\n{severity}: {}\n  {}",
+            condition.summary, condition.remedy
+        );
+    }
+    if let more @ 1.. = body.conditions.len().saturating_sub(rows_max) {
+        text += &format!("\nand {more} more: see `skep alert ls`");
+    }
+    let is_unset = |node: &&Node| {
+        let clock = node.description.engine.labels.get(CLOCK_LABEL);
+        clock.is_some_and(|clock| clock == CLOCK_UNSET)
+    };
+    let unset = nodes.iter().filter(is_unset);
+    let unset = Vec::from_iter(unset.map(|node| node.description.hostname.clone()));
+    let clock = fleet_clock::describe_skew().or_else(|| {
+        let names = Some(unset)
+            .filter(|names| !names.is_empty())
+            .map(first_items)?;
+        Some(format!(
+            "the clock of {names} was not set since its boot: run `skep fleet set-clock`"
+        ))
+    });
+    for warning in body.warnings().into_iter().chain(clock) {
+        text += &format!("\nwarning: {warning}");
+    }
+    // Such as a bundle that the founder could not deploy, but not the limits that its kernel lacks.
+    let warnings = client.get_as::<Info>("/info")?.warnings;
+    for warning in warnings.iter().filter(|it| !it.ends_with(" support")) {
+        text += &format!("\n{warning}");
+    }
+    match text.is_empty() {
+        true => exit::print_line(
+            "\nNo problems. A task that is still starting counts as one after a minute.",
+        ),
+        false => exit::print_line(&printable(&text)),
+    }
+}
