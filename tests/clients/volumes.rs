@@ -62,7 +62,7 @@ fn volume_options_select_a_bind_tmpfs_or_nfs_mount() {
             .exits(125)
             .fails_with(&format!(
                 "error while mounting volume '{path}': failed to mount local volume: \
-             mount :/shared:{path}, flags: 0x1, data: addr=127.0.0.1,vers=4,soft: "
+             mount nfs:{path}: "
             ));
         for name in [bind, fixed, memory, nfs] {
             assert_eq!(session.run(&["volume", "rm", &name]).ok(), name);

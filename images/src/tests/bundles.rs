@@ -795,7 +795,7 @@ fn invalid_bundles(
         ),
         (symlink, "files only"),
         (two_images(), "not signed"),
-        (b"no bundle".repeat(200), "tar"),
+        (b"no bundle".repeat(200), "this is text"),
         (Vec::new(), "does not begin with an index.json"),
     ]
 }

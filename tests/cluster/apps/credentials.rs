@@ -132,6 +132,7 @@ fn doctor_names_a_service_whose_packed_files_hold_a_key() {
     owner.cluster.load("busybox");
     let work = owner.laptop.path("work");
     run(Command::new(skep())
+        .env("SKEP_CONFIG", owner.laptop.path("config"))
         .args(["fleet", "init"])
         .arg(work.join("content/fleet")))
     .ok();

@@ -92,7 +92,7 @@ fn the_history_folds_failures_names_automatic_rollbacks_and_hides_values() {
     cluster.load("busybox");
     let node = &mut cluster[0];
     let file = node.dir().join("shop.yml");
-    for program in ["sleep", PASSWORD] {
+    for program in ["sleep", &format!("'server {PASSWORD}'")] {
         let deploy = "{update_config: {monitor: 1s}, restart_policy: {condition: none}}";
         let web = format!("image: busybox, command: [{program}, 1d], stop_signal: KILL");
         let web = format!("{web}, environment: [A={PASSWORD}], deploy: {deploy}");
@@ -110,7 +110,7 @@ fn the_history_folds_failures_names_automatic_rollbacks_and_hides_values() {
     );
     let night = [
         "stack deploy shop, revision=2, by=root on n0",
-        "stack failed shop, revision=2, error=, ***",
+        "stack failed shop, revision=2, error=, server",
         "stack rollback shop, revision=1, by=automatic rollback",
         "task fail, name=loop, repeats=2",
     ];

@@ -218,13 +218,13 @@ mod tests {
     }
 
     #[test]
-    fn passwords_are_masked_in_mount_errors() {
+    fn a_mount_error_has_no_option() {
         let options = "username=me,password=s3cret,pass=s3cret,vers=3.0";
         let got = parse(&[("type", "none such"), ("device", "//x/y"), ("o", options)]);
         let got = got.expect("is valid").expect("has a device");
         let message = got.mount(Path::new("/nowhere")).expect_err("is refused");
-        let data = "data: username=me,password=********,pass=********,vers=3.0: ";
-        assert!(message.contains(data), "{message}");
+        let expected = "mount none such:/nowhere: no such file or directory";
+        assert_eq!(message, format!("failed to mount local volume: {expected}"));
     }
 
     #[test]
@@ -239,7 +239,8 @@ mod tests {
         let local = data("addr=localhost").expect("localhost resolves");
         assert!(["addr=127.0.0.1,vers=4", "addr=::1,vers=4"].contains(&&*local));
         let error = data("addr=nobody.invalid").expect_err("the name does not resolve");
-        assert!(error.contains("network volume address: nobody.invalid"));
+        assert!(error.contains("network volume address: "), "{error}");
+        assert!(!error.contains("nobody"), "{error}");
     }
 
     #[test]
