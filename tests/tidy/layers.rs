@@ -178,7 +178,15 @@ pub(crate) const CONTROL: &[Row] = &[
     ),
     (
         "health",
-        &["model", "calendar", "view", "stack", "distribution"],
+        &[
+            "model",
+            "calendar",
+            "view",
+            "stack",
+            "distribution",
+            "labels",
+            "volumes",
+        ],
         "it runs beside the engine, and only reads the cluster state",
     ),
     (

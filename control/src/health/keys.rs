@@ -2,23 +2,20 @@
 
 use super::causes::short_list;
 use super::*;
-use crate::state::key_holders::KeyHolder;
+use crate::view::RemovedManager;
 
 /// Time for a node that is up to get a certificate of the new CA, in ms.
 const RENEWAL_MS: u64 = 60_000;
 
 pub(super) fn find(view: View<'_>) -> Vec<Finding> {
-    let holders = view.state().records::<KeyHolder>();
-    let removed = holders.filter(|(id, _)| view.state().node(&(*id).into()).is_none());
-    let exposures = removed.filter_map(|(id, holder)| exposure(view, id, &holder));
+    let exposures = view.removed_managers().filter_map(exposure);
     Vec::from_iter(exposures.chain(rotation(view)))
 }
 
-fn exposure(view: View<'_>, id: &str, holder: &KeyHolder) -> Option<Finding> {
+fn exposure(manager: RemovedManager<'_>) -> Option<Finding> {
     let rotate = "run `skep swarm ca --rotate`";
     let change = "run `skep swarm update --bundle-passphrase-file FILE` with a new passphrase";
-    let state = view.state();
-    let (keys, steps) = match (holder.has_ca_key(state), holder.has_passphrase(state)) {
+    let (keys, steps) = match (manager.has_ca_key, manager.has_passphrase) {
         (false, false) => return None,
         (true, false) => ("the CA's key", rotate.to_owned()),
         (false, true) => ("the bundles' passphrase", change.to_owned()),
@@ -27,8 +24,8 @@ fn exposure(view: View<'_>, id: &str, holder: &KeyHolder) -> Option<Finding> {
             format!("{rotate}, and {change}"),
         ),
     };
-    let name = &holder.hostname;
-    Some(Object::new(ObjectType::Node, id, name).warning(
+    let name = &manager.hostname;
+    Some(Object::new(ObjectType::Node, manager.id, name).warning(
         Kind::KeysExposed,
         format!(
             "the removed node {name} was a manager, so its card may hold {keys} and the secrets"
@@ -63,5 +60,7 @@ fn rotation(view: View<'_>) -> Option<Finding> {
         format!("the CA's rotation waits for {names}, and until then the old CA stays trusted"),
         remedy,
     );
-    Some(finding.after(down.map_or(RENEWAL_MS, |_| 0)))
+    let absence = down.map(|node| (Kind::NodeDown, node.id.to_string()));
+    let delay_ms = down.map_or(RENEWAL_MS, |_| 0);
+    Some(finding.after(delay_ms).explained_by(absence))
 }

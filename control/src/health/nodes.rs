@@ -5,7 +5,6 @@ use super::causes::short_list;
 use super::sensors::{HOT_CELSIUS, UNDERVOLTAGE_MINUTES};
 use super::*;
 use crate::labels::{ADDRESS_LABEL, MDNS_LABEL};
-use crate::state::key_holders;
 use crate::view::Reachability;
 
 /// A node that does not answer for this many ms is down, even if its tasks still wait for it.
@@ -160,7 +159,7 @@ fn absence(view: View<'_>, node: &Node, object: Object<'_>) -> Option<Finding> {
         format!("if the board has a new card, remove its old entry with {removal}")
     } else {
         let port = view.contact(id).map_or(2377, |it| it.addr.port());
-        let keys = match key_holders::has_held_ca_key(view.state(), node) {
+        let keys = match view.has_held_ca_key(node) {
             true => ". Its card has the CA's key, so then run `skep swarm ca --rotate`",
             false => "",
         };

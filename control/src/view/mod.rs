@@ -3,8 +3,13 @@
 
 pub(crate) mod events;
 pub(crate) mod history;
+mod key_holders;
+mod slots;
 mod storage;
 mod tasks;
+
+pub(crate) use key_holders::RemovedManager;
+pub use slots::PlacedSlot;
 
 pub use history::{HistoryEvent, Witness};
 pub use storage::VolumeLocation;

@@ -145,6 +145,30 @@ fn a_name_is_found_on_any_node_and_an_ambiguous_one_lists_its_matches() {
 }
 
 #[test]
+fn any_manager_finds_a_service_also_without_a_quorum_and_names_its_dead_node() {
+    let mut cluster = Cluster::start(2, 1);
+    cluster.load("busybox");
+    let leader = cluster.leader();
+    let laptop = laptop_at(&cluster, 1 - leader, &["admin", "reader"]);
+    let admin = |line: &str| laptop.skep("admin", line);
+    let sleeper = "--stop-signal KILL --constraint node.hostname==n2 busybox sleep 1d";
+    admin(&format!("service create -q --name db {sleeper}")).ok();
+    admin("service update -q --env-add AGE=new db").ok();
+    let state = "container inspect -f {{.State.Status}} db";
+    wait("the follower finds the new task", || {
+        laptop.skep("reader", state).out.trim() == "running"
+    });
+    cluster[leader].power_off();
+    assert_eq!(admin("exec db printenv AGE").ok(), "new");
+
+    cluster[leader].power_on();
+    cluster[2].power_off();
+    wait("the node is named", || {
+        admin("rm -f db").err.contains("db.1: node n2 is down")
+    });
+}
+
+#[test]
 fn a_boards_led_flashes_and_gets_its_trigger_back() {
     let mut cluster = Cluster::start(1, 1);
     let class = cluster[1].dir().join("class");

@@ -70,7 +70,7 @@ pub(crate) async fn handle<B: Backend>(
         route.target,
         RouteTarget::Container | RouteTarget::OwnContainer | RouteTarget::ExecCreate
     );
-    // Only a manager knows the services, so it puts the container's ID in place of their names.
+    // Only a manager knows the services, so it puts the slot's name in place of their names.
     if names_container && !choice.is_passed_on && names::Reach::of(&request).has_services {
         let on_node = remote.as_ref().map(|contact| contact.node.clone());
         let task = names::task_on(&node, request.id(), on_node).await?;
@@ -126,7 +126,7 @@ pub(super) async fn contact_of<B: Backend>(node: &B, id: NodeId) -> Result<Conta
     node.view(move |view| reachable(view, &id)).await
 }
 
-fn reachable(view: View<'_>, id: &NodeId) -> Result<Contact> {
+pub(super) fn reachable(view: View<'_>, id: &NodeId) -> Result<Contact> {
     let node = view.state().node(id);
     let name = node.map_or(id.as_str(), |node| &node.description.hostname);
     let contact = view.contact(id).filter(|_| !view.is_down(id));

@@ -19,7 +19,7 @@ use skep_backend::Backend;
 use skep_base::error::{Error, Kind, Result};
 use skep_base::threads::spawn;
 use skep_control::engine::{Contact, View};
-use skep_control::model::{NodeId, TaskState};
+use skep_control::model::NodeId;
 use skep_types::routing::{OBJECTS, RESOLVE_HEADER, SERVICES};
 use std::time::Duration;
 
@@ -73,7 +73,7 @@ pub(super) fn is_reported(request: &RawRequest) -> bool {
 
 pub(super) struct Found {
     pub(super) location: Location,
-    /// The container's ID, if the name was a service's.
+    /// The container's name on its node, if that may be another.
     pub(super) container: Option<String>,
 }
 
@@ -113,7 +113,10 @@ pub(super) async fn find_container<B: Backend>(
     }
     if reach.has_services {
         let service = name.to_owned();
-        matches.extend(node.view(move |view| tasks_of(view, &service)).await);
+        matches.extend(
+            node.view(move |view| slots_of(view, &service, None))
+                .await?,
+        );
     }
     if reach.has_other_nodes {
         matches.extend(plain_containers(node, name).await);
@@ -149,46 +152,41 @@ pub(super) async fn task_on<B: Backend>(
     on: Option<NodeId>,
 ) -> Result<Option<String>> {
     let name = service.to_owned();
-    let mut tasks = node.view(move |view| tasks_of(view, &name)).await;
-    tasks.retain(|task| task.contact.as_ref().map(|contact| &contact.node) == on.as_ref());
-    Ok(only(service, tasks)?.map(|task| task.container))
+    let slots = node.view(move |view| slots_of(view, &name, on.as_ref().or(view.node_id())));
+    Ok(only(service, slots.await?)?.map(|slot| slot.container))
 }
 
-/// Returns a service's running tasks. Without one it returns the newest that has a container, so
-/// that the log of a service which crashes can be read.
-fn tasks_of(view: View<'_>, name: &str) -> Vec<Match> {
-    let Some(service) = view.state().service_named(name) else {
-        return Vec::new();
-    };
-    let mut tasks = view.tasks_of(&service.id);
-    tasks.retain(|task| {
-        task.status.container.is_some() && task.node.as_ref().is_some_and(|id| !view.is_down(id))
-    });
-    let has_started = |state: TaskState| matches!(state, TaskState::Starting | TaskState::Running);
-    if tasks.iter().any(|task| has_started(task.status.state)) {
-        tasks.retain(|task| has_started(task.status.state));
-    } else {
-        tasks.sort_by_key(|task| !task.status.state.is_terminal());
-        tasks.truncate(1);
+/// Returns the slots of a service that are on nodes which are up. `on` limits them to one node.
+///
+/// # Errors
+/// Their nodes are all down.
+fn slots_of(view: View<'_>, name: &str, on: Option<&NodeId>) -> Result<Vec<Match>> {
+    let service = view.state().service_named(name);
+    let slots = service.map(|service| view.placed_slots(service));
+    let mut matches = Vec::new();
+    let mut failure = None;
+    for slot in slots.into_iter().flatten() {
+        let Some(node) = view.state().node(&slot.node) else {
+            continue;
+        };
+        if on.is_some_and(|wanted| *wanted != slot.node) {
+            continue;
+        }
+        let is_here = view.node_id() == Some(&slot.node);
+        let contact = (!is_here).then(|| chosen::reachable(view, &slot.node));
+        match contact.transpose() {
+            Ok(contact) => matches.push(Match {
+                contact,
+                description: format!("{} on {}", slot.name, node.description.hostname),
+                container: slot.name,
+            }),
+            Err(error) => failure = Some(error.context(slot.name)),
+        }
     }
-    let matches = tasks.iter().filter_map(|task| {
-        let id = task.node.as_ref()?;
-        let host = &view.state().node(id)?.description.hostname;
-        let contact = match view.node_id() == Some(id) {
-            true => None,
-            false => Some(view.contact(id)?),
-        };
-        let label = match task.slot {
-            0 => task.id.to_string(),
-            slot => format!("{name}.{slot}"),
-        };
-        Some(Match {
-            contact,
-            container: task.status.container.as_ref()?.container.to_string(),
-            description: format!("{label} on {host}"),
-        })
-    });
-    matches.collect()
+    match failure {
+        Some(error) if matches.is_empty() => Err(error),
+        _ => Ok(matches),
+    }
 }
 
 async fn plain_match<B: Backend>(node: &B, contact: Option<Contact>, container: String) -> Match {
