@@ -137,8 +137,12 @@ impl Notifier {
             let before = outbox.refused.get(&key);
             // An alert that was never accepted, and has ended meanwhile, is not worth a third try.
             let is_stale = before.is_some() && message.is_firing && alert.ends_at.is_some();
-            let pause_ms = before.map_or(REFUSED_MS_MIN, |before| before.pause_ms * 2);
-            let pause_ms = pause_ms.min(REFUSED_MS_MAX);
+            // Any alert of a shared message may be the reason, so each is offered alone at once.
+            let doubled_ms = before.map_or(0, |before| before.pause_ms * 2);
+            let pause_ms = match message.alerts.len() {
+                1 => doubled_ms.clamp(REFUSED_MS_MIN, REFUSED_MS_MAX),
+                _ => 0,
+            };
             let retry_at = now.plus(pause_ms);
             outbox.refused.insert(key, Refusal { pause_ms, retry_at });
             self.ledger.alerts.retain(|kept| !is_stale || kept != alert);

@@ -49,7 +49,10 @@ pub(super) fn find(
         all.extend(judge.update());
         let finding = match service.spec.mode.is_job() {
             true => judge.job(earlier),
-            false => judge.crash_loop().or_else(|| judge.missing(waiting)),
+            false => judge
+                .crash_loop()
+                .or_else(|| judge.missing(waiting))
+                .or_else(|| judge.blocked_update()),
         };
         all.extend(finding.map(|finding| finding.explained_by(judge.possible_causes())));
     }
@@ -152,6 +155,26 @@ impl Judge<'_> {
                 .warning(Kind::UpdateFailed, summary, remedy)
                 .critical_if(state.is_paused()),
         )
+    }
+
+    /// Finds an update whose new task no node takes. The old tasks run on, so none is missing.
+    fn blocked_update(&self) -> Option<Finding> {
+        let labels = &self.service.spec.labels;
+        let has_dependencies = Dependency::all(labels).is_ok_and(|all| !all.is_empty());
+        if self.service.update_state()? != UpdateState::Updating || has_dependencies {
+            return None;
+        }
+        let tasks = self.view.tasks_of(&self.service.id);
+        let refused = tasks.iter().find(|task| {
+            task.node.is_none() && !task.status.state.is_terminal() && !task.status.err.is_empty()
+        })?;
+        let name = self.name();
+        let finding = self.object.warning(
+            Kind::UpdateFailed,
+            format!("the update of {name} waits: {}", reason(refused)),
+            format!("correct it, or run `skep service rollback {name}`"),
+        );
+        Some(finding.after(self.start_ms()))
     }
 
     /// Returns the time for a task to start, with what its spec allows for that.

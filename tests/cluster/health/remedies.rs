@@ -130,6 +130,19 @@ fn the_conditions_of_services_and_data_are_cured_from_the_laptop() {
 }
 
 #[test]
+fn an_update_that_no_node_takes_is_cured_from_the_laptop() {
+    let cluster = Cluster::start(1, 0);
+    cluster.load("busybox");
+    let owner = Owner::of(&cluster);
+    let create = "service create -q --name web --update-order start-first --stop-signal KILL";
+    owner.run(&format!("{create} busybox sleep 1d")).ok();
+    owner
+        .run("service update -d --constraint-add node.labels.room==attic web")
+        .ok();
+    owner.cure("UpdateFailed", &[]);
+}
+
+#[test]
 fn an_old_backup_is_cured_from_the_laptop() {
     let mut cluster = Cluster::start(1, 0);
     cluster[0].power_off();

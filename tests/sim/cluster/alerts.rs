@@ -359,6 +359,15 @@ fn a_leader_resolves_what_a_manager_sent_that_has_died_since() {
 }
 
 #[test]
+fn a_refused_alert_does_not_delay_one_that_shared_its_message() {
+    let mut site = Site::new(0);
+    site.refuses = Some("broken");
+    site.pin_service("broken", "bad", 3);
+    site.pin_service("other", "bad", 3);
+    assert_eq!(site.run(60_000), ["firing ReplicasMissing"]);
+}
+
+#[test]
 fn a_refused_alert_blocks_nothing_and_arrives_once_it_is_taken() {
     let mut site = Site::new(0);
     site.refuses = Some("broken");

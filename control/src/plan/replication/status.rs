@@ -192,8 +192,8 @@ fn copy_warnings(group: &Group<'_>, status: &VolumeStatus) -> Vec<String> {
     let living = count(|state| state != CopyState::Down);
     if living < wanted {
         warnings.push(format!(
-            "it has {living} of {wanted} copies on nodes that are up: add an active node that its \
-             services may run on, or lower copies"
+            "it has {living} of {wanted} copies on nodes that are up: bring back or remove a node \
+             that is down, add an active one that its services may run on, or lower copies"
         ));
     }
     warnings
