@@ -112,7 +112,8 @@ pub(super) fn check_start(start: &[u8]) -> Result<()> {
     }
     match crate::file_kind::other_than_tar(start) {
         Some(kind) => Err(Error::invalid(format!(
-            "this is {kind}, and not a bundle: `skep bundle create` makes one from a Compose file"
+            "this is {kind}, not a tar archive, and so not a bundle: `skep bundle create` makes one \
+             from a Compose file"
         ))),
         None => Ok(()),
     }

@@ -332,7 +332,10 @@ impl BundleParser {
 }
 
 fn not_a_bundle_error() -> Error {
-    Error::invalid("not a bundle: it does not begin with an index.json")
+    Error::invalid(
+        "not a bundle: it does not begin with an index.json. `skep bundle create` makes a bundle, \
+         and `skep load` takes the file of `docker save`",
+    )
 }
 
 /// Reads a complete entry of at most `max_bytes` bytes.

@@ -73,7 +73,11 @@ pub fn extract_binary(archive: impl Read, to: &mut dyn Write) -> Result<Contents
         // Reach the end, where the decoder verifies its checksum.
         io::copy(&mut unpacked, &mut io::sink()).map_err(invalid)?;
     }
-    let missing = || invalid(io::Error::other(format!("it has no */{BINARY_PATH}")));
+    let missing = || {
+        invalid(io::Error::other(format!(
+            "it has no */{BINARY_PATH}: use skep_VERSION_ARCH.tar.gz"
+        )))
+    };
     let (binary, architecture) = found.ok_or_else(missing)?;
     io::copy(&mut packed, &mut io::sink())?;
     let (archive, size) = packed.finish();

@@ -4,7 +4,7 @@ use super::*;
 use skep_tests::{Cluster, until};
 
 /// Each service's definition, and what its error must still say.
-const SERVICES: [(&str, &str, &str); 5] = [
+const SERVICES: [(&str, &str, &str); 6] = [
     (
         "line",
         "command: ['server --token=s3cret']",
@@ -30,6 +30,11 @@ const SERVICES: [(&str, &str, &str); 5] = [
         "volumes: ['nas:/data']",
         "failed to mount local volume",
     ),
+    (
+        "bound",
+        "volumes: ['dir:/data']",
+        "failed to mount local volume",
+    ),
 ];
 
 #[test]
@@ -38,10 +43,12 @@ fn a_tasks_error_has_no_argument_and_no_option() {
     cluster.load("busybox");
     let node = &cluster[0];
     let volume = "{driver_opts: {type: tmpfs, device: 'ann:s3cret@nas', o: 'password=a,,s3cret,key=s3cret'}}";
+    let bound = "{driver_opts: {type: none, device: /no/s3cret, o: bind}}";
+    let volumes = format!("volumes: {{nas: {volume}, dir: {bound}}}");
     for (name, definition, _) in SERVICES {
         let file = node.dir().join("stack.yml");
         let services = format!("services: {{web: {{image: busybox, {definition}}}}}");
-        std::fs::write(&file, format!("{services}\nvolumes: {{nas: {volume}}}")).unwrap();
+        std::fs::write(&file, format!("{services}\n{volumes}")).unwrap();
         let deploy = format!("stack deploy --detach=false -c {} {name}", file.display());
         let deployed = skep(node, &deploy);
         assert!(!deployed.fails().contains("s3cret"), "{deployed}");

@@ -11,7 +11,7 @@ pub mod settings;
 
 use agent_flags::HostCheck;
 use settings::Settings;
-use skep_base::provision::SETTINGS_FILE;
+use skep_base::provision::{BACKUP_FILE, SETTINGS_FILE};
 use std::ffi::OsString;
 use std::io;
 use std::path::Path;
@@ -57,6 +57,29 @@ pub fn misnamed(dir: &Path, wanted: &str) -> Option<String> {
         "{} is not read under that name: rename it to {wanted}",
         dir.join(found).display()
     ))
+}
+
+/// Names the files of `dir` that are probably a bundle or a backup, under a name that a browser or
+/// an editor has extended.
+pub fn misnamed_archives(dir: &Path) -> Vec<String> {
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let advice = entries.filter_map(|entry| {
+        let path = entry.path();
+        let ending = path.extension()?.to_str()?.to_lowercase();
+        let stem = path.file_stem()?;
+        let is_added = ["txt", "tar", "zip", "gz", "bin"].contains(&ending.as_str());
+        let is_meant = is_bundle_name(Path::new(stem)) || stem.eq_ignore_ascii_case(BACKUP_FILE);
+        (is_added && is_meant && !dir.join(stem).exists()).then(|| {
+            format!(
+                "{} is not read under that name: unpack it if it is packed, and name it {}",
+                path.display(),
+                stem.display()
+            )
+        })
+    });
+    let mut advice = Vec::from_iter(advice);
+    advice.sort();
+    advice
 }
 
 /// Reads a small text file that any editor may have saved.

@@ -20,6 +20,12 @@ fn with_path(path: &Path, error: &io::Error) -> io::Error {
 }
 
 pub(crate) fn read_key(path: &Path) -> io::Result<KeyFile> {
+    let is_other =
+        |file: fs::Metadata| file.is_dir() || file.len() > skep_provision::FILE_BYTES_MAX;
+    if fs::metadata(path).is_ok_and(is_other) {
+        let error = io::Error::other("this is no access key: name a file such as admin.access");
+        return Err(with_path(path, &error));
+    }
     let key = skep_text_file::read_text(path).and_then(|text| KeyFile::parse(&text));
     key.map_err(|e| with_path(path, &e))
 }

@@ -38,6 +38,10 @@ pub(super) fn read(dir: &Path) -> CliResult<(Settings, Option<Keys>)> {
 /// Checks all that does not depend on the board's architecture.
 pub(super) fn check(dir: &Path) -> CliResult<Bundles> {
     let (settings, keys) = read(dir)?;
+    let misnamed = skep_provision::misnamed_archives(dir);
+    if !misnamed.is_empty() {
+        return Err(misnamed.join("\n").into());
+    }
     let Some(keys) = keys else {
         let problem = format!(
             "{} has no file {TOKEN_FILE}, so the board joins no swarm: copy it from the fleet's \

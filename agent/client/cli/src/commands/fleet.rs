@@ -139,10 +139,11 @@ fn member(inv: &Invocation) -> CliResult {
     }
     put(&dir.join(provision::TOKEN_FILE), &format!("{token}\n"))?;
     exit::print_line(&format!(
-        "Wrote {0}. It holds the fleet's worker token: keep it private.\n\
+        "Wrote {0}. It holds the worker token of {1}: keep it private.\n\
          `skep swarm join-token worker` shows whether that token has limits. Next:\n  \
          skep card --from OS.img.xz --provision {0} -o member.img",
-        dir.display()
+        dir.display(),
+        inv.client.host()
     ))
 }
 

@@ -86,6 +86,8 @@ impl Provision {
                 (settings::parse(&progress.get().settings).0, false)
             }
         };
+        let misnamed = skep_provision::misnamed_archives(&dir);
+        problems.set_all(Topic::FileNames, misnamed).await;
         if let (Some(merged), _) = agent_flags::merge(args, &applied.flags, check_ports) {
             *flags = merged;
             log::set_max_level(flags.log_level);

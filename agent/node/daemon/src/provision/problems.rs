@@ -15,6 +15,7 @@ const FILE: &str = "skep-errors.txt";
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Topic {
     Settings,
+    FileNames,
     Hostname,
     Keys,
     Enrol,

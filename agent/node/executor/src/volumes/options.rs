@@ -103,16 +103,12 @@ impl DeviceMount {
     /// Mounts the device at `target`.
     ///
     /// # Errors
-    /// The kernel's error, with the file system's type or the directory of a bind.
+    /// The kernel's error, with the file system's type.
     pub(super) fn mount(&self, target: &Path) -> Result<(), String> {
         let data = self.resolved_data()?;
         self.mount_syscall(target, &data).map_err(|error| {
             // Readers see a task's error, and the options may hold a password in any place.
-            let source = match self.bound_directory() {
-                Some(_) => self.source.as_str(),
-                None => self.kind.as_str(),
-            };
-            let call = format!("mount {source}:{}", target.display());
+            let call = format!("mount {}:{}", self.kind, target.display());
             let reason = error.to_string().to_lowercase();
             let reason = reason.split(" (os error").next().unwrap_or_default();
             format!("failed to mount local volume: {call}: {reason}")

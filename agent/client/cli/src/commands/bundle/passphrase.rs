@@ -10,7 +10,9 @@ pub(super) const FLAGS: &str = ". passphrase-file string Read the passphrase of 
 
 /// Reads the passphrase from `--passphrase-file`, or prompts for it.
 pub(crate) fn read(inv: &Invocation, prompt: &str) -> CliResult<Passphrase> {
-    read_if_given(inv, prompt)?.ok_or_else(|| Exit::failure("the passphrase is empty"))
+    read_if_given(inv, prompt)?.ok_or_else(|| {
+        Exit::failure("the passphrase is empty: type one, or give --passphrase-file")
+    })
 }
 
 /// Like [`read`], but returns `None` for an empty passphrase.

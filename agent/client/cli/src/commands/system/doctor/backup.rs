@@ -40,9 +40,10 @@ fn report(findings: &mut Findings, age: &BackupAge) {
     let lacks_volumes = age.needs_volumes && age.volumes_seconds.is_none_or(is_old);
     let is_due = lacks_volumes || age.seconds.is_some_and(is_old);
     if lacks_volumes {
-        text += ": services keep data in volumes, so run `swarm backup --with-volumes`";
+        text +=
+            ": services keep data in volumes, so run `skep swarm backup --with-volumes -o FILE`";
     } else if is_due || age.seconds.is_none() {
-        text += ": `swarm backup` makes one";
+        text += ": `skep swarm backup -o FILE` makes one";
     }
     let severity = match is_due {
         true => Severity::Warning,
