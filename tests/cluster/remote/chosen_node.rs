@@ -159,7 +159,8 @@ fn any_manager_finds_a_service_also_without_a_quorum_and_names_its_dead_node() {
         laptop.skep("reader", state).out.trim() == "running"
     });
     cluster[leader].power_off();
-    assert_eq!(admin("exec db printenv AGE").ok(), "new");
+    let environment = admin("exec db cat /proc/1/environ");
+    assert!(environment.ok().contains("AGE=new"), "{environment}");
 
     cluster[leader].power_on();
     cluster[2].power_off();
