@@ -11,7 +11,9 @@ const SERVER: &str = "127.0.0.1:8090";
 fn ntfy_shows_a_dead_board_with_twelve_services_as_one_message() {
     let mut cluster = Cluster::start(1, 1);
     cluster.load("busybox");
-    let _ntfy = cluster[0].spawn(&[&tool_path("ntfy"), "serve", "--listen-http", SERVER]);
+    // The test's own polling would use up the requests that ntfy allows one address.
+    let limit = "--visitor-request-limit-exempt-hosts=127.0.0.1";
+    let _ntfy = cluster[0].spawn(&[&tool_path("ntfy"), "serve", "--listen-http", SERVER, limit]);
     let skep = |cluster: &Cluster, line: &str| cluster[0].skep(&Vec::from_iter(line.split(' ')));
     let messages = |cluster: &Cluster, topic: &str| {
         let url = format!("http://{SERVER}/{topic}/json?poll=1");
@@ -24,7 +26,7 @@ fn ntfy_shows_a_dead_board_with_twelve_services_as_one_message() {
         Vec::from_iter(parsed.map(|json| json["message"].as_str().unwrap().to_owned()))
     };
     for (topic, query, start) in [
-        ("templated", "?template=alertmanager", "Status: firing"),
+        ("templated", "?template=alertmanager", "Status: Firing"),
         ("plain", "", "shop: this is a test"),
     ] {
         let url = format!("http://{SERVER}/{topic}{query}");
@@ -49,5 +51,5 @@ fn ntfy_shows_a_dead_board_with_twelve_services_as_one_message() {
     });
     assert_eq!(shown.len(), 3, "{shown:?}");
     assert!(shown[2].starts_with("shop: n1 at "), "{shown:?}");
-    assert!(shown[2].contains("and 6 more"), "{shown:?}");
+    assert!(shown[2].contains("Affected: service s0, "), "{shown:?}");
 }

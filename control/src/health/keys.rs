@@ -2,20 +2,20 @@
 
 use super::causes::short_list;
 use super::*;
-use crate::view::RemovedManager;
+use crate::view::RemovedHolder;
 
 /// Time for a node that is up to get a certificate of the new CA, in ms.
 const RENEWAL_MS: u64 = 60_000;
 
 pub(super) fn find(view: View<'_>) -> Vec<Finding> {
-    let exposures = view.removed_managers().filter_map(exposure);
+    let exposures = view.removed_holders().filter_map(exposure);
     Vec::from_iter(exposures.chain(rotation(view)))
 }
 
-fn exposure(manager: RemovedManager<'_>) -> Option<Finding> {
+fn exposure(holder: RemovedHolder<'_>) -> Option<Finding> {
     let rotate = "run `skep swarm ca --rotate`";
     let change = "run `skep swarm update --bundle-passphrase-file FILE` with a new passphrase";
-    let (keys, steps) = match (manager.has_ca_key, manager.has_passphrase) {
+    let (keys, steps) = match (holder.has_ca_key, holder.has_passphrase) {
         (false, false) => return None,
         (true, false) => ("the CA's key", rotate.to_owned()),
         (false, true) => ("the bundles' passphrase", change.to_owned()),
@@ -24,8 +24,8 @@ fn exposure(manager: RemovedManager<'_>) -> Option<Finding> {
             format!("{rotate}, and {change}"),
         ),
     };
-    let name = &manager.hostname;
-    Some(Object::new(ObjectType::Node, manager.id, name).warning(
+    let name = &holder.hostname;
+    Some(Object::new(ObjectType::Node, holder.id, name).warning(
         Kind::KeysExposed,
         format!(
             "the removed node {name} was a manager, so its card may hold {keys} and the secrets"

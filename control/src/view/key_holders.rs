@@ -4,7 +4,7 @@ use super::*;
 use crate::state::key_holders::{self, KeyHolder};
 
 /// A node that was a manager, and is no longer in the swarm.
-pub(crate) struct RemovedManager<'a> {
+pub(crate) struct RemovedHolder<'a> {
     pub(crate) id: &'a str,
     pub(crate) hostname: String,
     pub(crate) has_ca_key: bool,
@@ -16,11 +16,11 @@ impl<'a> View<'a> {
         key_holders::has_held_ca_key(self.state, node)
     }
 
-    pub(crate) fn removed_managers(&self) -> impl Iterator<Item = RemovedManager<'a>> {
+    pub(crate) fn removed_holders(&self) -> impl Iterator<Item = RemovedHolder<'a>> {
         let state = self.state;
         let holders = state.records::<KeyHolder>();
         let removed = holders.filter(move |(id, _)| state.node(&(*id).into()).is_none());
-        removed.map(move |(id, holder)| RemovedManager {
+        removed.map(move |(id, holder)| RemovedHolder {
             id,
             has_ca_key: holder.has_ca_key(state),
             has_passphrase: holder.has_passphrase(state),

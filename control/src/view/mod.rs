@@ -8,7 +8,7 @@ mod slots;
 mod storage;
 mod tasks;
 
-pub(crate) use key_holders::RemovedManager;
+pub(crate) use key_holders::RemovedHolder;
 pub use slots::PlacedSlot;
 
 pub use history::{HistoryEvent, Witness};
