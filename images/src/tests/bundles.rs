@@ -795,8 +795,8 @@ fn invalid_bundles(
         ),
         (symlink, "files only"),
         (two_images(), "not signed"),
-        (b"no bundle".repeat(200), "this is text"),
-        (Vec::new(), "does not begin with an index.json"),
+        (b"no bundle".repeat(200), "not a tar archive"),
+        (Vec::new(), "not a bundle"),
     ]
 }
 
