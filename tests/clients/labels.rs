@@ -13,7 +13,7 @@ fn a_boolean_label_works_in_any_usual_spelling() {
         let created = node.docker(&[&create[..], &["busybox", "sleep", "1d"]].concat());
         created.ok();
         assert!(!created.err.contains("skep.fence"), "{created}");
-        let filter = format!("name={name}.1.");
+        let filter = format!("label=com.docker.swarm.service.name={name}");
         let container = until("the task runs", || {
             let listed = node.docker(&["ps", "-q", "-f", &filter]);
             Some(listed.ok().to_owned()).filter(|id| !id.is_empty())
