@@ -10,7 +10,7 @@ pub(crate) fn suggestion<'a>(
         true => 1,
         false => strsim::damerau_levenshtein(&word.to_lowercase(), name),
     };
-    // Whoever writes `--env` wants to add one.
+    // At equal distance `--env-add` is suggested before `--env-rm`, which is the less likely intent.
     let nearest = candidates
         .map(|name| (distance(name), name.ends_with("-rm"), name.len(), name))
         .min();

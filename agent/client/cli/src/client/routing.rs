@@ -16,7 +16,7 @@ use skep_types::routing::{
 use std::sync::{Mutex, OnceLock, PoisonError};
 
 static TARGET: OnceLock<(Host, Routing)> = OnceLock::new();
-/// The node that the user was last told of.
+/// The host name that [`name_node`] printed last.
 static NAMED_NODE: Mutex<String> = Mutex::new(String::new());
 
 #[derive(Clone, Default)]
@@ -37,7 +37,7 @@ pub(crate) fn set_target(host: &Host, node: Option<String>, resolve: Option<&'st
     TARGET.get_or_init(|| (host.clone(), routing));
 }
 
-/// Says on which node the command acts, unless that has just been said.
+/// Prints the node on which the command acts to standard error, unless it was the last one printed.
 pub(crate) fn name_node(hostname: &str, hint: &str) {
     let mut named = NAMED_NODE.lock().unwrap_or_else(PoisonError::into_inner);
     if *named != hostname {
@@ -107,7 +107,7 @@ impl Client {
         if matches!(self.host, Host::Fleet(_)) && self.node().is_none() {
             let path = format!("{PLACES_PATH}/{}", percent_encode(name));
             place = match self.get_as(&Query::new().with("resolve", SERVICES).append_to(&path)) {
-                // The request itself then says so, in Docker's words.
+                // The caller's request then fails with Docker's error for a missing container.
                 Err(error) if error.is_not_found() => Place::default(),
                 found => found?,
             };

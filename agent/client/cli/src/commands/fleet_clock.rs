@@ -21,7 +21,7 @@ pub(super) const COMMAND: Command = Command::new(
 /// Clocks that differ by less disturb neither a schedule nor a reader of logs, in seconds.
 const SKEW_SECONDS_MAX: i64 = 120;
 
-/// Says how the clock of the node that answered last differs from this computer's, if by much.
+/// Returns a warning if the clock skew to the node that answered last exceeds [`SKEW_SECONDS_MAX`].
 pub(super) fn describe_skew() -> Option<String> {
     let ahead = time::node_ahead_seconds();
     (ahead.abs() > SKEW_SECONDS_MAX).then(|| {

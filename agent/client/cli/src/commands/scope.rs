@@ -1,4 +1,4 @@
-//! Says what each command is about: the swarm, one node, or objects that may be on any node.
+//! Classifies commands by their scope: the swarm, one node, or objects that may be on any node.
 //!
 //! Invariant: `skep://FLEET` reaches an arbitrary manager, so a command that acts on one node and was
 //! given none names that node first. No such command ever covers the fleet.

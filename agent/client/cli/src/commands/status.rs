@@ -86,7 +86,7 @@ pub(super) fn print_boards(client: &Client, rows_max: usize) -> CliResult<Vec<No
             .iter()
             .map(|node| (node.status.state == "ready", board_row(node)))
             .collect(),
-        // Without a leader, the manager still knows whom it hears.
+        // Without a leader, the manager still has each node's liveness from gossip.
         Err(error) => {
             let heard: Vec<GossipStatus> = client.get_as("/skep/v1/nodes").unwrap_or_default();
             if heard.is_empty() {

@@ -143,7 +143,7 @@ fn list(inv: &Invocation) -> CliResult {
 
 /// Lists the volumes of all nodes. A replicated one is listed once, with its primary's node.
 fn print_locations(inv: &Invocation, mut locations: Vec<Location>) -> CliResult {
-    // The leader hears of a new volume a moment later, and never of one that mounts a device.
+    // Nodes report a new volume to the leader with a delay, and do not report one that mounts a device.
     let own_name = inv.client.get_as::<skep_types::system::Info>("/info")?.name;
     for volume in inv.client.get_as::<ListResponse>("/volumes")?.volumes {
         let is_listed = |known: &Location| {

@@ -31,7 +31,7 @@ impl From<WallTime> for Timestamp {
     }
 }
 
-/// A node's time comes in whole seconds, and late. A smaller difference says nothing.
+/// A smaller skew is ignored, because the `Date` header has whole seconds and arrives with latency.
 const SKEW_SECONDS_MIN: i64 = 3;
 
 static NODE_AHEAD_SECONDS: AtomicI64 = AtomicI64::new(0);

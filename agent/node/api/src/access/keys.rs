@@ -44,8 +44,8 @@ async fn change<B: Backend>(call: Call<B>, request: AccessRequest, done: String)
     Ok(response::no_content())
 }
 
-/// Registers the admin key with this ID for the holder of this manager's card, unless the swarm has
-/// it. It is named after its ID, because the lost key usually has the name `admin`.
+/// Adds the admin key whose ID is in this manager's `skep.toml`, unless the swarm already lists that
+/// key. It is named after its ID, because the lost key usually has the name `admin`.
 ///
 /// # Errors
 /// No leader answers.

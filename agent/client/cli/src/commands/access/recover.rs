@@ -1,6 +1,7 @@
-//! `access recover`: makes a new admin key with a manager's card, after all others were lost.
+//! `access recover`: creates an admin key from a manager's SD card, after all admin keys were lost.
 //!
-//! Invariant: the private key stays on this computer. The card gets the digest of its public half.
+//! Invariant: the private key stays on this computer. Only the public key's digest is written to
+//! the card.
 
 use crate::args::command::Invocation;
 use crate::client::fleets;
