@@ -157,11 +157,14 @@ impl Judge<'_> {
         )
     }
 
+    /// Returns true if the service's tasks may be waiting for another service, and not for a node.
+    fn has_dependencies(&self) -> bool {
+        Dependency::all(&self.service.spec.labels).is_ok_and(|all| !all.is_empty())
+    }
+
     /// Finds an update whose new task no node takes. The old tasks run on, so none is missing.
     fn blocked_update(&self) -> Option<Finding> {
-        let labels = &self.service.spec.labels;
-        let has_dependencies = Dependency::all(labels).is_ok_and(|all| !all.is_empty());
-        if self.service.update_state()? != UpdateState::Updating || has_dependencies {
+        if self.service.update_state()? != UpdateState::Updating || self.has_dependencies() {
             return None;
         }
         let tasks = self.view.tasks_of(&self.service.id);
@@ -313,9 +316,8 @@ impl Judge<'_> {
             .node
             .as_ref()
             .is_some_and(|node| self.view.liveness.is_down(node));
-        let has_dependencies =
-            Dependency::all(&self.service.spec.labels).is_ok_and(|all| !all.is_empty());
-        let is_refused = task.node.is_none() && !task.status.err.is_empty() && !has_dependencies;
+        let is_refused =
+            task.node.is_none() && !task.status.err.is_empty() && !self.has_dependencies();
         let is_unhealthy = matches!(
             task.status.error(),
             Some(TaskError::Unhealthy | TaskError::NeverHealthy)
