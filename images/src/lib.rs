@@ -68,7 +68,7 @@ pub use compression::decompress;
 pub use deprecated::root::*;
 pub use error::{Error, Kind, Result};
 pub use oci::config::{ContainerDefaults, Empty, Healthcheck, HistoryStep, ImageConfig, RootFs};
-pub use oci::digest::Digest;
+pub use oci::digest::{Digest, sha256_bytes};
 pub use oci::manifest::Descriptor;
 pub use oci::platform::Platform;
 pub use oci::reference::{DEFAULT_DOMAIN, DEFAULT_TAG, Reference};

@@ -2,6 +2,7 @@
 
 mod both_clients;
 mod containers;
+mod hashing;
 mod images;
 mod labels;
 mod libraries;

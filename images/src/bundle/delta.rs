@@ -12,7 +12,7 @@
 //!
 //! Numbers are big-endian. The caller must verify the rebuilt layer against its digest.
 
-use crate::chunker::{ChunkHash, chunk_hash, for_each_chunk};
+use crate::chunker::{Algorithm, ChunkHash, for_each_chunk};
 #[cfg(target_os = "linux")]
 use crate::compression::Decoder;
 use crate::error::{Error, Result};
@@ -73,13 +73,18 @@ impl ChunkIndex {
         };
         for_each_chunk(&mut layer, &mut |offset, chunk| {
             let location = (number, offset);
-            self.locations.entry(chunk_hash(chunk)).or_insert(location);
+            self.locations
+                .entry(Algorithm::Blake3.hash(chunk))
+                .or_insert(location);
             Ok(())
         })
     }
 
     /// Like `add_layer`, from a node's list of the layer's chunks: each one's hash and length.
-    pub(super) fn add_list(&mut self, digest: Digest, mut list: &[u8]) {
+    pub(super) fn add_list(&mut self, digest: Digest, list: &[u8]) {
+        let (Algorithm::Blake3, mut list) = Algorithm::split_list(list) else {
+            return;
+        };
         let Some(number) = self.number_layer(digest) else {
             return;
         };
@@ -107,7 +112,7 @@ impl ChunkIndex {
         let mut steps: Vec<Step> = Vec::new();
         for_each_chunk(&mut bytes, &mut |_, chunk| {
             let length = u32::try_from(chunk.len()).unwrap_or(u32::MAX);
-            let next = match self.locations.get(&chunk_hash(chunk)) {
+            let next = match self.locations.get(&Algorithm::Blake3.hash(chunk)) {
                 None => Step::Literal { length },
                 Some((layer, offset)) => Step::Copy {
                     layer: *layer,

@@ -98,6 +98,16 @@ impl ProjectImages {
     }
 }
 
+impl super::BundleImage {
+    /// Returns true if the image only carries a project's files, and so fits every platform.
+    #[must_use]
+    pub fn is_project_files(&self) -> bool {
+        self.name
+            .as_ref()
+            .is_some_and(|name| name.starts_with(REPOSITORY))
+    }
+}
+
 fn name_of(target: &Digest) -> String {
     format!("{REPOSITORY}@{target}")
 }

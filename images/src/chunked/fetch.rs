@@ -5,10 +5,11 @@ use super::chunks::{ChunkList, PART_BYTES};
 use super::partial::{Offer, Partial, bytes_on_disk, chunk_list_path};
 use super::sample::{SIZE_RATIO_MAX, Sample};
 use crate::archive::{self, ArchiveContents};
+use crate::chunker::Algorithm;
 use crate::compression::Decoder;
 use crate::error::{Error, Result};
 use crate::oci::config::ImageConfig;
-use crate::oci::digest::Digest;
+use crate::oci::digest::{Digest, HashingReader};
 use crate::oci::manifest::{Descriptor, Document, Index, Manifest, NAME_ANNOTATION, OCI_INDEX};
 use crate::oci::platform::Platform;
 use crate::oci::reference::Reference;
@@ -82,16 +83,41 @@ impl Store {
         self.inner.blobs.read_document(digest).ok()
     }
 
-    /// Returns a layer's chunk list, for [`Fetch::open`] on another node. Reads the entire layer.
+    /// Returns a layer's chunk list with SHA-256 hashes, for [`Fetch::open`] on a node of any
+    /// version. Reads and verifies the entire layer.
     pub fn chunks(&self, blob: &Digest) -> Result<Vec<u8>> {
+        self.verified_chunks(blob, Algorithm::Sha256)
+    }
+
+    /// Like [`Store::chunks`] with BLAKE3 hashes, which cost both nodes less. Older versions reject
+    /// this list.
+    pub fn blake3_chunks(&self, blob: &Digest) -> Result<Vec<u8>> {
+        self.verified_chunks(blob, Algorithm::Blake3)
+    }
+
+    fn verified_chunks(&self, digest: &Digest, algorithm: Algorithm) -> Result<Vec<u8>> {
         let mut lease = Lease::new(&self.inner);
-        lease.pin(*blob);
-        let reader = self.inner.blobs.reader(blob)?;
+        lease.pin(*digest);
+        let mut blob = self.inner.blobs.reader(digest)?;
         // The stored list comes from verified data, so one hash of each chunk proves both intact.
-        let chunks = match reader.stored_chunks() {
-            Some(chunks) if chunks.matches(&reader)? => chunks,
-            _ => ChunkList::compute_verified(blob, reader)?,
-        };
+        if algorithm == Algorithm::Blake3
+            && let Some(stored) = blob.stored_chunks()
+            && stored.matches(&mut blob.unverified())?
+        {
+            return Ok(stored.to_bytes());
+        }
+        if blob.verifies_itself() {
+            return Ok(ChunkList::compute(algorithm, &mut blob)?.to_bytes());
+        }
+        let mut hashed = HashingReader::new(blob);
+        let chunks = ChunkList::compute(algorithm, &mut hashed)?;
+        let (actual, _) = hashed.finish();
+        if actual != *digest {
+            return Err(Error::internal(format!(
+                "blob {digest} is damaged on disk, its content has the digest {actual}: load its \
+                 image again"
+            )));
+        }
         Ok(chunks.to_bytes())
     }
 
@@ -398,7 +424,7 @@ impl Fetch {
         for (other, chunks) in blobs
             .tar_splits
             .chunk_lists()
-            .chain(self.lease.downloaded.iter().cloned())
+            .chain(self.lease.chunk_lists.iter().cloned())
         {
             warn(
                 &other,
@@ -454,7 +480,8 @@ impl Fetch {
         self.inner
             .commit(|table, _| table.retry_blobs.insert(digest))?;
         let _ = std::fs::remove_file(chunk_list_path(layer.path()));
-        self.lease.downloaded.push((digest, layer.chunks().clone()));
+        self.lease
+            .remember_chunks(digest, Some(layer.chunks().clone()));
         Ok(true)
     }
 
@@ -579,7 +606,7 @@ impl Fetch {
     /// it. This image's own layers count too, because a `chmod` copies files into a new layer.
     fn layers_sharing_chunks(&self, sample: &mut Sample) -> Vec<Digest> {
         let mut others = self.inner.blobs.tar_splits.similar_blobs(sample);
-        let downloaded = self.lease.downloaded.iter();
+        let downloaded = self.lease.chunk_lists.iter();
         others.extend(downloaded.map(|(blob, chunks)| (*blob, chunks.sample())));
         // Leave one slot for layers that older agents unpacked. They have no sample, but may
         // contain all the chunks.

@@ -3,6 +3,7 @@
 //! ```text
 //! Fetch   downloads the documents, then the missing layers, then commits the image
 //! Chunks  a layer's list of content-defined chunks
+//! listing makes a chunk list, and checks bytes against one in place of their digest
 //! Partial a layer being downloaded; stores chunks after verifying them
 //! Offer   a complete or partial layer, for serving to other nodes
 //! Sample  a subset of a layer's chunks, to decide whether to download it uncompressed
@@ -15,6 +16,7 @@
 
 mod chunks;
 mod fetch;
+mod listing;
 mod partial;
 mod sample;
 
@@ -22,6 +24,7 @@ pub use crate::chunker::CHUNK_BYTES_MAX;
 pub(crate) use chunks::ChunkList;
 pub use chunks::{PART_BYTES, chunks_bytes_max, listed_bytes};
 pub use fetch::{Fetch, UNCOMPRESSED_RATIO_MAX, named_in, unpacked};
+pub(crate) use listing::{ChunkLister, ListChecker, ListingReader, TarLister};
 pub(crate) use partial::PartialRegistry;
 pub use partial::{Offer, Partial};
 pub(crate) use sample::Sample;

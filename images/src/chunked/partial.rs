@@ -7,9 +7,7 @@
 //! blobs/partial/HEX.chunks  the chunk list
 //! ```
 
-use super::chunks::{
-    Chunk, ChunkHash, ChunkList, PART_BYTES, chunk_hash, count_matching, part_count,
-};
+use super::chunks::{Chunk, ChunkHash, ChunkList, PART_BYTES, part_count};
 use crate::chunker::for_each_chunk;
 use crate::error::{Error, Result};
 use crate::oci::digest::{Digest, HashingReader};
@@ -84,7 +82,7 @@ impl Partial {
             for (chunk, present) in chunks.as_slice().iter().zip(&mut present) {
                 buffer.resize(chunk.length as usize, 0);
                 match file.read_exact_at(&mut buffer, chunk.offset) {
-                    Ok(()) => *present = chunk_hash(&buffer) == chunk.hash,
+                    Ok(()) => *present = chunks.algorithm.hash(&buffer) == chunk.hash,
                     Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => {}
                     Err(e) => return Err(add_context(e)),
                 }
@@ -169,7 +167,9 @@ impl Partial {
     /// chunks from the first bad one onward are not stored.
     pub fn keep(&self, part: u32, mut bytes: &[u8]) -> Result<bool> {
         let mut chunks = self.missing_in_part(part);
-        let valid = count_matching(chunks.iter().map(|(_, chunk)| *chunk), bytes);
+        let valid = self
+            .chunks
+            .count_matching(chunks.iter().map(|(_, chunk)| *chunk), bytes);
         let is_all_valid = valid == chunks.len();
         chunks.truncate(valid);
         let is_unique = |index: &usize| !self.duplicates.contains_key(index);
@@ -296,24 +296,42 @@ impl MissingChunks<'_> {
         chunks: &ChunkList,
         open: impl FnOnce() -> Result<Blob>,
     ) -> Result<()> {
-        let key = |chunk: &Chunk| (chunk.hash, chunk.length as usize);
-        if !chunks
-            .as_slice()
-            .iter()
-            .any(|chunk| self.indexes.contains_key(&key(chunk)))
-        {
+        let candidates = self.candidates_in(chunks);
+        if candidates.is_empty() {
             return Ok(());
         }
         let blob = open()?;
         let mut bytes = Vec::new();
-        for chunk in chunks.as_slice() {
-            if self.indexes.contains_key(&key(chunk)) {
-                bytes.resize(chunk.length as usize, 0);
-                blob.read_exact_at(&mut bytes, chunk.offset)?;
-                self.store_if_missing(&bytes)?;
-            }
+        for chunk in candidates {
+            bytes.resize(chunk.length as usize, 0);
+            blob.read_exact_at(&mut bytes, chunk.offset)?;
+            self.store_if_missing(&bytes)?;
         }
         Ok(())
+    }
+
+    /// Returns the chunks of another blob that are probably missing ones.
+    fn candidates_in<'list>(&self, other: &'list ChunkList) -> Vec<&'list Chunk> {
+        let own = &self.partial.chunks;
+        if other.algorithm == own.algorithm {
+            let is_missing = |chunk: &&Chunk| {
+                self.indexes
+                    .contains_key(&(chunk.hash, chunk.length as usize))
+            };
+            return other.as_slice().iter().filter(is_missing).collect();
+        }
+        // An older version made one of the lists, so their hashes cannot be compared. Both cut at
+        // the same content, and two neighbours rarely have the same lengths by chance.
+        let lengths = |[first, second]: &[Chunk; 2]| (first.length, second.length);
+        let own_pairs: BTreeSet<(u32, u32)> = own.as_slice().array_windows().map(lengths).collect();
+        let pairs = other.as_slice().array_windows();
+        let shared = pairs.filter(|pair| own_pairs.contains(&lengths(pair)));
+        let mut candidates: Vec<&Chunk> = shared.flatten().collect();
+        candidates.dedup();
+        let missing_lengths: BTreeSet<usize> =
+            self.indexes.keys().map(|(_, length)| *length).collect();
+        candidates.retain(|chunk| missing_lengths.contains(&(chunk.length as usize)));
+        candidates
     }
 
     /// Copies missing chunks from a blob without a chunk list, reading all of it.
@@ -324,7 +342,8 @@ impl MissingChunks<'_> {
     /// Stores `bytes` if they are a missing chunk. Hashes them again instead of trusting a list,
     /// because the disk may have corrupted them.
     fn store_if_missing(&mut self, bytes: &[u8]) -> Result<()> {
-        match self.indexes.remove(&(chunk_hash(bytes), bytes.len())) {
+        let hash = self.partial.chunks.algorithm.hash(bytes);
+        match self.indexes.remove(&(hash, bytes.len())) {
             Some(index) => self.partial.write_chunk(index, bytes),
             None => Ok(()),
         }

@@ -8,7 +8,17 @@ use std::{
     fmt,
     io::{self, Read},
     str::FromStr,
+    sync::atomic::{AtomicU64, Ordering},
 };
+
+static SHA256_BYTES: AtomicU64 = AtomicU64::new(0);
+
+/// Returns how many bytes of images and bundles this process has passed through SHA-256. A CPU
+/// without SHA instructions spends most of a load on them.
+#[must_use]
+pub fn sha256_bytes() -> u64 {
+    SHA256_BYTES.load(Ordering::Relaxed)
+}
 
 /// `sha256:` and 64 lower-case hex digits, kept as 32 bytes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -135,6 +145,7 @@ impl Hasher {
     }
 
     pub(crate) fn update(&mut self, bytes: &[u8]) {
+        SHA256_BYTES.fetch_add(bytes.len() as u64, Ordering::Relaxed);
         self.context.update(bytes);
     }
 

@@ -2,8 +2,8 @@
 //! tar-split metadata (`TarSplit`). Readers see no difference.
 
 use super::blobs::{BlobStore, corruption_message};
-use crate::chunked::ChunkList;
-use crate::oci::digest::{Digest, Hasher};
+use crate::chunked::{ChunkList, ListChecker};
+use crate::oci::digest::{Digest, Hasher, HashingReader};
 use crate::staging::StagedFile;
 use crate::unpack::tar_split::TarSplit;
 use std::{
@@ -33,8 +33,14 @@ struct ReassembledBlob {
     tar_split: TarSplit,
     /// Path of the tar-split metadata file.
     path: PathBuf,
-    /// Hashes the bytes read sequentially so far.
-    hasher: Hasher,
+    /// Has the bytes read sequentially so far. The first such read sets it.
+    verifier: Option<Verifier>,
+}
+
+enum Verifier {
+    Chunks(Box<ListChecker<ChunkList>>),
+    /// For metadata that an older version wrote.
+    Digest(Box<Hasher>),
 }
 
 impl Blob {
@@ -70,7 +76,7 @@ impl Blob {
             digest,
             tar_split,
             path,
-            hasher: Hasher::new(),
+            verifier: None,
         };
         Self {
             backing: Backing::Reassembled(Box::new(reassembled)),
@@ -89,11 +95,19 @@ impl Blob {
         matches!(self.backing, Backing::Reassembled(_))
     }
 
-    /// Returns the chunk list in the blob's tar-split metadata, if there is one.
+    /// Returns the BLAKE3 chunk list in the blob's tar-split metadata, if there is one.
     pub(crate) fn stored_chunks(&self) -> Option<ChunkList> {
         match &self.backing {
             Backing::File(_) | Backing::Staged(_) => None,
-            Backing::Reassembled(reassembled) => reassembled.tar_split.chunks(),
+            Backing::Reassembled(reassembled) => reassembled.stored_chunks(),
+        }
+    }
+
+    /// Returns a reader of the whole blob that does not verify it.
+    pub(crate) fn unverified(&self) -> impl Read {
+        UnverifiedReader {
+            blob: self,
+            offset: 0,
         }
     }
 
@@ -101,7 +115,7 @@ impl Blob {
     pub(super) fn rewound(mut self) -> Self {
         self.offset = 0;
         if let Backing::Reassembled(reassembled) = &mut self.backing {
-            reassembled.hasher = Hasher::new();
+            reassembled.verifier = None;
         }
         self
     }
@@ -119,6 +133,24 @@ impl Blob {
                     _ if e.raw_os_error() == Some(libc::EIO) => reassembled.invalidate(),
                     _ => e,
                 }),
+        }
+    }
+
+    /// Fails unless the bytes that were read sequentially, which must be all, are the blob.
+    fn verify_reassembled(&self) -> io::Result<()> {
+        let Backing::Reassembled(reassembled) = &self.backing else {
+            return Ok(());
+        };
+        let actual = match &reassembled.verifier {
+            Some(Verifier::Chunks(checker)) if checker.has_matched_all() => return Ok(()),
+            Some(Verifier::Digest(hasher)) => Hasher::clone(hasher).finish(),
+            // The damage may be in the chunk list. The files may be the blob's only copy, so only
+            // the digest condemns them.
+            _ => HashingReader::new(self.unverified()).read_to_digest()?.0,
+        };
+        match actual == reassembled.digest {
+            true => Ok(()),
+            false => Err(reassembled.invalidate()),
         }
     }
 
@@ -142,22 +174,50 @@ impl Read for Blob {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         let count = self.read_at(buf, self.offset)?;
         self.offset += count as u64;
-        if let Backing::Reassembled(reassembled) = &mut self.backing {
-            reassembled
-                .hasher
-                .update(buf.get(..count).unwrap_or_default());
-            if count > 0
-                && self.offset == self.size
-                && reassembled.hasher.clone().finish() != reassembled.digest
-            {
-                return Err(reassembled.invalidate());
+        if count > 0
+            && let Backing::Reassembled(reassembled) = &mut self.backing
+        {
+            reassembled.note_read(buf.get(..count).unwrap_or_default());
+            if self.offset == self.size {
+                self.verify_reassembled()?;
             }
         }
         Ok(count)
     }
 }
 
+struct UnverifiedReader<'a> {
+    blob: &'a Blob,
+    offset: u64,
+}
+
+impl Read for UnverifiedReader<'_> {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        let count = self.blob.read_at(buf, self.offset)?;
+        self.offset += count as u64;
+        Ok(count)
+    }
+}
+
 impl ReassembledBlob {
+    fn stored_chunks(&self) -> Option<ChunkList> {
+        self.tar_split.chunks().filter(ChunkList::is_blake3)
+    }
+
+    fn note_read(&mut self, bytes: &[u8]) {
+        let verifier = self
+            .verifier
+            .take()
+            .unwrap_or_else(|| match self.stored_chunks() {
+                Some(chunks) => Verifier::Chunks(Box::new(ListChecker::new(chunks))),
+                None => Verifier::Digest(Box::new(Hasher::new())),
+            });
+        match self.verifier.insert(verifier) {
+            Verifier::Chunks(checker) => checker.update(bytes),
+            Verifier::Digest(hasher) => hasher.update(bytes),
+        }
+    }
+
     /// Handles a modified layer directory by deleting its tar-split metadata, so that the blob
     /// counts as missing and is fetched again. Deletes nothing if the image was removed during the
     /// read: the file at that path may then belong to a reloaded image and be its only copy.

@@ -5,6 +5,7 @@
 
 use super::blob::Blob;
 use super::tar_split::{TAR_BYTES_MIN, TarSplitStore, is_placeholder};
+use crate::chunked::{ChunkList, TarLister};
 use crate::compression::Compression;
 use crate::error::{Error, Result};
 use crate::limits::COPY_BUFFER_BYTES;
@@ -40,6 +41,15 @@ pub(crate) struct StoredBlob {
     pub(crate) digest: Digest,
     /// Size in bytes.
     pub(crate) size: u64,
+}
+
+/// A blob that a stream has brought.
+pub(crate) struct Arrival {
+    pub(crate) stored: StoredBlob,
+    /// The store had no file for it before.
+    pub(crate) is_new: bool,
+    /// Its chunk list, if it is uncompressed and was written.
+    pub(crate) chunks: Option<ChunkList>,
 }
 
 impl BlobStore {
@@ -263,7 +273,7 @@ impl BlobStore {
         Compression::sniff(&head).map_err(add_context)
     }
 
-    /// Stores a stream as a blob, and also returns whether it is new. Calls `pin` with the digest
+    /// Stores a stream as a blob. Calls `pin` with the digest
     /// before the blob becomes visible, so that a concurrent GC cannot delete it. `is_recorded`
     /// returns whether the table refers to a blob.
     pub(crate) fn write(
@@ -272,7 +282,7 @@ impl BlobStore {
         expected: Option<Digest>,
         pin: &mut dyn FnMut(Digest),
         is_recorded: &dyn Fn(&Digest) -> bool,
-    ) -> Result<(StoredBlob, bool)> {
+    ) -> Result<Arrival> {
         if let Some(digest) = expected {
             pin(digest);
             if let Ok(mut existing) = self.reader(&digest) {
@@ -280,7 +290,11 @@ impl BlobStore {
                 let (matched, next) = match compare(reader, &mut existing)? {
                     Comparison::Same(actual, size) => {
                         verify_digest(actual, digest)?;
-                        return Ok((StoredBlob { digest, size }, false));
+                        return Ok(Arrival {
+                            stored: StoredBlob { digest, size },
+                            is_new: false,
+                            chunks: None,
+                        });
                     }
                     Comparison::Different(matched, next) => (matched, next),
                 };
@@ -301,11 +315,12 @@ impl BlobStore {
         expected: Option<Digest>,
         pin: &mut dyn FnMut(Digest),
         is_recorded: &dyn Fn(&Digest) -> bool,
-    ) -> Result<(StoredBlob, bool)> {
+    ) -> Result<Arrival> {
         let temp = TempFile {
             path: self.temp_path(),
         };
-        let (file, (digest, size)) = temp.fill(reader)?;
+        let (file, mut arrival) = temp.fill(reader)?;
+        let digest = arrival.stored.digest;
         if let Some(expected) = expected {
             verify_digest(digest, expected)?;
         }
@@ -314,17 +329,21 @@ impl BlobStore {
         if self.is_intact(&digest) {
             // Keep the existing copy: an image may need it, and the new one could be lost in a
             // power failure.
-            return Ok((StoredBlob { digest, size }, false));
+            return Ok(arrival);
         }
         if is_recorded(&digest) || !self.adopt_unsynced(&file, &digest) {
             self.adopt(&file, &digest)?;
         }
-        Ok((StoredBlob { digest, size }, is_new))
+        arrival.is_new = is_new;
+        Ok(arrival)
     }
 
     /// Returns true if the blob is stored or rebuildable and matches its digest.
     fn is_intact(&self, digest: &Digest) -> bool {
-        self.reader(digest).is_ok_and(|blob| {
+        self.reader(digest).is_ok_and(|mut blob| {
+            if blob.verifies_itself() {
+                return drain(&mut blob).is_ok();
+            }
             let read = HashingReader::new(blob).read_to_digest();
             read.is_ok_and(|(actual, _)| actual == *digest)
         })
@@ -411,12 +430,23 @@ struct TempFile {
 }
 
 impl TempFile {
-    /// Returns the file with its digest and size. One thread hashes while another writes.
-    fn fill(&self, reader: &mut dyn Read) -> Result<(Arc<StagedFile>, (Digest, u64))> {
+    /// Writes a stream to the file. One thread computes the digest, while another writes and lists
+    /// the chunks.
+    fn fill(&self, reader: &mut dyn Read) -> Result<(Arc<StagedFile>, Arrival)> {
         let mut file = Appender::open(&self.path, 0).map_err(|e| path_error(&self.path, e))?;
         let mut reader = HashingReader::new(reader);
-        for_each_block(&mut reader, &mut |block| Ok(file.append(block)?))?;
-        Ok((file.finish()?, reader.finish()))
+        let mut lister = TarLister::new();
+        for_each_block(&mut reader, &mut |block| {
+            lister.update(block);
+            Ok(file.append(block)?)
+        })?;
+        let (digest, size) = reader.finish();
+        let arrival = Arrival {
+            stored: StoredBlob { digest, size },
+            is_new: false,
+            chunks: lister.finish(),
+        };
+        Ok((file.finish()?, arrival))
     }
 }
 

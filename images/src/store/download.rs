@@ -2,8 +2,9 @@
 //! client) holds the bytes received so far. It survives a power failure, and the next attempt
 //! appends to it. The data is verified only at the end, against the blob's digest.
 
-use super::blobs::{BlobStore, create_private_dir, path_error, verify_digest};
+use super::blobs::{Arrival, BlobStore, StoredBlob, create_private_dir, path_error, verify_digest};
 use super::digest_lock::DigestLocks;
+use crate::chunked::TarLister;
 use crate::error::{Error, Kind, Result};
 use crate::limits::COPY_BUFFER_BYTES;
 use crate::oci::digest::{Digest, Hasher};
@@ -41,7 +42,7 @@ impl Downloads {
         }
     }
 
-    /// Downloads a blob into the store, resuming any earlier attempt. Returns false if it was
+    /// Downloads a blob into the store, resuming any earlier attempt. Returns `None` if it was
     /// already there.
     pub(crate) fn download(
         &self,
@@ -49,24 +50,21 @@ impl Downloads {
         desc: &Descriptor,
         open: &mut OpenAt<'_>,
         on_progress: &mut OnProgress<'_>,
-    ) -> Result<bool> {
+    ) -> Result<Option<Arrival>> {
         let _guard = self.locks.acquire(desc.digest);
         if blobs.size(&desc.digest).is_some() {
-            return Ok(false);
+            return Ok(None);
         }
         create_private_dir(&self.dir)?;
         let path = self.dir.join(desc.digest.hex());
         let is_resumed = path.exists();
-        let (actual, file) = download_with_retries(&path, desc, open, on_progress)?;
-        let (actual, file) = match actual == desc.digest || !is_resumed {
-            true => (actual, file),
-            // Start over, because a power failure can leave a file longer than the data written to
-            // it.
-            false => {
-                staging::discard(&path).map_err(|e| path_error(&path, e))?;
-                download_with_retries(&path, desc, open, on_progress)?
-            }
-        };
+        let mut partial = download_with_retries(&path, desc, open, on_progress)?;
+        // Start over, because a power failure can leave a file longer than the data written to it.
+        if partial.digest() != desc.digest && is_resumed {
+            staging::discard(&path).map_err(|e| path_error(&path, e))?;
+            partial = download_with_retries(&path, desc, open, on_progress)?;
+        }
+        let actual = partial.digest();
         if actual != desc.digest {
             let _ = staging::discard(&path);
             return Err(Error::invalid(format!(
@@ -74,12 +72,11 @@ impl Downloads {
                 desc.digest
             )));
         }
-        blobs.adopt(&file.finish()?, &desc.digest)?;
-        Ok(true)
+        partial.move_into(blobs).map(Some)
     }
 
     /// Stores a blob from a stream that starts at byte offset `start` and cannot be reopened. If
-    /// the stream is interrupted, the data is kept for the next attempt. Returns false without
+    /// the stream is interrupted, the data is kept for the next attempt. Returns `None` without
     /// reading if the blob already exists, or if `start` is 0 and another transfer of it is in
     /// progress.
     pub(crate) fn receive(
@@ -88,7 +85,7 @@ impl Downloads {
         desc: &Descriptor,
         start: u64,
         reader: &mut dyn Read,
-    ) -> Result<bool> {
+    ) -> Result<Option<Arrival>> {
         let resume_error = || {
             Error::conflict(
                 "the data received before the interruption cannot be reused: send it again",
@@ -101,7 +98,7 @@ impl Downloads {
             _ => Some(self.locks.acquire(desc.digest)),
         };
         if guard.is_none() || blobs.size(&desc.digest).is_some() {
-            return Ok(false);
+            return Ok(None);
         }
         create_private_dir(&self.dir)?;
         let path = self.dir.join(desc.digest.hex());
@@ -116,13 +113,12 @@ impl Downloads {
             }
             return Err(error);
         }
-        if let Err(error) = verify_digest(partial.hasher.finish(), desc.digest) {
+        if let Err(error) = verify_digest(partial.digest(), desc.digest) {
             let _ = staging::discard(&path);
             // A power failure may have corrupted the part stored earlier.
             return Err(if start == 0 { error } else { resume_error() });
         }
-        blobs.adopt(&partial.file.finish()?, &desc.digest)?;
-        Ok(true)
+        partial.move_into(blobs).map(Some)
     }
 
     /// Returns the bytes received so far of a blob. A running transfer may append more, which is
@@ -154,13 +150,13 @@ impl Downloads {
     }
 }
 
-/// Downloads the rest of the file, with retries. Returns the digest of its entire content.
+/// Downloads the rest of the file, with retries.
 fn download_with_retries(
     path: &Path,
     desc: &Descriptor,
     open: &mut OpenAt<'_>,
     on_progress: &mut OnProgress<'_>,
-) -> Result<(Digest, Appender)> {
+) -> Result<PartialFile> {
     let mut partial = PartialFile::open(path, desc.size, desc.size)?;
     let mut attempts = 0;
     while partial.count < desc.size {
@@ -182,12 +178,13 @@ fn download_with_retries(
         log::info!("failed to download blob {}: {error}; retrying", desc.digest);
         std::thread::sleep(RETRY_DELAY * 2_u32.pow(attempts - 1));
     }
-    Ok((partial.hasher.finish(), partial.file))
+    Ok(partial)
 }
 
 struct PartialFile {
     file: Appender,
     hasher: Hasher,
+    lister: TarLister,
     count: u64,
     size: u64,
 }
@@ -203,6 +200,7 @@ impl PartialFile {
         let mut partial = Self {
             file,
             hasher: Hasher::new(),
+            lister: TarLister::new(),
             count: 0,
             size,
         };
@@ -219,7 +217,26 @@ impl PartialFile {
         Ok(partial)
     }
 
+    fn digest(&self) -> Digest {
+        self.hasher.clone().finish()
+    }
+
+    /// Stores the file under its digest, which the caller has verified.
+    fn move_into(self, blobs: &BlobStore) -> Result<Arrival> {
+        let digest = self.digest();
+        blobs.adopt(&self.file.finish()?, &digest)?;
+        Ok(Arrival {
+            stored: StoredBlob {
+                digest,
+                size: self.count,
+            },
+            is_new: true,
+            chunks: self.lister.finish(),
+        })
+    }
+
     fn hash_bytes(&mut self, bytes: &[u8]) {
+        self.lister.update(bytes);
         self.hasher.update(bytes);
         self.count += bytes.len() as u64;
     }

@@ -4,7 +4,8 @@
 
 use super::blobs::{BlobStore, create_private_dir, path_error};
 use super::digest_lock::DigestLocks;
-use crate::chunked::ChunkList;
+use crate::chunked::{ChunkList, ChunkLister, ListingReader};
+use crate::chunker::Algorithm;
 use crate::compression::Decoder;
 use crate::error::{Error, Result};
 use crate::limits::{COPY_BUFFER_BYTES, Limits};
@@ -84,7 +85,7 @@ impl LayerStore {
     }
 
     /// Unpacks the layer unless it exists. Returns its size in bytes if this call unpacked it. The
-    /// directory is then complete but not yet synced to disk. `known` is a verified chunk list of
+    /// directory is then complete but not yet synced to disk. `known` is a verified BLAKE3 chunk list of
     /// the layer's uncompressed tar.
     pub(crate) fn ensure_unpacked(
         &self,
@@ -152,15 +153,23 @@ impl LayerStore {
             .then(|| blobs.start_tar_split(&blob))
             .flatten();
         let staged = blob.staged();
+        let stored_chunks = blob.stored_chunks();
         let is_large = blob.size() > COPY_BUFFER_BYTES as u64;
         let add_context = |e: Error| e.within(format_args!("layer {}", layer.blob));
-        let mut decoder = Decoder::new(blob, limits).map_err(|e| add_context(e.into()))?;
-        sources.staged = staged.filter(|_| !decoder.is_compressed());
-        // An uncompressed blob matched the diff ID when it was stored. Only the disk can have
-        // changed it since, and hashing the rebuilt tar detects that too.
-        let is_hash_deferred =
-            layer.blob == layer.diff_id && !decoder.is_compressed() && tar_split.is_some();
+        let decoder = Decoder::new(blob, limits).map_err(|e| add_context(e.into()))?;
+        let is_compressed = decoder.is_compressed();
+        sources.staged = staged.filter(|_| !is_compressed);
+        // An uncompressed blob matched the diff ID when its chunks were listed. Only the disk can
+        // have changed it since, and comparing the rebuilt tar with that list detects that too.
+        let can_defer = layer.blob == layer.diff_id && !is_compressed && tar_split.is_some();
+        let known = known.or(stored_chunks.as_ref()).filter(|_| can_defer);
+        let is_hash_deferred = known.is_some();
         let read = decoder.read_count();
+        let needs_list = tar_split.is_some() && known.is_none();
+        let mut tar = ListingReader {
+            inner: decoder,
+            lister: needs_list.then(|| ChunkLister::new(Algorithm::Blake3)),
+        };
         let unpack_from = |tar: &mut dyn Read| -> Result<UnpackedLayer> {
             let mut report = || progress(read.get());
             let write_files = |tar: &mut dyn Read| {
@@ -175,17 +184,20 @@ impl LayerStore {
             layer.verify_diff_id(tar.finish().0)?;
             Ok(unpacked)
         };
-        let mut unpacked = match is_large && decoder.is_compressed() {
-            true => read_ahead(&mut decoder, unpack_from)?,
-            false => unpack_from(&mut decoder)?,
+        let mut unpacked = match is_large && is_compressed {
+            true => read_ahead(&mut tar, unpack_from)?,
+            false => unpack_from(&mut tar)?,
         };
         // A zstd window may take many megabytes.
-        drop(decoder);
-        unpacked.finish_tar_split(dest, &layer.diff_id, known);
+        drop(tar.inner);
+        let listed = tar.lister.map(ChunkLister::finish);
+        if let Some(chunks) = known.or(listed.as_ref()) {
+            unpacked.finish_tar_split(dest, &layer.diff_id, chunks);
+        }
         if is_hash_deferred && unpacked.tar_split.is_none() {
             // Either the blob is damaged, or it is one of the rare tars that cannot be rebuilt.
             drop(temp);
-            return self.unpack_verified(blobs, layer, known, limits, false, progress);
+            return self.unpack_verified(blobs, layer, None, limits, false, progress);
         }
         Ok((temp, unpacked))
     }

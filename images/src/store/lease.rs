@@ -2,7 +2,7 @@
 //! operation touches. When dropped, it removes whatever the operation added that no image
 //! references, so a failed load leaves the store unchanged.
 
-use super::blobs::StoredBlob;
+use super::blobs::{Arrival, StoredBlob};
 use super::download::{OnProgress, OpenAt};
 use super::layers::{LayerRef, empty_trash};
 use super::{StoreInner, lock};
@@ -25,6 +25,10 @@ pub(crate) type Pins = BTreeMap<Digest, usize>;
 /// deleted. Syncing to delete each small one separately would wear out flash storage.
 const DUPLICATED_BYTES_MAX: u64 = 4 << 20;
 
+/// Chunks whose lists a lease keeps in memory: 16 MB, for about 4 GB of layers. Further layers are
+/// hashed again when they are unpacked.
+const LISTED_CHUNKS_MAX: usize = 1 << 19;
+
 /// One operation's pins.
 pub(crate) struct Lease {
     inner: Arc<StoreInner>,
@@ -33,8 +37,8 @@ pub(crate) struct Lease {
     new_layers: BTreeSet<Digest>,
     /// The new uncompressed layers whose blob files still exist, and their total size in bytes.
     duplicated: (Vec<Digest>, u64),
-    /// The blobs downloaded from other nodes so far, each with its verified chunk list.
-    pub(crate) downloaded: Vec<(Digest, ChunkList)>,
+    /// Blobs that have arrived, each with a chunk list of the bytes that matched its digest.
+    pub(crate) chunk_lists: Vec<(Digest, ChunkList)>,
     /// Layers that exist are not read, unless they are known to be damaged.
     pub(crate) trusts_layers: bool,
     /// The layers that this operation has unpacked or verified.
@@ -49,7 +53,7 @@ impl Lease {
             new_blobs: BTreeSet::new(),
             new_layers: BTreeSet::new(),
             duplicated: (Vec::new(), 0),
-            downloaded: Vec::new(),
+            chunk_lists: Vec::new(),
             trusts_layers: false,
             intact_layers: BTreeSet::new(),
         }
@@ -93,16 +97,33 @@ impl Lease {
     ) -> Result<StoredBlob> {
         let inner = Arc::clone(&self.inner);
         let is_recorded = |blob: &Digest| lock(&inner.state).table.blobs_to_keep().contains(blob);
-        let (stored, is_new) = inner.blobs.write(
+        let arrival = inner.blobs.write(
             reader,
             expected,
             &mut |digest| self.pin(digest),
             &is_recorded,
         )?;
-        if is_new {
-            self.new_blobs.insert(stored.digest);
+        Ok(self.note_arrival(arrival))
+    }
+
+    fn note_arrival(&mut self, arrival: Arrival) -> StoredBlob {
+        if arrival.is_new {
+            self.new_blobs.insert(arrival.stored.digest);
         }
-        Ok(stored)
+        self.remember_chunks(arrival.stored.digest, arrival.chunks);
+        arrival.stored
+    }
+
+    /// Keeps a blob's verified chunk list, so that unpacking need not compute its digest again.
+    pub(crate) fn remember_chunks(&mut self, blob: Digest, chunks: Option<ChunkList>) {
+        // A blob of one chunk is a document, or too small to be rebuilt.
+        let Some(chunks) = chunks.filter(|chunks| chunks.count() > 1) else {
+            return;
+        };
+        let listed: usize = self.chunk_lists.iter().map(|(_, list)| list.count()).sum();
+        if listed + chunks.count() <= LISTED_CHUNKS_MAX {
+            self.chunk_lists.push((blob, chunks));
+        }
     }
 
     /// Moves a verified file into the blob store.
@@ -124,13 +145,10 @@ impl Lease {
         self.pin(desc.digest);
         let inner = &self.inner;
         inner.blobs.discard_if_damaged(&desc.digest);
-        let is_new = inner
+        let arrival = inner
             .downloads
             .download(&inner.blobs, desc, open, on_progress)?;
-        if is_new {
-            self.new_blobs.insert(desc.digest);
-        }
-        Ok(is_new)
+        Ok(arrival.map(|arrival| self.note_arrival(arrival)).is_some())
     }
 
     /// Stores a blob from a stream that starts at byte offset `start`. An earlier attempt must have
@@ -143,9 +161,10 @@ impl Lease {
     ) -> Result<()> {
         self.pin(desc.digest);
         let inner = &self.inner;
-        let is_stored = inner.uploads.receive(&inner.blobs, desc, start, reader)?;
-        if !is_stored && start == 0 {
-            return self.write(reader, Some(desc.digest)).map(|_| ());
+        match inner.uploads.receive(&inner.blobs, desc, start, reader)? {
+            Some(arrival) => self.remember_chunks(desc.digest, arrival.chunks),
+            None if start == 0 => return self.write(reader, Some(desc.digest)).map(|_| ()),
+            None => {}
         }
         // Also if another operation stored it meanwhile, so that the last lease to end cleans it
         // up.
@@ -170,9 +189,9 @@ impl Lease {
             inner.commit_layers_early(&std::mem::take(&mut self.duplicated).0)?;
         }
         let known = self
-            .downloaded
+            .chunk_lists
             .iter()
-            .find(|(blob, _)| *blob == layer.diff_id);
+            .find(|(blob, chunks)| *blob == layer.diff_id && chunks.is_blake3());
         let known = known.map(|(_, chunks)| chunks);
         let unpacked =
             inner

@@ -268,7 +268,7 @@ impl StoreInner {
         let Some(mut tar) = tar_splits.open_from_layer(&layer.diff_id, id) else {
             return Some(metadata);
         };
-        // The rebuilt tar has the files' contents, and its last read checks its digest.
+        // The rebuilt tar has the files' contents, and its last read verifies them.
         find_difference(&mut tar, &dir, false, self.limits).unwrap_or_else(|_| {
             let _ = drain(&mut tar);
             Some(dir)

@@ -83,7 +83,7 @@ fn a_download_in_parts_resumes_after_a_restart() {
     let [(layer, size)] = fetch.layers().unwrap()[..] else {
         panic!("one layer")
     };
-    let list = peer.store.chunks(&layer).unwrap();
+    let list = peer.store.blake3_chunks(&layer).unwrap();
     assert!(list.len() as u64 <= chunks_bytes_max(size));
     let partial = fetch.open(layer, size, &list).unwrap();
     assert_eq!(partial.lacking(), [0, 1, 2]);
@@ -164,7 +164,7 @@ fn chunks_present_in_any_local_layer_are_not_downloaded() {
     let (peer, target) = node_with_image("web:1", files.finish());
     let mut fetch = start_fetch(&local.store, &peer.store, "web:1", target);
     let (layer, size) = fetch.layers().unwrap()[0];
-    let list = peer.store.chunks(&layer).unwrap();
+    let list = peer.store.blake3_chunks(&layer).unwrap();
     let partial = fetch.open(layer, size, &list).unwrap();
     let parts = partial.lacking().into_iter();
     let sent: usize = parts
@@ -190,7 +190,7 @@ fn duplicate_chunks_of_a_layer_are_downloaded_once() {
     let local = node();
     let mut fetch = start_fetch(&local.store, &peer.store, "web:1", target);
     let (layer, size) = fetch.layers().unwrap()[0];
-    let list = peer.store.chunks(&layer).unwrap();
+    let list = peer.store.blake3_chunks(&layer).unwrap();
     let partial = fetch.open(layer, size, &list).unwrap();
     let mut sent = transfer_part(&peer.store, &layer, &partial, 0);
     // Simulate a power failure that leaves only the second copy of the received chunks.
@@ -214,7 +214,7 @@ fn only_chunks_lost_in_a_power_failure_are_downloaded_again() {
     let mut local = node();
     let mut fetch = start_fetch(&local.store, &peer.store, "web:1", target);
     let (layer, size) = fetch.layers().unwrap()[0];
-    let list = peer.store.chunks(&layer).unwrap();
+    let list = peer.store.blake3_chunks(&layer).unwrap();
     let path = local.dir.path().join("blobs/partial").join(layer.hex());
     // Simulate unsynced writes: one lost block, and a truncated end.
     const END: u64 = 1_800_000;
@@ -269,7 +269,7 @@ fn two_concurrent_fetches_share_downloaded_layers() {
         start_fetch(&local.store, &peer.store, name, target)
     });
     let download = |fetch: &mut Fetch, (layer, size): (Digest, u64)| {
-        let list = peer.store.chunks(&layer).unwrap();
+        let list = peer.store.blake3_chunks(&layer).unwrap();
         let partial = fetch.open(layer, size, &list).unwrap();
         for part in partial.lacking() {
             transfer_part(&peer.store, &layer, &partial, part);
@@ -304,7 +304,7 @@ fn a_small_change_in_a_layer_transfers_few_bytes() {
         let (local, _) = node_with_image(before, layer(1));
         let mut fetch = start_fetch(&local.store, &peer.store, "web:2", target);
         let (layer, size) = fetch.layers().unwrap()[0];
-        let list = peer.store.chunks(&layer).unwrap();
+        let list = peer.store.blake3_chunks(&layer).unwrap();
         let partial = fetch.open(layer, size, &list).unwrap();
         let transferred: usize = partial
             .lacking()
@@ -346,7 +346,7 @@ fn an_older_layer_without_a_sample_is_also_searched_for_chunks() {
     }
     let mut fetch = start_fetch(&local.store, &peer.store, "web:2", target);
     let (layer, size) = fetch.layers().unwrap()[0];
-    let list = peer.store.chunks(&layer).unwrap();
+    let list = peer.store.blake3_chunks(&layer).unwrap();
     let partial = fetch.open(layer, size, &list).unwrap();
     let missing = size - partial.kept_bytes();
     assert!(
@@ -364,7 +364,7 @@ fn chunks_shared_by_two_layers_of_an_image_are_transferred_once() {
     let mut fetch = start_fetch(&local.store, &peer.store, "web:1", target);
     let mut transferred = Vec::new();
     for (layer, size) in fetch.layers().unwrap() {
-        let list = peer.store.chunks(&layer).unwrap();
+        let list = peer.store.blake3_chunks(&layer).unwrap();
         let partial = fetch.open(layer, size, &list).unwrap();
         let parts = partial.lacking().into_iter();
         let bytes = parts.map(|part| transfer_part(&peer.store, &layer, &partial, part));
@@ -390,7 +390,7 @@ fn a_fetch_does_not_move_a_tag_from_a_newer_user_loaded_image() {
     let pinned = format!("web:1@{target}");
     let mut fetch = start_fetch(&local.store, &peer.store, &pinned, target);
     let (layer, size) = fetch.layers().unwrap()[0];
-    let list = peer.store.chunks(&layer).unwrap();
+    let list = peer.store.blake3_chunks(&layer).unwrap();
     let partial = fetch.open(layer, size, &list).unwrap();
     for part in partial.lacking() {
         transfer_part(&peer.store, &layer, &partial, part);
@@ -416,7 +416,7 @@ fn detects_wrong_documents_chunk_lists_and_chunks() {
     let mut fetch = start_fetch(&local.store, &peer.store, "web:1", target);
     assert!(fetch.keep_document(target, b"{}").is_err());
     let (layer, size) = fetch.layers().unwrap()[0];
-    let list = peer.store.chunks(&layer).unwrap();
+    let list = peer.store.blake3_chunks(&layer).unwrap();
     for wrong in [&list[..20], &list[1..], b""] {
         assert!(fetch.open(layer, size, wrong).is_err());
     }
@@ -434,14 +434,14 @@ fn detects_wrong_documents_chunk_lists_and_chunks() {
         &other,
     )
     .unwrap();
-    let list = bad_peer.store.chunks(&blob).unwrap();
+    let list = bad_peer.store.blake3_chunks(&blob).unwrap();
     let partial = fetch.open(layer, size, &list).unwrap();
     for part in partial.lacking() {
         transfer_part(&bad_peer.store, &blob, &partial, part);
     }
     assert!(!fetch.close(&partial).unwrap());
     drop(partial);
-    let list = peer.store.chunks(&layer).unwrap();
+    let list = peer.store.blake3_chunks(&layer).unwrap();
     assert_eq!(fetch.open(layer, size, &list).unwrap().kept_bytes(), 0);
     assert!(fetch.finish(&mut |_| {}).is_err(), "a layer is missing");
     assert_eq!(local.store.count(), 0);
@@ -449,7 +449,7 @@ fn detects_wrong_documents_chunk_lists_and_chunks() {
     // No chunk list is served for a blob that is corrupt on disk.
     let path = peer.dir.path().join("blobs/sha256").join(layer.hex());
     fs::write(path, &other).unwrap();
-    let damaged = peer.store.chunks(&layer).unwrap_err();
+    let damaged = peer.store.blake3_chunks(&layer).unwrap_err();
     assert!(damaged.message.contains("damaged on disk"), "{damaged}");
 }
 

@@ -65,7 +65,7 @@ fn fetch(to: &Store, from: &Store, target: Digest) {
     let mut fetch = start_fetch(to, from, &format!("web@{target}"), target);
     for (layer, size) in fetch.layers().unwrap() {
         let partial = fetch
-            .open(layer, size, &from.chunks(&layer).unwrap())
+            .open(layer, size, &from.blake3_chunks(&layer).unwrap())
             .unwrap();
         for part in partial.lacking() {
             transfer_part(from, &layer, &partial, part);

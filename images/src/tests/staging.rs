@@ -21,7 +21,7 @@ fn a_received_file_survives_power_cuts_and_becomes_the_layers_own() {
     let (peer, target) = node_with_image("web:1", layer(1));
     let digest = Digest::of(&layer(1));
     let size = layer(1).len() as u64;
-    let list = peer.store.chunks(&digest).unwrap();
+    let list = peer.store.blake3_chunks(&digest).unwrap();
     let layout = peer.store.layout(&digest).unwrap();
     let local = node();
     let fetch = start_fetch(&local.store, &peer.store, "web:1", target);
@@ -79,7 +79,7 @@ fn a_wrong_layout_changes_no_layer() {
         let mut fetch = start_fetch(&local.store, &peer.store, "web:1", target);
         let (digest, size) = fetch.layers().unwrap()[0];
         let layout: Vec<u8> = numbers.iter().flat_map(|it| it.to_be_bytes()).collect();
-        let list = peer.store.chunks(&digest).unwrap();
+        let list = peer.store.blake3_chunks(&digest).unwrap();
         let partial = fetch
             .open_with_layout(digest, size, &list, &layout)
             .unwrap();

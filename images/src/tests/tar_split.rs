@@ -2,6 +2,7 @@
 
 use super::builders::*;
 use crate::chunked::ChunkList;
+use crate::chunker::Algorithm;
 use crate::store::{LayerRef, Lease, chain_ids, lock};
 use crate::{Digest, Platform, Store};
 use serde_json::json;
@@ -515,15 +516,36 @@ fn the_stored_chunk_list_is_served_only_while_the_layer_matches_it() {
     let blob = Digest::of(&layer);
     let archive = layout("x:1", std::slice::from_ref(&layer)).tar();
     let id = load(&local.store, &archive).unwrap()[0].id;
-    let (_, expected) = ChunkList::compute(layer.as_slice(), None).unwrap();
-    assert_eq!(local.store.chunks(&blob).unwrap(), expected.to_bytes());
+    let expected = |algorithm| {
+        ChunkList::compute(algorithm, &mut layer.as_slice())
+            .unwrap()
+            .to_bytes()
+    };
+    assert_eq!(
+        local.store.chunks(&blob).unwrap(),
+        expected(Algorithm::Sha256)
+    );
+    assert_eq!(
+        local.store.blake3_chunks(&blob).unwrap(),
+        expected(Algorithm::Blake3)
+    );
+
+    // Damage to the list alone costs no layer.
+    let list = expected(Algorithm::Blake3);
+    let path = local.path(&format!("blobs/husks/{0}-{0}", blob.hex()));
+    let mut metadata = fs::read(&path).unwrap();
+    let start = metadata.windows(list.len()).position(|bytes| bytes == list);
+    metadata[start.unwrap() + 20] ^= 1;
+    fs::write(&path, metadata).unwrap();
+    assert_eq!(local.store.blake3_chunks(&blob).unwrap(), list);
+    assert_eq!(local.store.missing(&[blob]), []);
 
     fs::write(
         local.store.layers(&id).unwrap()[0].join("file"),
         vec![0; 150_000],
     )
     .unwrap();
-    let error = local.store.chunks(&blob).unwrap_err();
+    let error = local.store.blake3_chunks(&blob).unwrap_err();
     assert!(error.message.contains("damaged on disk"), "{error}");
     assert_eq!(local.store.missing(&[blob]), [blob]);
 }

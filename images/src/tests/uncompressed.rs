@@ -30,7 +30,7 @@ fn update(local: &Store, peer: &Store, version: u8) -> usize {
     let (content, _) = fetch.content(&layer, &[]).unwrap();
     let sample = peer.sample(&content).unwrap();
     assert_eq!(fetch.content(&layer, &sample), Some((content, size)));
-    let list = peer.chunks(&content).unwrap();
+    let list = peer.blake3_chunks(&content).unwrap();
     let partial = fetch.open(content, listed_bytes(&list), &list).unwrap();
     let parts = partial.lacking().into_iter();
     let transferred = parts.map(|part| transfer_part(peer, &content, &partial, part));
@@ -155,12 +155,12 @@ fn switching_between_compressed_and_plain_deletes_the_other_partial() {
     let names = |item: Digest| [item.hex(), format!("{}.chunks", item.hex())];
 
     // The peer disappears before the uncompressed download completes.
-    let list = peer.store.chunks(&content).unwrap();
+    let list = peer.store.blake3_chunks(&content).unwrap();
     let partial = fetch.open(content, listed_bytes(&list), &list).unwrap();
     assert!(!partial.lacking().is_empty());
     assert_eq!(partial_files(), names(content));
     drop(partial);
-    let list = peer.store.chunks(&compressed).unwrap();
+    let list = peer.store.blake3_chunks(&compressed).unwrap();
     let partial = fetch.open(compressed, size, &list).unwrap();
     assert_eq!(partial_files(), names(compressed));
     drop(partial);
@@ -183,7 +183,7 @@ fn uncompressed_content_is_evicted_if_there_is_no_space_to_unpack_it() {
 
     let mut fetch = start_fetch(&local.store, &peer.store, "web:1", target);
     let (_, size) = fetch.layers().unwrap()[0];
-    let list = peer.store.chunks(&compressed).unwrap();
+    let list = peer.store.blake3_chunks(&compressed).unwrap();
     drop(fetch.open(compressed, size, &list).unwrap());
     // The content would fit but could not be unpacked, even after deleting the partial compressed
     // download.
@@ -331,7 +331,7 @@ fn bundles_accept_uncompressed_content_in_place_of_a_compressed_layer() {
     // It also holds if this node has neither form, and peers have only the uncompressed one.
     let last = node();
     let mut fetch_layer = |layer: Digest, _: Option<u64>, _: &mut dyn FnMut(LoadProgress)| {
-        let list = local.store.chunks(&layer)?;
+        let list = local.store.blake3_chunks(&layer)?;
         let mut fetch = last.store.fetch(layer, None, None);
         let partial = fetch.open(layer, listed_bytes(&list), &list)?;
         for part in partial.lacking() {

@@ -39,16 +39,10 @@ pub(crate) struct UnpackedLayer {
 
 impl UnpackedLayer {
     /// Rebuilds the tar from the layer's directory and finishes the tar-split metadata. Drops the
-    /// metadata unless the rebuilt tar has the digest `diff_id`. `known` is a verified chunk list
-    /// of that tar.
-    pub(crate) fn finish_tar_split(
-        &mut self,
-        dir: &Path,
-        diff_id: &Digest,
-        known: Option<&ChunkList>,
-    ) {
+    /// metadata unless the rebuilt tar matches `chunks`, the verified chunk list of the tar `diff_id`.
+    pub(crate) fn finish_tar_split(&mut self, dir: &Path, diff_id: &Digest, chunks: &ChunkList) {
         if let Some(tar_split) = &mut self.tar_split
-            && let Err(error) = tar_split.finish(dir, diff_id, known)
+            && let Err(error) = tar_split.finish(dir, chunks)
         {
             log::info!("failed to rebuild layer {diff_id}, keeping its blob file: {error}");
             self.tar_split = None;

@@ -14,17 +14,16 @@
 //!
 //! Numbers are big-endian. The chunk list and the sample are each indexed as a block that
 //! starts at the end of the tar, so older agents never read them. Files written by older
-//! agents lack the chunk list, or both.
+//! agents lack the chunk list, or both, or have SHA-256 hashes in them.
 //!
 //! The file is saved only after it has reproduced the entire tar once, because a tar that
 //! writes a path twice cannot be rebuilt. Later changes to a file's content are detected
-//! only by the digest.
+//! only by the chunk list or the digest.
 
 use super::safe_root::{RootDir, normalize_name};
 use crate::chunked::{ChunkList, Sample};
 use crate::compression::invalid;
 use crate::error::Result;
-use crate::oci::digest::Digest;
 use crate::store::lock;
 use flate2::{Compression, read::ZlibDecoder, write::ZlibEncoder};
 use rustix::{
@@ -105,23 +104,17 @@ impl TarSplitWriter {
 
     /// Completes the metadata, and verifies that it reproduces the tar from `dir`. Reads the entire
     /// tar, because no other copy will exist once the blob file is deleted.
-    /// `known` is a verified chunk list of that tar.
-    pub(super) fn finish(
-        &mut self,
-        dir: &Path,
-        tar: &Digest,
-        known: Option<&ChunkList>,
-    ) -> Result<()> {
+    /// `chunks` is the tar's verified BLAKE3 chunk list.
+    pub(super) fn finish(&mut self, dir: &Path, chunks: &ChunkList) -> Result<()> {
         self.flush_block()?;
         let end = self.file.stream_position()?;
         self.write_index()?;
         let tar_split = &TarSplit::open(&self.path, dir)?;
-        let rebuilt = TarReader {
+        let mut rebuilt = TarReader {
             tar_split,
             offset: 0,
         };
-        let (digest, chunks) = ChunkList::compute(rebuilt, known)?;
-        if digest != *tar {
+        if !chunks.matches(&mut rebuilt)? {
             return Err(mismatch_error().into());
         }
         let sample = Some(chunks.sample()).filter(|sample| !sample.is_too_small());

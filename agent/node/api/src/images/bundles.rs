@@ -189,7 +189,7 @@ async fn get_blob<B: Backend>(call: Call<B>) -> Result<Reply> {
 /// Lists a layer's chunks, so that a client can send another layer as a delta against it.
 async fn get_chunks<B: Backend>(call: Call<B>) -> Result<Reply> {
     let digest: Digest = call.param("digest").parse()?;
-    let chunks = with_store(&call.node, move |store| store.chunks(&digest));
+    let chunks = with_store(&call.node, move |store| store.blake3_chunks(&digest));
     Ok(response::binary(chunks.await?))
 }
 

@@ -15,7 +15,7 @@ use skep_control::distribution::authorization::{
     Entitlement, Grant, Verdict, may_grant_base_layer,
 };
 use skep_control::engine::{Contact, View};
-use skep_control::model::{Millis, NodeId};
+use skep_control::model::{Millis, NodeId, WorkerAccess};
 use skep_control::wire::{AnyStream, Peer};
 use skep_images::{Digest, Reference, named_in};
 use skep_transport::Stream;
@@ -25,8 +25,7 @@ use std::io;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// Timeout for the leader's response, and again for the other managers'. Both together are shorter
-/// than the requester's timeout for a document.
+/// First timeout for the leader's response, and again for the other managers'.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of names per request. A layer can belong to any number of images.
 const NAMES_PER_REQUEST: usize = 64;
@@ -94,8 +93,18 @@ impl ImageSharing {
         if lock(approvals).inherit(monotonic(), node, &blob, &names) {
             return true;
         }
-        let verdict = self.authorize(node, &names).await;
         let access = self.worker_access().await;
+        let mut timeout = QUERY_TIMEOUT;
+        let mut verdict = self.authorize(node, &names, timeout).await;
+        // A refusal would tell the worker that this node lacks the image, so busy managers get
+        // longer than the worker waits.
+        while verdict == Verdict::Unanswered
+            && access != WorkerAccess::Full
+            && timeout < RESPONSE_TIMEOUT / 2
+        {
+            timeout *= 2;
+            verdict = self.authorize(node, &names, timeout).await;
+        }
         let is_allowed = lock(approvals).decide(monotonic(), node, &blob, verdict, access);
         if !is_allowed {
             log::debug!("denied {blob} to node {node}: no manager authorized it");
@@ -112,13 +121,15 @@ impl ImageSharing {
         let Some(own) = worker.await else {
             return false;
         };
-        self.authorize(&own, &[authorization_name(image)]).await == Verdict::Denied
+        self.authorize(&own, &[authorization_name(image)], QUERY_TIMEOUT)
+            .await
+            == Verdict::Denied
     }
 
     /// Returns the managers' verdict on whether `node` may download any of `names`.
-    async fn authorize(&self, node: &NodeId, names: &[String]) -> Verdict {
+    async fn authorize(&self, node: &NodeId, names: &[String], timeout: Duration) -> Verdict {
         for names in names.chunks(NAMES_PER_REQUEST) {
-            let verdict = self.query_authorization(node, names).await;
+            let verdict = self.query_authorization(node, names, timeout).await;
             if verdict != Verdict::Denied {
                 return verdict;
             }
@@ -127,7 +138,12 @@ impl ImageSharing {
     }
 
     /// Queries the managers until one approves.
-    async fn query_authorization(&self, node: &NodeId, names: &[String]) -> Verdict {
+    async fn query_authorization(
+        &self,
+        node: &NodeId,
+        names: &[String],
+        timeout: Duration,
+    ) -> Verdict {
         let mut verdict = Verdict::default();
         if let Some(approved) = self.authorize_locally(node, names.to_vec()).await {
             verdict.add(approved);
@@ -147,10 +163,9 @@ impl ImageSharing {
                 let sharing = self.clone();
                 let request = request.clone();
                 skep_base::threads::spawn(async move {
-                    let query =
-                        sharing.query_node(&manager, &request, REQUEST_BYTES_MAX, QUERY_TIMEOUT);
+                    let query = sharing.query_node(&manager, &request, REQUEST_BYTES_MAX, timeout);
                     // This outer timeout also covers connecting.
-                    with_timeout::<Option<Vec<String>>>(QUERY_TIMEOUT, query).await
+                    with_timeout::<Option<Vec<String>>>(timeout, query).await
                 })
             });
             for query in tasks.collect::<Vec<_>>() {

@@ -148,6 +148,7 @@ impl ImageSharing {
             match failure {
                 PartError::Local(error) => *lock(&download.error) = Some(error),
                 PartError::Remote(reason) => {
+                    self.shared.busy_nodes.note(&source);
                     let gave_up = lock(&download.scheduler).failed(monotonic(), &source, part);
                     let layer = download.layer.short();
                     match gave_up {
@@ -175,10 +176,10 @@ impl ImageSharing {
         let contact = self
             .shared
             .engine
-            .view(move |view| view.contact(&node))
+            .view(move |view| view.contact(&node).filter(|_| !view.is_out_of_reach(&node)))
             .await;
         let Some(contact) = contact else {
-            return Err(PartError::Remote("its address is unknown".into()));
+            return Err(PartError::Remote("it is out of reach".into()));
         };
         let Some(transport) = self.shared.endpoint.transport() else {
             return Err(PartError::Remote("its address is unknown".into()));
@@ -205,6 +206,9 @@ impl ImageSharing {
                 }
                 PartResponse::Part(_) => None,
                 answer => {
+                    if answer == PartResponse::Soon {
+                        self.shared.busy_nodes.note(source);
+                    }
                     scheduler.refused(monotonic(), source, answer == PartResponse::Soon);
                     return Ok(());
                 }

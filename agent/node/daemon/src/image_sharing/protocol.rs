@@ -32,7 +32,7 @@ pub(super) enum ImageRequest {
     Resolve(String),
     /// Requests a manifest, an index or a config.
     Document(Digest),
-    /// Requests a layer's chunk list.
+    /// Requests a layer's chunk list with SHA-256 hashes, which every version has.
     Chunks(Digest),
     /// Requests any one of the wanted parts of a layer. The server responds with [`PartOffer`], the
     /// client sends the byte ranges that it needs, and the server sends those bytes.
@@ -85,6 +85,8 @@ pub(super) enum ImageRequest {
     LatestImage(String),
     /// Requests where the files of an uncompressed layer are in its tar.
     Layout(Digest),
+    /// Like `Chunks`, with BLAKE3 hashes.
+    Blake3Chunks(Digest),
 }
 
 impl ImageRequest {
@@ -93,6 +95,7 @@ impl ImageRequest {
         match self {
             Self::Document(blob)
             | Self::Chunks(blob)
+            | Self::Blake3Chunks(blob)
             | Self::Sample(blob)
             | Self::Layout(blob)
             | Self::Part { layer: blob, .. } => Some(*blob),

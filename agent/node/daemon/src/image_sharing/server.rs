@@ -33,12 +33,15 @@ const SEND_BYTES: usize = 32 << 10;
 /// Timeout for sending a chunk list or document to a node on a slow link.
 const SEND_TIMEOUT: Duration = Duration::from_secs(600);
 
+/// An encoded chunk list. The first request computes it, and concurrent requests wait for it.
+type SharedChunkList = smol::lock::Mutex<Option<Arc<Vec<u8>>>>;
+
 /// The state of a layer that this node is serving.
 #[derive(Default)]
 pub(super) struct LayerUpload {
     seeder: Mutex<Seeder>,
-    /// The chunk list. The first request computes it, and concurrent requests wait for it.
-    chunks: smol::lock::Mutex<Option<Arc<Vec<u8>>>>,
+    sha256_chunks: SharedChunkList,
+    blake3_chunks: SharedChunkList,
     requested_at: Mutex<Millis>,
 }
 
@@ -145,8 +148,9 @@ impl ImageSharing {
                 let document = skep_base::threads::unblock(move || store.document(&digest)).await;
                 with_timeout(SEND_TIMEOUT, write_message(stream, &document)).await
             }
-            ImageRequest::Chunks(layer) => {
-                let chunks = self.chunk_list(layer).await;
+            ImageRequest::Chunks(layer) | ImageRequest::Blake3Chunks(layer) => {
+                let is_blake3 = matches!(request, ImageRequest::Blake3Chunks(_));
+                let chunks = self.chunk_list(layer, is_blake3).await;
                 with_timeout(SEND_TIMEOUT, write_message(stream, &chunks.as_deref())).await
             }
             ImageRequest::Layout(layer) => {
@@ -207,16 +211,19 @@ impl ImageSharing {
     }
 
     /// Returns the layer's chunk list, or `None` if the layer is missing or corrupt.
-    async fn chunk_list(&self, layer: Digest) -> Option<Arc<Vec<u8>>> {
+    async fn chunk_list(&self, layer: Digest, is_blake3: bool) -> Option<Arc<Vec<u8>>> {
         let upload = self.upload_state(layer);
-        let mut chunks = upload.chunks.lock().await;
+        let mut chunks = match is_blake3 {
+            true => upload.blake3_chunks.lock().await,
+            false => upload.sha256_chunks.lock().await,
+        };
         if chunks.is_none() {
             let store = self.shared.store.clone();
             let list = move || {
-                store
-                    .missing(&[layer])
-                    .is_empty()
-                    .then(|| store.chunks(&layer))
+                store.missing(&[layer]).is_empty().then(|| match is_blake3 {
+                    true => store.blake3_chunks(&layer),
+                    false => store.chunks(&layer),
+                })
             };
             match skep_base::threads::unblock(list).await? {
                 Ok(list) => *chunks = Some(Arc::new(list)),

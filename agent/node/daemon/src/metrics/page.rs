@@ -2,6 +2,7 @@
 
 use super::{Metrics, health};
 use prometheus_client::encoding::text::encode;
+use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::info::Info;
@@ -103,6 +104,11 @@ impl Metrics {
             "skep_log_written_bytes",
             "Bytes written to the engine's logs",
             counters.written.clone(),
+        );
+        registry.register(
+            "skep_sha256_bytes",
+            "Bytes of images and bundles that passed through SHA-256",
+            ConstCounter::new(skep_images::sha256_bytes()),
         );
         registry.register(
             "skep_log_syncs",
