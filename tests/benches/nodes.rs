@@ -15,7 +15,11 @@ type Step = (&'static str, fn(&mut LargeSwarm), Option<f64>);
 
 const STEPS: [Step; 6] = [
     ("forming", |it| it.form("none"), None),
-    ("starting the services", LargeSwarm::start_services, None),
+    (
+        "the first start of a new image",
+        LargeSwarm::start_services,
+        Some(5.0),
+    ),
     ("a rollout", LargeSwarm::roll_out, Some(5.0)),
     ("idling", |_| std::thread::sleep(IDLE_TIME), Some(1.5)),
     ("an overload", LargeSwarm::overload, None),

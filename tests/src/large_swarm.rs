@@ -7,6 +7,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use std::time::Duration;
 
 const MANAGERS: usize = 3;
+/// What a manager logs when it wins an election.
+const LEADS: &str = "this node leads the swarm";
 const PORT: u16 = 8080;
 /// The replicas that would move if a node were wrongly declared down, for each ten nodes.
 const REPLICAS_PER_TEN: usize = 3;
@@ -27,10 +29,8 @@ pub struct LargeSwarm {
 impl LargeSwarm {
     /// Boots `size` nodes, which are in no swarm yet.
     pub fn boot(size: usize) -> Self {
-        let cluster = Cluster::unjoined(size);
-        cluster.load("web1");
         Self {
-            cluster,
+            cluster: Cluster::unjoined(size),
             size,
             starts: [0, 0],
         }
@@ -51,7 +51,13 @@ impl LargeSwarm {
         self.wait_until_ready();
     }
 
+    /// Loads the image on the leader alone, and at once creates the services.
+    ///
+    /// # Panics
+    /// If the leader changes, or a node turns to a registry.
     pub fn start_services(&mut self) {
+        let terms_before = self.terms_led();
+        self.cluster[0].load("web1");
         let tenth = self.size.div_ceil(10);
         let replicas = self.replicas();
         self.skep("network create -d overlay app").ok();
@@ -64,6 +70,19 @@ impl LargeSwarm {
         ))
         .ok();
         self.wait_for_starts([1, 1]);
+        assert_eq!(self.terms_led(), terms_before, "the leader lost its term");
+        for number in 0..self.size {
+            let log = self.cluster[number].log();
+            assert!(!log.contains("asking its registry"), "{log}");
+        }
+    }
+
+    /// Returns how often a manager has become the leader.
+    fn terms_led(&self) -> usize {
+        let logs = (0..MANAGERS).map(|number| self.cluster[number].log());
+        let count = logs.map(|log| log.matches(LEADS).count()).sum();
+        assert!(count > 0, "no manager has logged {LEADS:?}");
+        count
     }
 
     /// Updates the global service, a tenth of the nodes at a time.

@@ -25,6 +25,9 @@ pub const IN_FLIGHT_MAX: usize = 4;
 const SOURCE_IN_FLIGHT_MAX: usize = 2;
 /// Maximum sources per download, and maximum other downloaders that a source lists.
 pub const SOURCES_MAX: usize = 16;
+/// A download of few parts takes at most this many sources for each, and as many more. Every source
+/// costs both nodes a handshake.
+const SOURCES_PER_PART: usize = 2;
 /// Consecutive failures after which a source is dropped.
 const FAILURES_MAX: u32 = 4;
 /// Minimum and maximum backoff for a source that had nothing to serve, in milliseconds. Doubles
@@ -242,6 +245,7 @@ pub struct Downloader {
     /// When each part in `coming` was granted.
     granted_at: BTreeMap<u32, Millis>,
     sources: BTreeMap<NodeId, Source>,
+    sources_max: usize,
     banned: BTreeSet<NodeId>,
     /// When a part was last granted, received or announced as coming soon.
     progress_at: Millis,
@@ -255,6 +259,7 @@ pub struct Downloader {
 impl Downloader {
     pub fn new(now: Millis, missing: PartSet, sources: impl IntoIterator<Item = NodeId>) -> Self {
         let mut downloader = Self {
+            sources_max: ((missing.iter().count() + 1) * SOURCES_PER_PART).min(SOURCES_MAX),
             missing,
             in_flight: PartSet::default(),
             granted_at: BTreeMap::new(),
@@ -272,7 +277,7 @@ impl Downloader {
     /// Registers more nodes from which segments of this download may be requested.
     pub fn hear_of(&mut self, nodes: impl IntoIterator<Item = NodeId>) {
         for node in nodes {
-            if self.sources.len() < SOURCES_MAX && !self.banned.contains(&node) {
+            if self.sources.len() < self.sources_max && !self.banned.contains(&node) {
                 self.sources.entry(node).or_default();
             }
         }

@@ -425,3 +425,48 @@ fn prefetch_fetches_an_image_before_a_task_needs_it() {
     update("web:2").ok();
     assert_on_workers("web:2");
 }
+
+/// Takes a write lease on a file. The kernel then blocks every `open` of it, for 45 s at most.
+const HOLD_LEASE: &str = "import fcntl, os, signal, sys
+signal.signal(signal.SIGIO, signal.SIG_IGN)
+fcntl.fcntl(os.open(sys.argv[1], os.O_RDONLY), fcntl.F_SETLEASE, fcntl.F_WRLCK)
+print('leased')
+signal.pause()";
+
+/// The holder's reads of the image's config hang, as on a card that is busy, while its gossip goes on.
+#[test]
+fn a_task_waits_for_a_silent_holder_and_asks_no_registry() {
+    let cluster = Cluster::unjoined(2);
+    cluster.init();
+    cluster[0].load("web1");
+    let create = "service create -d --name web --constraint node.role==worker web:1";
+    cluster[0].skep(&Vec::from_iter(create.split(' '))).ok();
+    let id = cluster[0].skep(&["image", "inspect", "-f", "{{.Id}}", "web:1"]);
+    let config = cluster[0]
+        .data_dir()
+        .join("blobs")
+        .join(id.ok().replace(':', "/"));
+    let lease = cluster[0].spawn(&["python3", "-uc", HOLD_LEASE, &config.to_string_lossy()]);
+    until("the file is leased", || {
+        lease.output().contains("leased").then_some(())
+    });
+
+    cluster.join(1, "worker").ok();
+    let tasks = || {
+        let format = "{{.CurrentState}} {{.Error}}";
+        cluster[0]
+            .skep(&["service", "ps", "--no-trunc", "--format", format, "web"])
+            .out
+    };
+    within(TRANSFER_TIMEOUT, "the task says why it waits", || {
+        tasks().contains("is busy or does not answer").then_some(())
+    });
+    drop(lease);
+
+    within(TRANSFER_TIMEOUT, "the task runs", || {
+        tasks().starts_with("Running").then_some(())
+    });
+    assert_eq!(tasks().lines().count(), 1, "{}", tasks());
+    let log = cluster[1].log();
+    assert!(!log.contains("asking its registry"), "{log}");
+}

@@ -110,7 +110,8 @@ async fn run(
         reporter.update(change).await;
         // The network holds the sender, so the channel stays open.
         let link_changed = async { link_changes.recv().await.unwrap_or(()) };
-        smol::future::or(Timer::next_tick(POLL_INTERVAL), link_changed).await;
+        let changed = smol::future::or(link_changed, sharing.wait_for_new_image());
+        smol::future::or(Timer::next_tick(POLL_INTERVAL), changed).await;
     }
 }
 

@@ -4,8 +4,8 @@
 //! waits for it any more. Partly downloaded layers are kept for the next fetch.
 
 use super::ImageSharing;
-use super::protocol::{DOCUMENT_BYTES_MAX, ImageRequest, REQUEST_BYTES_MAX};
-use super::resolve::{LOOKUP_TIMEOUT, QUERIED_MAX, live_peers};
+use super::protocol::{DOCUMENT_BYTES_MAX, ImageRequest, REQUEST_BYTES_MAX, RESPONSE_TIMEOUT};
+use super::resolve::{LOOKUP_TIMEOUT, QUERIED_MAX, Sources, live_peers};
 use crate::mutex::lock;
 use skep_base::error::{Error, Kind, Result};
 use skep_base::threads::BackgroundDrop;
@@ -21,7 +21,7 @@ use smol::channel::{Sender, bounded};
 use smol::future::or;
 use std::fmt;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Poll interval for cancellation, progress, and layers that another fetch is downloading.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -30,6 +30,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const STARTUP_GRACE: Duration = Duration::from_secs(20);
 /// Delay between retries during `STARTUP_GRACE`.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The longest delay between retries while a node is busy.
+const BUSY_DELAY_MAX: Duration = Duration::from_secs(15);
 /// Base timeout for a chunk list, for which the peer reads the whole layer from disk. One second is
 /// added per `LIST_BYTES_PER_SECOND` bytes.
 const CHUNK_LIST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -49,6 +51,8 @@ type SharedFetch = Arc<Mutex<Fetch>>;
 /// The item to fetch from other nodes.
 enum FetchTarget {
     Image(String, Option<Platform>),
+    /// Like `Image`, for a task. It waits for busy nodes, and shows that in its status.
+    TaskImage(String, Option<Platform>),
     /// An image that no task here waits for: a spare copy, or the repair of a damaged one.
     Copy(String, Platform),
     /// A single layer and its size in bytes, if known. Its manifest comes from another source.
@@ -80,8 +84,10 @@ impl LayerRequest {
 impl fmt::Display for FetchTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Image(name, None) => write!(f, "image {name}"),
-            Self::Image(name, Some(platform)) => write!(f, "image {name} {platform}"),
+            Self::Image(name, None) | Self::TaskImage(name, None) => write!(f, "image {name}"),
+            Self::Image(name, Some(platform)) | Self::TaskImage(name, Some(platform)) => {
+                write!(f, "image {name} {platform}")
+            }
             Self::Copy(name, platform) => write!(f, "a copy of image {name} {platform}"),
             Self::Layer(layer, _) => write!(f, "layer {layer}"),
         }
@@ -96,7 +102,7 @@ impl ImageSharing {
         platform: Option<Platform>,
         to: Sender<FetchEvent>,
     ) {
-        self.start_fetch(FetchTarget::Image(name, platform), to);
+        self.start_fetch(FetchTarget::TaskImage(name, platform), to);
     }
 
     fn start_fetch(&self, target: FetchTarget, to: Sender<FetchEvent>) {
@@ -274,9 +280,11 @@ impl ImageSharing {
     }
 
     async fn fetch_with_retry(&self, key: &str, target: &FetchTarget) -> Result<()> {
+        let mut first_failed_at = None;
         loop {
+            let attempted_at = Instant::now();
             let fetched = match target {
-                FetchTarget::Image(name, platform) => {
+                FetchTarget::Image(name, platform) | FetchTarget::TaskImage(name, platform) => {
                     self.fetch_image(key, name, platform.clone(), false).await
                 }
                 FetchTarget::Copy(name, platform) => {
@@ -290,7 +298,16 @@ impl ImageSharing {
             if !fetched.as_ref().is_err_and(is_absent) {
                 return fetched;
             }
-            if let FetchTarget::Image(name, _) = target
+            let waited = first_failed_at.get_or_insert_with(Instant::now).elapsed();
+            if let FetchTarget::TaskImage(name, _) = target
+                && let Some(node) = self.node_to_wait_for(name, attempted_at, waited).await
+            {
+                let status = format!("waits for its image: node {node} is busy or does not answer");
+                self.notify(key, &FetchEvent::Status(status));
+                smol::Timer::after((waited / 2).clamp(RETRY_DELAY, BUSY_DELAY_MAX)).await;
+                continue;
+            }
+            if let FetchTarget::Image(name, _) | FetchTarget::TaskImage(name, _) = target
                 && self.is_image_denied(name).await
             {
                 return Err(Error::not_found(format!(
@@ -304,7 +321,7 @@ impl ImageSharing {
             }
             if self.shared.started.elapsed() >= STARTUP_GRACE {
                 return match (fetched, target) {
-                    (Err(error), FetchTarget::Image(name, _)) => {
+                    (Err(error), FetchTarget::Image(name, _) | FetchTarget::TaskImage(name, _)) => {
                         Err(self.explain_absence(name, error).await)
                     }
                     (fetched, _) => fetched,
@@ -336,20 +353,6 @@ impl ImageSharing {
         alone.await
     }
 
-    /// Returns the name under which to store a fetched image. It has no tag where that may belong
-    /// to another image, which `settle_tag` decides.
-    async fn stored_name(&self, mut name: Reference, is_copy: bool) -> Reference {
-        let tag = Reference {
-            digest: None,
-            ..name.clone()
-        };
-        let is_pinned_tag = name.digest.is_some() && name.tag.is_some();
-        if is_pinned_tag && (is_copy || self.latest_load(&tag.to_string()).await.is_some()) {
-            name.tag = None;
-        }
-        name
-    }
-
     async fn fetch_image(
         &self,
         key: &str,
@@ -365,13 +368,24 @@ impl ImageSharing {
         let store = self.shared.store.clone();
         let named = reference.tagged();
         let familiar = named.familiar();
-        let tag = Some(self.stored_name(named.clone(), is_copy).await);
+        let load = self.latest_load_behind(&named).await;
+        let mut stored_name = named.clone();
+        // The tag may belong to another image, which `settle_tag` decides.
+        if named.digest.is_some() && (is_copy || load.is_some()) {
+            stored_name.tag = None;
+        }
+        let loader = load
+            .filter(|load| load.image == target)
+            .map(|load| load.node);
+        let tag = Some(stored_name);
         let fetch = skep_base::threads::unblock(move || store.fetch(target, tag, platform)).await;
         let shared: SharedFetch = Arc::new(Mutex::new(fetch));
         // Declared first, so that this reference is dropped last.
         let _last = BackgroundDrop::new(shared.clone());
         let fetch = shared;
-        let sources = self.fetch_documents(&fetch, target, &familiar).await?;
+        let sources = self
+            .fetch_documents(&fetch, target, &familiar, loader)
+            .await?;
         if is_copy && !self.shared.store.damaged().contains_key(&target) {
             // A node that is still pulling the image cannot say yet where it is from.
             if self.is_cached(&sources, target, &named).await.is_none() {
@@ -451,6 +465,7 @@ impl ImageSharing {
         fetch: &SharedFetch,
         target: Digest,
         name: &str,
+        loader: Option<NodeId>,
     ) -> Result<Vec<Contact>> {
         let mut sources: Vec<Contact> = Vec::new();
         let mut bad_sources: Vec<NodeId> = Vec::new();
@@ -462,14 +477,19 @@ impl ImageSharing {
                 .await;
             reported = documents.len();
             let Some(digest) = next else { break };
-            let (mut named, mut others) = self.holders(digest).await;
-            named.retain(|node| !sources.contains(node));
-            sources.extend(named);
+            let Sources {
+                mut holders,
+                mut others,
+                has_unreached_holder,
+            } = self.find_sources(digest, loader.clone()).await;
+            holders.retain(|node| !sources.contains(node));
+            sources.extend(holders);
+            others.retain(|node| !sources.contains(node));
             for nodes in [&mut sources, &mut others] {
                 nodes.retain(|node| !bad_sources.contains(&node.node));
             }
             let request = ImageRequest::Document(digest);
-            let responses = self.query_nodes::<Vec<u8>>(&sources, &request, 1, LOOKUP_TIMEOUT);
+            let responses = self.query_nodes::<Vec<u8>>(&sources, &request, 1, RESPONSE_TIMEOUT);
             let mut responses = responses.await;
             if responses.is_empty() {
                 responses = self.query_nodes(&others, &request, 1, LOOKUP_TIMEOUT).await;
@@ -479,7 +499,7 @@ impl ImageSharing {
                 let message =
                     format!("No such image: {name}: none of {count} other nodes gives {digest}");
                 // A node that advertises the image has it, so it was not reached.
-                return Err(match sources.is_empty() {
+                return Err(match sources.is_empty() && !has_unreached_holder {
                     true => Error::not_found(message),
                     false => Error::unavailable(message),
                 });
@@ -487,8 +507,11 @@ impl ImageSharing {
             let stored =
                 with_fetch(fetch, move |fetch| fetch.keep_document(digest, &document)).await;
             match stored {
-                // A node that has one document usually has the rest.
-                Ok(()) => sources.extend(others.into_iter().find(|node| node.node == from)),
+                // A node that has one document usually has the rest, so it is asked first from now on.
+                Ok(()) => {
+                    sources.extend(others.into_iter().find(|node| node.node == from));
+                    sources.sort_by_key(|node| node.node != from);
+                }
                 Err(error) if error.kind == Kind::Invalid => {
                     log::warn!("node {from} sent an invalid document for {digest}: {error}");
                     bad_sources.push(from);
@@ -498,12 +521,16 @@ impl ImageSharing {
         }
         // A node that served a document may still be downloading the layers, and a node that has
         // them may not have advertised that yet.
-        let (named, mut others) = self.holders(target).await;
+        let Sources {
+            holders: named,
+            mut others,
+            ..
+        } = self.find_sources(target, loader).await;
         others.truncate(if named.is_empty() { QUERIED_MAX } else { 0 });
         // A node that has only the unpacked layers advertises the image ID. It may be the last
         // source.
         let id = with_fetch(fetch, Fetch::id).await?;
-        let (unpacked, _) = self.holders(id).await;
+        let unpacked = self.find_sources(id, None).await.holders;
         for node in named.into_iter().chain(unpacked).chain(others) {
             if !sources.contains(&node) && !bad_sources.contains(&node.node) {
                 sources.push(node);
@@ -656,9 +683,18 @@ impl ImageSharing {
     ) -> Result<Vec<u8>> {
         let max = usize::try_from(chunks_bytes_max(size)).unwrap_or(DOCUMENT_BYTES_MAX);
         let timeout = CHUNK_LIST_TIMEOUT + Duration::from_secs(size / LIST_BYTES_PER_SECOND);
-        let response = self
-            .query_node(source, &ImageRequest::Chunks(layer), max, timeout)
+        let mut response = self
+            .query_node(source, &ImageRequest::Blake3Chunks(layer), max, timeout)
             .await;
+        // An older version closes the stream.
+        if response
+            .as_ref()
+            .is_err_and(|error| error.kind() == std::io::ErrorKind::UnexpectedEof)
+        {
+            response = self
+                .query_node(source, &ImageRequest::Chunks(layer), max, timeout)
+                .await;
+        }
         let peer = format!("node {}", source.node);
         let response = response.map_err(|e| Error::unavailable(format!("{peer}: {e}")))?;
         response

@@ -8,6 +8,7 @@
 //!   removal         asks the swarm before this node removes an image
 //!   repair          verifies the image store, and repairs it from other nodes
 //!   fetch           fetches an image: documents, then layers; callers share one fetch
+//!   patience        tries a fetch again while a node that was asked is busy
 //!   layer_download  downloads a layer in parts, from several nodes at once
 //!   server          serves other nodes' requests
 //!   pull_lease      chooses the node that pulls from a registry if no node has the image
@@ -27,6 +28,7 @@ mod authorization;
 mod copies;
 mod fetch;
 mod layer_download;
+mod patience;
 mod protocol;
 mod pull_lease;
 mod rate_limit;
@@ -81,6 +83,9 @@ struct Shared {
     /// Which nodes keep which images, and the term in which this node, as the leader, learned it.
     keepers: Mutex<Option<(u64, Keepers)>>,
     repairs: repair::Repairs,
+    busy_nodes: patience::BusyNodes,
+    /// Gets a permit when a user has brought an image, which other nodes may ask for at once.
+    new_images: smol::lock::Semaphore,
     /// Shared while a user's tag is announced, and exclusive while a fetch moves a tag.
     tag_moves: smol::lock::RwLock<()>,
     /// One lock per peer, held while a part is sent to it.
@@ -112,6 +117,8 @@ impl ImageSharing {
                 incoming: Mutex::default(),
                 keepers: Mutex::default(),
                 repairs: repair::Repairs::default(),
+                busy_nodes: patience::BusyNodes::default(),
+                new_images: smol::lock::Semaphore::new(0),
                 tag_moves: smol::lock::RwLock::default(),
                 pulls: Mutex::default(),
                 send_locks: Mutex::default(),
@@ -125,6 +132,11 @@ impl ImageSharing {
     pub(super) fn start(&self) {
         skep_base::threads::spawn(self.clone().maintain_copies()).detach();
         skep_base::threads::spawn(self.clone().watch_store()).detach();
+    }
+
+    /// Waits until a user has brought an image to this node.
+    pub(super) async fn wait_for_new_image(&self) {
+        self.shared.new_images.acquire().await.forget();
     }
 
     async fn worker_access(&self) -> WorkerAccess {

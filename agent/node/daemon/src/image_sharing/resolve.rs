@@ -8,23 +8,38 @@ use serde::de::DeserializeOwned;
 use skep_base::error::{Error, Result};
 use skep_control::distribution::scheduler::designated_holder;
 use skep_control::engine::{Contact, View};
+use skep_control::gossip::Record;
 use skep_control::model::{NodeId, WorkerAccess};
 use skep_control::wire::AnyStream;
 use skep_images::{Digest, Distribution, Reference, unpacked};
 use smol::channel::bounded;
 use std::collections::BTreeMap;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::io;
 use std::time::Duration;
 
-/// Maximum number of nodes to query, including those that do not advertise the image.
-/// Advertisements take a few seconds to spread, and list only some images if a node has many.
+/// Maximum number of nodes to query for one item.
 pub(super) const QUERIED_MAX: usize = 64;
-/// Number of nodes queried concurrently.
+/// Maximum number of nodes queried concurrently. In a swarm with more, a node does not ask all
+/// others for an image that none advertises.
 const CONCURRENCY: usize = 16;
+/// If no answer has come in this time, one more node is queried. It doubles each time, so that a
+/// busy swarm does not get more queries for being slow.
+const HEDGE_DELAY: Duration = Duration::from_millis(500);
 /// Timeout for a node to report whether it has an item.
 pub(super) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a manager to query all nodes, one of which may have just died.
 const SEARCH_TIMEOUT: Duration = LOOKUP_TIMEOUT.saturating_mul((QUERIED_MAX / CONCURRENCY) as u32);
+
+/// The nodes to ask for an image, each list in the order in which to ask.
+pub(super) struct Sources {
+    /// Nodes that advertise the image, or on which a user loaded it.
+    pub(super) holders: Vec<Contact>,
+    /// Nodes that may have it all the same.
+    pub(super) others: Vec<Contact>,
+    /// A further node has it, but is out of reach.
+    pub(super) has_unreached_holder: bool,
+}
 
 impl ImageSharing {
     /// Resolves an image name across the cluster.
@@ -117,6 +132,39 @@ impl ImageSharing {
         read.await
     }
 
+    /// Chooses the nodes to ask for the manifest or index `digest`, which a user may have loaded on
+    /// `loader`.
+    pub(super) async fn find_sources(&self, digest: Digest, loader: Option<NodeId>) -> Sources {
+        let (mut holders, mut others) = self.holders(digest).await;
+        // Its advertisement may still be on its way.
+        holders.extend(others.extract_if(.., |other| Some(&other.node) == loader.as_ref()));
+        let chosen = self.shared.engine.view(move |view| {
+            let holder_count = holders.len();
+            for nodes in [&mut holders, &mut others] {
+                nodes.retain(|contact| !view.is_out_of_reach(&contact.node));
+                // Each node has an order of its own, so that they do not all ask the same one.
+                nodes.sort_by_cached_key(|contact| {
+                    BuildHasherDefault::<DefaultHasher>::new()
+                        .hash_one((view.node_id(), &contact.node))
+                });
+            }
+            if others.len() > CONCURRENCY {
+                let managers = live_managers(view);
+                let has_unlisted =
+                    |node: &NodeId| view.said_by(node).is_some_and(Record::has_unlisted_images);
+                let is_likely =
+                    |other: &&Contact| managers.contains(other) || has_unlisted(&other.node);
+                others = others.iter().filter(is_likely).cloned().collect();
+            }
+            Sources {
+                has_unreached_holder: holders.len() < holder_count,
+                holders,
+                others,
+            }
+        });
+        chosen.await
+    }
+
     /// Queries the leader, if that is another node and it is up. The timeout includes connecting.
     pub(super) async fn query_leader<T: DeserializeOwned>(
         &self,
@@ -128,14 +176,14 @@ impl ImageSharing {
                 .filter(|it| view.is_up(&it.node) && view.node_id() != Some(&it.node))
         });
         let leader = leader.await.ok_or(io::ErrorKind::NotConnected)?;
-        with_timeout(
-            timeout,
-            self.query_node(&leader, request, DOCUMENT_BYTES_MAX, timeout),
-        )
-        .await
+        let query = self.query_node(&leader, request, DOCUMENT_BYTES_MAX, timeout);
+        let response = with_timeout(timeout, query).await;
+        self.note_if_silent(&leader.node, &response);
+        response
     }
 
-    /// Queries `nodes`, `CONCURRENCY` at a time, until `enough` of them have returned a value.
+    /// Queries `nodes` in their order until `enough` of them have returned a value. It asks no more
+    /// at once than that needs, unless they are slow.
     pub(super) async fn query_nodes<T: DeserializeOwned + Send + 'static>(
         &self,
         nodes: &[Contact],
@@ -143,36 +191,47 @@ impl ImageSharing {
         enough: usize,
         timeout: Duration,
     ) -> Vec<(NodeId, T)> {
+        let (answer, answers) = bounded(CONCURRENCY);
+        let mut unasked = nodes.iter().take(QUERIED_MAX);
+        // Dropping the tasks cancels the remaining queries.
+        let mut tasks = Vec::new();
         let mut results = Vec::new();
-        for batch in nodes
-            .get(..nodes.len().min(QUERIED_MAX))
-            .unwrap_or_default()
-            .chunks(CONCURRENCY)
-        {
-            let (tx, rx) = bounded(CONCURRENCY);
-            let tasks = batch.iter().map(|node| {
+        let mut in_flight = 0;
+        let mut hedges = 0;
+        let mut hedge_delay = HEDGE_DELAY;
+        while results.len() < enough {
+            let wanted = (enough - results.len())
+                .saturating_add(hedges)
+                .min(CONCURRENCY);
+            for node in unasked.by_ref().take(wanted.saturating_sub(in_flight)) {
                 let sharing = self.clone();
                 let node = node.clone();
-                let tx = tx.clone();
+                let answer = answer.clone();
                 let request = request.clone();
-                skep_base::threads::spawn(async move {
-                    let result = sharing.query_node(&node, &request, DOCUMENT_BYTES_MAX, timeout);
-                    let result = result.await;
-                    match result {
-                        Ok(response) => drop(tx.send((node.node, response)).await),
-                        Err(error) => {
-                            log::debug!("image query to node {} failed: {error}", node.node)
-                        }
+                in_flight += 1;
+                tasks.push(skep_base::threads::spawn(async move {
+                    let result = sharing
+                        .query_node::<T>(&node, &request, DOCUMENT_BYTES_MAX, timeout)
+                        .await;
+                    if let Err(error) = &result {
+                        log::debug!("image query to node {} failed: {error}", node.node);
                     }
-                })
-            });
-            // Dropping the tasks cancels the remaining queries.
-            let _tasks: Vec<_> = tasks.collect();
-            drop(tx);
-            while let Ok((node, response)) = rx.recv().await {
-                results.extend(response.map(|response: T| (node, response)));
-                if results.len() >= enough {
-                    return results;
+                    let _ = answer
+                        .send(result.ok().flatten().map(|value| (node.node, value)))
+                        .await;
+                }));
+            }
+            if in_flight == 0 {
+                break;
+            }
+            match skep_base::clock::with_timeout(hedge_delay, answers.recv()).await {
+                Some(result) => {
+                    in_flight -= 1;
+                    results.extend(result.ok().flatten());
+                }
+                None => {
+                    hedges += 1;
+                    hedge_delay = (hedge_delay * 2).min(timeout);
                 }
             }
         }
@@ -192,10 +251,26 @@ impl ImageSharing {
             .endpoint
             .transport()
             .ok_or(io::ErrorKind::NotConnected)?;
-        let stream = transport.open_stream(node, AnyStream::Image).await;
-        let mut stream = stream.map_err(io::Error::other)?;
-        with_timeout(RESPONSE_TIMEOUT, write_message(&mut stream, request)).await?;
-        with_timeout(timeout, read_message(&mut stream, max)).await
+        let exchange = async {
+            let stream = transport.open_stream(node, AnyStream::Image).await;
+            let mut stream = stream.map_err(io::Error::other)?;
+            with_timeout(RESPONSE_TIMEOUT, write_message(&mut stream, request)).await?;
+            with_timeout(timeout, read_message(&mut stream, max)).await
+        };
+        let response = exchange.await;
+        self.note_if_silent(&node.node, &response);
+        response
+    }
+
+    fn note_if_silent<T>(&self, node: &NodeId, response: &io::Result<T>) {
+        // An older version closes the stream, and an invalid response is a response too.
+        let answers = [io::ErrorKind::UnexpectedEof, io::ErrorKind::InvalidData];
+        if response
+            .as_ref()
+            .is_err_and(|error| !answers.contains(&error.kind()))
+        {
+            self.shared.busy_nodes.note(node);
+        }
     }
 }
 

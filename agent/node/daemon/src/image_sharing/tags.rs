@@ -32,7 +32,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 #[derive(Serialize, Deserialize)]
 pub(super) struct LatestLoad {
     pub(super) image: Digest,
-    node: NodeId,
+    pub(super) node: NodeId,
     hostname: String,
 }
 
@@ -51,6 +51,7 @@ impl ImageSharing {
     /// # Errors
     /// No leader recorded it.
     pub(crate) async fn announce_tag(&self, name: &str, image: &str) -> Result<()> {
+        self.shared.new_images.add_permits(1);
         let _announcing = self.shared.tag_moves.read().await;
         self.reclaim_tag(name, image).await?;
         let store = self.shared.store.clone();
@@ -184,6 +185,22 @@ impl ImageSharing {
             Ok(load) => load,
             Err(_) => self.read_tag(tag).await,
         }
+    }
+
+    /// Returns the node on which a user loaded the pinned image `name`, if it is its tag's latest.
+    pub(super) async fn loader_of(&self, name: &Reference) -> Option<NodeId> {
+        let load = self.latest_load_behind(name).await?;
+        (Some(load.image) == name.digest).then_some(load.node)
+    }
+
+    /// Returns the recorded load of the tag in a name that has both a tag and a digest.
+    pub(super) async fn latest_load_behind(&self, name: &Reference) -> Option<LatestLoad> {
+        name.digest.and(name.tag.as_ref())?;
+        let tag = Reference {
+            digest: None,
+            ..name.clone()
+        };
+        self.latest_load(&tag.to_string()).await
     }
 
     /// Describes the image of `load`, if a node that is up still has it under that tag.
