@@ -117,7 +117,12 @@ impl Lan {
     /// Creates a LAN behind a NAT router on this one. Its nodes can connect to this LAN, but
     /// receive only replies.
     pub fn behind_nat(&self) -> Self {
-        let nat_lan = Self::create(false, NAT_NET);
+        self.behind_nat_with_subnet(NAT_NET)
+    }
+
+    /// Like `behind_nat`, with these first three octets.
+    pub fn behind_nat_with_subnet(&self, net: [u8; 3]) -> Self {
+        let nat_lan = Self::create(false, net);
         self.connect_veth(&self.allocate_port(&nat_lan.name.netns()));
         let forward = "echo 1 > /proc/sys/net/ipv4/ip_forward";
         nat_lan.run(&["sh", "-c", forward]).ok();
@@ -170,7 +175,7 @@ impl Lan {
     }
 
     /// A command that runs in the LAN's network namespace.
-    pub(crate) fn command(&self, args: &[&str]) -> Command {
+    pub fn command(&self, args: &[&str]) -> Command {
         netns_command(&self.name.netns(), args)
     }
 

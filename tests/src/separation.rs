@@ -20,6 +20,15 @@ pub fn separate_nodes() {
     IS_ENABLED.store(true, Ordering::Relaxed);
 }
 
+/// Returns the root of the system that has the peer's programs. Benchmarks use Debian 13's Docker,
+/// which `tests/bench` unpacks, and tests the machine's own.
+pub fn docker_root() -> PathBuf {
+    match IS_ENABLED.load(Ordering::Relaxed) {
+        true => crate::target().join("docker-trixie"),
+        false => PathBuf::from("/"),
+    }
+}
+
 /// Returns the program that a node runs: `program` itself, or a copy of it in `dir`.
 pub(crate) fn own_copy(program: &Path, dir: &Path) -> PathBuf {
     if !IS_ENABLED.load(Ordering::Relaxed) {
@@ -31,18 +40,18 @@ pub(crate) fn own_copy(program: &Path, dir: &Path) -> PathBuf {
     dir.join(program.file_name().expect("a program has a name"))
 }
 
-/// Starts a process that holds a mount namespace in which [`DOCKER_DIRS`] are below `dir`. The
-/// namespace must outlive dockerd, because a restarted one shares mounts with its old containerd.
+/// Starts a process that holds a mount namespace in which [`DOCKER_DIRS`] are below `dir`, and
+/// `/usr` is that of [`docker_root`]. The namespace must outlive dockerd, because a restarted one shares mounts with its old containerd.
 pub(crate) fn hold_docker_mounts(netns: &str, dir: &Path) -> Option<Background> {
     if !IS_ENABLED.load(Ordering::Relaxed) {
         return None;
     }
     let script = format!(
         "for d in {DOCKER_DIRS}; do mkdir -p $d \"$0$d\"; mount --bind \"$0$d\" $d; done; \
-         echo mounted; exec sleep infinity"
+         mount --bind \"$1/usr\" /usr; echo mounted; exec sleep infinity"
     );
     let mut command = netns_command(netns, &["unshare", "--mount", "sh", "-ec", &script]);
-    let mut holder = Background::start(command.arg(dir));
+    let mut holder = Background::start(command.arg(dir).arg(docker_root()));
     until("dockerd's directories are mounted", || {
         assert!(!holder.has_exited(), "{}", holder.output());
         holder.output().contains("mounted\n").then_some(())

@@ -43,6 +43,8 @@ impl Engine {
         let others = self.gossip.iter().flat_map(move |gossip| {
             gossip.members().filter_map(move |member| {
                 let record = gossip.record(&member.node)?.stamp;
+                // A node's report also depends on whether this node reaches it.
+                let other = other * 2 + u64::from(gossip.is_out_of_reach(&member.node));
                 Some(LiveNode {
                     id: &member.node,
                     address: Some(member.addr.ip()),
@@ -64,8 +66,9 @@ impl Engine {
         };
         let is_trusted = is_own || self.listed_managers().any(|manager| manager == node);
         let restrictions = self.restrictions.as_ref().filter(|_| !is_trusted);
+        let reaches_node = self.reaches_tasks_on(node, &body);
         let is_reachable = |network: &NetworkId| {
-            networks.contains(network) && (is_own || !self.is_node_local(network))
+            reaches_node && networks.contains(network) && (is_own || !self.is_node_local(network))
         };
         let tasks = body
             .endpoints

@@ -162,6 +162,7 @@ impl Engine {
         if self.gossip.is_none() {
             self.start_gossip(at.now);
         }
+        self.is_record_stale |= self.gossip.as_mut().is_some_and(Gossip::take_reach_changed);
         if self.gossip.is_some() && std::mem::take(&mut self.is_record_stale) {
             self.floating.touch();
             let own = self.own_record_body();
@@ -267,6 +268,10 @@ impl Engine {
             machine_faults: self.machine_faults,
             listing_stamp: self.own_listing_stamp(),
             floating_claims: self.floating.encode_claims(),
+            out_of_reach: self
+                .gossip
+                .as_ref()
+                .map_or_else(Vec::new, Gossip::named_out_of_reach),
         }
     }
 
@@ -356,7 +361,11 @@ impl Engine {
             let filter_networks: Vec<Address> = filter_networks.cloned().collect();
             (!filter_networks.is_empty()).then_some(filter_networks)
         };
-        let serving = body.endpoints.iter().filter(|(_, it)| it.serves);
+        let is_reachable = self.reaches_tasks_on(node, &body);
+        let serving = body
+            .endpoints
+            .iter()
+            .filter(|(_, it)| it.serves && is_reachable);
         let starting = body.endpoints.iter();
         let starting = starting.filter(|(_, it)| it.state == TaskState::Starting);
         let to_task = |(assignment, endpoint): (&AssignmentId, &Endpoint)| {
@@ -398,6 +407,17 @@ impl Engine {
             restrictions.filter(node, &mut endpoints);
         }
         endpoints
+    }
+
+    /// Returns false if connections to the tasks on `node`, which has published `body`, would fail.
+    pub(super) fn reaches_tasks_on(&self, node: &NodeId, body: &Body) -> bool {
+        // Gossip says nothing about a separate network for the containers' traffic.
+        let has_own_path = body.condition.data_path.is_some() && !body.condition.lacks_vxlan;
+        has_own_path
+            || !self
+                .gossip
+                .as_ref()
+                .is_some_and(|gossip| gossip.is_out_of_reach(node))
     }
 
     pub(super) fn local_endpoints(&self, node: &NodeId) -> NodeRouteInfo {

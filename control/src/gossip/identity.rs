@@ -123,7 +123,7 @@ const KEY_LEN: usize = 17;
 
 /// The comparison key of a node ID: its numeric value, or the last bytes of its text if it is not a
 /// regular ID.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct NodeKey {
     bytes: [u8; KEY_LEN],
     is_id: bool,

@@ -4,7 +4,7 @@
 //! Changes go at once to a few random members, which forward them for a few rounds (`broadcast`).
 //! Periodic digest comparisons with a random member repair missed updates (`anti_entropy`). In a
 //! large cluster, each node does all this with a fixed subset of the members (`neighbours`), and
-//! more slowly in an overload (`pace`).
+//! more slowly in an overload (`pace`). It leaves out those that it cannot reach (`reach`).
 //!
 //! Invariants: a record is accepted only if its owner signed it, and a datagram only if its source
 //! matches the sender that the transport authenticated. Idle traffic does not grow with the
@@ -23,7 +23,9 @@ mod nat;
 mod neighbours;
 mod pace;
 mod pings;
+mod reach;
 mod record;
+mod relays;
 mod suspicion;
 mod swim;
 
@@ -43,7 +45,7 @@ use broadcast::Broadcaster;
 use drop_counters::{DropCounters, DropReason};
 use duplicate_id::DuplicateDetector;
 use foca::{Member, OwnedNotification, State};
-use identity::Identity;
+use identity::{Identity, NodeKey};
 use message::GossipMessage;
 use nat::NatDetector;
 use pings::Pings;
@@ -185,6 +187,7 @@ impl Gossip {
     /// contacts it.
     pub fn linked(&mut self, now: Millis, contact: &Contact) {
         self.nat.on_connected(&contact.node);
+        self.note_answer(&contact.node);
         match self.active.get(&contact.node) {
             None => self.announce(now, contact),
             Some(known) if known.addr != contact.addr && !self.has_left => {
@@ -211,6 +214,7 @@ impl Gossip {
             return self.process_swim_output(now);
         }
         self.record_received(now, from);
+        self.note_answer(from);
         let capacity = NODES_MAX.saturating_sub(self.swim.len());
         if packet.members.len() >= capacity && self.has_unknown_members(&packet) {
             return self.drops.record(DropReason::TooManyNodes, from);
@@ -253,6 +257,7 @@ impl Gossip {
         if self.has_left || self.removed.contains(from) {
             return;
         }
+        self.note_answer(from);
         match GossipMessage::decode(bytes) {
             Some(message) => self.handle_message(now, from, message),
             None => self.drops.record(DropReason::Unreadable, from),
@@ -271,6 +276,7 @@ impl Gossip {
             self.announce_to_missing(now);
         }
         self.ping_if_due(now);
+        self.check_reach_if_due(now);
         self.sync_if_due(now);
         self.process_swim_output(now);
     }
@@ -282,6 +288,7 @@ impl Gossip {
             self.broadcaster.due(),
             self.anti_entropy.due(),
             self.pings.due(),
+            self.swim.reach.due(),
             self.announce_at,
             self.renew_at,
         ];
@@ -300,6 +307,7 @@ impl Gossip {
         };
         self.renewed_at = Some(now);
         self.swim.change_identity(now, me);
+        self.swim.reach.retry_soon(now, |_| true);
         self.process_swim_output(now);
     }
 
@@ -320,6 +328,7 @@ impl Gossip {
         self.broadcaster.stop();
         self.anti_entropy.stop();
         self.pings.stop();
+        self.swim.reach.stop();
         self.announce_at = None;
         self.renew_at = None;
     }
@@ -352,6 +361,7 @@ impl Gossip {
         self.flips.remove(node);
         self.nat.remove(node);
         self.pings.remove(node);
+        self.swim.reach.remove(NodeKey::new(node));
         self.drop_record(node);
         self.swim.remove(now, node);
         self.process_swim_output(now);
@@ -364,6 +374,7 @@ impl Gossip {
 
     /// Returns the output since the last call.
     pub fn take(&mut self) -> GossipOutput {
+        self.withhold_from_unreached();
         std::mem::take(&mut self.out)
     }
 
@@ -464,6 +475,7 @@ impl Gossip {
             return self.swim.remove(now, &id.node);
         }
         self.pings.cancel(&id.node);
+        self.swim.reach.retry_soon(now, |member| member == id.key);
         let contact = id.contact();
         // Nodes passed to `announce` are known to exist. Limit the number of others.
         if self.contacts.len() < NODES_MAX || self.contacts.contains_key(&id.node) {
@@ -486,6 +498,7 @@ impl Gossip {
             return;
         }
         self.pings.cancel(&id.node);
+        self.swim.reach.note_down(id.key);
         if id.is_leaving {
             self.contacts.remove(&id.node);
         }

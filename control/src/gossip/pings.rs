@@ -248,6 +248,10 @@ impl Gossip {
     /// Verifies a claim about a node by pinging that node directly.
     fn verify_claim(&mut self, now: Millis, claim: &Member<Identity>) {
         let node = &claim.id().node;
+        // Its silence would prove nothing.
+        if self.is_out_of_reach(node) {
+            return;
+        }
         let known = self.swim.member(node).map(Member::id);
         if known.is_some_and(|known| known.replaces(claim.id())) {
             return;

@@ -137,6 +137,8 @@ pub(crate) struct Addenda {
     pub(crate) machine_faults: health::MachineFaults,
     /// The node's encoded claims to floating addresses and mDNS names. Empty if there are none.
     pub(crate) floating_claims: Vec<u8>,
+    /// Some of the nodes that are up, and that this node cannot reach.
+    pub(crate) out_of_reach: Vec<NodeId>,
 }
 
 impl Addenda {
@@ -161,6 +163,9 @@ impl Addenda {
         }
         if !self.floating_claims.is_empty() {
             put(FLOATING_CLAIMS, Ok(self.floating_claims.clone()));
+        }
+        if !self.out_of_reach.is_empty() {
+            put(OUT_OF_REACH, postcard::to_allocvec(&self.out_of_reach));
         }
         for (id, ports) in &self.exposed_ports {
             if let Some(part) = parts.get_mut(&PartKey {
@@ -198,6 +203,7 @@ const MANAGERS: u8 = 15;
 const LISTING_STAMP: u8 = 16;
 const FLOATING_CLAIMS: u8 = 20;
 const MACHINE_FAULTS: u8 = 21;
+const OUT_OF_REACH: u8 = 22;
 #[cfg(feature = "next")]
 const NEXT: u8 = 200;
 
@@ -407,6 +413,19 @@ impl Record {
         self.part(MACHINE_FAULTS)
             .and_then(decode_part)
             .unwrap_or_default()
+    }
+
+    /// Returns [`Addenda::out_of_reach`].
+    pub(crate) fn out_of_reach(&self) -> Vec<NodeId> {
+        self.part(OUT_OF_REACH)
+            .and_then(decode_part)
+            .unwrap_or_default()
+    }
+
+    /// Returns true if its owner has more images than the record lists.
+    pub fn has_unlisted_images(&self) -> bool {
+        let images = self.images();
+        images.count as usize > images.ids.len()
     }
 
     /// Returns [`Addenda::listing_stamp`].

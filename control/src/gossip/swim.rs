@@ -7,6 +7,8 @@
 use super::identity::{Identity, NodeKey, max_plausible};
 use super::neighbours::{Neighbours, PARTNERS, ProbeRadius};
 use super::pace::Pace;
+use super::reach::Reach;
+use super::relays::{Relays, Routing};
 use super::suspicion::{self, Suspicions};
 use crate::model::{Millis, NodeId};
 use crate::random::Random;
@@ -77,6 +79,8 @@ pub(super) struct Swim {
     suspicions: Suspicions,
     neighbours: Neighbours,
     pace: Pace,
+    pub(super) reach: Reach,
+    relays: Relays,
     /// The targets of the latest probes that have not answered, with their times, oldest first.
     unanswered: Vec<(NodeKey, Millis)>,
     output: SwimOutput,
@@ -94,6 +98,8 @@ impl Swim {
             ),
             neighbours,
             pace: Pace::default(),
+            reach: Reach::default(),
+            relays: Relays::default(),
             unanswered: Vec::new(),
             runtime: AccumulatingRuntime::new(),
             timers: BTreeMap::new(),
@@ -156,6 +162,13 @@ impl Swim {
             self.foca.handle_data(&data, &mut self.runtime)
         };
         self.drain(now, result);
+        if let Some(ack) = self
+            .relays
+            .take_report(&bytes[1..], self.foca.iter_members())
+        {
+            let result = self.foca.handle_data(&ack, &mut self.runtime);
+            self.drain(now, result);
+        }
         // Only the first answer to a probe counts, so that no member can slow this node at will.
         let key = packet.src.key;
         let probe = self.unanswered.iter().rfind(|(target, _)| *target == key);
@@ -267,7 +280,14 @@ impl Swim {
             if first.key().0 > now {
                 break;
             }
-            let result = match first.remove() {
+            let timer = first.remove();
+            // A direct answer would have removed this timer.
+            if let Timer::SendIndirectProbe { probed_id, .. } = &timer
+                && self.active().any(|member| member == probed_id)
+            {
+                self.reach.note_missed_probe(now, probed_id);
+            }
+            let result = match timer {
                 timer @ Timer::ProbeRandomMember(_) => self.probe(&timer),
                 timer => self.foca.handle_timer(timer, &mut self.runtime),
             };
@@ -285,6 +305,7 @@ impl Swim {
     fn probe(&mut self, timer: &Timer<Identity>) -> Result<(), foca::Error> {
         // This brings the radius up to date.
         self.partners();
+        self.relays.start_probe();
         // Enough attempts for the rest of this round and all of the next.
         for _ in 0..=2 * self.len() {
             match self.foca.handle_timer(timer.clone(), &mut self.runtime) {
@@ -300,8 +321,12 @@ impl Swim {
 
     /// Returns the members to which this node sends its updates.
     pub(super) fn partners(&mut self) -> &[Identity] {
-        self.neighbours
-            .select(self.foca.identity(), self.foca.iter_members())
+        let reachable = reachable(self.foca.iter_members(), &self.reach);
+        self.neighbours.select(self.foca.identity(), reachable)
+    }
+
+    pub(super) fn reselect_partners(&mut self) {
+        self.neighbours.invalidate();
     }
 
     /// Sets whether all members are neighbours, regardless of their number.
@@ -441,9 +466,19 @@ impl Swim {
             self.output.notifications.push(notification);
         }
         while let Some((to, data)) = self.runtime.to_send() {
-            let redirected = match self.foca.num_members() > PARTNERS {
-                true => self.neighbours.redirect(&data, self.foca.iter_members()),
-                false => None,
+            let are_all_partners =
+                self.foca.num_members() <= PARTNERS && !self.reach.has_any_out_of_reach();
+            let redirected = match self
+                .relays
+                .route(&data, &self.reach, self.foca.iter_members())
+            {
+                Routing::Dropped => continue,
+                Routing::Readdressed(relay, request) => Some((relay, request)),
+                Routing::Unchanged if are_all_partners => None,
+                Routing::Unchanged => {
+                    let reachable = reachable(self.foca.iter_members(), &self.reach);
+                    self.neighbours.redirect(&data, reachable)
+                }
             };
             let (to, data) = match &redirected {
                 // The new recipient's address may make the datagram too long.
@@ -469,6 +504,13 @@ impl Swim {
             let _ = self.foca.set_config(config(members));
         }
     }
+}
+
+fn reachable<'a>(
+    up: impl Iterator<Item = &'a Member<Identity>>,
+    reach: &Reach,
+) -> impl Iterator<Item = &'a Member<Identity>> {
+    up.filter(|member| !reach.is_out_of_reach(member.id().key))
 }
 
 /// Returns the suspicion timeout for a cluster of this size, in ms.

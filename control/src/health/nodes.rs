@@ -6,6 +6,7 @@ use super::sensors::{HOT_CELSIUS, UNDERVOLTAGE_MINUTES};
 use super::*;
 use crate::labels::{ADDRESS_LABEL, MDNS_LABEL};
 use crate::view::Reachability;
+use std::collections::BTreeSet;
 
 /// A node that does not answer for this many ms is down, even if its tasks still wait for it.
 const SILENCE_MS: u64 = 20_000;
@@ -24,6 +25,7 @@ pub(super) fn find(view: View<'_>) -> Vec<Finding> {
         all.extend(machine(view, node, object));
     }
     all.extend(addresses(view));
+    all.extend(pairs_apart(view));
     all
 }
 
@@ -77,6 +79,41 @@ fn addresses(view: View<'_>) -> Vec<Finding> {
         );
         Some(finding.after(delay_ms))
     }))
+}
+
+/// Finds the pairs of nodes that are both up, and do not reach each other. They share a condition,
+/// because one router or firewall usually parts many.
+fn pairs_apart(view: View<'_>) -> Option<Finding> {
+    let live_name = |id: &NodeId| {
+        let node = view.state().node(id)?;
+        let is_up = view.is_up(id) || view.node_id() == Some(id);
+        is_up.then(|| node.display_name())
+    };
+    let mut pairs = BTreeSet::new();
+    let mut port = None;
+    for (id, _, record) in view.said() {
+        for other in record.out_of_reach() {
+            if let Some((one, another)) = live_name(id).zip(live_name(&other)) {
+                pairs.insert((one.min(another), one.max(another)));
+                port = port.or(view.contact(&other).map(|contact| contact.addr.port()));
+            }
+        }
+    }
+    let port = port?;
+    let pairs = short_list(
+        pairs
+            .iter()
+            .map(|(one, another)| format!("{one} and {another}")),
+    );
+    Some(
+        Object::new(ObjectType::Swarm, view.cluster_id()?.as_str(), "swarm").warning(
+            Kind::NodesApart,
+            format!(
+                "some nodes cannot reach each other, and so use none of each other's tasks: {pairs}"
+            ),
+            format!("open UDP port {port} between them, or put them on one LAN or VPN"),
+        ),
+    )
 }
 
 fn quorum(view: View<'_>) -> Option<Finding> {

@@ -372,6 +372,11 @@ impl<'a> View<'a> {
     pub fn is_up(&self, node: &NodeId) -> bool {
         self.liveness.is_up(node)
     }
+    /// Returns true if other nodes reach `node`, and this one does not.
+    pub fn is_out_of_reach(&self, node: &NodeId) -> bool {
+        self.gossip
+            .is_some_and(|gossip| gossip.is_out_of_reach(node))
+    }
     /// Returns true if `node` is known to be down. After a start, others are neither up nor down.
     pub fn is_down(&self, node: &NodeId) -> bool {
         self.liveness.is_down(node)

@@ -11,5 +11,6 @@ mod lan_overlap;
 mod macvlan;
 mod overlay;
 pub(crate) mod overlay_quic;
+mod reach;
 mod reverse_proxies;
 mod underlay;

@@ -3,6 +3,7 @@
 mod large_cluster;
 mod malicious;
 mod net;
+mod reach;
 
 use super::*;
 use net::{FakeKeys, SimNetwork, addr, body, node_id};

@@ -64,6 +64,8 @@ pub(super) struct SimNode {
     pub contacted: BTreeSet<SocketAddr>,
     pub sent: usize,
     pub received: usize,
+    /// Number of its packets that a blocked link has dropped.
+    pub blocked_sends: usize,
     /// Number of timer wake-ups.
     pub wakeups: usize,
     /// The node is frozen until this time.
@@ -166,6 +168,7 @@ impl SimNetwork {
             contacted: BTreeSet::new(),
             sent: 0,
             received: 0,
+            blocked_sends: 0,
             wakeups: 0,
             stalled_until: Millis(0),
             due: None,
@@ -298,9 +301,13 @@ impl SimNetwork {
             .filter(is_recipient);
         let found = || (0..self.nodes.len()).find(|to| self.routes_by_id && is_recipient(to));
         let to = to.or_else(found);
-        let Some(to) = to.filter(|to| !self.blocked_links.contains(&(in_flight.from, *to))) else {
+        let Some(to) = to else {
             return;
         };
+        if self.blocked_links.contains(&(in_flight.from, to)) {
+            self.nodes[in_flight.from].blocked_sends += 1;
+            return;
+        }
         let stalled = self.nodes[to].stalled_until;
         if stalled > self.now {
             self.packet_seq += 1;

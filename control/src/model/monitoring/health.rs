@@ -30,6 +30,7 @@ pub enum Kind {
     BackupOverdue,
     KeysExposed,
     RotationStalled,
+    NodesApart,
     /// A kind of a later version.
     #[default]
     #[serde(other)]
@@ -65,6 +66,7 @@ impl Kind {
             Self::BackupOverdue,
             Self::KeysExposed,
             Self::RotationStalled,
+            Self::NodesApart,
         ])
     }
 
@@ -73,6 +75,7 @@ impl Kind {
         match self {
             Self::NoQuorum
             | Self::NodeDown
+            | Self::NodesApart
             | Self::DiskReadOnly
             | Self::DiskFull
             | Self::Undervoltage
