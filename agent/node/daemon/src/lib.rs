@@ -315,6 +315,14 @@ fn spawn_background_tasks(
     collect_metrics::serve(metrics_server, node);
     bundles::watch_directory(flags, node);
     provision::start(flags, node);
+    let configured = provision::manager_addresses(node);
+    skep_base::threads::spawn(
+        node.subsystems
+            .swarm
+            .clone()
+            .watch_manager_names(configured),
+    )
+    .detach();
     upgrade::start(node);
     node.subsystems.image_sharing.start();
     skep_base::threads::spawn(release_stale_attachments(node.clone())).detach();

@@ -383,7 +383,17 @@ impl Transport {
         join::send_request(&self.shared, addr, digests, &request).await
     }
 
-    /// Returns a node's candidate addresses: advertised, last connected and found by mDNS.
+    /// Makes dials to `managers` try `addrs` too. Each address may belong to any of them, or to none.
+    pub fn set_resolved_addresses(&self, managers: &[Contact], addrs: &[SocketAddr]) {
+        for peer in managers
+            .iter()
+            .filter_map(|manager| self.shared.known_peer(manager))
+        {
+            peer.state().dial.resolved = addrs.to_vec();
+        }
+    }
+
+    /// Returns a node's candidate addresses: advertised, last connected, found by mDNS and resolved.
     pub fn addresses(&self, contact: &Contact) -> Vec<SocketAddr> {
         let peer = self.shared.known_peer(contact);
         let mut addrs = peer.map_or_else(Vec::new, |peer| peer.state().dial.addresses());

@@ -62,6 +62,8 @@ pub(super) struct DialState {
     pub(super) last_connected: Option<SocketAddr>,
     /// The address found by mDNS.
     pub(crate) mdns: Option<SocketAddr>,
+    /// What the managers' names resolve to, if the peer is a manager.
+    pub(crate) resolved: Vec<SocketAddr>,
     pub(super) is_running: bool,
     pub(crate) failures: u32,
     pub(super) not_before: Instant,
@@ -71,7 +73,8 @@ impl DialState {
     /// Returns all candidate addresses, without duplicates.
     pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
         let mut addrs = vec![self.advertised];
-        for addr in [self.last_connected, self.mdns].into_iter().flatten() {
+        let found = [self.last_connected, self.mdns].into_iter().flatten();
+        for addr in found.chain(self.resolved.iter().copied()) {
             if !addrs.contains(&addr) {
                 addrs.push(addr);
             }
@@ -121,6 +124,7 @@ impl PeerEntry {
                     advertised,
                     last_connected: None,
                     mdns: None,
+                    resolved: Vec::new(),
                     is_running: false,
                     failures: 0,
                     not_before: Instant::now(),

@@ -4,6 +4,7 @@
 //! after that. A rejection ends the attempt.
 
 use crate::swarm::peer::advertise_addr::NodeAddrs;
+use crate::swarm::peer::manager_names::host_names;
 use crate::swarm::{Swarm, already_in_swarm, lock};
 use skep_backend::JoinRequest;
 use skep_base::error::{Error, Kind, Result};
@@ -205,9 +206,10 @@ impl Swarm {
                 data_path_addr,
                 ..
             } = &params.request;
-            let addrs =
+            let mut addrs =
                 NodeAddrs::resolve(listen_addr, advertise_addr, &self.shared.flags, Some(addr))?
                     .with_data_path(data_path_addr)?;
+            addrs.manager_names = host_names(&params.remotes);
             let transport = self.open(addrs.listen, None)?;
             match self
                 .send_join_request(&transport, params, &addrs, addr)

@@ -35,6 +35,9 @@ pub(crate) struct NodeAddrs {
     pub(crate) data_path: Option<IpAddr>,
     #[serde(default, skip_serializing_if = "Follow::is_empty")]
     follow: Follow,
+    /// The `HOST[:PORT]` names at which this node joined.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) manager_names: Vec<String>,
 }
 
 /// What the addresses follow when the host's network changes.
@@ -88,6 +91,7 @@ impl NodeAddrs {
                 interface,
                 data_path: None,
                 follow: follow(ip, None),
+                manager_names: Vec::new(),
             });
         }
         let spec = addresses::parse_addr_spec(advertise, port).map_err(|e| {
@@ -106,6 +110,7 @@ impl NodeAddrs {
             ),
             interface: spec.interface,
             data_path: None,
+            manager_names: Vec::new(),
         })
     }
 
@@ -140,6 +145,7 @@ impl NodeAddrs {
             interface: None,
             is_fixed: false,
             follow: Follow::default(),
+            manager_names: Vec::new(),
             data_path: None,
         }
     }

@@ -5,4 +5,5 @@ mod address_choice;
 mod address_watch;
 pub(super) mod advertise_addr;
 mod dispatch;
+pub(super) mod manager_names;
 mod overlay_frames;

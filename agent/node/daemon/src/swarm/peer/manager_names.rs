@@ -1,0 +1,65 @@
+//! Looks the managers' names up again while this node has no leader, because a manager may have
+//! moved to another address.
+//!
+//! Invariant: a name yields only addresses to try. The TLS handshake authenticates the manager.
+
+use crate::swarm::{Swarm, lock};
+use skep_base::clock::with_timeout;
+use skep_control::engine::View;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+/// How long a node is without a leader before its first lookup. The interval then doubles.
+const INTERVAL_MIN: Duration = Duration::from_secs(3);
+const INTERVAL_MAX: Duration = Duration::from_secs(60);
+
+/// Returns those of the `HOST[:PORT]` values whose host is no IP address.
+pub(crate) fn host_names(remotes: &[String]) -> Vec<String> {
+    let is_name = |remote: &&String| {
+        remote.parse::<SocketAddr>().is_err() && remote.parse::<IpAddr>().is_err()
+    };
+    remotes.iter().filter(is_name).cloned().collect()
+}
+
+fn lacks_leader(view: View<'_>) -> bool {
+    view.is_member() && !view.is_connected()
+}
+
+impl Swarm {
+    /// Runs for the lifetime of the agent. `configured` are the addresses in `skep.toml`.
+    pub(crate) async fn watch_manager_names(self, configured: Vec<String>) {
+        let engine = &self.shared.engine;
+        loop {
+            engine
+                .wait_for(|view| lacks_leader(view).then_some(()))
+                .await;
+            let mut interval = INTERVAL_MIN;
+            let has_leader = || engine.wait_for(|view| (!lacks_leader(view)).then_some(()));
+            while with_timeout(interval, has_leader()).await.is_none() {
+                Box::pin(self.look_up_managers(&configured)).await;
+                interval = (interval * 2).min(INTERVAL_MAX);
+            }
+        }
+    }
+
+    async fn look_up_managers(&self, configured: &[String]) {
+        let mut names = configured.to_vec();
+        if let Some(addrs) = &*lock(&self.shared.addresses) {
+            names.extend_from_slice(&addrs.manager_names);
+        }
+        let found = self.resolve_managers(&names).await;
+        // If the resolver is down, its last answer is still the best guess.
+        if found.is_empty() {
+            return;
+        }
+        let mut managers = self.shared.engine.view(|view| view.other_managers()).await;
+        managers.extend(
+            self.membership()
+                .into_iter()
+                .flat_map(|member| member.managers),
+        );
+        if let Some(transport) = self.transport() {
+            transport.set_resolved_addresses(&managers, &found);
+        }
+    }
+}
