@@ -206,9 +206,11 @@ impl Judge<'_> {
             })
         })?;
         let slots = self.evidence.slots(self.service);
-        let looping = slots.iter().map(|slot| &slot.history);
-        let looping = looping.filter(|history| history.is_crash_loop(self.now));
-        let worst = looping.max_by_key(|history| history.failures)?;
+        let looping = slots
+            .iter()
+            .filter(|slot| slot.history.is_crash_loop(self.now));
+        let slot = looping.max_by_key(|slot| slot.history.failures)?;
+        let worst = &slot.history;
         let count = worst.failures;
         // A task that is refused before it starts is missing, and does not crash.
         let last = worst.last_failure;
@@ -223,10 +225,23 @@ impl Judge<'_> {
             "a task of {} has failed {count} times in a row: {error}",
             self.name()
         );
-        Some(
-            self.object
-                .critical(Kind::CrashLoop, summary, self.advice()),
-        )
+        let mut remedy = self.advice();
+        if let Some(node) = slot
+            .task
+            .node
+            .as_ref()
+            .and_then(|id| self.view.state().node(id))
+            && let Some(kib) = node.suspect_page_size(&last.status)
+        {
+            remedy += &format!(
+                ". The kernel of {} has {kib} KiB pages, on which some images crash: add \
+                 kernel=kernel8.img to a Pi 5's config.txt, or run `skep service update \
+                 --constraint-add engine.labels.{PAGE_SIZE_LABEL}!={kib}k {}`",
+                node.display_name(),
+                self.name()
+            );
+        }
+        Some(self.object.critical(Kind::CrashLoop, summary, remedy))
     }
 
     /// Returns each slot's tasks, newest first, if the slot is wanted.

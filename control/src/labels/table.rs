@@ -131,6 +131,8 @@ pub const TABLE: &[Label] = &[
 
     label(Engine, MEMORY_LABEL, "=4g", "Derive the limits from this much memory").takes(Value::Size)
         .details("See [limits](limits.md)"),
+    label(Engine, PAGE_SIZE_LABEL, "=16k", "Set by the agent if the kernel's pages are not 4 KiB")
+        .details("See [Pi 5](cards.md#the-pages-of-a-pi-5)"),
     label(Engine, CLOCK_LABEL, "=set", "Trust a clock that was only restored from disk").takes(Value::Word(&["set", CLOCK_UNSET]))
         .details("See [boot](failures.md#boot)"),
 

@@ -301,7 +301,16 @@ impl<'a> Evidence<'a> {
 
     fn assess_slot(self, service: &Service, slot: &Slot<'_>) -> Assessment {
         let history = &slot.history;
-        let progress = self.slot_progress(service, slot);
+        let mut progress = self.slot_progress(service, slot);
+        if let Some(failure) = history
+            .last_failure
+            .filter(|_| progress.phase >= Restarting)
+            && let Some(node) = slot.task.node.as_ref().and_then(|id| self.state.node(id))
+            && let Some(kib) = node.suspect_page_size(&failure.status)
+        {
+            progress.reason +=
+                &format!(", on a node with {kib} KiB pages, on which some images crash");
+        }
         let is_loop = progress.phase >= Restarting && history.is_crash_loop(self.now);
         let failed_at = history.last_failure.and_then(|attempt| attempt.ended);
         let breakdown = (is_loop || progress.phase == Failed).then(|| Breakdown {

@@ -2,6 +2,10 @@
 
 use crate::model::*;
 
+/// The engine label by which an agent reports its kernel's page size in KiB, as in `16k`. It is
+/// absent for the usual 4 KiB.
+pub const PAGE_SIZE_LABEL: &str = "skep.page-size";
+
 /// The engine label by which an agent reports that its clock was only restored from disk at boot.
 /// The agent sets it to [`CLOCK_UNSET`]; an operator may override the value.
 pub const CLOCK_LABEL: &str = "skep.clock";
@@ -144,6 +148,17 @@ pub struct Node {
 }
 
 impl Node {
+    /// Returns the page size in KiB if `status` is a crash that large pages may explain. Programs
+    /// that were built for 4 KiB pages end at once on them.
+    pub(crate) fn suspect_page_size(&self, status: &TaskStatus) -> Option<u32> {
+        status
+            .container
+            .as_ref()
+            .filter(|container| container.exit_code != 0)?;
+        let label = self.description.engine.labels.get(PAGE_SIZE_LABEL)?;
+        label.strip_suffix('k')?.parse().ok()
+    }
+
     /// Returns the name by which messages call the node: its host name, or else its ID.
     pub(crate) fn display_name(&self) -> &str {
         match self.description.hostname.as_str() {

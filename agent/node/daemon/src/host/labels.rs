@@ -2,7 +2,7 @@
 
 use super::devices;
 use skep_control::limits::MEMORY_LABEL;
-use skep_control::model::{CLOCK_LABEL, CLOCK_UNSET, DEVICES_LABEL, Labels};
+use skep_control::model::{CLOCK_LABEL, CLOCK_UNSET, DEVICES_LABEL, Labels, PAGE_SIZE_LABEL};
 use std::fs;
 use std::path::Path;
 
@@ -16,6 +16,10 @@ pub(crate) fn measure(run_dir: &Path, memory_bytes: i64) -> Labels {
         memory_limit(Path::new(CGROUPS), &own).filter(|limit| *limit < memory_bytes)
     {
         labels.insert(MEMORY_LABEL.to_owned(), limit.to_string());
+    }
+    let page_kib = skep_base::machine::page_bytes() >> 10;
+    if page_kib != 4 {
+        labels.insert(PAGE_SIZE_LABEL.to_owned(), format!("{page_kib}k"));
     }
     if skep_base::clock::is_restored(run_dir) {
         labels.insert(CLOCK_LABEL.to_owned(), CLOCK_UNSET.to_owned());
