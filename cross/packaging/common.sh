@@ -53,9 +53,12 @@ repoint_unit() {
     [ ! -L "$link" ] || ln -sfn "$2" "$link"
 }
 
-# Makes systemd and udev read their files again.
+# Makes systemd, udev and NetworkManager read their files again.
 reload_system() {
     systemctl daemon-reload
+    systemd-tmpfiles --create skep-veths.conf 2>/dev/null || true
+    # A host may have no NetworkManager.
+    nmcli general reload conf 2>/dev/null || true
     # A container may have systemd without udev.
     udevadm control --reload 2>/dev/null || true
 }

@@ -121,6 +121,11 @@ fn card_refuses_what_the_board_would() {
     }
     sh(&fleet, ARMHF_SYSTEM).ok();
     card(":").fails_with("create the bundle with --platform linux/arm/v7");
+    // A mounted file fits every platform, and is no reason to accept the bundle.
+    let with_file = "sed -i /^bundle-keys/d skep.toml; echo text >../page
+        echo \"services: {web: {image: 'web:1', volumes: ['./page:/page:ro']}}\" >../mounts.yml
+        skep bundle create ../mounts.yml -o shop.skep --from $FROM";
+    card(with_file).fails_with("create the bundle with --platform linux/arm/v7");
     assert!(!fleet.path("card.img").exists());
 }
 

@@ -24,6 +24,7 @@ use skep_control::model::{ContainerSpec, FileId, FileKind, TaskId};
 use skep_control::template::{FileContext, TaskContext, expansion_error};
 use skep_oci::BindMount;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::CStr;
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
@@ -187,7 +188,11 @@ impl SecretStore {
             // Use a separate mount even if the run directory is a tmpfs. That one is often
             // `noexec`, and a config may be a script.
             let flags = MountFlags::NOSUID | MountFlags::NODEV;
-            rustix::mount::mount("skep", dir, "tmpfs", flags, c"mode=700").map_err(|e| {
+            let mount = |options: &CStr| rustix::mount::mount("skep", dir, "tmpfs", flags, options);
+            // Swap would put secrets on the disk. Kernels before 6.4 refuse the option, and there
+            // the agent's cgroup forbids it.
+            let mounted = mount(c"mode=700,noswap").or_else(|_| mount(c"mode=700"));
+            mounted.map_err(|e| {
                 Error::internal(format!(
                     "secrets and configs are kept in memory only, and {} cannot be mounted as tmpfs: {e}",
                     dir.display()

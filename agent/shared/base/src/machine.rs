@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 /// The kernel modules that skep uses.
 const MODULES: [&str; 5] = ["overlay", "veth", "bridge", "nf_tables", "vxlan"];
 const HWMON: &str = "/sys/class/hwmon";
+const CGROUPS: &str = "/sys/fs/cgroup";
 const THERMAL: &str = "/sys/class/thermal";
 
 /// Measures the machine's present condition. Blocks.
@@ -66,7 +67,30 @@ pub fn inspect(data_dir: &str) -> Machine {
         disk: measure_disk(data_dir),
         undervoltage: undervoltage(Path::new(HWMON)),
         wifi: wifi.collect(),
+        may_swap_agent: may_swap(
+            &read("/proc/swaps"),
+            &read("/proc/self/cgroup"),
+            Path::new(CGROUPS),
+        ),
     }
+}
+
+/// Returns true if `swaps` lists swap space, and no cgroup of the process forbids its use.
+fn may_swap(swaps: &str, own_cgroups: &str, root: &Path) -> bool {
+    // The first line has the headings.
+    let has_swap = swaps.lines().nth(1).is_some();
+    let own = own_cgroups
+        .lines()
+        .find_map(|line| line.strip_prefix("0::/"));
+    let mut groups = own.into_iter().flat_map(|own| Path::new(own).ancestors());
+    has_swap && !groups.any(|group| read(root.join(group).join("memory.swap.max")).trim() == "0")
+}
+
+/// Returns the kernel's page size.
+pub fn page_bytes() -> u64 {
+    // SAFETY: `sysconf` takes no pointer, and Linux always knows this value.
+    let bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
+    u64::try_from(bytes).unwrap_or_default()
 }
 
 /// Returns the load average over one minute.
@@ -171,6 +195,21 @@ impl VoltageAlarm {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn swap_counts_unless_a_cgroup_above_the_agent_forbids_it() {
+        let root = tempfile::tempdir().unwrap();
+        let limit = root.path().join("slice/memory.swap.max");
+        std::fs::create_dir(root.path().join("slice")).unwrap();
+        for (swaps, max, expected) in [
+            ("Filename\n", "max\n", false),
+            ("Filename\n/var/swap\n", "max\n", true),
+            ("Filename\n/var/swap\n", "0\n", false),
+        ] {
+            std::fs::write(&limit, max).unwrap();
+            assert_eq!(may_swap(swaps, "0::/slice/unit\n", root.path()), expected);
+        }
+    }
 
     #[test]
     fn parses_the_files_of_proc() {

@@ -4,6 +4,7 @@
 //! board would. It therefore builds on every system that the client does.
 
 pub mod agent_flags;
+pub mod board_settings;
 pub mod flags;
 pub mod hostname;
 pub mod keys;

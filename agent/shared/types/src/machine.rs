@@ -70,6 +70,8 @@ pub struct Machine {
     pub disk: Option<Disk>,
     pub undervoltage: Option<bool>,
     pub wifi: Vec<Wifi>,
+    /// The machine has swap space, and nothing keeps the agent's memory out of it.
+    pub may_swap_agent: bool,
 }
 
 /// A wireless interface that is up.

@@ -127,7 +127,8 @@ impl Bundles {
         };
         let board: Platform = wanted.parse()?;
         for (path, bundle) in &self.opened {
-            let images = bundle.images()?;
+            let mut images = bundle.images()?;
+            images.retain(|image| !image.is_project_files());
             let fitting = images
                 .iter()
                 .filter(|it| board.rank(&it.platform).is_some());

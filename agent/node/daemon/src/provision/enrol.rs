@@ -230,6 +230,12 @@ impl Attempts<'_> {
     async fn join(&mut self, settings: &Settings, token: &JoinToken) -> Result<()> {
         let mut managers = self.find(settings, token, self.patience).await?;
         self.patience = (self.patience * 2).min(PATIENCE_MAX);
+        if managers.is_empty() && addresses::default_source(false).is_none() {
+            let message = "this node has no network address, and waits for one before it looks \
+                 for the swarm: check its cable, or the name, password and country of its Wi-Fi";
+            self.report_if_late(message).await;
+            return Ok(());
+        }
         let Some(first) = managers.first().cloned() else {
             let message = "no manager of this fleet answers, and this node keeps looking: check \
                  that the founder runs on this network, or set manager-addresses in skep.toml. If \

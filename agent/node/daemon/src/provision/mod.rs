@@ -4,6 +4,7 @@
 //! ```text
 //!   when            modules                           what they do
 //!   at each start   skep_provision, hostname          apply skep.toml
+//!                   older_card                        correct the system settings of an older card
 //!   once            keys, enrol, deploy               import keys, create or join the swarm, deploy
 //!   on a manager    lost_key                          enrol an admin key that the card names
 //!   on the founder  second_founder                    detect a duplicate founder node
@@ -20,6 +21,7 @@ mod enrol;
 mod hostname;
 mod keys;
 mod lost_key;
+mod older_card;
 mod problems;
 mod record;
 mod restore;
@@ -143,6 +145,7 @@ pub(super) fn start(flags: &Flags, node: &Node) {
     let node = node.clone();
     skep_base::threads::spawn(async move {
         let shared = &*provision.shared;
+        older_card::correct_settings(shared).await;
         let spare = keys::import(shared, &flags, &node.subsystems.swarm).await;
         shared.problems.publish().await;
         Box::pin(enrol::run(shared, &flags, &node.subsystems.swarm)).await;
@@ -153,6 +156,16 @@ pub(super) fn start(flags: &Flags, node: &Node) {
         smol::future::zip(Box::pin(founder), Box::pin(member)).await;
     })
     .detach();
+}
+
+/// Returns the `manager-addresses` of `skep.toml`.
+pub(super) fn manager_addresses(node: &Node) -> Vec<String> {
+    let Some(Provision { shared }) = &node.subsystems.provision else {
+        return Vec::new();
+    };
+    // A mistake in the file must not strand the node, so this is its last correct text.
+    let (settings, _) = settings::parse(&shared.progress.get().settings);
+    settings.manager_addresses
 }
 
 /// Returns the current problems, as warnings for `info`.

@@ -17,6 +17,7 @@ pub(super) enum Topic {
     Settings,
     FileNames,
     Hostname,
+    BoardSettings,
     Keys,
     Enrol,
     SecondFounder,

@@ -82,21 +82,8 @@ reload_network_manager() {
     return 1
 }
 
-# Lets boards reach each other on a switch without DHCP. NetworkManager 1.42 has no
-# fallback to a link-local address, so Ethernet gets one beside its lease.
-enable_link_local() {
-    [ -d "$root/etc/NetworkManager/conf.d" ] || return 0
-    conf=$root/etc/NetworkManager/conf.d/skep-link-local.conf
-    cat >"$conf.new" <<END
-# Written by skep card: take a link-local address, and never stop asking for a lease.
-[connection-skep-link-local]
-match-device=type:ethernet
-ipv4.link-local=3
-ipv4.dhcp-timeout=2147483647
-END
-    sync
-    mv -f "$conf.new" "$conf"
-    # A NetworkManager that starts later reads the file by itself.
+apply_network_settings() {
+    # A NetworkManager that starts later reads the files by itself.
     if [ -z "$root" ] && systemctl -q is-active NetworkManager && reload_network_manager; then
         LC_ALL=C nmcli -g DEVICE,TYPE,STATE device | while IFS=: read -r device type state; do
             case $type:$state in ethernet:connecting* | ethernet:disconnected)
@@ -105,14 +92,6 @@ END
             esac
         done
     fi
-}
-
-# Lets the hardware reset a board whose kernel or systemd hangs. A shorter time would
-# also reset one with a slow card. The system's own files sort later, and win.
-enable_watchdog() {
-    conf=$root/etc/systemd/system.conf.d/10-skep-watchdog.conf
-    mkdir -p "${conf%/*}"
-    printf '# Written by skep card.\n[Manager]\nRuntimeWatchdogSec=1min\n' >"$conf"
 }
 
 install_release() {
@@ -146,8 +125,8 @@ if [ "${1-}" != install ]; then
 fi
 
 if [ -e "$archive" ]; then
-    enable_link_local
-    enable_watchdog
+    sh "$root$card/board-settings"
+    apply_network_settings
     install_release
 elif [ ! -x "$root/usr/local/bin/skep" ]; then
     echo "$archive is missing: write the card again"

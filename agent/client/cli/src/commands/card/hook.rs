@@ -10,6 +10,7 @@ use crate::output::exit::{CliResult, Exit};
 /// The hook's directory on the FAT partition, and the files in it.
 pub(super) const DIR: &str = "skep-card";
 pub(super) const SCRIPT_PATH: &str = "skep-card/first-boot";
+pub(super) const SETTINGS_PATH: &str = "skep-card/board-settings";
 pub(super) const RELEASE_PATH: &str = "skep-card/release.tar.gz";
 
 /// Runs the script as part of a normal boot.

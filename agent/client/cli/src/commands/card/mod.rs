@@ -217,6 +217,10 @@ fn check_space(fat: &Fat, provision: &Provision, release: &Release) -> CliResult
 fn add_hook(fat: Fat, release: &Release, cmdline: &str) -> std::io::Result<()> {
     fat.create_dir(hook::DIR)?;
     fat.write(hook::RELEASE_PATH, release.archive.as_slice())?;
+    fat.write(
+        hook::SETTINGS_PATH,
+        skep_provision::board_settings::SCRIPT.as_bytes(),
+    )?;
     fat.write(hook::SCRIPT_PATH, hook::script().as_bytes())?;
     fat.write("cmdline.txt", cmdline.as_bytes())?;
     fat.unmount()

@@ -8,10 +8,12 @@ use flate2::write::GzEncoder;
 use skep_images::release::{ARCHIVE_BYTES_MAX, Arch, extract_binary};
 use skep_tree::{Entry, Format, TarWriter};
 use std::fs::File;
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
 const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
+const TAR_MAGIC: &[u8] = b"ustar";
+const TAR_MAGIC_OFFSET: usize = 257;
 
 macro_rules! from_cross {
     ($directory:literal, $source:literal, $name:literal) => {
@@ -44,7 +46,7 @@ pub(super) struct Release {
 
 impl Release {
     pub(super) fn open(path: &Path) -> CliResult<Self> {
-        let archive = read(path)?;
+        let archive = compress_if_plain(read(path)?).with_path(path)?;
         let mut binary = Vec::new();
         let arch = check_archive(&archive, &mut binary)
             .map_err(|e| format!("{e}; use an intact skep_VERSION_ARCH.tar.gz"));
@@ -61,7 +63,9 @@ impl Release {
     pub(super) fn find(arch: Arch, dirs: &[PathBuf], binary: &Path) -> CliResult<Self> {
         let top = format!("skep_{}_{arch}", version::OWN);
         let name = format!("{top}.tar.gz");
-        let mut paths = dirs.iter().map(|dir| dir.join(&name));
+        let mut paths = dirs
+            .iter()
+            .flat_map(|dir| [dir.join(&name), dir.join(format!("{top}.tar"))]);
         if let Some(path) = paths.find(|path| path.exists()) {
             return Self::open(&path);
         }
@@ -131,6 +135,19 @@ fn read(path: &Path) -> CliResult<Vec<u8>> {
     let read = file.take(ARCHIVE_BYTES_MAX).read_to_end(&mut bytes);
     read.with_path(path)?;
     Ok(bytes)
+}
+
+/// A browser that unpacks downloads leaves a plain tar, and a board expects gzip.
+fn compress_if_plain(archive: Vec<u8>) -> io::Result<Vec<u8>> {
+    if !archive
+        .get(TAR_MAGIC_OFFSET..)
+        .is_some_and(|rest| rest.starts_with(TAR_MAGIC))
+    {
+        return Ok(archive);
+    }
+    let mut gzip = GzEncoder::new(Vec::new(), Compression::default());
+    gzip.write_all(&archive)?;
+    gzip.finish()
 }
 
 /// Checks that a board can unpack and install an archive. Copies its binary, and returns that

@@ -137,6 +137,18 @@ fn the_first_boot_installs_this_program_with_all_units_and_leaves_no_hook() {
 }
 
 #[test]
+fn a_release_that_a_browser_has_unpacked_is_installed() {
+    let shop = Workshop::new("amd64");
+    shop.build().sh("gunzip release.tar.gz");
+    let plain = Some(shop.path("release.tar"));
+    shop.make(|options| options.release = plain.clone())
+        .unwrap();
+    let board = Board::new(&shop);
+    board.boot();
+    board.assert_installed("");
+}
+
+#[test]
 fn the_hook_survives_imager_customising_the_output() {
     // Imager's own clean-up, and the one that Raspberry Pi OS's imager_fixup puts in its place.
     for clean_up in [r"s| systemd.run.*||g", r"s| systemd\.[^ ]*||g"] {

@@ -1,4 +1,4 @@
-//! `doctor`'s checks of a machine: kernel, disk, power supply and Wi-Fi.
+//! `doctor`'s checks of a machine: kernel, disk, power supply, swap and Wi-Fi.
 
 use super::findings::{Findings, Severity};
 use crate::output::units;
@@ -43,6 +43,11 @@ pub(super) fn check(findings: &mut Findings, machine: &Machine, is_disk_reported
     if machine.undervoltage == Some(true) && !findings.has(Kind::Undervoltage, &findings.node) {
         let text = "the voltage is too low: the node is throttled and may corrupt its SD card; use a stronger power supply or a better cable";
         findings.add(Severity::Warning, "power", text);
+    }
+    if machine.may_swap_agent {
+        let text = "keys and secrets in the agent's memory can be swapped to the disk: give skep.service \
+            MemorySwapMax=0 with `systemctl edit skep`, which needs the memory controller, or turn swap off";
+        findings.add(Severity::Warning, "swap", text);
     }
     for wifi in &machine.wifi {
         check_wifi(findings, &wifi.interface, wifi.power_saving);

@@ -1,0 +1,83 @@
+#!/bin/sh
+# Sets a board up to run unattended. A card runs this at its first boot, and the
+# agent on a board whose card was made by an older version. It can be repeated.
+# DESTDIR names another root than /.
+set -eu
+
+root=${DESTDIR-}
+manager=$root/etc/NetworkManager
+
+# Replaces the file $1 with the input, and gives it the mode $2.
+put() {
+    mkdir -p "${1%/*}"
+    # Some of these directories' programs would read any name but a hidden one.
+    new=${1%/*}/.${1##*/}.new
+    cat >"$new"
+    chmod "${2:-644}" "$new"
+    sync
+    mv -f "$new" "$1"
+}
+
+# Lets the hardware reset a board whose kernel or systemd hangs. A shorter time would
+# also reset one with a slow card. The system's own files sort later, and win.
+enable_watchdog() {
+    put "$root/etc/systemd/system.conf.d/10-skep-watchdog.conf" <<END
+# Written by skep card.
+[Manager]
+RuntimeWatchdogSec=1min
+END
+}
+
+# skep.service has this too, but an upgrade replaces only the program.
+forbid_swap() {
+    put "$root/etc/systemd/system/skep.service.d/10-skep-no-swap.conf" <<END
+# Written by skep card: the agent's memory has keys and secrets.
+[Service]
+MemorySwapMax=0
+END
+}
+
+# NetworkManager can fall back to a link-local address since 1.52.
+has_fallback() {
+    version=$("$root/usr/sbin/NetworkManager" --version 2>/dev/null) || return 1
+    printf '1.52\n%s\n' "$version" | sort -V -C
+}
+
+# An older one keeps that address beside the lease, and multicast would leave from it.
+# The kernel removes this route with the lease.
+route_multicast() {
+    put "$manager/dispatcher.d/50-skep-multicast" 755 <<'END'
+#!/bin/sh
+# Written by skep card: send multicast from the leased address, not the link-local one.
+[ -n "${DHCP4_IP_ADDRESS-}" ] || exit 0
+ip -4 route show 224.0.0.0/4 dev "$1" | grep -q 'scope link' || exit 0
+ip route replace 224.0.0.0/4 dev "$1" src "$DHCP4_IP_ADDRESS" metric 1
+END
+}
+
+configure_network() {
+    link_local=4
+    if ! has_fallback; then
+        link_local=3
+        route_multicast
+    fi
+    put "$manager/conf.d/skep-wifi.conf" <<END
+# Written by skep card: power saving stalls the link for seconds.
+[connection-skep-wifi]
+match-device=type:wifi
+wifi.powersave=2
+END
+    # This file is the last, because it tells the agent that the others are there.
+    put "$manager/conf.d/skep-link-local.conf" <<END
+# Written by skep card: without a lease, take a link-local address and keep asking.
+[connection-skep-link-local]
+match-device=type:ethernet
+ipv4.link-local=$link_local
+ipv4.dhcp-timeout=2147483647
+END
+}
+
+enable_watchdog
+forbid_swap
+[ ! -d "$manager/conf.d" ] || configure_network
+sync
