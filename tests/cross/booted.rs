@@ -3,7 +3,7 @@
 //! The guest runs the script `guest/story`. This test checks each expected result line in its
 //! console output.
 
-use skep_tests::{Packages, dist, root, run_with_timeout, sample_for, skep, target};
+use skep_tests::{Packages, dist, quick_build, root, run_with_timeout, sample_for, skep, target};
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,9 +15,10 @@ use std::time::Duration;
 const BOOT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Script that creates a bundle with arm64 and arm/v7 variants of an image. Run it with `sh -c` and
-/// three arguments: the skep binary, the image archive and a directory.
+/// four arguments: the skep binary, the arm64 archive, a directory and the archive with the
+/// arm/v7 variant's files.
 const BUNDLE_SCRIPT: &str = r#"set -e
-skopeo copy -q "docker-archive:$1" "oci:$2/web:1"
+skopeo copy -q "docker-archive:$3" "oci:$2/web:1"
 umoci config --image "$2/web:1" --architecture arm
 echo "services: {web: {image: 'web:1'}}" >"$2/web.yml"
 "$0" bundle create "$2/web.yml" -o "$2/web.skep" --platform linux/arm64,linux/arm/v7 \
@@ -50,7 +51,18 @@ const CHECKS: &[&str] = &[
 
 #[test]
 fn service_runs_on_a_booted_arm_kernel() {
-    let arm = target().join("arm");
+    check_story("arm", "cortex-a72", &dist("aarch64"), "aarch64");
+}
+
+/// The CPU of a Raspberry Pi 2.
+#[test]
+fn service_runs_on_a_32_bit_kernel() {
+    check_story("armhf", "cortex-a7", &quick_build("armv7"), "armv7l");
+}
+
+/// `directory` is where `arm-kernel` has left the kernel, and `machine` what `uname -m` prints.
+fn check_story(directory: &str, cpu: &str, binary: &Path, machine: &str) {
+    let arm = target().join(directory);
     for needed in ["qemu", "vmlinuz", "initrd.gz"] {
         let path = arm.join(needed);
         assert!(
@@ -59,18 +71,9 @@ fn service_runs_on_a_booted_arm_kernel() {
             path.display()
         );
     }
-    let initrd = build_initrd(&arm);
+    let initrd = build_initrd(&arm, binary);
     let mut emulator = Command::new(arm.join("qemu"));
-    emulator.args([
-        "-M",
-        "virt",
-        "-cpu",
-        "cortex-a72",
-        "-smp",
-        "2",
-        "-m",
-        "1024",
-    ]);
+    emulator.args(["-M", "virt", "-cpu", cpu, "-smp", "2", "-m", "1024"]);
     emulator.args(["-nographic", "-no-reboot", "-nic", "none"]);
     emulator.arg("-kernel").arg(arm.join("vmlinuz"));
     emulator.arg("-initrd").arg(initrd);
@@ -94,32 +97,39 @@ fn service_runs_on_a_booted_arm_kernel() {
             "missing '{line}'; the console said:\n{console}"
         );
     }
+    assert!(
+        console.contains(&format!("GUEST up {machine} ")),
+        "{console}"
+    );
     assert!(console.contains("GUEST done"), "{console}");
 }
 
-/// Creates the two-platform bundle under `parent` and returns its path.
-pub(crate) fn create_bundle(parent: &Path) -> PathBuf {
+/// Creates the two-platform bundle under `parent` and returns its path. Its arm/v7 variant has the
+/// programs of the architecture `arm_files`.
+pub(crate) fn create_bundle(parent: &Path, arm_files: &str) -> PathBuf {
     let dir = parent.join("bundle");
     drop(fs::remove_dir_all(&dir));
     fs::create_dir_all(&dir).expect("create the bundle directory");
     let mut make = Command::new("sh");
     make.args(["-c", BUNDLE_SCRIPT]).arg(skep());
-    make.arg(sample_for("web1", "arm64")).arg(&dir);
+    make.arg(sample_for("web1", "arm64"))
+        .arg(&dir)
+        .arg(sample_for("web1", arm_files));
     run_with_timeout(Duration::from_secs(60), &mut make).ok();
     dir.join("web.skep")
 }
 
 /// Appends an archive with this test's files to the prepared initrd. The kernel unpacks
 /// concatenated archives in order.
-fn build_initrd(arm: &Path) -> PathBuf {
+fn build_initrd(arm: &Path, binary: &Path) -> PathBuf {
     let tree = arm.join("story");
     drop(fs::remove_dir_all(&tree));
     let guest = tree.join("guest");
     fs::create_dir_all(&guest).expect("create the guest directory");
     let copies = [
         (root().join("tests/cross/guest/story"), "story"),
-        (Packages::of(&dist("aarch64"), arm).deb, "skep.deb"),
-        (create_bundle(arm), "web.skep"),
+        (Packages::of(binary, arm).deb, "skep.deb"),
+        (create_bundle(arm, "armhf"), "web.skep"),
     ];
     for (from, name) in copies {
         fs::copy(from, guest.join(name)).expect("a guest's file can be copied");

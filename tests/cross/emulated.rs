@@ -125,7 +125,7 @@ fn each_node_fetches_only_its_platform_variant_from_a_bundle() {
         drop(cluster.join(number, "worker"));
         cluster.wait_for_node(0, number, "ready", |node| node.status == "Ready");
     }
-    let bundle = create_bundle(&cluster[0].dir());
+    let bundle = create_bundle(&cluster[0].dir(), "arm64");
     let bundle = bundle.to_string_lossy();
     let format = "{{range .Images}}{{range .Layers}}{{.}} {{end}}/{{end}}";
     let output = cluster[0].skep(&["bundle", "inspect", "-f", format, &bundle]);

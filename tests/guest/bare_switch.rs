@@ -1,6 +1,6 @@
 //! A card under NetworkManager whose lease, time and link come late or go away.
 
-use skep_tests::{Fleet, GUEST_TIMEOUT, Guest, run_with_timeout, skep, within};
+use skep_tests::{Fleet, GUEST_TIMEOUT, Guest, System, run_with_timeout, skep, within};
 use std::process::Command;
 
 const BLOCK_DHCP: &str = "add table ip bare; \
@@ -16,7 +16,17 @@ fn wait(what: &str, mut is_so: impl FnMut() -> bool) {
 
 #[test]
 fn a_fleet_forms_without_dhcp_and_follows_the_lease_the_time_and_the_link() {
-    let [mut founder] = Guest::without_disks();
+    check_card_of(System::Bookworm);
+}
+
+/// Its NetworkManager drops the link-local address when the lease comes.
+#[test]
+fn the_same_holds_after_a_first_boot_with_cloud_init() {
+    check_card_of(System::Trixie);
+}
+
+fn check_card_of(system: System) {
+    let [mut founder] = Guest::without_disks_of(system);
     let lan = founder.lan().clone();
     lan.run(&["nft", BLOCK_DHCP]).ok();
     let fleet = Fleet::prepare();
@@ -25,7 +35,7 @@ fn a_fleet_forms_without_dhcp_and_follows_the_lease_the_time_and_the_link() {
     card.current_dir(fleet.path("."))
         .args(["card", "--provision", "founder"]);
     card.arg("--from")
-        .arg(Guest::image())
+        .arg(system.image())
         .arg("-o")
         .arg(founder.disk());
     run_with_timeout(GUEST_TIMEOUT, &mut card).ok();
@@ -66,4 +76,17 @@ fn a_fleet_forms_without_dhcp_and_follows_the_lease_the_time_and_the_link() {
     });
     let log = founder.ssh("sudo journalctl -u skep");
     assert!(!log.ok().contains("changed to 100.64.0.9"), "{}", log.out);
+    founder
+        .ssh("test -e /run/NetworkManager/conf.d/90-skep.conf")
+        .ok();
+
+    founder.reboot();
+    wait("both nodes are ready after the second boot", || {
+        founder
+            .ssh("skep node ls --format '{{.Status}}'")
+            .out
+            .trim()
+            == "Ready\nReady"
+    });
+    crate::settings::check(&founder, system);
 }

@@ -24,8 +24,44 @@ pub const GUEST_TIMEOUT: Duration = Duration::from_secs(600);
 /// The FAT partition, in the notation of mtools.
 const BOOT_PARTITION: &str = "@@8192S";
 
+/// An operating system and its machine, as `tests/guest/image` builds them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum System {
+    Bookworm,
+    /// With cloud-init and a swap file.
+    Trixie,
+    /// Debian 13 on a Cortex-A76 with 16 KiB pages. It has no ssh.
+    Pi5,
+}
+
+impl System {
+    /// Returns its disk image.
+    pub fn image(self) -> PathBuf {
+        self.artifact("disk.img")
+    }
+
+    fn machine_options(self) -> &'static [&'static str] {
+        match self {
+            Self::Bookworm | Self::Trixie => &[
+                "-cpu",
+                "qemu64,+aes,+pclmulqdq,+ssse3,+sse4.1,+sse4.2,+popcnt",
+            ],
+            Self::Pi5 => &["-M", "virt", "-cpu", "cortex-a76"],
+        }
+    }
+
+    fn artifact(self, name: &str) -> PathBuf {
+        let system = format!("{self:?}").to_lowercase();
+        let path = target().join("guest").join(system).join(name);
+        let shown = path.display();
+        assert!(path.exists(), "{shown} is missing: run tests/guest/image");
+        path
+    }
+}
+
 /// A guest with its own disk.
 pub struct Guest {
+    system: System,
     name: ResourceName,
     /// Its place among the guests of its LAN, from 0.
     number: u8,
@@ -54,6 +90,14 @@ impl Guest {
     /// # Panics
     /// When the LAN cannot be set up.
     pub fn without_disks<const N: usize>() -> [Self; N] {
+        Self::without_disks_of(System::Bookworm)
+    }
+
+    /// Like `without_disks`, for another system.
+    ///
+    /// # Panics
+    /// When the LAN cannot be set up.
+    pub fn without_disks_of<const N: usize>(system: System) -> [Self; N] {
         let names: [_; N] = std::array::from_fn(|_| cleanup::claim("guest"));
         let lan = Arc::new(Lan::new());
         let mut dnsmasq = lan.command(&["dnsmasq", "--no-daemon", "--conf-file=/dev/null"]);
@@ -62,7 +106,7 @@ impl Guest {
         let leases = names[0].dir().join("leases");
         dnsmasq.arg(format!("--dhcp-leasefile={}", leases.display()));
         for (number, name) in (0..).zip(&names) {
-            write_ssh_wrapper(&name.dir(), &address(number));
+            write_ssh_wrapper(&name.dir(), &address(number), &system.artifact("key"));
             let tap = "ip tuntap add $0 mode tap && ip link set $0 master br0 up";
             lan.run(&["sh", "-c", tap, &format!("tap{number}")]).ok();
             dnsmasq.arg(format!("--dhcp-host={},{}", mac(number), address(number)));
@@ -72,6 +116,7 @@ impl Guest {
         names.map(|name| {
             count += 1;
             Self {
+                system,
                 name,
                 number: count - 1,
                 qemu: None,
@@ -81,9 +126,9 @@ impl Guest {
         })
     }
 
-    /// Returns the disk image that `tests/guest/image` built.
+    /// Returns the disk image of [`System::Bookworm`].
     pub fn image() -> PathBuf {
-        artifact("disk.img")
+        System::Bookworm.image()
     }
 
     /// Returns the guest's own disk. Its directory is removed with the guest.
@@ -110,14 +155,11 @@ impl Guest {
         let mac = mac(self.number);
         let cmdline = run(Command::new("mtype").args(["-i", &partition, "::cmdline.txt"]));
         let mut qemu = self.lan.command(&[]);
-        qemu.arg(artifact("qemu"))
+        qemu.arg(self.system.artifact("qemu"))
             .args(["-nodefaults", "-no-reboot", "-display", "none"])
             .args(["-serial", "stdio", "-m", "512", "-smp", "1"])
             .args(["-accel", "tcg,tb-size=1024"])
-            .args([
-                "-cpu",
-                "qemu64,+aes,+pclmulqdq,+ssse3,+sse4.1,+sse4.2,+popcnt",
-            ])
+            .args(self.system.machine_options())
             .args(["-append", cmdline.ok()])
             .args([
                 "-drive",
@@ -132,9 +174,14 @@ impl Guest {
                 &format!("virtio-net-pci,netdev=lan,mac={mac},romfile="),
             ])
             .args(["-device", "virtio-rng-pci"]);
-        qemu.arg("-kernel").arg(artifact("vmlinuz"));
-        qemu.arg("-initrd").arg(artifact("initrd"));
+        qemu.arg("-kernel").arg(self.system.artifact("vmlinuz"));
+        qemu.arg("-initrd").arg(self.system.artifact("initrd"));
         self.qemu = Some(Background::start(&mut qemu));
+    }
+
+    /// Kills QEMU. The guest loses all that it has not written to its disk.
+    pub fn cut_power(&mut self) {
+        self.qemu = None;
     }
 
     /// Waits until the guest accepts ssh.
@@ -264,21 +311,14 @@ fn address(number: u8) -> String {
     format!("10.77.0.{}", 100 + number)
 }
 
-fn artifact(name: &str) -> PathBuf {
-    let path = target().join("guest").join(name);
-    let shown = path.display();
-    assert!(path.exists(), "{shown} is missing: run tests/guest/image");
-    path
-}
-
 /// Writes an `ssh` into `directory` that ignores the user's own configuration.
-fn write_ssh_wrapper(directory: &Path, address: &str) {
+fn write_ssh_wrapper(directory: &Path, address: &str, key: &Path) {
     let script = format!(
         "#!/bin/sh\nexec /usr/bin/ssh -F none -i '{}' -oHostName={address} -oUser=pi \
          -oBatchMode=yes -oIdentitiesOnly=yes -oStrictHostKeyChecking=no \
          -oUserKnownHostsFile=/dev/null -oLogLevel=ERROR -oConnectTimeout=120 \
          -oServerAliveInterval=10 \"$@\"\n",
-        artifact("key").display()
+        key.display()
     );
     let path = directory.join("ssh");
     fs::write(&path, script).expect("the ssh wrapper can be written");

@@ -67,7 +67,7 @@ pub use docker_swarm::DockerSwarm;
 pub use dockerd::Dockerd;
 pub use fake_cluster::FakeCluster;
 pub use fleet::Fleet;
-pub use guest::{GUEST_TIMEOUT, Guest};
+pub use guest::{GUEST_TIMEOUT, Guest, System};
 pub use lan::Lan;
 pub use laptop::Laptop;
 pub use large_swarm::LargeSwarm;
@@ -80,6 +80,6 @@ pub use paths::{
 };
 pub use program::{CmdOutput, dir_contains, run, run_with_input, run_with_timeout};
 pub use runtime::check_runtime;
-pub use separation::separate_nodes;
+pub use separation::{docker_root, separate_nodes};
 pub use task::{DnsResponse, Task, resolve, try_resolve};
 pub use wait::{until, within};
