@@ -26,6 +26,7 @@ mod report;
 mod requests;
 mod scale;
 mod service;
+mod sha;
 mod sizes;
 mod slow;
 mod soak;
@@ -83,6 +84,7 @@ fn main() {
         std::process::exit(2);
     }
     skep_tests::separate_nodes();
+    let has_sha = sha::prepare();
     let mut report = Report::default();
     let mut failed = Vec::new();
     for (name, measure) in GROUPS {
@@ -97,6 +99,10 @@ fn main() {
         }
     }
     report.print();
+    println!(
+        "SHA instructions: {}",
+        if has_sha { "used" } else { "not used" }
+    );
     if !failed.is_empty() {
         eprintln!("tests/bench: failed groups: {}", failed.join(" "));
         std::process::exit(1);

@@ -5,17 +5,20 @@ use std::fs;
 
 /// The equivalent binaries of Debian's Docker packages.
 const DOCKER_BINARIES: [&str; 5] = [
-    "/usr/sbin/dockerd",
-    "/usr/bin/containerd",
-    "/usr/bin/containerd-shim-runc-v2",
-    "/usr/bin/docker",
-    "/usr/sbin/runc",
+    "usr/sbin/dockerd",
+    "usr/bin/containerd",
+    "usr/bin/containerd-shim-runc-v2",
+    "usr/bin/docker",
+    "usr/bin/runc",
 ];
 
 pub(crate) fn measure(report: &mut Report) {
     let mb =
-        |path: &std::path::Path| fs::metadata(path).map_or(0.0, |meta| meta.len() as f64 / 1e6);
-    let peer: f64 = DOCKER_BINARIES.iter().map(|path| mb(path.as_ref())).sum();
+        |path: &std::path::Path| fs::metadata(path).expect("the program exists").len() as f64 / 1e6;
+    let peer: f64 = DOCKER_BINARIES
+        .iter()
+        .map(|path| mb(&skep_tests::docker_root().join(path)))
+        .sum();
     for target in ["aarch64", "armv7", "x86_64"] {
         let path = skep_tests::target().join(format!("dist/skep-{target}"));
         if !path.exists() {

@@ -11,7 +11,7 @@ use crate::separation;
 use crate::wait::until;
 use std::fs::{self, File};
 use std::net::{IpAddr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,10 @@ use std::time::Duration;
 /// Timeout for loading an image.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(180);
 /// The programs of an idle node, as Debian installs them.
-const PROGRAMS: [&str; 2] = ["/usr/sbin/dockerd", "/usr/bin/containerd"];
+const PROGRAMS: [&str; 2] = ["usr/sbin/dockerd", "usr/bin/containerd"];
+/// Writes a wrapper to `$0`. The shim would print a warning about `GODEBUG` into its address.
+const WRAP_SHIM: &str = r#"mkdir -p "${0%/*}"
+printf '#!/bin/sh\nunset GODEBUG\nexec /usr/bin/%s "$@"\n' "${0##*/}" >"$0" && chmod +x "$0""#;
 
 /// A running dockerd, which is stopped and cleaned up on drop.
 pub struct Dockerd {
@@ -69,7 +72,10 @@ impl Dockerd {
         run(Command::new("ip").args(["-n", &port.netns, "route", "del", "default"])).ok();
         run(Command::new("ip").args(route)).ok();
         for program in PROGRAMS {
-            separation::own_copy(Path::new(program), &name.dir().join("bin"));
+            separation::own_copy(
+                &separation::docker_root().join(program),
+                &name.dir().join("bin"),
+            );
         }
         let mut dockerd = Self {
             mounts: separation::hold_docker_mounts(&port.netns, &name.dir()),
@@ -110,6 +116,11 @@ impl Dockerd {
             .arg("--pidfile")
             .arg(dir.join("pid"))
             .args(["--cgroup-parent", &self.name.cgroup()]);
+        if std::env::var_os("SKEP_WITHOUT_SHA").is_some() {
+            command.env("GODEBUG", "cpu.sha=off");
+            let shim = dir.join("bin/containerd-shim-runc-v2");
+            run(Command::new("sh").args(["-c", WRAP_SHIM]).arg(shim)).ok();
+        }
         command
             .stdin(Stdio::null())
             .stdout(Stdio::null())
