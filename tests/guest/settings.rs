@@ -46,8 +46,9 @@ fn check_swap(guest: &Guest) {
             "skep load -qi busybox.tar && echo {SECRET} | skep secret create token - && {create}"
         ))
         .ok();
-    let reclaim = "for unit in skep NetworkManager; do \
-        echo 300M swappiness=200 | sudo tee /sys/fs/cgroup/system.slice/$unit.service/memory.reclaim; \
+    // The kernel may try for minutes to reclaim more than there is.
+    let reclaim = "for unit in skep NetworkManager; do echo 300M swappiness=200 | \
+        sudo timeout 20 tee /sys/fs/cgroup/system.slice/$unit.service/memory.reclaim; \
         done; sync";
     guest.ssh(reclaim).ok();
     let count = |text: &str| {
