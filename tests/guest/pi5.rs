@@ -25,7 +25,7 @@ impl Computer {
         shell.arg(skep()).current_dir(self.home.path("."));
         shell.env("SKEP_CONFIG", self.home.path("config"));
         shell.env("DOCKER_CONFIG", self.home.path("docker"));
-        shell.env("DOCKER_HOST", self.docker.host());
+        shell.env_remove("DOCKER_HOST");
         let output = run_with_timeout(GUEST_TIMEOUT, &mut shell);
         eprintln!("{output}");
         output
@@ -82,7 +82,8 @@ fn the_tutorial_runs_on_a_pi_5_and_survives_a_power_cut() {
     board.power_on();
     let status = computer.shell(&board, "skep status --wait 9m");
     assert!(status.ok().contains("leader"), "{status}");
-    let up = computer.shell(&board, "cd app; skep up");
+    let up = format!("cd app; DOCKER_HOST={} skep up", computer.docker.host());
+    let up = computer.shell(&board, &up);
     assert!(up.ok().contains(ADDRESS), "{up}");
     let before = visit(&board);
     let probe = "import os; os.sync(); print(os.uname().machine, os.sysconf('SC_PAGESIZE'))";
