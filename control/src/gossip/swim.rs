@@ -350,6 +350,9 @@ impl Swim {
     pub(super) fn change_identity(&mut self, now: Millis, me: Identity) {
         let result = self.foca.change_identity(me, &mut self.runtime);
         self.drain(now, result);
+        // `foca` stops its probes until the next update. A node that hears nobody at its new
+        // address would keep every member up for ever.
+        self.apply_members(now, Vec::new());
     }
 
     /// Broadcasts the leave several times, because this node will not retransmit it later.

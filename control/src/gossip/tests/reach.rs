@@ -1,6 +1,6 @@
 //! Workers behind NAT, which reach their manager and not each other.
 
-use super::net::{SimNetwork, node_id};
+use super::net::{SimNetwork, addr, node_id};
 
 const MINUTE_MS: u64 = 60_000;
 
@@ -71,5 +71,18 @@ fn neither_a_death_nor_lost_packets_put_a_node_out_of_reach() {
         let is_any_out =
             |net: &SimNetwork| (0..6).any(|other| net.gossip(0).is_out_of_reach(&node_id(other)));
         assert_eq!(net.wait(2 * MINUTE_MS, is_any_out), None, "seed {seed}");
+    }
+}
+
+#[test]
+fn a_node_that_hears_nobody_after_its_move_finds_all_down() {
+    for moves_after_ms in [0, 500, 1_500, 3_000] {
+        let mut net = SimNetwork::cluster(3, 4);
+        net.run(10_000);
+        net.partition(&[0], &[1, 2, 3], false);
+        net.run(moves_after_ms);
+        net.move_node(0, addr(50));
+        net.run(20_000);
+        assert!(net.nodes[0].up.is_empty(), "after {moves_after_ms} ms");
     }
 }

@@ -5,7 +5,7 @@
 
 use crate::swarm::{Swarm, lock};
 use skep_base::clock::with_timeout;
-use skep_control::engine::View;
+use skep_control::engine::{Contact, View};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -22,7 +22,8 @@ pub(crate) fn host_names(remotes: &[String]) -> Vec<String> {
 }
 
 fn lacks_leader(view: View<'_>) -> bool {
-    view.is_member() && !view.is_connected()
+    let is_out_of_reach = |leader: Contact| view.is_out_of_reach(&leader.node);
+    view.is_member() && (!view.is_connected() || view.leader().is_some_and(is_out_of_reach))
 }
 
 impl Swarm {
