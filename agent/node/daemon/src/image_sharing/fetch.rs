@@ -698,7 +698,7 @@ impl ImageSharing {
         let peer = format!("node {}", source.node);
         let response = response.map_err(|e| Error::unavailable(format!("{peer}: {e}")))?;
         response
-            .ok_or_else(|| Error::unavailable(format!("no intact copy of layer {layer} on {peer}")))
+            .ok_or_else(|| Error::unavailable(format!("{peer} has no whole copy of layer {layer}")))
     }
 
     /// Sends a progress message to every caller that waits for the fetch `key`.

@@ -94,7 +94,7 @@ impl ImageSharing {
                 true if targets.is_empty() => absent,
                 true => format!("{absent}: no other node that is up has it"),
                 // The manager may know the image: workers can resolve only their tasks' images.
-                false => format!("{absent}: this worker may take only the images of its tasks from other nodes; pull or load it here, or prefetch it"),
+                false => format!("{absent}: no node has it, or no task of this worker uses it; check the name, then pull, load or prefetch it"),
             };
             Error::not_found(message)
         })
