@@ -470,3 +470,21 @@ fn a_task_waits_for_a_silent_holder_and_asks_no_registry() {
     let log = cluster[1].log();
     assert!(!log.contains("asking its registry"), "{log}");
 }
+
+#[test]
+fn layers_of_a_chunk_or_two_reach_another_node() {
+    let cluster = Cluster::start(2, 0);
+    cluster[0].load("web1");
+    // An empty layer, and those around the smallest size of a chunk.
+    for bytes in [0, 1, 600, 1_500, 2_500] {
+        let name = format!("small{bytes}");
+        let fill = format!("head -c {bytes} /dev/urandom >/file");
+        let run = ["run", "--name", &name, "web:1", "sh", "-c", &fill];
+        let create = ["create", "--name", &name, "web:1"];
+        cluster[0]
+            .skep(if bytes == 0 { &create } else { &run })
+            .ok();
+        cluster[0].skep(&["commit", &name, &name]).ok();
+        cluster[1].skep(&["pull", &name]).ok();
+    }
+}

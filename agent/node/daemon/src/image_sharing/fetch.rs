@@ -669,7 +669,7 @@ impl ImageSharing {
 
     /// Returns a layer's layout. Versions up to 0.2.0 have none, and the layer is then written twice.
     async fn request_layout(&self, source: &Contact, layer: Digest, size: u64) -> Vec<u8> {
-        let max = usize::try_from(chunks_bytes_max(size)).unwrap_or(DOCUMENT_BYTES_MAX);
+        let max = list_response_bytes_max(size);
         let request = ImageRequest::Layout(layer);
         let response = self.query_node(source, &request, max, CHUNK_LIST_TIMEOUT);
         response.await.ok().flatten().unwrap_or_default()
@@ -681,7 +681,7 @@ impl ImageSharing {
         layer: Digest,
         size: u64,
     ) -> Result<Vec<u8>> {
-        let max = usize::try_from(chunks_bytes_max(size)).unwrap_or(DOCUMENT_BYTES_MAX);
+        let max = list_response_bytes_max(size);
         let timeout = CHUNK_LIST_TIMEOUT + Duration::from_secs(size / LIST_BYTES_PER_SECOND);
         let mut response = self
             .query_node(source, &ImageRequest::Blake3Chunks(layer), max, timeout)
@@ -762,6 +762,13 @@ impl Drop for LayerGuard<'_> {
     fn drop(&mut self) {
         lock(&self.sharing.shared.locked_layers).remove(&self.digest);
     }
+}
+
+/// Returns the limit for a response with the chunk list or the layout of a layer of `size` bytes.
+fn list_response_bytes_max(size: u64) -> usize {
+    /// The tag of the option and the length of the list. A small layer's list fills its limit.
+    const ENVELOPE_BYTES: u64 = 16;
+    usize::try_from(chunks_bytes_max(size) + ENVELOPE_BYTES).unwrap_or(DOCUMENT_BYTES_MAX)
 }
 
 /// Runs `work` on a blocking thread, because it may wait for the disk.
