@@ -96,8 +96,8 @@ impl ImageSharing {
         let access = self.worker_access().await;
         let mut timeout = QUERY_TIMEOUT;
         let mut verdict = self.authorize(node, &names, timeout).await;
-        // A refusal would tell the worker that this node lacks the image, so busy managers get
-        // longer than the worker waits.
+        // The worker would read a denial as "this node lacks the image". So retry with doubling
+        // timeouts, until the worker's own request has timed out.
         while verdict == Verdict::Unanswered
             && access != WorkerAccess::Full
             && timeout < RESPONSE_TIMEOUT / 2

@@ -507,7 +507,7 @@ impl ImageSharing {
             let stored =
                 with_fetch(fetch, move |fetch| fetch.keep_document(digest, &document)).await;
             match stored {
-                // A node that has one document usually has the rest, so it is asked first from now on.
+                // A node that has one document usually has the rest, so query it first from now on.
                 Ok(()) => {
                     sources.extend(others.into_iter().find(|node| node.node == from));
                     sources.sort_by_key(|node| node.node != from);

@@ -8,7 +8,7 @@
 //!   removal         asks the swarm before this node removes an image
 //!   repair          verifies the image store, and repairs it from other nodes
 //!   fetch           fetches an image: documents, then layers; callers share one fetch
-//!   patience        tries a fetch again while a node that was asked is busy
+//!   patience        retries a fetch while a queried node is busy or times out
 //!   layer_download  downloads a layer in parts, from several nodes at once
 //!   server          serves other nodes' requests
 //!   pull_lease      chooses the node that pulls from a registry if no node has the image
@@ -84,7 +84,7 @@ struct Shared {
     keepers: Mutex<Option<(u64, Keepers)>>,
     repairs: repair::Repairs,
     busy_nodes: patience::BusyNodes,
-    /// Gets a permit when a user has brought an image, which other nodes may ask for at once.
+    /// Gets a permit when a user adds an image, so that this node advertises it without delay.
     new_images: smol::lock::Semaphore,
     /// Shared while a user's tag is announced, and exclusive while a fetch moves a tag.
     tag_moves: smol::lock::RwLock<()>,
@@ -134,7 +134,7 @@ impl ImageSharing {
         skep_base::threads::spawn(self.clone().watch_store()).detach();
     }
 
-    /// Waits until a user has brought an image to this node.
+    /// Waits until a user adds an image to this node.
     pub(super) async fn wait_for_new_image(&self) {
         self.shared.new_images.acquire().await.forget();
     }

@@ -1,7 +1,7 @@
 //! Decides whether a fetch that has failed is tried again.
 //!
-//! Invariant: an image counts as missing only when the nodes that were asked have said so. While
-//! one of them is up but busy or silent, a task waits, and does not turn to a registry.
+//! Invariant: an image counts as missing only when every queried node has reported that it lacks
+//! it. While one of them is up but busy or times out, a task retries instead of using a registry.
 
 use super::ImageSharing;
 use super::copies::hostname;
@@ -12,10 +12,10 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-/// How long a task waits for a node that advertises its image. After that, a registry is the
-/// better hope.
+/// How long a task waits for a node that advertises its image. After that, the task pulls from
+/// the registry.
 const HOLDER_PATIENCE: Duration = Duration::from_secs(300);
-/// The same for any other node, which only may have the image or know who does.
+/// How long a task waits for a node that does not advertise the image, but may have or resolve it.
 const OTHER_PATIENCE: Duration = Duration::from_secs(30);
 
 /// When each node last was too busy for a request, or did not answer it.
@@ -39,8 +39,8 @@ impl BusyNodes {
 }
 
 impl ImageSharing {
-    /// Returns the name of a node for whose sake the fetch of `image` is tried again. Its attempt
-    /// began at `attempted_at`, and it has been failing for `waited`.
+    /// Returns the host name of a busy node if the fetch of `image` should be retried. The last
+    /// attempt began at `attempted_at`, and the fetch has been failing for `waited`.
     pub(super) async fn node_to_wait_for(
         &self,
         image: &str,

@@ -20,8 +20,8 @@ use std::time::Duration;
 
 /// Maximum number of nodes to query for one item.
 pub(super) const QUERIED_MAX: usize = 64;
-/// Maximum number of nodes queried concurrently. In a swarm with more, a node does not ask all
-/// others for an image that none advertises.
+/// Maximum number of nodes queried concurrently. In a larger swarm, an image that no node
+/// advertises is requested only from managers and from nodes with unlisted images.
 const CONCURRENCY: usize = 16;
 /// If no answer has come in this time, one more node is queried. It doubles each time, so that a
 /// busy swarm does not get more queries for being slow.
@@ -31,7 +31,7 @@ pub(super) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a manager to query all nodes, one of which may have just died.
 const SEARCH_TIMEOUT: Duration = LOOKUP_TIMEOUT.saturating_mul((QUERIED_MAX / CONCURRENCY) as u32);
 
-/// The nodes to ask for an image, each list in the order in which to ask.
+/// The candidate nodes for an image. Each list is in query order.
 pub(super) struct Sources {
     /// Nodes that advertise the image, or on which a user loaded it.
     pub(super) holders: Vec<Contact>,
@@ -132,8 +132,8 @@ impl ImageSharing {
         read.await
     }
 
-    /// Chooses the nodes to ask for the manifest or index `digest`, which a user may have loaded on
-    /// `loader`.
+    /// Selects the nodes to query for the manifest or index `digest`. `loader` is the node on which
+    /// a user loaded it, if known.
     pub(super) async fn find_sources(&self, digest: Digest, loader: Option<NodeId>) -> Sources {
         let (mut holders, mut others) = self.holders(digest).await;
         // Its advertisement may still be on its way.
@@ -142,7 +142,7 @@ impl ImageSharing {
             let holder_count = holders.len();
             for nodes in [&mut holders, &mut others] {
                 nodes.retain(|contact| !view.is_out_of_reach(&contact.node));
-                // Each node has an order of its own, so that they do not all ask the same one.
+                // The order depends on this node's ID, which spreads the swarm's queries.
                 nodes.sort_by_cached_key(|contact| {
                     BuildHasherDefault::<DefaultHasher>::new()
                         .hash_one((view.node_id(), &contact.node))
@@ -182,8 +182,8 @@ impl ImageSharing {
         response
     }
 
-    /// Queries `nodes` in their order until `enough` of them have returned a value. It asks no more
-    /// at once than that needs, unless they are slow.
+    /// Queries `nodes` in order until `enough` of them have returned a value. At most `enough`
+    /// queries are in flight, plus one hedged request each time the hedge delay expires.
     pub(super) async fn query_nodes<T: DeserializeOwned + Send + 'static>(
         &self,
         nodes: &[Contact],
