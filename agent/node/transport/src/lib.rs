@@ -193,12 +193,16 @@ impl Transport {
             settings.listen,
         ))
         .detach();
-        let searching = discovery::run(
-            Arc::downgrade(&shared),
-            triggers,
-            skep_base::mdns::interfaces,
-        );
-        skep_base::threads::spawn(searching).detach();
+        // mDNS announces the interfaces' addresses, at none of which such a node listens. Its peers
+        // would spend a handshake's timeout on each.
+        if !settings.listen.ip().is_loopback() {
+            let searching = discovery::run(
+                Arc::downgrade(&shared),
+                triggers,
+                skep_base::mdns::interfaces,
+            );
+            skep_base::threads::spawn(searching).detach();
+        }
         Ok(transport)
     }
 
