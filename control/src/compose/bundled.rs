@@ -3,7 +3,7 @@
 
 use super::section::Section;
 use super::yaml::node::{Entry, Node, Value};
-use super::{ComposeError, Stack, yaml};
+use super::{ComposeError, Stack, site_variables, yaml};
 use crate::model::stack::ReleaseNumber;
 
 /// The top-level key of the [`BundleSettings`].
@@ -75,6 +75,11 @@ impl Stack {
             ]));
             stack.extensions.set(SETTINGS_KEY, value);
         }
+        let text = yaml::print::print_document::<true>(&stack.print());
+        if !site_variables::is_open(&text) {
+            return text;
+        }
+        stack.guard_open_variables();
         yaml::print::print_document::<true>(&stack.print())
     }
 

@@ -4,6 +4,7 @@
 
 use super::error::ComposeError;
 use super::model::{Service, Stack};
+use super::site_variables::{self, SITE_KEY};
 use super::yaml::node::{Node, Value};
 use super::{File, Surroundings, interpolate, yaml};
 use std::collections::BTreeSet;
@@ -28,6 +29,9 @@ pub struct Header {
     pub dialect: Option<Dialect>,
     /// The project's name.
     pub name: Option<String>,
+    /// The variables that a bundle leaves to each site.
+    #[doc(hidden)]
+    pub site_variables: BTreeSet<String>,
 }
 
 impl Header {
@@ -39,7 +43,7 @@ impl Header {
             let (entries, _) = yaml::read::read_document(&file.text).unwrap_or_default();
             for mut entry in entries
                 .into_iter()
-                .filter(|it| [SWITCH_KEY, "name"].contains(&&*it.key))
+                .filter(|entry| [SWITCH_KEY, SITE_KEY, "name"].contains(&&*entry.key))
             {
                 let read = header.set(&entry.key, &mut entry.node, context);
                 read.map_err(|problem| problem.within(&entry.key).in_file(&file.name))?;
@@ -61,6 +65,9 @@ impl Header {
         match key {
             SWITCH_KEY if node.boolean()? => self.dialect = Some(Dialect::Compose),
             SWITCH_KEY => self.dialect = Some(Dialect::Stack),
+            SITE_KEY => self
+                .site_variables
+                .extend(site_variables::read_names(node)?),
             _ => self.name = node.scalar().ok().filter(|name| !name.is_empty()),
         }
         Ok(())

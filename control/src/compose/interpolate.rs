@@ -7,6 +7,7 @@
 use super::Dialect;
 use super::encoding::{SAVE_AS_UTF8, UNDECODABLE};
 use super::error::ComposeError;
+use super::site_variables;
 use super::yaml::node::{Node, Value};
 
 /// Deepest nesting of `${...}` in defaults.
@@ -158,6 +159,10 @@ impl Substitution<'_> {
     fn expand_braced(&mut self, expression: &str, depth: usize) -> Result<(), String> {
         let (name, rest) = split_name(expression).ok_or_else(|| self.syntax_error())?;
         let value = (self.lookup)(name);
+        let is_open = |value: &String| site_variables::is_placeholder_of(name, value);
+        if !rest.is_empty() && value.as_ref().is_some_and(is_open) {
+            return self.push_open(name, rest, depth);
+        }
         // With a colon, an empty value counts as unset.
         let (value, operation) = match rest.strip_prefix(':') {
             Some(operation) => (value.filter(|value| !value.is_empty()), operation),
@@ -175,6 +180,17 @@ impl Substitution<'_> {
             )),
             _ => Err(self.syntax_error()),
         }
+    }
+
+    /// Appends an expression whose variable only a site knows. Its text is expanded now.
+    fn push_open(&mut self, name: &str, operation: &str, depth: usize) -> Result<(), String> {
+        let mut operators = [":-", ":+", ":?", "-", "+", "?"].into_iter();
+        let operator = operators.find(|operator| operation.starts_with(operator));
+        let operator = operator.ok_or_else(|| self.syntax_error())?;
+        let start = self.output.text.len();
+        self.expand(&operation[operator.len()..], depth + 1)?;
+        let text = self.output.text.split_off(start);
+        self.push(&site_variables::with_operator(name, operator, &text))
     }
 
     /// Finds the brace that closes the one before `text`. Compose pairs all braces,
@@ -215,7 +231,7 @@ impl Substitution<'_> {
 }
 
 /// Splits a leading variable name from the rest of `text`.
-fn split_name(text: &str) -> Option<(&str, &str)> {
+pub(super) fn split_name(text: &str) -> Option<(&str, &str)> {
     let is_letter = |c: char| c == '_' || c.is_ascii_alphabetic();
     if !text.starts_with(is_letter) {
         return None;

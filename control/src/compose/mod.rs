@@ -12,6 +12,7 @@
 //! | `encoding`, `yaml` | decode bytes to text, and text to YAML events |
 //! | `read`, `node` | build a tree of values with source positions |
 //! | `interpolate`, `dotenv`, `envfile` | variables |
+//! | `site_variables` | the variables that a bundle leaves to each site |
 //! | `include`, `select` | referenced files; selection of services |
 //! | `docker_keys`, `extensions` | Compose-only keys; skep's extensions |
 //! | `dialect`, `compose_merge` | the meaning of `docker stack` or of Compose |
@@ -48,6 +49,7 @@ mod section;
 mod security;
 mod select;
 mod shell;
+mod site_variables;
 mod specs;
 #[cfg(test)]
 mod tests;
@@ -69,6 +71,8 @@ pub use mounts::{Bind, Cluster, ImageOptions, Mount, Mounts, Tmpfs, VolumeOption
 pub use ports::{HostIp, Port, Ports};
 pub use references::{Mode, Reference, References};
 pub use security::SecurityOption;
+#[doc(hidden)]
+pub use site_variables::{fill_site_values, is_open, open_variables};
 pub use specs::{IMAGE_LABEL, NAMESPACE_LABEL, NewFile, Specs};
 pub use value::{
     Attachments, Bytes, Command, Dependencies, Dependency, Duration, EnvFile, EnvFiles,
@@ -405,7 +409,11 @@ fn parse(
     if let Value::Map(entries) = &mut root.value {
         let defaults = extensions::ExtensionDefaults::parse(entries, dialect)?;
         // The included files were loaded earlier.
-        entries.retain(|entry| !["include", bundled::GUARD_KEY].contains(&&*entry.key));
+        let passed_over = ["include", bundled::GUARD_KEY, site_variables::GUARD_KEY];
+        entries.retain(|entry| !passed_over.contains(&&*entry.key));
+        if context.interpolates {
+            site_variables::move_open_keys(entries)?;
+        }
         if dialect == Dialect::Compose {
             // `Header` has the name, and Compose ignores the version.
             entries.retain(|entry| !["name", "version"].contains(&&*entry.key));

@@ -351,7 +351,7 @@ impl Extensions {
 }
 
 /// Merges two untyped values: mappings are merged, lists appended and others replaced.
-fn merge_values(value: &mut Value, over: Value) {
+pub(super) fn merge_values(value: &mut Value, over: Value) {
     match (value, over) {
         (Value::Map(entries), Value::Map(over)) => {
             for entry in over {
