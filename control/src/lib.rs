@@ -42,6 +42,8 @@ pub mod plan;
 pub mod random;
 pub mod request;
 #[doc(hidden)]
+pub mod sites;
+#[doc(hidden)]
 pub mod stack;
 mod stalls;
 pub mod state;

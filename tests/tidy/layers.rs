@@ -169,6 +169,11 @@ pub(crate) const CONTROL: &[Row] = &[
         "it decides whose turn it is, and only reads the cluster state",
     ),
     (
+        "sites",
+        &["model", "format", "calendar"],
+        "it runs beside the engine or without one, and is given all that it knows",
+    ),
+    (
         "stack",
         &[
             "model", "error", "calendar", "template", "liveness", "state", "request", "plan",

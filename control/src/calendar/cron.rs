@@ -23,7 +23,7 @@ const ZONE_LEN_MAX: usize = 100;
 
 /// A cron schedule with a resolution of one minute.
 #[derive(Clone, Debug)]
-pub(super) struct CronExpression {
+pub(crate) struct CronExpression {
     /// Bit sets of the matching values.
     minutes: u64,
     hours: u64,
@@ -78,7 +78,7 @@ impl CronExpression {
     ///
     /// # Errors
     /// The message names the invalid field and the expected format.
-    pub(super) fn parse(text: &str, zone: &str) -> Result<Self, String> {
+    pub(crate) fn parse(text: &str, zone: &str) -> Result<Self, String> {
         let alias = ALIASES.iter().find(|(alias, _)| *alias == text.trim());
         let parts: Vec<&str> = alias
             .map_or(text, |(_, fields)| fields)
@@ -112,7 +112,7 @@ impl CronExpression {
     }
 
     /// Returns the first scheduled time after `next_after`. Both are Unix seconds.
-    pub(super) fn next_after(&self, after: i64) -> Option<i64> {
+    pub(crate) fn next_after(&self, after: i64) -> Option<i64> {
         let mut at = (after.div_euclid(MINUTE) + 1) * MINUTE;
         let end = at.checked_add(SEARCH_HORIZON)?;
         let mut before = self.offset(at - MINUTE);

@@ -8,7 +8,7 @@ mod cron;
 use crate::format::units;
 use crate::labels::{CATCH_UP_LABEL, OVERLAP_LABEL, SCHEDULE_LABEL, ZONE_LABEL};
 use crate::model::{Labels, SECOND};
-use cron::CronExpression;
+pub(crate) use cron::CronExpression;
 
 /// Minimum catch-up time, because a leader may have to be elected first.
 const CATCH_UP_SECONDS_MIN: i64 = 60;

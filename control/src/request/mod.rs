@@ -27,6 +27,7 @@ mod routes;
 mod secret;
 mod service;
 mod service_history;
+mod site;
 mod swarm;
 mod upgrade;
 mod validate;
@@ -54,6 +55,8 @@ pub(crate) use swarm::{
     new_cluster,
 };
 pub use upgrade::UpgradeRequest;
+#[doc(hidden)]
+pub use upgrade::check_upgrade;
 pub(crate) use validate::check_service;
 
 pub use crate::error::{ApiError, Kind};
@@ -175,6 +178,9 @@ pub enum Operation {
     NoteBackup {
         has_volumes: bool,
     },
+    /// Makes the swarm a site, or records its order or its progress.
+    #[doc(hidden)]
+    Site(Box<crate::model::site::SiteRequest>),
 }
 
 impl From<Request> for Operation {
@@ -299,6 +305,7 @@ pub(crate) fn evaluate(context: &mut Context<'_>, operation: Operation) -> Outco
         Operation::Access(request) => access_keys::evaluate(context.state, request)?,
         Operation::Alerts(request) => alerts::evaluate(context.state, request)?,
         Operation::NoteBackup { has_volumes } => last_backup::evaluate(context, has_volumes)?,
+        Operation::Site(request) => site::evaluate(context.state, *request)?,
         Operation::Restore(_) => return Err(swarm::already_in_swarm()),
         Operation::Stack(_) => return Err(ApiError::internal("a stack is not a single request")),
         Operation::Volume(_) | Operation::RestorePoints(_) | Operation::Reboot(..) => {

@@ -56,7 +56,7 @@ fn start(
     previous: Option<Upgrade>,
     spec: UpgradeSpec,
 ) -> Result<Upgrade, ApiError> {
-    check(&spec)?;
+    check_upgrade(&spec)?;
     if previous.is_some_and(|previous| previous.is_active()) {
         return Err(ApiError::conflict(
             "an upgrade is in progress: follow it with \"skep swarm upgrade\", or end it with \
@@ -110,7 +110,11 @@ fn resume(
     Ok(upgrade)
 }
 
-fn check(spec: &UpgradeSpec) -> Result<(), ApiError> {
+/// Checks all that the leader would refuse of an upgrade in any swarm.
+///
+/// # Errors
+/// Says which limit it exceeds.
+pub fn check_upgrade(spec: &UpgradeSpec) -> Result<(), ApiError> {
     let bytes = serde_json::to_vec(spec).map_or(usize::MAX, |json| json.len());
     if !(1..=ARCHIVES_MAX).contains(&spec.archives.len()) || bytes > SPEC_BYTES_MAX {
         return Err(ApiError::invalid(format!(

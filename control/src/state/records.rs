@@ -111,6 +111,9 @@ const LAST_BACKUP: RecordKind = RecordKind::for_managers("last-backup", 1 << 10)
 /// The former managers, under their IDs. The quota allows about 500.
 const KEY_HOLDER: RecordKind = RecordKind::for_managers("key-holder", 128 << 10);
 
+/// The swarm's enrolment as a site, its order and its progress, under the empty ID.
+const SITE: RecordKind = RecordKind::for_managers("site", 512 << 10);
+
 /// Every kind that this version knows.
 const KINDS: &[&RecordKind] = &[
     &STACK,
@@ -135,6 +138,7 @@ const KINDS: &[&RecordKind] = &[
     &JOIN_LEDGER,
     &LAST_BACKUP,
     &KEY_HOLDER,
+    &SITE,
     #[cfg(test)]
     &tests::NOTE,
 ];
@@ -164,6 +168,7 @@ impl RecordKind {
             &ADOPTION,
             &JOIN_LEDGER,
             &KEY_HOLDER,
+            &SITE,
         ]
         .contains(&self)
     }
@@ -239,6 +244,10 @@ impl Record for health::AutomaticRollback {
 
 impl Record for stack::LatestRelease {
     const KIND: &'static RecordKind = &STACK_RELEASE;
+}
+
+impl Record for site::Site {
+    const KIND: &'static RecordKind = &SITE;
 }
 
 impl Record for HostPath {

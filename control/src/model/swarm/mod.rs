@@ -11,6 +11,8 @@ mod image_tag;
 mod lock;
 mod network;
 mod node;
+#[doc(hidden)]
+pub mod site;
 mod upgrade;
 
 pub use access::*;

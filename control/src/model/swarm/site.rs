@@ -1,0 +1,278 @@
+//! A *site* is a swarm that takes its releases from a *channel*: a directory on a static server or
+//! on a USB stick. The owner writes one *order* for each site there, and the site writes one *report*.
+//!
+//! These types are JSON: on cards, in the channel and in the cluster state. Several versions read
+//! them at once, so a new field needs a default. They hold keys and secrets, so none prints them.
+
+use crate::model::health::Condition;
+use crate::model::*;
+
+/// What makes a swarm one particular site. It arrives on a card, or by `sites join`.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Enrolment {
+    /// The version of the format.
+    pub skep_site: u32,
+    pub name: String,
+    /// Seals the site's orders and reports. Only the site and its owner have it.
+    pub key: String,
+    /// The minisign public key that names the key which signs orders.
+    pub recovery_key: String,
+    pub route: Route,
+    pub poll_seconds: u64,
+    /// Keeps a new card from taking an order that was outdated when the card was made.
+    pub serial_min: u64,
+}
+
+/// How a site reaches its channel.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Route {
+    /// Empty if only USB sticks bring orders.
+    pub url: String,
+    /// Empty if the agent's environment decides.
+    pub proxy: String,
+}
+
+/// All that the owner wants of one site. It replaces every earlier order.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Order {
+    /// Grows with each order for the site.
+    pub serial: u64,
+    /// The site keeps its present route until an order has arrived by this one.
+    pub route: Route,
+    pub poll_seconds: u64,
+    pub window: Option<Window>,
+    pub deployment: Option<Deployment>,
+    pub upgrade: Option<AgentUpgrade>,
+    /// Identifies a request for the output of `doctor`. 0 if there is none.
+    pub doctor: u64,
+}
+
+/// When a site may begin a job.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Window {
+    /// When it opens.
+    pub cron: String,
+    pub zone: String,
+    pub seconds: u64,
+}
+
+/// What a deployment and an upgrade have in common.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Job {
+    /// A site tries each ID once, so a retry gets a new one.
+    pub id: u64,
+    /// The name of the bundle's or the archive's file.
+    pub name: String,
+    /// The site must not begin it. If the site has begun, it goes on.
+    pub is_held: bool,
+    pub ignores_window: bool,
+}
+
+/// One release, with one site's values.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Deployment {
+    pub job: Job,
+    pub stack: String,
+    /// The whole bundle. Its digest identifies the release.
+    pub bundle: Blob,
+    pub deltas: Vec<Delta>,
+    pub values: BTreeMap<String, String>,
+    /// In base64, by their keys in the stack file.
+    pub secrets: BTreeMap<String, String>,
+    /// The forms of the passphrase of the bundle's own secrets.
+    pub passphrases: Vec<String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct AgentUpgrade {
+    pub job: Job,
+    pub spec: UpgradeSpec,
+}
+
+/// A file of the channel that its digest names.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Blob {
+    pub digest: String,
+    /// Bytes.
+    pub size: u64,
+}
+
+/// A bundle for the sites that have the images of the release `base`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Delta {
+    pub base: String,
+    pub blob: Blob,
+}
+
+/// The record that a site keeps.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Site {
+    pub enrolment: Enrolment,
+    /// The route that is known to work.
+    pub route: Route,
+    /// The newest order. Before the first, it has the serial 0 and the enrolment's settings.
+    pub order: Order,
+    /// A stick has brought the order, so its jobs do not wait for the server.
+    pub is_from_stick: bool,
+    pub progress: Progress,
+}
+
+/// How far a site has come with its jobs: all that a new leader needs to continue.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Progress {
+    pub deployment: Trial,
+    pub upgrade: Trial,
+    /// The latest releases that were deployed, oldest first.
+    pub releases: Vec<DeployedRelease>,
+}
+
+/// The latest job of one kind that the site has begun.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Trial {
+    pub job: u64,
+    pub stage: Stage,
+    /// Why it failed, or waits again.
+    pub message: String,
+    pub failed_task: Option<TaskId>,
+    /// The last lines of that task.
+    pub log: String,
+    /// Identifies the swarm's latest deploy or upgrade before this one. It tells a new leader
+    /// whether this one was committed.
+    pub predecessor: String,
+    /// The release that is deployed. Until the commit, its revision is the one that ran before.
+    pub release: DeployedRelease,
+    /// The site had its channel just before, so it rolls back if it loses the channel.
+    pub watches_channel: bool,
+    /// The revision to return to then. Without one, the site removes the stack.
+    pub fallback: Option<u64>,
+    /// How often the channel was lost through no fault of this job.
+    pub outages: u32,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Stage {
+    /// Nothing of the job runs. The site begins it, perhaps again.
+    #[default]
+    Waiting,
+    /// The leader is about to commit it, or has just done so.
+    Committing,
+    Trying,
+    /// The site has lost its channel, and rolls back.
+    Returning,
+    Done,
+    Failed,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct DeployedRelease {
+    pub name: String,
+    pub digest: String,
+    /// The stack's revision that it became.
+    pub revision: u64,
+}
+
+/// A change of the swarm's [`Site`].
+#[derive(Clone)]
+pub enum SiteRequest {
+    Enrol(Enrolment),
+    Leave,
+    /// Takes an order whose signature was verified.
+    Order {
+        order: Order,
+        /// The route by which it came. `None` for a stick.
+        route: Option<Route>,
+    },
+    Progress(Progress),
+}
+
+impl std::fmt::Debug for SiteRequest {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("SiteRequest")
+    }
+}
+
+/// What a site tells its owner.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Report {
+    /// That of the site's newest order.
+    pub serial: u64,
+    /// The leader's Raft term, and the number of this report within it. With the serial, they order
+    /// a site's reports without a clock, and without a write to the card.
+    pub term: u64,
+    pub sequence: u64,
+    /// Unix seconds, if NTP keeps the leader's clock.
+    pub time: Option<i64>,
+    /// The interval at which the site polls now. A newer order may have another.
+    pub poll_seconds: u64,
+    /// `None` if the stack is missing, or runs something that no order brought.
+    pub running: Option<DeployedRelease>,
+    pub deployment: JobStatus,
+    pub upgrade: JobStatus,
+    /// What the site has refused of the channel's files, or cannot store.
+    pub problem: String,
+    pub conditions: Vec<Condition>,
+    pub boards: Vec<Board>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub diagnosis: Option<Diagnosis>,
+}
+
+/// The state of the job that the site's newest order has.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct JobStatus {
+    /// 0 if the order has no such job.
+    pub id: u64,
+    pub state: JobState,
+    pub message: String,
+    /// For how long this leader has seen it work without a break.
+    pub working_seconds: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum JobState {
+    Held,
+    Deploying,
+    Running,
+    /// It was deployed, and does not work now.
+    Degraded,
+    /// Somebody at the site has changed or removed the stack.
+    Changed,
+    Failed,
+    /// The site has not begun it.
+    #[default]
+    #[serde(other)]
+    Waiting,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Board {
+    pub name: String,
+    pub version: String,
+    pub is_up: bool,
+}
+
+/// The output of `doctor`, and the ends of the logs.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Diagnosis {
+    /// See [`Order::doctor`].
+    pub id: u64,
+    pub text: String,
+}

@@ -1,0 +1,142 @@
+//! Changes the record that makes this swarm a site.
+//!
+//! Invariant: the serial of the stored order never falls, whether a server or a stick brings one.
+
+use super::*;
+use crate::model::site::{Enrolment, Order, Route, Site, SiteRequest};
+
+pub(super) fn evaluate(state: &State, request: SiteRequest) -> Outcome<AnyReply> {
+    let change = match Site::after(state.record(""), request)? {
+        Some(site) => state.put_record("", &site)?,
+        None => state.remove_record::<Site>(""),
+    };
+    Ok(Accepted {
+        changes: Vec::from_iter(change),
+        reply: RequestReply::Done.into(),
+    })
+}
+
+impl Site {
+    /// Returns the record that a request makes of the `stored` one.
+    ///
+    /// # Errors
+    /// The swarm is no site, or has had a newer order.
+    pub fn after(stored: Option<Self>, request: SiteRequest) -> Result<Option<Self>, ApiError> {
+        let site = match (request, stored) {
+            // A read-only card enrols again at each boot, which must not forget the serial.
+            (SiteRequest::Enrol(enrolment), Some(site)) if site.enrolment.key == enrolment.key => {
+                site.renewed(enrolment)
+            }
+            (SiteRequest::Enrol(enrolment), _) => Self::new(enrolment),
+            (_, None) => {
+                return Err(ApiError::conflict(
+                    "this swarm is no site: \"skep sites join\" makes it one",
+                ));
+            }
+            (SiteRequest::Leave, Some(_)) => return Ok(None),
+            (SiteRequest::Order { order, route }, Some(site)) => site.with_order(order, route)?,
+            (SiteRequest::Progress(progress), Some(site)) => Self { progress, ..site },
+        };
+        Ok(Some(site))
+    }
+
+    fn new(enrolment: Enrolment) -> Self {
+        Self {
+            route: enrolment.route.clone(),
+            order: Order {
+                route: enrolment.route.clone(),
+                poll_seconds: enrolment.poll_seconds,
+                ..Order::default()
+            },
+            enrolment,
+            ..Self::default()
+        }
+    }
+
+    /// A newer enrolment has a newer route. That brings back a site whose server is gone.
+    fn renewed(mut self, enrolment: Enrolment) -> Self {
+        if enrolment.serial_min > self.order.serial {
+            self.order.route = enrolment.route.clone();
+            self.enrolment = enrolment;
+        }
+        self
+    }
+
+    fn with_order(mut self, order: Order, route: Option<Route>) -> Result<Self, ApiError> {
+        let newest = self.order.serial.max(self.enrolment.serial_min);
+        if order.serial < newest {
+            return Err(ApiError::conflict(format!(
+                "order {} is older than order {newest}, which the site knows: copy the current \
+                 directory public to the channel",
+                order.serial
+            )));
+        }
+        if order.serial > self.order.serial {
+            self.order = order;
+            self.is_from_stick = false;
+        }
+        match route {
+            Some(route) => self.route = route,
+            None => self.is_from_stick = true,
+        }
+        Ok(self)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn enrolment(key: &str, serial_min: u64) -> SiteRequest {
+        SiteRequest::Enrol(Enrolment {
+            key: key.to_owned(),
+            serial_min,
+            ..Enrolment::default()
+        })
+    }
+
+    fn order(serial: u64, route: Option<Route>) -> SiteRequest {
+        let order = Order {
+            serial,
+            ..Order::default()
+        };
+        SiteRequest::Order { order, route }
+    }
+
+    #[test]
+    fn only_another_key_lowers_the_serial() {
+        let server = || Some(Route::default());
+        let mut site = None;
+        for (request, is_taken, serial) in [
+            (enrolment("a", 5), true, 0),
+            (order(4, server()), false, 0),
+            (order(7, server()), true, 7),
+            (order(6, server()), false, 7),
+            (order(6, None), false, 7),
+            (enrolment("a", 5), true, 7),
+            (order(7, None), true, 7),
+            (enrolment("b", 0), true, 0),
+        ] {
+            let after = Site::after(site.clone(), request);
+            assert_eq!(after.is_ok(), is_taken);
+            site = after.unwrap_or(site);
+            assert_eq!(site.as_ref().unwrap().order.serial, serial);
+        }
+    }
+
+    #[test]
+    fn the_same_order_again_changes_nothing() {
+        let site = Site::after(None, enrolment("a", 0)).unwrap();
+        let site = Site::after(site, order(1, Some(Route::default()))).unwrap();
+        assert!(Site::after(site.clone(), order(1, Some(Route::default()))).unwrap() == site);
+    }
+}
+
+#[cfg(test)]
+mod compat {
+    #[test]
+    fn reads_version_1() {
+        skep_compat::json::<super::Site>("site");
+        skep_compat::json::<crate::model::site::Report>("site-report");
+    }
+}

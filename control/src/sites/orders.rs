@@ -1,0 +1,181 @@
+//! Derives each site's order from the roster.
+//!
+//! Invariant: an order whose content changes gets a higher serial, and a deployment whose values
+//! change gets a new ID. No command has to remember either.
+
+use super::*;
+use serde::Serialize;
+
+/// Each signing key has a range of this many serials, above that of the key before it. So no order
+/// of a replaced key, whatever its serial, wins over one of the new key.
+pub const SERIALS_PER_KEY: u64 = 1_000_000_000_000;
+
+fn checksum(value: &impl Serialize) -> u32 {
+    crc32c::crc32c(&serde_json::to_vec(value).unwrap_or_default())
+}
+
+impl Roster {
+    /// Gives IDs and serials to all that has changed. `now` is in Unix seconds.
+    ///
+    /// Both follow the clock where that is ahead. An older copy of the roster, as from a backup, then
+    /// repeats none that the sites have seen.
+    pub fn settle(&mut self, now: i64) {
+        self.drop_unused();
+        let seconds = u64::try_from(now).unwrap_or(0);
+        let id = self.next_id(now);
+        let first_serial = self.generation * SERIALS_PER_KEY;
+        let mut sites = std::mem::take(&mut self.sites);
+        for member in sites.values_mut() {
+            if self.number_jobs(member, id) {
+                self.last_id = id;
+            }
+            let order = Order {
+                serial: 0,
+                ..self.order(member)
+            };
+            let order_checksum = checksum(&order);
+            if order_checksum == member.order_checksum && member.serial > first_serial {
+                continue;
+            }
+            let reported = member.heard.as_ref().map_or(0, |heard| heard.report.serial);
+            if reported >= member.serial {
+                member.ordered_at = now;
+            }
+            // A site's word alone must not push the serial out of the key's range.
+            let reported = reported.min(first_serial + SERIALS_PER_KEY / 2);
+            member.serial = (member.serial.max(reported) + 1).max(first_serial + seconds.max(1));
+            member.order_checksum = order_checksum;
+        }
+        self.sites = sites;
+    }
+
+    /// An ID is the time in ms, unless an earlier one was as high.
+    fn next_id(&self, now: i64) -> u64 {
+        let time_ms = u64::try_from(now).unwrap_or(0).saturating_mul(1000);
+        self.last_id.saturating_add(1).max(time_ms)
+    }
+
+    /// Has a site send the output of `doctor` with its next report.
+    pub fn request_diagnosis(&mut self, name: &str, now: i64) {
+        self.last_id = self.next_id(now);
+        if let Some(member) = self.sites.get_mut(name) {
+            member.doctor = self.last_id;
+        }
+    }
+
+    /// Returns whether a job has got `id`.
+    fn number_jobs(&self, member: &mut Member, id: u64) -> bool {
+        let deployment = self.deployment(member).unwrap_or_default();
+        let values = checksum(&(&deployment.values, &deployment.secrets));
+        let mut is_used = false;
+        for (kind, values_checksum) in [(Kind::Release, values), (Kind::Upgrade, 0)] {
+            let has_begun = member.has_begun(kind);
+            if let Some(job) = member.assignment_mut(kind)
+                && (job.id == 0 || job.values_checksum != values_checksum)
+            {
+                // A halt has come too late for a site that runs the release, and new values apply.
+                job.is_held &= !has_begun;
+                // `--now` was about the release, and not about values that are set later.
+                job.ignores_window &= job.id == 0;
+                job.id = id;
+                job.values_checksum = values_checksum;
+                is_used = true;
+            }
+        }
+        is_used
+    }
+
+    pub fn order(&self, member: &Member) -> Order {
+        let settings = &member.settings;
+        let window = settings.window.as_ref().or(self.defaults.window.as_ref());
+        let upgrade = member.upgrade.as_ref().and_then(|assignment| {
+            let spec = self.upgrades.get(&assignment.target)?.clone();
+            let job = assignment.job(self.name_of(Kind::Upgrade, &assignment.target));
+            Some(AgentUpgrade { job, spec })
+        });
+        Order {
+            serial: member.serial,
+            route: self.route(member),
+            poll_seconds: self.poll_seconds(member),
+            window: window.filter(|window| !window.cron.is_empty()).cloned(),
+            deployment: self.deployment(member),
+            upgrade,
+            doctor: member.doctor,
+        }
+    }
+
+    pub fn enrolment(&self, name: &str, member: &Member) -> Enrolment {
+        Enrolment {
+            skep_site: 1,
+            name: name.to_owned(),
+            key: member.key.clone(),
+            recovery_key: self.recovery_key.clone(),
+            route: self.route(member),
+            poll_seconds: self.poll_seconds(member),
+            serial_min: member.serial,
+        }
+    }
+
+    /// Returns the name of a release's bundle, or of an upgrade's first archive.
+    pub fn name_of(&self, kind: Kind, target: &str) -> &str {
+        let name = match kind {
+            Kind::Release => self.releases.get(target).map(|release| &release.name),
+            Kind::Upgrade => {
+                let spec = self.upgrades.get(target);
+                spec.and_then(|spec| Some(&spec.archives.first()?.name))
+            }
+        };
+        name.map_or("", String::as_str)
+    }
+
+    fn route(&self, member: &Member) -> Route {
+        let proxy = member.settings.proxy.as_ref();
+        let proxy = proxy.or(self.defaults.proxy.as_ref());
+        Route {
+            url: self.url.clone(),
+            proxy: proxy.cloned().unwrap_or_default(),
+        }
+    }
+
+    fn deployment(&self, member: &Member) -> Option<Deployment> {
+        let assignment = member.release.as_ref()?;
+        let release = self.releases.get(&assignment.target)?;
+        Some(Deployment {
+            job: assignment.job(&release.name),
+            ..release.deployment(self.settings_of(member))
+        })
+    }
+}
+
+impl Release {
+    /// Returns this release with those of a site's values and secrets that it uses.
+    pub fn deployment(&self, settings: Settings) -> Deployment {
+        let Settings {
+            mut values,
+            mut secrets,
+            ..
+        } = settings;
+        values.retain(|name, _| self.variables.contains(name));
+        secrets.retain(|key, _| self.secrets.contains(key));
+        Deployment {
+            job: Job::default(),
+            stack: self.stack.clone(),
+            bundle: self.bundle.clone(),
+            deltas: self.deltas.clone(),
+            values,
+            secrets,
+            passphrases: self.passphrases.clone(),
+        }
+    }
+}
+
+impl Assignment {
+    fn job(&self, name: &str) -> Job {
+        Job {
+            id: self.id,
+            name: name.to_owned(),
+            is_held: self.is_held,
+            ignores_window: self.ignores_window,
+        }
+    }
+}

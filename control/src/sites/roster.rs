@@ -1,0 +1,341 @@
+//! The *roster*: all that the owner knows and wants of the sites of one channel. Every file in the
+//! channel follows from it, so a command that is killed loses nothing but its own change.
+
+use super::*;
+use crate::model::{Labels, UpgradeSpec};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The longest name of a site, in bytes.
+const NAME_BYTES_MAX: usize = 63;
+/// How often a site polls unless its owner says otherwise, in seconds.
+const POLL_SECONDS_DEFAULT: u64 = 900;
+/// Windows keeps these names, and those of its ports, for devices.
+const DEVICE_NAMES: [&str; 4] = ["aux", "con", "nul", "prn"];
+
+/// The two kinds of job.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Kind {
+    #[default]
+    Release,
+    Upgrade,
+}
+
+impl Kind {
+    /// An upgrade comes first, because a release may need it.
+    pub const ALL: [Self; 2] = [Self::Upgrade, Self::Release];
+}
+
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Roster {
+    /// The version of the format.
+    pub skep_sites: u32,
+    /// Empty if only USB sticks carry the channel.
+    pub url: String,
+    /// The public half of the recovery key.
+    pub recovery_key: String,
+    /// The key that signs orders, in minisign's format, and the recovery key's word for it.
+    pub signing_key: String,
+    pub grant: String,
+    /// Counts the replacements of the signing key.
+    pub generation: u64,
+    /// What holds for a site that has no setting of its own.
+    pub defaults: Settings,
+    pub sites: BTreeMap<String, Member>,
+    /// By the digests of their bundles.
+    pub releases: BTreeMap<String, Release>,
+    /// By the digests of their archives.
+    pub upgrades: BTreeMap<String, UpgradeSpec>,
+    /// The latest rollout, which may be over.
+    pub rollout: Option<Rollout>,
+    /// The last release and upgrade that all sites were given. A new site gets them too.
+    pub common_release: Option<String>,
+    pub common_upgrade: Option<String>,
+    /// The ID of the last job.
+    pub last_id: u64,
+}
+
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Settings {
+    pub labels: Labels,
+    pub values: BTreeMap<String, String>,
+    /// In base64, by their keys in the stack file.
+    pub secrets: BTreeMap<String, String>,
+    pub poll_seconds: Option<u64>,
+    /// One without a schedule is always open.
+    pub window: Option<Window>,
+    pub proxy: Option<String>,
+}
+
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Release {
+    pub name: String,
+    pub stack: String,
+    pub bundle: Blob,
+    pub deltas: Vec<Delta>,
+    /// The variables and secrets that its stack uses. A site's order has no others.
+    pub variables: BTreeSet<String>,
+    pub secrets: BTreeSet<String>,
+    pub passphrases: Vec<String>,
+}
+
+/// One site, as its owner knows it.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Member {
+    pub key: String,
+    pub settings: Settings,
+    pub release: Option<Assignment>,
+    pub upgrade: Option<Assignment>,
+    /// The release that `sites rollback` returns to.
+    pub previous_release: Option<String>,
+    /// No rollout changes its release, or upgrades it.
+    pub is_pinned: bool,
+    /// Its wave in the latest rollout, counted from 0.
+    pub wave: Option<usize>,
+    /// See [`Order::doctor`].
+    pub doctor: u64,
+    /// The last such request that the site has answered.
+    pub diagnosed: u64,
+    pub serial: u64,
+    /// A checksum of the order that has this serial.
+    pub order_checksum: u32,
+    /// When the oldest order was written that the site has not reported, in Unix seconds.
+    pub ordered_at: i64,
+    pub heard: Option<Heard>,
+    /// Why the file that should be its report was refused, the last time that it was read.
+    pub report_problem: String,
+    /// That file was genuine, but older than one before it.
+    pub has_stale_report: bool,
+}
+
+/// The job of one kind that a site is to have.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Assignment {
+    /// A key of [`Roster::releases`] or of [`Roster::upgrades`].
+    pub target: String,
+    /// 0 until [`Roster::settle`] gives it one.
+    pub id: u64,
+    /// A checksum of the values and secrets that this ID stands for.
+    pub values_checksum: u32,
+    pub is_held: bool,
+    pub ignores_window: bool,
+}
+
+/// Checks a site's name, which also names its files on any system and is part of their URLs.
+///
+/// # Errors
+/// Says which names are allowed.
+pub fn check_name(name: &str) -> Result<(), String> {
+    let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-_".contains(letter);
+    let has_form = name.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && name.chars().all(is_plain)
+        && name.len() <= NAME_BYTES_MAX;
+    if !has_form {
+        return Err(format!(
+            "{name:?} cannot name a site: use up to {NAME_BYTES_MAX} of the letters a to z, \
+             digits, - and _, with a letter or a digit first"
+        ));
+    }
+    let lower = name.to_ascii_lowercase();
+    let is_port = matches!(
+        lower.as_bytes(),
+        [b'c', b'o', b'm', b'0'..=b'9'] | [b'l', b'p', b't', b'0'..=b'9']
+    );
+    match is_port || DEVICE_NAMES.contains(&lower.as_str()) {
+        true => Err(format!(
+            "{name:?} cannot name a site, because Windows has no such file: choose another name"
+        )),
+        false => Ok(()),
+    }
+}
+
+impl Settings {
+    /// Adds `other`, which wins where both have a setting.
+    pub fn merge(&mut self, other: &Self) {
+        self.labels.extend(other.labels.clone());
+        self.values.extend(other.values.clone());
+        self.secrets.extend(other.secrets.clone());
+        self.poll_seconds = other.poll_seconds.or(self.poll_seconds);
+        self.window = other.window.clone().or(self.window.take());
+        self.proxy = other.proxy.clone().or(self.proxy.take());
+    }
+}
+
+impl Member {
+    pub fn assignment(&self, kind: Kind) -> Option<&Assignment> {
+        match kind {
+            Kind::Release => self.release.as_ref(),
+            Kind::Upgrade => self.upgrade.as_ref(),
+        }
+    }
+
+    pub(super) fn assignment_mut(&mut self, kind: Kind) -> &mut Option<Assignment> {
+        match kind {
+            Kind::Release => &mut self.release,
+            Kind::Upgrade => &mut self.upgrade,
+        }
+    }
+
+    pub fn awaits_diagnosis(&self) -> bool {
+        self.doctor != 0 && self.doctor != self.diagnosed
+    }
+
+    /// Returns the digest of the release that the site last said it runs.
+    pub fn running(&self) -> Option<&str> {
+        Some(&self.heard.as_ref()?.report.running.as_ref()?.digest)
+    }
+
+    pub(super) fn assign(&mut self, kind: Kind, target: &str, ignores_window: bool) {
+        let state = self.status(kind).map(|status| status.state);
+        let needs_retry = matches!(state, Some(JobState::Failed | JobState::Changed));
+        let current = self.assignment_mut(kind).take();
+        let is_same = current.as_ref().is_some_and(|job| job.target == target);
+        if kind == Kind::Release && !is_same {
+            // A release that the site has never run is no place to return to.
+            let running = self.running().filter(|running| *running != target);
+            let given = current.as_ref().filter(|_| self.heard.is_none());
+            let previous = running.or(given.map(|job| job.target.as_str()));
+            self.previous_release = previous.map(str::to_owned);
+        }
+        // A site that has the job keeps its ID, and with it the time for which it has worked.
+        let kept = current.filter(|_| is_same && !needs_retry);
+        *self.assignment_mut(kind) = Some(Assignment {
+            target: target.to_owned(),
+            is_held: false,
+            ignores_window,
+            ..kept.unwrap_or_default()
+        });
+    }
+}
+
+impl Roster {
+    /// Adds a site, which gets what all others were given, and joins the last wave of a rollout.
+    pub fn add(&mut self, name: &str, key: String, settings: Settings) {
+        let mut member = Member {
+            key,
+            settings,
+            ..Member::default()
+        };
+        self.join_others(&mut member);
+        self.sites.insert(name.to_owned(), member);
+    }
+
+    /// Gives a site one release, whatever the others get.
+    pub fn pin(&mut self, name: &str, release: Option<&str>, ignores_window: bool) {
+        let Some(member) = self.sites.get_mut(name) else {
+            return;
+        };
+        member.is_pinned = true;
+        member.wave = None;
+        if let Some(release) = release {
+            member.assign(Kind::Release, release, ignores_window);
+        }
+    }
+
+    pub fn unpin(&mut self, name: &str) {
+        if let Some(mut member) = self.sites.remove(name) {
+            member.is_pinned = false;
+            self.join_others(&mut member);
+            self.sites.insert(name.to_owned(), member);
+        }
+    }
+
+    fn join_others(&self, member: &mut Member) {
+        for (kind, common) in [
+            (Kind::Release, &self.common_release),
+            (Kind::Upgrade, &self.common_upgrade),
+        ] {
+            if let Some(target) = common {
+                member.assign(kind, target, false);
+            }
+        }
+        if let Some(rollout) = &self.rollout {
+            let is_given = member.assignment(rollout.kind).map(|job| &job.target);
+            let is_given = is_given == Some(&rollout.target);
+            let is_to_come = rollout.opened < rollout.waves;
+            member.wave = (is_given || is_to_come).then(|| rollout.waves.saturating_sub(1));
+        }
+    }
+
+    /// Returns a site's own settings, with the defaults for the rest.
+    pub fn settings_of(&self, member: &Member) -> Settings {
+        let mut settings = self.defaults.clone();
+        settings.merge(&member.settings);
+        settings
+    }
+
+    pub fn poll_seconds(&self, member: &Member) -> u64 {
+        let chosen = member.settings.poll_seconds.or(self.defaults.poll_seconds);
+        chosen.unwrap_or(POLL_SECONDS_DEFAULT)
+    }
+
+    /// Returns the releases that must work with a site's values: its own, and one that is on its way.
+    pub fn releases_of<'a>(&'a self, member: &'a Member) -> BTreeSet<&'a str> {
+        let rollout = self.rollout.iter().filter(|rollout| {
+            rollout.kind == Kind::Release && rollout.halt.is_none() && member.wave.is_some()
+        });
+        let coming = rollout.map(|rollout| rollout.target.as_str());
+        let own = member.release.iter().map(|job| job.target.as_str());
+        own.chain(coming).collect()
+    }
+
+    /// Returns the releases that sites have, or are about to have, the most widespread first.
+    pub fn bases(&self) -> Vec<String> {
+        let mut counts = BTreeMap::<&str, usize>::new();
+        for member in self.sites.values() {
+            let given = member.release.as_ref().map(|job| job.target.as_str());
+            for release in BTreeSet::from_iter(given.into_iter().chain(member.running())) {
+                *counts.entry(release).or_default() += 1;
+            }
+        }
+        counts.retain(|release, _| self.releases.contains_key(*release));
+        let mut counts = Vec::from_iter(counts);
+        counts.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
+        Vec::from_iter(counts.into_iter().map(|(release, _)| release.to_owned()))
+    }
+
+    /// Forgets the releases and upgrades that nothing refers to.
+    pub(super) fn drop_unused(&mut self) {
+        let mut used = BTreeSet::<&str>::new();
+        for member in self.sites.values() {
+            let jobs = member.release.iter().chain(&member.upgrade);
+            used.extend(jobs.map(|job| job.target.as_str()));
+            used.extend(member.previous_release.as_deref());
+            used.extend(member.running());
+        }
+        used.extend(self.common_release.as_deref());
+        used.extend(self.common_upgrade.as_deref());
+        if let Some(rollout) = &self.rollout {
+            used.insert(&rollout.target);
+            used.extend(rollout.replaced.as_deref());
+        }
+        self.releases.retain(|digest, _| used.contains(&**digest));
+        self.upgrades.retain(|key, _| used.contains(&**key));
+    }
+
+    /// Returns the digests of all files that the channel must hold.
+    pub fn blobs(&self) -> BTreeSet<&str> {
+        let mut digests = BTreeSet::new();
+        for release in self.releases.values() {
+            digests.insert(release.bundle.digest.as_str());
+            digests.extend(release.deltas.iter().map(|delta| &*delta.blob.digest));
+        }
+        let archives = self.upgrades.values().flat_map(|spec| &spec.archives);
+        digests.extend(archives.map(|archive| archive.digest.as_str()));
+        digests
+    }
+}
+
+#[cfg(test)]
+mod compat {
+    #[test]
+    fn reads_version_1() {
+        skep_compat::json::<super::Roster>("site-roster");
+    }
+}

@@ -1,0 +1,256 @@
+//! Follows a job from its beginning to its verdict.
+//!
+//! ```text
+//!   Waiting ─► Committing ─► Trying ─► Done
+//!      ▲           │           │ └───► Failed     the stack or the upgrade has failed
+//!      ├───────────┘           ▼
+//!      └────────────────── Returning ─► Failed    the channel is back after the rollback
+//!   the channel stays away
+//! ```
+//!
+//! Invariant: a release is blamed for the channel only by the leader that saw the channel go with
+//! the release, and come back without it.
+
+use super::contact::{backoff_ms, loss_ms, retry_ms};
+use super::*;
+use crate::model::UpgradeProgress;
+use crate::model::stack::{RevisionStatus, StackHistory};
+
+/// The releases whose images a site expects to have. A stack retains as many revisions.
+const RELEASES_MAX: usize = 3;
+/// The longest time after a rollback in which the channel's return blames the release, in ms. The
+/// longer it is, the more often the end of an unrelated outage falls into it.
+const BLAME_MS_MAX: u64 = 60_000;
+/// The longest pause before a release is tried again after an outage, in ms.
+const OUTAGE_PAUSE_MS_MAX: u64 = 86_400_000;
+
+/// Returns the revision of the latest deploy, even if the leader has rolled that back.
+fn last_deployed(history: &StackHistory) -> u64 {
+    let rollout = &history.rollout;
+    let undone = rollout.rolled_back_from.filter(|_| rollout.is_automatic);
+    undone.unwrap_or(rollout.revision)
+}
+
+fn predecessor(kind: Kind, facts: &Facts) -> String {
+    match kind {
+        Kind::Release => last_deployed(&facts.history).to_string(),
+        Kind::Upgrade => facts.upgrade.iter().map(|last| &*last.id).collect(),
+    }
+}
+
+fn store(kind: Kind, site: &Site, trial: Trial) -> Action {
+    let mut progress = site.progress.clone();
+    match kind {
+        Kind::Release => progress.deployment = trial,
+        Kind::Upgrade => progress.upgrade = trial,
+    }
+    Action::Store(Box::new(progress))
+}
+
+fn enter(kind: Kind, site: &Site, stage: Stage, message: impl Into<String>) -> Action {
+    let trial = Trial {
+        stage,
+        message: message.into(),
+        ..site.progress.trial(kind).clone()
+    };
+    store(kind, site, trial)
+}
+
+impl Poller {
+    /// Records that a job begins, before anything that runs is changed.
+    pub(super) fn begin(&mut self, kind: Kind, site: &Site, facts: &Facts) -> Action {
+        let last = site.progress.trial(kind);
+        let job = site.job(kind).cloned().unwrap_or_default();
+        let mut trial = Trial {
+            job: job.id,
+            stage: Stage::Committing,
+            predecessor: predecessor(kind, facts),
+            outages: if last.job == job.id { last.outages } else { 0 },
+            ..Trial::default()
+        };
+        if let (Kind::Release, Some(deployment)) = (kind, &site.order.deployment) {
+            trial.release = DeployedRelease {
+                name: job.name,
+                digest: deployment.bundle.digest.clone(),
+                revision: facts.history.rollout.revision,
+            };
+            trial.watches_channel = self.contact.is_fresh(facts.now);
+            // The release that this one interrupts has not shown that it keeps the channel.
+            trial.fallback = last.fallback.filter(|_| last.stage == Stage::Trying);
+        }
+        let memory = self.memory_mut(kind);
+        memory.may_commit = true;
+        memory.outcome = None;
+        store(kind, site, trial)
+    }
+
+    /// Returns what the job that has begun needs now.
+    pub(super) fn follow(&mut self, kind: Kind, site: &Site, facts: &Facts) -> Option<Action> {
+        match (site.progress.trial(kind).stage, kind) {
+            (Stage::Committing, _) => Some(self.commit(kind, site, facts)),
+            (Stage::Trying, Kind::Release) => self.judge_release(site, facts),
+            (Stage::Trying, Kind::Upgrade) => judge_upgrade(site, facts),
+            (Stage::Returning, _) => self.return_to_fallback(site, facts),
+            (Stage::Waiting | Stage::Done | Stage::Failed, _) => None,
+        }
+    }
+
+    fn commit(&mut self, kind: Kind, site: &Site, facts: &Facts) -> Action {
+        let trial = site.progress.trial(kind);
+        let is_wanted = site.job(kind).is_some_and(|job| job.id == trial.job);
+        let memory = self.memory_mut(kind);
+        if std::mem::take(&mut memory.may_commit) && is_wanted {
+            return match kind {
+                Kind::Release => {
+                    Action::Deploy(start::smallest_bundle(site, memory).unwrap_or_default())
+                }
+                Kind::Upgrade => Action::Upgrade(start::own_upgrade(site, facts)),
+            };
+        }
+        let is_committed = predecessor(kind, facts) != trial.predecessor;
+        match (memory.outcome.clone(), kind) {
+            (Some(Outcome::Refused(reason)), _) => enter(kind, site, Stage::Failed, reason),
+            (Some(Outcome::BaseMissing(delta)), _) => {
+                memory.unusable.insert(delta.digest);
+                enter(kind, site, Stage::Waiting, "")
+            }
+            (Some(Outcome::Deployed { revision }), _) => start_trying(site, facts, revision),
+            // A power cut or a change of leader may have come between the commit and its result.
+            (_, Kind::Release) if is_committed => {
+                start_trying(site, facts, last_deployed(&facts.history))
+            }
+            (_, Kind::Upgrade) if is_committed => enter(kind, site, Stage::Trying, ""),
+            (Some(Outcome::Unavailable(reason)), _) => {
+                memory.failures = memory.failures.saturating_add(1);
+                memory.retry_at = facts.now.plus(retry_ms(site, memory.failures));
+                enter(kind, site, Stage::Waiting, reason)
+            }
+            (Some(Outcome::Upgrading) | None, _) => enter(kind, site, Stage::Waiting, ""),
+        }
+    }
+
+    fn judge_release(&mut self, site: &Site, facts: &Facts) -> Option<Action> {
+        let trial = &site.progress.deployment;
+        let history = &facts.history;
+        let is_current = history.rollout.revision == trial.release.revision;
+        let Some(own) = history.revision(trial.release.revision) else {
+            return Some(enter(Kind::Release, site, Stage::Done, ""));
+        };
+        let is_watching = trial.watches_channel && is_current;
+        if is_watching && self.contact.is_lost(site) {
+            self.has_seen_loss = true;
+            let failure = self.contact.failure.clone();
+            return Some(enter(Kind::Release, site, Stage::Returning, failure));
+        }
+        if own.status == RevisionStatus::Deploying && is_current {
+            return None;
+        }
+        let settled_at = *self.release.settled_at.get_or_insert(facts.now);
+        let is_cleared = |time| !is_watching || self.contact.has_answered_since(time);
+        if own.status == RevisionStatus::Failed {
+            let failed = Trial {
+                stage: Stage::Failed,
+                message: own.message.clone(),
+                failed_task: own.failed_task.clone(),
+                ..trial.clone()
+            };
+            // A first release stays even if it fails, so it too may hold the link down.
+            return is_cleared(settled_at).then(|| store(Kind::Release, site, failed));
+        }
+        let is_proven = !own.is_unproven && is_cleared(settled_at.plus(loss_ms(site)));
+        (is_proven || !is_current).then(|| enter(Kind::Release, site, Stage::Done, ""))
+    }
+
+    fn return_to_fallback(&mut self, site: &Site, facts: &Facts) -> Option<Action> {
+        let trial = &site.progress.deployment;
+        let history = &facts.history;
+        if history.rollout.revision == trial.release.revision {
+            let memory = &mut self.release;
+            let is_due = facts.now >= memory.retry_at;
+            return is_due.then(|| {
+                memory.failures = memory.failures.saturating_add(1);
+                memory.retry_at = facts.now.plus(retry_ms(site, memory.failures));
+                Action::RollBack(trial.fallback)
+            });
+        }
+        if self.has_seen_loss && self.contact.silent_since.is_none() {
+            let message = format!(
+                "the site lost its channel with this release, and got it back by rolling back: {}",
+                trial.message
+            );
+            return Some(enter(Kind::Release, site, Stage::Failed, message));
+        }
+        if self.has_seen_loss {
+            let current = history.current();
+            if current.is_some_and(|revision| revision.status == RevisionStatus::Deploying) {
+                return None;
+            }
+            let settled_at = *self.release.settled_at.get_or_insert(facts.now);
+            let deadline = settled_at.plus(loss_ms(site).min(BLAME_MS_MAX));
+            if !self.contact.is_silent_at(deadline) {
+                return None;
+            }
+        }
+        let outages = trial.outages.saturating_add(1);
+        // A release that does cut the link, but lets go of it slowly, must not do so all day.
+        let pause_ms = backoff_ms(loss_ms(site), outages, OUTAGE_PAUSE_MS_MAX);
+        self.release.retry_at = facts.now.plus(pause_ms);
+        let waiting = Trial {
+            stage: Stage::Waiting,
+            message: "it rolled back when it lost its channel, which stayed away".to_owned(),
+            outages,
+            ..trial.clone()
+        };
+        Some(store(Kind::Release, site, waiting))
+    }
+}
+
+fn start_trying(site: &Site, facts: &Facts, revision: u64) -> Action {
+    let mut progress = site.progress.clone();
+    let trial = &mut progress.deployment;
+    let history = &facts.history;
+    let is_usable = |number: &u64| {
+        let other = history.revision(*number).filter(|_| *number != revision);
+        other.is_some_and(|other| other.status != RevisionStatus::Failed)
+    };
+    let inherited = trial.fallback.filter(is_usable);
+    let before = trial.release.revision;
+    // A deploy that has changed nothing cannot have cut the link.
+    trial.watches_channel &= revision != before || inherited.is_some();
+    let previous = history.revision(revision).and_then(|own| own.previous);
+    let candidates = [inherited, previous, history.last_good];
+    trial.fallback = candidates.into_iter().flatten().find(is_usable);
+    trial.release.revision = revision;
+    trial.stage = Stage::Trying;
+    let releases = &mut progress.releases;
+    releases.retain(|release| release.revision != revision);
+    releases.push(progress.deployment.release.clone());
+    // The stack keeps its last good revision however many fail, and so does this list.
+    let is_dropped = |release: &DeployedRelease| history.revision(release.revision).is_none();
+    if releases.len() > RELEASES_MAX {
+        releases.remove(releases.iter().position(is_dropped).unwrap_or(0));
+    }
+    Action::Store(Box::new(progress))
+}
+
+fn judge_upgrade(site: &Site, facts: &Facts) -> Option<Action> {
+    let upgrade = facts.upgrade.as_ref()?;
+    let reasons = upgrade
+        .nodes
+        .values()
+        .filter_map(|progress| match progress {
+            UpgradeProgress::Failed(reason) | UpgradeProgress::Skipped(reason) => {
+                Some(reason.as_str())
+            }
+            _ => None,
+        });
+    let reasons = Vec::from_iter(reasons).join("; ");
+    let (stage, message) = match upgrade.is_over() {
+        _ if upgrade.is_active() => return None,
+        _ if upgrade.is_cancelled => (Stage::Failed, "somebody at the site has cancelled it"),
+        false if !upgrade.is_halted() => return None,
+        _ if reasons.is_empty() => (Stage::Done, ""),
+        _ => (Stage::Failed, reasons.as_str()),
+    };
+    Some(enter(Kind::Upgrade, site, stage, message))
+}

@@ -1,0 +1,223 @@
+//! Which reports open a wave, and what halts, pins and rollbacks do to orders.
+
+use super::*;
+
+const NOW: i64 = 1_800_000_000;
+const SOAK: u64 = 600;
+
+fn names() -> Vec<String> {
+    (0..10).map(|number| format!("s{number}")).collect()
+}
+
+/// Ten sites run the release `old`. `s0` and `s1` have been given `new`.
+fn in_first_wave(tolerance: &str) -> Roster {
+    let mut roster = Roster {
+        url: "http://server".to_owned(),
+        ..Roster::default()
+    };
+    for (number, name) in names().iter().enumerate() {
+        let mut settings = Settings::default();
+        settings
+            .labels
+            .insert("ring".to_owned(), (number < 2).to_string());
+        roster.add(name, String::new(), settings);
+    }
+    start(&mut roster, "old", "100%", "0");
+    for name in names() {
+        say(&mut roster, &name, JobState::Running, SOAK);
+    }
+    start(&mut roster, "new", "ring=true,50%", tolerance);
+    roster
+}
+
+fn start(roster: &mut Roster, target: &str, waves: &str, tolerance: &str) {
+    let release = Release {
+        name: target.to_owned(),
+        variables: ["A".to_owned()].into(),
+        ..Release::default()
+    };
+    roster.releases.insert(target.to_owned(), release);
+    let plan = RolloutPlan {
+        target: target.to_owned(),
+        waves: waves.split(',').map(|wave| wave.parse().unwrap()).collect(),
+        soak_seconds: SOAK,
+        tolerance: tolerance.parse().unwrap(),
+        ..RolloutPlan::default()
+    };
+    roster.start(plan, NOW).unwrap();
+    roster.settle(NOW);
+}
+
+/// Returns the site's next report of its order.
+fn report(member: &Member, state: JobState, working_seconds: u64) -> Report {
+    let last = member.heard.clone().unwrap_or_default().report;
+    let job = member.release.clone().unwrap();
+    let running = DeployedRelease {
+        digest: job.target,
+        ..DeployedRelease::default()
+    };
+    Report {
+        serial: member.serial,
+        sequence: last.sequence + 1,
+        running: (state == JobState::Running)
+            .then_some(running)
+            .or(last.running.clone()),
+        deployment: JobStatus {
+            id: job.id,
+            state,
+            working_seconds,
+            ..JobStatus::default()
+        },
+        ..last
+    }
+}
+
+fn say(roster: &mut Roster, name: &str, state: JobState, working_seconds: u64) {
+    let member = roster.sites.get_mut(name).unwrap();
+    member.hear(report(member, state, working_seconds), NOW);
+}
+
+fn given(roster: &Roster, target: &str) -> usize {
+    let jobs = roster.sites.values().flat_map(|member| &member.release);
+    jobs.filter(|job| job.target == target && !job.is_held)
+        .count()
+}
+
+fn stepped(mut roster: Roster, now: i64) -> (usize, bool) {
+    roster.step(now);
+    (roster.rollout.as_ref().unwrap().opened, roster.is_halted())
+}
+
+#[test]
+fn only_enough_success_opens_a_wave() {
+    use JobState::{Changed, Degraded, Deploying, Failed, Running, Waiting};
+    let good = Some((Running, SOAK));
+    let bad = Some((Failed, 0));
+    for (tolerance, first, second, expected) in [
+        ("0", good, good, (2, false)),
+        ("0", good, Some((Running, SOAK - 1)), (1, false)),
+        ("0", good, Some((Deploying, 0)), (1, false)),
+        ("0", good, Some((Degraded, 0)), (1, false)),
+        ("0", good, Some((Changed, 0)), (1, false)),
+        // Its last report is a success, but of the release before.
+        ("0", good, None, (1, false)),
+        ("0", good, bad, (1, true)),
+        ("1", good, bad, (2, false)),
+        ("50%", good, bad, (2, false)),
+        ("49%", good, bad, (1, true)),
+        ("1", good, Some((Degraded, 0)), (2, false)),
+        ("1", good, Some((Waiting, 0)), (1, false)),
+        ("5", bad, bad, (1, true)),
+        ("5", Some((Degraded, 0)), Some((Degraded, 0)), (1, false)),
+    ] {
+        let mut roster = in_first_wave(tolerance);
+        for (name, said) in [("s0", first), ("s1", second)] {
+            if let Some((state, seconds)) = said {
+                say(&mut roster, name, state, seconds);
+            }
+        }
+        assert_eq!(
+            stepped(roster, NOW),
+            expected,
+            "{tolerance} {first:?} {second:?}"
+        );
+    }
+}
+
+#[test]
+fn success_that_is_followed_by_silence_opens_no_wave() {
+    let mut roster = in_first_wave("5");
+    say(&mut roster, "s0", JobState::Running, SOAK);
+    say(&mut roster, "s1", JobState::Running, SOAK);
+    let later = NOW + 3600;
+    // The server offers the same reports as new files, and one that it has held back.
+    let member = roster.sites.get_mut("s0").unwrap();
+    member.hear(member.heard.clone().unwrap().report, later);
+    let member = roster.sites.get_mut("s1").unwrap();
+    let held_back = Report {
+        time: Some(NOW),
+        ..report(member, JobState::Running, SOAK)
+    };
+    member.hear(held_back, later);
+    assert_eq!(stepped(roster.clone(), later), (1, false));
+    assert_eq!(
+        roster.standing(&roster.sites["s1"], later).state,
+        SiteState::Silent
+    );
+}
+
+#[test]
+fn working_time_adds_up_over_restarts_but_not_over_crashes() {
+    let mut roster = in_first_wave("0");
+    let member = roster.sites.get_mut("s0").unwrap();
+    for (term, seconds, total) in [(1, 400, 400), (2, 0, 400), (2, 300, 700), (2, 10, 10)] {
+        let next = Report {
+            term,
+            ..report(member, JobState::Running, seconds)
+        };
+        member.hear(next, NOW);
+        assert_eq!(member.working_seconds(Kind::Release), total);
+    }
+}
+
+#[test]
+fn a_halt_holds_a_rollback_returns_and_a_pin_stays() {
+    let mut roster = in_first_wave("0");
+    roster.pin("s9", None, false);
+    say(&mut roster, "s0", JobState::Running, SOAK);
+    roster.halt("by hand");
+    assert_eq!(given(&roster, "new"), 1);
+    assert_eq!(
+        roster.roll_back(false),
+        Ok((vec!["s0".to_owned(), "s1".to_owned()], 0))
+    );
+    assert_eq!(given(&roster, "old"), 10);
+    assert!(roster.roll_back(false).is_err());
+    start(&mut roster, "third", "100%", "0");
+    assert_eq!(given(&roster, "third"), 9);
+    roster.unpin("s9");
+    roster.add("late", String::new(), Settings::default());
+    assert_eq!(given(&roster, "third"), 11);
+}
+
+#[test]
+fn a_site_that_is_added_during_a_rollout_waits_for_its_last_wave() {
+    let mut roster = in_first_wave("0");
+    roster.add("late", String::new(), Settings::default());
+    let late = &roster.sites["late"];
+    assert_eq!(late.release.as_ref().unwrap().target, "old");
+    assert_eq!(late.wave, Some(2));
+}
+
+#[test]
+fn only_a_change_gives_a_new_serial_and_only_a_used_value_a_new_job() {
+    let mut roster = in_first_wave("0");
+    for (name, is_new) in [(None, false), (Some("UNUSED"), false), (Some("A"), true)] {
+        let before = roster.sites["s5"].clone();
+        roster
+            .defaults
+            .values
+            .extend(name.map(|name| (name.to_owned(), "1".to_owned())));
+        roster.settle(NOW);
+        let after = &roster.sites["s5"];
+        assert_eq!(after.serial > before.serial, is_new);
+        assert_eq!(after.release != before.release, is_new);
+    }
+}
+
+#[test]
+fn an_old_copy_of_the_roster_opens_no_wave_until_it_releases_again() {
+    let mut roster = in_first_wave("0");
+    say(&mut roster, "s0", JobState::Running, SOAK);
+    say(&mut roster, "s1", JobState::Running, SOAK);
+    let member = roster.sites.get_mut("s5").unwrap();
+    let ahead = Report {
+        serial: member.serial + 50,
+        ..report(member, JobState::Running, SOAK)
+    };
+    member.hear(ahead, NOW);
+    assert_eq!(stepped(roster.clone(), NOW), (1, false));
+    start(&mut roster, "new", "ring=true", "0");
+    assert!(!roster.sites["s5"].is_ahead());
+    assert_eq!(stepped(roster, NOW), (2, false));
+}
