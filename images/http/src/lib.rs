@@ -7,6 +7,7 @@
 //! | `tls`, `ciphers` | trusted CAs, client certificates and the choice of cipher |
 //! | `url` | the parts of a URL |
 //! | `webhook` | calls a URL that a user has configured |
+//! | `file_server` | reads and writes the files of a static server |
 //! | `stream` | adapts a stream for hyper, for clients and servers |
 //!
 //! The crate knows nothing of images or clusters. `skep-images` re-exports the items that it has
@@ -16,6 +17,7 @@ mod ciphers;
 mod client;
 mod dial;
 mod error;
+mod file_server;
 mod proxy;
 mod stream;
 mod timeout;
@@ -29,6 +31,7 @@ pub use ciphers::CipherPreference;
 pub use client::{Client, ContactState, HttpRequest, HttpResponse, UploadBody, post_json};
 pub use dial::{Resolver, is_in_hosts_file, set_resolver};
 pub use error::{Error, Kind, Result};
+pub use file_server::{FileError, FileServer, Remainder, SmallFile};
 pub use proxy::Proxies;
 pub use stream::{HttpStream, http_stream};
 pub use tls::{CERTS_DIR, TlsConfigs, insecure_verifier, system_ca_bundle};

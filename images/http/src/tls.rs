@@ -37,6 +37,8 @@ pub struct TlsConfigs {
     certs_dir: PathBuf,
     /// Skips certificate verification, because the server is configured as insecure.
     skip_verify: bool,
+    /// Accepts a certificate that is not valid yet.
+    has_slow_clock: bool,
     /// Cached by `HOST[:PORT]`, because loading certificates is slow.
     configs: RefCell<BTreeMap<String, Arc<ClientConfig>>>,
 }
@@ -47,8 +49,16 @@ impl TlsConfigs {
         Self {
             certs_dir,
             skip_verify,
+            has_slow_clock: false,
             configs,
         }
+    }
+
+    /// Accepts certificates from the future, for a board whose clock was never set. This is only
+    /// for files that are signed or sealed themselves.
+    pub(crate) fn with_slow_clock(mut self) -> Self {
+        self.has_slow_clock = true;
+        self
     }
 
     /// Uses the caller's configuration for the one server of `url`.
@@ -96,6 +106,7 @@ impl TlsConfigs {
         let verifier = Verifier {
             provider: ring::default_provider(),
             roots: (!self.skip_verify).then_some(roots),
+            has_slow_clock: self.has_slow_clock,
         };
         let builder = builder
             .dangerous()
@@ -152,6 +163,7 @@ pub fn insecure_verifier() -> Arc<dyn ServerCertVerifier> {
     Arc::new(Verifier {
         provider: ring::default_provider(),
         roots: None,
+        has_slow_clock: false,
     })
 }
 
@@ -237,6 +249,7 @@ struct Verifier {
     provider: CryptoProvider,
     /// `None` accepts any certificate.
     roots: Option<TrustedRoots>,
+    has_slow_clock: bool,
 }
 
 impl ServerCertVerifier for Verifier {
@@ -261,6 +274,13 @@ impl ServerCertVerifier for Verifier {
             now,
             algorithms,
         ) {
+            // The whole chain is then checked at a later time. Each certificate moves that once.
+            Err(rustls::Error::InvalidCertificate(CertificateError::NotValidYetContext {
+                not_before,
+                ..
+            })) if self.has_slow_clock && not_before > now => {
+                return self.verify_server_cert(end_entity, intermediates, name, &[], not_before);
+            }
             Err(e) if is_chain_error(&e) && roots.digests.contains(&sha256(end_entity)) => {}
             verified => verified?,
         }

@@ -34,8 +34,8 @@ pub enum Verdict {
 
 /// An HTTP or HTTPS URL. Its user and password are sent as basic authentication.
 pub struct Webhook {
-    url: Uri,
-    authorization: Option<String>,
+    pub(crate) url: Uri,
+    pub(crate) authorization: Option<String>,
 }
 
 impl Webhook {

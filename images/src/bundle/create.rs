@@ -5,7 +5,7 @@ use super::delta::{ChunkIndex, Delta};
 use super::source::read_document;
 use super::variant::{Layer, Variant};
 use super::{
-    BASE_ANNOTATION, BASE_COMPRESSED_ANNOTATION, BASE_LAYERS_ANNOTATION, BLOB_DIR, Bundle,
+    Archive, BASE_ANNOTATION, BASE_COMPRESSED_ANNOTATION, BASE_LAYERS_ANNOTATION, BLOB_DIR, Bundle,
     CONTENTS_ANNOTATION, DELTA_DIR, INDEX_FILE, Index, LAYOUT_FILE, Recipient, SECRETS_TYPE,
     SIGNATURE_FILE, STACK_TYPE, SecretKey, Source, UNCOMPRESSED_ANNOTATION,
 };
@@ -74,24 +74,12 @@ pub fn create_for(
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<()> {
     let mut plan = BundlePlan::new(options, recipient);
-    for (media_type, content) in [
-        (STACK_TYPE, Some(options.stack)),
-        (SECRETS_TYPE, options.secrets),
-    ] {
-        if let Some(content) = content {
-            let descriptor = plan.add_document(media_type, content.to_vec());
-            plan.index.push(descriptor);
-        }
-    }
+    plan.add_stack();
     for name in options.images {
         plan.add(name)
             .map_err(|e| e.within(format_args!("image {name}")))?;
     }
-    if let Some(base) = options.base {
-        let in_base = base.brings();
-        plan.layers
-            .retain(|layer| !in_base.contains(&layer.descriptor.digest));
-    }
+    plan.omit_base_layers();
     if let Some(recipient) = recipient {
         // A node that has a layer's content does without its compressed form.
         let forms = |layer: &Layer| [layer.descriptor.digest].into_iter().chain(layer.diff_id);
@@ -105,6 +93,40 @@ pub fn create_for(
             .retain(|layer| forms(layer).all(|blob| missing.contains(&blob)));
     }
     plan.write(writer, progress)
+}
+
+/// Writes the whole bundle at `path` as a delta against `base`, without a signature. Its images keep
+/// their digests. `spool` is as in [`BundleOptions`].
+#[doc(hidden)]
+pub fn create_delta(
+    path: &Path,
+    base: &Bundle,
+    spool: &Path,
+    writer: &mut dyn Write,
+) -> Result<()> {
+    let bundle = Bundle::open(path, &[])?;
+    let sources: [Box<dyn Source>; 1] = [Box::new(Archive::open(path)?)];
+    let options = BundleOptions {
+        stack: bundle.stack()?,
+        secrets: bundle.secrets()?,
+        images: &[],
+        platforms: &[],
+        sources: &sources,
+        base: Some(base),
+        spool,
+        is_uncompressed: false,
+        key: None,
+        comment: "",
+    };
+    let mut plan = BundlePlan::new(&options, None);
+    plan.is_uncompressed = bundle.is_uncompressed();
+    plan.add_stack();
+    for target in bundle.image_targets()? {
+        plan.add_whole(&resolve_image(sources[0].as_ref(), 0, target.clone())?);
+        plan.index.push(target.clone());
+    }
+    plan.omit_base_layers();
+    plan.write(writer, &mut |_, _| {})
 }
 
 /// The image that one source has under a given name.
@@ -144,6 +166,24 @@ impl<'a> BundlePlan<'a> {
                 || options.base.is_some_and(Bundle::is_uncompressed),
             sizes: options.base.map(Bundle::sizes).unwrap_or_default(),
         }
+    }
+
+    fn add_stack(&mut self) {
+        for (media_type, content) in [
+            (STACK_TYPE, Some(self.options.stack)),
+            (SECRETS_TYPE, self.options.secrets),
+        ] {
+            if let Some(content) = content {
+                let descriptor = self.add_document(media_type, content.to_vec());
+                self.index.push(descriptor);
+            }
+        }
+    }
+
+    fn omit_base_layers(&mut self) {
+        let in_base = self.options.base.map(Bundle::brings).unwrap_or_default();
+        self.layers
+            .retain(|layer| !in_base.contains(&layer.descriptor.digest));
     }
 
     fn add(&mut self, text: &str) -> Result<()> {

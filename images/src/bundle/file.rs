@@ -154,6 +154,12 @@ impl Bundle {
         self.parser.document_of_type(SECRETS_TYPE)
     }
 
+    /// Returns the entries of the index that are images.
+    pub(super) fn image_targets(&self) -> Result<impl Iterator<Item = &Descriptor>> {
+        let entries = self.parser.index()?.manifests.iter();
+        Ok(entries.filter(|entry| entry.is_image()))
+    }
+
     /// Lists the bundle's images, with one entry per platform.
     pub fn images(&self) -> Result<Vec<BundleImage>> {
         let mut images = Vec::new();

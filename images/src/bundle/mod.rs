@@ -35,9 +35,9 @@ mod variant;
 
 #[doc(hidden)]
 pub use crate::deprecated::bundle::*;
-#[doc(hidden)]
-pub use create::create_for;
 pub use create::{BundleOptions, create};
+#[doc(hidden)]
+pub use create::{create_delta, create_for};
 pub use file::{Bundle, BundleImage};
 #[doc(hidden)]
 pub use head::BundleHead;

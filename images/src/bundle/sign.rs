@@ -4,6 +4,7 @@
 use crate::error::{Error, Result};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use blake2::{Blake2b512, Digest as _};
+use ring::rand::{SecureRandom as _, SystemRandom};
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 use std::{fmt, str::FromStr};
 
@@ -36,6 +37,12 @@ impl PublicKey {
     pub fn id(&self) -> String {
         format_key_id(&self.id)
     }
+
+    /// Verifies `bytes` against the text of a `.minisig` file.
+    #[doc(hidden)]
+    pub fn verify(&self, bytes: &[u8], signature: &str) -> Result<()> {
+        signature.parse::<Signature>()?.verify(bytes, &[*self])
+    }
 }
 
 /// Formats the key as one line of base64 (`RW…`), as minisign accepts it on its command line.
@@ -65,6 +72,26 @@ impl FromStr for PublicKey {
 }
 
 impl SecretKey {
+    /// Returns a new key, and its file without a password.
+    #[doc(hidden)]
+    pub fn generate() -> Result<(Self, String)> {
+        let failed = || Error::internal("failed to get random bytes for a new key");
+        let mut id = [0; 8];
+        let mut seed = [0; 32];
+        let random = SystemRandom::new();
+        let filled = random.fill(&mut id).and(random.fill(&mut seed));
+        filled.map_err(|_| failed())?;
+        let pair = Ed25519KeyPair::from_seed_unchecked(&seed).map_err(|_| failed())?;
+        // The salt, the limits and the checksum are for a password.
+        let public = pair.public_key().as_ref();
+        let bytes = [b"Ed\0\0B2", &[0; 48][..], &id, &seed, public, &[0; 32]].concat();
+        let text = format!(
+            "{UNTRUSTED_PREFIX}minisign secret key\n{}\n",
+            STANDARD.encode(bytes)
+        );
+        Ok((Self { id, pair }, text))
+    }
+
     /// Parses a minisign secret key file. Calls `password` if the key is encrypted. Decryption
     /// takes a few seconds and a gigabyte of memory.
     ///

@@ -1,0 +1,250 @@
+//! Reads and writes the files below one URL of a static server or a bucket.
+//!
+//! Invariants:
+//! - The server is not trusted: each small file has a limit in bytes and in time.
+//! - No error quotes the URL's user or password.
+
+use crate::client::{Client, HttpRequest, HttpResponse, UploadBody};
+use crate::error::{Error, Result};
+use crate::proxy::Proxies;
+use crate::timeout::{timeout_after, timeout_error};
+use crate::tls::{CERTS_DIR, TlsConfigs};
+use crate::url;
+use crate::webhook::Webhook;
+use hyper::header::{
+    AUTHORIZATION, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_RANGE, ETAG, HeaderName, IF_NONE_MATCH,
+    LAST_MODIFIED, LOCATION, RANGE,
+};
+use hyper::{Method, StatusCode, Uri};
+use smol::future::{FutureExt as _, block_on};
+use std::io::Read;
+use std::ops::ControlFlow;
+use std::time::{Duration, Instant, SystemTime};
+
+/// Timeout for the connection, the TLS handshake and the response's head, each.
+const STEP_TIMEOUT: Duration = Duration::from_secs(15);
+/// Timeout for a whole request, and separately for a small file's body.
+const TOTAL_TIMEOUT: Duration = Duration::from_secs(60);
+/// The most redirects that a download follows.
+const REDIRECTS_MAX: usize = 3;
+
+pub struct FileServer {
+    /// Without a final slash.
+    base: String,
+    authorization: Option<String>,
+    client: Client,
+}
+
+/// Why a file was not read or written. The texts name its URL.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum FileError {
+    /// No response has arrived.
+    Unreachable(String),
+    NotFound(String),
+    /// The response is an error, too large or cut short.
+    Refused(String),
+}
+
+pub struct SmallFile {
+    pub bytes: Vec<u8>,
+    /// Empty if the server gives none.
+    pub etag: String,
+    pub modified: Option<SystemTime>,
+}
+
+/// The rest of a large file.
+pub struct Remainder {
+    /// Where it begins. That is 0 if the server knows no ranges.
+    pub offset: u64,
+    /// The size of the whole file, if the server states it.
+    pub file_size: Option<u64>,
+    pub body: Box<dyn Read + Send>,
+}
+
+impl FileError {
+    pub fn into_message(self) -> String {
+        match self {
+            Self::Unreachable(text) | Self::NotFound(text) | Self::Refused(text) => text,
+        }
+    }
+}
+
+impl FileServer {
+    /// With an empty `proxy`, the environment chooses one.
+    ///
+    /// # Errors
+    /// The URL or the proxy is invalid.
+    pub fn new(url: &str, proxy: &str) -> Result<Self> {
+        let parsed = Webhook::parse(url)?;
+        if url.contains(['?', '#']) {
+            return Err(Error::invalid(
+                "invalid URL: it names a directory, and so has no ? or #",
+            ));
+        }
+        let proxies = match proxy {
+            "" => Proxies::from_environment(),
+            _ => {
+                Webhook::parse(proxy).map_err(|error| error.within("the proxy"))?;
+                Proxies {
+                    http: proxy.to_owned(),
+                    https: proxy.to_owned(),
+                    no_proxy: String::new(),
+                }
+            }
+        };
+        let trust = TlsConfigs::new(CERTS_DIR.into(), false).with_slow_clock();
+        Ok(Self {
+            base: parsed.url.to_string().trim_end_matches('/').to_owned(),
+            authorization: parsed.authorization,
+            client: Client::new(trust, proxies, STEP_TIMEOUT),
+        })
+    }
+
+    /// Returns `None` if the file still has this `etag`. Blocks.
+    ///
+    /// # Errors
+    /// Also if the file has more than `bytes_max`.
+    pub fn get(
+        &self,
+        path: &str,
+        etag: &str,
+        bytes_max: usize,
+    ) -> Result<Option<SmallFile>, FileError> {
+        let mut headers = vec![(CACHE_CONTROL, "no-cache".to_owned())];
+        headers.extend((!etag.is_empty()).then(|| (IF_NONE_MATCH, etag.to_owned())));
+        let mut response = self.follow(path, &headers)?;
+        if response.status() == StatusCode::NOT_MODIFIED && !etag.is_empty() {
+            return Ok(None);
+        }
+        self.check(path, &response)?;
+        let refusal =
+            |reason: String| FileError::Refused(format!("{}/{path}: {reason}", self.base));
+        let deadline = Instant::now() + TOTAL_TIMEOUT;
+        let mut bytes = Vec::new();
+        loop {
+            let left = deadline.checked_duration_since(Instant::now());
+            let left = left.ok_or_else(|| refusal(timeout_error().message))?;
+            let frame = response.next_frame(left);
+            let frame = frame.map_err(|error| refusal(format!("it is cut short: {error}")))?;
+            let Some(frame) = frame else { break };
+            if bytes.len() + frame.len() > bytes_max {
+                return Err(refusal(format!("it has more than {bytes_max} bytes")));
+            }
+            bytes.extend(frame);
+        }
+        Ok(Some(SmallFile {
+            bytes,
+            etag: response.header(ETAG).to_owned(),
+            modified: httpdate::parse_http_date(response.header(LAST_MODIFIED)).ok(),
+        }))
+    }
+
+    /// Requests a file from `offset` on. Blocks.
+    ///
+    /// # Errors
+    /// The server does not send the file.
+    pub fn get_from(&self, path: &str, offset: u64) -> Result<Remainder, FileError> {
+        let range = (offset > 0).then(|| (RANGE, format!("bytes={offset}-")));
+        let response = self.follow(path, range.as_slice())?;
+        self.check(path, &response)?;
+        let mut remainder_offset = 0;
+        let mut file_size = response.header(CONTENT_LENGTH).parse().ok();
+        if response.status() == StatusCode::PARTIAL_CONTENT {
+            let stated = response.header(CONTENT_RANGE);
+            if !stated.starts_with(&format!("bytes {offset}-")) {
+                let reason = format!("{}/{path}: the server sends another range", self.base);
+                return Err(FileError::Refused(reason));
+            }
+            remainder_offset = offset;
+            file_size = stated.rsplit('/').next().and_then(|size| size.parse().ok());
+        }
+        Ok(Remainder {
+            offset: remainder_offset,
+            file_size,
+            body: Box::new(response),
+        })
+    }
+
+    /// Blocks.
+    ///
+    /// # Errors
+    /// The server does not take the file.
+    pub fn put(&self, path: &str, bytes: Vec<u8>) -> Result<(), FileError> {
+        let body = UploadBody::from_bytes(bytes);
+        let response = self.send(Method::PUT, self.url(path)?, &[], body);
+        self.check(
+            path,
+            &response.map_err(|error| self.unreachable(path, &error))?,
+        )
+    }
+
+    fn url(&self, path: &str) -> Result<Uri, FileError> {
+        let url = format!("{}/{path}", self.base);
+        let parsed = url.parse();
+        parsed.map_err(|error| FileError::Refused(format!("{url}: {error}")))
+    }
+
+    fn unreachable(&self, path: &str, error: &Error) -> FileError {
+        FileError::Unreachable(format!("{}/{path}: {error}", self.base))
+    }
+
+    /// Sends a GET, and follows the redirects with which a CDN or a bucket may answer.
+    fn follow(
+        &self,
+        path: &str,
+        headers: &[(HeaderName, String)],
+    ) -> Result<HttpResponse, FileError> {
+        let mut url = self.url(path)?;
+        let mut redirects = 0;
+        loop {
+            let response = self.send(Method::GET, url, headers, UploadBody::default());
+            let response = response.map_err(|error| self.unreachable(path, &error))?;
+            let location = match response.header(LOCATION) {
+                location if location.starts_with('/') => url::origin(&response.url) + location,
+                location => location.to_owned(),
+            };
+            let may_follow = response.status().is_redirection() && redirects < REDIRECTS_MAX;
+            match Webhook::parse(&location) {
+                Ok(next) if may_follow => url = next.url,
+                _ => return Ok(response),
+            }
+            redirects += 1;
+        }
+    }
+
+    fn send(
+        &self,
+        method: Method,
+        url: Uri,
+        headers: &[(HeaderName, String)],
+        body: UploadBody,
+    ) -> Result<HttpResponse> {
+        let mut headers = headers.to_vec();
+        // The password is for this server alone, wherever that redirects to.
+        let is_own = self
+            .base
+            .parse()
+            .is_ok_and(|base| url::origin(&base) == url::origin(&url));
+        let authorization = self.authorization.clone().filter(|_| is_own);
+        headers.extend(authorization.map(|value| (AUTHORIZATION, value)));
+        let request = HttpRequest {
+            method,
+            url,
+            headers,
+            body,
+        };
+        let mut go_on = |_| ControlFlow::Continue(());
+        let exchange = self.client.exchange(request, &mut go_on);
+        block_on(exchange.or(timeout_after(TOTAL_TIMEOUT)))
+    }
+
+    fn check(&self, path: &str, response: &HttpResponse) -> Result<(), FileError> {
+        let status = response.status();
+        let text = format!("{}/{path}: the server answers {status}", self.base);
+        match status {
+            _ if status.is_success() => Ok(()),
+            StatusCode::NOT_FOUND => Err(FileError::NotFound(text)),
+            _ => Err(FileError::Refused(text)),
+        }
+    }
+}
