@@ -51,6 +51,7 @@ fn router<B: Backend>() -> Router<B> {
     containers::routes(&mut router);
     containers::exec::routes(&mut router);
     swarm::routes(&mut router);
+    swarm::site::routes(&mut router);
     swarm::upgrade::routes(&mut router);
     replication::routes(&mut router);
     restore_points::routes(&mut router);

@@ -15,6 +15,7 @@ mod event;
 mod exec;
 mod network;
 mod node;
+mod site;
 mod stats;
 mod stream;
 mod swarm;
@@ -29,6 +30,7 @@ pub use event::*;
 pub use exec::*;
 pub use network::*;
 pub use node::*;
+pub use site::SiteLeader;
 pub use stats::*;
 pub use stream::*;
 pub use swarm::*;
@@ -65,7 +67,7 @@ macro_rules! later {
 /// unique ID prefix, tried in that order. An unknown container yields
 /// [`Kind::NotFound`](skep_base::error::Kind) with Docker's message `No such container: X`. An
 /// ambiguous prefix yields `Kind::Invalid`.
-pub trait Backend: Clone + Send + Sync + 'static {
+pub trait Backend: SiteLeader + Clone + Send + Sync + 'static {
     // ---- the node
 
     /// Returns the node's data for `info`, `version` and `ping`.

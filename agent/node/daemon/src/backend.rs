@@ -33,6 +33,7 @@ pub(super) struct Node {
 
 pub(super) struct Subsystems {
     pub(super) floating: super::floating::Floating,
+    pub(super) site: super::site::SiteLeadership,
     pub(super) condition: super::load_monitor::ConditionReporter,
     pub(super) executor: Executor,
     pub(super) images: skep_images::Store,
@@ -93,6 +94,7 @@ impl Backend for Node {
             .warnings
             .extend(self.executor().network().warnings().await);
         facts.warnings.extend(super::provision::warnings(self));
+        facts.warnings.extend(self.subsystems.site.warnings());
         facts.warnings.extend(skep_base::damage::warnings());
         facts.ipv4_forwarding = super::host::info::is_forwarding_enabled();
         facts.warnings.extend(self.subsystems.swarm.clock_warning());

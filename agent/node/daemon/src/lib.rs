@@ -34,6 +34,7 @@ mod recovery;
 mod replication;
 mod secrets;
 mod shutdown;
+mod site;
 mod stacks;
 mod storage_monitor;
 mod stored_files;
@@ -221,6 +222,7 @@ async fn serve(flags: Flags, provision: Option<Provision>) -> Result<()> {
         led: host::led::Led::default(),
         run_dir: flags.run_dir.clone(),
         takes_worker_bundles: !flags.no_worker_requests,
+        site: site::SiteLeadership::new(&flags),
         installer,
         replication,
     });
@@ -311,7 +313,7 @@ fn spawn_background_tasks(
     storage_monitor::spawn(handle, executor);
     health::start(node);
     node.subsystems.replication.start();
-    bundles::publish_stick_settings(flags);
+    bundles::publish_stick_settings(flags, provision::has_site_file(node));
     collect_metrics::serve(metrics_server, node);
     bundles::watch_directory(flags, node);
     provision::start(flags, node);
@@ -324,6 +326,7 @@ fn spawn_background_tasks(
     )
     .detach();
     upgrade::start(node);
+    site::start(node);
     node.subsystems.image_sharing.start();
     skep_base::threads::spawn(release_stale_attachments(node.clone())).detach();
 }

@@ -12,6 +12,10 @@ pub const FOUNDER_FILE: &str = "founder.pem";
 pub const CA_FILE: &str = "swarm-ca.crt";
 /// The passphrase of the bundles' secrets.
 pub const PASSPHRASE_FILE: &str = "bundle-passphrase";
+/// Makes the swarm a site. `sites add` writes it, and a manager erases it once the swarm has it.
+pub const SITE_FILE: &str = "site.json";
+/// Marks the directory of a card image for all sites, into which each site's files are copied.
+pub const SITE_CARD_FILE: &str = "copy-a-site-here.txt";
 /// A file of `swarm backup`. A member that has it restores the swarm if no manager answers.
 pub const BACKUP_FILE: &str = "swarm.backup";
 /// The passphrase of that backup.

@@ -24,6 +24,7 @@ pub enum Credential {
     JoinToken,
     UnlockKey,
     SigningKey,
+    SiteKey,
     Backup,
     CardImage,
     /// No content shows this. Only a comparison with known passphrases does.
@@ -38,6 +39,7 @@ impl Credential {
             Self::JoinToken => "a join token",
             Self::UnlockKey => "a swarm's unlock key",
             Self::SigningKey => "a minisign secret key",
+            Self::SiteKey => "the key of a site, or the roster with those of all sites",
             Self::Backup => "a swarm's backup",
             Self::CardImage => "a card image with a fleet's keys",
             Self::Passphrase => "a passphrase",
@@ -59,6 +61,9 @@ impl Credential {
             Self::UnlockKey => "replace it with `skep swarm unlock-key --rotate`",
             Self::SigningKey => {
                 "make a new key with `minisign -G`, and set it with `skep swarm update --bundle-key`"
+            }
+            Self::SiteKey => {
+                "give the sites new keys with `skep sites rm` and `add`, and for a roster run `skep sites rekey`"
             }
             Self::Passphrase => {
                 "change the secrets that it has encrypted, and run `skep swarm update --bundle-passphrase-file`"
@@ -119,6 +124,11 @@ impl Credential {
             Some(Self::AccessKey)
         } else if has_private_key && after(bytes, "-----BEGIN CERTIFICATE-----").any(is_swarm_ca) {
             Some(Self::CaKey)
+        } else if ["\"SkepSite\"", "\"SkepSites\""]
+            .into_iter()
+            .any(|field| after(bytes, field).any(is_json_number))
+        {
+            Some(Self::SiteKey)
         } else if after(bytes, "SWMTKN-1-").any(is_token) {
             Some(Self::JoinToken)
         } else if after(bytes, "SWMKEY-1-").any(|rest| base64_run(rest) == 43) {

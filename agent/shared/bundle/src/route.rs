@@ -71,7 +71,9 @@ impl Upload {
     }
 }
 
-fn check(
+/// Has the leader check the stack. Returns the blobs that the node lacks, with the bytes that it has
+/// of each.
+pub fn check(
     transport: &dyn Transport,
     bundle: &Bundle,
     request: &DeployRequest,

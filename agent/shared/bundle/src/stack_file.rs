@@ -26,7 +26,27 @@ pub struct StackFile {
 }
 
 impl StackFile {
+    /// Refuses a stack that leaves variables to each site.
     pub fn parse(text: &[u8]) -> Result<Self, String> {
+        let open = compose::open_variables(&String::from_utf8_lossy(text));
+        if !open.is_empty() {
+            return Err(format!(
+                "the bundle leaves {} to each site: give it to \"skep sites release\", or create it \
+                 without x-skep-site",
+                Vec::from_iter(open).join(", ")
+            ));
+        }
+        Self::parse_open(text)
+    }
+
+    /// Returns the stack with one site's values.
+    pub fn for_site(text: &[u8], values: &BTreeMap<String, String>) -> Result<Self, String> {
+        let filled = compose::fill_site_values(&String::from_utf8_lossy(text), values)?;
+        Self::parse_open(filled.as_bytes())
+    }
+
+    /// Keeps the placeholders of open variables, so the result is not for deploying.
+    pub fn parse_open(text: &[u8]) -> Result<Self, String> {
         let file = File {
             name: "the bundle's stack".to_owned(),
             text: String::from_utf8_lossy(text).into_owned(),
@@ -55,6 +75,17 @@ impl StackFile {
         let settings = loaded.stack.bundle_settings();
         let settings = settings.map_err(|problem| format!("the bundle's settings: {problem}"))?;
         Ok(Self { loaded, settings })
+    }
+
+    /// Returns whether the stack needs networks, secrets or configs that it does not create.
+    pub fn has_external_objects(&self) -> bool {
+        let stack = &self.loaded.stack;
+        let mut files = stack.secrets.values().chain(stack.configs.values());
+        files.any(|file| file.external.is_external)
+            || stack
+                .networks
+                .values()
+                .any(|network| network.external.is_external)
     }
 
     /// Takes the secrets out of `specs`, because they have no content yet.
@@ -122,6 +153,23 @@ impl BundledSecret {
             encrypted: String::from_utf8_lossy(encrypted).into_owned(),
             specs: specs.collect(),
         }
+    }
+
+    /// Puts back into `specs` the secrets that are `given` in base64, and returns the others.
+    pub fn fill_given(
+        specs: &mut Specs,
+        mut secrets: Vec<Self>,
+        given: &BTreeMap<String, String>,
+    ) -> Result<Vec<Self>, String> {
+        let mut contents = Secrets::new();
+        for (key, text) in given {
+            let content = STANDARD.decode(text);
+            let content = content.map_err(|error| format!("secret {key}: {error}"))?;
+            contents.insert(key.clone(), content);
+        }
+        let filled = secrets.extract_if(.., |secret| given.contains_key(&secret.key));
+        Self::fill(specs, filled.collect(), contents, &BTreeSet::new())?;
+        Ok(secrets)
     }
 
     /// Puts back into `specs` the secrets that have `contents`. The swarm keeps its own of the
@@ -208,7 +256,7 @@ pub fn print(stack: &Stack, settings: &BundleSettings, specs: &Specs) -> Result<
         ));
     }
     let name = settings.stack.as_deref().unwrap_or(ANY_NAME);
-    match difference(specs, &StackFile::parse(text.as_bytes())?.specs(name)?) {
+    match difference(specs, &StackFile::parse_open(text.as_bytes())?.specs(name)?) {
         None => Ok(text),
         Some(object) => Err(format!(
             "a bundle would change {object}: use \"stack deploy\", and report this as a bug in skep"

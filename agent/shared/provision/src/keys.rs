@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use skep_base::disk::io_error;
 use skep_base::error::{Error, Result};
 use skep_base::provision::{
-    BACKUP_FILE, BACKUP_PASSPHRASE_FILE, FOUNDER_FILE, PASSPHRASE_FILE, TOKEN_FILE,
+    BACKUP_FILE, BACKUP_PASSPHRASE_FILE, FOUNDER_FILE, PASSPHRASE_FILE, SITE_FILE, TOKEN_FILE,
 };
 use skep_ca::{JoinToken, RootCa};
 use skep_images::Digest;
@@ -88,6 +88,23 @@ pub fn read_card(dir: &Path, used: &str) -> Result<Card> {
         passphrase,
     };
     Ok(Card::New(token, keys))
+}
+
+/// Returns the checked text of the file that makes a swarm a site, if the directory has one.
+pub fn read_site(dir: &Path) -> Result<Option<String>, String> {
+    let path = dir.join(SITE_FILE);
+    let text = match read_text(&path) {
+        // A power cut has interrupted its erasure.
+        Ok(text) if !text.is_empty() && text.bytes().all(|byte| byte == 0) => return Ok(None),
+        Ok(text) => text,
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            return crate::misnamed(dir, SITE_FILE).map_or(Ok(None), Err);
+        }
+        Err(error) => return Err(io_error("read", &path, &error).message),
+    };
+    let checked = skep_channel::parse_enrolment(&text);
+    checked.map_err(|reason| format!("{}: {reason}", path.display()))?;
+    Ok(Some(text))
 }
 
 fn parse_ca(pem: &str, token: &JoinToken) -> Result<CaPem> {

@@ -25,6 +25,12 @@ pub struct DeployRequest {
     pub rollback_on_failure: Option<bool>,
     /// Each is tried on the bundle's secrets. Without any, the swarm's own is.
     pub passphrases: Vec<String>,
+    /// A site's values for the variables of `x-skep-site`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub values: Option<BTreeMap<String, String>>,
+    /// A site's secrets in base64, by their keys in the stack file. They replace the bundle's.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub secrets: BTreeMap<String, String>,
     pub origin: BundleOrigin,
     /// How far to go.
     pub until: Step,
@@ -44,6 +50,8 @@ pub enum BundleOrigin {
     Project,
     /// A stick, a directory or a card.
     Unattended,
+    /// A site's leader has it from a signed order, which names its digest.
+    Order,
 }
 
 /// The steps of a deploy, in their order.

@@ -23,6 +23,7 @@ pub mod replication;
 pub mod routing;
 pub mod secret;
 pub mod service;
+pub mod site;
 pub mod stack;
 pub mod swarm;
 pub mod system;

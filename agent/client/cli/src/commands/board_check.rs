@@ -6,7 +6,7 @@ use super::bundle::{self, preflight};
 use crate::output::exit::{self, CliResult, Exit};
 use skep_backup::file::Sealed;
 use skep_backup::stream as backup_stream;
-use skep_base::provision::{BACKUP_FILE, FOUNDER_FILE, TOKEN_FILE};
+use skep_base::provision::{BACKUP_FILE, FOUNDER_FILE, SITE_CARD_FILE, TOKEN_FILE};
 use skep_bundle::passphrase::Passphrase;
 use skep_bundle::stack_file::StackFile;
 use skep_control::labels::BUNDLE_KEYS_LABEL;
@@ -38,6 +38,7 @@ pub(super) fn read(dir: &Path) -> CliResult<(Settings, Option<Keys>)> {
 /// Checks all that does not depend on the board's architecture.
 pub(super) fn check(dir: &Path) -> CliResult<Bundles> {
     let (settings, keys) = read(dir)?;
+    skep_provision::keys::read_site(dir)?;
     let misnamed = skep_provision::misnamed_archives(dir);
     if !misnamed.is_empty() {
         return Err(misnamed.join("\n").into());
@@ -54,7 +55,9 @@ pub(super) fn check(dir: &Path) -> CliResult<Bundles> {
         {
             return Err(problem.into());
         }
-        exit::warn(&format!("WARNING: {problem}"));
+        if !dir.join(SITE_CARD_FILE).exists() {
+            exit::warn(&format!("WARNING: {problem}"));
+        }
         return Ok(Bundles::default());
     };
     let backup = dir.join(BACKUP_FILE);

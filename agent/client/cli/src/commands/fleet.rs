@@ -48,7 +48,7 @@ Command::new(
 )];
 
 /// The part of `skep.toml` that every node has.
-const NODE_SETTINGS: &str = r#"# The settings of one skep node. The agent reads them each time it starts.
+pub(super) const NODE_SETTINGS: &str = r#"# The settings of one skep node. The agent reads them each time it starts.
 # It lists any mistakes in skep-errors.txt, beside this file.
 # To use an example, remove the # before it.
 
@@ -176,17 +176,33 @@ fn swarm_settings(inv: &Invocation, keys: &[PublicKey]) -> CliResult<String> {
     let expires = match inv.flags.get("token-expires") {
         Some(text) => {
             provision::check_token_lifetime(text).map_err(|e| format!("--token-expires: {e}"))?;
-            format!("token-expires = \"{text}\"")
+            Some(text)
         }
+        None => None,
+    };
+    let uses = number("token-uses");
+    if uses.is_some_and(|uses| uses < 1) {
+        return Err(Exit::failure("--token-uses must be at least 1"));
+    }
+    Ok(swarm_table(managers, keys, expires, uses))
+}
+
+fn swarm_table(
+    managers: i64,
+    keys: &[PublicKey],
+    expires: Option<&str>,
+    uses: Option<i64>,
+) -> String {
+    let expires = match expires {
+        Some(text) => format!("token-expires = \"{text}\""),
         None => "#token-expires = \"720h\"".to_owned(),
     };
-    let uses = match number("token-uses") {
-        Some(uses @ 1..) => format!("token-uses = {uses}"),
-        Some(_) => return Err(Exit::failure("--token-uses must be at least 1")),
+    let uses = match uses {
+        Some(uses) => format!("token-uses = {uses}"),
         None => "#token-uses = 20".to_owned(),
     };
     let keys: Vec<String> = keys.iter().map(|key| format!("\"{key}\"")).collect();
-    Ok(format!(
+    format!(
         "
 # The swarm that this board founds. These settings apply once.
 [swarm]
@@ -199,7 +215,17 @@ bundle-keys = [{}]
 {uses}
 ",
         keys.join(", ")
-    ))
+    )
+}
+
+/// Writes what `fleet init DIR` does without flags, but does not import the admin key.
+pub(super) fn write_default(dir: &Path) -> CliResult {
+    let fleet = Fleet {
+        swarm_settings: swarm_table(MANAGERS_DEFAULT, &[], None, None),
+        bundles: BTreeMap::new(),
+        passphrase: None,
+    };
+    write(dir, &fleet).map_err(|error| Exit::failure(error.message))
 }
 
 fn check_bundles(

@@ -27,6 +27,7 @@ mod platform;
 pub(crate) mod scope;
 mod secret;
 mod service;
+mod sites;
 mod stack;
 mod status;
 pub(crate) mod swarm;
@@ -105,6 +106,11 @@ const GROUPS: &[Group] = &[
         needs_swarm: true,
     },
     Group {
+        name: "sites",
+        about: "Release to many swarms through the files of a static server",
+        needs_swarm: false,
+    },
+    Group {
         name: "stack",
         about: "Work with stacks: services that one file describes",
         needs_swarm: true,
@@ -148,6 +154,7 @@ const MODULES: &[&[Command]] = &[
     stack::COMMANDS,
     bundle::COMMANDS,
     fleet::COMMANDS,
+    sites::COMMANDS,
     &[fleet_clock::COMMAND, status::COMMAND, use_target::COMMAND],
     access::COMMANDS,
     node::COMMANDS,

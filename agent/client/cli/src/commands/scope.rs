@@ -48,9 +48,12 @@ fn is_among(command: &Command, names: &[&str]) -> bool {
 }
 
 pub(crate) fn host_sources(command: &Command) -> HostSources {
+    // All but two of the `sites` commands work on a directory alone.
+    let is_about_directory = command.names[0].starts_with("sites ")
+        && !is_among(command, &["sites join", "sites leave"]);
     HostSources {
-        dockers: !command.uses_docker_to_build,
-        remembered: !is_among(command, &WITHOUT_REMEMBERED),
+        dockers: !command.uses_docker_to_build && !is_about_directory,
+        remembered: !is_among(command, &WITHOUT_REMEMBERED) && !is_about_directory,
     }
 }
 

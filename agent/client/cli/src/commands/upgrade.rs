@@ -24,18 +24,23 @@ const CHECKSUMS_BYTES_MAX: u64 = 64 << 10;
 /// The flags that change an upgrade that exists.
 const ACTIONS: [&str; 3] = ["cancel", "retry", "skip-failed"];
 
+pub(super) const TRIAL_FLAGS: &str = "\
+. monitor duration Time for which a new agent must work before its node keeps it (default 15s)
+. timeout duration Time that a new agent has to rejoin before its node falls back (default 1m0s)";
+
 pub(super) const COMMAND: Command = Command::new(
     &["swarm upgrade"],
     "[OPTIONS] [FILE...]",
     "Upgrade every node's agent from release archives, or follow the current upgrade",
     Arity::Any,
-    &["\
+    &[
+        "\
 . cancel bool Upgrade no more nodes
 d detach bool Do not wait for the nodes
-. monitor duration Time for which a new agent must work before its node keeps it (default 15s)
 . retry bool Resume a halted upgrade, and try the failed nodes again
-. skip-failed bool Resume a halted upgrade without the failed nodes
-. timeout duration Time that a new agent has to rejoin before its node falls back (default 1m0s)"],
+. skip-failed bool Resume a halted upgrade without the failed nodes",
+        TRIAL_FLAGS,
+    ],
     upgrade,
 );
 
@@ -72,7 +77,7 @@ fn upgrade(inv: &Invocation) -> CliResult {
 }
 
 fn start(inv: &Invocation) -> CliResult {
-    let spec = read_spec(inv)?;
+    let spec = read_spec(inv, &inv.operands)?;
     let verify = format!("{PATH}/verify");
     let body = RequestBody::json(&spec)?;
     match inv.client.request(Method::POST, &verify, body) {
@@ -100,8 +105,8 @@ fn start(inv: &Invocation) -> CliResult {
 }
 
 /// Reads the archives, and the checksums and the signature beside the first.
-fn read_spec(inv: &Invocation) -> CliResult<UpgradeSpec> {
-    let first = Path::new(inv.operands.first().map_or("", String::as_str));
+pub(super) fn read_spec(inv: &Invocation, paths: &[String]) -> CliResult<UpgradeSpec> {
+    let first = Path::new(paths.first().map_or("", String::as_str));
     let seconds = |flag: &str, default: u32| {
         let given = inv.flags.duration(flag).filter(|_| inv.flags.changed(flag));
         given.map_or(default, |it| u32::try_from(it / 1_000_000_000).unwrap_or(0))
@@ -123,7 +128,7 @@ fn read_spec(inv: &Invocation) -> CliResult<UpgradeSpec> {
         timeout_seconds: seconds("timeout", defaults.timeout_seconds),
         monitor_seconds: seconds("monitor", defaults.monitor_seconds),
     };
-    for path in &inv.operands {
+    for path in paths {
         let file = File::open(path).map_err(|e| format!("{path}: {e}"))?;
         let contents = release::extract_binary(BufReader::new(file), &mut io::sink())
             .and_then(|it| release::verify(&it.archive, &spec.checksums, "", &[]).map(|()| it))

@@ -11,7 +11,7 @@ pub(super) enum Workers {
     Own,
     /// Like `Read`, with the same exception.
     ReadOrOwn,
-    /// Any worker, because a bundle's signature authorizes the change.
+    /// Any worker, because the signature of a bundle or of an order authorizes the change.
     Any,
 }
 
@@ -146,6 +146,12 @@ pub(super) static ROWS: &[Row] = rows! {
         GET "/skep/v1/bundles/marker" Admin Any "Ask whether a bundle was deployed";
         POST "/skep/v1/bundles/relay/images" Admin Any "For older workers: load a signed bundle's images";
         POST "/skep/v1/bundles/relay/deploy" Admin Any "For older workers: deploy a signed bundle";
+        POST "/skep/v1/site" Admin Full "Make the swarm a site";
+        DELETE "/skep/v1/site" Admin Full "End that";
+        GET "/skep/v1/site/status" Admin Any "For a stick: show what the site's order needs";
+        POST "/skep/v1/site/order" Admin Any "For a stick: store a signed order";
+        POST "/skep/v1/site/blob" Admin Any "For a stick: store a file that the order names";
+        POST "/skep/v1/site/report" Admin Any "For a stick: get a sealed report";
         POST "/skep/v1/blobs/missing" Admin Full "Ask which blobs an upload must contain";
         POST "/skep/v1/blobs/begun" Admin Full "Ask where an upload resumes";
         GET "/skep/v1/blobs/{digest}" Admin Full "Download a blob";

@@ -42,8 +42,8 @@ use std::io::{BufRead, BufReader, Read};
 
 /// Events that wait for a slow client.
 const EVENTS_MAX: usize = 64;
-/// The most bytes of the line before the bundle.
-const REQUEST_BYTES_MAX: u64 = 64 << 10;
+/// The most bytes of the line before the bundle. All values and secrets of a site's order fit.
+const REQUEST_BYTES_MAX: u64 = 256 << 10;
 /// The deploys of restricted workers that may be without a verdict at one time.
 static WORKER_DEPLOYS: Semaphore = Semaphore::new(8);
 
@@ -218,6 +218,9 @@ impl<B: Backend> Deploy<B> {
         let node = &self.api.node;
         if self.is_restricted {
             request.origin = BundleOrigin::Unattended;
+            // No signature covers these.
+            request.values = None;
+            request.secrets.clear();
             // A restricted worker can neither create the marker nor read the stack's state later.
             request.leaves_marker = true;
             if request.until == Step::Accepted {
@@ -227,7 +230,7 @@ impl<B: Backend> Deploy<B> {
         }
         match request.origin {
             // Its caller may `load` and `stack deploy` the same without any signature.
-            BundleOrigin::Project => Ok(Vec::new()),
+            BundleOrigin::Project | BundleOrigin::Order => Ok(Vec::new()),
             _ => bundles::trusted_keys(node).await.map_err(failure),
         }
     }

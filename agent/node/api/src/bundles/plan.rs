@@ -46,7 +46,10 @@ impl<'a, B: Backend> Plan<'a, B> {
         let text = head.stack().map_err(failure)?.to_vec();
         let asked = request.clone();
         let read = unblock(move || {
-            let file = StackFile::parse(&text)?;
+            let file = match &asked.values {
+                Some(values) => StackFile::for_site(&text, values)?,
+                None => StackFile::parse(&text)?,
+            };
             let stack = file.name(Path::new(&asked.file_name), asked.stack.as_ref())?;
             let mut specs = file.specs(&stack)?;
             let secrets = file.take_secrets(&mut specs);
@@ -114,6 +117,7 @@ impl<'a, B: Backend> Plan<'a, B> {
         };
         options.source = match request.origin {
             BundleOrigin::Project => "skep up".to_owned(),
+            BundleOrigin::Order => format!("order for {}", request.file_name),
             _ => format!("bundle {}", request.file_name)
                 .trim_end()
                 .to_owned(),
@@ -149,6 +153,8 @@ impl<'a, B: Backend> Plan<'a, B> {
         request: &DeployRequest,
     ) -> Result<Option<SealedSecrets>, Failure> {
         let api = &self.deploy.api;
+        let secrets = BundledSecret::fill_given(specs, secrets, &request.secrets);
+        let secrets = secrets.map_err(refusal)?;
         let mut missing = BTreeSet::new();
         for secret in &secrets {
             let path = format!("/secrets/{}", percent_encode(&secret.file.spec.name));

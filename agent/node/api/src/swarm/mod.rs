@@ -23,6 +23,7 @@ pub(crate) mod redact;
 mod restore_volumes;
 mod secrets;
 mod services;
+pub(crate) mod site;
 mod spec;
 mod stacks;
 mod tasks;

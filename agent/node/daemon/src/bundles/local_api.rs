@@ -44,6 +44,10 @@ impl LocalApi {
         })
     }
 
+    pub(crate) fn host(&self) -> &str {
+        &self.host
+    }
+
     pub(super) fn get<T: DeserializeOwned + Default>(&self, path: &str) -> Result<T, String> {
         let response = self.request(Method::GET, path, None);
         let response = response.map_err(|failure| failure.message)?;

@@ -8,6 +8,7 @@ mod local_api;
 mod partition;
 mod result_files;
 mod stick;
+mod stick_channel;
 
 pub(crate) use directory::watch as watch_directory;
 pub(crate) use local_api::LocalApi;
@@ -206,6 +207,8 @@ pub(crate) struct Rollout {
     /// `None` once no verdict is to come.
     events: Option<Events>,
     transcript: Transcript,
+    /// The stack's revision from now on.
+    pub(crate) revision: Option<u64>,
 }
 
 impl Rollout {
@@ -231,13 +234,21 @@ impl Rollout {
         loop {
             let event = events.next_event()?;
             transcript.add(&event);
-            let has_verdict = match event {
-                DeployEvent::Accepted { has_verdict, .. } => has_verdict,
-                DeployEvent::Loaded => false,
+            let (has_verdict, revision) = match event {
+                DeployEvent::Accepted {
+                    has_verdict,
+                    report,
+                    ..
+                } => (has_verdict, report.revision),
+                DeployEvent::Loaded => (false, None),
                 _ => continue,
             };
             let events = has_verdict.then_some(events);
-            return Ok(Self { events, transcript });
+            return Ok(Self {
+                events,
+                transcript,
+                revision,
+            });
         }
     }
 

@@ -5,12 +5,13 @@
 //! that hangs cannot block it.
 //!
 //! Invariants:
-//! - Nothing is mounted unless the swarm has a bundle key or the operator has turned sticks on.
+//! - No bundle is deployed unless the swarm has a bundle key or the operator has turned sticks on.
+//!   Without either, only a site mounts a stick, and takes only its signed order.
 //! - The swarm records each deployed bundle, so no stick brings one back. A bundle that failed is
 //!   tried again when the stick returns, unless a later one has replaced it.
 
 use super::partition::{self, Mounted};
-use super::{Candidate, LocalApi, Outcome, Start, file_name, result_files};
+use super::{Candidate, LocalApi, Outcome, Start, file_name, result_files, stick_channel};
 use serde::{Deserialize, Serialize};
 use skep_base::disk::{self, Durability, io_error};
 use skep_base::error::{Error, Result};
@@ -19,6 +20,7 @@ use skep_control::labels::BUNDLE_KEYS_LABEL;
 use skep_control::model::ClusterId;
 use skep_provision::flags::{Flags, UsbBundles};
 use skep_types::bundle::{DeployRequest, Step};
+use skep_types::site::{STATUS_PATH, SiteStatus};
 use skep_types::swarm::Swarm;
 use skep_types::system::Info;
 use std::collections::BTreeMap;
@@ -42,10 +44,22 @@ const ALREADY_DEPLOYED: &str =
 struct Settings {
     when: UsbBundles,
     client: Option<LocalApi>,
+    /// The card makes this swarm a site, which it may not be yet.
+    #[serde(default)]
+    becomes_site: bool,
+}
+
+/// What a swarm takes from a stick.
+struct Wanted {
+    client: LocalApi,
+    swarm: ClusterId,
+    takes_bundles: bool,
+    /// The swarm's name as a site.
+    site: Option<String>,
 }
 
 enum Decision {
-    Deploy(LocalApi, ClusterId),
+    Deploy(Wanted),
     /// Leave the stick alone, for this reason.
     Ignore(&'static str),
 }
@@ -60,10 +74,11 @@ struct Found {
 }
 
 /// Writes the agent's settings for [`deploy`]. The agent calls this once, before it serves its API.
-pub(crate) fn publish_settings(flags: &Flags) {
+pub(crate) fn publish_settings(flags: &Flags, becomes_site: bool) {
     let settings = Settings {
         when: flags.usb_bundles,
         client: LocalApi::new(flags),
+        becomes_site,
     };
     let path = flags.run_dir.join(SETTINGS_FILE);
     if let Err(error) = disk::write_record(&path, &settings, Durability::Cached) {
@@ -95,8 +110,8 @@ pub(crate) fn deploy(flags: &Flags, device: &Path) -> Result<()> {
     if let Some(reason) = partition::system_use(device)? {
         return ignore(reason);
     }
-    let (client, swarm) = match wait_for_decision(&flags.run_dir)? {
-        Decision::Deploy(client, swarm) => (client, swarm),
+    let wanted = match wait_for_decision(&flags.run_dir)? {
+        Decision::Deploy(wanted) => wanted,
         Decision::Ignore(reason) => return ignore(reason),
     };
     // The wait may have been long.
@@ -104,9 +119,19 @@ pub(crate) fn deploy(flags: &Flags, device: &Path) -> Result<()> {
         return ignore(reason);
     }
     let stick = Mounted::new(device, &mount_point)?;
-    let failures = deploy_all(&client, &swarm, &stick);
+    let failures = match wanted.takes_bundles {
+        true => deploy_all(&wanted.client, &wanted.swarm, &stick),
+        false => 0,
+    };
+    let is_for_site =
+        |name: &String| !wanted.takes_bundles || stick_channel::has_channel(&stick, name);
+    let site = wanted.site.filter(is_for_site);
+    let served = site.map_or(Ok(()), |name| {
+        stick_channel::serve(&wanted.client, &name, &stick)
+    });
     drop(stick);
     log::info!("{} can be removed", device.display());
+    served.map_err(|reason| Error::invalid(reason).context(device.display()))?;
     match failures {
         0 => Ok(()),
         _ => Err(Error::invalid(format!(
@@ -133,16 +158,30 @@ fn decide(run_dir: &Path) -> Result<Decision> {
     if read()?.when != settings.when {
         return Err(Error::unavailable("the agent has restarted"));
     }
-    Ok(match swarm {
-        None => Decision::Ignore("this node is not in a swarm"),
-        Some(swarm) if !has_bundle_key(&swarm) && settings.when != UsbBundles::On => {
-            Decision::Ignore(
-                "the swarm has no bundle key: set one with `skep swarm update --bundle-key`, or \
-                 start the agent with --usb-bundles on",
-            )
-        }
-        Some(swarm) => Decision::Deploy(client, swarm.id),
-    })
+    // An older leader lacks the route, and leads no site.
+    let status = client.get::<SiteStatus>(STATUS_PATH).unwrap_or_default();
+    let site = Some(status.name).filter(|name| !name.is_empty());
+    if settings.becomes_site && site.is_none() {
+        return Err(Error::unavailable(
+            "this node's card has not made it a site yet",
+        ));
+    }
+    let Some(swarm) = swarm else {
+        return Ok(Decision::Ignore("this node is not in a swarm"));
+    };
+    let takes_bundles = has_bundle_key(&swarm) || settings.when == UsbBundles::On;
+    if !takes_bundles && site.is_none() {
+        return Ok(Decision::Ignore(
+            "the swarm has no bundle key: set one with `skep swarm update --bundle-key`, or start \
+             the agent with --usb-bundles on",
+        ));
+    }
+    Ok(Decision::Deploy(Wanted {
+        client,
+        swarm: swarm.id,
+        takes_bundles,
+        site,
+    }))
 }
 
 /// Returns `None` if the node is in no swarm.

@@ -9,7 +9,7 @@ use crate::host::addresses;
 use crate::swarm::{Enrolment, Swarm};
 use skep_base::error::{Error, Result};
 use skep_base::interfaces::is_self_assigned;
-use skep_base::provision::BACKUP_FILE;
+use skep_base::provision::{BACKUP_FILE, SITE_FILE};
 use skep_control::engine::SwarmInit;
 use skep_control::model::{PRESET_TOKEN_LABEL, WORKER_ACCESS_LABEL, WorkerAccess};
 use skep_provision::flags::Flags;
@@ -33,6 +33,8 @@ const REPORT_AFTER: Duration = Duration::from_secs(60);
 const FOUNDER_QUERIES: usize = 3;
 /// How long a founder with only IPv6 or link-local addresses waits for DHCP.
 const IPV4_WAIT: Duration = Duration::from_secs(15);
+/// How long a site's founder waits for any address.
+const SITE_NETWORK_WAIT: Duration = Duration::from_secs(30);
 
 /// The state of the attempts since the agent started.
 struct Attempts<'a> {
@@ -129,6 +131,9 @@ impl Attempts<'_> {
         card: &str,
     ) -> Result<bool> {
         if !self.has_address() {
+            if self.is_site_without_network().await {
+                return Ok(true);
+            }
             let message = "this node waits for a network address before it founds the swarm";
             self.report_if_late(message).await;
             Timer::after(WAIT_MIN).await;
@@ -206,6 +211,13 @@ impl Attempts<'_> {
                 || is_chosen
                 || self.started.elapsed() >= IPV4_WAIT
         })
+    }
+
+    /// A site that gets its orders on sticks may never have a network.
+    async fn is_site_without_network(&self) -> bool {
+        let file = self.shared.dir.join(SITE_FILE);
+        self.started.elapsed() >= SITE_NETWORK_WAIT
+            && skep_base::threads::unblock(move || file.exists()).await
     }
 
     async fn become_member(&self, first: &VerifiedAddr, card: &str) -> Result<()> {

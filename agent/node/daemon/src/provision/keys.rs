@@ -83,7 +83,7 @@ async fn try_import(
 }
 
 /// Makes sure that the data directory, which may be new, outlives a power cut.
-fn check_durable(data_dir: &Path) -> Result<()> {
+pub(super) fn check_durable(data_dir: &Path) -> Result<()> {
     if filesystem_type(data_dir) == OVERLAY {
         let message = "the data directory is on overlayfs, which may not outlive a reboot";
         return Err(Error::internal(message));
@@ -121,7 +121,7 @@ fn erase_all(dir: &Path) -> Result<()> {
 
 /// Overwrites a file in place and removes it. Removal alone leaves the content on a FAT partition.
 /// The target of a symbolic link is not this directory's, so it stays.
-fn erase(path: &Path) -> io::Result<()> {
+pub(super) fn erase(path: &Path) -> io::Result<()> {
     let metadata = fs::symlink_metadata(path)?;
     if metadata.is_file() {
         let mut file = fs::File::options().write(true).open(path)?;

@@ -7,6 +7,7 @@
 //!                   older_card                        correct the system settings of an older card
 //!   once            keys, enrol, deploy               import keys, create or join the swarm, deploy
 //!   on a manager    lost_key                          enrol an admin key that the card names
+//!                   site                              make the swarm a site
 //!   on the founder  second_founder                    detect a duplicate founder node
 //!   with no leader  stranded                          detect a founder with a new card
 //! ```
@@ -26,13 +27,14 @@ mod problems;
 mod record;
 mod restore;
 mod second_founder;
+mod site;
 mod stranded;
 
 use super::backend::Node;
 use problems::{Problems, Topic};
 use record::{Progress, Stage};
 use skep_base::error::Result;
-use skep_base::provision::SETTINGS_FILE;
+use skep_base::provision::{SETTINGS_FILE, SITE_FILE};
 use skep_control::engine::RequestReply;
 use skep_provision::flags::Flags;
 use skep_provision::hostname::BoardId;
@@ -150,12 +152,19 @@ pub(super) fn start(flags: &Flags, node: &Node) {
         shared.problems.publish().await;
         Box::pin(enrol::run(shared, &flags, &node.subsystems.swarm)).await;
         let deploying = deploy::run(shared, &flags, &node);
+        let deploying = smol::future::zip(deploying, site::enrol(shared, &flags, &node));
         let founder = smol::future::zip(deploying, second_founder::watch(shared, &node));
         let stranded = stranded::watch(shared, &flags, &node, spare);
         let member = smol::future::zip(stranded, lost_key::run(shared, &node));
         smol::future::zip(Box::pin(founder), Box::pin(member)).await;
     })
     .detach();
+}
+
+/// Returns whether the card makes this node's swarm a site. Blocks on the disk.
+pub(super) fn has_site_file(node: &Node) -> bool {
+    let provision = node.subsystems.provision.as_ref();
+    provision.is_some_and(|provision| provision.shared.dir.join(SITE_FILE).exists())
 }
 
 /// Returns the `manager-addresses` of `skep.toml`.

@@ -24,6 +24,7 @@ pub(super) enum Topic {
     Stranded,
     AdminKey,
     Deploy,
+    Site,
 }
 
 pub(super) struct Problems {

@@ -5,7 +5,7 @@ use crate::commands::stack::{self, Project};
 use crate::output::exit::CliResult;
 use skep_bundle::passphrase::Secrets;
 use skep_bundle::stack_file::{self, ANY_NAME};
-use skep_control::compose::{BundleSettings, NewFile, Specs};
+use skep_control::compose::{BundleSettings, NewFile, Specs, is_open};
 use skep_control::model::FileKind;
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -40,7 +40,20 @@ impl Contents {
                 file.path = None;
             }
         }
-        stack::check::validate(&specs)?;
+        let is_open_secret = |file: &&NewFile| {
+            file.kind == FileKind::Secret && is_open(&String::from_utf8_lossy(&file.spec.data))
+        };
+        if let Some(secret) = specs.files.iter().find(is_open_secret) {
+            return Err(format!(
+                "secret {} comes from a variable of x-skep-site: give it to each site with \"skep \
+                 sites set --secret\", and create the bundle without --with-secrets",
+                secret.spec.name
+            )
+            .into());
+        }
+        if !is_open(&stack.to_yaml()) {
+            stack::check::validate(&specs)?;
+        }
         // The specs begin with the secrets, in the same order.
         let declared = stack.secrets.iter();
         let declared = declared.filter(|(_, secret)| with_secrets && !secret.external.is_external);

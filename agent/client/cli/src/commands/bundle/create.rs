@@ -12,7 +12,7 @@ use crate::output::prompt;
 use crate::output::units;
 use indicatif::{ProgressBar, ProgressStyle};
 use skep_bundle::stack_file::{self, StackFile};
-use skep_control::compose::BundleSettings;
+use skep_control::compose::{BundleSettings, is_open};
 use skep_control::model::stack::ReleaseNumber;
 use skep_http::Proxies;
 use skep_images::Platform;
@@ -73,7 +73,10 @@ fn run(inv: &Invocation) -> CliResult {
     let (mut project, settings) = load_project(inv, base.as_ref())?;
     let packed = pack_project(inv, &mut project)?;
     let contents = Contents::read(&project, &settings, flags.bool("with-secrets"))?;
-    stack::check::offline(contents.specs)?;
+    // `sites release` checks such a stack, with each site's values.
+    if !is_open(&contents.stack_file) {
+        stack::check::offline(contents.specs)?;
+    }
     let secrets = match contents.secrets.is_empty() {
         true => None,
         false => {
@@ -178,14 +181,17 @@ fn load_project(
     }
     let requested = match (inv.flags.get("stack"), base) {
         (Some(name), _) => Some(name.to_owned()),
-        (None, Some(base)) => StackFile::parse(base.stack()?)?.settings.stack,
+        (None, Some(base)) => StackFile::parse_open(base.stack()?)?.settings.stack,
         (None, None) => None,
     };
     let mut project = stack::Project::load(
         inv,
         &inv.operands,
         requested,
-        stack::Reading::from_flags(inv),
+        stack::Reading {
+            leaves_site_variables: true,
+            ..stack::Reading::from_flags(inv)
+        },
     )?;
     stack::warn_ignored(&project.loaded);
     settings.stack.clone_from(&project.name);
@@ -255,7 +261,7 @@ pub(crate) fn registry_login(domain: &str) -> Option<Login> {
     })
 }
 
-fn read_secret_key(path: &str) -> CliResult<SecretKey> {
+pub(crate) fn read_secret_key(path: &str) -> CliResult<SecretKey> {
     let text = files::read_text(path, KEY_BYTES_MAX)?;
     let mut password = || {
         let entered = prompt::read_password(&format!("Password of {path}: "));

@@ -4,6 +4,7 @@ use crate::commands::stack;
 use crate::output::exit::{CliResult, Exit};
 use skep_bundle::passphrase;
 use skep_bundle::stack_file::StackFile;
+use skep_control::compose::Specs;
 use skep_control::model::FileKind;
 use skep_control::model::stack::StackDeploy;
 use skep_control::stack::{Rehearsal, escape_templates};
@@ -54,24 +55,8 @@ pub(crate) fn rehearse<'a>(bundles: impl Iterator<Item = (&'a Path, &'a Bundle)>
     let mut swarm = Rehearsal::new(skep_base::provision::FLEET_POOL).map_err(|e| e.to_string())?;
     for (path, bundle) in bundles {
         let file = StackFile::parse(bundle.stack()?)?;
-        let mut deploy = StackDeploy::default();
-        deploy.stack = file.name(path, None)?;
-        let mut specs = file.specs(&deploy.stack)?;
-        // `check` has printed the warnings.
-        specs
-            .services
-            .iter_mut()
-            .for_each(|it| drop(escape_templates(it)));
-        for mut file in specs.files {
-            if file.kind == FileKind::Secret {
-                file.spec.data = b"sealed".into();
-            }
-            deploy.files.push((file.kind, file.spec));
-        }
-        deploy.networks = specs.networks;
-        deploy.services = specs.services;
-        deploy.options.rotate = true;
-        deploy.options.prune = true;
+        let stack = file.name(path, None)?;
+        let deploy = for_rehearsal(&stack, file.specs(&stack)?);
         swarm.deploy(deploy).map_err(|error| {
             format!(
                 "{}: a new swarm would refuse it: {error}: correct the stack, or deploy it once \
@@ -81,4 +66,25 @@ pub(crate) fn rehearse<'a>(bundles: impl Iterator<Item = (&'a Path, &'a Bundle)>
         })?;
     }
     Ok(())
+}
+
+/// Returns the deploy of a bundle's specs, with some content for each secret.
+pub(crate) fn for_rehearsal(stack: &str, mut specs: Specs) -> StackDeploy {
+    let mut deploy = StackDeploy::default();
+    stack.clone_into(&mut deploy.stack);
+    // The warnings are printed elsewhere.
+    for spec in &mut specs.services {
+        escape_templates(spec);
+    }
+    for mut file in specs.files {
+        if file.kind == FileKind::Secret {
+            file.spec.data = b"sealed".into();
+        }
+        deploy.files.push((file.kind, file.spec));
+    }
+    deploy.networks = specs.networks;
+    deploy.services = specs.services;
+    deploy.options.rotate = true;
+    deploy.options.prune = true;
+    deploy
 }

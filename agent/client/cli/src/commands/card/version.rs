@@ -6,7 +6,7 @@
 use crate::commands::board_check;
 use crate::output::exit::CliResult;
 use memchr::memmem;
-use skep_base::provision::{BACKUP_FILE, SETTINGS_FILE};
+use skep_base::provision::{BACKUP_FILE, SETTINGS_FILE, SITE_CARD_FILE, SITE_FILE};
 use skep_images::bundle::Bundle;
 use skep_provision::settings::Settings;
 use std::fmt;
@@ -132,6 +132,9 @@ pub(super) fn needs<'a>(dir: &Path, files: impl Iterator<Item = &'a Path>) -> Cl
         let is_deployed = is_founder && skep_provision::is_bundle_name(file);
         if file.ends_with(BACKUP_FILE) || (is_deployed && has_guard_key(file)?) {
             add(file.display().to_string(), Version::COMMIT_45B3A276);
+        }
+        if file.ends_with(SITE_FILE) || file.ends_with(SITE_CARD_FILE) {
+            add(file.display().to_string(), Version::own());
         }
     }
     Ok(needs)

@@ -6,6 +6,7 @@ use crate::output::exit::{self, CliResult, Exit};
 use skep_control::compose::{
     self, ComposeError, Dialect, FILE_BYTES_MAX, File, Header, Loaded, PROFILES, Surroundings,
 };
+use std::collections::BTreeSet;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
@@ -43,6 +44,8 @@ pub(crate) struct Reading {
     pub(crate) interpolates: bool,
     /// Only the name is wanted, so nothing about the services is worth a warning.
     pub(crate) is_quiet: bool,
+    /// The variables of `x-skep-site` get no value here.
+    pub(crate) leaves_site_variables: bool,
 }
 
 impl Reading {
@@ -51,6 +54,7 @@ impl Reading {
             is_compose: inv.flags.bool("compose"),
             interpolates: !inv.flags.bool("skip-interpolation"),
             is_quiet: false,
+            leaves_site_variables: false,
         }
     }
 }
@@ -94,10 +98,7 @@ impl Project {
             .iter()
             .map(|path| read_file(path))
             .collect::<CliResult<_>>()?;
-        let (mut context, warnings) = surroundings(parent_dir(&paths[0])?, &chosen_env_files)?;
-        print_warnings(&warnings);
-        context.interpolates = reading.interpolates;
-        let header = Header::read(&files, &context).map_err(to_exit)?;
+        let (mut context, header) = read_context(&files, &paths[0], &chosen_env_files, reading)?;
         let dir = PathBuf::from(&context.folder);
         let dialect = is_compose.then_some(Dialect::Compose).or(header.dialect);
         let variables = &mut context.environment;
@@ -148,6 +149,25 @@ impl Project {
     }
 }
 
+/// Returns the environment of the files, whose first is at `first`, and what they say of themselves.
+fn read_context(
+    files: &[File],
+    first: &str,
+    env_files: &[String],
+    reading: Reading,
+) -> CliResult<(Surroundings, Header)> {
+    let (mut context, mut warnings) =
+        surroundings(parent_dir(first)?, env_files, &BTreeSet::new())?;
+    context.interpolates = reading.interpolates;
+    let header = Header::read(files, &context).map_err(to_exit)?;
+    // Other variables of `.env` may be made of those that stay open.
+    if reading.leaves_site_variables && !header.site_variables.is_empty() {
+        (context, warnings) = surroundings(context.folder, env_files, &header.site_variables)?;
+    }
+    print_warnings(&warnings);
+    Ok((context, header))
+}
+
 fn print_warnings(warnings: &[String]) {
     warnings
         .iter()
@@ -174,8 +194,12 @@ fn chosen_env_files(inv: &Invocation) -> Vec<String> {
 }
 
 /// Returns the environment with `env_files`, or else the directory's `.env`, and the warnings about
-/// those files.
-fn surroundings(folder: String, env_files: &[String]) -> CliResult<(Surroundings, Vec<String>)> {
+/// those files. The variables in `open` are left to each site.
+fn surroundings(
+    folder: String,
+    env_files: &[String],
+    open: &BTreeSet<String>,
+) -> CliResult<(Surroundings, Vec<String>)> {
     let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
     let dot_env = format!("{folder}/.env");
     let mut context = Surroundings {
@@ -193,6 +217,7 @@ fn surroundings(folder: String, env_files: &[String]) -> CliResult<(Surroundings
             .entry("HOME".to_owned())
             .or_insert(text(home.into()));
     }
+    context.leave_open(open);
     let has_dot_env = env_files.is_empty() && Path::new(&dot_env).is_file();
     let paths = env_files.iter().chain(has_dot_env.then_some(&dot_env));
     let files: Vec<File> = paths
@@ -207,7 +232,7 @@ fn surroundings(folder: String, env_files: &[String]) -> CliResult<(Surroundings
 fn default_files(is_compose: bool, env_files: &[String]) -> CliResult<Vec<String>> {
     let list = match is_compose {
         true => {
-            let (mut context, _) = surroundings(".".to_owned(), env_files)?;
+            let (mut context, _) = surroundings(".".to_owned(), env_files, &BTreeSet::new())?;
             context.environment.remove(FILES_VARIABLE)
         }
         false => std::env::var(FILES_VARIABLE).ok(),

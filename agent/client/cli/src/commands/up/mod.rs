@@ -68,6 +68,7 @@ fn load_project(inv: &Invocation, is_quiet: bool) -> CliResult<(Project, String)
         is_compose: true,
         interpolates: true,
         is_quiet,
+        leaves_site_variables: false,
     };
     let project = Project::load(
         inv,

@@ -120,6 +120,24 @@ fn unsupported<T>() -> Result<T> {
     Err(Error::not_implemented("not in these tests"))
 }
 
+impl skep_backend::SiteLeader for Stub {
+    async fn site_status(&self) -> Result<skep_types::site::SiteStatus> {
+        Ok(Default::default())
+    }
+
+    async fn take_order(&self, _: Vec<u8>) -> Result<()> {
+        Ok(())
+    }
+
+    async fn take_blob(&self, _: Box<dyn std::io::Read + Send>) -> Result<()> {
+        Ok(())
+    }
+
+    async fn site_report(&self) -> Result<Vec<u8>> {
+        Ok(Vec::new())
+    }
+}
+
 impl Backend for Stub {
     async fn info(&self) -> NodeInfo {
         let mut info = NodeInfo::default();

@@ -1,0 +1,117 @@
+//! Runs a leader's checks on a release with each site's values, where somebody reads the result.
+
+use super::directory::Directory;
+use super::some_sites;
+use crate::commands::bundle::preflight;
+use crate::commands::stack;
+use crate::output::exit::{self, CliResult, Exit};
+use skep_bundle::stack_file::{BundledSecret, StackFile};
+use skep_control::model::site::Deployment;
+use skep_control::sites::{Release, Roster, Settings};
+use skep_control::stack::Rehearsal;
+use skep_images::bundle::Bundle;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The most different mistakes that are reported.
+const MISTAKES_MAX: usize = 10;
+
+/// Checks the releases that these sites have, or are about to get.
+pub(super) fn sites(directory: &Directory, names: &[&str]) -> CliResult {
+    let mut by_release = BTreeMap::<&str, Vec<&str>>::new();
+    for name in names {
+        for release in directory.roster.releases_of(directory.member(name)?) {
+            by_release.entry(release).or_default().push(name);
+        }
+    }
+    for (digest, names) in by_release {
+        if let Some(release) = directory.roster.releases.get(digest) {
+            let bundle = Bundle::open(&directory.blob(digest)?, &[]);
+            let bundle =
+                bundle.map_err(|error| format!("{error}: release {} again", release.name))?;
+            release_at(directory, release, &bundle, &names)?;
+        }
+    }
+    Ok(())
+}
+
+/// Checks one release for these sites.
+pub(super) fn release_at(
+    directory: &Directory,
+    release: &Release,
+    bundle: &Bundle,
+    names: &[&str],
+) -> CliResult {
+    let text = bundle.stack()?;
+    let has_own_secrets = bundle.secrets()?.is_some();
+    // Sites with the same values, and the same secrets by name, get the same verdict.
+    let mut verdicts = BTreeMap::new();
+    let mut mistakes = BTreeMap::<String, Vec<&str>>::new();
+    for name in names {
+        let settings = directory.roster.settings_of(directory.member(name)?);
+        let deployment = release.deployment(settings);
+        let key = (
+            deployment.values.clone(),
+            Vec::from_iter(deployment.secrets.keys().cloned()),
+        );
+        let verdict = verdicts
+            .entry(key)
+            .or_insert_with(|| check(text, &deployment, has_own_secrets));
+        if let Err(mistake) = verdict {
+            mistakes.entry(mistake.clone()).or_default().push(name);
+        }
+    }
+    if mistakes.is_empty() {
+        return Ok(());
+    }
+    let lines = mistakes.iter().take(MISTAKES_MAX);
+    let lines = lines.map(|(mistake, names)| format!("  {}: {mistake}\n", some_sites(names)));
+    Err(Exit::failure(format!(
+        "{} would not deploy at every site, so nothing was changed:\n{}Give values with --set \
+         NAME=VALUE and secrets with --secret NAME=FILE, to \"skep sites add\" or \"skep sites set\".",
+        release.name,
+        lines.collect::<String>()
+    )))
+}
+
+fn check(text: &[u8], deployment: &Deployment, has_own_secrets: bool) -> Result<(), String> {
+    let file = StackFile::for_site(text, &deployment.values)?;
+    let mut specs = file.specs(&deployment.stack)?;
+    let whole = specs.clone();
+    let secrets = file.take_secrets(&mut specs);
+    let missing = BundledSecret::fill_given(&mut specs, secrets, &deployment.secrets)?;
+    if !missing.is_empty() && !has_own_secrets {
+        let keys = Vec::from_iter(missing.iter().map(|secret| secret.key.as_str()));
+        return Err(format!("it has no secret {}", keys.join(", ")));
+    }
+    skep_bundle::specs::prepare(&mut specs);
+    stack::check::validate(&specs)?;
+    // Only the site knows whether it has those.
+    if file.has_external_objects() {
+        return Ok(());
+    }
+    let swarm = Rehearsal::new(skep_base::provision::FLEET_POOL);
+    let deployed = swarm
+        .and_then(|mut swarm| swarm.deploy(preflight::for_rehearsal(&deployment.stack, whole)));
+    deployed.map_err(|error| error.to_string())
+}
+
+/// Names the values and secrets that no release uses, which may be mistyped.
+pub(super) fn warn_of_unused<'a>(roster: &Roster, given: impl Iterator<Item = &'a Settings>) {
+    let releases = || roster.releases.values();
+    let mut unused = BTreeSet::new();
+    for settings in given.filter(|_| !roster.releases.is_empty()) {
+        let values = settings.values.keys();
+        unused.extend(
+            values.filter(|name| releases().all(|release| !release.variables.contains(*name))),
+        );
+        let secrets = settings.secrets.keys();
+        unused.extend(
+            secrets.filter(|key| releases().all(|release| !release.secrets.contains(*key))),
+        );
+    }
+    for name in unused {
+        exit::warn(&format!(
+            "WARNING: no release uses {name} yet: x-skep-site lists a stack's variables"
+        ));
+    }
+}

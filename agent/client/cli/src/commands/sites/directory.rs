@@ -1,0 +1,247 @@
+//! The directory of a channel, on its owner's computer.
+//!
+//! ```text
+//! roster.json     all state, with the signing key and every site's key and secrets
+//! recovery.key    until the owner takes it away
+//! card/           the provisioning directory of the one card image
+//! sites/NAME/     what `fleet init` would write for that site
+//! public/         what the server holds
+//! ```
+//!
+//! Invariant: the roster is written first and in one step. Each save then repairs whatever in
+//! `public` differs from it, so a command can be killed at any point.
+
+use crate::args::command::Invocation;
+use crate::output::exit::{self, CliResult, Exit};
+use crate::output::time;
+use skep_base::disk::{self, Durability, io_error};
+use skep_base::provision::SITE_FILE;
+use skep_channel::{BLOBS_DIR, ORDERS_DIR, REPORTS_DIR, Signer};
+use skep_control::sites::{Member, Roster};
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+const ROSTER_FILE: &str = "roster.json";
+pub(super) const RECOVERY_FILE: &str = "recovery.key";
+const LOCK_FILE: &str = "lock";
+
+pub(super) struct Directory {
+    pub(super) path: PathBuf,
+    pub(super) roster: Roster,
+    /// The time at which the command got the directory, in Unix seconds.
+    pub(super) now: i64,
+    _lock: File,
+}
+
+pub(super) fn failed(action: &str, path: &Path) -> impl Fn(io::Error) -> Exit {
+    move |error| Exit::failure(io_error(action, path, &error).message)
+}
+
+/// Keeps a command from cron and one by hand from losing each other's change.
+fn lock(dir: &Path) -> CliResult<File> {
+    let path = dir.join(LOCK_FILE);
+    let file = File::options()
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .open(&path);
+    let file = file.map_err(failed("create", &path))?;
+    if file.try_lock().is_err() {
+        exit::warn(&format!(
+            "Waiting for another command that uses {}",
+            dir.display()
+        ));
+        file.lock().map_err(failed("lock", &path))?;
+    }
+    Ok(file)
+}
+
+impl Directory {
+    /// Writes nothing but the directory and its lock.
+    pub(super) fn create(path: &Path, roster: Roster) -> CliResult<Self> {
+        // These are replaced or kept in line with the roster, so none may be somebody else's.
+        let own =
+            [ROSTER_FILE, RECOVERY_FILE, "card", "public", "sites"].map(|name| path.join(name));
+        let refuse_taken = || match own.iter().find(|path| path.exists()) {
+            Some(taken) => Err(format!(
+                "{} exists: choose another directory",
+                taken.display()
+            )),
+            None => Ok(()),
+        };
+        refuse_taken()?;
+        fs::create_dir_all(path).map_err(failed("mkdir", path))?;
+        let directory = Self::locked(path, roster)?;
+        refuse_taken()?;
+        Ok(directory)
+    }
+
+    fn locked(path: &Path, roster: Roster) -> CliResult<Self> {
+        Ok(Self {
+            _lock: lock(path)?,
+            path: path.to_owned(),
+            roster,
+            now: time::own_now().seconds,
+        })
+    }
+
+    /// Opens the directory that the first operand names.
+    pub(super) fn open(inv: &Invocation) -> CliResult<Self> {
+        let path = Path::new(&inv.operands[0]);
+        let file = path.join(ROSTER_FILE);
+        if !file.exists() {
+            return Err(Exit::failure(format!(
+                "{} does not exist: name the directory that \"skep sites init\" wrote",
+                file.display()
+            )));
+        }
+        let mut directory = Self::locked(path, Roster::default())?;
+        let bytes = fs::read(&file).map_err(failed("read", &file))?;
+        directory.roster = serde_json::from_slice(&bytes).map_err(|error| {
+            format!(
+                "{} is damaged: restore it from a backup: {error}",
+                file.display()
+            )
+        })?;
+        match directory.roster.skep_sites {
+            1 => Ok(directory),
+            other => Err(format!(
+                "{} has the format {other}: use a newer skep",
+                file.display()
+            )
+            .into()),
+        }
+    }
+
+    pub(super) fn public(&self) -> PathBuf {
+        self.path.join("public")
+    }
+
+    pub(super) fn blob(&self, digest: &str) -> CliResult<PathBuf> {
+        Ok(self.public().join(skep_channel::blob_path(digest)?))
+    }
+
+    pub(super) fn site_dir(&self, name: &str) -> PathBuf {
+        self.path.join("sites").join(name)
+    }
+
+    pub(super) fn site_file(&self, name: &str) -> PathBuf {
+        self.site_dir(name).join("founder").join(SITE_FILE)
+    }
+
+    pub(super) fn member(&self, name: &str) -> CliResult<&Member> {
+        self.roster.sites.get(name).ok_or_else(|| {
+            let dir = self.path.display();
+            Exit::failure(format!(
+                "{dir} has no site {name:?}: \"skep sites ls {dir}\" lists them"
+            ))
+        })
+    }
+
+    pub(super) fn enrolment(&self, name: &str) -> CliResult<String> {
+        let enrolment = self.roster.enrolment(name, self.member(name)?);
+        let text = serde_json::to_string_pretty(&enrolment).map_err(|error| error.to_string())?;
+        Ok(text + "\n")
+    }
+
+    /// Stores what the sites have said. No order changes.
+    pub(super) fn save_roster(&self) -> CliResult {
+        let bytes = serde_json::to_vec(&self.roster).map_err(|error| error.to_string())?;
+        write_private(&self.path.join(ROSTER_FILE), &bytes, Durability::Synced)
+    }
+
+    /// Numbers the orders that have changed, and fails if one is too large. Writes nothing.
+    pub(super) fn settle(&mut self) -> CliResult {
+        let serials = Vec::from_iter(self.roster.sites.values().map(|member| member.serial));
+        self.roster.settle(self.now);
+        let signer = Signer::of(&self.roster)?;
+        for ((name, member), serial) in self.roster.sites.iter().zip(serials) {
+            if member.serial != serial {
+                signer.write_order(name, &member.key, &self.roster.order(member))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Stores the roster, and brings `public` in line with it. Says so if that needs an upload.
+    pub(super) fn publish(&mut self) -> CliResult {
+        self.settle()?;
+        self.save_roster()?;
+        let public = self.public();
+        for dir in [ORDERS_DIR, BLOBS_DIR, REPORTS_DIR].map(|name| public.join(name)) {
+            fs::create_dir_all(&dir).map_err(failed("mkdir", &dir))?;
+        }
+        let signer = Signer::of(&self.roster)?;
+        let mut written = 0;
+        for (name, member) in &self.roster.sites {
+            let order = signer.write_order(name, &member.key, &self.roster.order(member))?;
+            written += usize::from(write_public(
+                &public.join(skep_channel::order_path(name)),
+                &order,
+            )?);
+            // A card that is made later must find the present server, and take no older order.
+            let site_file = self.site_file(name);
+            if site_file.exists() {
+                write_private(
+                    &site_file,
+                    self.enrolment(name)?.as_bytes(),
+                    Durability::Cached,
+                )?;
+            }
+        }
+        let sites = self.roster.sites.keys().map(String::as_str);
+        remove_others(&public.join(ORDERS_DIR), &sites.collect())?;
+        let blobs = self.roster.blobs().into_iter();
+        remove_others(
+            &public.join(BLOBS_DIR),
+            &blobs.flat_map(skep_channel::blob_name).collect(),
+        )?;
+        let target = if self.roster.url.is_empty() {
+            "the sticks"
+        } else {
+            "the server"
+        };
+        match written {
+            0 => Ok(()),
+            1 => exit::print_line(&format!(
+                "Wrote 1 order. Copy {} to {target}.",
+                public.display()
+            )),
+            _ => exit::print_line(&format!(
+                "Wrote {written} orders. Copy {} to {target}.",
+                public.display()
+            )),
+        }
+    }
+}
+
+/// Writes a file that only the user can read, unless it has this content.
+pub(super) fn write_private(path: &Path, bytes: &[u8], durability: Durability) -> CliResult {
+    if fs::read(path).is_ok_and(|present| present == bytes) {
+        return Ok(());
+    }
+    Ok(disk::write(path, bytes, durability).map_err(|error| error.message)?)
+}
+
+/// Returns false if the file has this content. It then keeps its time, so that nothing uploads it
+/// again, and no site downloads it again. It is not synced, because the roster has all of it.
+fn write_public(path: &Path, bytes: &[u8]) -> CliResult<bool> {
+    if fs::read(path).is_ok_and(|present| present == bytes) {
+        return Ok(false);
+    }
+    let partial = path.with_extension("partial");
+    let written = fs::write(&partial, bytes).and_then(|()| fs::rename(&partial, path));
+    written.map(|()| true).map_err(failed("write", path))
+}
+
+fn remove_others(dir: &Path, kept: &BTreeSet<&str>) -> CliResult {
+    for entry in fs::read_dir(dir).map_err(failed("read", dir))?.flatten() {
+        let path = entry.path();
+        if path.is_file() && !kept.contains(&*entry.file_name().to_string_lossy()) {
+            fs::remove_file(&path).map_err(failed("remove", &path))?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,169 @@
+//! The `sites` commands, which manage many swarms through the files of one static server.
+//! `skep_control::sites` makes the decisions.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `directory` | reads and writes the roster, and derives `public` from it |
+//! | `members`, `settings`, `spreadsheet` | add, change and remove sites |
+//! | `rollouts`, `releases`, `check` | give them releases and upgrades |
+//! | `reports`, `list` | read and show what they say |
+//!
+//! Invariant: a command checks all its input, for every site, before it changes a file.
+
+mod check;
+mod directory;
+mod list;
+mod members;
+mod releases;
+mod reports;
+mod rollouts;
+mod settings;
+mod spreadsheet;
+
+use crate::args::command::{Arity, Command};
+
+const NOW_FLAG: &str = ". now bool Do not wait for the sites' update windows";
+const PASSPHRASE_FLAG: &str =
+    ". passphrase-file string Read the passphrase of the bundle's own secrets from here";
+const WAVE_FLAGS: &str = "\
+. waves string The order of the sites, as labels, shares or numbers: ring=test,10%,100% (default: all at once)
+. soak duration Time for which a wave must work before the next one opens (default 1h)
+. max-failures string Number or share of the open waves' sites that may fail or be silent (default 0)";
+
+pub(super) const COMMANDS: &[Command] = &[
+    Command::new(
+        &["sites init"],
+        "[OPTIONS] DIR",
+        "Make the keys and the directory of a new channel",
+        Arity::Exactly(1),
+        &[
+            ". url string Where the sites find a copy of DIR/public, or none if only USB sticks carry it",
+            settings::POLL_FLAGS,
+        ],
+        members::init,
+    ),
+    Command::new(
+        &["sites add"],
+        "[OPTIONS] DIR [SITE...]",
+        "Add sites, and write the provisioning directories of each to DIR/sites/SITE",
+        Arity::AtLeast(1),
+        &[settings::SITE_FLAGS, settings::POLL_FLAGS],
+        members::add,
+    ),
+    Command::new(
+        &["sites set"],
+        "[OPTIONS] DIR [SITE] [NAME=VALUE...]",
+        "Change a site's values, secrets, labels and settings",
+        Arity::AtLeast(1),
+        &[
+            "\
+. all bool Change the defaults, which hold wherever a site has no setting of its own
+. unset list Remove the value, secret or label with this name
+. url string With --all: move the channel. Each site tries the new URL before it keeps it",
+            settings::SITE_FLAGS,
+            settings::POLL_FLAGS,
+        ],
+        members::set,
+    ),
+    Command::new(
+        &["sites rm", "sites remove"],
+        "DIR SITE [SITE...]",
+        "Write no more orders for sites. They keep running",
+        Arity::AtLeast(2),
+        &[],
+        members::remove,
+    ),
+    Command::new(
+        &["sites join"],
+        "DIR SITE",
+        "Make the swarm that this client reaches one of the sites",
+        Arity::Exactly(2),
+        &[],
+        members::join,
+    ),
+    Command::new(
+        &["sites leave"],
+        "",
+        "Make the swarm that this client reaches take no more orders",
+        Arity::Exactly(0),
+        &[],
+        members::leave,
+    ),
+    Command::new(
+        &["sites rekey"],
+        "DIR RECOVERY_KEY",
+        "Replace the key that signs the orders",
+        Arity::Exactly(2),
+        &[],
+        members::rekey,
+    ),
+    Command::new(
+        &["sites release"],
+        "[OPTIONS] DIR BUNDLE",
+        "Check a bundle for every site, and give it to the first wave",
+        Arity::Exactly(2),
+        &[WAVE_FLAGS, NOW_FLAG, PASSPHRASE_FLAG],
+        rollouts::release,
+    ),
+    Command::new(
+        &["sites upgrade"],
+        "[OPTIONS] DIR FILE [FILE...]",
+        "Upgrade the sites' agents from release archives, in waves",
+        Arity::AtLeast(2),
+        &[WAVE_FLAGS, NOW_FLAG, super::upgrade::TRIAL_FLAGS],
+        rollouts::upgrade,
+    ),
+    Command::new(
+        &["sites step"],
+        "DIR",
+        "Read the reports, and open the next wave or halt. Exits with 1 if the rollout is halted",
+        Arity::Exactly(1),
+        &[],
+        rollouts::step,
+    ),
+    Command::new(
+        &["sites halt"],
+        "DIR",
+        "Open no more waves, and hold the sites that have not begun",
+        Arity::Exactly(1),
+        &[],
+        rollouts::halt,
+    ),
+    Command::new(
+        &["sites rollback"],
+        "[OPTIONS] DIR",
+        "Return the sites that got the last release to the one that each ran before",
+        Arity::Exactly(1),
+        &[NOW_FLAG],
+        rollouts::roll_back,
+    ),
+    Command::new(
+        &["sites pin"],
+        "[OPTIONS] DIR SITE [BUNDLE]",
+        "Leave a site out of all rollouts, with its present release or with this one",
+        Arity::Between(2, 3),
+        &[
+            ". remove bool Remove the pin: the site gets what the others have",
+            NOW_FLAG,
+            PASSPHRASE_FLAG,
+        ],
+        rollouts::pin,
+    ),
+    Command::new(
+        &["sites ls", "sites list"],
+        "[OPTIONS] DIR [SITE]",
+        "Read the reports, and list the sites or show one. Exits with 1 on trouble",
+        Arity::Between(1, 2),
+        &["\
+. doctor bool Have SITE send the output of doctor and the ends of its logs with its next report
+. format string Format output using a template, table TEMPLATE, or json"],
+        list::run,
+    ),
+];
+
+fn some_sites(names: &[&str]) -> String {
+    match names {
+        [name] => format!("site {name}"),
+        _ => format!("sites {}", skep_control::sites::some_of(names)),
+    }
+}

@@ -1,0 +1,201 @@
+//! Reads a bundle as a release, and puts it and its deltas into `public/blobs`.
+
+use super::directory::{Directory, failed};
+use crate::args::command::Invocation;
+use crate::commands::bundle::passphrase;
+use crate::files;
+use crate::output::exit::{self, CliResult, Exit};
+use crate::output::units::human_size;
+use skep_bundle::stack_file::StackFile;
+use skep_channel::{BLOBS_DIR, digest_of, has_digest};
+use skep_control::compose;
+use skep_control::model::site::{Blob, Delta};
+use skep_control::sites::Release;
+use skep_images::bundle::{Bundle, create_delta};
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+
+/// The most earlier releases from which a delta is made. Each takes a pass over both bundles.
+const BASES_MAX: usize = 8;
+
+/// A bundle that has passed the checks which are the same for every site.
+pub(super) struct NewRelease<'a> {
+    path: &'a Path,
+    pub(super) bundle: Bundle,
+    pub(super) release: Release,
+    /// The releases that sites have now.
+    bases: Vec<String>,
+}
+
+fn blob_of(path: &Path) -> CliResult<Blob> {
+    let read = File::open(path).and_then(|file| Ok((file.metadata()?.len(), digest_of(file)?)));
+    let (size, digest) = read.map_err(failed("read", path))?;
+    Ok(Blob { digest, size })
+}
+
+fn is_intact(path: &Path, digest: &str) -> bool {
+    File::open(path)
+        .and_then(|file| has_digest(file, digest))
+        .unwrap_or(false)
+}
+
+impl<'a> NewRelease<'a> {
+    /// Adds the release to the roster, without its files.
+    pub(super) fn read(
+        inv: &Invocation,
+        directory: &mut Directory,
+        path: &'a str,
+    ) -> CliResult<Self> {
+        let path = Path::new(path);
+        let about = |reason: String| Exit::failure(format!("{}: {reason}", path.display()));
+        let bundle = Bundle::open(path, &[])?;
+        if bundle.base()?.is_some() || !bundle.left_out().is_empty() {
+            return Err(about(
+                "it is a delta: create it without --base, since the sites' deltas are made here"
+                    .into(),
+            ));
+        }
+        bundle
+            .verify(&mut |_| {})
+            .map_err(|error| about(error.message))?;
+        let blob = blob_of(path)?;
+        let known = directory.roster.releases.get(&blob.digest).cloned();
+        let mut release = describe(&bundle, path).map_err(|exit| about(exit.message))?;
+        let mut others = directory.roster.releases.values();
+        if let Some(other) = others.find(|other| other.stack != release.stack) {
+            return Err(about(format!(
+                "it is for the stack {}, and these sites run {1}, which would stay beside it: create \
+                 it with --stack {1}",
+                release.stack, other.stack
+            )));
+        }
+        let known = known.unwrap_or_default();
+        release.passphrases = known.passphrases;
+        if let Some(encrypted) = bundle.secrets()?.filter(|_| release.passphrases.is_empty()) {
+            let passphrase = passphrase::read(inv, "Passphrase of the bundle's secrets: ")?;
+            passphrase.decrypt(encrypted).map_err(about)?;
+            release.passphrases = passphrase.forms();
+        }
+        release.deltas = known.deltas;
+        release.bundle = blob;
+        let bases = directory.roster.bases();
+        directory
+            .roster
+            .releases
+            .insert(release.bundle.digest.clone(), release.clone());
+        Ok(Self {
+            path,
+            bundle,
+            release,
+            bases,
+        })
+    }
+
+    /// Writes the bundle and its deltas, and adds the deltas to the roster.
+    pub(super) fn store(mut self, directory: &mut Directory) -> CliResult {
+        let own = self.release.bundle.clone();
+        store_blob(directory, self.path, &own.digest)?;
+        let is_there = |delta: &Delta| {
+            directory
+                .blob(&delta.blob.digest)
+                .is_ok_and(|path| is_intact(&path, &delta.blob.digest))
+        };
+        self.release.deltas.retain(is_there);
+        self.bases.truncate(BASES_MAX);
+        // A site that has the release needs only its stack, to deploy it with other values.
+        self.bases.push(own.digest.clone());
+        for base in &self.bases {
+            if self.release.deltas.iter().all(|delta| delta.base != *base) {
+                self.release
+                    .deltas
+                    .extend(make_delta(directory, &own, base)?);
+            }
+        }
+        directory.roster.releases.insert(own.digest, self.release);
+        Ok(())
+    }
+}
+
+fn describe(bundle: &Bundle, path: &Path) -> CliResult<Release> {
+    let text = bundle.stack()?;
+    let file = StackFile::parse_open(text)?;
+    let stack = file.name(path, None)?;
+    let secrets = file.take_secrets(&mut file.specs(&stack)?);
+    if file.has_external_objects() {
+        exit::warn(
+            "WARNING: the stack has external networks, secrets or configs: a site that lacks one refuses it",
+        );
+    }
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    Ok(Release {
+        name: skep_control::model::clean_name(&name),
+        stack,
+        variables: compose::open_variables(&String::from_utf8_lossy(text)),
+        secrets: secrets.into_iter().map(|secret| secret.key).collect(),
+        ..Release::default()
+    })
+}
+
+/// Copies a file into the channel, unless it is there.
+pub(super) fn store_blob(directory: &Directory, from: &Path, digest: &str) -> CliResult {
+    let path = directory.blob(digest)?;
+    if is_intact(&path, digest) {
+        return Ok(());
+    }
+    let dir = directory.public().join(BLOBS_DIR);
+    fs::create_dir_all(&dir).map_err(failed("mkdir", &dir))?;
+    files::write_atomic(&path.to_string_lossy(), |file| {
+        Ok(io::copy(&mut File::open(from)?, file).map(drop)?)
+    })?;
+    match is_intact(&path, digest) {
+        true => Ok(()),
+        false => Err(format!(
+            "{} has changed while it was read: try again",
+            from.display()
+        )
+        .into()),
+    }
+}
+
+/// Returns `None` if no delta is smaller than the bundle.
+fn make_delta(directory: &Directory, bundle: &Blob, base: &str) -> CliResult<Option<Delta>> {
+    let base_path = directory.blob(base)?;
+    let base_name = directory
+        .roster
+        .releases
+        .get(base)
+        .map_or("", |base| &base.name);
+    let is_own = base == bundle.digest;
+    // The server may have written to this directory.
+    if !is_own && !is_intact(&base_path, base) {
+        exit::warn(&format!(
+            "WARNING: {} is missing or damaged, so the sites that run {base_name} download the whole bundle",
+            base_path.display()
+        ));
+        return Ok(None);
+    }
+    if !is_own {
+        exit::print(&format!("Delta from {base_name}: "))?;
+    }
+    let draft = base_path.with_file_name("delta.partial");
+    let spool = base_path.with_file_name(format!("layer.{}.partial", std::process::id()));
+    files::write_atomic(&draft.to_string_lossy(), |file| {
+        let base = Bundle::open(&base_path, &[])?;
+        Ok(create_delta(
+            &directory.blob(&bundle.digest)?,
+            &base,
+            &spool,
+            file,
+        )?)
+    })?;
+    let blob = blob_of(&draft)?;
+    if !is_own {
+        let [size, whole] = [blob.size, bundle.size].map(|bytes| human_size(bytes as f64));
+        exit::print_line(&format!("{size}, of {whole}"))?;
+    }
+    // The next save removes a file that no release names.
+    fs::rename(&draft, directory.blob(&blob.digest)?).map_err(failed("rename", &draft))?;
+    let base = base.to_owned();
+    Ok((blob.size < bundle.size).then_some(Delta { base, blob }))
+}

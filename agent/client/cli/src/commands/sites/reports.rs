@@ -1,0 +1,216 @@
+//! Reads the sites' reports: from the server, and from `public/reports`, where those of sticks go.
+//!
+//! Invariant: no report is written to `public`, so no upload replaces a newer one on the server.
+
+use super::directory::{Directory, write_private};
+use crate::output::exit::{self, CliResult};
+use crate::output::time;
+use skep_base::disk::Durability;
+use skep_channel::{
+    DIAGNOSIS_BYTES_MAX, REPORT_BYTES_MAX, diagnosis_path, open_report, report_path,
+};
+use skep_control::model::site::{Diagnosis, Report};
+use skep_control::sites::Member;
+use skep_http::{FileError, FileServer};
+use std::fs::File;
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+/// The requests that are under way at once. With 100 ms for each, 10,000 take half a minute.
+const THREADS: usize = 32;
+/// The server counts as down after this many requests without a response.
+const FAILURES_MAX: usize = 8;
+/// How long the reading may take before it says what it waits for.
+const QUIET_TIME: Duration = Duration::from_secs(5);
+/// The start of 2025. A file with an earlier time was written by a board whose clock was not set.
+const TIME_MIN: i64 = 1_735_689_600;
+
+/// What the channel has of one site.
+#[derive(Default)]
+struct Found {
+    /// The newest report, and the latest time at which it can have been written.
+    report: Option<(Report, i64)>,
+    diagnosis: Option<Diagnosis>,
+    refusal: Option<String>,
+    /// Why the server has not responded.
+    failure: Option<String>,
+}
+
+impl Directory {
+    pub(super) fn diagnosis_file(&self, name: &str) -> PathBuf {
+        self.site_dir(name).join("doctor.txt")
+    }
+}
+
+/// Adds the reports to the roster, of all sites or of `only` one.
+///
+/// # Errors
+/// The server does not respond. What could be read is added even so.
+pub(super) fn read(directory: &mut Directory, only: Option<&str>) -> CliResult {
+    let mut failure = None;
+    for (name, found) in find_all(directory, only) {
+        let file = directory.diagnosis_file(&name);
+        let member = directory.roster.sites.entry(name).or_default();
+        // What was wrong with a file holds until that file is read again.
+        if found.failure.is_none() {
+            member.report_problem.clear();
+            member.has_stale_report = false;
+        }
+        failure = failure.or(found.failure);
+        if let Some((report, written_by)) = found.report {
+            member.hear(report, written_by);
+        }
+        if let Some(refusal) = found.refusal {
+            member.report_problem = refusal;
+        }
+        if let Some(diagnosis) = found.diagnosis {
+            let _ = crate::sys::create_private_dir(&file.with_file_name(""));
+            write_private(&file, diagnosis.text.as_bytes(), Durability::Synced)?;
+            member.diagnosed = diagnosis.id;
+        }
+    }
+    directory.now = time::own_now().seconds;
+    match failure {
+        Some(reason) => {
+            Err(format!("the server's reports are not read, so older ones count: {reason}").into())
+        }
+        None => Ok(()),
+    }
+}
+
+fn find_all(directory: &Directory, only: Option<&str>) -> Vec<(String, Found)> {
+    let sites = directory.roster.sites.iter();
+    let sites = Vec::from_iter(sites.filter(|(name, _)| only.is_none_or(|only| only == *name)));
+    let public = directory.public();
+    let url = &directory.roster.url;
+    let next = AtomicUsize::new(0);
+    let failures = AtomicUsize::new(0);
+    let (sender, results) = mpsc::channel();
+    let work = |sender: mpsc::Sender<_>| {
+        // A site's proxy is not this computer's.
+        let server = FileServer::new(url, "").ok();
+        while let Some((name, member)) = sites.get(next.fetch_add(1, Ordering::Relaxed)) {
+            let mut found = Found::default();
+            found.read_local(&public, name, member, url.is_empty());
+            if let Some(server) = server
+                .as_ref()
+                .filter(|_| failures.load(Ordering::Relaxed) < FAILURES_MAX)
+            {
+                found.read_remote(server, name, member);
+            }
+            failures.fetch_add(usize::from(found.failure.is_some()), Ordering::Relaxed);
+            let _ = sender.send(((*name).clone(), found));
+        }
+    };
+    std::thread::scope(|scope| {
+        for _ in 0..THREADS.min(sites.len()) {
+            let sender = sender.clone();
+            scope.spawn(|| work(sender));
+        }
+        drop(sender);
+        let mut all = Vec::new();
+        let mut next_line = Instant::now() + QUIET_TIME;
+        loop {
+            match results.recv_timeout(next_line.saturating_duration_since(Instant::now())) {
+                Ok(found) => all.push(found),
+                Err(RecvTimeoutError::Disconnected) => return all,
+                Err(RecvTimeoutError::Timeout) => {
+                    exit::warn(&format!(
+                        "Reading the reports from the server: {} of {}",
+                        all.len(),
+                        sites.len()
+                    ));
+                    next_line += QUIET_TIME;
+                }
+            }
+        }
+    })
+}
+
+/// A file's time can only make a report look older, which a server can do anyway.
+fn written_by(modified: Option<SystemTime>) -> i64 {
+    let now = time::own_now().seconds;
+    let since_epoch = modified.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+    let seconds = since_epoch.and_then(|since| i64::try_from(since.as_secs()).ok());
+    seconds
+        .filter(|seconds| (TIME_MIN..now).contains(seconds))
+        .unwrap_or(now)
+}
+
+impl Found {
+    fn read_local(&mut self, public: &Path, name: &str, member: &Member, is_only_source: bool) {
+        let path = public.join(report_path(name));
+        // Opening a FIFO would block.
+        if !path.is_file() {
+            return;
+        }
+        let mut bytes = Vec::new();
+        let read = File::open(&path).and_then(|file| {
+            (&file)
+                .take(DIAGNOSIS_BYTES_MAX as u64 + 1)
+                .read_to_end(&mut bytes)?;
+            file.metadata()
+        });
+        match read {
+            Ok(metadata) => self.add(&bytes, metadata.modified().ok(), name, member),
+            // The server may own the file, and gives it by its URL.
+            Err(_) if !is_only_source => {}
+            Err(error) => self.refusal = Some(format!("read {}: {error}", path.display())),
+        }
+        // What a stick has left here stays while the server gets newer reports, and is no trouble.
+        if !is_only_source {
+            let known = member.heard.as_ref().map(|heard| heard.report.rank());
+            self.report
+                .take_if(|(report, _)| Some(report.rank()) <= known);
+        }
+    }
+
+    fn read_remote(&mut self, server: &FileServer, name: &str, member: &Member) {
+        // Among thousands of connections, one fails now and then.
+        let get = |path: &str, bytes_max| match server.get(path, "", bytes_max) {
+            Err(FileError::Unreachable(_)) => server.get(path, "", bytes_max),
+            result => result,
+        };
+        match get(&report_path(name), REPORT_BYTES_MAX) {
+            Ok(Some(file)) => self.add(&file.bytes, file.modified, name, member),
+            Ok(None) | Err(FileError::NotFound(_)) => {}
+            Err(FileError::Refused(reason)) => self.refusal = Some(reason),
+            Err(FileError::Unreachable(reason)) => return self.failure = Some(reason),
+        }
+        if member.awaits_diagnosis()
+            && let Ok(Some(file)) = get(&diagnosis_path(name), DIAGNOSIS_BYTES_MAX)
+            && let Ok(mut report) = open_report(&file.bytes, name, &member.key)
+        {
+            self.take_diagnosis(&mut report, member);
+        }
+    }
+
+    fn add(&mut self, bytes: &[u8], modified: Option<SystemTime>, name: &str, member: &Member) {
+        let mut report = match open_report(bytes, name, &member.key) {
+            Ok(report) => report,
+            Err(reason) => return self.refusal = Some(reason),
+        };
+        self.refusal = None;
+        self.take_diagnosis(&mut report, member);
+        if self
+            .report
+            .as_ref()
+            .is_none_or(|(other, _)| other.rank() < report.rank())
+        {
+            self.report = Some((report, written_by(modified)));
+        }
+    }
+
+    /// The roster keeps no diagnosis, because each may have 128 kB.
+    fn take_diagnosis(&mut self, report: &mut Report, member: &Member) {
+        let diagnosis = report
+            .diagnosis
+            .take()
+            .filter(|_| member.awaits_diagnosis());
+        let diagnosis = diagnosis.filter(|diagnosis| diagnosis.id == member.doctor);
+        self.diagnosis = diagnosis.or(self.diagnosis.take());
+    }
+}

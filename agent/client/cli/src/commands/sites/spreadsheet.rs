@@ -1,0 +1,252 @@
+//! Reads sites from a CSV file as a spreadsheet saves it: in UTF-8 or UTF-16, with commas,
+//! semicolons or tabs, and with empty rows and columns.
+//!
+//! The first row names the columns. An empty cell sets nothing.
+
+use super::settings;
+use crate::files;
+use crate::output::exit::CliResult;
+use csv_core::{ReadFieldResult, ReaderBuilder};
+use skep_control::sites::{Settings, check_name};
+use std::collections::BTreeSet;
+use std::path::Path;
+
+/// The largest file, in bytes. It allows 3 kB for each of 10,000 sites.
+const FILE_BYTES_MAX: u64 = 32 << 20;
+/// The most mistakes that are reported.
+const MISTAKES_MAX: usize = 20;
+const NAME_COLUMNS: [&str; 2] = ["name", "site"];
+const DELIMITERS: [u8; 3] = [b',', b';', b'\t'];
+
+/// Returns the names and the settings of the sites.
+pub(super) fn read(path: &str) -> CliResult<Vec<(String, Settings)>> {
+    let bytes = files::read(path, FILE_BYTES_MAX + 1)?;
+    let dir = Path::new(path).parent().unwrap_or(Path::new(""));
+    let mistakes = match parse(&bytes, dir) {
+        Ok(sites) => return Ok(sites),
+        Err(mistakes) => mistakes.into_iter().take(MISTAKES_MAX),
+    };
+    let lines = mistakes.map(|mistake| format!("{path}: {mistake}"));
+    Err(Vec::from_iter(lines).join("\n").into())
+}
+
+/// The files of secrets are relative to `dir`.
+fn parse(bytes: &[u8], dir: &Path) -> Result<Vec<(String, Settings)>, Vec<String>> {
+    let text = decode(bytes).map_err(|mistake| vec![mistake])?;
+    // Excel's own way to name the delimiter.
+    let text = match text.split_once('\n') {
+        Some((first, rest)) if first.trim_start_matches('"').starts_with("sep=") => rest,
+        _ => &text,
+    };
+    let (rows, name_column) = find_header(text).map_err(|mistake| vec![mistake])?;
+    let mut rows = rows.iter();
+    let header = rows.next().map_or(&[][..], |header| &header.cells);
+    let mut sites = Vec::new();
+    let mut names = BTreeSet::new();
+    let mut mistakes = Vec::new();
+    for Row { number, cells } in rows {
+        match read_row(header, name_column, cells, dir) {
+            Ok((name, _)) if !names.insert(name.to_ascii_lowercase()) => {
+                mistakes.push(format!(
+                    "row {number}: an earlier row has the site {name} too"
+                ));
+            }
+            Ok(site) => sites.push(site),
+            Err(mistake) => mistakes.push(format!("row {number}: {mistake}")),
+        }
+    }
+    if sites.is_empty() && mistakes.is_empty() {
+        mistakes.push("it has no site below its first row".to_owned());
+    }
+    match mistakes.is_empty() {
+        true => Ok(sites),
+        false => Err(mistakes),
+    }
+}
+
+fn decode(bytes: &[u8]) -> Result<String, String> {
+    if bytes.len() as u64 > FILE_BYTES_MAX {
+        return Err(format!("it has more than {FILE_BYTES_MAX} bytes: split it"));
+    }
+    // Both .xlsx and .ods are ZIP archives.
+    if bytes.starts_with(b"PK\x03\x04") {
+        return Err("it is a workbook: save its sheet as \"CSV UTF-8\"".to_owned());
+    }
+    let text = skep_units::text::decode(bytes);
+    // Nothing says which of Windows' code pages it has, and a guess would deploy wrong letters.
+    match text
+        .lines()
+        .position(|line| line.contains(char::REPLACEMENT_CHARACTER))
+    {
+        Some(index) => Err(format!(
+            "line {} is not UTF-8: save the file as \"CSV UTF-8\"",
+            index + 1
+        )),
+        None => Ok(text),
+    }
+}
+
+/// Returns the rows by the delimiter that gives the first of them a column of names, and that column.
+fn find_header(text: &str) -> Result<(Vec<Row>, usize), String> {
+    let is_name = |cell: &String| NAME_COLUMNS.contains(&cell.trim().to_lowercase().as_str());
+    let by_delimiter = DELIMITERS
+        .into_iter()
+        .map(|delimiter| split(text, delimiter));
+    let mut found = by_delimiter.filter_map(|rows| {
+        let header = &rows.first()?.cells;
+        // A variable may be called NAME or SITE, so the lower case wins.
+        let exact = header
+            .iter()
+            .position(|cell| NAME_COLUMNS.contains(&cell.trim()));
+        let column = exact.or_else(|| header.iter().position(is_name))?;
+        Some((rows, column))
+    });
+    let (rows, column) = found.next().ok_or(
+        "its first row has no column \"name\": it must name the columns, as in name,URL,label.ring",
+    )?;
+    let mut seen = BTreeSet::new();
+    let mut titles = rows[0].cells.iter().map(|title| title.trim());
+    if let Some(title) = titles.find(|title| !title.is_empty() && !seen.insert(*title)) {
+        return Err(format!("two columns are called {title:?}: remove one"));
+    }
+    // The rest of the file would otherwise become one cell.
+    if rows
+        .last()
+        .is_some_and(|row| row.cells.last().is_some_and(|cell| cell.contains('\n')))
+        && text.matches('"').count() % 2 == 1
+    {
+        return Err(format!(
+            "row {} has a quote that is never closed",
+            rows[rows.len() - 1].number
+        ));
+    }
+    Ok((rows, column))
+}
+
+struct Row {
+    /// Counts from 1. Blank lines have none.
+    number: usize,
+    cells: Vec<String>,
+}
+
+/// Returns the rows that are not empty.
+fn split(text: &str, delimiter: u8) -> Vec<Row> {
+    let mut reader = ReaderBuilder::new().delimiter(delimiter).build();
+    let mut input = text.as_bytes();
+    let mut cell = vec![0; text.len() + 1];
+    let mut length = 0;
+    let mut rows = Vec::new();
+    let mut cells = Vec::new();
+    loop {
+        let (result, read, written) = reader.read_field(input, &mut cell[length..]);
+        input = &input[read..];
+        length += written;
+        match result {
+            // The next call has no input, which says that the file ends.
+            ReadFieldResult::InputEmpty => {}
+            ReadFieldResult::Field { record_end } => {
+                cells.push(String::from_utf8_lossy(&cell[..length]).into_owned());
+                length = 0;
+                if record_end {
+                    let number = rows.len() + 1;
+                    let cells = std::mem::take(&mut cells);
+                    rows.push(Row { number, cells });
+                }
+            }
+            ReadFieldResult::OutputFull | ReadFieldResult::End => break,
+        }
+    }
+    rows.retain(|row| row.cells.iter().any(|cell| !cell.trim().is_empty()));
+    rows
+}
+
+fn read_row(
+    header: &[String],
+    name_column: usize,
+    cells: &[String],
+    dir: &Path,
+) -> Result<(String, Settings), String> {
+    let name = cells.get(name_column).map_or("", |name| name.trim());
+    check_name(name)?;
+    let filled = cells
+        .iter()
+        .enumerate()
+        .filter(|(_, cell)| !cell.is_empty());
+    let filled = filled.filter(|(column, _)| *column != name_column);
+    let title_of = |column: usize| header.get(column).map_or("", |title| title.trim());
+    let filled = Vec::from_iter(filled.map(|(column, cell)| (title_of(column), cell.as_str())));
+    let cell_of = |wanted: &str| Some(filled.iter().find(|(title, _)| *title == wanted)?.1.trim());
+    let mut settings = settings::named(&cell_of)?;
+    for (title, cell) in filled.iter().copied() {
+        match title.split_once('.') {
+            _ if title.is_empty() => {
+                return Err(
+                    "it has a cell in a column without a title: put a value with a \
+                    delimiter in quotes"
+                        .to_owned(),
+                );
+            }
+            _ if settings::NAMES.contains(&title) => {}
+            Some(("label", key)) => settings::set_label(&mut settings, key, cell.trim())?,
+            Some(("secret", key)) => {
+                settings::set_secret(&mut settings, key, &dir.join(cell.trim()))?
+            }
+            _ => settings::set_value(&mut settings, title, cell)?,
+        }
+    }
+    Ok((name.to_owned(), settings))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(bytes: &[u8]) -> Result<Vec<(String, Settings)>, String> {
+        parse(bytes, Path::new("")).map_err(|mistakes| mistakes.join("\n"))
+    }
+
+    #[test]
+    fn reads_what_spreadsheets_save() {
+        let commas = "name,CITY,label.ring\nkoeln,\"K\u{f6}ln, \"\"Dom\"\"; 1\n2\",test\nbonn,,\n";
+        let semicolons = "\u{feff}Name;CITY;label.ring;;\r\n;;;;\r\nkoeln ;\"K\u{f6}ln, \"\"Dom\"\"; 1\n2\";test;;\r\nbonn;;;;";
+        let tabs = "\u{feff}label.ring\tCITY\tSite\r\ntest\t\"K\u{f6}ln, \"\"Dom\"\"; 1\n2\"\tkoeln\r\n\t\tbonn\r\n";
+        for bytes in [
+            commas.as_bytes().to_vec(),
+            format!("sep=,\r\n{commas}").into_bytes(),
+            semicolons.as_bytes().to_vec(),
+            tabs.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        ] {
+            let sites = read(&bytes).unwrap_or_else(|error| panic!("{error}"));
+            let [(first, koeln), (second, bonn)] = &sites[..] else {
+                panic!("{} sites", sites.len());
+            };
+            assert_eq!([first, second], ["koeln", "bonn"]);
+            assert_eq!(koeln.values["CITY"], "K\u{f6}ln, \"Dom\"; 1\n2");
+            assert_eq!(koeln.labels["ring"], "test");
+            assert!(*bonn == Settings::default());
+        }
+    }
+
+    #[test]
+    fn each_mistake_is_named() {
+        for (bytes, expected) in [
+            (&b""[..], "no column \"name\""),
+            (b"koeln,1\n", "no column \"name\""),
+            (b"name,A\n", "no site"),
+            (b"name,A,A\na,1,2\n", "two columns"),
+            (b"name,A\na,K\xf6ln\n", "line 2 is not UTF-8"),
+            (b"PK\x03\x04", "workbook"),
+            (b"name,A\na,1\nA,2\n", "row 3: an earlier row"),
+            (b"name,A\n../a,1\n,2\n", "row 3: \"\" cannot name a site"),
+            (b"name,A\na,1,5\n", "without a title"),
+            (b"name,A\na,\"1\nb,2\n", "never closed"),
+            (b"name,Shop URL\na,1\n", "cannot name a variable"),
+            (b"name,poll\na,15\n", "row 2: poll"),
+            (b"name,zone\na,UTC\n", "without a window"),
+            (b"name,secret.token\na,missing.txt\n", "open missing.txt"),
+        ] {
+            let error = read(bytes).err().unwrap_or_default();
+            assert!(error.contains(expected), "{expected}: {error}");
+        }
+    }
+}

@@ -1,0 +1,121 @@
+//! Reads what the poller needs to know of the swarm, and completes its reports.
+
+use super::{diagnosis, record_version};
+use crate::backend::Node;
+use skep_base::clock;
+use skep_base::error::{Error, Result};
+use skep_base::threads::unblock;
+use skep_control::engine::View;
+use skep_control::model::site::{Board, Report, Site};
+use skep_control::sites::Facts;
+use skep_control::stack;
+use skep_images::release::OWN_ARCHITECTURE;
+use std::collections::BTreeSet;
+
+/// The most conditions in a report. The worst come first.
+const CONDITIONS_MAX: usize = 8;
+
+/// The site and its swarm at one instant.
+pub(super) struct Snapshot {
+    pub(super) site: Site,
+    /// Of the site's record.
+    pub(super) version: u64,
+    pub(super) term: u64,
+    pub(super) facts: Facts,
+}
+
+impl Snapshot {
+    /// Returns `None` unless this node leads a site.
+    pub(super) async fn take(node: &Node) -> Option<Self> {
+        let mut snapshot = node.subsystems.engine.view(Self::read).await?;
+        let blobs = node.subsystems.site.blobs.clone();
+        let run_dir = node.subsystems.run_dir.clone();
+        let complete = move || {
+            snapshot.facts.blobs = blobs.tidy(&snapshot.site);
+            let now = skep_executor::now().seconds();
+            let is_set = now >= clock::TIME_MIN && !clock::is_restored(&run_dir);
+            snapshot.facts.wall = is_set.then_some(now);
+            snapshot
+        };
+        Some(unblock(complete).await)
+    }
+
+    fn read(view: View<'_>) -> Option<Self> {
+        let state = view.state();
+        let site: Site = state.record("").filter(|_| view.is_leader())?;
+        let name = site
+            .order
+            .deployment
+            .as_ref()
+            .map_or("", |deployment| &deployment.stack);
+        let services = stack::progress(view, name);
+        let history = state.record(name).filter(|_| !services.is_empty());
+        let facts = Facts {
+            now: clock::monotonic(),
+            history: history.unwrap_or_default(),
+            services,
+            is_changed_by_hand: stack::is_changed_by_hand(state, name),
+            upgrade: state.record(""),
+            architectures: architectures(view),
+            ..Facts::default()
+        };
+        Some(Self {
+            version: record_version(view),
+            term: view.log_position().term,
+            site,
+            facts,
+        })
+    }
+
+    /// Returns the file of a new report.
+    pub(super) async fn report(&self, node: &Node, with_diagnosis: bool) -> Result<Vec<u8>> {
+        let leadership = &node.subsystems.site;
+        let report = leadership.with_poller(self, |poller| poller.report(&self.site, &self.facts));
+        let health = crate::health::report(node, false).await;
+        let mut conditions = health.map(|health| health.conditions).unwrap_or_default();
+        conditions.sort_by_key(|condition| condition.severity);
+        conditions.truncate(CONDITIONS_MAX);
+        let mut report = Report {
+            term: self.term,
+            time: self.facts.wall.filter(|_| clock::is_synchronized()),
+            conditions,
+            boards: node.subsystems.engine.view(boards).await,
+            ..report
+        };
+        if with_diagnosis {
+            report.diagnosis = Some(diagnosis::run(node, self).await);
+        }
+        skep_channel::seal_report(&self.site.enrolment, report).map_err(Error::internal)
+    }
+}
+
+fn boards(view: View<'_>) -> Vec<Board> {
+    let board = |node: &skep_control::model::Node| Board {
+        name: node.description.hostname.clone(),
+        version: node.description.engine.engine_version.clone(),
+        is_up: view.node_id() == Some(&node.id) || view.is_up(&node.id),
+    };
+    view.state().nodes().map(board).collect()
+}
+
+/// A node states only its kernel's machine, and a 64-bit kernel may run a 32-bit system. So boards
+/// with the leader's machine are taken to have the leader's architecture.
+fn architectures(view: View<'_>) -> BTreeSet<String> {
+    let machine_of =
+        |node: &skep_control::model::Node| node.description.platform.architecture.clone();
+    let own = view
+        .node_id()
+        .and_then(|id| view.state().node(id))
+        .map(machine_of);
+    let names = view
+        .state()
+        .nodes()
+        .map(machine_of)
+        .map(|machine| match machine.as_str() {
+            _ if Some(&machine) == own.as_ref() => OWN_ARCHITECTURE,
+            "aarch64" => "arm64",
+            "x86_64" => "amd64",
+            _ => "armhf",
+        });
+    names.map(str::to_owned).collect()
+}

@@ -1,0 +1,133 @@
+//! Deploys an order's release, starts its upgrade, and rolls back. Each takes the route that an
+//! admin's command takes, and so passes the same guards.
+
+use super::facts::Snapshot;
+use crate::backend::Node;
+use crate::bundles::{LocalApi, Rollout};
+use skep_base::error::Result;
+use skep_base::threads::unblock;
+use skep_bundle::route::{self, Transport as _};
+use skep_control::engine::Request;
+use skep_control::model::UpgradeSpec;
+use skep_control::model::site::{Blob, Deployment, Site};
+use skep_control::model::stack::StackRequest;
+use skep_control::sites::Outcome;
+use skep_images::bundle::Bundle;
+use skep_types::bundle::{BundleOrigin, Cause, DeployRequest, Failure, Step};
+use std::fs::File;
+use std::io::Cursor;
+use std::path::Path;
+
+const UPGRADE_PATH: &str = "/skep/v1/upgrade";
+
+fn refusal(message: impl ToString) -> Failure {
+    Failure::new(Cause::Refused, message.to_string())
+}
+
+/// Runs a job's requests on a thread.
+async fn run(
+    node: &Node,
+    job: impl FnOnce(&LocalApi, &super::Blobs) -> Result<Outcome, Failure> + Send + 'static,
+) -> Outcome {
+    let Some(api) = node.subsystems.site.api.clone() else {
+        return Outcome::Refused("the leader's agent has no unix:// address in --host".to_owned());
+    };
+    let blobs = node.subsystems.site.blobs.clone();
+    let result = unblock(move || job(&api, &blobs)).await;
+    result.unwrap_or_else(|failure| match failure.cause {
+        Cause::Unavailable => Outcome::Unavailable(failure.message),
+        _ => Outcome::Refused(failure.message),
+    })
+}
+
+pub(super) async fn deploy(node: &Node, site: &Site, blob: Blob) -> Outcome {
+    let deployment = site.order.deployment.clone().unwrap_or_default();
+    run(node, move |api, blobs| {
+        let path = blobs.path(&blob.digest).map_err(refusal)?;
+        send_bundle(api, &path, blob, deployment)
+    })
+    .await
+}
+
+fn send_bundle(
+    api: &LocalApi,
+    path: &Path,
+    blob: Blob,
+    deployment: Deployment,
+) -> Result<Outcome, Failure> {
+    let is_delta = blob != deployment.bundle;
+    let request = DeployRequest {
+        file_name: deployment.job.name,
+        stack: Some(deployment.stack),
+        // An order is the whole wanted state, and nobody is there to undo a bad one.
+        prune: Some(true),
+        rollback_on_failure: Some(true),
+        passphrases: deployment.passphrases,
+        values: Some(deployment.values),
+        secrets: deployment.secrets,
+        origin: BundleOrigin::Order,
+        until: Step::Accepted,
+        is_quiet: true,
+        ..DeployRequest::default()
+    };
+    // The whole bundle has the same stack, so its download would not cure a refusal of that.
+    if is_delta {
+        route::check(api, &Bundle::open(path, &[]).map_err(refusal)?, &request)?;
+    }
+    match Rollout::start(api, path, request) {
+        Ok(rollout) => {
+            let revision = rollout
+                .revision
+                .ok_or_else(|| refusal("the stack has no service"))?;
+            Ok(Outcome::Deployed { revision })
+        }
+        Err(failure) if is_delta && failure.cause == Cause::Refused => {
+            log::warn!("this site needs more than a delta: {}", failure.message);
+            Ok(Outcome::BaseMissing(blob))
+        }
+        Err(failure) => Err(failure),
+    }
+}
+
+pub(super) async fn upgrade(node: &Node, spec: UpgradeSpec) -> Outcome {
+    run(node, move |api, blobs| {
+        if spec.archives.is_empty() {
+            return Err(refusal(
+                "no archive is for this site's boards: give one for each architecture",
+            ));
+        }
+        for archive in &spec.archives {
+            let path = blobs.path(&archive.digest).map_err(refusal)?;
+            let file = File::open(path).map_err(refusal)?;
+            api.post(
+                &format!("{UPGRADE_PATH}/archives/{}", archive.digest),
+                Box::new(file),
+            )?;
+        }
+        let body = serde_json::to_vec(&spec).map_err(refusal)?;
+        api.post(UPGRADE_PATH, Box::new(Cursor::new(body)))?;
+        Ok(Outcome::Upgrading)
+    })
+    .await
+}
+
+pub(super) async fn roll_back(node: &Node, snapshot: &Snapshot, revision: Option<u64>) {
+    if let Err(error) = try_roll_back(node, snapshot, revision).await {
+        log::error!("this site failed to roll back, and tries again: {error}");
+    }
+}
+
+async fn try_roll_back(node: &Node, snapshot: &Snapshot, revision: Option<u64>) -> Result<()> {
+    if revision.is_some() {
+        let deployment = snapshot.site.order.deployment.as_ref();
+        let stack = deployment.map(|own| own.stack.clone()).unwrap_or_default();
+        let request = StackRequest::Rollback { stack, revision };
+        return crate::stacks::change(node, request).await.map(drop);
+    }
+    // Volumes stay, as with `stack rm`.
+    for service in snapshot.facts.services.keys().cloned() {
+        let request = Request::ServiceRemove { service };
+        node.subsystems.engine.request(request).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,224 @@
+//! Performs the actions of `skep_control::sites::Poller` while this node leads a site.
+//!
+//! | module | does |
+//! |---|---|
+//! | `facts` | reads the swarm for the poller, and for a report |
+//! | `server` | polls the channel's server, and uploads to it |
+//! | `blobs` | keeps the files that an order names |
+//! | `jobs` | deploys, upgrades and rolls back, through the node's own routes |
+//! | `diagnosis` | runs `doctor`, and reads the ends of logs |
+//! | `routes` | the same for a USB stick, which comes through the API |
+//!
+//! Invariant: between two polls, a site has no thread and no connection.
+
+mod blobs;
+mod diagnosis;
+mod facts;
+mod jobs;
+mod routes;
+mod server;
+
+use crate::backend::Node;
+use crate::bundles::LocalApi;
+use crate::mutex::lock;
+use blobs::Blobs;
+use facts::Snapshot;
+use server::Link;
+use skep_base::clock::monotonic;
+use skep_base::error::Result;
+use skep_base::threads::{spawn, unblock};
+use skep_control::engine::{Operation, View};
+use skep_control::model::Millis;
+use skep_control::model::site::{Progress, Site, SiteRequest, Stage};
+use skep_control::sites::{Action, Kind, Poller};
+use skep_provision::flags::Flags;
+use smol::Timer;
+use smol::channel::{Receiver, Sender};
+use smol::future::FutureExt as _;
+use std::sync::Mutex;
+use std::time::Duration;
+
+/// The pause after a change of the record has failed.
+const RETRY_PAUSE: Duration = Duration::from_secs(2);
+/// The longest wait without a look at the site, in ms.
+const WAIT_MS_MAX: u64 = 86_400_000;
+/// A wait of at least this many ms frees the HTTP client, which holds the system's CAs.
+const IDLE_MS: u64 = 30_000;
+
+/// What this node knows as a site's leader.
+pub(crate) struct SiteLeadership {
+    blobs: Blobs,
+    api: Option<LocalApi>,
+    memory: Mutex<Memory>,
+    /// Says that a stick has brought a file.
+    wake: Sender<()>,
+    woken: Receiver<()>,
+}
+
+#[derive(Default)]
+struct Memory {
+    /// The term and the site's key for which the poller was made.
+    term: u64,
+    key: String,
+    poller: Poller,
+    /// Why the last report was not uploaded.
+    upload_failure: String,
+}
+
+impl SiteLeadership {
+    pub(crate) fn new(flags: &Flags) -> Self {
+        let (wake, woken) = smol::channel::bounded(1);
+        Self {
+            blobs: Blobs::new(&flags.data_dir),
+            api: LocalApi::new(flags),
+            memory: Mutex::default(),
+            wake,
+            woken,
+        }
+    }
+
+    /// Returns the trouble with the channel, as warnings for `info`.
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        let memory = lock(&self.memory);
+        let failures = [
+            ("gets no order", memory.poller.poll_failure()),
+            ("cannot report", &memory.upload_failure),
+        ];
+        let failures = failures
+            .into_iter()
+            .filter(|(_, reason)| !reason.is_empty());
+        Vec::from_iter(
+            failures.map(|(what, reason)| format!("WARNING: this site {what}: {reason}")),
+        )
+    }
+
+    fn with_poller<T>(&self, snapshot: &Snapshot, work: impl FnOnce(&mut Poller) -> T) -> T {
+        let mut memory = lock(&self.memory);
+        let key = &snapshot.site.enrolment.key;
+        if memory.term < snapshot.term || memory.key != *key {
+            *memory = Memory {
+                term: snapshot.term,
+                key: key.clone(),
+                ..Memory::default()
+            };
+        }
+        work(&mut memory.poller)
+    }
+}
+
+pub(crate) fn start(node: &Node) {
+    spawn(Box::pin(run(node.clone()))).detach();
+}
+
+fn record_version(view: View<'_>) -> u64 {
+    view.state().record_version::<Site>("")
+}
+
+/// Never returns.
+async fn run(node: Node) {
+    let engine = &node.subsystems.engine;
+    let mut seen = 0;
+    loop {
+        let has_news = move |view: View<'_>| {
+            let version = record_version(view);
+            (version != seen || version > 0 && view.is_leader()).then_some(version)
+        };
+        seen = engine.wait_for(has_news).await;
+        Box::pin(lead(&node)).await;
+        // A former leader has no more use for its files than the present one.
+        let site = engine.view(|view| view.state().record::<Site>("")).await;
+        let blobs = node.subsystems.site.blobs.clone();
+        unblock(move || blobs.tidy(&site.unwrap_or_default())).await;
+        Timer::after(RETRY_PAUSE).await;
+    }
+}
+
+/// Returns when this node does not lead a site.
+async fn lead(node: &Node) {
+    let leadership = &node.subsystems.site;
+    let mut link = Link::default();
+    while let Some(snapshot) = Snapshot::take(node).await {
+        let Snapshot { site, facts, .. } = &snapshot;
+        let action = leadership.with_poller(&snapshot, |poller| poller.next(site, facts));
+        match action {
+            Action::Store(progress) => store(node, &snapshot, *progress).await,
+            Action::Poll => link.poll(node, &snapshot).await,
+            Action::Report => link.report(node, &snapshot).await,
+            Action::Download(blob) => link.download(node, &snapshot, blob).await,
+            Action::Deploy(blob) => {
+                let outcome = jobs::deploy(node, site, blob).await;
+                leadership
+                    .with_poller(&snapshot, |poller| poller.committed(Kind::Release, outcome));
+            }
+            Action::Upgrade(spec) => {
+                let outcome = jobs::upgrade(node, spec).await;
+                leadership
+                    .with_poller(&snapshot, |poller| poller.committed(Kind::Upgrade, outcome));
+            }
+            Action::RollBack(revision) => jobs::roll_back(node, &snapshot, revision).await,
+            Action::Wait(until) => {
+                link.rest(until.since(facts.now) >= IDLE_MS);
+                let version = snapshot.version;
+                drop(snapshot);
+                wait(node, version, until).await;
+            }
+        }
+    }
+    let mut memory = lock(&leadership.memory);
+    memory.upload_failure.clear();
+    memory.poller.resign();
+}
+
+async fn wait(node: &Node, version: u64, until: Millis) {
+    let is_changed =
+        move |view: View<'_>| (record_version(view) != version || !view.is_leader()).then_some(());
+    let pause = Duration::from_millis(until.since(monotonic()).min(WAIT_MS_MAX));
+    let timer = async { _ = Timer::after(pause).await };
+    let woken = async { _ = node.subsystems.site.woken.recv().await };
+    timer
+        .or(woken)
+        .or(node.subsystems.engine.wait_for(is_changed))
+        .await;
+}
+
+async fn store(node: &Node, snapshot: &Snapshot, mut progress: Progress) {
+    let before = &snapshot.site.progress;
+    let trial = &mut progress.deployment;
+    if let Some(task) = &trial.failed_task
+        && before.deployment.failed_task.is_none()
+    {
+        trial.log = diagnosis::last_lines(node, task).await;
+    }
+    for kind in Kind::ALL {
+        let trial = progress.trial(kind);
+        if trial != before.trial(kind) {
+            let name = snapshot.site.job(kind).filter(|job| job.id == trial.job);
+            let name = name.map_or("an earlier job", |job| &job.name);
+            let news = match trial.stage {
+                Stage::Waiting => "waits again",
+                Stage::Committing => "begins",
+                Stage::Trying => "is on trial",
+                Stage::Returning => "is rolled back, because the channel is lost",
+                Stage::Done => "has ended its trial",
+                Stage::Failed => "has failed",
+            };
+            match trial.message.as_str() {
+                "" => log::info!("{name} {news}"),
+                reason => log::warn!("{name} {news}: {reason}"),
+            }
+        }
+    }
+    if let Err(error) = change(node, &snapshot.site, SiteRequest::Progress(progress)).await {
+        log::warn!("the site's progress is not stored: {error}");
+        Timer::after(RETRY_PAUSE).await;
+    }
+}
+
+/// Sends a request to the engine, unless it would change nothing in `site`.
+async fn change(node: &Node, site: &Site, request: SiteRequest) -> Result<()> {
+    if Site::after(Some(site.clone()), request.clone())?.as_ref() != Some(site) {
+        let operation = Operation::Site(Box::new(request));
+        node.subsystems.engine.request(operation).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,72 @@
+//! Answers the routes through which a USB stick is the site's channel.
+
+use super::facts::Snapshot;
+use crate::backend::Node;
+use skep_backend::SiteLeader;
+use skep_base::error::{Error, Result};
+use skep_base::threads::unblock;
+use skep_control::model::site::{JobState, SiteRequest};
+use skep_control::sites::{DownloadError, Kind, SiteState};
+use skep_types::site::SiteStatus;
+use smol::lock::Mutex;
+use std::io::Read;
+
+/// Two sticks must not write to one file.
+static COPYING: Mutex<()> = Mutex::new(());
+
+async fn of_site(node: &Node) -> Result<Snapshot> {
+    let snapshot = Snapshot::take(node).await;
+    snapshot.ok_or_else(|| Error::unavailable("this swarm is no site, or its leader has changed"))
+}
+
+impl SiteLeader for Node {
+    async fn site_status(&self) -> Result<SiteStatus> {
+        let Some(snapshot) = Snapshot::take(self).await else {
+            return Ok(SiteStatus::default());
+        };
+        let Snapshot { site, facts, .. } = &snapshot;
+        Ok(self.subsystems.site.with_poller(&snapshot, |poller| {
+            let mut status = SiteStatus {
+                name: site.enrolment.name.clone(),
+                missing: poller.missing_blob(site, facts),
+                is_busy: poller.is_busy(site, facts),
+                ..SiteStatus::default()
+            };
+            for kind in Kind::ALL {
+                let Some(job) = site.job(kind) else { continue };
+                let state = poller.status(kind, site, facts).state;
+                status.has_failed |= state == JobState::Failed;
+                let word = SiteState::from(state).as_str();
+                status.summary.push(format!("{}: {word}", job.name));
+            }
+            status
+        }))
+    }
+
+    async fn take_order(&self, file: Vec<u8>) -> Result<()> {
+        let site = of_site(self).await?.site;
+        let order = skep_channel::open_order(&file, &site.enrolment).map_err(Error::invalid)?;
+        super::change(self, &site, SiteRequest::Order { order, route: None }).await
+    }
+
+    async fn take_blob(&self, file: Box<dyn Read + Send>) -> Result<()> {
+        let _only_copy = COPYING.lock().await;
+        let missing = self.site_status().await?.missing;
+        let blob = missing.ok_or_else(|| Error::conflict("the site's order lacks no file"))?;
+        let blobs = self.subsystems.site.blobs.clone();
+        let copied = unblock(move || blobs.copy(blob, file)).await;
+        copied.map_err(|error| match error {
+            DownloadError::Interrupted(reason)
+            | DownloadError::Refused(reason)
+            | DownloadError::Damaged(reason) => Error::invalid(reason),
+        })?;
+        // A full queue wakes the leader as well.
+        let _ = self.subsystems.site.wake.try_send(());
+        Ok(())
+    }
+
+    async fn site_report(&self) -> Result<Vec<u8>> {
+        let snapshot = of_site(self).await?;
+        snapshot.report(self, snapshot.site.order.doctor != 0).await
+    }
+}

@@ -1,0 +1,65 @@
+//! The files of a channel, as both a site and its owner read and write them. No I/O.
+//!
+//! ```text
+//! orders/SITE           signed by the owner, and sealed with the site's key
+//! blobs/DIGEST          bundles, deltas and release archives; an order names them
+//! reports/SITE          sealed with the site's key
+//! reports/SITE.doctor   the same, with the output of `doctor`
+//! ```
+//!
+//! Invariant: nothing in an order or a report is used before its whole file is authenticated.
+//!
+//! Errors are sentences for the user.
+
+mod blob;
+mod keys;
+mod order;
+mod report;
+#[cfg(test)]
+mod tests;
+
+pub use blob::{blob_name, blob_path, digest_of, has_digest};
+pub use keys::{Signer, new_site_key};
+pub use order::{ORDER_BYTES_MAX, open_order};
+pub use report::{DIAGNOSIS_BYTES_MAX, REPORT_BYTES_MAX, open_report, seal_report};
+
+use skep_control::model::site::Enrolment;
+use skep_images::bundle::PublicKey;
+
+pub const ORDERS_DIR: &str = "orders";
+pub const BLOBS_DIR: &str = "blobs";
+pub const REPORTS_DIR: &str = "reports";
+
+pub fn order_path(site: &str) -> String {
+    format!("{ORDERS_DIR}/{site}")
+}
+
+pub fn report_path(site: &str) -> String {
+    format!("{REPORTS_DIR}/{site}")
+}
+
+/// No site's name has a dot.
+pub fn diagnosis_path(site: &str) -> String {
+    format!("{REPORTS_DIR}/{site}.doctor")
+}
+
+/// Reads and checks the file that makes a swarm a site.
+///
+/// # Errors
+/// The file is damaged, or of a later version.
+pub fn parse_enrolment(text: &str) -> Result<Enrolment, String> {
+    let checked = || {
+        let enrolment: Enrolment = serde_json::from_str(text).map_err(|error| error.to_string())?;
+        if enrolment.skep_site != 1 {
+            return Err(format!("its format is {}, not 1", enrolment.skep_site));
+        }
+        skep_control::sites::check_name(&enrolment.name)?;
+        keys::SiteKey::parse(&enrolment.key)?;
+        let recovery_key = enrolment.recovery_key.parse::<PublicKey>();
+        recovery_key.map_err(|error| error.message)?;
+        Ok(enrolment)
+    };
+    checked().map_err(|reason: String| {
+        format!("it is not what \"skep sites add\" writes ({reason}): copy it again")
+    })
+}

@@ -1,0 +1,79 @@
+//! The file of an order: JSON with the sealed order, its signature and the grant of the signing
+//! key. All is in one file, so an upload is either whole or refused.
+
+use crate::keys::{Signer, SiteKey, read_grant};
+use crate::order_path;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde::{Deserialize, Serialize};
+use skep_control::model::site::{Enrolment, Order};
+
+/// The largest file of an order, in bytes. Without values and secrets, one has about 2 kB.
+pub const ORDER_BYTES_MAX: usize = 256 << 10;
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct OrderFile {
+    /// The version of the format.
+    skep_order: u32,
+    sealed: String,
+    signature: String,
+    grant: String,
+}
+
+impl Signer {
+    /// # Errors
+    /// The site would refuse the order for its size.
+    pub fn write_order(&self, site: &str, key: &str, order: &Order) -> Result<Vec<u8>, String> {
+        let content = serde_json::to_vec(order).map_err(|error| error.to_string())?;
+        let sealed = STANDARD.encode(SiteKey::parse(key)?.seal(&order_path(site), content)?);
+        let file = OrderFile {
+            skep_order: 1,
+            signature: self.key.sign(sealed.as_bytes(), "order"),
+            sealed,
+            grant: self.grant.clone(),
+        };
+        let bytes = serde_json::to_vec(&file).map_err(|error| error.to_string())?;
+        match bytes.len() > ORDER_BYTES_MAX {
+            false => Ok(bytes),
+            true => Err(format!(
+                "the order of site {site} would have {} bytes, and at most {ORDER_BYTES_MAX} fit: \
+                 give it smaller values and secrets",
+                bytes.len()
+            )),
+        }
+    }
+}
+
+/// Verifies and decrypts a site's order. Whether it is new is for the leader to say.
+///
+/// # Errors
+/// Says why the file is not an order of this site's owner for this site.
+pub fn open_order(bytes: &[u8], site: &Enrolment) -> Result<Order, String> {
+    let path = order_path(&site.name);
+    verify(bytes, site, &path).map_err(|reason| format!("{path} is refused: {reason}"))
+}
+
+fn verify(bytes: &[u8], site: &Enrolment, path: &str) -> Result<Order, String> {
+    if bytes.len() > ORDER_BYTES_MAX {
+        return Err(format!("it has more than {ORDER_BYTES_MAX} bytes"));
+    }
+    let file: OrderFile = serde_json::from_slice(bytes).map_err(|error| match error.is_eof() {
+        true => format!("it ends after {} bytes: upload it again", bytes.len()),
+        false => "it is no order: check the URL, and what the server or a proxy sends".to_owned(),
+    })?;
+    if file.skep_order != 1 {
+        return Err(format!("its format {} needs a newer skep", file.skep_order));
+    }
+    let (signer, serials) = read_grant(&file.grant, &site.recovery_key)?;
+    let verified = signer.verify(file.sealed.as_bytes(), &file.signature);
+    verified.map_err(|error| error.message)?;
+    let sealed = STANDARD.decode(&file.sealed).unwrap_or_default();
+    let content = SiteKey::parse(&site.key)?.open(path, &sealed);
+    let content = content.ok_or("it is for another site, or for another key of this one")?;
+    let order: Order = serde_json::from_slice(&content).map_err(|error| error.to_string())?;
+    match serials.contains(&order.serial) {
+        true => Ok(order),
+        false => Err(format!("its key may not sign the serial {}", order.serial)),
+    }
+}
