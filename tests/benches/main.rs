@@ -27,6 +27,7 @@ mod requests;
 mod scale;
 mod service;
 mod sha;
+mod sites;
 mod sizes;
 mod slow;
 mod soak;
@@ -41,7 +42,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 /// A named group of measurements that share their setup.
 type Group = (&'static str, fn(&mut Report));
 
-const GROUPS: [Group; 27] = [
+const GROUPS: [Group; 28] = [
     ("sizes", sizes::measure),
     ("start", start::measure),
     ("service", service::measure),
@@ -59,6 +60,7 @@ const GROUPS: [Group; 27] = [
     ("fleet", fleet::measure),
     ("bundle", bundle::measure),
     ("up", up::measure),
+    ("sites", sites::measure),
     ("network", network::measure),
     ("address", address::measure),
     ("endpoints", network::measure_endpoints),

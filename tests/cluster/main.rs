@@ -23,5 +23,6 @@ mod remote;
 mod replication;
 mod security;
 mod services;
+mod sites;
 mod volumes;
 mod watchdog;

@@ -6,6 +6,7 @@
 //! | `single_node/` | one node with torn writes, agent crashes and random requests |
 //! | `cluster/` | several nodes, network faults and cluster invariants |
 //! | `scale` | one leader with many nodes |
+//! | `sites/` | 200 sites with dead links and power cuts, their owner, and a server that lies |
 //! | `executor` | containers that start, fail and exit |
 //! | `disk` | loss of unsynced writes |
 //! | `rng` | the random number generator |
@@ -19,6 +20,7 @@ mod replay;
 mod rng;
 mod scale;
 mod single_node;
+mod sites;
 
 use rng::Rng;
 use single_node::SimNode;

@@ -45,6 +45,7 @@ mod records;
 mod runtime;
 mod seccomp;
 mod separation;
+pub mod sites;
 pub mod soak;
 mod task;
 mod wait;

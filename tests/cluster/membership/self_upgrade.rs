@@ -15,7 +15,7 @@ const TIMEOUT: Duration = Duration::from_secs(400);
 const SECRET_KEY: &str = "RWQAAEIyAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA1f43sQniOKIBCALWAtk55q+cDpjjBLcy38eoZcloywS+4LYSs+/PxTyVSJc2s0B9tt0bxiC3uRXK88PMbOQkxRDfjAAFbuTrAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=";
 
 /// Returns the binary under test with `mark` appended, which makes it another release.
-pub(super) fn marked(mark: &str) -> Vec<u8> {
+pub(crate) fn marked(mark: &str) -> Vec<u8> {
     [fs::read(skep()).unwrap(), mark.into()].concat()
 }
 
@@ -56,7 +56,7 @@ pub(super) fn upgrade(node: &Node, arguments: &[&str]) -> CmdOutput {
 }
 
 /// Returns whether a process runs a binary that ends with `mark`.
-pub(super) fn runs(pid: u32, mark: &str) -> bool {
+pub(crate) fn runs(pid: u32, mark: &str) -> bool {
     let mut tail = Vec::new();
     let read = fs::File::open(format!("/proc/{pid}/exe")).and_then(|mut file| {
         file.seek(SeekFrom::End(-64))?;

@@ -1,0 +1,83 @@
+//! Runs the files and commands of `docs/sites.md`. A comment after a command is what it comes to
+//! print. The soak time and the poll interval are seconds here, and one site's clock is in 1970.
+
+use skep_tests::sites::{Channel, SERVER, guide};
+use skep_tests::{Node, dir_contains, sample, until, within};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+const SITES: [&str; 3] = ["berlin", "paris", "rome"];
+
+fn type_in(channel: &Channel, line: &str) {
+    let from = format!(
+        "bundle create --from docker-archive:{}",
+        sample("busybox").display()
+    );
+    let typed = line
+        .replace(
+            "--url https://files.example",
+            &format!("--poll 2s --url https://{SERVER}"),
+        )
+        .replace("--soak 1h", "--soak 3s")
+        .replace("bundle create", &from);
+    let Some((_, expected)) = line.split_once("  # ") else {
+        return println!("$ {line}\n{}", channel.sh(&typed).ok());
+    };
+    let output = within(Duration::from_secs(300), line, || {
+        std::thread::sleep(Duration::from_secs(1));
+        channel.upload();
+        Some(channel.sh(&typed)).filter(|output| output.code == 0 && output.out.contains(expected))
+    });
+    println!("$ {line}\n{}", output.out);
+}
+
+fn switch_on(channel: &Channel, site: &str) -> Node {
+    let mut board = channel.flash(&channel.new_lan(), site, "founder");
+    if site == "paris" {
+        board.use_own_clock();
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
+        board.step_clock(60 - i64::try_from(now.as_secs()).unwrap());
+    }
+    board.start_agent();
+    board
+}
+
+#[test]
+fn every_command_of_the_guide_does_what_it_says() {
+    let channel = Channel::prepare();
+    for site in SITES {
+        channel.write(&format!("{site}.txt"), &format!("token of {site}"));
+    }
+    let mut boards = Vec::new();
+    for [prose, language, code] in guide() {
+        if prose.contains("## Release in waves") {
+            boards.extend(SITES.map(|site| switch_on(&channel, site)));
+        }
+        match language.as_str() {
+            "sh" => code.lines().for_each(|line| type_in(&channel, line)),
+            "csv" => channel.write("sites.csv", &code),
+            "yaml" => channel.write("compose.yaml", &code),
+            // `Channel` runs the one, and the test of a bucket the other.
+            other => assert!(["nginx", "json"].contains(&other), "{other}"),
+        }
+    }
+    for (board, (site, city)) in boards
+        .iter()
+        .zip(SITES.into_iter().zip(["Berlin", "Paris", "Rome"]))
+    {
+        until("the site serves its value", || {
+            (board.http_get(80).out.trim() == format!("Hello, {city}")).then_some(())
+        });
+        let task = board.skep(&["ps", "-q"]);
+        let token = board.skep(&["exec", task.ok(), "cat", "/run/secrets/token"]);
+        assert_eq!(token.ok(), format!("token of {site}"));
+        assert!(!board.card().join("site.json").exists());
+    }
+    for private in ["Berlin", "token of", "dG9rZW4gb2Yg"] {
+        assert!(!dir_contains(&channel.path("srv"), private), "{private}");
+    }
+    let authorities =
+        channel.sh("sha256sum shops/sites/*/founder/founder.pem | cut -c-64 | sort -u");
+    assert_eq!(authorities.lines().len(), SITES.len());
+    let details = channel.sites("ls", "berlin");
+    assert!(details.ok().contains("$ skep service logs"), "{details}");
+}

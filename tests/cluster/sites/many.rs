@@ -1,0 +1,111 @@
+//! Many sites take a good release, refuse a bad one after its first wave, and upgrade skep.
+
+use super::{assert_serves, history};
+use crate::membership::self_upgrade::{marked, release, runs};
+use skep_tests::sites::{Channel, guide_block};
+use skep_tests::{Background, Node, until};
+
+const MARK: &str = "the next release";
+
+/// The first `first_wave` sites have the label `ring=test`.
+fn run_rollouts(channel: &Channel, count: usize, first_wave: usize) {
+    let names = Vec::from_iter((0..count).map(|number| format!("shop-{number}")));
+    let ring = |number| if number < first_wave { "test" } else { "" };
+    let rows = names
+        .iter()
+        .enumerate()
+        .map(|(number, name)| format!("{name};{name};{}\r\n", ring(number)));
+    channel.write(
+        "sites.csv",
+        &format!(
+            "\u{feff}Name;CITY;label.ring\r\n{}",
+            rows.collect::<String>()
+        ),
+    );
+    channel.publish("add", "--from sites.csv --poll 5s");
+    let boards = Vec::from_iter(names.iter().map(|name| channel.boot(name)));
+    names
+        .iter()
+        .for_each(|name| drop(channel.wait_for(name, &["idle"])));
+
+    channel.web_bundle(1);
+    channel.publish("release", "shop.1.skep --waves ring=test,50% --soak 5s");
+    channel.step_until("shop.1.skep is rolled out");
+    channel.sites("ls", "").ok();
+
+    // It works for longer than the leader waits before it calls a release deployed.
+    let script = "echo 2 >index.html; httpd -p 8000; sleep 20; echo out of memory; exit 1";
+    channel.bundle("shop.2.skep", script, "ports: ['8000:8000']");
+    channel.publish("release", "shop.2.skep --waves ring=test,50% --soak 30s");
+    channel
+        .step_until("shop.2.skep is halted in wave 1")
+        .exits(1);
+    for (number, (name, board)) in names.iter().zip(&boards).enumerate() {
+        if number < first_wave {
+            channel.wait_for(name, &["failed runs shop.1.skep", "out of memory"]);
+        }
+        assert_eq!(
+            history(board).contains("shop.2"),
+            number < first_wave,
+            "{name}"
+        );
+        assert_serves(board, &format!("1 {name}"));
+    }
+    assert!(channel.sites("ls", "").exits(1).lines()[1].contains("failed"));
+    channel.publish("rollback", "");
+
+    let archive = release(&boards[0], "next", &marked(MARK));
+    let flags = "--waves ring=test,25%,50%,75% --soak 2s --monitor 2s --timeout 5m";
+    channel.publish("upgrade", &format!("{archive} {flags}"));
+    channel.step_until("next.tar.gz is rolled out");
+    for (name, board) in names.iter().zip(&boards) {
+        until("the new binary runs", || {
+            runs(Node::agent_pid(board), MARK).then_some(())
+        });
+        assert_serves(board, &format!("1 {name}"));
+    }
+}
+
+#[test]
+fn twenty_sites_behind_nat_follow_nginx() {
+    run_rollouts(&Channel::start(), 20, 2);
+}
+
+#[test]
+fn three_sites_follow_a_bucket() {
+    let mut channel = Channel::prepare();
+    channel.stop_server();
+    channel.write(
+        "s3.json",
+        r#"{"identities": [{"name": "owner", "actions": ["Admin", "Read", "Write", "List"],
+            "credentials": [{"accessKey": "owner", "secretKey": "secret"}]}]}"#,
+    );
+    let server = "mkdir bucket; exec ${SKEP_S3_SERVER:?} server -dir=bucket -ip=$SERVER -s3 -s3.config=s3.json \
+        -master.volumeSizeLimitMB=500 -master.telemetry=false";
+    let _server = Background::start(&mut channel.shell(server));
+    channel.write("policy.json", &guide_block("json"));
+    let signed = "curl -fsS --noproxy '*' --aws-sigv4 aws:amz:us-east-1:s3 -u owner:secret \
+        -H x-amz-content-sha256:UNSIGNED-PAYLOAD -X PUT";
+    until("the bucket exists", || {
+        (channel
+            .sh(&format!("{signed} http://$SERVER:8333/shops"))
+            .code
+            == 0)
+            .then_some(())
+    });
+    channel
+        .sh(&format!(
+            "{signed} --data-binary @policy.json http://$SERVER:8333/shops?policy="
+        ))
+        .ok();
+    channel.remote = format!(
+        ":s3,provider=Other,access_key_id=owner,secret_access_key=secret,endpoint='http://{}:8333':",
+        skep_tests::sites::SERVER
+    );
+    channel
+        .sites("init", "--url http://$SERVER:8333/shops")
+        .ok();
+    let forged = "curl -fsS --noproxy '*' -X PUT -d x http://$SERVER:8333/shops/orders/shop-0";
+    channel.sh(forged).fails_with("403");
+    run_rollouts(&channel, 3, 1);
+}
