@@ -118,6 +118,8 @@ impl Channel {
         let script = format!("skep() {{ \"$SKEP\" \"$@\"; }}\n{script}");
         let mut command = self.internet.command(&["bash", "-ec", &script]);
         command.current_dir(self.path(""));
+        // rclone refuses this variable of the AWS SDK.
+        command.env_remove("AWS_CA_BUNDLE");
         command.envs([
             ("SKEP", skep()),
             ("SKEP_CONFIG", self.path("config")),

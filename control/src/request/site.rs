@@ -1,6 +1,6 @@
 //! Changes the record that makes this swarm a site.
 //!
-//! Invariant: the serial of the stored order never falls, whether a server or a stick brings one.
+//! Invariant: the serial of the stored order never falls, whether a server or a stick delivers one.
 
 use super::*;
 use crate::model::site::{Enrolment, Order, Route, Site, SiteRequest};
@@ -53,7 +53,7 @@ impl Site {
         }
     }
 
-    /// A newer enrolment has a newer route. That brings back a site whose server is gone.
+    /// A newer enrolment has a newer route. That recovers a site whose server is gone.
     fn renewed(mut self, enrolment: Enrolment) -> Self {
         if enrolment.serial_min > self.order.serial {
             self.order.route = enrolment.route.clone();

@@ -113,7 +113,7 @@ fn resume(
 /// Checks all that the leader would refuse of an upgrade in any swarm.
 ///
 /// # Errors
-/// Says which limit it exceeds.
+/// The spec exceeds a limit, or has two archives for one architecture.
 pub fn check_upgrade(spec: &UpgradeSpec) -> Result<(), ApiError> {
     let bytes = serde_json::to_vec(spec).map_or(usize::MAX, |json| json.len());
     if !(1..=ARCHIVES_MAX).contains(&spec.archives.len()) || bytes > SPEC_BYTES_MAX {

@@ -17,7 +17,7 @@ const LOSS_MS_MAX: u64 = 300_000;
 /// the channel worked before the job.
 const FRESH_MS: u64 = 30_000;
 
-/// What a poll has brought.
+/// The result of a poll.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
     /// The site has stored the order, or had it already.
@@ -34,7 +34,7 @@ pub(super) struct Contact {
     pub(super) answered_at: Option<Millis>,
     /// The first of the polls that have had no response since the last that had one.
     pub(super) silent_since: Option<Millis>,
-    /// The polls since the last that brought an order.
+    /// The polls since the last that returned an order.
     failures: u32,
     /// Why the last of those failed.
     pub(super) failure: String,

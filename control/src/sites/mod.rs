@@ -5,14 +5,14 @@
 //! | `poller` | a site's leader | chooses the next action, and reports |
 //! | `contact` | | when to poll, and whether the channel is lost |
 //! | `start`, `window` | | what a job waits for |
-//! | `trial`, `status` | | follow a job that has begun, roll back, and say how it stands |
+//! | `trial`, `status` | | follow a job that has begun, roll back, and compute its status |
 //! | `roster`, `orders` | the owner's computer | all sites, and the order that each gets |
-//! | `standing` | | which reports count, and what they say of a site |
+//! | `standing` | | which reports count, and the state of a site that follows from them |
 //! | `waves` | | which sites get a release next |
 //!
 //! Invariants:
 //! - Nothing that runs changes until the whole release is on the site.
-//! - A poll that brings no news changes no record.
+//! - An unchanged poll changes no record.
 //! - A site knows nothing of waves, pins or other sites.
 //! - No decision of a site needs its wall clock, except for its window.
 

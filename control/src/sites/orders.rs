@@ -41,7 +41,7 @@ impl Roster {
             if reported >= member.serial {
                 member.ordered_at = now;
             }
-            // A site's word alone must not push the serial out of the key's range.
+            // A site's report alone must not push the serial out of the key's range.
             let reported = reported.min(first_serial + SERIALS_PER_KEY / 2);
             member.serial = (member.serial.max(reported) + 1).max(first_serial + seconds.max(1));
             member.order_checksum = order_checksum;

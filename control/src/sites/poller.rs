@@ -1,4 +1,4 @@
-//! Chooses the next action of a site's leader, and says how the site's jobs stand.
+//! Chooses the next action of a site's leader, and reports the status of its jobs.
 //!
 //! Invariant: only timers and error texts are kept here. A new leader starts the timers again, and
 //! finds all else in the site's record.
@@ -239,7 +239,7 @@ impl Poller {
         is_rolling_back || Kind::ALL.into_iter().any(is_moving)
     }
 
-    /// Returns why the last poll brought no order, or nothing if it did.
+    /// Returns why the last poll returned no order, or nothing if it did.
     pub fn poll_failure(&self) -> &str {
         &self.contact.failure
     }

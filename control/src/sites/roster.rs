@@ -36,7 +36,7 @@ pub struct Roster {
     pub url: String,
     /// The public half of the recovery key.
     pub recovery_key: String,
-    /// The key that signs orders, in minisign's format, and the recovery key's word for it.
+    /// The key that signs orders, in minisign's format, and the recovery key's signature of it.
     pub signing_key: String,
     pub grant: String,
     /// Counts the replacements of the signing key.
@@ -130,7 +130,7 @@ pub struct Assignment {
 /// Checks a site's name, which also names its files on any system and is part of their URLs.
 ///
 /// # Errors
-/// Says which names are allowed.
+/// The message lists the allowed names.
 pub fn check_name(name: &str) -> Result<(), String> {
     let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-_".contains(letter);
     let has_form = name.starts_with(|first: char| first.is_ascii_alphanumeric())
@@ -186,7 +186,7 @@ impl Member {
         self.doctor != 0 && self.doctor != self.diagnosed
     }
 
-    /// Returns the digest of the release that the site last said it runs.
+    /// Returns the digest of the release that the site last reported as running.
     pub fn running(&self) -> Option<&str> {
         Some(&self.heard.as_ref()?.report.running.as_ref()?.digest)
     }

@@ -1,9 +1,9 @@
-//! Decides which reports count, and what they say of a site.
+//! Decides which reports count, and the state of a site that follows from them.
 //!
 //! Invariants:
 //! - A report counts only if it is newer than every earlier one, so a server gains nothing by
 //!   repeating one.
-//! - A report speaks of a job only if it has that job's ID.
+//! - A report applies to a job only if it has that job's ID.
 
 use super::*;
 use crate::model::health::Severity;
@@ -148,7 +148,7 @@ impl Member {
         });
     }
 
-    /// Returns what the site has said of the job that it is to have.
+    /// Returns what the site has reported of the job that it is to have.
     pub fn status(&self, kind: Kind) -> Option<&JobStatus> {
         let status = self.heard.as_ref()?.report.job(kind);
         (status.id == self.assignment(kind)?.id && status.id != 0).then_some(status)
@@ -224,7 +224,7 @@ impl Roster {
         // The site has the one interval until the order with the other reaches it.
         let interval = heard.report.poll_seconds.max(self.poll_seconds(member));
         let polls = interval.saturating_mul(SILENT_POLLS);
-        // Nobody can say when the next stick is due.
+        // Sticks have no interval.
         let is_overdue = |since: i64| {
             let age = u64::try_from(now.saturating_sub(since)).unwrap_or(0);
             !self.url.is_empty() && age > polls.saturating_add(SILENT_MARGIN_SECONDS)

@@ -1,4 +1,4 @@
-//! Says how a job stands that the site has begun.
+//! Computes the status of a job that the site has begun.
 //!
 //! Invariant: a job counts as running only while every service of the stack works.
 

@@ -68,7 +68,9 @@ impl Poller {
             outages: if last.job == job.id { last.outages } else { 0 },
             ..Trial::default()
         };
-        if let (Kind::Release, Some(deployment)) = (kind, &site.order.deployment) {
+        if kind == Kind::Release
+            && let Some(deployment) = &site.order.deployment
+        {
             trial.release = DeployedRelease {
                 name: job.name,
                 digest: deployment.bundle.digest.clone(),

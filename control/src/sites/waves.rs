@@ -2,7 +2,7 @@
 //! before it.
 //!
 //! Invariants:
-//! - A wave opens only on the word of sites that report now, and have worked for the soak time.
+//! - A wave opens only on the reports of sites that are not silent, and have worked for the soak time.
 //! - However many failures are tolerated, a wave without one success opens no other.
 
 use super::*;
@@ -74,7 +74,7 @@ impl FromStr for Tolerance {
     }
 }
 
-/// What the owner asks for.
+/// A rollout as the owner requests it.
 #[derive(Clone, Debug, Default)]
 pub struct RolloutPlan {
     pub kind: Kind,
@@ -105,7 +105,7 @@ pub struct Rollout {
     pub is_complete: bool,
 }
 
-/// The sites of the open waves, by what they say of the rollout.
+/// The sites of the open waves, by their reports of the rollout.
 #[derive(Default)]
 struct Tally<'a> {
     succeeded: usize,
@@ -113,7 +113,7 @@ struct Tally<'a> {
     /// They are silent, or have other trouble.
     doubtful: Vec<&'a str>,
     pending: Vec<&'a str>,
-    /// What the sites of the last open wave say.
+    /// The same for the last open wave alone.
     has_latest_site: bool,
     has_latest_success: bool,
     has_latest_failure: bool,

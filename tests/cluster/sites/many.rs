@@ -78,7 +78,7 @@ fn three_sites_follow_a_bucket() {
     channel.write(
         "s3.json",
         r#"{"identities": [{"name": "owner", "actions": ["Admin", "Read", "Write", "List"],
-            "credentials": [{"accessKey": "owner", "secretKey": "secret"}]}]}"#,
+            "credentials": [{"accessKey": "owner", "secretKey": "secret"}]}, {"name": "anonymous"}]}"#,
     );
     let server = "mkdir bucket; exec ${SKEP_S3_SERVER:?} server -dir=bucket -ip=$SERVER -s3 -s3.config=s3.json \
         -master.volumeSizeLimitMB=500 -master.telemetry=false";

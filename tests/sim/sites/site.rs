@@ -9,7 +9,7 @@ use skep_control::model::site::{Blob, Enrolment, Order, Report, Site, SiteReques
 use skep_control::sites::{Action, Answer, DownloadError, Facts, Kind, Outcome, Poller};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What one step of a download brings, in bytes.
+/// What one step of a download transfers, in bytes.
 const STEP_BYTES: u64 = 1 << 20;
 /// More actions than these without a wait mean that the poller spins.
 const ACTIONS_MAX: usize = 40;

@@ -1,4 +1,4 @@
-//! What the API asks of a site's leader.
+//! The operations that the API needs of a site's leader.
 
 use skep_base::error::Result;
 use skep_types::site::SiteStatus;
@@ -8,7 +8,7 @@ use std::io::Read;
 /// The node must be the leader for each of these.
 pub trait SiteLeader {
     fn site_status(&self) -> impl Future<Output = Result<SiteStatus>> + Send;
-    /// Verifies and stores the file of an order that a stick has brought.
+    /// Verifies and stores the file of an order from a stick.
     fn take_order(&self, file: Vec<u8>) -> impl Future<Output = Result<()>> + Send;
     /// Verifies and stores the file that [`SiteStatus::missing`] names.
     fn take_blob(&self, file: Box<dyn Read + Send>) -> impl Future<Output = Result<()>> + Send;

@@ -45,10 +45,10 @@ impl Signer {
     }
 }
 
-/// Verifies and decrypts a site's order. Whether it is new is for the leader to say.
+/// Verifies and decrypts a site's order. The leader checks its serial.
 ///
 /// # Errors
-/// Says why the file is not an order of this site's owner for this site.
+/// The file is not an order of this site's owner for this site.
 pub fn open_order(bytes: &[u8], site: &Enrolment) -> Result<Order, String> {
     let path = order_path(&site.name);
     verify(bytes, site, &path).map_err(|reason| format!("{path} is refused: {reason}"))

@@ -59,7 +59,7 @@ fn halve_largest(report: &mut Report) -> bool {
 }
 
 /// # Errors
-/// Says why the file is not a report of this site.
+/// The file is not a report of this site.
 pub fn open_report(bytes: &[u8], site: &str, key: &str) -> Result<Report, String> {
     let path = report_path(site);
     let opened = || {

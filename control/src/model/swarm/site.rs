@@ -28,7 +28,7 @@ pub struct Enrolment {
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Route {
-    /// Empty if only USB sticks bring orders.
+    /// Empty if orders come only from USB sticks.
     pub url: String,
     /// Empty if the agent's environment decides.
     pub proxy: String,
@@ -122,7 +122,7 @@ pub struct Site {
     pub route: Route,
     /// The newest order. Before the first, it has the serial 0 and the enrolment's settings.
     pub order: Order,
-    /// A stick has brought the order, so its jobs do not wait for the server.
+    /// The order came from a stick, so its jobs do not wait for the server.
     pub is_from_stick: bool,
     pub progress: Progress,
 }
@@ -205,7 +205,7 @@ impl std::fmt::Debug for SiteRequest {
     }
 }
 
-/// What a site tells its owner.
+/// The status that a site uploads.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Report {
@@ -219,7 +219,7 @@ pub struct Report {
     pub time: Option<i64>,
     /// The interval at which the site polls now. A newer order may have another.
     pub poll_seconds: u64,
-    /// `None` if the stack is missing, or runs something that no order brought.
+    /// `None` if the stack is missing, or runs something that no order named.
     pub running: Option<DeployedRelease>,
     pub deployment: JobStatus,
     pub upgrade: JobStatus,

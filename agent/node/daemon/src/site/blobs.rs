@@ -152,7 +152,7 @@ impl Transfer {
         }
         self.received = offset;
         self.synced = offset;
-        // The order says how large the file is, whatever the source sends.
+        // The order fixes the size of the file, whatever the source sends.
         self.source = Box::new(source.take(self.blob.size - offset));
         Ok(())
     }

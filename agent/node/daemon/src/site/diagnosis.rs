@@ -1,6 +1,6 @@
 //! Runs the client's own commands on the leader, for an owner who has no shell there.
 //!
-//! Invariant: the commands are fixed here. An order can ask for them, and name none.
+//! Invariant: the commands are fixed here. An order can request them, and name none.
 
 use super::facts::Snapshot;
 use crate::backend::Node;

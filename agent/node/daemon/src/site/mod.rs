@@ -50,7 +50,7 @@ pub(crate) struct SiteLeadership {
     blobs: Blobs,
     api: Option<LocalApi>,
     memory: Mutex<Memory>,
-    /// Says that a stick has brought a file.
+    /// Signals that a file from a stick is stored.
     wake: Sender<()>,
     woken: Receiver<()>,
 }

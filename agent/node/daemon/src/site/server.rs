@@ -11,7 +11,7 @@ use skep_control::model::site::{Blob, Route, Site, SiteRequest};
 use skep_control::sites::{Answer, DownloadError};
 use skep_http::{FileError, FileServer};
 
-/// A server that is asked whether the order has changed sends it anyway after this many polls. An
+/// After this many conditional requests, the leader fetches the whole order again. An
 /// ETag is no proof: nginx makes it from the file's size and time.
 const CONDITIONAL_POLLS_MAX: u32 = 96;
 
@@ -77,7 +77,7 @@ impl Link {
             }
         }
         // The owner must learn that the new route does not work, and can only by the old one.
-        if let (Answer::Order, Some(reason)) = (&answer, refusal) {
+        if let Some(reason) = refusal.filter(|_| answer == Answer::Order) {
             answer = Answer::Refused(reason);
         }
         node.subsystems.site.with_poller(snapshot, |poller| {

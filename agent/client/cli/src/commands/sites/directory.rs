@@ -146,7 +146,7 @@ impl Directory {
         Ok(text + "\n")
     }
 
-    /// Stores what the sites have said. No order changes.
+    /// Stores what the sites have reported. No order changes.
     pub(super) fn save_roster(&self) -> CliResult {
         let bytes = serde_json::to_vec(&self.roster).map_err(|error| error.to_string())?;
         write_private(&self.path.join(ROSTER_FILE), &bytes, Durability::Synced)
@@ -165,7 +165,7 @@ impl Directory {
         Ok(())
     }
 
-    /// Stores the roster, and brings `public` in line with it. Says so if that needs an upload.
+    /// Stores the roster, and brings `public` in line with it. Prints a reminder if that needs an upload.
     pub(super) fn publish(&mut self) -> CliResult {
         self.settle()?;
         self.save_roster()?;

@@ -69,7 +69,10 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
     }));
     lines.sort_by_key(|line| (!line.has_trouble(), line.standing.state));
     let format = inv.flags.str("format");
-    if let (Some(line), "") = (lines.first().filter(|_| only.is_some()), format) {
+    if let Some(line) = lines
+        .first()
+        .filter(|_| only.is_some() && format.is_empty())
+    {
         exit::print(&printable(&line.in_full(&directory)))?;
     } else {
         let rows = Vec::from_iter(lines.iter().map(|line| line.row(&directory)));

@@ -6,7 +6,7 @@
 //! | `directory` | reads and writes the roster, and derives `public` from it |
 //! | `members`, `settings`, `spreadsheet` | add, change and remove sites |
 //! | `rollouts`, `releases`, `check` | give them releases and upgrades |
-//! | `reports`, `list` | read and show what they say |
+//! | `reports`, `list` | read and show their reports |
 //!
 //! Invariant: a command checks all its input, for every site, before it changes a file.
 

@@ -23,7 +23,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 const THREADS: usize = 32;
 /// The server counts as down after this many requests without a response.
 const FAILURES_MAX: usize = 8;
-/// How long the reading may take before it says what it waits for.
+/// How long the reading may take before it prints its progress.
 const QUIET_TIME: Duration = Duration::from_secs(5);
 /// The start of 2025. A file with an earlier time was written by a board whose clock was not set.
 const TIME_MIN: i64 = 1_735_689_600;

@@ -42,7 +42,7 @@ fn plan(inv: &Invocation, kind: Kind) -> CliResult<RolloutPlan> {
     })
 }
 
-/// A command that gives orders also works offline, from what the sites have said before.
+/// A command that gives orders also works offline, from earlier reports.
 fn read_reports(directory: &mut Directory, only: Option<&str>) {
     if let Err(error) = reports::read(directory, only) {
         exit::warn(&format!("WARNING: {}", error.message));
@@ -97,7 +97,7 @@ pub(super) fn upgrade(inv: &Invocation) -> CliResult {
 pub(super) fn step(inv: &Invocation) -> CliResult {
     let mut directory = Directory::open(inv)?;
     let read = reports::read(&mut directory, None);
-    // The reports that could not be read may say that a site has failed.
+    // The reports that could not be read may contain a failure.
     if read.is_ok() {
         directory.roster.step(directory.now);
     }

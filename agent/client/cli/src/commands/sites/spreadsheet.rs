@@ -73,7 +73,7 @@ fn decode(bytes: &[u8]) -> Result<String, String> {
         return Err("it is a workbook: save its sheet as \"CSV UTF-8\"".to_owned());
     }
     let text = skep_units::text::decode(bytes);
-    // Nothing says which of Windows' code pages it has, and a guess would deploy wrong letters.
+    // The file does not name its Windows code page, and a guess would deploy wrong letters.
     match text
         .lines()
         .position(|line| line.contains(char::REPLACEMENT_CHARACTER))
@@ -142,7 +142,7 @@ fn split(text: &str, delimiter: u8) -> Vec<Row> {
         input = &input[read..];
         length += written;
         match result {
-            // The next call has no input, which says that the file ends.
+            // The next call has no input, which marks the end of the file.
             ReadFieldResult::InputEmpty => {}
             ReadFieldResult::Field { record_end } => {
                 cells.push(String::from_utf8_lossy(&cell[..length]).into_owned());

@@ -149,7 +149,7 @@ impl Project {
     }
 }
 
-/// Returns the environment of the files, whose first is at `first`, and what they say of themselves.
+/// Returns the environment of the files, whose first is at `first`, and their header.
 fn read_context(
     files: &[File],
     first: &str,
