@@ -2,7 +2,7 @@
 
 use crate::report::{Budget, Report};
 use skep_tests::sites::Channel;
-use skep_tests::{Node, noise_image, until, within};
+use skep_tests::{CmdOutput, Node, noise_image, until, within};
 use std::fs;
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ const MONTH_SECONDS: f64 = 30.0 * 86_400.0;
 /// Long enough that the site frees its HTTP client between two polls, as it does at 15 minutes.
 const POLL: &str = "31s";
 const POLLS: u32 = 4;
+const COUNTERS: [&str; 6] = ["ip", "-j", "-s", "link", "show", "eth0"];
 const CUTS: u64 = 10;
 const TIMEOUT: Duration = Duration::from_secs(900);
 
@@ -23,7 +24,10 @@ pub(crate) fn measure(report: &mut Report) {
 
 /// Returns the bytes that have crossed a site's router in both directions, with Ethernet's headers.
 fn link_bytes(board: &Node) -> u64 {
-    let listed = board.lan().run(&["ip", "-j", "-s", "link", "show", "eth0"]);
+    counted_bytes(&board.lan().run(&COUNTERS))
+}
+
+fn counted_bytes(listed: &CmdOutput) -> u64 {
     let links: serde_json::Value = serde_json::from_str(listed.ok()).expect("ip prints JSON");
     let counter = |direction: &str| links[0]["stats64"][direction]["bytes"].as_u64();
     ["rx", "tx"]
@@ -112,7 +116,9 @@ fn cut_download(report: &mut Report) {
     let shape = "tc qdisc add dev $(ip -o link show type veth | grep -v eth0@ | grep -o '^[0-9]*: [^@]*' | cut -d' ' -f2) \
         root tbf rate 8mbit burst 32k latency 100ms";
     router.run(&["sh", "-ec", shape]).ok();
-    let before = link_bytes(&board);
+    // What the router drops has not crossed the slow link.
+    let slow_link_bytes = || counted_bytes(&board.run(&COUNTERS));
+    let before = slow_link_bytes();
     channel.publish("release", "shop.1.skep");
     let dir = board.data_dir().join("site");
     let received = || {
@@ -136,7 +142,7 @@ fn cut_download(report: &mut Report) {
         router.run(&["nft", "flush chain ip router pass"]).ok();
     }
     channel.wait_for("berlin", &["running"]);
-    let ratio = (link_bytes(&board) - before) as f64 / size;
+    let ratio = (slow_link_bytes() - before) as f64 / size;
     let log = board.log();
     report.add_row(
         "site: a download cut 10 times, over its size",

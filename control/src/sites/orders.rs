@@ -20,6 +20,7 @@ impl Roster {
     /// Both follow the clock where that is ahead. An older copy of the roster, as from a backup, then
     /// repeats none that the sites have seen.
     pub fn settle(&mut self, now: i64) {
+        self.withdraw_held();
         self.drop_unused();
         let seconds = u64::try_from(now).unwrap_or(0);
         let id = self.next_id(now);

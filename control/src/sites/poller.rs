@@ -205,6 +205,14 @@ impl Poller {
         download.retry_at = now.plus(pause_ms);
     }
 
+    /// Notes why the file that a job waits for could not be copied from a stick.
+    pub fn refuse_file(&mut self, site: &Site, facts: &Facts, reason: String) {
+        let lacks_file = |kind: &Kind| matches!(self.need(*kind, site, facts), Need::File(_));
+        if let Some(kind) = Kind::ALL.into_iter().find(lacks_file) {
+            self.memory_mut(kind).download.error = Some(DownloadError::Refused(reason));
+        }
+    }
+
     /// Forgets all but the count of the reports, when this node no longer leads the site.
     pub fn resign(&mut self) {
         *self = Self {
@@ -350,7 +358,10 @@ impl Poller {
                     ..status::of_trial(kind, site.progress.trial(kind), facts)
                 }
             }
-            Need::Held => status::plain(JobState::Held, "its rollout is halted"),
+            Need::Held => status::plain(
+                JobState::Held,
+                "the site does not begin it, because its rollout was halted",
+            ),
             Need::File(blob) => waiting(&describe_download(&blob, &memory.download)),
             Need::Time { reason, .. } => waiting(&reason),
             Need::Contact | Need::Begin => waiting("the site is about to begin"),

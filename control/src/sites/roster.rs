@@ -34,6 +34,8 @@ pub struct Roster {
     pub skep_sites: u32,
     /// Empty if only USB sticks carry the channel.
     pub url: String,
+    /// The URL before a move. Sites that have not followed the move report there.
+    pub former_url: String,
     /// The public half of the recovery key.
     pub recovery_key: String,
     /// The key that signs orders, in minisign's format, and the recovery key's signature of it.
@@ -199,9 +201,7 @@ impl Member {
         if kind == Kind::Release && !is_same {
             // A release that the site has never run is no place to return to.
             let running = self.running().filter(|running| *running != target);
-            let given = current.as_ref().filter(|_| self.heard.is_none());
-            let previous = running.or(given.map(|job| job.target.as_str()));
-            self.previous_release = previous.map(str::to_owned);
+            self.previous_release = running.map(str::to_owned);
         }
         // A site that has the job keeps its ID, and with it the time for which it has worked.
         let kept = current.filter(|_| is_same && !needs_retry);
@@ -224,6 +224,18 @@ impl Roster {
         };
         self.join_others(&mut member);
         self.sites.insert(name.to_owned(), member);
+    }
+
+    /// Moves the channel.
+    pub fn set_url(&mut self, url: String) {
+        let last = std::mem::replace(&mut self.url, url);
+        // After a mistyped URL and its correction, the sites are still at the first.
+        if self.former_url.is_empty() {
+            self.former_url = last;
+        }
+        if self.former_url == self.url {
+            self.former_url.clear();
+        }
     }
 
     /// Gives a site one release, whatever the others get.
@@ -302,6 +314,12 @@ impl Roster {
 
     /// Forgets the releases and upgrades that nothing refers to.
     pub(super) fn drop_unused(&mut self) {
+        // A site may run a release that only a newer copy of the roster has.
+        for member in self.sites.values_mut() {
+            member
+                .previous_release
+                .take_if(|digest| !self.releases.contains_key(digest));
+        }
         let mut used = BTreeSet::<&str>::new();
         for member in self.sites.values() {
             let jobs = member.release.iter().chain(&member.upgrade);

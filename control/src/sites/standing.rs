@@ -185,9 +185,16 @@ impl Member {
 impl Roster {
     /// Returns the worst that is known of a site. `now` is in Unix seconds.
     pub fn standing(&self, member: &Member, now: i64) -> Standing {
-        let jobs = Kind::ALL.into_iter().rev();
-        let all = jobs.filter_map(|kind| self.standing_of_job(member, kind));
-        let all = self.channel_trouble(member, now).into_iter().chain(all);
+        let release = self.standing_of_job(member, Kind::Release);
+        let upgrade = self.standing_of_job(member, Kind::Upgrade);
+        // An upgrade is degraded while any service does not work, as during each deploy.
+        let is_explained = release
+            .as_ref()
+            .is_some_and(|own| own.state != SiteState::Running);
+        let upgrade = upgrade.filter(|own| own.state != SiteState::Degraded || !is_explained);
+        let all = [self.channel_trouble(member, now), release, upgrade]
+            .into_iter()
+            .flatten();
         let worst = all.min_by_key(|standing| standing.state);
         worst.unwrap_or_else(|| standing(SiteState::Idle, "it has no release yet"))
     }
@@ -197,6 +204,7 @@ impl Roster {
         let name = self.name_of(kind, &assignment.target);
         Some(match member.status(kind) {
             Some(status) if status.state == JobState::Running => standing(SiteState::Running, ""),
+            Some(status) if status.message.is_empty() => standing(status.state.into(), name),
             Some(status) => standing(status.state.into(), format!("{name}: {}", status.message)),
             None => standing(
                 SiteState::Waiting,

@@ -74,11 +74,9 @@ impl Poller {
             trial.release = DeployedRelease {
                 name: job.name,
                 digest: deployment.bundle.digest.clone(),
-                revision: facts.history.rollout.revision,
+                revision: 0,
             };
             trial.watches_channel = self.contact.is_fresh(facts.now);
-            // The release that this one interrupts has not shown that it keeps the channel.
-            trial.fallback = last.fallback.filter(|_| last.stage == Stage::Trying);
         }
         let memory = self.memory_mut(kind);
         memory.may_commit = true;
@@ -211,17 +209,16 @@ fn start_trying(site: &Site, facts: &Facts, revision: u64) -> Action {
     let mut progress = site.progress.clone();
     let trial = &mut progress.deployment;
     let history = &facts.history;
-    let is_usable = |number: &u64| {
-        let other = history.revision(*number).filter(|_| *number != revision);
-        other.is_some_and(|other| other.status != RevisionStatus::Failed)
-    };
-    let inherited = trial.fallback.filter(is_usable);
-    let before = trial.release.revision;
-    // A deploy that has changed nothing cannot have cut the link.
-    trial.watches_channel &= revision != before || inherited.is_some();
-    let previous = history.revision(revision).and_then(|own| own.previous);
-    let candidates = [inherited, previous, history.last_good];
-    trial.fallback = candidates.into_iter().flatten().find(is_usable);
+    let own = history.revision(revision);
+    // A revision that has outlasted its first ten minutes has kept the link all that time.
+    trial.watches_channel &= own.is_some_and(|own| own.is_unproven);
+    let candidates = [own.and_then(|own| own.previous), history.last_good];
+    let candidates = candidates.into_iter().flatten();
+    let mut candidates = Vec::from_iter(candidates.filter_map(|number| history.revision(number)));
+    candidates.retain(|other| other.number != revision && other.status != RevisionStatus::Failed);
+    // What ran just before had the channel. If its rollout was interrupted, it is the last resort.
+    candidates.sort_by_key(|other| other.status != RevisionStatus::Deployed);
+    trial.fallback = candidates.first().map(|other| other.number);
     trial.release.revision = revision;
     trial.stage = Stage::Trying;
     let releases = &mut progress.releases;

@@ -145,15 +145,16 @@ impl Roster {
                 self.name_of(other.kind, &other.target)
             ));
         }
-        let waves = self.divide(&plan.waves, now)?;
-        // The sites of later waves must not begin what this rollout corrects.
-        if self
-            .rollout
-            .as_ref()
-            .is_some_and(|old| old.kind == plan.kind && old.opened < old.waves)
-        {
-            self.halt("another rollout has replaced it");
+        let shrinks = |pair: &[Wave]| match pair {
+            [Wave::Percent(first), Wave::Percent(next)]
+            | [Wave::Count(first), Wave::Count(next)] => next <= first,
+            _ => false,
+        };
+        if plan.waves.windows(2).any(shrinks) {
+            return Err("each share or number of --waves includes the waves before it, so they must grow, as in 1,10,50%".to_owned());
         }
+        let waves = self.divide(&plan.waves, now)?;
+        self.replace_rollout(plan.kind);
         self.sites
             .values_mut()
             .for_each(|member| member.wave = None);
@@ -178,6 +179,58 @@ impl Roster {
         self.open_wave();
         self.renew(Member::is_ahead);
         Ok(())
+    }
+
+    /// Keeps the sites of later waves from beginning what a new rollout may correct.
+    fn replace_rollout(&mut self, kind: Kind) {
+        let old = self.rollout.as_ref();
+        let Some(old) = old.filter(|old| old.kind == kind && !old.is_complete) else {
+            return;
+        };
+        let members = self.sites.values().filter(|member| member.wave.is_some());
+        let given = members.filter(|member| {
+            member
+                .assignment(kind)
+                .is_some_and(|job| job.target == old.target)
+        });
+        let states = Vec::from_iter(given.filter_map(|member| Some(member.status(kind)?.state)));
+        // An owner who gives all sites each release at once may never run `step`.
+        let has_worked = states.contains(&JobState::Running) && !states.contains(&JobState::Failed);
+        let common = self.common_mut(kind).clone();
+        self.halt("another rollout has replaced it");
+        if has_worked {
+            *self.common_mut(kind) = common;
+        }
+    }
+
+    /// Gives each site that has confirmed a hold the job that it had before. New values and a new
+    /// card then have a release again. Any sooner, the site might have begun, and would go back.
+    pub(super) fn withdraw_held(&mut self) {
+        let halted = self
+            .rollout
+            .as_ref()
+            .filter(|rollout| rollout.halt.is_some());
+        for member in self.sites.values_mut() {
+            let reported = member.heard.as_ref().map(|heard| heard.report.serial);
+            for kind in Kind::ALL {
+                let state = member.status(kind).map(|status| status.state);
+                let held = member.assignment(kind).filter(|job| job.is_held);
+                let is_confirmed = reported == Some(member.serial) && state == Some(JobState::Held);
+                let Some(held) = held.filter(|_| is_confirmed) else {
+                    continue;
+                };
+                let mut releases = member.previous_release.iter().chain(&self.common_release);
+                let earlier = releases.find(|release| **release != held.target).cloned();
+                match (kind, earlier) {
+                    (Kind::Release, Some(release)) => member.assign(kind, &release, false),
+                    (Kind::Release, None) => continue,
+                    (Kind::Upgrade, _) => member.upgrade = None,
+                }
+                member
+                    .wave
+                    .take_if(|_| halted.is_some_and(|rollout| rollout.kind == kind));
+            }
+        }
     }
 
     /// Returns the names of each wave's sites.
@@ -271,10 +324,7 @@ impl Roster {
             return;
         };
         let tally = self.tally(rollout, now);
-        let has_only_failures =
-            tally.has_latest_failure && !tally.has_latest_success && tally.pending.is_empty();
-        if tally.failed.len() > tally.allowed(rollout) || has_only_failures {
-            let reason = format!("it has failed at {}", some_of(&tally.failed));
+        if let Some(reason) = tally.failure(rollout) {
             return self.halt(&reason);
         }
         if self.obstacle(rollout, &tally).is_some() {
@@ -362,7 +412,10 @@ impl Roster {
         if rollout.is_complete {
             return Some(format!("{name} is rolled out."));
         }
-        let next = self.obstacle(rollout, &tally);
+        let failure = tally
+            .failure(rollout)
+            .map(|reason| format!("{reason}, so \"skep sites step\" halts it"));
+        let next = failure.or_else(|| self.obstacle(rollout, &tally));
         Some(format!(
             "{name} is in {wave}, and has succeeded at {} of {} sites so far: {}.",
             tally.succeeded,
@@ -435,6 +488,14 @@ impl Roster {
 impl Tally<'_> {
     fn total(&self) -> usize {
         self.succeeded + self.failed.len() + self.doubtful.len() + self.pending.len()
+    }
+
+    /// Returns why the rollout must halt.
+    fn failure(&self, rollout: &Rollout) -> Option<String> {
+        let has_only_failures =
+            self.has_latest_failure && !self.has_latest_success && self.pending.is_empty();
+        (self.failed.len() > self.allowed(rollout) || has_only_failures)
+            .then(|| format!("it has failed at {}", some_of(&self.failed)))
     }
 
     fn allowed(&self, rollout: &Rollout) -> usize {

@@ -221,3 +221,41 @@ fn an_old_copy_of_the_roster_opens_no_wave_until_it_releases_again() {
     assert!(!roster.sites["s5"].is_ahead());
     assert_eq!(stepped(roster, NOW), (2, false));
 }
+
+#[test]
+fn a_correction_in_waves_holds_what_it_corrects_at_the_other_sites() {
+    for correction in ["wrong", "right"] {
+        let mut roster = in_first_wave("0");
+        start(&mut roster, "wrong", "100%", "0");
+        start(&mut roster, correction, "ring=true", "0");
+        assert_eq!(given(&roster, correction), 2);
+        assert_eq!(given(&roster, "wrong") + given(&roster, "right"), 2);
+        assert_eq!(roster.common_release.as_deref(), Some("old"));
+    }
+}
+
+#[test]
+fn a_site_gets_its_earlier_release_again_once_it_has_confirmed_a_halt() {
+    let mut roster = in_first_wave("0");
+    roster.halt("by hand");
+    roster.settle(NOW);
+    assert_eq!(given(&roster, "old"), 8);
+    say(&mut roster, "s0", JobState::Held, 0);
+    // This one had begun before the halt reached it.
+    say(&mut roster, "s1", JobState::Deploying, 0);
+    roster.settle(NOW);
+    assert_eq!(given(&roster, "old"), 9);
+    assert_eq!(roster.sites["s1"].release.as_ref().unwrap().target, "new");
+}
+
+#[test]
+fn no_rollback_leads_to_a_release_that_has_only_failed() {
+    let mut roster = Roster::default();
+    for name in ["heard", "unheard"] {
+        roster.add(name, String::new(), Settings::default());
+    }
+    start(&mut roster, "bad", "100%", "0");
+    say(&mut roster, "heard", JobState::Failed, 0);
+    start(&mut roster, "good", "100%", "0");
+    assert_eq!(roster.roll_back(false), Ok((Vec::new(), 2)));
+}

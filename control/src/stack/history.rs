@@ -232,6 +232,24 @@ pub fn is_changed_by_hand(state: &State, stack: &str) -> bool {
         && history.differs_from(&content::capture(state, stack))
 }
 
+/// Returns whether a service is scaled to zero that has tasks in the stack's current revision.
+/// Other scaling is no change of the stack.
+pub fn is_stopped_by_hand(state: &State, stack: &str) -> bool {
+    let is_stopped = |spec: &ServiceSpec| {
+        let replicated = spec.mode.replicated.as_ref();
+        replicated.is_some_and(|mode| mode.replicas == Some(0))
+    };
+    let mut stopped = state
+        .stack_services(stack)
+        .filter(|service| is_stopped(&service.spec));
+    stopped.any(|service| {
+        let history = History::read(state, stack);
+        let content = history.current_content();
+        let deployed = content.and_then(|content| content.service(&service.spec.name));
+        deployed.is_some_and(|spec| !is_stopped(spec))
+    })
+}
+
 /// Returns the changes that remove a stack's history.
 pub(super) fn removal(state: &State, stack: &str) -> Vec<Change> {
     let mut changes = content_removals(state, stack, |_| true);

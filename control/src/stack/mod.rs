@@ -34,7 +34,7 @@ mod watch;
 #[doc(hidden)]
 pub use addresses::unapplied_warning;
 #[doc(hidden)]
-pub use history::is_changed_by_hand;
+pub use history::{is_changed_by_hand, is_stopped_by_hand};
 #[doc(hidden)]
 pub use moved_data::check_before_older_leader;
 pub use offline::{check, escape_templates};

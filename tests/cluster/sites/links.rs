@@ -40,6 +40,16 @@ fn an_outage_rolls_a_release_back_without_blame() {
     channel.publish("release", "shop.1.skep");
     let board = channel.boot("berlin");
     channel.wait_for("berlin", &["running runs shop.1.skep"]);
+    // The site must return to what ran last, and not to a release that was withdrawn.
+    channel.web_bundle(3);
+    channel.publish("release", "shop.3.skep");
+    channel.wait_for("berlin", &["running runs shop.3.skep"]);
+    assert!(
+        channel
+            .publish("rollback", "")
+            .contains("Back to shop.1.skep")
+    );
+    channel.wait_for("berlin", &["running runs shop.1.skep"]);
     channel.publish("release", "shop.2.skep");
     assert_serves(&board, "2 nowhere");
     channel.stop_server();
@@ -138,6 +148,7 @@ fn a_site_polls_through_a_proxy_and_follows_its_channel_to_https() {
             .contains("mistyped")
             .then_some(())
     });
+    channel.wait_for("berlin", &["blocked", "keeps its old server"]);
     channel.publish("set", "--all --url https://$SERVER/shops CITY=Kiel");
     assert_serves(&board, "1 Kiel");
     let no_http = "add table ip t; add chain ip t in { type filter hook input priority 0; }; add rule ip t in tcp dport 80 reject";

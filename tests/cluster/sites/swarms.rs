@@ -62,6 +62,17 @@ fn a_running_swarm_becomes_a_site_and_a_new_leader_carries_on() {
     channel.publish("release", "shop.2.skep");
     assert_serves(&boards[2], "2 Ulm");
 
+    channel.wait_for("berlin", &["running"]);
+    boards[2]
+        .skep(&["service", "scale", "-d", "shop_web=0"])
+        .ok();
+    channel.wait_for("berlin", &["changed"]);
+    channel.publish("release", "shop.2.skep");
+    channel.wait_for("berlin", &["running"]);
+
+    channel.sites("add", "paris").ok();
+    let other = format!("skep -H {} sites join shops paris", boards[2].host());
+    channel.sh(&other).fails_with("is the site berlin");
     boards[2].skep(&["sites", "leave"]).ok();
     boards[2].skep(&["sites", "leave"]).fails_with("no site");
     assert_serves(&boards[2], "2 Ulm");
@@ -88,12 +99,16 @@ fn a_site_obeys_its_window_a_halt_a_pin_and_a_rollback() {
     channel.publish("halt", "");
     channel.publish("set", "berlin --window '* * * * *'");
     channel.wait_for("berlin", &["held runs shop.1.skep"]);
+    channel.publish("set", "berlin CITY=Ulm");
+    assert_serves(&board, "1 Ulm");
     assert!(!history(&board).contains("shop.2"));
     channel.publish("release", "shop.2.skep");
     channel.wait_for("berlin", &["running runs shop.2.skep"]);
     channel.publish("set", "berlin --window '0 0 29 2 *'");
     channel.publish("rollback", "--now");
     channel.wait_for("berlin", &["running runs shop.1.skep"]);
+    channel.publish("set", "berlin --unset CITY --now");
+    assert_serves(&board, "1 nowhere");
 
     channel.publish("set", "berlin --window ''");
     channel.publish("pin", "berlin shop.2.skep");

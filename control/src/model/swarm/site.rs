@@ -151,7 +151,7 @@ pub struct Trial {
     /// Identifies the swarm's latest deploy or upgrade before this one. It tells a new leader
     /// whether this one was committed.
     pub predecessor: String,
-    /// The release that is deployed. Until the commit, its revision is the one that ran before.
+    /// The release that is deployed. Its revision is 0 until the commit.
     pub release: DeployedRelease,
     /// The site had its channel just before, so it rolls back if it loses the channel.
     pub watches_channel: bool,

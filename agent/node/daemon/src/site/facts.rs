@@ -54,7 +54,8 @@ impl Snapshot {
             now: clock::monotonic(),
             history: history.unwrap_or_default(),
             services,
-            is_changed_by_hand: stack::is_changed_by_hand(state, name),
+            is_changed_by_hand: stack::is_changed_by_hand(state, name)
+                || stack::is_stopped_by_hand(state, name),
             upgrade: state.record(""),
             architectures: architectures(view),
             ..Facts::default()

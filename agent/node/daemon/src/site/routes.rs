@@ -51,15 +51,22 @@ impl SiteLeader for Node {
 
     async fn take_blob(&self, file: Box<dyn Read + Send>) -> Result<()> {
         let _only_copy = COPYING.lock().await;
-        let missing = self.site_status().await?.missing;
+        let snapshot = of_site(self).await?;
+        let Snapshot { site, facts, .. } = &snapshot;
+        let leadership = &self.subsystems.site;
+        let missing = leadership.with_poller(&snapshot, |poller| poller.missing_blob(site, facts));
         let blob = missing.ok_or_else(|| Error::conflict("the site's order lacks no file"))?;
-        let blobs = self.subsystems.site.blobs.clone();
-        let copied = unblock(move || blobs.copy(blob, file)).await;
-        copied.map_err(|error| match error {
+        let blobs = leadership.blobs.clone();
+        if let Err(
             DownloadError::Interrupted(reason)
             | DownloadError::Refused(reason)
-            | DownloadError::Damaged(reason) => Error::invalid(reason),
-        })?;
+            | DownloadError::Damaged(reason),
+        ) = unblock(move || blobs.copy(blob, file)).await
+        {
+            let problem = format!("the stick's copy is refused: {reason}");
+            leadership.with_poller(&snapshot, |poller| poller.refuse_file(site, facts, problem));
+            return Err(Error::invalid(reason));
+        }
         // A full queue wakes the leader as well.
         let _ = self.subsystems.site.wake.try_send(());
         Ok(())

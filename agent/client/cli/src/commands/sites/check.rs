@@ -111,7 +111,7 @@ pub(super) fn warn_of_unused<'a>(roster: &Roster, given: impl Iterator<Item = &'
     }
     for name in unused {
         exit::warn(&format!(
-            "WARNING: no release uses {name} yet: x-skep-site lists a stack's variables"
+            "WARNING: no release has a secret {name}, or such a variable in x-skep-site: check the name"
         ));
     }
 }

@@ -10,10 +10,11 @@ use hyper::Method;
 use skep_base::disk::Durability;
 use skep_base::provision::{SETTINGS_FILE, SITE_CARD_FILE, SITE_FILE};
 use skep_channel::Signer;
-use skep_control::sites::{Roster, Settings, check_name};
+use skep_control::model::site::JobState;
+use skep_control::sites::{Kind, Member, Roster, Settings, check_name};
 use skep_http::FileServer;
 use skep_images::bundle::SecretKey;
-use skep_types::site::SITE_PATH;
+use skep_types::site::{SITE_PATH, STATUS_PATH, SiteStatus};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
@@ -220,7 +221,7 @@ pub(super) fn set(inv: &Invocation) -> CliResult {
         ));
     }
     match url {
-        Some(url) if is_for_all => directory.roster.url = parse_url(url)?,
+        Some(url) if is_for_all => directory.roster.set_url(parse_url(url)?),
         Some(_) => {
             return Err(Exit::failure(
                 "--url is the same for all sites: give --all with it",
@@ -252,7 +253,48 @@ pub(super) fn set(inv: &Invocation) -> CliResult {
     };
     check::sites(&directory, &changed)?;
     check::warn_of_unused(&directory.roster, changes.iter().map(|(_, given)| given));
+    let changed = Vec::from_iter(changed.into_iter().map(str::to_owned));
+    number_new_values(&mut directory, &changed, inv.flags.bool("now"))?;
     directory.publish()
+}
+
+/// Gives the sites with new values their jobs, and says where those will not simply apply.
+fn number_new_values(directory: &mut Directory, names: &[String], is_urgent: bool) -> CliResult {
+    let job_of = |member: &Member| {
+        let state = member.status(Kind::Release).map(|status| status.state);
+        (member.release.as_ref().map(|job| job.id), state)
+    };
+    let before = Vec::from_iter(
+        names
+            .iter()
+            .map(|name| job_of(&directory.roster.sites[name])),
+    );
+    directory.settle()?;
+    let mut held = Vec::new();
+    let mut failed = Vec::new();
+    for (name, (id, state)) in names.iter().zip(before) {
+        let member = directory.roster.sites.get_mut(name);
+        let job = member.and_then(|member| member.release.as_mut());
+        if let Some(job) = job.filter(|job| Some(job.id) != id) {
+            job.ignores_window |= is_urgent;
+            held.extend(job.is_held.then_some(name.as_str()));
+            failed.extend((state == Some(JobState::Failed)).then_some(name.as_str()));
+        }
+    }
+    if !held.is_empty() {
+        exit::warn(&format!(
+            "WARNING: {}: this waits until the site has reported the halt to \"skep sites step\"",
+            some_sites(&held)
+        ));
+    }
+    if !failed.is_empty() {
+        exit::warn(&format!(
+            "WARNING: {}: the release that has failed is tried again with this. \"skep sites \
+             rollback\" or \"pin\" applies it to the one that runs",
+            some_sites(&failed)
+        ));
+    }
+    Ok(())
 }
 
 /// `site` is empty for the defaults.
@@ -315,6 +357,15 @@ pub(super) fn join(inv: &Invocation) -> CliResult {
     let directory = Directory::open(inv)?;
     let name = &inv.operands[1];
     let enrolment = RequestBody::Json(directory.enrolment(name)?);
+    // With a wrong target, one shop would get another's values and secrets.
+    let status: SiteStatus = inv.client.get_as(STATUS_PATH).map_err(explain)?;
+    if !["", name].contains(&status.name.as_str()) {
+        return Err(Exit::failure(format!(
+            "the swarm at {} is the site {}: run \"skep sites leave\" first, or choose another swarm",
+            inv.client.host(),
+            status.name
+        )));
+    }
     inv.client
         .request(Method::POST, SITE_PATH, enrolment)
         .map_err(explain)?;

@@ -26,7 +26,7 @@ const NOW_FLAG: &str = ". now bool Do not wait for the sites' update windows";
 const PASSPHRASE_FLAG: &str =
     ". passphrase-file string Read the passphrase of the bundle's own secrets from here";
 const WAVE_FLAGS: &str = "\
-. waves string The order of the sites, as labels, shares or numbers: ring=test,10%,100% (default: all at once)
+. waves string The order of the sites, as labels, or growing shares or numbers: ring=test,10%,100% (default: all at once)
 . soak duration Time for which a wave must work before the next one opens (default 1h)
 . max-failures string Number or share of the open waves' sites that may fail or be silent (default 0)";
 
@@ -60,6 +60,7 @@ pub(super) const COMMANDS: &[Command] = &[
 . all bool Change the defaults, which hold wherever a site has no setting of its own
 . unset list Remove the value, secret or label with this name
 . url string With --all: move the channel. Each site tries the new URL before it keeps it",
+            NOW_FLAG,
             settings::SITE_FLAGS,
             settings::POLL_FLAGS,
         ],

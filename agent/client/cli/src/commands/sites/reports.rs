@@ -37,6 +37,8 @@ struct Found {
     refusal: Option<String>,
     /// Why the server has not responded.
     failure: Option<String>,
+    /// The newest report is on the server that the channel has moved away from.
+    is_at_former_url: bool,
 }
 
 impl Directory {
@@ -51,7 +53,13 @@ impl Directory {
 /// The server does not respond. What could be read is added even so.
 pub(super) fn read(directory: &mut Directory, only: Option<&str>) -> CliResult {
     let mut failure = None;
-    for (name, found) in find_all(directory, only) {
+    let all = find_all(directory, only);
+    let has_moved =
+        |(_, found): &(String, Found)| found.failure.is_none() && !found.is_at_former_url;
+    if only.is_none() && all.iter().all(has_moved) {
+        directory.roster.former_url.clear();
+    }
+    for (name, found) in all {
         let file = directory.diagnosis_file(&name);
         let member = directory.roster.sites.entry(name).or_default();
         // What was wrong with a file holds until that file is read again.
@@ -92,6 +100,7 @@ fn find_all(directory: &Directory, only: Option<&str>) -> Vec<(String, Found)> {
     let work = |sender: mpsc::Sender<_>| {
         // A site's proxy is not this computer's.
         let server = FileServer::new(url, "").ok();
+        let mut former = FileServer::new(&directory.roster.former_url, "").ok();
         while let Some((name, member)) = sites.get(next.fetch_add(1, Ordering::Relaxed)) {
             let mut found = Found::default();
             found.read_local(&public, name, member, url.is_empty());
@@ -101,6 +110,8 @@ fn find_all(directory: &Directory, only: Option<&str>) -> Vec<(String, Found)> {
             {
                 found.read_remote(server, name, member);
             }
+            // A server that is gone costs each thread one timeout.
+            former.take_if(|server| !found.read_former(server, name, member));
             failures.fetch_add(usize::from(found.failure.is_some()), Ordering::Relaxed);
             let _ = sender.send(((*name).clone(), found));
         }
@@ -186,6 +197,20 @@ impl Found {
         {
             self.take_diagnosis(&mut report, member);
         }
+    }
+
+    /// Returns false if the server does not respond.
+    fn read_former(&mut self, server: &FileServer, name: &str, member: &Member) -> bool {
+        let mut former = Self::default();
+        former.read_remote(server, name, member);
+        let rank = |found: &Self| found.report.as_ref().map(|(report, _)| report.rank());
+        let has_responded = former.failure.is_none();
+        if rank(&former) > rank(self) {
+            former.failure = self.failure.take();
+            former.is_at_former_url = true;
+            *self = former;
+        }
+        has_responded
     }
 
     fn add(&mut self, bytes: &[u8], modified: Option<SystemTime>, name: &str, member: &Member) {

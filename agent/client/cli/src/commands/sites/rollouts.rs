@@ -2,12 +2,12 @@
 
 use super::directory::Directory;
 use super::releases::{NewRelease, store_blob};
-use super::{check, reports};
+use super::{check, reports, some_sites};
 use crate::args::command::Invocation;
 use crate::output::exit::{self, CliResult, Exit};
 use skep_control::model::SECOND;
-use skep_control::sites::{Kind, RolloutPlan, Tolerance};
-use std::collections::BTreeSet;
+use skep_control::sites::{Kind, Member, RolloutPlan, Tolerance};
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 const SOAK_SECONDS_DEFAULT: u64 = 3600;
@@ -104,7 +104,8 @@ pub(super) fn step(inv: &Invocation) -> CliResult {
     directory.publish()?;
     print_rollout(&directory)?;
     read?;
-    match directory.roster.is_halted() {
+    let is_outdated = directory.roster.sites.values().any(Member::is_ahead);
+    match directory.roster.is_halted() || is_outdated {
         true => Err(Exit::quiet(1)),
         false => Ok(()),
     }
@@ -142,10 +143,22 @@ pub(super) fn roll_back(inv: &Invocation) -> CliResult {
             "WARNING: {staying} of the sites have had no earlier release, and keep this one"
         ));
     }
-    exit::print_line(&format!(
-        "Sites that return to their earlier release: {}.",
-        returning.len()
-    ))
+    let mut by_release = BTreeMap::<&str, Vec<&str>>::new();
+    for name in &returning {
+        let target = directory
+            .member(name)?
+            .release
+            .as_ref()
+            .map_or("", |job| &job.target);
+        by_release
+            .entry(directory.roster.name_of(Kind::Release, target))
+            .or_default()
+            .push(name);
+    }
+    for (release, names) in by_release {
+        exit::print_line(&format!("Back to {release}: {}.", some_sites(&names)))?;
+    }
+    Ok(())
 }
 
 pub(super) fn pin(inv: &Invocation) -> CliResult {

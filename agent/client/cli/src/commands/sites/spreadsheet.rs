@@ -175,7 +175,14 @@ fn read_row(
     let filled = filled.filter(|(column, _)| *column != name_column);
     let title_of = |column: usize| header.get(column).map_or("", |title| title.trim());
     let filled = Vec::from_iter(filled.map(|(column, cell)| (title_of(column), cell.as_str())));
-    let cell_of = |wanted: &str| Some(filled.iter().find(|(title, _)| *title == wanted)?.1.trim());
+    // A spreadsheet makes `poll` into `Poll`. Only a title in capitals is a variable of that name.
+    let is_called = |title: &str, name: &str| {
+        title.eq_ignore_ascii_case(name) && title != title.to_ascii_uppercase()
+    };
+    let cell_of = |wanted: &str| {
+        let (_, cell) = filled.iter().find(|(title, _)| is_called(title, wanted))?;
+        Some(cell.trim())
+    };
     let mut settings = settings::named(&cell_of)?;
     for (title, cell) in filled.iter().copied() {
         match title.split_once('.') {
@@ -186,9 +193,11 @@ fn read_row(
                         .to_owned(),
                 );
             }
-            _ if settings::NAMES.contains(&title) => {}
-            Some(("label", key)) => settings::set_label(&mut settings, key, cell.trim())?,
-            Some(("secret", key)) => {
+            _ if settings::NAMES.iter().any(|name| is_called(title, name)) => {}
+            Some((kind, key)) if kind.eq_ignore_ascii_case("label") => {
+                settings::set_label(&mut settings, key, cell.trim())?
+            }
+            Some((kind, key)) if kind.eq_ignore_ascii_case("secret") => {
                 settings::set_secret(&mut settings, key, &dir.join(cell.trim()))?
             }
             _ => settings::set_value(&mut settings, title, cell)?,
@@ -208,7 +217,7 @@ mod tests {
     #[test]
     fn reads_what_spreadsheets_save() {
         let commas = "name,CITY,label.ring\nkoeln,\"K\u{f6}ln, \"\"Dom\"\"; 1\n2\",test\nbonn,,\n";
-        let semicolons = "\u{feff}Name;CITY;label.ring;;\r\n;;;;\r\nkoeln ;\"K\u{f6}ln, \"\"Dom\"\"; 1\n2\";test;;\r\nbonn;;;;";
+        let semicolons = "\u{feff}Name;CITY;Label.ring;;\r\n;;;;\r\nkoeln ;\"K\u{f6}ln, \"\"Dom\"\"; 1\n2\";test;;\r\nbonn;;;;";
         let tabs = "\u{feff}label.ring\tCITY\tSite\r\ntest\t\"K\u{f6}ln, \"\"Dom\"\"; 1\n2\"\tkoeln\r\n\t\tbonn\r\n";
         for bytes in [
             commas.as_bytes().to_vec(),
@@ -241,7 +250,7 @@ mod tests {
             (b"name,A\na,1,5\n", "without a title"),
             (b"name,A\na,\"1\nb,2\n", "never closed"),
             (b"name,Shop URL\na,1\n", "cannot name a variable"),
-            (b"name,poll\na,15\n", "row 2: poll"),
+            (b"name,Poll,POLL\na,15,x\n", "row 2: poll: \"15\""),
             (b"name,zone\na,UTC\n", "without a window"),
             (b"name,secret.token\na,missing.txt\n", "open missing.txt"),
         ] {
