@@ -7,7 +7,7 @@ mod losses;
 mod releases;
 mod replacement;
 mod settings;
-mod tutorial;
+pub(crate) mod tutorial;
 
 use skep_tests::{Node, within};
 use std::fs;

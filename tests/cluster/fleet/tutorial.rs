@@ -11,7 +11,7 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 const HALF_A_YEAR: i64 = 183 * 24 * 3_600;
 
 /// Makes an image with the layout of Raspberry Pi OS, and a release archive. Neither is booted.
-const DOWNLOADS: &str = "
+pub(crate) const DOWNLOADS: &str = "
     mkdir -p root/bin root/etc root/lib/systemd/system-generators release/bin
     cp /bin/sh root/bin/sh
     touch root/lib/systemd/system-generators/systemd-run-generator release/install

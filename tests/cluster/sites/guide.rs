@@ -1,6 +1,7 @@
 //! Runs the files and commands of `docs/sites.md`. A comment after a command is what it comes to
 //! print. The soak time and the poll interval are seconds here, and one site's clock is in 1970.
 
+use crate::fleet::tutorial::DOWNLOADS;
 use skep_tests::sites::{Channel, SERVER, guide};
 use skep_tests::{Node, dir_contains, sample, until, within};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -30,6 +31,18 @@ fn type_in(channel: &Channel, line: &str) {
     println!("$ {line}\n{}", output.out);
 }
 
+/// Replaces `shops/card` with what the image has of it, from which the boards then start.
+fn make_card_image(channel: &Channel) {
+    let arch = skep_images::release::OWN_ARCHITECTURE;
+    let version = env!("CARGO_PKG_VERSION");
+    let made = channel.sh(&format!(
+        "VERSION={version} ARCH={arch}{DOWNLOADS}
+         skep card --from raspios-lite.img.xz --provision shops/card -o site.img
+         rm -r shops/card; mcopy -s -i site.img@@1M ::skep shops/card"
+    ));
+    assert!(!made.exits(0).err.contains("join-token"), "{made}");
+}
+
 fn switch_on(channel: &Channel, site: &str) -> Node {
     let mut board = channel.flash(&channel.new_lan(), site, "founder");
     if site == "paris" {
@@ -50,6 +63,7 @@ fn every_command_of_the_guide_does_what_it_says() {
     let mut boards = Vec::new();
     for [prose, language, code] in guide() {
         if prose.contains("## Release in waves") {
+            make_card_image(&channel);
             boards.extend(SITES.map(|site| switch_on(&channel, site)));
         }
         match language.as_str() {

@@ -81,7 +81,8 @@ fn no_wrong_report_opens_a_wave() {
     channel.publish("release", "shop.1.skep");
     let mut boards = ["berlin", "paris"].map(|site| channel.boot(site));
     channel.wait_for("berlin", &["running"]);
-    channel.sh(&format!("cp {REPORT} older; sleep 3")).ok();
+    let newer = format!("while cmp -s {REPORT} older; do sleep 0.2; done");
+    channel.sh(&format!("cp {REPORT} older; {newer}")).ok();
     channel.wait_for("paris", &["running"]);
     boards.iter_mut().for_each(skep_tests::Node::power_off);
     channel.sh(&format!("cp {REPORT} last")).ok();
