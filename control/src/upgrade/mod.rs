@@ -7,4 +7,4 @@ mod tests;
 mod trial;
 
 pub use rollout::{Answer, Member, Phase, Rollout};
-pub use trial::{BEAT_INTERVAL_MS, Trial, Verdict};
+pub use trial::{BEAT, BEAT_INTERVAL_MS, SITE_BEAT, Trial, Verdict};

@@ -3,11 +3,18 @@
 //! Each beat counts as one interval of work, and all other time counts against the timeout. So a
 //! stall of the link does not restart the trial, and a binary that hangs or keeps dropping out
 //! fails within the sum of the timeout and the monitoring period.
+//!
+//! Invariant: a site's manager keeps no binary that cannot take the site's orders, because nobody
+//! could send it another.
 
 use crate::model::{Millis, UpgradeSpec};
 
 /// The least time between two beats, in ms. Binaries of all versions rely on it.
 pub const BEAT_INTERVAL_MS: u64 = 1000;
+/// The byte that a binary sends as its beat.
+pub const BEAT: u8 = 1;
+/// The beat of a binary that also takes its site's orders. Versions without sites never send it.
+pub const SITE_BEAT: u8 = 2;
 
 /// The state of one trial.
 #[derive(Clone, Debug)]
@@ -16,6 +23,9 @@ pub struct Trial {
     timeout_ms: u64,
     monitor_ms: u64,
     worked_ms: u64,
+    needs_site_beats: bool,
+    /// The last beat did not count, because it was no [`SITE_BEAT`].
+    lacks_orders: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,7 +42,30 @@ impl Trial {
             timeout_ms: u64::from(spec.timeout_seconds) * 1000,
             monitor_ms: u64::from(spec.monitor_seconds) * 1000,
             worked_ms: 0,
+            needs_site_beats: false,
+            lacks_orders: false,
         }
+    }
+
+    /// Begins the trial on a manager of a site.
+    pub fn of_site(now: Millis, spec: &UpgradeSpec) -> Self {
+        Self {
+            needs_site_beats: true,
+            ..Self::new(now, spec)
+        }
+    }
+
+    /// Counts a byte that the new binary has sent, if it proves enough.
+    pub fn receive(&mut self, beat: u8) {
+        self.lacks_orders = self.needs_site_beats && beat != SITE_BEAT;
+        if !self.lacks_orders {
+            self.beat();
+        }
+    }
+
+    /// Returns whether the new binary works in its swarm, but not for its site.
+    pub fn lacks_orders(&self) -> bool {
+        self.lacks_orders
     }
 
     /// Records that the new binary has worked in the swarm for another interval.
@@ -72,6 +105,23 @@ mod tests {
         assert_eq!(judge(|_| true), (Verdict::Passed, 15));
         assert_eq!(judge(|second| second > 60), (Verdict::Passed, 75));
         assert_eq!(judge(|it| !(5..25).contains(&it)), (Verdict::Passed, 35));
+    }
+
+    #[test]
+    fn a_site_counts_only_the_beats_of_a_binary_that_takes_its_orders() {
+        let spec = UpgradeSpec::default();
+        let plain = Trial::new(Millis(0), &spec);
+        let of_site = Trial::of_site(Millis(0), &spec);
+        for (mut trial, beat, verdict) in [
+            (plain.clone(), BEAT, Verdict::Passed),
+            (plain, SITE_BEAT, Verdict::Passed),
+            (of_site.clone(), BEAT, Verdict::TimedOut),
+            (of_site, SITE_BEAT, Verdict::Passed),
+        ] {
+            (0..61).for_each(|_| trial.receive(beat));
+            assert_eq!(trial.verdict(Millis(61_000)), verdict, "{trial:?}");
+            assert_eq!(trial.lacks_orders(), verdict == Verdict::TimedOut);
+        }
     }
 
     #[test]

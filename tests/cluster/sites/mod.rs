@@ -7,6 +7,7 @@ mod owner;
 mod stick;
 mod swarms;
 mod untrusted;
+mod upgrades;
 
 use skep_tests::{Node, within};
 use std::time::Duration;

@@ -8,6 +8,7 @@
 //! | `jobs` | deploys, upgrades and rolls back, through the node's own routes |
 //! | `diagnosis` | runs `doctor`, and reads the ends of logs |
 //! | `routes` | the same for a USB stick, which comes through the API |
+//! | `source` | tells an upgrade's trial whether this binary gets orders |
 //!
 //! Invariant: between two polls, a site has no thread and no connection.
 
@@ -17,6 +18,9 @@ mod facts;
 mod jobs;
 mod routes;
 mod server;
+mod source;
+
+pub(crate) use source::OrderSource;
 
 use crate::backend::Node;
 use crate::bundles::LocalApi;

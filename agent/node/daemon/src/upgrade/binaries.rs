@@ -57,6 +57,9 @@ pub(super) struct TrialRecord {
     pub(super) log_version: u16,
     /// The previous binary reached other nodes, so the new one must too, even as a sole manager.
     pub(super) had_peers: bool,
+    /// From where the previous binary got its site's orders. The new one must get them there too.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) order_source: Option<crate::site::OrderSource>,
 }
 
 impl Record {
@@ -198,5 +201,6 @@ mod compat {
     #[test]
     fn reads_version_1() {
         skep_compat::json::<super::Record>("upgrade-record");
+        skep_compat::json::<super::TrialRecord>("site-upgrade-trial");
     }
 }

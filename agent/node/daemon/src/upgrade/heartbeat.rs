@@ -4,7 +4,7 @@ use crate::backend::Node;
 use skep_backend::Backend as _;
 use skep_base::threads::spawn;
 use skep_control::engine::View;
-use skep_control::upgrade::BEAT_INTERVAL_MS;
+use skep_control::upgrade::{BEAT, BEAT_INTERVAL_MS, SITE_BEAT};
 use smol::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use smol::net::unix::UnixStream;
 use std::io;
@@ -31,16 +31,29 @@ async fn talk_to_supervisor(node: &Node) -> io::Result<()> {
 }
 
 async fn beat(node: &Node, mut socket: UnixStream) -> io::Result<()> {
-    let needs_peers = node.subsystems.installer.needs_peers().await;
+    let trial = node.subsystems.installer.trial().await;
+    let needs_peers = trial.as_ref().is_some_and(|trial| trial.had_peers);
+    let mut unproven_source = trial.and_then(|trial| trial.order_source);
+    let mut beat = BEAT;
     let works = move |view: View<'_>| view.is_connected() && (!needs_peers || has_peers(view));
     loop {
         smol::Timer::after(Duration::from_millis(BEAT_INTERVAL_MS)).await;
         // These calls never return if the executor, the network or the engine hangs.
         node.containers(false).await;
         node.networks().await;
-        if node.view(works).await {
-            socket.write_all(&[1]).await?;
+        if !node.view(works).await {
+            continue;
         }
+        if let Some(source) = unproven_source {
+            match source.check(node).await {
+                Ok(()) => {
+                    unproven_source = None;
+                    beat = SITE_BEAT;
+                }
+                Err(reason) => log::warn!("this binary gets no order of its site: {reason}"),
+            }
+        }
+        socket.write_all(&[beat]).await?;
     }
 }
 

@@ -6,6 +6,7 @@ use super::launcher::{Stage, is_on_trial};
 use super::{archives, client, heartbeat};
 use crate::Flags;
 use crate::backend::Node;
+use crate::site::OrderSource;
 use skep_base::error::{Error, Kind, Result};
 use skep_base::threads::{spawn, unblock};
 use skep_control::engine::Engine;
@@ -36,9 +37,16 @@ struct State {
 
 enum Job {
     Running(Task<Self>),
-    /// The binary is verified and stored.
-    Ready(Digest, Installed),
+    Ready(Staged),
     Ended(UpgradeReport),
+}
+
+/// A binary that is verified and stored, and what its trial needs to know of the running one.
+#[derive(Clone)]
+struct Staged {
+    binary: Digest,
+    installed: Installed,
+    order_source: Option<OrderSource>,
 }
 
 impl Installer {
@@ -93,21 +101,22 @@ impl Installer {
                 (order.id.clone(), Job::Running(task))
             }
         };
-        let (binary, installed) = match &state.job.insert((id, job)) {
+        let staged = match &state.job.insert((id, job)) {
             (id, _) if *id != order.id => return UpgradeReport::Fetching,
             (_, Job::Running(_)) => return UpgradeReport::Fetching,
             (_, Job::Ended(report)) => return report.clone(),
             (_, Job::Ready(..)) if !order.may_restart => return UpgradeReport::Ready,
-            (_, Job::Ready(binary, installed)) => (*binary, installed.clone()),
+            (_, Job::Ready(staged)) => staged.clone(),
         };
         let record = Record {
-            installed: Some(installed),
+            installed: Some(staged.installed),
             trial: Some(TrialRecord {
                 order: order.id.clone(),
                 spec: order.spec,
-                binary,
+                binary: staged.binary,
                 log_version: skep_control::state::VERSION,
                 had_peers: node.subsystems.engine.view(heartbeat::has_peers).await,
+                order_source: staged.order_source,
             }),
             ..state.record.clone()
         };
@@ -119,15 +128,13 @@ impl Installer {
             return report;
         }
         state.record = record;
-        log::info!("restarting to try the binary {}", binary.short());
+        log::info!("restarting to try the binary {}", staged.binary.short());
         self.request_exit();
         UpgradeReport::Trying
     }
 
-    /// Returns whether the trial requires this binary to reach another node.
-    pub(super) async fn needs_peers(&self) -> bool {
-        let state = self.state.lock().await;
-        state.record.trial.as_ref().is_some_and(|it| it.had_peers)
+    pub(super) async fn trial(&self) -> Option<TrialRecord> {
+        self.state.lock().await.record.trial.clone()
     }
 
     pub(super) fn request_exit(&self) {
@@ -185,6 +192,7 @@ async fn stage(
     let digest = archive.digest.parse()?;
     let blob = archives::fetch(node, archive).await?;
     let binaries = node.subsystems.installer.binaries.clone();
+    let order_source = OrderSource::find(node).await;
     unblock(move || {
         binaries.prune(&record);
         let added = binaries.add(blob.open()?, digest);
@@ -193,7 +201,11 @@ async fn stage(
             binaries.prune(&record);
             return Ok(Job::Ended(UpgradeReport::Upgraded));
         }
-        Ok(Job::Ready(binary, installed(&record)?))
+        Ok(Job::Ready(Staged {
+            binary,
+            installed: installed(&record)?,
+            order_source,
+        }))
     })
     .await
 }

@@ -76,17 +76,28 @@ fn spawn(binary: &Path) -> io::Result<(Child, UnixStream)> {
 
 /// Counts the child's beats until the trial has a verdict.
 fn watch(child: &mut Child, mut socket: &UnixStream, record: &TrialRecord) -> Result<(), String> {
-    let mut trial = Trial::new(monotonic(), &record.spec);
+    let mut trial = match record.order_source {
+        Some(_) => Trial::of_site(monotonic(), &record.spec),
+        None => Trial::new(monotonic(), &record.spec),
+    };
     loop {
         if let Some(status) = wait(child, POLL_INTERVAL) {
             return Err(format!("the new binary ended during its trial ({status})"));
         }
-        if socket.read_exact(&mut [0]).is_ok() {
-            trial.beat();
+        let mut beat = [0];
+        if socket.read_exact(&mut beat).is_ok() {
+            trial.receive(beat[0]);
         }
         match trial.verdict(monotonic()) {
             Verdict::Open => {}
             Verdict::Passed => return Ok(()),
+            Verdict::TimedOut if trial.lacks_orders() => {
+                return Err(format!(
+                    "the new binary got no order of its site within {}s: its version has no sites, \
+                     or it did not reach the server",
+                    record.spec.timeout_seconds
+                ));
+            }
             Verdict::TimedOut => {
                 return Err(format!(
                     "the new binary hung, or did not rejoin the swarm within {}s",

@@ -1,0 +1,50 @@
+//! Finds out from where this binary can take its site's orders. An upgrade's trial compares that
+//! for the old binary and the new one.
+
+use crate::backend::Node;
+use serde::{Deserialize, Serialize};
+use skep_base::threads::unblock;
+use skep_channel::{ORDER_BYTES_MAX, open_order, order_path};
+use skep_control::model::site::Site;
+use skep_http::{FileError, FileServer};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum OrderSource {
+    /// The binary reads the site's record, which is all that a stick needs.
+    Stick,
+    /// It also downloads an order, and opens it.
+    Server,
+}
+
+impl OrderSource {
+    /// Returns the best source that works now, or `None` unless this node is a site's manager.
+    pub(crate) async fn find(node: &Node) -> Option<Self> {
+        for source in [Self::Server, Self::Stick] {
+            if source.check(node).await.is_ok() {
+                return Some(source);
+            }
+        }
+        None
+    }
+
+    /// # Errors
+    /// This node gets no order from this source.
+    pub(crate) async fn check(self, node: &Node) -> Result<(), String> {
+        let engine = &node.subsystems.engine;
+        let site = engine.view(|view| view.state().record::<Site>("")).await;
+        let site = site.ok_or("this node does not have the site's record")?;
+        match self {
+            Self::Stick => Ok(()),
+            Self::Server => unblock(move || download_order(&site)).await,
+        }
+    }
+}
+
+fn download_order(site: &Site) -> Result<(), String> {
+    let server = FileServer::new(&site.route.url, &site.route.proxy);
+    let server = server.map_err(|error| error.message)?;
+    let file = server.get(&order_path(&site.enrolment.name), "", ORDER_BYTES_MAX);
+    let file = file.map_err(FileError::into_message)?;
+    let bytes = file.map(|file| file.bytes).unwrap_or_default();
+    open_order(&bytes, &site.enrolment).map(drop)
+}

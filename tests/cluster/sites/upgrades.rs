@@ -1,0 +1,43 @@
+//! A site keeps no binary with which it would get no further order.
+
+use super::assert_serves;
+use crate::membership::self_upgrade::{marked, release, runs};
+use skep_tests::sites::Channel;
+use skep_tests::skep_released_45b3a276;
+
+const MARK: &str = "a release that would strand the site";
+
+fn assert_site_falls_back_from(binary: &[u8]) {
+    let channel = Channel::start();
+    channel.web_bundle(1);
+    channel.sites("add", "berlin").ok();
+    channel.publish("release", "shop.1.skep");
+    let board = channel.boot("berlin");
+    channel.wait_for("berlin", &["running"]);
+
+    let archive = release(&board, "next", binary);
+    channel.publish("upgrade", &format!("{archive} --monitor 2s --timeout 45s"));
+    channel.wait_for("berlin", &["failed", "got no order of its site"]);
+    assert!(!runs(board.agent_pid(), MARK));
+    channel.publish("set", "berlin CITY=Ulm");
+    assert_serves(&board, "1 Ulm");
+}
+
+#[test]
+fn a_site_falls_back_from_a_binary_whose_requests_fail() {
+    // HTTP allows no line break in this header of a poll.
+    let header = b"no-cache";
+    let mut binary = marked(MARK);
+    for start in 0..binary.len() - header.len() {
+        if binary[start] == header[0] && binary[start..].starts_with(header) {
+            binary[start + 2] = b'\n';
+        }
+    }
+    assert_site_falls_back_from(&binary);
+}
+
+#[test]
+fn a_site_falls_back_from_a_version_without_sites() {
+    let released = std::fs::read(skep_released_45b3a276()).unwrap();
+    assert_site_falls_back_from(&[released, MARK.into()].concat());
+}
