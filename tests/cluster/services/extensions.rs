@@ -126,12 +126,13 @@ fn tasks_follow_their_device(cluster: &Cluster, fake_device: &FakeDevice) {
 fn tasks_stay_with_their_volumes(cluster: &Cluster) {
     let flags = ["--label", "skep.sticky=true", "--mount"];
     let volume = ["type=volume,source=kept,target=/v"];
-    let worker = ["--constraint", "node.role==worker"];
+    // On a slow machine, the autopilot has promoted both workers by now.
+    let follower = ["--constraint", "node.hostname!=n0"];
     create_service(
         &cluster[0],
         "x",
         1,
-        &[&flags[..], &volume, &worker].concat(),
+        &[&flags[..], &volume, &follower].concat(),
     );
     let placement = cluster.wait_for_tasks(0, "x", 1, &[]);
     let node = &cluster[placement[0]];
