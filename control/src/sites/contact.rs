@@ -1,6 +1,7 @@
 //! Decides when a site polls, and when its channel counts as lost.
 //!
-//! Invariant: any response is contact, even an error. A release is blamed only for a link.
+//! Invariant: any response of the channel's server is contact, even a refused one. That of a portal
+//! or a proxy is none, because no order could follow it.
 
 use super::*;
 use crate::model::Millis;
@@ -24,6 +25,8 @@ pub enum Answer {
     Order,
     /// The server has responded with something else, which the site refuses for this reason.
     Refused(String),
+    /// Something has responded in the server's place, or the server is out of order.
+    Diverted(String),
     /// No response has arrived, for this reason.
     Silence(String),
 }
@@ -32,8 +35,10 @@ pub enum Answer {
 pub(super) struct Contact {
     polled_at: Option<Millis>,
     pub(super) answered_at: Option<Millis>,
-    /// The first of the polls that have had no response since the last that had one.
+    /// The first of the polls without contact since the last that had some.
     pub(super) silent_since: Option<Millis>,
+    /// Something has responded to the last poll, so a report may get through.
+    pub(super) has_response: bool,
     /// The polls since the last that returned an order.
     failures: u32,
     /// Why the last of those failed.
@@ -69,7 +74,8 @@ pub(super) fn has_server(site: &Site) -> bool {
 impl Contact {
     pub(super) fn note(&mut self, now: Millis, answer: Answer) {
         self.polled_at = Some(now);
-        if matches!(answer, Answer::Silence(_)) {
+        self.has_response = !matches!(answer, Answer::Silence(_));
+        if matches!(answer, Answer::Silence(_) | Answer::Diverted(_)) {
             self.silent_since.get_or_insert(now);
         } else {
             self.answered_at = Some(now);
@@ -80,7 +86,7 @@ impl Contact {
                 self.failures = 0;
                 self.failure.clear();
             }
-            Answer::Refused(reason) | Answer::Silence(reason) => {
+            Answer::Refused(reason) | Answer::Diverted(reason) | Answer::Silence(reason) => {
                 self.failures = self.failures.saturating_add(1);
                 self.failure = reason;
             }
@@ -115,5 +121,27 @@ impl Contact {
     /// Returns whether the server has responded at `time` or later, and to the last poll too.
     pub(super) fn has_answered_since(&self, time: Millis) -> bool {
         self.silent_since.is_none() && self.answered_at >= Some(time)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_channels_own_server_keeps_a_site_from_rolling_back() {
+        let site = Site::default();
+        for (answer, is_lost, has_response) in [
+            (Answer::Order, false, true),
+            (Answer::Refused(String::new()), false, true),
+            (Answer::Diverted(String::new()), true, true),
+            (Answer::Silence(String::new()), true, false),
+        ] {
+            let mut contact = Contact::default();
+            contact.note(Millis(0), answer.clone());
+            contact.note(Millis(LOSS_MS_MIN), answer.clone());
+            assert_eq!(contact.is_lost(&site), is_lost, "{answer:?}");
+            assert_eq!(contact.has_response, has_response, "{answer:?}");
+        }
     }
 }

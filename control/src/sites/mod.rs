@@ -8,7 +8,7 @@
 //! | `trial`, `status` | | follow a job that has begun, roll back, and compute its status |
 //! | `roster`, `orders` | the owner's computer | all sites, and the order that each gets |
 //! | `standing` | | which reports count, and the state of a site that follows from them |
-//! | `waves` | | which sites get a release next |
+//! | `waves`, `withdrawal` | | which sites get a release next, and which lose it again |
 //!
 //! Invariants:
 //! - Nothing that runs changes until the whole release is on the site.
@@ -28,6 +28,7 @@ mod waves;
 #[cfg(test)]
 mod waves_tests;
 mod window;
+mod withdrawal;
 
 pub use contact::Answer;
 pub use orders::SERIALS_PER_KEY;

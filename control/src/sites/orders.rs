@@ -1,7 +1,9 @@
 //! Derives each site's order from the roster.
 //!
-//! Invariant: an order whose content changes gets a higher serial, and a deployment whose values
-//! change gets a new ID. No command has to remember either.
+//! Invariants, which no command has to remember:
+//! - An order whose content changes gets a higher serial, and a deployment whose values change gets
+//!   a new ID.
+//! - An old copy of the roster replaces a site's order only with a release that the command names.
 
 use super::*;
 use serde::Serialize;
@@ -9,6 +11,9 @@ use serde::Serialize;
 /// Each signing key has a range of this many serials, above that of the key before it. So no order
 /// of a replaced key, whatever its serial, wins over one of the new key.
 pub const SERIALS_PER_KEY: u64 = 1_000_000_000_000;
+/// How the owner goes on with an old copy of the roster.
+pub(super) const OLD_COPY_CURE: &str = "use its current copy, or give the sites' present bundle to \
+    \"skep sites release\" without --waves, or to \"skep sites pin\"";
 
 fn checksum(value: &impl Serialize) -> u32 {
     crc32c::crc32c(&serde_json::to_vec(value).unwrap_or_default())
@@ -19,22 +24,25 @@ impl Roster {
     ///
     /// Both follow the clock where that is ahead. An older copy of the roster, as from a backup, then
     /// repeats none that the sites have seen.
-    pub fn settle(&mut self, now: i64) {
+    ///
+    /// # Errors
+    /// This copy would change the order of a site that has one from a newer copy.
+    pub fn settle(&mut self, now: i64) -> Result<(), String> {
+        let first_serial = self.generation * SERIALS_PER_KEY;
         self.withdraw_held();
+        // A new signing key takes all sites back, also from a thief's orders.
+        self.check_current(|member| {
+            !member.may_overtake && member.serial > first_serial && self.has_new_order(member)
+        })?;
         self.drop_unused();
         let seconds = u64::try_from(now).unwrap_or(0);
         let id = self.next_id(now);
-        let first_serial = self.generation * SERIALS_PER_KEY;
         let mut sites = std::mem::take(&mut self.sites);
         for member in sites.values_mut() {
             if self.number_jobs(member, id) {
                 self.last_id = id;
             }
-            let order = Order {
-                serial: 0,
-                ..self.order(member)
-            };
-            let order_checksum = checksum(&order);
+            let order_checksum = self.order_checksum(member);
             if order_checksum == member.order_checksum && member.serial > first_serial {
                 continue;
             }
@@ -48,6 +56,34 @@ impl Roster {
             member.order_checksum = order_checksum;
         }
         self.sites = sites;
+        Ok(())
+    }
+
+    /// Returns whether the site's order differs from the one that was last settled.
+    pub fn has_new_order(&self, member: &Member) -> bool {
+        self.order_checksum(member) != member.order_checksum
+    }
+
+    fn order_checksum(&self, member: &Member) -> u32 {
+        checksum(&Order {
+            serial: 0,
+            ..self.order(member)
+        })
+    }
+
+    /// # Errors
+    /// A site that `is_concerned` has an order from a newer copy of the roster.
+    pub fn check_current(&self, is_concerned: impl Fn(&Member) -> bool) -> Result<(), String> {
+        let sites = self.sites.iter();
+        let ahead = sites.filter(|(_, member)| member.is_ahead() && is_concerned(member));
+        let names = Vec::from_iter(ahead.map(|(name, _)| name.as_str()));
+        if names.is_empty() {
+            return Ok(());
+        }
+        Err(format!(
+            "this directory is older than the orders of {}: {OLD_COPY_CURE}",
+            some_of(&names)
+        ))
     }
 
     /// An ID is the time in ms, unless an earlier one was as high.

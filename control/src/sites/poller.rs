@@ -142,8 +142,7 @@ impl Poller {
             if wake <= now {
                 return Action::Poll;
             }
-            let is_reachable = self.contact.silent_since.is_none();
-            if is_reachable && self.reported != Some(self.states(site, facts)) {
+            if self.contact.has_response && self.reported != Some(self.states(site, facts)) {
                 return Action::Report;
             }
         }
@@ -170,7 +169,7 @@ impl Poller {
 
     pub fn polled(&mut self, now: Millis, answer: Answer) {
         // The link is back, so a download need not sit out its pause.
-        if self.contact.silent_since.is_some() && !matches!(answer, Answer::Silence(_)) {
+        if self.contact.silent_since.is_some() && answer == Answer::Order {
             for memory in [&mut self.release, &mut self.upgrade] {
                 if matches!(memory.download.error, Some(DownloadError::Interrupted(_))) {
                     memory.download.retry_at = now;
@@ -257,7 +256,7 @@ impl Poller {
         self.observe(site, facts);
         self.reported = Some(self.states(site, facts));
         self.sequence += 1;
-        let is_refusal = self.contact.silent_since.is_none() && !self.contact.failure.is_empty();
+        let is_refusal = self.contact.has_response && !self.contact.failure.is_empty();
         let refusal = is_refusal.then_some(&self.contact.failure);
         let downloads = Kind::ALL.into_iter().filter_map(|kind| {
             match (

@@ -113,6 +113,9 @@ pub struct Member {
     pub report_problem: String,
     /// That file was genuine, but older than one before it.
     pub has_stale_report: bool,
+    /// The running command names its release, and so may replace the order of a newer roster.
+    #[serde(skip)]
+    pub may_overtake: bool,
 }
 
 /// The job of one kind that a site is to have.
@@ -195,7 +198,8 @@ impl Member {
 
     pub(super) fn assign(&mut self, kind: Kind, target: &str, ignores_window: bool) {
         let state = self.status(kind).map(|status| status.state);
-        let needs_retry = matches!(state, Some(JobState::Failed | JobState::Changed));
+        let needs_retry =
+            matches!(state, Some(JobState::Failed | JobState::Changed)) || self.is_ahead();
         let current = self.assignment_mut(kind).take();
         let is_same = current.as_ref().is_some_and(|job| job.target == target);
         if kind == Kind::Release && !is_same {
@@ -243,6 +247,7 @@ impl Roster {
         let Some(member) = self.sites.get_mut(name) else {
             return;
         };
+        member.may_overtake = release.is_some();
         member.is_pinned = true;
         member.wave = None;
         if let Some(release) = release {

@@ -5,6 +5,7 @@
 //!   repeating one.
 //! - A report applies to a job only if it has that job's ID.
 
+use super::orders::OLD_COPY_CURE;
 use super::*;
 use crate::model::health::Severity;
 use serde::{Deserialize, Serialize};
@@ -192,11 +193,17 @@ impl Roster {
             .as_ref()
             .is_some_and(|own| own.state != SiteState::Running);
         let upgrade = upgrade.filter(|own| own.state != SiteState::Degraded || !is_explained);
-        let all = [self.channel_trouble(member, now), release, upgrade]
-            .into_iter()
-            .flatten();
-        let worst = all.min_by_key(|standing| standing.state);
-        worst.unwrap_or_else(|| standing(SiteState::Idle, "it has no release yet"))
+        let job = release.into_iter().chain(upgrade);
+        let job = job.min_by_key(|standing| standing.state);
+        match (self.channel_trouble(member, now), job) {
+            // A failure must not hide that the site has died since.
+            (Some(trouble), Some(job)) if job.state < trouble.state => {
+                standing(job.state, format!("{}; {}", trouble.message, job.message))
+            }
+            (Some(trouble), _) => trouble,
+            (None, Some(job)) => job,
+            (None, None) => standing(SiteState::Idle, "it has no release yet"),
+        }
     }
 
     pub(super) fn standing_of_job(&self, member: &Member, kind: Kind) -> Option<Standing> {
@@ -216,7 +223,10 @@ impl Roster {
     /// Returns why the site's last report may not be the truth, or why orders do not reach it.
     pub(super) fn channel_trouble(&self, member: &Member, now: i64) -> Option<Standing> {
         let refusal = match member.has_stale_report {
-            true => "its report in the channel is older than one before it",
+            true => {
+                "its report in the channel is older than one before it: if it has a new card, run \
+                 \"skep sites step\" and copy the directory public"
+            }
             false => &member.report_problem,
         };
         let silent = |how: &str| {
@@ -243,10 +253,11 @@ impl Roster {
                 in_words(now.abs_diff(heard.at))
             ));
         }
-        let reason = if member.is_ahead() {
-            "it has a newer order than this directory: use the current copy of the directory, or \
-             release again from this one"
-        } else if !refusal.is_empty() {
+        if member.is_ahead() {
+            let reason = format!("this directory is older than its order: {OLD_COPY_CURE}");
+            return Some(standing(SiteState::Blocked, reason));
+        }
+        let reason = if !refusal.is_empty() {
             refusal
         } else if !heard.report.problem.is_empty() {
             &heard.report.problem

@@ -176,61 +176,11 @@ impl Roster {
             ignores_windows: plan.ignores_windows,
             ..Rollout::default()
         });
-        self.open_wave();
-        self.renew(Member::is_ahead);
-        Ok(())
-    }
-
-    /// Keeps the sites of later waves from beginning what a new rollout may correct.
-    fn replace_rollout(&mut self, kind: Kind) {
-        let old = self.rollout.as_ref();
-        let Some(old) = old.filter(|old| old.kind == kind && !old.is_complete) else {
-            return;
-        };
-        let members = self.sites.values().filter(|member| member.wave.is_some());
-        let given = members.filter(|member| {
-            member
-                .assignment(kind)
-                .is_some_and(|job| job.target == old.target)
-        });
-        let states = Vec::from_iter(given.filter_map(|member| Some(member.status(kind)?.state)));
-        // An owner who gives all sites each release at once may never run `step`.
-        let has_worked = states.contains(&JobState::Running) && !states.contains(&JobState::Failed);
-        let common = self.common_mut(kind).clone();
-        self.halt("another rollout has replaced it");
-        if has_worked {
-            *self.common_mut(kind) = common;
-        }
-    }
-
-    /// Gives each site that has confirmed a hold the job that it had before. New values and a new
-    /// card then have a release again. Any sooner, the site might have begun, and would go back.
-    pub(super) fn withdraw_held(&mut self) {
-        let halted = self
-            .rollout
-            .as_ref()
-            .filter(|rollout| rollout.halt.is_some());
         for member in self.sites.values_mut() {
-            let reported = member.heard.as_ref().map(|heard| heard.report.serial);
-            for kind in Kind::ALL {
-                let state = member.status(kind).map(|status| status.state);
-                let held = member.assignment(kind).filter(|job| job.is_held);
-                let is_confirmed = reported == Some(member.serial) && state == Some(JobState::Held);
-                let Some(held) = held.filter(|_| is_confirmed) else {
-                    continue;
-                };
-                let mut releases = member.previous_release.iter().chain(&self.common_release);
-                let earlier = releases.find(|release| **release != held.target).cloned();
-                match (kind, earlier) {
-                    (Kind::Release, Some(release)) => member.assign(kind, &release, false),
-                    (Kind::Release, None) => continue,
-                    (Kind::Upgrade, _) => member.upgrade = None,
-                }
-                member
-                    .wave
-                    .take_if(|_| halted.is_some_and(|rollout| rollout.kind == kind));
-            }
+            member.may_overtake = plan.kind == Kind::Release && member.wave == Some(0);
         }
+        self.open_wave();
+        Ok(())
     }
 
     /// Returns the names of each wave's sites.
@@ -272,7 +222,7 @@ impl Roster {
         Ok(divided)
     }
 
-    fn common_mut(&mut self, kind: Kind) -> &mut Option<String> {
+    pub(super) fn common_mut(&mut self, kind: Kind) -> &mut Option<String> {
         match kind {
             Kind::Release => &mut self.common_release,
             Kind::Upgrade => &mut self.common_upgrade,
@@ -294,21 +244,16 @@ impl Roster {
         }
     }
 
-    /// Has [`Self::settle`] give these sites a higher serial, even for the same order.
-    fn renew(&mut self, is_due: impl Fn(&Member) -> bool) {
-        for member in self.sites.values_mut().filter(|member| is_due(member)) {
-            member.order_checksum = !member.order_checksum;
-        }
-    }
-
     /// Opens the next wave, or halts the rollout, if the reports call for that.
     pub fn step(&mut self, now: i64) {
         // A site with a new card or a restored backup counts its reports from the start. A higher
         // serial ranks them above the old ones again.
-        self.renew(|member| {
+        for member in self.sites.values_mut() {
             let reported = member.heard.as_ref().map(|heard| heard.report.serial);
-            member.has_stale_report && reported == Some(member.serial)
-        });
+            if member.has_stale_report && reported == Some(member.serial) {
+                member.order_checksum = !member.order_checksum;
+            }
+        }
         // Otherwise the site would send the same again after each restart.
         for member in self
             .sites
@@ -335,69 +280,6 @@ impl Roster {
         } else if let Some(rollout) = &mut self.rollout {
             rollout.is_complete = true;
         }
-    }
-
-    pub fn is_halted(&self) -> bool {
-        self.rollout
-            .as_ref()
-            .is_some_and(|rollout| rollout.halt.is_some())
-    }
-
-    /// Opens no more waves, and holds the job at each site that has not begun it.
-    pub fn halt(&mut self, reason: &str) {
-        let Some(rollout) = &mut self.rollout else {
-            return;
-        };
-        rollout.halt.get_or_insert_with(|| reason.to_owned());
-        let kind = rollout.kind;
-        for member in self
-            .sites
-            .values_mut()
-            .filter(|member| member.wave.is_some())
-        {
-            let has_begun = member.has_begun(kind);
-            if let Some(job) = member.assignment_mut(kind) {
-                job.is_held |= job.target == rollout.target && !has_begun;
-            }
-        }
-        *self.common_mut(kind) = rollout.replaced.clone();
-    }
-
-    /// Returns each site that was given the latest release to the one that it ran before. Returns
-    /// the sites that return, and how many have no earlier release.
-    ///
-    /// # Errors
-    /// The latest rollout is no release.
-    pub fn roll_back(&mut self, ignores_windows: bool) -> Result<(Vec<String>, usize), String> {
-        let rollout = self
-            .rollout
-            .clone()
-            .filter(|rollout| rollout.kind == Kind::Release);
-        let rollout = rollout.ok_or(
-            "the last rollout was no release, or is rolled back already: to go back, give the older \
-             bundle to \"skep sites release\", or the older archives to \"skep sites upgrade\"",
-        )?;
-        self.halt("it is rolled back");
-        let mut returning = Vec::new();
-        let mut staying = 0;
-        for (name, member) in &mut self.sites {
-            let is_given = member
-                .release
-                .as_ref()
-                .is_some_and(|job| job.target == rollout.target);
-            if member.wave.take().is_none() || !is_given {
-                continue;
-            }
-            match member.previous_release.clone().or(rollout.replaced.clone()) {
-                Some(previous) => {
-                    member.assign(Kind::Release, &previous, ignores_windows);
-                    returning.push(name.clone());
-                }
-                None => staying += 1,
-            }
-        }
-        self.rollout = None;
-        Ok((returning, staying))
     }
 
     /// Returns one line on the rollout: how far it is, and what it waits for.
@@ -452,14 +334,8 @@ impl Roster {
 
     /// Returns why the next wave cannot open.
     fn obstacle(&self, rollout: &Rollout, tally: &Tally<'_>) -> Option<String> {
-        let ahead = self.sites.iter().filter(|(_, member)| member.is_ahead());
-        let ahead = Vec::from_iter(ahead.map(|(name, _)| name.as_str()));
-        // An old copy of the roster would send the sites back to an old release.
-        if !ahead.is_empty() {
-            return Some(format!(
-                "this directory is older than the orders of {}",
-                some_of(&ahead)
-            ));
+        if let Err(reason) = self.check_current(|member| member.wave.is_some()) {
+            return Some(reason);
         }
         if !tally.pending.is_empty() {
             return Some(format!(

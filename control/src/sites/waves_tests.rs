@@ -45,7 +45,7 @@ fn start(roster: &mut Roster, target: &str, waves: &str, tolerance: &str) {
         ..RolloutPlan::default()
     };
     roster.start(plan, NOW).unwrap();
-    roster.settle(NOW);
+    roster.settle(NOW).unwrap();
 }
 
 /// Returns the site's next report of its order.
@@ -198,28 +198,110 @@ fn only_a_change_gives_a_new_serial_and_only_a_used_value_a_new_job() {
             .defaults
             .values
             .extend(name.map(|name| (name.to_owned(), "1".to_owned())));
-        roster.settle(NOW);
+        roster.settle(NOW).unwrap();
         let after = &roster.sites["s5"];
         assert_eq!(after.serial > before.serial, is_new);
         assert_eq!(after.release != before.release, is_new);
     }
 }
 
-#[test]
-fn an_old_copy_of_the_roster_opens_no_wave_until_it_releases_again() {
+/// Returns the roster of `in_first_wave`, after a newer copy has given `s0` and `s5` other orders.
+fn old_copy() -> Roster {
     let mut roster = in_first_wave("0");
-    say(&mut roster, "s0", JobState::Running, SOAK);
-    say(&mut roster, "s1", JobState::Running, SOAK);
-    let member = roster.sites.get_mut("s5").unwrap();
-    let ahead = Report {
-        serial: member.serial + 50,
-        ..report(member, JobState::Running, SOAK)
+    for name in ["s0", "s1", "s5"] {
+        say(&mut roster, name, JobState::Running, SOAK);
+    }
+    for name in ["s0", "s5"] {
+        let member = roster.sites.get_mut(name).unwrap();
+        let ahead = Report {
+            serial: member.serial + 50,
+            ..report(member, JobState::Running, SOAK)
+        };
+        member.hear(ahead, NOW);
+    }
+    // The next command reads the roster from its file.
+    serde_json::from_value(serde_json::to_value(roster).unwrap()).unwrap()
+}
+
+#[test]
+fn an_old_copy_of_the_roster_replaces_no_newer_order_unasked() {
+    let changes: [fn(&mut Roster); 6] = [
+        |roster| drop(roster.defaults.values.insert("A".into(), "1".into())),
+        |roster| roster.defaults.poll_seconds = Some(5),
+        |roster| roster.request_diagnosis("s5", NOW),
+        |roster| roster.unpin("s0"),
+        |roster| drop(roster.roll_back(false).unwrap()),
+        |roster| {
+            roster.halt("by hand");
+            start_upgrade(roster);
+        },
+    ];
+    for (index, change) in changes.into_iter().enumerate() {
+        let mut roster = old_copy();
+        change(&mut roster);
+        let refusal = roster.settle(NOW).expect_err(&index.to_string());
+        assert!(
+            refusal.contains("is older than the orders of s"),
+            "{refusal}"
+        );
+    }
+    assert_eq!(stepped(old_copy(), NOW), (1, false));
+}
+
+#[test]
+fn an_old_copy_of_the_roster_catches_up_only_where_it_names_the_release() {
+    let mut roster = old_copy();
+    let before = roster.order(&roster.sites["s5"]);
+    start(&mut roster, "newest", "ring=true", "0");
+    assert!(!roster.sites["s0"].is_ahead());
+    assert!(roster.order(&roster.sites["s5"]) == before);
+    roster.pin("s5", Some("old"), false);
+    roster.settle(NOW).unwrap();
+    assert_eq!(roster.check_current(|_| true), Ok(()));
+}
+
+fn start_upgrade(roster: &mut Roster) {
+    roster
+        .upgrades
+        .insert("next".to_owned(), Default::default());
+    let plan = RolloutPlan {
+        kind: Kind::Upgrade,
+        target: "next".to_owned(),
+        ..RolloutPlan::default()
     };
-    member.hear(ahead, NOW);
-    assert_eq!(stepped(roster.clone(), NOW), (1, false));
-    start(&mut roster, "new", "ring=true", "0");
-    assert!(!roster.sites["s5"].is_ahead());
-    assert_eq!(stepped(roster, NOW), (2, false));
+    roster.start(plan, NOW).unwrap();
+}
+
+#[test]
+fn a_rollback_or_a_release_withdraws_a_failed_upgrade() {
+    let cures: [fn(&mut Roster); 2] = [
+        |roster| assert_eq!(roster.withdraw_upgrade().unwrap().len(), 9),
+        |roster| start(roster, "third", "100%", "0"),
+    ];
+    for cure in cures {
+        let mut roster = in_first_wave("0");
+        roster.roll_back(false).unwrap();
+        start_upgrade(&mut roster);
+        roster.settle(NOW).unwrap();
+        for (name, state) in [("s0", JobState::Failed), ("s1", JobState::Running)] {
+            let member = roster.sites.get_mut(name).unwrap();
+            let mut said = report(member, JobState::Running, SOAK);
+            said.upgrade.id = member.upgrade.as_ref().unwrap().id;
+            said.upgrade.state = state;
+            member.hear(said, NOW);
+        }
+        roster.step(NOW);
+        let failed = &roster.sites["s0"];
+        assert!(failed.upgrade.as_ref().unwrap().is_held);
+        let later = roster.standing(failed, NOW + 3600);
+        assert_eq!(later.state, SiteState::Failed);
+        assert!(later.message.starts_with("no report for"), "{later:?}");
+
+        cure(&mut roster);
+        assert!(!roster.standing(&roster.sites["s0"], NOW).state.is_trouble());
+        assert!(roster.sites["s1"].upgrade.is_some());
+        assert_eq!(roster.common_upgrade, None);
+    }
 }
 
 #[test]
@@ -238,12 +320,12 @@ fn a_correction_in_waves_holds_what_it_corrects_at_the_other_sites() {
 fn a_site_gets_its_earlier_release_again_once_it_has_confirmed_a_halt() {
     let mut roster = in_first_wave("0");
     roster.halt("by hand");
-    roster.settle(NOW);
+    roster.settle(NOW).unwrap();
     assert_eq!(given(&roster, "old"), 8);
     say(&mut roster, "s0", JobState::Held, 0);
     // This one had begun before the halt reached it.
     say(&mut roster, "s1", JobState::Deploying, 0);
-    roster.settle(NOW);
+    roster.settle(NOW).unwrap();
     assert_eq!(given(&roster, "old"), 9);
     assert_eq!(roster.sites["s1"].release.as_ref().unwrap().target, "new");
 }

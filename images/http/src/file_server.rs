@@ -41,7 +41,9 @@ pub enum FileError {
     /// No response has arrived.
     Unreachable(String),
     NotFound(String),
-    /// The response is an error, too large or cut short.
+    /// A proxy or a gateway does not reach the server, or the server is out of order.
+    Unavailable(String),
+    /// The response is another error, too large or cut short.
     Refused(String),
 }
 
@@ -64,7 +66,10 @@ pub struct Remainder {
 impl FileError {
     pub fn into_message(self) -> String {
         match self {
-            Self::Unreachable(text) | Self::NotFound(text) | Self::Refused(text) => text,
+            Self::Unreachable(text)
+            | Self::NotFound(text)
+            | Self::Unavailable(text)
+            | Self::Refused(text) => text,
         }
     }
 }
@@ -184,6 +189,11 @@ impl FileServer {
         parsed.map_err(|error| FileError::Refused(format!("{url}: {error}")))
     }
 
+    fn is_own(&self, url: &Uri) -> bool {
+        let base = self.base.parse();
+        base.is_ok_and(|base| url::origin(&base) == url::origin(url))
+    }
+
     fn unreachable(&self, path: &str, error: &Error) -> FileError {
         FileError::Unreachable(format!("{}/{path}: {error}", self.base))
     }
@@ -221,11 +231,7 @@ impl FileServer {
     ) -> Result<HttpResponse> {
         let mut headers = headers.to_vec();
         // The password is for this server alone, wherever that redirects to.
-        let is_own = self
-            .base
-            .parse()
-            .is_ok_and(|base| url::origin(&base) == url::origin(&url));
-        let authorization = self.authorization.clone().filter(|_| is_own);
+        let authorization = self.authorization.clone().filter(|_| self.is_own(&url));
         headers.extend(authorization.map(|value| (AUTHORIZATION, value)));
         let request = HttpRequest {
             method,
@@ -240,10 +246,16 @@ impl FileServer {
 
     fn check(&self, path: &str, response: &HttpResponse) -> Result<(), FileError> {
         let status = response.status();
-        let text = format!("{}/{path}: the server answers {status}", self.base);
+        let server = match self.is_own(&response.url) {
+            true => "the server".to_owned(),
+            false => format!("it redirects to {}, which", url::origin(&response.url)),
+        };
+        let text = format!("{}/{path}: {server} answers {status}", self.base);
         match status {
             _ if status.is_success() => Ok(()),
             StatusCode::NOT_FOUND => Err(FileError::NotFound(text)),
+            StatusCode::PROXY_AUTHENTICATION_REQUIRED => Err(FileError::Unavailable(text)),
+            _ if status.is_server_error() => Err(FileError::Unavailable(text)),
             _ => Err(FileError::Refused(text)),
         }
     }

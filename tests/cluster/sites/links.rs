@@ -66,6 +66,26 @@ fn an_outage_rolls_a_release_back_without_blame() {
 }
 
 #[test]
+fn a_portal_or_a_gateway_in_the_servers_place_rolls_a_release_back() {
+    for response in ["200 '<html>Log in</html>'", "502"] {
+        let mut channel = Channel::start();
+        channel.web_bundle(1);
+        channel.web_bundle(2);
+        channel.sites("add", "berlin").ok();
+        channel.publish("release", "shop.1.skep");
+        let board = channel.boot("berlin");
+        channel.wait_for("berlin", &["running runs shop.1.skep"]);
+        channel.publish("release", "shop.2.skep");
+        assert_serves(&board, "2 nowhere");
+        let portal = format!("server {{ listen 80; return {response}; }}");
+        channel.write("shops.conf", &portal);
+        channel.stop_server();
+        channel.start_server();
+        assert_serves(&board, "1 nowhere");
+    }
+}
+
+#[test]
 fn a_download_resumes_after_cuts_and_a_power_failure() {
     const MEGABYTE: u64 = 1 << 20;
     let mut channel = Channel::start();

@@ -67,6 +67,8 @@ fn a_refused_command_names_its_reason_and_changes_no_file() {
         ("set", "berlin --secret token=large", "bytes"),
         ("set", "berlin --window '61 * * * *'", "--window"),
         ("set", "berlin --poll 0s", "--poll"),
+        ("set", "berlin CITY=$(seq -s, 20000)", "more than 65536"),
+        ("set", "--all --url http://a:b/c@d", "percent-encode"),
         ("set", "bern PORT=80", "no site \"bern\""),
         ("set", "--all --url ftp://a", "--url"),
         ("release", "shop.2.skep", "is a delta"),

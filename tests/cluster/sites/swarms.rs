@@ -96,7 +96,7 @@ fn a_site_obeys_its_window_a_halt_a_pin_and_a_rollback() {
         "berlin",
         &["waiting runs shop.1.skep", "its window opens in"],
     );
-    channel.publish("halt", "");
+    channel.sites("halt", "").ok();
     channel.publish("set", "berlin --window '* * * * *'");
     channel.wait_for("berlin", &["held runs shop.1.skep"]);
     channel.publish("set", "berlin CITY=Ulm");
@@ -112,11 +112,18 @@ fn a_site_obeys_its_window_a_halt_a_pin_and_a_rollback() {
 
     channel.publish("set", "berlin --window ''");
     channel.publish("pin", "berlin shop.2.skep");
+    channel.sh("cp -a shops backup").ok();
     channel.publish("release", "shop.3.skep");
     channel.wait_for("berlin", &["running runs shop.2.skep"]);
     channel.publish("pin", "berlin --remove");
     channel.wait_for("berlin", &["running runs shop.3.skep"]);
     assert_serves(&board, "3 nowhere");
+
+    // A backup from before that release must not send the site back.
+    for change in ["set backup berlin CITY=Bonn", "step backup"] {
+        let refused = channel.sh(&format!("skep sites {change}"));
+        refused.fails_with("is older than the orders of berlin");
+    }
 
     // Polls and reports go on, and write nothing.
     let polls = || {

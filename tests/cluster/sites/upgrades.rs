@@ -21,6 +21,8 @@ fn assert_site_falls_back_from(binary: &[u8]) {
     assert!(!runs(board.agent_pid(), MARK));
     channel.publish("set", "berlin CITY=Ulm");
     assert_serves(&board, "1 Ulm");
+    channel.publish("rollback", "");
+    channel.wait_for("berlin", &["running"]);
 }
 
 #[test]

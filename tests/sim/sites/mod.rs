@@ -103,7 +103,9 @@ impl World {
     }
 
     fn upload(&mut self) {
-        self.roster.settle(self.wall());
+        self.roster
+            .settle(self.wall())
+            .expect("there is one roster");
         let signer = Signer::of(&self.roster).unwrap();
         for (name, member) in &self.roster.sites {
             if self.uploaded.insert(name.clone(), member.serial) != Some(member.serial) {

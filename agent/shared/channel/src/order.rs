@@ -45,6 +45,12 @@ impl Signer {
     }
 }
 
+/// Returns whether these bytes begin as an order does, which a portal's page does not.
+pub fn resembles_order(bytes: &[u8]) -> bool {
+    let start = br#"{"SkepOrder""#;
+    bytes.starts_with(start) || start.starts_with(bytes)
+}
+
 /// Verifies and decrypts a site's order. The leader checks its serial.
 ///
 /// # Errors

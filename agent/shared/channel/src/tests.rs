@@ -80,7 +80,7 @@ fn a_new_signing_key_needs_the_recovery_key_and_outranks_the_old() {
     let (_, other) = channel();
     assert!(Signer::replace(&mut roster, &other, 1).is_err());
     Signer::replace(&mut roster, &recovery, 1).unwrap();
-    roster.settle(5);
+    roster.settle(5).unwrap();
     let serial = roster.sites["berlin"].serial;
     assert!(serial > SERIALS_PER_KEY);
     assert!(open_order(&order(&roster, &berlin, serial), &berlin).is_ok());

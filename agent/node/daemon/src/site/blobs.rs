@@ -94,7 +94,8 @@ impl Blobs {
         })?;
         if let Some(stated) = remainder.file_size.filter(|stated| *stated != size) {
             return Err(DownloadError::Refused(format!(
-                "{name} has {stated} bytes on the server, and {size} in the order: upload it again"
+                "{name} has {stated} bytes on the server, and {size} in the order: upload it \
+                 again, or check what a proxy sends"
             )));
         }
         transfer.begin_at(remainder.offset, remainder.body)?;

@@ -34,10 +34,14 @@ impl SiteLeader for Node {
             };
             for kind in Kind::ALL {
                 let Some(job) = site.job(kind) else { continue };
-                let state = poller.status(kind, site, facts).state;
-                status.has_failed |= state == JobState::Failed;
-                let word = SiteState::from(state).as_str();
-                status.summary.push(format!("{}: {word}", job.name));
+                let own = poller.status(kind, site, facts);
+                status.has_failed |= own.state == JobState::Failed;
+                let word = SiteState::from(own.state).as_str();
+                let mut line = format!("{}: {word}", job.name);
+                if own.state == JobState::Waiting && status.missing.is_none() {
+                    line += &format!(": {}", own.message);
+                }
+                status.summary.push(line);
             }
             status
         }))

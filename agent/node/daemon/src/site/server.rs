@@ -6,7 +6,9 @@ use crate::backend::Node;
 use crate::mutex::lock;
 use skep_base::clock::monotonic;
 use skep_base::threads::unblock;
-use skep_channel::{ORDER_BYTES_MAX, diagnosis_path, open_order, order_path, report_path};
+use skep_channel::{
+    ORDER_BYTES_MAX, diagnosis_path, open_order, order_path, report_path, resembles_order,
+};
 use skep_control::model::site::{Blob, Route, Site, SiteRequest};
 use skep_control::sites::{Answer, DownloadError};
 use skep_http::{FileError, FileServer};
@@ -70,7 +72,7 @@ impl Link {
             answer = self.fetch_order(node, site, route).await;
             match &answer {
                 Answer::Order => break,
-                Answer::Refused(reason) | Answer::Silence(reason) => {
+                Answer::Refused(reason) | Answer::Diverted(reason) | Answer::Silence(reason) => {
                     refusal
                         .get_or_insert_with(|| format!("the site keeps its old server: {reason}"));
                 }
@@ -81,7 +83,8 @@ impl Link {
             answer = Answer::Refused(reason);
         }
         node.subsystems.site.with_poller(snapshot, |poller| {
-            if let Answer::Refused(reason) | Answer::Silence(reason) = &answer
+            if let Answer::Refused(reason) | Answer::Diverted(reason) | Answer::Silence(reason) =
+                &answer
                 && reason != poller.poll_failure()
             {
                 log::warn!("this site gets no order: {reason}");
@@ -110,11 +113,13 @@ impl Link {
                 return Answer::Order;
             }
             Err(FileError::Unreachable(reason)) => return Answer::Silence(reason),
+            Err(FileError::Unavailable(reason)) => return Answer::Diverted(reason),
             Err(error) => return Answer::Refused(error.into_message()),
         };
         let order = match open_order(&file.bytes, &site.enrolment) {
             Ok(order) => order,
-            Err(reason) => return Answer::Refused(reason),
+            Err(reason) if resembles_order(&file.bytes) => return Answer::Refused(reason),
+            Err(reason) => return Answer::Diverted(reason),
         };
         let is_confirmed =
             is_known && self.known.etag == file.etag && self.known.serial == order.serial;

@@ -32,6 +32,7 @@ pub(super) struct Directory {
     pub(super) roster: Roster,
     /// The time at which the command got the directory, in Unix seconds.
     pub(super) now: i64,
+    pub(super) has_read_reports: bool,
     _lock: File,
 }
 
@@ -83,6 +84,7 @@ impl Directory {
             _lock: lock(path)?,
             path: path.to_owned(),
             roster,
+            has_read_reports: false,
             now: time::own_now().seconds,
         })
     }
@@ -152,10 +154,26 @@ impl Directory {
         write_private(&self.path.join(ROSTER_FILE), &bytes, Durability::Synced)
     }
 
-    /// Numbers the orders that have changed, and fails if one is too large. Writes nothing.
+    /// Only a site's report shows that this directory is an old copy.
+    fn read_reports_of_new_orders(&mut self) {
+        let sites = self.roster.sites.iter();
+        let changed =
+            sites.filter(|(_, member)| member.serial > 0 && self.roster.has_new_order(member));
+        let names = Vec::from_iter(changed.map(|(name, _)| name.clone()));
+        let names = Vec::from_iter(names.iter().map(String::as_str));
+        super::reports::read_or_warn(self, Some(&names));
+    }
+
+    /// Numbers the orders that have changed. Writes none.
+    ///
+    /// # Errors
+    /// An order is too large, or would replace one from a newer copy of the directory.
     pub(super) fn settle(&mut self) -> CliResult {
+        if !self.has_read_reports {
+            self.read_reports_of_new_orders();
+        }
         let serials = Vec::from_iter(self.roster.sites.values().map(|member| member.serial));
-        self.roster.settle(self.now);
+        self.roster.settle(self.now)?;
         let signer = Signer::of(&self.roster)?;
         for ((name, member), serial) in self.roster.sites.iter().zip(serials) {
             if member.serial != serial {

@@ -55,7 +55,7 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
         let name = only.ok_or_else(|| Exit::failure("--doctor is for one site: name it"))?;
         return request_diagnosis(&mut directory, name);
     }
-    let read = reports::read(&mut directory, only);
+    let read = reports::read(&mut directory, only.as_ref().map(std::slice::from_ref));
     directory.save_roster()?;
     let roster = &directory.roster;
     let sites = roster

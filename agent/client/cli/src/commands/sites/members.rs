@@ -29,7 +29,10 @@ fn parse_url(text: &str) -> CliResult<String> {
     if text == "none" {
         return Ok(String::new());
     }
-    FileServer::new(text, "").map_err(|error| format!("--url: {error}"))?;
+    FileServer::new(text, "").map_err(|error| match text.contains('@') {
+        true => format!("--url: {error}; percent-encode a password, as %40 for @"),
+        false => format!("--url: {error}"),
+    })?;
     Ok(text.trim_end_matches('/').to_owned())
 }
 

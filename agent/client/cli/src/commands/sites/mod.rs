@@ -117,7 +117,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::new(
         &["sites step"],
         "DIR",
-        "Read the reports, and open the next wave or halt. Exits with 1 if the rollout is halted",
+        "Read the reports, and open the next wave or halt. Exits with 1 on a halt or an error",
         Arity::Exactly(1),
         &[],
         rollouts::step,
@@ -133,7 +133,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::new(
         &["sites rollback"],
         "[OPTIONS] DIR",
-        "Return the sites that got the last release to the one that each ran before",
+        "Return the sites that got the last release to the one before, or withdraw the last upgrade",
         Arity::Exactly(1),
         &[NOW_FLAG],
         rollouts::roll_back,

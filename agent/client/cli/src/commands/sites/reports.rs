@@ -47,11 +47,19 @@ impl Directory {
     }
 }
 
-/// Adds the reports to the roster, of all sites or of `only` one.
+/// Reads for a command that gives orders. That also works offline, from earlier reports.
+pub(super) fn read_or_warn(directory: &mut Directory, only: Option<&[&str]>) {
+    if let Err(error) = read(directory, only) {
+        exit::warn(&format!("WARNING: {}", error.message));
+    }
+}
+
+/// Adds the reports to the roster, of all sites or of `only` these, whose names are sorted.
 ///
 /// # Errors
 /// The server does not respond. What could be read is added even so.
-pub(super) fn read(directory: &mut Directory, only: Option<&str>) -> CliResult {
+pub(super) fn read(directory: &mut Directory, only: Option<&[&str]>) -> CliResult {
+    directory.has_read_reports = true;
     let mut failure = None;
     let all = find_all(directory, only);
     let has_moved =
@@ -89,9 +97,10 @@ pub(super) fn read(directory: &mut Directory, only: Option<&str>) -> CliResult {
     }
 }
 
-fn find_all(directory: &Directory, only: Option<&str>) -> Vec<(String, Found)> {
+fn find_all(directory: &Directory, only: Option<&[&str]>) -> Vec<(String, Found)> {
     let sites = directory.roster.sites.iter();
-    let sites = Vec::from_iter(sites.filter(|(name, _)| only.is_none_or(|only| only == *name)));
+    let is_wanted = |name: &str| only.is_none_or(|only| only.binary_search(&name).is_ok());
+    let sites = Vec::from_iter(sites.filter(|(name, _)| is_wanted(name)));
     let public = directory.public();
     let url = &directory.roster.url;
     let next = AtomicUsize::new(0);
@@ -188,7 +197,9 @@ impl Found {
         match get(&report_path(name), REPORT_BYTES_MAX) {
             Ok(Some(file)) => self.add(&file.bytes, file.modified, name, member),
             Ok(None) | Err(FileError::NotFound(_)) => {}
-            Err(FileError::Refused(reason)) => self.refusal = Some(reason),
+            Err(FileError::Refused(reason) | FileError::Unavailable(reason)) => {
+                self.refusal = Some(reason)
+            }
             Err(FileError::Unreachable(reason)) => return self.failure = Some(reason),
         }
         if member.awaits_diagnosis()

@@ -6,7 +6,7 @@ use super::{check, reports, some_sites};
 use crate::args::command::Invocation;
 use crate::output::exit::{self, CliResult, Exit};
 use skep_control::model::SECOND;
-use skep_control::sites::{Kind, Member, RolloutPlan, Tolerance};
+use skep_control::sites::{Kind, RolloutPlan, Tolerance};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
@@ -42,13 +42,6 @@ fn plan(inv: &Invocation, kind: Kind) -> CliResult<RolloutPlan> {
     })
 }
 
-/// A command that gives orders also works offline, from earlier reports.
-fn read_reports(directory: &mut Directory, only: Option<&str>) {
-    if let Err(error) = reports::read(directory, only) {
-        exit::warn(&format!("WARNING: {}", error.message));
-    }
-}
-
 fn print_rollout(directory: &Directory) -> CliResult {
     let line = directory.roster.describe_rollout(directory.now);
     exit::print_line(line.as_deref().unwrap_or("No rollout is under way."))
@@ -57,7 +50,7 @@ fn print_rollout(directory: &Directory) -> CliResult {
 pub(super) fn release(inv: &Invocation) -> CliResult {
     let mut plan = plan(inv, Kind::Release)?;
     let mut directory = Directory::open(inv)?;
-    read_reports(&mut directory, None);
+    reports::read_or_warn(&mut directory, None);
     let new = NewRelease::read(inv, &mut directory, &inv.operands[1])?;
     let unpinned = directory
         .roster
@@ -79,7 +72,7 @@ pub(super) fn upgrade(inv: &Invocation) -> CliResult {
     let paths = &inv.operands[1..];
     let spec = crate::commands::upgrade::read_spec(inv, paths)?;
     skep_control::request::check_upgrade(&spec).map_err(|error| error.to_string())?;
-    read_reports(&mut directory, None);
+    reports::read_or_warn(&mut directory, None);
     let digests = BTreeSet::from_iter(spec.archives.iter().map(|archive| archive.digest.as_str()));
     plan.target = Vec::from_iter(digests).join(" ");
     directory
@@ -104,8 +97,8 @@ pub(super) fn step(inv: &Invocation) -> CliResult {
     directory.publish()?;
     print_rollout(&directory)?;
     read?;
-    let is_outdated = directory.roster.sites.values().any(Member::is_ahead);
-    match directory.roster.is_halted() || is_outdated {
+    directory.roster.check_current(|_| true)?;
+    match directory.roster.is_halted() {
         true => Err(Exit::quiet(1)),
         false => Ok(()),
     }
@@ -118,7 +111,7 @@ pub(super) fn halt(inv: &Invocation) -> CliResult {
             "no rollout is under way, so there is none to halt",
         ));
     }
-    // This must be quick, and holding a job that a site has begun does no harm.
+    // Holding a job that a site has begun does no harm, so older reports suffice.
     directory.roster.halt("\"skep sites halt\" was run");
     directory.publish()?;
     print_rollout(&directory)
@@ -126,6 +119,15 @@ pub(super) fn halt(inv: &Invocation) -> CliResult {
 
 pub(super) fn roll_back(inv: &Invocation) -> CliResult {
     let mut directory = Directory::open(inv)?;
+    reports::read_or_warn(&mut directory, None);
+    if let Some(names) = directory.roster.withdraw_upgrade() {
+        directory.publish()?;
+        return exit::print_line(&format!(
+            "The upgrade is withdrawn from {} of the sites. Those that run it keep it, until \
+             \"skep sites upgrade\" gets the older archives.",
+            names.len()
+        ));
+    }
     let (returning, staying) = directory.roster.roll_back(inv.flags.bool("now"))?;
     if returning.is_empty() && staying > 0 {
         return Err(Exit::failure(
@@ -173,7 +175,7 @@ pub(super) fn pin(inv: &Invocation) -> CliResult {
             check::sites(&directory, &[name])?;
         }
         (None, false) => {
-            read_reports(&mut directory, Some(name));
+            reports::read_or_warn(&mut directory, Some(&[name]));
             let running = directory.member(name)?.running().map(str::to_owned);
             let running = running.filter(|digest| directory.roster.releases.contains_key(digest));
             directory
@@ -182,7 +184,7 @@ pub(super) fn pin(inv: &Invocation) -> CliResult {
             check::sites(&directory, &[name])?;
         }
         (Some(path), false) => {
-            read_reports(&mut directory, Some(name));
+            reports::read_or_warn(&mut directory, Some(&[name]));
             let new = NewRelease::read(inv, &mut directory, path)?;
             check::release_at(&directory, &new.release, &new.bundle, &[name])?;
             directory.roster.pin(

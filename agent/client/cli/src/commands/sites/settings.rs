@@ -27,6 +27,8 @@ pub(super) const POLL_FLAGS: &str = "\
 pub(super) const NAMES: [&str; 5] = ["poll", "proxy", "window", "window-length", "zone"];
 /// The largest secret of one site, in bytes. Several fit into an order.
 const SECRET_BYTES_MAX: u64 = 32 << 10;
+/// The longest value, in bytes. Linux starts no program with a variable of 128 KiB.
+const VALUE_BYTES_MAX: usize = 64 << 10;
 const WINDOW_SECONDS_DEFAULT: u64 = 3600;
 /// The longest poll interval and window: 30 days, in seconds.
 const SECONDS_MAX: u64 = 30 * 86_400;
@@ -108,6 +110,11 @@ pub(super) fn set_value(settings: &mut Settings, name: &str, value: &str) -> Res
     if value.contains('\0') {
         return Err(format!(
             "the value of {name} has a NUL, which no container can be given"
+        ));
+    }
+    if value.len() > VALUE_BYTES_MAX {
+        return Err(format!(
+            "the value of {name} has more than {VALUE_BYTES_MAX} bytes: put such a text into the bundle"
         ));
     }
     settings.values.insert(name.to_owned(), value.to_owned());
