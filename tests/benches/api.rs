@@ -2,9 +2,7 @@
 
 use http_body_util::{BodyExt, Full};
 use hyper::body::Bytes;
-use hyper::client::conn::http1;
 use serde_json::{Value, json};
-use skep_http::http_stream;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -120,7 +118,7 @@ type ApiResult = Result<(u16, Value), Box<dyn std::error::Error>>;
 
 async fn send_request(socket: &Path, method: &str, path: &str, body: Option<&Value>) -> ApiResult {
     let stream = smol::net::unix::UnixStream::connect(socket).await?;
-    let (mut sender, connection) = http1::handshake(http_stream(stream)).await?;
+    let (mut sender, connection) = skep_http::handshake(stream).await?;
     let body = body.map_or_else(Bytes::new, |body| Bytes::from(body.to_string()));
     let request = hyper::Request::builder()
         .method(method)
@@ -129,7 +127,7 @@ async fn send_request(socket: &Path, method: &str, path: &str, body: Option<&Val
         .header("Content-Type", "application/json")
         .body(Full::new(body))?;
     let response = async {
-        let reply = sender.send_request(request).await?;
+        let reply = sender.send(request).await?;
         let status = reply.status().as_u16();
         let bytes = reply.into_body().collect().await?.to_bytes();
         Ok((

@@ -5,7 +5,7 @@
 use crate::dial::dial;
 use crate::error::{Error, Result};
 use crate::proxy::{Proxies, Proxy};
-use crate::stream::http_stream;
+use crate::sender::handshake;
 use crate::timeout::{timeout_after, timeout_error};
 use crate::tls::{self, TlsConfigs};
 use crate::url;
@@ -283,16 +283,13 @@ async fn round_trip(
     on_progress: &mut UploadProgress<'_>,
 ) -> Result<HttpResponse, RoundTripError> {
     let url = req.url.clone();
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(http_stream(stream))
-        .await
-        .map_err(|e| classify_error(&e))?;
+    let (mut sender, connection) = handshake(stream).await.map_err(|e| classify_error(&e))?;
     let mut conn: ConnectionFuture = Box::pin(async move {
         // A connection error also fails the response future or the body.
         let _ = connection.await;
     });
     let counter = Arc::clone(&req.body.sent);
-    let response =
-        sender.send_request(build_request(req, is_forwarded).map_err(RoundTripError::Other)?);
+    let response = sender.send(build_request(req, is_forwarded).map_err(RoundTripError::Other)?);
     let mut response = pin!(response);
     let mut is_open = true;
     let mut reported = 0;

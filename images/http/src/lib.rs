@@ -8,6 +8,7 @@
 //! | `url` | the parts of a URL |
 //! | `webhook` | calls a URL that a user has configured |
 //! | `file_server` | reads and writes the files of a static server |
+//! | `sender` | sends requests on one connection |
 //! | `stream` | adapts a stream for hyper, for clients and servers |
 //!
 //! The crate knows nothing of images or clusters. `skep-images` re-exports the items that it has
@@ -19,6 +20,7 @@ mod dial;
 mod error;
 mod file_server;
 mod proxy;
+mod sender;
 mod stream;
 mod timeout;
 mod tls;
@@ -33,6 +35,7 @@ pub use dial::{Resolver, is_in_hosts_file, set_resolver};
 pub use error::{Error, Kind, Result};
 pub use file_server::{FileError, FileServer, Remainder, SmallFile};
 pub use proxy::Proxies;
+pub use sender::{RequestSender, handshake};
 pub use stream::{HttpStream, http_stream};
 pub use tls::{CERTS_DIR, TlsConfigs, insecure_verifier, system_ca_bundle};
 pub use webhook::{Verdict, Webhook};

@@ -20,11 +20,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Empty, Full, StreamBody};
 use hyper::body::{Bytes, Frame, Incoming};
-use hyper::client::conn::http1::SendRequest;
 use hyper::header::{CONNECTION, CONTENT_TYPE, HOST, HeaderName, UPGRADE};
 use hyper::{Method, Request, StatusCode};
 use serde::{Serialize, de::DeserializeOwned};
-use skep_http::{HttpStream, http_stream};
+use skep_http::{HttpStream, RequestSender};
 use skep_types::ErrorResponse;
 use smol::io::AsyncReadExt;
 
@@ -387,7 +386,7 @@ impl Client {
         result
     }
 
-    async fn connect(&self) -> RequestResult<SendRequest<Body>> {
+    async fn connect(&self) -> RequestResult<RequestSender<Body>> {
         let stream = match &self.pool {
             None => self.host.connect(),
             Some(_) => {
@@ -396,12 +395,12 @@ impl Client {
             }
         };
         let stream = stream.map_err(|e| self.connect_error(&e))?;
-        let (sender, connection) = hyper::client::conn::http1::handshake(http_stream(stream))
+        let (sender, connection) = skep_http::handshake(stream)
             .await
             .map_err(|e| RequestError::local(e.to_string()))?;
         smol::spawn(async move {
             // Connection errors are reported through the pending request.
-            let _ = connection.with_upgrades().await;
+            let _ = connection.await;
         })
         .detach();
         Ok(sender)
@@ -428,12 +427,14 @@ impl Client {
         let request = request
             .body(body)
             .map_err(|e| RequestError::local(format!("invalid request: {e}")))?;
-        let response = sender.send_request(request).await;
+        let response = sender.send(request).await;
         self.keep_connection(sender);
-        response.map_err(|e| match e.is_canceled() || e.is_incomplete_message() {
-            true => self.connect_error(&io::Error::from(io::ErrorKind::UnexpectedEof)),
-            false => RequestError::local(format!("error during connect: {}", error_chain(&e))),
-        })
+        response.map_err(
+            |e| match e.is_canceled() || e.is_closed() || e.is_incomplete_message() {
+                true => self.connect_error(&io::Error::from(io::ErrorKind::UnexpectedEof)),
+                false => RequestError::local(format!("error during connect: {}", error_chain(&e))),
+            },
+        )
     }
 
     /// Returns Docker's error message for an unreachable daemon.

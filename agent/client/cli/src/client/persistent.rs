@@ -9,8 +9,8 @@ use super::{
 use http_body_util::BodyExt as _;
 use hyper::Method;
 use hyper::body::Incoming;
-use hyper::client::conn::http1::SendRequest;
 use serde::de::DeserializeOwned;
+use skep_http::RequestSender;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ const READY_DELAY: Duration = Duration::from_millis(5);
 /// The largest body or line: a list of 25,000 tasks with their specs.
 const BODY_BYTES_MAX: usize = 128 << 20;
 
-pub(super) type Pool = Mutex<Vec<SendRequest<Body>>>;
+pub(super) type Pool = Mutex<Vec<RequestSender<Body>>>;
 
 impl Client {
     pub(crate) fn persistent(host: Host) -> Self {
@@ -31,16 +31,16 @@ impl Client {
         }
     }
 
-    fn connections(&self) -> Option<MutexGuard<'_, Vec<SendRequest<Body>>>> {
+    fn connections(&self) -> Option<MutexGuard<'_, Vec<RequestSender<Body>>>> {
         let pool = self.pool.as_ref()?;
         Some(pool.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    pub(super) async fn idle_connection(&self) -> Option<SendRequest<Body>> {
+    pub(super) async fn idle_connection(&self) -> Option<RequestSender<Body>> {
         let take = || {
             let mut all = self.connections()?;
             all.retain(|sender| !sender.is_closed());
-            let index = all.iter().position(SendRequest::is_ready)?;
+            let index = all.iter().position(RequestSender::is_ready)?;
             Some(all.remove(index))
         };
         self.pool.as_ref()?;
@@ -51,7 +51,7 @@ impl Client {
         take()
     }
 
-    pub(super) fn keep_connection(&self, sender: SendRequest<Body>) {
+    pub(super) fn keep_connection(&self, sender: RequestSender<Body>) {
         // A new stream to a fleet is cheap, and never goes to a manager that has died.
         if matches!(self.host, Host::Fleet(_)) {
             return;

@@ -8,7 +8,6 @@ use crate::http::hijack::UpgradedIo;
 use crate::http::request::{self, JSON_BYTES_MAX};
 use crate::http::response::{self, Body, Reply};
 use hyper::body::{Bytes, Incoming};
-use hyper::client::conn::http1;
 use hyper::header::{
     CONNECTION, CONTENT_LENGTH, EXPECT, HOST, HeaderMap, HeaderName, HeaderValue, TE, TRAILER,
     TRANSFER_ENCODING, UPGRADE,
@@ -20,7 +19,7 @@ use skep_backend::Backend;
 use skep_base::clock::with_timeout;
 use skep_base::error::{Error, Kind, Result};
 use skep_control::engine::Contact;
-use skep_http::http_stream;
+use skep_http::RequestSender;
 use skep_types::ErrorResponse;
 use smol::Task;
 use smol::future::FutureExt as _;
@@ -136,10 +135,10 @@ pub(super) async fn round_trip<B: Backend>(
     let failure =
         |error: hyper::Error| Error::unavailable(format!("{peer} did not respond: {error}"));
     let lost = |error| SendError::MaybeSent(failure(error));
-    let handshake = http1::handshake(http_stream(stream)).await;
+    let handshake = skep_http::handshake(stream).await;
     let (mut sender, connection) = handshake.map_err(lost)?;
     let connection = skep_base::threads::spawn(async move {
-        if let Err(error) = connection.with_upgrades().await {
+        if let Err(error) = connection.await {
             log::debug!("connection to another node: {error}");
         }
     });
@@ -149,7 +148,7 @@ pub(super) async fn round_trip<B: Backend>(
                 .await
                 .map_err(|e| SendError::NotSent(failure(e)))?;
         }
-        sender.send_request(request).await.map_err(lost)
+        sender.send(request).await.map_err(lost)
     };
     let expired = async {
         match timeout {
@@ -168,14 +167,14 @@ pub(super) async fn round_trip<B: Backend>(
 }
 
 /// Makes one round trip without side effects. Any response counts as success.
-async fn ping(sender: &mut http1::SendRequest<Body>) -> hyper::Result<()> {
+async fn ping(sender: &mut RequestSender<Body>) -> hyper::Result<()> {
     let head = RequestHead {
         method: Method::HEAD,
         uri: Uri::from_static("/_ping"),
         headers: HeaderMap::new(),
     };
     sender
-        .send_request(head.to_request(Body::Buffered(None), false))
+        .send(head.to_request(Body::Buffered(None), false))
         .await?;
     sender.ready().await
 }

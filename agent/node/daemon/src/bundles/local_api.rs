@@ -9,7 +9,6 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use skep_bundle::marker::Marker;
 use skep_bundle::route::{Transport, cause_of};
-use skep_http::http_stream;
 use skep_provision::flags::Flags;
 use skep_types::ErrorResponse;
 use skep_types::bundle::{Cause, Failure};
@@ -81,11 +80,11 @@ impl LocalApi {
         let (head, download) = smol::block_on(async {
             let socket = self.host.trim_start_matches("unix://");
             let socket = smol::net::unix::UnixStream::connect(socket).await;
-            let socket = http_stream(socket.map_err(|e| unreachable(&e))?);
-            let handshake = hyper::client::conn::http1::handshake(socket).await;
+            let socket = socket.map_err(|e| unreachable(&e))?;
+            let handshake = skep_http::handshake(socket).await;
             let (mut sender, connection) = handshake.map_err(|e| unreachable(&e))?;
             let mut connection: Connection = Some(Box::pin(connection));
-            let response = drive(&mut connection, sender.send_request(request)).await;
+            let response = drive(&mut connection, sender.send(request)).await;
             let (head, body) = response.map_err(|e| unreachable(&e))?.into_parts();
             let pending = Bytes::new();
             let download = Download {
