@@ -174,6 +174,14 @@ fn read_row(
         .filter(|(_, cell)| !cell.is_empty());
     let filled = filled.filter(|(column, _)| *column != name_column);
     let title_of = |column: usize| header.get(column).map_or("", |title| title.trim());
+    // A value keeps its spaces. If its title has one too, somebody has typed ", " as the delimiter.
+    let is_padded = |(column, cell): (usize, &String)| {
+        let title = header.get(column);
+        cell.starts_with(' ') && title.is_some_and(|title| title.starts_with(' '))
+    };
+    if filled.clone().any(is_padded) {
+        return Err("a space after a delimiter would be part of the value: remove it".to_owned());
+    }
     let filled = Vec::from_iter(filled.map(|(column, cell)| (title_of(column), cell.as_str())));
     // A spreadsheet makes `poll` into `Poll`. Only a title in capitals is a variable of that name.
     let is_called = |title: &str, name: &str| {
@@ -247,6 +255,7 @@ mod tests {
             (b"PK\x03\x04", "workbook"),
             (b"name,A\na,1\nA,2\n", "row 3: an earlier row"),
             (b"name,A\n../a,1\n,2\n", "row 3: \"\" cannot name a site"),
+            (b"name, A\na, 1\n", "row 2: a space after a delimiter"),
             (b"name,A\na,1,5\n", "without a title"),
             (b"name,A\na,\"1\nb,2\n", "never closed"),
             (b"name,Shop URL\na,1\n", "cannot name a variable"),
