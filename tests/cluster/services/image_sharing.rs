@@ -488,3 +488,35 @@ fn layers_of_a_chunk_or_two_reach_another_node() {
         cluster[1].skep(&["pull", &name]).ok();
     }
 }
+
+/// The manager reaches both workers, but its own transfer takes minutes.
+#[test]
+fn a_task_waits_for_a_loader_that_is_out_of_reach_and_names_it() {
+    let mut cluster = Cluster::start(1, 2);
+    cluster[0].stop_agent();
+    cluster[0].set_flags(&["--image-rate", "16k"]);
+    cluster[0].start_agent();
+    cluster[1].drop_packets_from(&cluster[2]);
+    cluster[2].drop_packets_from(&cluster[1]);
+    within(TRANSFER_TIMEOUT, "the pair is named", || {
+        let listed = cluster[0].skep(&["alert", "ls"]).out;
+        listed.contains("NodesApart").then_some(())
+    });
+    // In an agent's first 20 s, it retries every fetch.
+    std::thread::sleep(Duration::from_secs(20));
+    cluster[1].load("web1");
+    let create = "service create -d --name web --constraint node.hostname==n2 web:1";
+    cluster[0].skep(&Vec::from_iter(create.split(' '))).ok();
+    let wait_for_status = |manager: &Node, text: &str| {
+        within(TRANSFER_TIMEOUT, text, || {
+            let tasks = manager.skep(&["service", "ps", "--no-trunc", "web"]);
+            tasks.out.contains(text).then_some(())
+        });
+    };
+    wait_for_status(&cluster[0], "node n1 is busy or does not answer");
+    let log = cluster[2].log();
+    assert!(!log.contains("asking its registry"), "{log}");
+
+    cluster[1].power_off();
+    wait_for_status(&cluster[0], "node n1 does not answer");
+}

@@ -305,7 +305,11 @@ impl ImageSharing {
 /// Returns a node's hostname, or its ID if it has left.
 pub(super) fn hostname(view: View<'_>, node: &NodeId) -> String {
     let found = view.state().node(node);
-    found.map_or_else(|| node.to_string(), |it| it.description.hostname.clone())
+    let stored = found.map(|found| found.description.hostname.clone());
+    // A worker knows other nodes only from gossip.
+    let gossiped = || Some(view.said_by(node)?.description().hostname);
+    let name = stored.or_else(gossiped).filter(|name| !name.is_empty());
+    name.unwrap_or_else(|| node.to_string())
 }
 
 fn to_outcome(error: Error) -> Outcome {

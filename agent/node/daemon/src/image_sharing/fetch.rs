@@ -4,6 +4,7 @@
 //! waits for it any more. Partly downloaded layers are kept for the next fetch.
 
 use super::ImageSharing;
+use super::copies::hostname;
 use super::protocol::{DOCUMENT_BYTES_MAX, ImageRequest, REQUEST_BYTES_MAX, RESPONSE_TIMEOUT};
 use super::resolve::{LOOKUP_TIMEOUT, QUERIED_MAX, Sources, live_peers};
 use crate::mutex::lock;
@@ -339,6 +340,9 @@ impl ImageSharing {
             .view(|view| view.is_connected() && view.said().all(|(_, is_up, _)| is_up));
         // A name without a digest was not found at the deploy either, and may be mistyped.
         if name.contains('@') && (error.kind == Kind::Unavailable || !has_asked_all.await) {
+            if let Some(holder) = self.absent_holder(name).await {
+                error.message = format!("node {holder} does not answer: {}", error.message);
+            }
             error.message = format!("{IMAGE_OUT_OF_REACH}: {}", error.message);
         }
         error
@@ -695,10 +699,18 @@ impl ImageSharing {
                 .query_node(source, &ImageRequest::Chunks(layer), max, timeout)
                 .await;
         }
-        let peer = format!("node {}", source.node);
-        let response = response.map_err(|e| Error::unavailable(format!("{peer}: {e}")))?;
-        response
-            .ok_or_else(|| Error::unavailable(format!("{peer} has no whole copy of layer {layer}")))
+        let reason = match response {
+            Ok(Some(list)) => return Ok(list),
+            Ok(None) => format!("layer {layer} is missing, incomplete or damaged there"),
+            Err(error) => error.to_string(),
+        };
+        let node = source.node.clone();
+        let host = self
+            .shared
+            .engine
+            .view(move |view| hostname(view, &node))
+            .await;
+        Err(Error::unavailable(format!("node {host}: {reason}")))
     }
 
     /// Sends a progress message to every caller that waits for the fetch `key`.

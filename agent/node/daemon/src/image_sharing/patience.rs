@@ -5,6 +5,7 @@
 
 use super::ImageSharing;
 use super::copies::hostname;
+use super::resolve::advertises;
 use crate::mutex::lock;
 use skep_control::model::NodeId;
 use skep_images::Reference;
@@ -38,8 +39,37 @@ impl BusyNodes {
     }
 }
 
+/// How another node has responded to a failed attempt.
+enum Link {
+    Answers,
+    /// It was too busy for a request of the attempt, or did not answer one.
+    Busy,
+    OutOfReach,
+    Down,
+}
+
+/// Why a node may have the image.
+enum Claim {
+    None,
+    Advertised,
+    /// A user loaded the image there, so a registry may lack it.
+    Loaded,
+}
+
+/// Returns how long a task waits for a node before it tries the registry.
+fn patience(link: Link, claim: Claim) -> Duration {
+    match (link, claim) {
+        (Link::Busy, Claim::None) => OTHER_PATIENCE,
+        (Link::Busy, _) => HOLDER_PATIENCE,
+        // A node that reaches both, such as a manager, may be fetching the image.
+        (Link::OutOfReach, Claim::Loaded) => HOLDER_PATIENCE,
+        // A failover must not wait for a dead node while a registry has the image.
+        (Link::OutOfReach | Link::Down | Link::Answers, _) => Duration::ZERO,
+    }
+}
+
 impl ImageSharing {
-    /// Returns the host name of a busy node if the fetch of `image` should be retried. The last
+    /// Returns the host name of a node for which the fetch of `image` should be retried. The last
     /// attempt began at `attempted_at`, and the fetch has been failing for `waited`.
     pub(super) async fn node_to_wait_for(
         &self,
@@ -47,24 +77,55 @@ impl ImageSharing {
         attempted_at: Instant,
         waited: Duration,
     ) -> Option<String> {
-        let mut busy = self.shared.busy_nodes.since(attempted_at);
-        if busy.is_empty() || waited >= HOLDER_PATIENCE {
-            return None;
-        }
-        if waited >= OTHER_PATIENCE {
-            let reference: Reference = image.parse().ok()?;
-            let holders = self
-                .find_sources(reference.digest?, self.loader_of(&reference).await)
-                .await
-                .holders;
-            busy.retain(|node| holders.iter().any(|holder| holder.node == *node));
-        }
-        let awaited = self.shared.engine.view(move |view| {
-            let mut reachable = busy
-                .iter()
-                .filter(|node| view.is_up(node) && !view.is_out_of_reach(node));
-            reachable.next().map(|node| hostname(view, node))
+        let busy = self.shared.busy_nodes.since(attempted_at);
+        let reference: Reference = image.parse().ok()?;
+        let engine = &self.shared.engine;
+        let reaches_all =
+            engine.view(|view| view.said().all(|(node, ..)| !view.is_out_of_reach(node)));
+        // Finding the loader costs the leader a query, and the leader may be the busy node.
+        let needs_loader = waited >= OTHER_PATIENCE || !reaches_all.await;
+        let loader = match needs_loader {
+            true => self.loader_of(&reference).await,
+            false => None,
+        };
+        let awaited = engine.view(move |view| {
+            let is_awaited = |node: &&NodeId| {
+                let link = if !view.is_up(node) {
+                    Link::Down
+                } else if view.is_out_of_reach(node) {
+                    Link::OutOfReach
+                } else if busy.contains(node) {
+                    Link::Busy
+                } else {
+                    Link::Answers
+                };
+                let claim = if loader.as_ref() == Some(node) {
+                    Claim::Loaded
+                } else if reference
+                    .digest
+                    .is_some_and(|digest| advertises(view, node, digest))
+                {
+                    Claim::Advertised
+                } else {
+                    Claim::None
+                };
+                waited < patience(link, claim)
+            };
+            let node = loader.iter().chain(&busy).find(is_awaited)?;
+            Some(hostname(view, node))
         });
         awaited.await
+    }
+
+    /// Returns the host name of a node that advertises `image`, and is down or out of reach.
+    pub(super) async fn absent_holder(&self, image: &str) -> Option<String> {
+        let digest = image.parse::<Reference>().ok()?.digest?;
+        let found = self.shared.engine.view(move |view| {
+            let (node, ..) = view.said().find(|(node, is_up, _)| {
+                (!is_up || view.is_out_of_reach(node)) && advertises(view, node, digest)
+            })?;
+            Some(hostname(view, node))
+        });
+        found.await
     }
 }

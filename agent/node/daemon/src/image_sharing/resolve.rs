@@ -123,11 +123,8 @@ impl ImageSharing {
     /// the rest.
     pub(super) async fn holders(&self, digest: Digest) -> (Vec<Contact>, Vec<Contact>) {
         let read = self.shared.engine.view(move |view| {
-            let prefixes = [digest, unpacked(&digest)].map(|digest| digest.start());
-            live_peers(view).into_iter().partition(|node: &Contact| {
-                let advert = view.said_by(&node.node);
-                advert.is_some_and(|record| prefixes.iter().any(|start| record.holds(*start)))
-            })
+            let peers = live_peers(view).into_iter();
+            peers.partition(|peer: &Contact| advertises(view, &peer.node, digest))
         });
         read.await
     }
@@ -272,6 +269,13 @@ impl ImageSharing {
             self.shared.busy_nodes.note(node);
         }
     }
+}
+
+/// Returns whether a node's gossip record lists the manifest or index `digest`.
+pub(super) fn advertises(view: View<'_>, node: &NodeId, digest: Digest) -> bool {
+    view.said_by(node).is_some_and(|record| {
+        record.holds(digest.start()) || record.holds(unpacked(&digest).start())
+    })
 }
 
 /// Picks the image that most nodes have under a name. Ties are broken deterministically, so that
