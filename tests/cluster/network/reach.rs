@@ -113,8 +113,13 @@ fn a_worker_follows_its_managers_name_to_a_new_address() {
     // The worker is off meanwhile, so it has only what it has stored.
     worker.stop_agent();
     cluster[0].set_address([10, 77, 0, 200]);
-    name_manager(&cluster[0]);
+    fs::write(&hosts, "").unwrap();
     worker.start_agent();
+    let is_name_blamed = || worker.skep(&["doctor"]).out.contains("does not resolve");
+    within(TIMEOUT, "doctor blames the name", || {
+        is_name_blamed().then_some(())
+    });
+    name_manager(&cluster[0]);
     cluster[0]
         .skep(&[
             "service",
@@ -130,4 +135,5 @@ fn a_worker_follows_its_managers_name_to_a_new_address() {
     within(TIMEOUT, "the worker gets a task", || {
         worker.log().contains("image absent").then_some(())
     });
+    until("the warning ends", || (!is_name_blamed()).then_some(()));
 }

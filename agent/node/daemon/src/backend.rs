@@ -98,6 +98,7 @@ impl Backend for Node {
         facts.warnings.extend(skep_base::damage::warnings());
         facts.ipv4_forwarding = super::host::info::is_forwarding_enabled();
         facts.warnings.extend(self.subsystems.swarm.clock_warning());
+        facts.warnings.extend(self.subsystems.swarm.name_warnings());
         facts.hostname = self.subsystems.swarm.hostname();
         facts.swarm = self.subsystems.swarm.facts().await;
         facts

@@ -61,6 +61,7 @@ struct Shared {
     ca: ca::CertificateAuthority,
     endpoint: Endpoint,
     addresses: Mutex<Option<peer::advertise_addr::NodeAddrs>>,
+    unresolved_names: peer::manager_names::UnresolvedNames,
     /// Passes other nodes' streams to this node's API server.
     streams: Sender<PeerStream>,
     key_clients: super::key_clients::KeyClients,
@@ -121,6 +122,7 @@ impl Swarm {
                 secrets: Mutex::default(),
                 endpoint: services.endpoint,
                 addresses: Mutex::default(),
+                unresolved_names: Default::default(),
                 streams: services.streams,
                 key_clients: services.key_clients,
                 forwarders: services.forwarders,

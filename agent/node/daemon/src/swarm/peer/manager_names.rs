@@ -7,6 +7,7 @@ use crate::swarm::{Swarm, lock};
 use skep_base::clock::with_timeout;
 use skep_control::engine::{Contact, View};
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Mutex;
 use std::time::Duration;
 
 /// How long a node is without a leader before its first lookup. The interval then doubles.
@@ -19,6 +20,28 @@ pub(crate) fn host_names(remotes: &[String]) -> Vec<String> {
         remote.parse::<SocketAddr>().is_err() && remote.parse::<IpAddr>().is_err()
     };
     remotes.iter().filter(is_name).cloned().collect()
+}
+
+/// The managers' names that had no address at the last lookup, while this node has no leader.
+#[derive(Default)]
+pub(crate) struct UnresolvedNames {
+    names: Mutex<Vec<String>>,
+}
+
+impl UnresolvedNames {
+    fn replace(&self, names: Vec<String>) {
+        let mut known = lock(&self.names);
+        for name in names.iter().filter(|name| !known.contains(name)) {
+            log::warn!("{}", describe_unresolved(name));
+        }
+        *known = names;
+    }
+}
+
+fn describe_unresolved(name: &str) -> String {
+    format!(
+        "the manager's name {name} does not resolve: check its DNS record, and this node's resolver"
+    )
 }
 
 fn lacks_leader(view: View<'_>) -> bool {
@@ -40,7 +63,18 @@ impl Swarm {
                 Box::pin(self.look_up_managers(&configured)).await;
                 interval = (interval * 2).min(INTERVAL_MAX);
             }
+            self.shared.unresolved_names.replace(Vec::new());
         }
+    }
+
+    /// Returns the names that do not resolve, as warnings for `info`.
+    pub(crate) fn name_warnings(&self) -> Vec<String> {
+        let names = lock(&self.shared.unresolved_names.names);
+        Vec::from_iter(
+            names
+                .iter()
+                .map(|name| format!("WARNING: {}", describe_unresolved(name))),
+        )
     }
 
     async fn look_up_managers(&self, configured: &[String]) {
@@ -48,7 +82,16 @@ impl Swarm {
         if let Some(addrs) = &*lock(&self.shared.addresses) {
             names.extend_from_slice(&addrs.manager_names);
         }
-        let found = self.resolve_managers(&names).await;
+        let mut found = Vec::new();
+        let mut unresolved = Vec::new();
+        for name in names {
+            let addrs = self.resolve_managers(std::slice::from_ref(&name)).await;
+            if addrs.is_empty() && !unresolved.contains(&name) {
+                unresolved.push(name);
+            }
+            found.extend(addrs);
+        }
+        self.shared.unresolved_names.replace(unresolved);
         // If the resolver is down, its last answer is still the best guess.
         if found.is_empty() {
             return;
