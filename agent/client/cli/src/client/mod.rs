@@ -492,6 +492,14 @@ fn request_url(host: &Host, path: &str) -> String {
     }
 }
 
+/// A node that fails after the head of its response can only close the connection.
+fn describe_cut_body(error: &hyper::Error) -> String {
+    format!(
+        "the node's response ends early (\"skep doctor\" or its log may say why): {}",
+        error_chain(error)
+    )
+}
+
 /// Formats an error with its chain of causes.
 fn error_chain(e: &dyn std::error::Error) -> String {
     match e.source() {
@@ -627,7 +635,7 @@ impl Read for Response {
             let frame = match smol::block_on(self.inner.body_mut().frame()) {
                 None => return Ok(0),
                 Some(Ok(frame)) => frame,
-                Some(Err(e)) => return Err(io::Error::other(error_chain(&e))),
+                Some(Err(error)) => return Err(io::Error::other(describe_cut_body(&error))),
             };
             if let Ok(data) = frame.into_data() {
                 self.pending = data;

@@ -4,7 +4,7 @@
 use super::host::Host;
 use super::{
     API_VERSION, Body, Client, ERROR_BODY_BYTES_MAX, RequestError, RequestResult, decode,
-    empty_body, error_chain, response_error,
+    describe_cut_body, empty_body, response_error,
 };
 use http_body_util::BodyExt as _;
 use hyper::Method;
@@ -106,7 +106,7 @@ impl Download {
         let Some(frame) = self.body.frame().await else {
             return Ok(false);
         };
-        let frame = frame.map_err(|e| RequestError::local(error_chain(&e)))?;
+        let frame = frame.map_err(|error| RequestError::local(describe_cut_body(&error)))?;
         self.buffer.extend(frame.into_data().unwrap_or_default());
         Ok(true)
     }
