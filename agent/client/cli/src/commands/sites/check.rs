@@ -1,7 +1,7 @@
 //! Runs a leader's checks on a release with each site's values, where somebody reads the result.
 
 use super::directory::Directory;
-use super::some_sites;
+use super::{show_progress, some_sites};
 use crate::commands::bundle::preflight;
 use crate::commands::stack;
 use crate::output::exit::{self, CliResult, Exit};
@@ -46,7 +46,8 @@ pub(super) fn release_at(
     // Sites with the same values, and the same secrets by name, get the same verdict.
     let mut verdicts = BTreeMap::new();
     let mut mistakes = BTreeMap::<String, Vec<&str>>::new();
-    for name in names {
+    for (done, name) in names.iter().enumerate() {
+        show_progress("Checking the sites' values", done, names.len());
         let settings = directory.roster.settings_of(directory.member(name)?);
         let deployment = release.deployment(settings);
         let key = (

@@ -1,7 +1,7 @@
 //! `sites init`, `add`, `set`, `rm`, `join`, `leave` and `rekey`.
 
 use super::directory::{Directory, RECOVERY_FILE, failed, write_private};
-use super::{check, settings, some_sites, spreadsheet};
+use super::{check, settings, show_progress, some_sites, spreadsheet};
 use crate::args::command::Invocation;
 use crate::client::{RequestBody, RequestError};
 use crate::commands::{bundle, fleet};
@@ -19,8 +19,6 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-/// `add` shows its progress after this many sites, which take some seconds.
-const SITES_PER_LINE: usize = 500;
 const CARD_NOTE: &str = "Copy the files of one site into this directory: those of sites/NAME/founder \
     for its first board,\nand those of sites/NAME/member for its others.\n";
 
@@ -130,12 +128,7 @@ pub(super) fn add(inv: &Invocation) -> CliResult {
     check::sites(&directory, &names)?;
     directory.settle()?;
     for (done, name) in names.iter().enumerate() {
-        if done % SITES_PER_LINE == 0 && names.len() > SITES_PER_LINE {
-            exit::warn(&format!(
-                "Making the sites' keys: {done} of {}",
-                names.len()
-            ));
-        }
+        show_progress("Making the sites' keys", done, names.len());
         write_site(&directory, name)?;
     }
     if let Some(name) = names.first() {

@@ -21,6 +21,10 @@ mod settings;
 mod spreadsheet;
 
 use crate::args::command::{Arity, Command};
+use crate::output::exit;
+
+/// A command shows its progress after this many sites, which can take seconds.
+const SITES_PER_LINE: usize = 500;
 
 const NOW_FLAG: &str = ". now bool Do not wait for the sites' update windows";
 const PASSPHRASE_FLAG: &str =
@@ -161,6 +165,12 @@ pub(super) const COMMANDS: &[Command] = &[
         list::run,
     ),
 ];
+
+fn show_progress(action: &str, done: usize, total: usize) {
+    if done.is_multiple_of(SITES_PER_LINE) && total > SITES_PER_LINE {
+        exit::warn(&format!("{action}: {done} of {total}"));
+    }
+}
 
 fn some_sites(names: &[&str]) -> String {
     match names {
