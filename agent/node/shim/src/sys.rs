@@ -22,6 +22,18 @@ pub(crate) fn fork() -> Result<Fork> {
     }
 }
 
+/// Returns a child that has exited, without reaping it.
+pub(crate) fn peek_exited_child() -> Option<rustix::process::Pid> {
+    let options = libc::WEXITED | libc::WNOHANG | libc::WNOWAIT;
+    // SAFETY: zeroes are a valid `siginfo_t`. Its PID stays zero unless `waitid` finds a child.
+    let pid = unsafe {
+        let mut info: libc::siginfo_t = std::mem::zeroed();
+        libc::waitid(libc::P_ALL, 0, &raw mut info, options);
+        info.si_pid()
+    };
+    rustix::process::Pid::from_raw(pid)
+}
+
 /// Exits immediately, without running destructors or exit handlers.
 pub(crate) fn exit_now(code: i32) -> ! {
     // SAFETY: _exit has no preconditions and does not return.

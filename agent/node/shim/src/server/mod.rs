@@ -11,6 +11,7 @@
 //! reports the error.
 
 mod connection;
+mod exec_starter;
 pub(crate) mod fencing;
 mod freeze;
 mod requests;
@@ -25,6 +26,7 @@ use crate::protocol::{
 };
 use crate::{cgroup, logs, sys};
 use connection::{Client, ClientState};
+use exec_starter::ExecStarters;
 use fencing::LeaseWatchdog;
 use heapless::HistoryBuf;
 use rustix::event::{PollFd, PollFlags, Timespec};
@@ -117,6 +119,7 @@ pub(crate) struct Monitor {
     pub(super) log: Option<logs::Writer>,
     pub(super) processes: Vec<Process>,
     pub(super) starting: Vec<PendingExec>,
+    starters: ExecStarters,
     /// At most [`CLIENTS_MAX`]. Not a `heapless::Vec`, which would take about 20 kB in every shim.
     pub(super) clients: Vec<Client>,
     /// ID and exit code of the latest execs, for late wait requests.
@@ -167,6 +170,7 @@ impl Monitor {
                 session,
             }],
             starting: Vec::new(),
+            starters: ExecStarters::default(),
             clients: Vec::new(),
             finished: HistoryBuf::new(),
             early_exits: HistoryBuf::new(),
@@ -382,12 +386,20 @@ impl Monitor {
 
     /// Reaps all exited children. Returns the container's exit code and signal if it has exited.
     fn reap(&mut self, buffer: &mut [u8]) -> Option<(i32, i32)> {
-        use rustix::process::{WaitOptions, wait};
+        use rustix::process::{WaitOptions, waitpid};
         let mut siginfo = [0; 128];
         while rustix::io::read(&self.sigchld, &mut siginfo).is_ok() {}
         let mut ended = None;
-        while let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG) {
-            let pid = pid.as_raw_nonzero().get();
+        while let Some(child) = sys::peek_exited_child() {
+            let pid = child.as_raw_nonzero().get();
+            // Starters find the container by this PID, which is valid only until it is reaped.
+            if pid == self.started.pid {
+                self.starters.kill_all();
+            }
+            let Ok(Some((_, status))) = waitpid(Some(child), WaitOptions::NOHANG) else {
+                break;
+            };
+            self.starters.forget(child);
             let signal = status.terminating_signal().unwrap_or(0);
             let code = status.exit_status().unwrap_or(128 + signal);
             let number = self

@@ -132,11 +132,11 @@ impl Monitor {
             group_add: &self.group_add,
             number,
         };
-        let start = || -> std::io::Result<(ProcessIo, ErrorPipeReader)> {
+        let mut start = || -> std::io::Result<(ProcessIo, ErrorPipeReader)> {
             let (session, stdio) =
                 ProcessIo::open(spec.tty, spec.attach.stdin, &context.console())?;
             let (reader, writer) = error_pipe::pipe()?;
-            if let Fork::Child = sys::fork()? {
+            if let Fork::Child = self.starters.fork()? {
                 create::run_exec(&context, stdio, &writer);
             }
             rustix::io::ioctl_fionbio(&reader.pipe, true)?;

@@ -1,6 +1,7 @@
-//! Tests that run real containers with a busybox root. They need root and a static busybox, which
-//! `tests/run` installs.
+//! Tests that run real containers with a busybox root. They need root, a static busybox and
+//! strace, which `tests/run` installs.
 
+mod exit_during_exec;
 mod isolation;
 mod lifecycle;
 mod streams;
