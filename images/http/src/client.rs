@@ -1,11 +1,12 @@
-//! A blocking HTTP/1.1 client on hyper and rustls. It sends one request at a time, each on a new
-//! connection. The DNS lookup, the connection, the response and each read of a body all have
+//! A blocking HTTP/1.1 client on hyper and rustls. It sends one request at a time, by default each on
+//! a new connection. The DNS lookup, the connection, the response and each read of a body all have
 //! timeouts.
 
 use crate::dial::dial;
 use crate::error::{Error, Result};
+use crate::keep_alive::{Connection, ConnectionFuture, KeepAlive};
 use crate::proxy::{Proxies, Proxy};
-use crate::sender::handshake;
+use crate::sender::{RequestSender, handshake};
 use crate::timeout::{timeout_after, timeout_error};
 use crate::tls::{self, TlsConfigs};
 use crate::url;
@@ -28,11 +29,10 @@ use smol::{
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,
-    future::Future,
     io::{self, Read},
     net::SocketAddr,
     ops::ControlFlow,
-    pin::{Pin, pin},
+    pin::Pin,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -49,6 +49,9 @@ const PROXY_HEAD_BYTES_MAX: usize = 16 << 10;
 const DOCUMENT_BYTES_MAX: u64 = 8 << 20;
 /// How much of a request body is read at once, in bytes.
 const UPLOAD_CHUNK_BYTES: usize = 128 << 10;
+/// An error page that takes more frames or longer for each is not worth its connection.
+const DRAIN_FRAMES_MAX: usize = 4;
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(50);
 /// The `User-Agent` header, by which servers identify clients.
 const USER_AGENT_VALUE: &str = concat!("skep/", env!("CARGO_PKG_VERSION"));
 
@@ -75,11 +78,10 @@ pub struct HttpResponse {
     head: Parts,
     body: Incoming,
     connection: Option<ConnectionFuture>,
+    /// Without it, hyper closes the connection after the body.
+    sender: Option<RequestSender<UploadBody>>,
     buffered: Bytes,
 }
-
-/// hyper's connection future. It must be polled for any I/O to happen.
-type ConnectionFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
@@ -108,6 +110,7 @@ pub struct Client {
     /// The last working address of each origin.
     addresses: RefCell<BTreeMap<String, SocketAddr>>,
     pub contact: Cell<ContactState>,
+    pub(crate) keep_alive: Option<KeepAlive>,
 }
 
 impl Client {
@@ -118,6 +121,7 @@ impl Client {
             timeout,
             addresses: RefCell::default(),
             contact: Cell::default(),
+            keep_alive: None,
         }
     }
 
@@ -138,24 +142,73 @@ impl Client {
         self.contact.set(ContactState::Refused);
         let proxy = self.proxies.proxy_for(&req.url)?;
         self.contact.set(ContactState::None);
+        // A plain HTTP request is sent to the proxy itself, with the absolute URL.
+        let forwarder = proxy.as_ref().filter(|_| !url::is_tls(&req.url));
+        let is_forwarded = forwarder.is_some();
+        let authorization = forwarder.and_then(|proxy| proxy.authorization.clone());
+        req.headers
+            .extend(authorization.map(|value| (PROXY_AUTHORIZATION, value)));
+        if let Some(response) = self.try_kept_connection(&req, is_forwarded).await {
+            self.contact.set(ContactState::Responded);
+            return Ok(response);
+        }
         let stream = match &proxy {
             None => self.connect(&req.url).await?,
             Some(proxy) => self.connect_via_proxy(proxy, &req.url).await?,
         };
-        // A plain HTTP request is sent to the proxy itself, with the absolute URL.
-        let forwarder = proxy.filter(|_| !url::is_tls(&req.url));
-        let is_forwarded = forwarder.is_some();
-        let authorization = forwarder.and_then(|proxy| proxy.authorization);
-        req.headers
-            .extend(authorization.map(|value| (PROXY_AUTHORIZATION, value)));
-        let response = round_trip(stream, req, is_forwarded, self.timeout, on_progress).await;
-        match &response {
-            Ok(_) => self.contact.set(ContactState::Responded),
+        let mut response = match start_http(stream).await {
+            Ok(connection) => {
+                round_trip(connection, req, is_forwarded, self.timeout, on_progress).await
+            }
+            Err(error) => Err(classify_error(&error)),
+        };
+        match &mut response {
+            Ok(response) => {
+                self.contact.set(ContactState::Responded);
+                response.sender.take_if(|_| self.keep_alive.is_none());
+            }
             // With TLS 1.3, a server refuses a client certificate after the handshake.
             Err(RoundTripError::Tls(_)) => self.contact.set(ContactState::Refused),
             Err(RoundTripError::Other(_)) => {}
         }
         response.map_err(|(RoundTripError::Tls(error) | RoundTripError::Other(error))| error)
+    }
+
+    /// Returns `None` if the request needs a new connection.
+    async fn try_kept_connection(
+        &self,
+        req: &HttpRequest,
+        is_forwarded: bool,
+    ) -> Option<HttpResponse> {
+        // A server may close an idle connection at any moment, so the request must be repeatable.
+        if req.method != Method::GET {
+            return None;
+        }
+        let connection = self.keep_alive.as_ref()?.take(&req.url)?;
+        let copy = HttpRequest {
+            method: Method::GET,
+            url: req.url.clone(),
+            headers: req.headers.clone(),
+            body: UploadBody::default(),
+        };
+        let mut go_on = |_| ControlFlow::Continue(());
+        let response = round_trip(connection, copy, is_forwarded, self.timeout, &mut go_on);
+        response.await.ok()
+    }
+
+    /// Discards the rest of a response. With keep-alive, its connection serves the next request.
+    pub(crate) fn finish(&self, mut response: HttpResponse) {
+        let Some(keep_alive) = &self.keep_alive else {
+            return;
+        };
+        for _ in 0..DRAIN_FRAMES_MAX {
+            if !matches!(response.next_frame(DRAIN_TIMEOUT), Ok(Some(_))) {
+                break;
+            }
+        }
+        if let Some((sender, future)) = response.sender.zip(response.connection) {
+            keep_alive.put(&response.url, Connection { sender, future });
+        }
     }
 
     async fn connect(&self, uri: &Uri) -> Result<Box<dyn Duplex>> {
@@ -275,27 +328,31 @@ enum RoundTripError {
     Other(Error),
 }
 
+async fn start_http(stream: Box<dyn Duplex>) -> hyper::Result<Connection> {
+    let (sender, connection) = handshake(stream).await?;
+    let future = Box::pin(async move {
+        // A connection error also fails the response future or the body.
+        let _ = connection.await;
+    });
+    Ok(Connection { sender, future })
+}
+
 async fn round_trip(
-    stream: Box<dyn Duplex>,
+    mut connection: Connection,
     req: HttpRequest,
     is_forwarded: bool,
     timeout: Duration,
     on_progress: &mut UploadProgress<'_>,
 ) -> Result<HttpResponse, RoundTripError> {
     let url = req.url.clone();
-    let (mut sender, connection) = handshake(stream).await.map_err(|e| classify_error(&e))?;
-    let mut conn: ConnectionFuture = Box::pin(async move {
-        // A connection error also fails the response future or the body.
-        let _ = connection.await;
-    });
     let counter = Arc::clone(&req.body.sent);
-    let response = sender.send(build_request(req, is_forwarded).map_err(RoundTripError::Other)?);
-    let mut response = pin!(response);
+    let request = build_request(req, is_forwarded).map_err(RoundTripError::Other)?;
+    let mut sending = Box::pin(connection.sender.send(request));
     let mut is_open = true;
     let mut reported = 0;
     let mut idle_timer = Timer::after(timeout);
     let response = poll_fn(|context| {
-        if is_open && conn.poll(context).is_ready() {
+        if is_open && connection.future.poll(context).is_ready() {
             is_open = false;
         }
         let now = counter.load(Ordering::Relaxed);
@@ -307,7 +364,7 @@ async fn round_trip(
             }
             idle_timer.set_after(IDLE_TIMEOUT.max(timeout));
         }
-        if let Poll::Ready(result) = response.as_mut().poll(context) {
+        if let Poll::Ready(result) = sending.poll(context) {
             return Poll::Ready(result.map_err(|e| classify_error(&e)));
         }
         idle_timer
@@ -315,12 +372,14 @@ async fn round_trip(
             .map(|_| Err(RoundTripError::Other(timeout_error())))
     })
     .await?;
+    drop(sending);
     let (head, body) = response.into_parts();
     Ok(HttpResponse {
         url,
         head,
         body,
-        connection: is_open.then_some(conn),
+        connection: is_open.then_some(connection.future),
+        sender: Some(connection.sender),
         buffered: Bytes::new(),
     })
 }

@@ -6,6 +6,7 @@
 
 use crate::client::{Client, HttpRequest, HttpResponse, UploadBody};
 use crate::error::{Error, Result};
+use crate::keep_alive::KeepAlive;
 use crate::proxy::Proxies;
 use crate::timeout::{timeout_after, timeout_error};
 use crate::tls::{CERTS_DIR, TlsConfigs};
@@ -105,6 +106,13 @@ impl FileServer {
         })
     }
 
+    /// Lets [`Self::get`] read many files over one connection.
+    #[must_use]
+    pub fn with_keep_alive(mut self) -> Self {
+        self.client.keep_alive = Some(KeepAlive::default());
+        self
+    }
+
     /// Returns `None` if the file still has this `etag`. Blocks.
     ///
     /// # Errors
@@ -118,10 +126,22 @@ impl FileServer {
         let mut headers = vec![(CACHE_CONTROL, "no-cache".to_owned())];
         headers.extend((!etag.is_empty()).then(|| (IF_NONE_MATCH, etag.to_owned())));
         let mut response = self.follow(path, &headers)?;
-        if response.status() == StatusCode::NOT_MODIFIED && !etag.is_empty() {
-            return Ok(None);
-        }
-        self.check(path, &response)?;
+        let file = if response.status() == StatusCode::NOT_MODIFIED && !etag.is_empty() {
+            Ok(None)
+        } else {
+            self.read_small(path, &mut response, bytes_max).map(Some)
+        };
+        self.client.finish(response);
+        file
+    }
+
+    fn read_small(
+        &self,
+        path: &str,
+        response: &mut HttpResponse,
+        bytes_max: usize,
+    ) -> Result<SmallFile, FileError> {
+        self.check(path, response)?;
         let refusal =
             |reason: String| FileError::Refused(format!("{}/{path}: {reason}", self.base));
         let deadline = Instant::now() + TOTAL_TIMEOUT;
@@ -137,11 +157,11 @@ impl FileServer {
             }
             bytes.extend(frame);
         }
-        Ok(Some(SmallFile {
+        Ok(SmallFile {
             bytes,
             etag: response.header(ETAG).to_owned(),
             modified: httpdate::parse_http_date(response.header(LAST_MODIFIED)).ok(),
-        }))
+        })
     }
 
     /// Requests a file from `offset` on. Blocks.

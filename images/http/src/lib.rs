@@ -19,6 +19,7 @@ mod client;
 mod dial;
 mod error;
 mod file_server;
+mod keep_alive;
 mod proxy;
 mod sender;
 mod stream;

@@ -98,6 +98,26 @@ fn any_command_repairs_what_a_killed_one_has_left() {
 }
 
 #[test]
+fn the_reports_of_many_sites_are_read_over_few_connections() {
+    let channel = Channel::start();
+    channel.sh("(echo name; seq -f shop-%g 200) >all.csv").ok();
+    channel.sites("add", "--from all.csv").ok();
+    // The server answers for the other half with its error page.
+    channel
+        .sh("mkdir -p srv/shops/reports; for n in $(seq 100); do echo x >srv/shops/reports/shop-$n; done")
+        .ok();
+    let count = |script: &str| channel.sh(script).ok().parse::<usize>().unwrap();
+    let connections = || count("nstat -asz TcpPassiveOpens | awk '/^Tcp/ {print $2}'");
+    let requests = || count("grep 'GET /shops/reports/' access.log | wc -l");
+    let connections_before = connections();
+    let requests_before = requests();
+    channel.sites("step", "").ok();
+    assert_eq!(requests() - requests_before, 200);
+    let opened = connections() - connections_before;
+    assert!((1..=50).contains(&opened), "{opened} connections");
+}
+
+#[test]
 fn no_other_route_deploys_a_bundle_with_open_variables() {
     let channel = with_two_sites();
     let node = Node::start("one");

@@ -108,8 +108,9 @@ fn find_all(directory: &Directory, only: Option<&[&str]>) -> Vec<(String, Found)
     let (sender, results) = mpsc::channel();
     let work = |sender: mpsc::Sender<_>| {
         // A site's proxy is not this computer's.
-        let server = FileServer::new(url, "").ok();
-        let mut former = FileServer::new(&directory.roster.former_url, "").ok();
+        let open = |url| FileServer::new(url, "").map(FileServer::with_keep_alive);
+        let server = open(url).ok();
+        let mut former = open(&directory.roster.former_url).ok();
         while let Some((name, member)) = sites.get(next.fetch_add(1, Ordering::Relaxed)) {
             let mut found = Found::default();
             found.read_local(&public, name, member, url.is_empty());
