@@ -49,7 +49,7 @@ const PROXY_HEAD_BYTES_MAX: usize = 16 << 10;
 const DOCUMENT_BYTES_MAX: u64 = 8 << 20;
 /// How much of a request body is read at once, in bytes.
 const UPLOAD_CHUNK_BYTES: usize = 128 << 10;
-/// An error page that takes more frames or longer for each is not worth its connection.
+/// Limits for discarding an unread body. Beyond them, the client closes the connection.
 const DRAIN_FRAMES_MAX: usize = 4;
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(50);
 /// The `User-Agent` header, by which servers identify clients.

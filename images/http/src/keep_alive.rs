@@ -1,6 +1,6 @@
 //! Keeps one connection open between requests.
 //!
-//! Each new connection costs two round trips and a TLS handshake. It also takes a port of this
+//! Each new connection costs a TCP and a TLS handshake. It also takes an ephemeral port of this
 //! computer, and an entry of its NAT router, until a minute after its end.
 
 use crate::client::UploadBody;
@@ -40,7 +40,7 @@ impl KeepAlive {
         }
     }
 
-    /// Returns the connection if it leads to the origin of `url`. The server may have closed it.
+    /// Returns the idle connection if `url` has the same origin. The server may have closed it.
     pub(crate) fn take(&self, url: &Uri) -> Option<Connection> {
         let mut kept = self.idle.borrow_mut();
         let idle = kept.take_if(|idle| idle.origin == url::origin(url))?;

@@ -15,8 +15,8 @@ const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The starters that have not been reaped, so that no other process can have their PIDs.
 ///
-/// Each leads a process group, which includes libcontainer's intermediate process. The exec's own
-/// process leaves the group, but it is then in the container's cgroup.
+/// Each starter is a process group leader, and libcontainer's intermediate process is in its group.
+/// The exec's process leaves the group with `setsid`, but it is then in the container's cgroup.
 #[derive(Default)]
 pub(super) struct ExecStarters {
     pids: Vec<Pid>,
