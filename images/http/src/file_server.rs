@@ -44,6 +44,10 @@ pub enum FileError {
     NotFound(String),
     /// A proxy or a gateway does not reach the server, or the server is out of order.
     Unavailable(String),
+    /// The server wants the request again later.
+    Busy(String),
+    /// The server wants a password, or another one.
+    Unauthorized(String),
     /// The response is another error, too large or cut short.
     Refused(String),
 }
@@ -70,6 +74,8 @@ impl FileError {
             Self::Unreachable(text)
             | Self::NotFound(text)
             | Self::Unavailable(text)
+            | Self::Busy(text)
+            | Self::Unauthorized(text)
             | Self::Refused(text) => text,
         }
     }
@@ -274,6 +280,10 @@ impl FileServer {
         match status {
             _ if status.is_success() => Ok(()),
             StatusCode::NOT_FOUND => Err(FileError::NotFound(text)),
+            StatusCode::UNAUTHORIZED => Err(FileError::Unauthorized(text)),
+            StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS => {
+                Err(FileError::Busy(text))
+            }
             StatusCode::PROXY_AUTHENTICATION_REQUIRED => Err(FileError::Unavailable(text)),
             _ if status.is_server_error() => Err(FileError::Unavailable(text)),
             _ => Err(FileError::Refused(text)),

@@ -106,6 +106,9 @@ fn no_wrong_report_opens_a_wave() {
             stepped.ok().contains("in wave 1 of 2"),
             "{source}: {stepped}"
         );
+        // An older report is no refused file, and `step` itself is its cure.
+        let is_named = source == "cat older" || stepped.err.contains(reason);
+        assert!(is_named, "{source}: {stepped}");
         let listed = channel.sites("ls", "");
         assert!(listed.exits(1).out.contains(reason), "{source}: {listed}");
         assert!(listed.lines()[1].contains("silent"), "{listed}");

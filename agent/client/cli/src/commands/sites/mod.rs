@@ -10,6 +10,7 @@
 //!
 //! Invariant: a command checks all its input, for every site, before it changes a file.
 
+mod backoff;
 mod check;
 mod directory;
 mod list;

@@ -1,9 +1,13 @@
 //! Reads the sites' reports: from the server, and from `public/reports`, where those of sticks go.
 //!
-//! Invariant: no report is written to `public`, so no upload replaces a newer one on the server.
+//! Invariants:
+//! - No report is written to `public`, so no upload replaces a newer one on the server.
+//! - A server that is down, busy or slow is not held against a site.
 
+use super::backoff::Backoff;
 use super::directory::{Directory, write_private};
 use crate::output::exit::{self, CliResult};
+use crate::output::text::printable;
 use crate::output::time;
 use skep_base::disk::Durability;
 use skep_channel::{
@@ -21,7 +25,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// The requests that are under way at once. With 100 ms for each, 10,000 take half a minute.
 const THREADS: usize = 32;
-/// The server counts as down after this many requests without a response.
+/// The server counts as down after this many reports that it has not served.
 const FAILURES_MAX: usize = 8;
 /// How long the reading may take before it prints its progress.
 const QUIET_TIME: Duration = Duration::from_secs(5);
@@ -35,10 +39,18 @@ struct Found {
     report: Option<(Report, i64)>,
     diagnosis: Option<Diagnosis>,
     refusal: Option<String>,
-    /// Why the server has not responded.
+    /// Why the server has not served the request.
     failure: Option<String>,
+    /// The server was not asked, because it counts as down.
+    is_skipped: bool,
     /// The newest report is on the server that the channel has moved away from.
     is_at_former_url: bool,
+}
+
+/// One thread's connection to a server.
+struct Server<'a> {
+    files: FileServer,
+    backoff: &'a Backoff,
 }
 
 impl Directory {
@@ -57,11 +69,15 @@ pub(super) fn read_or_warn(directory: &mut Directory, only: Option<&[&str]>) {
 /// Adds the reports to the roster, of all sites or of `only` these, whose names are sorted.
 ///
 /// # Errors
-/// The server does not respond. What could be read is added even so.
+/// The server does not serve all requests. What could be read is added even so.
 pub(super) fn read(directory: &mut Directory, only: Option<&[&str]>) -> CliResult {
     directory.has_read_reports = true;
     let mut failure = None;
+    // Sites go on reporting while this reads, so a report's age counts only up to the start.
+    directory.now = time::own_now().seconds;
     let all = find_all(directory, only);
+    let total = all.len();
+    let mut unread = 0;
     let has_moved =
         |(_, found): &(String, Found)| found.failure.is_none() && !found.is_at_former_url;
     if only.is_none() && all.iter().all(has_moved) {
@@ -71,7 +87,9 @@ pub(super) fn read(directory: &mut Directory, only: Option<&[&str]>) -> CliResul
         let file = directory.diagnosis_file(&name);
         let member = directory.roster.sites.entry(name).or_default();
         // What was wrong with a file holds until that file is read again.
-        if found.failure.is_none() {
+        if found.failure.is_some() || found.is_skipped {
+            unread += 1;
+        } else {
             member.report_problem.clear();
             member.has_stale_report = false;
         }
@@ -88,12 +106,26 @@ pub(super) fn read(directory: &mut Directory, only: Option<&[&str]>) -> CliResul
             member.diagnosed = diagnosis.id;
         }
     }
-    directory.now = time::own_now().seconds;
     match failure {
-        Some(reason) => {
-            Err(format!("the server's reports are not read, so older ones count: {reason}").into())
-        }
+        Some(reason) => Err(format!(
+            "{unread} of {total} reports are not read, so older ones count: {reason}"
+        )
+        .into()),
         None => Ok(()),
+    }
+}
+
+/// Names a site whose report is refused.
+pub(super) fn warn_of_refusals(directory: &Directory) {
+    let mut sites = directory.roster.sites.iter();
+    // A bucket answers 403 for each site that has never reported.
+    let refused =
+        sites.find(|(_, member)| member.heard.is_some() && !member.report_problem.is_empty());
+    if let Some((name, member)) = refused {
+        exit::warn(&format!(
+            "WARNING: the report of {name} is refused: {}; \"skep sites ls\" lists all such sites",
+            printable(&member.report_problem)
+        ));
     }
 }
 
@@ -105,19 +137,22 @@ fn find_all(directory: &Directory, only: Option<&[&str]>) -> Vec<(String, Found)
     let url = &directory.roster.url;
     let next = AtomicUsize::new(0);
     let failures = AtomicUsize::new(0);
+    let backoff = Backoff::default();
+    let former_backoff = Backoff::default();
     let (sender, results) = mpsc::channel();
     let work = |sender: mpsc::Sender<_>| {
-        // A site's proxy is not this computer's.
-        let open = |url| FileServer::new(url, "").map(FileServer::with_keep_alive);
-        let server = open(url).ok();
-        let mut former = open(&directory.roster.former_url).ok();
+        let open = |url, backoff| {
+            // A site's proxy is not this computer's.
+            let files = FileServer::new(url, "").ok()?.with_keep_alive();
+            Some(Server { files, backoff })
+        };
+        let server = open(url, &backoff);
+        let mut former = open(&directory.roster.former_url, &former_backoff);
         while let Some((name, member)) = sites.get(next.fetch_add(1, Ordering::Relaxed)) {
             let mut found = Found::default();
             found.read_local(&public, name, member, url.is_empty());
-            if let Some(server) = server
-                .as_ref()
-                .filter(|_| failures.load(Ordering::Relaxed) < FAILURES_MAX)
-            {
+            found.is_skipped = failures.load(Ordering::Relaxed) >= FAILURES_MAX;
+            if let Some(server) = server.as_ref().filter(|_| !found.is_skipped) {
                 found.read_remote(server, name, member);
             }
             // A server that is gone costs each thread one timeout.
@@ -139,10 +174,13 @@ fn find_all(directory: &Directory, only: Option<&[&str]>) -> Vec<(String, Found)
                 Ok(found) => all.push(found),
                 Err(RecvTimeoutError::Disconnected) => return all,
                 Err(RecvTimeoutError::Timeout) => {
+                    let reason = backoff.last_reason().or(former_backoff.last_reason());
+                    let reason = reason.map(|reason| format!(", with pauses after {reason}"));
                     exit::warn(&format!(
-                        "Reading the reports from the server: {} of {}",
+                        "Reading the reports from the server: {} of {}{}",
                         all.len(),
-                        sites.len()
+                        sites.len(),
+                        reason.unwrap_or_default()
                     ));
                     next_line += QUIET_TIME;
                 }
@@ -189,19 +227,14 @@ impl Found {
         }
     }
 
-    fn read_remote(&mut self, server: &FileServer, name: &str, member: &Member) {
-        // Among thousands of connections, one fails now and then.
-        let get = |path: &str, bytes_max| match server.get(path, "", bytes_max) {
-            Err(FileError::Unreachable(_)) => server.get(path, "", bytes_max),
-            result => result,
-        };
+    fn read_remote(&mut self, server: &Server<'_>, name: &str, member: &Member) {
+        let get =
+            |path: &str, bytes_max| server.backoff.run(|| server.files.get(path, "", bytes_max));
         match get(&report_path(name), REPORT_BYTES_MAX) {
             Ok(Some(file)) => self.add(&file.bytes, file.modified, name, member),
             Ok(None) | Err(FileError::NotFound(_)) => {}
-            Err(FileError::Refused(reason) | FileError::Unavailable(reason)) => {
-                self.refusal = Some(reason)
-            }
-            Err(FileError::Unreachable(reason)) => return self.failure = Some(reason),
+            Err(FileError::Refused(reason)) => self.refusal = Some(reason),
+            Err(error) => return self.failure = Some(error.into_message()),
         }
         if member.awaits_diagnosis()
             && let Ok(Some(file)) = get(&diagnosis_path(name), DIAGNOSIS_BYTES_MAX)
@@ -211,8 +244,8 @@ impl Found {
         }
     }
 
-    /// Returns false if the server does not respond.
-    fn read_former(&mut self, server: &FileServer, name: &str, member: &Member) -> bool {
+    /// Returns false if the server does not serve the request.
+    fn read_former(&mut self, server: &Server<'_>, name: &str, member: &Member) -> bool {
         let mut former = Self::default();
         former.read_remote(server, name, member);
         let rank = |found: &Self| found.report.as_ref().map(|(report, _)| report.rank());

@@ -97,6 +97,7 @@ pub(super) fn step(inv: &Invocation) -> CliResult {
     directory.publish()?;
     print_rollout(&directory)?;
     read?;
+    reports::warn_of_refusals(&directory);
     directory.roster.check_current(|_| true)?;
     match directory.roster.is_halted() {
         true => Err(Exit::quiet(1)),
