@@ -55,6 +55,82 @@ fn a_resize_waits_for_its_exec_to_start() {
 }
 
 #[test]
+fn an_exec_is_refused_until_its_container_runs_again() {
+    let node = start_node();
+    sh(&node, "skep run -d --name box busybox sleep 999").ok();
+    for (halt, reason, resume) in [
+        ("pause", "is paused", "unpause"),
+        ("kill", "is not running", "start"),
+    ] {
+        for detach in [false, true] {
+            let exec = json!({"Cmd": ["sh", "-c", "exit 7"], "AttachStdout": true});
+            let created = node.api("POST", "/containers/box/exec", Some(&exec));
+            let path = format!("/exec/{}", created.json["Id"].as_str().unwrap());
+            let options = json!({"Detach": detach});
+            let start = || node.api("POST", &format!("{path}/start"), Some(&options));
+            sh(&node, &format!("skep {halt} box")).ok();
+            let refused = start();
+            assert_eq!(refused.status, 409, "{halt}: {}", refused.text);
+            assert!(refused.text.contains(reason), "{}", refused.text);
+            sh(&node, &format!("skep {resume} box")).ok();
+            assert_eq!(start().status, 200);
+            until("the exec has run", || {
+                let inspected = node.api("GET", &format!("{path}/json"), None);
+                (inspected.json["ExitCode"] == 7).then_some(())
+            });
+            assert!(start().text.contains("has already run"));
+        }
+    }
+}
+
+#[test]
+fn an_exec_that_races_a_kill_fails_and_says_why() {
+    let node = start_node();
+    sh(
+        &node,
+        "skep create --name box --network none busybox sleep 999",
+    )
+    .ok();
+    let script = format!(
+        r#"skep start box >/dev/null
+        for n in 1 2 3 4; do
+            until output=$(docker -H {} exec box sh -c 'exit 7' 2>&1); code=$?; [ $code != 7 ]
+            do :; done && echo "$code $output" &
+        done
+        sleep 0.5; skep kill box >/dev/null; wait"#,
+        node.host()
+    );
+    for _ in 0..15 {
+        let raced = sh(&node, &script);
+        assert_eq!(raced.lines().len(), 4, "{raced}");
+        for line in raced.lines() {
+            // Of a refused upgrade, Docker's client prints only the status.
+            let reasons = ["is not running", "container exited", "received 409"];
+            let has_reason = reasons.iter().any(|reason| line.contains(reason));
+            match line.split(' ').next() {
+                Some("137") => {}
+                Some("1" | "126") if has_reason => {}
+                _ => panic!("{line}"),
+            }
+        }
+    }
+}
+
+#[test]
+fn a_probe_that_ends_with_its_container_does_not_count() {
+    let node = start_node();
+    let check = "--health-cmd 'touch /probed; sleep 20' --health-interval 10ms --health-retries 1";
+    let job = "until [ -e /probed ]; do sleep 0.1; done";
+    for number in 0..5 {
+        let script = format!(
+            "skep run --name job{number} {check} busybox sh -c '{job}' && \
+             skep inspect -f '{{{{.State.Health.FailingStreak}}}}' job{number}"
+        );
+        assert_eq!(sh(&node, &script).ok(), "0");
+    }
+}
+
+#[test]
 fn fixed_address_is_not_allocated_to_another_container() {
     let node = start_node();
     sh(&node, "skep network create --subnet 172.30.0.0/24 home").ok();

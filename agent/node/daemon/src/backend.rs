@@ -480,6 +480,10 @@ impl Backend for Node {
         self.executor().execs().create(container, exec).await
     }
 
+    async fn startable_exec(&self, exec: &str) -> Result<Exec> {
+        self.executor().execs().startable(exec)
+    }
+
     async fn exec_start(&self, exec: &str, start: ExecStart) -> Result<AttachedIo> {
         self.executor().execs().start(exec, start).await
     }

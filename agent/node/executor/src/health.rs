@@ -42,6 +42,8 @@ const OUTPUT_BYTES_MAX: usize = 4096;
 const TICK_MS: u64 = 10;
 /// Exit code of a probe that timed out or could not be run.
 const EXIT_UNKNOWN: i64 = -1;
+/// A container whose exit takes longer is stuck, and its failed probes count.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A container's health check with defaults applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -218,6 +220,13 @@ impl HealthMonitor {
             let Some(probe) = probe_thawed(container, check, shim, &mut pending).await else {
                 continue;
             };
+            // A probe that the container's exit has ended says nothing about its health.
+            if probe.exit_code != 0
+                && shim.is_exiting()
+                && with_timeout(EXIT_TIMEOUT, exit.recv()).await.is_some()
+            {
+                return;
+            }
             if !container.lock().state.is_running() {
                 return;
             }

@@ -56,19 +56,7 @@ fn parse_console_size(console: &[u16]) -> Option<TerminalSize> {
 
 async fn start<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     let body: ExecStartRequest = call.optional_json().await?;
-    let exec = call.node.exec(call.param("id")).await?;
-    if exec.running {
-        return Err(Error::conflict(format!(
-            "Error: Exec command {} is already running",
-            exec.id
-        )));
-    }
-    if exec.exit_code.is_some() {
-        return Err(Error::conflict(format!(
-            "Error: Exec command {} has already run",
-            exec.id
-        )));
-    }
+    let exec = call.node.startable_exec(call.param("id")).await?;
     if !body.console_size.is_empty() && !body.tty {
         return Err(Error::invalid(
             "console size is only supported when TTY is enabled",

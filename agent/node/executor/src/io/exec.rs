@@ -1,4 +1,6 @@
 //! `exec`: creates, starts and inspects additional processes in running containers.
+//!
+//! Invariant: a start that fails gives its client an HTTP error, or an exit code other than 0.
 
 use super::stdio;
 use crate::container::index::ContainerIndex;
@@ -47,6 +49,19 @@ impl SessionTable {
         self.sessions
             .get_mut(id)
             .ok_or_else(|| Error::not_found(format!("No such exec instance: {id}")))
+    }
+
+    fn unstarted(&mut self, id: &str) -> Result<&mut Session> {
+        let session = self.get(id)?;
+        if !session.started {
+            return Ok(session);
+        }
+        let how = if session.exec.running {
+            "is already running"
+        } else {
+            "has already run"
+        };
+        Err(Error::conflict(format!("Error: Exec command {id} {how}")))
     }
 
     fn insert(&mut self, exec: Exec) {
@@ -119,30 +134,28 @@ impl ExecSessions {
         Ok(id)
     }
 
+    /// Returns an exec that can start now. One that is refused here may be started later.
+    pub fn startable(&self, exec: &str) -> Result<Exec> {
+        let prepared = self.table().unstarted(exec)?.exec.clone();
+        let container = self.containers.find(prepared.container.as_str())?;
+        container.lock().state.check_exec(container.id.as_str())?;
+        Ok(prepared)
+    }
+
     /// Starts an exec session.
     pub async fn start(&self, exec: &str, start: ExecStart) -> Result<AttachedIo> {
         let prepared = {
             let mut execs = self.table();
-            let session = execs.get(exec)?;
-            if session.started {
-                let how = if session.exec.running {
-                    "is already running"
-                } else {
-                    "has already run"
-                };
-                return Err(Error::conflict(format!("Error: Exec command {exec} {how}")));
-            }
+            let session = execs.unstarted(exec)?;
             session.started = true;
             session.exec.clone()
         };
         let result = self.spawn_exec(&prepared, start).await;
         if result.is_err() {
+            // The client may have its HTTP status already, and takes a missing exit code for 0.
             let mut execs = self.table();
             let session = execs.get(exec)?;
-            // A start that failed because of the container's state may be retried.
-            if session.exec.exit_code.is_none() {
-                session.started = false;
-            }
+            session.exec.exit_code.get_or_insert(EXIT_NOT_STARTED);
         }
         result
     }
@@ -157,11 +170,9 @@ impl ExecSessions {
             Ok(started) => started,
             Err(failure) => {
                 // As in dockerd, only a missing command has its own exit code.
-                let code = match failure.exit_code {
-                    EXIT_NOT_FOUND => i64::from(EXIT_NOT_FOUND),
-                    _ => EXIT_NOT_STARTED,
-                };
-                self.finish_exec(&prepared.id, code);
+                if failure.exit_code == EXIT_NOT_FOUND {
+                    self.finish_exec(&prepared.id, i64::from(EXIT_NOT_FOUND));
+                }
                 return Err(failure.into());
             }
         };

@@ -136,6 +136,13 @@ impl Shim {
         self.started.pid
     }
 
+    /// Returns true once init has left its namespaces. The kernel then kills the container's other
+    /// processes, and only after that does the shim learn of the exit.
+    pub fn is_exiting(&self) -> bool {
+        let namespace = std::fs::read_link(format!("/proc/{}/ns/mnt", self.pid()));
+        namespace.is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound)
+    }
+
     /// Returns the start time in nanoseconds since the Unix epoch.
     pub fn started_at(&self) -> i64 {
         self.started.started
@@ -199,6 +206,8 @@ impl Shim {
                 pid: started.pid,
                 streams: Attachment::new(connection, attach),
             }),
+            // libcontainer names only the step at which it found init gone.
+            Ok((_, Response::Failed(_))) if self.is_exiting() => Err(exited_error().into()),
             Ok((_, Response::Failed(failure))) => Err(failure),
             Ok((_, other)) => Err(StartFailure::from(unexpected_response(&other))),
             Err(e) => Err(StartFailure::from(e)),

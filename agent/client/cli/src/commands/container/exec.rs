@@ -118,6 +118,12 @@ fn run_attached(
     if exec.running && !streams.tty {
         return Err(crate::output::stdcopy::truncated().into());
     }
+    // An older node records no exit code if the container stops just before the start.
+    if !exec.running && exec.exit_code.is_none() {
+        return Err(Exit::failure(
+            "the command has not started: check that its container runs",
+        ));
+    }
     match exec.exit_code.unwrap_or(0) {
         0 => Ok(()),
         code => Err(Exit::quiet(code.to_le_bytes()[0])),

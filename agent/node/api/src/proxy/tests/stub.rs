@@ -293,6 +293,10 @@ impl Backend for Stub {
         }
     }
     /// Echoes its input and writes `bye` at EOF.
+    async fn startable_exec(&self, exec: &str) -> Result<Exec> {
+        self.exec(exec).await
+    }
+
     async fn exec_start(&self, _exec: &str, _start: ExecStart) -> Result<AttachedIo> {
         let (input, reader) = UnixStream::pair()?;
         let echo = smol::stream::unfold(Some(reader), |reader| async {
