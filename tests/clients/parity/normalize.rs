@@ -100,8 +100,8 @@ fn mask_words(line: &str) -> String {
 
 fn is_age(word: &str) -> bool {
     const AGE_WORDS: &[&str] = &[
-        "About", "a", "an", "Less", "than", "less", "second", "seconds", "minute", "minutes",
-        "hour", "hours", "day", "days",
+        "About", "about", "a", "an", "Less", "than", "less", "second", "seconds", "minute",
+        "minutes", "hour", "hours", "day", "days",
     ];
     AGE_WORDS.contains(&word) || word.bytes().all(|b| b.is_ascii_digit())
 }

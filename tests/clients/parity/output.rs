@@ -190,6 +190,11 @@ const SERVICE_SETUP: &[&str] = &[
 
 /// Commands compared once the services exist.
 const SERVICE_COMMANDS: &[(&str, MustMatch)] = &[
+    // First, because dockerd keeps only 256 events, and each health check adds three.
+    (
+        "events --since 1h --until 0s --filter type=service --filter event=create --format '{{.Scope}} {{.Action}} {{.Actor.Attributes.name}}'",
+        All,
+    ),
     ("node ls", All),
     ("node ls -q", All),
     ("node ls --format json", All),
@@ -325,10 +330,6 @@ const SERVICE_COMMANDS: &[(&str, MustMatch)] = &[
     (
         "inspect --type service --format '{{.Spec.Name}} {{.Spec.Mode}}' full",
         Engines("Go prints its own types' pointers"),
-    ),
-    (
-        "events --since 1h --until 0s --filter type=service --filter event=create --format '{{.Scope}} {{.Action}} {{.Actor.Attributes.name}}'",
-        All,
     ),
 ];
 
