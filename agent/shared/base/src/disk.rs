@@ -155,7 +155,7 @@ pub const LOCK_FILE: &str = "lock";
 /// Returns whether the file system of a data directory rejects all writes.
 ///
 /// After an error, ext4 does so while its mount flags still show `rw`. Opening an existing file for
-/// writing detects this. An attempt at any change would cost a block of the journal.
+/// writing detects this on most kernels. An attempt at any change costs a block of the journal.
 #[cfg(target_os = "linux")]
 pub fn is_read_only(data_dir: &Path) -> bool {
     is_on_read_only_disk(&data_dir.join(LOCK_FILE))
@@ -175,7 +175,8 @@ pub fn is_on_read_only_disk(file: &Path) -> bool {
             flags | OFlags::TMPFILE,
             Mode::empty(),
         ),
-        opened => opened,
+        Ok(opened) => return crate::ext4_journal::is_aborted(&opened),
+        failed => failed,
     };
     matches!(opened, Err(Errno::ROFS | Errno::IO))
 }

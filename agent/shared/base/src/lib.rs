@@ -15,6 +15,8 @@ pub mod damage;
 pub mod datagram;
 pub mod disk;
 pub mod error;
+#[cfg(target_os = "linux")]
+mod ext4_journal;
 pub mod files;
 #[cfg(target_os = "linux")]
 pub mod floating;

@@ -436,3 +436,19 @@ fn only_a_disk_that_takes_no_writes_counts_as_read_only() {
         assert!(!is_on_read_only_disk(&link), "{mkfs}");
     }
 }
+
+#[test]
+fn an_error_counts_only_if_ext4_stops_writing() {
+    let disk = Disk::new("mkfs.ext4", 64);
+    run(&disk.path, "touch file");
+    for (behaviour, expected) in [("continue", false), ("remount-ro", true)] {
+        let script = format!(
+            "mount -o remount,errors={behaviour} disk && \
+             cd /sys/fs/ext4/$(basename $(findmnt -no SOURCE disk)) && echo x >trigger_fs_error && \
+             timeout 30 sh -c 'while grep -qx 0 errors_count; do sleep 0.1; done'"
+        );
+        run(disk.dir.path(), &script);
+        let is_read_only = skep_base::disk::is_on_read_only_disk(&disk.path.join("file"));
+        assert_eq!(is_read_only, expected, "{behaviour}");
+    }
+}
