@@ -125,7 +125,11 @@ async fn run(node: Node) {
     loop {
         let has_news = move |view: View<'_>| {
             let version = record_version(view);
-            (version != seen || version > 0 && view.is_leader()).then_some(version)
+            // After a restart, Raft applies the last entries only once there is a leader. Until then
+            // the record may lack the newest order, whose download must not be removed.
+            let is_current = version == 0 || view.is_connected();
+            let has_changed = version != seen && is_current;
+            (has_changed || version > 0 && view.is_leader()).then_some(version)
         };
         seen = engine.wait_for(has_news).await;
         Box::pin(lead(&node)).await;
