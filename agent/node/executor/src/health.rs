@@ -220,7 +220,7 @@ impl HealthMonitor {
             let Some(probe) = probe_thawed(container, check, shim, &mut pending).await else {
                 continue;
             };
-            // A probe that the container's exit has ended says nothing about its health.
+            // The kernel kills a running probe when init exits, so discard that failure.
             if probe.exit_code != 0
                 && shim.is_exiting()
                 && with_timeout(EXIT_TIMEOUT, exit.recv()).await.is_some()

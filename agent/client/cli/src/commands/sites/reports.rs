@@ -41,7 +41,7 @@ struct Found {
     refusal: Option<String>,
     /// Why the server has not served the request.
     failure: Option<String>,
-    /// The server was not asked, because it counts as down.
+    /// The client sent no request, because [`FAILURES_MAX`] earlier ones had failed.
     is_skipped: bool,
     /// The newest report is on the server that the channel has moved away from.
     is_at_former_url: bool,
