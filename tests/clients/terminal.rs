@@ -12,6 +12,8 @@ const CONTROL_C: &[u8] = b"\x03";
 
 /// A client at a terminal of 33 rows and 77 columns.
 struct Terminal {
+    /// The command line, for the message of a failed test.
+    line: String,
     client: Child,
     stdin: ChildStdin,
     screen: PathBuf,
@@ -43,6 +45,7 @@ impl Terminal {
             .expect("script runs");
         let stdin = client.stdin.take().expect("its keyboard");
         Self {
+            line: line(&plain),
             client,
             stdin,
             screen,
@@ -65,8 +68,16 @@ impl Terminal {
     /// Waits for the client to exit and returns its exit code.
     fn wait_for_exit(mut self) -> i32 {
         let status = until("the client ends", || self.client.try_wait().ok().flatten());
-        drop(self.stdin);
         status.code().unwrap_or(-1)
+    }
+}
+
+impl Drop for Terminal {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            let screen = fs::read(&self.screen).unwrap_or_default();
+            println!("the screen of `{}`: {}", self.line, screen.escape_ascii());
+        }
     }
 }
 
@@ -89,9 +100,11 @@ fn terminal_forwards_size_and_keys_and_detaches() {
 
         let mut terminal = Terminal::spawn(&node, client, "exec -it cc sh");
         terminal.wait_for_text("/ # ");
-        terminal.send_keys(b"stty size; echo sl''eeps; sleep 1d\n");
+        // `tail` itself prints the word. A Ctrl-C that came before it is in the foreground would
+        // not reach it.
+        terminal.send_keys(b"stty size; echo wa''its >word; tail -f word\n");
         terminal.wait_for_text("33 77");
-        terminal.wait_for_text("sleeps");
+        terminal.wait_for_text("waits");
         terminal.send_keys(CONTROL_C);
         terminal.send_keys(b"exit 6\n");
         assert_eq!(
