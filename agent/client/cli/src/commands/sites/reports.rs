@@ -39,12 +39,17 @@ struct Found {
     report: Option<(Report, i64)>,
     diagnosis: Option<Diagnosis>,
     refusal: Option<String>,
-    /// Why the server has not served the request.
-    failure: Option<String>,
-    /// The client sent no request, because [`FAILURES_MAX`] earlier ones had failed.
-    is_skipped: bool,
+    unread: Option<Unread>,
     /// The newest report is on the server that the channel has moved away from.
     is_at_former_url: bool,
+}
+
+/// Why the client has not read a site's file on the server.
+enum Unread {
+    /// The server has not served the request, for this reason.
+    Failed(String),
+    /// The client sent no request, because [`FAILURES_MAX`] earlier ones had failed.
+    Skipped,
 }
 
 /// One thread's connection to a server.
@@ -79,7 +84,7 @@ pub(super) fn read(directory: &mut Directory, only: Option<&[&str]>) -> CliResul
     let total = all.len();
     let mut unread = 0;
     let has_moved =
-        |(_, found): &(String, Found)| found.failure.is_none() && !found.is_at_former_url;
+        |(_, found): &(String, Found)| found.unread.is_none() && !found.is_at_former_url;
     if only.is_none() && all.iter().all(has_moved) {
         directory.roster.former_url.clear();
     }
@@ -87,13 +92,15 @@ pub(super) fn read(directory: &mut Directory, only: Option<&[&str]>) -> CliResul
         let file = directory.diagnosis_file(&name);
         let member = directory.roster.sites.entry(name).or_default();
         // What was wrong with a file holds until that file is read again.
-        if found.failure.is_some() || found.is_skipped {
+        if found.unread.is_some() {
             unread += 1;
         } else {
             member.report_problem.clear();
             member.has_stale_report = false;
         }
-        failure = failure.or(found.failure);
+        if let Some(Unread::Failed(reason)) = found.unread {
+            failure.get_or_insert(reason);
+        }
         if let Some((report, written_by)) = found.report {
             member.hear(report, written_by);
         }
@@ -151,13 +158,14 @@ fn find_all(directory: &Directory, only: Option<&[&str]>) -> Vec<(String, Found)
         while let Some((name, member)) = sites.get(next.fetch_add(1, Ordering::Relaxed)) {
             let mut found = Found::default();
             found.read_local(&public, name, member, url.is_empty());
-            found.is_skipped = failures.load(Ordering::Relaxed) >= FAILURES_MAX;
-            if let Some(server) = server.as_ref().filter(|_| !found.is_skipped) {
+            if failures.load(Ordering::Relaxed) >= FAILURES_MAX {
+                found.unread = Some(Unread::Skipped);
+            } else if let Some(server) = &server {
                 found.read_remote(server, name, member);
             }
             // A server that is gone costs each thread one timeout.
             former.take_if(|server| !found.read_former(server, name, member));
-            failures.fetch_add(usize::from(found.failure.is_some()), Ordering::Relaxed);
+            failures.fetch_add(usize::from(found.unread.is_some()), Ordering::Relaxed);
             let _ = sender.send(((*name).clone(), found));
         }
     };
@@ -234,7 +242,7 @@ impl Found {
             Ok(Some(file)) => self.add(&file.bytes, file.modified, name, member),
             Ok(None) | Err(FileError::NotFound(_)) => {}
             Err(FileError::Refused(reason)) => self.refusal = Some(reason),
-            Err(error) => return self.failure = Some(error.into_message()),
+            Err(error) => return self.unread = Some(Unread::Failed(error.into_message())),
         }
         if member.awaits_diagnosis()
             && let Ok(Some(file)) = get(&diagnosis_path(name), DIAGNOSIS_BYTES_MAX)
@@ -249,9 +257,9 @@ impl Found {
         let mut former = Self::default();
         former.read_remote(server, name, member);
         let rank = |found: &Self| found.report.as_ref().map(|(report, _)| report.rank());
-        let has_responded = former.failure.is_none();
+        let has_responded = former.unread.is_none();
         if rank(&former) > rank(self) {
-            former.failure = self.failure.take();
+            former.unread = self.unread.take();
             former.is_at_former_url = true;
             *self = former;
         }
