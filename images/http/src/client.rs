@@ -280,7 +280,12 @@ async fn send_connect(stream: &mut Box<dyn Duplex>, proxy: &Proxy, uri: &Uri) ->
     let mut head = Vec::new();
     while !head.ends_with(b"\n\r\n") && !head.ends_with(b"\n\n") {
         let mut byte = [0];
-        if stream.read(&mut byte).await? == 0 || head.len() == PROXY_HEAD_BYTES_MAX {
+        if stream.read(&mut byte).await? == 0 {
+            return Err(Error::internal(
+                "it closed the connection before it had answered CONNECT: see its log",
+            ));
+        }
+        if head.len() == PROXY_HEAD_BYTES_MAX {
             return Err(Error::internal("the response to CONNECT is not HTTP"));
         }
         head.extend(byte);
