@@ -1,7 +1,7 @@
 //! Tests access control: `--worker-access` for workers, IP forwarding for LAN neighbors, and
 //! autolock for a manager's disk.
 
-use skep_tests::{Cluster, Lan, Node, until};
+use skep_tests::{Client, Cluster, Lan, Node, until};
 use std::sync::Arc;
 
 #[test]
@@ -88,6 +88,55 @@ fn worker_access_decides_what_a_workers_socket_may_do() {
     manager
         .skep(&["swarm", "update", "--worker-access", "all"])
         .fails_with("use full, read or none");
+}
+
+#[test]
+fn open_requests_end_when_their_node_loses_access() {
+    const TICK: &str = "while :; do echo tick; sleep 0.2; done";
+    let cluster = Cluster::start(2, 1);
+    let leader = &cluster[0];
+    let demoted = &cluster[1];
+    let worker = &cluster[2];
+    leader.load("busybox");
+    let create = "service create -d --name db --constraint node.hostname==n0 busybox sh -c";
+    let mut create = Vec::from_iter(create.split(' '));
+    create.push(TICK);
+    leader.skep(&create).ok();
+    cluster.wait_for_tasks(0, "db", 1, &[1, 2]);
+    let container = leader.skep(&["ps", "-q"]).ok().to_owned();
+    let commands = [
+        &["service", "logs", "-f", "db"][..],
+        &["logs", "-f", &container],
+        &["attach", "--no-stdin", &container],
+        &["exec", &container, "sh", "-c", TICK],
+    ];
+    let open_all = |node: &Node| {
+        commands.map(|command| {
+            let client = node.spawn_client(Client::Skep, command);
+            until(&format!("{command:?} prints"), || {
+                client.output().contains("tick").then_some(())
+            });
+            client
+        })
+    };
+    let at_worker = open_all(worker);
+    let at_demoted = open_all(demoted);
+
+    // Each node restricts itself, and still gets the response.
+    for (node, restriction, mut clients) in [
+        (worker, "swarm update --worker-access read", at_worker),
+        (demoted, "node demote n1", at_demoted),
+    ] {
+        for client in &mut clients {
+            assert!(!client.has_exited(), "{restriction}: {}", client.output());
+        }
+        node.skep(&Vec::from_iter(restriction.split(' '))).ok();
+        for (command, client) in commands.iter().zip(&mut clients) {
+            until(&format!("{command:?} ends after {restriction}"), || {
+                client.has_exited().then_some(())
+            });
+        }
+    }
 }
 
 #[test]

@@ -7,7 +7,7 @@ use super::nodes::{NodeWithStatus, node_body};
 use super::services::{service_body, service_status};
 use super::{read_state, redact, tasks};
 use crate::events::event_body;
-use crate::http::request::{Call, Origin};
+use crate::http::request::Call;
 use crate::http::response::{self, Reply};
 use crate::http::router::Router;
 use serde_json::Value;
@@ -37,8 +37,7 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
 }
 
 async fn overview<B: Backend>(call: Call<B>) -> Result<Reply> {
-    let current = read_state(&call.node, |view| Ok(view.worker_access())).await?;
-    let access = admitted_under(call.origin, call.is_from_manager).unwrap_or(current);
+    let access = read_state(&call.node, |view| Ok(view.worker_access())).await?;
     let events = call.node.events(Some(WallTime::NEVER));
     let watch = Watch {
         events: smol::stream::iter(events.past).chain(events.live).boxed(),
@@ -55,17 +54,6 @@ async fn overview<B: Backend>(call: Call<B>) -> Result<Reply> {
         Some((Ok(line), watch))
     });
     Ok(response::streaming(response::JSON, lines))
-}
-
-/// Returns the setting that has admitted a worker. It may have changed since the worker connected.
-fn admitted_under(origin: Origin, is_from_manager: bool) -> Option<WorkerAccess> {
-    match origin {
-        _ if is_from_manager => None,
-        Origin::Client | Origin::RestrictedClient => None,
-        Origin::Peer => Some(WorkerAccess::Full),
-        Origin::ReadOnlyPeer => Some(WorkerAccess::Read),
-        Origin::LimitedPeer => Some(WorkerAccess::None),
-    }
 }
 
 struct Watch<B> {
@@ -240,24 +228,5 @@ impl SentService {
             }
         }
         changes.removed.extend(before.into_keys());
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_workers_stream_depends_on_the_setting_that_admitted_it() {
-        for (origin, is_from_manager, expected) in [
-            (Origin::Peer, false, Some(WorkerAccess::Full)),
-            (Origin::ReadOnlyPeer, false, Some(WorkerAccess::Read)),
-            (Origin::Peer, true, None),
-            (Origin::ReadOnlyPeer, true, None),
-            (Origin::Client, false, None),
-            (Origin::RestrictedClient, false, None),
-        ] {
-            assert_eq!(admitted_under(origin, is_from_manager), expected);
-        }
     }
 }

@@ -3,7 +3,7 @@
 use super::source::{open_log, resume_after, unavailable};
 use super::{LogSource, LogSources, SOURCES_MAX, current_sources};
 use skep_backend::{Backend, LogLine, LogQuery, LogStream, StdStream};
-use skep_base::error::{Error, Result};
+use skep_base::error::{Error, Kind, Result};
 use skep_control::model::WallTime;
 use smol::Task;
 use smol::channel::{Receiver, Sender, bounded};
@@ -250,8 +250,21 @@ async fn follow_loop<B: Backend>(
             let _ = lines.send(Ok(warning)).await;
         }
         smol::Timer::after(POLL_INTERVAL).await;
-        // Without a leader, keep the previous list.
-        listing = current_sources(&node, &listing.id).await.unwrap_or(listing);
+        match current_sources(&node, &listing.id).await {
+            Ok(current) => listing = current,
+            // This node has lost its access, so the client would wait for lines that never come.
+            Err(error) if error.kind == Kind::Forbidden => {
+                let _ = lines.send(Err(error)).await;
+                return;
+            }
+            // Without a leader, keep the previous list.
+            Err(error) => {
+                log::debug!(
+                    "failed to get the log sources of service {}: {error}",
+                    listing.id
+                );
+            }
+        }
         readers.forget_unlisted(&listing.sources);
         readers.reconcile(&listing.sources).await;
     }

@@ -180,16 +180,12 @@ async fn stream_logs<B: Backend>(call: Call<B>, kind: ObjectKind) -> Result<Repl
     Ok(log_reply(lines, style, call.version))
 }
 
-/// Returns the service's current log sources, or `None` if they cannot be determined now.
-async fn current_sources<B: Backend>(node: &B, service: &str) -> Option<LogSources> {
+/// Returns the service's current log sources.
+async fn current_sources<B: Backend>(node: &B, service: &str) -> Result<LogSources> {
     let path = ObjectKind::Service.sources_path(service);
-    match proxy::get_json_from_leader(node, &path).await {
-        Ok(Some(listing)) => Some(listing),
-        Ok(None) => local_sources(node, ObjectKind::Service, service).await.ok(),
-        Err(error) => {
-            log::debug!("failed to get the log sources of service {service}: {error}");
-            None
-        }
+    match proxy::get_json_from_leader(node, &path).await? {
+        Some(listing) => Ok(listing),
+        None => local_sources(node, ObjectKind::Service, service).await,
     }
 }
 

@@ -3,11 +3,11 @@
 //! Invariant: sending never blocks the engine loop. Incoming messages wait for the engine, so QUIC
 //! flow control slows down the sender.
 
+use super::api_access;
 use crate::swarm::{Swarm, lock};
-use skep_backend::PeerStream;
 use skep_base::error::Result;
 use skep_control::engine::{AnyInput, AnyMessage, Contact, Datagram, Input, Trust};
-use skep_control::model::{NodeRole, WorkerAccess};
+use skep_control::model::NodeRole;
 use skep_transport::identity::Membership;
 use skep_transport::{Event, Settings, Transport};
 use smol::Task;
@@ -163,20 +163,10 @@ async fn dispatch_events(swarm: Swarm, events: Receiver<Event>) {
                 swarm.send_input(AnyInput::Received(from, message)).await;
             }
             Event::Api { from, stream } => {
-                let role = swarm.role_of(&from).await;
-                let access = match role {
-                    NodeRole::Manager => WorkerAccess::Full,
-                    NodeRole::Worker => {
-                        let no_worker_requests = swarm.shared.flags.no_worker_requests;
-                        swarm.shared.engine.worker_access(no_worker_requests).await
-                    }
-                };
-                let stream = PeerStream {
-                    node: from.node.clone(),
-                    stream: Box::new(stream),
-                    access,
-                    is_manager: role == NodeRole::Manager,
-                };
+                let engine = &swarm.shared.engine;
+                let no_worker_requests = swarm.shared.flags.no_worker_requests;
+                let stream =
+                    api_access::admit(engine, no_worker_requests, from.clone(), stream).await;
                 // If the queue is full, drop the stream. The peer sees it close, and other events
                 // are not delayed.
                 if swarm.shared.streams.try_send(stream).is_err() {

@@ -4,6 +4,7 @@
 mod address_choice;
 mod address_watch;
 pub(super) mod advertise_addr;
+mod api_access;
 mod dispatch;
 pub(super) mod manager_names;
 mod overlay_frames;
