@@ -104,9 +104,8 @@ fn check_story(directory: &str, cpu: &str, binary: &Path, machine: &str) {
     assert!(console.contains("GUEST done"), "{console}");
 }
 
-/// Creates the two-platform bundle under `parent` and returns its path. Its arm/v7 variant has the
-/// programs of the architecture `arm_files`.
-pub(crate) fn create_bundle(parent: &Path, arm_files: &str) -> PathBuf {
+/// Creates the two-platform bundle under `parent` and returns its path.
+pub(crate) fn create_bundle(parent: &Path) -> PathBuf {
     let dir = parent.join("bundle");
     drop(fs::remove_dir_all(&dir));
     fs::create_dir_all(&dir).expect("create the bundle directory");
@@ -114,7 +113,7 @@ pub(crate) fn create_bundle(parent: &Path, arm_files: &str) -> PathBuf {
     make.args(["-c", BUNDLE_SCRIPT]).arg(skep());
     make.arg(sample_for("web1", "arm64"))
         .arg(&dir)
-        .arg(sample_for("web1", arm_files));
+        .arg(sample_for("web1", "armhf"));
     run_with_timeout(Duration::from_secs(60), &mut make).ok();
     dir.join("web.skep")
 }
@@ -129,7 +128,7 @@ fn build_initrd(arm: &Path, binary: &Path) -> PathBuf {
     let copies = [
         (root().join("tests/cross/guest/story"), "story"),
         (Packages::of(binary, arm).deb, "skep.deb"),
-        (create_bundle(arm, "armhf"), "web.skep"),
+        (create_bundle(arm), "web.skep"),
     ];
     for (from, name) in copies {
         fs::copy(from, guest.join(name)).expect("a guest's file can be copied");

@@ -117,6 +117,15 @@ fn an_arm_agent_loads_and_inspects_an_image() {
 fn each_node_fetches_only_its_platform_variant_from_a_bundle() {
     let mut cluster = Cluster::unjoined(3);
     cluster.init();
+    let bundle = create_bundle(&cluster[0].dir());
+    let bundle = bundle.to_string_lossy();
+    let format = "{{range .Images}}{{range .Layers}}{{.}} {{end}}/{{end}}";
+    let output = cluster[0].skep(&["bundle", "inspect", "-f", format, &bundle]);
+    let variants: Vec<&str> = output.ok().split_terminator('/').collect();
+    assert_eq!(variants.len(), 2, "for 64 bits, and for 32: {output}");
+    cluster[0].skep(&["bundle", "deploy", &bundle, "shop"]).ok();
+    // While a service needs the image, the nodes also keep copies of each other's variant.
+    cluster[0].skep(&["stack", "rm", "shop"]).ok();
     for (number, machine) in (1..).zip(machines()) {
         cluster[number].stop_agent();
         use_emulated_binary(&mut cluster[number], &machine);
@@ -125,22 +134,21 @@ fn each_node_fetches_only_its_platform_variant_from_a_bundle() {
         drop(cluster.join(number, "worker"));
         cluster.wait_for_node(0, number, "ready", |node| node.status == "Ready");
     }
-    let bundle = create_bundle(&cluster[0].dir(), "arm64");
-    let bundle = bundle.to_string_lossy();
-    let format = "{{range .Images}}{{range .Layers}}{{.}} {{end}}/{{end}}";
-    let output = cluster[0].skep(&["bundle", "inspect", "-f", format, &bundle]);
-    let variants: Vec<&str> = output.ok().split_terminator('/').collect();
-    assert_eq!(variants.len(), 2, "for 64 bits, and for 32: {output}");
-    cluster[0].skep(&["bundle", "deploy", &bundle, "shop"]).ok();
-    let args = ["service", "create", "-d", "--name", "all", "--mode"];
-    let args = [&args[..], &["global", "web:1"]].concat();
-    cluster[0].docker(&args).ok();
+    let mut prefetch = cluster[0].client_command(Client::Skep);
+    prefetch.args([
+        "image",
+        "prefetch",
+        "--constraint",
+        "node.role==worker",
+        "web:1",
+    ]);
+    run_with_timeout(EMULATION_TIMEOUT, &mut prefetch).ok();
 
     // The emulated nodes cannot run the image, but each must have its own variant's layers and not
-    // the other's. Both variants have the same layer content. One is stored as a compressed blob,
-    // and the other as an unpacked directory with tar-split metadata.
-    let has = |number: usize, variant: &str, forms: &[&str]| {
+    // the other's. A layer is stored as a blob, or as a directory with tar-split metadata.
+    let has = |number: usize, variant: &str| {
         let blobs = cluster[number].data_dir().join("blobs");
+        let forms = ["sha256", "husks"];
         let files = forms.iter().map(|form| fs::read_dir(blobs.join(form)));
         let names = files
             .flatten()
@@ -155,19 +163,20 @@ fn each_node_fetches_only_its_platform_variant_from_a_bundle() {
         })
     };
     for (number, own, other) in [(1, 0, 1), (2, 1, 0)] {
-        within(EMULATION_TIMEOUT, "the node has its variant", || {
-            let images = cluster[number].docker(&["images", "-q", "web:1"]);
-            (!images.out.is_empty()).then_some(())
-        });
-        let has_own = has(number, variants[own], &["sha256", "husks"]);
-        assert!(has_own, "node {number}");
-        assert!(!has(number, variants[other], &["sha256"]), "node {number}");
+        assert!(has(number, variants[own]), "node {number}");
+        assert!(!has(number, variants[other]), "node {number}");
     }
+
+    let args = ["service", "create", "-d", "--name", "all", "--mode"];
+    let args = [&args[..], &["global", "web:1"]].concat();
+    cluster[0].docker(&args).ok();
     // The bundle has no variant for the node on which it was deployed.
     let format = ["--no-trunc", "--format", "{{.Node}} {{.Error}}"];
-    let output = cluster[0].docker(&[&["service", "ps", "all"][..], &format].concat());
     let reason = format!("{} \"no suitable node (unsupported", cluster[0].hostname());
-    assert!(output.ok().contains(&reason), "{output}");
+    within(EMULATION_TIMEOUT, "the node is found unsuitable", || {
+        let output = cluster[0].docker(&[&["service", "ps", "all"][..], &format].concat());
+        output.ok().contains(&reason).then_some(())
+    });
     assert_eq!(cluster[0].docker(&["ps", "-aq"]).ok(), "");
 }
 
