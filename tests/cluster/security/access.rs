@@ -109,6 +109,14 @@ fn open_requests_end_when_their_node_loses_access() {
         &["logs", "-f", &container],
         &["attach", "--no-stdin", &container],
         &["exec", &container, "sh", "-c", TICK],
+        &["exec", &container, "sh", "-c", "echo tick; sleep 1d"],
+        &["exec", "-t", &container, "sh", "-c", "echo tick; sleep 1d"],
+        &[
+            "stats",
+            "--format",
+            "{{if ne .ID \"--\"}}tick{{end}}",
+            &container,
+        ],
     ];
     let open_all = |node: &Node| {
         commands.map(|command| {

@@ -1,6 +1,6 @@
 //! `stats`: shows the live resource usage of containers.
 
-use std::io::{BufRead, BufReader, Read};
+use std::io::{self, BufRead, BufReader, Read};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -133,25 +133,34 @@ fn watch(inv: &Invocation, name: String, once: bool) -> WatchedContainer {
         let query = Query::new().with("stream", if once { "0" } else { "1" });
         let url = path(&container.name, &query.append_to("/stats"));
         let response = Client::new(host).request(Method::GET, &url, RequestBody::Empty);
-        let result = response.map(|samples| read_samples(samples, &container.latest));
+        let error = match response {
+            Ok(samples) => read_samples(samples, &container.latest)
+                .err()
+                .map(|error| format!("stats of {}: {error}", container.name)),
+            Err(error) => Some(error.to_string()),
+        };
         let mut latest = lock(&container.latest);
         latest.has_ended = true;
-        latest.error = result.err().map(|error| error.to_string());
+        latest.error = error;
+        // The last sample of a stream must not pass for a live one.
+        if !once {
+            latest.sample = None;
+        }
     });
     watched
 }
 
 /// Stores each sample in `latest` until the stream ends.
-fn read_samples(samples: impl Read, latest: &Mutex<SampleState>) {
+fn read_samples(samples: impl Read, latest: &Mutex<SampleState>) -> io::Result<()> {
     let mut lines = BufReader::new(samples);
     loop {
         let mut line = Vec::new();
         let read = lines
             .by_ref()
             .take(SAMPLE_BYTES_MAX)
-            .read_until(b'\n', &mut line);
-        if matches!(read, Ok(0) | Err(_)) {
-            return;
+            .read_until(b'\n', &mut line)?;
+        if read == 0 {
+            return Ok(());
         }
         if let Ok(Some(sample)) = client::decode(&String::from_utf8_lossy(&line)) {
             lock(latest).sample = Some(sample);

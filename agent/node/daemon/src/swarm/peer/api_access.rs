@@ -1,9 +1,10 @@
 //! Admits another node's streams to this node's API.
 //!
-//! Invariant: a stream ends once its peer has less access than it was admitted with. The stream
-//! itself fails, so this holds for every route, for keep-alive and for upgraded connections.
+//! Invariant: a stream ends once its peer has less access than it was admitted with. This node
+//! drops the stream itself, so that holds for every route, for keep-alive and for upgraded connections.
 
 use crate::engine_handle::EngineHandle;
+use crate::mutex::lock;
 use skep_backend::PeerStream;
 use skep_control::engine::{Peer, View};
 use skep_control::model::{NodeRole, WorkerAccess};
@@ -13,6 +14,7 @@ use smol::future::FutureExt as _;
 use smol::io::{AsyncRead, AsyncWrite};
 use std::io;
 use std::pin::Pin;
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -42,14 +44,22 @@ pub(super) async fn admit(
         (current < access).then_some(())
     };
     let engine = engine.clone();
+    let stream = Arc::new(Mutex::new(Some(stream)));
+    let to_revoke = Arc::downgrade(&stream);
+    let peer_id = node.clone();
     let revocation = skep_base::threads::spawn(async move {
         loop {
             engine.wait_for(has_shrunk.clone()).await;
             smol::Timer::after(GRACE_PERIOD).await;
             // A node that catches up with the log passes through settings that no longer hold.
             if engine.view(has_shrunk.clone()).await.is_some() {
-                return;
+                break;
             }
+        }
+        // The handler of a silent exec neither reads nor writes, and would keep the stream open.
+        if let Some(stream) = to_revoke.upgrade() {
+            log::info!("node {peer_id} has lost access, so this node ends its open request");
+            *lock(&stream) = None;
         }
     });
     PeerStream {
@@ -65,18 +75,23 @@ pub(super) async fn admit(
 
 /// A stream that fails after its revocation.
 struct RevocableStream {
-    stream: Stream,
-    /// `None` once it has completed.
+    /// `None` once it is revoked.
+    stream: Arc<Mutex<Option<Stream>>>,
+    /// Its end wakes a handler that waits for the stream.
     revocation: Option<Task<()>>,
 }
 
 impl RevocableStream {
-    fn unless_revoked(&mut self, context: &mut Context<'_>) -> io::Result<Pin<&mut Stream>> {
+    fn unless_revoked<T>(
+        &mut self,
+        context: &mut Context<'_>,
+        poll: impl FnOnce(Pin<&mut Stream>, &mut Context<'_>) -> Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
         self.revocation
             .take_if(|revocation| revocation.poll(context).is_ready());
-        match self.revocation {
-            Some(_) => Ok(Pin::new(&mut self.stream)),
-            None => Err(io::ErrorKind::PermissionDenied.into()),
+        match lock(&self.stream).as_mut() {
+            Some(stream) => poll(Pin::new(stream), context),
+            None => Poll::Ready(Err(io::ErrorKind::PermissionDenied.into())),
         }
     }
 }
@@ -87,7 +102,7 @@ impl AsyncRead for RevocableStream {
         context: &mut Context<'_>,
         buffer: &mut [u8],
     ) -> Poll<io::Result<usize>> {
-        self.unless_revoked(context)?.poll_read(context, buffer)
+        self.unless_revoked(context, |stream, context| stream.poll_read(context, buffer))
     }
 }
 
@@ -97,14 +112,14 @@ impl AsyncWrite for RevocableStream {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.unless_revoked(context)?.poll_write(context, bytes)
+        self.unless_revoked(context, |stream, context| stream.poll_write(context, bytes))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.unless_revoked(context)?.poll_flush(context)
+        self.unless_revoked(context, Stream::poll_flush)
     }
 
     fn poll_close(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.unless_revoked(context)?.poll_close(context)
+        self.unless_revoked(context, Stream::poll_close)
     }
 }
