@@ -28,12 +28,20 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(15);
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The most redirects that a download follows.
 const REDIRECTS_MAX: usize = 3;
+/// The pauses of [`FileServer::with_retries`]. They are few, because the server may be overloaded.
+const RETRY_PAUSES: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(3)];
+/// With these, nginx and S3 turn away a request above their rate limit.
+const RATE_LIMITED: [StatusCode; 2] = [
+    StatusCode::TOO_MANY_REQUESTS,
+    StatusCode::SERVICE_UNAVAILABLE,
+];
 
 pub struct FileServer {
     /// Without a final slash.
     base: String,
     authorization: Option<String>,
     client: Client,
+    retry_pauses: &'static [Duration],
 }
 
 /// Why a file was not read or written. The texts name its URL.
@@ -109,7 +117,16 @@ impl FileServer {
             base: parsed.url.to_string().trim_end_matches('/').to_owned(),
             authorization: parsed.authorization,
             client: Client::new(trust, proxies, STEP_TIMEOUT),
+            retry_pauses: &[],
         })
+    }
+
+    /// Repeats a request that a rate limit turns away. Otherwise one that always follows closely on
+    /// another, as a site's report does on its poll, would never get through.
+    #[must_use]
+    pub fn with_retries(mut self) -> Self {
+        self.retry_pauses = &RETRY_PAUSES;
+        self
     }
 
     /// Lets [`Self::get`] read many files over one connection.
@@ -201,8 +218,8 @@ impl FileServer {
     /// # Errors
     /// The server does not take the file.
     pub fn put(&self, path: &str, bytes: Vec<u8>) -> Result<(), FileError> {
-        let body = UploadBody::from_bytes(bytes);
-        let response = self.send(Method::PUT, self.url(path)?, &[], body);
+        let body = || UploadBody::from_bytes(bytes.clone());
+        let response = self.send(&Method::PUT, &self.url(path)?, &[], &body);
         self.check(
             path,
             &response.map_err(|error| self.unreachable(path, &error))?,
@@ -233,7 +250,7 @@ impl FileServer {
         let mut url = self.url(path)?;
         let mut redirects = 0;
         loop {
-            let response = self.send(Method::GET, url, headers, UploadBody::default());
+            let response = self.send(&Method::GET, &url, headers, &UploadBody::default);
             let response = response.map_err(|error| self.unreachable(path, &error))?;
             let location = match response.header(LOCATION) {
                 location if location.starts_with('/') => url::origin(&response.url) + location,
@@ -249,6 +266,26 @@ impl FileServer {
     }
 
     fn send(
+        &self,
+        method: &Method,
+        url: &Uri,
+        headers: &[(HeaderName, String)],
+        body: &dyn Fn() -> UploadBody,
+    ) -> Result<HttpResponse> {
+        let send_once = || self.send_once(method.clone(), url.clone(), headers, body());
+        for pause in self.retry_pauses {
+            let response = send_once()?;
+            if !RATE_LIMITED.contains(&response.status()) {
+                return Ok(response);
+            }
+            // The server may limit connections too.
+            drop(response);
+            std::thread::sleep(*pause);
+        }
+        send_once()
+    }
+
+    fn send_once(
         &self,
         method: Method,
         url: Uri,

@@ -1,6 +1,7 @@
-//! A server that gives the owner's computer the reports late, or not at all.
+//! A server that takes or gives the reports late, or not at all.
 
 use skep_tests::sites::Channel;
+use skep_tests::until;
 
 /// Restarts nginx with these directives for the reports.
 fn serve_with(channel: &mut Channel, directives: &str) {
@@ -83,4 +84,36 @@ fn a_slow_report_makes_no_other_site_silent() {
     let listed = channel.sites("ls", "--format '{{.Name}} {{.State}}'");
     assert!(listed.err.contains("1 of 2"), "{listed}");
     assert!(listed.out.contains("berlin idle"), "{listed}");
+}
+
+#[test]
+fn a_site_reports_within_a_rate_limit_without_a_burst() {
+    let mut channel = Channel::start();
+    channel.publish("add", "berlin");
+    let _board = channel.boot("berlin");
+    for status in [429, 503] {
+        channel.stop_server();
+        let config = format!(
+            "limit_req_zone $binary_remote_addr zone=rate:1m rate=1r/s;
+            server {{
+                listen 80;
+                root {};
+                limit_req zone=rate;
+                limit_req_status {status};
+                dav_methods PUT;
+                create_full_put_path on;
+            }}",
+            channel.path("srv").display()
+        );
+        channel.write("shops.conf", &config);
+        channel.write("access.log", "");
+        channel.start_server();
+        until(&format!("a report arrives after {status}"), || {
+            let statuses = channel.sh("awk '/PUT/ { printf \"%s \", $9 }' access.log");
+            statuses
+                .ok()
+                .contains(&format!("{status} 20"))
+                .then_some(())
+        });
+    }
 }

@@ -177,3 +177,25 @@ fn a_site_polls_through_a_proxy_and_follows_its_channel_to_https() {
     assert_serves(&board, "1 Bonn");
     assert!(!board.log().contains("shop:secret"));
 }
+
+#[test]
+fn a_site_moves_to_a_server_that_takes_no_report_only_if_it_has_no_other() {
+    let channel = Channel::start();
+    channel.web_bundle(1);
+    channel.publish("add", "berlin");
+    channel.publish("release", "shop.1.skep");
+    let board = channel.boot("berlin");
+    channel.wait_for("berlin", &["running runs shop.1.skep"]);
+    // nginx allows PUT only below /shops.
+    channel
+        .sh("mkdir srv/new; ln -s ../shops/orders ../shops/blobs srv/new")
+        .ok();
+    channel.publish("set", "--all --url http://$SERVER/new");
+    channel.wait_for("berlin", &["blocked", "keeps its old server", "405"]);
+
+    channel.sites("set", "berlin CITY=Ulm").ok();
+    channel
+        .sh("rm -r srv/new srv/shops/orders; cp -r shops/public srv/new")
+        .ok();
+    assert_serves(&board, "1 Ulm");
+}

@@ -38,6 +38,13 @@ struct KnownOrder {
     polls: u32,
 }
 
+/// What must get through on a route before the site keeps it.
+#[derive(Clone, Copy, PartialEq)]
+enum Proof {
+    Order,
+    OrderAndReport,
+}
+
 impl Link {
     /// Ends a download that is no longer wanted. If the rest `is_long`, also frees the client.
     pub(super) fn rest(&mut self, is_long: bool) {
@@ -54,7 +61,8 @@ impl Link {
         let server = match self.client.take().filter(|(own, _)| own == route) {
             Some((_, server)) => server,
             None => FileServer::new(&route.url, &route.proxy)
-                .map_err(|error| FileError::Unreachable(error.message))?,
+                .map_err(|error| FileError::Unreachable(error.message))?
+                .with_retries(),
         };
         let (result, server) = unblock(move || (work(&server), server)).await;
         self.client = Some((route.clone(), server));
@@ -62,26 +70,14 @@ impl Link {
     }
 
     pub(super) async fn poll(&mut self, node: &Node, snapshot: &Snapshot) {
-        let site = &snapshot.site;
-        let mut routes = vec![&site.order.route, &site.route];
-        routes.dedup();
-        routes.retain(|route| !route.url.is_empty());
-        let mut answer = Answer::Silence(String::new());
-        let mut refusal = None;
-        for route in routes {
-            answer = self.fetch_order(node, site, route).await;
-            match &answer {
-                Answer::Order => break,
-                Answer::Refused(reason) | Answer::Diverted(reason) | Answer::Silence(reason) => {
-                    refusal
-                        .get_or_insert_with(|| format!("the site keeps its old server: {reason}"));
-                }
-            }
-        }
-        // The owner must learn that the new route does not work, and can only by the old one.
-        if let Some(reason) = refusal.filter(|_| answer == Answer::Order) {
-            answer = Answer::Refused(reason);
-        }
+        let old = &snapshot.site.route;
+        let new = &snapshot.site.order.route;
+        let answer = if old == new || old.url.is_empty() || new.url.is_empty() {
+            let route = if new.url.is_empty() { old } else { new };
+            self.fetch_order(node, snapshot, route, Proof::Order).await
+        } else {
+            self.try_to_move(node, snapshot).await
+        };
         node.subsystems.site.with_poller(snapshot, |poller| {
             if let Answer::Refused(reason) | Answer::Diverted(reason) | Answer::Silence(reason) =
                 &answer
@@ -93,7 +89,41 @@ impl Link {
         });
     }
 
-    async fn fetch_order(&mut self, node: &Node, site: &Site, route: &Route) -> Answer {
+    /// Polls while the order names another route than the one in use.
+    async fn try_to_move(&mut self, node: &Node, snapshot: &Snapshot) -> Answer {
+        let old = &snapshot.site.route;
+        let new = &snapshot.site.order.route;
+        let from_new = self
+            .fetch_order(node, snapshot, new, Proof::OrderAndReport)
+            .await;
+        let (Answer::Refused(reason) | Answer::Diverted(reason) | Answer::Silence(reason)) =
+            &from_new
+        else {
+            return from_new;
+        };
+        let from_old = self.fetch_order(node, snapshot, old, Proof::Order).await;
+        // The owner must learn that the new route does not work, and can only by the old one.
+        if from_old == Answer::Order {
+            return Answer::Refused(format!("the site keeps its old server: {reason}"));
+        }
+        // A server that takes no reports is better than one that gives no orders.
+        if matches!(from_new, Answer::Refused(_))
+            && self.fetch_order(node, snapshot, new, Proof::Order).await == Answer::Order
+        {
+            return Answer::Order;
+        }
+        from_old
+    }
+
+    /// Stores the order, and with it `route` as the one in use.
+    async fn fetch_order(
+        &mut self,
+        node: &Node,
+        snapshot: &Snapshot,
+        route: &Route,
+        proof: Proof,
+    ) -> Answer {
+        let site = &snapshot.site;
         let known = &self.known;
         let is_known = known.route == *route && known.serial == site.order.serial;
         // Two orders that are written in one second may have the same ETag. So an ETag counts only
@@ -129,8 +159,18 @@ impl Link {
             etag: file.etag,
             polls: if is_confirmed { 2 } else { 1 },
         };
-        let route = Some(route.clone());
-        match super::change(node, site, SiteRequest::Order { order, route }).await {
+        let request = SiteRequest::Order {
+            order,
+            route: Some(route.clone()),
+        };
+        // The owner takes a report there for a finished move, so none precedes a refused order.
+        if proof == Proof::OrderAndReport
+            && Site::after(Some(site.clone()), request.clone()).is_ok()
+            && let Err(reason) = self.upload(node, snapshot, route, false).await
+        {
+            return Answer::Refused(format!("a report does not get through: {reason}"));
+        }
+        match super::change(node, site, request).await {
             Ok(()) => {
                 self.known = known;
                 Answer::Order
@@ -141,13 +181,10 @@ impl Link {
 
     pub(super) async fn report(&mut self, node: &Node, snapshot: &Snapshot) {
         let site = &snapshot.site;
-        let name = &site.enrolment.name;
-        let mut uploaded = self.upload(node, snapshot, report_path(name), false).await;
+        let mut uploaded = self.upload(node, snapshot, &site.route, false).await;
         // It is large, so it has a file of its own, and is sent once.
         if uploaded.is_ok() && ![0, self.diagnosed].contains(&site.order.doctor) {
-            uploaded = self
-                .upload(node, snapshot, diagnosis_path(name), true)
-                .await;
+            uploaded = self.upload(node, snapshot, &site.route, true).await;
             if uploaded.is_ok() {
                 self.diagnosed = site.order.doctor;
             }
@@ -164,13 +201,18 @@ impl Link {
         &mut self,
         node: &Node,
         snapshot: &Snapshot,
-        path: String,
+        route: &Route,
         with_diagnosis: bool,
     ) -> Result<(), String> {
+        let name = &snapshot.site.enrolment.name;
+        let path = match with_diagnosis {
+            true => diagnosis_path(name),
+            false => report_path(name),
+        };
         let file = snapshot.report(node, with_diagnosis).await;
         let file = file.map_err(|error| error.message)?;
         let put = move |server: &FileServer| server.put(&path, file);
-        let result = self.request(&snapshot.site.route, put).await;
+        let result = self.request(route, put).await;
         result.flatten().map_err(FileError::into_message)
     }
 

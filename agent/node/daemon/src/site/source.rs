@@ -41,7 +41,7 @@ impl OrderSource {
 }
 
 fn download_order(site: &Site) -> Result<(), String> {
-    let server = FileServer::new(&site.route.url, &site.route.proxy);
+    let server = FileServer::new(&site.route.url, &site.route.proxy).map(FileServer::with_retries);
     let server = server.map_err(|error| error.message)?;
     let file = server.get(&order_path(&site.enrolment.name), "", ORDER_BYTES_MAX);
     let file = file.map_err(FileError::into_message)?;
