@@ -119,7 +119,7 @@ impl Site {
             },
         );
         until(&format!("{case}: the task has its config"), || {
-            let task = skep(node, "ps -q --filter name=app");
+            let task = skep(node, "ps -q --filter name=^app");
             let read = node.skep(&["exec", task.ok(), "cat", "/conf"]);
             (read.out == "configured").then_some(())
         });
@@ -231,7 +231,7 @@ fn a_task_whose_record_is_lost_does_not_run_twice() {
     let mut site = Site::start(1, 0);
     let node = &mut site.cluster[0];
     let alone = node.pid_of("alone");
-    let task = node.pid_of(skep(node, "ps -q --filter name=app").ok());
+    let task = node.pid_of(skep(node, "ps -q --filter name=^app").ok());
     node.kill_agent();
     let log = node.data_dir().join("node/containers/log");
     Damage::Emptied.apply(&log);

@@ -158,7 +158,7 @@ fn a_killed_tasks_exit_is_seen_before_other_containers_data_is_written() {
     cluster.load("busybox");
     cluster.create_sleepers(0, "web", 1);
     let node = &mut cluster[0];
-    let running = |node: &Node| skep(node, "ps -q -f name=web");
+    let running = |node: &Node| skep(node, "ps -q -f name=^web");
     let task = until("it runs", || {
         Some(running(node)).filter(|id| !id.is_empty())
     });

@@ -18,7 +18,7 @@ fn content(name: &str) -> String {
 
 fn wait_for_task(node: &Node, name: &str) {
     until(&format!("{name} has its file"), || {
-        let task = skep(node, &format!("ps -q --filter name={name}"));
+        let task = skep(node, &format!("ps -q --filter name=^{name}"));
         (node.skep(&["exec", task.ok(), "cat", "/file"]).out == content(name)).then_some(())
     });
 }

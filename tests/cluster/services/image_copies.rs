@@ -53,7 +53,7 @@ fn wait_for_version(node: &Node, service: &str, version: u32) {
         COPY_TIMEOUT,
         &format!("{service} runs version {version}"),
         || {
-            let id = skep(node, &format!("ps -q --filter name={service}")).out;
+            let id = skep(node, &format!("ps -q --filter name=^{service}")).out;
             let output = skep(node, &format!("exec {id} cat /version"));
             (output.out.trim() == version.to_string()).then_some(())
         },

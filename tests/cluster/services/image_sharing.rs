@@ -57,7 +57,7 @@ fn create_global_service(node: &Node) {
 fn wait_for_version(node: &Node, version: u32) {
     let what = format!("{} runs version {version}", node.hostname());
     within(TRANSFER_TIMEOUT, &what, || {
-        let all = node.docker(&["ps", "-q", "--filter", "name=all"]);
+        let all = node.docker(&["ps", "-q", "--filter", "name=^all"]);
         let ids = all.lines();
         let [id] = ids[..] else { return None };
         let output = node.docker(&["exec", id, "cat", "/version"]);

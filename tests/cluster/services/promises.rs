@@ -14,7 +14,7 @@ fn wait_for_output(node: &Node, line: &str, text: &str) {
 
 /// Returns the IDs of a service's running containers on a node.
 fn containers(node: &Node, service: &str) -> String {
-    skep(node, &format!("ps -q --filter name={service}"))
+    skep(node, &format!("ps -q --filter name=^{service}"))
         .ok()
         .to_owned()
 }
