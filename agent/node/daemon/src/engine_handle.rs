@@ -91,12 +91,10 @@ impl EngineHandle {
         reply.recv().await.unwrap_or_else(|_| Err(stopping_error()))
     }
 
-    /// Returns the access that workers have on this node, given its `--no-worker-requests` flag.
+    /// Returns the current [`worker_access`].
     pub(super) async fn worker_access(&self, no_worker_requests: bool) -> WorkerAccess {
-        match no_worker_requests {
-            true => WorkerAccess::None,
-            false => self.view(|view| view.worker_access()).await,
-        }
+        self.view(move |view| worker_access(view, no_worker_requests))
+            .await
     }
 
     /// Waits, without a timer, until `read` returns a value. `read` runs after every step of the
@@ -134,6 +132,14 @@ impl EngineHandle {
             // The agent is exiting, and the calling request ends with it.
             Err(_) => std::future::pending().await,
         }
+    }
+}
+
+/// Returns the access that workers have on this node, given its `--no-worker-requests` flag.
+pub(super) fn worker_access(view: View<'_>, no_worker_requests: bool) -> WorkerAccess {
+    match no_worker_requests {
+        true => WorkerAccess::None,
+        false => view.worker_access(),
     }
 }
 

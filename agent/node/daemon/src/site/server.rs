@@ -45,6 +45,12 @@ enum Proof {
     OrderAndReport,
 }
 
+/// Returns the HTTP client for a site's requests on `route`.
+pub(super) fn client_for(route: &Route) -> Result<FileServer, String> {
+    let server = FileServer::new(&route.url, &route.proxy).map_err(|error| error.message)?;
+    Ok(server.with_retries())
+}
+
 impl Link {
     /// Ends a download that is no longer wanted. If the rest `is_long`, also frees the client.
     pub(super) fn rest(&mut self, is_long: bool) {
@@ -60,9 +66,7 @@ impl Link {
     ) -> Result<T, FileError> {
         let server = match self.client.take().filter(|(own, _)| own == route) {
             Some((_, server)) => server,
-            None => FileServer::new(&route.url, &route.proxy)
-                .map_err(|error| FileError::Unreachable(error.message))?
-                .with_retries(),
+            None => client_for(route).map_err(FileError::Unreachable)?,
         };
         let (result, server) = unblock(move || (work(&server), server)).await;
         self.client = Some((route.clone(), server));
@@ -163,7 +167,8 @@ impl Link {
             order,
             route: Some(route.clone()),
         };
-        // The owner takes a report there for a finished move, so none precedes a refused order.
+        // `skep sites` treats a report on the new server as a completed move. So the site uploads
+        // one only if it will accept the order.
         if proof == Proof::OrderAndReport
             && Site::after(Some(site.clone()), request.clone()).is_ok()
             && let Err(reason) = self.upload(node, snapshot, route, false).await

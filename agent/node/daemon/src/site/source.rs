@@ -1,12 +1,13 @@
 //! Finds out from where this binary can take its site's orders. An upgrade's trial compares that
 //! for the old binary and the new one.
 
+use super::server::client_for;
 use crate::backend::Node;
 use serde::{Deserialize, Serialize};
 use skep_base::threads::unblock;
 use skep_channel::{ORDER_BYTES_MAX, open_order, order_path};
 use skep_control::model::site::Site;
-use skep_http::{FileError, FileServer};
+use skep_http::FileError;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum OrderSource {
@@ -41,8 +42,7 @@ impl OrderSource {
 }
 
 fn download_order(site: &Site) -> Result<(), String> {
-    let server = FileServer::new(&site.route.url, &site.route.proxy).map(FileServer::with_retries);
-    let server = server.map_err(|error| error.message)?;
+    let server = client_for(&site.route)?;
     let file = server.get(&order_path(&site.enrolment.name), "", ORDER_BYTES_MAX);
     let file = file.map_err(FileError::into_message)?;
     let bytes = file.map(|file| file.bytes).unwrap_or_default();

@@ -3,7 +3,7 @@
 //! Invariant: a stream ends once its peer has less access than it was admitted with. This node
 //! drops the stream itself, so that holds for every route, for keep-alive and for upgraded connections.
 
-use crate::engine_handle::EngineHandle;
+use crate::engine_handle::{EngineHandle, worker_access};
 use crate::mutex::lock;
 use skep_backend::PeerStream;
 use skep_control::engine::{Peer, View};
@@ -18,7 +18,8 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-/// A node may itself have asked for the restriction or its demotion, and is to get the response.
+/// Delay before this node closes the stream. If the peer sent the request that reduced its own
+/// access, it still receives the response.
 const GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// `no_worker_requests` is the agent's flag of that name.
@@ -33,8 +34,7 @@ pub(super) async fn admit(
         let role = view.effective_role(&peer.node, peer.role);
         let access = match role {
             NodeRole::Manager => WorkerAccess::Full,
-            NodeRole::Worker if no_worker_requests => WorkerAccess::None,
-            NodeRole::Worker => view.worker_access(),
+            NodeRole::Worker => worker_access(view, no_worker_requests),
         };
         (role, access)
     };
