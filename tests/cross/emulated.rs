@@ -170,6 +170,12 @@ fn each_node_fetches_only_its_platform_variant_from_a_bundle() {
     let args = ["service", "create", "-d", "--name", "all", "--mode"];
     let args = [&args[..], &["global", "web:1"]].concat();
     cluster[0].docker(&args).ok();
+    for number in [1, 2] {
+        within(EMULATION_TIMEOUT, "the node lists the image", || {
+            let images = cluster[number].docker(&["images", "-q", "web:1"]);
+            (!images.out.is_empty()).then_some(())
+        });
+    }
     // The bundle has no variant for the node on which it was deployed.
     let format = ["--no-trunc", "--format", "{{.Node}} {{.Error}}"];
     let reason = format!("{} \"no suitable node (unsupported", cluster[0].hostname());
