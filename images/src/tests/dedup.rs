@@ -2,13 +2,13 @@
 
 use super::builders::*;
 use super::chunked::random_bytes;
+use super::mounts::on_file_system;
 use crate::{Digest, Store};
 use std::{
     fs,
     io::Read,
     os::unix::fs::{FileExt, MetadataExt},
     path::{Path, PathBuf},
-    process::Command,
 };
 use tar::{EntryType, Header};
 
@@ -90,22 +90,6 @@ fn package_files_are_shared_but_application_files_are_not() {
         cases.map(|(name, _)| (name, link_count(&second, name))),
         cases
     );
-}
-
-/// Runs a test on a new file system of type `kind`, mounted in a private mount namespace.
-fn on_file_system(kind: &str, test: impl FnOnce(&Path) + Send) {
-    let dir = tempfile::tempdir().unwrap();
-    let script = "mount --make-rprivate / && truncate -s 400M card && mkfs.$0 -q card \
-                  && mkdir root && mount -o loop card root";
-    let inside = || {
-        // SAFETY: only the mount namespace is unshared. File descriptors stay shared.
-        unsafe { rustix::thread::unshare_unsafe(rustix::thread::UnshareFlags::NEWNS) }.unwrap();
-        let mut make = Command::new("sh");
-        let output = make.args(["-c", script, kind]).current_dir(&dir).output();
-        assert!(output.as_ref().unwrap().status.success(), "{output:?}");
-        test(&dir.path().join("root"));
-    };
-    std::thread::scope(|scope| scope.spawn(inside).join().unwrap());
 }
 
 #[test]

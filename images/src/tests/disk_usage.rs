@@ -2,15 +2,14 @@
 
 use super::builders::*;
 use super::crash::copy_dir;
+use super::mounts::on_tmpfs;
 use crate::bundle::{Received, Step};
 use crate::{Descriptor, Digest, LoadProgress, LoadedImage, Platform, Result, Store};
 use serde_json::json;
 use std::{
     cell::Cell,
-    ffi::CString,
     fs,
     io::{self, Read},
-    panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
     path::{Path, PathBuf},
 };
 
@@ -262,16 +261,4 @@ fn images_are_evicted_when_inodes_run_low() {
         store.tidy().unwrap();
         assert!(store.ids().is_empty());
     });
-}
-
-/// Runs a test on a tmpfs with these mount options, and unmounts it even if the test fails.
-fn on_tmpfs(options: &str, test: impl FnOnce(&Path)) {
-    use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
-    let dir = tempfile::tempdir().unwrap();
-    let options = CString::new(options).unwrap();
-    let mounted = mount("card", dir.path(), "tmpfs", MountFlags::empty(), &*options);
-    mounted.expect("root may mount");
-    let result = catch_unwind(AssertUnwindSafe(|| test(dir.path())));
-    unmount(dir.path(), UnmountFlags::DETACH).unwrap();
-    result.unwrap_or_else(|panic| resume_unwind(panic));
 }

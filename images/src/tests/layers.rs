@@ -1,6 +1,7 @@
 //! Tests of how layer entries are unpacked to disk and how layers stack.
 
 use super::builders::*;
+use super::mounts::with_private_mounts;
 use crate::Store;
 use std::{
     fs,
@@ -239,10 +240,10 @@ fn overlay_paths(temp_dir: &Path, dirs: &[PathBuf]) -> Vec<String> {
         .collect();
     let options = std::ffi::CString::new(format!("lowerdir={}", lower.join(":"))).unwrap();
     let flags = rustix::mount::MountFlags::RDONLY;
-    rustix::mount::mount("overlay", &view, "overlay", flags, Some(options.as_c_str())).unwrap();
-    let visible = list_paths(&view);
-    rustix::mount::unmount(&view, rustix::mount::UnmountFlags::DETACH).unwrap();
-    visible
+    with_private_mounts(|| {
+        rustix::mount::mount("overlay", &view, "overlay", flags, Some(options.as_c_str())).unwrap();
+        list_paths(&view)
+    })
 }
 
 #[test]

@@ -21,3 +21,4 @@ mod tar_split;
 mod uncompressed;
 
 mod builders;
+mod mounts;
