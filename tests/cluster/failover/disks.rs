@@ -107,8 +107,9 @@ fn container_waits_for_its_bind_source_to_be_mounted() {
     let mut node = Node::start("one");
     node.load("busybox");
     let mount_point = node.dir().join("nas");
+    // Once the disk is mounted, the agent may create the source of `-v` first.
     let mount = format!(
-        "mkdir -p {0}; mount -t tmpfs nas {0}; mkdir {0}/db",
+        "mkdir -p {0}; mount -t tmpfs nas {0}; mkdir -p {0}/db",
         mount_point.display()
     );
     shell(&mount);
