@@ -44,8 +44,10 @@ impl Script {
         within(RUN_TIMEOUT, line, || {
             (self.process.has_exited() || self.process.output().contains(line)).then_some(())
         });
-        // The output may arrive after the exit.
-        until(line, || self.process.output().contains(line).then_some(()));
+        assert!(
+            self.process.output().contains(line),
+            "the script ended before it printed '{line}'"
+        );
     }
 
     fn finish(mut self) {

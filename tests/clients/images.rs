@@ -281,12 +281,8 @@ fn interrupted_commit_does_not_leave_the_container_paused() {
     });
     node.docker(&["rm", "-f", "held"]).ok();
     until("the commit fails", || commit.has_exited().then_some(()));
-    until("the client prints the reason", || {
-        commit
-            .output()
-            .contains("was removed meanwhile")
-            .then_some(())
-    });
+    let output = commit.output();
+    assert!(output.contains("was removed meanwhile"), "{output}");
 }
 
 #[test]
