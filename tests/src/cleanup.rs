@@ -44,11 +44,15 @@ impl ResourceName {
         self.thaw();
         self.unthrottle();
         let deadline = Instant::now() + KILL_TIMEOUT;
-        loop {
+        // One scan of /proc misses a process whose parent forks it and exits during that scan.
+        let mut empty_scans = 0;
+        while empty_scans < 2 {
             let pids = self.processes();
             if pids.is_empty() {
-                break;
+                empty_scans += 1;
+                continue;
             }
+            empty_scans = 0;
             for pid in pids {
                 let _ = kill_process(pid, Signal::KILL);
             }
@@ -215,13 +219,26 @@ fn cgroups(name: &str) -> Vec<PathBuf> {
     dirs.filter(|dir| dir.is_dir()).collect()
 }
 
+/// Removes a cgroup and those below it, and kills the processes that are still in them.
 fn remove_cgroup(dir: &Path) {
     let mut dirs = Vec::new();
     walk_dirs(dir, &mut |dir| dirs.push(dir.to_path_buf()));
     let deadline = Instant::now() + KILL_TIMEOUT;
     for dir in dirs.iter().rev() {
         // A cgroup is busy for a moment after its last process died.
-        while fs::remove_dir(dir).is_err() && dir.exists() && Instant::now() < deadline {
+        while fs::remove_dir(dir).is_err() && dir.exists() {
+            let members = read_text(&dir.join("cgroup.procs"));
+            if Instant::now() > deadline {
+                eprintln!(
+                    "cannot remove the cgroup {}, with the processes {members:?}",
+                    dir.display()
+                );
+                return;
+            }
+            let numbers = members.lines().filter_map(|line| line.parse().ok());
+            for pid in numbers.filter_map(Pid::from_raw) {
+                let _ = kill_process(pid, Signal::KILL);
+            }
             std::thread::sleep(Duration::from_millis(5));
         }
     }
@@ -257,4 +274,35 @@ fn read_text(path: &Path) -> String {
 fn inode(path: &Path) -> Option<u64> {
     use std::os::unix::fs::MetadataExt;
     fs::metadata(path).ok().map(|data| data.ino())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Background, until};
+
+    #[test]
+    fn a_process_that_the_scan_misses_is_killed_through_its_cgroup() {
+        let name = claim("c");
+        let mut roots = ["/sys/fs/cgroup/pids", "/sys/fs/cgroup"]
+            .map(Path::new)
+            .into_iter();
+        let root = roots.find(|root| root.is_dir()).unwrap();
+        let cgroup = root.join(name.cgroup()).join("container");
+        fs::create_dir_all(&cgroup).unwrap();
+        // A process whose main thread has exited looks like a zombie.
+        let script = "import ctypes, pathlib, sys, threading, time\n\
+                      pathlib.Path(sys.argv[1], 'cgroup.procs').write_text('0')\n\
+                      threading.Thread(target=time.sleep, args=[600]).start()\n\
+                      ctypes.CDLL(None).pthread_exit(None)";
+        let mut process =
+            Background::start(Command::new("python3").args(["-c", script]).arg(&cgroup));
+        let proc_dir = Path::new("/proc").join(process.pid().to_string());
+        until("the main thread exits", || is_dead(&proc_dir).then_some(()));
+        assert!(!process.has_exited(), "{}", process.output());
+
+        name.tear_down();
+        assert!(cgroups(&name.cgroup()).is_empty());
+        name.release();
+    }
 }
