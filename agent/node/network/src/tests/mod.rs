@@ -193,6 +193,8 @@ fn with_node(test: impl FnOnce(&mut TestNode) + Send) {
 /// Moves the calling thread, which ends with its test, into a new namespace and sets up a node
 /// there.
 fn enter_new_node() -> TestNode {
+    // All tests share the executor thread, which inherits the namespace of the thread that starts it.
+    skep_base::threads::spawn(async {}).detach();
     // SAFETY: this thread was made for the test and ends with it.
     unsafe { rustix::thread::unshare_unsafe(rustix::thread::UnshareFlags::NEWNET) }.unwrap();
     let up = LinkOp::SetUp { name: "lo".into() };
