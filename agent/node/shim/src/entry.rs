@@ -12,6 +12,7 @@ use crate::server::stdio::ProcessIo;
 use crate::sys::{self, Fork};
 use crate::{cgroup, control_socket, init, nofile_limit};
 use rustix::mount::MountPropagationFlags;
+use rustix::process::{Pid, WaitOptions, waitpid};
 use std::ffi::{OsStr, OsString};
 use std::io::Write;
 use std::os::fd::OwnedFd;
@@ -197,20 +198,25 @@ fn start_container(launch: &LaunchSpec) -> Result<(Monitor, StartInfo), StartFai
     let (mut session, stdio) = ProcessIo::open(config.tty, config.open_stdin, &bundle.console())
         .map_err(|e| failure("stdio", e))?;
     let (mut reader, writer) = error_pipe::pipe().map_err(|e| failure("shim", e))?;
-    match sys::fork().map_err(|e| failure("shim", e))? {
+    let child = match sys::fork().map_err(|e| failure("shim", e))? {
         Fork::Child => {
             drop(reader);
             create::run_create(launch, &deferred, stdio, &writer)
         }
-        Fork::Parent(_) => {
+        Fork::Parent(child) => {
             drop(writer);
             drop(stdio);
             drop(deferred);
+            Pid::from_raw(child)
         }
-    }
+    };
     let mut started = reader
         .read()
         .unwrap_or_else(|| Err(failure("shim", "no start result")))?;
+    // The kernel closes the child's pipe before it reparents the container to the shim. The agent
+    // recognises the container by that parent, so the start counts only once the child is gone.
+    rustix::io::retry_on_intr(|| waitpid(child, WaitOptions::empty()))
+        .map_err(|e| failure("shim", e))?;
     started.started = crate::server::unix_nanos();
     let size = &launch.inputs.create.host.console_size;
     session

@@ -18,12 +18,6 @@ fn until(what: &str, mut is_true: impl FnMut() -> bool) {
     }
 }
 
-fn status_field(pid: i32, name: &str) -> i32 {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
-    let value = status.lines().find_map(|line| line.strip_prefix(name));
-    value.unwrap().trim().parse().unwrap()
-}
-
 /// Kills the container while an exec's start waits in the system call `held`. The shim's clean-up
 /// waits in `clean_up_held` until the start has gone on.
 fn check_exit_during(held: &str, clean_up_held: Option<&str>, pid_mode: &str) {

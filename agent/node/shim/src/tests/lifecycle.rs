@@ -344,3 +344,27 @@ fn a_container_is_stopped_when_its_lease_expires() {
     assert_eq!(record.code, 9, "the container had time to handle SIGTERM");
     assert!(record.error.contains("lease"), "{}", record.error);
 }
+
+#[test]
+fn a_started_container_is_already_the_child_of_its_shim() {
+    // On one CPU, the shim can preempt its exiting child as soon as that has closed the error pipe.
+    let mut cpus = rustix::thread::CpuSet::new();
+    cpus.set(rustix::thread::sched_getcpu());
+    rustix::thread::sched_setaffinity(None, &cpus).unwrap();
+    let check_starts = || {
+        for _ in 0..25 {
+            let fixture = fixture(&["sleep", "1000"]);
+            let shim = fixture.start();
+            let parent = status_field(shim.pid(), "PPid:");
+            let cmdline = std::fs::read_to_string(format!("/proc/{parent}/cmdline")).unwrap();
+            assert!(cmdline.starts_with("skep-shim\0"), "{cmdline:?}");
+            crate::cgroup::kill(&fixture.launch.inputs.cgroup_path).unwrap();
+            smol::future::block_on(shim.wait()).unwrap();
+        }
+    };
+    std::thread::scope(|scope| {
+        for _ in 0..4 {
+            scope.spawn(check_starts);
+        }
+    });
+}

@@ -138,6 +138,12 @@ impl Fixture {
     }
 }
 
+fn status_field(pid: i32, name: &str) -> i32 {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+    let value = status.lines().find_map(|line| line.strip_prefix(name));
+    value.unwrap().trim().parse().unwrap()
+}
+
 fn text(chunks: &[Chunk], source: Source) -> String {
     let chosen = chunks.iter().filter(|c| c.source == source);
     chosen
