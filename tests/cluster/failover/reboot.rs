@@ -68,7 +68,7 @@ fn services_and_volumes_survive_a_power_cut() {
         "busybox",
         "sh",
         "-c",
-        "echo precious > /data/file; sync",
+        "echo precious > /data/file; sync -f /data",
     ])
     .ok();
 
