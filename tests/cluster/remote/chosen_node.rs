@@ -170,6 +170,55 @@ fn any_manager_finds_a_service_also_without_a_quorum_and_names_its_dead_node() {
 }
 
 #[test]
+fn a_name_wins_over_an_id_that_begins_with_it() {
+    let (cluster, laptop) = start();
+    let admin = |line: &str| laptop.skep("admin", line).ok().to_owned();
+    let sleeper = |mark: &str| format!("-e MARK={mark} --stop-signal KILL busybox sleep 1d");
+    let create_service = |name: &str, node: &str| {
+        let place = format!("--constraint node.hostname=={node}");
+        admin(&format!(
+            "service create -d --name {name} {place} {}",
+            sleeper(name)
+        ));
+        wait("its task runs", || {
+            admin(&format!("service ps --format {{{{.CurrentState}}}} {name}"))
+                .starts_with("Running")
+        });
+    };
+    let check = |name: &str, mark: &str| {
+        let environment = admin(&format!("exec {name} cat /proc/1/environ"));
+        assert!(
+            environment.contains(&format!("MARK={mark}")),
+            "{name}: {environment}"
+        );
+    };
+    for (node, other_node) in [("n0", "n1"), ("n1", "n0")] {
+        let bystander = format!("bystander-{node}");
+        create_service(&bystander, node);
+        let plain = admin(&format!("--node {node} run -d {}", sleeper(&bystander)));
+        let task = admin(&format!("service ps -q {bystander}"));
+        let task_container = admin(&format!("container inspect -f {{{{.Id}}}} {bystander}"));
+        for id in [plain, task_container, task] {
+            let service = &id[..6];
+            let container = &id[..7];
+            create_service(service, other_node);
+            admin(&format!(
+                "--node {other_node} run -d --name {container} {}",
+                sleeper(container)
+            ));
+            check(service, service);
+            check(container, container);
+            check(&id[..8], &bystander);
+            let at_socket = cluster[0].skep(&["exec", service, "cat", "/proc/1/environ"]);
+            assert!(
+                at_socket.ok().contains(&format!("MARK={service}")),
+                "{at_socket}"
+            );
+        }
+    }
+}
+
+#[test]
 fn a_boards_led_flashes_and_gets_its_trigger_back() {
     let mut cluster = Cluster::start(1, 1);
     let class = cluster[1].dir().join("class");

@@ -4,6 +4,7 @@
 //!
 //! Invariants:
 //! - A name with several meanings is an error that lists them. Nothing is done to any of them.
+//! - As in Docker, a name wins over an ID prefix. `db` also begins one container ID in 256.
 //! - At a node's own socket, a change reaches only tasks and that node's objects. A script there may
 //!   remove a name "if it exists", and means no other board.
 
@@ -84,6 +85,17 @@ struct Match {
     container: String,
     /// Such as `web.1 on board2`.
     description: String,
+    /// The name is only the start of the container's ID.
+    is_id_prefix: bool,
+}
+
+impl From<Match> for Found {
+    fn from(found: Match) -> Self {
+        Self {
+            location: found.contact.map_or(Location::Local, Location::Remote),
+            container: Some(found.container),
+        }
+    }
 }
 
 pub(super) async fn find_container<B: Backend>(
@@ -96,7 +108,16 @@ pub(super) async fn find_container<B: Backend>(
         location,
         container: None,
     };
-    let location = locate::find_here_or_task(node, origin, name).await?;
+    let location = locate::find_here_or_task(node, origin, name).await;
+    let reaches_further = reach.has_services || reach.has_other_nodes;
+    if reaches_further && is_found_by_id_prefix(node, &location, name).await {
+        let mut named = further_matches(node, reach, name).await?;
+        named.retain(|found| !found.is_id_prefix);
+        if let Some(found) = only(name, named)? {
+            return Ok(found.into());
+        }
+    }
+    let location = location?;
     let mut matches = Vec::new();
     match location {
         Location::Unknown => {}
@@ -107,10 +128,52 @@ pub(super) async fn find_container<B: Backend>(
             if is_id || own.create.config.labels.contains_key(TASK_LABEL) {
                 return Ok(as_named(location));
             }
-            matches.push(plain_match(node, None, own.id.to_string()).await);
+            let is_id_prefix = is_id_prefix(name, own.id.as_str(), &own.name);
+            matches.push(plain_match(node, None, own.id.to_string(), is_id_prefix).await);
         }
         Location::Local | Location::Remote(_) => return Ok(as_named(location)),
     }
+    matches.extend(further_matches(node, reach, name).await?);
+    if matches.iter().any(|found| !found.is_id_prefix) {
+        matches.retain(|found| !found.is_id_prefix);
+    }
+    Ok(only(name, matches)?.map_or(as_named(Location::Unknown), Found::from))
+}
+
+/// Returns true if `name` begins `id`, and is not the name of that ID's container.
+fn is_id_prefix(name: &str, id: &str, container_name: &str) -> bool {
+    id.starts_with(name) && container_name.trim_start_matches('/') != name
+}
+
+/// Returns true if `name` led to `location` only as a short prefix of container or task IDs.
+async fn is_found_by_id_prefix<B: Backend>(
+    node: &B,
+    location: &Result<Location>,
+    name: &str,
+) -> bool {
+    if name.len() >= SHORT_ID_CHARS || !name.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
+        return false;
+    }
+    match location {
+        Ok(Location::Unknown) => false,
+        Ok(Location::Local) => node.container(name, false).await.is_ok_and(|own| {
+            let task = own.create.config.labels.get(TASK_LABEL);
+            is_id_prefix(name, own.id.as_str(), &own.name)
+                || task.is_some_and(|task| is_id_prefix(name, task, &own.name))
+        }),
+        // That node answers with an error for the prefix of a task's ID.
+        Ok(Location::Remote(contact)) => {
+            let found = match_on(node, contact, name).await;
+            found.is_none_or(|found| found.is_id_prefix)
+        }
+        // The name begins several IDs here.
+        Err(error) => error.kind == Kind::Invalid,
+    }
+}
+
+/// Returns a name's meanings beyond this node's containers and the swarm's tasks.
+async fn further_matches<B: Backend>(node: &B, reach: Reach, name: &str) -> Result<Vec<Match>> {
+    let mut matches = Vec::new();
     if reach.has_services {
         let service = name.to_owned();
         matches.extend(
@@ -121,13 +184,7 @@ pub(super) async fn find_container<B: Backend>(
     if reach.has_other_nodes {
         matches.extend(plain_containers(node, name).await);
     }
-    Ok(match only(name, matches)? {
-        Some(found) => Found {
-            location: found.contact.map_or(Location::Local, Location::Remote),
-            container: Some(found.container),
-        },
-        None => as_named(Location::Unknown),
-    })
+    Ok(matches)
 }
 
 fn only(name: &str, mut matches: Vec<Match>) -> Result<Option<Match>> {
@@ -179,6 +236,7 @@ fn slots_of(view: View<'_>, name: &str, on: Option<&NodeId>) -> Result<Vec<Match
                 contact,
                 description: format!("{} on {}", slot.name, node.description.hostname),
                 container: slot.name,
+                is_id_prefix: false,
             }),
             Err(error) => failure = Some(error.context(slot.name)),
         }
@@ -189,14 +247,36 @@ fn slots_of(view: View<'_>, name: &str, on: Option<&NodeId>) -> Result<Vec<Match
     }
 }
 
-async fn plain_match<B: Backend>(node: &B, contact: Option<Contact>, container: String) -> Match {
+async fn plain_match<B: Backend>(
+    node: &B,
+    contact: Option<Contact>,
+    container: String,
+    is_id_prefix: bool,
+) -> Match {
     let host = chosen::hostname(node, contact.as_ref().map(|it| it.node.clone())).await;
     let short_id = container.get(..SHORT_ID_CHARS).unwrap_or(&container);
     Match {
         description: format!("{short_id} on {host}"),
         contact,
         container,
+        is_id_prefix,
     }
+}
+
+/// Asks another node for the container that `name` means there.
+async fn match_on<B: Backend>(node: &B, contact: &Contact, name: &str) -> Option<Match> {
+    let uri = format!("/containers/{}/json?strict=1", percent_encode(name));
+    let found: serde_json::Value = match super::get_json(node, contact, &uri, NODE_TIMEOUT).await {
+        Ok(found) => found,
+        Err(error) if error.kind == Kind::NotFound => return None,
+        Err(error) => {
+            log::debug!("node {} was not searched: {error}", contact.node);
+            return None;
+        }
+    };
+    let id = found.get("Id")?.as_str()?;
+    let is_id_prefix = is_id_prefix(name, id, found.get("Name")?.as_str()?);
+    Some(plain_match(node, Some(contact.clone()), id.to_owned(), is_id_prefix).await)
 }
 
 /// Asks every other node that is up. Only its own node knows a container that is no task.
@@ -206,24 +286,15 @@ async fn plain_containers<B: Backend>(node: &B, name: &str) -> Vec<Match> {
         let others = ids.filter(|id| view.node_id() != Some(id) && view.is_up(id));
         Vec::from_iter(others.filter_map(|id| view.contact(id)))
     });
-    let uri = format!("/containers/{}/json?strict=1", percent_encode(name));
     let mut matches = Vec::new();
     for batch in contacts.await.chunks(NODES_AT_ONCE) {
         let questions = Vec::from_iter(batch.iter().cloned().map(|contact| {
             let node = node.clone();
-            let uri = uri.clone();
-            spawn(async move {
-                let answer = super::get_json(&node, &contact, &uri, NODE_TIMEOUT).await;
-                (contact, answer)
-            })
+            let name = name.to_owned();
+            spawn(async move { match_on(&node, &contact, &name).await })
         }));
         for question in questions {
-            let (contact, answer): (_, Result<skep_types::container::IdResponse>) = question.await;
-            match answer {
-                Ok(found) => matches.push(plain_match(node, Some(contact), found.id).await),
-                Err(error) if error.kind == Kind::NotFound => {}
-                Err(error) => log::debug!("node {} was not searched: {error}", contact.node),
-            }
+            matches.extend(question.await);
         }
     }
     matches
