@@ -145,7 +145,8 @@ fn is_id_prefix(name: &str, id: &str, container_name: &str) -> bool {
     id.starts_with(name) && container_name.trim_start_matches('/') != name
 }
 
-/// Returns true if `name` led to `location` only as a short prefix of container or task IDs.
+/// Returns true if the lookup that returned `location` matched `name` as a container or task ID
+/// prefix shorter than [`SHORT_ID_CHARS`]. A remote node that does not respond also yields true.
 async fn is_found_by_id_prefix<B: Backend>(
     node: &B,
     location: &Result<Location>,
@@ -263,7 +264,7 @@ async fn plain_match<B: Backend>(
     }
 }
 
-/// Asks another node for the container that `name` means there.
+/// Inspects the container `name` on another node. Returns `None` if it is not found or the request fails.
 async fn match_on<B: Backend>(node: &B, contact: &Contact, name: &str) -> Option<Match> {
     let uri = format!("/containers/{}/json?strict=1", percent_encode(name));
     let found: serde_json::Value = match super::get_json(node, contact, &uri, NODE_TIMEOUT).await {
