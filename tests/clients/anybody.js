@@ -41,6 +41,20 @@ async function text(stream) {
 }
 
 // Changes some of the swarm's spec, or asks for new tokens and keys.
+// The leader also writes new versions, such as for each step of a rollout.
+function updateCurrent(object, body, query = {}) {
+  return until('the update has the current version', async () => {
+    const { Version } = await object.inspect();
+    try {
+      await object.update({ _query: { version: Version.Index, ...query }, _body: body });
+      return true;
+    } catch (error) {
+      assert.match(error.message, /update out of sequence/);
+      return false;
+    }
+  });
+}
+
 async function changeSwarm(changes) {
   const { Version, Spec } = await docker.swarmInspect();
   await docker.swarmUpdate({ version: Version.Index, ...Spec, ...changes });
@@ -62,7 +76,7 @@ async function aSwarm() {
   assert.equal(after.Manager, before.Manager);
   const [node] = await docker.listNodes();
   const spec = { Role: 'manager', Availability: 'active', Labels: { disk: 'ssd' } };
-  await docker.getNode(node.ID).update({ version: node.Version.Index, ...spec });
+  await updateCurrent(docker.getNode(node.ID), spec);
   holds(await docker.getNode(node.ID).inspect(), { Spec: spec });
 }
 
@@ -133,11 +147,11 @@ async function aService({ network, secret, config }) {
 
 // It had two replicas before, and was given no restart policy.
 async function itIsRolledBack(service) {
-  const { ID, Version, Spec } = await service.inspect();
+  const { ID, Spec } = await service.inspect();
   assert.equal(Spec.TaskTemplate.RestartPolicy, undefined);
   const filled = await get(`/services/${ID}?insertDefaults=true`);
   assert.equal(filled.Spec.TaskTemplate.RestartPolicy.Condition, 'any');
-  await service.update({ _query: { version: Version.Index, rollback: 'previous' }, _body: Spec });
+  await updateCurrent(service, Spec, { rollback: 'previous' });
   assert.equal((await service.inspect()).Spec.Mode.Replicated.Replicas, 2);
 }
 

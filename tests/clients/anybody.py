@@ -51,6 +51,20 @@ def refused(status, words, call, *arguments, **named):
         sys.exit(f"should be refused: {words}")
 
 
+def with_current_version(model, update):
+    """The leader also writes new versions, such as for each step of a rollout."""
+    def attempt():
+        model.reload()
+        try:
+            return [update()]
+        except docker.errors.APIError as error:
+            if "update out of sequence" not in error.explanation:
+                raise
+            return None
+    [result] = until("the update has the current version", attempt)
+    return result
+
+
 def the_swarm():
     refused(503, "This node is not a swarm manager", client.services.list)
     refused(400, "minimum certificate expiry time", client.swarm.init,
@@ -86,7 +100,7 @@ def its_node(node_id, hostname):
     [node] = client.nodes.list(filters={"role": "manager", "name": hostname})
     assert node.id == node_id and node.attrs["ManagerStatus"]["Leader"]
     version, spec = node.version, dict(node.attrs["Spec"], Labels={"disk": "ssd"})
-    assert node.update(spec)
+    assert with_current_version(node, lambda: node.update(spec))
     node.reload()
     assert node.version > version and node.attrs["Spec"]["Labels"] == {"disk": "ssd"}
     # Somebody who has not read the change may not undo it.
@@ -203,15 +217,14 @@ def a_service_lives():
     assert said.split() == [b"said", b"said"], said
     # A stale version is refused, a fresh one rolls, and can be rolled back.
     stale = service.version
-    service.update(env=["A=1"], fetch_current_spec=True)
+    with_current_version(service, lambda: service.update(env=["A=1"], fetch_current_spec=True))
     service.reload()
     assert service.attrs["PreviousSpec"]["TaskTemplate"]["ContainerSpec"].get("Env") is None
     refused(500, "update out of sequence", low.update_service, service.id, stale,
             task_template=service.attrs["Spec"]["TaskTemplate"], name="live")
-    assert service.scale(1)
+    assert with_current_version(service, lambda: service.scale(1))
     until("one task runs", lambda: len(running(service)) == 1)
-    service.reload()
-    assert service.force_update()
+    assert with_current_version(service, service.force_update)
     service.reload()
     assert service.attrs["Spec"]["TaskTemplate"]["ForceUpdate"] == 1, service.attrs
     refused(409, "name conflicts", client.services.create, IMAGE, name="live")
@@ -224,15 +237,14 @@ def it_can_go_back_and_jobs_end():
     service = client.services.create(IMAGE, name="back", command=["sleep", "1000"],
                                      env=["V=1"], stop_signal="KILL")
     until("it runs", lambda: len(running(service)) == 1)
-    service.update(env=["V=2"], fetch_current_spec=True)
+    with_current_version(service, lambda: service.update(env=["V=2"], fetch_current_spec=True))
     service.reload()
     spec = service.attrs["Spec"]
     assert spec["TaskTemplate"]["ContainerSpec"]["Env"] == ["V=2"], spec
     # docker-py has no word for it, but for the request itself.
     url = low._url("/services/{0}/update", service.id)
-    answer = low._post_json(url, data=spec, params={
-        "version": service.version, "rollback": "previous"})
-    assert answer.status_code == 200, answer.text
+    with_current_version(service, lambda: low._raise_for_status(low._post_json(
+        url, data=spec, params={"version": service.version, "rollback": "previous"})))
     service.reload()
     assert service.attrs["Spec"]["TaskTemplate"]["ContainerSpec"]["Env"] == ["V=1"]
     service.remove()

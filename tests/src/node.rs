@@ -25,8 +25,6 @@ use std::time::Duration;
 const LOAD_TIMEOUT: Duration = Duration::from_secs(180);
 /// Number of agent log lines that a failing test prints.
 const LOG_LINES_SHOWN: usize = 60;
-/// How often a client command is repeated after `update out of sequence`.
-const STALE_UPDATE_RETRIES_MAX: u32 = 3;
 
 /// The CLI that a test uses. The two must be interchangeable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -322,13 +320,13 @@ impl Node {
     /// Runs the given client.
     #[track_caller]
     pub fn client(&self, client: Client, args: &[&str]) -> CmdOutput {
-        retry_stale_update(|| run(self.client_command(client).args(args)))
+        run(self.client_command(client).args(args))
     }
 
     /// Runs the given client with `input` on its standard input.
     #[track_caller]
     pub fn client_with_input(&self, client: Client, args: &[&str], input: &[u8]) -> CmdOutput {
-        retry_stale_update(|| run_with_input(self.client_command(client).args(args), input))
+        run_with_input(self.client_command(client).args(args), input)
     }
 
     /// Returns a command for `client` that is configured to use this node.
@@ -605,17 +603,4 @@ fn save_log(hostname: &str, log: &Path) {
 pub(crate) fn signal(pid: u32, signal: Signal) {
     let pid = i32::try_from(pid).ok().and_then(Pid::from_raw);
     let _ = pid.map(|pid| kill_process(pid, signal));
-}
-
-/// Runs a client command again, as a user would, if an object changed between the command's read
-/// and its write. Each step of a rollout changes a service, and a new certificate changes a node.
-fn retry_stale_update(command: impl Fn() -> CmdOutput) -> CmdOutput {
-    let mut output = command();
-    for _ in 0..STALE_UPDATE_RETRIES_MAX {
-        if output.code == 0 || !output.err.contains("update out of sequence") {
-            break;
-        }
-        output = command();
-    }
-    output
 }

@@ -11,6 +11,8 @@ use std::time::{Duration, Instant};
 /// Default timeout. A client command that takes longer is considered hung.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// How often a command is repeated after `update out of sequence`.
+const STALE_UPDATE_RETRIES_MAX: u32 = 5;
 
 /// The output and exit status of a program.
 #[derive(Clone, Debug)]
@@ -117,11 +119,27 @@ pub fn run_with_timeout(timeout: Duration, command: &mut Command) -> CmdOutput {
 /// If it cannot be started or times out.
 #[track_caller]
 pub fn run_with_input(command: &mut Command, input: &[u8]) -> CmdOutput {
-    run_to_end(DEFAULT_TIMEOUT, command, Some(input.to_vec()))
+    run_to_end(DEFAULT_TIMEOUT, command, Some(input))
+}
+
+/// Runs a command again, as a user would, if an object changed between a client's read and its
+/// write. Each step of a rollout changes a service, and a new certificate changes a node. Docker's
+/// client does not retry.
+#[track_caller]
+fn run_to_end(timeout: Duration, command: &mut Command, input: Option<&[u8]>) -> CmdOutput {
+    for _ in 0..STALE_UPDATE_RETRIES_MAX {
+        let output = run_once(timeout, command, input);
+        if output.code == 0 || !output.err.contains("update out of sequence") {
+            return output;
+        }
+        // A shell script may fail in another way the second time, which would hide the cause.
+        eprintln!("repeating {output}");
+    }
+    run_once(timeout, command, input)
 }
 
 #[track_caller]
-fn run_to_end(timeout: Duration, command: &mut Command, input: Option<Vec<u8>>) -> CmdOutput {
+fn run_once(timeout: Duration, command: &mut Command, input: Option<&[u8]>) -> CmdOutput {
     let line = describe(command);
     let stdin = if input.is_some() {
         Stdio::piped()
@@ -140,7 +158,7 @@ fn run_to_end(timeout: Duration, command: &mut Command, input: Option<Vec<u8>>) 
         .spawn()
         .unwrap_or_else(|error| panic!("`{line}` does not start: {error}"));
     if let Some(mut pipe) = child.stdin.take()
-        && let Some(bytes) = input
+        && let Some(bytes) = input.map(<[u8]>::to_vec)
     {
         // Ignore write errors, because the program may close its input without reading it.
         std::thread::spawn(move || drop(pipe.write_all(&bytes)));
@@ -217,4 +235,25 @@ fn describe(command: &Command) -> String {
 pub fn dir_contains(dir: &Path, text: &str) -> bool {
     let grep = ["-r", "-q", "-F", "--exclude-dir=layers", "--", text];
     run(Command::new("grep").args(grep).arg(dir)).code == 0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_stale_update_is_repeated() {
+        let script = r#"echo >>"$1"; wc -l <"$1"; echo "$2" >&2; [ "$(wc -l <"$1")" = "$3" ]"#;
+        for (error, succeeding_run, runs) in [
+            ("update out of sequence", "3", "3"),
+            ("update out of sequence", "never", "6"),
+            ("no such service", "3", "1"),
+        ] {
+            let counter = run(&mut Command::new("mktemp")).ok().to_owned();
+            let args = ["-c", script, "sh", &counter, error, succeeding_run];
+            let output = run(Command::new("sh").args(args));
+            std::fs::remove_file(counter).unwrap();
+            assert_eq!(output.out.trim(), runs, "{output}");
+        }
+    }
 }
