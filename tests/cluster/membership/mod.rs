@@ -4,6 +4,7 @@ pub(crate) mod address_change;
 pub(crate) mod backup;
 mod backup_volumes;
 mod clock_steps;
+mod concurrent_updates;
 mod host_changes;
 mod join_leave;
 mod join_limits;

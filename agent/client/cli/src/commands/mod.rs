@@ -29,6 +29,7 @@ mod secret;
 mod service;
 mod sites;
 mod stack;
+mod stale_version;
 mod status;
 pub(crate) mod swarm;
 pub(crate) mod system;

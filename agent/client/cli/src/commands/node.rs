@@ -3,6 +3,7 @@
 use super::document::{self, Document};
 use super::inspect;
 use super::node_volumes::NodeVolumes;
+use super::stale_version;
 use super::task::{self, capitalised};
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::filters::Filters;
@@ -413,11 +414,17 @@ fn ps(inv: &Invocation) -> CliResult {
     Exit::from_failures(failures)
 }
 
-/// Replaces a node's spec. The daemon rejects this if the node has changed since it was read.
+/// Replaces a node's spec. Fails if another update has changed the spec since it was read.
 fn submit_spec(inv: &Invocation, node: &Node, spec: &Value) -> CliResult {
-    let query = Query::new().with("version", node.version.index.to_string());
-    let url = query.append_to(&format!("{}/update", path(node.id.as_str())));
-    inv.client.post_document(&url, spec)?;
+    let path = path(node.id.as_str());
+    let mut submit = |version: u64| {
+        let url = format!("{path}/update?version={version}");
+        inv.client.post_document(&url, spec)
+    };
+    stale_version::retry(node.version.index, &mut submit, &mut || {
+        let current: Node = inv.client.get_as(&path).ok()?;
+        (current.spec == node.spec).then_some(current.version.index)
+    })?;
     Ok(())
 }
 

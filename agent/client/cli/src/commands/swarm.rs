@@ -1,7 +1,7 @@
 //! The `swarm` commands: init, join, leave, update, tokens, unlock keys and the CA.
 
 use super::document::{self, Document};
-use super::{alert, backup, bundle, join_limits};
+use super::{alert, backup, bundle, join_limits, stale_version};
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::{Query, RequestBody, RequestError, percent_encode};
 use crate::opts::parse_external_ca;
@@ -323,7 +323,7 @@ fn join(inv: &Invocation) -> CliResult {
 
 /// Writes the raw spec of `swarm` back. `rotate` names the rotation parameter to enable, if any.
 fn submit_update(inv: &Invocation, swarm: &Document<Swarm>, rotate: &str) -> CliResult {
-    let mut query = Query::new().with("version", swarm.typed.version.index.to_string());
+    let mut query = Query::new();
     for key in [
         "rotateWorkerToken",
         "rotateManagerToken",
@@ -331,8 +331,15 @@ fn submit_update(inv: &Invocation, swarm: &Document<Swarm>, rotate: &str) -> Cli
     ] {
         query = query.with(key, if key == rotate { "true" } else { "false" });
     }
-    inv.client
-        .post_document(&query.append_to("/swarm/update"), swarm.raw.at("Spec"))?;
+    let mut submit = |version: u64| {
+        let query = query.clone().with("version", version.to_string());
+        let url = query.append_to("/swarm/update");
+        inv.client.post_document(&url, swarm.raw.at("Spec"))
+    };
+    stale_version::retry(swarm.typed.version.index, &mut submit, &mut || {
+        let current: Swarm = inv.client.get_as("/swarm").ok()?;
+        (current.spec == swarm.typed.spec).then_some(current.version.index)
+    })?;
     Ok(())
 }
 

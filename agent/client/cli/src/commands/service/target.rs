@@ -2,14 +2,12 @@
 
 use crate::args::command::Invocation;
 use crate::client::{Query, RequestBody, RequestResult, credentials, percent_encode};
+use crate::commands::stale_version;
 use crate::output::exit::CliResult;
 use hyper::Method;
 use serde::{Serialize, de::DeserializeOwned};
 use skep_control::model::ServiceSpec;
 use skep_types::service::{Service, UpdateResponse};
-
-/// How often an update is retried because a running rollout changed the service's version.
-const UPDATE_RETRIES_MAX: u32 = 5;
 
 /// Returns the API path of a service's resource.
 pub(crate) fn path(name: &str, rest: &str) -> String {
@@ -59,33 +57,18 @@ pub(crate) fn update_spec<S: DeserializeOwned + Default + PartialEq>(
 }
 
 /// Calls `submit` with the version that was `read`, and again with a newer version of the same spec.
-///
-/// The daemon refuses a stale version with status 500, and every step of a rollout makes a version
-/// stale. The retry overwrites no other update, because the spec is still the one that was read.
 fn retry_while_unchanged<S: PartialEq, T>(
     read: &Service<S>,
     mut submit: impl FnMut(u64) -> RequestResult<T>,
     mut inspect: impl FnMut() -> RequestResult<Service<S>>,
 ) -> RequestResult<T> {
-    let mut version = read.version.index;
-    for _ in 0..UPDATE_RETRIES_MAX {
-        let error = match submit(version) {
-            Err(error) if error.status == Some(500) => error,
-            result => return result,
-        };
-        match inspect() {
-            Ok(current)
-                if current.version.index > version
-                    && current.spec == read.spec
-                    && current.previous_spec == read.previous_spec
-                    && current.job_status == read.job_status =>
-            {
-                version = current.version.index;
-            }
-            _ => return Err(error),
-        }
-    }
-    submit(version)
+    stale_version::retry(read.version.index, &mut submit, &mut || {
+        let current = inspect().ok()?;
+        let is_unchanged = current.spec == read.spec
+            && current.previous_spec == read.previous_spec
+            && current.job_status == read.job_status;
+        is_unchanged.then_some(current.version.index)
+    })
 }
 
 #[cfg(test)]
@@ -93,6 +76,8 @@ mod tests {
     use super::*;
     use crate::client::RequestError;
     use skep_control::model::{JobStatus, Version};
+
+    const STALE: &str = "update out of sequence";
 
     fn service(index: u64, spec: &'static str) -> Service<&'static str> {
         Service {
@@ -106,7 +91,7 @@ mod tests {
     /// Returns whether that succeeded, and the versions that were sent.
     fn update(
         accepted: u64,
-        status: u16,
+        refusal: &str,
         mut inspect: impl FnMut() -> Service<&'static str>,
     ) -> (bool, Vec<u64>) {
         let mut sent = Vec::new();
@@ -115,8 +100,8 @@ mod tests {
             match version == accepted {
                 true => Ok(()),
                 false => Err(RequestError {
-                    status: Some(status),
-                    ..RequestError::local("refused")
+                    status: Some(500),
+                    ..RequestError::local(refusal)
                 }),
             }
         };
@@ -126,7 +111,7 @@ mod tests {
 
     #[test]
     fn an_update_is_retried_after_a_step_of_a_rollout() {
-        assert_eq!(update(5, 500, || service(5, "a")), (true, vec![1, 5]));
+        assert_eq!(update(5, STALE, || service(5, "a")), (true, vec![1, 5]));
     }
 
     #[test]
@@ -140,14 +125,14 @@ mod tests {
             ..service(5, "a")
         };
         for current in [service(5, "b"), changed_back, run_again] {
-            assert_eq!(update(5, 500, || current.clone()), (false, vec![1]));
+            assert_eq!(update(5, STALE, || current.clone()), (false, vec![1]));
         }
     }
 
     #[test]
     fn other_errors_are_not_retried() {
-        assert_eq!(update(5, 400, || service(5, "a")), (false, vec![1]));
-        assert_eq!(update(5, 500, || service(1, "a")), (false, vec![1]));
+        assert_eq!(update(5, "disk full", || service(5, "a")), (false, vec![1]));
+        assert_eq!(update(5, STALE, || service(1, "a")), (false, vec![1]));
     }
 
     #[test]
@@ -157,6 +142,6 @@ mod tests {
             index += 1;
             service(index, "a")
         };
-        assert_eq!(update(0, 500, advance), (false, vec![1, 2, 3, 4, 5, 6]));
+        assert_eq!(update(0, STALE, advance), (false, vec![1, 2, 3, 4, 5, 6]));
     }
 }
