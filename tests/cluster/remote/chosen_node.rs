@@ -2,7 +2,7 @@
 //! worker.
 
 use super::*;
-use skep_tests::run_with_input;
+use skep_tests::{Client, run_with_input};
 
 fn start() -> (Cluster, Laptop) {
     let cluster = Cluster::start(1, 1);
@@ -214,6 +214,42 @@ fn a_name_wins_over_an_id_that_begins_with_it() {
                 at_socket.ok().contains(&format!("MARK={service}")),
                 "{at_socket}"
             );
+        }
+    }
+}
+
+#[test]
+fn a_compose_name_on_another_node_wins_over_local_ids_for_either_client() {
+    let cluster = Cluster::start(1, 1);
+    cluster.load("busybox");
+    for (node, other_node) in [(&cluster[0], "n1"), (&cluster[1], "n0")] {
+        let skep = |line: &str| node.skep(&Vec::from_iter(line.split(' '))).ok().to_owned();
+        let id = skep("create busybox");
+        let name = &id[..6];
+        skep(&format!(
+            "service create -d --name shop_{other_node} --label com.docker.stack.namespace=shop \
+             --label skep.compose=true --label skep.container-name={name} \
+             --constraint node.hostname=={other_node} --stop-signal KILL busybox sleep 1d"
+        ));
+        wait("its task runs", || {
+            skep(&format!(
+                "service ps --format {{{{.CurrentState}}}} shop_{other_node}"
+            ))
+            .starts_with("Running")
+        });
+        for client in [Client::Docker, Client::Skep] {
+            let inspect = |name| {
+                node.client(
+                    client,
+                    &["container", "inspect", "-f", "{{.Id}} {{.Name}}", name],
+                )
+            };
+            let named = inspect(name);
+            assert!(
+                named.ok().contains(&format!("/shop_{other_node}.1.")),
+                "{named}"
+            );
+            assert!(inspect(&id[..7]).ok().starts_with(&id));
         }
     }
 }

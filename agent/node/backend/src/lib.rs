@@ -159,7 +159,7 @@ pub trait Backend: SiteLeader + Clone + Send + Sync + 'static {
     /// or a task name in full (`web.2.<id>`) or short form (`web.2`, the newest attempt). Returns
     /// `None` if it is local or unknown. Uses only local state, which on managers covers every
     /// task.
-    fn locate(&self, task_or_container: &str) -> later!(Option<Contact>);
+    fn locate(&self, task_or_container: &str) -> later!(Option<RemoteTask>);
     /// Joins a swarm and resolves once this node is a member. After 20 seconds it returns Docker's
     /// timeout error and keeps trying in the background.
     fn swarm_join(&self, join: JoinRequest) -> later!(Result<()>);

@@ -18,6 +18,15 @@ pub enum Leadership {
     NoSwarm,
 }
 
+/// A task that a name or an ID has matched on another node.
+#[derive(Clone, Debug)]
+pub struct RemoteTask {
+    /// The task's node.
+    pub contact: Contact,
+    /// Only the start of the task's ID, or of its container's, matched.
+    pub is_id_prefix: bool,
+}
+
 /// A bidirectional byte stream.
 pub trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Duplex for T {}

@@ -271,7 +271,7 @@ impl Backend for Node {
         self.subsystems.swarm.barrier().await
     }
 
-    async fn locate(&self, task_or_container: &str) -> Option<Contact> {
+    async fn locate(&self, task_or_container: &str) -> Option<RemoteTask> {
         self.subsystems.swarm.locate(task_or_container).await
     }
 

@@ -6,12 +6,12 @@
 //! Invariant: the list of remote execs is bounded. An evicted exec yields `No such exec instance`.
 
 use super::leader::get_json_from_leader;
-use super::names::{self, Reach};
+use super::names::{self, Found, Reach, SHORT_ID_CHARS};
 use crate::http::query::percent_encode;
 use crate::http::request::{Call, Origin};
 use crate::http::response::{self, Reply};
 use crate::http::router::Router;
-use skep_backend::{Backend, Container, Leadership};
+use skep_backend::{Backend, Container, Leadership, RemoteTask};
 use skep_base::error::{Error, Kind, Result};
 use skep_control::engine::Contact;
 use skep_control::model::CONTAINER_NAME_LABEL;
@@ -55,6 +55,7 @@ async fn get_location<B: Backend>(call: Call<B>) -> Result<Reply> {
     let found = names::find_container(&call.node, call.origin, reach, name).await?;
     let mut place = Place {
         container: found.container,
+        is_id_prefix: call.origin.is_node().then_some(found.is_id_prefix),
         ..Place::default()
     };
     match found.location {
@@ -75,7 +76,8 @@ pub(super) enum Location {
 }
 
 /// Locates a container, checking this node first. A short name (`web.2`) refers to the slot's
-/// newest task, which may run elsewhere while an older task's container is still here.
+/// newest task, which may run elsewhere while an older task's container is still here. A short ID
+/// prefix that matches here yields to a task that has it as its name.
 ///
 /// # Errors
 /// The name is ambiguous on this node.
@@ -83,22 +85,44 @@ pub(super) async fn find_here_or_task<B: Backend>(
     node: &B,
     origin: Origin,
     name: &str,
-) -> Result<Location> {
+) -> Result<Found> {
+    let found = |location, is_id_prefix| Found {
+        location,
+        container: None,
+        is_id_prefix: is_id_prefix && name.len() < SHORT_ID_CHARS,
+    };
     let local = match node.container(name, false).await {
-        Ok(container) if !is_short_name(name, &container) => return Ok(Location::Local),
-        Ok(_) => Location::Local,
-        Err(error) if error.kind == Kind::NotFound => Location::Unknown,
+        Ok(container) if is_short_name(name, &container) => Ok(found(Location::Local, false)),
+        Ok(container) if is_short_id_prefix(name, &container) => Ok(found(Location::Local, true)),
+        Ok(_) => return Ok(found(Location::Local, false)),
+        Err(error) if error.kind == Kind::NotFound => Ok(found(Location::Unknown, false)),
+        Err(error) if error.kind == Kind::Invalid => Err(error),
         Err(error) => return Err(error),
     };
-    if let Some(contact) = node.locate(name).await {
-        return Ok(Location::Remote(contact));
+    let is_id_prefix_here = matched_id_prefix(&local);
+    let mut remote = node.locate(name).await;
+    if remote.is_none() && !origin.is_node() {
+        remote = query_leader(node, name, is_id_prefix_here).await;
     }
-    if origin.is_node() {
-        return Ok(local);
+    match remote {
+        Some(task) if task.is_id_prefix && is_id_prefix_here => local,
+        Some(task) => Ok(found(Location::Remote(task.contact), task.is_id_prefix)),
+        None => local,
     }
-    Ok(query_leader(node, name)
-        .await
-        .map_or(local, Location::Remote))
+}
+
+/// Returns true if a lookup matched only the start of one ID, or failed because it matched several.
+pub(super) fn matched_id_prefix(lookup: &Result<Found>) -> bool {
+    match lookup {
+        Ok(found) => found.is_id_prefix,
+        Err(error) => error.kind == Kind::Invalid,
+    }
+}
+
+/// Returns whether `name`, which found the container and is not its slot name, is an ID prefix short
+/// enough to be another container's name by chance.
+fn is_short_id_prefix(name: &str, container: &Container) -> bool {
+    name.len() < SHORT_ID_CHARS && name.trim_start_matches('/') != container.name
 }
 
 /// Returns whether `name` matched the container only by its slot name.
@@ -113,7 +137,11 @@ fn is_short_name(name: &str, container: &Container) -> bool {
 
 /// Queries the leader for a container's node. Returns `None` if the container is unknown or there
 /// is no leader.
-async fn query_leader<B: Backend>(node: &B, name: &str) -> Option<Contact> {
+async fn query_leader<B: Backend>(
+    node: &B,
+    name: &str,
+    is_id_prefix_here: bool,
+) -> Option<RemoteTask> {
     // Do not wait for an election just to report that the container does not exist.
     let Leadership::Remote(leader) = node.leader().await else {
         return None;
@@ -126,15 +154,23 @@ async fn query_leader<B: Backend>(node: &B, name: &str) -> Option<Contact> {
             return None;
         }
     };
+    // An older leader does not say how the name matched, so its answer displaces no local ID prefix.
+    let is_id_prefix = response.is_id_prefix.unwrap_or(is_id_prefix_here);
     if response.here {
-        return Some(leader);
+        return Some(RemoteTask {
+            contact: leader,
+            is_id_prefix,
+        });
     }
     let contact = Contact {
         node: response.node?,
         addr: response.addr?,
     };
     let local_id = node.info().await.swarm.node_id;
-    (contact.node.as_str() != local_id).then_some(contact)
+    (contact.node.as_str() != local_id).then_some(RemoteTask {
+        contact,
+        is_id_prefix,
+    })
 }
 
 #[cfg(test)]

@@ -31,7 +31,7 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 const MATCHES_MAX: usize = 10;
 /// A name of this many characters that begins a container's ID means that container. A client
 /// prints IDs at this length.
-const SHORT_ID_CHARS: usize = 12;
+pub(super) const SHORT_ID_CHARS: usize = 12;
 const TASK_LABEL: &str = "com.docker.swarm.task.id";
 
 /// How far a request's names are looked for, beyond this node and the swarm's tasks.
@@ -76,6 +76,8 @@ pub(super) struct Found {
     pub(super) location: Location,
     /// The container's name on its node, if that may be another.
     pub(super) container: Option<String>,
+    /// The name is only the start of an ID, and yields to anything that has it as its name.
+    pub(super) is_id_prefix: bool,
 }
 
 /// One meaning of a name.
@@ -94,6 +96,7 @@ impl From<Match> for Found {
         Self {
             location: found.contact.map_or(Location::Local, Location::Remote),
             container: Some(found.container),
+            is_id_prefix: found.is_id_prefix,
         }
     }
 }
@@ -104,72 +107,43 @@ pub(super) async fn find_container<B: Backend>(
     reach: Reach,
     name: &str,
 ) -> Result<Found> {
-    let as_named = |location| Found {
-        location,
-        container: None,
-    };
-    let location = locate::find_here_or_task(node, origin, name).await;
-    let reaches_further = reach.has_services || reach.has_other_nodes;
-    if reaches_further && is_found_by_id_prefix(node, &location, name).await {
-        let mut named = further_matches(node, reach, name).await?;
-        named.retain(|found| !found.is_id_prefix);
-        if let Some(found) = only(name, named)? {
-            return Ok(found.into());
-        }
-    }
-    let location = location?;
+    let lookup = locate::find_here_or_task(node, origin, name).await;
+    let is_id_prefix = locate::matched_id_prefix(&lookup);
     let mut matches = Vec::new();
-    match location {
-        Location::Unknown => {}
-        Location::Local if reach.has_other_nodes => {
-            let own = node.container(name, false).await?;
-            let is_id = name.len() >= SHORT_ID_CHARS && own.id.as_str().starts_with(name);
-            // A task's name means one container in the whole swarm.
-            if is_id || own.create.config.labels.contains_key(TASK_LABEL) {
-                return Ok(as_named(location));
-            }
-            let is_id_prefix = is_id_prefix(name, own.id.as_str(), &own.name);
-            matches.push(plain_match(node, None, own.id.to_string(), is_id_prefix).await);
+    // Whether a container elsewhere that matches in the same way is also a meaning of the name.
+    let is_undecided = match lookup.as_ref().map(|found| &found.location) {
+        Ok(Location::Unknown) => true,
+        Ok(Location::Local) if reach.has_other_nodes => {
+            matches.extend(local_plain_match(node, name, is_id_prefix).await?);
+            !matches.is_empty()
         }
-        Location::Local | Location::Remote(_) => return Ok(as_named(location)),
+        _ => false,
+    };
+    if !is_undecided && !is_id_prefix {
+        return lookup;
     }
     matches.extend(further_matches(node, reach, name).await?);
-    if matches.iter().any(|found| !found.is_id_prefix) {
+    if !is_undecided || matches.iter().any(|found| !found.is_id_prefix) {
         matches.retain(|found| !found.is_id_prefix);
     }
-    Ok(only(name, matches)?.map_or(as_named(Location::Unknown), Found::from))
+    only(name, matches)?.map_or(lookup, |found| Ok(found.into()))
 }
 
-/// Returns true if `name` begins `id`, and is not the name of that ID's container.
-fn is_id_prefix(name: &str, id: &str, container_name: &str) -> bool {
-    id.starts_with(name) && container_name.trim_start_matches('/') != name
-}
-
-/// Returns true if the lookup that returned `location` matched `name` as a container or task ID
-/// prefix shorter than [`SHORT_ID_CHARS`]. A remote node that does not respond also yields true.
-async fn is_found_by_id_prefix<B: Backend>(
+/// Returns this node's container `name`, or `None` for a task or an ID, which mean one container in
+/// the whole swarm.
+async fn local_plain_match<B: Backend>(
     node: &B,
-    location: &Result<Location>,
     name: &str,
-) -> bool {
-    if name.len() >= SHORT_ID_CHARS || !name.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
-        return false;
+    is_id_prefix: bool,
+) -> Result<Option<Match>> {
+    let own = node.container(name, false).await?;
+    let is_id = name.len() >= SHORT_ID_CHARS && own.id.as_str().starts_with(name);
+    if is_id || own.create.config.labels.contains_key(TASK_LABEL) {
+        return Ok(None);
     }
-    match location {
-        Ok(Location::Unknown) => false,
-        Ok(Location::Local) => node.container(name, false).await.is_ok_and(|own| {
-            let task = own.create.config.labels.get(TASK_LABEL);
-            is_id_prefix(name, own.id.as_str(), &own.name)
-                || task.is_some_and(|task| is_id_prefix(name, task, &own.name))
-        }),
-        // That node answers with an error for the prefix of a task's ID.
-        Ok(Location::Remote(contact)) => {
-            let found = match_on(node, contact, name).await;
-            found.is_none_or(|found| found.is_id_prefix)
-        }
-        // The name begins several IDs here.
-        Err(error) => error.kind == Kind::Invalid,
-    }
+    Ok(Some(
+        plain_match(node, None, own.id.to_string(), is_id_prefix).await,
+    ))
 }
 
 /// Returns a name's meanings beyond this node's containers and the swarm's tasks.
@@ -276,7 +250,8 @@ async fn match_on<B: Backend>(node: &B, contact: &Contact, name: &str) -> Option
         }
     };
     let id = found.get("Id")?.as_str()?;
-    let is_id_prefix = is_id_prefix(name, id, found.get("Name")?.as_str()?);
+    let container_name = found.get("Name")?.as_str()?.trim_start_matches('/');
+    let is_id_prefix = id.starts_with(name) && container_name != name;
     Some(plain_match(node, Some(contact.clone()), id.to_owned(), is_id_prefix).await)
 }
 

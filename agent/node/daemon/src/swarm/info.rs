@@ -3,9 +3,9 @@
 use super::membership::join::JoinState;
 use super::{Swarm, lock, tls_description};
 use crate::host::{info, labels};
-use skep_backend::{Leadership, SwarmInfo, SwarmState};
+use skep_backend::{Leadership, RemoteTask, SwarmInfo, SwarmState};
 use skep_base::error::Result;
-use skep_control::engine::{Contact, Input, Request, View, WAS_REMOVED};
+use skep_control::engine::{Input, Request, View, WAS_REMOVED};
 use skep_control::model::{ComposeNames, DEVICES_LABEL, NodeDescription, Task, TaskState};
 use skep_control::view::LOCKED;
 
@@ -150,7 +150,7 @@ impl Swarm {
     }
 
     /// Returns the node that has the given task or container, unless it is this node.
-    pub(crate) async fn locate(&self, name_or_id: &str) -> Option<Contact> {
+    pub(crate) async fn locate(&self, name_or_id: &str) -> Option<RemoteTask> {
         let name_or_id = name_or_id.trim_start_matches('/').to_owned();
         self.shared
             .engine
@@ -170,7 +170,10 @@ fn engine_status(view: View<'_>) -> EngineStatus {
     }
 }
 
-fn locate_task(view: View<'_>, name_or_id: &str) -> Option<Contact> {
+fn locate_task(view: View<'_>, name_or_id: &str) -> Option<RemoteTask> {
+    if name_or_id.is_empty() {
+        return None;
+    }
     let tasks = view.tasks();
     let has_compose_name = |task: &&Task| {
         let revision = &task.revision;
@@ -182,20 +185,21 @@ fn locate_task(view: View<'_>, name_or_id: &str) -> Option<Contact> {
     let named = tasks.iter().filter(has_compose_name);
     let named = named
         .min_by_key(|task| !matches!(task.status.state, TaskState::Starting | TaskState::Running));
-    let task = named.or_else(|| find_task(&tasks, name_or_id))?;
+    let named = named.or_else(|| find_task(&tasks, name_or_id));
+    let task = named.or_else(|| find_by_id_prefix(&tasks, name_or_id))?;
     let node = task.node.as_ref()?;
     if Some(node) == view.node_id() {
         return None;
     }
-    view.contact(node)
+    Some(RemoteTask {
+        contact: view.contact(node)?,
+        is_id_prefix: named.is_none(),
+    })
 }
 
-/// Finds a task by full ID, by name, then by unique ID prefix. `tasks` is sorted newest first, so a
-/// short name matches its latest attempt.
+/// Finds a task by full ID or by name. `tasks` is sorted newest first, so a short name matches its
+/// latest attempt.
 fn find_task<'a>(tasks: &'a [Task], name_or_id: &str) -> Option<&'a Task> {
-    if name_or_id.is_empty() {
-        return None;
-    }
     let exact = |task: &&Task| {
         task.id.as_str() == name_or_id
             || task.name == name_or_id
@@ -206,15 +210,16 @@ fn find_task<'a>(tasks: &'a [Task], name_or_id: &str) -> Option<&'a Task> {
             .rsplit_once('.')
             .is_some_and(|(name, _)| name == name_or_id)
     };
-    if let Some(task) = tasks
+    tasks
         .iter()
         .find(exact)
         .or_else(|| tasks.iter().find(short))
-    {
-        return Some(task);
-    }
+}
+
+/// Finds the only task whose ID, or whose container's ID, begins with `prefix`.
+fn find_by_id_prefix<'a>(tasks: &'a [Task], prefix: &str) -> Option<&'a Task> {
     let mut matching = tasks.iter().filter(|task| {
-        task.id.as_str().starts_with(name_or_id) || container_id(task).starts_with(name_or_id)
+        task.id.as_str().starts_with(prefix) || container_id(task).starts_with(prefix)
     });
     matching.next().filter(|_| matching.next().is_none())
 }

@@ -243,8 +243,11 @@ impl Backend for Stub {
             false => Err(Error::unavailable("deposed")),
         }
     }
-    async fn locate(&self, operation: &str) -> Option<Contact> {
-        self.state().locations.get(operation).cloned()
+    async fn locate(&self, operation: &str) -> Option<RemoteTask> {
+        Some(RemoteTask {
+            contact: self.state().locations.get(operation)?.clone(),
+            is_id_prefix: false,
+        })
     }
     async fn container(&self, container: &str, _size: bool) -> Result<Container> {
         match self.state().containers.iter().any(|name| name == container) {
