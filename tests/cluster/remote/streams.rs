@@ -19,16 +19,44 @@ fn count_output(node: &Node, client: &str, pause: &str) -> CmdOutput {
     node.run(&["bash", "-c", &script])
 }
 
+/// Restarts the agent with a TLS listener. Returns the flags with which a client reaches it.
+fn listen_with_tls(node: &mut Node, pem: &SelfSigned) -> String {
+    let [cert, key] = [pem.cert(), pem.key()].map(|path| path.display().to_string());
+    let tls = format!("-H tcp://127.0.0.1:2376 --tlscacert {cert} --tlscert {cert} --tlskey {key}");
+    let flags = format!("-H {} {tls}", node.host());
+    node.stop_agent();
+    node.set_flags(&Vec::from_iter(flags.split(' ')));
+    node.start_agent();
+    format!("--tlsverify {tls}")
+}
+
+#[test]
+fn a_signal_to_the_agent_costs_no_output_over_tls() {
+    let mut node = Node::start("one");
+    let pem = SelfSigned::generate();
+    let tls = listen_with_tls(&mut node, &pem);
+    node.load("busybox");
+    let skep = skep().display().to_string();
+    let agent = node.agent_pid();
+    // The signals arrive while the end of the output waits in the agent's socket, and input goes on.
+    let script = format!(
+        "set -o pipefail
+         interrupt() {{
+             for _ in $(seq 20); do kill -STOP {agent}; sleep 0.01; kill -CONT {agent}; sleep 0.1; done
+         }}
+         {skep} {tls} run -i --rm --network none busybox head -c 2000000 /dev/zero \
+             < <(while echo; do sleep 0.05; done) |
+             (dd bs=1 count=1 status=none; interrupt; cat) | wc -c"
+    );
+    assert_eq!(node.run(&["bash", "-c", &script]).ok(), "2000000");
+}
+
 #[test]
 fn unread_input_costs_no_output_on_any_path() {
     let mut cluster = Cluster::start(1, 1);
     let pem = SelfSigned::generate();
-    let [cert, key] = [pem.cert(), pem.key()].map(|it| it.display().to_string());
-    let tls = format!("-H tcp://127.0.0.1:2376 --tlscacert {cert} --tlscert {cert} --tlskey {key}");
+    let tls = listen_with_tls(&mut cluster[0], &pem);
     let local = format!("-H {}", cluster[0].host());
-    cluster[0].stop_agent();
-    cluster[0].set_flags(&Vec::from_iter(local.split(' ').chain(tls.split(' '))));
-    cluster[0].start_agent();
     let manager = &cluster[0];
     manager.load("busybox");
     let create = "service create -q --name box --mode global --stop-signal KILL busybox sleep 1d";
@@ -37,7 +65,6 @@ fn unread_input_costs_no_output_on_any_path() {
     let laptop = laptop_at(&cluster, 0, &["admin"]);
     let _proxy = laptop.proxy("admin");
     let proxy = format!("-H unix://{}", laptop.path("admin.sock").display());
-    let tls = format!("--tlsverify {tls}");
     for (node, program, host) in [
         (manager, skep(), local.as_str()),
         (manager, docker(), &local),

@@ -156,7 +156,9 @@ impl TlsProxy<'_> {
         self.outer.set_nonblocking(false)?;
         self.outer.set_read_timeout(Some(LINGER_TIMEOUT))?;
         while !self.outer_eof && start.elapsed() < LINGER_TIMEOUT {
-            self.outer_eof = self.outer.read(&mut [0; CHUNK_BYTES])? == 0;
+            // The kernel never restarts a read that has a timeout, so any signal can interrupt it.
+            let count = unless_blocked(self.outer.read(&mut [0; CHUNK_BYTES]))?;
+            self.outer_eof = count == Some(0);
         }
         Ok(())
     }
