@@ -218,6 +218,11 @@ fn a_worker_makes_a_new_seal_and_runs_its_containers_without_its_key() {
     until("doctor names the old entry", || {
         skep(manager, "doctor").out.contains(&remedy).then_some(())
     });
+    // `doctor` also names an entry whose state is still unknown.
+    until("the old entry is down", || {
+        let state = manager.skep(&["node", "inspect", "-f", "{{.Status.State}}", old]);
+        (state.ok() == "down").then_some(())
+    });
     for verb in ["rm", "inspect", "promote"] {
         let refused = manager.skep(&["node", verb, node.hostname()]);
         refused.fails_with(&format!("{old} (down)"));
