@@ -243,8 +243,14 @@ def it_can_go_back_and_jobs_end():
     assert spec["TaskTemplate"]["ContainerSpec"]["Env"] == ["V=2"], spec
     # docker-py has no word for it, but for the request itself.
     url = low._url("/services/{0}/update", service.id)
-    with_current_version(service, lambda: low._raise_for_status(low._post_json(
-        url, data=spec, params={"version": service.version, "rollback": "previous"})))
+
+    def roll_back():
+        answer = low._post_json(url, data=spec, params={
+            "version": service.version, "rollback": "previous"})
+        low._raise_for_status(answer)
+        assert answer.status_code == 200, answer.text
+
+    with_current_version(service, roll_back)
     service.reload()
     assert service.attrs["Spec"]["TaskTemplate"]["ContainerSpec"]["Env"] == ["V=1"]
     service.remove()

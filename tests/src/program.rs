@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// How often a command is repeated after `update out of sequence`.
-const STALE_UPDATE_RETRIES_MAX: u32 = 5;
+const STALE_UPDATE_RETRIES_MAX: u32 = 3;
 
 /// The output and exit status of a program.
 #[derive(Clone, Debug)]
@@ -246,7 +246,7 @@ mod tests {
         let script = r#"echo >>"$1"; wc -l <"$1"; echo "$2" >&2; [ "$(wc -l <"$1")" = "$3" ]"#;
         for (error, succeeding_run, runs) in [
             ("update out of sequence", "3", "3"),
-            ("update out of sequence", "never", "6"),
+            ("update out of sequence", "never", "4"),
             ("no such service", "3", "1"),
         ] {
             let counter = run(&mut Command::new("mktemp")).ok().to_owned();
