@@ -180,10 +180,7 @@ fn a_name_wins_over_an_id_that_begins_with_it() {
             "service create -d --name {name} {place} {}",
             sleeper(name)
         ));
-        wait("its task runs", || {
-            admin(&format!("service ps --format {{{{.CurrentState}}}} {name}"))
-                .starts_with("Running")
-        });
+        cluster.wait_for_tasks(0, name, 1, &[]);
     };
     let check = |name: &str, mark: &str| {
         let environment = admin(&format!("exec {name} cat /proc/1/environ"));
@@ -231,12 +228,7 @@ fn a_compose_name_on_another_node_wins_over_local_ids_for_either_client() {
              --label skep.compose=true --label skep.container-name={name} \
              --constraint node.hostname=={other_node} --stop-signal KILL busybox sleep 1d"
         ));
-        wait("its task runs", || {
-            skep(&format!(
-                "service ps --format {{{{.CurrentState}}}} shop_{other_node}"
-            ))
-            .starts_with("Running")
-        });
+        cluster.wait_for_tasks(0, &format!("shop_{other_node}"), 1, &[]);
         for client in [Client::Docker, Client::Skep] {
             let inspect = |name| {
                 node.client(
