@@ -40,7 +40,6 @@ async function text(stream) {
   return Buffer.concat(chunks).toString();
 }
 
-// Changes some of the swarm's spec, or asks for new tokens and keys.
 // The leader also writes new versions, such as for each step of a rollout.
 function updateCurrent(object, body, query = {}) {
   return until('the update has the current version', async () => {
@@ -55,6 +54,7 @@ function updateCurrent(object, body, query = {}) {
   });
 }
 
+// Changes some of the swarm's spec, or asks for new tokens and keys.
 async function changeSwarm(changes) {
   const { Version, Spec } = await docker.swarmInspect();
   await docker.swarmUpdate({ version: Version.Index, ...Spec, ...changes });

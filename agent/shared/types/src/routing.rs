@@ -30,7 +30,7 @@ pub struct Place {
     /// The container's ID, if the name was a service's.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub container: Option<String>,
-    /// Whether only the start of an ID matched. The leader tells this to other nodes, not to clients.
+    /// Whether the lookup matched an ID prefix. Set only in responses to other nodes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub is_id_prefix: Option<bool>,
 }

@@ -154,7 +154,7 @@ async fn query_leader<B: Backend>(
             return None;
         }
     };
-    // An older leader does not say how the name matched, so its answer displaces no local ID prefix.
+    // Older leaders omit this field. In that case a local ID prefix match takes precedence.
     let is_id_prefix = response.is_id_prefix.unwrap_or(is_id_prefix_here);
     if response.here {
         return Some(RemoteTask {
