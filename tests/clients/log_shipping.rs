@@ -93,7 +93,8 @@ fn logs_follow_continues_after_the_log_is_truncated() {
     );
     let follower = node.spawn_client(Client::Skep, &["logs", "-f", "box"]);
     until("it follows", || {
-        follower.output().contains("500").then_some(())
+        let output = follower.output();
+        output.lines().any(|line| line == "500").then_some(())
     });
     let ring = node.data_dir().join("tasks").join(id.ok()).join("log");
     sh(

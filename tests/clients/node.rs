@@ -241,10 +241,8 @@ fn system_df_reports_disk_usage() {
         assert_eq!(lines[1], "Containers|1|0|102.4kB", "{df}");
         assert_eq!(lines[2], "Local Volumes|1|1|51.2kB", "{df}");
         let full = cli(&["system", "df", "-v"]);
-        assert!(
-            full.ok().contains("vol") && full.out.contains("cc"),
-            "{full}"
-        );
+        let words: Vec<&str> = full.ok().split_whitespace().collect();
+        assert!(words.contains(&"vol") && words.contains(&"cc"), "{full}");
         let sizes = cli(&["ps", "-as", "--format", "{{.Size}}"]);
         assert!(sizes.ok().starts_with("102kB (virtual "), "{sizes}");
     }

@@ -85,7 +85,7 @@ const CASES: &[(&str, &str)] = &[
     ),
     (
         "run --network name=own,driver-opt=com.docker.network.endpoint.sysctls=net.ipv4.conf.IFNAME.arp_ignore=2 \
-         busybox grep -c 2 /proc/sys/net/ipv4/conf/eth0/arp_ignore",
+         busybox grep -cx 2 /proc/sys/net/ipv4/conf/eth0/arp_ignore",
         "1",
     ),
 ];

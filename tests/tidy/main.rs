@@ -10,6 +10,7 @@ mod layers;
 mod manual;
 mod plain_rust;
 mod released_api;
+mod search_patterns;
 mod source;
 mod tree;
 mod version;

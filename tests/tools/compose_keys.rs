@@ -17,7 +17,7 @@ const CASES: &[(&str, &str)] = &[
     ("environment: {WORD: '', N: 1.50, B: true, QUOTED: null}", "env | grep -v HOSTNAME | sort"),
     ("user: '1000:50', group_add: ['29'], working_dir: /tmp/new, hostname: pi", "id -u; id -G; pwd; hostname"),
     ("dns: 192.0.2.53, dns_search: [lan], dns_opt: ['timeout:1']", "grep -v '^#' /etc/resolv.conf"),
-    ("extra_hosts: ['nas=192.0.2.9', 'gate:host-gateway']", "grep nas /etc/hosts; grep -c gate /etc/hosts"),
+    ("extra_hosts: ['nas=192.0.2.9', 'gate:host-gateway']", "grep -w nas /etc/hosts; grep -c gate /etc/hosts"),
     ("devices: ['/dev/null:/dev/sensor']", "stat -c %t,%T /dev/sensor"),
     ("ulimits: {nofile: {soft: 99, hard: 999}}, oom_score_adj: 50, sysctls: [net.core.somaxconn=77]", "cat /proc/1/limits /proc/1/oom_score_adj /proc/sys/net/core/somaxconn"),
     ("read_only: true, shm_size: 9m, tmpfs: ['/a:size=1m,mode=700', /b]", "grep -E ' /(a|b|dev/shm) ' /proc/mounts | cut -d' ' -f2- | sort; stat -c %a /b; touch /x 2>&1 || :"),

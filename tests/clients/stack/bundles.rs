@@ -87,7 +87,7 @@ fn deploys_a_stack_and_its_images_from_a_signed_bundle() {
         ("stack.yml", STACK),
         ("plain.yml", MINIMAL_STACK),
         ("variables", "LEVEL=7"),
-        ("password", "s3"),
+        ("password", "hunter2"),
         ("page", "costs $5"),
         ("passphrase", "open sesame"),
         ("key", SECRET_KEY),
@@ -155,7 +155,7 @@ fn deploys_a_stack_and_its_images_from_a_signed_bundle() {
             "echo $(cat /etc/page) $(cat /run/secrets/password) $LEVEL $PRICE",
         )
     });
-    assert_eq!(out, "costs $5 s3 7 5$");
+    assert_eq!(out, "costs $5 hunter2 7 5$");
     let out = exec_in_web(&node, "od -An -tx1 /keystore");
     assert_eq!(out.as_deref(), Some("fe ed 00 24"));
 
@@ -185,7 +185,7 @@ fn deploys_a_stack_and_its_images_from_a_signed_bundle() {
     let secrets = |bundle: &str| {
         let format = "{{.HasSecrets}} {{.Stack}}";
         let out = node.skep(&["bundle", "inspect", "-f", format, bundle]);
-        assert!(!out.ok().contains("s3"), "{out}");
+        assert!(!out.ok().contains("hunter2"), "{out}");
         out.ok().starts_with("true")
     };
     assert!(secrets(&path("shop.skep")) && !secrets(&full));

@@ -95,7 +95,7 @@ fn service_update_changes_the_task_configuration() {
             "db:10.9.8.7",
         ];
         session.create_service(&flags, &["sleep", "1d"]);
-        let output = session.exec_sh("grep -v '^#' /etc/resolv.conf; grep 'db$' /etc/hosts");
+        let output = session.exec_sh("grep -v '^#' /etc/resolv.conf; grep -w db /etc/hosts");
         let names = ["nameserver 192.0.2.53", "search lan.example"];
         let rest = ["options ndots:3", "10.9.8.7\tdb"];
         assert_eq!(output.lines(), [names, rest].concat(), "{output}");

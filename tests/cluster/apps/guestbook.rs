@@ -54,8 +54,8 @@ fn the_example_runs_from_a_bundle_and_keeps_its_data() {
         assert_eq!(number, db.0);
         cluster[number]
             .skep(&["exec", &id, "redis-cli", "config", "get", "maxclients"])
-            .out
-            .contains("77")
+            .lines()
+            .contains(&"77")
             .then_some(())
     });
     serves("", &[], "Visitors");

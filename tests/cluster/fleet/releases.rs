@@ -171,6 +171,6 @@ fn the_highest_release_is_wanted_and_interrupts_an_older_one() {
     drop_bundle(&fleet, &node, "shop.10.skep").unwrap();
     create("hostname: nine");
     let skipped = drop_bundle(&fleet, &node, "shop.9.skep").unwrap_err();
-    assert!(skipped.contains("10"), "{skipped}");
+    assert!(skipped.contains("the newer release 10:"), "{skipped}");
     assert_eq!(node.skep(&["exec", "shop_web.1", "hostname"]).ok(), "ten");
 }

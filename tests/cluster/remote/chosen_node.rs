@@ -114,7 +114,9 @@ fn a_name_is_found_on_any_node_and_an_ambiguous_one_lists_its_matches() {
     admin("--node n1 create --name single busybox").ok();
     admin("--node n1 volume create single").ok();
     wait("the fleet's volumes are listed", || {
-        admin("volume ls").out.matches("n1").count() == 2
+        let listed = admin("volume ls");
+        let words = listed.out.split_whitespace();
+        words.filter(|word| *word == "n1").count() == 2
     });
     assert_eq!(admin("volume ls -q").ok(), "twin");
     admin("rm twin").fails_with("twin means several containers");

@@ -222,7 +222,7 @@ fn user_workdir_hostname_and_dns_options_apply() {
     let output = sh(
         &node,
         &[names, rest].concat(),
-        "grep -v '^#' /etc/resolv.conf; grep 'db$' /etc/hosts",
+        "grep -v '^#' /etc/resolv.conf; grep -w db /etc/hosts",
     );
     assert_eq!(
         output.lines(),
