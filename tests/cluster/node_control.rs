@@ -127,7 +127,7 @@ fn a_manager_shows_and_follows_the_log_of_any_node() {
     }
     assert_eq!(skep(manager, "node logs --tail 2 n1").lines().len(), 2);
     skep(manager, "node logs --tail many n1").fails_with("a number of lines");
-    skep(manager, "node logs n7").fails_with("node n7 not found");
+    skep(manager, "node logs nosuch").fails_with("node nosuch not found");
     skep(worker, "node logs n0").fails_with("not a swarm manager");
 
     let follower = manager.spawn_client(Client::Skep, &["node", "logs", "-f", "n1"]);

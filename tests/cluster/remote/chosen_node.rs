@@ -78,34 +78,37 @@ fn a_name_is_found_on_any_node_and_an_ambiguous_one_lists_its_matches() {
     let admin = |line: &str| laptop.skep("admin", line);
     let sleeper = "--stop-signal KILL --hostname {{.Node.Hostname}} busybox sleep 1d";
     admin(&format!(
-        "service create -q --name shop_web --constraint node.hostname==n1 {sleeper}"
+        "service create -q --name shop_server --constraint node.hostname==n1 {sleeper}"
     ))
     .ok();
     admin(&format!(
         "service create -q --name all --mode global {sleeper}"
     ))
     .ok();
-    assert_eq!(admin("exec shop_web hostname").ok(), "n1");
+    assert_eq!(admin("exec shop_server hostname").ok(), "n1");
     assert_eq!(admin("--node n1 exec all hostname").ok(), "n1");
     assert_eq!(admin("--node n0 exec all hostname").ok(), "n0");
     for line in [
-        "logs shop_web",
-        "top shop_web",
-        "cp shop_web:/etc/hostname copy",
+        "logs shop_server",
+        "top shop_server",
+        "cp shop_server:/etc/hostname copy",
     ] {
         admin(line).ok();
     }
-    assert!(admin("commit shop_web kept").err.contains("On node n1"));
+    assert!(admin("commit shop_server kept").err.contains("On node n1"));
     cluster[1].skep(&["image", "inspect", "kept"]).ok();
     let ambiguous = admin("exec all true");
     assert!(
         ambiguous.fails().contains(" on n0") && ambiguous.err.contains(" on n1"),
         "{ambiguous}"
     );
-    for line in ["logs web", "service logs web"] {
-        admin(line).fails_with("Did you mean shop_web?");
+    for line in ["logs server", "service logs server"] {
+        admin(line).fails_with("Did you mean shop_server?");
     }
-    assert_eq!(admin("inspect -f {{.Spec.Name}} shop_web").ok(), "shop_web");
+    assert_eq!(
+        admin("inspect -f {{.Spec.Name}} shop_server").ok(),
+        "shop_server"
+    );
 
     for node in ["n0", "n1"] {
         admin(&format!("--node {node} create --name twin busybox")).ok();
@@ -126,7 +129,7 @@ fn a_name_is_found_on_any_node_and_an_ambiguous_one_lists_its_matches() {
         .skep(&["rm", "single"])
         .fails_with("No such container");
     cluster[0]
-        .skep(&["stop", "shop_web"])
+        .skep(&["stop", "shop_server"])
         .fails_with("No such container");
     cluster[0]
         .skep(&["volume", "rm", "single"])
