@@ -49,8 +49,10 @@ fn container_names(catalog: &Catalog, containers: &Containers) -> Vec<ContainerN
     let mut bytes = 0;
     for (container, attached) in containers.iter() {
         let request = &attached.request;
-        // The default hostname is the short ID, which other nodes already know.
-        if request.is_task && container.starts_with(&request.hostname) {
+        // The default hostname is the short ID, which other nodes already know. They know no other
+        // prefix of the ID, and one ID in 256 begins with a hostname such as `db`.
+        let id = ContainerId(container.clone());
+        if request.is_task && (request.hostname.is_empty() || request.hostname == id.short()) {
             continue;
         }
         for endpoint in attached.sandbox.endpoints.values() {
@@ -71,11 +73,63 @@ fn container_names(catalog: &Catalog, containers: &Containers) -> Vec<ContainerN
                 return names;
             }
             names.push(ContainerNames {
-                container: ContainerId(container.clone()),
+                container: id.clone(),
                 network: NetworkId(endpoint.network_id.clone()),
                 names: dns_names,
             });
         }
     }
     names
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sandbox::{AttachRequest, Sandbox};
+    use skep_control::model::{EndpointSettings, Network, WallTime};
+
+    #[test]
+    fn a_custom_hostname_is_published_even_if_the_container_id_begins_with_it() {
+        let name = format!("skep-net-{}", crate::random::random_hex::<8>());
+        let dir = std::env::temp_dir().join(name);
+        let mut catalog = Catalog::open(&dir, &[], WallTime::default()).unwrap();
+        std::fs::remove_dir_all(dir).unwrap();
+        let mut overlay = Network {
+            id: "net".into(),
+            ..Network::default()
+        };
+        overlay.spec.driver = "overlay".into();
+        overlay.spec.scope = "swarm".into();
+        catalog.set_cluster(vec![overlay]);
+        let endpoint = EndpointSettings {
+            network_id: "net".into(),
+            ..EndpointSettings::default()
+        };
+        let mut sandbox = Sandbox::default();
+        sandbox.endpoints.insert("net".into(), endpoint);
+
+        let id = "db123456".repeat(8);
+        for (hostname, is_published) in [
+            ("kafka", true),
+            ("db", true),
+            (&id[..11], true),
+            (&id[..12], false),
+            (&id[..13], true),
+            ("", false),
+        ] {
+            let request = AttachRequest {
+                container: id.clone(),
+                name: "task".into(),
+                hostname: hostname.into(),
+                is_task: true,
+                ..AttachRequest::default()
+            };
+            let mut containers = Containers::default();
+            containers.insert(request, sandbox.clone());
+            let published = container_names(&catalog, &containers);
+            let mut names = published.iter().flat_map(|container| &container.names);
+            let is_found = names.any(|name| name == hostname);
+            assert_eq!(is_found, is_published, "{hostname:?}");
+        }
+    }
 }
