@@ -164,7 +164,7 @@ fn a_task_follows_the_namespaces_of_its_owner() {
     project.deploy("shop", file(1)).ok();
     assert_eq!(
         project
-            .sh("lone", "grep -c 'eth.:' /proc/net/dev")
+            .sh("lone", "grep -c 'eth.*:' /proc/net/dev")
             .out
             .trim(),
         "0"
