@@ -86,13 +86,11 @@ fn container_names(catalog: &Catalog, containers: &Containers) -> Vec<ContainerN
 mod tests {
     use super::*;
     use crate::sandbox::{AttachRequest, Sandbox};
-    use skep_control::model::{EndpointSettings, Network, WallTime};
+    use skep_control::model::{EndpointSettings, Network};
 
     #[test]
     fn a_custom_hostname_is_published_even_if_the_container_id_begins_with_it() {
-        let name = format!("skep-net-{}", crate::random::random_hex::<8>());
-        let dir = std::env::temp_dir().join(name);
-        let mut catalog = Catalog::open(&dir, &[], WallTime::default()).unwrap();
+        let (mut catalog, dir) = crate::store::tests::catalog(&[]);
         std::fs::remove_dir_all(dir).unwrap();
         let mut overlay = Network {
             id: "net".into(),

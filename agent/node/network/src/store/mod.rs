@@ -440,11 +440,11 @@ fn unique_local_subnet() -> IpamConfig {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
     use skep_base::error::Kind;
 
-    fn catalog(occupied: &[&str]) -> (Catalog, PathBuf) {
+    pub(crate) fn catalog(occupied: &[&str]) -> (Catalog, PathBuf) {
         let dir =
             std::env::temp_dir().join(format!("skep-net-{}", crate::random::random_hex::<8>()));
         let occupied: Vec<_> = occupied.iter().filter_map(|p| cidr::parse(p)).collect();
