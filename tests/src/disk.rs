@@ -12,7 +12,7 @@ use rustix::process::Signal;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Write};
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::process::Command;
 
@@ -22,6 +22,8 @@ pub(crate) const MKFS_OPTIONS: &str = "-q -m 0 -i 16384 -E lazy_itable_init=0,la
 const FILL_SIZES: [usize; 2] = [64 << 10, 1 << 10];
 /// e2fsck's highest exit code for a file system that it has repaired.
 const FSCK_REPAIRED: i32 = 1;
+/// What e2fsck prints when it refuses a device that is mounted in any namespace.
+const FSCK_REFUSED: &str = "Cannot continue, aborting";
 /// `EXT4_IOC_SHUTDOWN`, and its flag for writing neither data nor the journal.
 const SHUTDOWN: u32 = 0x8004_587d;
 const NO_LOG_FLUSH: u32 = 2;
@@ -230,12 +232,14 @@ impl Node {
         fs::remove_dir(self.data_dir()).expect("remove the mount point");
         fs::create_dir(self.data_dir()).expect("create the mount point");
         let device = disk.device.path();
-        until("the disk is no longer in use", || {
-            let mut exclusive = OpenOptions::new();
-            exclusive.read(true).custom_flags(libc::O_EXCL);
-            exclusive.open(&device).ok().map(drop)
+        // Only e2fsck opens the device. If this process probed it with `O_EXCL`, a child of another
+        // test could keep that claim until its `exec`.
+        let check = until("the disk is no longer in use", || {
+            let check = run(Command::new("e2fsck")
+                .args(["-y", &device])
+                .env("LC_ALL", "C"));
+            (!check.err.contains(FSCK_REFUSED)).then_some(check)
         });
-        let check = run(Command::new("e2fsck").args(["-y", &device]));
         assert!(check.code <= FSCK_REPAIRED, "{check}");
         self.mount_disk();
     }
