@@ -391,7 +391,8 @@ mod tests {
     fn unreachable_server_does_not_block_and_newest_lines_are_kept() {
         let server = TcpListener::bind("127.0.0.1:0").unwrap();
         let addr = server.local_addr().unwrap();
-        drop(server);
+        // Closing is not enough: a child of another test may have a copy of the descriptor.
+        rustix::net::shutdown(server, rustix::net::Shutdown::Both).unwrap();
         let mut sender = sender(LogAddress::Tcp(addr), true);
         for number in 0..100 {
             while sender.is_full() {
