@@ -9,5 +9,6 @@ mod node_loss;
 mod power_failures;
 mod reboot;
 mod slow_cards;
+mod slow_children;
 mod stalls;
 mod streams;

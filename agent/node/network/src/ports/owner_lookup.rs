@@ -38,11 +38,26 @@ pub(super) fn is_only_on_loopback(protocol: Protocol, port: u16) -> bool {
     !loopback.is_empty() && others.iter().all(|(.., socket)| agent_has_socket(socket))
 }
 
-/// Whether the port's IPv4 sockets, if any are left, are all this agent's.
+/// Whether the port's IPv4 sockets, if any are left, are all this agent's. That includes those that
+/// it has closed, and of which a child has a copy.
 pub(super) fn is_held_by_agent(protocol: Protocol, port: u16) -> bool {
     let table = read_table(protocol, "");
-    let mut rows = listeners_in(protocol, table.as_bytes());
-    rows.all(|(_, local_port, socket)| local_port != port || agent_has_socket(&socket))
+    if protocol != Protocol::Udp {
+        // The agent only binds these sockets, and the table has none that is only bound.
+        return find_socket(&table, port, |_| true).is_none();
+    }
+    listeners_in(protocol, table.as_bytes())
+        .filter(|(_, local_port, _)| *local_port == port)
+        .all(|(.., socket)| agent_has_socket(&socket) || !host_process_has_socket(&socket))
+}
+
+/// Whether a process other than a child of the agent has the socket.
+fn host_process_has_socket(socket: &str) -> bool {
+    let child_line = format!("\nPPid:\t{}\n", std::process::id());
+    let owners = socket_owners(&BTreeSet::from([socket]));
+    owners.get(socket).is_some_and(|process| {
+        fs::read_to_string(process.join("status")).is_ok_and(|status| !status.contains(&child_line))
+    })
 }
 
 fn agent_has_socket(socket: &str) -> bool {

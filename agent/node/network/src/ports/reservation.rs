@@ -58,9 +58,21 @@ enum Reservation {
     /// keeps that address, and a service has all others.
     SharedWithLoopback,
     Bound {
-        _socket: OwnedFd,
+        socket: OwnedFd,
     },
     Proxied(UserlandProxy),
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        // A child of the agent keeps a copy of the socket until its `exec`, so make the port
+        // reusable now.
+        if let Self::Bound { socket } = self
+            && let Err(error) = sockopt::set_socket_reuseaddr(socket, true)
+        {
+            log::debug!("network: cannot release a port immediately: {error}");
+        }
+    }
 }
 
 pub(super) struct PortAllocator {
@@ -348,7 +360,7 @@ fn reserve(
     // Every node holds a service's port, so each would answer the same broadcast.
     let gets_broadcasts = protocol == Protocol::Udp && host.is_unspecified() && !freebind;
     if (host.is_ipv4() && !gets_broadcasts) || protocol == Protocol::Sctp {
-        return Ok(Reservation::Bound { _socket: socket });
+        return Ok(Reservation::Bound { socket });
     }
     let address = SocketAddr::new(host, port);
     match UserlandProxy::start(protocol, socket) {
@@ -392,11 +404,9 @@ fn bind_socket(
         if host.is_ipv4() {
             sockopt::set_ip_freebind(&socket, freebind)?;
             return match rustix::net::bind(&socket, &address) {
-                // A relay that was just dropped keeps its socket, with `SO_REUSEADDR`, until its
-                // task ends.
-                Err(Errno::ADDRINUSE)
-                    if protocol == Protocol::Udp && is_held_by_agent(protocol, port) =>
-                {
+                // A released socket stays open for a moment, with `SO_REUSEADDR`, in a proxy's task
+                // or in a child of the agent.
+                Err(Errno::ADDRINUSE) if is_held_by_agent(protocol, port) => {
                     sockopt::set_socket_reuseaddr(&socket, true)?;
                     rustix::net::bind(&socket, &address)?;
                     sockopt::set_socket_reuseaddr(&socket, false).map(|()| socket)

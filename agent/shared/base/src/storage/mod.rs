@@ -20,6 +20,11 @@ use skep_control::wal::format::OldLogPolicy;
 use std::fs::File;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// An agent waits up to three seconds for the lock on its data directory.
+const LOCK_RETRIES: u32 = 30;
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A log grows in zero-filled segments of this size, each enough for several hundred commits. A
 /// write within the file's size changes no metadata, which saves two thirds of a commit's disk
@@ -197,7 +202,8 @@ pub fn preserve_damaged(dir: &Path) -> Result<()> {
     std::fs::hard_link(&log, &kept).map_err(|e| crate::disk::io_error("link", &log, &e))
 }
 
-/// Locks the data directory against other agents until the returned file is dropped.
+/// Locks the data directory against other agents until the returned file is dropped. Blocks for a
+/// few seconds if the lock is taken.
 pub fn lock(data_dir: &Path) -> Result<File> {
     let path = data_dir.join(crate::disk::LOCK_FILE);
     let file = File::create(&path).or_else(|e| match e.kind() {
@@ -212,13 +218,29 @@ pub fn lock(data_dir: &Path) -> Result<File> {
         _ => Err(e),
     });
     let file = file.map_err(|e| crate::disk::io_error("open", &path, &e))?;
-    rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive).map_err(|_| {
+    wait_for_lock(&file, &path).map_err(|_| {
         Error::conflict(format!(
             "{}: another agent uses this data directory; stop it or give this one another --data-dir",
             data_dir.display()
         ))
     })?;
     Ok(file)
+}
+
+/// A child that the previous agent was starting holds that agent's lock until its `exec`. Giving up
+/// at once would fail an upgrade's trial, or leave containers running at a shutdown.
+fn wait_for_lock(file: &File, path: &Path) -> rustix::io::Result<()> {
+    let try_lock = || rustix::fs::flock(file, FlockOperation::NonBlockingLockExclusive);
+    for retry in 0..LOCK_RETRIES {
+        if try_lock().is_ok() {
+            return Ok(());
+        }
+        if retry == 0 {
+            log::info!("waiting for the lock {}", path.display());
+        }
+        std::thread::sleep(LOCK_RETRY_DELAY);
+    }
+    try_lock()
 }
 
 #[cfg(test)]
