@@ -1,10 +1,9 @@
 //! Tests the server of `skep ui` over HTTP: who is admitted, what the page learns, and its actions.
 
 use serde_json::{Value, json};
-use skep_tests::{Background, Cluster, Node, run, sample, until, within};
+use skep_tests::{Background, Cluster, Node, run, sample, until, within, write_script};
 use std::collections::BTreeMap;
 use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
@@ -361,13 +360,12 @@ fn write_ssh(node: &Node) -> PathBuf {
     let script = node.dir().join("ssh");
     let log = node.dir().join("ssh.log");
     let text = format!(
-        "#!/bin/sh\necho start >>{0}\n{1} -H {2} system dial-stdio\necho end >>{0}\n",
+        "echo start >>{0}\n{1} -H {2} system dial-stdio\necho end >>{0}",
         log.display(),
         skep_tests::skep().display(),
         node.host()
     );
-    fs::write(&script, text).expect("a file can be written");
-    fs::set_permissions(script, fs::Permissions::from_mode(0o755)).expect("chmod");
+    write_script(&script, &text);
     log
 }
 

@@ -1,10 +1,10 @@
 //! `node logs` and `node reboot`. Every agent that is told to reboot has a stand-in for `systemctl`.
 
-use skep_tests::{Client, Cluster, CmdOutput, Node, until};
+use skep_tests::{Client, Cluster, CmdOutput, Node, until, write_script};
 use std::fs;
 
 /// Records its arguments, or fails if the file `broken` is beside it.
-const SYSTEMCTL: &str = r#"#!/bin/sh
+const SYSTEMCTL: &str = r#"
 [ ! -e "${0%/*}/broken" ] || { echo Access denied >&2; exit 1; }
 echo "$*" >>"${0%/*}/calls"
 "#;
@@ -12,10 +12,10 @@ echo "$*" >>"${0%/*}/calls"
 /// Restarts the agent with the stand-in, and with no way to this machine's systemd. For an agent
 /// that `is_the_machine`, init seems to have the same namespaces.
 fn give_stand_in(node: &mut Node, is_the_machine: bool) {
-    fs::write(node.dir().join("script"), SYSTEMCTL).unwrap();
+    write_script(&node.dir().join("systemctl"), SYSTEMCTL);
     let dir = node.dir().display().to_string();
     let mut setup = format!(
-        "install {dir}/script {dir}/systemctl && {dir}/systemctl works && export PATH={dir}:$PATH && \
+        "{dir}/systemctl works && export PATH={dir}:$PATH && \
          for d in /run/systemd /run/dbus; do [ ! -d $d ] || mount -t tmpfs none $d || exit; done"
     );
     if is_the_machine {

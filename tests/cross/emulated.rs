@@ -5,9 +5,9 @@
 use crate::booted::create_bundle;
 use skep_tests::{
     Client, Cluster, CmdOutput, Lan, Node, dist, quick_build, run_with_timeout, sample, within,
+    write_script,
 };
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Arc;
@@ -87,10 +87,8 @@ fn an_arm_client_talks_to_this_machines_agent() {
 /// Makes the node run the emulated binary from its next agent start.
 fn use_emulated_binary(node: &mut Node, (emulator, binary): &(&str, PathBuf)) {
     let wrapper = node.dir().join("skep");
-    let script = format!("#!/bin/sh\nexec {emulator} {} \"$@\"\n", binary.display());
-    fs::write(&wrapper, script).expect("the wrapper can be written");
-    let executable = fs::Permissions::from_mode(0o755);
-    fs::set_permissions(&wrapper, executable).expect("the wrapper can be made a program");
+    let script = format!("exec {emulator} {} \"$@\"", binary.display());
+    write_script(&wrapper, &script);
     node.use_binary(&wrapper);
 }
 

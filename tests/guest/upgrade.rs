@@ -1,8 +1,7 @@
 //! `skep swarm upgrade` on two guests, whose agents systemd supervises.
 
-use skep_tests::{GUEST_TIMEOUT, Guest, Packages, run, skep, within};
+use skep_tests::{GUEST_TIMEOUT, Guest, Packages, run, skep, within, write_executable};
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
 /// An emulated core needs a multiple of the default timeout to hash and start a binary.
@@ -40,8 +39,7 @@ pub(crate) fn check_fallback_and_upgrade(manager: &Guest, worker: &Guest) {
     );
 
     let binary = dir.join("skep");
-    fs::write(&binary, [fs::read(skep()).unwrap(), MARK.into()].concat()).unwrap();
-    fs::set_permissions(&binary, fs::Permissions::from_mode(0o755)).unwrap();
+    write_executable(&binary, &[fs::read(skep()).unwrap(), MARK.into()].concat());
     let archive = Packages::of(&binary, &dir).archive;
     manager.put_file(&archive, "release.tar.gz");
     manager.put_file(&archive.with_file_name("SHA256SUMS"), "SHA256SUMS");

@@ -3,9 +3,9 @@
 //! Each test runs the script with a `PATH` of a few real tools and stand-ins for
 //! Rust. `tests/setup/bare` covers a complete build on Debian.
 
-use skep_tests::{CmdOutput, root, run};
+use skep_tests::{CmdOutput, root, run, write_script};
 use std::fs;
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 use std::process::Command;
 
@@ -33,9 +33,7 @@ impl System {
     }
 
     fn add(&self, program: &str, script: &str) {
-        let path = self.root.join(program);
-        fs::write(&path, format!("#!/bin/sh\n{script}\n")).unwrap();
-        fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
+        write_script(&self.root.join(program), script);
     }
 
     fn add_rust(&self, version: &str) {

@@ -9,9 +9,8 @@ use crate::cleanup::{self, ResourceName};
 use crate::lan::Lan;
 use crate::program::{CmdOutput, run, run_with_timeout};
 use crate::wait::within;
-use crate::{root, skep, target};
+use crate::{root, skep, target, write_script};
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
@@ -314,13 +313,11 @@ fn address(number: u8) -> String {
 /// Writes an `ssh` into `directory` that ignores the user's own configuration.
 fn write_ssh_wrapper(directory: &Path, address: &str, key: &Path) {
     let script = format!(
-        "#!/bin/sh\nexec /usr/bin/ssh -F none -i '{}' -oHostName={address} -oUser=pi \
+        "exec /usr/bin/ssh -F none -i '{}' -oHostName={address} -oUser=pi \
          -oBatchMode=yes -oIdentitiesOnly=yes -oStrictHostKeyChecking=no \
          -oUserKnownHostsFile=/dev/null -oLogLevel=ERROR -oConnectTimeout=120 \
-         -oServerAliveInterval=10 \"$@\"\n",
+         -oServerAliveInterval=10 \"$@\"",
         key.display()
     );
-    let path = directory.join("ssh");
-    fs::write(&path, script).expect("the ssh wrapper can be written");
-    fs::set_permissions(path, fs::Permissions::from_mode(0o755)).expect("chmod succeeds");
+    write_script(&directory.join("ssh"), &script);
 }

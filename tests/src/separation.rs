@@ -3,10 +3,8 @@
 
 use crate::background::Background;
 use crate::lan::netns_command;
-use crate::program::run;
 use crate::wait::until;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The directories that dockerd and containerd use whatever their flags say. They would read the
@@ -34,10 +32,9 @@ pub(crate) fn own_copy(program: &Path, dir: &Path) -> PathBuf {
     if !IS_ENABLED.load(Ordering::Relaxed) {
         return program.to_path_buf();
     }
-    // Another process copies. A descriptor open for writing in this one could leak into a child
-    // of another thread, and the kernel would refuse to run the copy.
-    run(Command::new("install").arg("-Dt").arg(dir).arg(program)).ok();
-    dir.join(program.file_name().expect("a program has a name"))
+    let copy = dir.join(program.file_name().expect("a program has a name"));
+    crate::copy_executable(program, &copy);
+    copy
 }
 
 /// Starts a process that holds a mount namespace in which [`DOCKER_DIRS`] are below `dir`, and

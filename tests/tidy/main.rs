@@ -5,6 +5,7 @@
 
 mod archives;
 mod compat;
+mod executables;
 mod layering;
 mod layers;
 mod manual;

@@ -4,7 +4,7 @@ use super::tool_path;
 use serde_json::json;
 use skep_control::catalog::{Catalog, CatalogTemplate, Reader};
 use skep_control::template::TaskContext;
-use skep_tests::{Background, Lan, Node, within};
+use skep_tests::{Background, Lan, Node, copy_executable, within};
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ fn start_nomad(node: &Node, dir: &Path) -> Background {
         "client": {"alloc_dir": dir.join("allocs"), "cpu_total_compute": 1000, "options": options}});
     fs::write(dir.join("agent.json"), config.to_string()).unwrap();
     // The user may not be able to reach the installed program.
-    fs::copy(tool_path("nomad"), dir.join("nomad")).unwrap();
+    copy_executable(tool_path("nomad").as_ref(), &dir.join("nomad"));
     std::os::unix::fs::chown(dir, Some(USER), Some(USER)).unwrap();
     let dir = dir.display();
     let command = format!(

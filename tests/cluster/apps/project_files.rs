@@ -1,8 +1,8 @@
 //! Tests how the files that services mount from their project reach the nodes.
 
-use skep_tests::{Client, Cluster, CmdOutput, Node, dir_contains, run, until};
-use std::fs::{self, File, Permissions};
-use std::os::unix::fs::{PermissionsExt, chown, symlink};
+use skep_tests::{Client, Cluster, CmdOutput, Node, dir_contains, run, until, write_script};
+use std::fs::{self, File};
+use std::os::unix::fs::{chown, symlink};
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 
@@ -68,10 +68,9 @@ fn remote_project() -> (Cluster, PathBuf) {
             ("conf/a", "a1"),
             ("conf/b", "b1"),
             ("site/page", "p1"),
-            ("run.sh", "#!/bin/sh\necho r1"),
         ],
     );
-    fs::set_permissions(dir.join("run.sh"), Permissions::from_mode(0o755)).unwrap();
+    write_script(&dir.join("run.sh"), "echo r1");
     chown(dir.join("conf/b"), Some(1000), None).unwrap();
     cluster[0].stop_agent();
     cluster[0].set_private_mounts(&format!("mount -t tmpfs none {}", dir.display()));

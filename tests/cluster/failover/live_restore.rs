@@ -1,7 +1,7 @@
 //! Checks that containers survive agent crashes and upgrades, and that nothing they do in the
 //! meantime is lost.
 
-use skep_tests::{Node, skep, skep_next, until};
+use skep_tests::{Node, copy_executable, skep, skep_next, until};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -155,7 +155,7 @@ fn all_pids(node: &Node) -> Vec<(String, u32)> {
 /// Gives the node its own copy of the binary, which an upgrade can replace.
 fn install_binary(node: &mut Node) -> PathBuf {
     let binary = node.dir().join("skep");
-    fs::copy(skep(), &binary).expect("the binary can be copied");
+    copy_executable(&skep(), &binary);
     node.upgrade(&binary);
     binary
 }
@@ -163,6 +163,6 @@ fn install_binary(node: &mut Node) -> PathBuf {
 /// Replaces the binary by renaming a new file over it, as a package upgrade does.
 fn replace_binary(binary: &Path, version: &Path) {
     let new = binary.with_extension("new");
-    fs::copy(version, &new).expect("the binary can be copied");
+    copy_executable(version, &new);
     fs::rename(&new, binary).expect("the binary can be replaced");
 }

@@ -3,9 +3,8 @@
 //! Its `/usr` is an overlay on this machine's, and all else is its own. systemd is a stub that
 //! records its calls. The agent that answers is that of an ordinary test node.
 
-use skep_tests::{CmdOutput, Node, run_with_timeout};
-use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt;
+use skep_tests::{CmdOutput, Node, copy_executable, run_with_timeout, write_script};
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -136,7 +135,7 @@ impl Board {
 
     /// Installs `binary` as `cross/install` of the released commit did.
     pub(super) fn install_as_released(&self, binary: &Path) {
-        fs::copy(binary, self.dir().join("local/bin/skep")).unwrap();
+        copy_executable(binary, &self.dir().join("local/bin/skep"));
         let unit = include_str!("../../compat/released/skep.service");
         fs::write(self.path("etc/systemd/system/skep.service"), unit).unwrap();
         let links = format!(
@@ -145,11 +144,6 @@ impl Board {
         );
         self.sh(&links).ok();
     }
-}
-
-pub(super) fn write_script(path: &Path, script: &str) {
-    fs::write(path, format!("#!/bin/sh\n{script}\n")).unwrap();
-    fs::set_permissions(path, Permissions::from_mode(0o755)).unwrap();
 }
 
 /// Writes the ELF header of a program for 32-bit ARM, and no program.

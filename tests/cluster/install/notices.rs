@@ -1,8 +1,8 @@
 //! Tests the third-party notices in the release packages.
 
-use super::board::{Board, TIMEOUT, write_script};
+use super::board::{Board, TIMEOUT};
 use skep_images::release::extract_binary;
-use skep_tests::{Packages, root, run, run_with_timeout, skep};
+use skep_tests::{Packages, root, run, run_with_timeout, skep, write_script};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;

@@ -1,7 +1,7 @@
 //! Tests `cross/install` and `cross/card`.
 
-use super::board::{Board, TIMEOUT, WANTS, write_armv7_header, write_script};
-use skep_tests::{CmdOutput, root, run_with_timeout, skep};
+use super::board::{Board, TIMEOUT, WANTS, write_armv7_header};
+use skep_tests::{CmdOutput, copy_executable, root, run_with_timeout, skep, write_script};
 use std::fs;
 
 /// Runs a shell command on this machine, with `$0` as the directory `cross`.
@@ -51,7 +51,7 @@ fn install_chooses_the_binary_by_the_board_and_not_by_its_kernel() {
     write_armv7_header(&dir.join("upper/bin/env"));
     install().fails_with("building armv7");
     // What is installed decides, so that the node keeps the architecture of its volumes.
-    fs::copy("/usr/bin/true", dir.join("local/bin/skep")).unwrap();
+    copy_executable("/usr/bin/true".as_ref(), &dir.join("local/bin/skep"));
     install().fails_with(&format!("building {}", std::env::consts::ARCH));
     write_script(&dir.join("upper/sbin/uname"), "echo armv6l");
     install().fails_with("is an armv6l");

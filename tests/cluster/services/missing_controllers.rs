@@ -5,9 +5,7 @@
 //! hierarchy has none.
 
 use serde_json::json;
-use skep_tests::{Lan, Node, skep, until};
-use std::fs;
-use std::os::unix::fs::PermissionsExt;
+use skep_tests::{Lan, Node, skep, until, write_script};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -22,13 +20,11 @@ fn start_node(hide_command: &str) -> Node {
     let mut node = Node::prepare(&Arc::new(Lan::new()), "one");
     let wrapper = node.dir().join("bare");
     let script = format!(
-        "#!/bin/sh\n[ \"$1\" != hide ] || {{ shift; {hide_command} && exec {0} \"$@\"; }}\n\
-         [ \"$1\" = agent ] && exec unshare --mount \"$0\" hide \"$@\"\nexec {0} \"$@\"\n",
+        "[ \"$1\" != hide ] || {{ shift; {hide_command} && exec {0} \"$@\"; }}\n\
+         [ \"$1\" = agent ] && exec unshare --mount \"$0\" hide \"$@\"\nexec {0} \"$@\"",
         skep().display()
     );
-    fs::write(&wrapper, script).expect("the wrapper can be written");
-    let executable = fs::Permissions::from_mode(0o755);
-    fs::set_permissions(&wrapper, executable).expect("the wrapper can be made a program");
+    write_script(&wrapper, &script);
     node.use_binary(&wrapper);
     node.start_agent();
     node.load("busybox");

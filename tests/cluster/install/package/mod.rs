@@ -3,8 +3,8 @@
 mod client;
 mod release;
 
-use super::board::{Board, TIMEOUT, WANTS, write_armv7_header, write_script};
-use skep_tests::{CmdOutput, Packages, root, run, run_with_timeout, skep};
+use super::board::{Board, TIMEOUT, WANTS, write_armv7_header};
+use skep_tests::{CmdOutput, Packages, root, run, run_with_timeout, skep, write_script};
 use std::fs;
 use std::process::Command;
 

@@ -2,8 +2,8 @@
 //! binary under test, and `gh` is a stub that records its arguments.
 
 use super::VERSION;
-use crate::install::board::{write_armv7_header, write_script};
-use skep_tests::{CmdOutput, Fleet, root, run_with_timeout, skep};
+use crate::install::board::write_armv7_header;
+use skep_tests::{CmdOutput, Fleet, root, run_with_timeout, skep, write_script};
 use std::fs;
 use std::process::Command;
 use std::time::Duration;
