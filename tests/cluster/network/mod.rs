@@ -5,6 +5,7 @@ mod dns;
 mod fixed_addresses;
 mod floating;
 mod flooding;
+mod host_ports;
 mod ingress;
 mod ipv6;
 mod lan_overlap;

@@ -38,15 +38,23 @@ pub(super) fn is_only_on_loopback(protocol: Protocol, port: u16) -> bool {
     !loopback.is_empty() && others.iter().all(|(.., socket)| agent_has_socket(socket))
 }
 
-/// Whether the port's IPv4 sockets, if any are left, are all this agent's. That includes those that
-/// it has closed, and of which a child has a copy.
-pub(super) fn is_held_by_agent(protocol: Protocol, port: u16) -> bool {
-    let table = read_table(protocol, "");
+/// Whether the sockets on the port of `address`, if any are left, are all this agent's. That includes
+/// those that it has closed, and of which a child has a copy.
+pub(super) fn is_held_by_agent(protocol: Protocol, address: SocketAddr) -> bool {
+    let port = address.port();
+    let table = read_table(protocol, if address.is_ipv4() { "" } else { "6" });
     if protocol != Protocol::Udp {
-        // The agent only binds these sockets, and the table has none that is only bound.
+        // The agent only binds these sockets, and the table has none that is only bound. So a host
+        // process between its `bind` and its `listen` is not seen either.
         return find_socket(&table, port, |_| true).is_none();
     }
+    // A dual-stack IPv6 socket may also hold the IPv4 port.
+    let dual_stack = match address {
+        SocketAddr::V4(_) => read_table(protocol, "6"),
+        SocketAddr::V6(_) => String::new(),
+    };
     listeners_in(protocol, table.as_bytes())
+        .chain(listeners_in(protocol, dual_stack.as_bytes()))
         .filter(|(_, local_port, _)| *local_port == port)
         .all(|(.., socket)| agent_has_socket(&socket) || !host_process_has_socket(&socket))
 }

@@ -403,24 +403,18 @@ fn bind_socket(
         let socket = rustix::net::socket_with(family, kind, SocketFlags::CLOEXEC, number)?;
         if host.is_ipv4() {
             sockopt::set_ip_freebind(&socket, freebind)?;
-            return match rustix::net::bind(&socket, &address) {
-                // A released socket stays open for a moment, with `SO_REUSEADDR`, in a proxy's task
-                // or in a child of the agent.
-                Err(Errno::ADDRINUSE) if is_held_by_agent(protocol, port) => {
-                    sockopt::set_socket_reuseaddr(&socket, true)?;
-                    rustix::net::bind(&socket, &address)?;
-                    sockopt::set_socket_reuseaddr(&socket, false).map(|()| socket)
-                }
-                bound => bound.map(|()| socket),
-            };
+        } else {
+            sockopt::set_ipv6_v6only(&socket, true)?;
+            sockopt::set_ipv6_freebind(&socket, freebind)?;
         }
-        sockopt::set_ipv6_v6only(&socket, true)?;
-        sockopt::set_ipv6_freebind(&socket, freebind)?;
-        // Set `SO_REUSEADDR` to bind despite leftovers of earlier proxied connections. No other
-        // socket can use this to bind: TCP listens immediately, and UDP clears the option again.
-        sockopt::set_socket_reuseaddr(&socket, true)?;
-        rustix::net::bind(&socket, &address)?;
-        sockopt::set_socket_reuseaddr(&socket, protocol != Protocol::Udp)?;
+        if host.is_ipv6() && protocol != Protocol::Udp {
+            // Set `SO_REUSEADDR` to bind despite leftovers of earlier proxied connections. No other
+            // socket can use this to bind, because the proxy listens immediately.
+            sockopt::set_socket_reuseaddr(&socket, true)?;
+            rustix::net::bind(&socket, &address)?;
+        } else {
+            bind_exclusively(&socket, protocol, address)?;
+        }
         Ok(socket)
     };
     let error = |reason: &str| Err(PortError::Other(bind_error_text(protocol, address, reason)));
@@ -431,6 +425,24 @@ fn bind_socket(
         Err(Errno::ADDRNOTAVAIL) => error("cannot assign requested address"),
         Err(Errno::ACCESS) => error("permission denied"),
         Err(other) => error(&other.to_string()),
+    }
+}
+
+/// Binds a socket so that it shares its address with no host process.
+fn bind_exclusively(
+    socket: &OwnedFd,
+    protocol: Protocol,
+    address: SocketAddr,
+) -> rustix::io::Result<()> {
+    match rustix::net::bind(socket, &address) {
+        // A released socket stays open for a moment, with `SO_REUSEADDR`, in a proxy's task or in a
+        // child of the agent.
+        Err(Errno::ADDRINUSE) if is_held_by_agent(protocol, address) => {
+            sockopt::set_socket_reuseaddr(socket, true)?;
+            rustix::net::bind(socket, &address)?;
+            sockopt::set_socket_reuseaddr(socket, false)
+        }
+        bound => bound,
     }
 }
 
