@@ -1,5 +1,5 @@
-//! Keeps tests from opening a file for writing and then executing it, which now and then fails with
-//! `ETXTBSY`. `tests/src/executable.rs` says why.
+//! Checks that tests create executables through the harness. If the test process writes one itself,
+//! a child of another thread can inherit the writable descriptor, and `execve` fails with `ETXTBSY`.
 
 use crate::layering::report;
 use crate::source;
