@@ -169,15 +169,6 @@ pub fn is_frozen(cgroup: &Path) -> bool {
     }
 }
 
-/// Creates the parent of the container's cgroup on v2. libcontainer fails if another container's
-/// start creates it concurrently, which happens after each boot.
-pub(crate) fn create_parent(cgroup: &Path) {
-    if let Some(parent) = unified_dir(cgroup).as_deref().and_then(Path::parent) {
-        // libcontainer will report any failure.
-        let _ = std::fs::create_dir_all(parent);
-    }
-}
-
 /// Absorbs the RCU grace period of a cgroup migration before a container's process is moved.
 ///
 /// The first migration after an idle period waits about 10 ms; those that follow soon do not. So
@@ -317,8 +308,7 @@ pub(crate) fn limit_pids(cgroup: &Path, host: &HostConfig) -> std::io::Result<()
 /// Sets the swap limit of a created, not yet started container on cgroup v2. Returns a warning if a
 /// requested limit cannot be set.
 ///
-/// libcontainer treats a limit of zero as unlimited there, and fails the start if the kernel has no
-/// swap accounting.
+/// libcontainer would fail the start if the kernel has no swap accounting.
 pub(crate) fn limit_swap(cgroup: &Path, host: &HostConfig, facts: &HostFacts) -> Option<String> {
     const FILE: &str = "memory.swap.max";
     let settings = skep_oci::cgroup_writes(host, facts);

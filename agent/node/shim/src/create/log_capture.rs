@@ -113,13 +113,21 @@ fn strip_debug(text: &str) -> String {
     words.collect::<Vec<_>>().join(" ")
 }
 
-/// Appends `line` to `error`, unless it only repeats the error.
+/// Appends to `error` the part of `line` that does not repeat it.
 fn append_cause(error: String, line: &str) -> String {
-    let cause = line.split_once(": ").map_or(line, |(_, cause)| cause);
-    let is_repeat = format!(": {error}: ").contains(&format!(": {cause}: "));
-    match is_repeat || line.is_empty() {
-        true => error,
-        false => format!("{error}: {line}"),
+    // libcontainer logs these before every error, so they name no object.
+    const SUMMARIES: [&str; 2] = [
+        "failed to initialize container process",
+        "failed to run intermediate process",
+    ];
+    if error.contains(line) || SUMMARIES.iter().any(|summary| line.starts_with(summary)) {
+        return error;
+    }
+    match line.split_once(": ") {
+        Some((operation, cause)) if format!(": {error}: ").contains(&format!(": {cause}: ")) => {
+            format!("{operation}: {error}")
+        }
+        _ => format!("{error}: {line}"),
     }
 }
 
@@ -140,9 +148,14 @@ mod tests {
         let error = || "exec failed: no such thing".to_owned();
         assert_eq!(append_cause(error(), ""), error());
         assert_eq!(
-            append_cause(error(), "failed to begin: no such thing"),
+            append_cause(
+                error(),
+                "failed to initialize container process: no such thing"
+            ),
             error()
         );
+        let named = append_cause(error(), "failed to set a=b: no such thing");
+        assert_eq!(named, "failed to set a=b: exec failed: no such thing");
         let more = append_cause(error(), "failed to set a=b: no");
         assert_eq!(more, "exec failed: no such thing: failed to set a=b: no");
     }

@@ -163,12 +163,13 @@ fn create(
         error_pipe: error_pipe.clone(),
     };
     let terminal = inputs.create.config.tty.then(|| bundle.console());
-    cgroup::create_parent(&inputs.cgroup_path);
     let captured_log = log_capture::start();
     let mut container = builder(&launch.id, &bundle.state(), executor, terminal, stdio)?
         .as_init(&bundle.dir)
         .with_systemd(false)
         .build()
+        // libcontainer returns a terminal only if it has no console socket to send it to.
+        .map(|(container, _terminal)| container)
         .map_err(|e| {
             RuntimeError::with_log(&e, &captured_log).create_failure(&inputs.create.host)
         })?;
@@ -296,14 +297,13 @@ impl ExecContext<'_> {
 
     /// Creates the state directory and writes `process` into it. Returns that file's path.
     fn prepare(&self, process: &Process) -> std::io::Result<PathBuf> {
-        const STATE: &str = "state.json";
         let own = self.state().join(self.id);
         let file = self.state().join("process.json");
         std::fs::create_dir_all(&own)?;
-        std::fs::hard_link(
-            self.bundle.state().join(self.id).join(STATE),
-            own.join(STATE),
-        )?;
+        // libcontainer reads the container's PID from the first and its cgroup from the second.
+        for name in ["state.json", "youki_config.json"] {
+            std::fs::hard_link(self.bundle.state().join(self.id).join(name), own.join(name))?;
+        }
         std::fs::write(&file, serde_json::to_vec(process)?)?;
         Ok(file)
     }
@@ -394,7 +394,7 @@ fn start_exec(
         .with_sub_cgroup(context.sub_cgroup(&spec))
         .with_detach(true)
         .build()
-        .map(|pid| pid.as_raw())
+        .map(|(pid, _terminal)| pid.as_raw())
         .map_err(|e| RuntimeError::with_log(&e, &captured_log).failure(true))
 }
 

@@ -1,7 +1,7 @@
 //! Creates mount points and the working directory as runc does.
 //!
-//! libcontainer does not follow a dangling symlink in a mount's destination, does not
-//! give a tmpfs the mode of the directory that it covers, does not create the working
+//! libcontainer does not follow a dangling symlink in a mount's destination, gives a tmpfs
+//! the mode even of a mount point that was created for it, does not create the working
 //! directory, and reports a failure without its path and errno. So this module walks
 //! the mount table before libcontainer does, and rewrites the spec to match.
 //!
@@ -22,6 +22,8 @@ use std::path::{Component, Path, PathBuf};
 
 /// Maximum number of symlinks in one path, as in the kernel.
 const SYMLINKS_MAX: usize = 40;
+/// The kernel's default mode for the root of a tmpfs.
+const TMPFS_MODE: u32 = 0o1777;
 const PATH_ONLY: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 
 /// The container's file tree as it will be after the mounts so far.
@@ -116,7 +118,8 @@ impl MountTree {
         if let Some(options) = mount.options_mut() {
             is_read_only = options.iter().any(|option| option == "ro");
             // Insert first, so that the user's own `mode=` takes precedence.
-            if let Some(mode) = covered.filter(|_| is_tmpfs) {
+            if is_tmpfs {
+                let mode = covered.unwrap_or(TMPFS_MODE);
                 options.insert(0, format!("mode={:o}", mode & 0o7777));
             }
         }
