@@ -3,13 +3,15 @@
 //! Each test runs the script with a `PATH` of a few real tools and stand-ins for
 //! Rust. `tests/setup/bare` covers a complete build on Debian.
 
+mod sudo;
+
 use skep_tests::{CmdOutput, root, run, write_script};
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 use std::process::Command;
 
-const BASE_TOOLS: &str = "bash cut dirname env head mkdir rm sed sort touch";
+const BASE_TOOLS: &str = "bash cut dirname env head mkdir mv rm sed sort touch";
 
 /// A directory that serves as `PATH`, as Rust's sysroot and as `target`.
 struct System {
