@@ -34,7 +34,7 @@ jobs:
           TARGET: ${{ matrix.target }}
         run: cross/release build "$GITHUB_REF_NAME" "$TARGET"
 
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v6
         with:
           name: binary-${{ matrix.target }}
           path: target/dist/skep-*
@@ -51,7 +51,7 @@ jobs:
         with:
           persist-credentials: false
 
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v7
         with:
           pattern: binary-*
           merge-multiple: true
@@ -60,7 +60,7 @@ jobs:
       - name: Pack
         run: cross/release pack "$GITHUB_REF_NAME"
 
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v6
         with:
           name: downloads
           path: target/dist/release
@@ -77,7 +77,7 @@ jobs:
         with:
           persist-credentials: false
 
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v7
         with:
           name: downloads
           path: target/dist/release
