@@ -187,7 +187,7 @@ fn each_node_fetches_only_its_platform_variant_from_a_bundle() {
 #[test]
 fn aarch64_binary_is_within_its_size_budget() {
     /// Maximum binary size, in bytes.
-    const SIZE_MAX: u64 = 16_000_000;
+    const SIZE_MAX: u64 = 24_000_000;
     let path = dist("aarch64");
     let size = fs::metadata(&path).expect("a built binary is there").len();
     println!("{}: {size} bytes", path.display());

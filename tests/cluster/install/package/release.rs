@@ -63,7 +63,7 @@ fn write_stand_ins(dir: &Fleet) {
 }
 
 #[test]
-fn six_binaries_become_nine_downloads_with_one_list_of_sums() {
+fn six_binaries_and_their_symbols_become_downloads_with_one_list_of_sums() {
     let dir = Fleet::prepare();
     write_stand_ins(&dir);
     let pack = "$0 pack --binaries built $TAG";
@@ -74,10 +74,19 @@ fn six_binaries_become_nine_downloads_with_one_list_of_sums() {
     sh(&dir, &mix_up).fails_with("is for armv7, not for aarch64");
     assert_eq!(sh(&dir, "ls -A dist").ok(), "");
 
-    let packed = sh(&dir, &format!("cp all/* built; {pack}"));
-    assert_eq!(packed.exits(0).lines().len(), 10, "{packed}");
+    sh(&dir, "cp all/* built; mkdir own; cp -r all own/dist").ok();
+    sh(&dir, "CARGO_TARGET_DIR=own $0 pack $TAG").fails_with("skep-aarch64.debug is missing");
+    let foreign = format!("cp /bin/sh built/skep-aarch64.debug; {pack}");
+    sh(&dir, &foreign).fails_with("has another build ID");
+
+    let symbols =
+        "echo symbols | tee built/skep-aarch64.debug >built/skep-windows-x86_64.exe.debug";
+    let outdated = format!("touch dist/skep_{VERSION}_armhf.debug.gz");
+    let packed = sh(&dir, &format!("{symbols}; {outdated}; {pack}"));
+    assert_eq!(packed.exits(0).lines().len(), 12, "{packed}");
     let checked = sh(&dir, "cd dist; sha256sum -c SHA256SUMS");
-    assert_eq!(checked.exits(0).lines().len(), 9, "{checked}");
+    assert_eq!(checked.exits(0).lines().len(), 11, "{checked}");
+    assert_eq!(sh(&dir, "zcat dist/*.debug.gz").ok(), "symbols\nsymbols");
     for (name, binary) in ARCHIVES {
         let archive = format!("dist/skep_{VERSION}_{name}");
         let extract = match name.split_once('-') {
