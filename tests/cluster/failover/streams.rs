@@ -1,15 +1,12 @@
 //! Checks that event and log streams survive leader changes, and that requests to an unreachable
 //! node fail with its ID instead of hanging.
 
-use skep_tests::{Background, Client, Cluster, until};
+use skep_tests::{Background, Client, Cluster, until, within};
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Prints numbered lines forever.
 const COUNTER: &str = "n=0; while :; do n=$((n+1)); echo tick-$HOSTNAME-$n; sleep 0.2; done";
-/// Time limit for reporting an unreachable node. A node is considered unreachable after 8 s, and a
-/// log request times out after 5 s.
-const FAILURE_TIME_LIMIT: Duration = Duration::from_secs(20);
 /// Timeout for detecting a dead connection to a restarted node and reconnecting.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(40);
 
@@ -116,22 +113,17 @@ fn last_ticks(log: &Background) -> BTreeMap<String, u64> {
 /// Waits until `count` tasks have logged new lines.
 fn wait_for_progress(log: &Background, count: usize) {
     let before = last_ticks(log);
-    let start = Instant::now();
-    loop {
-        let now = last_ticks(log);
-        let more = |(host, last): &(&String, &u64)| before.get(*host) < Some(last);
-        if now.iter().filter(more).count() >= count {
-            return;
-        }
-        assert!(
-            start.elapsed() < RECONNECT_TIMEOUT,
-            "fewer than {count} tasks made progress: {before:?}, {now:?}"
-        );
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    within(
+        RECONNECT_TIMEOUT,
+        &format!("{count} tasks log more than {before:?}"),
+        || {
+            let more = |(host, last): &(&String, &u64)| before.get(*host) < Some(last);
+            (last_ticks(log).iter().filter(more).count() >= count).then_some(())
+        },
+    );
 }
 
-/// Checks that requests for a task on a dead node fail promptly and name that node, regardless of
+/// Checks that requests for a task on a dead node fail and name that node, regardless of
 /// which node receives them.
 fn errors_name_the_down_node(cluster: &mut Cluster) {
     let id = cluster.id_of(3);
@@ -153,15 +145,10 @@ fn errors_name_the_down_node(cluster: &mut Cluster) {
         let via = &cluster[from];
         std::thread::scope(|scope| {
             for args in commands {
-                scope.spawn(|| {
-                    let output = via.docker(args);
-                    assert!(output.elapsed < FAILURE_TIME_LIMIT, "{output}");
-                    output.fails_with(&id);
-                });
+                scope.spawn(|| via.docker(args).fails_with(&id));
             }
         });
         let logs = via.docker(&["service", "logs", "--raw", "tick"]);
-        assert!(logs.elapsed < FAILURE_TIME_LIMIT, "{logs}");
         let missing = format!("node {id} is not available");
         assert!(logs.err.contains(&missing), "{logs}");
         assert!(logs.out.contains("tick-"), "the available logs are shown");

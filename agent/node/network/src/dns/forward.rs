@@ -282,11 +282,10 @@ mod tests {
     use super::*;
     use crate::dns::upstream_health::ATTEMPT_TIMEOUT;
 
-    fn spawn_responder(upstream: UdpSocket, code: u8, after: Duration) -> smol::Task<()> {
+    fn spawn_responder(upstream: UdpSocket, code: u8) -> smol::Task<()> {
         skep_base::threads::spawn(async move {
             let mut bytes = [0; 64];
             while let Ok((length, from)) = upstream.recv_from(&mut bytes).await {
-                smol::Timer::after(after).await;
                 bytes[2] |= 0x80;
                 bytes[3] = code;
                 upstream.send_to(&bytes[..length], from).await.unwrap();
@@ -380,7 +379,7 @@ mod tests {
             for code in [5, 2, 3] {
                 let upstream = UdpSocket::bind("127.0.0.1:0").await.unwrap();
                 addresses.push(upstream.local_addr().unwrap());
-                serving.push(spawn_responder(upstream, code, Duration::ZERO));
+                serving.push(spawn_responder(upstream, code));
             }
             let query = [7, 7, 1, 0, 9];
             for (candidates, code) in [(&addresses[..], 3), (&addresses[..2], 5)] {
@@ -403,16 +402,15 @@ mod tests {
             let resolve = || forward(&query, &upstreams, None, Transport::Udp, &state);
             record_timeouts(&state, upstreams[0], 2);
             assert_eq!(resolve().await, None);
-            let start = Instant::now();
+            assert!(state.health().timeout(upstreams[0], Instant::now()) < ATTEMPT_TIMEOUT);
             assert_eq!(resolve().await, None);
-            assert!(start.elapsed() < ATTEMPT_TIMEOUT);
             // Each query was sent once. Drop both.
             for _ in 0..2 {
                 upstream.recv_from(&mut [0; 64]).await.unwrap();
             }
-            // The upstream is reachable again, over a high-latency link.
-            let serving = spawn_responder(upstream, 0, Duration::from_millis(700));
+            // The upstream is reachable again, but answers after the client has had its failure.
             assert_eq!(resolve().await, None);
+            let serving = spawn_responder(upstream, 0);
             wait_until_responsive(&state, upstreams[0]).await;
             assert_eq!(resolve().await.unwrap(), [7, 7, 0x81, 0, 9]);
             drop(serving);
@@ -429,10 +427,10 @@ mod tests {
             let query = [7, 7, 1, 0, 9];
             let resolve = || forward(&query, &upstreams, None, Transport::Udp, &state);
             record_timeouts(&state, upstreams[0], 3);
-            let mut serving = vec![spawn_responder(second, 3, Duration::ZERO)];
+            let mut serving = vec![spawn_responder(second, 3)];
             assert_eq!(resolve().await.unwrap(), [7, 7, 0x81, 3, 9]);
             // The first upstream was also queried, in the background.
-            serving.push(spawn_responder(first, 0, Duration::ZERO));
+            serving.push(spawn_responder(first, 0));
             wait_until_responsive(&state, upstreams[0]).await;
             assert_eq!(resolve().await.unwrap(), [7, 7, 0x81, 0, 9]);
             drop(serving);
@@ -445,14 +443,15 @@ mod tests {
         let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         let address = socket.local_addr().unwrap();
         drop(socket);
-        let start = Instant::now();
         let state: Arc<UpstreamState> = Arc::default();
         let resolve = |upstreams: &[SocketAddr]| {
             let candidates = forward(&[0; 12], upstreams, None, Transport::Udp, &state);
             smol::future::block_on(candidates)
         };
+        // One more timeout would make the upstream unresponsive.
+        record_timeouts(&state, address, 2);
         assert_eq!(resolve(&[address]), None);
-        assert!(start.elapsed() < ATTEMPT_TIMEOUT);
+        assert!(!state.is_unresponsive(address));
         assert_eq!(resolve(&[]), None);
     }
 }

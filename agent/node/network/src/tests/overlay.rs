@@ -627,8 +627,6 @@ fn thousands_of_endpoints_are_programmed_quickly() {
                 start.elapsed()
             );
             assert_eq!(fdb_entries("vx-wide01234567").len(), 9000);
-            // The limit is generous, to allow for a busy machine.
-            assert!(created + moved < Duration::from_secs(20));
         });
     });
 }

@@ -363,12 +363,14 @@ fn a_restart_at_the_same_address_is_detected_by_the_first_packet() {
     smol::future::block_on(async {
         let (stable, after) = restarted_unnoticed().await;
         let to = after.contact();
-        let start = std::time::Instant::now();
+        let old_link = stable.link_to(&after).expect("is connected");
         stable.transport.send_datagram(&to, b"probe".to_vec());
         assert_eq!(stable.disconnected().await, to.node);
         stable.transport.send(&to, reported(2));
         assert_eq!(sequence_number(&after.received().await.1), 2);
-        assert!(start.elapsed() < crate::limits::DEAD_PEER_TIMEOUT / 2);
+        // The liveness check would have closed it locally.
+        let reason = old_link.connection.close_reason();
+        assert_eq!(reason, Some(quinn::ConnectionError::Reset));
     });
 }
 
