@@ -1,5 +1,5 @@
-# The gate for each push and pull request, each slow part of tests/run every night, and any
-# parts on demand.
+# `tests/run full` for each push and pull request, each slow part every night, and any parts
+# on demand.
 name: CI
 
 on:
@@ -23,7 +23,7 @@ concurrency:
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
-  # Lists the arguments of tests/run for each job. The gate has none.
+  # Lists the arguments of .ci/run for each job. Without any, it runs `full`.
   plan:
     runs-on: ubuntu-24.04
     outputs:
@@ -67,6 +67,8 @@ jobs:
         - /var/tmp
         - /var/cache/skep
         - /lib/modules:/lib/modules:ro
+        # A container's own /dev never gets the partitions of a loop device.
+        - /dev:/dev
     env:
       XDG_CACHE_HOME: /var/cache
       SKEP_FUZZ_SECONDS: "300"
@@ -86,7 +88,7 @@ jobs:
           cross/packages zstd
           echo "rust=$(rustc --version | cut -d' ' -f2)" >>"$GITHUB_OUTPUT"
 
-      - uses: actions/cache/restore@v4
+      - uses: actions/cache/restore@v5
         id: cache
         with:
           path: |
@@ -105,12 +107,23 @@ jobs:
         env:
           PARTS: ${{ matrix.parts }}
         run: |
+          # The cache may hold those of an earlier run.
+          rm -rf /var/cache/skep/target/tests-run/failures
           read -ra parts <<<"$PARTS"
           .ci/run "${parts[@]}"
 
-      # Only the gate fills the cache: a slow part builds too little of what the others need.
-      - uses: actions/cache/save@v4
-        if: matrix.parts == '' && steps.cache.outputs.cache-hit != 'true'
+      - name: Keep the logs of failed and flaky tests
+        uses: actions/upload-artifact@v6
+        if: ${{ !cancelled() }}
+        with:
+          name: failures-${{ strategy.job-index }}
+          path: /var/cache/skep/target/tests-run/failures
+          if-no-files-found: ignore
+
+      # Only `full` fills the cache, also when it fails: a slow part builds too little of what
+      # the others need.
+      - uses: actions/cache/save@v5
+        if: ${{ !cancelled() && matrix.parts == '' && steps.cache.outcome == 'success' && steps.cache.outputs.cache-hit != 'true' }}
         with:
           path: |
             /var/cache/skep
