@@ -233,6 +233,7 @@ pub(crate) fn measure_endpoints(report: &mut Report) {
         "--lib",
         "--",
         "--nocapture",
+        "--include-ignored",
     ];
     command
         .current_dir(root())

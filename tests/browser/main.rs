@@ -3,13 +3,13 @@
 //! Invariant: the browser and its server run in a network namespace of their own.
 
 use skep_tests::{
-    Background, Cluster, Fleet, Lan, Laptop, Node, root, run, run_with_timeout, skep, until, within,
+    Background, Cluster, Fleet, Lan, Laptop, Node, root, run, skep, tool, until, within,
 };
 use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Timeout for installing the packages, and for a script. Each step has its own, shorter one.
+/// Timeout for a script. Each step has its own, shorter one.
 const RUN_TIMEOUT: Duration = Duration::from_secs(400);
 
 /// A running script.
@@ -21,16 +21,16 @@ impl Script {
     /// Starts a script of this directory on `node`. Each setting is `NAME=VALUE`.
     fn start(node: &Node, name: &str, settings: &[&str]) -> Self {
         let dir = root().join("tests/browser");
-        let tools = run_with_timeout(RUN_TIMEOUT, &mut Command::new(dir.join("install")));
+        let tools = tool("page");
         let find = "command -v chromium || { echo 'install chromium' >&2; exit 1; }";
         let chromium = run(Command::new("sh").args(["-c", find]));
         let rest = [
-            format!("SKEP_PAGE_TOOLS={}", tools.ok()),
+            format!("SKEP_PAGE_TOOLS={}", tools.display()),
             format!("SKEP_CHROMIUM={}", chromium.ok()),
             // The browser's profile is removed with the node.
             format!("HOME={}", node.dir().display()),
             format!("TMPDIR={}", node.dir().display()),
-            format!("{}/node", tools.ok()),
+            format!("{}/node", tools.display()),
             dir.join(name).display().to_string(),
         ];
         let rest = rest.each_ref().map(String::as_str);

@@ -4,6 +4,7 @@
 //! Rust. `tests/setup/bare` covers a complete build on Debian.
 
 mod sudo;
+mod verdict;
 
 use skep_tests::{CmdOutput, root, run, write_script};
 use std::fs;

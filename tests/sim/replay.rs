@@ -1,12 +1,14 @@
 //! Chooses the seeds of a simulation run, and replays one.
 //!
-//! By default a test runs a fixed range of seeds and those in `seeds.txt`.
+//! By default a test runs the saved seeds, which are those in `seeds.txt`.
 //!
 //! | variable | seeds |
 //! |---|---|
 //! | `SIM_SEED=n` | only `n` |
 //! | `SIM_SEEDS=n` | `0..n` |
-//! | `SIM_FRESH=n` | the default ones, and a further range that starts at `n` |
+//! | `SIM_FIXED=numbered` | those from 0 to the scenario's own count, in place of the saved ones |
+//! | `SIM_FIXED=all` | both of these |
+//! | `SIM_FRESH=n` | also a range of the scenario's count that starts at `n` |
 //!
 //! A fresh seed that fails is appended to `seeds.txt`, to be committed with
 //! the fix.
@@ -37,26 +39,35 @@ fn saved_seeds(file: &Path) -> Vec<u64> {
 
 /// Appends `seed` unless it is already in the file.
 fn save_seed(file: &Path, seed: u64) {
-    static LOCK: Mutex<()> = Mutex::new(());
-    let _guard = LOCK.lock().unwrap();
+    let mut appended = OpenOptions::new().append(true).open(file).unwrap();
+    appended.lock().unwrap();
     if !saved_seeds(file).contains(&seed) {
-        let mut file = OpenOptions::new().append(true).open(file).unwrap();
-        writeln!(file, "{seed}").unwrap();
+        writeln!(appended, "{seed}").unwrap();
     }
 }
 
-/// Runs `scenario` for `count` fixed seeds, or for those that the environment
-/// selects, and fails with the command that replays each failed seed.
+fn fixed_seeds(file: &Path, count: u64) -> Vec<u64> {
+    match std::env::var("SIM_FIXED").as_deref() {
+        Err(_) => saved_seeds(file),
+        Ok("numbered") => (0..count).collect(),
+        Ok("all") => (0..count).chain(saved_seeds(file)).collect(),
+        Ok(other) => panic!("SIM_FIXED={other} is unknown: use numbered or all"),
+    }
+}
+
+/// Runs `scenario` for the seeds that the environment selects, and fails with the command
+/// that replays each failed seed.
 pub(crate) fn run_seeds(test: &str, count: u64, scenario: impl Fn(u64) + Sync) {
     let file = Path::new(SEEDS_FILE);
     let (fixed, fresh) = match (env_number("SIM_SEED"), env_number("SIM_SEEDS")) {
         (Some(seed), _) => (vec![seed], None),
         (None, Some(count)) => ((0..count).collect(), None),
         (None, None) => (
-            (0..count).chain(saved_seeds(file)).collect(),
+            fixed_seeds(file, count),
             env_number("SIM_FRESH").map(|first| first..first.saturating_add(count)),
         ),
     };
+    assert!(!fixed.is_empty(), "{test} has no seed to run");
     let failed = run(fixed, fresh.unwrap_or(0..0), file, scenario);
     let replay = |seed| format!("SIM_SEED={seed} tests/run sim\n");
     let commands: String = failed.iter().map(replay).collect();
@@ -72,6 +83,8 @@ fn run(fixed: Vec<u64>, fresh: Range<u64>, file: &Path, scenario: impl Fn(u64) +
     std::thread::scope(|scope| {
         for _ in 0..workers {
             scope.spawn(|| {
+                // Virtual time can wait, and the real agents of other tests cannot.
+                rustix::process::nice(19).expect("a thread can lower its priority");
                 while let Some(&seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed)) {
                     if catch_unwind(AssertUnwindSafe(|| scenario(seed))).is_ok() {
                         continue;

@@ -18,7 +18,9 @@ impl Background {
     ///
     /// # Panics
     /// If the program cannot be started.
+    #[track_caller]
     pub fn start(command: &mut Command) -> Self {
+        crate::needs::check_program(command.get_program());
         let (pipe, stdout) = std::io::pipe().expect("a pipe can be created");
         let stderr = stdout.try_clone().expect("a pipe can be duplicated");
         command.stdin(Stdio::null()).stdout(stdout).stderr(stderr);
@@ -36,7 +38,9 @@ impl Background {
 
     /// Returns all that the process wrote to stdout and stderr before this call.
     pub fn output(&self) -> String {
-        String::from_utf8_lossy(&self.output.drain()).into_owned()
+        let output = String::from_utf8_lossy(&self.output.drain()).into_owned();
+        crate::wait::observe(&output);
+        output
     }
 
     /// Sends SIGINT, waits for the process to exit and returns all its output.

@@ -170,9 +170,12 @@ pub(crate) fn remove_netns(netns: &str) {
 
 /// Removes the leftovers of test runs whose process no longer exists.
 fn sweep() {
+    fs::create_dir_all(BASE).expect("create a directory under /tmp");
+    // Every test's process sweeps. Two that detached one loop device could take it from a third.
+    let lock = fs::File::open(BASE).expect("open the directory");
+    lock.lock().expect("lock the directory");
     // An overlayfs upper directory cannot itself be on overlayfs, which /tmp in a container often
     // is.
-    fs::create_dir_all(BASE).expect("create a directory under /tmp");
     let kind = run(Command::new("stat").args(["-f", "-c", "%T", BASE]));
     if kind.out.trim() == "overlayfs" {
         run(Command::new("mount").args(["-t", "tmpfs", "skep-t", BASE])).ok();
@@ -181,7 +184,10 @@ fn sweep() {
     for entry in entries {
         let text = entry.file_name().to_string_lossy().into_owned();
         let owner = text.split('-').next().unwrap_or_default();
-        if owner.parse::<u32>().is_ok() && !Path::new("/proc").join(owner).exists() {
+        // This process has claimed nothing yet, so a name with its PID is an earlier process's.
+        let has_ended =
+            |pid: u32| pid == std::process::id() || !Path::new("/proc").join(owner).exists();
+        if owner.parse().is_ok_and(has_ended) {
             let name = ResourceName { text };
             name.tear_down();
             remove_netns(&name.netns());

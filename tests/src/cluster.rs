@@ -4,6 +4,7 @@
 //!
 //! Invariant: dropping the cluster removes every node, whatever its state.
 
+use crate::admission;
 use crate::lan::Lan;
 use crate::node::Node;
 use crate::program::CmdOutput;
@@ -45,6 +46,7 @@ impl Cluster {
     }
 
     fn start_agents(lan: Lan, binary: &Path, count: usize) -> Self {
+        admission::wait_for_room(count);
         let lan = Arc::new(lan);
         let nodes = (0..count).map(|number| Node::prepare(&lan, &format!("n{number}")));
         let mut nodes: Vec<Node> = nodes.collect();
@@ -100,6 +102,7 @@ impl Cluster {
     /// # Panics
     /// If the swarm does not form.
     pub fn start_on_disks(managers: usize, megabytes: u64) -> Self {
+        admission::wait_for_room(managers);
         let lan = Arc::new(Lan::new());
         let nodes = (0..managers).map(|number| {
             let mut node = Node::prepare(&lan, &format!("n{number}"));
@@ -186,8 +189,6 @@ impl Cluster {
     /// # Panics
     /// If a load fails.
     pub fn load(&self, image: &str) {
-        // Build the sample first, or every thread would try to build it.
-        drop(crate::sample(image));
         std::thread::scope(|scope| {
             for number in self.running() {
                 let node = &self[number];
@@ -320,7 +321,9 @@ impl Cluster {
             if start.elapsed() > CONVERGE_TIMEOUT {
                 let tasks = self[from].docker(&["service", "ps", "--no-trunc", service]);
                 let nodes = self[from].docker(&["node", "ls"]);
-                panic!("not {count} tasks of {service}, none on {except:?}: {tasks}\n{nodes}");
+                panic!(
+                    "timed out waiting for {count} tasks of {service}, none on {except:?}: {tasks}\n{nodes}"
+                );
             }
             back_off(start);
         }
@@ -353,18 +356,9 @@ impl Cluster {
     pub fn write_label(&self, via: usize, service: &str, label: &str) {
         let label = format!("{label}=1");
         let args = ["service", "update", "-d", "--label-add", &label, service];
-        let start = Instant::now();
-        loop {
-            let output = self[via].docker(&args);
-            if output.code == 0 {
-                return;
-            }
-            assert!(
-                start.elapsed() < CONVERGE_TIMEOUT,
-                "n{via} accepts no write: {output}"
-            );
-            back_off(start);
-        }
+        until(&format!("n{via} accepts a write"), || {
+            (self[via].docker(&args).code == 0).then_some(())
+        });
     }
 
     /// Waits until a service has exactly `count` running tasks, and `count` running containers

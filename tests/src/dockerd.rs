@@ -1,6 +1,7 @@
 //! Runs Debian's dockerd in its own network namespace and directories, for comparison with skep in
 //! the same test run. skep itself never depends on it.
 
+use crate::admission::CountedAgent;
 use crate::background::Background;
 use crate::cleanup::{self, ResourceName};
 use crate::disk::MKFS_OPTIONS;
@@ -28,8 +29,9 @@ printf '#!/bin/sh\nunset GODEBUG\nexec /usr/bin/%s "$@"\n' "${0##*/}" >"$0" && c
 pub struct Dockerd {
     name: ResourceName,
     daemon: Option<Child>,
-    /// The process that holds its mount namespace, if it has one.
-    mounts: Option<Background>,
+    /// The process that holds its mount namespace.
+    mounts: Background,
+    _counted: CountedAgent,
     port: BridgePort,
     lan: Arc<Lan>,
 }
@@ -53,6 +55,7 @@ impl Dockerd {
 
     /// Like `start_in`. With a size in MiB, the data directory is on a new ext4 disk.
     pub(crate) fn start_with_disk(lan: &Arc<Lan>, megabytes: Option<u64>) -> Self {
+        let counted = CountedAgent::new();
         let name = cleanup::claim("p");
         if let Some(megabytes) = megabytes {
             let device = LoopDevice::attach(&name, megabytes).path();
@@ -82,6 +85,7 @@ impl Dockerd {
             port,
             name,
             daemon: None,
+            _counted: counted,
             lan: lan.clone(),
         };
         dockerd.restart();
@@ -101,10 +105,8 @@ impl Dockerd {
             .append(true)
             .open(dir.join("log"));
         let mut command = netns_command(&self.port.netns, &[]);
-        if let Some(holder) = &self.mounts {
-            command.arg(format!("--mount=/proc/{}/ns/mnt", holder.pid()));
-        }
         command
+            .arg(format!("--mount=/proc/{}/ns/mnt", self.mounts.pid()))
             .arg("dockerd")
             .env("PATH", format!("{}:{path}", dir.join("bin").display()))
             .arg("--host")

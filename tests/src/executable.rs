@@ -1,6 +1,6 @@
 //! Creates the files that tests execute.
 //!
-//! Invariant: only `install` opens them for writing. Between `fork` and `exec`, a child of any test
+//! Invariant: only `install` opens them for writing. Between `fork` and `exec`, a child of any thread
 //! has a copy of each descriptor of this process, and the kernel refuses to execute a file that is
 //! open for writing (`ETXTBSY`).
 

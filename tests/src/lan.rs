@@ -293,6 +293,9 @@ impl Drop for Lan {
 /// Returns a command that runs `args` in a network namespace. It avoids `ip netns exec`, which
 /// mounts a fresh /sys and so hides all cgroups.
 pub(crate) fn netns_command(netns: &str, args: &[&str]) -> Command {
+    if let Some(program) = args.first() {
+        crate::needs::check_program(program.as_ref());
+    }
     let mut command = Command::new("nsenter");
     command
         .arg(format!("--net={}", netns_path(netns).display()))

@@ -19,6 +19,7 @@
 //! The harness runs the skep binary and does not use the product's crates. The exception
 //! is [`FakeCluster`], which drives an engine directly.
 
+mod admission;
 mod avahi;
 mod background;
 mod cleanup;
@@ -37,6 +38,7 @@ mod lan;
 mod laptop;
 mod large_swarm;
 mod loop_device;
+mod needs;
 mod node;
 mod noise;
 mod packages;
@@ -79,7 +81,7 @@ pub use noise::{noise_image, noise_tar};
 pub use packages::Packages;
 pub use paths::{
     count_modified_since, dist, docker, quick_build, released_binary, root, sample, sample_for,
-    skep, skep_next, skep_released, skep_released_0_2, skep_released_45b3a276, target,
+    skep, skep_next, skep_released, skep_released_0_2, skep_released_45b3a276, target, tool,
 };
 pub use program::{CmdOutput, dir_contains, run, run_with_input, run_with_timeout};
 pub use runtime::check_runtime;

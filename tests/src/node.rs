@@ -1,8 +1,10 @@
 //! A test node: an agent in a network namespace, with its own directories and cgroup.
 //!
 //! Invariant: dropping a node removes every process, mount, cgroup and namespace that it created.
-//! If the test panics, the end of the agent's log is printed.
+//! If the test panics, the end of the agent's log is printed. If the agent has panicked, the test
+//! fails.
 
+use crate::admission::{self, CountedAgent};
 use crate::background::Background;
 use crate::cleanup::{self, ResourceName};
 use crate::clock::Clock;
@@ -14,7 +16,7 @@ use crate::wait::until;
 use crate::{docker, sample, separation, skep};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, OpenOptions};
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -74,6 +76,8 @@ pub struct Node {
     flags: Vec<String>,
     mounts: String,
     agent: Option<Child>,
+    /// A node counts from the first start of its agent. A laptop never does.
+    counted: Option<CountedAgent>,
 }
 
 impl Node {
@@ -97,6 +101,7 @@ impl Node {
 
     /// Creates a node that has its link and its lease, without starting its agent.
     pub fn prepare(lan: &Arc<Lan>, hostname: &str) -> Self {
+        admission::wait_for_room(1);
         let name = cleanup::claim("b");
         let port = lan.join(&name.netns());
         let node = Self {
@@ -110,6 +115,7 @@ impl Node {
             flags: Vec::new(),
             mounts: String::new(),
             agent: None,
+            counted: None,
             name,
         };
         for dir in [node.data_dir(), node.run_dir(), node.dir().join("docker")] {
@@ -166,6 +172,7 @@ impl Node {
     /// # Panics
     /// If the process cannot be spawned.
     pub fn spawn_agent(&mut self) {
+        self.counted.get_or_insert_with(CountedAgent::new);
         let log = OpenOptions::new()
             .create(true)
             .append(true)
@@ -571,6 +578,12 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
+        let log = self.log();
+        let panic_start = log.find("panicked at ");
+        if let Some(start) = panic_start {
+            let lines: Vec<&str> = log[start..].lines().take(LOG_LINES_SHOWN).collect();
+            eprintln!("{}'s agent {}", self.hostname, lines.join("\n"));
+        }
         if std::thread::panicking() {
             eprintln!(
                 "-- the end of {}'s log\n{}\n--",
@@ -582,22 +595,24 @@ impl Drop for Node {
         self.tear_down();
         cleanup::remove_netns(&self.port.netns);
         self.name.release();
+        // A swarm outlives one agent, so the test itself may not have noticed.
+        assert!(
+            panic_start.is_none() || std::thread::panicking(),
+            "{}'s agent has panicked",
+            self.hostname
+        );
     }
 }
 
-/// Copies the full agent log of a failed test to `tests-run` in the target directory.
+/// Copies the full agent log of a failed test to `tests-run/failures` in the target directory.
 fn save_log(hostname: &str, log: &Path) {
     let test = std::thread::current()
         .name()
         .unwrap_or("test")
         .replace("::", "-");
-    let dir = crate::target().join("tests-run");
+    let dir = crate::target().join("tests-run/failures");
     drop(fs::create_dir_all(&dir));
-    if let Ok(mut from) = File::open(log)
-        && let Ok(mut to) = File::create(dir.join(format!("{test}.{hostname}.log")))
-    {
-        drop(std::io::copy(&mut from, &mut to));
-    }
+    drop(fs::copy(log, dir.join(format!("{test}.{hostname}.log"))));
 }
 
 pub(crate) fn signal(pid: u32, signal: Signal) {

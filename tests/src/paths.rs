@@ -1,13 +1,9 @@
 //! Paths of the repository, build outputs and programs under test.
 
-use crate::program::run_with_timeout;
+use crate::needs;
 use std::env;
 use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::time::{Duration, SystemTime};
-
-/// Timeout for building a sample image. The first build downloads packages.
-const SAMPLE_TIMEOUT: Duration = Duration::from_secs(300);
+use std::time::SystemTime;
 
 /// The repository's root.
 pub fn root() -> PathBuf {
@@ -94,28 +90,53 @@ pub fn docker() -> PathBuf {
     PathBuf::from("docker")
 }
 
-/// Returns the archive of a sample image for this machine, building it if needed. See
-/// `cross/samples`.
+/// Returns a path among the tools that `tests/run` installs below the target directory.
 ///
 /// # Panics
-/// If it cannot be built.
+/// If it does not exist.
+pub fn tool(relative: &str) -> PathBuf {
+    let path = target().join("tools").join(relative);
+    let shown = path.display();
+    assert!(
+        path.exists(),
+        "{shown} is missing: run this test with tests/run"
+    );
+    path
+}
+
+/// Returns the archive of a sample image for this machine. See `cross/samples`.
+///
+/// # Panics
+/// If it has not been made.
+#[track_caller]
 pub fn sample(name: &str) -> PathBuf {
+    needs::check_sample(name, "samples");
     let arch = match env::consts::ARCH {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
         other => other,
     };
-    sample_for(name, arch)
+    sample_archive(name, arch)
 }
 
 /// Like `sample`, for the given Debian architecture name.
 ///
 /// # Panics
-/// If it cannot be built.
+/// If it has not been made.
+#[track_caller]
 pub fn sample_for(name: &str, arch: &str) -> PathBuf {
-    let mut command = Command::new(root().join("cross/samples"));
-    command.args(["--arch", arch, name]);
-    PathBuf::from(run_with_timeout(SAMPLE_TIMEOUT, &mut command).ok())
+    needs::check_sample(name, &format!("samples:{arch}"));
+    sample_archive(name, arch)
+}
+
+fn sample_archive(name: &str, arch: &str) -> PathBuf {
+    let path = target().join(format!("samples/{name}-{arch}.tar"));
+    let shown = path.display();
+    assert!(
+        path.exists(),
+        "{shown} is missing: run cross/samples --arch {arch} {name}"
+    );
+    path
 }
 
 /// Counts the files below `dir` that were modified after `since`. This includes files that

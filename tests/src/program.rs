@@ -1,5 +1,7 @@
 //! Runs programs to completion with a timeout and captures their output.
 
+use crate::needs;
+use crate::wait::observe;
 use std::fmt;
 use std::io::{Read, Write};
 use std::os::unix::process::CommandExt;
@@ -11,7 +13,7 @@ use std::time::{Duration, Instant};
 /// Default timeout. A client command that takes longer is considered hung.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// How often a command is repeated after `update out of sequence`.
+/// How often Docker's client is repeated after `update out of sequence`.
 const STALE_UPDATE_RETRIES_MAX: u32 = 3;
 
 /// The output and exit status of a program.
@@ -122,17 +124,22 @@ pub fn run_with_input(command: &mut Command, input: &[u8]) -> CmdOutput {
     run_to_end(DEFAULT_TIMEOUT, command, Some(input))
 }
 
-/// Runs a command again, as a user would, if an object changed between a client's read and its
-/// write. Each step of a rollout changes a service, and a new certificate changes a node. Docker's
-/// client does not retry.
+/// Runs Docker's client again, as its user would, if an object changed between its read and its
+/// write. Each step of a rollout changes a service, and a new certificate changes a node. skep's
+/// client must retry by itself.
 #[track_caller]
 fn run_to_end(timeout: Duration, command: &mut Command, input: Option<&[u8]>) -> CmdOutput {
+    needs::check_program(command.get_program());
+    let is_docker = Path::new(command.get_program()).ends_with("docker")
+        || command.get_args().any(|argument| argument == "docker");
+    if !is_docker {
+        return run_once(timeout, command, input);
+    }
     for _ in 0..STALE_UPDATE_RETRIES_MAX {
         let output = run_once(timeout, command, input);
         if output.code == 0 || !output.err.contains("update out of sequence") {
             return output;
         }
-        // A shell script may fail in another way the second time, which would hide the cause.
         eprintln!("repeating {output}");
     }
     run_once(timeout, command, input)
@@ -179,6 +186,7 @@ fn run_once(timeout: Duration, command: &mut Command, input: Option<&[u8]>) -> C
         elapsed,
     };
     assert!(code.is_some(), "timed out: {output}");
+    observe(&output);
     output
 }
 
@@ -242,15 +250,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_stale_update_is_repeated() {
+    fn only_a_stale_update_of_dockers_client_is_repeated() {
         let script = r#"echo >>"$1"; wc -l <"$1"; echo "$2" >&2; [ "$(wc -l <"$1")" = "$3" ]"#;
-        for (error, succeeding_run, runs) in [
-            ("update out of sequence", "3", "3"),
-            ("update out of sequence", "never", "4"),
-            ("no such service", "3", "1"),
+        for (client, error, succeeding_run, runs) in [
+            ("docker", "update out of sequence", "3", "3"),
+            ("docker", "update out of sequence", "never", "4"),
+            ("docker", "no such service", "3", "1"),
+            ("skep", "update out of sequence", "3", "1"),
         ] {
             let counter = run(&mut Command::new("mktemp")).ok().to_owned();
-            let args = ["-c", script, "sh", &counter, error, succeeding_run];
+            let args = ["-c", script, client, &counter, error, succeeding_run];
             let output = run(Command::new("sh").args(args));
             std::fs::remove_file(counter).unwrap();
             assert_eq!(output.out.trim(), runs, "{output}");

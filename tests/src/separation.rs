@@ -1,5 +1,7 @@
-//! Separates a benchmark's nodes as boards are separate. Boards share no pages, so each node runs
-//! its own copy of every program. Each dockerd also gets its own system directories.
+//! Separates nodes from each other and from this machine.
+//!
+//! Every dockerd gets its own system directories, so that it cannot reach the machine's images.
+//! Boards share no pages, so in a benchmark each node also runs its own copy of every program.
 
 use crate::background::Background;
 use crate::lan::netns_command;
@@ -13,7 +15,7 @@ const DOCKER_DIRS: &str = "/etc/docker /opt/containerd /run/containerd /run/dock
 
 static IS_ENABLED: AtomicBool = AtomicBool::new(false);
 
-/// Separates every node and dockerd that this process creates from now on.
+/// Gives every node and dockerd that this process creates from now on its own programs.
 pub fn separate_nodes() {
     IS_ENABLED.store(true, Ordering::Relaxed);
 }
@@ -38,14 +40,12 @@ pub(crate) fn own_copy(program: &Path, dir: &Path) -> PathBuf {
 }
 
 /// Starts a process that holds a mount namespace in which [`DOCKER_DIRS`] are below `dir`, and
-/// `/usr` is that of [`docker_root`]. The namespace must outlive dockerd, because a restarted one shares mounts with its old containerd.
-pub(crate) fn hold_docker_mounts(netns: &str, dir: &Path) -> Option<Background> {
-    if !IS_ENABLED.load(Ordering::Relaxed) {
-        return None;
-    }
+/// `/usr` is that of [`docker_root`]. The namespace must outlive dockerd, because a restarted one
+/// shares mounts with its old containerd.
+pub(crate) fn hold_docker_mounts(netns: &str, dir: &Path) -> Background {
     let script = format!(
         "for d in {DOCKER_DIRS}; do mkdir -p $d \"$0$d\"; mount --bind \"$0$d\" $d; done; \
-         mount --bind \"$1/usr\" /usr; echo mounted; exec sleep infinity"
+         mount --rbind \"$1/usr\" /usr; echo mounted; exec sleep infinity"
     );
     let mut command = netns_command(netns, &["unshare", "--mount", "sh", "-ec", &script]);
     let mut holder = Background::start(command.arg(dir).arg(docker_root()));
@@ -53,5 +53,5 @@ pub(crate) fn hold_docker_mounts(netns: &str, dir: &Path) -> Option<Background> 
         assert!(!holder.has_exited(), "{}", holder.output());
         holder.output().contains("mounted\n").then_some(())
     });
-    Some(holder)
+    holder
 }

@@ -5,7 +5,6 @@
 
 mod archives;
 mod compat;
-mod executables;
 mod layering;
 mod layers;
 mod manual;

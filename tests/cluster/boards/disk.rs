@@ -147,6 +147,8 @@ fn the_next_run_removes_the_limit_and_the_disk_of_a_killed_run() {
     let tests = |name: &str| {
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.args(["--nocapture", "--exact", name]);
+        // The other run must not wait for room while this one waits for it.
+        command.env_remove("SKEP_AGENTS_MAX");
         command
     };
     let rate = 60_000_000 + u64::from(std::process::id());

@@ -22,9 +22,6 @@ fn damaged(path: &str, is_intact_on_replica: bool) -> [DamagedFile; 1] {
 
 #[test]
 fn rot_on_the_primary_is_named_and_never_replaces_the_replicas_bytes() {
-    if disks::has_passed_in_own_process() {
-        return;
-    }
     for (size, check, is_aged) in [
         (100, Check::Timestamps, false),
         (MB, Check::Timestamps, false),

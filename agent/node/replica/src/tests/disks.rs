@@ -27,27 +27,6 @@ pub(super) fn run(dir: &Path, script: &str) {
     assert!(output.status.success(), "{script}: {output:?}");
 }
 
-/// Runs the calling test in a new process, and returns true when it has passed there. In that
-/// process it returns false.
-///
-/// Between `fork` and `exec`, a child of another test has a copy of each descriptor. Meanwhile a
-/// closed file keeps its disk busy, and a deleted one keeps its blocks.
-pub(super) fn has_passed_in_own_process() -> bool {
-    const VARIABLE: &str = "SKEP_TEST_HAS_OWN_PROCESS";
-    if std::env::var_os(VARIABLE).is_some() {
-        return false;
-    }
-    let output = std::process::Command::new("/proc/self/exe")
-        .args(["--exact", std::thread::current().name().unwrap()])
-        .env(VARIABLE, "1")
-        .output()
-        .unwrap();
-    let report = String::from_utf8_lossy(&output.stdout);
-    let errors = String::from_utf8_lossy(&output.stderr);
-    assert!(report.contains("ok. 1 passed"), "{report}{errors}");
-    true
-}
-
 /// A mounted file system whose image is in memory.
 pub(super) struct Disk {
     pub(super) path: PathBuf,
@@ -257,9 +236,6 @@ fn a_power_cut_on_the_primary_hides_no_difference() {
 
 #[test]
 fn an_idle_volume_is_never_written_or_paused() {
-    if has_passed_in_own_process() {
-        return;
-    }
     let disk = Disk::new("mkfs.ext4 -E lazy_itable_init=0", 32);
     let mut pair = Pair::on(Some(&disk.path), Some(&disk.path));
     let files = ["a/small", "a/large"].map(|name| pair.path(name));
@@ -408,9 +384,6 @@ fn with_reflinks_a_pause_reads_no_large_file() {
 
 #[test]
 fn a_full_replica_keeps_its_round_and_a_reserve() {
-    if has_passed_in_own_process() {
-        return;
-    }
     let disk = Disk::new("mkfs.ext4", 32);
     let mut pair = Pair::on(None, Some(&disk.path));
     patch(&pair.path("a/db"), 0, MB);

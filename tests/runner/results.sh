@@ -1,0 +1,47 @@
+# shellcheck shell=bash
+# The record of a run of tests/run, which sources this file.
+#
+# $logs/results has a line for each check and each test: its verdict, its seconds and its name.
+: "${logs:?}" "${part_seconds_max:?}"
+
+say() { printf '\n== %s\n' "$*"; }
+
+# note NAME STATUS [SECONDS]: records a check by its exit status.
+note() {
+    local verdict=passed
+    if [ "$2" -ne 0 ]; then
+        verdict=failed
+        printf 'FAILED: %s\n' "$1"
+    fi
+    echo "$verdict ${3:-0} $1" >>"$logs/results"
+}
+
+# skip NAME REASON
+skip() {
+    echo "SKIPPED: $1: $2"
+    echo "skipped 0 $1" >>"$logs/results"
+}
+
+# check NAME COMMAND...: runs a command as one check.
+check() {
+    local name=$1 status=0 began=$SECONDS
+    shift
+    say "$name"
+    timeout --kill-after=10 "$part_seconds_max" "$@" || status=$?
+    note "$name" "$status" "$((SECONDS - began))"
+}
+
+# Prints how many results have a verdict that matches a regular expression.
+count_of() { grep -cE "^($1) " "$logs/results" || true; }
+
+# Prints the sum, and fails if anything has failed.
+summarise() {
+    echo "the slowest (all are in $logs/results):"
+    sort -k2,2rn "$logs/results" | sed -n '1,5s/^[a-z]* \([0-9.]*\)/  \1 s/p'
+    sed -n 's/^flaky [0-9.]* /FLAKY, mend the cause: /p; s/^failed [0-9.]* /broken: /p' "$logs/results"
+    if grep -qE '^(flaky|failed) .*::' "$logs/results"; then
+        echo "the output of these tests, and their agents' logs, are in $logs/failures"
+    fi
+    echo "$(count_of 'passed|flaky') passed, $(count_of failed) failed, $(count_of skipped) skipped"
+    [ "$(count_of failed)" -eq 0 ]
+}
