@@ -3,11 +3,12 @@
 //! Invariant: publishing never blocks. A watcher that falls behind is disconnected, so memory use
 //! stays bounded.
 
+use skep_base::mutex::lock;
 use skep_control::model::{Labels, WallTime};
 use smol::channel::{Receiver, Sender, unbounded};
 use smol::stream::Boxed;
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 /// Events kept for `--since`, as many as Docker keeps.
 const PAST_EVENTS_MAX: usize = 256;
@@ -81,7 +82,7 @@ struct EventLogState {
 
 impl EventLog {
     pub fn publish(&self, event: Event) {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = lock(&self.state);
         // Drop watchers whose queue is full (too slow) or closed.
         state.watchers.retain(|watcher| {
             watcher.len() < WATCHER_LAG_MAX && watcher.try_send(event.clone()).is_ok()
@@ -94,7 +95,7 @@ impl EventLog {
 
     /// Subscribes to events. Includes past events from `since` on, or none if it is `None`.
     pub fn watch(&self, since: Option<WallTime>) -> EventSubscription {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = lock(&self.state);
         let past = match since {
             Some(since) => state
                 .past

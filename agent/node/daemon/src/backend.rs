@@ -7,6 +7,7 @@ use super::swarm::Swarm;
 use crate::metrics::Metrics;
 use skep_backend::*;
 use skep_base::error::Result;
+use skep_base::mutex::lock;
 use skep_control::distribution::copies::Removal;
 use skep_control::engine::Operation;
 use skep_control::engine::{Contact, Request, RequestReply, View};
@@ -254,12 +255,7 @@ impl Backend for Node {
                 "The disk of {directory} is read-only, possibly after errors on a failing SD card: no container starts and no change is stored; `dmesg` names the errors"
             ));
         }
-        let error = self
-            .subsystems
-            .write_error
-            .lock()
-            .unwrap_or_else(std::sync::PoisonError::into_inner)
-            .clone()?;
+        let error = lock(&self.subsystems.write_error).clone()?;
         Some(format!("The swarm's state cannot be stored: {error}"))
     }
 

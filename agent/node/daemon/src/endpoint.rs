@@ -1,8 +1,8 @@
 //! The swarm's single UDP port, through which the agent dials other nodes. It is open only while
 //! this node is a member of a swarm or is joining one.
 
-use super::mutex::lock;
 use skep_base::error::Result;
+use skep_base::mutex::lock;
 use skep_transport::Transport;
 use smol::Task;
 use std::sync::{Arc, Mutex};

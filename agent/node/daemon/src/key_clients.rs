@@ -4,8 +4,8 @@
 //! manager's own copy of the state is read, so clients need no quorum.
 
 use super::engine_handle::EngineHandle;
-use super::mutex::lock;
 use skep_backend::KeyStream;
+use skep_base::mutex::lock;
 use skep_base::threads::spawn;
 use skep_control::engine::View;
 use skep_control::model::access_key::{AccessKey, CaLineage, Role};

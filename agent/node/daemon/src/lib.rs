@@ -28,7 +28,6 @@ mod key_clients;
 mod load_monitor;
 mod logger;
 mod metrics;
-mod mutex;
 mod provision;
 mod recovery;
 mod replication;

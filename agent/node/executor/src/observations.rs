@@ -3,13 +3,14 @@
 use crate::container::Container;
 use crate::container::record::{Record, Status};
 use skep_backend::HealthStatus;
+use skep_base::mutex::lock;
 use skep_control::model::{Address, Health, TaskId};
 use skep_control::worker::Observation;
 use skep_network::Sandbox;
 use smol::channel::Sender;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 /// How long a task waits before its status says why. A start that takes less sends no extra report.
@@ -40,7 +41,7 @@ impl Observer {
     }
 
     fn silent(&self) -> MutexGuard<'_, BTreeSet<TaskId>> {
-        self.silent.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.silent)
     }
 
     /// Shows in a task's status that it waits for `what`.

@@ -19,6 +19,7 @@ use rustix::mount::MountFlags;
 use serde::{Deserialize, Serialize};
 use skep_base::disk::{self, Durability};
 use skep_base::error::{Error, Kind, Result};
+use skep_base::mutex::lock;
 use skep_control::catalog;
 use skep_control::model::{ContainerSpec, FileId, FileKind, TaskId};
 use skep_control::template::{FileContext, TaskContext, expansion_error};
@@ -28,7 +29,7 @@ use std::ffi::CStr;
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// Base directory for secrets with a relative target. Configs are relative to the root.
@@ -176,10 +177,7 @@ impl SecretStore {
 
     /// Creates the directory and mounts the tmpfs, if that is not done yet.
     fn ensure_mounted(&self) -> Result<()> {
-        let _guard = self
-            .mount_lock
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let _guard = lock(&self.mount_lock);
         let dir = &*self.dir;
         let failed = |e: std::io::Error| disk::io_error("mkdir", dir, &e);
         fs::create_dir_all(dir).map_err(failed)?;

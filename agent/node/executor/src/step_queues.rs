@@ -3,10 +3,11 @@
 //! A queued step also cancels the slow parts of the current one, such as an image pull.
 
 use skep_base::error::Error;
+use skep_base::mutex::lock;
 use skep_control::model::TaskId;
 use skep_control::worker::Step;
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 /// Interval between checks that a task is still desired while its image is downloading.
@@ -27,7 +28,7 @@ pub(crate) struct StepQueues {
 
 impl StepQueues {
     fn queues(&self) -> MutexGuard<'_, Queues> {
-        self.queues.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.queues)
     }
 
     /// Queues a step behind the running step of its task. If none is running, returns the step with

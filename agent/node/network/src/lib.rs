@@ -49,6 +49,7 @@ pub use overlay::Underlay;
 pub use overlay::userspace::{Forwarders, FrameSender};
 pub use sandbox::etc_files::check_names;
 pub use sandbox::{AttachRequest, LiveContainer, Sandbox};
+use skep_base::mutex::lock;
 use skep_units::BridgeAddress;
 
 use controller::NetworkController;
@@ -65,7 +66,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 /// The minimum interval between repair scans. State that another program removes is restored within
@@ -138,10 +139,7 @@ impl Network {
         operation: impl FnOnce(&mut NetworkController) -> T + Send + 'static,
     ) -> T {
         let controller = Arc::clone(&self.controller);
-        skep_base::threads::unblock(move || {
-            operation(&mut controller.lock().unwrap_or_else(PoisonError::into_inner))
-        })
-        .await
+        skep_base::threads::unblock(move || operation(&mut lock(&controller))).await
     }
 
     /// Sets up the network namespace of a container that is about to start.

@@ -64,6 +64,7 @@ use peer::handshake_slots::SlotPool;
 use peer::{LinkOutcome, PeerEntry};
 use quinn::{ConnectionError, Endpoint};
 use skep_base::error::Result;
+use skep_base::mutex::lock;
 use skep_control::engine::Trust;
 use skep_control::model::NodeId;
 use skep_control::wire::{AnyMessage, AnyStream, Contact, DATAGRAM_MAX, Peer, TransportEvent};
@@ -71,7 +72,7 @@ use smol::channel::Sender;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 use tls::TlsState;
 
@@ -614,11 +615,6 @@ impl Shared {
             peer::dial::start_if_needed(self, peer);
         }
     }
-}
-
-/// Locks a mutex, ignoring poisoning.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Returns a random byte for jitter.

@@ -4,10 +4,11 @@
 //! The list is kept in memory, because the disk is what failed. A file's owner reports it again at
 //! each start for as long as it needs attention.
 
+use crate::mutex::lock;
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 /// Starts a warning in `info` about damage that remains. `doctor` reports it as a problem.
 pub const DAMAGE_WARNING: &str = "WARNING: damaged file: ";
@@ -50,7 +51,7 @@ impl Found {
 }
 
 fn found() -> MutexGuard<'static, Found> {
-    FOUND.lock().unwrap_or_else(PoisonError::into_inner)
+    lock(&FOUND)
 }
 
 /// Reports that a file or directory is damaged. `remedy` says what follows from that, and what to

@@ -5,11 +5,12 @@
 //!
 //! Invariant: a file system without a new error is not written to.
 
+use crate::mutex::lock;
 use rustix::fs::{Dev, fremovexattr, fstat, major, minor};
 use rustix::io::Errno;
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 /// Each device's error count when it last started a transaction. Only fsck resets the count.
 static SURVIVED_ERRORS: Mutex<BTreeMap<Dev, u32>> = Mutex::new(BTreeMap::new());
@@ -19,11 +20,7 @@ pub(crate) fn is_aborted(file: &OwnedFd) -> bool {
     let Ok(device) = fstat(file).map(|stat| stat.st_dev) else {
         return false;
     };
-    let survived = || {
-        SURVIVED_ERRORS
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-    };
+    let survived = || lock(&SURVIVED_ERRORS);
     let errors = error_count(device).unwrap_or(0);
     if errors == 0 || survived().get(&device) == Some(&errors) {
         return false;

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | Errors | [`error`]: a message, and a kind that maps to an HTTP status |
 //! | Disk | [`disk`]: atomic writes; [`files`]: private files on each system; [`mirror`]: records with a copy; [`storage`]: the engine's logs, the data directory's lock; [`damage`]: the list of damaged files |
-//! | Process | [`threads`]: the executor and the blocking pool; [`reactor`]: its timers and sockets; [`log_ring`]: its latest log lines |
+//! | Process | [`threads`]: the executor and the blocking pool; [`reactor`]: its timers and sockets; [`log_ring`]: its latest log lines; [`mutex`]: locks without poisoning |
 //! | Network | [`tls`]: the API over TCP, log servers; [`resolver`], [`mdns`]: host names; [`datagram`]: replies on a wildcard socket; [`vxlan_probe`]: tests the data path |
 //! | Host probes | [`clock`], [`interfaces`], [`floating`], [`kernel`], [`machine`], [`mount_check`], [`wifi`] |
 
@@ -34,6 +34,7 @@ mod mdns_packet;
 pub mod mirror;
 #[cfg(target_os = "linux")]
 pub mod mount_check;
+pub mod mutex;
 #[cfg(target_os = "linux")]
 pub mod priority;
 pub mod provision;

@@ -2,8 +2,9 @@
 //!
 //! Invariant: the ring holds whole lines, and takes memory only for what was logged.
 
+use crate::mutex::lock;
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 /// About a thousand lines.
 const BYTES_MAX: usize = 128 << 10;
@@ -34,7 +35,7 @@ impl LogRing {
     }
 
     fn lock(&self) -> MutexGuard<'_, Lines> {
-        self.lines.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.lines)
     }
 
     pub fn push(&self, line: &str) {

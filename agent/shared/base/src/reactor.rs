@@ -8,6 +8,7 @@
 //! - A timer never fires early. The kernel rounds a wait up to whole milliseconds.
 //! - A busy executor still looks for events between two tasks, once per [`BUSY_POLL_INTERVAL`].
 
+use crate::mutex::lock;
 use crate::threads;
 use rustix::buffer::spare_capacity;
 use rustix::event::epoll::{self, CreateFlags, Event, EventData, EventFlags};
@@ -18,7 +19,7 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::{Duration, Instant};
 
@@ -291,10 +292,6 @@ impl<T: AsFd> Drop for Source<T> {
         let _ = epoll::delete(&REACTOR.epoll, &self.descriptor);
         let _removed = lock(&REACTOR.sources).remove(&self.key);
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@
 //!   smol's own pool would retry in a busy loop, blocking all futures, and then lower its thread
 //!   limit permanently.
 
+use crate::mutex::lock;
 use crate::reactor;
 use smol::{Executor, Task};
 use std::future::Future;
@@ -130,7 +131,7 @@ impl Pool {
 }
 
 fn pool() -> MutexGuard<'static, Pool> {
-    POOL.lock().unwrap_or_else(PoisonError::into_inner)
+    lock(&POOL)
 }
 
 /// Main loop of a pool thread.

@@ -3,9 +3,10 @@
 use crate::dial::Link;
 use crate::{KeyFile, Memory, Stream, search};
 use skep_base::clock::with_timeout;
+use skep_base::mutex::lock;
 use smol::Timer;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// How long a command looks for a manager. It outlasts a stall of Wi-Fi.
@@ -44,7 +45,7 @@ impl Session {
     }
 
     fn link(&self) -> MutexGuard<'_, Option<Arc<Link>>> {
-        self.link.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.link)
     }
 
     /// Finds a manager, and returns its name and address.

@@ -10,8 +10,9 @@ use http_body_util::BodyExt as _;
 use hyper::Method;
 use hyper::body::Incoming;
 use serde::de::DeserializeOwned;
+use skep_base::mutex::lock;
 use skep_http::RequestSender;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 /// Connections that are kept, streams included.
@@ -33,7 +34,7 @@ impl Client {
 
     fn connections(&self) -> Option<MutexGuard<'_, Vec<RequestSender<Body>>>> {
         let pool = self.pool.as_ref()?;
-        Some(pool.lock().unwrap_or_else(PoisonError::into_inner))
+        Some(lock(pool))
     }
 
     pub(super) async fn idle_connection(&self) -> Option<RequestSender<Body>> {

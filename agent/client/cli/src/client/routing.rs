@@ -10,10 +10,11 @@ use crate::output::{exit, time};
 use hyper::Method;
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{DATE, HeaderName};
+use skep_base::mutex::lock;
 use skep_types::routing::{
     NODE_HEADER, ON_NODE_PREFIX, PLACES_PATH, Place, RESOLVE_HEADER, SERVICES,
 };
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::{Mutex, OnceLock};
 
 static TARGET: OnceLock<(Host, Routing)> = OnceLock::new();
 /// The host name that [`name_node`] printed last.
@@ -39,7 +40,7 @@ pub(crate) fn set_target(host: &Host, node: Option<String>, resolve: Option<&'st
 
 /// Prints the node on which the command acts to standard error, unless it was the last one printed.
 pub(crate) fn name_node(hostname: &str, hint: &str) {
-    let mut named = NAMED_NODE.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut named = lock(&NAMED_NODE);
     if *named != hostname {
         hostname.clone_into(&mut named);
         exit::warn(&format!("On node {}{hint}", printable(hostname)));

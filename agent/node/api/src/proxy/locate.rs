@@ -13,11 +13,12 @@ use crate::http::response::{self, Reply};
 use crate::http::router::Router;
 use skep_backend::{Backend, Container, Leadership, RemoteTask};
 use skep_base::error::{Error, Kind, Result};
+use skep_base::mutex::lock;
 use skep_control::engine::Contact;
 use skep_control::model::CONTAINER_NAME_LABEL;
 use skep_types::routing::Place;
 use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 /// Maximum remote execs to track. Clients start an exec right after creating it.
 const EXECS_MAX: usize = 1024;
@@ -30,7 +31,7 @@ pub(crate) struct RemoteExecs {
 
 impl RemoteExecs {
     pub(super) fn insert(&self, exec: String, contact: Contact) {
-        let mut entries = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = lock(&self.nodes);
         if entries.len() == EXECS_MAX {
             entries.pop_front();
         }
@@ -38,7 +39,7 @@ impl RemoteExecs {
     }
 
     pub(super) fn node_of(&self, exec: &str) -> Option<Contact> {
-        let entries = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
+        let entries = lock(&self.nodes);
         let (_, contact) = entries.iter().find(|(id, _)| id == exec)?;
         Some(contact.clone())
     }

@@ -7,10 +7,11 @@
 use crate::engine_handle::{EngineHandle, Message};
 use crate::metrics::Metrics;
 use skep_base::error::{Error, Result};
+use skep_base::mutex::lock;
 use skep_base::storage::Log;
 use skep_control::engine::{self, AnyInput, Input, OldLogPolicy, Write};
 use smol::channel::{Receiver, Sender, bounded};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// Maximum number of queued batches. Each request or restart adds one, so a node with a full disk
@@ -57,7 +58,7 @@ impl LogWriter {
 
     /// Returns the error for a new request, while writes fail.
     pub(super) fn refusal(&self) -> Option<Error> {
-        let error = self.error.lock().unwrap_or_else(PoisonError::into_inner);
+        let error = lock(&self.error);
         Some(for_client(error.as_ref()?, "Nothing was changed"))
     }
 
@@ -80,7 +81,7 @@ fn run(
     metrics: &Metrics,
     shared: &WriteError,
 ) {
-    let set_error = |error| *shared.lock().unwrap_or_else(PoisonError::into_inner) = error;
+    let set_error = |error| *lock(shared) = error;
     while let Ok((mut writes, mut stored)) = batches.recv_blocking() {
         // Add all other queued batches, so that they share one fsync.
         while let Ok((more, later)) = batches.try_recv() {

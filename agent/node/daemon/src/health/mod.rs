@@ -10,9 +10,9 @@ pub(super) use delivery::test;
 pub(super) use handover::adopt;
 
 use super::backend::Node;
-use super::mutex::lock;
 use skep_base::clock;
 use skep_base::error::Result;
+use skep_base::mutex::lock;
 use skep_base::reactor::Timer;
 use skep_base::threads::spawn;
 use skep_control::engine::{Operation, View};

@@ -10,12 +10,12 @@ mod journal;
 #[cfg(test)]
 mod tests;
 
-use super::mutex::lock;
 use journal::Journal;
 use skep_backend::{Event, EventKind, caller};
 use skep_base::clock::{monotonic, with_timeout};
 use skep_base::disk::{self, Durability};
 use skep_base::error::Result;
+use skep_base::mutex::lock;
 use skep_base::threads::{spawn, unblock};
 use skep_control::view::HistoryEvent;
 use skep_types::history::{Entry, HistoryQuery, NodeHistory};

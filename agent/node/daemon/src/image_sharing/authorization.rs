@@ -10,7 +10,7 @@ use super::protocol::{
 };
 use super::resolve::live_managers;
 use crate::clock::monotonic;
-use crate::mutex::lock;
+use skep_base::mutex::lock;
 use skep_control::distribution::authorization::{
     Entitlement, Grant, Verdict, may_grant_base_layer,
 };

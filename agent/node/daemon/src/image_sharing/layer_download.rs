@@ -6,8 +6,8 @@ use super::protocol::{
     write_message,
 };
 use crate::clock::monotonic;
-use crate::mutex::lock;
 use skep_base::error::{Error, Result};
+use skep_base::mutex::lock;
 use skep_control::distribution::scheduler::{
     DownloadAction, Downloader, PartRequest, PartResponse, PartSet,
 };

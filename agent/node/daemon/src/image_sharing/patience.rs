@@ -6,7 +6,7 @@
 use super::ImageSharing;
 use super::copies::hostname;
 use super::resolve::advertises;
-use crate::mutex::lock;
+use skep_base::mutex::lock;
 use skep_control::model::NodeId;
 use skep_images::Reference;
 use std::collections::BTreeMap;

@@ -4,7 +4,7 @@
 use super::ImageSharing;
 use super::protocol::{ImageRequest, REQUEST_BYTES_MAX};
 use crate::clock::monotonic;
-use crate::mutex::lock;
+use skep_base::mutex::lock;
 use skep_control::distribution::pull_lease::{PullDirective, PullStatus};
 use skep_control::model::NodeId;
 use smol::future::or;

@@ -1,6 +1,6 @@
 //! The `--image-rate` bandwidth limit for image transfers.
 
-use crate::mutex::lock;
+use skep_base::mutex::lock;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 

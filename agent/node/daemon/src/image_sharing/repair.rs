@@ -5,9 +5,9 @@
 //! verified when a task of it fails, or when it cannot be read for another node.
 
 use super::ImageSharing;
-use crate::mutex::lock;
 use skep_base::damage;
 use skep_base::error::Result;
+use skep_base::mutex::lock;
 use skep_base::reactor::Timer;
 use skep_base::threads::{spawn, unblock};
 use skep_images::{Digest, Platform, Verified};

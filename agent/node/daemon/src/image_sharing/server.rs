@@ -7,8 +7,8 @@ use super::protocol::{
 };
 use super::removal::is_needed;
 use crate::clock::monotonic;
-use crate::mutex::lock;
 use serde::Serialize;
+use skep_base::mutex::lock;
 use skep_control::distribution::scheduler::{
     Availability, PartRequest, PartResponse, PartSet, Seeder,
 };

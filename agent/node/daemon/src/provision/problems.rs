@@ -3,8 +3,8 @@
 //!
 //! Invariant: the file is written only when its content changes, and is absent when all is well.
 
-use crate::mutex::lock;
 use skep_base::disk::{self, Durability};
+use skep_base::mutex::lock;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;

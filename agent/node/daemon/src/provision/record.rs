@@ -1,9 +1,9 @@
 //! `DATA/provision`: how far this node's provisioning has come.
 
-use crate::mutex::lock;
 use serde::{Deserialize, Serialize};
 use skep_base::error::Result;
 use skep_base::mirror;
+use skep_base::mutex::lock;
 use skep_control::model::ClusterId;
 use skep_provision::hostname::BoardId;
 use skep_provision::keys::Keys;

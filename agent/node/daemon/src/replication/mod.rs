@@ -19,9 +19,9 @@ mod sync;
 
 use super::endpoint::Endpoint;
 use super::engine_handle::{EngineHandle, Message};
-use super::mutex::lock;
 use serde::{Deserialize, Serialize};
 use skep_base::error::{Error, Result};
+use skep_base::mutex::lock;
 use skep_base::{clock, disk, mirror, threads};
 use skep_control::engine::AnyInput;
 use skep_control::model::replication::{

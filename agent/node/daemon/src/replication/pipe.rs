@@ -4,8 +4,8 @@
 //! Raft. Here each side takes all that arrives, and the other sends only what it has credit for.
 //! A frame is a little-endian `u32`: the length of the data that follows, or a credit.
 
-use crate::mutex::lock;
 use skep_base::clock::with_timeout;
+use skep_base::mutex::lock;
 use skep_base::threads;
 use smol::channel::{Receiver, Sender, unbounded};
 use smol::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};

@@ -24,12 +24,12 @@ pub(crate) use source::OrderSource;
 
 use crate::backend::Node;
 use crate::bundles::LocalApi;
-use crate::mutex::lock;
 use blobs::Blobs;
 use facts::Snapshot;
 use server::Link;
 use skep_base::clock::monotonic;
 use skep_base::error::Result;
+use skep_base::mutex::lock;
 use skep_base::threads::{spawn, unblock};
 use skep_control::engine::{Operation, View};
 use skep_control::model::Millis;

@@ -3,8 +3,8 @@
 use super::blobs::Transfer;
 use super::facts::Snapshot;
 use crate::backend::Node;
-use crate::mutex::lock;
 use skep_base::clock::monotonic;
+use skep_base::mutex::lock;
 use skep_base::threads::unblock;
 use skep_channel::{
     ORDER_BYTES_MAX, diagnosis_path, open_order, order_path, report_path, resembles_order,

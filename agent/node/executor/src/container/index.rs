@@ -3,9 +3,10 @@
 use super::record::Status;
 use super::{Container, names};
 use skep_base::error::{Error, Result};
+use skep_base::mutex::lock;
 use skep_control::model::{CONTAINER_NAME_LABEL, TaskId};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 /// This node's containers. Clones share one index.
 ///
@@ -17,7 +18,7 @@ pub(crate) struct ContainerIndex {
 
 impl ContainerIndex {
     fn table(&self) -> MutexGuard<'_, Table> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.table)
     }
 
     /// Finds a container by full ID, name or unique ID prefix.

@@ -12,12 +12,13 @@ use record::{Record, State};
 use skep_backend::{AttachOptions, AttachedIo, ContainerExit, Health};
 use skep_base::disk::{self, Durability};
 use skep_base::error::Result;
+use skep_base::mutex::lock;
 use skep_control::model::ContainerId;
 use skep_network::Sandbox;
 use skep_shim::Shim;
 use smol::channel::{Receiver, Sender, bounded};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 /// The initiator of a container start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,7 +102,7 @@ impl Container {
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, ContainerInner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.inner)
     }
 
     pub(crate) fn name(&self) -> String {
@@ -149,10 +150,7 @@ impl Container {
 
     /// Writes the state if it changed. Blocks on the disk.
     pub(crate) fn save_state(&self, durability: Durability) -> Result<()> {
-        let _saving = self
-            .save_lock
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let _saving = lock(&self.save_lock);
         let state = {
             let inner = self.lock();
             if inner.saved == inner.state {

@@ -23,12 +23,13 @@ use serde_json::Value;
 use skep_base::damage;
 use skep_base::disk::Durability;
 use skep_base::error::{Error, Result};
+use skep_base::mutex::lock;
 use skep_base::storage::{self, Log};
 use skep_control::wal::format::{self, Journal, Write};
 use std::collections::BTreeMap;
 use std::io::Read;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 /// The directories of the log and of its copy, in the data directory.
 const MAIN_DIR: &str = "node/containers";
@@ -122,7 +123,7 @@ impl RecordLog {
     }
 
     fn append(&self, entry: &Value, durability: Durability) -> Result<()> {
-        let mut files = self.files.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut files = lock(&self.files);
         // Compress under the lock, so that only one 300 kB encoder exists at a time.
         let bytes = compress(entry)?;
         let is_copied = durability == Durability::Synced;

@@ -5,9 +5,10 @@
 //! began.
 
 use crate::container::record::MountRecord;
+use skep_base::mutex::lock;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 /// Interval between checks for the end of an exclusive write, which is a rename and a sync.
@@ -71,7 +72,7 @@ impl State {
 
 impl Writes {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     /// Announces a write through a container's mounts. Copy-up also fills a read-only volume.

@@ -8,12 +8,13 @@ use crate::events::Events;
 use crate::id::random_id;
 use skep_backend::{AttachedIo, Exec, ExecConfig, ExecStart, TerminalSize};
 use skep_base::error::{Error, Result};
+use skep_base::mutex::lock;
 use skep_control::model::ContainerId;
 use skep_shim::{AttachOptions, ExecSpec, Shim};
 use smol::channel::{Receiver, Sender, bounded};
 use smol::stream::{self, StreamExt};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// How long a resize waits for its exec to start, as in dockerd, and how often it checks.
@@ -104,7 +105,7 @@ impl ExecSessions {
     }
 
     fn table(&self) -> MutexGuard<'_, SessionTable> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.table)
     }
 
     /// Creates an exec session and returns its ID.

@@ -16,13 +16,14 @@ use skep_base::clock::with_timeout;
 use skep_base::damage;
 use skep_base::disk::{self, Durability};
 use skep_base::error::{Kind, Result};
+use skep_base::mutex::lock;
 use skep_control::model::WallTime;
 use skep_control::worker::Observation;
 use skep_network::LiveContainer;
 use skep_shim::{ExitRecord, Shim, cgroup};
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Timeout for connecting to a shim. A shim responds at once unless the host is overloaded.
@@ -142,7 +143,7 @@ impl Executor {
     /// left from an incomplete creation or removal.
     fn load_containers(&self) -> Result<Vec<Arc<Container>>> {
         let startup = &self.inner.startup_records;
-        let records = std::mem::take(&mut *startup.lock().unwrap_or_else(PoisonError::into_inner));
+        let records = std::mem::take(&mut *lock(startup));
         let root = self.inner.paths.data_dir().join("tasks");
         let entries = std::fs::read_dir(&root).map_err(|e| disk::io_error("read", &root, &e))?;
         for entry in entries.flatten() {

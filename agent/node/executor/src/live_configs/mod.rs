@@ -20,13 +20,14 @@ use files::{LiveFiles, Refreshed};
 use skep_base::clock::monotonic;
 use skep_base::clock::with_timeout;
 use skep_base::error::Result;
+use skep_base::mutex::lock;
 use skep_base::threads::{spawn, unblock};
 use skep_control::catalog::reload::{Reload, RenderStatus, SignalGate};
 use skep_control::model::TaskId;
 use smol::Timer;
 use smol::channel::Receiver;
 use smol::future::FutureExt as _;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// Interval between attempts to send a signal that is due.
@@ -185,7 +186,7 @@ impl Follower {
         let files = self.files.clone();
         let _guard = self.configs.render_lock.lock().await;
         let refreshed = unblock(move || {
-            let mut files = files.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut files = lock(&files);
             files.refresh(&update.catalog, update.reload)
         });
         self.state = refreshed.await;

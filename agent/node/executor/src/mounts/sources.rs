@@ -9,13 +9,14 @@ use super::parse::{missing_source, must_exist};
 use crate::container::record::Record;
 use crate::paths::{Paths, clean_path};
 use skep_base::error::{Error, Result};
+use skep_base::mutex::lock;
 use skep_base::{disk, mirror};
 use skep_base::{files::resolve_symlinks, mount_check::Mounts};
 use skep_oci::BindMount;
 use std::collections::BTreeSet;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 /// The file in the data directory that lists the mount points on which containers have had sources.
 const DISKS_FILE: &str = "node/disks";
@@ -67,7 +68,7 @@ impl BindSources {
         &self,
         directories: impl Iterator<Item = &'a Path>,
     ) -> Result<()> {
-        let _one_writer = self.disks.lock().unwrap_or_else(PoisonError::into_inner);
+        let _one_writer = lock(&self.disks);
         let mut created = self.created_directories();
         created.extend(directories.map(Path::to_owned));
         created.drain(..created.len().saturating_sub(CREATED_MAX));
@@ -131,7 +132,7 @@ impl BindSources {
             .collect();
         let mounts = Mounts::read();
         let file = self.paths.data_dir().join(DISKS_FILE);
-        let mut stored = self.disks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut stored = lock(&self.disks);
         let mut known = stored.clone();
         let count = known.len();
         for source in &sources {

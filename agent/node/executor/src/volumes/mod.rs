@@ -18,6 +18,7 @@ use options::DeviceMount;
 use serde::{Deserialize, Serialize};
 use skep_base::disk::{self, Durability};
 use skep_base::error::{Error, Result};
+use skep_base::mutex::lock;
 use skep_base::{damage, mirror};
 use skep_control::model::replication::Mark;
 use skep_control::model::{Labels, WallTime};
@@ -25,7 +26,7 @@ use smol::channel::{Receiver, Sender, bounded};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 pub(crate) use copy::{copy_up, tree_size};
 
@@ -125,7 +126,7 @@ impl Volumes {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     fn announce_change(&self) {
@@ -141,7 +142,7 @@ impl Volumes {
         if let Ok(existing) = self.get(&volume.name) {
             return Ok(existing);
         }
-        let _changing = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _changing = lock(&self.changing);
         if let Ok(created_meanwhile) = self.get(&volume.name) {
             return Ok(created_meanwhile);
         }
@@ -181,8 +182,8 @@ impl Volumes {
         is_busy: impl FnOnce() -> bool,
     ) -> Result<()> {
         let path = self.path(name);
-        let lock = self.volume_lock(name);
-        let _guard = lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let volume_lock = self.volume_lock(name);
+        let _guard = lock(&volume_lock);
         let mut volume = self.get(name)?;
         if volume.options == *options || volume.primary.is_some() {
             return Ok(());
@@ -272,7 +273,7 @@ impl Volumes {
     }
 
     fn delete(&self, name: &str, ignores_users: bool) -> Result<()> {
-        let changing = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
+        let changing = lock(&self.changing);
         let mut state = self.state();
         if !state.volumes.contains_key(name) {
             return Err(Error::not_found(format!("get {name}: no such volume")));
@@ -339,8 +340,8 @@ impl Volumes {
             return Ok(());
         };
         let target = self.path(name);
-        let lock = self.volume_lock(name);
-        let _guard = lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let volume_lock = self.volume_lock(name);
+        let _guard = lock(&volume_lock);
         if options::is_mounted(&target) {
             return Ok(());
         }
@@ -358,8 +359,8 @@ impl Volumes {
         fill: impl FnOnce(&Path) -> Result<()>,
     ) -> Result<()> {
         let path = self.path(name);
-        let lock = self.volume_lock(name);
-        let _guard = lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let volume_lock = self.volume_lock(name);
+        let _guard = lock(&volume_lock);
         let is_empty = std::fs::read_dir(&path).is_ok_and(|mut all| all.next().is_none());
         if is_empty { fill(&path) } else { Ok(()) }
     }
@@ -370,8 +371,8 @@ impl Volumes {
         if self.get(name)?.options.is_empty() {
             return Ok(());
         }
-        let lock = self.volume_lock(name);
-        let _guard = lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let volume_lock = self.volume_lock(name);
+        let _guard = lock(&volume_lock);
         match is_used() {
             true => Ok(()),
             false => unmount(&self.path(name)),

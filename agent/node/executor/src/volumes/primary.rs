@@ -8,12 +8,13 @@ use crate::container::index::ContainerIndex;
 use crate::events::Events;
 use crate::time::now;
 use skep_base::error::{Error, Result};
+use skep_base::mutex::lock;
 use skep_base::{damage, disk, mirror};
 use skep_control::model::Labels;
 use skep_control::model::replication::{DIVERGED, Mark};
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::{fs, io};
 
 /// Lies beside the volumes, so that hard links work when those have a disk of their own.
@@ -147,10 +148,7 @@ impl Primaries {
         if !self.exists(name) {
             return self.install(name, Some(mark), labels, |data| fs::create_dir(data));
         }
-        let _changing = volumes
-            .changing
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let _changing = lock(&volumes.changing);
         let volume = Volume {
             primary: Some(mark),
             ..volumes.get(name)?
@@ -222,10 +220,7 @@ impl Primaries {
     fn rename(&self, from: &Path, volume: Volume) -> Result<()> {
         let volumes = &self.volumes;
         let name = volume.name.clone();
-        let _changing = volumes
-            .changing
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let _changing = lock(&volumes.changing);
         let dir = volumes.root.join(&name);
         if !self.exists(&name)
             && fs::symlink_metadata(dir.join(DATA))

@@ -9,6 +9,7 @@ use super::upstream_health::UpstreamHealth;
 use crate::kernel::netns::run_in_netns;
 use crate::kernel::tcp;
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
+use skep_base::mutex::lock;
 use smol::Async;
 use smol::future::FutureExt;
 use smol::io::{AsyncReadExt, AsyncWriteExt};
@@ -19,7 +20,7 @@ use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// The overall timeout of a forwarded query. It is below the client's own timeout of 5 s.
@@ -51,7 +52,7 @@ impl Default for UpstreamState {
 
 impl UpstreamState {
     fn health(&self) -> MutexGuard<'_, UpstreamHealth> {
-        self.health.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.health)
     }
 
     fn is_unresponsive(&self, upstream: SocketAddr) -> bool {

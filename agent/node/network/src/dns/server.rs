@@ -11,6 +11,7 @@ use super::zone::{ClientView, Upstreams};
 use crate::firewall::RESOLVER_IP;
 use simple_dns::RCODE;
 use skep_base::error::{Error, Result};
+use skep_base::mutex::lock;
 use smol::future::FutureExt;
 use smol::lock::Semaphore;
 use smol::net::{TcpListener, TcpStream, UdpSocket};
@@ -202,7 +203,7 @@ impl ServerState {
     /// Yields after a query, or sleeps if the container has exceeded its rate limit.
     async fn throttle(&self, started: Instant) {
         let delay = {
-            let mut limiter = self.limiter.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut limiter = lock(&self.limiter);
             limiter.charge(started, started.elapsed())
         };
         match delay {

@@ -9,9 +9,10 @@ use crate::firewall::RESOLVER_IP;
 use crate::sandbox::etc_files::ResolvConf;
 use ipnet::IpNet;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, netdevice};
+use skep_base::mutex::lock;
 use std::net::{IpAddr, SocketAddr, SocketAddrV6};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
 const DNS_PORT: u16 = 53;
@@ -46,7 +47,7 @@ impl NodeResolvers {
         let modified = std::fs::metadata(&self.path)
             .and_then(|m| m.modified())
             .ok();
-        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = lock(&self.cache);
         if modified.is_none() || cache.modified != modified {
             let text = std::fs::read_to_string(&self.path).unwrap_or_default();
             *cache = CachedResolvConf {

@@ -14,10 +14,11 @@ use super::links::Links;
 use super::netlink::NetlinkSocket;
 use super::nft::Protocol;
 use skep_base::error::Result;
+use skep_base::mutex::lock;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// The pause after a round, as a multiple of the round's duration.
@@ -58,7 +59,7 @@ impl FlushTask {
             alive: &self.alive,
             gone: &self.gone,
         };
-        let mut socket = self.socket.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut socket = lock(&self.socket);
         conntrack::flush_with(&mut socket, filter).map(drop)
     }
 }
@@ -189,7 +190,7 @@ impl ConntrackFlusher {
     }
 
     fn queue(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.queue)
     }
 
     /// Waits until the queue has been processed.

@@ -12,6 +12,7 @@ use crate::kernel::nft::Protocol;
 use crate::kernel::{host_routes, tcp};
 use rustix::net::{AddressFamily, Shutdown, SocketFlags, SocketType, sockopt};
 use skep_base::datagram::{self, Arrival};
+use skep_base::mutex::lock;
 use smol::channel::{Receiver, Sender, bounded};
 use smol::future::{or, try_zip};
 use smol::lock::Semaphore;
@@ -20,7 +21,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// The limit on concurrent connections per port. Each uses 16 KiB while active. Further connections
@@ -117,7 +118,7 @@ impl Drop for UserlandProxy {
 
 impl Targets {
     fn lock(&self) -> MutexGuard<'_, (Vec<Target>, usize)> {
-        self.rotation.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.rotation)
     }
 
     fn pick(&self) -> Option<SocketAddr> {
@@ -216,9 +217,7 @@ struct ProxyFlow {
 
 impl ProxyFlow {
     fn last_active(&self) -> MutexGuard<'_, Instant> {
-        self.last_active
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        lock(&self.last_active)
     }
 }
 

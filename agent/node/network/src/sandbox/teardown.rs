@@ -11,10 +11,11 @@ use crate::kernel::conntrack::{self, FlowFilter};
 use crate::kernel::links::{LinkOp, Links};
 use crate::kernel::netns::NetnsDir;
 use skep_base::error::Result;
+use skep_base::mutex::lock;
 use skep_control::model::EndpointSettings;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 
 /// The limit on concurrent teardowns. The next one waits for the oldest. The kernel serializes link
@@ -142,7 +143,7 @@ impl Teardowns {
 
 /// Runs the work unless it has already run.
 fn run_once(work: &Mutex<Option<impl FnOnce()>>) {
-    let work = work.lock().unwrap_or_else(PoisonError::into_inner).take();
+    let work = lock(work).take();
     if let Some(work) = work {
         work();
     }

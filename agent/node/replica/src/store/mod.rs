@@ -17,6 +17,7 @@ pub use points::PointReader;
 use crate::disk::{self, Context};
 use crate::{Epoch, Position, Received, index::is_file_name, wire::Wire};
 use replica::Replica;
+use skep_base::mutex::lock;
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
@@ -133,7 +134,7 @@ impl Store {
     }
 
     fn statuses(&self) -> MutexGuard<'_, BTreeMap<String, Status>> {
-        self.replicas.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.replicas)
     }
 
     fn lock(&self, name: &str) -> io::Result<Replica<'_>> {

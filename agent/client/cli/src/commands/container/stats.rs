@@ -1,7 +1,8 @@
 //! `stats`: shows the live resource usage of containers.
 
+use skep_base::mutex::lock;
 use std::io::{self, BufRead, BufReader, Read};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use hyper::Method;
@@ -118,10 +119,6 @@ fn update_watched(inv: &Invocation, watched: &mut Vec<WatchedContainer>) -> CliR
         }
     }
     Ok(())
-}
-
-fn lock(latest: &Mutex<SampleState>) -> std::sync::MutexGuard<'_, SampleState> {
-    latest.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn watch(inv: &Invocation, name: String, once: bool) -> WatchedContainer {

@@ -2,8 +2,9 @@
 //!
 //! Invariant: the threads go on only while the server serves some of their requests.
 
+use skep_base::mutex::lock;
 use skep_http::FileError;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// The pause before a request is repeated. It doubles.
@@ -27,7 +28,7 @@ struct State {
 
 impl Backoff {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     /// Returns why the server has last turned a request away.

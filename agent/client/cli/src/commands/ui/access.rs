@@ -13,9 +13,10 @@ use hyper::http::uri::Authority;
 use hyper::{Method, StatusCode};
 use ring::digest::{SHA256, digest};
 use ring::rand::{SecureRandom as _, SystemRandom};
+use skep_base::mutex::lock;
 use skep_base::tls::ServerIdentity;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 /// Random bytes in the token, the session and the directory's name.
 const SECRET_BYTES: usize = 16;
@@ -58,7 +59,7 @@ impl Access {
             IpAddr::V6(Ipv6Addr::UNSPECIFIED) => address.set_ip(Ipv6Addr::LOCALHOST.into()),
             _ => {}
         }
-        let token = self.token.lock().unwrap_or_else(PoisonError::into_inner);
+        let token = lock(&self.token);
         let scheme = self.scheme();
         let directory = &self.directory;
         format!("{scheme}://{address}/{directory}/?token={token}")
@@ -147,7 +148,7 @@ impl Access {
 
     /// Uses up the token if it is the current one, and prints the next link.
     fn redeem(&self, offered: &str) -> bool {
-        let mut token = self.token.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut token = lock(&self.token);
         if !is_same(offered, &token) {
             return false;
         }

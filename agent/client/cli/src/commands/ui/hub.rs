@@ -8,11 +8,12 @@ use super::{measure, reply, watch};
 use crate::args::command::Invocation;
 use crate::client::Client;
 use hyper::body::Bytes;
+use skep_base::mutex::lock;
 use smol::Task;
 use smol::channel::Sender;
 use smol::stream::{Stream, StreamExt as _};
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 /// Updates that wait for a page. One that falls further behind is dropped, and starts again.
@@ -61,11 +62,11 @@ impl Hub {
 
     /// For reading. Changes go through [`Self::change`].
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     fn audience(&self) -> MutexGuard<'_, Audience> {
-        self.audience.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.audience)
     }
 
     /// Returns a page's events: a snapshot, and then the changes.

@@ -4,10 +4,10 @@ mod rotation;
 mod signer;
 
 use crate::engine_handle::EngineHandle;
-use crate::mutex::lock;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use skep_base::error::{Error, Result};
+use skep_base::mutex::lock;
 use skep_control::engine::Contact;
 use skep_control::model::{Cluster, TlsDescription};
 use skep_transport::identity::{Identity, TlsInfo};

@@ -5,8 +5,8 @@
 //! them, even if the swarm has the CA key.
 
 use super::CertificateAuthority;
-use crate::mutex::lock;
 use skep_base::error::Result;
+use skep_base::mutex::lock;
 use skep_base::threads::unblock;
 use skep_control::model::{Cluster, ExternalCa, NodeRole};
 use skep_transport::identity::{ExternalCaClient, Membership, RootCa};

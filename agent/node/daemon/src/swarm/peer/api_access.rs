@@ -4,8 +4,8 @@
 //! drops the stream itself, so that holds for every route, for keep-alive and for upgraded connections.
 
 use crate::engine_handle::{EngineHandle, worker_access};
-use crate::mutex::lock;
 use skep_backend::PeerStream;
+use skep_base::mutex::lock;
 use skep_control::engine::{Peer, View};
 use skep_control::model::{NodeRole, WorkerAccess};
 use skep_transport::Stream;

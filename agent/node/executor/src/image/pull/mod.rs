@@ -4,6 +4,7 @@ mod lease;
 
 use super::Images;
 use skep_base::error::{Error, Kind, Result};
+use skep_base::mutex::lock;
 use skep_control::model::{ContainerCreate, FileId, Labels, TaskId};
 use skep_images::registry::Login;
 use skep_images::{Hold, Image, Platform, Reference};
@@ -11,7 +12,7 @@ use skep_oci::task::SERVICE_ID_LABEL;
 use smol::future::or;
 use smol::lock::{Semaphore, SemaphoreGuard};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// Maximum number of concurrent pulls. More would only delay all of them.
@@ -70,35 +71,26 @@ impl Drop for PullGuard {
 
 impl PullState {
     fn services(&self) -> MutexGuard<'_, Vec<String>> {
-        self.services.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.services)
     }
 
     /// Returns the error of a registry that failed to respond within the last
     /// `UNREACHABLE_BACKOFF`.
     fn recent_failure(&self, registry: &str) -> Option<Error> {
-        let mut unreachable = self
-            .unreachable
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut unreachable = lock(&self.unreachable);
         unreachable.retain(|_, (since, _)| since.elapsed() < UNREACHABLE_BACKOFF);
         unreachable.get(registry).map(|(_, error)| error.clone())
     }
 
     fn throttled(&self) -> MutexGuard<'_, BTreeMap<Account, (Instant, Error)>> {
-        let mut all = self
-            .throttled
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut all = lock(&self.throttled);
         all.retain(|_, (until, _)| Instant::now() < *until);
         all
     }
 
     fn record_failure(&self, registry: String, error: &Error) {
         if error.kind == Kind::Internal {
-            let mut unreachable = self
-                .unreachable
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner);
+            let mut unreachable = lock(&self.unreachable);
             unreachable.insert(registry, (Instant::now(), error.clone()));
         }
     }

@@ -14,6 +14,7 @@ mod tree;
 use super::{DATA, Volumes};
 use serde::{Deserialize, Serialize};
 use skep_base::error::Result;
+use skep_base::mutex::lock;
 use skep_base::{disk, mirror};
 use skep_tree::{Inode, Order, Writeback};
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +22,7 @@ use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, lchown, symlink};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use tree::{Content, Entry, has, mode_of, owner_of};
 
 pub(super) const LEDGER: &str = "project";
@@ -79,8 +80,8 @@ impl Volumes {
     ) -> Result<Vec<PathBuf>> {
         let is_replicated = self.get(name)?.primary.is_some();
         let dir = self.root.join(name);
-        let lock = self.volume_lock(name);
-        let _guard = lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let volume_lock = self.volume_lock(name);
+        let _guard = lock(&volume_lock);
         let held_back = Update::open(&dir, top).and_then(|mut update| {
             update.adopts_equal = is_replicated && !update.stored.mounted.contains(top);
             update.run(source, owner)

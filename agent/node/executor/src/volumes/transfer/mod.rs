@@ -21,12 +21,12 @@ pub(crate) use snapshot::Snapshot;
 use super::{DATA, RECORD, Volume, Volumes, check_name, read_record};
 use rustix::fs::{CWD, RenameFlags};
 use skep_base::error::{Error, Result};
+use skep_base::mutex::lock;
 use skep_base::{damage, disk, mirror};
 use skep_base::{files::resolve_symlinks, mount_check::Mounts};
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::PathBuf;
-use std::sync::PoisonError;
 
 /// The directory in a [`Scratch`] that has the layout of a volume's.
 pub(super) const STAGED: &str = "volume";
@@ -97,7 +97,7 @@ impl Volumes {
     /// Gives a volume the staged files, and leaves its old ones in `scratch`. Returns true if the
     /// volume is new. The caller keeps containers away from it.
     pub(crate) fn install(&self, name: &str, scratch: &Scratch, force: bool) -> Result<bool> {
-        let _changing = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _changing = lock(&self.changing);
         self.check_replaceable(name, force)?;
         let staged = scratch.path(STAGED);
         let dir = self.root.join(name);

@@ -21,6 +21,7 @@ use crate::kernel::tap;
 use backlog::Backlog;
 use forwarding_table::{ForwardDecision, ForwardingTable};
 use skep_base::error::Result;
+use skep_base::mutex::lock;
 use skep_base::reactor::Source;
 use skep_control::model::NodeId;
 use skep_control::wire::Contact;
@@ -154,7 +155,7 @@ impl Forwarder {
         backlog: &mut Backlog,
     ) -> io::Result<usize> {
         let table = self.table();
-        let mut buffer = self.buffer.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut buffer = lock(&self.buffer);
         let mut count = 0;
         while count < FRAMES_PER_TURN {
             let length = self.device.get_ref().read(&mut buffer)?;

@@ -33,12 +33,13 @@ use crate::disk::{self, Context};
 use crate::{Epoch, index::Index, manifest::Id};
 use catalog::{Chain, Point};
 use retention::Kind;
+use skep_base::mutex::lock;
 use skep_control::model::WallTime;
 use skep_control::model::replication::{KEEP_MS_DEFAULT, PointLabel, RestorePoint};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Instant;
 
 const RETIRED_DIR: &str = ".retired";
@@ -69,10 +70,6 @@ struct State {
 pub(super) struct Locked<'a> {
     points: &'a Points,
     state: MutexGuard<'a, State>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Points {
