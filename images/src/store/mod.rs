@@ -34,7 +34,6 @@ use crate::limits::Limits;
 use crate::oci::digest::Digest;
 use crate::registry::Registries;
 use download::Downloads;
-use rustix::fs::FlockOperation;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::File,
@@ -58,9 +57,8 @@ pub use types::{
 };
 pub use verify::{Damage, Verified};
 
-/// One second in total, which is longer than a process takes to exit.
-const LOCK_ATTEMPTS: u32 = 50;
-const LOCK_RETRY_DELAY: Duration = Duration::from_millis(20);
+/// The wait for the store's lock is longer than a process takes to exit.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A node's images.
 #[derive(Clone)]
@@ -515,14 +513,8 @@ impl StoreInner {
 /// Locks the store, retrying briefly. During an upgrade, the new agent starts while the old one is
 /// still exiting.
 fn acquire_lock(lock: &File) -> Result<()> {
-    for attempt in 0.. {
-        match rustix::fs::flock(lock, FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => break,
-            Err(_) if attempt < LOCK_ATTEMPTS => std::thread::sleep(LOCK_RETRY_DELAY),
-            Err(_) => return Err(Error::conflict("image store is open in another process")),
-        }
-    }
-    Ok(())
+    skep_tree::lock_file(lock, LOCK_TIMEOUT)
+        .map_err(|_| Error::conflict("image store is open in another process"))
 }
 
 /// Records an image's unpacked and synced layers in the table.

@@ -11,6 +11,7 @@
 //! | `ctime` | when a timestamp proves that a file has not changed |
 //! | `create` | creates an entry, and sets its metadata |
 //! | `writeback` | bounds the dirty data of bulk writes |
+//! | `flock` | waits for the lock that keeps other processes out of a tree |
 //!
 //! Reading and writing a tar is portable, and the rest needs Linux. All calls block.
 
@@ -21,6 +22,8 @@ mod create;
 #[cfg(target_os = "linux")]
 pub mod ctime;
 mod entry;
+#[cfg(target_os = "linux")]
+mod flock;
 mod holes;
 #[cfg(target_os = "linux")]
 mod inode;
@@ -38,6 +41,8 @@ pub use body::Body;
 #[cfg(target_os = "linux")]
 pub use create::{Unsupported, create_special, remove_xattrs, set_metadata};
 pub use entry::{Device, Entry, Kind, Time, Xattr, tar_path};
+#[cfg(target_os = "linux")]
+pub use flock::lock_file;
 #[cfg(target_os = "linux")]
 pub use holes::copy_sparse;
 pub use holes::next_data;

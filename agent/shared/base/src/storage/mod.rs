@@ -15,7 +15,6 @@ mod device;
 pub(crate) use device::{Device, Directory};
 
 use crate::error::{Error, Result};
-use rustix::fs::FlockOperation;
 use skep_control::wal::format::OldLogPolicy;
 use std::fs::File;
 use std::io::ErrorKind;
@@ -23,8 +22,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// An agent waits up to three seconds for the lock on its data directory.
-const LOCK_RETRIES: u32 = 30;
-const LOCK_RETRY_DELAY: Duration = Duration::from_millis(100);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A log grows in zero-filled segments of this size, each enough for several hundred commits. A
 /// write within the file's size changes no metadata, which saves two thirds of a commit's disk
@@ -229,18 +227,11 @@ pub fn lock(data_dir: &Path) -> Result<File> {
 
 /// A child that the previous agent was starting holds that agent's lock until its `exec`. Giving up
 /// at once would fail an upgrade's trial, or leave containers running at a shutdown.
-fn wait_for_lock(file: &File, path: &Path) -> rustix::io::Result<()> {
-    let try_lock = || rustix::fs::flock(file, FlockOperation::NonBlockingLockExclusive);
-    for retry in 0..LOCK_RETRIES {
-        if try_lock().is_ok() {
-            return Ok(());
-        }
-        if retry == 0 {
-            log::info!("waiting for the lock {}", path.display());
-        }
-        std::thread::sleep(LOCK_RETRY_DELAY);
-    }
-    try_lock()
+fn wait_for_lock(file: &File, path: &Path) -> std::io::Result<()> {
+    skep_tree::lock_file(file, Duration::ZERO).or_else(|_| {
+        log::info!("waiting for the lock {}", path.display());
+        skep_tree::lock_file(file, LOCK_TIMEOUT)
+    })
 }
 
 #[cfg(test)]
