@@ -122,10 +122,7 @@ impl Backend for Node {
         platform: Option<skep_images::Platform>,
         progress: Sender<Transfer>,
     ) -> Result<()> {
-        let on_progress = |transfer| {
-            // Drop progress updates if the client is slow.
-            let _ = progress.try_send(transfer);
-        };
+        let on_progress = send_to(progress);
         self.subsystems
             .image_sharing
             .download_image(name, platform, on_progress)
@@ -138,9 +135,7 @@ impl Backend for Node {
         size: Option<u64>,
         progress: Sender<Transfer>,
     ) -> Result<()> {
-        let on_progress = |transfer| {
-            let _ = progress.try_send(transfer);
-        };
+        let on_progress = send_to(progress);
         self.subsystems
             .image_sharing
             .download_base_layer(layer, size, on_progress)
@@ -665,4 +660,9 @@ impl Backend for Node {
     async fn volume_remove(&self, name: &str, force: bool) -> Result<()> {
         self.executor().volumes().remove(name, force).await
     }
+}
+
+/// Returns a callback that sends progress updates, and drops them if the client is slow.
+fn send_to(progress: Sender<Transfer>) -> impl Fn(Transfer) {
+    move |transfer| _ = progress.try_send(transfer)
 }

@@ -3,7 +3,7 @@
 
 use skep_base::error::{Error, Result};
 use skep_control::engine::{AnyInput, AnyReply, LogKeys, Operation, RequestReply, View};
-use skep_control::model::WorkerAccess;
+use skep_control::model::{NodeId, WorkerAccess};
 use skep_transport::identity::NodeKey;
 use smol::channel::{Receiver, Sender, bounded};
 use std::sync::Arc;
@@ -89,6 +89,11 @@ impl EngineHandle {
         let (reply_tx, reply) = bounded(1);
         self.send(Message::Unlock(keys, node, reply_tx)).await;
         reply.recv().await.unwrap_or_else(|_| Err(stopping_error()))
+    }
+
+    /// Returns this node's ID, if it is in a swarm.
+    pub(super) async fn node_id(&self) -> Option<NodeId> {
+        self.view(|view| view.node_id().cloned()).await
     }
 
     /// Returns the current [`worker_access`].

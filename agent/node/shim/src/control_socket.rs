@@ -12,18 +12,18 @@ pub(crate) fn is_listening(run_dir: &Path, id: &str) -> bool {
     }
 }
 
+fn new_socket() -> rustix::io::Result<OwnedFd> {
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    net::socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)
+}
+
 /// Binds the control socket and starts listening.
 pub(crate) fn bind(run_dir: &Path, id: &str) -> std::io::Result<OwnedFd> {
     let name = format!("{id}.sock");
     // Bind a relative name: the full path may be too long for a socket address.
     std::env::set_current_dir(run_dir)?;
     let _ = std::fs::remove_file(&name);
-    let socket = net::socket_with(
-        AddressFamily::UNIX,
-        SocketType::SEQPACKET,
-        SocketFlags::CLOEXEC | SocketFlags::NONBLOCK,
-        None,
-    )?;
+    let socket = new_socket()?;
     net::bind(&socket, &net::SocketAddrUnix::new(name.as_str())?)?;
     rustix::fs::chmod(&name, rustix::fs::Mode::from_raw_mode(0o600))?;
     net::listen(&socket, 32)?;
@@ -42,12 +42,7 @@ pub(crate) fn dial(run_dir: &Path, id: &str) -> rustix::io::Result<OwnedFd> {
         rustix::fs::Mode::empty(),
     )?;
     let address = net::SocketAddrUnix::new(format!("/proc/self/fd/{}/{id}.sock", dir.as_raw_fd()))?;
-    let socket = net::socket_with(
-        AddressFamily::UNIX,
-        SocketType::SEQPACKET,
-        SocketFlags::CLOEXEC | SocketFlags::NONBLOCK,
-        None,
-    )?;
+    let socket = new_socket()?;
     net::connect(&socket, &address)?;
     Ok(socket)
 }

@@ -50,11 +50,7 @@ impl ImageSharing {
         let name = name.to_owned();
         let (names, target) =
             unblock(move || (store.names_lost_with(&name), store.target_of(&name))).await;
-        let own = self
-            .shared
-            .engine
-            .view(|view| view.node_id().cloned())
-            .await;
+        let own = self.shared.engine.node_id().await;
         let Some(own) = own else {
             return Ok(None);
         };

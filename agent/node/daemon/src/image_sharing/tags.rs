@@ -57,11 +57,7 @@ impl ImageSharing {
         let store = self.shared.store.clone();
         let local = name.to_owned();
         let image = unblock(move || store.target_of(&local)).await;
-        let own = self
-            .shared
-            .engine
-            .view(|view| view.node_id().cloned())
-            .await;
+        let own = self.shared.engine.node_id().await;
         let Some(own) = own else {
             return Ok(());
         };

@@ -55,11 +55,7 @@ pub(super) async fn watch(shared: &Shared, flags: &Flags, node: &Node, mut spare
 async fn search(shared: &Shared, flags: &Flags, node: &Node, spare: Option<Keys>) -> Keys {
     let mut interval = INTERVAL_MIN;
     let mut other = None::<VerifiedAddr>;
-    let id = node
-        .subsystems
-        .engine
-        .view(|view| view.node_id().cloned())
-        .await;
+    let id = node.subsystems.engine.node_id().await;
     loop {
         let responding = async {
             if let Some(other) = &other

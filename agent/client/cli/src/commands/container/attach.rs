@@ -188,13 +188,19 @@ pub(super) fn attach(client: &Client, id: &str, streams: &StreamOptions) -> CliR
 }
 
 /// Starts waiting for a container. The response body arrives when the container exits.
-pub(super) fn wait(client: &Client, id: &str, condition: &str) -> CliResult<Response> {
+fn wait(client: &Client, id: &str, condition: &str) -> CliResult<Response> {
     let query = Query::new().with_nonempty("condition", condition);
     Ok(client.request(
         Method::POST,
         &path(id, &query.append_to("/wait")),
         RequestBody::Empty,
     )?)
+}
+
+/// Starts waiting for the end of a container's next run, which includes its automatic removal.
+pub(super) fn wait_for_run(client: &Client, id: &str, auto_remove: bool) -> CliResult<Response> {
+    let condition = if auto_remove { "removed" } else { "next-exit" };
+    wait(client, id, condition)
 }
 
 /// Reads a wait response and uses the container's exit code as this process's.
@@ -393,11 +399,7 @@ fn start_attached(inv: &Invocation, name: &str) -> CliResult {
     );
     let attached = attach(client, &id, &streams)?;
     let auto_remove = container.host_config.auto_remove;
-    let wait_response = wait(
-        client,
-        &id,
-        if auto_remove { "removed" } else { "next-exit" },
-    )?;
+    let wait_response = wait_for_run(client, &id, auto_remove)?;
     if let Err(error) = client.post(&path(&id, "/start"), None) {
         attached.abort();
         return Err(error.into());

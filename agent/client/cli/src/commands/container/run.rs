@@ -243,11 +243,7 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
     }
     let attached = attach::attach(client, &id, &streams)?;
     let auto_remove = flags.bool("rm");
-    let wait_response = attach::wait(
-        client,
-        &id,
-        if auto_remove { "removed" } else { "next-exit" },
-    )?;
+    let wait_response = attach::wait_for_run(client, &id, auto_remove)?;
     if let Err(error) = client.post(&path(&id, "/start"), None) {
         attached.abort();
         if auto_remove {

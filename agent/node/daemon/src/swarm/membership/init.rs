@@ -18,13 +18,7 @@ impl Swarm {
         if lock(&self.shared.joining).is_pending() {
             return Err(already_in_swarm());
         }
-        let addrs = NodeAddrs::resolve(
-            &init.listen_addr,
-            &init.advertise_addr,
-            &self.shared.flags,
-            None,
-        )?
-        .with_data_path(&init.data_path_addr)?;
+        let addrs = NodeAddrs::for_init(&init, &self.shared.flags)?;
         init.advertise_addr = addrs.addr.to_string();
         if let Some(ip) = addrs.data_path {
             // The user may have specified an interface name.

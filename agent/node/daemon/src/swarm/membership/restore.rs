@@ -51,13 +51,7 @@ impl Swarm {
             return Err(already_in_swarm());
         }
         let init = &mut restore.init;
-        let addrs = NodeAddrs::resolve(
-            &init.listen_addr,
-            &init.advertise_addr,
-            &self.shared.flags,
-            None,
-        )?
-        .with_data_path(&init.data_path_addr)?;
+        let addrs = NodeAddrs::for_init(init, &self.shared.flags)?;
         init.advertise_addr = addrs.addr.to_string();
         init.founding.node = lock(&self.shared.identity).node.clone();
         let issued = self

@@ -14,6 +14,7 @@ use crate::swarm::{Swarm, lock};
 use serde::{Deserialize, Serialize};
 use skep_base::error::{Error, Result};
 use skep_base::mirror;
+use skep_control::engine::SwarmInit;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
@@ -57,6 +58,12 @@ impl Follow {
 }
 
 impl NodeAddrs {
+    /// Resolves the addresses that `swarm init` was given, with or without a backup.
+    pub(crate) fn for_init(init: &SwarmInit, flags: &Flags) -> Result<Self> {
+        Self::resolve(&init.listen_addr, &init.advertise_addr, flags, None)?
+            .with_data_path(&init.data_path_addr)
+    }
+
     /// Builds the addresses from a request. Empty values default to the agent's flags. `peer` is
     /// a peer that is used to select the source address.
     ///
