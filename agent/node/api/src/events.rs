@@ -9,7 +9,7 @@ use crate::http::router::Router;
 use crate::{proxy, time};
 use hyper::body::Bytes;
 use serde_json::json;
-use skep_backend::{Backend, Event, EventKind, SwarmState};
+use skep_backend::{Event, EventKind, Events, Peers, SwarmState, System};
 use skep_base::error::{Error, Result};
 use skep_control::model::{SECOND, WallTime};
 use skep_types::system::{self, Actor};
@@ -45,11 +45,11 @@ const FILTERS: &[&str] = &[
     "volume",
 ];
 
-pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
+pub(crate) fn routes<B: Events + Peers + System>(router: &mut Router<B>) {
     router.get("/events", events);
 }
 
-async fn events<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn events<B: Events + Peers + System>(call: Call<B>) -> Result<Reply> {
     let raw = call.query.text("filters").to_owned();
     let filters = call.filters(FILTERS)?;
     let since = call.query.time("since")?;
@@ -167,7 +167,7 @@ struct LeaderWatch<B> {
     replayed: Arc<ReplayedEvents>,
 }
 
-impl<B: Backend> LeaderWatch<B> {
+impl<B: Peers> LeaderWatch<B> {
     /// Returns the next line, or `None` at the end of the requested period.
     async fn next_line(&mut self) -> Option<Vec<u8>> {
         loop {

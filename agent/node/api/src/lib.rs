@@ -1,7 +1,7 @@
 //! The Docker Engine API over HTTP and JSON, with one module per resource.
 //!
 //! Owns the sockets, the routes and Docker's response formats and messages. It accesses the node
-//! only through [`Backend`] and leaves all decisions to the executor and the engine.
+//! only through the traits of `skep_backend`, and leaves all decisions to the executor and the engine.
 //!
 //! Invariant: no client input can terminate the process, and each client, however slow, uses a
 //! bounded amount of memory.

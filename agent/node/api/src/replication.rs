@@ -7,7 +7,7 @@ use crate::proxy;
 use hyper::Method;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use skep_backend::{Backend, Volume, VolumeCreate};
+use skep_backend::{Peers, Replicas, SwarmView, Volume, VolumeCreate, Volumes};
 use skep_base::error::{Error, Kind, Result};
 use skep_control::engine::Contact;
 use skep_control::model::replication::{
@@ -24,7 +24,7 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3_600);
 const NODE_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL: Duration = Duration::from_millis(50);
 
-pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
+pub(crate) fn routes<B: Peers + Replicas + Volumes>(router: &mut Router<B>) {
     router.with_target(RouteTarget::Leader, |router| {
         router.get(PATH, show);
         router.post(PATH, change);
@@ -35,7 +35,7 @@ pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
     });
 }
 
-async fn show<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn show<B: Replicas>(call: Call<B>) -> Result<Reply> {
     let name = Some(call.query.text("name").to_owned()).filter(|it| !it.is_empty());
     Ok(response::json(
         &call
@@ -45,20 +45,20 @@ async fn show<B: Backend>(call: Call<B>) -> Result<Reply> {
     ))
 }
 
-async fn change<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+async fn change<B: Replicas>(mut call: Call<B>) -> Result<Reply> {
     let body: Value = call.optional_json().await?;
     let request = serde_json::from_value(body)
         .map_err(|e| Error::invalid(format!("invalid volume request: {e}")))?;
     Ok(response::json(&call.node.change_volume(request).await?))
 }
 
-async fn users<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn users<B: Volumes>(call: Call<B>) -> Result<Reply> {
     let volume = call.node.volume(call.query.text("name")).await;
     Ok(response::json(&volume.map_or(0, |it| it.users)))
 }
 
 /// Needs no leader.
-async fn sync<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn sync<B: Peers + Replicas>(call: Call<B>) -> Result<Reply> {
     let node = &call.node;
     let name = call.query.text("name");
     let verifies = call.query.flag("verify");
@@ -92,7 +92,7 @@ async fn sync<B: Backend>(call: Call<B>) -> Result<Reply> {
 }
 
 /// Returns the primary's node, unless it is this one.
-async fn primary<B: Backend>(
+async fn primary<B: SwarmView>(
     node: &B,
     name: &str,
     record: &ReplicatedVolume,
@@ -115,7 +115,7 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
         .map_err(|e| Error::internal(format!("invalid response from another node: {e}")))
 }
 
-async fn ask_leader<B: Backend>(node: &B, request: VolumeRequest) -> Result<VolumeReply> {
+async fn ask_leader<B: Peers + Replicas>(node: &B, request: VolumeRequest) -> Result<VolumeReply> {
     match proxy::request_leader(node, Method::POST, PATH, Some(&json!(request))).await? {
         Some(bytes) => decode(&bytes),
         None => node.change_volume(request).await,
@@ -123,7 +123,7 @@ async fn ask_leader<B: Backend>(node: &B, request: VolumeRequest) -> Result<Volu
 }
 
 /// Like `ask_leader` with [`VolumeRequest::Show`], without waiting for an election.
-async fn look_up<B: Backend>(node: &B, name: &str) -> Result<VolumeReply> {
+async fn look_up<B: Peers + Replicas>(node: &B, name: &str) -> Result<VolumeReply> {
     match proxy::get_json_from_leader(node, &format!("{PATH}?name={name}")).await? {
         Some(reply) => Ok(reply),
         None => {
@@ -136,7 +136,7 @@ async fn look_up<B: Backend>(node: &B, name: &str) -> Result<VolumeReply> {
 }
 
 /// Adds the swarm's replicated volumes to this node's. A local volume hides one of its name.
-pub(crate) fn add_to<B: Backend>(node: &B, volumes: &mut Vec<Volume>) {
+pub(crate) fn add_to<B: Replicas>(node: &B, volumes: &mut Vec<Volume>) {
     for (name, record) in node.replicated_volumes() {
         let options = record.options.to_labels();
         match volumes.iter_mut().find(|it| it.name == name) {
@@ -154,7 +154,7 @@ pub(crate) fn add_to<B: Backend>(node: &B, volumes: &mut Vec<Volume>) {
 }
 
 /// Returns a volume of this node, or a replicated one.
-pub(crate) async fn find<B: Backend>(node: &B, name: &str) -> Result<Volume> {
+pub(crate) async fn find<B: Replicas + Volumes>(node: &B, name: &str) -> Result<Volume> {
     let own = node.volume(name).await;
     let mut all = Vec::from_iter(own.as_ref().ok().cloned());
     add_to(node, &mut all);
@@ -162,7 +162,7 @@ pub(crate) async fn find<B: Backend>(node: &B, name: &str) -> Result<Volume> {
 }
 
 /// Returns `Status` for `volume inspect`.
-pub(crate) async fn status<B: Backend>(node: &B, name: &str) -> Value {
+pub(crate) async fn status<B: Peers + Replicas>(node: &B, name: &str) -> Value {
     look_up(node, name).await.map_or_else(
         |error| json!({"Error": error.message}),
         |it| json!(it.volumes.first()),
@@ -170,7 +170,10 @@ pub(crate) async fn status<B: Backend>(node: &B, name: &str) -> Value {
 }
 
 /// Creates a replicated volume, and waits until it can be mounted.
-pub(crate) async fn create<B: Backend>(node: &B, create: VolumeCreate) -> Result<Volume> {
+pub(crate) async fn create<B: Peers + Replicas + Volumes>(
+    node: &B,
+    create: VolumeCreate,
+) -> Result<Volume> {
     let VolumeCreate {
         name,
         labels,
@@ -224,7 +227,7 @@ pub(crate) async fn create<B: Backend>(node: &B, create: VolumeCreate) -> Result
 }
 
 /// Removes a replicated volume from all nodes. Returns false if `name` is not one.
-pub(crate) async fn remove<B: Backend>(node: &B, name: &str) -> Result<bool> {
+pub(crate) async fn remove<B: Peers + Replicas + Volumes>(node: &B, name: &str) -> Result<bool> {
     let own = node.volume(name).await.ok();
     if own.as_ref().is_some_and(|it| it.driver != DRIVER)
         || check_name(name).is_err()

@@ -4,7 +4,7 @@ use crate::http::request::Call;
 use crate::http::response::{self, Reply};
 use crate::http::router::{RouteTarget, Router};
 use crate::proxy;
-use skep_backend::Backend;
+use skep_backend::{Peers, Replicas, SwarmView};
 use skep_base::error::{Error, Result};
 use skep_control::model::NodeId;
 use skep_control::model::replication::{
@@ -22,7 +22,7 @@ use std::time::Duration;
 const OWN_POINTS_PATH: &str = "/skep/v1/replicated-volumes/own-points";
 const NODE_TIMEOUT: Duration = Duration::from_secs(20);
 
-pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
+pub(crate) fn routes<B: Peers + Replicas>(router: &mut Router<B>) {
     router.with_target(RouteTarget::Leader, |router| {
         router.get(POINTS_PATH, list);
         router.post(RESTORE_PATH, restore);
@@ -33,20 +33,20 @@ pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
     });
 }
 
-async fn own_points<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn own_points<B: Replicas>(call: Call<B>) -> Result<Reply> {
     Ok(response::json(
         &call.node.restore_points(call.query.text("name")).await?,
     ))
 }
 
-async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn list<B: Peers + Replicas>(call: Call<B>) -> Result<Reply> {
     Ok(response::json(
         &gather(&call.node, call.query.text("name")).await?,
     ))
 }
 
 /// Lists the volume's points from each node that has, or may have, some.
-async fn gather<B: Backend>(node: &B, name: &str) -> Result<PointList> {
+async fn gather<B: Peers + Replicas>(node: &B, name: &str) -> Result<PointList> {
     let show = VolumeRequest::Show {
         name: Some(name.to_owned()),
     };
@@ -82,7 +82,11 @@ async fn gather<B: Backend>(node: &B, name: &str) -> Result<PointList> {
     Ok(list)
 }
 
-async fn points_on<B: Backend>(node: &B, id: NodeId, name: &str) -> Result<Vec<RestorePoint>> {
+async fn points_on<B: Peers + Replicas>(
+    node: &B,
+    id: NodeId,
+    name: &str,
+) -> Result<Vec<RestorePoint>> {
     let node_id = id.clone();
     let (hostname, is_own, contact) = node
         .view(move |view| {
@@ -118,7 +122,7 @@ fn missing(list: &PointList, what: String) -> Error {
     Error::invalid(format!("{what}{}", String::from_iter(warnings)))
 }
 
-async fn restore<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+async fn restore<B: Peers + Replicas>(mut call: Call<B>) -> Result<Reply> {
     let body: Restore = call.json().await?;
     let node = &call.node;
     let mut request = RestoreRequest::default();
@@ -183,7 +187,7 @@ async fn restore<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     Ok(response::json(&reply))
 }
 
-async fn status<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn status<B: SwarmView>(call: Call<B>) -> Result<Reply> {
     let name = call.query.text("name").to_owned();
     let id: u64 = call
         .query

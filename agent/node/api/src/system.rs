@@ -6,7 +6,10 @@ use crate::http::router::Router;
 use crate::{API_VERSION, API_VERSION_MIN, containers, time};
 use hyper::Method;
 use hyper::header::{CACHE_CONTROL, HeaderValue, PRAGMA};
-use skep_backend::{Backend, ContainerStatus, Controllers, NodeInfo, SwarmState};
+use skep_backend::{
+    ContainerStatus, Containers, Controllers, Images, Membership, NodeInfo, Peers, SwarmState,
+    SwarmView, System, Volumes,
+};
 use skep_base::VERSION;
 use skep_base::error::{Error, Result};
 use skep_control::model::Labels;
@@ -17,7 +20,9 @@ use skep_types::system::{
 };
 use std::collections::BTreeMap;
 
-pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
+pub(crate) fn routes<B: Containers + Images + Membership + Peers + System + Volumes>(
+    router: &mut Router<B>,
+) {
     router.get("/_ping", ping);
     router.add(Method::HEAD, "/_ping", |call| async {
         let mut reply = ping(call).await?;
@@ -29,7 +34,7 @@ pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
     router.get("/system/df", disk_usage);
 }
 
-async fn ping<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn ping<B: System>(call: Call<B>) -> Result<Reply> {
     let swarm = call.node.info().await.swarm;
     let role = match (swarm.state, swarm.manager) {
         (SwarmState::Active, true) => "active/manager",
@@ -57,7 +62,7 @@ fn go_arch() -> &'static str {
     }
 }
 
-async fn version<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn version<B: System>(call: Call<B>) -> Result<Reply> {
     let mut version = Version {
         api_version: API_VERSION.into(),
         arch: go_arch().into(),
@@ -86,7 +91,9 @@ async fn version<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(response::json(&version))
 }
 
-async fn info<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn info<B: Containers + Images + Membership + Peers + System>(
+    call: Call<B>,
+) -> Result<Reply> {
     let mut node = call.node.info().await;
     let disk = call.node.disk_error().await;
     node.warnings
@@ -247,7 +254,7 @@ fn missing_controller_warnings(controllers: Controllers, cgroup_version: u8) -> 
         .collect()
 }
 
-async fn swarm_info<B: Backend>(node: &B, info: &NodeInfo) -> SwarmInfo {
+async fn swarm_info<B: Membership + SwarmView>(node: &B, info: &NodeInfo) -> SwarmInfo {
     let swarm = &info.swarm;
     let managers = swarm.managers.iter().cloned();
     let summary = crate::swarm::summary(node).await;
@@ -267,7 +274,7 @@ async fn swarm_info<B: Backend>(node: &B, info: &NodeInfo) -> SwarmInfo {
 }
 
 /// Reports disk usage for the types named in `type=`, or for all types.
-async fn disk_usage<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn disk_usage<B: Containers + Images + Volumes>(call: Call<B>) -> Result<Reply> {
     let types = call.query.all("type");
     if let Some(bad) = types
         .iter()

@@ -4,7 +4,7 @@ use crate::http::request::Call;
 use crate::http::response;
 use crate::http::router::Router;
 use hyper::Method;
-use skep_backend::Backend;
+use skep_backend::Handle;
 use skep_base::error::Error;
 use skep_types::system::BuildPruneResponse;
 
@@ -31,7 +31,7 @@ const UNSUPPORTED_ROUTES: [(Method, &str, &str); 13] = [
     (Method::POST, "/plugins/{name...}/set", PLUGINS),
 ];
 
-pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
+pub(crate) fn routes<B: Handle>(router: &mut Router<B>) {
     for (method, path, reason) in UNSUPPORTED_ROUTES {
         router.add(method, path, move |_| async move {
             Err(Error::not_implemented(reason))

@@ -7,7 +7,7 @@ use crate::http::router::Router;
 use crate::http::stdcopy::frame_with_type;
 use crate::images::blocking_io::TimeoutReader;
 use crate::proxy;
-use skep_backend::{Backend, ExportItem};
+use skep_backend::{ExportItem, Peers, Replicas, System, Volumes};
 use skep_base::error::{Error, Kind, Result};
 use skep_control::engine::Contact;
 use skep_control::model::NodeId;
@@ -25,7 +25,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) const PAUSE_MS_DEFAULT: i64 = 5_000;
 pub(crate) const PAUSE_MS_MAX: i64 = 3_600_000;
 
-pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
+pub(crate) fn routes<B: Peers + Replicas + System + Volumes>(router: &mut Router<B>) {
     router.get("/skep/v1/volumes/{name}/holder", holder);
     router.get("/skep/v1/volumes/{name}/export", export);
     router.get("/skep/v1/volumes/{name}/export-point", export_point);
@@ -34,7 +34,7 @@ pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
 }
 
 /// Names the node, and fails if it would refuse the export or, with `import`, the import.
-async fn holder<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn holder<B: Peers + Replicas + System + Volumes>(call: Call<B>) -> Result<Reply> {
     let node = &call.node;
     let name = call.param("name");
     let is_import = call.query.flag("import");
@@ -68,7 +68,7 @@ async fn holder<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(response::json(&holder))
 }
 
-async fn export<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn export<B: Peers + Replicas + System + Volumes>(call: Call<B>) -> Result<Reply> {
     let node = &call.node;
     let name = call.param("name");
     let pause_ms = call.query.number("maxPauseMs")?.unwrap_or(PAUSE_MS_DEFAULT);
@@ -100,7 +100,7 @@ async fn export<B: Backend>(call: Call<B>) -> Result<Reply> {
 }
 
 /// It has a route of its own, because an older node would ignore a parameter and send the present.
-async fn export_point<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn export_point<B: Peers + Replicas + System + Volumes>(call: Call<B>) -> Result<Reply> {
     let point = call.query.text("at");
     if let (holder, Some(contact)) = find(&call).await? {
         return relay_export(
@@ -118,7 +118,7 @@ async fn export_point<B: Backend>(call: Call<B>) -> Result<Reply> {
     ))
 }
 
-async fn relay_export<B: Backend>(
+async fn relay_export<B: Peers + Replicas>(
     call: &Call<B>,
     holder: &Holder,
     contact: &Contact,
@@ -143,7 +143,7 @@ async fn relay_export<B: Backend>(
 }
 
 /// Removes a local volume on the requested node, or on the only one that has it.
-pub(crate) async fn remove<B: Backend>(call: Call<B>) -> Result<Reply> {
+pub(crate) async fn remove<B: Peers + Replicas + System + Volumes>(call: Call<B>) -> Result<Reply> {
     /// Deleting many files from a card takes minutes.
     const REMOVE_TIMEOUT: Duration = Duration::from_secs(3_600);
     let node = &call.node;
@@ -191,7 +191,7 @@ pub(crate) fn frame(item: Result<ExportItem>) -> Vec<u8> {
     frame_with_type(STATUS_STREAM, &response::json_line(&body))
 }
 
-async fn import<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn import<B: Peers + Replicas + System + Volumes>(call: Call<B>) -> Result<Reply> {
     let node = call.node.clone();
     let name = call.param("name").to_owned();
     let force = call.query.flag("force");
@@ -211,7 +211,7 @@ fn uri(name: &str, route: &str) -> String {
     format!("{LOCATIONS_PATH}/{}/{route}", percent_encode(name))
 }
 
-fn remote_error<B: Backend>(node: &B, name: &str, holder: &Holder, error: Error) -> Error {
+fn remote_error<B: Replicas>(node: &B, name: &str, holder: &Holder, error: Error) -> Error {
     // Only the text tells a missing route from a missing volume.
     let error = match error.kind {
         Kind::NotFound if error.message == "page not found" => {
@@ -232,7 +232,7 @@ fn remote_error<B: Backend>(node: &B, name: &str, holder: &Holder, error: Error)
 
 /// Returns the requested node, or else the only one with the volume, or else this one. There is no
 /// contact for this one.
-async fn find<B: Backend>(call: &Call<B>) -> Result<(Holder, Option<Contact>)> {
+async fn find<B: Peers + System + Volumes>(call: &Call<B>) -> Result<(Holder, Option<Contact>)> {
     let node = &call.node;
     let name = call.param("name");
     let own_id = node.view(|view| view.node_id().filter(|_| view.is_member()).cloned());
@@ -275,7 +275,10 @@ async fn find<B: Backend>(call: &Call<B>) -> Result<(Holder, Option<Contact>)> {
 }
 
 /// Returns the other node that alone has the local volume `name`, or `None` if no other has it.
-pub(crate) async fn other_holder<B: Backend>(node: &B, name: &str) -> Result<Option<NodeId>> {
+pub(crate) async fn other_holder<B: Peers + System + Volumes>(
+    node: &B,
+    name: &str,
+) -> Result<Option<NodeId>> {
     let own_id = node.view(|view| view.node_id().cloned()).await;
     let own = (
         own_id.clone().unwrap_or_default().0,
@@ -288,7 +291,7 @@ pub(crate) async fn other_holder<B: Backend>(node: &B, name: &str) -> Result<Opt
 /// A node's ID and host name.
 type Named = (String, String);
 
-async fn only_holder<B: Backend>(node: &B, name: &str, own: &Named) -> Result<Named> {
+async fn only_holder<B: Peers + Volumes>(node: &B, name: &str, own: &Named) -> Result<Named> {
     let mut all = copies(node, name).await;
     if all.iter().all(|it| it.node_id != own.0) && node.volume(name).await.is_ok() {
         let (node_id, hostname) = own.clone();
@@ -314,7 +317,7 @@ async fn only_holder<B: Backend>(node: &B, name: &str, own: &Named) -> Result<Na
 }
 
 /// Asks the leader. Without its answer, a manager knows the copies that tasks have used.
-async fn copies<B: Backend>(node: &B, name: &str) -> Vec<Location> {
+async fn copies<B: Peers>(node: &B, name: &str) -> Vec<Location> {
     let mut all: Vec<Location> = match proxy::get_json_from_leader(node, LOCATIONS_PATH).await {
         Ok(Some(all)) => all,
         _ => crate::swarm::volumes::locations(node)
@@ -325,7 +328,7 @@ async fn copies<B: Backend>(node: &B, name: &str) -> Vec<Location> {
     all
 }
 
-async fn find_node<B: Backend>(node: &B, wanted: &str) -> Result<Named> {
+async fn find_node<B: Peers>(node: &B, wanted: &str) -> Result<Named> {
     let uri = format!("/nodes/{}", percent_encode(wanted));
     if !node.view(|view| view.is_manager()).await
         && let Some(found) = proxy::get_json_from_leader::<B, serde_json::Value>(node, &uri).await?

@@ -5,14 +5,14 @@ use crate::http::response::{self, Reply, created, no_content};
 use crate::http::router::{RouteTarget, Router};
 use crate::replication;
 use crate::unsupported::CLUSTER_VOLUMES;
-use skep_backend::{Backend, Volume, VolumeCreate};
+use skep_backend::{Peers, Replicas, System, Volume, VolumeCreate, Volumes};
 use skep_base::error::{Error, Kind, Result};
 use skep_control::model::replication::{
     DRIVER, KEEP_MS_DEFAULT, KEEP_OPTION, PointPolicy, diverged_from, keep_text,
 };
 use skep_types::volume::{self, CreateRequest, ListResponse, PruneResponse, UsageData};
 
-pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
+pub(crate) fn routes<B: Peers + Replicas + System + Volumes>(router: &mut Router<B>) {
     router.get("/volumes", list);
     router.post("/volumes/create", create);
     router.post("/volumes/prune", prune);
@@ -22,7 +22,7 @@ pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
     });
 }
 
-async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn list<B: Replicas + Volumes>(call: Call<B>) -> Result<Reply> {
     let filters = call.filters(&["dangling", "driver", "label", "name"])?;
     let dangling = filters.flag("dangling")?;
     let mut volumes = call.node.volumes(false).await;
@@ -43,7 +43,7 @@ async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
     }))
 }
 
-async fn create<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+async fn create<B: Peers + Replicas + Volumes>(mut call: Call<B>) -> Result<Reply> {
     let body: CreateRequest = call.optional_json().await?;
     if body.cluster_volume_spec.is_some() {
         return Err(Error::not_implemented(CLUSTER_VOLUMES));
@@ -62,7 +62,7 @@ async fn create<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     Ok(created(&volume_body(volume)))
 }
 
-async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn inspect<B: Peers + Replicas + Volumes>(call: Call<B>) -> Result<Reply> {
     let mut body = volume_body(replication::find(&call.node, call.param("name")).await?);
     if body.driver == DRIVER {
         let name = body.name.clone();
@@ -87,7 +87,7 @@ fn is_dangling(volume: &Volume) -> bool {
     volume.users == 0 && volume.driver != DRIVER && diverged_from(&volume.name).is_none()
 }
 
-async fn remove<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn remove<B: Peers + Replicas + System + Volumes>(call: Call<B>) -> Result<Reply> {
     if replication::remove(&call.node, call.param("name")).await? {
         return Ok(no_content());
     }
@@ -104,7 +104,7 @@ async fn remove<B: Backend>(call: Call<B>) -> Result<Reply> {
 
 /// Removes unused anonymous volumes. Also removes named ones with `all`, which is the default
 /// before API 1.42.
-async fn prune<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn prune<B: Volumes>(call: Call<B>) -> Result<Reply> {
     let filters = call.filters(&["all", "label", "label!"])?;
     let all = filters.flag("all")?.unwrap_or(call.version < 42);
     let mut removed = Vec::new();
@@ -134,7 +134,7 @@ async fn prune<B: Backend>(call: Call<B>) -> Result<Reply> {
 }
 
 /// Returns the volume list for `system df`.
-pub(crate) async fn usage_list<B: Backend>(node: &B) -> Vec<volume::Volume> {
+pub(crate) async fn usage_list<B: Volumes>(node: &B) -> Vec<volume::Volume> {
     let mut volumes = node.volumes(true).await;
     volumes.sort_by(|a, b| a.name.cmp(&b.name));
     volumes.into_iter().map(volume_body).collect()

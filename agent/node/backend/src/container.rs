@@ -2,7 +2,10 @@
 
 use crate::ExecConfig;
 use skep_base::error::Result;
-use skep_control::model::{ContainerCreate, ContainerId, EndpointSettings, PortBinding, WallTime};
+use skep_control::model::{
+    ContainerCreate, ContainerId, EndpointSettings, HostConfig, HostRestartPolicy, PortBinding,
+    WallTime,
+};
 use std::collections::BTreeMap;
 use std::pin::Pin;
 
@@ -240,4 +243,13 @@ pub struct Exec {
     pub exit_code: Option<i64>,
     /// 0 before the start.
     pub pid: u32,
+}
+
+/// The settings that `POST /containers/{id}/update` can change.
+#[derive(Clone, Debug, Default)]
+pub struct ContainerUpdate {
+    /// Only the resource fields are used.
+    pub resources: HostConfig,
+    /// `None` leaves the policy unchanged.
+    pub restart_policy: Option<HostRestartPolicy>,
 }

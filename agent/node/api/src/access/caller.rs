@@ -4,7 +4,7 @@
 //! nodes pass on a client's unknown headers, but never that one.
 
 use hyper::header::{CONNECTION, HeaderMap, HeaderValue};
-use skep_backend::Backend;
+use skep_backend::SwarmView;
 use skep_control::model::NodeId;
 use skep_control::model::access_key::Role;
 
@@ -45,7 +45,7 @@ impl Caller {
     }
 
     /// Returns `key alice`, `root on board1` or `node board2`.
-    pub(crate) async fn describe<B: Backend>(&self, backend: &B) -> String {
+    pub(crate) async fn describe<B: SwarmView>(&self, backend: &B) -> String {
         let (who, node) = match self {
             Self::Key { name, .. } => return format!("key {name}"),
             Self::User { name, node } => (format!("{name} on"), node.clone()),

@@ -4,7 +4,7 @@ use crate::http::request::Call;
 use crate::http::response::{self, Reply};
 use crate::http::router::{RouteTarget, Router};
 use crate::images::with_store;
-use skep_backend::Backend;
+use skep_backend::{SwarmImages, SwarmView};
 use skep_base::error::Result;
 use skep_bundle::credentials::Credential;
 use skep_control::model::STACK_LABEL;
@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
+pub(super) fn routes<B: SwarmImages + SwarmView>(router: &mut Router<B>) {
     router.post("/skep/v1/stacks/{name}/images", gather_images);
     router.get("/skep/v1/directory", identify_directory);
     router.with_target(RouteTarget::Leader, |router| {
@@ -25,7 +25,7 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
 
 /// Fetches a stack's images from the other nodes, so that a client need send this node only what
 /// the whole swarm lacks. Lists those that it then has. A worker knows none.
-async fn gather_images<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn gather_images<B: SwarmImages + SwarmView>(call: Call<B>) -> Result<Reply> {
     let stack = call.param("name").to_owned();
     let wanted = call.node.view(move |view| {
         let state = view.state();
@@ -55,7 +55,7 @@ async fn gather_images<B: Backend>(call: Call<B>) -> Result<Reply> {
 }
 
 /// Lets a client find out whether this node has its project's directory.
-async fn identify_directory<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn identify_directory<B>(call: Call<B>) -> Result<Reply> {
     let path = PathBuf::from(call.query.text("path"));
     let identity = skep_base::threads::unblock(move || DirectoryIdentity::of(&path));
     Ok(response::json(&identity.await.unwrap_or_default()))
@@ -68,7 +68,7 @@ struct PackedMount {
 }
 
 /// Older versions packed credentials like any other file.
-async fn find_credentials<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn find_credentials<B: SwarmImages + SwarmView>(call: Call<B>) -> Result<Reply> {
     let read = call.node.view(|view| {
         let state = view.state();
         let mut mounts: BTreeMap<String, Vec<PackedMount>> = BTreeMap::new();

@@ -9,7 +9,7 @@ use crate::images::bundles::{load_signed, trusted_keys};
 use crate::proxy;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use skep_backend::{Backend, Leadership};
+use skep_backend::{Backend, Events, Leadership, Peers, Stacks, SwarmImages, SwarmView};
 use skep_base::error::{Error, Result};
 use skep_bundle::passphrase::Passphrase;
 use skep_bundle::route::Transcript;
@@ -32,7 +32,7 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
 }
 
 /// Returns the swarm's bundle keys, of which there is at least one.
-pub(super) async fn required_keys<B: Backend>(node: &B) -> Result<Vec<PublicKey>> {
+pub(super) async fn required_keys<B: Peers + Stacks>(node: &B) -> Result<Vec<PublicKey>> {
     let keys = trusted_keys(node).await?;
     let reason = match node.takes_worker_bundles() {
         false => "the leader has --no-worker-requests",
@@ -51,7 +51,7 @@ pub(super) async fn required_keys<B: Backend>(node: &B) -> Result<Vec<PublicKey>
     )))
 }
 
-async fn load_images<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn load_images<B: Events + Peers + Stacks + SwarmImages>(call: Call<B>) -> Result<Reply> {
     match call.node.leader().await {
         Leadership::Local => {
             let keys = required_keys(&call.node).await?;
@@ -101,7 +101,7 @@ async fn deploy<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     })))
 }
 
-async fn has_marker<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn has_marker<B: SwarmView>(call: Call<B>) -> Result<Reply> {
     let name = call.query.text("name").to_owned();
     let exists = call.node.view(move |view| {
         let found = view.state().file_named(FileKind::Config, &name);

@@ -7,13 +7,13 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hyper::header::HeaderValue;
 use hyper::{Method, StatusCode};
-use skep_backend::{ArchivePutOptions, Backend, PathStat};
+use skep_backend::{ArchivePutOptions, ContainerFiles, PathStat};
 use skep_base::error::{Error, Result};
 
 /// Header that holds a path's metadata as base64-encoded JSON.
 const STAT_HEADER: &str = "X-Docker-Container-Path-Stat";
 
-pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
+pub(super) fn routes<B: ContainerFiles>(router: &mut Router<B>) {
     router.add(Method::HEAD, "/containers/{id}/archive", stat);
     router.get("/containers/{id}/archive", get);
     router.add(Method::PUT, "/containers/{id}/archive", put);
@@ -26,7 +26,7 @@ fn path<B>(call: &Call<B>) -> Result<&str> {
     }
 }
 
-async fn stat<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn stat<B: ContainerFiles>(call: Call<B>) -> Result<Reply> {
     let stat = call
         .node
         .archive_stat(call.param("id"), path(&call)?)
@@ -34,7 +34,7 @@ async fn stat<B: Backend>(call: Call<B>) -> Result<Reply> {
     with_stat(empty(StatusCode::OK), &stat)
 }
 
-async fn get<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn get<B: ContainerFiles>(call: Call<B>) -> Result<Reply> {
     let (stat, tar) = call
         .node
         .archive_get(call.param("id"), path(&call)?)
@@ -42,7 +42,7 @@ async fn get<B: Backend>(call: Call<B>) -> Result<Reply> {
     with_stat(response::tar(tar), &stat)
 }
 
-async fn put<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn put<B: ContainerFiles>(call: Call<B>) -> Result<Reply> {
     let options = ArchivePutOptions {
         no_overwrite_dir_non_dir: call.query.flag("noOverwriteDirNonDir"),
         copy_owner: call.query.flag("copyUIDGID"),

@@ -6,7 +6,9 @@ use crate::http::request::{Call, from_value};
 use crate::http::response::{self, Reply};
 use crate::networks::attachments;
 use serde_json::Value;
-use skep_backend::{Backend, NodeInfo};
+use skep_backend::{
+    ContainerLifecycle, Images, Networks, NodeInfo, Peers, SwarmRequests, System, Volumes,
+};
 use skep_base::error::{Error, Result};
 use skep_control::labels::{self, Scope};
 use skep_control::model::{Config, ContainerCreate, HostConfig, NetworkingConfig};
@@ -17,7 +19,11 @@ const SHM_BYTES_DEFAULT: i64 = 64 << 20;
 /// Below this version the client removes the container itself.
 const AUTO_REMOVE_SINCE: u16 = 25;
 
-pub(super) async fn create<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+pub(super) async fn create<
+    B: ContainerLifecycle + Images + Networks + Peers + SwarmRequests + System + Volumes,
+>(
+    mut call: Call<B>,
+) -> Result<Reply> {
     let name = call.query.text("name").trim_start_matches('/').to_owned();
     if !name.is_empty() {
         validate_name(&name)?;
@@ -43,7 +49,7 @@ pub(super) async fn create<B: Backend>(mut call: Call<B>) -> Result<Reply> {
 }
 
 /// Warns of existing volumes whose driver options differ from those of the mount.
-async fn volume_option_warnings<B: Backend>(node: &B, host: &HostConfig) -> Vec<String> {
+async fn volume_option_warnings<B: Volumes>(node: &B, host: &HostConfig) -> Vec<String> {
     let mut warnings = Vec::new();
     for mount in &host.mounts {
         let driver = mount
@@ -69,7 +75,7 @@ async fn volume_option_warnings<B: Backend>(node: &B, host: &HostConfig) -> Vec<
 
 /// Returns Docker's warning if the image is for another platform. An unknown image is reported by
 /// container creation instead.
-async fn platform_warning<B: Backend>(node: &B, image: &str) -> Option<String> {
+async fn platform_warning<B: Images>(node: &B, image: &str) -> Option<String> {
     let store = node.images().clone();
     let image = image.to_owned();
     let host = skep_images::Platform::host();

@@ -6,13 +6,13 @@ use crate::http::request::Call;
 use crate::http::response::{self, Reply, empty};
 use crate::http::router::{RouteTarget, Router};
 use hyper::StatusCode;
-use skep_backend::{Backend, Exec, ExecConfig, ExecStart, TerminalSize};
+use skep_backend::{Exec, ExecConfig, ExecStart, Execs, TerminalSize};
 use skep_base::error::{Error, Result};
 use skep_types::container::{
     ExecCreateRequest, ExecInspect, ExecProcess, ExecStartRequest, IdResponse,
 };
 
-pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
+pub(crate) fn routes<B: Execs>(router: &mut Router<B>) {
     router.with_target(RouteTarget::ExecCreate, |router| {
         router.post("/containers/{id}/exec", create);
     });
@@ -23,7 +23,7 @@ pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
     });
 }
 
-async fn create<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+async fn create<B: Execs>(mut call: Call<B>) -> Result<Reply> {
     let body: ExecCreateRequest = call.json().await?;
     if body.cmd.0.is_empty() {
         return Err(Error::invalid("No exec command specified"));
@@ -54,7 +54,7 @@ fn parse_console_size(console: &[u16]) -> Option<TerminalSize> {
     }
 }
 
-async fn start<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+async fn start<B: Execs>(mut call: Call<B>) -> Result<Reply> {
     let body: ExecStartRequest = call.optional_json().await?;
     let exec = call.node.startable_exec(call.param("id")).await?;
     if !body.console_size.is_empty() && !body.tty {
@@ -82,13 +82,13 @@ async fn start<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     }))
 }
 
-async fn resize<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn resize<B: Execs>(call: Call<B>) -> Result<Reply> {
     let size = terminal_size(&call.query)?;
     call.node.exec_resize(call.param("id"), size).await?;
     Ok(empty(StatusCode::OK))
 }
 
-async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn inspect<B: Execs>(call: Call<B>) -> Result<Reply> {
     let exec = call.node.exec(call.param("id")).await?;
     Ok(response::json(&inspect_body(&exec)))
 }

@@ -4,7 +4,8 @@ use super::create::fill_unset;
 use crate::http::request::Call;
 use crate::http::response::{self, Reply};
 use skep_backend::{
-    Backend, Container, ContainerState, ContainerStatus, Health, MountPoint, NetworkState,
+    Container, ContainerState, ContainerStatus, Containers, Health, MountPoint, NetworkState,
+    System,
 };
 use skep_base::error::{Error, Result};
 use skep_control::model::{ContainerCreate, HostConfig};
@@ -14,7 +15,7 @@ use std::sync::OnceLock;
 /// The storage driver that containers report.
 const DRIVER: &str = "overlay2";
 
-pub(super) async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
+pub(super) async fn inspect<B: Containers + System>(call: Call<B>) -> Result<Reply> {
     let size = call.query.flag("size");
     let name = call.param("id");
     let mut container = call.node.container(name, size).await?;
@@ -49,7 +50,7 @@ fn is_task_id(name: &str, container: &Container) -> bool {
 }
 
 /// Asks only once, because `info` visits every container.
-async fn has_cgroup_v2<B: Backend>(node: &B) -> bool {
+async fn has_cgroup_v2<B: System>(node: &B) -> bool {
     static IS_V2: OnceLock<bool> = OnceLock::new();
     if let Some(is_v2) = IS_V2.get() {
         return *is_v2;

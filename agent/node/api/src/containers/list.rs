@@ -5,7 +5,7 @@ use crate::http::filters::Filters;
 use crate::http::request::Call;
 use crate::http::response::{self, Reply};
 use crate::time;
-use skep_backend::{Backend, Container, ContainerStatus, HealthStatus};
+use skep_backend::{Container, ContainerStatus, Containers, HealthStatus, Images};
 use skep_base::error::{Error, Result};
 use skep_control::model::WallTime;
 use skep_types::container::{ContainerSummary, Port, SummaryHostConfig, SummaryNetworkSettings};
@@ -42,7 +42,7 @@ const HEALTH_STATUSES: &[&str] = &["starting", "healthy", "unhealthy", "none"];
 /// The label that marks a container as a service's task.
 pub(super) const TASK_LABEL: &str = "com.docker.swarm.task";
 
-pub(super) async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
+pub(super) async fn list<B: Containers + Images>(call: Call<B>) -> Result<Reply> {
     let filters = call.filters(FILTERS)?;
     let limit = call.query.number("limit")?.unwrap_or(0);
     let filter =
@@ -62,7 +62,9 @@ pub(super) async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
 }
 
 /// Returns all containers with their sizes, newest first.
-pub(crate) async fn summaries_with_sizes<B: Backend>(node: &B) -> Vec<ContainerSummary> {
+pub(crate) async fn summaries_with_sizes<B: Containers + Images>(
+    node: &B,
+) -> Vec<ContainerSummary> {
     let mut containers = node.containers(true).await;
     sort_newest_first(&mut containers);
     summaries(node, &containers).await
@@ -73,7 +75,7 @@ fn sort_newest_first(containers: &mut [Container]) {
     containers.sort_by_cached_key(|container| (Reverse(container.created), container.id.clone()));
 }
 
-async fn summaries<B: Backend>(node: &B, containers: &[Container]) -> Vec<ContainerSummary> {
+async fn summaries<B: Images>(node: &B, containers: &[Container]) -> Vec<ContainerSummary> {
     let names: BTreeSet<String> = containers
         .iter()
         .map(|c| c.create.config.image.clone())
@@ -99,7 +101,7 @@ async fn summaries<B: Backend>(node: &B, containers: &[Container]) -> Vec<Contai
 }
 
 /// Resolves each image name to its current image ID.
-async fn image_ids<B: Backend>(node: &B, names: BTreeSet<String>) -> BTreeMap<String, String> {
+async fn image_ids<B: Images>(node: &B, names: BTreeSet<String>) -> BTreeMap<String, String> {
     if names.is_empty() {
         return BTreeMap::new();
     }
@@ -127,7 +129,7 @@ struct ContainerFilter {
 }
 
 impl ContainerFilter {
-    async fn new<B: Backend>(node: &B, filters: Filters, all: bool) -> Result<Self> {
+    async fn new<B: Containers + Images>(node: &B, filters: Filters, all: bool) -> Result<Self> {
         let check = |key: &str, known: &[&str]| match filters
             .values(key)
             .iter()

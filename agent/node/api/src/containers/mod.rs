@@ -16,7 +16,8 @@ use crate::http::router::{RouteTarget, Router};
 use crate::time;
 pub(crate) use list::summaries_with_sizes;
 use skep_backend::{
-    Backend, Container, ContainerStatus, ContainerUpdate, RemoveOptions, WaitCondition,
+    Backend, Container, ContainerFiles, ContainerLifecycle, ContainerStatus, ContainerUpdate,
+    RemoveOptions, System, WaitCondition,
 };
 use skep_base::error::{Error, Kind, Result};
 use skep_types::container::{
@@ -56,12 +57,12 @@ pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
     });
 }
 
-async fn start<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn start<B: ContainerLifecycle>(call: Call<B>) -> Result<Reply> {
     call.node.container_start(call.param("id")).await?;
     Ok(no_content())
 }
 
-async fn stop<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn stop<B: ContainerLifecycle>(call: Call<B>) -> Result<Reply> {
     let grace = call.query.number("t")?;
     call.node
         .container_stop(call.param("id"), call.query.text("signal"), grace)
@@ -69,7 +70,7 @@ async fn stop<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(no_content())
 }
 
-async fn restart<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn restart<B: ContainerLifecycle>(call: Call<B>) -> Result<Reply> {
     let grace = call.query.number("t")?;
     call.node
         .container_restart(call.param("id"), call.query.text("signal"), grace)
@@ -77,7 +78,7 @@ async fn restart<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(no_content())
 }
 
-async fn kill<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn kill<B: ContainerLifecycle>(call: Call<B>) -> Result<Reply> {
     let container = call.param("id");
     call.node
         .container_kill(container, call.query.text("signal"))
@@ -86,17 +87,17 @@ async fn kill<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(no_content())
 }
 
-async fn pause<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn pause<B: ContainerLifecycle>(call: Call<B>) -> Result<Reply> {
     call.node.container_pause(call.param("id")).await?;
     Ok(no_content())
 }
 
-async fn unpause<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn unpause<B: ContainerLifecycle>(call: Call<B>) -> Result<Reply> {
     call.node.container_unpause(call.param("id")).await?;
     Ok(no_content())
 }
 
-async fn rename<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn rename<B: ContainerLifecycle>(call: Call<B>) -> Result<Reply> {
     let name = call.query.text("name").trim_start_matches('/');
     if name.is_empty() {
         return Err(Error::invalid("Neither old nor new names may be empty"));
@@ -106,7 +107,7 @@ async fn rename<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(no_content())
 }
 
-async fn update<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+async fn update<B: ContainerLifecycle + System>(mut call: Call<B>) -> Result<Reply> {
     let UpdateRequest {
         host_config: mut resources,
     } = call.json().await?;
@@ -125,7 +126,7 @@ async fn update<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     Ok(response::json(&UpdateResponse { warnings }))
 }
 
-async fn remove<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn remove<B: ContainerLifecycle>(call: Call<B>) -> Result<Reply> {
     if call.query.flag("link") {
         let name = call.param("id").trim_matches('/');
         let (container, alias) = name.split_once('/').ok_or_else(|| {
@@ -145,7 +146,7 @@ async fn remove<B: Backend>(call: Call<B>) -> Result<Reply> {
 }
 
 /// Sends the response headers immediately, because clients call `wait` before `start`.
-async fn wait<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn wait<B: ContainerLifecycle>(call: Call<B>) -> Result<Reply> {
     let until = match call.query.text("condition") {
         "" | "not-running" => WaitCondition::NotRunning,
         "next-exit" => WaitCondition::NextExit,
@@ -164,7 +165,7 @@ async fn wait<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(response::streaming(response::JSON, body))
 }
 
-async fn changes<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn changes<B: ContainerFiles>(call: Call<B>) -> Result<Reply> {
     let changes = call.node.container_changes(call.param("id")).await?;
     let changes: Vec<FilesystemChange> = changes
         .into_iter()
@@ -177,7 +178,7 @@ async fn changes<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(response::json(&(!changes.is_empty()).then_some(changes)))
 }
 
-async fn export<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn export<B: ContainerFiles>(call: Call<B>) -> Result<Reply> {
     let tar = call.node.container_export(call.param("id")).await?;
     Ok(response::streaming(
         "application/octet-stream",
@@ -193,7 +194,7 @@ fn is_pending_task(c: &Container) -> bool {
 }
 
 /// Removes stopped containers and reports the reclaimed space.
-async fn prune<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn prune<B: ContainerLifecycle>(call: Call<B>) -> Result<Reply> {
     let filters = call.filters(&["until", "label", "label!"])?;
     let until = match filters.values("until") {
         [] => None,

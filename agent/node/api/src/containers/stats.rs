@@ -2,7 +2,7 @@
 
 use crate::http::request::Call;
 use crate::http::response::{self, Reply};
-use skep_backend::{Backend, BlockStats, CpuStats, InterfaceStats, MemoryStats, Stats};
+use skep_backend::{BlockStats, Containers, CpuStats, InterfaceStats, MemoryStats, Stats};
 use skep_base::error::{Kind, Result};
 use skep_control::model::{Empty, WallTime};
 use skep_types::container::{self as body, ContainerStats};
@@ -19,7 +19,7 @@ struct StatsSampler<B> {
     previous: Option<Stats>,
 }
 
-pub(super) async fn stats<B: Backend>(call: Call<B>) -> Result<Reply> {
+pub(super) async fn stats<B: Containers>(call: Call<B>) -> Result<Reply> {
     let container = call.node.container(call.param("id"), false).await?;
     let sampler = StatsSampler {
         node: call.node.clone(),
@@ -47,7 +47,7 @@ pub(super) async fn stats<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(response::json(&value))
 }
 
-impl<B: Backend> StatsSampler<B> {
+impl<B: Containers> StatsSampler<B> {
     async fn sample(&mut self) -> Result<ContainerStats> {
         let stats = match self.node.container_stats(&self.id).await {
             Ok(stats) => stats,

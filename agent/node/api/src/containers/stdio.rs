@@ -9,19 +9,20 @@ use crate::http::stdcopy::{LogStyle, log_reply};
 use crate::time;
 use hyper::StatusCode;
 use skep_backend::{
-    AttachOptions, AttachedIo, Backend, Chunk, ContainerStatus, LogQuery, TerminalSize,
+    AttachOptions, AttachedIo, Chunk, ContainerStatus, ContainerStdio, Containers, LogQuery,
+    TerminalSize,
 };
 use skep_base::error::{Error, Result};
 use smol::stream::StreamExt;
 use std::time::Duration;
 
-pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
+pub(super) fn routes<B: ContainerStdio + Containers>(router: &mut Router<B>) {
     router.post("/containers/{id}/attach", attach);
     router.get("/containers/{id}/logs", logs);
     router.post("/containers/{id}/resize", resize);
 }
 
-async fn attach<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn attach<B: ContainerStdio + Containers>(call: Call<B>) -> Result<Reply> {
     let container = call.node.container(call.param("id"), false).await?;
     match container.state.status {
         ContainerStatus::Paused => {
@@ -92,7 +93,7 @@ async fn attach<B: Backend>(call: Call<B>) -> Result<Reply> {
 /// Delay between the response headers and the first replayed output.
 const REPLAY_DELAY: Duration = Duration::from_millis(10);
 
-async fn logs<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn logs<B: ContainerStdio + Containers>(call: Call<B>) -> Result<Reply> {
     let (query, style) = log_query(&call.query)?;
     let container = call.node.container(call.param("id"), false).await?;
     if container.create.host.log_config.kind == "none" {
@@ -140,7 +141,7 @@ pub(crate) fn log_query(query: &Query) -> Result<(LogQuery, LogStyle)> {
     Ok((log, style))
 }
 
-async fn resize<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn resize<B: ContainerStdio>(call: Call<B>) -> Result<Reply> {
     let size = terminal_size(&call.query)?;
     call.node.resize(call.param("id"), size).await?;
     Ok(empty(StatusCode::OK))

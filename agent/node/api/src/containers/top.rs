@@ -6,7 +6,7 @@
 use crate::http::request::Call;
 use crate::http::response::{self, Reply};
 use crate::time;
-use skep_backend::Backend;
+use skep_backend::Containers;
 use skep_base::error::{Error, Result};
 use skep_types::container::ProcessTable;
 use std::collections::BTreeSet;
@@ -15,7 +15,7 @@ use std::process::Command;
 /// Clock ticks per second in /proc, fixed by the kernel ABI.
 const TICKS_PER_SECOND: u64 = 100;
 
-pub(super) async fn top<B: Backend>(call: Call<B>) -> Result<Reply> {
+pub(super) async fn top<B: Containers>(call: Call<B>) -> Result<Reply> {
     let args = match call.query.text("ps_args") {
         "" => "-ef".to_owned(),
         args => args.to_owned(),

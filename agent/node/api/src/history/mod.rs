@@ -9,7 +9,7 @@ use crate::http::request::Call;
 use crate::http::response::{self, Reply};
 use crate::http::router::{RouteTarget, Router};
 use crate::{proxy, time};
-use skep_backend::Backend;
+use skep_backend::{Events, Peers, System};
 use skep_base::clock::with_timeout;
 use skep_base::error::{Error, Kind, Result};
 use skep_base::threads;
@@ -37,12 +37,12 @@ static REQUESTS: Semaphore = Semaphore::new(8);
 /// Timelines that are built at one time.
 static TIMELINES: Semaphore = Semaphore::new(1);
 
-pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
+pub(crate) fn routes<B: Events + Peers + System>(router: &mut Router<B>) {
     router.get(TIMELINE_PATH, timeline);
     router.with_target(RouteTarget::AnyNode, |router| router.get(NODE_PATH, own));
 }
 
-async fn timeline<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn timeline<B: Events + Peers + System>(call: Call<B>) -> Result<Reply> {
     let since = call.query.time("since")?;
     let until = call.query.time("until")?;
     let now = call.query.time("now")?.unwrap_or_else(time::now);
@@ -51,7 +51,7 @@ async fn timeline<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(response::json(&Timeline { events, gaps }))
 }
 
-async fn own<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn own<B: Events>(call: Call<B>) -> Result<Reply> {
     let query = HistoryQuery {
         now: call.query.required_number("now")?,
         since: call.query.required_number("since")?,
@@ -180,7 +180,7 @@ fn sources(view: View<'_>, hostname: String) -> Vec<Source> {
 }
 
 /// Asks all nodes for a period on the reader's clock, which shows `now`.
-pub(crate) async fn gather<B: Backend>(
+pub(crate) async fn gather<B: Events + Peers + System>(
     call: &Call<B>,
     now: WallTime,
     since: WallTime,
@@ -236,7 +236,7 @@ fn is_own_affair(entry: &Entry) -> bool {
     entry.witness == Witness::Node && (kinds.contains(&&*entry.kind) || entry.action == "reboot")
 }
 
-async fn ask<B: Backend>(
+async fn ask<B: Events + Peers>(
     node: &B,
     source: &Source,
     mut query: HistoryQuery,

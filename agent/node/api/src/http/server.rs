@@ -12,7 +12,7 @@ use super::request::{HEAD_BYTES_MAX, Origin, RawRequest};
 use super::response::{self, Reply};
 use super::router::Router;
 use crate::access::{self, Caller, MayVouch, RESTRICTED_HEADER, RESTRICTED_PREFIX};
-use crate::proxy::{self, RemoteExecs};
+use crate::proxy::{self, RemoteExecs, Routing};
 use crate::{API_VERSION, API_VERSION_MIN};
 use hyper::Request;
 use hyper::body::Incoming;
@@ -257,7 +257,7 @@ fn group_id(name: &str) -> Option<Gid> {
     line.split(':').nth(2)?.parse().ok().map(Gid::from_raw)
 }
 
-async fn accept_loop<B: Backend>(
+async fn accept_loop<B: Routing>(
     socket: Socket,
     app: Arc<App<B>>,
     limiter: ConnectionLimiter,
@@ -312,7 +312,7 @@ async fn accept_loop<B: Backend>(
 
 /// Serves requests from other nodes. They have their own connection slots, so that clients cannot
 /// block nodes that are waiting for each other.
-async fn accept_peers<B: Backend>(peers: PeerStreams, app: Arc<App<B>>, closed: Receiver<()>) {
+async fn accept_peers<B: Routing>(peers: PeerStreams, app: Arc<App<B>>, closed: Receiver<()>) {
     let limiter = ConnectionLimiter::new(CONNECTIONS_MAX);
     loop {
         let next = async {
@@ -350,7 +350,7 @@ async fn accept_peers<B: Backend>(peers: PeerStreams, app: Arc<App<B>>, closed: 
 }
 
 /// Serves one connection. `extensions` holds the caller's node ID or socket for [`RawRequest`].
-async fn serve_connection<B: Backend, S>(
+async fn serve_connection<B: Routing, S>(
     stream: S,
     origin: Origin,
     extensions: Extensions,
@@ -399,7 +399,7 @@ async fn serve_connection<B: Backend, S>(
     }
 }
 
-async fn handle_request<B: Backend>(
+async fn handle_request<B: Routing>(
     app: Arc<App<B>>,
     origin: Origin,
     request: Request<Incoming>,
@@ -434,7 +434,7 @@ async fn handle_request<B: Backend>(
     reply
 }
 
-async fn dispatch<B: Backend>(
+async fn dispatch<B: Routing>(
     app: Arc<App<B>>,
     origin: Origin,
     mut request: Request<Incoming>,

@@ -11,7 +11,7 @@ use crate::http::response::{self, Reply};
 use crate::http::router::Router;
 use crate::proxy;
 use hyper::Method;
-use skep_backend::Backend;
+use skep_backend::{Events, Images, Peers, SwarmImages};
 use skep_base::error::{Error, Result};
 use skep_control::labels::BUNDLE_KEYS_LABEL;
 use skep_control::model::Labels;
@@ -29,7 +29,7 @@ const BLOBS_MAX: usize = 16 << 10;
 /// until the stack is deployed, and they may be sent to other nodes first.
 const DEPLOY_GRACE: Duration = Duration::from_secs(600);
 
-pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
+pub(super) fn routes<B: Events + Peers + SwarmImages>(router: &mut Router<B>) {
     router.post("/skep/v1/bundles", load_bundle);
     router.post("/skep/v1/blobs/missing", missing_blobs);
     router.post("/skep/v1/blobs/begun", upload_offsets);
@@ -38,13 +38,13 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
 }
 
 /// Loads the images of a bundle. The bundle may omit layers that are already present.
-async fn load_bundle<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn load_bundle<B: Events + Peers + SwarmImages>(call: Call<B>) -> Result<Reply> {
     let keys = trusted_keys(&call.node).await?;
     Ok(load_signed(call, keys))
 }
 
 /// If there are `keys`, one of them must have signed the bundle.
-pub(crate) fn load_signed<B: Backend>(call: Call<B>, keys: Vec<PublicKey>) -> Reply {
+pub(crate) fn load_signed<B: Events + SwarmImages>(call: Call<B>, keys: Vec<PublicKey>) -> Reply {
     let is_quiet = call.query.flag("quiet");
     let expected_id = call.query.text("id").to_owned();
     let node = call.node.clone();
@@ -64,7 +64,7 @@ pub(crate) fn load_signed<B: Backend>(call: Call<B>, keys: Vec<PublicKey>) -> Re
 }
 
 /// Loads a bundle's images, and returns its digest. Blocks.
-pub(crate) fn load<B: Backend>(
+pub(crate) fn load<B: Events + SwarmImages>(
     node: &B,
     bundle: impl std::io::Read,
     keys: &[PublicKey],
@@ -111,7 +111,7 @@ fn schedule_gc(store: &Store, images: &[Digest]) {
 
 /// Fetches a layer that the bundle omits because an earlier bundle delivered it to another node.
 /// Blocks.
-fn fetch_layer<B: Backend>(
+fn fetch_layer<B: SwarmImages>(
     node: &B,
     layer: Digest,
     size: Option<u64>,
@@ -135,7 +135,7 @@ fn fetch_layer<B: Backend>(
 }
 
 /// Returns the requested digests that are not stored here, so the client sends only those.
-async fn missing_blobs<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+async fn missing_blobs<B: Images>(mut call: Call<B>) -> Result<Reply> {
     let blobs = parse_digests(&mut call).await?;
     let verifies = !call.query.flag("unverified");
     let missing = with_store(&call.node, move |store| {
@@ -150,7 +150,7 @@ async fn missing_blobs<B: Backend>(mut call: Call<B>) -> Result<Reply> {
 
 /// Returns, for each digest, how many bytes arrived before an interrupted upload, so the client can
 /// resume from there.
-async fn upload_offsets<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+async fn upload_offsets<B: Images>(mut call: Call<B>) -> Result<Reply> {
     let blobs = parse_digests(&mut call).await?;
     let offsets = with_store(&call.node, move |store| {
         let offsets = blobs.iter().map(|blob| store.begun(blob));
@@ -159,7 +159,7 @@ async fn upload_offsets<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     Ok(response::json(&offsets.await?))
 }
 
-async fn parse_digests<B: Backend>(call: &mut Call<B>) -> Result<Vec<Digest>> {
+async fn parse_digests<B>(call: &mut Call<B>) -> Result<Vec<Digest>> {
     let blobs: Vec<Digest> = call.json().await?;
     if blobs.len() > BLOBS_MAX {
         return Err(Error::invalid(format!(
@@ -170,7 +170,7 @@ async fn parse_digests<B: Backend>(call: &mut Call<B>) -> Result<Vec<Digest>> {
     Ok(blobs)
 }
 
-async fn get_blob<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn get_blob<B: SwarmImages>(call: Call<B>) -> Result<Reply> {
     let digest: Digest = call.param("digest").parse()?;
     let remote_size = with_store(&call.node, move |store| Ok(store.packed_elsewhere(&digest)));
     if let Some(size) = remote_size.await? {
@@ -187,14 +187,14 @@ async fn get_blob<B: Backend>(call: Call<B>) -> Result<Reply> {
 }
 
 /// Lists a layer's chunks, so that a client can send another layer as a delta against it.
-async fn get_chunks<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn get_chunks<B: Images>(call: Call<B>) -> Result<Reply> {
     let digest: Digest = call.param("digest").parse()?;
     let chunks = with_store(&call.node, move |store| store.blake3_chunks(&digest));
     Ok(response::binary(chunks.await?))
 }
 
 /// Returns the keys trusted to sign bundles. An empty list means that any bundle is accepted.
-pub(crate) async fn trusted_keys<B: Backend>(node: &B) -> Result<Vec<PublicKey>> {
+pub(crate) async fn trusted_keys<B: Peers>(node: &B) -> Result<Vec<PublicKey>> {
     let response = proxy::request_leader(node, Method::GET, "/swarm", None).await;
     let response = response
         .map_err(|e| e.context("the bundle signing keys that this swarm trusts are not known"))?;

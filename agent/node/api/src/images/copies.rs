@@ -4,11 +4,11 @@ use super::{blocking_io, with_store};
 use crate::http::request::Call;
 use crate::http::response::{self, Reply};
 use crate::http::router::{RouteTarget, Router};
-use skep_backend::Backend;
+use skep_backend::{Images, SwarmImages, SwarmView};
 use skep_base::error::Result;
 use skep_types::image_copies::{ARCHIVE_PATH, COPIES_PATH, ImageCopies, NEEDED_PATH, VERIFY_PATH};
 
-pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
+pub(super) fn routes<B: SwarmImages + SwarmView>(router: &mut Router<B>) {
     router.with_target(RouteTarget::Leader, |router| router.get(COPIES_PATH, list));
     router.post(VERIFY_PATH, verify);
     router.get(NEEDED_PATH, list);
@@ -16,23 +16,23 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
     router.post(ARCHIVE_PATH, archive);
 }
 
-async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn list<B: SwarmImages + SwarmView>(call: Call<B>) -> Result<Reply> {
     call.node.view(|view| view.managed().map(drop)).await?;
     Ok(response::json(&call.node.image_copies().await))
 }
 
-async fn verify<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn verify<B: Images>(call: Call<B>) -> Result<Reply> {
     Ok(response::json(&call.node.verify_images().await))
 }
 
-async fn gather<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+async fn gather<B: SwarmImages + SwarmView>(mut call: Call<B>) -> Result<Reply> {
     let needed: ImageCopies = call.json().await?;
     call.node.view(|view| view.managed().map(drop)).await?;
     let digest = call.node.gather_image(&needed.image, &needed.architecture);
     Ok(response::json(&digest.await?))
 }
 
-async fn archive<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+async fn archive<B: Images>(mut call: Call<B>) -> Result<Reply> {
     let names: Vec<String> = call.json().await?;
     // Check for missing images first: the status cannot change once the tar is streaming.
     let names = with_store(&call.node, move |store| {

@@ -6,7 +6,7 @@ use crate::http::request::Call;
 use crate::http::response::{self, Reply};
 use crate::time;
 use regex::Regex;
-use skep_backend::Backend;
+use skep_backend::Images;
 use skep_base::error::{Error, Result};
 use skep_control::model::WallTime;
 use skep_images::{Image, ImageSummary, Reference, Store};
@@ -22,7 +22,7 @@ const FILTERS: &[&str] = &[
     "until",
 ];
 
-pub(super) async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
+pub(super) async fn list<B: Images>(call: Call<B>) -> Result<Reply> {
     let filters = call.filters(FILTERS)?;
     let shared = call.query.flag("shared-size");
     let version = call.version;
@@ -152,7 +152,7 @@ fn compile_glob(text: &str) -> Result<Regex> {
 }
 
 /// Returns the image fields of `system df`.
-pub(crate) async fn disk_usage<B: Backend>(node: &B, version: u16) -> Result<DiskUsage> {
+pub(crate) async fn disk_usage<B: Images>(node: &B, version: u16) -> Result<DiskUsage> {
     let uses = node.images_in_use().await;
     let usage = with_store(node, Store::disk_usage).await?;
     let users = |image: &Image| uses.iter().filter(|one| one.image == image.id).count();

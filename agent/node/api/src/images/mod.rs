@@ -15,7 +15,7 @@ use crate::http::response::{self, Reply, empty};
 use crate::http::router::Router;
 use crate::time;
 use hyper::StatusCode;
-use skep_backend::{Backend, Event, EventKind};
+use skep_backend::{ContainerFiles, Event, EventKind, Events, Images, Peers, SwarmImages};
 use skep_base::error::{Error, Result};
 use skep_control::distribution::copies::Removal;
 use skep_control::model::Labels;
@@ -25,7 +25,7 @@ use std::cell::RefCell;
 
 pub(crate) use list::disk_usage;
 
-pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
+pub(crate) fn routes<B: ContainerFiles + Events + Peers + SwarmImages>(router: &mut Router<B>) {
     bundles::routes(router);
     copies::routes(router);
     prefetch::routes(router);
@@ -47,7 +47,7 @@ pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
 /// Runs a store operation on a blocking thread.
 pub(crate) async fn with_store<B, T, F>(node: &B, operation: F) -> Result<T>
 where
-    B: Backend,
+    B: Images,
     T: Send + 'static,
     F: FnOnce(&Store) -> skep_images::Result<T> + Send + 'static,
 {
@@ -56,14 +56,14 @@ where
 }
 
 /// Makes a tag that a user has set here apply to the whole swarm. Returns a warning if it does not.
-async fn announce_tag<B: Backend>(node: &B, name: &str, image: &str) -> Option<String> {
+async fn announce_tag<B: SwarmImages>(node: &B, name: &str, image: &str) -> Option<String> {
     let error = node.announce_tag(name, image).await.err()?;
     log::warn!("{error}");
     Some(format!("WARNING: {error}"))
 }
 
 /// Publishes an image event.
-fn publish<B: Backend>(node: &B, action: &str, id: &str, name: &str) {
+fn publish<B: Events>(node: &B, action: &str, id: &str, name: &str) {
     let mut attributes = Labels::new();
     if !name.is_empty() {
         attributes.insert("name".into(), name.into());
@@ -71,7 +71,7 @@ fn publish<B: Backend>(node: &B, action: &str, id: &str, name: &str) {
     publish_with(node, action, id, attributes);
 }
 
-fn publish_with<B: Backend>(node: &B, action: &str, id: &str, attributes: Labels) {
+fn publish_with<B: Events>(node: &B, action: &str, id: &str, attributes: Labels) {
     node.publish(Event {
         kind: EventKind::Image,
         action: action.into(),
@@ -101,7 +101,7 @@ fn platform_param<B>(call: &Call<B>) -> Result<Option<Platform>> {
     Ok(Some(text.parse()?))
 }
 
-async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn inspect<B: Images>(call: Call<B>) -> Result<Reply> {
     let name = call.param("name").to_owned();
     let platform = platform_param(&call)?;
     let (image, layers) = with_store(&call.node, move |store| {
@@ -117,7 +117,7 @@ async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
     )))
 }
 
-async fn history<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn history<B: Images>(call: Call<B>) -> Result<Reply> {
     let name = call.param("name").to_owned();
     let platform = platform_param(&call)?;
     let steps = with_store(&call.node, move |store| {
@@ -128,7 +128,7 @@ async fn history<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(response::json(&steps))
 }
 
-async fn tag<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn tag<B: Events + SwarmImages>(call: Call<B>) -> Result<Reply> {
     let source = call.param("name").to_owned();
     let name = summary::join_reference(call.query.text("repo"), call.query.text("tag"));
     let (id, familiar) = with_store(&call.node, move |store| {
@@ -142,7 +142,7 @@ async fn tag<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(empty(StatusCode::CREATED))
 }
 
-async fn remove<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn remove<B: Events + SwarmImages>(call: Call<B>) -> Result<Reply> {
     let name = call.param("name").to_owned();
     let force = call.query.flag("force");
     let uses = call.node.images_in_use().await;
@@ -173,7 +173,7 @@ async fn remove<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(response::json(&removed))
 }
 
-fn publish_removed<B: Backend>(node: &B, id: &str, removed: &[Removed]) {
+fn publish_removed<B: Events>(node: &B, id: &str, removed: &[Removed]) {
     for one in removed {
         match one {
             Removed::Untagged(_) => publish(node, "untag", id, id),
@@ -183,7 +183,7 @@ fn publish_removed<B: Backend>(node: &B, id: &str, removed: &[Removed]) {
     }
 }
 
-async fn prune<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn prune<B: Events + SwarmImages>(call: Call<B>) -> Result<Reply> {
     let filters = call.filters(&["dangling", "label", "label!", "until"])?;
     let dangling = filters.flag("dangling")?.unwrap_or(true);
     let until = match filters.values("until") {
@@ -223,7 +223,7 @@ async fn prune<B: Backend>(call: Call<B>) -> Result<Reply> {
     }))
 }
 
-async fn search<B: Backend>(_call: Call<B>) -> Result<Reply> {
+async fn search<B>(_call: Call<B>) -> Result<Reply> {
     Err(Error::not_implemented(
         "searching a registry is not supported: this node has the images that \"images\" lists",
     ))

@@ -6,7 +6,7 @@ use super::with_store;
 use crate::http::request::Call;
 use crate::http::response::{self, Reply};
 use crate::http::router::{RouteTarget, Router};
-use skep_backend::Backend;
+use skep_backend::{Images, SwarmImages, SwarmView};
 use skep_base::error::{Error, Result};
 use skep_control::engine::Contact;
 use skep_control::model::{self, NodeDescription, Placement};
@@ -22,7 +22,7 @@ const LINES_MAX: usize = 64;
 /// A target node and its address, or `None` if it is down.
 type TargetNode = (NodeDescription, Option<Contact>);
 
-pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
+pub(super) fn routes<B: SwarmImages + SwarmView>(router: &mut Router<B>) {
     router.with_target(RouteTarget::Leader, |router| {
         router.post("/skep/v1/images/prefetch", prefetch);
     });
@@ -30,7 +30,7 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
 
 /// Streams one line per node as it succeeds or fails, then an error if any failed. `constraint` has
 /// the syntax of a service's placement constraints.
-async fn prefetch<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn prefetch<B: SwarmImages + SwarmView>(call: Call<B>) -> Result<Reply> {
     let reference = call.query.text("image").parse::<Reference>()?.tagged();
     let constraints = call.query.all("constraint").into_iter();
     let mut placement = Placement {
@@ -90,7 +90,7 @@ async fn prefetch<B: Backend>(call: Call<B>) -> Result<Reply> {
 
 /// Returns the nodes on which the scheduler could run tasks with this placement. Other nodes do not
 /// need the image, and one that cannot run it would hold up the rest.
-async fn eligible_nodes<B: Backend>(node: &B, placement: &Placement) -> Result<Vec<TargetNode>> {
+async fn eligible_nodes<B: SwarmView>(node: &B, placement: &Placement) -> Result<Vec<TargetNode>> {
     let placement = placement.clone();
     let nodes = node.view(move |view| {
         view.managed()?;
@@ -101,7 +101,7 @@ async fn eligible_nodes<B: Backend>(node: &B, placement: &Placement) -> Result<V
 
 /// Pulls the image from the registry once per platform of `nodes`. They then fetch it from this
 /// node.
-async fn pull_for_nodes<B: Backend>(
+async fn pull_for_nodes<B: Images>(
     node: &B,
     nodes: &[TargetNode],
     name: &str,
@@ -154,7 +154,7 @@ fn pull(
 }
 
 /// Makes each node fetch the image from the nodes that have it.
-async fn distribute<B: Backend>(
+async fn distribute<B: SwarmImages>(
     node: &B,
     nodes: Vec<TargetNode>,
     name: &str,

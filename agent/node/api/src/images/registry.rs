@@ -9,7 +9,7 @@ use super::{announce_tag, platform_param, publish, summary, with_store};
 use crate::http::request::{Call, JSON_BYTES_MAX};
 use crate::http::response::{self, Reply};
 use crate::http::router::Router;
-use skep_backend::Backend;
+use skep_backend::{Events, Images, SwarmImages};
 use skep_base::error::{Error, Kind, Result};
 use skep_images::registry::{Login, Pulled, Pushed, RegistryFailure, Step, Transfer};
 use skep_images::{Digest, Distribution, Platform, Reference, Store};
@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 /// Minimum interval between progress lines for one layer.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
-pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
+pub(super) fn routes<B: Events + SwarmImages>(router: &mut Router<B>) {
     router.post("/auth", login);
     router.post("/images/{name...}/push", push);
     router.get("/distribution/{name...}/json", distribution);
@@ -42,7 +42,7 @@ fn disconnect_error() -> skep_images::Error {
     skep_images::Error::conflict("the client disconnected")
 }
 
-async fn login<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+async fn login<B: Images>(mut call: Call<B>) -> Result<Reply> {
     // Docker's client sends these field names in lowercase, so bypass `Call::json`.
     let bytes = call.bytes(JSON_BYTES_MAX).await?;
     let mut login: Login =
@@ -70,7 +70,7 @@ pub(super) struct Resolved {
 ///
 /// # Errors
 /// Returns the nodes' error, and the registry's error if it was queried.
-pub(super) async fn resolve<B: Backend>(
+pub(super) async fn resolve<B: SwarmImages>(
     node: &B,
     name: String,
     login: Option<Login>,
@@ -117,7 +117,7 @@ fn is_registry_fault(failure: &RegistryFailure) -> bool {
     failure.error.kind == skep_images::Kind::Internal && !failure.is_unreachable
 }
 
-async fn distribution<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn distribution<B: SwarmImages>(call: Call<B>) -> Result<Reply> {
     let name = call.param("name").to_owned();
     let login = call.login()?;
     // skep extension, for clients that download the image's blobs from this node.
@@ -144,7 +144,7 @@ async fn distribution<B: Backend>(call: Call<B>) -> Result<Reply> {
 }
 
 /// `POST /images/create?fromImage=…`
-pub(super) async fn pull<B: Backend>(call: Call<B>) -> Result<Reply> {
+pub(super) async fn pull<B: Events + SwarmImages>(call: Call<B>) -> Result<Reply> {
     let platform = platform_param(&call)?;
     let tag = call.query.text("tag");
     let name = summary::join_reference(call.query.text("fromImage"), tag);
@@ -186,7 +186,7 @@ fn list_tags(
     }
 }
 
-fn pull_one<B: Backend>(
+fn pull_one<B: SwarmImages>(
     node: &B,
     reference: &Reference,
     platform: Option<&Platform>,
@@ -250,13 +250,13 @@ fn pull_one<B: Backend>(
     Ok(())
 }
 
-fn is_intact_and_latest<B: Backend>(node: &B, name: &str, target: &Digest) -> bool {
+fn is_intact_and_latest<B: SwarmImages>(node: &B, name: &str, target: &Digest) -> bool {
     let damage = node.images().verify(target, &mut Default::default());
     damage.is_none() && smol::future::block_on(node.newer_image(name)).is_none()
 }
 
 /// Fetches an image from another node after the registry pull failed.
-fn pull_from_peers<B: Backend>(
+fn pull_from_peers<B: SwarmImages>(
     node: &B,
     name: &str,
     platform: Option<&Platform>,
@@ -309,7 +309,7 @@ fn pull_title(reference: &Reference) -> ProgressMessage {
     ProgressMessage::status_of(id, format!("Pulling from {path}"))
 }
 
-async fn push<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn push<B: Events + Images>(call: Call<B>) -> Result<Reply> {
     let name = summary::join_reference(call.param("name"), call.query.text("tag"));
     let reference: Reference = name.parse()?;
     let login = call.login()?;

@@ -3,7 +3,7 @@
 use super::{announce_tag, blocking_io, platform_param, publish, registry, summary, with_store};
 use crate::http::request::Call;
 use crate::http::response::{self, Reply};
-use skep_backend::Backend;
+use skep_backend::{ContainerFiles, Events, Images, SwarmImages};
 use skep_base::error::{Error, Result};
 use skep_control::model::Config;
 use skep_images::{Image, ImportOptions, LoadProgress, LoadedImage, Reference};
@@ -24,7 +24,7 @@ const ANNOUNCEMENTS_MAX: usize = 8;
 /// Width of Docker's progress bar, in characters.
 const BAR_WIDTH: u64 = 50;
 
-pub(super) async fn load<B: Backend>(call: Call<B>) -> Result<Reply> {
+pub(super) async fn load<B: Events + SwarmImages>(call: Call<B>) -> Result<Reply> {
     let quiet = call.query.flag("quiet");
     let node = call.node.clone();
     let store = node.images().clone();
@@ -43,7 +43,7 @@ pub(super) async fn load<B: Backend>(call: Call<B>) -> Result<Reply> {
 }
 
 /// Reports the loaded images to the client and the swarm, and publishes their `load` events. Blocks.
-pub(super) fn report_loaded<B: Backend>(
+pub(super) fn report_loaded<B: Events + SwarmImages>(
     node: &B,
     loaded: &[LoadedImage],
     emit: &mut dyn FnMut(ProgressMessage) -> bool,
@@ -195,12 +195,12 @@ where
     receiver
 }
 
-pub(super) async fn save_one<B: Backend>(call: Call<B>) -> Result<Reply> {
+pub(super) async fn save_one<B: Events + Images>(call: Call<B>) -> Result<Reply> {
     let names = vec![call.param("name").to_owned()];
     save(call, names).await
 }
 
-pub(super) async fn save_many<B: Backend>(call: Call<B>) -> Result<Reply> {
+pub(super) async fn save_many<B: Events + Images>(call: Call<B>) -> Result<Reply> {
     let names: Vec<String> = call
         .query
         .all("names")
@@ -215,7 +215,7 @@ pub(super) async fn save_many<B: Backend>(call: Call<B>) -> Result<Reply> {
     save(call, names).await
 }
 
-async fn save<B: Backend>(call: Call<B>, names: Vec<String>) -> Result<Reply> {
+async fn save<B: Events + Images>(call: Call<B>, names: Vec<String>) -> Result<Reply> {
     let platform = platform_param(&call)?;
     // Check for missing images first: the status cannot change once the tar is streaming.
     let references = names.clone();
@@ -237,7 +237,7 @@ async fn save<B: Backend>(call: Call<B>, names: Vec<String>) -> Result<Reply> {
     })))
 }
 
-pub(super) async fn create<B: Backend>(call: Call<B>) -> Result<Reply> {
+pub(super) async fn create<B: Events + SwarmImages>(call: Call<B>) -> Result<Reply> {
     match (call.query.text("fromImage"), call.query.text("fromSrc")) {
         ("", "") => Err(Error::invalid("either fromImage or fromSrc is required")),
         ("", "-") => import(call).await,
@@ -249,7 +249,7 @@ pub(super) async fn create<B: Backend>(call: Call<B>) -> Result<Reply> {
 }
 
 /// Creates an image from a container's changes.
-pub(super) async fn commit<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+pub(super) async fn commit<B: ContainerFiles + SwarmImages>(mut call: Call<B>) -> Result<Reply> {
     let config: Option<Config> = call.optional_json().await?;
     let query = &call.query;
     let container = query.text("container");
@@ -285,7 +285,7 @@ fn import_options<B>(call: &Call<B>, message: &str) -> ImportOptions {
     }
 }
 
-async fn import<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn import<B: Events + SwarmImages>(call: Call<B>) -> Result<Reply> {
     let options = ImportOptions {
         platform: platform_param(&call)?,
         ..import_options(&call, "message")

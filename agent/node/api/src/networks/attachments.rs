@@ -11,7 +11,7 @@ use crate::http::response::{Reply, created, no_content};
 use crate::http::router::{RouteTarget, Router};
 use crate::proxy;
 use hyper::Method;
-use skep_backend::{Backend, RemoveOptions};
+use skep_backend::{ContainerLifecycle, Containers, Networks, Peers, RemoveOptions, SwarmRequests};
 use skep_base::error::{Error, Kind, Result};
 use skep_control::engine::{Request, RequestReply};
 use skep_control::model::{
@@ -31,7 +31,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A swarm network and the endpoint settings requested for it.
 pub(super) type EndpointRequest = (Network, EndpointSettings);
 
-pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
+pub(crate) fn routes<B: SwarmRequests>(router: &mut Router<B>) {
     // For other nodes, on behalf of their containers.
     router.with_target(RouteTarget::Leader, |router| {
         router.post(ATTACHMENTS_PATH, |mut call: Call<B>| async move {
@@ -43,7 +43,7 @@ pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
     });
 }
 
-async fn detach<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn detach<B: SwarmRequests>(call: Call<B>) -> Result<Reply> {
     let network = call.query.text("network").to_owned();
     let network = Some(network).filter(|network| !network.is_empty());
     let container = ContainerId::from(call.param("id"));
@@ -71,7 +71,7 @@ fn check_owner(peer: Option<&NodeId>, owner: &NodeId) -> Result<()> {
     }
 }
 
-async fn attach_local<B: Backend>(node: &B, attach: AttachRequest) -> Result<Vec<Address>> {
+async fn attach_local<B: SwarmRequests>(node: &B, attach: AttachRequest) -> Result<Vec<Address>> {
     match node.request(Request::Attach(Box::new(attach))).await? {
         RequestReply::Attached(addresses) => Ok(addresses),
         other => Err(Error::internal(format!(
@@ -80,7 +80,7 @@ async fn attach_local<B: Backend>(node: &B, attach: AttachRequest) -> Result<Vec
     }
 }
 
-async fn detach_local<B: Backend>(
+async fn detach_local<B: SwarmRequests>(
     node: &B,
     container: ContainerId,
     network: Option<String>,
@@ -94,7 +94,7 @@ async fn detach_local<B: Backend>(
 ///
 /// # Errors
 /// One of the networks is not attachable.
-pub(crate) async fn take_swarm_networks<B: Backend>(
+pub(crate) async fn take_swarm_networks<B: Networks + Peers>(
     node: &B,
     create: &mut ContainerCreate,
 ) -> Result<Vec<EndpointRequest>> {
@@ -152,7 +152,7 @@ fn check_attachable(network: &Network) -> Result<()> {
 ///
 /// # Errors
 /// The leader has no free address or is unreachable.
-pub(crate) async fn connect_all<B: Backend>(
+pub(crate) async fn connect_all<B: ContainerLifecycle + Networks + Peers + SwarmRequests>(
     node: &B,
     container: &ContainerId,
     requests: Vec<EndpointRequest>,
@@ -178,7 +178,7 @@ pub(crate) async fn connect_all<B: Backend>(
 /// # Errors
 /// The network is not attachable, the leader has no free address or is unreachable, or the local
 /// connect fails.
-pub(super) async fn connect<B: Backend>(
+pub(super) async fn connect<B: Networks + Peers + SwarmRequests>(
     node: &B,
     container: &ContainerId,
     (network, mut settings): EndpointRequest,
@@ -242,7 +242,7 @@ fn set_addresses(settings: &mut EndpointSettings, addresses: &[Address]) {
 
 /// Releases a container's addresses on one network or on all. If the leader is unreachable,
 /// [`release_orphaned_addresses`] retries later.
-pub(super) async fn release_addresses<B: Backend>(
+pub(super) async fn release_addresses<B: Peers + SwarmRequests>(
     node: &B,
     container: &ContainerId,
     network: Option<&NetworkId>,
@@ -267,7 +267,7 @@ pub(super) async fn release_addresses<B: Backend>(
 }
 
 /// Releases the addresses of containers that no longer exist on this node.
-pub async fn release_orphaned_addresses<B: Backend>(node: &B) {
+pub async fn release_orphaned_addresses<B: Containers + Peers + SwarmRequests>(node: &B) {
     let attached = node.view(|view| {
         let attached = view.attachments().into_iter();
         attached

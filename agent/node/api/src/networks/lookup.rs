@@ -1,7 +1,7 @@
 //! Lists the local and swarm networks that this node can see, and finds one by name or ID.
 
 use crate::proxy;
-use skep_backend::{Backend, NetworkSnapshot};
+use skep_backend::{NetworkSnapshot, Networks, Peers, SwarmView};
 use skep_base::error::{Error, Result};
 use skep_control::model::{Network, NetworkId};
 use std::collections::BTreeMap;
@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 pub(super) const SWARM_NETWORKS_PATH: &str = "/skep/v1/networks";
 
 /// Returns all local and swarm networks visible on this node.
-pub(super) async fn all_networks<B: Backend>(node: &B) -> Vec<NetworkSnapshot> {
+pub(super) async fn all_networks<B: Networks + Peers>(node: &B) -> Vec<NetworkSnapshot> {
     let mut networks = node.networks().await;
     let indexes = networks.iter().enumerate();
     let indexes: BTreeMap<NetworkId, usize> = indexes
@@ -36,7 +36,7 @@ pub(super) async fn all_networks<B: Backend>(node: &B) -> Vec<NetworkSnapshot> {
 
 /// Returns the swarm's networks from the leader, or from the last received state if the leader is
 /// unreachable.
-async fn swarm_networks<B: Backend>(node: &B) -> Vec<Network> {
+async fn swarm_networks<B: Peers>(node: &B) -> Vec<Network> {
     match proxy::get_json_from_leader(node, SWARM_NETWORKS_PATH).await {
         Ok(Some(networks)) => networks,
         Ok(None) => cached_swarm_networks(node).await,
@@ -48,7 +48,7 @@ async fn swarm_networks<B: Backend>(node: &B) -> Vec<Network> {
 }
 
 /// Returns the swarm's networks from this node's own state.
-pub(super) async fn cached_swarm_networks<B: Backend>(node: &B) -> Vec<Network> {
+pub(super) async fn cached_swarm_networks<B: SwarmView>(node: &B) -> Vec<Network> {
     node.view(|view| view.networks().into_iter().cloned().collect())
         .await
 }

@@ -13,7 +13,9 @@ use crate::http::router::{RouteTarget, Router};
 use crate::{proxy, time};
 use hyper::{Method, StatusCode};
 use lookup::{SWARM_NETWORKS_PATH, all_networks, cached_swarm_networks, find_network};
-use skep_backend::{Backend, NetworkMember, NetworkSnapshot};
+use skep_backend::{
+    Containers, NetworkMember, NetworkSnapshot, Networks, Peers, SwarmRequests, SwarmView,
+};
 use skep_base::error::{Error, Kind, Result};
 use skep_control::engine::{Request, RequestReply};
 use skep_control::model::{Network, NetworkId, NetworkSpec};
@@ -25,7 +27,7 @@ const FILTERS: &[&str] = &["dangling", "driver", "id", "label", "name", "scope",
 /// Networks that each node creates itself.
 const BUILTIN: &[&str] = &["bridge", "host", "none"];
 
-pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
+pub(crate) fn routes<B: Containers + Networks + Peers + SwarmRequests>(router: &mut Router<B>) {
     router.get("/networks", list);
     router.post("/networks/create", create);
     router.post("/networks/prune", prune);
@@ -68,7 +70,7 @@ fn predefined_in_swarm_scope(networks: &[NetworkSnapshot]) -> Vec<NetworkSnapsho
         .collect()
 }
 
-async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn list<B: Networks + Peers>(call: Call<B>) -> Result<Reply> {
     let filters = call.filters(FILTERS)?;
     if let Some(bad) = filters
         .values("type")
@@ -113,7 +115,7 @@ fn matches_filters(filters: &Filters, snapshot: &NetworkSnapshot) -> bool {
         && filters.matches_exact("type", kind)
 }
 
-async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn inspect<B: Networks + Peers>(call: Call<B>) -> Result<Reply> {
     let scope = call.query.text("scope");
     let mut networks = all_networks(&call.node).await;
     if scope == "swarm" && call.node.view(|view| view.is_member()).await {
@@ -132,7 +134,7 @@ async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(response::json(&body))
 }
 
-async fn create<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+async fn create<B: Networks + Peers + SwarmRequests>(mut call: Call<B>) -> Result<Reply> {
     let spec: NetworkSpec = call.json().await?;
     if spec.name.trim().is_empty() {
         return Err(Error::invalid("network name can't be empty"));
@@ -164,7 +166,7 @@ async fn create<B: Backend>(mut call: Call<B>) -> Result<Reply> {
 }
 
 /// Returns whether a new network is swarm-scoped rather than local.
-async fn is_swarm_scoped<B: Backend>(node: &B, spec: &NetworkSpec) -> Result<bool> {
+async fn is_swarm_scoped<B: SwarmView>(node: &B, spec: &NetworkSpec) -> Result<bool> {
     let is_overlay = spec.driver == "overlay" && !spec.config_only;
     match spec.scope.as_str() {
         "" => Ok(is_overlay),
@@ -185,7 +187,7 @@ async fn is_swarm_scoped<B: Backend>(node: &B, spec: &NetworkSpec) -> Result<boo
     }
 }
 
-async fn create_in_swarm<B: Backend>(node: &B, spec: NetworkSpec) -> Result<NetworkId> {
+async fn create_in_swarm<B: SwarmRequests>(node: &B, spec: NetworkSpec) -> Result<NetworkId> {
     match node.request(Request::NetworkCreate(Box::new(spec))).await? {
         RequestReply::Network(id) => Ok(id),
         other => Err(Error::internal(format!(
@@ -194,13 +196,13 @@ async fn create_in_swarm<B: Backend>(node: &B, spec: NetworkSpec) -> Result<Netw
     }
 }
 
-async fn remove_from_swarm<B: Backend>(node: &B, network: &str) -> Result<()> {
+async fn remove_from_swarm<B: SwarmRequests>(node: &B, network: &str) -> Result<()> {
     let network = network.to_owned();
     node.request(Request::NetworkRemove { network }).await?;
     Ok(())
 }
 
-async fn remove<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn remove<B: Containers + Networks + Peers + SwarmRequests>(call: Call<B>) -> Result<Reply> {
     // A listing takes time for each network. The node's own record may be out of date.
     if let Some(known) = call.node.known_network(call.param("id")).await {
         match remove_one(&call.node, &known).await {
@@ -213,7 +215,10 @@ async fn remove<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(no_content())
 }
 
-async fn remove_one<B: Backend>(node: &B, network: &Network) -> Result<()> {
+async fn remove_one<B: Containers + Networks + Peers + SwarmRequests>(
+    node: &B,
+    network: &Network,
+) -> Result<()> {
     let id = network.id.as_str();
     if network.spec.scope != "swarm" {
         return node.network_remove(id).await;
@@ -227,7 +232,9 @@ async fn remove_one<B: Backend>(node: &B, network: &Network) -> Result<()> {
     }
 }
 
-async fn connect<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+async fn connect<B: Containers + Networks + Peers + SwarmRequests>(
+    mut call: Call<B>,
+) -> Result<Reply> {
     let body: ConnectRequest = call.json().await?;
     let endpoint = body.endpoint_config;
     match find_overlay(&call).await {
@@ -245,12 +252,14 @@ async fn connect<B: Backend>(mut call: Call<B>) -> Result<Reply> {
 }
 
 /// Returns the network named in the request if it is an overlay network.
-async fn find_overlay<B: Backend>(call: &Call<B>) -> Option<Network> {
+async fn find_overlay<B: Networks + Peers>(call: &Call<B>) -> Option<Network> {
     let found = find_network(all_networks(&call.node).await, call.param("id"), "").ok()?;
     Some(found.network).filter(Network::is_overlay)
 }
 
-async fn disconnect<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+async fn disconnect<B: Containers + Networks + Peers + SwarmRequests>(
+    mut call: Call<B>,
+) -> Result<Reply> {
     let body: DisconnectRequest = call.json().await?;
     let container = call.node.container(&body.container, false).await;
     call.node
@@ -264,7 +273,7 @@ async fn disconnect<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     Ok(empty(StatusCode::OK))
 }
 
-async fn prune<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn prune<B: Containers + Networks + Peers + SwarmRequests>(call: Call<B>) -> Result<Reply> {
     let filters = call.filters(&["until", "label", "label!"])?;
     let until = match filters.values("until") {
         [] => None,

@@ -6,6 +6,7 @@
 //! - Both the manager and the chosen node check the caller's role.
 //! - The chosen node does not look for a container or a volume on any other.
 
+use super::Routing;
 use super::{RemoteExecs, container, names};
 use crate::access::RESTRICTED_PREFIX;
 use crate::http::query::percent_encode;
@@ -14,7 +15,7 @@ use crate::http::response::{self, Reply};
 use crate::http::router::{RouteMatch, RouteTarget};
 use hyper::header::HeaderValue;
 use hyper::{Request, StatusCode};
-use skep_backend::Backend;
+use skep_backend::{Peers, SwarmView, System};
 use skep_base::error::{Error, Result};
 use skep_control::engine::{Contact, View};
 use skep_control::model::NodeId;
@@ -53,7 +54,7 @@ fn parse_uri(text: &str) -> Result<hyper::Uri> {
         .map_err(|error| Error::invalid(format!("invalid path: {error}")))
 }
 
-pub(crate) async fn handle<B: Backend>(
+pub(crate) async fn handle<B: Routing>(
     node: B,
     execs: &RemoteExecs,
     route: RouteMatch<B>,
@@ -88,7 +89,7 @@ pub(crate) async fn handle<B: Backend>(
 }
 
 /// Returns `None` if the choice is this node.
-async fn find<B: Backend>(node: &B, choice: &Choice) -> Result<Option<Contact>> {
+async fn find<B: SwarmView + System>(node: &B, choice: &Choice) -> Result<Option<Contact>> {
     let name = choice.name.clone();
     let is_passed_on = choice.is_passed_on;
     let is_own_name = node.info().await.hostname == name;
@@ -122,7 +123,7 @@ async fn find<B: Backend>(node: &B, choice: &Choice) -> Result<Option<Contact>> 
 }
 
 /// Returns the address of another node, unless that is down.
-pub(super) async fn contact_of<B: Backend>(node: &B, id: NodeId) -> Result<Contact> {
+pub(super) async fn contact_of<B: SwarmView>(node: &B, id: NodeId) -> Result<Contact> {
     node.view(move |view| reachable(view, &id)).await
 }
 
@@ -134,7 +135,7 @@ pub(super) fn reachable(view: View<'_>, id: &NodeId) -> Result<Contact> {
 }
 
 /// Has another node serve a request as if its client had sent it there.
-pub(super) async fn pass_on<B: Backend>(
+pub(super) async fn pass_on<B: Peers + System>(
     node: &B,
     to: &Contact,
     mut request: RawRequest,
@@ -154,7 +155,7 @@ pub(super) async fn pass_on<B: Backend>(
 }
 
 /// Returns the host name of a node, or for `None` of this one.
-pub(super) async fn hostname<B: Backend>(node: &B, id: Option<NodeId>) -> String {
+pub(super) async fn hostname<B: SwarmView + System>(node: &B, id: Option<NodeId>) -> String {
     let Some(id) = id else {
         return node.info().await.hostname;
     };
@@ -166,7 +167,7 @@ pub(super) async fn hostname<B: Backend>(node: &B, id: Option<NodeId>) -> String
 }
 
 /// Names the node that has acted, which is this one if `remote` is `None`.
-pub(super) async fn with_node_header<B: Backend>(
+pub(super) async fn with_node_header<B: SwarmView + System>(
     node: &B,
     remote: Option<&Contact>,
     mut reply: Reply,

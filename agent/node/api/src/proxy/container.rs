@@ -9,7 +9,7 @@ use crate::http::response::{self, Reply};
 use crate::http::router::Handler;
 use hyper::StatusCode;
 use hyper::body::Bytes;
-use skep_backend::Backend;
+use skep_backend::{Containers, Peers, System};
 use skep_base::error::Result;
 use skep_control::engine::Contact;
 use skep_types::container::IdResponse;
@@ -19,7 +19,7 @@ use std::time::Duration;
 const EXEC_CREATE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Handles a container request locally or forwards it.
-pub(super) async fn handle<B: Backend>(
+pub(super) async fn handle<B: Containers + Peers + System>(
     node: B,
     handler: Handler<B>,
     mut request: RawRequest,
@@ -37,7 +37,7 @@ pub(super) async fn handle<B: Backend>(
 }
 
 /// Handles a request that a node takes only from a client, here or on the container's node.
-pub(super) async fn handle_own<B: Backend>(
+pub(super) async fn handle_own<B: Containers + Peers + System>(
     node: B,
     handler: Handler<B>,
     mut request: RawRequest,
@@ -69,7 +69,10 @@ fn with_strict_inspect(mut request: RawRequest) -> RawRequest {
 
 /// Returns the container's node. `None` means that it is local or unknown, and the local handler
 /// responds.
-async fn remote_node<B: Backend>(node: &B, request: &mut RawRequest) -> Result<Option<Contact>> {
+async fn remote_node<B: Containers + Peers + System>(
+    node: &B,
+    request: &mut RawRequest,
+) -> Result<Option<Contact>> {
     if request.origin.is_node() || chosen::is_pinned(request) {
         return Ok(None);
     }
@@ -85,7 +88,7 @@ async fn remote_node<B: Backend>(node: &B, request: &mut RawRequest) -> Result<O
 }
 
 /// Creates an exec. If it is on another node, records that node for later requests.
-pub(super) async fn handle_exec_create<B: Backend>(
+pub(super) async fn handle_exec_create<B: Containers + Peers + System>(
     node: B,
     execs: &RemoteExecs,
     handler: Handler<B>,
@@ -107,7 +110,7 @@ pub(super) async fn handle_exec_create<B: Backend>(
 }
 
 /// Handles an exec request locally or forwards it to the recorded node.
-pub(super) async fn handle_exec<B: Backend>(
+pub(super) async fn handle_exec<B: Peers>(
     node: B,
     execs: &RemoteExecs,
     handler: Handler<B>,
@@ -129,7 +132,7 @@ fn request_head(request: &RawRequest) -> RequestHead {
     }
 }
 
-pub(super) async fn forward<B: Backend>(
+pub(super) async fn forward<B: Peers>(
     node: &B,
     to: &Contact,
     mut request: RawRequest,

@@ -12,7 +12,7 @@ use hyper::Method;
 use hyper::body::Bytes;
 use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue};
 use serde_json::Value;
-use skep_backend::{Backend, Leadership, SwarmState};
+use skep_backend::{Leadership, Peers, SwarmState};
 use skep_base::error::{Error, Kind, Result};
 use skep_control::engine::Contact;
 use skep_control::error::{LOCKED, NO_LEADER};
@@ -42,7 +42,7 @@ enum Destination {
 /// Timeouts for finding a leader and for its response.
 #[derive(Clone, Copy)]
 struct Timeouts {
-    /// `None` uses [`Backend::leader_timeout`].
+    /// `None` uses [`Peers::leader_timeout`].
     leader: Option<Duration>,
     response: Duration,
 }
@@ -50,7 +50,7 @@ struct Timeouts {
 impl Timeouts {
     /// Returns the deadline of a wait for a leader that started at `started`. The deadline moves
     /// later if this node detects stalling links in the meantime.
-    async fn deadline<B: Backend>(self, node: &B, started: Instant) -> Instant {
+    async fn deadline<B: Peers>(self, node: &B, started: Instant) -> Instant {
         match self.leader {
             Some(timeout) => started + timeout,
             None => started + node.leader_timeout().await,
@@ -81,7 +81,7 @@ struct LeaderSearch<'a, B> {
     local_only: bool,
 }
 
-impl<'a, B: Backend> LeaderSearch<'a, B> {
+impl<'a, B: Peers> LeaderSearch<'a, B> {
     fn new(node: &'a B, method: &Method, origin: Origin, timeouts: Timeouts) -> Self {
         Self {
             node,
@@ -98,7 +98,7 @@ impl<'a, B: Backend> LeaderSearch<'a, B> {
         loop {
             match self.node.leader().await {
                 Leadership::NoSwarm => {
-                    let swarm = self.node.info().await.swarm;
+                    let swarm = self.node.swarm_info().await;
                     return match swarm.state {
                         SwarmState::Locked => Err(Error::unavailable(LOCKED)),
                         // The node was removed from the swarm; report that.
@@ -154,7 +154,7 @@ fn is_safe(method: &Method) -> bool {
 }
 
 /// Handles a swarm request on the leader, forwarding it if necessary.
-pub(super) async fn handle<B: Backend>(
+pub(super) async fn handle<B: Peers>(
     node: B,
     handler: Handler<B>,
     mut request: RawRequest,
@@ -192,7 +192,7 @@ pub(super) async fn handle<B: Backend>(
 }
 
 /// Sends the request to the leader. Returns `None` if this node must handle it.
-async fn send_to_leader<B: Backend>(
+async fn send_to_leader<B: Peers>(
     node: &B,
     origin: Origin,
     head: &RequestHead,
@@ -244,7 +244,7 @@ async fn send_to_leader<B: Backend>(
 ///
 /// # Errors
 /// The leader rejects the request, or no leader is reachable.
-pub(crate) async fn request_leader<B: Backend>(
+pub(crate) async fn request_leader<B: Peers>(
     node: &B,
     method: Method,
     uri: &str,
@@ -264,10 +264,7 @@ pub(crate) async fn request_leader<B: Backend>(
 
 /// Sends a GET to the leader without waiting for an election. Returns `None` as `request_leader`
 /// does.
-pub(crate) async fn get_from_leader<B: Backend>(
-    node: &B,
-    uri: &str,
-) -> Result<Option<PeerResponse>> {
+pub(crate) async fn get_from_leader<B: Peers>(node: &B, uri: &str) -> Result<Option<PeerResponse>> {
     let head = RequestHead::new(Method::GET, uri)?;
     send_to_leader(node, Origin::Client, &head, &Bytes::new(), SHORT_TIMEOUTS).await
 }
@@ -275,7 +272,7 @@ pub(crate) async fn get_from_leader<B: Backend>(
 /// Like `get_from_leader`, but deserializes the response.
 pub(crate) async fn get_json_from_leader<B, T>(node: &B, uri: &str) -> Result<Option<T>>
 where
-    B: Backend,
+    B: Peers,
     T: serde::de::DeserializeOwned,
 {
     let Some(response) = get_from_leader(node, uri).await? else {

@@ -11,7 +11,7 @@ use crate::http::query::percent_encode;
 use crate::http::request::{Call, Origin};
 use crate::http::response::{self, Reply};
 use crate::http::router::Router;
-use skep_backend::{Backend, Container, Leadership, RemoteTask};
+use skep_backend::{Container, Containers, Leadership, Peers, RemoteTask, System};
 use skep_base::error::{Error, Kind, Result};
 use skep_base::mutex::lock;
 use skep_control::engine::Contact;
@@ -46,11 +46,11 @@ impl RemoteExecs {
 }
 
 /// Registers the route by which other nodes query the leader, and clients find a container's node.
-pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
+pub(crate) fn routes<B: Containers + Peers + System>(router: &mut Router<B>) {
     router.get("/skep/v1/places/{id}", get_location);
 }
 
-async fn get_location<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn get_location<B: Containers + Peers + System>(call: Call<B>) -> Result<Reply> {
     let name = call.param("id");
     let reach = Reach::new(call.query.text("resolve"), &call.caller, call.origin);
     let found = names::find_container(&call.node, call.origin, reach, name).await?;
@@ -82,7 +82,7 @@ pub(super) enum Location {
 ///
 /// # Errors
 /// The name is ambiguous on this node.
-pub(super) async fn find_here_or_task<B: Backend>(
+pub(super) async fn find_here_or_task<B: Containers + Peers + System>(
     node: &B,
     origin: Origin,
     name: &str,
@@ -138,7 +138,7 @@ fn is_short_name(name: &str, container: &Container) -> bool {
 
 /// Queries the leader for a container's node. Returns `None` if the container is unknown or there
 /// is no leader.
-async fn query_leader<B: Backend>(
+async fn query_leader<B: Peers + System>(
     node: &B,
     name: &str,
     is_id_prefix_here: bool,

@@ -26,11 +26,16 @@ pub(crate) use tunnel::{error_from_response, get, get_json, post_json, post_stre
 use crate::http::request::RawRequest;
 use crate::http::response::Reply;
 use crate::http::router::{RouteMatch, RouteTarget};
-use skep_backend::Backend;
+use skep_backend::{Containers, Peers, Replicas, System, Volumes};
 use skep_base::error::{Error, Result};
 
+/// What it takes to find the node for any request.
+pub(crate) trait Routing: Containers + Peers + Replicas + System + Volumes {}
+
+impl<B: Containers + Peers + Replicas + System + Volumes> Routing for B {}
+
 /// Handles a request locally or forwards it.
-pub(crate) async fn handle<B: Backend>(
+pub(crate) async fn handle<B: Routing>(
     node: B,
     execs: &RemoteExecs,
     route: RouteMatch<B>,
@@ -48,7 +53,7 @@ pub(crate) async fn handle<B: Backend>(
     skep_backend::caller::scope(caller, Box::pin(dispatch(node, execs, route, request))).await
 }
 
-async fn dispatch<B: Backend>(
+async fn dispatch<B: Routing>(
     node: B,
     execs: &RemoteExecs,
     route: RouteMatch<B>,

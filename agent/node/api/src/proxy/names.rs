@@ -16,7 +16,7 @@ use crate::http::request::{Origin, RawRequest};
 use crate::http::response::Reply;
 use crate::http::router::Handler;
 use crate::volume_transfer;
-use skep_backend::Backend;
+use skep_backend::{Containers, Peers, Replicas, SwarmView, System, Volumes};
 use skep_base::error::{Error, Kind, Result};
 use skep_base::threads::spawn;
 use skep_control::engine::{Contact, View};
@@ -101,7 +101,7 @@ impl From<Match> for Found {
     }
 }
 
-pub(super) async fn find_container<B: Backend>(
+pub(super) async fn find_container<B: Containers + Peers + System>(
     node: &B,
     origin: Origin,
     reach: Reach,
@@ -131,7 +131,7 @@ pub(super) async fn find_container<B: Backend>(
 
 /// Returns this node's container `name`, or `None` for a task or an ID, which mean one container in
 /// the whole swarm.
-async fn local_plain_match<B: Backend>(
+async fn local_plain_match<B: Containers + SwarmView + System>(
     node: &B,
     name: &str,
     is_id_prefix: bool,
@@ -147,7 +147,11 @@ async fn local_plain_match<B: Backend>(
 }
 
 /// Returns a name's meanings beyond this node's containers and the swarm's tasks.
-async fn further_matches<B: Backend>(node: &B, reach: Reach, name: &str) -> Result<Vec<Match>> {
+async fn further_matches<B: Peers + System>(
+    node: &B,
+    reach: Reach,
+    name: &str,
+) -> Result<Vec<Match>> {
     let mut matches = Vec::new();
     if reach.has_services {
         let service = name.to_owned();
@@ -178,7 +182,7 @@ fn only(name: &str, mut matches: Vec<Match>) -> Result<Option<Match>> {
 }
 
 /// Returns the container of a service's only task on a node, which is this one if `on` is `None`.
-pub(super) async fn task_on<B: Backend>(
+pub(super) async fn task_on<B: SwarmView>(
     node: &B,
     service: &str,
     on: Option<NodeId>,
@@ -222,7 +226,7 @@ fn slots_of(view: View<'_>, name: &str, on: Option<&NodeId>) -> Result<Vec<Match
     }
 }
 
-async fn plain_match<B: Backend>(
+async fn plain_match<B: SwarmView + System>(
     node: &B,
     contact: Option<Contact>,
     container: String,
@@ -239,7 +243,7 @@ async fn plain_match<B: Backend>(
 }
 
 /// Inspects the container `name` on another node. Returns `None` if it is not found or the request fails.
-async fn match_on<B: Backend>(node: &B, contact: &Contact, name: &str) -> Option<Match> {
+async fn match_on<B: Peers + System>(node: &B, contact: &Contact, name: &str) -> Option<Match> {
     let uri = format!("/containers/{}/json?strict=1", percent_encode(name));
     let found: serde_json::Value = match super::get_json(node, contact, &uri, NODE_TIMEOUT).await {
         Ok(found) => found,
@@ -256,7 +260,7 @@ async fn match_on<B: Backend>(node: &B, contact: &Contact, name: &str) -> Option
 }
 
 /// Asks every other node that is up. Only its own node knows a container that is no task.
-async fn plain_containers<B: Backend>(node: &B, name: &str) -> Vec<Match> {
+async fn plain_containers<B: Peers + System>(node: &B, name: &str) -> Vec<Match> {
     let contacts = node.view(|view| {
         let ids = view.state().nodes().map(|node| &node.id);
         let others = ids.filter(|id| view.node_id() != Some(id) && view.is_up(id));
@@ -277,7 +281,7 @@ async fn plain_containers<B: Backend>(node: &B, name: &str) -> Vec<Match> {
 }
 
 /// Handles a request about one volume here, or on the only node that has it.
-pub(super) async fn handle_volume<B: Backend>(
+pub(super) async fn handle_volume<B: Peers + Replicas + System + Volumes>(
     node: B,
     handler: Handler<B>,
     request: RawRequest,

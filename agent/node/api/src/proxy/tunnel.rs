@@ -15,7 +15,7 @@ use hyper::header::{
 use hyper::upgrade::OnUpgrade;
 use hyper::{Method, Request, Response, StatusCode, Uri};
 use serde::de::DeserializeOwned;
-use skep_backend::Backend;
+use skep_backend::Peers;
 use skep_base::clock::with_timeout;
 use skep_base::error::{Error, Kind, Result};
 use skep_control::engine::Contact;
@@ -123,7 +123,7 @@ pub(crate) struct PeerResponse {
 }
 
 /// Sends a request and waits for the response head, for at most `timeout` if that is set.
-pub(super) async fn round_trip<B: Backend>(
+pub(super) async fn round_trip<B: Peers>(
     node: &B,
     to: &Contact,
     request: Request<Body>,
@@ -180,7 +180,7 @@ async fn ping(sender: &mut RequestSender<Body>) -> hyper::Result<()> {
 }
 
 /// Forwards a client's request with `body`.
-pub(super) async fn forward<B: Backend>(
+pub(super) async fn forward<B: Peers>(
     node: &B,
     to: &Contact,
     head: &RequestHead,
@@ -196,7 +196,7 @@ pub(super) async fn forward<B: Backend>(
 ///
 /// A write is preceded by a ping on the same stream. A dead or stalled leader fails the ping and
 /// never receives the write, so it is safe to retry on the next leader.
-pub(super) async fn send<B: Backend>(
+pub(super) async fn send<B: Peers>(
     node: &B,
     to: &Contact,
     head: &RequestHead,
@@ -208,7 +208,7 @@ pub(super) async fn send<B: Backend>(
 }
 
 /// Sends this node's own GET to another node. `timeout` is the timeout for the response head.
-pub(crate) async fn get<B: Backend>(
+pub(crate) async fn get<B: Peers>(
     node: &B,
     from: &Contact,
     uri: &str,
@@ -219,7 +219,7 @@ pub(crate) async fn get<B: Backend>(
 }
 
 /// Gets a JSON document from another node. `timeout` covers the connection and the whole response.
-pub(crate) async fn get_json<B: Backend, T: DeserializeOwned>(
+pub(crate) async fn get_json<B: Peers, T: DeserializeOwned>(
     node: &B,
     from: &Contact,
     uri: &str,
@@ -237,7 +237,7 @@ pub(crate) async fn get_json<B: Backend, T: DeserializeOwned>(
 }
 
 /// Posts `body` to another node, and returns the body of a successful response.
-pub(crate) async fn post_json<B: Backend>(
+pub(crate) async fn post_json<B: Peers>(
     node: &B,
     to: &Contact,
     uri: &str,
@@ -251,7 +251,7 @@ pub(crate) async fn post_json<B: Backend>(
 }
 
 /// Posts a call's body to another node as it arrives, and relays the response.
-pub(crate) async fn post_stream<B: Backend>(
+pub(crate) async fn post_stream<B: Peers>(
     call: request::Call<B>,
     to: &Contact,
     uri: &str,

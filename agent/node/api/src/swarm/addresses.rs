@@ -3,16 +3,16 @@
 use crate::http::request::Call;
 use crate::http::response::{self, Reply};
 use crate::http::router::Router;
-use skep_backend::Backend;
+use skep_backend::SwarmView;
 use skep_base::error::Result;
 use skep_control::floating::Status;
 use skep_types::address::{ADDRESSES_ROUTE, FloatingAddress};
 
-pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
+pub(super) fn routes<B: SwarmView>(router: &mut Router<B>) {
     router.get(ADDRESSES_ROUTE, list);
 }
 
-async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn list<B: SwarmView>(call: Call<B>) -> Result<Reply> {
     let statuses = call
         .node
         .view(|view| view.floating_addresses().to_vec())

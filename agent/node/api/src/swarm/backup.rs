@@ -8,7 +8,7 @@ use crate::http::response::{self, Reply};
 use crate::http::router::{RouteTarget, Router};
 use crate::proxy;
 use hyper::header::HeaderValue;
-use skep_backend::{Backend, SwarmState};
+use skep_backend::{Backups, Peers, SwarmRequests, SwarmState, SwarmView, System};
 use skep_base::error::{Error, Result};
 use skep_control::engine::{Contact, Operation, RequestReply, View};
 use skep_control::error::LOCKED;
@@ -25,7 +25,7 @@ const POSITION_TIMEOUT: Duration = Duration::from_secs(10);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
+pub(super) fn routes<B: Backups + Peers + SwarmRequests + System>(router: &mut Router<B>) {
     router.with_target(RouteTarget::Local, |router| {
         router.get(BACKUP_PATH, backup);
         router.post(RESTORE_PATH, restore);
@@ -38,7 +38,7 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
     });
 }
 
-async fn backup<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn backup<B: Peers + System>(call: Call<B>) -> Result<Reply> {
     let node = &call.node;
     if !node.view(|view| view.is_manager()).await {
         return Err(Error::unavailable(match node.info().await.swarm.state {
@@ -67,7 +67,7 @@ async fn backup<B: Backend>(call: Call<B>) -> Result<Reply> {
 
 /// Waits until this manager has every change that was acknowledged so far. Returns false if that
 /// cannot be established. A backup is still worth having then: the swarm may be about to be lost.
-async fn catch_up<B: Backend>(node: &B) -> bool {
+async fn catch_up<B: Peers>(node: &B) -> bool {
     let index = match proxy::get_json_from_leader(node, LEADER_POSITION_PATH).await {
         Ok(Some(Position { index, .. })) => index,
         Ok(None) => return true,
@@ -83,7 +83,7 @@ async fn catch_up<B: Backend>(node: &B) -> bool {
     true
 }
 
-async fn restore<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+async fn restore<B: SwarmRequests>(mut call: Call<B>) -> Result<Reply> {
     let state = call.bytes(BACKUP_BYTES_MAX).await?;
     let request = Operation::Restore(parse_restore(call.query.text("init"), &state)?);
     drop(state);
@@ -113,7 +113,7 @@ pub(super) fn parse_restore(init: &str, state: &[u8]) -> Result<Box<SwarmRestore
     }))
 }
 
-async fn position<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn position<B: Backups + SwarmView>(call: Call<B>) -> Result<Reply> {
     let copies = Some(call.node.held_copies());
     let position = call.node.view(|view| Position {
         copies,
@@ -129,6 +129,6 @@ async fn position<B: Backend>(call: Call<B>) -> Result<Reply> {
 ///
 /// # Errors
 /// The node does not respond in time, or its version lacks the route.
-pub async fn position_of<B: Backend>(node: &B, other: &Contact) -> Result<Position> {
+pub async fn position_of<B: Peers>(node: &B, other: &Contact) -> Result<Position> {
     proxy::get_json(node, other, POSITION_PATH, POSITION_TIMEOUT).await
 }

@@ -4,19 +4,19 @@ use super::read_state;
 use crate::http::request::Call;
 use crate::http::response::{self, Reply};
 use crate::http::router::Router;
-use skep_backend::Backend;
+use skep_backend::{SwarmRequests, SwarmView};
 use skep_base::error::Result;
 use skep_control::engine::Operation;
 use skep_control::model::WallTime;
 use skep_control::model::backup::LastBackup;
 use skep_types::backup::{BackupAge, LATEST_PATH};
 
-pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
+pub(super) fn routes<B: SwarmRequests>(router: &mut Router<B>) {
     router.get(LATEST_PATH, show);
     router.post(LATEST_PATH, record);
 }
 
-async fn show<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn show<B: SwarmView>(call: Call<B>) -> Result<Reply> {
     let now = crate::time::now();
     let age = read_state(&call.node, move |view| {
         let last: Option<LastBackup> = view.state().record("");
@@ -32,7 +32,7 @@ async fn show<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(response::json(&age.await?))
 }
 
-async fn record<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn record<B: SwarmRequests>(call: Call<B>) -> Result<Reply> {
     let has_volumes = call.query.flag("volumes");
     let operation = Operation::NoteBackup { has_volumes };
     call.node.request(operation).await?;

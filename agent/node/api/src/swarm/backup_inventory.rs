@@ -8,7 +8,7 @@ use crate::http::response::{self, Reply};
 use crate::http::router::Router;
 use crate::proxy;
 use serde::{Deserialize, Serialize};
-use skep_backend::Backend;
+use skep_backend::{Backups, Peers, Volumes};
 use skep_base::error::{Error, Kind, Result};
 use skep_control::engine::{Contact, View};
 use skep_control::model::backup::SavedVolume;
@@ -58,11 +58,11 @@ struct Answer<'a> {
     volumes: Result<NodeVolumes>,
 }
 
-pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
+pub(super) fn routes<B: Backups + Peers + Volumes>(router: &mut Router<B>) {
     router.get(INVENTORY_PATH, list);
 }
 
-async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn list<B: Backups + Peers + Volumes>(call: Call<B>) -> Result<Reply> {
     let node = &call.node;
     if call.origin.is_node() {
         return Ok(response::json(&own_volumes(node).await));
@@ -92,7 +92,7 @@ async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(response::json(&inventory))
 }
 
-async fn own_volumes<B: Backend>(node: &B) -> NodeVolumes {
+async fn own_volumes<B: Backups + Volumes>(node: &B) -> NodeVolumes {
     let mut own = NodeVolumes {
         time: crate::time::now(),
         ..NodeVolumes::default()
@@ -113,7 +113,11 @@ async fn own_volumes<B: Backend>(node: &B) -> NodeVolumes {
     own
 }
 
-async fn ask<B: Backend>(node: B, is_own: bool, contact: Option<Contact>) -> Result<NodeVolumes> {
+async fn ask<B: Backups + Peers + Volumes>(
+    node: B,
+    is_own: bool,
+    contact: Option<Contact>,
+) -> Result<NodeVolumes> {
     if is_own {
         return Ok(own_volumes(&node).await);
     }

@@ -6,7 +6,7 @@ use crate::http::response::{self, MULTIPLEXED_STREAM, Reply};
 use crate::http::router::Router;
 use crate::proxy;
 use crate::volume_transfer::{PAUSE_MS_DEFAULT, PAUSE_MS_MAX, frame};
-use skep_backend::Backend;
+use skep_backend::{Backups, Peers, SwarmView};
 use skep_base::error::{Error, Result};
 use skep_control::engine::{ApiError, Contact};
 use skep_control::model::NodeId;
@@ -19,11 +19,11 @@ use std::time::Duration;
 /// Timeout for the head of the other node's response.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
+pub(super) fn routes<B: Backups + Peers>(router: &mut Router<B>) {
     router.get(RECORDING_PATH, record);
 }
 
-async fn record<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn record<B: Backups + Peers>(call: Call<B>) -> Result<Reply> {
     let node = &call.node;
     let names = BTreeSet::from_iter(call.query.all("name").into_iter().map(str::to_owned));
     if names.is_empty() {
@@ -56,7 +56,7 @@ async fn record<B: Backend>(call: Call<B>) -> Result<Reply> {
 }
 
 /// Returns the contact of the node `id`, unless that is this node.
-async fn other_node<B: Backend>(node: &B, id: NodeId) -> Result<Option<Contact>> {
+async fn other_node<B: SwarmView>(node: &B, id: NodeId) -> Result<Option<Contact>> {
     read_state(node, move |view| {
         if view.node_id() == Some(&id) {
             return Ok(None);

@@ -8,7 +8,7 @@ use crate::http::request::Call;
 use crate::http::response::{self, Reply};
 use crate::http::router::{RouteTarget, Router};
 use crate::proxy;
-use skep_backend::Backend;
+use skep_backend::{Peers, SwarmView};
 use skep_base::error::{Error, Result};
 use skep_control::catalog::listing::Listing;
 use skep_control::engine::Contact;
@@ -18,13 +18,13 @@ pub(crate) const LISTING_PATH: &str = "/skep/v1/catalog";
 /// Timeout for the start of a manager's response, which waits for no quorum and no disk.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
+pub(super) fn routes<B: SwarmView>(router: &mut Router<B>) {
     router.with_target(RouteTarget::AnyNode, |router| {
         router.get(LISTING_PATH, listing);
     });
 }
 
-async fn listing<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn listing<B: SwarmView>(call: Call<B>) -> Result<Reply> {
     let Some(peer) = call.peer.clone() else {
         return Err(Error::forbidden(
             "only nodes fetch the catalogue: use \"service ls\" and \"service ps\"",
@@ -40,7 +40,7 @@ async fn listing<B: Backend>(call: Call<B>) -> Result<Reply> {
 ///
 /// # Errors
 /// The manager does not respond, or is too old to have the route.
-pub async fn fetch_listing<B: Backend>(node: &B, manager: &Contact) -> Result<Listing> {
+pub async fn fetch_listing<B: Peers>(node: &B, manager: &Contact) -> Result<Listing> {
     let response = proxy::get(node, manager, LISTING_PATH, RESPONSE_TIMEOUT).await?;
     response.into_json("the manager").await
 }

@@ -5,14 +5,14 @@ use crate::http::request::Call;
 use crate::http::response::{self, Reply, empty};
 use crate::http::router::{RouteTarget, Router};
 use hyper::StatusCode;
-use skep_backend::{Backend, JoinRequest, format_unlock_key};
+use skep_backend::{JoinRequest, Membership, SwarmRequests, SwarmView, format_unlock_key};
 use skep_base::error::{Error, Result};
 use skep_control::engine::{Request, RequestReply};
 use skep_control::model::{Cluster, ClusterSpec, NodeRole, TlsDescription};
 use skep_control::request::SwarmInit;
 use skep_types::swarm::{self, JoinTokens, Swarm, UnlockKey};
 
-pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
+pub(super) fn routes<B: Membership + SwarmRequests>(router: &mut Router<B>) {
     router.post("/swarm/init", init);
     router.post("/swarm/join", join);
     router.post("/swarm/leave", leave);
@@ -25,7 +25,7 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
     });
 }
 
-async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn inspect<B: Membership + SwarmView>(call: Call<B>) -> Result<Reply> {
     let cluster = read_state(&call.node, |view| view.managed().cloned()).await?;
     let mut swarm = swarm_body(&cluster, &call.node.tls(&cluster));
     if call.origin.is_trusted() {
@@ -46,7 +46,7 @@ pub(crate) struct Summary {
 }
 
 /// Returns `None` unless this node is a manager.
-pub(crate) async fn summary<B: Backend>(node: &B) -> Option<Summary> {
+pub(crate) async fn summary<B: Membership + SwarmView>(node: &B) -> Option<Summary> {
     let (cluster, nodes, managers) = node
         .view(|view| {
             let cluster = view.managed().ok()?.clone();
@@ -80,7 +80,7 @@ fn swarm_body(cluster: &Cluster, tls: &TlsDescription) -> Swarm {
     }
 }
 
-async fn init<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+async fn init<B: SwarmRequests>(mut call: Call<B>) -> Result<Reply> {
     let body: SwarmInit = call.json().await?;
     match call
         .node
@@ -94,7 +94,7 @@ async fn init<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     }
 }
 
-async fn join<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+async fn join<B: Membership>(mut call: Call<B>) -> Result<Reply> {
     let body: swarm::JoinRequest = call.json().await?;
     let join = JoinRequest {
         listen_addr: body.listen_addr,
@@ -108,13 +108,13 @@ async fn join<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     Ok(empty(StatusCode::OK))
 }
 
-async fn leave<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn leave<B: SwarmRequests>(call: Call<B>) -> Result<Reply> {
     let force = call.query.flag("force");
     call.node.request(Request::SwarmLeave { force }).await?;
     Ok(empty(StatusCode::OK))
 }
 
-async fn update<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+async fn update<B: SwarmRequests>(mut call: Call<B>) -> Result<Reply> {
     let version = call.query.version()?;
     let spec: ClusterSpec = call.json().await?;
     call.node
@@ -129,7 +129,7 @@ async fn update<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     Ok(empty(StatusCode::OK))
 }
 
-async fn join_allowance<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn join_allowance<B: SwarmRequests>(call: Call<B>) -> Result<Reply> {
     let role = match call.param("role") {
         "worker" => NodeRole::Worker,
         "manager" => NodeRole::Manager,
@@ -146,7 +146,7 @@ async fn join_allowance<B: Backend>(call: Call<B>) -> Result<Reply> {
     }))
 }
 
-async fn unlock_key<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn unlock_key<B: SwarmView>(call: Call<B>) -> Result<Reply> {
     let key = read_state(&call.node, |view| {
         view.managed()?;
         Ok(view.state().lock().key.clone())
@@ -156,7 +156,7 @@ async fn unlock_key<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(response::json(&UnlockKey { unlock_key }))
 }
 
-async fn unlock<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+async fn unlock<B: Membership>(mut call: Call<B>) -> Result<Reply> {
     let body: UnlockKey = call.json().await?;
     call.node.swarm_unlock(&body.unlock_key).await?;
     Ok(empty(StatusCode::OK))

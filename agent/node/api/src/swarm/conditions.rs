@@ -5,7 +5,7 @@ use crate::http::request::Call;
 use crate::http::response::{self, Reply};
 use crate::http::router::{RouteTarget, Router};
 use crate::proxy;
-use skep_backend::Backend;
+use skep_backend::{Alerts, Peers, SwarmRequests, SwarmView};
 use skep_base::error::{Error, Result};
 use skep_control::engine::Operation;
 use skep_control::health::{AlertRequest, AlertSettings, SentAlerts};
@@ -14,7 +14,7 @@ use skep_types::condition::{ALERT_TEST_PATH, ALERTS_PATH, AlertUrls, CONDITIONS_
 
 const SENT_PATH: &str = "/skep/v1/alerts/sent";
 
-pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
+pub(super) fn routes<B: Alerts + Peers + SwarmRequests>(router: &mut Router<B>) {
     router.with_target(RouteTarget::AnyNode, |router| {
         router.get(CONDITIONS_PATH, list)
     });
@@ -25,7 +25,7 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
     });
 }
 
-async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn list<B: Alerts + Peers>(call: Call<B>) -> Result<Reply> {
     let with_counts = call.query.flag("counts");
     Ok(response::json(&match call.origin.is_node() {
         true => call.node.conditions(with_counts).await?,
@@ -37,7 +37,10 @@ async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
 ///
 /// # Errors
 /// This node is no manager, and the leader does not answer or refuses it.
-pub async fn fetch_conditions<B: Backend>(node: &B, with_counts: bool) -> Result<Conditions> {
+pub async fn fetch_conditions<B: Alerts + Peers>(
+    node: &B,
+    with_counts: bool,
+) -> Result<Conditions> {
     if node.view(|view| view.is_leader()).await {
         return node.conditions(with_counts).await;
     }
@@ -50,7 +53,7 @@ pub async fn fetch_conditions<B: Backend>(node: &B, with_counts: bool) -> Result
     }
 }
 
-async fn configure<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+async fn configure<B: SwarmRequests>(mut call: Call<B>) -> Result<Reply> {
     let AlertUrls {
         webhook,
         heartbeat,
@@ -80,12 +83,12 @@ async fn configure<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     Ok(response::no_content())
 }
 
-async fn test<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn test<B: Alerts + SwarmView>(call: Call<B>) -> Result<Reply> {
     read_state(&call.node, |_| Ok(())).await?;
     Ok(response::json(&call.node.test_alerts().await?))
 }
 
-async fn adopt<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+async fn adopt<B: Alerts>(mut call: Call<B>) -> Result<Reply> {
     if !call.is_from_manager {
         return Err(Error::forbidden("only a manager hands alerts over"));
     }
@@ -98,7 +101,7 @@ async fn adopt<B: Backend>(mut call: Call<B>) -> Result<Reply> {
 ///
 /// # Errors
 /// No other node leads the swarm, or the leader is too old.
-pub async fn hand_over_alerts<B: Backend>(node: &B, sent: &SentAlerts) -> Result<()> {
+pub async fn hand_over_alerts<B: Peers>(node: &B, sent: &SentAlerts) -> Result<()> {
     let body = super::to_json(sent);
     let response = proxy::request_leader(node, hyper::Method::POST, SENT_PATH, Some(&body)).await?;
     response

@@ -6,7 +6,7 @@ use crate::http::request::Call;
 use crate::http::response::{self, Reply};
 use crate::http::router::Router;
 use crate::proxy;
-use skep_backend::Backend;
+use skep_backend::{Peers, SwarmView};
 use skep_base::error::{Error, Result};
 use skep_base::threads;
 use skep_base::vxlan_probe::Probe;
@@ -30,7 +30,7 @@ const PROBES_MAX: u32 = 40;
 /// Timeout for its answer, the connection included.
 const TIMEOUT: Duration = Duration::from_secs(6);
 
-pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
+pub(super) fn routes<B: Peers>(router: &mut Router<B>) {
     router.get(DATA_PATH_ROUTE, test_nodes);
     router.get(ECHO_ROUTE, echo);
 }
@@ -43,7 +43,7 @@ struct Endpoints {
 }
 
 impl Endpoints {
-    async fn read<B: Backend>(node: &B) -> Result<Self> {
+    async fn read<B: SwarmView>(node: &B) -> Result<Self> {
         let read = node.view(|view| {
             Some(Self {
                 own: view.node_id()?.clone(),
@@ -69,7 +69,7 @@ impl Endpoints {
     }
 }
 
-async fn test_nodes<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn test_nodes<B: Peers>(call: Call<B>) -> Result<Reply> {
     let ids = call.query.text("nodes").split(',');
     let ids: Vec<NodeId> = ids
         .take(DATA_PATH_NODES_MAX + 1)
@@ -100,7 +100,7 @@ async fn test_nodes<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(response::json(&results))
 }
 
-async fn test_node<B: Backend>(node: &B, endpoints: &Endpoints, id: NodeId) -> Result<PathTest> {
+async fn test_node<B: Peers>(node: &B, endpoints: &Endpoints, id: NodeId) -> Result<PathTest> {
     let Some([local, remote]) = endpoints.tunnel(&id)? else {
         return Ok(PathTest::Quic);
     };
@@ -125,7 +125,7 @@ async fn test_node<B: Backend>(node: &B, endpoints: &Endpoints, id: NodeId) -> R
     })
 }
 
-async fn echo<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn echo<B: SwarmView>(call: Call<B>) -> Result<Reply> {
     let nonce = call.query.text("nonce").parse::<u32>();
     let nonce = nonce.map_err(|_| Error::invalid("nonce must be a 32-bit number"))?;
     let peer = NodeId::from(call.query.text("node"));

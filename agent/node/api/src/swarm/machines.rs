@@ -7,7 +7,7 @@ use crate::http::response::{self, Reply};
 use crate::http::router::Router;
 use crate::{proxy, time};
 use serde::de::DeserializeOwned;
-use skep_backend::Backend;
+use skep_backend::{Events, Peers, System};
 use skep_base::error::{Error, Result};
 use skep_base::{machine, threads};
 use skep_control::model::{NodeId, WallTime};
@@ -20,12 +20,12 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 /// Events in a report: a screenful.
 const EVENTS_MAX: usize = 50;
 
-pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
+pub(super) fn routes<B: Events + Peers + System>(router: &mut Router<B>) {
     router.get("/skep/v1/vitals", vitals);
     router.get("/skep/v1/nodes/{id}/report", report);
 }
 
-async fn vitals<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn vitals<B: Peers + System>(call: Call<B>) -> Result<Reply> {
     let ids = call.query.text("nodes").split(',');
     let ids: Vec<String> = ids.take(VITALS_NODES_MAX + 1).map(str::to_owned).collect();
     if ids.len() > VITALS_NODES_MAX || ids.iter().any(String::is_empty) {
@@ -43,7 +43,11 @@ async fn vitals<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(response::json(&answers))
 }
 
-async fn vitals_of<B: Backend>(node: B, id: String, may_forward: bool) -> Option<(String, Vitals)> {
+async fn vitals_of<B: Peers + System>(
+    node: B,
+    id: String,
+    may_forward: bool,
+) -> Option<(String, Vitals)> {
     let uri = format!("/skep/v1/vitals?nodes={}", skep_units::percent_encode(&id));
     let answer = ask::<B, BTreeMap<String, Vitals>>(&node, &id, &uri, may_forward);
     if let Some(mut answer) = answer.await.ok()? {
@@ -56,7 +60,7 @@ async fn vitals_of<B: Backend>(node: B, id: String, may_forward: bool) -> Option
     ))
 }
 
-async fn report<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn report<B: Events + Peers + System>(call: Call<B>) -> Result<Reply> {
     let node = &call.node;
     let id = call.param("id");
     let uri = format!("/skep/v1/nodes/{}/report", skep_units::percent_encode(id));
@@ -77,7 +81,7 @@ async fn report<B: Backend>(call: Call<B>) -> Result<Reply> {
 }
 
 /// Gets `uri` from the node `id`. Returns `None` if that is this node.
-async fn ask<B: Backend, T: DeserializeOwned>(
+async fn ask<B: Peers, T: DeserializeOwned>(
     node: &B,
     id: &str,
     uri: &str,

@@ -32,7 +32,7 @@ pub(crate) mod volumes;
 
 use crate::http::router::{RouteTarget, Router};
 use serde_json::Value;
-use skep_backend::Backend;
+use skep_backend::{Backend, SwarmView};
 use skep_base::error::Result;
 use skep_control::engine::{ApiError, View};
 
@@ -68,7 +68,7 @@ pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
 /// Runs `read` on the cluster state. Fails unless this node is a manager.
 async fn read_state<B, T, F>(node: &B, read: F) -> Result<T>
 where
-    B: Backend,
+    B: SwarmView,
     T: Send + 'static,
     F: FnOnce(View<'_>) -> Result<T, ApiError> + Send + 'static,
 {

@@ -8,7 +8,7 @@ use crate::http::response::{self, Reply};
 use crate::http::router::{RouteTarget, Router};
 use crate::proxy;
 use hyper::{Method, StatusCode};
-use skep_backend::{Backend, caller};
+use skep_backend::{Machine, Peers, SwarmRequests, SwarmView, caller};
 use skep_base::clock::with_timeout;
 use skep_base::error::{Error, Kind, Result};
 use skep_base::log_ring::LOG;
@@ -29,7 +29,7 @@ const REBOOT_TIMEOUT: Duration = Duration::from_secs(90);
 /// How long a forced reboot tries to tell the leader.
 const FORCED_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
+pub(super) fn routes<B: Machine + Peers + SwarmRequests>(router: &mut Router<B>) {
     router.with_target(RouteTarget::AnyNode, |router| {
         router.get("/skep/v1/nodes/{id}/logs", logs);
         router.post("/skep/v1/nodes/{id}/reboot", reboot);
@@ -49,7 +49,7 @@ fn refuse_workers<B>(call: &Call<B>) -> Result<()> {
 }
 
 /// Finds the node that a request names. Returns `None` if it is this one.
-async fn locate<B: Backend>(call: &Call<B>) -> Result<Option<Contact>> {
+async fn locate<B: SwarmView>(call: &Call<B>) -> Result<Option<Contact>> {
     refuse_workers(call)?;
     let name = call.param("id").to_owned();
     let is_forwarded = call.origin.is_node();
@@ -77,7 +77,7 @@ fn too_old(who: &str) -> Error {
     ))
 }
 
-async fn logs<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn logs<B: Peers>(call: Call<B>) -> Result<Reply> {
     let follows = call.query.flag("follow");
     let tail = match call.query.text("tail") {
         "" | "all" => u32::MAX,
@@ -120,7 +120,7 @@ async fn logs<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(response::streaming(TEXT, lines.boxed()))
 }
 
-async fn reboot<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn reboot<B: Machine + Peers + SwarmRequests>(call: Call<B>) -> Result<Reply> {
     let name = call.param("id").to_owned();
     let force = call.query.flag("force");
     let unknown = || {
@@ -148,7 +148,7 @@ async fn reboot<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(response::no_content())
 }
 
-async fn reboot_here<B: Backend>(node: &B, force: bool) -> Result<()> {
+async fn reboot_here<B: Machine + Peers + SwarmRequests>(node: &B, force: bool) -> Result<()> {
     node.check_reboot()?;
     let manager = node.view(|view| view.node_id().filter(|_| view.is_manager()).cloned());
     let manager = manager.await;
@@ -171,7 +171,7 @@ async fn reboot_here<B: Backend>(node: &B, force: bool) -> Result<()> {
 }
 
 /// Does nothing on a worker, for which `manager` is `None`.
-async fn tell_leader<B: Backend>(
+async fn tell_leader<B: Peers + SwarmRequests>(
     node: &B,
     manager: Option<NodeId>,
     step: RebootStep,
@@ -187,7 +187,7 @@ async fn tell_leader<B: Backend>(
     }
 }
 
-async fn record_step<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+async fn record_step<B: SwarmRequests>(mut call: Call<B>) -> Result<Reply> {
     /// A node's ID and one word.
     const BYTES_MAX: usize = 256;
     refuse_workers(&call)?;

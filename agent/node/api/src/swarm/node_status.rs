@@ -6,17 +6,17 @@
 use crate::http::request::Call;
 use crate::http::response::{self, Reply};
 use crate::http::router::Router;
-use skep_backend::Backend;
+use skep_backend::SwarmView;
 use skep_base::error::Result;
 use skep_control::gossip::Body;
 use skep_control::model::NodeId;
 use skep_types::node::{GossipStatus, ImageInventory, Listener, Load, TaskCounts};
 
-pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
+pub(super) fn routes<B: SwarmView>(router: &mut Router<B>) {
     router.get("/skep/v1/nodes", list);
 }
 
-async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn list<B: SwarmView>(call: Call<B>) -> Result<Reply> {
     let statuses = call.node.view(|view| {
         let statuses = view.said();
         statuses

@@ -6,7 +6,7 @@ use crate::http::request::Call;
 use crate::http::response::{self, Reply, empty};
 use crate::http::router::Router;
 use hyper::StatusCode;
-use skep_backend::Backend;
+use skep_backend::{SwarmRequests, SwarmView};
 use skep_base::error::{Error, Result};
 use skep_control::engine::{Request, RequestReply, View};
 use skep_control::model::{Node, NodeSpec};
@@ -15,7 +15,7 @@ use skep_types::node::{self, PruneResponse, role_name};
 
 const FILTERS: &[&str] = &["id", "label", "membership", "name", "node.label", "role"];
 
-pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
+pub(super) fn routes<B: SwarmRequests>(router: &mut Router<B>) {
     router.get("/nodes", list);
     router.get("/nodes/{id}", inspect);
     router.delete("/nodes/{id}", remove);
@@ -40,7 +40,7 @@ impl NodeWithStatus {
     }
 }
 
-async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn list<B: SwarmView>(call: Call<B>) -> Result<Reply> {
     let filters = call.filters(FILTERS)?;
     for (key, allowed) in [
         ("role", &["worker", "manager"][..]),
@@ -61,7 +61,7 @@ async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(response::json_list(members.into_iter().map(node_body)))
 }
 
-async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn inspect<B: SwarmView>(call: Call<B>) -> Result<Reply> {
     let id = call.param("id").to_owned();
     let member = read_state(&call.node, move |view| {
         Ok(NodeWithStatus::new(&view, view.find_node(&id)?))
@@ -70,7 +70,7 @@ async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(response::json(&node_body(member)))
 }
 
-async fn remove<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn remove<B: SwarmRequests>(call: Call<B>) -> Result<Reply> {
     let request = Request::NodeRemove {
         node: call.param("id").to_owned(),
         force: call.query.flag("force"),
@@ -80,7 +80,7 @@ async fn remove<B: Backend>(call: Call<B>) -> Result<Reply> {
 }
 
 /// Removes the workers that are down. This is a skep extension.
-async fn prune<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn prune<B: SwarmRequests>(call: Call<B>) -> Result<Reply> {
     match call.node.request(Request::NodePrune).await? {
         RequestReply::Pruned(nodes_deleted) => Ok(response::json(&PruneResponse { nodes_deleted })),
         other => Err(Error::internal(format!(
@@ -89,7 +89,7 @@ async fn prune<B: Backend>(call: Call<B>) -> Result<Reply> {
     }
 }
 
-async fn update<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+async fn update<B: SwarmRequests>(mut call: Call<B>) -> Result<Reply> {
     let version = call.query.version()?;
     let spec: NodeSpec = call.json().await?;
     let mut node = call.param("id").to_owned();

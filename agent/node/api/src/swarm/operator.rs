@@ -6,7 +6,7 @@
 use super::spec::{canonicalize, spec_json};
 use super::{read_state, redact};
 use serde_json::Value;
-use skep_backend::Backend;
+use skep_backend::SwarmView;
 use skep_base::error::{Error, Result};
 use skep_control::model::{Meta, NodeSpec, ServiceSpec};
 use skep_control::request::insert_defaults;
@@ -18,7 +18,7 @@ pub(super) fn service_refusal(name: &str) -> Error {
 }
 
 /// Returns the service's ID, and the spec to store.
-pub(super) async fn service_update<B: Backend>(
+pub(super) async fn service_update<B: SwarmView>(
     node: &B,
     id: String,
     version: u64,
@@ -47,7 +47,7 @@ pub(super) async fn service_update<B: Backend>(
 }
 
 /// Returns the node's ID, if `asked` changes only its availability.
-pub(super) async fn node_update<B: Backend>(
+pub(super) async fn node_update<B: SwarmView>(
     node: &B,
     id: String,
     version: u64,

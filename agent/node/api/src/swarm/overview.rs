@@ -11,7 +11,7 @@ use crate::http::request::Call;
 use crate::http::response::{self, Reply};
 use crate::http::router::Router;
 use serde_json::Value;
-use skep_backend::{Backend, Event, EventKind};
+use skep_backend::{Event, EventKind, Events, SwarmView};
 use skep_base::error::Result;
 use skep_control::engine::View;
 use skep_control::model::{NodeId, Service, ServiceId, WallTime, WorkerAccess};
@@ -32,11 +32,11 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// A line of the initial listing ends with the service that brings it to this many tasks.
 const LISTED_TASKS_MAX: usize = 1000;
 
-pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
+pub(super) fn routes<B: Events + SwarmView>(router: &mut Router<B>) {
     router.get("/skep/v1/overview", overview);
 }
 
-async fn overview<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn overview<B: Events + SwarmView>(call: Call<B>) -> Result<Reply> {
     let access = read_state(&call.node, |view| Ok(view.worker_access())).await?;
     let events = call.node.events(Some(WallTime::NEVER));
     let watch = Watch {
@@ -65,7 +65,7 @@ struct Watch<B> {
     pause: Duration,
 }
 
-impl<B: Backend> Watch<B> {
+impl<B: SwarmView> Watch<B> {
     /// Returns the next line, or `None` once this node no longer leads or the access has changed.
     async fn next(&mut self) -> Option<Changes<Value>> {
         smol::Timer::after(self.pause).await;

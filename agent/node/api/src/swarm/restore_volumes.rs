@@ -5,7 +5,7 @@ use crate::http::request::Call;
 use crate::http::response::{self, Reply};
 use crate::http::router::Router;
 use crate::images::blocking_io::TimeoutReader;
-use skep_backend::{Backend, RestoreWithVolumes, VolumeUpload};
+use skep_backend::{Backups, RestoreWithVolumes, VolumeUpload};
 use skep_base::error::{Error, Result};
 use skep_control::state::BACKUP_BYTES_MAX;
 use skep_types::backup::{
@@ -14,14 +14,14 @@ use skep_types::backup::{
 };
 use std::collections::BTreeMap;
 
-pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
+pub(super) fn routes<B: Backups>(router: &mut Router<B>) {
     router.post(BEGIN_PATH, begin);
     router.post(STAGE_PATH, stage);
     router.post(FINISH_PATH, finish);
     router.post(CANCEL_PATH, cancel);
 }
 
-async fn begin<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+async fn begin<B: Backups>(mut call: Call<B>) -> Result<Reply> {
     let restore = read_restore(&mut call).await?;
     let node = call.node;
     let progress = uninterrupted(async move { node.begin_restore(restore).await }).await?;
@@ -31,7 +31,7 @@ async fn begin<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     }))
 }
 
-async fn stage<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn stage<B: Backups>(call: Call<B>) -> Result<Reply> {
     let mut names = BTreeMap::new();
     for text in call.query.all("volume") {
         let invalid = || Error::invalid(format!("invalid volume {text:?}: use NUMBER:NAME"));
@@ -51,7 +51,7 @@ async fn stage<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(response::no_content())
 }
 
-async fn finish<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+async fn finish<B: Backups>(mut call: Call<B>) -> Result<Reply> {
     let restore = read_restore(&mut call).await?;
     let session = call.query.text("session").to_owned();
     let node = call.node;
@@ -64,12 +64,12 @@ async fn finish<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     }))
 }
 
-async fn cancel<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn cancel<B: Backups>(call: Call<B>) -> Result<Reply> {
     call.node.cancel_restore(call.query.text("session")).await?;
     Ok(response::no_content())
 }
 
-async fn read_restore<B: Backend>(call: &mut Call<B>) -> Result<RestoreWithVolumes> {
+async fn read_restore<B>(call: &mut Call<B>) -> Result<RestoreWithVolumes> {
     let body = call.bytes(VOLUME_LIST_BYTES_MAX + BACKUP_BYTES_MAX).await?;
     let mut parts = body.splitn(2, |byte| *byte == b'\n');
     let list = parts.next().unwrap_or_default();

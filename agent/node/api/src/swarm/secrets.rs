@@ -8,7 +8,7 @@ use crate::http::router::Router;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hyper::StatusCode;
-use skep_backend::Backend;
+use skep_backend::{SwarmRequests, SwarmView};
 use skep_base::error::{Error, Result};
 use skep_control::engine::{Request, RequestReply};
 use skep_control::model::{FileKind, FileSpec, StoredFile};
@@ -16,7 +16,7 @@ use skep_types::secret::{CreateResponse, Secret, Spec};
 
 const FILTERS: &[&str] = &["id", "label", "name", "names"];
 
-pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
+pub(super) fn routes<B: SwarmRequests>(router: &mut Router<B>) {
     const SECRET: FileKind = FileKind::Secret;
     const CONFIG: FileKind = FileKind::Config;
     router.get("/secrets", |call| list(call, SECRET));
@@ -50,7 +50,7 @@ pub(super) fn file_spec(body: Spec, kind: FileKind) -> Result<Box<FileSpec>> {
     }))
 }
 
-async fn list<B: Backend>(call: Call<B>, kind: FileKind) -> Result<Reply> {
+async fn list<B: SwarmView>(call: Call<B>, kind: FileKind) -> Result<Reply> {
     let filters = call.filters(FILTERS)?;
     let files = read_state(&call.node, move |view| {
         let is_match = |file: &&StoredFile| {
@@ -66,7 +66,7 @@ async fn list<B: Backend>(call: Call<B>, kind: FileKind) -> Result<Reply> {
     Ok(response::json_list(files.map(|file| file_body(&file))))
 }
 
-async fn inspect<B: Backend>(call: Call<B>, kind: FileKind) -> Result<Reply> {
+async fn inspect<B: SwarmView>(call: Call<B>, kind: FileKind) -> Result<Reply> {
     let id = call.param("id").to_owned();
     let file = read_state(&call.node, move |view| {
         Ok(file_body(view.state().find_file(kind, &id)?))
@@ -74,7 +74,7 @@ async fn inspect<B: Backend>(call: Call<B>, kind: FileKind) -> Result<Reply> {
     Ok(response::json(&file.await?))
 }
 
-async fn create<B: Backend>(mut call: Call<B>, kind: FileKind) -> Result<Reply> {
+async fn create<B: SwarmRequests>(mut call: Call<B>, kind: FileKind) -> Result<Reply> {
     let spec = file_spec(call.json().await?, kind)?;
     match call
         .node
@@ -89,7 +89,7 @@ async fn create<B: Backend>(mut call: Call<B>, kind: FileKind) -> Result<Reply> 
     }
 }
 
-async fn update<B: Backend>(mut call: Call<B>, kind: FileKind) -> Result<Reply> {
+async fn update<B: SwarmRequests>(mut call: Call<B>, kind: FileKind) -> Result<Reply> {
     let version = call.query.version()?;
     let spec = file_spec(call.json().await?, kind)?;
     let file = call.param("id").to_owned();
@@ -103,7 +103,7 @@ async fn update<B: Backend>(mut call: Call<B>, kind: FileKind) -> Result<Reply> 
     Ok(empty(StatusCode::OK))
 }
 
-async fn remove<B: Backend>(call: Call<B>, kind: FileKind) -> Result<Reply> {
+async fn remove<B: SwarmRequests>(call: Call<B>, kind: FileKind) -> Result<Reply> {
     let file = call.param("id").to_owned();
     call.node
         .request(Request::FileRemove { kind, file })

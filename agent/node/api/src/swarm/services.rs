@@ -8,7 +8,7 @@ use crate::http::response::{self, Reply, empty};
 use crate::http::router::Router;
 use hyper::StatusCode;
 use serde_json::Value;
-use skep_backend::Backend;
+use skep_backend::{SwarmRequests, SwarmView};
 use skep_base::error::{Error, Result};
 use skep_control::engine::{Request, RequestReply};
 use skep_control::model::{RegistryLogin, Service, ServiceSpec, UpdateStatus};
@@ -18,7 +18,7 @@ use skep_types::service::{self as types, CreateResponse, Port, UpdateResponse};
 
 const FILTERS: &[&str] = &["id", "label", "mode", "name", "runtime"];
 
-pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
+pub(super) fn routes<B: SwarmRequests>(router: &mut Router<B>) {
     router.get("/services", list);
     router.post("/services/create", create);
     router.get("/services/{id}", inspect);
@@ -26,7 +26,7 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
     router.post("/services/{id}/update", update);
 }
 
-async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn list<B: SwarmView>(call: Call<B>) -> Result<Reply> {
     let filters = call.filters(FILTERS)?;
     let with_status = call.query.flag("status");
     let services: Vec<(Service, Option<ServiceCounts>)> = read_state(&call.node, move |view| {
@@ -53,7 +53,7 @@ async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
 }
 
 /// Parses the request's spec and returns warnings about settings that tasks will ignore or fail on.
-async fn read_spec<B: Backend>(call: &mut Call<B>) -> Result<(ServiceSpec, Vec<String>)> {
+async fn read_spec<B>(call: &mut Call<B>) -> Result<(ServiceSpec, Vec<String>)> {
     let body: Value = call.json().await?;
     let mut warnings = crate::ignored::service_warnings(&body);
     let spec: ServiceSpec = crate::http::request::from_value(body)?;
@@ -87,7 +87,7 @@ pub(super) fn spec_warnings(spec: &ServiceSpec) -> Result<Vec<String>> {
     Ok(warnings)
 }
 
-async fn create<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+async fn create<B: SwarmRequests>(mut call: Call<B>) -> Result<Reply> {
     let (spec, mut warnings) = read_spec(&mut call).await?;
     check_image_reference(&spec)?;
     let image = spec.task_template.container_spec.image.clone();
@@ -151,7 +151,7 @@ pub(super) fn check_image_reference(spec: &ServiceSpec) -> Result<()> {
     }
 }
 
-async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn inspect<B: SwarmView>(call: Call<B>) -> Result<Reply> {
     let id = call.param("id").to_owned();
     let mut service = read_state(&call.node, move |view| {
         view.state().find_service(&id).cloned()
@@ -166,7 +166,7 @@ async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(response::json(&service_body(&service)))
 }
 
-async fn remove<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn remove<B: SwarmRequests>(call: Call<B>) -> Result<Reply> {
     let service = call.param("id").to_owned();
     call.node
         .request(Request::ServiceRemove { service })
@@ -174,7 +174,7 @@ async fn remove<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(empty(StatusCode::OK))
 }
 
-async fn update<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+async fn update<B: SwarmRequests>(mut call: Call<B>) -> Result<Reply> {
     let version = call.query.version()?;
     let rollback = match call.query.text("rollback") {
         "" | "none" => false,

@@ -8,7 +8,7 @@ use crate::http::response::{self, Reply};
 use crate::http::router::{RouteTarget, Router};
 use crate::images::blocking_io::TimeoutReader;
 use crate::proxy;
-use skep_backend::{Backend, Leadership};
+use skep_backend::{Leadership, Peers, SiteLeader, SwarmRequests};
 use skep_base::error::{Error, Result};
 use skep_channel::ORDER_BYTES_MAX;
 use skep_control::engine::Operation;
@@ -19,7 +19,7 @@ use skep_types::site::{BLOB_PATH, ORDER_PATH, REPORT_PATH, SITE_PATH, STATUS_PAT
 /// The largest enrolment, in bytes. A real one has about 400.
 const ENROLMENT_BYTES_MAX: usize = 16 << 10;
 
-pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
+pub(crate) fn routes<B: Peers + SiteLeader + SwarmRequests>(router: &mut Router<B>) {
     router.with_target(RouteTarget::Leader, |router| {
         router.post(SITE_PATH, enrol);
         router.delete(SITE_PATH, leave);
@@ -32,18 +32,18 @@ pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
     });
 }
 
-async fn enrol<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+async fn enrol<B: SwarmRequests>(mut call: Call<B>) -> Result<Reply> {
     let text = call.bytes(ENROLMENT_BYTES_MAX).await?;
     let enrolment = skep_channel::parse_enrolment(&String::from_utf8_lossy(&text));
     let enrolment = enrolment.map_err(|reason| Error::invalid(format!("site.json: {reason}")))?;
     change(&call, SiteRequest::Enrol(enrolment)).await
 }
 
-async fn leave<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn leave<B: SwarmRequests>(call: Call<B>) -> Result<Reply> {
     change(&call, SiteRequest::Leave).await
 }
 
-fn change<B: Backend>(
+fn change<B: SwarmRequests>(
     call: &Call<B>,
     request: SiteRequest,
 ) -> impl Future<Output = Result<Reply>> + use<B> {
@@ -54,21 +54,21 @@ fn change<B: Backend>(
     }
 }
 
-async fn status<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn status<B: SiteLeader>(call: Call<B>) -> Result<Reply> {
     Ok(response::json(&call.node.site_status().await?))
 }
 
-async fn take_order<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+async fn take_order<B: SiteLeader>(mut call: Call<B>) -> Result<Reply> {
     let file = call.bytes(ORDER_BYTES_MAX).await?;
     call.node.take_order(file).await?;
     Ok(response::no_content())
 }
 
-async fn report<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn report<B: SiteLeader>(call: Call<B>) -> Result<Reply> {
     Ok(response::binary(call.node.site_report().await?))
 }
 
-async fn take_blob<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn take_blob<B: Peers + SiteLeader>(call: Call<B>) -> Result<Reply> {
     let node = call.node.clone();
     match node.leader().await {
         Leadership::Local => {

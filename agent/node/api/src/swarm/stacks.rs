@@ -7,7 +7,7 @@ use super::{read_state, to_json};
 use crate::http::request::Call;
 use crate::http::response::{self, Reply};
 use crate::http::router::Router;
-use skep_backend::Backend;
+use skep_backend::{Stacks, SwarmView};
 use skep_base::error::{Error, Result};
 use skep_bundle::passphrase::PASSPHRASE_BYTES_MAX;
 use skep_control::model::stack::{StackDeploy, StackRequest};
@@ -15,7 +15,7 @@ use skep_control::model::{FileKind, FileSpec};
 use skep_images::registry::Login;
 use skep_types::stack::{CHECK_SECRETS_PATH, Deploy, SealedSecrets, Stack};
 
-pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
+pub(super) fn routes<B: Stacks + SwarmView>(router: &mut Router<B>) {
     router.get("/skep/v1/stacks/{name}", inspect);
     router.post("/skep/v1/stacks/{name}/deploy", deploy);
     router.post("/skep/v1/stacks/{name}/rollback", roll_back);
@@ -23,7 +23,7 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
     router.post(skep_types::bundle::PASSPHRASE_PATH, keep_passphrase);
 }
 
-async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn inspect<B: SwarmView>(call: Call<B>) -> Result<Reply> {
     let name = call.param("name").to_owned();
     let stack = read_state(&call.node, move |view| {
         let services = skep_control::stack::progress(view, &name);
@@ -39,7 +39,7 @@ async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(response::json(&stack.await?))
 }
 
-async fn deploy<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+async fn deploy<B: Stacks>(mut call: Call<B>) -> Result<Reply> {
     let body: Deploy = call.json().await?;
     let mut deploy = StackDeploy::default();
     let mut warnings = Vec::new();
@@ -74,7 +74,7 @@ async fn deploy<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     Ok(response::json(&report))
 }
 
-async fn roll_back<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn roll_back<B: Stacks>(call: Call<B>) -> Result<Reply> {
     let revision = match call.query.text("revision") {
         "" => None,
         _ => Some(call.query.required_number("revision")?),
@@ -84,13 +84,13 @@ async fn roll_back<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(response::json(&call.node.change_stack(request).await?))
 }
 
-async fn check_secrets<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+async fn check_secrets<B: Stacks>(mut call: Call<B>) -> Result<Reply> {
     let sealed = call.json().await?;
     unseal(&call.node, sealed).await?;
     Ok(response::no_content())
 }
 
-async fn keep_passphrase<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+async fn keep_passphrase<B: Stacks>(mut call: Call<B>) -> Result<Reply> {
     let body = call.bytes(crate::http::request::JSON_BYTES_MAX).await?;
     let text: String = serde_json::from_slice(&body).unwrap_or_default();
     let text = text.trim().to_owned();
@@ -104,7 +104,7 @@ async fn keep_passphrase<B: Backend>(mut call: Call<B>) -> Result<Reply> {
     Ok(response::no_content())
 }
 
-async fn unseal<B: Backend>(node: &B, sealed: SealedSecrets) -> Result<Vec<(FileKind, FileSpec)>> {
+async fn unseal<B: Stacks>(node: &B, sealed: SealedSecrets) -> Result<Vec<(FileKind, FileSpec)>> {
     let mut contents = node.decrypt_bundle_secrets(sealed.encrypted).await?;
     let secrets = sealed.specs.into_iter().map(|(key, spec)| {
         let mut spec = *file_spec(spec, FileKind::Secret)?;

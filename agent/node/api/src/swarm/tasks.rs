@@ -8,7 +8,7 @@ use crate::http::request::{Call, Origin};
 use crate::http::response::{self, Reply};
 use crate::http::router::Router;
 use serde_json::Value;
-use skep_backend::Backend;
+use skep_backend::SwarmView;
 use skep_base::error::Result;
 use skep_control::engine::View;
 use skep_control::model::{
@@ -48,7 +48,7 @@ const STATES: &[&str] = &[
     "orphaned",
 ];
 
-pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
+pub(super) fn routes<B: SwarmView>(router: &mut Router<B>) {
     router.get("/tasks", list);
     router.get("/tasks/{id}", inspect);
 }
@@ -80,7 +80,7 @@ impl TaskList {
     }
 }
 
-async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn list<B: SwarmView>(call: Call<B>) -> Result<Reply> {
     let filters = call.filters(FILTERS)?;
     filters.check_values("desired-state", STATES)?;
     let up_to_date = filters.flag("_up-to-date")?;
@@ -111,7 +111,7 @@ async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
     Ok(response::json_list(task_list.into_bodies(call.origin)))
 }
 
-async fn inspect<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn inspect<B: SwarmView>(call: Call<B>) -> Result<Reply> {
     let id = call.param("id").to_owned();
     let task_list = read_state(&call.node, move |view| {
         Ok(TaskList::new(&view, vec![view.find_task(&id)?]))

@@ -9,7 +9,7 @@ use crate::http::router::{RouteTarget, Router};
 use crate::images::blocking_io::TimeoutReader;
 use crate::images::bundles::trusted_keys;
 use crate::proxy;
-use skep_backend::Backend;
+use skep_backend::{Images, Peers, SwarmRequests, SwarmView, Upgrades};
 use skep_base::error::{Error, Kind, Result};
 use skep_base::threads::{BackgroundDrop, spawn, unblock};
 use skep_control::engine::{Contact, Operation};
@@ -28,7 +28,7 @@ const UPLOAD_GRACE: Duration = Duration::from_secs(1800);
 /// Timeout for a node's response to its order, which waits for one small write at most.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
+pub(crate) fn routes<B: Images + Peers + SwarmRequests + Upgrades>(router: &mut Router<B>) {
     router.post("/skep/v1/upgrade/archives/{digest}", upload);
     router.with_target(RouteTarget::Leader, |router| {
         router.get("/skep/v1/upgrade", status);
@@ -43,7 +43,7 @@ pub(crate) fn routes<B: Backend>(router: &mut Router<B>) {
 }
 
 /// Refuses a request unless it comes from a manager, or from a client of this manager.
-async fn require_manager<B: Backend>(call: &mut Call<B>) -> Result<()> {
+async fn require_manager<B: SwarmView>(call: &mut Call<B>) -> Result<()> {
     let peer = call.peer.clone();
     let check = call.node.view(move |view| match peer {
         Some(peer) => Ok(view.managers().iter().any(|it| it.node == peer)),
@@ -58,7 +58,7 @@ async fn require_manager<B: Backend>(call: &mut Call<B>) -> Result<()> {
     }
 }
 
-async fn upload<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+async fn upload<B: Images + SwarmView>(mut call: Call<B>) -> Result<Reply> {
     require_manager(&mut call).await?;
     let digest: Digest = call.param("digest").parse()?;
     let store = call.node.images().clone();
@@ -80,38 +80,38 @@ async fn upload<B: Backend>(mut call: Call<B>) -> Result<Reply> {
 }
 
 /// Lets a client check a release before it uploads the archives.
-async fn verify<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+async fn verify<B: Peers>(mut call: Call<B>) -> Result<Reply> {
     require_manager(&mut call).await?;
     let spec: UpgradeSpec = call.json().await?;
     verify_release(&call.node, &spec).await?;
     Ok(response::no_content())
 }
 
-async fn start<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+async fn start<B: Peers + SwarmRequests>(mut call: Call<B>) -> Result<Reply> {
     require_manager(&mut call).await?;
     let spec: UpgradeSpec = call.json().await?;
     verify_release(&call.node, &spec).await?;
     change(call, UpgradeRequest::Start(spec)).await
 }
 
-async fn resume<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+async fn resume<B: SwarmRequests>(mut call: Call<B>) -> Result<Reply> {
     require_manager(&mut call).await?;
     let skips_failed = call.query.flag("skip-failed");
     change(call, UpgradeRequest::Resume { skips_failed }).await
 }
 
-async fn cancel<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+async fn cancel<B: SwarmRequests>(mut call: Call<B>) -> Result<Reply> {
     require_manager(&mut call).await?;
     change(call, UpgradeRequest::Cancel).await
 }
 
-async fn change<B: Backend>(call: Call<B>, request: UpgradeRequest) -> Result<Reply> {
+async fn change<B: SwarmRequests>(call: Call<B>, request: UpgradeRequest) -> Result<Reply> {
     let request = Operation::Upgrade(Box::new(request));
     call.node.request(request).await?;
     Ok(response::no_content())
 }
 
-async fn status<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn status<B: SwarmView>(call: Call<B>) -> Result<Reply> {
     let read = call
         .node
         .view(|view| view.managed().map(|_| Rollout::read(view)));
@@ -139,7 +139,7 @@ async fn status<B: Backend>(call: Call<B>) -> Result<Reply> {
     }))
 }
 
-async fn receive_order<B: Backend>(mut call: Call<B>) -> Result<Reply> {
+async fn receive_order<B: SwarmView + Upgrades>(mut call: Call<B>) -> Result<Reply> {
     if call.peer.is_none() {
         return Err(Error::forbidden(
             "only the leader sends orders: use \"skep swarm upgrade\"",
@@ -154,7 +154,7 @@ async fn receive_order<B: Backend>(mut call: Call<B>) -> Result<Reply> {
 ///
 /// # Errors
 /// An archive fails a check, or the keys cannot be read from the leader.
-pub async fn verify_release<B: Backend>(node: &B, spec: &UpgradeSpec) -> Result<()> {
+pub async fn verify_release<B: Peers>(node: &B, spec: &UpgradeSpec) -> Result<()> {
     let keys = trusted_keys(node).await?;
     spec.archives.iter().try_for_each(|archive| {
         let verify = |digest| release::verify(&digest, &spec.checksums, &spec.signature, &keys);
@@ -167,7 +167,7 @@ pub async fn verify_release<B: Backend>(node: &B, spec: &UpgradeSpec) -> Result<
 ///
 /// # Errors
 /// The node does not respond, or refuses the order.
-pub async fn send_upgrade_order<B: Backend>(
+pub async fn send_upgrade_order<B: Peers>(
     node: &B,
     to: &Contact,
     order: &UpgradeOrder,

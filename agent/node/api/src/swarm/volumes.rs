@@ -4,20 +4,20 @@ use super::read_state;
 use crate::http::request::Call;
 use crate::http::response::{self, Reply};
 use crate::http::router::Router;
-use skep_backend::Backend;
+use skep_backend::SwarmView;
 use skep_base::error::Result;
 use skep_types::volume::{LOCATIONS_PATH, Location};
 use std::collections::BTreeSet;
 
-pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
+pub(super) fn routes<B: SwarmView>(router: &mut Router<B>) {
     router.get(LOCATIONS_PATH, list);
 }
 
-async fn list<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn list<B: SwarmView>(call: Call<B>) -> Result<Reply> {
     Ok(response::json(&locations(&call.node).await?))
 }
 
-pub(crate) async fn locations<B: Backend>(node: &B) -> Result<Vec<Location>> {
+pub(crate) async fn locations<B: SwarmView>(node: &B) -> Result<Vec<Location>> {
     let locations = read_state(node, |view| {
         let all = view.volume_locations().into_iter().filter_map(|it| {
             // The rounds to each replica note the same file.

@@ -9,7 +9,7 @@
 use super::result_files::ResultFiles;
 use super::{BundleFile, Candidate, FileVersion, LocalApi, Outcome, Rollout, Start};
 use crate::backend::Node;
-use skep_backend::{Backend as _, Leadership};
+use skep_backend::{Leadership, Peers as _, SwarmView as _};
 use skep_provision::flags::Flags;
 use skep_types::bundle::{Cause, DeployRequest, Failure, Step};
 use smol::channel::{Receiver, Sender, bounded};

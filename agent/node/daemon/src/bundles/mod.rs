@@ -15,7 +15,7 @@ pub(crate) use local_api::LocalApi;
 pub(crate) use stick::{deploy as deploy_stick, publish_settings as publish_stick_settings};
 
 use crate::backend::Node;
-use skep_backend::{Backend as _, Event, EventKind};
+use skep_backend::{Event, EventKind, Events as _};
 use skep_bundle::passphrase::Passphrase;
 use skep_bundle::route::{Events, Transcript, Upload};
 use skep_bundle::stack_file::{self, StackFile};

@@ -1,7 +1,7 @@
 //! The side of a trial that runs in the new binary. `supervisor` describes the protocol.
 
 use crate::backend::Node;
-use skep_backend::Backend as _;
+use skep_backend::{Containers as _, Networks as _, SwarmView as _};
 use skep_base::threads::spawn;
 use skep_control::engine::View;
 use skep_control::upgrade::{BEAT, BEAT_INTERVAL_MS, SITE_BEAT};

@@ -1,6 +1,7 @@
 //! Tests request forwarding between stub nodes in one process.
 
 pub(crate) mod stub;
+mod unused;
 
 use skep_backend::{Leadership, PeerStream};
 use skep_control::model::WorkerAccess;

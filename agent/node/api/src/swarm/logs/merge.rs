@@ -2,7 +2,7 @@
 
 use super::source::{open_log, resume_after, unavailable};
 use super::{LogSource, LogSources, SOURCES_MAX, current_sources};
-use skep_backend::{Backend, LogLine, LogQuery, LogStream, StdStream};
+use skep_backend::{ContainerStdio, LogLine, LogQuery, LogStream, Peers, StdStream};
 use skep_base::error::{Error, Kind, Result};
 use skep_control::model::WallTime;
 use smol::Task;
@@ -89,7 +89,7 @@ impl LogCursor {
 }
 
 /// Streams all existing lines, oldest first, followed by an error if any logs are missing.
-pub(super) fn merge_by_time<B: Backend>(
+pub(super) fn merge_by_time<B: ContainerStdio + Peers>(
     node: B,
     query: LogQuery,
     listing: LogSources,
@@ -113,7 +113,11 @@ struct LogMerger {
 }
 
 impl LogMerger {
-    async fn open<B: Backend>(node: B, query: LogQuery, listing: LogSources) -> Self {
+    async fn open<B: ContainerStdio + Peers>(
+        node: B,
+        query: LogQuery,
+        listing: LogSources,
+    ) -> Self {
         let mut missing = MissingLogs::default();
         missing.record_omitted(listing.more);
         // Open all logs concurrently, so that the timeouts of unreachable nodes overlap.
@@ -177,7 +181,7 @@ impl LogMerger {
 }
 
 /// Follows a service's logs, including those of tasks that start later.
-pub(super) fn follow_service<B: Backend>(
+pub(super) fn follow_service<B: ContainerStdio + Peers>(
     node: B,
     query: LogQuery,
     listing: LogSources,
@@ -190,7 +194,11 @@ pub(super) fn follow_service<B: Backend>(
 }
 
 /// Follows one task's log.
-pub(super) fn follow_task<B: Backend>(node: B, query: LogQuery, listing: LogSources) -> LogStream {
+pub(super) fn follow_task<B: ContainerStdio + Peers>(
+    node: B,
+    query: LogQuery,
+    listing: LogSources,
+) -> LogStream {
     let (lines, receiver) = bounded(LINES_MAX);
     let read = async move {
         let mut missing = MissingLogs::default();
@@ -226,7 +234,7 @@ enum ReaderExit {
 }
 
 /// Polls the service's sources and keeps a reader running for each, until the client leaves.
-async fn follow_loop<B: Backend>(
+async fn follow_loop<B: ContainerStdio + Peers>(
     node: B,
     query: LogQuery,
     mut listing: LogSources,
@@ -302,7 +310,7 @@ struct Reader {
     task: Task<ReaderExit>,
 }
 
-impl<B: Backend> Readers<B> {
+impl<B: ContainerStdio + Peers> Readers<B> {
     fn start(&mut self, source: &LogSource, query: LogQuery, last: Option<WallTime>) {
         let node = self.node.clone();
         let lines = self.lines.clone();
@@ -361,7 +369,7 @@ impl<B: Backend> Readers<B> {
 }
 
 /// Forwards one container's lines. Resumes after `last` if an earlier reader was interrupted.
-async fn forward_log<B: Backend>(
+async fn forward_log<B: ContainerStdio + Peers>(
     node: B,
     query: LogQuery,
     source: LogSource,

@@ -19,7 +19,7 @@ use crate::http::stdcopy::{LogStyle, log_reply};
 use crate::proxy;
 use hyper::Method;
 use serde::{Deserialize, Serialize};
-use skep_backend::Backend;
+use skep_backend::{ContainerStdio, Peers, SwarmView};
 use skep_base::error::{Error, Result};
 use skep_control::engine::{ApiError, View};
 use skep_control::model::{Labels, NodeId, Task, TaskState};
@@ -93,7 +93,7 @@ impl ObjectKind {
 
 /// Registers the log routes. The receiving node merges, the leader lists the sources, and each
 /// container's node serves its log.
-pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
+pub(super) fn routes<B: ContainerStdio + Peers>(router: &mut Router<B>) {
     router.get("/services/{id}/logs", |call| {
         stream_logs(call, ObjectKind::Service)
     });
@@ -113,13 +113,13 @@ pub(super) fn routes<B: Backend>(router: &mut Router<B>) {
     });
 }
 
-async fn list_sources<B: Backend>(call: Call<B>, kind: ObjectKind) -> Result<Reply> {
+async fn list_sources<B: SwarmView>(call: Call<B>, kind: ObjectKind) -> Result<Reply> {
     let listing = local_sources(&call.node, kind, call.param("id")).await?;
     Ok(response::json(&listing))
 }
 
 /// Returns the log sources from this node's cluster state.
-async fn local_sources<B: Backend>(node: &B, kind: ObjectKind, id: &str) -> Result<LogSources> {
+async fn local_sources<B: SwarmView>(node: &B, kind: ObjectKind, id: &str) -> Result<LogSources> {
     let id = id.to_owned();
     read_state(node, move |view| LogSources::from_view(&view, kind, &id)).await
 }
@@ -150,7 +150,7 @@ impl LogSources {
     }
 }
 
-async fn stream_logs<B: Backend>(call: Call<B>, kind: ObjectKind) -> Result<Reply> {
+async fn stream_logs<B: ContainerStdio + Peers>(call: Call<B>, kind: ObjectKind) -> Result<Reply> {
     let (query, style) = log_query(&call.query)?;
     // Unlike container logs, where a non-numeric `tail` means all lines.
     if query.tail.is_none() && !matches!(call.query.text("tail"), "" | "all") {
@@ -181,7 +181,7 @@ async fn stream_logs<B: Backend>(call: Call<B>, kind: ObjectKind) -> Result<Repl
 }
 
 /// Returns the service's current log sources.
-async fn current_sources<B: Backend>(node: &B, service: &str) -> Result<LogSources> {
+async fn current_sources<B: Peers>(node: &B, service: &str) -> Result<LogSources> {
     let path = ObjectKind::Service.sources_path(service);
     match proxy::get_json_from_leader(node, &path).await? {
         Some(listing) => Ok(listing),
@@ -190,7 +190,7 @@ async fn current_sources<B: Backend>(node: &B, service: &str) -> Result<LogSourc
 }
 
 /// Serves a container's log to another node, always framed and with timestamps and details.
-async fn container_logs<B: Backend>(call: Call<B>) -> Result<Reply> {
+async fn container_logs<B: ContainerStdio>(call: Call<B>) -> Result<Reply> {
     let (query, _) = log_query(&call.query)?;
     let style = LogStyle {
         tty: false,

@@ -10,7 +10,7 @@ use crate::http::stdcopy::join_fragments;
 use crate::proxy;
 use crate::time::parse_timestamp;
 use hyper::body::Bytes;
-use skep_backend::{Backend, LogLine, LogQuery, LogStream, StdStream};
+use skep_backend::{ContainerStdio, LogLine, LogQuery, LogStream, Peers, StdStream};
 use skep_base::error::{Error, Kind, Result};
 use skep_control::model::{Labels, SECOND, WallTime};
 use smol::stream::StreamExt as _;
@@ -28,7 +28,7 @@ const FRAME_HEADER_BYTES: usize = 8;
 ///
 /// # Errors
 /// The container's node is unreachable.
-pub(super) async fn open_log<B: Backend>(
+pub(super) async fn open_log<B: ContainerStdio + Peers>(
     node: &B,
     query: &LogQuery,
     source: &LogSource,

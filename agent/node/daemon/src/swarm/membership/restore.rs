@@ -6,7 +6,7 @@
 
 use crate::swarm::peer::advertise_addr::NodeAddrs;
 use crate::swarm::{Swarm, already_in_swarm, lock};
-use skep_backend::Backend;
+use skep_backend::Peers;
 use skep_base::error::{Error, Result};
 use skep_control::engine::{Contact, Operation, RequestReply};
 use skep_control::model::NodeId;
@@ -32,7 +32,7 @@ impl Swarm {
     pub(crate) async fn restore(
         &self,
         mut restore: Box<SwarmRestore>,
-        api: &impl Backend,
+        api: &impl Peers,
     ) -> Result<RequestReply> {
         let guard = self.shared.membership_lock.lock().await;
         let checked = self.check_restore(&mut restore, &[], api).await?;
@@ -44,7 +44,7 @@ impl Swarm {
         &self,
         restore: &mut SwarmRestore,
         volumes: &[SavedVolume],
-        api: &impl Backend,
+        api: &impl Peers,
     ) -> Result<Checked> {
         let is_member = self.shared.engine.view(|view| view.is_member()).await;
         if is_member || self.membership().is_some() || lock(&self.shared.joining).is_pending() {
@@ -135,7 +135,7 @@ impl Swarm {
 /// # Errors
 /// One of them is a manager. The restore would take the workers from it and erase its state.
 async fn ask_witnesses(
-    api: &impl Backend,
+    api: &impl Peers,
     mut nodes: Vec<Contact>,
 ) -> Result<BTreeMap<NodeId, Position>> {
     let mut known: BTreeSet<Contact> = nodes.iter().cloned().collect();

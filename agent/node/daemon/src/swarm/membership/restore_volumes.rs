@@ -4,7 +4,7 @@
 
 use super::restore::Checked;
 use crate::swarm::Swarm;
-use skep_backend::{Backend, RestoreProgress, RestoreWithVolumes};
+use skep_backend::{Peers, RestoreProgress, RestoreWithVolumes};
 use skep_base::error::{Error, Result};
 use skep_base::threads::unblock;
 use skep_control::model::backup::VolumePlan;
@@ -18,7 +18,7 @@ impl Swarm {
         &self,
         mut restore: RestoreWithVolumes,
         staging: RestoreStaging,
-        api: &impl Backend,
+        api: &impl Peers,
     ) -> Result<RestoreProgress> {
         let _guard = self.shared.membership_lock.lock().await;
         let checked = self
@@ -41,7 +41,7 @@ impl Swarm {
         session: &str,
         mut restore: RestoreWithVolumes,
         staging: RestoreStaging,
-        api: &impl Backend,
+        api: &impl Peers,
     ) -> Result<RestoreProgress> {
         let guard = self.shared.membership_lock.lock().await;
         // The upload may have taken hours, in which nodes can return.

@@ -1,0 +1,218 @@
+//! The stub's resources that no test uses. The tests run the real router, which needs them all.
+
+use super::stub::Stub;
+use skep_backend::{
+    Alerts, AttachOptions, AttachedIo, Backups, ContainerStdio, Event, EventSubscription, Events,
+    ExportStream, Images, JoinRequest, LogQuery, LogStream, Machine, Membership, NetworkSnapshot,
+    Networks, Replicas, RestoreProgress, RestoreWithVolumes, SiteLeader, Stacks, SwarmImages,
+    TerminalSize, Upgrades, Volume, VolumeCreate, VolumeUpload, Volumes,
+};
+use skep_base::error::{Error, Result};
+use skep_control::distribution::copies::Removal;
+use skep_control::engine::Contact;
+use skep_control::health::SentAlerts;
+use skep_control::model::backup::HeldCopy;
+use skep_control::model::replication::{
+    ReplicatedVolume, RestorePoint, RestoreRequest, VolumeReply, VolumeRequest,
+};
+use skep_control::model::stack::{StackReport, StackRequest};
+use skep_control::model::{
+    Cluster, EndpointSettings, Network, NetworkId, NetworkSpec, TlsDescription, UpgradeOrder,
+    UpgradeReport, WallTime,
+};
+use skep_images::registry::Transfer;
+use skep_images::{Digest, Distribution, ImageUse, Platform, Store};
+use skep_types::condition::Conditions;
+use skep_types::history::{HistoryQuery, NodeHistory};
+use skep_types::image_copies::ImageCopies;
+use skep_types::machine::ClockChange;
+use skep_types::replication::SyncedCopy;
+use skep_types::site::SiteStatus;
+use smol::channel::Sender;
+use std::collections::BTreeMap;
+use std::io::Read;
+use std::time::Duration;
+
+/// Defines methods that fail.
+macro_rules! unsupported {
+    ($($($word:ident)+ ($($argument:ty),*) -> $output:ty;)*) => {$(
+        $($word)+(&self, $(_: $argument),*) -> $output {
+            Err(Error::not_implemented("not in these tests"))
+        }
+    )*};
+}
+
+/// Defines methods that return the default of their type.
+macro_rules! empty {
+    ($($($word:ident)+ ($($argument:ty),*) $(-> $output:ty)?;)*) => {$(
+        $($word)+(&self, $(_: $argument),*) $(-> $output)? {
+            Default::default()
+        }
+    )*};
+}
+
+pub(super) use {empty, unsupported};
+
+impl Machine for Stub {
+    unsupported! {
+        fn check_reboot() -> Result<()>;
+        async fn reboot() -> Result<()>;
+        async fn set_clock(WallTime) -> Result<ClockChange>;
+        async fn blink(Duration) -> Result<String>;
+    }
+}
+
+impl Events for Stub {
+    fn events(&self, _since: Option<WallTime>) -> EventSubscription {
+        EventSubscription {
+            past: Vec::new(),
+            live: Box::pin(smol::stream::empty()),
+        }
+    }
+
+    unsupported! {
+        async fn history(HistoryQuery) -> Result<NodeHistory>;
+    }
+
+    empty! {
+        fn publish(Event);
+    }
+}
+
+impl Membership for Stub {
+    unsupported! {
+        async fn swarm_join(JoinRequest) -> Result<()>;
+        async fn swarm_unlock(&str) -> Result<()>;
+    }
+
+    empty! {
+        fn tls(&Cluster) -> TlsDescription;
+    }
+}
+
+impl Upgrades for Stub {
+    unsupported! {
+        async fn upgrade_agent(UpgradeOrder) -> Result<UpgradeReport>;
+    }
+}
+
+impl Stacks for Stub {
+    unsupported! {
+        async fn change_stack(StackRequest) -> Result<StackReport>;
+        async fn decrypt_bundle_secrets(String) -> Result<BTreeMap<String, Vec<u8>>>;
+    }
+
+    empty! {
+        fn takes_worker_bundles() -> bool;
+    }
+}
+
+impl Alerts for Stub {
+    unsupported! {
+        async fn conditions(bool) -> Result<Conditions>;
+        async fn test_alerts() -> Result<Vec<String>>;
+        async fn adopt_alerts(SentAlerts) -> Result<()>;
+    }
+}
+
+impl Images for Stub {
+    fn images(&self) -> &Store {
+        unreachable!("these tests do not use the image store")
+    }
+
+    empty! {
+        async fn images_in_use() -> Vec<ImageUse>;
+        async fn verify_images() -> bool;
+    }
+}
+
+impl SwarmImages for Stub {
+    unsupported! {
+        async fn resolve_image(&str) -> Result<(Distribution, Option<String>)>;
+        async fn fetch_image(&str, Option<Platform>, Sender<Transfer>) -> Result<()>;
+        async fn fetch_layer(Digest, Option<u64>, Sender<Transfer>) -> Result<()>;
+        async fn send_image(&Contact, &str) -> Result<()>;
+        async fn announce_tag(&str, &str) -> Result<()>;
+        async fn gather_image(&str, &str) -> Result<Digest>;
+    }
+
+    empty! {
+        async fn newer_image(&str) -> Option<String>;
+        async fn release_image(&str, Removal) -> Option<String>;
+        async fn image_copies() -> Vec<ImageCopies>;
+    }
+}
+
+impl Backups for Stub {
+    unsupported! {
+        async fn record_volumes(Vec<String>, Duration) -> Result<ExportStream>;
+        async fn begin_restore(RestoreWithVolumes) -> Result<RestoreProgress>;
+        async fn stage_volumes(&str, VolumeUpload) -> Result<()>;
+        async fn finish_restore(&str, RestoreWithVolumes) -> Result<RestoreProgress>;
+        async fn cancel_restore(&str) -> Result<()>;
+    }
+
+    empty! {
+        fn held_copies() -> BTreeMap<String, HeldCopy>;
+    }
+}
+
+impl Replicas for Stub {
+    unsupported! {
+        async fn change_volume(VolumeRequest) -> Result<VolumeReply>;
+        async fn sync_volume(&str, bool) -> Result<Vec<SyncedCopy>>;
+        fn replica_export(&str, Option<&str>) -> Result<ExportStream>;
+        async fn restore_points(&str) -> Result<Vec<RestorePoint>>;
+        async fn restore_volumes(RestoreRequest) -> Result<(u64, StackReport)>;
+    }
+
+    empty! {
+        fn replicated_volumes() -> BTreeMap<String, ReplicatedVolume>;
+        fn has_replica(&str) -> bool;
+    }
+}
+
+impl ContainerStdio for Stub {
+    unsupported! {
+        async fn attach(&str, AttachOptions) -> Result<AttachedIo>;
+        async fn logs(&str, LogQuery) -> Result<LogStream>;
+        async fn resize(&str, TerminalSize) -> Result<()>;
+    }
+}
+
+impl Networks for Stub {
+    unsupported! {
+        async fn network_create(NetworkSpec) -> Result<NetworkId>;
+        async fn network_remove(&str) -> Result<()>;
+        async fn network_connect(&str, &str, EndpointSettings) -> Result<()>;
+        async fn network_disconnect(&str, &str, bool) -> Result<()>;
+    }
+
+    empty! {
+        async fn networks() -> Vec<NetworkSnapshot>;
+        async fn known_network(&str) -> Option<Network>;
+    }
+}
+
+impl Volumes for Stub {
+    unsupported! {
+        async fn volume(&str) -> Result<Volume>;
+        async fn volume_create(VolumeCreate) -> Result<Volume>;
+        async fn volume_export(&str, Duration) -> Result<ExportStream>;
+        async fn volume_import(&str, bool, Option<Box<dyn Read + Send>>) -> Result<()>;
+        async fn volume_remove(&str, bool) -> Result<()>;
+    }
+
+    empty! {
+        async fn volumes(bool) -> Vec<Volume>;
+    }
+}
+
+impl SiteLeader for Stub {
+    unsupported! {
+        async fn site_status() -> Result<SiteStatus>;
+        async fn take_order(Vec<u8>) -> Result<()>;
+        async fn take_blob(Box<dyn Read + Send>) -> Result<()>;
+        async fn site_report() -> Result<Vec<u8>>;
+    }
+}

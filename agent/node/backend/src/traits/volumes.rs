@@ -1,0 +1,30 @@
+//! The operations on volumes.
+
+use crate::{ExportStream, Handle, Volume, VolumeCreate};
+use skep_base::error::Result;
+use std::io::Read;
+use std::time::Duration;
+
+/// This node's named volumes.
+pub trait Volumes: Handle {
+    /// Returns all volumes. Sizes are computed only if `sizes` is set.
+    fn volumes(&self, sizes: bool) -> later!(Vec<Volume>);
+    /// Returns a volume, or 404 `get X: no such volume`.
+    fn volume(&self, name: &str) -> later!(Result<Volume>);
+    /// Creates a volume, with a generated name if the name is empty. Succeeds if a volume with the
+    /// same name and driver exists.
+    fn volume_create(&self, create: VolumeCreate) -> later!(Result<Volume>);
+    /// Streams one instant of a volume as a tar. No pause of its containers exceeds `max_pause`.
+    fn volume_export(&self, name: &str, max_pause: Duration) -> later!(Result<ExportStream>);
+    /// Creates a volume from a tar, or with `force` replaces an unused one's files. Without an
+    /// archive, only checks that it would begin.
+    fn volume_import(
+        &self,
+        name: &str,
+        force: bool,
+        archive: Option<Box<dyn Read + Send>>,
+    ) -> later!(Result<()>);
+    /// Removes a volume. Fails with 409 if it is in use, or with 404 if it is missing and `force`
+    /// is not set.
+    fn volume_remove(&self, name: &str, force: bool) -> later!(Result<()>);
+}

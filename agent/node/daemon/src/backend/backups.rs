@@ -1,0 +1,51 @@
+//! Implements [`Backups`] with `swarm` and the executor's volumes.
+
+use super::Node;
+use skep_backend::{Backups, ExportStream, RestoreProgress, RestoreWithVolumes, VolumeUpload};
+use skep_base::error::Result;
+use skep_base::threads::unblock;
+use skep_control::model::backup::HeldCopy;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+impl Backups for Node {
+    async fn record_volumes(
+        &self,
+        names: Vec<String>,
+        max_pause: Duration,
+    ) -> Result<ExportStream> {
+        self.executor().record_volumes(names, max_pause).await
+    }
+
+    fn held_copies(&self) -> BTreeMap<String, HeldCopy> {
+        self.subsystems.replication.held_copies()
+    }
+
+    async fn begin_restore(&self, restore: RestoreWithVolumes) -> Result<RestoreProgress> {
+        let swarm = &self.subsystems.swarm;
+        let staging = self.executor().restore_staging();
+        swarm.begin_restore(restore, staging, self).await
+    }
+
+    async fn stage_volumes(&self, session: &str, upload: VolumeUpload) -> Result<()> {
+        let staging = self.executor().restore_staging();
+        let session = session.to_owned();
+        unblock(move || staging.stage(&session, upload)).await
+    }
+
+    async fn finish_restore(
+        &self,
+        session: &str,
+        restore: RestoreWithVolumes,
+    ) -> Result<RestoreProgress> {
+        let swarm = &self.subsystems.swarm;
+        let staging = self.executor().restore_staging();
+        swarm.finish_restore(session, restore, staging, self).await
+    }
+
+    async fn cancel_restore(&self, session: &str) -> Result<()> {
+        let staging = self.executor().restore_staging();
+        let session = session.to_owned();
+        unblock(move || staging.remove(&session)).await
+    }
+}

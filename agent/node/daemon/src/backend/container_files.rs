@@ -1,0 +1,50 @@
+//! Implements [`ContainerFiles`] with the executor.
+
+use super::Node;
+use skep_backend::{ArchivePutOptions, ByteStream, Change, ContainerFiles, PathStat, Reader};
+use skep_base::error::Result;
+use skep_control::model::Config;
+use skep_images::ImportOptions;
+
+impl ContainerFiles for Node {
+    async fn container_changes(&self, container: &str) -> Result<Vec<Change>> {
+        self.executor().fs().changes(container).await
+    }
+
+    async fn container_commit(
+        &self,
+        container: &str,
+        config: Config,
+        pause: bool,
+        options: ImportOptions,
+    ) -> Result<String> {
+        self.executor()
+            .commit(container, config, pause, options)
+            .await
+    }
+
+    async fn container_export(&self, container: &str) -> Result<ByteStream> {
+        self.executor().fs().export(container).await
+    }
+
+    async fn archive_stat(&self, container: &str, path: &str) -> Result<PathStat> {
+        self.executor().fs().archive_stat(container, path).await
+    }
+
+    async fn archive_get(&self, container: &str, path: &str) -> Result<(PathStat, ByteStream)> {
+        self.executor().fs().archive_get(container, path).await
+    }
+
+    async fn archive_put(
+        &self,
+        container: &str,
+        path: &str,
+        options: ArchivePutOptions,
+        body: Reader,
+    ) -> Result<()> {
+        self.executor()
+            .fs()
+            .archive_put(container, path, options, body)
+            .await
+    }
+}

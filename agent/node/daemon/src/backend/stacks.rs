@@ -1,0 +1,21 @@
+//! Implements [`Stacks`] with `stacks`.
+
+use super::Node;
+use skep_backend::Stacks;
+use skep_base::error::Result;
+use skep_control::model::stack::{StackReport, StackRequest};
+use std::collections::BTreeMap;
+
+impl Stacks for Node {
+    async fn change_stack(&self, request: StackRequest) -> Result<StackReport> {
+        crate::stacks::change(self, request).await
+    }
+
+    async fn decrypt_bundle_secrets(&self, encrypted: String) -> Result<BTreeMap<String, Vec<u8>>> {
+        crate::stacks::decrypt_secrets(self, encrypted).await
+    }
+
+    fn takes_worker_bundles(&self) -> bool {
+        self.subsystems.takes_worker_bundles
+    }
+}

@@ -1,0 +1,43 @@
+//! Implements [`Volumes`] with the executor.
+
+use super::Node;
+use skep_backend::{ExportStream, Volume, VolumeCreate, Volumes};
+use skep_base::error::Result;
+use std::io::Read;
+use std::time::Duration;
+
+impl Volumes for Node {
+    async fn volumes(&self, sizes: bool) -> Vec<Volume> {
+        self.executor().volumes().list(sizes).await
+    }
+
+    async fn volume(&self, name: &str) -> Result<Volume> {
+        self.executor().volumes().inspect(name).await
+    }
+
+    async fn volume_create(&self, create: VolumeCreate) -> Result<Volume> {
+        self.executor().volumes().create(create).await
+    }
+
+    async fn volume_export(&self, name: &str, max_pause: Duration) -> Result<ExportStream> {
+        self.executor().export_volume(name, max_pause).await
+    }
+
+    async fn volume_import(
+        &self,
+        name: &str,
+        force: bool,
+        archive: Option<Box<dyn Read + Send>>,
+    ) -> Result<()> {
+        let has_archive = archive.is_some();
+        self.executor().import_volume(name, force, archive).await?;
+        if has_archive {
+            self.subsystems.replication.start_rounds(name);
+        }
+        Ok(())
+    }
+
+    async fn volume_remove(&self, name: &str, force: bool) -> Result<()> {
+        self.executor().volumes().remove(name, force).await
+    }
+}
