@@ -1,8 +1,10 @@
 //! Checks imports against the tables in `layers`, and bans names and calls.
 
-use crate::layers::{CLIENT, CONTROL, Row};
+use crate::layers::{CLIENT, CONTROL, DAEMON, Row};
 use crate::source::{self, Source};
 use std::collections::BTreeSet;
+
+const DAEMON_DIR: &str = "agent/node/daemon/src/";
 
 #[test]
 fn control_modules_import_only_their_row() {
@@ -15,9 +17,30 @@ fn client_modules_import_only_their_row() {
 }
 
 #[test]
+fn daemon_modules_import_only_their_row() {
+    check_layers(DAEMON_DIR, DAEMON);
+}
+
+/// A path such as `crate::Node` uses an import of `lib.rs`, and so would bypass the table.
+#[test]
+fn daemon_modules_import_nothing_from_the_crate_root() {
+    let mut violations = Vec::new();
+    for file in source::rust_files(&[DAEMON_DIR]) {
+        let code = file.product_code();
+        for (name, at) in imports(&code, &file.path[DAEMON_DIR.len()..]) {
+            if DAEMON.iter().all(|(module, ..)| *module != name) {
+                let line = source::line_of(&code, at);
+                violations.push(format!("{}:{line}: {name}", file.path));
+            }
+        }
+    }
+    report("import a name from the module that defines it", &violations);
+}
+
+#[test]
 fn no_table_allows_a_cycle() {
     let mut violations = Vec::new();
-    for table in [CONTROL, CLIENT] {
+    for table in [CONTROL, CLIENT, DAEMON] {
         for (module, ..) in table {
             if imports_itself(table, module) {
                 violations.push(format!("{module} may import a module that may import it"));
@@ -184,8 +207,9 @@ fn check_layers(dir: &str, table: &[Row]) {
             ));
             continue;
         };
-        for (imported, at) in imports(&file, relative, &known) {
-            if imported != module && !row.1.contains(&imported.as_str()) {
+        for (imported, at) in imports(&file.code(), relative) {
+            let is_other_module = imported != module && known.contains(imported.as_str());
+            if is_other_module && !row.1.contains(&imported.as_str()) {
                 let line = source::line_of(&file.text, at);
                 violations.push(format!(
                     "{}:{line}: {module} imports {imported}, but {}; it may import {:?}",
@@ -197,9 +221,8 @@ fn check_layers(dir: &str, table: &[Row]) {
     report(&format!("layers of {dir}"), &violations);
 }
 
-/// Returns the modules of its own crate that a file refers to, with byte offsets.
-fn imports(file: &Source, relative: &str, known: &BTreeSet<&str>) -> Vec<(String, usize)> {
-    let code = file.code();
+/// Returns the names in its crate's root that a file's code refers to, with byte offsets.
+fn imports(code: &str, relative: &str) -> Vec<(String, usize)> {
     let mut found = Vec::new();
     for (at, _) in code.match_indices("crate::") {
         let inside_word = code[..at].chars().next_back();
@@ -219,7 +242,7 @@ fn imports(file: &Source, relative: &str, known: &BTreeSet<&str>) -> Vec<(String
             found.push((name, at));
         }
     }
-    found.retain(|(name, _)| known.contains(name.as_str()));
+    found.retain(|(name, _)| !name.is_empty());
     found
 }
 

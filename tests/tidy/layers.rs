@@ -1,5 +1,5 @@
-//! Which modules each module of `skep-control` and of `skep-cli` may import. `layering` checks it.
-//! The node needs no such table, because its layers are crates.
+//! Which modules each module of `skep-control`, `skep-cli` and `skep-daemon` may import. `layering`
+//! checks it. The rest of the node needs no such table, because its layers are crates.
 //!
 //! A module that is not in the table is an error, so that a new one is placed on purpose.
 
@@ -253,5 +253,223 @@ pub(crate) const CLIENT: &[Row] = &[
         "commands",
         &["sys", "term", "output", "files", "client", "args", "opts"],
         "it only combines the modules below it",
+    ),
+];
+
+/// Leaf modules come first. No subsystem imports `backend`, whose `Node` holds them all.
+pub(crate) const DAEMON: &[Row] = &[
+    ("directories", &[], "it only creates directories"),
+    ("endpoint", &[], "it only holds the transport"),
+    (
+        "engine_handle",
+        &[],
+        "it only sends messages to the engine loop",
+    ),
+    ("heap", &[], "it only looks after the allocator"),
+    ("history", &[], "it stores the entries that it is given"),
+    (
+        "host",
+        &[],
+        "it knows the machine, and nothing of the swarm",
+    ),
+    ("logger", &[], "it only writes log lines"),
+    ("runtime", &[], "it must work without an engine"),
+    ("shutdown", &["runtime"], "it must work without an engine"),
+    ("events", &["history"], "it only passes events on"),
+    (
+        "metrics",
+        &["heap"],
+        "it serves the figures that it is given",
+    ),
+    ("floating", &["engine_handle"], "it only follows the engine"),
+    (
+        "host_paths",
+        &["engine_handle"],
+        "it only checks paths for the engine",
+    ),
+    (
+        "storage_monitor",
+        &["engine_handle", "host_paths"],
+        "it only reports to the engine",
+    ),
+    (
+        "key_clients",
+        &["engine_handle"],
+        "it only checks keys against the cluster state",
+    ),
+    (
+        "api_dialer",
+        &["endpoint", "engine_handle"],
+        "it only opens streams",
+    ),
+    (
+        "secrets",
+        &["endpoint", "engine_handle"],
+        "`swarm` passes it the streams of other nodes",
+    ),
+    (
+        "image_sharing",
+        &["endpoint", "engine_handle"],
+        "`swarm` passes it the streams of other nodes",
+    ),
+    (
+        "replication",
+        &["endpoint", "engine_handle"],
+        "`swarm` passes it the streams of other nodes",
+    ),
+    (
+        "swarm",
+        &[
+            "endpoint",
+            "engine_handle",
+            "host",
+            "image_sharing",
+            "key_clients",
+            "replication",
+            "secrets",
+        ],
+        "it owns the membership, and dispatches the streams of other nodes",
+    ),
+    (
+        "engine_loop",
+        &["engine_handle", "history", "metrics", "swarm"],
+        "it only performs the engine's effects",
+    ),
+    (
+        "load_monitor",
+        &["engine_handle", "host", "image_sharing", "swarm"],
+        "it only measures this node",
+    ),
+    (
+        "peers",
+        &[
+            "api_dialer",
+            "endpoint",
+            "engine_handle",
+            "engine_loop",
+            "swarm",
+        ],
+        "it only finds and dials other nodes",
+    ),
+    (
+        "stacks",
+        &["engine_handle", "load_monitor", "swarm"],
+        "it only checks a change, and passes it to the engine",
+    ),
+    (
+        "bundles",
+        &["directories", "events", "peers"],
+        "it deploys through the API's socket",
+    ),
+    (
+        "health",
+        &[
+            "engine_handle",
+            "engine_loop",
+            "history",
+            "image_sharing",
+            "peers",
+            "replication",
+        ],
+        "it judges the swarm, and sends alerts",
+    ),
+    (
+        "site",
+        &["bundles", "engine_handle", "health", "stacks", "swarm"],
+        "it deploys and upgrades through the API's socket",
+    ),
+    (
+        "upgrade",
+        &["engine_handle", "image_sharing", "peers", "site"],
+        "it asks `site` only whether a binary gets orders",
+    ),
+    (
+        "provision",
+        &[
+            "bundles",
+            "engine_handle",
+            "events",
+            "host",
+            "metrics",
+            "stacks",
+            "swarm",
+        ],
+        "it enrols a site through the API's socket",
+    ),
+    (
+        "recovery",
+        &["engine_handle", "engine_loop", "upgrade"],
+        "it only opens the engine's logs",
+    ),
+    (
+        "watchdog",
+        &["engine_handle", "upgrade"],
+        "it only checks that the engine responds",
+    ),
+    (
+        "stored_files",
+        &["engine_handle", "secrets", "swarm", "upgrade"],
+        "it only stores the files that the engine names",
+    ),
+    (
+        "catalog",
+        &["engine_handle", "peers", "stored_files"],
+        "it only delivers the catalogue to its readers",
+    ),
+    (
+        "cluster_requests",
+        &["catalog", "engine_handle", "image_sharing"],
+        "it only answers the executor",
+    ),
+    (
+        "backend",
+        &[
+            "endpoint",
+            "engine_handle",
+            "engine_loop",
+            "events",
+            "floating",
+            "health",
+            "history",
+            "host",
+            "image_sharing",
+            "load_monitor",
+            "metrics",
+            "peers",
+            "provision",
+            "replication",
+            "site",
+            "stacks",
+            "swarm",
+            "upgrade",
+        ],
+        "it only delegates the API's calls",
+    ),
+    (
+        "collect_metrics",
+        &["backend", "metrics"],
+        "it only reads the node",
+    ),
+    (
+        "background",
+        &[
+            "backend",
+            "bundles",
+            "catalog",
+            "cluster_requests",
+            "collect_metrics",
+            "engine_handle",
+            "health",
+            "heap",
+            "host",
+            "metrics",
+            "provision",
+            "secrets",
+            "site",
+            "storage_monitor",
+            "stored_files",
+            "upgrade",
+        ],
+        "it only starts tasks",
     ),
 ];

@@ -1,34 +1,48 @@
 //! Serves the executor's requests for what only the swarm has: secrets, configs, images and the
 //! service catalogue.
 
-use super::backend::Node;
-use super::catalog::{self, Subscription};
+use super::catalog::{self, Sources, Subscription};
 use super::engine_handle::Message;
-use super::stored_files;
+use super::image_sharing::ImageSharing;
 use skep_base::threads::spawn;
 use skep_control::engine::AnyInput;
 use skep_executor::ClusterRequest;
 use smol::channel::{Receiver, Sender, bounded};
+use std::sync::Arc;
 
 /// Maximum number of queued subscriptions to the catalogue. Further ones wait.
 const SUBSCRIPTIONS_MAX: usize = 8;
 
 /// Serves the executor's requests, each in its own task.
-pub(super) async fn serve(requests: Receiver<ClusterRequest>, node: Node) {
+pub(super) async fn serve(
+    requests: Receiver<ClusterRequest>,
+    sources: Arc<Sources>,
+    images: ImageSharing,
+) {
     let (subscribe, subscriptions) = bounded(SUBSCRIPTIONS_MAX);
-    spawn(catalog::run(node.clone(), subscriptions)).detach();
+    spawn(catalog::run(sources.clone(), subscriptions)).detach();
     while let Ok(request) = requests.recv().await {
-        spawn(handle(request, node.clone(), subscribe.clone())).detach();
+        spawn(handle(
+            request,
+            sources.clone(),
+            images.clone(),
+            subscribe.clone(),
+        ))
+        .detach();
     }
 }
 
 /// Handles one request. Send errors are ignored, because the caller may have given up.
-async fn handle(request: ClusterRequest, node: Node, subscribe: Sender<Subscription>) {
-    let engine = &node.subsystems.engine;
-    let images = &node.subsystems.image_sharing;
+async fn handle(
+    request: ClusterRequest,
+    sources: Arc<Sources>,
+    images: ImageSharing,
+    subscribe: Sender<Subscription>,
+) {
+    let engine = &sources.engine;
     match request {
         ClusterRequest::File { file, reply } => {
-            let _ = reply.try_send(stored_files::fetch(&node, &file).await);
+            let _ = reply.try_send(sources.files.fetch(&file).await);
         }
         ClusterRequest::Catalog { task, updates } => {
             let _ = subscribe.send(Subscription { task, updates }).await;

@@ -34,7 +34,7 @@ async fn snapshot(node: &Node) -> Snapshot {
     }
     Snapshot {
         vitals: skep_base::threads::unblock(move || skep_base::machine::vitals(&data_dir)).await,
-        voltage_dips: node.subsystems.health.voltage_dips(),
+        voltage_dips: node.workflows.health.voltage_dips(),
         hostname: node.subsystems.swarm.hostname(),
         architecture: machine,
         kernel: kernel_version,

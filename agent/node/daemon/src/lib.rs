@@ -10,13 +10,16 @@
 
 mod api_dialer;
 mod backend;
+mod background;
 mod bundles;
 mod catalog;
 mod cluster_requests;
 mod collect_metrics;
+mod directories;
 mod endpoint;
 mod engine_handle;
 mod engine_loop;
+mod events;
 mod floating;
 mod health;
 mod heap;
@@ -28,9 +31,11 @@ mod key_clients;
 mod load_monitor;
 mod logger;
 mod metrics;
+mod peers;
 mod provision;
 mod recovery;
 mod replication;
+mod runtime;
 mod secrets;
 mod shutdown;
 mod site;
@@ -46,38 +51,32 @@ pub use upgrade::run_upgraded_client;
 use async_signal::{Signal, Signals};
 use backend::{Node, Subsystems};
 use clap::Parser;
+use directories::{DATA_MODE, RUN_MODE, create_dir};
 use endpoint::Endpoint;
 use engine_handle::{EngineHandle, Message};
 use engine_loop::EngineLoop;
 use engine_loop::log_writer::LogWriter;
+use events::EventPublisher;
 use image_sharing::ImageSharing;
 use metrics::Metrics;
 use provision::Provision;
 use recovery::open_engine;
 use replication::Replication;
+use runtime::{FETCH_REQUESTS_MAX, open_executor, open_images};
 use secrets::SecretTransfer;
 use skep_api::Server;
 use skep_backend::{EventLog, NodeInfo, PeerStream};
-use skep_base::clock;
 use skep_base::error::Result;
-use skep_base::reactor::Timer;
 use skep_base::storage;
 use skep_base::{files::resolve_symlinks, mount_check::Mounts};
-use skep_control::engine::Input;
-use skep_executor::{ClusterRequest, Executor, Settings, StableApiSocket};
-use skep_http::Proxies;
-use skep_images::registry::Registries;
-use skep_network::Network;
+use skep_executor::{Executor, StableApiSocket};
 use skep_provision::flags::Flags;
 use skep_transport::identity::Identity;
-use smol::channel::{Receiver, Sender};
+use smol::channel::Sender;
 use smol::stream::StreamExt as _;
 use std::ffi::OsString;
-use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::ExitCode;
-use std::sync::Arc;
 use std::time::Duration;
 use swarm::Swarm;
 
@@ -86,17 +85,6 @@ const OBSERVATIONS_MAX: usize = 1024;
 /// Maximum number of incoming peer streams queued for the API server. Further ones wait at the
 /// sender.
 const PEER_STREAMS_MAX: usize = 64;
-/// Maximum number of queued requests to fetch from other nodes. Each task sends one at a time.
-const FETCH_REQUESTS_MAX: usize = 64;
-/// Only root may access the data directory: layers contain setuid programs, and records contain
-/// environment variables.
-const DATA_MODE: u32 = 0o700;
-/// Other users may traverse the run directory but not list it, so that the API socket's group can
-/// reach the socket.
-const RUN_MODE: u32 = 0o711;
-/// Interval between checks for containers that left swarm networks. The check reads an in-memory
-/// table that is empty on most nodes.
-const ATTACHMENT_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval between checks that the data directory's disk is mounted.
 const DISK_RETRY: Duration = Duration::from_secs(1);
 /// Exit code for invalid flags, the same as Docker's.
@@ -202,12 +190,15 @@ async fn serve(flags: Flags, provision: Option<Provision>) -> Result<()> {
     let engine_thread = engine_loop.start(messages, observations)?;
     swarm.send_description().await;
     swarm.start();
-    let subsystems = Arc::new(Subsystems {
+    let subsystems = Subsystems {
         floating: floating::Floating::start(&handle, &flags.data_dir),
         condition: load_monitor::spawn(&handle, &swarm, &sharing, &executor, &images, facts.cpus),
         executor,
         images,
-        events,
+        events: EventPublisher {
+            log: events,
+            history: history.clone(),
+        },
         history,
         engine: handle,
         facts,
@@ -215,24 +206,19 @@ async fn serve(flags: Flags, provision: Option<Provision>) -> Result<()> {
         endpoint,
         image_sharing: sharing,
         metrics,
-        health: health::Health::default(),
         write_error,
         provision,
         led: host::led::Led::default(),
         run_dir: flags.run_dir.clone(),
         takes_worker_bundles: !flags.no_worker_requests,
-        site: site::SiteLeadership::new(&flags),
-        installer,
         replication,
-    });
-    let node = Node {
-        subsystems: subsystems.clone(),
     };
-    spawn_background_tasks(&flags, metrics_server, fetch_rx, &node);
+    let node = Node::new(&flags, subsystems, installer);
+    background::start(&flags, metrics_server, fetch_rx, &node);
     let (stop, stopped) = smol::channel::bounded::<()>(1);
-    let serving = skep_base::threads::spawn(server.run(node, from_peers, stopped));
+    let serving = skep_base::threads::spawn(server.run(node.clone(), from_peers, stopped));
     log::info!("serving {}", flags.api_hosts().join(", "));
-    shut_down(&flags, signals, &subsystems, (stop, serving), engine_thread).await
+    shut_down(&flags, signals, &node, (stop, serving), engine_thread).await
 }
 
 /// Waits for a signal or an upgrade, and stops the API, the transport and the engine. After a
@@ -240,12 +226,13 @@ async fn serve(flags: Flags, provision: Option<Provision>) -> Result<()> {
 async fn shut_down(
     flags: &Flags,
     signals: Signals,
-    subsystems: &Subsystems,
+    node: &Node,
     (stop, serving): (smol::channel::Sender<()>, impl Future),
     engine_thread: std::thread::JoinHandle<()>,
 ) -> Result<()> {
+    let subsystems = &node.subsystems;
     let watchdog = watchdog::Watchdog::arm(&subsystems.engine);
-    let is_upgrade = wait_for_exit(signals, &subsystems.installer).await;
+    let is_upgrade = wait_for_exit(signals, &node.workflows.upgrader.installer).await;
     drop(watchdog);
     let drains = !is_upgrade && (flags.drain_on_exit || shutdown::is_host_stopping().await);
     log::info!("stopping; containers {}", shutdown_text(drains));
@@ -290,73 +277,6 @@ async fn peer_services(
     }
 }
 
-/// Starts the background tasks that run for the lifetime of the agent.
-fn spawn_background_tasks(
-    flags: &Flags,
-    metrics_server: Option<metrics::Server>,
-    fetch_rx: Receiver<ClusterRequest>,
-    node: &Node,
-) {
-    let Subsystems {
-        executor,
-        engine: handle,
-        ..
-    } = &*node.subsystems;
-    skep_base::threads::spawn(cluster_requests::serve(fetch_rx, node.clone())).detach();
-    skep_base::threads::spawn(forward_names(executor.clone(), handle.clone())).detach();
-    skep_base::threads::spawn(executor.stdio().clone().compress_logs()).detach();
-    skep_base::threads::spawn(executor.networks().clone().watch_resolvers()).detach();
-    skep_base::threads::spawn(stored_files::keep(node.clone())).detach();
-    skep_base::threads::spawn(heap::trim_periodically()).detach();
-    skep_base::threads::spawn(host::follow_devices(node.subsystems.executor.clone())).detach();
-    storage_monitor::spawn(handle, executor);
-    health::start(node);
-    node.subsystems.replication.start();
-    bundles::publish_stick_settings(flags, provision::has_site_file(node));
-    collect_metrics::serve(metrics_server, node);
-    bundles::watch_directory(flags, node);
-    provision::start(flags, node);
-    let configured = provision::manager_addresses(node);
-    skep_base::threads::spawn(
-        node.subsystems
-            .swarm
-            .clone()
-            .watch_manager_names(configured),
-    )
-    .detach();
-    upgrade::start(node);
-    site::start(node);
-    node.subsystems.image_sharing.start();
-    skep_base::threads::spawn(release_stale_attachments(node.clone())).detach();
-}
-
-/// Periodically notifies the leader of containers that have left swarm networks.
-async fn release_stale_attachments(node: Node) {
-    loop {
-        Timer::next_tick(ATTACHMENT_CHECK_INTERVAL).await;
-        skep_api::release_orphaned_addresses(&node).await;
-    }
-}
-
-/// Forwards the names of standalone containers to the engine, which publishes them to the swarm.
-async fn forward_names(executor: Executor, handle: EngineHandle) {
-    let names = executor.network().subscribe_names().await;
-    while let Ok(names) = names.recv().await {
-        handle.send(Message::input(Input::Named(names))).await;
-    }
-}
-
-/// Opens the image store and configures its registry access.
-async fn open_images(flags: &Flags) -> Result<skep_images::Store> {
-    let registries = Registries::new(&flags.registry_mirrors, &flags.insecure_registries)?;
-    let registries = registries.with_proxies(Proxies::from_environment());
-    let data_dir = flags.data_dir.clone();
-    let images = skep_base::threads::unblock(move || skep_images::Store::open(&data_dir)).await?;
-    images.reach(registries);
-    images.share_all_files(flags.image_share_all);
-    Ok(images)
-}
-
 /// Opens the stable API socket that containers mount instead of the agent's own sockets. On
 /// failure, the only effect is that containers lose API access when this agent exits.
 fn open_container_socket(flags: &Flags, server: &mut Server) -> Option<StableApiSocket> {
@@ -370,40 +290,6 @@ fn open_container_socket(flags: &Flags, server: &mut Server) -> Option<StableApi
     opened
         .inspect_err(|error| log::warn!("{warning}: {error}"))
         .ok()
-}
-
-/// Opens the node's networks and creates the executor. Existing containers are not adopted yet.
-async fn open_executor(
-    flags: &Flags,
-    images: &skep_images::Store,
-    events: &EventLog,
-    observation_tx: Sender<Box<skep_control::worker::Observation>>,
-    fetch_tx: Sender<ClusterRequest>,
-    api_socket: Option<StableApiSocket>,
-) -> Result<Executor> {
-    let network = Network::open(skep_network::Options {
-        data_dir: flags.data_dir.clone(),
-        run_dir: flags.run_dir.clone(),
-        no_vxlan: flags.no_vxlan,
-        is_router: flags.ip_forward_no_drop,
-        bip: flags.bip,
-    })
-    .await?;
-    let settings = Settings {
-        data_dir: flags.data_dir.clone(),
-        run_dir: flags.run_dir.clone(),
-        cgroup_parent: flags.cgroup_parent.clone(),
-        json_logs: flags.json_logs,
-    };
-    Executor::new(
-        settings,
-        images.clone(),
-        network,
-        events.clone(),
-        observation_tx,
-        fetch_tx,
-        api_socket,
-    )
 }
 
 /// Logs the version, the host name and any startup warnings.
@@ -420,16 +306,6 @@ fn shutdown_text(drains: bool) -> &'static str {
         true => "will be stopped too",
         false => "run on",
     }
-}
-
-fn create_dir(dir: &Path, mode: u32) -> Result<()> {
-    let existed = dir.exists();
-    fs::create_dir_all(dir).map_err(|e| skep_base::disk::io_error("mkdir", dir, &e))?;
-    if !existed {
-        fs::set_permissions(dir, Permissions::from_mode(mode))
-            .map_err(|e| skep_base::disk::io_error("chmod", dir, &e))?;
-    }
-    Ok(())
 }
 
 /// Waits for the first signal, or for an upgrade to end this agent, and returns true for the

@@ -6,7 +6,7 @@
 use super::engine_handle::EngineHandle;
 use super::engine_loop::gossip_keys;
 use super::engine_loop::log_writer::Logs;
-use super::{Flags, upgrade};
+use super::upgrade;
 use skep_base::error::{Error, Result};
 use skep_base::storage::{self, Log};
 use skep_base::{clock, damage};
@@ -14,6 +14,7 @@ use skep_control::engine::{self, Config, Engine, Recovered, View};
 use skep_control::wal::format::Journal;
 use skep_control::worker::Observation;
 use skep_executor::Executor;
+use skep_provision::flags::Flags;
 use skep_transport::identity::Identity;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

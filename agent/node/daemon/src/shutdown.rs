@@ -3,10 +3,11 @@
 //! Containers outlive the agent, so the agent's systemd unit cannot guarantee this. A second unit,
 //! which stops only at shutdown and after the agent, runs [`stop_containers`].
 
-use super::{FETCH_REQUESTS_MAX, Flags, open_executor, open_images};
+use super::runtime::{FETCH_REQUESTS_MAX, open_executor, open_images};
 use skep_backend::EventLog;
 use skep_base::error::Result;
 use skep_base::storage;
+use skep_provision::flags::Flags;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;

@@ -4,8 +4,9 @@
 //! Invariants: a file is wiped when no task of this node needs it. Nothing is stored on a node whose
 //! keys autolock protects. Nothing is written that is already there.
 
-use super::backend::Node;
+use super::engine_handle::EngineHandle;
 use super::secrets::SecretTransfer;
+use super::swarm::Swarm;
 use skep_base::clock::with_timeout;
 use skep_base::damage;
 use skep_base::disk::{self, Durability};
@@ -16,6 +17,7 @@ use skep_executor::FetchedFile;
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The name of the catalogue's listing. It is never the ID of a secret or config.
@@ -27,47 +29,137 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 /// Held from asking what to store until the directory has been changed.
 static CHANGING: smol::lock::Mutex<()> = smol::lock::Mutex::new(());
 
-fn dir(node: &Node) -> PathBuf {
-    Path::new(&node.subsystems.facts.data_dir).join("files")
+pub(super) struct StoredFiles {
+    dir: PathBuf,
+    engine: EngineHandle,
+    swarm: Swarm,
+    transfer: SecretTransfer,
 }
 
-/// Returns the names of the files that the directory may hold.
-async fn allowed(node: &Node) -> BTreeSet<String> {
-    if node.subsystems.swarm.has_autolock() {
-        return BTreeSet::new();
+impl StoredFiles {
+    pub(super) fn new(
+        data_dir: &Path,
+        engine: EngineHandle,
+        swarm: Swarm,
+        transfer: SecretTransfer,
+    ) -> Self {
+        Self {
+            dir: data_dir.join("files"),
+            engine,
+            swarm,
+            transfer,
+        }
     }
-    let files = node
-        .subsystems
-        .engine
-        .view(|view| view.stored_files().clone())
-        .await;
-    let listing = (!files.is_empty()).then(|| LISTING.to_owned());
-    files.into_iter().map(|it| it.0).chain(listing).collect()
-}
 
-/// Returns a file that a task of this node uses, from the disk or else from a manager.
-pub(super) async fn fetch(node: &Node, file: &FileId) -> Result<FetchedFile> {
-    let stored = read(node, file.as_str()).await;
-    if let Some(stored) = stored.and_then(|bytes| FetchedFile::decode(&bytes).ok()) {
-        return Ok(stored);
+    /// Returns the names of the files that the directory may hold.
+    async fn allowed(&self) -> BTreeSet<String> {
+        if self.swarm.has_autolock() {
+            return BTreeSet::new();
+        }
+        let files = self.engine.view(|view| view.stored_files().clone()).await;
+        let listing = (!files.is_empty()).then(|| LISTING.to_owned());
+        files.into_iter().map(|it| it.0).chain(listing).collect()
     }
-    let transfer = SecretTransfer::new(
-        node.subsystems.engine.clone(),
-        node.subsystems.endpoint.clone(),
-    );
-    let fetched = transfer.fetch_file(file).await?;
-    if !fetched.lacks_driver()
-        && let Ok(bytes) = postcard::to_stdvec(&fetched)
-    {
-        write(node, file.as_str(), bytes).await;
-    }
-    Ok(fetched)
-}
 
-/// Returns a stored file, unless it is damaged.
-pub(super) async fn read(node: &Node, name: &str) -> Option<Vec<u8>> {
-    let path = dir(node).join(name);
-    unblock(move || read_checked(&path)).await
+    /// Returns a file that a task of this node uses, from the disk or else from a manager.
+    pub(super) async fn fetch(&self, file: &FileId) -> Result<FetchedFile> {
+        let stored = self.read(file.as_str()).await;
+        if let Some(stored) = stored.and_then(|bytes| FetchedFile::decode(&bytes).ok()) {
+            return Ok(stored);
+        }
+        let fetched = self.transfer.fetch_file(file).await?;
+        if !fetched.lacks_driver()
+            && let Ok(bytes) = postcard::to_stdvec(&fetched)
+        {
+            self.write(file.as_str(), bytes).await;
+        }
+        Ok(fetched)
+    }
+
+    /// Returns a stored file, unless it is damaged.
+    pub(super) async fn read(&self, name: &str) -> Option<Vec<u8>> {
+        let path = self.dir.join(name);
+        unblock(move || read_checked(&path)).await
+    }
+
+    /// Stores a file if that is allowed. A failure keeps no task from starting now.
+    pub(super) async fn write(&self, name: &str, body: Vec<u8>) {
+        let _changing = CHANGING.lock().await;
+        // After a failed trial, the previous binary may not know that it has to remove the file.
+        if super::upgrade::is_on_trial() || !self.allowed().await.contains(name) {
+            return;
+        }
+        let dir = self.dir.clone();
+        let path = dir.join(name);
+        let written = unblock(move || {
+            if read_checked(&path).as_ref() == Some(&body) {
+                return Ok(());
+            }
+            if !dir.exists() {
+                let created = fs::create_dir(&dir).and_then(|()| disk::sync_dir(&dir.join("..")));
+                created.map_err(|e| disk::io_error("mkdir", &dir, &e))?;
+            }
+            disk::write(&path, &disk::with_header(&body), Durability::Synced)?;
+            damage::resolve(&path, "a manager has sent it again");
+            Ok::<_, Error>(())
+        });
+        if let Err(error) = written.await {
+            log::warn!("{error}; after a boot, its tasks wait for a manager");
+        }
+    }
+
+    /// Wipes the files that are no longer allowed. Returns false if one remains.
+    async fn prune(&self) -> bool {
+        let _changing = CHANGING.lock().await;
+        let dir = self.dir.clone();
+        let allowed = self.allowed().await;
+        unblock(move || {
+            let mut is_done = true;
+            for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+                if allowed.contains(&*entry.file_name().to_string_lossy()) {
+                    continue;
+                }
+                match disk::wipe(&entry.path()) {
+                    Ok(()) => damage::forget(&entry.path()),
+                    Err(error) => {
+                        log::warn!("{error}");
+                        is_done = false;
+                    }
+                }
+            }
+            is_done
+        })
+        .await
+    }
+
+    /// Keeps exactly the files that the engine names, also for tasks that run already. Never returns.
+    pub(super) async fn keep(self: Arc<Self>) {
+        let engine = &self.engine;
+        let mut delay = RETRY_DELAY_MIN;
+        loop {
+            let wanted = engine.view(|view| view.stored_files().clone()).await;
+            let mut is_done = self.prune().await;
+            let mut can_fetch = !self.swarm.has_autolock();
+            for file in &wanted {
+                if self.read(file.as_str()).await.is_none() {
+                    is_done = false;
+                    // A task that is being prepared fetches its files itself, so leave it the first turn.
+                    if can_fetch && delay > RETRY_DELAY_MIN {
+                        can_fetch = self.fetch(file).await.is_ok();
+                    }
+                }
+            }
+            let changed =
+                engine.wait_for(move |view| (*view.stored_files() != wanted).then_some(()));
+            if is_done {
+                changed.await;
+            } else if with_timeout(delay, changed).await.is_none() {
+                delay = RETRY_DELAY_MAX.min(delay * 2);
+                continue;
+            }
+            delay = RETRY_DELAY_MIN;
+        }
+    }
 }
 
 fn read_checked(path: &Path) -> Option<Vec<u8>> {
@@ -83,82 +175,4 @@ fn read_checked(path: &Path) -> Option<Vec<u8>> {
         );
     }
     body.map(<[u8]>::to_vec)
-}
-
-/// Stores a file if that is allowed. A failure keeps no task from starting now.
-pub(super) async fn write(node: &Node, name: &str, body: Vec<u8>) {
-    let _changing = CHANGING.lock().await;
-    // After a failed trial, the previous binary may not know that it has to remove the file.
-    if super::upgrade::is_on_trial() || !allowed(node).await.contains(name) {
-        return;
-    }
-    let dir = dir(node);
-    let path = dir.join(name);
-    let written = unblock(move || {
-        if read_checked(&path).as_ref() == Some(&body) {
-            return Ok(());
-        }
-        if !dir.exists() {
-            let created = fs::create_dir(&dir).and_then(|()| disk::sync_dir(&dir.join("..")));
-            created.map_err(|e| disk::io_error("mkdir", &dir, &e))?;
-        }
-        disk::write(&path, &disk::with_header(&body), Durability::Synced)?;
-        damage::resolve(&path, "a manager has sent it again");
-        Ok::<_, Error>(())
-    });
-    if let Err(error) = written.await {
-        log::warn!("{error}; after a boot, its tasks wait for a manager");
-    }
-}
-
-/// Wipes the files that are no longer allowed. Returns false if one remains.
-async fn prune(node: &Node) -> bool {
-    let _changing = CHANGING.lock().await;
-    let dir = dir(node);
-    let allowed = allowed(node).await;
-    unblock(move || {
-        let mut is_done = true;
-        for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-            if allowed.contains(&*entry.file_name().to_string_lossy()) {
-                continue;
-            }
-            match disk::wipe(&entry.path()) {
-                Ok(()) => damage::forget(&entry.path()),
-                Err(error) => {
-                    log::warn!("{error}");
-                    is_done = false;
-                }
-            }
-        }
-        is_done
-    })
-    .await
-}
-
-/// Keeps exactly the files that the engine names, also for tasks that run already. Never returns.
-pub(super) async fn keep(node: Node) {
-    let engine = &node.subsystems.engine;
-    let mut delay = RETRY_DELAY_MIN;
-    loop {
-        let wanted = engine.view(|view| view.stored_files().clone()).await;
-        let mut is_done = prune(&node).await;
-        let mut can_fetch = !node.subsystems.swarm.has_autolock();
-        for file in &wanted {
-            if read(&node, file.as_str()).await.is_none() {
-                is_done = false;
-                // A task that is being prepared fetches its files itself, so leave it the first turn.
-                if can_fetch && delay > RETRY_DELAY_MIN {
-                    can_fetch = fetch(&node, file).await.is_ok();
-                }
-            }
-        }
-        let changed = engine.wait_for(move |view| (*view.stored_files() != wanted).then_some(()));
-        if is_done {
-            changed.await;
-        } else if with_timeout(delay, changed).await.is_none() {
-            delay = RETRY_DELAY_MAX.min(delay * 2);
-            continue;
-        }
-        delay = RETRY_DELAY_MIN;
-    }
 }

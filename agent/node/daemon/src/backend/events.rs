@@ -8,7 +8,7 @@ use skep_types::history::{HistoryQuery, NodeHistory};
 
 impl Events for Node {
     fn events(&self, since: Option<WallTime>) -> EventSubscription {
-        self.subsystems.events.watch(since)
+        self.subsystems.events.log.watch(since)
     }
 
     async fn history(&self, query: HistoryQuery) -> Result<NodeHistory> {
@@ -16,7 +16,6 @@ impl Events for Node {
     }
 
     fn publish(&self, event: Event) {
-        self.subsystems.history.record_bundle(&event);
         self.subsystems.events.publish(event);
     }
 }

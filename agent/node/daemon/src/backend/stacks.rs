@@ -8,11 +8,11 @@ use std::collections::BTreeMap;
 
 impl Stacks for Node {
     async fn change_stack(&self, request: StackRequest) -> Result<StackReport> {
-        crate::stacks::change(self, request).await
+        self.workflows.stacks.change(request).await
     }
 
     async fn decrypt_bundle_secrets(&self, encrypted: String) -> Result<BTreeMap<String, Vec<u8>>> {
-        crate::stacks::decrypt_secrets(self, encrypted).await
+        self.workflows.stacks.decrypt_secrets(encrypted).await
     }
 
     fn takes_worker_bundles(&self) -> bool {

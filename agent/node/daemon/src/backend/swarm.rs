@@ -57,7 +57,10 @@ impl Node {
         }
         match request {
             Request::SwarmInit(init) => subsystems.swarm.init(init).await,
-            Request::SwarmLeave { force } => crate::provision::leave(self, force).await,
+            Request::SwarmLeave { force } => {
+                crate::provision::leave(subsystems.provision.as_ref(), &subsystems.swarm, force)
+                    .await
+            }
             request @ Request::SwarmUpdate { .. } => subsystems.swarm.update_swarm(request).await,
             request => subsystems.engine.request(request).await,
         }

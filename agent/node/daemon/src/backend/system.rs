@@ -9,8 +9,9 @@ impl System for Node {
         facts
             .warnings
             .extend(self.executor().network().warnings().await);
-        facts.warnings.extend(crate::provision::warnings(self));
-        facts.warnings.extend(self.subsystems.site.warnings());
+        let provision = self.subsystems.provision.as_ref();
+        facts.warnings.extend(crate::provision::warnings(provision));
+        facts.warnings.extend(self.workflows.site.warnings());
         facts.warnings.extend(skep_base::damage::warnings());
         facts.ipv4_forwarding = crate::host::info::is_forwarding_enabled();
         facts.warnings.extend(self.subsystems.swarm.clock_warning());

@@ -8,10 +8,9 @@ use skep_control::model::{UpgradeOrder, UpgradeReport};
 impl Upgrades for Node {
     async fn upgrade_agent(&self, order: UpgradeOrder) -> Result<UpgradeReport> {
         // A task of its own, so that a lost connection cannot interrupt it halfway.
-        let node = self.clone();
+        let upgrader = self.workflows.upgrader.clone();
         let (sender, report) = smol::channel::bounded(1);
-        let obey =
-            async move { sender.try_send(node.subsystems.installer.obey(&node, order).await) };
+        let obey = async move { sender.try_send(upgrader.obey(order).await) };
         skep_base::threads::spawn(obey).detach();
         let report = report.recv().await;
         report.map_err(|_| crate::engine_handle::stopping_error())

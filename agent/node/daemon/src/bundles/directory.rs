@@ -8,7 +8,8 @@
 
 use super::result_files::ResultFiles;
 use super::{BundleFile, Candidate, FileVersion, LocalApi, Outcome, Rollout, Start};
-use crate::backend::Node;
+use crate::events::EventPublisher;
+use crate::peers::SwarmPeers;
 use skep_backend::{Leadership, Peers as _, SwarmView as _};
 use skep_provision::flags::Flags;
 use skep_types::bundle::{Cause, DeployRequest, Failure, Step};
@@ -98,7 +99,7 @@ struct Verdict {
 }
 
 /// Starts polling the bundle directory, if one is configured, for as long as the agent runs.
-pub(crate) fn watch(flags: &Flags, node: &Node) {
+pub(crate) fn watch(flags: &Flags, peers: &SwarmPeers, events: &EventPublisher) {
     let Some(dir) = flags.bundle_dir.clone() else {
         return;
     };
@@ -114,20 +115,26 @@ pub(crate) fn watch(flags: &Flags, node: &Node) {
         );
     }
     let fallback_dir = flags.data_dir.join(FALLBACK_DIR);
-    skep_base::threads::spawn(poll(dir, fallback_dir, api, node.clone())).detach();
+    skep_base::threads::spawn(poll(dir, fallback_dir, api, peers.clone(), events.clone())).detach();
 }
 
-async fn poll(dir: PathBuf, fallback_dir: PathBuf, api: LocalApi, node: Node) {
+async fn poll(
+    dir: PathBuf,
+    fallback_dir: PathBuf,
+    api: LocalApi,
+    peers: SwarmPeers,
+    events: EventPublisher,
+) {
     let mut current: Option<Watcher> = None;
     loop {
         smol::Timer::after(POLL_INTERVAL).await;
         // Without a swarm or a leader, for example just after a start, a valid bundle would fail to
         // deploy.
         let has_leader = matches!(
-            node.leader().await,
+            peers.leader().await,
             Leadership::Local | Leadership::Remote(_)
         );
-        let swarm = node.view(|view| view.cluster_id().cloned()).await;
+        let swarm = peers.view(|view| view.cluster_id().cloned()).await;
         let Some(swarm) = swarm.filter(|_| has_leader) else {
             continue;
         };
@@ -139,7 +146,7 @@ async fn poll(dir: PathBuf, fallback_dir: PathBuf, api: LocalApi, node: Node) {
             Watcher {
                 dir: dir.clone(),
                 api: api.clone(),
-                node: node.clone(),
+                events: events.clone(),
                 results: ResultFiles {
                     fallback_dir,
                     swarm,
@@ -161,7 +168,7 @@ async fn poll(dir: PathBuf, fallback_dir: PathBuf, api: LocalApi, node: Node) {
 struct Watcher {
     dir: PathBuf,
     api: LocalApi,
-    node: Node,
+    events: EventPublisher,
     results: ResultFiles,
     scanned: ScanState,
     verdicts: Sender<Verdict>,
@@ -272,7 +279,7 @@ impl Watcher {
         if !is_replaced {
             self.results.record(&path, &heading, &outcome);
         }
-        super::report(&self.node, &path, &outcome);
+        super::report(&self.events, &path, &outcome);
     }
 }
 

@@ -14,8 +14,8 @@ pub(crate) use directory::watch as watch_directory;
 pub(crate) use local_api::LocalApi;
 pub(crate) use stick::{deploy as deploy_stick, publish_settings as publish_stick_settings};
 
-use crate::backend::Node;
-use skep_backend::{Event, EventKind, Events as _};
+use crate::events::EventPublisher;
+use skep_backend::{Event, EventKind};
 use skep_bundle::passphrase::Passphrase;
 use skep_bundle::route::{Events, Transcript, Upload};
 use skep_bundle::stack_file::{self, StackFile};
@@ -277,14 +277,14 @@ fn log_outcome(bundle: &Path, outcome: &Outcome) {
 }
 
 /// Logs the result of a deploy and publishes it as an event.
-pub(crate) fn report(node: &Node, bundle: &Path, outcome: &Outcome) {
+pub(crate) fn report(events: &EventPublisher, bundle: &Path, outcome: &Outcome) {
     log_outcome(bundle, outcome);
     let name = bundle.display().to_string();
     let mut attributes = Labels::from([("name".to_owned(), name.clone())]);
     if let Err(text) = outcome {
         attributes.insert("error".into(), text.trim().into());
     }
-    node.publish(Event {
+    events.publish(Event {
         kind: EventKind::Bundle,
         action: if outcome.is_ok() { "deploy" } else { "fail" }.into(),
         id: name,

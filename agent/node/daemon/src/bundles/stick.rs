@@ -12,6 +12,7 @@
 
 use super::partition::{self, Mounted};
 use super::{Candidate, LocalApi, Outcome, Start, file_name, result_files, stick_channel};
+use crate::directories::{DATA_MODE, RUN_MODE, create_dir};
 use serde::{Deserialize, Serialize};
 use skep_base::disk::{self, Durability, io_error};
 use skep_base::error::{Error, Result};
@@ -96,8 +97,8 @@ pub(crate) fn deploy(flags: &Flags, device: &Path) -> Result<()> {
         Ok(())
     };
     let mount_point = flags.run_dir.join(MOUNT_POINT);
-    crate::create_dir(&flags.run_dir, crate::RUN_MODE)?;
-    crate::create_dir(&mount_point, crate::DATA_MODE)?;
+    create_dir(&flags.run_dir, RUN_MODE)?;
+    create_dir(&mount_point, DATA_MODE)?;
     // One partition of a disk at a time: each would find the disk in use by the other. A second
     // stick does not wait, because it may correct the first.
     let disk = partition::disk_of(device).map_err(|e| io_error("inspect", device, &e))?;

@@ -2,9 +2,8 @@
 //!
 //! Invariant: no request is sent while the listing has the leader's stamp and covers every reader.
 
-use super::store;
-use crate::backend::Node;
-use crate::stored_files::{self, LISTING};
+use super::{Sources, store};
+use crate::stored_files::LISTING;
 use serde::{Deserialize, Serialize};
 use skep_base::clock::with_timeout;
 use skep_base::error::{Error, Result};
@@ -38,14 +37,14 @@ pub(super) struct ListingCache {
 }
 
 impl ListingCache {
-    pub(super) async fn load(node: &Node) -> Self {
-        let held = match store::read(node, FILE).await {
+    pub(super) async fn load(sources: &Sources) -> Self {
+        let held = match store::read(&sources.executor, FILE).await {
             Some(held) => {
-                store_on_disk(node, &held).await;
+                store_on_disk(sources, &held).await;
                 Some(held)
             }
             None => {
-                let bytes = stored_files::read(node, LISTING).await;
+                let bytes = sources.files.read(LISTING).await;
                 bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok())
             }
         };
@@ -71,11 +70,11 @@ impl ListingCache {
     }
 
     /// Starts a fetch if one `is_needed` and none is under way.
-    pub(super) fn fetch_if(&mut self, node: &Node, is_needed: bool) {
+    pub(super) fn fetch_if(&mut self, sources: &Arc<Sources>, is_needed: bool) {
         if !is_needed {
             self.delay = Duration::ZERO;
         } else if self.fetch.is_none() {
-            self.fetch = Some(spawn(fetch(node.clone(), self.delay)));
+            self.fetch = Some(spawn(fetch(sources.clone(), self.delay)));
         }
     }
 
@@ -105,24 +104,24 @@ impl ListingCache {
     }
 }
 
-async fn fetch(node: Node, delay: Duration) -> Result<Stamped> {
+async fn fetch(sources: Arc<Sources>, delay: Duration) -> Result<Stamped> {
     Timer::after(delay).await;
-    let fetched = ask_managers(&node).await?;
-    store::write(&node, FILE, fetched.clone()).await;
-    store_on_disk(&node, &fetched).await;
+    let fetched = ask_managers(&sources).await?;
+    store::write(&sources.executor, FILE, fetched.clone()).await;
+    store_on_disk(&sources, &fetched).await;
     Ok(fetched)
 }
 
 /// Keeps the listing for a boot without a manager.
-async fn store_on_disk(node: &Node, listing: &Stamped) {
+async fn store_on_disk(sources: &Sources, listing: &Stamped) {
     if let Ok(bytes) = serde_json::to_vec(listing) {
-        stored_files::write(node, LISTING, bytes).await;
+        sources.files.write(LISTING, bytes).await;
     }
 }
 
 /// Returns the first listing that is as new as the leader's stamp, beginning with this node's own.
-async fn ask_managers(node: &Node) -> Result<Stamped> {
-    let known = node.subsystems.engine.view(|view| {
+async fn ask_managers(sources: &Sources) -> Result<Stamped> {
+    let known = sources.engine.view(|view| {
         let own = view.node_id().filter(|_| view.is_manager());
         let own = own.map(|id| Listing::for_node(view.state(), id));
         let mut managers = view.other_managers();
@@ -139,7 +138,11 @@ async fn ask_managers(node: &Node) -> Result<Stamped> {
     }
     let mut last_error = Error::unavailable("no manager is up");
     for manager in managers {
-        let fetched = with_timeout(FETCH_TIMEOUT, skep_api::fetch_listing(node, &manager)).await;
+        let fetched = with_timeout(
+            FETCH_TIMEOUT,
+            skep_api::fetch_listing(&sources.peers, &manager),
+        )
+        .await;
         let error = match fetched.unwrap_or_else(|| Err(Error::unavailable("no response in time")))
         {
             Ok(listing) if listing.includes(stamp) => return Ok(stamped(listing)),

@@ -12,15 +12,17 @@
 mod listing;
 mod store;
 
-use super::backend::Node;
-use super::clock::monotonic;
+use crate::engine_handle::EngineHandle;
+use crate::peers::SwarmPeers;
+use crate::stored_files::StoredFiles;
 use listing::ListingCache;
+use skep_base::clock::monotonic;
 use skep_base::threads::unblock;
 use skep_control::catalog::Catalog;
 use skep_control::catalog::feed::{DEBOUNCE_MS, Feed, RECALL_MS};
 use skep_control::catalog::listing::Scope;
 use skep_control::model::{Millis, NetworkId, TaskId};
-use skep_executor::CatalogUpdate;
+use skep_executor::{CatalogUpdate, Executor};
 use smol::Timer;
 use smol::channel::{Receiver, Sender};
 use smol::future::FutureExt as _;
@@ -29,6 +31,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const FEED_FILE: &str = "feed";
+
+/// Where the catalogue comes from, and where this node keeps it.
+pub(super) struct Sources {
+    pub(super) engine: EngineHandle,
+    pub(super) peers: SwarmPeers,
+    pub(super) executor: Executor,
+    pub(super) files: Arc<StoredFiles>,
+}
 
 /// A reader's request for its catalogue. It ends when the reader drops its receiver.
 pub(super) struct Subscription {
@@ -47,7 +57,7 @@ struct Reader {
 
 /// The state while this node has readers.
 struct Publisher {
-    node: Node,
+    sources: Arc<Sources>,
     readers: Vec<Reader>,
     feed: Feed,
     cache: ListingCache,
@@ -58,29 +68,31 @@ struct Publisher {
 }
 
 /// Serves the subscriptions for the lifetime of the agent.
-pub(super) async fn run(node: Node, subscriptions: Receiver<Subscription>) {
+pub(super) async fn run(sources: Arc<Sources>, subscriptions: Receiver<Subscription>) {
     let mut recalls_until = Some(monotonic().plus(RECALL_MS));
     while let Ok(first) = subscriptions.recv().await {
         let recalls_until = recalls_until.take().filter(|until| monotonic() < *until);
-        let mut publisher = Publisher::load(node.clone(), recalls_until).await;
+        let mut publisher = Publisher::load(sources.clone(), recalls_until).await;
         publisher.add(first);
         while let Some(version) = publisher.round().await {
             publisher.wait(version, &subscriptions).await;
         }
-        store::write(&node, FEED_FILE, Feed::default()).await;
+        store::write(&sources.executor, FEED_FILE, Feed::default()).await;
     }
 }
 
 impl Publisher {
-    async fn load(node: Node, recalls_until: Option<Millis>) -> Self {
+    async fn load(sources: Arc<Sources>, recalls_until: Option<Millis>) -> Self {
         let mut feed = Feed::default();
         if let Some(until) = recalls_until {
-            feed = store::read(&node, FEED_FILE).await.unwrap_or_default();
+            feed = store::read(&sources.executor, FEED_FILE)
+                .await
+                .unwrap_or_default();
             feed.recall_until(until);
         }
         Self {
-            cache: ListingCache::load(&node).await,
-            node,
+            cache: ListingCache::load(&sources).await,
+            sources,
             readers: Vec::new(),
             feed,
             catalogs: BTreeMap::new(),
@@ -109,7 +121,7 @@ impl Publisher {
         let tasks: Vec<TaskId> = tasks.collect();
         let mut feed = std::mem::take(&mut self.feed);
         let listing = self.cache.listing().clone();
-        let seen = self.node.subsystems.engine.view(move |view| {
+        let seen = self.sources.engine.view(move |view| {
             let source = view.catalog();
             let is_changed = source.update(monotonic(), &mut feed, &listing);
             let scopes: Vec<_> = tasks.iter().map(|task| source.scope(task)).collect();
@@ -131,13 +143,18 @@ impl Publisher {
         let mut live = scopes.iter().flatten().filter(|scope| scope.is_live);
         let is_current = self.cache.is_current(stamp);
         let needs_fetch = !is_current || live.any(|scope| !listing.covers(scope));
-        self.cache.fetch_if(&self.node, needs_fetch);
+        self.cache.fetch_if(&self.sources, needs_fetch);
         for (reader, scope) in self.readers.iter_mut().zip(scopes) {
             reader.scope = scope;
         }
         if is_changed {
             // Store first, so that the next agent does not go back behind the files.
-            self.feed = store::write(&self.node, FEED_FILE, std::mem::take(&mut self.feed)).await;
+            self.feed = store::write(
+                &self.sources.executor,
+                FEED_FILE,
+                std::mem::take(&mut self.feed),
+            )
+            .await;
         }
         self.publish(is_current).await;
         Some(version)
@@ -185,7 +202,7 @@ impl Publisher {
     /// Waits until a round is due: the engine's catalogue has changed since `version`, a fetch has
     /// ended, or a reader has come or the last one has gone.
     async fn wait(&mut self, version: u64, subscriptions: &Receiver<Subscription>) {
-        let engine = &self.node.subsystems.engine;
+        let engine = &self.sources.engine;
         let readers = &self.readers;
         let due = self.feed.due();
         let changed = async {

@@ -10,7 +10,6 @@
 mod block_on;
 pub(super) mod log_writer;
 
-use super::clock::monotonic;
 use super::engine_handle::{Message, ReplySender, stopping_error};
 use super::history::History;
 use super::swarm::Swarm;
@@ -18,6 +17,7 @@ use crate::metrics::Metrics;
 use block_on::block_until;
 use log_writer::LogWriter;
 use skep_backend::{Event, EventKind, EventLog};
+use skep_base::clock::monotonic;
 use skep_base::error::{Error, Result};
 use skep_control::discovery::Routes;
 use skep_control::engine::{

@@ -104,8 +104,8 @@ impl LastCall {
 }
 
 /// Tries whether the webhook's server answers, if this manager may be the one that is cut off.
-pub(super) async fn probe(node: Node) {
-    let notifier = &node.subsystems.health.notifier;
+pub(super) async fn probe(health: Arc<Health>) {
+    let notifier = &health.notifier;
     let url = {
         let notifier = lock(notifier);
         notifier
@@ -118,8 +118,7 @@ pub(super) async fn probe(node: Node) {
     }
 }
 
-pub(super) async fn send_alerts(node: Node) {
-    let health = &node.subsystems.health;
+pub(super) async fn send_alerts(health: Arc<Health>) {
     let next = || {
         let notifier = lock(&health.notifier);
         Some((
@@ -137,14 +136,13 @@ pub(super) async fn send_alerts(node: Node) {
         // At once, so that a manager that dies now causes no repetition, and no alert without an end.
         let is_leader = lock(&health.notifier).role() == Role::Leader;
         match is_leader {
-            true => clock::with_timeout(TIMEOUT, save(node.clone())).await,
-            false => clock::with_timeout(TIMEOUT, handover::keep(&node, false)).await,
+            true => clock::with_timeout(TIMEOUT, save(health.clone())).await,
+            false => clock::with_timeout(TIMEOUT, handover::keep(&health, false)).await,
         };
     }
 }
 
-pub(super) async fn send_heartbeat(node: Node) {
-    let health = &node.subsystems.health;
+pub(super) async fn send_heartbeat(health: Arc<Health>) {
     let (role, url) = {
         let notifier = lock(&health.notifier);
         (notifier.role(), notifier.settings().heartbeat.clone())
@@ -158,15 +156,14 @@ pub(super) async fn send_heartbeat(node: Node) {
     }
 }
 
-pub(crate) async fn test(node: &Node) -> Result<Vec<String>> {
-    let read = node.subsystems.engine.view(|view| {
+pub(crate) async fn test(health: &Health) -> Result<Vec<String>> {
+    let read = health.engine.view(|view| {
         Some((
             view.state().record::<AlertSettings>("")?,
             view.cluster_id()?.clone(),
         ))
     });
     let (settings, swarm) = read.await.unwrap_or_default();
-    let health = &node.subsystems.health;
     let mut lines = Vec::new();
     let [firing, resolved] =
         Message::test(swarm.as_str(), skep_executor::now()).map(|it| it.named(&settings.name));

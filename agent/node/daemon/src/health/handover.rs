@@ -22,24 +22,23 @@ struct File {
     content: Option<SentAlerts>,
 }
 
-pub(super) async fn run(node: Node, is_manager: bool) {
-    let notifier = &node.subsystems.health.notifier;
-    keep(&node, is_manager).await;
+pub(super) async fn run(health: Arc<Health>, is_manager: bool) {
+    let notifier = &health.notifier;
+    keep(&health, is_manager).await;
     let Some(sent) = lock(notifier).handover() else {
         return;
     };
     // After a failure the next interval tries again, and this node resolves what it can itself.
-    match skep_api::hand_over_alerts(&node, &sent).await {
+    match skep_api::hand_over_alerts(&health.peers, &sent).await {
         Ok(()) => lock(notifier).on_handed_over(&sent),
         Err(error) => log::debug!("the leader has not taken this node's alerts: {error}"),
     }
 }
 
 /// Makes the file match the notifier. The first call on a manager reads it.
-pub(super) async fn keep(node: &Node, is_manager: bool) {
-    let health = &node.subsystems.health;
+pub(super) async fn keep(health: &Health, is_manager: bool) {
     let mut file = health.kept.file.lock().await;
-    let path = Path::new(&node.subsystems.facts.data_dir).join(FILE);
+    let path = Path::new(&health.data_dir).join(FILE);
     if !file.is_read {
         // Only a manager knows whether the file is of its swarm and its webhook.
         if !is_manager {
@@ -70,9 +69,9 @@ pub(super) async fn keep(node: &Node, is_manager: bool) {
 }
 
 /// Takes another manager's alerts, on the leader.
-pub(crate) async fn adopt(node: &Node, sent: SentAlerts) -> Result<()> {
+pub(crate) async fn adopt(health: &Health, sent: SentAlerts) -> Result<()> {
     let request = {
-        let mut notifier = lock(&node.subsystems.health.notifier);
+        let mut notifier = lock(&health.notifier);
         if notifier.role() != Role::Leader {
             return Err(Error::unavailable("this leader sends no alerts yet"));
         }
@@ -80,7 +79,7 @@ pub(crate) async fn adopt(node: &Node, sent: SentAlerts) -> Result<()> {
         notifier.unsaved()
     };
     if let Some(request) = request {
-        let engine = &node.subsystems.engine;
+        let engine = &health.engine;
         engine.request(Operation::Alerts(request)).await?;
     }
     Ok(())

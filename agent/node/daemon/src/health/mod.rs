@@ -9,7 +9,12 @@ mod sensors;
 pub(super) use delivery::test;
 pub(super) use handover::adopt;
 
-use super::backend::Node;
+use crate::engine_handle::EngineHandle;
+use crate::engine_loop::log_writer::WriteError;
+use crate::history::History;
+use crate::image_sharing::ImageSharing;
+use crate::peers::SwarmPeers;
+use crate::replication::Replication;
 use skep_base::clock;
 use skep_base::error::Result;
 use skep_base::mutex::lock;
@@ -19,11 +24,17 @@ use skep_control::engine::{Operation, View};
 use skep_control::health::{AlertSettings, INTERVAL_MS, Monitor, Notifier, Sensors};
 use skep_types::condition::Conditions;
 use smol::Task;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-#[derive(Default)]
 pub(super) struct Health {
+    engine: EngineHandle,
+    peers: SwarmPeers,
+    image_sharing: ImageSharing,
+    history: History,
+    replication: Replication,
+    write_error: WriteError,
+    data_dir: String,
     monitor: Mutex<Monitor>,
     notifier: Mutex<Notifier>,
     sensors: Mutex<Sensors>,
@@ -33,6 +44,32 @@ pub(super) struct Health {
 }
 
 impl Health {
+    pub(super) fn new(
+        engine: EngineHandle,
+        peers: SwarmPeers,
+        image_sharing: ImageSharing,
+        history: History,
+        replication: Replication,
+        write_error: WriteError,
+        data_dir: String,
+    ) -> Self {
+        Self {
+            engine,
+            peers,
+            image_sharing,
+            history,
+            replication,
+            write_error,
+            data_dir,
+            monitor: Mutex::default(),
+            notifier: Mutex::default(),
+            sensors: Mutex::default(),
+            webhook: delivery::LastCall::default(),
+            heartbeat: delivery::LastCall::default(),
+            kept: handover::Kept::default(),
+        }
+    }
+
     /// Returns how often the voltage has become too low since the agent started.
     pub(super) fn voltage_dips(&self) -> u64 {
         lock(&self.sensors).dips()
@@ -40,30 +77,30 @@ impl Health {
 }
 
 /// Starts the tasks, which run for the lifetime of the agent.
-pub(super) fn start(node: &Node) {
-    spawn(sensors::run(node.clone())).detach();
-    spawn(run(node.clone())).detach();
+pub(super) fn start(health: &Arc<Health>) {
+    spawn(sensors::run(health.clone())).detach();
+    spawn(run(health.clone())).detach();
 }
 
 /// Judges the swarm, and runs `read` on the result.
 async fn assess<T: Send + 'static>(
-    node: &Node,
+    health: &Arc<Health>,
     read: impl FnOnce(&Health, &Monitor, View<'_>) -> T + Send + 'static,
 ) -> T {
-    let parts = node.subsystems.clone();
-    let assessed = node.subsystems.engine.view(move |view| {
-        let mut monitor = lock(&parts.health.monitor);
+    let shared = health.clone();
+    let assessed = health.engine.view(move |view| {
+        let mut monitor = lock(&shared.monitor);
         monitor.set_wall_time(skep_executor::now());
-        parts.image_sharing.read_copies(view, |images| {
+        shared.image_sharing.read_copies(view, |images| {
             monitor.assess(clock::monotonic(), view, images)
         });
-        read(&parts.health, &monitor, view)
+        read(&shared, &monitor, view)
     });
     assessed.await
 }
 
-pub(super) async fn report(node: &Node, with_counts: bool) -> Result<Conditions> {
-    let report = assess(node, move |health, monitor, view| {
+pub(super) async fn report(health: &Arc<Health>, with_counts: bool) -> Result<Conditions> {
+    let report = assess(health, move |health, monitor, view| {
         view.managed()?;
         let settings: AlertSettings = view.state().record("").unwrap_or_default();
         let notifier = lock(&health.notifier);
@@ -81,7 +118,7 @@ pub(super) async fn report(node: &Node, with_counts: bool) -> Result<Conditions>
     report.await
 }
 
-async fn run(node: Node) {
+async fn run(health: Arc<Health>) {
     // A slow server or disk delays neither the others nor the next assessment.
     let mut sending = None;
     let mut beating = None;
@@ -90,7 +127,7 @@ async fn run(node: Node) {
     let mut handing_over = None;
     loop {
         Timer::next_tick(Duration::from_millis(INTERVAL_MS)).await;
-        let assessed = assess(&node, |health, monitor, view| {
+        let assessed = assess(&health, |health, monitor, view| {
             let mut notifier = lock(&health.notifier);
             (
                 notifier.advance(clock::monotonic(), skep_executor::now(), view, monitor),
@@ -100,7 +137,7 @@ async fn run(node: Node) {
         });
         let (changes, is_manager, owes_ends) = assessed.await;
         for (condition, is_firing) in changes {
-            node.subsystems.history.record_condition(
+            health.history.record_condition(
                 &condition.kind.to_string(),
                 &condition.object_name,
                 &condition.summary,
@@ -112,18 +149,18 @@ async fn run(node: Node) {
             }
         }
         if !is_manager && !owes_ends {
-            handover::keep(&node, false).await;
-            node.subsystems
+            handover::keep(&health, false).await;
+            health
                 .engine
                 .wait_for(|view| view.is_manager().then_some(()))
                 .await;
             continue;
         }
-        start_unless_running(&mut saving, save(node.clone()));
-        start_unless_running(&mut handing_over, handover::run(node.clone(), is_manager));
-        start_unless_running(&mut probing, delivery::probe(node.clone()));
-        start_unless_running(&mut sending, delivery::send_alerts(node.clone()));
-        start_unless_running(&mut beating, delivery::send_heartbeat(node.clone()));
+        start_unless_running(&mut saving, save(health.clone()));
+        start_unless_running(&mut handing_over, handover::run(health.clone(), is_manager));
+        start_unless_running(&mut probing, delivery::probe(health.clone()));
+        start_unless_running(&mut sending, delivery::send_alerts(health.clone()));
+        start_unless_running(&mut beating, delivery::send_heartbeat(health.clone()));
     }
 }
 
@@ -137,16 +174,11 @@ fn start_unless_running(
 }
 
 /// Stores which alerts were sent. After a failure, the next interval tries again.
-async fn save(node: Node) {
-    let Some(request) = lock(&node.subsystems.health.notifier).unsaved() else {
+async fn save(health: Arc<Health>) {
+    let Some(request) = lock(&health.notifier).unsaved() else {
         return;
     };
-    if let Err(error) = node
-        .subsystems
-        .engine
-        .request(Operation::Alerts(request))
-        .await
-    {
+    if let Err(error) = health.engine.request(Operation::Alerts(request)).await {
         log::debug!("failed to store which alerts were sent: {error}");
     }
 }

@@ -17,16 +17,15 @@ const INTERVAL: Duration = Duration::from_secs(10);
 /// The kernel's alarm covers two seconds.
 const VOLTAGE_INTERVAL: Duration = Duration::from_millis(1_500);
 
-pub(super) async fn run(node: Node) {
-    let parts = &node.subsystems;
+pub(super) async fn run(health: Arc<Health>) {
     let mut was_failed = false;
     let mut voltage = None;
-    let data_dir = std::path::Path::new(&parts.facts.data_dir);
+    let data_dir = std::path::Path::new(&health.data_dir);
     let mut probes = [data_dir.to_owned(), data_dir.join("volumes")].map(WriteProbe::new);
     let mut reading = Default::default();
     loop {
         // The sensor's module may load after the agent has started.
-        let data_dir = parts.facts.data_dir.clone();
+        let data_dir = health.data_dir.clone();
         let lacks_alarm = voltage.as_ref().is_none_or(Task::is_finished);
         let began = Instant::now();
         let mut measuring = unblock(move || {
@@ -42,7 +41,7 @@ pub(super) async fn run(node: Node) {
         let measured = match clock::with_timeout(HANG_LIMIT, &mut measuring).await {
             Some(measured) => measured,
             None => {
-                report(&node, reading, Some(began), &mut was_failed).await;
+                report(&health, reading, Some(began), &mut was_failed).await;
                 measuring.await
             }
         };
@@ -50,48 +49,47 @@ pub(super) async fn run(node: Node) {
         let alarm;
         (probes, stalled_since, reading, alarm) = measured;
         if let Some(alarm) = alarm.flatten() {
-            voltage = Some(spawn(watch_voltage(node.clone(), alarm)));
+            voltage = Some(spawn(watch_voltage(health.clone(), alarm)));
         }
         let hung_since = stalled_since.filter(|since| since.elapsed() >= HANG_LIMIT);
-        report(&node, reading, hung_since, &mut was_failed).await;
+        report(&health, reading, hung_since, &mut was_failed).await;
         Timer::next_tick(INTERVAL).await;
     }
 }
 
 /// A disk that hangs counts as read-only.
 async fn report(
-    node: &Node,
+    health: &Health,
     mut reading: Reading,
     hung_since: Option<Instant>,
     was_failed: &mut bool,
 ) {
-    let parts = &node.subsystems;
-    parts.replication.set_hung(hung_since);
+    health.replication.set_hung(hung_since);
     reading.is_read_only |= hung_since.is_some();
     if std::mem::replace(was_failed, reading.is_read_only) != reading.is_read_only {
         let failure = match hung_since {
             Some(_) => "writes have hung for a minute",
             None => "read-only file system",
         };
-        let error = was_failed.then(|| format!("{}: {failure}", parts.facts.data_dir));
-        parts
+        let error = was_failed.then(|| format!("{}: {failure}", health.data_dir));
+        health
             .engine
             .send(Message::input(AnyInput::DiskError(error)))
             .await;
     }
-    reading.refuses_writes |= lock(&parts.write_error).is_some();
-    let faults = lock(&parts.health.sensors).update(clock::monotonic(), reading);
+    reading.refuses_writes |= lock(&health.write_error).is_some();
+    let faults = lock(&health.sensors).update(clock::monotonic(), reading);
     if let Some(faults) = faults {
-        parts
+        health
             .engine
             .send(Message::input(AnyInput::Machine(faults)))
             .await;
     }
 }
 
-async fn watch_voltage(node: Node, alarm: VoltageAlarm) {
+async fn watch_voltage(health: Arc<Health>, alarm: VoltageAlarm) {
     while let Some(is_low) = alarm.is_raised() {
-        lock(&node.subsystems.health.sensors).note_voltage(clock::monotonic(), is_low);
+        lock(&health.sensors).note_voltage(clock::monotonic(), is_low);
         Timer::next_tick(VOLTAGE_INTERVAL).await;
     }
 }

@@ -9,7 +9,7 @@ use super::protocol::{
     ImageRequest, REQUEST_BYTES_MAX, RESPONSE_TIMEOUT, read_message, with_timeout, write_message,
 };
 use super::resolve::live_managers;
-use crate::clock::monotonic;
+use skep_base::clock::monotonic;
 use skep_base::mutex::lock;
 use skep_control::distribution::authorization::{
     Entitlement, Grant, Verdict, may_grant_base_layer,

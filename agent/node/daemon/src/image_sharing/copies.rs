@@ -5,7 +5,7 @@ use super::ImageSharing;
 use super::authorization::authorization_name;
 use super::fetch::FETCH_TIMEOUT;
 use super::protocol::{ImageRequest, REQUEST_BYTES_MAX, RESPONSE_TIMEOUT};
-use crate::clock::monotonic;
+use skep_base::clock::monotonic;
 use skep_base::error::{Error, Kind, Result};
 use skep_base::mutex::lock;
 use skep_base::reactor::Timer;

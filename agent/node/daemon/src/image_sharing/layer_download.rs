@@ -5,7 +5,7 @@ use super::protocol::{
     ImageRequest, OFFER_BYTES_MAX, PartOffer, RESPONSE_TIMEOUT, Ranges, read_message, with_timeout,
     write_message,
 };
-use crate::clock::monotonic;
+use skep_base::clock::monotonic;
 use skep_base::error::{Error, Result};
 use skep_base::mutex::lock;
 use skep_control::distribution::scheduler::{

@@ -3,7 +3,7 @@
 
 use super::ImageSharing;
 use super::protocol::{ImageRequest, REQUEST_BYTES_MAX};
-use crate::clock::monotonic;
+use skep_base::clock::monotonic;
 use skep_base::mutex::lock;
 use skep_control::distribution::pull_lease::{PullDirective, PullStatus};
 use skep_control::model::NodeId;

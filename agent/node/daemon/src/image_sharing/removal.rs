@@ -6,7 +6,7 @@ use super::ImageSharing;
 use super::authorization::authorization_name;
 use super::protocol::ImageRequest;
 use super::resolve::{LOOKUP_TIMEOUT, is_designated_holder, live_managers};
-use crate::clock::monotonic;
+use skep_base::clock::monotonic;
 use skep_base::threads::unblock;
 use skep_control::distribution::copies::Removal;
 use skep_control::distribution::needs::needed_images;

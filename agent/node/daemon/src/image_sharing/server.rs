@@ -6,8 +6,8 @@ use super::protocol::{
     with_timeout, write_message,
 };
 use super::removal::is_needed;
-use crate::clock::monotonic;
 use serde::Serialize;
+use skep_base::clock::monotonic;
 use skep_base::mutex::lock;
 use skep_control::distribution::scheduler::{
     Availability, PartRequest, PartResponse, PartSet, Seeder,

@@ -3,13 +3,11 @@
 //! Invariant: a bundle that failed is not tried again at a later start. By then the user may have
 //! deployed a newer version.
 
-use super::Shared;
 use super::problems::Topic;
 use super::record::{Founded, Record, Stage};
 use super::second_founder::is_in;
-use crate::backend::Node;
+use super::{Agent, Shared};
 use crate::bundles::{self, LocalApi, Rollout, file_name};
-use crate::stacks;
 use skep_backend::Leadership;
 use skep_base::disk;
 use skep_base::error::{Error, Result};
@@ -35,10 +33,10 @@ const ATTEMPTS_MAX: u32 = 4;
 const PAUSE_MIN: Duration = Duration::from_secs(2);
 
 /// Deploys the bundles that are left, and reports those that fail.
-pub(super) async fn run(shared: &Shared, flags: &Flags, node: &Node) {
+pub(super) async fn run(shared: &Shared, flags: &Flags, agent: &Agent) {
     let mut failures = Vec::new();
     let is_first = matches!(shared.progress.get().stage, Stage::Deploy { .. });
-    if let Err(error) = deploy_all(shared, flags, node, &mut failures).await {
+    if let Err(error) = deploy_all(shared, flags, agent, &mut failures).await {
         failures.push(format!("failed to deploy the fleet's bundles: {error}"));
     }
     shared
@@ -46,17 +44,17 @@ pub(super) async fn run(shared: &Shared, flags: &Flags, node: &Node) {
         .set_all(Topic::Deploy, failures.clone())
         .await;
     if is_first {
-        report_rollouts(shared, node, &failures).await;
+        report_rollouts(shared, agent, &failures).await;
     }
 }
 
 /// Reports the stacks that have failed, until all are deployed. No bundle waits for the rollout of
 /// the one before it, which may need a board that is still off.
-async fn report_rollouts(shared: &Shared, node: &Node, failures: &[String]) {
+async fn report_rollouts(shared: &Shared, agent: &Agent, failures: &[String]) {
     let mut reported = Vec::new();
     loop {
         let revisions =
-            node.subsystems.engine.view(|view| {
+            agent.engine.view(|view| {
                 let histories = view.state().records::<StackHistory>();
                 Vec::from_iter(histories.filter_map(|(name, history)| {
                     Some((name.to_owned(), history.current()?.clone()))
@@ -87,19 +85,21 @@ async fn report_rollouts(shared: &Shared, node: &Node, failures: &[String]) {
 }
 
 /// Stores the passphrase in the swarm, for the secrets of later bundles.
-async fn keep_passphrase(node: &Node, passphrase: &str) -> Result<()> {
+async fn keep_passphrase(agent: &Agent, passphrase: &str) -> Result<()> {
     let passphrase = BundlePassphrase::from(passphrase.trim().to_owned());
     let mut failed = 0;
     loop {
-        if node
-            .subsystems
+        if agent
             .engine
             .view(|view| view.state().record_version::<BundlePassphrase>("") > 0)
             .await
         {
             return Ok(());
         }
-        let outcome = stacks::change(node, StackRequest::KeepPassphrase(passphrase.clone())).await;
+        let outcome = agent
+            .stacks
+            .change(StackRequest::KeepPassphrase(passphrase.clone()))
+            .await;
         if outcome.is_ok() || failed + 1 == ATTEMPTS_MAX {
             return outcome.map(drop);
         }
@@ -111,7 +111,7 @@ async fn keep_passphrase(node: &Node, passphrase: &str) -> Result<()> {
 async fn deploy_all(
     shared: &Shared,
     flags: &Flags,
-    node: &Node,
+    agent: &Agent,
     failures: &mut Vec<String>,
 ) -> Result<()> {
     let record = shared.progress.get();
@@ -125,8 +125,8 @@ async fn deploy_all(
     let Some(founded) = record.founded else {
         return Ok(());
     };
-    if let Some(passphrase) = passphrase.as_ref().filter(|_| is_in(node, &founded))
-        && let Err(error) = keep_passphrase(node, passphrase).await
+    if let Some(passphrase) = passphrase.as_ref().filter(|_| is_in(agent, &founded))
+        && let Err(error) = keep_passphrase(agent, passphrase).await
     {
         failures.push(format!(
             "the swarm does not keep the bundles' passphrase: {error}; run \"skep swarm update --bundle-passphrase-file FILE\""
@@ -138,10 +138,10 @@ async fn deploy_all(
     let mut bundles = unblock(move || bundles::bundles_in(&dir)).await;
     bundles.retain(|path| !handled.contains(&file_name(path)));
     if !bundles.is_empty() {
-        wait_for_members(node).await;
+        wait_for_members(agent).await;
     }
     for bundle in bundles {
-        if let Err(error) = deploy(flags, node, &founded, &bundle, passphrase.as_deref()).await {
+        if let Err(error) = deploy(flags, agent, &founded, &bundle, passphrase.as_deref()).await {
             failures.push(format!(
                 "{} is not deployed: {error}; deploy it with \"skep bundle deploy\"",
                 bundle.display()
@@ -164,15 +164,12 @@ async fn deploy_all(
         .await
 }
 
-async fn wait_for_members(node: &Node) {
+async fn wait_for_members(agent: &Agent) {
     let started = Instant::now();
     let mut nodes = 0;
     let mut changed = started;
     while changed.elapsed() < QUIET_TIME && started.elapsed() < QUIET_WAIT_MAX {
-        let count = node
-            .subsystems
-            .engine
-            .view(|view| view.state().nodes().count());
+        let count = agent.engine.view(|view| view.state().nodes().count());
         let count = count.await;
         if count != nodes {
             nodes = count;
@@ -185,21 +182,21 @@ async fn wait_for_members(node: &Node) {
 /// Deploys one bundle. Does nothing if this node has left the swarm.
 async fn deploy(
     flags: &Flags,
-    node: &Node,
+    agent: &Agent,
     founded: &Founded,
     bundle: &Path,
     passphrase: Option<&str>,
 ) -> Result<()> {
     let mut failed = 0;
-    while is_in(node, founded) {
+    while is_in(agent, founded) {
         if !matches!(
-            node.subsystems.swarm.leader().await,
+            agent.swarm.leader().await,
             Leadership::Local | Leadership::Remote(_)
         ) {
             Timer::after(PAUSE_MIN).await;
             continue;
         }
-        let outcome = attempt(flags, node, bundle, passphrase).await;
+        let outcome = attempt(flags, agent, bundle, passphrase).await;
         if outcome.is_ok() || failed + 1 == ATTEMPTS_MAX {
             return outcome;
         }
@@ -211,7 +208,7 @@ async fn deploy(
 
 async fn attempt(
     flags: &Flags,
-    node: &Node,
+    agent: &Agent,
     bundle: &Path,
     passphrase: Option<&str>,
 ) -> Result<()> {
@@ -224,7 +221,7 @@ async fn attempt(
     let path = bundle.to_owned();
     let outcome = unblock(move || Rollout::start(&api, &path, request)?.verdict()).await;
     let outcome = outcome.map_err(|failure| failure.message);
-    bundles::report(node, bundle, &outcome);
+    bundles::report(&agent.events, bundle, &outcome);
     let one_line = |text: String| text.split_whitespace().collect::<Vec<_>>().join(" ");
     outcome
         .map(drop)

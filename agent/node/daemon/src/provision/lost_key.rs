@@ -7,10 +7,9 @@
 //! Invariants: a key is enrolled once, so a revoked one does not return. A worker's card enrols none,
 //! also if autopilot promotes it later.
 
-use super::Shared;
 use super::problems::Topic;
 use super::record::Record;
-use crate::backend::Node;
+use super::{Agent, Shared};
 use skep_base::disk::{self, Durability};
 use skep_base::provision::{CA_FILE, SETTINGS_FILE};
 use skep_base::threads::unblock;
@@ -31,16 +30,16 @@ pub(super) fn note(record: &mut Record, current: &Settings) {
 }
 
 /// Never returns.
-pub(super) async fn run(shared: &Shared, node: &Node) {
-    smol::future::zip(enrol(shared, node), publish_certificate(shared, node)).await;
+pub(super) async fn run(shared: &Shared, agent: &Agent) {
+    smol::future::zip(enrol(shared, agent), publish_certificate(shared, agent)).await;
 }
 
-async fn enrol(shared: &Shared, node: &Node) {
+async fn enrol(shared: &Shared, agent: &Agent) {
     let Some(id) = shared.progress.get().new_admin_key else {
         return;
     };
     let is_manager = || {
-        let enrolment = node.subsystems.swarm.enrolment();
+        let enrolment = agent.swarm.enrolment();
         enrolment.is_some_and(|enrolment| enrolment.is_manager)
     };
     loop {
@@ -52,7 +51,7 @@ async fn enrol(shared: &Shared, node: &Node) {
             shared.problems.set(Topic::AdminKey, message).await;
             break;
         }
-        let Err(error) = skep_api::enrol_admin_key(node, &id).await else {
+        let Err(error) = (agent.enrol_admin_key)(id.clone()).await else {
             shared.problems.clear(Topic::AdminKey).await;
             break;
         };
@@ -67,11 +66,11 @@ async fn enrol(shared: &Shared, node: &Node) {
 }
 
 /// Keeps the CA's certificate on the card for as long as this node is a manager.
-async fn publish_certificate(shared: &Shared, node: &Node) {
+async fn publish_certificate(shared: &Shared, agent: &Agent) {
     let mut known: Option<String> = None;
     loop {
         let before = known.clone();
-        let changed = node.subsystems.engine.wait_for(move |view| {
+        let changed = agent.engine.wait_for(move |view| {
             let certificate = match view.managed() {
                 Ok(cluster) => cluster.ca_cert_pem.as_str(),
                 // A manager that starts, or is locked, has no state either.

@@ -30,7 +30,10 @@ mod second_founder;
 mod site;
 mod stranded;
 
-use super::backend::Node;
+use crate::engine_handle::EngineHandle;
+use crate::events::EventPublisher;
+use crate::stacks::StackDeployer;
+use crate::swarm::Swarm;
 use problems::{Problems, Topic};
 use record::{Progress, Stage};
 use skep_base::error::Result;
@@ -51,6 +54,19 @@ const DEFAULT_DIR: &str = "/boot/firmware/skep";
 pub(super) struct Provision {
     shared: Arc<Shared>,
 }
+
+/// The parts of the running agent that provisioning acts on.
+pub(super) struct Agent {
+    pub(super) engine: EngineHandle,
+    pub(super) swarm: Swarm,
+    pub(super) stacks: StackDeployer,
+    pub(super) events: EventPublisher,
+    pub(super) enrol_admin_key: EnrolAdminKey,
+}
+
+/// Enrols the admin key with this ID. It is a callback because it goes through the API's routes,
+/// which depend on this module.
+type EnrolAdminKey = Box<dyn Fn(String) -> smol::future::Boxed<Result<()>> + Send + Sync>;
 
 struct Shared {
     dir: PathBuf,
@@ -139,37 +155,35 @@ async fn board_id(progress: &Progress) -> BoardId {
 }
 
 /// Starts the steps that are not done yet.
-pub(super) fn start(flags: &Flags, node: &Node) {
-    let Some(provision) = node.subsystems.provision.clone() else {
+pub(super) fn start(provision: Option<&Provision>, flags: &Flags, agent: Agent) {
+    let Some(provision) = provision.cloned() else {
         return;
     };
     let flags = flags.clone();
-    let node = node.clone();
     skep_base::threads::spawn(async move {
         let shared = &*provision.shared;
         older_card::correct_settings(shared).await;
-        let spare = keys::import(shared, &flags, &node.subsystems.swarm).await;
+        let spare = keys::import(shared, &flags, &agent.swarm).await;
         shared.problems.publish().await;
-        Box::pin(enrol::run(shared, &flags, &node.subsystems.swarm)).await;
-        let deploying = deploy::run(shared, &flags, &node);
-        let deploying = smol::future::zip(deploying, site::enrol(shared, &flags, &node));
-        let founder = smol::future::zip(deploying, second_founder::watch(shared, &node));
-        let stranded = stranded::watch(shared, &flags, &node, spare);
-        let member = smol::future::zip(stranded, lost_key::run(shared, &node));
+        Box::pin(enrol::run(shared, &flags, &agent.swarm)).await;
+        let deploying = deploy::run(shared, &flags, &agent);
+        let deploying = smol::future::zip(deploying, site::enrol(shared, &flags, &agent.engine));
+        let founder = smol::future::zip(deploying, second_founder::watch(shared, &agent));
+        let stranded = stranded::watch(shared, &flags, &agent, spare);
+        let member = smol::future::zip(stranded, lost_key::run(shared, &agent));
         smol::future::zip(Box::pin(founder), Box::pin(member)).await;
     })
     .detach();
 }
 
 /// Returns whether the card makes this node's swarm a site. Blocks on the disk.
-pub(super) fn has_site_file(node: &Node) -> bool {
-    let provision = node.subsystems.provision.as_ref();
+pub(super) fn has_site_file(provision: Option<&Provision>) -> bool {
     provision.is_some_and(|provision| provision.shared.dir.join(SITE_FILE).exists())
 }
 
 /// Returns the `manager-addresses` of `skep.toml`.
-pub(super) fn manager_addresses(node: &Node) -> Vec<String> {
-    let Some(Provision { shared }) = &node.subsystems.provision else {
+pub(super) fn manager_addresses(provision: Option<&Provision>) -> Vec<String> {
+    let Some(Provision { shared }) = provision else {
         return Vec::new();
     };
     // A mistake in the file must not strand the node, so this is its last correct text.
@@ -178,16 +192,20 @@ pub(super) fn manager_addresses(node: &Node) -> Vec<String> {
 }
 
 /// Returns the current problems, as warnings for `info`.
-pub(super) fn warnings(node: &Node) -> Vec<String> {
-    let provision = node.subsystems.provision.iter();
-    let lines = provision.flat_map(|it| it.shared.problems.lines());
+pub(super) fn warnings(provision: Option<&Provision>) -> Vec<String> {
+    let lines = provision
+        .into_iter()
+        .flat_map(|provision| provision.shared.problems.lines());
     lines.map(|line| format!("WARNING: {line}")).collect()
 }
 
 /// Handles `swarm leave`, which also ends a founding or a search for the swarm for good.
-pub(super) async fn leave(node: &Node, force: bool) -> Result<RequestReply> {
-    let swarm = &node.subsystems.swarm;
-    let Some(Provision { shared }) = &node.subsystems.provision else {
+pub(super) async fn leave(
+    provision: Option<&Provision>,
+    swarm: &Swarm,
+    force: bool,
+) -> Result<RequestReply> {
+    let Some(Provision { shared }) = provision else {
         return swarm.leave(force).await;
     };
     let _guard = shared.enrolling.lock().await;

@@ -3,11 +3,10 @@
 //!
 //! Both swarms may have members and data by the time they meet, so the user decides which stays.
 
-use super::Shared;
 use super::problems::Topic;
 use super::record::Founded;
 use super::stranded::WAY_OUT;
-use crate::backend::Node;
+use super::{Agent, Shared};
 use skep_base::error::Result;
 use skep_transport::{ManagerSearch, VerifiedAddr};
 use std::time::Duration;
@@ -23,14 +22,14 @@ const PATIENCE: Duration = Duration::from_secs(1);
 
 /// Searches for as long as this node is in the swarm that it founded. This node responds to its
 /// own first query, which also announces the new swarm to the members that wait for it.
-pub(super) async fn watch(shared: &Shared, node: &Node) {
+pub(super) async fn watch(shared: &Shared, agent: &Agent) {
     let Some(founded) = shared.progress.get().founded else {
         return;
     };
     let mut interval = INTERVAL_MIN;
-    while is_in(node, &founded) {
-        match search(shared, node, &founded).await {
-            Ok(Some(other)) if is_in(node, &founded) => {
+    while is_in(agent, &founded) {
+        match search(shared, agent, &founded).await {
+            Ok(Some(other)) if is_in(agent, &founded) => {
                 let message = format!(
                     "a second copy of the founder's card has founded the swarm {}, with a manager \
                      at {}, beside this swarm {}: keep one, and flash the boards of the other \
@@ -44,7 +43,7 @@ pub(super) async fn watch(shared: &Shared, node: &Node) {
             Ok(_) => {
                 let report = find_stranded(&founded)
                     .await
-                    .filter(|_| is_in(node, &founded));
+                    .filter(|_| is_in(agent, &founded));
                 shared
                     .problems
                     .set_all(Topic::SecondFounder, Vec::from_iter(report))
@@ -58,8 +57,8 @@ pub(super) async fn watch(shared: &Shared, node: &Node) {
 }
 
 /// Returns whether the node is still in the swarm that it founded.
-pub(super) fn is_in(node: &Node, founded: &Founded) -> bool {
-    let enrolment = node.subsystems.swarm.enrolment();
+pub(super) fn is_in(agent: &Agent, founded: &Founded) -> bool {
+    let enrolment = agent.swarm.enrolment();
     enrolment.is_some_and(|it| it.cluster == founded.cluster)
 }
 
@@ -79,7 +78,7 @@ async fn find_stranded(founded: &Founded) -> Option<String> {
 /// Returns a manager with the same CA, but of another swarm.
 pub(super) async fn search(
     shared: &Shared,
-    node: &Node,
+    agent: &Agent,
     founded: &Founded,
 ) -> Result<Option<VerifiedAddr>> {
     let mut search = ManagerSearch::open(&founded.ca_digest)?;
@@ -87,20 +86,15 @@ pub(super) async fn search(
     for _ in 0..QUERIES {
         heard.extend(search.round(PATIENCE).await);
     }
-    let own = node.subsystems.engine.view(|view| view.managers()).await;
+    let own = agent.engine.view(|view| view.managers()).await;
     let configured = shared.settings.as_ref();
     let configured = configured.map_or(&[][..], |it| &it.manager_addresses);
-    let swarm = &node.subsystems.swarm;
+    let swarm = &agent.swarm;
     let mut addrs = swarm.resolve_managers(configured).await;
     heard.retain(|it| !own.iter().any(|own| own.node == it.node));
     addrs.extend(heard.iter().map(|it| it.addr));
     // A board with a new card has its old address.
-    if node
-        .subsystems
-        .engine
-        .view(|view| view.is_connected())
-        .await
-    {
+    if agent.engine.view(|view| view.is_connected()).await {
         addrs.retain(|addr| !own.iter().any(|own| own.addr == *addr));
     }
     addrs.sort();

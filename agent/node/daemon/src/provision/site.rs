@@ -4,8 +4,8 @@
 
 use super::problems::Topic;
 use super::{Shared, keys};
-use crate::backend::Node;
 use crate::bundles::LocalApi;
+use crate::engine_handle::EngineHandle;
 use skep_base::disk::io_error;
 use skep_base::provision::SITE_FILE;
 use skep_base::threads::unblock;
@@ -20,23 +20,22 @@ use std::time::Duration;
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
-pub(super) async fn enrol(shared: &Shared, flags: &Flags, node: &Node) {
-    if let Err(reason) = try_enrol(shared, flags, node).await {
+pub(super) async fn enrol(shared: &Shared, flags: &Flags, engine: &EngineHandle) {
+    if let Err(reason) = try_enrol(shared, flags, engine).await {
         shared.problems.set(Topic::Site, reason).await;
     }
 }
 
-async fn try_enrol(shared: &Shared, flags: &Flags, node: &Node) -> Result<(), String> {
+async fn try_enrol(shared: &Shared, flags: &Flags, engine: &EngineHandle) -> Result<(), String> {
     let dir = shared.dir.clone();
     let Some(text) = unblock(move || skep_provision::keys::read_site(&dir)).await? else {
         return Ok(());
     };
     let api = LocalApi::new(flags).ok_or("the agent has no unix:// address in --host")?;
     let waiting = format!("{SITE_FILE} is not used until this node is a manager");
-    if !node.subsystems.engine.view(|view| view.is_manager()).await {
+    if !engine.view(|view| view.is_manager()).await {
         shared.problems.set(Topic::Site, waiting).await;
     }
-    let engine = &node.subsystems.engine;
     engine
         .wait_for(|view| view.is_manager().then_some(()))
         .await;

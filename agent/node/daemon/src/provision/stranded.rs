@@ -6,8 +6,7 @@
 
 use super::problems::Topic;
 use super::record::{Founded, Stage};
-use super::{Shared, enrol, second_founder};
-use crate::backend::Node;
+use super::{Agent, Shared, enrol, second_founder};
 use skep_base::clock::with_timeout;
 use skep_base::error::Result;
 use skep_control::engine::View;
@@ -30,16 +29,16 @@ fn lacks_leader(view: View<'_>) -> bool {
 }
 
 /// Searches whenever this node has no leader. `spare` are keys that were on the card at this start.
-pub(super) async fn watch(shared: &Shared, flags: &Flags, node: &Node, mut spare: Option<Keys>) {
-    let engine = &node.subsystems.engine;
+pub(super) async fn watch(shared: &Shared, flags: &Flags, agent: &Agent, mut spare: Option<Keys>) {
+    let engine = &agent.engine;
     loop {
         let ended = engine.wait_for(|view| (!lacks_leader(view)).then_some(None));
-        let searching = async { Some(search(shared, flags, node, spare.take()).await) };
+        let searching = async { Some(search(shared, flags, agent, spare.take()).await) };
         // Boxed, because an idle node would hold its memory.
         let keys = smol::future::or(ended, Box::pin(searching)).await;
         shared.problems.clear(Topic::Stranded).await;
         if let Some(keys) = keys
-            && let Err(error) = Box::pin(change_swarm(shared, flags, node, keys)).await
+            && let Err(error) = Box::pin(change_swarm(shared, flags, agent, keys)).await
         {
             let message = format!("failed to move to the fleet's new swarm: {error}");
             shared.problems.set(Topic::Keys, message).await;
@@ -52,10 +51,10 @@ pub(super) async fn watch(shared: &Shared, flags: &Flags, node: &Node, mut spare
 }
 
 /// Reports the other swarm for as long as there is one. With `spare` keys, returns them instead.
-async fn search(shared: &Shared, flags: &Flags, node: &Node, spare: Option<Keys>) -> Keys {
+async fn search(shared: &Shared, flags: &Flags, agent: &Agent, spare: Option<Keys>) -> Keys {
     let mut interval = INTERVAL_MIN;
     let mut other = None::<VerifiedAddr>;
-    let id = node.subsystems.engine.node_id().await;
+    let id = agent.engine.node_id().await;
     loop {
         let responding = async {
             if let Some(other) = &other
@@ -68,7 +67,7 @@ async fn search(shared: &Shared, flags: &Flags, node: &Node, spare: Option<Keys>
         };
         with_timeout(interval, responding).await;
         interval = (interval * 2).min(INTERVAL_MAX);
-        other = find_other(shared, node).await;
+        other = find_other(shared, agent).await;
         if let Some(_) = &other
             && let Some(keys) = &spare
         {
@@ -87,26 +86,22 @@ async fn search(shared: &Shared, flags: &Flags, node: &Node, spare: Option<Keys>
     }
 }
 
-async fn find_other(shared: &Shared, node: &Node) -> Option<VerifiedAddr> {
-    let enrolment = node
-        .subsystems
-        .swarm
-        .enrolment()
-        .filter(|it| !it.is_manager)?;
+async fn find_other(shared: &Shared, agent: &Agent) -> Option<VerifiedAddr> {
+    let enrolment = agent.swarm.enrolment().filter(|it| !it.is_manager)?;
     let own = Founded {
         cluster: enrolment.cluster,
         ca_digest: enrolment.ca_digests.into_iter().next()?,
     };
-    second_founder::search(shared, node, &own).await.ok()?
+    second_founder::search(shared, agent, &own).await.ok()?
 }
 
-async fn change_swarm(shared: &Shared, flags: &Flags, node: &Node, keys: Keys) -> Result<()> {
+async fn change_swarm(shared: &Shared, flags: &Flags, agent: &Agent, keys: Keys) -> Result<()> {
     log::warn!("moving to the fleet's new swarm, because the card had its token again");
     shared
         .progress
         .update(|it| it.stage = Stage::Enrol(keys))
         .await?;
-    node.subsystems.swarm.leave(false).await?;
-    enrol::run(shared, flags, &node.subsystems.swarm).await;
+    agent.swarm.leave(false).await?;
+    enrol::run(shared, flags, &agent.swarm).await;
     Ok(())
 }

@@ -2,8 +2,8 @@
 //!
 //! Invariant: the commands are fixed here. An order can request them, and name none.
 
+use super::SiteLeadership;
 use super::facts::Snapshot;
-use crate::backend::Node;
 use skep_base::clock::with_timeout;
 use skep_base::threads::unblock;
 use skep_control::model::TaskId;
@@ -23,8 +23,8 @@ const LAST_LINES_BYTES_MAX: usize = 600;
 /// The most services whose logs a diagnosis has.
 const SERVICES_MAX: usize = 12;
 
-pub(super) async fn run(node: &Node, snapshot: &Snapshot) -> Diagnosis {
-    let leader = node.subsystems.swarm.hostname();
+pub(super) async fn run(leadership: &SiteLeadership, snapshot: &Snapshot) -> Diagnosis {
+    let leader = leadership.swarm.hostname();
     let mut commands = vec![
         vec!["doctor"],
         vec!["service", "ls"],
@@ -40,7 +40,7 @@ pub(super) async fn run(node: &Node, snapshot: &Snapshot) -> Diagnosis {
         } else {
             LOG_TIMEOUT
         };
-        let output = output_of(node, &args, timeout).await;
+        let output = output_of(leadership, &args, timeout).await;
         let output = output.map_or_else(|error| format!("{error}\n"), |(text, _)| text);
         text += &format!(
             "$ skep {}\n{}\n",
@@ -53,9 +53,9 @@ pub(super) async fn run(node: &Node, snapshot: &Snapshot) -> Diagnosis {
 }
 
 /// Returns nothing if the task's log is gone.
-pub(super) async fn last_lines(node: &Node, task: &TaskId) -> String {
+pub(super) async fn last_lines(leadership: &SiteLeadership, task: &TaskId) -> String {
     let args = ["service", "logs", "--raw", "--tail", "5", task.as_str()];
-    match output_of(node, &args, LOG_TIMEOUT).await {
+    match output_of(leadership, &args, LOG_TIMEOUT).await {
         Ok((text, status)) if status.success() => end_of(&text, LAST_LINES_BYTES_MAX).to_owned(),
         _ => String::new(),
     }
@@ -66,11 +66,11 @@ fn end_of(text: &str, bytes_max: usize) -> &str {
 }
 
 async fn output_of(
-    node: &Node,
+    leadership: &SiteLeadership,
     args: &[&str],
     timeout: Duration,
 ) -> io::Result<(String, ExitStatus)> {
-    let api = node.subsystems.site.api.as_ref();
+    let api = leadership.api.as_ref();
     let api = api.ok_or_else(|| io::Error::other("the agent has no unix:// address in --host"))?;
     let (reader, writer) = io::pipe()?;
     let mut command = Command::new("/proc/self/exe");

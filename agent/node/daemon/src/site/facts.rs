@@ -1,7 +1,6 @@
 //! Reads what the poller needs to know of the swarm, and completes its reports.
 
-use super::{diagnosis, record_version};
-use crate::backend::Node;
+use super::{SiteLeadership, diagnosis, record_version};
 use skep_base::clock;
 use skep_base::error::{Error, Result};
 use skep_base::threads::unblock;
@@ -26,10 +25,10 @@ pub(super) struct Snapshot {
 
 impl Snapshot {
     /// Returns `None` unless this node leads a site.
-    pub(super) async fn take(node: &Node) -> Option<Self> {
-        let mut snapshot = node.subsystems.engine.view(Self::read).await?;
-        let blobs = node.subsystems.site.blobs.clone();
-        let run_dir = node.subsystems.run_dir.clone();
+    pub(super) async fn take(leadership: &SiteLeadership) -> Option<Self> {
+        let mut snapshot = leadership.engine.view(Self::read).await?;
+        let blobs = leadership.blobs.clone();
+        let run_dir = leadership.run_dir.clone();
         let complete = move || {
             snapshot.facts.blobs = blobs.tidy(&snapshot.site);
             let now = skep_executor::now().seconds();
@@ -69,10 +68,13 @@ impl Snapshot {
     }
 
     /// Returns the file of a new report.
-    pub(super) async fn report(&self, node: &Node, with_diagnosis: bool) -> Result<Vec<u8>> {
-        let leadership = &node.subsystems.site;
+    pub(super) async fn report(
+        &self,
+        leadership: &SiteLeadership,
+        with_diagnosis: bool,
+    ) -> Result<Vec<u8>> {
         let report = leadership.with_poller(self, |poller| poller.report(&self.site, &self.facts));
-        let health = crate::health::report(node, false).await;
+        let health = crate::health::report(&leadership.health, false).await;
         let mut conditions = health.map(|health| health.conditions).unwrap_or_default();
         conditions.sort_by_key(|condition| condition.severity);
         conditions.truncate(CONDITIONS_MAX);
@@ -80,11 +82,11 @@ impl Snapshot {
             term: self.term,
             time: self.facts.wall.filter(|_| clock::is_synchronized()),
             conditions,
-            boards: node.subsystems.engine.view(boards).await,
+            boards: leadership.engine.view(boards).await,
             ..report
         };
         if with_diagnosis {
-            report.diagnosis = Some(diagnosis::run(node, self).await);
+            report.diagnosis = Some(diagnosis::run(leadership, self).await);
         }
         skep_channel::seal_report(&self.site.enrolment, report).map_err(Error::internal)
     }

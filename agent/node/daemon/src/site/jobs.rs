@@ -1,8 +1,8 @@
 //! Deploys an order's release, starts its upgrade, and rolls back. Each takes the route that an
 //! admin's command takes, and so passes the same guards.
 
+use super::SiteLeadership;
 use super::facts::Snapshot;
-use crate::backend::Node;
 use crate::bundles::{LocalApi, Rollout};
 use skep_base::error::Result;
 use skep_base::threads::unblock;
@@ -26,13 +26,13 @@ fn refusal(message: impl ToString) -> Failure {
 
 /// Runs a job's requests on a thread.
 async fn run(
-    node: &Node,
+    leadership: &SiteLeadership,
     job: impl FnOnce(&LocalApi, &super::Blobs) -> Result<Outcome, Failure> + Send + 'static,
 ) -> Outcome {
-    let Some(api) = node.subsystems.site.api.clone() else {
+    let Some(api) = leadership.api.clone() else {
         return Outcome::Refused("the leader's agent has no unix:// address in --host".to_owned());
     };
-    let blobs = node.subsystems.site.blobs.clone();
+    let blobs = leadership.blobs.clone();
     let result = unblock(move || job(&api, &blobs)).await;
     result.unwrap_or_else(|failure| match failure.cause {
         Cause::Unavailable => Outcome::Unavailable(failure.message),
@@ -40,9 +40,9 @@ async fn run(
     })
 }
 
-pub(super) async fn deploy(node: &Node, site: &Site, blob: Blob) -> Outcome {
+pub(super) async fn deploy(leadership: &SiteLeadership, site: &Site, blob: Blob) -> Outcome {
     let deployment = site.order.deployment.clone().unwrap_or_default();
-    run(node, move |api, blobs| {
+    run(leadership, move |api, blobs| {
         let path = blobs.path(&blob.digest).map_err(refusal)?;
         send_bundle(api, &path, blob, deployment)
     })
@@ -89,8 +89,8 @@ fn send_bundle(
     }
 }
 
-pub(super) async fn upgrade(node: &Node, spec: UpgradeSpec) -> Outcome {
-    run(node, move |api, blobs| {
+pub(super) async fn upgrade(leadership: &SiteLeadership, spec: UpgradeSpec) -> Outcome {
+    run(leadership, move |api, blobs| {
         if spec.archives.is_empty() {
             return Err(refusal(
                 "no archive is for this site's boards: give one for each architecture",
@@ -111,23 +111,31 @@ pub(super) async fn upgrade(node: &Node, spec: UpgradeSpec) -> Outcome {
     .await
 }
 
-pub(super) async fn roll_back(node: &Node, snapshot: &Snapshot, revision: Option<u64>) {
-    if let Err(error) = try_roll_back(node, snapshot, revision).await {
+pub(super) async fn roll_back(
+    leadership: &SiteLeadership,
+    snapshot: &Snapshot,
+    revision: Option<u64>,
+) {
+    if let Err(error) = try_roll_back(leadership, snapshot, revision).await {
         log::error!("this site failed to roll back, and tries again: {error}");
     }
 }
 
-async fn try_roll_back(node: &Node, snapshot: &Snapshot, revision: Option<u64>) -> Result<()> {
+async fn try_roll_back(
+    leadership: &SiteLeadership,
+    snapshot: &Snapshot,
+    revision: Option<u64>,
+) -> Result<()> {
     if revision.is_some() {
         let deployment = snapshot.site.order.deployment.as_ref();
         let stack = deployment.map(|own| own.stack.clone()).unwrap_or_default();
         let request = StackRequest::Rollback { stack, revision };
-        return crate::stacks::change(node, request).await.map(drop);
+        return leadership.stacks.change(request).await.map(drop);
     }
     // Volumes stay, as with `stack rm`.
     for service in snapshot.facts.services.keys().cloned() {
         let request = Request::ServiceRemove { service };
-        node.subsystems.engine.request(request).await?;
+        leadership.engine.request(request).await?;
     }
     Ok(())
 }

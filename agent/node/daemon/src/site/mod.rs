@@ -22,8 +22,11 @@ mod source;
 
 pub(crate) use source::OrderSource;
 
-use crate::backend::Node;
 use crate::bundles::LocalApi;
+use crate::engine_handle::EngineHandle;
+use crate::health::Health;
+use crate::stacks::StackDeployer;
+use crate::swarm::Swarm;
 use blobs::Blobs;
 use facts::Snapshot;
 use server::Link;
@@ -39,7 +42,8 @@ use skep_provision::flags::Flags;
 use smol::Timer;
 use smol::channel::{Receiver, Sender};
 use smol::future::FutureExt as _;
-use std::sync::Mutex;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// The pause after a change of the record has failed.
@@ -51,6 +55,11 @@ const IDLE_MS: u64 = 30_000;
 
 /// What this node knows as a site's leader.
 pub(crate) struct SiteLeadership {
+    engine: EngineHandle,
+    swarm: Swarm,
+    stacks: StackDeployer,
+    health: Arc<Health>,
+    run_dir: PathBuf,
     blobs: Blobs,
     api: Option<LocalApi>,
     memory: Mutex<Memory>,
@@ -70,9 +79,20 @@ struct Memory {
 }
 
 impl SiteLeadership {
-    pub(crate) fn new(flags: &Flags) -> Self {
+    pub(crate) fn new(
+        flags: &Flags,
+        engine: EngineHandle,
+        swarm: Swarm,
+        stacks: StackDeployer,
+        health: Arc<Health>,
+    ) -> Self {
         let (wake, woken) = smol::channel::bounded(1);
         Self {
+            engine,
+            swarm,
+            stacks,
+            health,
+            run_dir: flags.run_dir.clone(),
             blobs: Blobs::new(&flags.data_dir),
             api: LocalApi::new(flags),
             memory: Mutex::default(),
@@ -110,8 +130,8 @@ impl SiteLeadership {
     }
 }
 
-pub(crate) fn start(node: &Node) {
-    spawn(Box::pin(run(node.clone()))).detach();
+pub(crate) fn start(leadership: &Arc<SiteLeadership>) {
+    spawn(Box::pin(run(leadership.clone()))).detach();
 }
 
 fn record_version(view: View<'_>) -> u64 {
@@ -119,8 +139,8 @@ fn record_version(view: View<'_>) -> u64 {
 }
 
 /// Never returns.
-async fn run(node: Node) {
-    let engine = &node.subsystems.engine;
+async fn run(leadership: Arc<SiteLeadership>) {
+    let engine = &leadership.engine;
     let mut seen = 0;
     loop {
         let has_news = move |view: View<'_>| {
@@ -132,43 +152,42 @@ async fn run(node: Node) {
             (has_changed || version > 0 && view.is_leader()).then_some(version)
         };
         seen = engine.wait_for(has_news).await;
-        Box::pin(lead(&node)).await;
+        Box::pin(lead(&leadership)).await;
         // A former leader has no more use for its files than the present one.
         let site = engine.view(|view| view.state().record::<Site>("")).await;
-        let blobs = node.subsystems.site.blobs.clone();
+        let blobs = leadership.blobs.clone();
         unblock(move || blobs.tidy(&site.unwrap_or_default())).await;
         Timer::after(RETRY_PAUSE).await;
     }
 }
 
 /// Returns when this node does not lead a site.
-async fn lead(node: &Node) {
-    let leadership = &node.subsystems.site;
+async fn lead(leadership: &SiteLeadership) {
     let mut link = Link::default();
-    while let Some(snapshot) = Snapshot::take(node).await {
+    while let Some(snapshot) = Snapshot::take(leadership).await {
         let Snapshot { site, facts, .. } = &snapshot;
         let action = leadership.with_poller(&snapshot, |poller| poller.next(site, facts));
         match action {
-            Action::Store(progress) => store(node, &snapshot, *progress).await,
-            Action::Poll => link.poll(node, &snapshot).await,
-            Action::Report => link.report(node, &snapshot).await,
-            Action::Download(blob) => link.download(node, &snapshot, blob).await,
+            Action::Store(progress) => store(leadership, &snapshot, *progress).await,
+            Action::Poll => link.poll(leadership, &snapshot).await,
+            Action::Report => link.report(leadership, &snapshot).await,
+            Action::Download(blob) => link.download(leadership, &snapshot, blob).await,
             Action::Deploy(blob) => {
-                let outcome = jobs::deploy(node, site, blob).await;
+                let outcome = jobs::deploy(leadership, site, blob).await;
                 leadership
                     .with_poller(&snapshot, |poller| poller.committed(Kind::Release, outcome));
             }
             Action::Upgrade(spec) => {
-                let outcome = jobs::upgrade(node, spec).await;
+                let outcome = jobs::upgrade(leadership, spec).await;
                 leadership
                     .with_poller(&snapshot, |poller| poller.committed(Kind::Upgrade, outcome));
             }
-            Action::RollBack(revision) => jobs::roll_back(node, &snapshot, revision).await,
+            Action::RollBack(revision) => jobs::roll_back(leadership, &snapshot, revision).await,
             Action::Wait(until) => {
                 link.rest(until.since(facts.now) >= IDLE_MS);
                 let version = snapshot.version;
                 drop(snapshot);
-                wait(node, version, until).await;
+                wait(leadership, version, until).await;
             }
         }
     }
@@ -177,25 +196,25 @@ async fn lead(node: &Node) {
     memory.poller.resign();
 }
 
-async fn wait(node: &Node, version: u64, until: Millis) {
+async fn wait(leadership: &SiteLeadership, version: u64, until: Millis) {
     let is_changed =
         move |view: View<'_>| (record_version(view) != version || !view.is_leader()).then_some(());
     let pause = Duration::from_millis(until.since(monotonic()).min(WAIT_MS_MAX));
     let timer = async { _ = Timer::after(pause).await };
-    let woken = async { _ = node.subsystems.site.woken.recv().await };
+    let woken = async { _ = leadership.woken.recv().await };
     timer
         .or(woken)
-        .or(node.subsystems.engine.wait_for(is_changed))
+        .or(leadership.engine.wait_for(is_changed))
         .await;
 }
 
-async fn store(node: &Node, snapshot: &Snapshot, mut progress: Progress) {
+async fn store(leadership: &SiteLeadership, snapshot: &Snapshot, mut progress: Progress) {
     let before = &snapshot.site.progress;
     let trial = &mut progress.deployment;
     if let Some(task) = &trial.failed_task
         && before.deployment.failed_task.is_none()
     {
-        trial.log = diagnosis::last_lines(node, task).await;
+        trial.log = diagnosis::last_lines(leadership, task).await;
     }
     for kind in Kind::ALL {
         let trial = progress.trial(kind);
@@ -216,17 +235,17 @@ async fn store(node: &Node, snapshot: &Snapshot, mut progress: Progress) {
             }
         }
     }
-    if let Err(error) = change(node, &snapshot.site, SiteRequest::Progress(progress)).await {
+    if let Err(error) = change(leadership, &snapshot.site, SiteRequest::Progress(progress)).await {
         log::warn!("the site's progress is not stored: {error}");
         Timer::after(RETRY_PAUSE).await;
     }
 }
 
 /// Sends a request to the engine, unless it would change nothing in `site`.
-async fn change(node: &Node, site: &Site, request: SiteRequest) -> Result<()> {
+async fn change(leadership: &SiteLeadership, site: &Site, request: SiteRequest) -> Result<()> {
     if Site::after(Some(site.clone()), request.clone())?.as_ref() != Some(site) {
         let operation = Operation::Site(Box::new(request));
-        node.subsystems.engine.request(operation).await?;
+        leadership.engine.request(operation).await?;
     }
     Ok(())
 }

@@ -1,8 +1,7 @@
 //! Answers the routes through which a USB stick is the site's channel.
 
+use super::SiteLeadership;
 use super::facts::Snapshot;
-use crate::backend::Node;
-use skep_backend::SiteLeader;
 use skep_base::error::{Error, Result};
 use skep_base::threads::unblock;
 use skep_control::model::site::{JobState, SiteRequest};
@@ -14,18 +13,18 @@ use std::io::Read;
 /// Two sticks must not write to one file.
 static COPYING: Mutex<()> = Mutex::new(());
 
-async fn of_site(node: &Node) -> Result<Snapshot> {
-    let snapshot = Snapshot::take(node).await;
+async fn of_site(leadership: &SiteLeadership) -> Result<Snapshot> {
+    let snapshot = Snapshot::take(leadership).await;
     snapshot.ok_or_else(|| Error::unavailable("this swarm is no site, or its leader has changed"))
 }
 
-impl SiteLeader for Node {
-    async fn site_status(&self) -> Result<SiteStatus> {
+impl SiteLeadership {
+    pub(crate) async fn status(&self) -> Result<SiteStatus> {
         let Some(snapshot) = Snapshot::take(self).await else {
             return Ok(SiteStatus::default());
         };
         let Snapshot { site, facts, .. } = &snapshot;
-        Ok(self.subsystems.site.with_poller(&snapshot, |poller| {
+        Ok(self.with_poller(&snapshot, |poller| {
             let mut status = SiteStatus {
                 name: site.enrolment.name.clone(),
                 missing: poller.missing_blob(site, facts),
@@ -47,20 +46,19 @@ impl SiteLeader for Node {
         }))
     }
 
-    async fn take_order(&self, file: Vec<u8>) -> Result<()> {
+    pub(crate) async fn take_order(&self, file: Vec<u8>) -> Result<()> {
         let site = of_site(self).await?.site;
         let order = skep_channel::open_order(&file, &site.enrolment).map_err(Error::invalid)?;
         super::change(self, &site, SiteRequest::Order { order, route: None }).await
     }
 
-    async fn take_blob(&self, file: Box<dyn Read + Send>) -> Result<()> {
+    pub(crate) async fn take_blob(&self, file: Box<dyn Read + Send>) -> Result<()> {
         let _only_copy = COPYING.lock().await;
         let snapshot = of_site(self).await?;
         let Snapshot { site, facts, .. } = &snapshot;
-        let leadership = &self.subsystems.site;
-        let missing = leadership.with_poller(&snapshot, |poller| poller.missing_blob(site, facts));
+        let missing = self.with_poller(&snapshot, |poller| poller.missing_blob(site, facts));
         let blob = missing.ok_or_else(|| Error::conflict("the site's order lacks no file"))?;
-        let blobs = leadership.blobs.clone();
+        let blobs = self.blobs.clone();
         if let Err(
             DownloadError::Interrupted(reason)
             | DownloadError::Refused(reason)
@@ -68,15 +66,15 @@ impl SiteLeader for Node {
         ) = unblock(move || blobs.copy(blob, file)).await
         {
             let problem = format!("the stick's copy is refused: {reason}");
-            leadership.with_poller(&snapshot, |poller| poller.refuse_file(site, facts, problem));
+            self.with_poller(&snapshot, |poller| poller.refuse_file(site, facts, problem));
             return Err(Error::invalid(reason));
         }
         // A full queue wakes the leader as well.
-        let _ = self.subsystems.site.wake.try_send(());
+        let _ = self.wake.try_send(());
         Ok(())
     }
 
-    async fn site_report(&self) -> Result<Vec<u8>> {
+    pub(crate) async fn report(&self) -> Result<Vec<u8>> {
         let snapshot = of_site(self).await?;
         snapshot.report(self, snapshot.site.order.doctor != 0).await
     }

@@ -1,8 +1,8 @@
 //! Polls the channel's server, downloads from it, and uploads the reports.
 
+use super::SiteLeadership;
 use super::blobs::Transfer;
 use super::facts::Snapshot;
-use crate::backend::Node;
 use skep_base::clock::monotonic;
 use skep_base::mutex::lock;
 use skep_base::threads::unblock;
@@ -73,16 +73,17 @@ impl Link {
         Ok(result)
     }
 
-    pub(super) async fn poll(&mut self, node: &Node, snapshot: &Snapshot) {
+    pub(super) async fn poll(&mut self, leadership: &SiteLeadership, snapshot: &Snapshot) {
         let old = &snapshot.site.route;
         let new = &snapshot.site.order.route;
         let answer = if old == new || old.url.is_empty() || new.url.is_empty() {
             let route = if new.url.is_empty() { old } else { new };
-            self.fetch_order(node, snapshot, route, Proof::Order).await
+            self.fetch_order(leadership, snapshot, route, Proof::Order)
+                .await
         } else {
-            self.try_to_move(node, snapshot).await
+            self.try_to_move(leadership, snapshot).await
         };
-        node.subsystems.site.with_poller(snapshot, |poller| {
+        leadership.with_poller(snapshot, |poller| {
             if let Answer::Refused(reason) | Answer::Diverted(reason) | Answer::Silence(reason) =
                 &answer
                 && reason != poller.poll_failure()
@@ -94,25 +95,30 @@ impl Link {
     }
 
     /// Polls while the order names another route than the one in use.
-    async fn try_to_move(&mut self, node: &Node, snapshot: &Snapshot) -> Answer {
+    async fn try_to_move(&mut self, leadership: &SiteLeadership, snapshot: &Snapshot) -> Answer {
         let old = &snapshot.site.route;
         let new = &snapshot.site.order.route;
         let from_new = self
-            .fetch_order(node, snapshot, new, Proof::OrderAndReport)
+            .fetch_order(leadership, snapshot, new, Proof::OrderAndReport)
             .await;
         let (Answer::Refused(reason) | Answer::Diverted(reason) | Answer::Silence(reason)) =
             &from_new
         else {
             return from_new;
         };
-        let from_old = self.fetch_order(node, snapshot, old, Proof::Order).await;
+        let from_old = self
+            .fetch_order(leadership, snapshot, old, Proof::Order)
+            .await;
         // The owner must learn that the new route does not work, and can only by the old one.
         if from_old == Answer::Order {
             return Answer::Refused(format!("the site keeps its old server: {reason}"));
         }
         // A server that takes no reports is better than one that gives no orders.
         if matches!(from_new, Answer::Refused(_))
-            && self.fetch_order(node, snapshot, new, Proof::Order).await == Answer::Order
+            && self
+                .fetch_order(leadership, snapshot, new, Proof::Order)
+                .await
+                == Answer::Order
         {
             return Answer::Order;
         }
@@ -122,7 +128,7 @@ impl Link {
     /// Stores the order, and with it `route` as the one in use.
     async fn fetch_order(
         &mut self,
-        node: &Node,
+        leadership: &SiteLeadership,
         snapshot: &Snapshot,
         route: &Route,
         proof: Proof,
@@ -171,11 +177,11 @@ impl Link {
         // one only if it will accept the order.
         if proof == Proof::OrderAndReport
             && Site::after(Some(site.clone()), request.clone()).is_ok()
-            && let Err(reason) = self.upload(node, snapshot, route, false).await
+            && let Err(reason) = self.upload(leadership, snapshot, route, false).await
         {
             return Answer::Refused(format!("a report does not get through: {reason}"));
         }
-        match super::change(node, site, request).await {
+        match super::change(leadership, site, request).await {
             Ok(()) => {
                 self.known = known;
                 Answer::Order
@@ -184,18 +190,18 @@ impl Link {
         }
     }
 
-    pub(super) async fn report(&mut self, node: &Node, snapshot: &Snapshot) {
+    pub(super) async fn report(&mut self, leadership: &SiteLeadership, snapshot: &Snapshot) {
         let site = &snapshot.site;
-        let mut uploaded = self.upload(node, snapshot, &site.route, false).await;
+        let mut uploaded = self.upload(leadership, snapshot, &site.route, false).await;
         // It is large, so it has a file of its own, and is sent once.
         if uploaded.is_ok() && ![0, self.diagnosed].contains(&site.order.doctor) {
-            uploaded = self.upload(node, snapshot, &site.route, true).await;
+            uploaded = self.upload(leadership, snapshot, &site.route, true).await;
             if uploaded.is_ok() {
                 self.diagnosed = site.order.doctor;
             }
         }
         let failure = uploaded.err().unwrap_or_default();
-        let mut memory = lock(&node.subsystems.site.memory);
+        let mut memory = lock(&leadership.memory);
         if !failure.is_empty() && failure != memory.upload_failure {
             log::warn!("this site cannot report: {failure}");
         }
@@ -204,7 +210,7 @@ impl Link {
 
     async fn upload(
         &mut self,
-        node: &Node,
+        leadership: &SiteLeadership,
         snapshot: &Snapshot,
         route: &Route,
         with_diagnosis: bool,
@@ -214,7 +220,7 @@ impl Link {
             true => diagnosis_path(name),
             false => report_path(name),
         };
-        let file = snapshot.report(node, with_diagnosis).await;
+        let file = snapshot.report(leadership, with_diagnosis).await;
         let file = file.map_err(|error| error.message)?;
         let put = move |server: &FileServer| server.put(&path, file);
         let result = self.request(route, put).await;
@@ -222,8 +228,12 @@ impl Link {
     }
 
     /// Downloads for about a second, so that polls and trials go on meanwhile.
-    pub(super) async fn download(&mut self, node: &Node, snapshot: &Snapshot, blob: Blob) {
-        let leadership = &node.subsystems.site;
+    pub(super) async fn download(
+        &mut self,
+        leadership: &SiteLeadership,
+        snapshot: &Snapshot,
+        blob: Blob,
+    ) {
         let blobs = leadership.blobs.clone();
         let running = self
             .transfer

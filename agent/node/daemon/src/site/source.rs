@@ -2,7 +2,7 @@
 //! for the old binary and the new one.
 
 use super::server::client_for;
-use crate::backend::Node;
+use crate::engine_handle::EngineHandle;
 use serde::{Deserialize, Serialize};
 use skep_base::threads::unblock;
 use skep_channel::{ORDER_BYTES_MAX, open_order, order_path};
@@ -19,9 +19,9 @@ pub(crate) enum OrderSource {
 
 impl OrderSource {
     /// Returns the best source that works now, or `None` unless this node is a site's manager.
-    pub(crate) async fn find(node: &Node) -> Option<Self> {
+    pub(crate) async fn find(engine: &EngineHandle) -> Option<Self> {
         for source in [Self::Server, Self::Stick] {
-            if source.check(node).await.is_ok() {
+            if source.check(engine).await.is_ok() {
                 return Some(source);
             }
         }
@@ -30,8 +30,7 @@ impl OrderSource {
 
     /// # Errors
     /// This node gets no order from this source.
-    pub(crate) async fn check(self, node: &Node) -> Result<(), String> {
-        let engine = &node.subsystems.engine;
+    pub(crate) async fn check(self, engine: &EngineHandle) -> Result<(), String> {
         let site = engine.view(|view| view.state().record::<Site>("")).await;
         let site = site.ok_or("this node does not have the site's record")?;
         match self {

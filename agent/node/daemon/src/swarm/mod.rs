@@ -27,6 +27,7 @@ pub(super) use membership::unattended::Enrolment;
 use super::endpoint::Endpoint;
 use super::engine_handle::{EngineHandle, Message};
 use super::image_sharing::ImageSharing;
+use super::replication::Replication;
 use super::secrets::SecretTransfer;
 use skep_backend::PeerStream;
 use skep_base::error::{Error, Result};
@@ -68,7 +69,7 @@ struct Shared {
     forwarders: Forwarders,
     image_sharing: ImageSharing,
     secret_transfer: SecretTransfer,
-    replication: super::Replication,
+    replication: Replication,
     joining: Mutex<membership::join::JoinState>,
     removal: Mutex<RemovalDetector>,
     renewal: Mutex<RenewalSchedule>,
@@ -95,7 +96,7 @@ pub(super) struct PeerServices {
     pub(super) forwarders: Forwarders,
     pub(super) image_sharing: ImageSharing,
     pub(super) secret_transfer: SecretTransfer,
-    pub(super) replication: super::Replication,
+    pub(super) replication: Replication,
 }
 
 impl Swarm {

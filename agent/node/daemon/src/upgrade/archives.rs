@@ -4,8 +4,8 @@
 //! to each other. The store deletes such blobs when the agent starts, so each manager also keeps the
 //! archive as a file.
 
+use super::Upgrader;
 use super::binaries::{create_dirs, publish, remove_except};
-use crate::backend::Node;
 use skep_base::damage;
 use skep_base::disk::io_error;
 use skep_base::error::Result;
@@ -29,9 +29,9 @@ fn settled_version(view: View<'_>) -> Option<u64> {
 }
 
 /// Keeps exactly the archives that the stored upgrade needs. Never returns.
-pub(super) async fn keep(node: Node) {
-    let engine = &node.subsystems.engine;
-    let dir = node.subsystems.installer.binaries.archives();
+pub(super) async fn keep(upgrader: Arc<Upgrader>) {
+    let engine = &upgrader.engine;
+    let dir = upgrader.installer.binaries.archives();
     let mut kept: BTreeMap<Digest, PinnedBlob> = BTreeMap::new();
     let mut handled = None;
     let mut delay = RETRY_DELAY_MIN;
@@ -56,7 +56,7 @@ pub(super) async fn keep(node: Node) {
             .await;
         }
         for archive in &needed {
-            if let Err(error) = add(&node, &dir, archive, &mut kept).await {
+            if let Err(error) = add(&upgrader, &dir, archive, &mut kept).await {
                 log::warn!("this manager has no copy of {}: {error}", archive.name);
             }
         }
@@ -72,7 +72,7 @@ pub(super) async fn keep(node: Node) {
 
 /// Makes sure that an archive is both in `dir` and pinned in the image store.
 async fn add(
-    node: &Node,
+    upgrader: &Upgrader,
     dir: &Path,
     archive: &ReleaseArchive,
     kept: &mut BTreeMap<Digest, PinnedBlob>,
@@ -81,7 +81,7 @@ async fn add(
     if kept.contains_key(&digest) {
         return Ok(());
     }
-    let store = node.subsystems.images.clone();
+    let store = upgrader.images.clone();
     let path = dir.join(digest.hex());
     let file = path.clone();
     let restored = unblock(move || {
@@ -99,7 +99,7 @@ async fn add(
     let blob = match restored.await {
         Some(blob) => blob,
         None => {
-            let blob = fetch(node, archive).await?;
+            let blob = fetch(upgrader, archive).await?;
             let dir = dir.to_owned();
             unblock(move || save(&blob, &dir, &path).map(|()| blob)).await?
         }
@@ -122,11 +122,11 @@ fn save(blob: &PinnedBlob, dir: &Path, path: &Path) -> Result<()> {
 }
 
 /// Returns an archive in the image store. Fetches it from the managers unless it is there.
-pub(super) async fn fetch(node: &Node, archive: &ReleaseArchive) -> Result<PinnedBlob> {
-    let store = node.subsystems.images.clone();
+pub(super) async fn fetch(upgrader: &Upgrader, archive: &ReleaseArchive) -> Result<PinnedBlob> {
+    let store = upgrader.images.clone();
     let digest = archive.digest.parse()?;
     let blob = unblock(move || store.pin_blob(digest)).await;
-    let sharing = &node.subsystems.image_sharing;
+    let sharing = &upgrader.image_sharing;
     let fetched = sharing.download_from_managers(digest, archive.size).await;
     unblock(move || fetched.map(|()| blob)).await
 }

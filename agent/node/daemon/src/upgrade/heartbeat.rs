@@ -1,7 +1,6 @@
 //! The side of a trial that runs in the new binary. `supervisor` describes the protocol.
 
-use crate::backend::Node;
-use skep_backend::{Containers as _, Networks as _, SwarmView as _};
+use super::Upgrader;
 use skep_base::threads::spawn;
 use skep_control::engine::View;
 use skep_control::upgrade::{BEAT, BEAT_INTERVAL_MS, SITE_BEAT};
@@ -9,29 +8,30 @@ use smol::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use smol::net::unix::UnixStream;
 use std::io;
 use std::os::fd::AsFd as _;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Sends beats until the supervisor ends the trial, and then stops the agent.
-pub(super) fn start(node: &Node) {
-    let node = node.clone();
+pub(super) fn start(upgrader: &Arc<Upgrader>) {
+    let upgrader = upgrader.clone();
     let run = async move {
-        if let Err(error) = talk_to_supervisor(&node).await {
+        if let Err(error) = talk_to_supervisor(&upgrader).await {
             log::error!("lost the supervisor of this binary's trial: {error}");
         }
-        node.subsystems.installer.request_exit();
+        upgrader.installer.request_exit();
     };
     spawn(run).detach();
 }
 
-async fn talk_to_supervisor(node: &Node) -> io::Result<()> {
+async fn talk_to_supervisor(upgrader: &Upgrader) -> io::Result<()> {
     let socket = UnixStream::try_from(io::stdin().as_fd().try_clone_to_owned()?)?;
     let mut reader = socket.clone();
     let ended = async { reader.read(&mut [0]).await.map(drop) };
-    smol::future::or(ended, beat(node, socket)).await
+    smol::future::or(ended, beat(upgrader, socket)).await
 }
 
-async fn beat(node: &Node, mut socket: UnixStream) -> io::Result<()> {
-    let trial = node.subsystems.installer.trial().await;
+async fn beat(upgrader: &Upgrader, mut socket: UnixStream) -> io::Result<()> {
+    let trial = upgrader.installer.trial().await;
     let needs_peers = trial.as_ref().is_some_and(|trial| trial.had_peers);
     let mut unproven_source = trial.and_then(|trial| trial.order_source);
     let mut beat = BEAT;
@@ -39,13 +39,13 @@ async fn beat(node: &Node, mut socket: UnixStream) -> io::Result<()> {
     loop {
         smol::Timer::after(Duration::from_millis(BEAT_INTERVAL_MS)).await;
         // These calls never return if the executor, the network or the engine hangs.
-        node.containers(false).await;
-        node.networks().await;
-        if !node.view(works).await {
+        upgrader.executor.containers(false).await;
+        upgrader.executor.networks().list().await;
+        if !upgrader.engine.view(works).await {
             continue;
         }
         if let Some(source) = unproven_source {
-            match source.check(node).await {
+            match source.check(&upgrader.engine).await {
                 Ok(()) => {
                     unproven_source = None;
                     beat = SITE_BEAT;

@@ -3,9 +3,7 @@
 
 use super::binaries::{Binaries, Installed, Record, SELF_EXE, TrialRecord, digest_of};
 use super::launcher::{Stage, is_on_trial};
-use super::{archives, client, heartbeat};
-use crate::Flags;
-use crate::backend::Node;
+use super::{Upgrader, archives, client, heartbeat};
 use crate::site::OrderSource;
 use skep_base::error::{Error, Kind, Result};
 use skep_base::threads::{spawn, unblock};
@@ -13,9 +11,11 @@ use skep_control::engine::Engine;
 use skep_control::model::{ReleaseArchive, UpgradeOrder, UpgradeReport, UpgradeSpec};
 use skep_images::Digest;
 use skep_images::release::OWN_ARCHITECTURE;
+use skep_provision::flags::Flags;
 use smol::Task;
 use smol::channel::{Receiver, Sender, bounded};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Attempts to fetch the release. The managers that have it may be restarting.
@@ -81,7 +81,11 @@ impl Installer {
     }
 
     /// Takes the next step that `order` allows.
-    pub(crate) async fn obey(&self, node: &Node, order: UpgradeOrder) -> UpgradeReport {
+    pub(super) async fn obey(
+        &self,
+        upgrader: &Arc<Upgrader>,
+        order: UpgradeOrder,
+    ) -> UpgradeReport {
         let mut state = self.state.lock().await;
         match (&state.record.trial, &state.record.outcome) {
             (Some(_), _) => return UpgradeReport::Trying,
@@ -94,7 +98,7 @@ impl Installer {
             Some((id, job)) if id == order.id || matches!(job, Job::Running(_)) => (id, job),
             _ => {
                 let task = spawn(prepare(
-                    node.clone(),
+                    upgrader.clone(),
                     order.spec.clone(),
                     state.record.clone(),
                 ));
@@ -115,7 +119,7 @@ impl Installer {
                 spec: order.spec,
                 binary: staged.binary,
                 log_version: skep_control::state::VERSION,
-                had_peers: node.subsystems.engine.view(heartbeat::has_peers).await,
+                had_peers: upgrader.engine.view(heartbeat::has_peers).await,
                 order_source: staged.order_source,
             }),
             ..state.record.clone()
@@ -159,7 +163,7 @@ impl Installer {
 }
 
 /// Gets the binary for this node's architecture ready.
-async fn prepare(node: Node, spec: UpgradeSpec, record: Record) -> Job {
+async fn prepare(upgrader: Arc<Upgrader>, spec: UpgradeSpec, record: Record) -> Job {
     let mut archives = spec.archives.iter();
     let Some(archive) = archives.find(|it| it.architecture == OWN_ARCHITECTURE) else {
         let reason = format!("no archive for {OWN_ARCHITECTURE} was given");
@@ -167,7 +171,7 @@ async fn prepare(node: Node, spec: UpgradeSpec, record: Record) -> Job {
     };
     let mut attempts = 1;
     loop {
-        match stage(&node, &spec, archive, record.clone()).await {
+        match stage(&upgrader, &spec, archive, record.clone()).await {
             Ok(job) => return job,
             Err(error) if error.kind == Kind::Unavailable && attempts < ATTEMPTS_MAX => {
                 log::warn!("fetching {}: {error}; trying again", archive.name);
@@ -183,16 +187,16 @@ async fn prepare(node: Node, spec: UpgradeSpec, record: Record) -> Job {
 }
 
 async fn stage(
-    node: &Node,
+    upgrader: &Upgrader,
     spec: &UpgradeSpec,
     archive: &ReleaseArchive,
     record: Record,
 ) -> Result<Job> {
-    skep_api::verify_release(node, spec).await?;
+    skep_api::verify_release(&upgrader.peers, spec).await?;
     let digest = archive.digest.parse()?;
-    let blob = archives::fetch(node, archive).await?;
-    let binaries = node.subsystems.installer.binaries.clone();
-    let order_source = OrderSource::find(node).await;
+    let blob = archives::fetch(upgrader, archive).await?;
+    let binaries = upgrader.installer.binaries.clone();
+    let order_source = OrderSource::find(&upgrader.engine).await;
     unblock(move || {
         binaries.prune(&record);
         let added = binaries.add(blob.open()?, digest);

@@ -11,11 +11,11 @@
 
 use super::binaries::{Binaries, LOST_HINT, Record, SELF_EXE, digest_of};
 use super::supervisor;
-use crate::Flags;
 use clap::Parser as _;
 use skep_base::disk::io_error;
 use skep_base::error::{Error, Result};
 use skep_images::Digest;
+use skep_provision::flags::Flags;
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;

@@ -27,14 +27,36 @@ pub use client::run_upgraded_client;
 pub(super) use installer::Installer;
 pub(super) use launcher::{is_on_trial, launch, launch_with_unknown_flags};
 
-use super::backend::Node;
+use crate::engine_handle::EngineHandle;
+use crate::image_sharing::ImageSharing;
+use crate::peers::SwarmPeers;
 use skep_base::threads::spawn;
+use skep_control::model::{UpgradeOrder, UpgradeReport};
+use skep_executor::Executor;
+use std::sync::Arc;
+
+/// This node's installer, and the subsystems that an upgrade uses.
+pub(super) struct Upgrader {
+    pub(super) installer: Installer,
+    pub(super) engine: EngineHandle,
+    pub(super) peers: SwarmPeers,
+    pub(super) images: skep_images::Store,
+    pub(super) image_sharing: ImageSharing,
+    pub(super) executor: Executor,
+}
+
+impl Upgrader {
+    /// Takes the next step that `order` allows.
+    pub(super) async fn obey(self: &Arc<Self>, order: UpgradeOrder) -> UpgradeReport {
+        self.installer.obey(self, order).await
+    }
+}
 
 /// Starts this node's tasks. They sleep without a timer until the swarm has an upgrade.
-pub(super) fn start(node: &Node) {
-    spawn(rollout::run(node.clone())).detach();
-    spawn(archives::keep(node.clone())).detach();
+pub(super) fn start(upgrader: &Arc<Upgrader>) {
+    spawn(rollout::run(upgrader.clone())).detach();
+    spawn(archives::keep(upgrader.clone())).detach();
     if is_on_trial() {
-        heartbeat::start(node);
+        heartbeat::start(upgrader);
     }
 }

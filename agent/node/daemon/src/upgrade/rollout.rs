@@ -1,8 +1,8 @@
 //! Drives the stored upgrade while this node is the leader: sends each node whose turn it is its
 //! order, and stores what `skep_control::upgrade::Rollout` makes of the answers.
 
-use crate::backend::Node;
-use crate::clock::monotonic;
+use super::Upgrader;
+use skep_base::clock::monotonic;
 use skep_base::threads::spawn;
 use skep_control::distribution::authorization::Grant;
 use skep_control::engine::{Operation, View};
@@ -10,6 +10,7 @@ use skep_control::model::{Millis, NodeId, UpgradeOrder, UpgradeReport};
 use skep_control::request::UpgradeRequest;
 use skep_control::upgrade::{Answer, Rollout};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Time between two rounds while it is some node's turn.
@@ -31,40 +32,35 @@ fn read(view: View<'_>) -> Option<(u64, Rollout)> {
 }
 
 /// Never returns.
-pub(super) async fn run(node: Node) {
+pub(super) async fn run(upgrader: Arc<Upgrader>) {
     // The version of an upgrade that only a request can set in motion again. 0 means no upgrade.
     let mut resting = 0;
     loop {
         let is_due = move |view: View<'_>| {
             (view.is_leader() && view.state().upgrade_version() != resting).then_some(())
         };
-        node.subsystems.engine.wait_for(is_due).await;
-        resting = drive(&node).await.unwrap_or(0);
+        upgrader.engine.wait_for(is_due).await;
+        resting = drive(&upgrader).await.unwrap_or(0);
         smol::Timer::after(ROUND_INTERVAL).await;
     }
 }
 
 /// Runs rounds until the upgrade rests, and returns its version. Returns `None` if this node is no
 /// longer the leader, or cannot read the upgrade.
-async fn drive(node: &Node) -> Option<u64> {
+async fn drive(upgrader: &Arc<Upgrader>) -> Option<u64> {
     let mut turns = BTreeMap::new();
     loop {
-        let (version, rollout) = node.subsystems.engine.view(read).await?;
+        let (version, rollout) = upgrader.engine.view(read).await?;
         let upgrade = &rollout.upgrade;
-        let answers = ask_all(node, &rollout, &mut turns).await;
+        let answers = ask_all(upgrader, &rollout, &mut turns).await;
         // The members may have changed while the nodes were asked.
-        let (latest, current) = node.subsystems.engine.view(read).await?;
+        let (latest, current) = upgrader.engine.view(read).await?;
         if latest != version {
             continue;
         }
         if let Some(nodes) = current.advance(&answers) {
             let request = Box::new(UpgradeRequest::Advance { version, nodes });
-            match node
-                .subsystems
-                .engine
-                .request(Operation::Upgrade(request))
-                .await
-            {
+            match upgrader.engine.request(Operation::Upgrade(request)).await {
                 Ok(_) => continue,
                 Err(error) => log::warn!("the upgrade's progress is not stored: {error}"),
             }
@@ -80,7 +76,7 @@ async fn drive(node: &Node) -> Option<u64> {
 }
 
 async fn ask_all(
-    node: &Node,
+    upgrader: &Arc<Upgrader>,
     rollout: &Rollout,
     turns: &mut BTreeMap<NodeId, Turn>,
 ) -> BTreeMap<NodeId, Answer> {
@@ -89,13 +85,13 @@ async fn ask_all(
     let mut requests = Vec::new();
     for (to, order) in orders {
         let archives = order.spec.archives.iter();
-        let grants = archives.map(|it| node.subsystems.image_sharing.grant(&to, &it.digest));
+        let grants = archives.map(|it| upgrader.image_sharing.grant(&to, &it.digest));
         let turn = Turn {
             answered: turns.get(&to).map_or_else(monotonic, |turn| turn.answered),
             _grants: grants.collect(),
         };
         turns.insert(to.clone(), turn);
-        requests.push((to.clone(), spawn(ask(node.clone(), to, order))));
+        requests.push((to.clone(), spawn(ask(upgrader.clone(), to, order))));
     }
     let mut answers = BTreeMap::new();
     for (from, request) in requests {
@@ -112,13 +108,13 @@ async fn ask_all(
     answers
 }
 
-async fn ask(node: Node, to: NodeId, order: UpgradeOrder) -> Option<UpgradeReport> {
+async fn ask(upgrader: Arc<Upgrader>, to: NodeId, order: UpgradeOrder) -> Option<UpgradeReport> {
     let locate = move |view: View<'_>| (view.node_id() == Some(&to), view.contact(&to));
-    let contact = match node.subsystems.engine.view(locate).await {
-        (true, _) => return Some(node.subsystems.installer.obey(&node, order).await),
+    let contact = match upgrader.engine.view(locate).await {
+        (true, _) => return Some(upgrader.obey(order).await),
         (false, contact) => contact?,
     };
-    let report = skep_api::send_upgrade_order(&node, &contact, &order).await;
+    let report = skep_api::send_upgrade_order(&upgrader.peers, &contact, &order).await;
     report
         .inspect_err(|error| log::debug!("no report about the upgrade: {error}"))
         .ok()

@@ -6,8 +6,8 @@
 
 use super::binaries::{Binaries, TrialRecord};
 use super::launcher::Stage;
-use crate::clock::monotonic;
 use rustix::process::{Signal, set_parent_process_death_signal};
+use skep_base::clock::monotonic;
 use skep_control::upgrade::{Trial, Verdict};
 use skep_images::Digest;
 use std::io::{self, Read as _};

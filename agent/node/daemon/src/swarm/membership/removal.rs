@@ -1,8 +1,8 @@
 //! Asks the managers whether this node was removed from its swarm, and disconnects it if so.
 //! `skep_control::membership::removal` decides when to ask.
 
-use crate::clock::monotonic;
 use crate::swarm::{Swarm, lock};
+use skep_base::clock::monotonic;
 use skep_control::engine::Input;
 use skep_control::membership::removal::RemovalDetector;
 use skep_control::model::NodeId;

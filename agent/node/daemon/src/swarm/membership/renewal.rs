@@ -2,8 +2,8 @@
 //! it. The same task stores the trusted CAs, checks for removal and advances a CA rotation.
 
 use super::join_request::{JoinPayload, ca_digests};
-use crate::clock::monotonic;
 use crate::swarm::{Swarm, lock};
+use skep_base::clock::monotonic;
 use skep_base::error::{Error, Result};
 use skep_control::engine::{Contact, Input, View};
 use skep_control::membership::renewal::{self, CertificateStatus, Issuer, RenewalOutcome};

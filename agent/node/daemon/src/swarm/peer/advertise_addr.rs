@@ -8,13 +8,13 @@
 //! other address follows the host: see `address_choice`.
 
 use super::address_choice::{Home, Surroundings};
-use crate::Flags;
 use crate::host::addresses::{self, AddrSpec};
 use crate::swarm::{Swarm, lock};
 use serde::{Deserialize, Serialize};
 use skep_base::error::{Error, Result};
 use skep_base::mirror;
 use skep_control::engine::SwarmInit;
+use skep_provision::flags::Flags;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
