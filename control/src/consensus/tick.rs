@@ -50,6 +50,7 @@ impl Consensus {
             message.msg_type == MessageType::MsgRequestVote as i32 && message.term == raft.term;
         if raft.state == StateRole::Candidate && is_rival && raft.id < message.from {
             raft.election_elapsed = raft.randomized_election_timeout() - 1;
+            self.timeouts.end_extension();
         }
     }
 

@@ -5,6 +5,8 @@
 //! campaigns and a leader waits longer before it steps down. A waiting follower
 //! still votes, so one bad link does not slow the election of the others.
 //!
+//! In an overload, a candidate also waits longer for its votes.
+//!
 //! Invariant: [`Consensus::has_lease`] ends when a leader without an extension
 //! would have stepped down, so fencing does not depend on the extension.
 
@@ -46,6 +48,8 @@ pub(super) struct Timeouts {
     extended_ms: u64,
     /// The extension that the current overload allows, in ms.
     overload_ms: u64,
+    /// How long this member has campaigned without a break, over all its attempts, in ms.
+    campaign_ms: u64,
     /// This leader has missed a quorum check and has not been confirmed since.
     pub(super) is_unconfirmed: bool,
     /// The quorum read that would confirm this leader, and when it was sent.
@@ -84,13 +88,25 @@ impl Timeouts {
         self.own_reads.remove(&read)
     }
 
+    /// Uses up the extension of the current timeout.
+    pub(super) fn end_extension(&mut self) {
+        self.extended_ms = u64::MAX;
+    }
+
+    /// Extends a candidate's timeout by a tick, in an overload. The limit is the length of the
+    /// campaign before this extension. That includes the round trip of the pre-vote and doubles with
+    /// each attempt, so a lost vote costs little where messages are fast.
+    fn extend_candidacy(&mut self) -> bool {
+        self.extend(&[]) && self.extended_ms <= self.campaign_ms / 2
+    }
+
     /// Extends the current timeout by a tick. Returns false once the extension
     /// exceeds the limit, which grows with recent stalls of the links to `peers`.
     fn extend(&mut self, peers: &[u64]) -> bool {
         let links = peers.iter().filter_map(|peer| self.links.get(peer));
         let longest = links.filter_map(|it| it.stalls.longest_ms(self.now)).max();
         let allowed = (STALL_FACTOR * longest.unwrap_or(0)).min(EXTENSION_MS_MAX);
-        self.extended_ms += TICK_MS;
+        self.extended_ms = self.extended_ms.saturating_add(TICK_MS);
         self.extended_ms <= allowed + self.overload_ms
     }
 }
@@ -123,6 +139,10 @@ impl Consensus {
             }
             raft.prs().get(*peer).is_some()
         });
+        timeouts.campaign_ms = match raft.state {
+            StateRole::PreCandidate | StateRole::Candidate => timeouts.campaign_ms + TICK_MS,
+            StateRole::Follower | StateRole::Leader => 0,
+        };
         if raft.election_elapsed == 0 {
             timeouts.extended_ms = 0;
         }
@@ -132,11 +152,20 @@ impl Consensus {
         }
     }
 
-    /// Returns true if this follower is to wait another tick for its leader,
+    /// Returns true if this member is to wait another tick for its leader or its votes,
     /// although its election timeout is over.
     pub(super) fn extend_election(&mut self) -> bool {
         let raft = &mut self.raw.raft;
-        let extends = raft.state == StateRole::Follower && self.timeouts.extend(&[raft.leader_id]);
+        let extends = match raft.state {
+            // A leader that has stepped down has nobody to wait for, and the others wait for it.
+            StateRole::Follower if raft.leader_id == 0 && raft.vote == raft.id => false,
+            StateRole::Follower => self.timeouts.extend(&[raft.leader_id]),
+            // A candidate that starts over discards the votes that are on their way, so it would
+            // never win while a round trip takes longer than its timeout.
+            StateRole::Candidate => self.timeouts.extend_candidacy(),
+            // A late pre-vote still counts in the next attempt, which is for the same term.
+            StateRole::PreCandidate | StateRole::Leader => false,
+        };
         if extends {
             // `raft` refuses to vote until the election timeout has elapsed.
             raft.election_elapsed = raft.election_elapsed.max(raft.election_timeout());

@@ -2,6 +2,7 @@
 
 mod faults;
 mod message_filter;
+mod overload;
 mod simulation;
 
 use super::*;

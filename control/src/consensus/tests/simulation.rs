@@ -41,6 +41,8 @@ pub(super) struct Simulation {
     pub(super) delay: usize,
     pub(super) loss: usize,
     pub(super) duplication: usize,
+    /// Extra message latency, in ticks.
+    pub(super) message_delay: usize,
     /// Extra write latency, in ticks.
     pub(super) write_delay: usize,
     leaders: BTreeMap<u64, u64>,
@@ -66,6 +68,7 @@ impl Simulation {
             delay: DELAY_TICKS,
             loss: 0,
             duplication: 0,
+            message_delay: 0,
             write_delay: 0,
             leaders: BTreeMap::new(),
             committed: BTreeMap::new(),
@@ -412,7 +415,7 @@ impl Simulation {
             self.in_flight.push((due, from, to, bytes.clone()));
         }
         if self.random.below(100) >= self.loss {
-            let due = self.now + self.random.below(self.delay);
+            let due = self.now + self.message_delay + self.random.below(self.delay);
             self.in_flight.push((due, from, to, bytes));
         }
     }
