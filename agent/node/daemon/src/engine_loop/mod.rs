@@ -8,13 +8,14 @@
 //!   error that explains why not.
 
 mod block_on;
+mod inbox;
 pub(super) mod log_writer;
 
 use super::engine_handle::{Message, ReplySender, stopping_error};
 use super::history::History;
 use super::swarm::Swarm;
 use crate::metrics::Metrics;
-use block_on::block_until;
+use inbox::{Inbox, Next};
 use log_writer::LogWriter;
 use skep_backend::{Event, EventKind, EventLog};
 use skep_base::clock::monotonic;
@@ -29,7 +30,6 @@ use skep_executor::Executor;
 use skep_network::Underlay;
 use skep_transport::identity::{GossipKeys, NodeKey};
 use smol::channel::{Receiver, Sender, bounded};
-use smol::future::FutureExt as _;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -143,16 +143,15 @@ impl EngineLoop {
     /// Processes messages until `Message::Stop` arrives.
     fn run(mut self, messages: Receiver<Box<Message>>, observations: Receiver<Box<Observation>>) {
         self.step(Input::Wake);
+        let mut inbox = Inbox::new(messages, observations);
         loop {
-            let message = async { messages.recv().await.map_or(Message::Stop, |boxed| *boxed) };
-            let observed = async {
-                match observations.recv().await {
-                    Ok(boxed) => Message::Input(self.observed(*boxed)),
-                    Err(_) => std::future::pending().await,
-                }
+            let message = match inbox.next(self.next_wake()) {
+                Next::Message(message) => *message,
+                Next::Observation(observation) => Message::Input(self.observed(*observation)),
+                Next::Wake => Message::input(Input::Wake),
+                Next::Closed => Message::Stop,
             };
-            let next = block_until(message.or(observed), self.next_wake());
-            match next.unwrap_or(Message::input(Input::Wake)) {
+            match message {
                 Message::Input(input) => self.step(input),
                 Message::Request(request, caller, reply_tx) => {
                     self.submit(request, caller, reply_tx)

@@ -190,10 +190,14 @@ async fn dispatch_events(swarm: Swarm, events: Receiver<Event>) {
                 .detach();
             }
             Event::Image { mut from, stream } => {
-                from.role = swarm.role_of(&from).await;
-                skep_base::threads::spawn(
-                    swarm.shared.image_sharing.clone().serve_image(from, stream),
-                )
+                // The role comes through the engine's queue. If this loop waited for it, each
+                // request for an image would hold up the Raft messages behind it.
+                let swarm = swarm.clone();
+                skep_base::threads::spawn(async move {
+                    from.role = swarm.role_of(&from).await;
+                    let image_sharing = swarm.shared.image_sharing.clone();
+                    image_sharing.serve_image(from, stream).await;
+                })
                 .detach();
             }
             Event::Round { from, stream } => swarm.shared.replication.receive(from.node, stream),
