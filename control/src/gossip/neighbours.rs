@@ -8,17 +8,21 @@
 //! in a full mesh.
 //!
 //! Invariant: a neighbour that goes down is replaced by the next nearest member, so any number of
-//! failures is detected. In a smaller cluster all members are neighbours.
+//! failures is detected. Up to [`FULL_MESH_MAX`] members, all are neighbours.
 
 use super::identity::Identity;
+use super::reach::Reach;
 use bytes::{Buf, BufMut};
 use foca::{Codec, Header, Member, Message, PostcardCodec};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Number of neighbours. Their connections take about 1 MB, and each carries a probe twice a
-/// minute, which keeps firewall state alive.
-pub(super) const NEIGHBOURS: usize = 64;
+/// A node probes all members while there are at most this many, and so finds each one that it cannot
+/// reach. Their connections take about 1 MB, and each carries a probe twice a minute, which keeps
+/// firewall state alive.
+const FULL_MESH_MAX: usize = 64;
+/// Number of neighbours in a larger cluster. A member is probed equally often with any number.
+pub(super) const NEIGHBOURS: usize = 24;
 /// Number of partners. A node that starts has to connect to them at once.
 pub(super) const PARTNERS: usize = 12;
 
@@ -29,6 +33,13 @@ pub(super) const PARTNERS: usize = 12;
 #[derive(Clone, Default)]
 pub(super) struct ProbeRadius {
     radius: Arc<AtomicU64>,
+}
+
+impl ProbeRadius {
+    /// Returns true if two members are as near to each other as this node is to its neighbours.
+    pub(super) fn spans(&self, one: &Identity, other: &Identity) -> bool {
+        distance(one, other) <= self.radius.load(Ordering::Relaxed)
+    }
 }
 
 #[derive(Default)]
@@ -53,20 +64,29 @@ impl Neighbours {
         }
     }
 
-    /// Returns the partners of `me` among the members that are up, and sets the radius.
+    /// Returns the partners of `me` among the members that are up and in reach, and sets the radius.
     pub(super) fn select<'a>(
         &mut self,
         me: &Identity,
+        reach: &Reach,
         up: impl Iterator<Item = &'a Member<Identity>>,
     ) -> &[Identity] {
         self.cached.get_or_insert_with(|| {
             let mut up: Vec<&Identity> = up.map(Member::id).collect();
+            let up_count = up.len();
+            up.retain(|id| !reach.is_out_of_reach(id.key));
             let mut radius = u64::MAX;
             if !self.includes_all && up.len() > PARTNERS {
                 let mut distances: Vec<u64> = up.iter().map(|id| distance(me, id)).collect();
                 distances.sort_unstable();
-                if up.len() > NEIGHBOURS {
-                    radius = distances[NEIGHBOURS - 1];
+                if up.len() > FULL_MESH_MAX {
+                    // A node that cannot reach one member probes more of them, to find the others.
+                    let count = if up.len() < up_count {
+                        FULL_MESH_MAX
+                    } else {
+                        NEIGHBOURS
+                    };
+                    radius = distances[count - 1];
                 }
                 up.retain(|id| distance(me, id) <= distances[PARTNERS - 1]);
             }
@@ -80,6 +100,7 @@ impl Neighbours {
     pub(super) fn redirect<'a>(
         &mut self,
         mut data: &[u8],
+        reach: &Reach,
         up: impl Iterator<Item = &'a Member<Identity>>,
     ) -> Option<(Identity, Vec<u8>)> {
         let mut header: Header<Identity> = PostcardCodec.decode_header(&mut data).ok()?;
@@ -87,7 +108,7 @@ impl Neighbours {
             return None;
         }
         let cursor = self.cursor;
-        let partners = self.select(&header.src, up);
+        let partners = self.select(&header.src, reach, up);
         if partners.contains(&header.dst) {
             return None;
         }
@@ -120,7 +141,7 @@ impl Codec<Identity> for ProbeRadius {
         to: impl BufMut,
     ) -> postcard::Result<()> {
         let is_probe = matches!(header.message, Message::Ping(_));
-        if is_probe && distance(&header.src, &header.dst) > self.radius.load(Ordering::Relaxed) {
+        if is_probe && !self.spans(&header.src, &header.dst) {
             return Err(postcard::Error::WontImplement);
         }
         PostcardCodec.encode_header(header, to)

@@ -274,17 +274,23 @@ impl Gossip {
             }
             _ => return,
         };
-        if self.may_verify(now) {
+        if self.may_verify(now, claim) {
             self.pings.start(now, contact, duration_ms, is_suspect);
         }
     }
 
     /// Limits the rate of verifications in a large swarm, where each member would otherwise connect
     /// to every other at once. A comparison with a trusted member settles the remaining claims.
-    fn may_verify(&mut self, now: Millis) -> bool {
+    fn may_verify(&mut self, now: Millis, claim: &Member<Identity>) -> bool {
         let is_trusted = self.pings.trusts(&self.me);
         if is_trusted || self.swim.len() < PARTNERS || self.trusted_members().is_empty() {
             return true;
+        }
+        // Only a likely failure is worth a new connection, and an overload makes false suspicions.
+        let is_urgent = claim.state() != State::Alive && self.swim.slowdown() == 1;
+        if !is_urgent && !self.swim.is_neighbour(claim.id()) {
+            self.sync_with_trusted_soon(now);
+            return false;
         }
         let interval_ms = VERIFY_INTERVAL_MS * self.swim.slowdown();
         let busy_until = self.pings.verifying_until.max(now).plus(interval_ms);

@@ -5,6 +5,7 @@
 //! the report as the target's own acknowledgement.
 
 use super::identity::{Identity, NodeKey};
+use super::neighbours::ProbeRadius;
 use super::reach::Reach;
 use foca::{Codec, Header, Member, Message, PostcardCodec};
 
@@ -31,19 +32,21 @@ impl Relays {
         self.asked.clear();
     }
 
+    /// With a `radius`, prefers the relays that are within it of the target.
     pub(super) fn route<'a>(
         &mut self,
         mut datagram: &[u8],
         reach: &Reach,
+        radius: Option<&ProbeRadius>,
         up: impl Iterator<Item = &'a Member<Identity>>,
     ) -> Routing {
         let Ok::<Header<Identity>, _>(mut header) = PostcardCodec.decode_header(&mut datagram)
         else {
             return Routing::Unchanged;
         };
-        if !matches!(header.message, Message::PingReq { .. }) {
+        let Message::PingReq { target, .. } = &header.message else {
             return Routing::Unchanged;
-        }
+        };
         let answering = up
             .map(Member::id)
             .filter(|member| reach.is_answering(member.key));
@@ -52,6 +55,11 @@ impl Relays {
             return Routing::Unchanged;
         }
         candidates.retain(|member| !self.asked.contains(&member.key));
+        let is_near =
+            |member: &&Identity| radius.is_some_and(|radius| radius.spans(member, target));
+        if candidates.iter().any(is_near) {
+            candidates.retain(is_near);
+        }
         let find = |key: NodeKey| candidates.iter().position(|member| member.key == key);
         let preferred = self
             .last_helpful

@@ -321,8 +321,13 @@ impl Swim {
 
     /// Returns the members to which this node sends its updates.
     pub(super) fn partners(&mut self) -> &[Identity] {
-        let reachable = reachable(self.foca.iter_members(), &self.reach);
-        self.neighbours.select(self.foca.identity(), reachable)
+        self.neighbours
+            .select(self.foca.identity(), &self.reach, self.foca.iter_members())
+    }
+
+    /// Returns true if `member` is near enough for this node to probe it.
+    pub(super) fn is_neighbour(&self, member: &Identity) -> bool {
+        self.neighbours.radius.spans(self.me(), member)
     }
 
     pub(super) fn reselect_partners(&mut self) {
@@ -471,18 +476,24 @@ impl Swim {
         while let Some((to, data)) = self.runtime.to_send() {
             let are_all_partners =
                 self.foca.num_members() <= PARTNERS && !self.reach.has_any_out_of_reach();
-            let redirected = match self
-                .relays
-                .route(&data, &self.reach, self.foca.iter_members())
-            {
-                Routing::Dropped => continue,
-                Routing::Readdressed(relay, request) => Some((relay, request)),
-                Routing::Unchanged if are_all_partners => None,
-                Routing::Unchanged => {
-                    let reachable = reachable(self.foca.iter_members(), &self.reach);
-                    self.neighbours.redirect(&data, reachable)
-                }
-            };
+            // In an overload most missed probes are merely late, and a relay that is no neighbour
+            // of the target would add a handshake to the load. Otherwise any relay may be the only
+            // one with a path.
+            let spares_handshakes = self.slowdown() > 1 && !self.reach.has_any_out_of_reach();
+            let radius = spares_handshakes.then_some(&self.neighbours.radius);
+            let redirected =
+                match self
+                    .relays
+                    .route(&data, &self.reach, radius, self.foca.iter_members())
+                {
+                    Routing::Dropped => continue,
+                    Routing::Readdressed(relay, request) => Some((relay, request)),
+                    Routing::Unchanged if are_all_partners => None,
+                    Routing::Unchanged => {
+                        self.neighbours
+                            .redirect(&data, &self.reach, self.foca.iter_members())
+                    }
+                };
             let (to, data) = match &redirected {
                 // The new recipient's address may make the datagram too long.
                 Some((to, data)) if data.len() < DATAGRAM_MAX => (to, &data[..]),
@@ -507,13 +518,6 @@ impl Swim {
             let _ = self.foca.set_config(config(members));
         }
     }
-}
-
-fn reachable<'a>(
-    up: impl Iterator<Item = &'a Member<Identity>>,
-    reach: &Reach,
-) -> impl Iterator<Item = &'a Member<Identity>> {
-    up.filter(|member| !reach.is_out_of_reach(member.id().key))
 }
 
 /// Returns the suspicion timeout for a cluster of this size, in ms.

@@ -1,6 +1,6 @@
 //! Tests a cluster with more members than a node has neighbours.
 
-use super::net::{SimNetwork, body, node_id};
+use super::net::{SimNetwork, addr, body, node_id};
 use crate::gossip::neighbours::NEIGHBOURS;
 
 const NODES: usize = 110;
@@ -28,7 +28,7 @@ fn a_node_contacts_only_its_neighbours_but_knows_all_members() {
         "a node behind a firewall contacts all members"
     );
     let most = (1..NODES).map(partners).max().expect("there are some");
-    assert!((NEIGHBOURS..NEIGHBOURS * 4 / 3).contains(&most), "{most}");
+    assert!((NEIGHBOURS..NEIGHBOURS * 2).contains(&most), "{most}");
     let changes = net.nodes.iter().flat_map(|node| &node.transitions);
     assert!(
         changes
@@ -79,4 +79,24 @@ fn restricted_workers_learn_all_members_without_connecting_to_all() {
     assert!(contacted < NODES * NODES * 2 / 3, "{contacted}");
     (1..=20).for_each(|n| net.crash(n));
     assert!(net.wait(60_000, SimNetwork::has_converged).is_some());
+}
+
+/// The workers are restricted, so they also contact the members about which they hear claims.
+#[test]
+fn an_overload_after_forming_does_not_connect_all_members() {
+    let mut net = SimNetwork::new(34);
+    for number in 0..100 {
+        net.add_node(node_id(number), addr(number));
+        net.with_gossip(number, |gossip, _| {
+            gossip.trust_only(Some([node_id(0)].into()))
+        });
+        net.announce(number, 0);
+        net.run(100);
+    }
+    assert!(net.wait(30_000, SimNetwork::has_converged).is_some());
+    net.delay = (100, 1_500);
+    net.run(60_000);
+    let total: usize = net.nodes.iter().map(|node| node.contacted.len()).sum();
+    let mean = total / net.nodes.len();
+    assert!(mean <= 60, "each node has contacted {mean} members");
 }
