@@ -377,6 +377,11 @@ impl<'a> View<'a> {
         self.gossip
             .is_some_and(|gossip| gossip.is_out_of_reach(node))
     }
+    /// Returns true while an overload slows this node's gossip.
+    #[doc(hidden)]
+    pub fn is_overloaded(&self) -> bool {
+        self.gossip.is_some_and(|gossip| gossip.slowdown() > 1)
+    }
     /// Returns true if `node` is known to be down. After a start, others are neither up nor down.
     pub fn is_down(&self, node: &NodeId) -> bool {
         self.liveness.is_down(node)

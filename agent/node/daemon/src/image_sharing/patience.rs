@@ -18,6 +18,8 @@ use std::time::{Duration, Instant};
 const HOLDER_PATIENCE: Duration = Duration::from_secs(300);
 /// How long a task waits for a node that does not advertise the image, but may have or resolve it.
 const OTHER_PATIENCE: Duration = Duration::from_secs(30);
+/// How long a task waits in an overload for a node about which gossip may be wrong.
+const OVERLOAD_PATIENCE: Duration = Duration::from_secs(120);
 
 /// When each node last was too busy for a request, or did not answer it.
 #[derive(Default)]
@@ -57,12 +59,18 @@ enum Claim {
 }
 
 /// Returns how long a task waits for a node before it tries the registry.
-fn patience(link: Link, claim: Claim) -> Duration {
+fn patience(link: Link, claim: Claim, is_overloaded: bool) -> Duration {
     match (link, claim) {
+        // An overload delays a node's advertisement, and the leader's answer about the loader.
+        (Link::Busy, Claim::None) if is_overloaded => OVERLOAD_PATIENCE,
         (Link::Busy, Claim::None) => OTHER_PATIENCE,
         (Link::Busy, _) => HOLDER_PATIENCE,
         // A node that reaches both, such as a manager, may be fetching the image.
         (Link::OutOfReach, Claim::Loaded) => HOLDER_PATIENCE,
+        // In an overload, gossip may take a busy holder for a dead or unreachable one.
+        (Link::OutOfReach | Link::Down, Claim::Advertised | Claim::Loaded) if is_overloaded => {
+            OVERLOAD_PATIENCE
+        }
         // A failover must not wait for a dead node while a registry has the image.
         (Link::OutOfReach | Link::Down | Link::Answers, _) => Duration::ZERO,
     }
@@ -109,9 +117,11 @@ impl ImageSharing {
                 } else {
                     Claim::None
                 };
-                waited < patience(link, claim)
+                waited < patience(link, claim, view.is_overloaded())
             };
-            let node = loader.iter().chain(&busy).find(is_awaited)?;
+            // The attempt has not queried the holders that are down or out of reach.
+            let members = view.said().map(|(node, ..)| node);
+            let node = loader.iter().chain(&busy).chain(members).find(is_awaited)?;
             Some(hostname(view, node))
         });
         awaited.await
@@ -127,5 +137,29 @@ impl ImageSharing {
             Some(hostname(view, node))
         });
         found.await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_task_waits_for_an_absent_holder_only_in_an_overload() {
+        let cases = [
+            (Link::Down, Claim::Loaded, true, OVERLOAD_PATIENCE),
+            (Link::Down, Claim::Advertised, true, OVERLOAD_PATIENCE),
+            (Link::OutOfReach, Claim::Advertised, true, OVERLOAD_PATIENCE),
+            (Link::Busy, Claim::None, true, OVERLOAD_PATIENCE),
+            (Link::Busy, Claim::Advertised, true, HOLDER_PATIENCE),
+            (Link::Down, Claim::None, true, Duration::ZERO),
+            (Link::Answers, Claim::Advertised, true, Duration::ZERO),
+            (Link::Down, Claim::Loaded, false, Duration::ZERO),
+            (Link::OutOfReach, Claim::Advertised, false, Duration::ZERO),
+            (Link::Busy, Claim::None, false, OTHER_PATIENCE),
+        ];
+        for (row, (link, claim, is_overloaded, expected)) in cases.into_iter().enumerate() {
+            assert_eq!(patience(link, claim, is_overloaded), expected, "row {row}");
+        }
     }
 }
