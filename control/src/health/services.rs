@@ -145,7 +145,7 @@ impl Judge<'_> {
             .filter(|task| task.status.state.is_terminal() && !task.status.err.is_empty());
         let error = failed
             .max_by_key(|task| (task.revision.number, task.attempt))
-            .map(|task| format!(": {}", reason(task)));
+            .map(|task| format!(": {}", reason(&task.status)));
         let summary = format!(
             "the update of {name} failed, and {what}{}",
             error.unwrap_or_default()
@@ -174,7 +174,7 @@ impl Judge<'_> {
         let name = self.name();
         let finding = self.object.warning(
             Kind::UpdateFailed,
-            format!("the update of {name} waits: {}", reason(refused)),
+            format!("the update of {name} waits: {}", reason(&refused.status)),
             format!("correct it, or run `skep service rollback {name}`"),
         );
         Some(finding.after(self.start_ms()))
@@ -338,24 +338,26 @@ impl Judge<'_> {
             Some(TaskError::Unhealthy | TaskError::NeverHealthy)
         );
         match ended {
-            _ if is_stranded && !is_final => Some((0, reason(task))),
-            _ if is_unhealthy => Some((0, reason(task))),
+            _ if is_stranded && !is_final => Some((0, reason(&task.status))),
+            _ if is_unhealthy => Some((0, reason(&task.status))),
             Some(task) if task.status.state == TaskState::Complete => {
                 (is_late && !is_final && !self.service.spec.task_template.is_periodic())
-                    .then(|| (0, reason(task)))
+                    .then(|| (0, reason(&task.status)))
             }
             Some(task) if is_final => Some((
                 0,
                 format!(
                     "{}, and its restart policy allows no further attempt",
-                    reason(task)
+                    reason(&task.status)
                 ),
             )),
-            Some(task) if task.status.state == TaskState::Rejected => Some((0, reason(task))),
-            Some(task) if task.status.error() != Some(TaskError::NodeDown) => {
-                Some((RESTART_MS, reason(task)))
+            Some(task) if task.status.state == TaskState::Rejected => {
+                Some((0, reason(&task.status)))
             }
-            _ => (is_late || is_refused).then(|| (0, reason(task))),
+            Some(task) if task.status.error() != Some(TaskError::NodeDown) => {
+                Some((RESTART_MS, reason(&task.status)))
+            }
+            _ => (is_late || is_refused).then(|| (0, reason(&task.status))),
         }
     }
 
@@ -386,7 +388,7 @@ impl Judge<'_> {
         if let Some(task) = tasks()
             .find(|task| matches!(task.status.state, TaskState::Failed | TaskState::Rejected))
         {
-            return Some(failed(format!("has failed: {}", reason(task))));
+            return Some(failed(format!("has failed: {}", reason(&task.status))));
         }
         let is_scheduled = is_scheduled(&service.spec.labels);
         let before = earlier(&(Kind::JobFailed, service.id.to_string()))
@@ -412,18 +414,39 @@ impl Judge<'_> {
         } else if self.evidence.awaits_job(service) {
             return None;
         } else {
-            failed(format!("cannot run: {}", reason(tasks().find(is_refused)?))).critical_if(false)
+            failed(format!(
+                "cannot run: {}",
+                reason(&tasks().find(is_refused)?.status)
+            ))
+            .critical_if(false)
         };
         Some(finding.after(RESTART_MS))
     }
 }
 
-fn reason(task: &Task) -> String {
-    match task.status.public_error() {
+/// Returns why a task does not run. Only its node knows whether it waits for a health check, which
+/// may come from the image, and reports that as the task's error.
+fn reason(status: &TaskStatus) -> String {
+    match status.public_error() {
         error if !error.is_empty() => error,
-        _ if task.status.state == TaskState::Starting => {
-            "a task has not passed its health check".to_owned()
+        _ => format!("a task is {}", status.state.as_str()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_health_check_is_blamed_only_if_the_node_names_it() {
+        let waits = "waits for its health check";
+        for (error, expected) in [("", "a task is starting"), (waits, waits)] {
+            let status = TaskStatus {
+                state: TaskState::Starting,
+                err: error.to_owned(),
+                ..TaskStatus::default()
+            };
+            assert_eq!(reason(&status), expected);
         }
-        _ => format!("a task is {}", task.status.state.as_str()),
     }
 }
