@@ -26,7 +26,13 @@ const STEPS: [Step; 6] = [
     (BLACKOUT, LargeSwarm::power_on, Some(5.0)),
 ];
 const BLACKOUT: &str = "the return from a blackout";
-const UNITS: [&str; 4] = ["ms of CPU", "kB sent", "s in all", "MiB anonymous"];
+const UNITS: [&str; 5] = [
+    "ms of CPU",
+    "kB sent",
+    "s in all",
+    "MiB anonymous",
+    "connections opened",
+];
 
 pub(crate) fn measure(report: &mut Report) {
     let [few, many] = [10, 100].map(costs);
@@ -48,10 +54,11 @@ pub(crate) fn measure(report: &mut Report) {
 }
 
 /// Returns the [`UNITS`] of each step.
-fn costs(size: usize) -> [[f64; 4]; 6] {
+fn costs(size: usize) -> [[f64; 5]; 6] {
     let mut swarm = LargeSwarm::boot(size);
     STEPS.map(|(name, step, _)| {
         let mut before = means(&swarm);
+        let connections_before = mean_connections(&swarm);
         if name == BLACKOUT {
             swarm.power_off();
             before = [0.0; 3];
@@ -61,7 +68,14 @@ fn costs(size: usize) -> [[f64; 4]; 6] {
         let seconds = start.elapsed().as_secs_f64();
         std::thread::sleep(SETTLE_TIME);
         let [cpu, sent, memory] = means(&swarm);
-        let cost = [cpu - before[0], sent - before[1], seconds, memory];
+        let connections = mean_connections(&swarm) - connections_before;
+        let cost = [
+            cpu - before[0],
+            sent - before[1],
+            seconds,
+            memory,
+            connections,
+        ];
         eprintln!("{size} nodes, {name}: {cost:.1?}");
         cost
     })
@@ -79,4 +93,11 @@ fn means(swarm: &LargeSwarm) -> [f64; 3] {
         ]
     }));
     [0, 1, 2].map(|index| all.iter().map(|it| it[index]).sum::<f64>() / all.len() as f64)
+}
+
+/// Returns the mean number of connections that an agent has logged.
+fn mean_connections(swarm: &LargeSwarm) -> f64 {
+    let nodes = swarm.cluster.running();
+    let counts: Vec<usize> = nodes.map(|number| swarm.connections(number)).collect();
+    counts.iter().sum::<usize>() as f64 / counts.len() as f64
 }

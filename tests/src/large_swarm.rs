@@ -4,11 +4,15 @@
 
 use crate::{Cluster, CmdOutput, Node, within};
 use rustix::process::{Pid, Signal, kill_process};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const MANAGERS: usize = 3;
 /// What a manager logs when it wins an election.
 const LEADS: &str = "this node leads the swarm";
+/// What a node logs for a new connection. The line of a reconnection contains it too.
+const CONNECTED: &str = "connected from ";
+/// How often a user who watches a service lists its tasks.
+const LIST_INTERVAL: Duration = Duration::from_millis(500);
 const PORT: u16 = 8080;
 /// The replicas that would move if a node were wrongly declared down, for each ten nodes.
 const REPLICAS_PER_TEN: usize = 3;
@@ -85,6 +89,11 @@ impl LargeSwarm {
         count
     }
 
+    /// Returns how many connections a node has logged, in both directions and over all its boots.
+    pub fn connections(&self, number: usize) -> usize {
+        self.cluster[number].log().matches(CONNECTED).count()
+    }
+
     /// Updates the global service, a tenth of the nodes at a time.
     pub fn roll_out(&mut self) {
         self.skep("service update -d --force web").ok();
@@ -147,11 +156,13 @@ impl LargeSwarm {
         {
             self.starts[index] += more[index];
             let needed = count * self.starts[index];
+            let mut listed_at = Instant::now();
             let started = within(STEP_TIMEOUT, &format!("{name} runs"), || {
-                std::thread::sleep(Duration::from_millis(5 * self.size as u64));
+                std::thread::sleep(LIST_INTERVAL.saturating_sub(listed_at.elapsed()));
+                listed_at = Instant::now();
                 let format = "{{.DesiredState}}/{{.CurrentState}}";
                 let tasks = self
-                    .skep(&format!("service ps --no-resolve --format {format} {name}"))
+                    .skep(&format!("service ps --format {format} {name}"))
                     .out;
                 let is_settled =
                     tasks.matches("Running/Running").count() == count && !tasks.contains("Ready/");
