@@ -35,6 +35,20 @@ impl System {
         system
     }
 
+    /// Returns a system with a stand-in for each tool of a build with zig.
+    fn with_tools(name: &str) -> Self {
+        let system = Self::new(name);
+        system.add_rust("1.100.0");
+        for tool in ["file", "cc"] {
+            system.add(tool, "while read -r line; do :; done");
+        }
+        let venv =
+            r#"[ "$1" = -c ] || { mkdir -p "$3/bin" && /bin/ln -s /bin/true "$3/bin/pip"; }"#;
+        system.add("python3", venv);
+        system.add("cargo-zigbuild", r#"echo "cargo-zigbuild $*""#);
+        system
+    }
+
     fn add(&self, program: &str, script: &str) {
         write_script(&self.root.join(program), script);
     }
@@ -79,14 +93,7 @@ fn an_old_toolchain_is_refused_before_the_build() {
 
 #[test]
 fn the_build_starts_without_dpkg() {
-    let system = System::new("complete");
-    system.add_rust("1.100.0");
-    for tool in ["file", "cc"] {
-        system.add(tool, "while read -r line; do :; done");
-    }
-    let venv = r#"[ "$1" = -c ] || { mkdir -p "$3/bin" && /bin/ln -s /bin/true "$3/bin/pip"; }"#;
-    system.add("python3", venv);
-    system.add("cargo-zigbuild", r#"echo "cargo-zigbuild $*""#);
+    let system = System::with_tools("complete");
     let output = system.build(&["--check", "aarch64"]);
     output.ok();
     assert!(output.err.contains("cargo-zigbuild check"), "{output}");
@@ -94,4 +101,22 @@ fn the_build_starts_without_dpkg() {
         output.err.contains("aarch64-unknown-linux-musl"),
         "{output}"
     );
+}
+
+#[test]
+fn only_quick_builds_take_a_prebuilt_standard_library() {
+    let adds_target = r#"cd "$CARGO_TARGET_DIR/lib/rustlib"; mkdir -p $3/lib/self-contained host/bin
+        touch $3/lib/self-contained/libc.a host/bin/rust-lld"#;
+    for (arguments, rustup, compiles_std) in [
+        ("--check --quick aarch64", adds_target, false),
+        ("--check --quick aarch64", "exit 1", true),
+        ("--check --quick macos-aarch64", adds_target, true),
+        ("--check aarch64", adds_target, true),
+    ] {
+        let system = System::with_tools("prebuilt");
+        system.add("rustup", rustup);
+        let output = system.build(&arguments.split(' ').collect::<Vec<_>>());
+        output.ok();
+        assert_eq!(output.err.contains("-Zbuild-std"), compiles_std, "{output}");
+    }
 }
