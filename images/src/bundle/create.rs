@@ -355,7 +355,7 @@ impl<'a> BundlePlan<'a> {
         let chunks = match (self.options.base, self.recipient) {
             _ if self.layers.is_empty() => return Ok(deltas),
             (Some(base), _) => index_base_chunks(base, self.options, &self.added)?,
-            (None, Some(recipient)) => self.index_older_layers(recipient)?,
+            (None, Some(recipient)) => self.index_older_layers(recipient),
             (None, None) => return Ok(deltas),
         };
         for layer in &self.layers {
@@ -371,24 +371,29 @@ impl<'a> BundlePlan<'a> {
     }
 
     /// Builds the chunk index of the recipient's layers that the new images no longer use.
-    fn index_older_layers(&self, recipient: &dyn Recipient) -> Result<ChunkIndex> {
+    fn index_older_layers(&self, recipient: &dyn Recipient) -> ChunkIndex {
         let mut chunks = ChunkIndex::default();
         let bytes: u64 = self.layers.iter().map(|layer| layer.descriptor.size).sum();
         if bytes < DELTA_BYTES_MIN {
-            return Ok(chunks);
+            return chunks;
         }
         for older in recipient.older_layers() {
+            // A layer whose list cannot be had, for whatever reason, is merely no base for a delta.
             if !self.used_contents.contains(&older)
-                && let Some(list) = recipient.chunks(&older)?
+                && let Ok(Some(list)) = recipient.chunks(&older)
             {
                 chunks.add_list(older, &list);
             }
         }
-        Ok(chunks)
+        chunks
     }
 
     fn write(self, writer: &mut dyn Write, progress: &mut dyn FnMut(u64, u64)) -> Result<()> {
-        let deltas = self.compute_deltas()?;
+        let deltas = match self.compute_deltas() {
+            // A recipient takes whole layers too. A layer that is itself unreadable fails below.
+            Err(_) if self.recipient.is_some() => BTreeMap::new(),
+            computed => computed?,
+        };
         let mut annotations = BTreeMap::new();
         if let Some(base) = self.options.base {
             annotations.insert(BASE_ANNOTATION.to_owned(), base.digest()?.to_string());
@@ -638,7 +643,8 @@ fn write_layer(
     let descriptor = &layer.descriptor;
     let sources = options.sources;
     let spooled = delta.map(|delta| spool_delta(delta, layer, options));
-    if let Some((new, size)) = spooled.transpose()?
+    // The whole layer stands in for a delta that could not be written.
+    if let Some(Ok((new, size))) = spooled
         && size < descriptor.size / 4 * 3
     {
         let path = format!("{DELTA_DIR}{}", descriptor.digest.hex());

@@ -233,6 +233,14 @@ impl Bundle {
         kept.collect()
     }
 
+    /// Returns true if the bundle holds any layer as a delta.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_deltas(&self) -> bool {
+        let mut layers = self.entries.iter().filter_map(|entry| entry.layer);
+        layers.any(|(_, is_full)| !is_full)
+    }
+
     /// Returns the layers that the recipient must already have from the base bundle.
     #[must_use]
     pub fn left_out(&self) -> Vec<Digest> {

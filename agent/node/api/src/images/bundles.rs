@@ -190,7 +190,11 @@ async fn get_blob<B: SwarmImages>(call: Call<B>) -> Result<Reply> {
 async fn get_chunks<B: Images>(call: Call<B>) -> Result<Reply> {
     let digest: Digest = call.param("digest").parse()?;
     let chunks = with_store(&call.node, move |store| store.blake3_chunks(&digest));
-    Ok(response::binary(chunks.await?))
+    // A client of 0.3.0 sends the whole layer after a 404, and gives up after any other error.
+    let chunks = chunks
+        .await
+        .map_err(|error| Error::not_found(format!("layer {digest} has no chunk list: {error}")))?;
+    Ok(response::binary(chunks))
 }
 
 /// Returns the keys trusted to sign bundles. An empty list means that any bundle is accepted.

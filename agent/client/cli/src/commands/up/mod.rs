@@ -2,7 +2,9 @@
 //!
 //! `up` makes a bundle of what the swarm lacks, and sends it to the route that takes every bundle.
 //!
-//! Invariant: what the swarm has never decides which image is deployed, only how much of it is sent.
+//! Invariants:
+//! - What the swarm has never decides which image is deployed, only how much of it is sent.
+//! - A delta never fails a deploy: whatever goes wrong with it, the whole layer is sent.
 
 mod build;
 mod context;
@@ -11,12 +13,13 @@ mod target;
 pub(super) mod urls;
 
 use super::bundle::contents::Contents;
-use super::bundle::deploy::show_events;
+use super::bundle::deploy::{Accepted, show_events};
 use super::bundle::docker::Docker;
 use super::service::Interrupt;
 use super::stack::rollout::Screen;
 use super::stack::{self, Project, Reading, project_files};
 use crate::args::command::{Arity, Command, Invocation};
+use crate::client::Client;
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::meter::Meter;
 use crate::output::units::human_size;
@@ -25,7 +28,7 @@ use skep_bundle::passphrase;
 use skep_bundle::route::Upload;
 use skep_control::compose::{APPLIED_BUILD_KEYS, BundleSettings};
 use skep_images::bundle::{Bundle, BundleOptions, create_for};
-use skep_types::bundle::{BundleOrigin, DeployRequest, Step};
+use skep_types::bundle::{BundleOrigin, DeployRequest, Failure, Step};
 use skep_types::task::Task;
 use std::io::{BufWriter, Write as _};
 use target::Target;
@@ -105,7 +108,7 @@ fn up(inv: &Invocation) -> CliResult {
     settings.rollback_on_failure = true;
     let contents = Contents::read(&project, &settings, true)?;
 
-    let target = Target::survey(inv, &name)?;
+    let mut target = Target::survey(inv, &name)?;
     let docker = Docker::find(inv);
     let built = build::run(inv, &project, &docker, &target.platforms)?;
     let mut sources = images::choose(&contents.images, &built, &unnamed, &docker, &target)?;
@@ -136,9 +139,10 @@ fn up(inv: &Invocation) -> CliResult {
         key: None,
         comment: "",
     };
-    let file = write_bundle(&target, &options)?;
+    let mut screen = Screen::new(&inv.client, false).without_image_names();
+    let accepted = deploy(&mut target, &options, &request, &mut screen)?;
     drop(sources);
-    if deploy(inv, &Bundle::open(&file.path, &[])?, &request)? {
+    if follow(accepted, &mut screen)? {
         urls::print(&inv.client, &name)?;
     }
     Ok(())
@@ -163,21 +167,55 @@ fn write_bundle(target: &Target, options: &BundleOptions<'_>) -> CliResult<Scrat
     Ok(scratch)
 }
 
-/// Returns true once the revision is deployed.
-fn deploy(inv: &Invocation, bundle: &Bundle, request: &DeployRequest) -> CliResult<bool> {
-    let client = &inv.client;
-    let mut screen = Screen::new(client, false).without_image_names();
-    let upload = Upload::prepare(client, bundle, request);
-    let upload = upload.map_err(|failure| screen.explain(&failure))?;
+/// Sends what the swarm lacks, and returns when the leader has accepted the revision.
+fn deploy(
+    target: &mut Target,
+    options: &BundleOptions<'_>,
+    request: &DeployRequest,
+    screen: &mut Screen<'_>,
+) -> CliResult<Accepted> {
+    // This runs at most twice, because a target without bases gets no deltas.
+    loop {
+        let file = write_bundle(target, options)?;
+        let bundle = Bundle::open(&file.path, &[])?;
+        // This step checks the stack and sends no layer, so whole layers would not help it.
+        let upload = Upload::prepare(&target.client, &bundle, request);
+        let upload = upload.map_err(|failure| screen.explain(&failure))?;
+        match send(&target.client, upload, request, screen)? {
+            Ok(accepted) => return Ok(accepted),
+            // Every cause counts: a node that refuses a delta in mid-upload may look like a lost link.
+            Err(failure) if bundle.has_deltas() => {
+                exit::warn(&format!(
+                    "WARNING: the node did not take the deltas, so whole layers are sent: {}",
+                    screen.explain(&failure).message
+                ));
+                target.forget_bases();
+            }
+            Err(failure) => return Err(screen.explain(&failure)),
+        }
+    }
+}
+
+/// Returns the node's failure as a value, because another bundle may succeed.
+fn send(
+    client: &Client,
+    upload: Upload,
+    request: &DeployRequest,
+    screen: &mut Screen<'_>,
+) -> CliResult<Result<Accepted, Failure>> {
     exit::print_line(&format!(
         "Sending {} to {}",
         human_size(upload.bytes as f64),
         client.host()
     ))?;
-    let events = upload.send(client, request);
-    let events = events.map_err(|failure| screen.explain(&failure))?;
-    let accepted = show_events(events, &mut screen)?;
-    let accepted = accepted.map_err(|failure| screen.explain(&failure))?;
+    match upload.send(client, request) {
+        Ok(events) => show_events(events, screen),
+        Err(failure) => Ok(Err(failure)),
+    }
+}
+
+/// Returns true once the revision is deployed.
+fn follow(accepted: Accepted, screen: &mut Screen<'_>) -> CliResult<bool> {
     // Ctrl-C ends this process as it ends any other. The leader goes on, and rolls back by itself.
     let interrupt = Interrupt::install(true)?;
     match accepted.revision {

@@ -5,7 +5,7 @@ use crate::client::{Client, RequestBody, RequestError, RequestErrorKind};
 use crate::commands::bundle::node::{NodeSource, not_found_to_none};
 use crate::commands::stack::stack_path;
 use crate::output::exit::{self, CliResult, Exit};
-use hyper::Method;
+use hyper::{Method, StatusCode};
 use skep_images::bundle::{ImageVariant, Recipient, Source, variants};
 use skep_images::{Descriptor, Digest, Error, Platform, Reference, Result};
 use skep_types::bundle::StackImage;
@@ -80,7 +80,9 @@ impl Target {
         let mut releases = Vec::new();
         for image in &deployed.images {
             // Without it, more is sent.
-            if let Ok(variants) = variants(&deployed, &image.name.parse()?) {
+            if let Ok(name) = image.name.parse()
+                && let Ok(variants) = variants(&deployed, &name)
+            {
                 releases.push(Release {
                     name: image.name.clone(),
                     digest: image.target.digest,
@@ -95,6 +97,11 @@ impl Target {
             releases,
         })
     }
+
+    /// Forgets the layers that deltas are made from, so that the next bundle has whole layers.
+    pub(super) fn forget_bases(&mut self) {
+        self.releases.clear();
+    }
 }
 
 /// Has the node that takes the bundle fetch the stack's images from the others, which is faster than
@@ -108,14 +115,22 @@ fn gather_images(client: &Client, stack: &str) -> CliResult<Vec<StackImage>> {
             );
         }
     });
-    client.post_as(&stack_path(stack, "/images"), &()).map_err(|error| match error.is_not_found() {
-        true => Exit::failure(format!(
+    match client.post_as(&stack_path(stack, "/images"), &()) {
+        Ok(images) => Ok(images),
+        Err(error) if error.is_not_found() => Err(Exit::failure(format!(
             "{} is no skep node, or an older one than \"skep up\" needs: upgrade it with \"skep swarm \
              upgrade\", or use \"skep stack deploy --compose\"",
             client.host()
-        )),
-        false => error.into(),
-    })
+        ))),
+        // The node would refuse this client's deploy too, but only after the build.
+        Err(error) if error.status == Some(StatusCode::FORBIDDEN.as_u16()) => Err(error.into()),
+        Err(error) => {
+            exit::warn(&format!(
+                "WARNING: the node did not list the stack's images, so whole layers are sent: {error}"
+            ));
+            Ok(Vec::new())
+        }
+    }
 }
 
 fn failed(error: RequestError) -> Error {
