@@ -103,6 +103,9 @@ impl Lease {
             &mut |digest| self.pin(digest),
             &is_recorded,
         )?;
+        // This lease also owns a blob that another one wrote first. That one cannot remove the blob
+        // while this one pins it, so the last lease to end must.
+        self.new_blobs.insert(arrival.stored.digest);
         Ok(self.note_arrival(arrival))
     }
 

@@ -536,3 +536,21 @@ fn an_image_too_large_for_the_disk_is_rejected_before_download() {
     fs::write(blob, b"far too large").unwrap();
     assert_rejected();
 }
+
+#[test]
+fn two_fetches_of_one_image_leave_no_blob_that_one_would_not() {
+    let (peer, target) = node_with_image("web:1", layer(1));
+    let blob_count = || {
+        std::fs::read_dir(peer.dir.path().join("blobs/sha256"))
+            .unwrap()
+            .count()
+    };
+    let before = blob_count();
+    let mut first = peer.store.fetch(target, None, None);
+    let mut second = peer.store.fetch(target, None, None);
+    first.finish(&mut |_| {}).unwrap();
+    second.finish(&mut |_| {}).unwrap();
+    drop(first);
+    drop(second);
+    assert_eq!(blob_count(), before);
+}

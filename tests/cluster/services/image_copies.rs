@@ -308,13 +308,20 @@ fn damaged_image_files_are_named_and_repaired_from_other_nodes() {
     create(manager, "web", &format!("{} web:1", only_on(worker)));
     wait_for_version(worker, "web", 1);
     let container = skep(worker, "ps -q").out;
-    let patterns = [
-        "layers/*/version",
-        "blobs/husks/*",
-        "blobs/sha256/*",
-        "images/table.json",
+    // A fetch keeps an index of its own there until it ends, which belongs to no image. Each repair
+    // is a fetch too, so the files are listed before the first.
+    let documents = until("only the manifest and the config are left", || {
+        let entries = fs::read_dir(worker.data_dir().join("blobs/sha256")).unwrap();
+        let blobs: Vec<PathBuf> = entries.map(|entry| entry.unwrap().path()).collect();
+        (blobs.len() == 2).then_some(blobs)
+    });
+    let files = [
+        stored(worker, "layers/*/version"),
+        stored(worker, "blobs/husks/*"),
+        documents,
+        stored(worker, "images/table.json"),
     ];
-    for file in patterns.iter().flat_map(|it| stored(worker, it)) {
+    for file in files.concat() {
         let intact = fs::read(&file).unwrap();
         let flipped = [&[intact[0] ^ 1], &intact[1..]].concat();
         for content in [flipped, Vec::new()] {

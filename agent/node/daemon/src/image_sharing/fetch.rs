@@ -390,23 +390,31 @@ impl ImageSharing {
         let sources = self
             .fetch_documents(&fetch, target, &familiar, loader)
             .await?;
-        if is_copy && !self.shared.store.damaged().contains_key(&target) {
-            // A node that is still pulling the image cannot say yet where it is from.
-            if self.is_cached(&sources, target, &named).await.is_none() {
-                return Err(Error::not_found(format!("no node has all of {familiar}")));
-            }
+        let is_spare = is_copy && !self.shared.store.damaged().contains_key(&target);
+        // A node that is still pulling the image cannot say yet where it is from.
+        if is_spare && self.is_cached(&sources, target, &named).await.is_none() {
+            return Err(Error::not_found(format!("no node has all of {familiar}")));
+        }
+        let status = format!("fetching {familiar} from other nodes");
+        self.notify(key, &FetchEvent::Status(status));
+        // A task and a spare copy ask for one image under different keys. The later fetch waits
+        // here, and then finds every layer and only adds its own name.
+        let _guard = self.lock_blob(with_fetch(&fetch, Fetch::id).await?).await;
+        if is_spare {
             with_fetch(&fetch, Fetch::ensure_spare_space).await?;
         }
         let layers = with_fetch(&fetch, Fetch::layers).await?;
         let _incoming = self.register_incoming(target, name, lock(&fetch).blobs());
-        let bytes: u64 = layers.iter().map(|(_, size)| size).sum();
-        let status = format!(
-            "fetching {familiar}: {:.1} MB in {} layers from other nodes",
-            bytes as f64 / 1e6,
-            layers.len()
-        );
-        log::info!("{status}");
-        self.notify(key, &FetchEvent::Status(status));
+        if !layers.is_empty() {
+            let bytes: u64 = layers.iter().map(|(_, size)| size).sum();
+            let status = format!(
+                "fetching {familiar}: {:.1} MB in {} layers from other nodes",
+                bytes as f64 / 1e6,
+                layers.len()
+            );
+            log::info!("{status}");
+            self.notify(key, &FetchEvent::Status(status));
+        }
         for (layer, size) in layers {
             let update = self.fetch_best_form(key, &fetch, layer, size, &sources);
             let layer = update.await?;
@@ -609,7 +617,7 @@ impl ImageSharing {
         sources: &[Contact],
     ) -> Result<()> {
         let layer = request.layer;
-        let _guard = self.lock_layer(layer).await;
+        let _guard = self.lock_blob(layer).await;
         let store = self.shared.store.clone();
         if skep_base::threads::unblock(move || store.missing(&[layer]).is_empty()).await {
             return Ok(());
@@ -753,26 +761,26 @@ impl ImageSharing {
         }
     }
 
-    /// Waits until no other fetch is downloading `layer`, and locks it.
-    async fn lock_layer(&self, layer: Digest) -> LayerGuard<'_> {
-        while !lock(&self.shared.locked_layers).insert(layer) {
+    /// Waits until no other fetch has locked `blob`, a layer or an image's config, and locks it.
+    async fn lock_blob(&self, blob: Digest) -> BlobGuard<'_> {
+        while !lock(&self.shared.locked_blobs).insert(blob) {
             smol::Timer::after(POLL_INTERVAL).await;
         }
-        LayerGuard {
+        BlobGuard {
             sharing: self,
-            digest: layer,
+            digest: blob,
         }
     }
 }
 
-struct LayerGuard<'a> {
+struct BlobGuard<'a> {
     sharing: &'a ImageSharing,
     digest: Digest,
 }
 
-impl Drop for LayerGuard<'_> {
+impl Drop for BlobGuard<'_> {
     fn drop(&mut self) {
-        lock(&self.sharing.shared.locked_layers).remove(&self.digest);
+        lock(&self.sharing.shared.locked_blobs).remove(&self.digest);
     }
 }
 

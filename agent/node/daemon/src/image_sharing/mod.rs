@@ -67,8 +67,8 @@ struct Shared {
     started: Instant,
     /// The callers that wait for each running fetch.
     waiters: Mutex<BTreeMap<String, Vec<Sender<FetchEvent>>>>,
-    /// Layers that a fetch is downloading. Other fetches that need one of them wait.
-    locked_layers: Mutex<BTreeSet<Digest>>,
+    /// The layers and the image IDs that a fetch is downloading. Other fetches that need one wait.
+    locked_blobs: Mutex<BTreeSet<Digest>>,
     /// Layer downloads in progress, for peers that request the same layers.
     downloads: Mutex<BTreeMap<Digest, Arc<layer_download::LayerDownload>>>,
     /// Layers that this node is serving.
@@ -109,7 +109,7 @@ impl ImageSharing {
                 store,
                 started: Instant::now(),
                 waiters: Mutex::default(),
-                locked_layers: Mutex::default(),
+                locked_blobs: Mutex::default(),
                 downloads: Mutex::default(),
                 uploads: Mutex::default(),
                 authorizer: Mutex::default(),
