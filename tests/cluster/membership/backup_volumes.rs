@@ -281,6 +281,8 @@ fn missing_volumes_are_named_and_those_of_one_name_stay_apart() {
     cluster[2].power_off();
     let (file, output) = backup(&cluster[0], "");
     output.fails_with("was written, but lacks these volumes: gone of n2");
+    assert!(!file.exists());
+    let file = file.with_added_extension("incomplete-1");
     wait_for_text(&cluster[0], "doctor", "none is recorded");
     cluster[0].power_off();
     cluster[1].power_off();
@@ -310,6 +312,8 @@ fn a_volume_whose_pause_is_too_short_is_left_out_of_a_usable_file() {
     cluster[0].skep(&writer).ok();
     let (file, output) = backup(&cluster[0], "--max-pause 1ms");
     output.fails_with("lacks these volumes: busy of n0:");
+    assert!(!file.exists());
+    let file = file.with_added_extension("incomplete-1");
     cluster[0].power_off();
 
     let restored = restore(&cluster[1], &file, "");

@@ -1,7 +1,7 @@
 //! Reads and writes local files, with error messages in Go's format.
 
 use crate::output::exit::{CliResult, Exit};
-use crate::output::stdcopy;
+use crate::output::{draft, stdcopy};
 use crate::sys;
 use std::fs::File;
 use std::io::{self, Read, Seek as _};
@@ -48,7 +48,7 @@ pub(crate) fn write_to(from: &mut impl io::Read, output: &str) -> CliResult {
         let mut stdout = sys::unbuffered(io::stdout())?;
         return Ok(stdcopy::copy(from, &mut stdout)?);
     }
-    write_atomic(output, |file| {
+    draft::write_with(Path::new(output), |file| {
         loop {
             let start = file.stream_position()?;
             stdcopy::copy(&mut from.by_ref().take(WRITEBACK_BYTES), file)?;
@@ -58,50 +58,8 @@ pub(crate) fn write_to(from: &mut impl io::Read, output: &str) -> CliResult {
             }
             // This starts the writes without waiting, so that little is left for the final fsync.
             #[cfg(target_os = "linux")]
-            let _ = rustix::fs::fadvise(&*file, start, length, rustix::fs::Advice::DontNeed);
+            let _ = rustix::fs::fadvise(*file, start, length, rustix::fs::Advice::DontNeed);
         }
-    })
-}
-
-/// Writes a file atomically through a temporary file and a rename. An existing path must be a
-/// regular file, because the rename would otherwise replace a device such as `/dev/null`.
-pub(crate) fn write_atomic(output: &str, write: impl FnOnce(&mut File) -> CliResult) -> CliResult {
-    write_with_mode(output, 0o666, write)
-}
-
-/// Like `write_atomic`, for a file that only its owner may read and that must survive a power cut.
-pub(crate) fn write_private(output: &str, write: impl FnOnce(&mut File) -> CliResult) -> CliResult {
-    write_with_mode(output, 0o600, write)?;
-    let dir = Path::new(".").join(output).with_file_name(".");
-    skep_base::disk::sync_dir(&dir).map_err(|e| Exit::failure(format!("{output}: {e}")))
-}
-
-/// Fails if a rename to `output` would replace anything but a regular file.
-pub(crate) fn check_output(output: &str) -> CliResult {
-    if std::fs::metadata(output).is_ok_and(|metadata| !metadata.is_file()) {
-        return Err(Exit::failure(format!(
-            "invalid output path: {output:?} must be a regular file: redirect standard output to anything else"
-        )));
-    }
-    Ok(())
-}
-
-fn write_with_mode(
-    output: &str,
-    mode: u32,
-    write: impl FnOnce(&mut File) -> CliResult,
-) -> CliResult {
-    check_output(output)?;
-    let partial = format!("{output}.{}.partial", std::process::id());
-    let with_path = |e: io::Error| Exit::failure(format!("{output}: {e}"));
-    let mut file = sys::create_new(partial.as_ref(), mode).map_err(with_path)?;
-    let written = write(&mut file).and_then(|()| {
-        file.sync_all()?;
-        Ok(std::fs::rename(&partial, output)?)
-    });
-    written.map_err(|exit| {
-        let _ = std::fs::remove_file(&partial);
-        Exit::failure(format!("{output}: {}", exit.message))
     })
 }
 
@@ -118,14 +76,5 @@ mod tests {
             assert!(std::fs::read(&path).unwrap() == bytes[..length]);
         }
         std::fs::remove_file(path).unwrap();
-    }
-
-    #[test]
-    fn rejects_devices_and_directories_as_output() {
-        for output in ["/dev/null", "/proc"] {
-            let error =
-                write_atomic(output, |_| Ok(())).expect_err("the output is not a regular file");
-            assert!(error.message.contains("must be a regular file"));
-        }
     }
 }

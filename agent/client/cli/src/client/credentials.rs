@@ -2,6 +2,7 @@
 //! credential helpers configured there.
 
 use crate::files;
+use crate::output::draft;
 use crate::output::exit::{CliResult, Exit};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -153,9 +154,8 @@ impl Config {
         if let Some(dir) = self.path.parent() {
             fs::create_dir_all(dir)?;
         }
-        files::write_private(&self.path.to_string_lossy(), |file| {
-            Ok(file.write_all(indent(&self.value.to_json()).as_bytes())?)
-        })
+        let text = indent(&self.value.to_json());
+        Ok(draft::write_private(&self.path, &text)?)
     }
 }
 

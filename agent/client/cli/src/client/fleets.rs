@@ -4,12 +4,12 @@
 //! `fleets/NAME.ID.json`, where ID is the key's.
 
 use super::connection::Connection;
-use crate::output::exit;
+use crate::output::{draft, exit};
 use crate::sys;
 use skep_control::model::access_key::check_name;
 use skep_remote::{KeyFile, Memory, Session};
 use std::fs;
-use std::io::{self, Write as _};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
@@ -28,25 +28,6 @@ pub(crate) fn read_key(path: &Path) -> io::Result<KeyFile> {
     }
     let key = skep_text_file::read_text(path).and_then(|text| KeyFile::parse(&text));
     key.map_err(|e| with_path(path, &e))
-}
-
-/// Writes a file that only the user can read. Fails if it exists.
-pub(crate) fn write_new(path: &Path, text: &str) -> io::Result<()> {
-    let mut file = sys::create_new(path, 0o600).map_err(|e| with_path(path, &e))?;
-    let written = file
-        .write_all(text.as_bytes())
-        .and_then(|()| file.sync_all());
-    written.map_err(|error| {
-        let _ = fs::remove_file(path);
-        with_path(path, &error)
-    })
-}
-
-pub(super) fn replace(path: &Path, text: &str) -> io::Result<()> {
-    let partial = path.with_extension(format!("{}.partial", std::process::id()));
-    let _ = fs::remove_file(&partial);
-    write_new(&partial, text)?;
-    fs::rename(&partial, path).map_err(|e| with_path(path, &e))
 }
 
 fn directory() -> io::Result<PathBuf> {
@@ -78,7 +59,7 @@ pub(crate) fn import(name: &str, key: &KeyFile) -> io::Result<()> {
     }
     sys::create_private_dir(&dir).map_err(|e| with_path(&dir, &e))?;
     let _ = fs::remove_file(memory_path(name, key)?);
-    replace(&path, &key.to_text()?)
+    draft::write_private(&path, &key.to_text()?)
 }
 
 /// Returns the names of the imported fleets, sorted.
@@ -118,7 +99,9 @@ fn load(name: &str) -> io::Result<Session> {
     let path = memory_path(name, &key)?;
     let memory = serde_json::from_slice(&fs::read(&path).unwrap_or_default());
     let save = move |memory: &Memory| {
-        if let Err(error) = replace(&path, &serde_json::to_string(memory).unwrap_or_default()) {
+        if let Err(error) =
+            draft::write_private(&path, &serde_json::to_string(memory).unwrap_or_default())
+        {
             exit::warn(&format!(
                 "WARNING: cannot remember the fleet's managers: {error}"
             ));

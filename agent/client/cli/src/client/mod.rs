@@ -12,6 +12,7 @@ mod persistent;
 pub(crate) mod remembered;
 pub(crate) mod routing;
 mod transport;
+mod whole_tar;
 
 use std::io::{self, Read};
 use std::sync::OnceLock;
@@ -33,6 +34,7 @@ use connection::Connection;
 use host::Host;
 pub(crate) use persistent::Download;
 use skep_control::format::json::Value;
+pub(crate) use whole_tar::WholeTar;
 
 pub(crate) use skep_units::percent_encode;
 

@@ -1,6 +1,6 @@
 //! The target that `skep use` has chosen, in `target.json` of skep's configuration directory.
 
-use super::fleets;
+use crate::output::draft;
 use crate::sys;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
@@ -39,7 +39,7 @@ pub(crate) fn read() -> Result<Option<Remembered>, String> {
 
 pub(crate) fn write(remembered: &Remembered) -> io::Result<()> {
     sys::create_private_dir(&sys::config_dir()?)?;
-    fleets::replace(&path()?, &serde_json::to_string(remembered)?)
+    draft::write_private(&path()?, &serde_json::to_string(remembered)?)
 }
 
 pub(crate) fn forget() -> io::Result<()> {

@@ -5,6 +5,7 @@ use super::{backup_images, backup_volumes};
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::{Query, RequestBody, RequestError};
 use crate::files;
+use crate::output::draft::{self, Draft};
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::prompt;
 use hyper::Method;
@@ -15,6 +16,7 @@ use skep_control::format::json::Value;
 use skep_types::backup::{BACKUP_PATH, LATEST_PATH, RESTORE_PATH, UNCONFIRMED_HEADER};
 use skep_types::system::Info;
 use std::io::{self, IsTerminal as _, Read as _, Write as _};
+use std::path::Path;
 
 pub(super) const COMMAND: Command = Command::new(
     &["swarm backup"],
@@ -73,34 +75,34 @@ fn backup(inv: &Invocation) -> CliResult {
     let file = backup_file::seal(state, &passphrase)?;
     let images = backup_images::gather(inv, needed.as_deref().unwrap_or_default())?;
     let inventory = has_volumes.then(|| backup_volumes::list(inv)).transpose()?;
+    let unwritable = |error| backup_volumes::write_error(output, &error);
+    let copy_failed = |error: io::Error| {
+        Exit::failure(format!(
+            "failed to copy the images, so {output} was not written: {error}: see \"skep doctor\""
+        ))
+    };
+    let draft = Draft::create(Path::new(output), draft::PRIVATE).map_err(unwritable)?;
+    let to = &mut draft.file.as_ref();
+    let has_images = !images.digests.is_empty();
     let mut lacking = Vec::new();
-    files::write_private(output, |to| {
-        let copy_failed = |error: io::Error| {
-            Exit::failure(format!(
-                "failed to copy the images: {error}: see \"skep doctor\""
-            ))
-        };
-        let has_images = !images.digests.is_empty();
-        if let Some(inventory) = inventory {
-            let unwritable = |error| backup_volumes::write_error(output, &error);
-            let frames = Frames::create_for_sections(to, &file, &passphrase).map_err(unwritable)?;
-            let index = backup_volumes::index(&inventory, has_images);
-            let mut sections = SectionWriter::new(frames.writer(to), &index).map_err(unwritable)?;
-            lacking = backup_volumes::write(inv, &inventory, max_pause_ms, &mut sections)
-                .map_err(unwritable)?;
-            if has_images {
-                let mut archive = backup_images::download(inv, &images)?;
-                backup_volumes::write_images(&mut archive, &mut sections).map_err(copy_failed)?;
-            }
-            return sections.finish().map_err(unwritable);
+    if let Some(inventory) = inventory {
+        let frames = Frames::create_for_sections(to, &file, &passphrase).map_err(unwritable)?;
+        let index = backup_volumes::index(&inventory, has_images);
+        let mut sections = SectionWriter::new(frames.writer(to), &index).map_err(unwritable)?;
+        lacking = backup_volumes::write(inv, &inventory, max_pause_ms, &mut sections)
+            .map_err(unwritable)?;
+        if has_images {
+            let mut archive = backup_images::download(inv, &images)?;
+            backup_volumes::write_images(&mut archive, &mut sections).map_err(copy_failed)?;
         }
-        if !has_images {
-            return Ok(to.write_all(&file)?);
-        }
-        let frames = Frames::create(to, &file, &passphrase)?;
-        let written = frames.encrypt(&mut backup_images::download(inv, &images)?, to);
-        written.map_err(copy_failed)
-    })?;
+        sections.finish().map_err(unwritable)?;
+    } else if has_images {
+        let frames = Frames::create(to, &file, &passphrase).map_err(unwritable)?;
+        let mut archive = backup_images::download(inv, &images)?;
+        frames.encrypt(&mut archive, to).map_err(copy_failed)?;
+    } else {
+        to.write_all(&file).map_err(unwritable)?;
+    }
     if !is_confirmed {
         let warning = "WARNING: no leader confirmed that this manager has the latest changes";
         writeln!(io::stderr(), "{warning}")?;
@@ -118,12 +120,16 @@ fn backup(inv: &Invocation) -> CliResult {
             Vec::from_iter(images.incomplete).join(", ")
         ));
     }
+    // The earlier backup may be the only copy of what this one lacks.
     if !gaps.is_empty() {
+        let kept = draft.publish_incomplete().map_err(unwritable)?;
         return Err(Exit::failure(format!(
-            "{output} was written, but lacks {}, and back up again",
+            "the backup is incomplete, so {output} is untouched. {} was written, but lacks {}, and back up again",
+            kept.display(),
             gaps.join("; and ")
         )));
     }
+    draft.publish().map_err(unwritable)?;
     // Without a leader, the request would only wait and fail.
     if is_confirmed {
         record_backup(inv, has_volumes);

@@ -1,7 +1,7 @@
 //! Moves the swarm's images into a backup, and from a backup into a node.
 
 use crate::args::command::Invocation;
-use crate::client::{RequestBody, Response};
+use crate::client::{RequestBody, Response, WholeTar};
 use crate::files;
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::progress;
@@ -62,9 +62,10 @@ pub(super) fn gather(inv: &Invocation, images: &[ImageCopies]) -> CliResult<Gath
     })
 }
 
-pub(super) fn download(inv: &Invocation, images: &Gathered) -> CliResult<Response> {
+pub(super) fn download(inv: &Invocation, images: &Gathered) -> CliResult<WholeTar<Response>> {
     let body = RequestBody::json(&images.digests)?;
-    Ok(inv.client.request(Method::POST, ARCHIVE_PATH, body)?)
+    let response = inv.client.request(Method::POST, ARCHIVE_PATH, body)?;
+    Ok(WholeTar::new(response))
 }
 
 /// Loads the images that remain in the backup `from`.

@@ -9,9 +9,10 @@ use super::bundle;
 use super::stack::project_files::known_passphrases;
 use crate::args::command::{Arity, Command, Invocation};
 use crate::files;
+use crate::output::draft;
 use crate::output::exit::{self, CliResult, Exit};
-use skep_base::disk::{self, Durability, io_error};
-use skep_base::error::Result;
+use skep_base::disk::{self, io_error};
+use skep_base::error::{Error, Result};
 use skep_base::provision::{self, FleetKeys, MANAGERS, MANAGERS_DEFAULT};
 use skep_bundle::passphrase::PASSPHRASE_BYTES_MAX;
 use skep_bundle::stack_file::StackFile;
@@ -129,15 +130,12 @@ fn member(inv: &Invocation) -> CliResult {
             "the swarm does not show its token to this client: use an admin's key",
         ));
     }
-    let put = |path: &Path, text: &str| {
-        disk::write(path, text.as_bytes(), Durability::Synced).map_err(|error| error.message)
-    };
     crate::sys::create_private_dir(dir).map_err(|e| io_error("mkdir", dir, &e).message)?;
     // The owner may have edited them.
     if !settings.exists() {
-        put(&settings, NODE_SETTINGS)?;
+        draft::write_private(&settings, NODE_SETTINGS)?;
     }
-    put(&dir.join(provision::TOKEN_FILE), &format!("{token}\n"))?;
+    draft::write_private(&dir.join(provision::TOKEN_FILE), &format!("{token}\n"))?;
     exit::print_line(&format!(
         "Wrote {0}. It holds the worker token of {1}: keep it private.\n\
          `skep swarm join-token worker` shows whether that token has limits. Next:\n  \
@@ -293,7 +291,8 @@ fn fill(
 ) -> Result<()> {
     let swarm_settings = [&fleet.swarm_settings, admin].concat();
     let put = |dir: &Path, name: &str, text: &str| {
-        disk::write(&dir.join(name), text.as_bytes(), Durability::Synced)
+        draft::write_private(&dir.join(name), text)
+            .map_err(|error| Error::internal(error.to_string()))
     };
     for (dir, more) in [(founder, swarm_settings.as_str()), (member, "")] {
         let created = crate::sys::create_private_dir(dir);
@@ -310,12 +309,11 @@ fn fill(
         )?;
     }
     for (name, from) in &fleet.bundles {
-        let to = founder.join(name);
-        let copied = File::create_new(&to).and_then(|mut file| {
-            io::copy(&mut File::open(from)?, &mut file)?;
-            file.sync_all()
+        let copied = draft::write_with(&founder.join(name), |file| {
+            io::copy(&mut File::open(from)?, file)?;
+            Ok(())
         });
-        copied.map_err(|e| io_error("write", &to, &e))?;
+        copied.map_err(|exit| Error::internal(exit.message))?;
     }
     if let Some(passphrase) = &fleet.passphrase {
         put(founder, provision::PASSPHRASE_FILE, passphrase)?;

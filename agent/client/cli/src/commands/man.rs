@@ -5,8 +5,10 @@ use crate::args::flags;
 use crate::args::global::GLOBAL_FLAGS;
 use crate::args::{examples, help};
 use crate::files;
+use crate::output::draft;
 use crate::output::exit::{CliResult, Exit};
 use roff::{Roff, bold, italic, roman};
+use skep_base::disk::Durability;
 use std::path::Path;
 
 pub(super) const COMMAND: Command = Command::new(
@@ -29,11 +31,10 @@ fn write_all(inv: &Invocation) -> CliResult {
     };
     std::fs::create_dir_all(directory).map_err(failed)?;
     let write = |name: &str, page: &Roff| {
-        std::fs::write(
-            directory.join(format!("{}.1", page_name(name))),
-            escape_non_ascii(&page.render()),
-        )
-        .map_err(failed)
+        let path = directory.join(format!("{}.1", page_name(name)));
+        let text = escape_non_ascii(&page.render());
+        // The pages are not synced, because there are hundreds and this program has them all.
+        draft::write(&path, text.as_bytes(), draft::PUBLIC, Durability::Cached).map_err(Exit::from)
     };
     let mut top = index_page(
         inv.commands,

@@ -6,7 +6,7 @@ use super::{volume_copies, volume_points};
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::{Query, RequestBody, percent_encode};
 use crate::files;
-use crate::output::draft::Draft;
+use crate::output::draft::{self, Draft};
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::meter::Meter;
 use crate::output::stdcopy;
@@ -116,10 +116,9 @@ fn export(inv: &Invocation) -> CliResult {
         }
         "" | "-" => None,
         _ => {
-            files::check_output(output)?;
             // A symlink, such as /dev/stdout, stays.
             let target = std::fs::canonicalize(output).unwrap_or_else(|_| output.into());
-            Some(Draft::create(&target, 0o600).map_err(with_path)?)
+            Some(Draft::create(&target, draft::PRIVATE).map_err(with_path)?)
         }
     };
     let Holder {

@@ -4,6 +4,7 @@ use crate::args::command::Invocation;
 use crate::client::host::Host;
 use crate::client::{Client, fleets};
 use crate::commands::{service, status, use_target};
+use crate::output::draft;
 use crate::output::exit::{self, CliResult};
 use skep_control::model::access_key::check_name;
 use skep_remote::KeyFile;
@@ -25,7 +26,7 @@ fn fleet_name(dir: &Path) -> String {
 /// Writes the admin key into `dir`. Returns the lines for the founder's `[swarm]` table.
 pub(crate) fn write_admin_key(dir: &Path, ca_certificate: &str) -> io::Result<String> {
     let key = KeyFile::generate(&fleet_name(dir), ca_certificate)?;
-    fleets::write_new(&dir.join(ADMIN_FILE), &key.to_text()?)?;
+    draft::write_new_private(&dir.join(ADMIN_FILE), &key.to_text()?)?;
     Ok(format!(
         "# The digest of the public half of {ADMIN_FILE}, the swarm's first access key.\n\
          admin-key = \"{}\"\n",

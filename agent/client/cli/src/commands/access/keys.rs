@@ -5,6 +5,7 @@
 use crate::args::command::Invocation;
 use crate::client::host::Host;
 use crate::client::{Query, RequestError, fleets, percent_encode};
+use crate::output::draft;
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::format::{Listing, Row};
 use skep_control::model::access_key::{AccessKey, Role, check_name};
@@ -50,7 +51,7 @@ pub(super) fn create(inv: &Invocation) -> CliResult {
     let mut key = KeyFile::generate(fleet, &swarm.tls_info.trust_root)?;
     key.addresses
         .extend(info.swarm.remote_managers.into_iter().map(|it| it.addr));
-    fleets::write_new(path.as_ref(), &key.to_text()?)?;
+    draft::write_new_private(path.as_ref(), &key.to_text()?)?;
     match inv
         .client
         .post_as(PATH, &AccessKey::new(&key.id()?, name, role))

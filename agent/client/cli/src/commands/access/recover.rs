@@ -6,8 +6,8 @@
 use crate::args::command::Invocation;
 use crate::client::fleets;
 use crate::commands::use_target;
+use crate::output::draft;
 use crate::output::exit::{self, CliResult, Exit};
-use skep_base::disk::{self, Durability};
 use skep_base::provision::{CA_FILE, SETTINGS_FILE};
 use skep_provision::settings;
 use skep_remote::KeyFile;
@@ -46,10 +46,10 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
         )));
     }
     fleets::import(name, &key)?;
-    if let Err(error) = disk::write(&path, text.as_bytes(), Durability::Synced) {
+    if let Err(error) = draft::write_private(&path, &text) {
         // No swarm will ever know this key, and it would block the next attempt.
         std::fs::remove_file(&key_path)?;
-        return Err(error.message.into());
+        return Err(error.into());
     }
     let selection = match use_target::choose_first(inv, name) {
         true => String::new(),

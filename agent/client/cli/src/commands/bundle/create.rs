@@ -7,6 +7,7 @@ use crate::args::command::{Arity, Command, Invocation};
 use crate::client::credentials;
 use crate::commands::stack::{self, project_files};
 use crate::files;
+use crate::output::draft;
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::prompt;
 use crate::output::units;
@@ -154,7 +155,7 @@ fn write_bundle(output: &str, recipe: &BundleOptions<'_>) -> CliResult {
     if let Ok(style) = ProgressStyle::with_template("[{bar:50}] {bytes}/{total_bytes}") {
         bar.set_style(style.progress_chars("=> "));
     }
-    files::write_atomic(output, |file| {
+    draft::write_with(Path::new(output), |file| {
         let progress = &mut |written, total| {
             bar.set_length(total);
             bar.set_position(written);

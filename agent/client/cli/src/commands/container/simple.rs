@@ -10,7 +10,7 @@ use super::target::{for_each_parallel, inspect, path, post_empty};
 use crate::args::command::Invocation;
 use crate::args::help;
 use crate::client::filters::Filters;
-use crate::client::{Query, RequestBody};
+use crate::client::{Query, RequestBody, WholeTar};
 use crate::commands::node;
 use crate::files::write_to;
 use crate::output::exit::{self, CliResult, Exit};
@@ -218,12 +218,12 @@ pub(super) fn export(inv: &Invocation) -> CliResult {
             "cowardly refusing to save to a terminal. Use the -o flag or redirect",
         ));
     }
-    let mut response = inv.client.request(
+    let response = inv.client.request(
         Method::GET,
         &path(&inv.operands[0], "/export"),
         RequestBody::Empty,
     )?;
-    write_to(&mut response, output)
+    write_to(&mut WholeTar::new(response), output)
 }
 
 pub(super) fn prune(inv: &Invocation) -> CliResult {

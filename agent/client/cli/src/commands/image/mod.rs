@@ -11,7 +11,7 @@ use super::inspect;
 use super::platform::{with_platform, with_platforms};
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::filters::Filters;
-use crate::client::{Query, RequestBody, Response, credentials, percent_encode};
+use crate::client::{Query, RequestBody, Response, WholeTar, credentials, percent_encode};
 use crate::files::{open, write_to};
 use crate::opts::reference::{split_tag, with_default_tag};
 use crate::output::exit::{self, CliResult, Exit};
@@ -233,12 +233,12 @@ fn save(inv: &Invocation) -> CliResult {
         .iter()
         .fold(Query::new(), |query, name| query.with("names", name));
     let query = with_platforms(inv, query, "platform");
-    let mut response = inv.client.request(
+    let response = inv.client.request(
         Method::GET,
         &query.append_to("/images/get"),
         RequestBody::Empty,
     )?;
-    write_to(&mut response, output)
+    write_to(&mut WholeTar::new(response), output)
 }
 
 fn import(inv: &Invocation) -> CliResult {

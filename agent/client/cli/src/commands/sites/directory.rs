@@ -12,9 +12,10 @@
 //! `public` differs from it, so a command can be killed at any point.
 
 use crate::args::command::Invocation;
+use crate::output::draft;
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::time;
-use skep_base::disk::{self, Durability, io_error};
+use skep_base::disk::{Durability, io_error};
 use skep_base::provision::SITE_FILE;
 use skep_channel::{BLOBS_DIR, ORDERS_DIR, REPORTS_DIR, Signer};
 use skep_control::sites::{Member, Roster};
@@ -240,7 +241,7 @@ pub(super) fn write_private(path: &Path, bytes: &[u8], durability: Durability) -
     if fs::read(path).is_ok_and(|present| present == bytes) {
         return Ok(());
     }
-    Ok(disk::write(path, bytes, durability).map_err(|error| error.message)?)
+    Ok(draft::write(path, bytes, draft::PRIVATE, durability)?)
 }
 
 /// Returns false if the file has this content. It then keeps its time, so that nothing uploads it
@@ -249,9 +250,8 @@ fn write_public(path: &Path, bytes: &[u8]) -> CliResult<bool> {
     if fs::read(path).is_ok_and(|present| present == bytes) {
         return Ok(false);
     }
-    let partial = path.with_extension("partial");
-    let written = fs::write(&partial, bytes).and_then(|()| fs::rename(&partial, path));
-    written.map(|()| true).map_err(failed("write", path))
+    draft::write(path, bytes, draft::PUBLIC, Durability::Cached)?;
+    Ok(true)
 }
 
 fn remove_others(dir: &Path, kept: &BTreeSet<&str>) -> CliResult {

@@ -3,7 +3,7 @@
 use super::directory::{Directory, failed};
 use crate::args::command::Invocation;
 use crate::commands::bundle::passphrase;
-use crate::files;
+use crate::output::draft;
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::units::human_size;
 use skep_bundle::stack_file::StackFile;
@@ -13,7 +13,7 @@ use skep_control::model::site::{Blob, Delta};
 use skep_control::sites::Release;
 use skep_images::bundle::{Bundle, create_delta};
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Seek as _};
 use std::path::Path;
 
 /// The most earlier releases from which a delta is made. Each takes a pass over both bundles.
@@ -145,17 +145,17 @@ pub(super) fn store_blob(directory: &Directory, from: &Path, digest: &str) -> Cl
     }
     let dir = directory.public().join(BLOBS_DIR);
     fs::create_dir_all(&dir).map_err(failed("mkdir", &dir))?;
-    files::write_atomic(&path.to_string_lossy(), |file| {
-        Ok(io::copy(&mut File::open(from)?, file).map(drop)?)
-    })?;
-    match is_intact(&path, digest) {
-        true => Ok(()),
-        false => Err(format!(
+    draft::write_with(&path, |file| {
+        io::copy(&mut File::open(from)?, file)?;
+        file.rewind()?;
+        if has_digest(file, digest)? {
+            return Ok(());
+        }
+        Err(Exit::failure(format!(
             "{} has changed while it was read: try again",
             from.display()
-        )
-        .into()),
-    }
+        )))
+    })
 }
 
 /// Returns `None` if no delta is smaller than the bundle.
@@ -180,7 +180,7 @@ fn make_delta(directory: &Directory, bundle: &Blob, base: &str) -> CliResult<Opt
     }
     let draft = base_path.with_file_name("delta.partial");
     let spool = base_path.with_file_name(format!("layer.{}.partial", std::process::id()));
-    files::write_atomic(&draft.to_string_lossy(), |file| {
+    let written = draft::write_with(&draft, |file| {
         let base = Bundle::open(&base_path, &[])?;
         Ok(create_delta(
             &directory.blob(&bundle.digest)?,
@@ -188,7 +188,15 @@ fn make_delta(directory: &Directory, bundle: &Blob, base: &str) -> CliResult<Opt
             &spool,
             file,
         )?)
-    })?;
+    });
+    // A delta only saves traffic, so the release goes out without it.
+    if let Err(exit) = written {
+        exit::warn(&format!(
+            "WARNING: failed to make a delta, so the sites that run {base_name} download the whole bundle: {}",
+            exit.message
+        ));
+        return Ok(None);
+    }
     let blob = blob_of(&draft)?;
     if !is_own {
         let [size, whole] = [blob.size, bundle.size].map(|bytes| human_size(bytes as f64));
