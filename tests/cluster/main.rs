@@ -3,6 +3,7 @@
 //! Each module covers one topic. The tests need root. See `skep_tests` for `Node`, the simulated
 //! node.
 
+mod api_proxy;
 mod apps;
 mod boards;
 mod catalog;
@@ -19,6 +20,7 @@ mod membership;
 mod metrics;
 mod network;
 mod node_control;
+mod output_files;
 mod remote;
 mod replication;
 mod security;

@@ -1,6 +1,7 @@
 //! Tests that run real applications and tutorials.
 
 mod credentials;
+mod deltas;
 mod guestbook;
 mod project_files;
 mod projects;

@@ -5,10 +5,11 @@ use skep_tests::{
     until,
 };
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-const SERVE: &str = "command: [httpd, -f, -p, '80', -h, /www], stop_signal: KILL, restart: always";
+pub(super) const SERVE: &str =
+    "command: [httpd, -f, -p, '80', -h, /www], stop_signal: KILL, restart: always";
 
 /// A swarm, and a laptop with the project `shop`.
 pub(super) struct Owner {
@@ -39,6 +40,29 @@ impl Owner {
         dockerd.load("busybox");
         self.docker_host = dockerd.host();
         dockerd
+    }
+
+    /// Starts a registry at 127.0.0.1:5000 of the laptop, where no node can reach it.
+    pub(super) fn start_registry(&self) -> Background {
+        let config = self.laptop.path("registry.yml");
+        let text = format!(
+            "{{version: 0.1, storage: {{filesystem: {{rootdirectory: {}}}}}, http: {{addr: '127.0.0.1:5000'}}}}",
+            self.laptop.path("registry").display()
+        );
+        fs::write(&config, text).unwrap();
+        self.laptop
+            .node
+            .spawn(&["docker-registry", "serve", &config.to_string_lossy()])
+    }
+
+    /// Pushes the image of an archive to that registry, which compresses its layers.
+    pub(super) fn push(&self, archive: &Path, name: &str) {
+        let from = format!("docker-archive:{}", archive.display());
+        let to = format!("docker://127.0.0.1:5000/{name}");
+        let copy = ["skopeo", "copy", "--dest-tls-verify=false", &from, &to];
+        until("the registry takes the image", || {
+            (run(&mut self.laptop.node.in_netns(&copy)).code == 0).then_some(())
+        });
     }
 
     pub(super) fn path(&self, name: &str) -> PathBuf {
@@ -73,7 +97,7 @@ impl Owner {
             .get(&format!("http://{address}:{port}/{path}"))
     }
 
-    fn wait_for_page(&self, text: &str) {
+    pub(super) fn wait_for_page(&self, text: &str) {
         until(&format!("the page is {text}"), || {
             (self.get(8080, "page").out.trim() == text).then_some(())
         });
@@ -208,38 +232,14 @@ fn no_command_takes_a_built_image_from_the_swarm_that_it_is_for() {
 #[test]
 fn without_docker_images_come_from_their_registry() {
     let owner = Owner::new(1, 1);
-    let storage = owner.laptop.path("registry");
-    let config = owner.laptop.path("registry.yml");
-    let text = format!(
-        "{{version: 0.1, storage: {{filesystem: {{rootdirectory: {}}}}}, http: {{addr: '127.0.0.1:5000'}}}}",
-        storage.display()
-    );
-    fs::write(&config, text).unwrap();
-    let _registry: Background =
-        owner
-            .laptop
-            .node
-            .spawn(&["docker-registry", "serve", &config.to_string_lossy()]);
-    let push = |name: &str| {
-        let from = format!("docker-archive:{}", sample(name).display());
-        let copy = [
-            "skopeo",
-            "copy",
-            "--dest-tls-verify=false",
-            &from,
-            "docker://127.0.0.1:5000/web",
-        ];
-        until("the registry takes the image", || {
-            (run(&mut owner.laptop.node.in_netns(&copy)).code == 0).then_some(())
-        });
-    };
+    let _registry = owner.start_registry();
     owner.write(
         "compose.yaml",
         "services: {web: {image: '127.0.0.1:5000/web', ports: ['8080:8000']}}",
     );
     let mut pages = Vec::new();
     for name in ["web1", "web2"] {
-        push(name);
+        owner.push(&sample(name), "web");
         owner.skep("up").ok();
         pages.push(owner.get(8080, "").ok().to_owned());
     }

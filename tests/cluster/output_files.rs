@@ -1,0 +1,123 @@
+//! Tests that only a complete file replaces an existing one, for each command that downloads one.
+
+use crate::api_proxy::{self, cut_response, response};
+use skep_tests::{Cluster, CmdOutput, Node, run, skep};
+use std::fs;
+
+const GOOD: &[u8] = b"the file of yesterday";
+const BACKUP: &str = "swarm backup --with-volumes --with-images --passphrase-file phrase";
+
+/// Returns a swarm with the image `busybox`, the container `box` and the volume `data`.
+fn start() -> Cluster {
+    let cluster = Cluster::start(1, 0);
+    let node = &cluster[0];
+    node.load("busybox");
+    node.skep(&[
+        "create",
+        "--name=box",
+        "-v",
+        "data:/data",
+        "busybox",
+        "true",
+    ])
+    .ok();
+    node.skep(&["service", "create", "-d", "--replicas=0", "busybox"])
+        .ok();
+    fs::write(
+        node.data_dir().join("volumes/data/_data/sales"),
+        [1; 100_000],
+    )
+    .unwrap();
+    fs::write(node.dir().join("phrase"), "correct horse").unwrap();
+    fs::write(
+        node.dir().join("stack.yml"),
+        "services: {web: {image: busybox}}",
+    )
+    .unwrap();
+    fs::create_dir(node.dir().join("out")).unwrap();
+    fs::write(node.dir().join("out/file"), GOOD).unwrap();
+    cluster
+}
+
+/// Runs a command that is to replace `out/file`, after the shell commands in `setup`.
+fn replace_file(node: &Node, setup: &str, host: &str, command: &str) -> CmdOutput {
+    fs::write(node.dir().join("out/file"), GOOD).unwrap();
+    let script = format!("{setup}\nexec \"$0\" -H {host} {command} -o out/file");
+    let mut shell = node.in_netns(&["sh", "-ec", &script]);
+    shell.arg(skep()).env("SKEP_CONFIG", "config");
+    run(shell.current_dir(node.dir()))
+}
+
+fn is_untouched(node: &Node) -> bool {
+    fs::read(node.dir().join("out/file")).unwrap() == GOOD
+}
+
+fn file_count(node: &Node) -> usize {
+    fs::read_dir(node.dir().join("out")).unwrap().count()
+}
+
+/// Returns a response whose cut only its content reveals.
+fn unannounced_cut(body: &[u8]) -> Vec<u8> {
+    response(200, &body[..body.len() / 2])
+}
+
+#[test]
+fn a_stream_that_is_cut_replaces_no_file() {
+    let cluster = start();
+    let node = &cluster[0];
+    let mut failures = Vec::new();
+    // Each case has the route that is cut, and whether what arrived is kept under another name.
+    let cases = [
+        ("save busybox", "/images/get", false),
+        ("export box", "/export", false),
+        ("volume export data", "/export", false),
+        (BACKUP, "/backup/archive", false),
+        (BACKUP, "/backup/recording", true),
+    ];
+    for (case, (command, route, is_kept)) in cases.into_iter().enumerate() {
+        for (cut, attempt) in [cut_response, unannounced_cut].into_iter().zip(1..) {
+            let socket = node.dir().join(format!("{case}-{attempt}.sock"));
+            let host = api_proxy::start(node, &socket, move |request| {
+                request
+                    .path_ends_with(route)
+                    .then(|| cut(&request.ask_node()))
+            });
+            let files_before = file_count(node);
+            let output = replace_file(node, "", &host, command);
+            let other_name = format!("out/file.incomplete-{attempt}");
+            let is_named = output.err.contains(&other_name) && node.dir().join(other_name).exists();
+            let has_no_litter = file_count(node) == files_before + usize::from(is_kept);
+            if !(output.code == 1 && is_untouched(node) && is_named == is_kept && has_no_litter) {
+                failures.push(format!("{route}, cut {attempt}: {output}"));
+            }
+        }
+    }
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+    let doctor = node.skep(&["doctor"]);
+    assert!(doctor.out.contains("none is recorded"), "{doctor}");
+}
+
+#[test]
+fn a_file_is_replaced_only_once_all_of_it_is_written() {
+    let cluster = start();
+    let node = &cluster[0];
+    // A write beyond 4 kB then fails, as on a full disk.
+    let size_limit = "trap '' XFSZ; ulimit -f 8";
+    for command in [
+        "save busybox",
+        "export box",
+        "volume export data",
+        "bundle create --from socket stack.yml",
+        BACKUP,
+    ] {
+        let output = replace_file(node, size_limit, &node.host(), command);
+        output.fails_with("too large");
+        assert!(is_untouched(node) && file_count(node) == 1, "{output}");
+        replace_file(node, "", &node.host(), command).ok();
+        assert!(!is_untouched(node) && file_count(node) == 1, "{command}");
+    }
+    // An existing file may be the only copy of another key.
+    replace_file(node, "", &node.host(), "access create guest --role reader")
+        .fails_with("is not a new file");
+    assert!(is_untouched(node) && file_count(node) == 1);
+}
