@@ -9,7 +9,7 @@ mod layering;
 mod layers;
 mod manual;
 mod plain_rust;
-mod released_api;
+mod public_api;
 mod search_patterns;
 mod source;
 mod tree;
