@@ -85,6 +85,11 @@ pub fn skep_released_45b3a276() -> PathBuf {
     released_binary("SKEP_RELEASED_45B3A276_BIN")
 }
 
+/// The binary of 0.3.0, commit cdcd220b.
+pub fn skep_released_0_3() -> PathBuf {
+    released_binary("SKEP_RELEASED_0_3_BIN")
+}
+
 /// The real docker client, the first in PATH.
 pub fn docker() -> PathBuf {
     PathBuf::from("docker")

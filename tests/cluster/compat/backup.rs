@@ -7,6 +7,8 @@ use std::fs;
 const VERSION_1: &str = "format1/swarm.backup";
 const VERSION_2: &str = "format1/swarm-with-images.backup";
 const VERSION_3: &str = "format1/swarm-with-volumes.backup";
+/// The same version, as the released binary writes it.
+const OF_0_3_0: &str = "format1/swarm-0.3.0.backup";
 const PASSPHRASE: &str = "open sesame";
 
 fn record(fixture: &str, flags: &[&str]) {
@@ -33,7 +35,7 @@ fn record(fixture: &str, flags: &[&str]) {
          --mount type=bind,src={BUSYBOX},dst={BUSYBOX},ro app:1 {BUSYBOX} sleep 1d"
     );
     skep(&node, &create).ok();
-    if fixture == VERSION_3 {
+    if flags.contains(&"--with-volumes") {
         add_volumes(&node);
     }
     let file = node.dir().join("backup");
@@ -78,11 +80,20 @@ fn a_backup_of_version_2_restores_with_its_images() {
 
 #[test]
 fn a_backup_of_version_3_restores_with_its_volumes() {
-    if skep_compat::should_record(VERSION_3) {
-        record(VERSION_3, &["--with-images", "--with-volumes"]);
+    restore_with_volumes(VERSION_3);
+}
+
+#[test]
+fn a_backup_of_0_3_0_restores_with_its_volumes() {
+    restore_with_volumes(OF_0_3_0);
+}
+
+fn restore_with_volumes(fixture: &str) {
+    if skep_compat::should_record(fixture) {
+        record(fixture, &["--with-images", "--with-volumes"]);
     }
     let node = Node::start("blank");
-    restore(&node, VERSION_3, &[]);
+    restore(&node, fixture, &[]);
     for driver in ["local", "replicated"] {
         wait_for_file(&node, driver, "/volume/file", driver);
         let inspect = [

@@ -9,8 +9,10 @@ mod embedded;
 pub(crate) mod fleet;
 mod leader;
 mod node;
+mod points;
 mod release;
 mod replicated;
+mod site;
 mod swarm;
 
 use skep_tests::{CmdOutput, Node, run, until};

@@ -14,11 +14,11 @@ const ADDRESS: &str = "10.77.0.50";
 const OWNER: u32 = 70;
 
 /// It is large enough to have block hashes.
-fn contents(version: u32) -> String {
+pub(super) fn contents(version: u32) -> String {
     data(version).repeat(3)
 }
 
-fn new_nodes() -> [Node; 2] {
+pub(super) fn new_nodes() -> [Node; 2] {
     let lan = Arc::new(Lan::new());
     ["manager", "worker"].map(|name| Node::prepare(&lan, name))
 }
@@ -27,7 +27,7 @@ fn in_volume(node: &Node, name: &str) -> PathBuf {
     node.data_dir().join("volumes/data/_data").join(name)
 }
 
-fn retry(node: &Node, command: &str, text: &str) {
+pub(super) fn retry(node: &Node, command: &str, text: &str) {
     until(&format!("`{command}` says {text:?}"), || {
         let output = skep(node, command);
         (output.code == 0 && output.out.contains(text)).then_some(())
@@ -43,7 +43,8 @@ fn wait_for_address(node: &Node) {
     });
 }
 
-fn record() {
+/// Returns a manager that has the image `app:1`, and its worker.
+pub(super) fn start_swarm() -> [Node; 2] {
     let [mut manager, mut worker] = new_nodes();
     for node in [&mut manager, &mut worker] {
         node.start_agent();
@@ -57,6 +58,11 @@ fn record() {
     )
     .ok();
     import_image(&manager, 1);
+    [manager, worker]
+}
+
+fn record() {
+    let [mut manager, mut worker] = start_swarm();
     skep(&worker, "volume create -d replicated -o interval=1h data").ok();
     let file = in_volume(&worker, "file");
     fs::write(&file, contents(1)).unwrap();

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 /// Waits until a board serves the page of `Channel::web_bundle`.
 #[track_caller]
-fn assert_serves(board: &Node, page: &str) {
+pub(crate) fn assert_serves(board: &Node, page: &str) {
     within(
         Duration::from_secs(200),
         &format!("a board serves {page}"),

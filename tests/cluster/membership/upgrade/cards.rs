@@ -17,10 +17,13 @@ const PREPARE: &str = r#"
     cp -r member bip; echo 'bip = "172.30.0.1/24"' >>bip/skep.toml
     cp -r founder keyless; sed -i /^admin-key/d keyless/skep.toml
     cp -r member rescue; cp "$BACKUP" rescue/swarm.backup; echo open sesame >rescue/backup-passphrase
+    "$0" sites init shops --url none; cp -r shops/card site
     cp -r keyless compose
     printf 'x-skep-compose: true\nservices: {web: {image: "web:1"}}\n' >compose.yaml
     "$0" bundle create compose.yaml -o compose/shop.skep --from "$FROM""#;
-const DIRECTORIES: [&str; 6] = ["member", "keyless", "founder", "bip", "rescue", "compose"];
+const DIRECTORIES: [&str; 7] = [
+    "member", "keyless", "founder", "bip", "rescue", "compose", "site",
+];
 
 fn sh(dir: &Fleet, script: &str) -> CmdOutput {
     let mut shell = Command::new("sh");
@@ -70,13 +73,19 @@ fn no_card_gets_0_1_0() {
 #[test]
 #[ignore = "needs the binary of 0.2.0: tests/run upgrade"]
 fn a_card_gets_0_2_0_only_with_settings_of_that_time() {
-    let later = ["founder", "bip", "rescue", "compose"];
+    let later = ["founder", "bip", "rescue", "compose", "site"];
     check(&skep_tests::skep_released_0_2(), &later);
 }
 
 #[test]
 #[ignore = "needs the binary of 45b3a276: tests/run upgrade"]
-fn any_card_gets_45b3a276_or_the_current_binary() {
-    check(&skep_tests::skep_released_45b3a276(), &[]);
+fn only_a_sites_card_is_refused_45b3a276() {
+    check(&skep_tests::skep_released_45b3a276(), &["site"]);
+}
+
+#[test]
+#[ignore = "needs the binary of 0.3.0: tests/run upgrade"]
+fn any_card_gets_0_3_0_or_the_current_binary() {
+    check(&skep_tests::skep_released_0_3(), &[]);
     check(&skep(), &[]);
 }

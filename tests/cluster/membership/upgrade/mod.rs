@@ -2,6 +2,7 @@
 
 mod cards;
 mod replicated;
+mod sites;
 
 use super::limits::{small_manager, template_bomb};
 use super::self_upgrade::{agent_binary, assert_has, marked, program, release, runs, upgrade};
@@ -9,8 +10,8 @@ use super::version_skew::assert_available_during;
 use crate::compat::fleet::released_fleet;
 use crate::fleet::wait_for_nodes;
 use skep_tests::{
-    Client, Cluster, Lan, Node, skep, skep_released, skep_released_0_2, skep_released_45b3a276,
-    until, within,
+    Client, Cluster, Lan, Node, skep, skep_released, skep_released_0_2, skep_released_0_3,
+    skep_released_45b3a276, until, within,
 };
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -144,6 +145,12 @@ fn a_cluster_of_0_2_0_upgrades_in_place_and_survives_a_power_cut() {
 #[ignore = "needs the binary of 45b3a276: tests/run upgrade"]
 fn a_cluster_of_45b3a276_upgrades_in_place_and_survives_a_power_cut() {
     upgrade_in_place(&skep_released_45b3a276());
+}
+
+#[test]
+#[ignore = "needs the binary of 0.3.0: tests/run upgrade"]
+fn a_cluster_of_0_3_0_upgrades_in_place_and_survives_a_power_cut() {
+    upgrade_in_place(&skep_released_0_3());
 }
 
 /// Starts a task on the worker whose file `/backends` lists the port of each task of `web`.
@@ -291,6 +298,12 @@ fn a_manager_of_0_2_0_reads_what_the_current_binary_wrote_on_trial() {
 #[ignore = "needs the binary of 45b3a276: tests/run upgrade"]
 fn a_manager_of_45b3a276_reads_what_the_current_binary_wrote_on_trial() {
     reads_what_was_written_on_trial(&skep_released_45b3a276());
+}
+
+#[test]
+#[ignore = "needs the binary of 0.3.0: tests/run upgrade"]
+fn a_manager_of_0_3_0_reads_what_the_current_binary_wrote_on_trial() {
+    reads_what_was_written_on_trial(&skep_released_0_3());
 }
 
 /// Cards are flashed long before they boot, and spare ones wait in a drawer.

@@ -1,4 +1,4 @@
-//! Upgrades a swarm of 45b3a276 while it uses a replicated volume, a floating address and an access
+//! Upgrades a released swarm while it uses a replicated volume, a floating address and an access
 //! key.
 //!
 //! The service appends a row to its volume for each request to `/cgi-bin/order?NUMBER`. At the end,
@@ -7,9 +7,11 @@
 use crate::membership::self_upgrade::{assert_has, marked, release, runs, upgrade};
 use crate::membership::version_skew::StopOnDrop;
 use skep_tests::{
-    Client, Cluster, CmdOutput, Lan, Laptop, Node, run, skep, skep_released_45b3a276, within,
+    Client, Cluster, CmdOutput, Lan, Laptop, Node, run, skep, skep_released_0_3,
+    skep_released_45b3a276, within,
 };
 use std::fs;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -80,6 +82,7 @@ impl Customer {
 }
 
 struct Shop {
+    released: PathBuf,
     cluster: Cluster,
     laptop: Laptop,
     customer: Arc<Customer>,
@@ -87,8 +90,8 @@ struct Shop {
 
 impl Shop {
     /// Only the released binary runs here, also as the client.
-    fn start() -> Self {
-        let cluster = Cluster::start_with_binary(Lan::new(), &skep_released_45b3a276(), NODES, 0);
+    fn start(released: PathBuf) -> Self {
+        let cluster = Cluster::start_with_binary(Lan::new(), &released, NODES, 0);
         cluster.load("busybox");
         let create = ["config", "create", "order", "-"];
         cluster[0]
@@ -118,6 +121,7 @@ volumes: {{data: {VOLUME}}}"
             confirmed: Mutex::default(),
         });
         let shop = Self {
+            released,
             cluster,
             laptop,
             customer,
@@ -132,8 +136,7 @@ volumes: {{data: {VOLUME}}}"
 
     /// Runs the released client on the laptop, with the key.
     fn released_client(&self, line: &str) -> CmdOutput {
-        let binary = skep_released_45b3a276();
-        run(&mut self.laptop.command_of(&binary, "admin", line))
+        run(&mut self.laptop.command_of(&self.released, "admin", line))
     }
 
     fn current_client(&self, line: &str) -> CmdOutput {
@@ -188,7 +191,17 @@ volumes: {{data: {VOLUME}}}"
 #[test]
 #[ignore = "needs the binary of 45b3a276: tests/run upgrade"]
 fn a_volume_an_address_and_a_key_of_45b3a276_survive_an_upgrade_in_place() {
-    let mut shop = Shop::start();
+    upgrade_in_place(skep_released_45b3a276());
+}
+
+#[test]
+#[ignore = "needs the binary of 0.3.0: tests/run upgrade"]
+fn a_volume_an_address_and_a_key_of_0_3_0_survive_an_upgrade_in_place() {
+    upgrade_in_place(skep_released_0_3());
+}
+
+fn upgrade_in_place(released: PathBuf) {
+    let mut shop = Shop::start(released);
     let (primary, pid) = shop.task();
     shop.customer.clone().order_during(|| {
         // With the primary second, each version sends rounds to the other.
@@ -207,7 +220,17 @@ fn a_volume_an_address_and_a_key_of_45b3a276_survive_an_upgrade_in_place() {
 #[test]
 #[ignore = "needs the binary of 45b3a276: tests/run upgrade"]
 fn a_volume_an_address_and_a_key_of_45b3a276_survive_swarm_upgrade() {
-    let mut shop = Shop::start();
+    upgrade_by_command(skep_released_45b3a276());
+}
+
+#[test]
+#[ignore = "needs the binary of 0.3.0: tests/run upgrade"]
+fn a_volume_an_address_and_a_key_of_0_3_0_survive_swarm_upgrade() {
+    upgrade_by_command(skep_released_0_3());
+}
+
+fn upgrade_by_command(released: PathBuf) {
+    let mut shop = Shop::start(released);
     let (primary, pid) = shop.task();
     let archive = release(&shop.cluster[0], "current", &marked("current"));
     shop.customer.order_during(|| {

@@ -46,6 +46,10 @@ impl Version {
         number: [0, 2, 0],
         has_access_keys: true,
     };
+    const COMMIT_CDCD220B: Self = Self {
+        number: [0, 3, 0],
+        has_access_keys: true,
+    };
 
     pub(super) fn own() -> Self {
         Self {
@@ -134,7 +138,7 @@ pub(super) fn needs<'a>(dir: &Path, files: impl Iterator<Item = &'a Path>) -> Cl
             add(file.display().to_string(), Version::COMMIT_45B3A276);
         }
         if file.ends_with(SITE_FILE) || file.ends_with(SITE_CARD_FILE) {
-            add(file.display().to_string(), Version::own());
+            add(file.display().to_string(), Version::COMMIT_CDCD220B);
         }
     }
     Ok(needs)

@@ -1,0 +1,30 @@
+//! A site of 0.3.0 follows the orders of the current client, and upgrades itself by one.
+
+use crate::membership::self_upgrade::{marked, release, runs};
+use crate::sites::assert_serves;
+use skep_tests::sites::Channel;
+use skep_tests::{skep_released_0_3, within};
+use std::time::Duration;
+
+#[test]
+#[ignore = "needs the binary of 0.3.0: tests/run upgrade"]
+fn a_site_of_0_3_0_takes_a_release_and_the_current_binary() {
+    let channel = Channel::start();
+    channel.web_bundle(1);
+    channel.sites("add", "berlin").ok();
+    channel.publish("release", "shop.1.skep");
+    let mut board = channel.flash(&channel.new_lan(), "berlin", "founder");
+    board.use_binary(&skep_released_0_3());
+    board.start_agent();
+    channel.wait_for("berlin", &["running"]);
+
+    let archive = release(&board, "current", &marked("current"));
+    channel.publish("upgrade", &format!("{archive} --monitor 2s"));
+    within(Duration::from_secs(300), "the upgrade ends", || {
+        let state = board.skep(&["swarm", "upgrade", "--detach"]).out;
+        state.contains("1 of 1 nodes upgraded.").then_some(())
+    });
+    assert!(runs(board.agent_pid(), "current"));
+    channel.publish("set", "berlin CITY=Ulm");
+    assert_serves(&board, "1 Ulm");
+}
