@@ -38,6 +38,9 @@ impl CipherPreference {
 
     /// Returns the cryptography for a connection, with the preferred cipher first.
     pub fn provider(self) -> Arc<CryptoProvider> {
+        // rustls deprecates ring for its lack of post-quantum key exchange. skep also signs and
+        // hashes with ring, so the other provider would be a second library of the same kind.
+        #[allow(deprecated)]
         let mut provider = rustls::crypto::ring::default_provider();
         if self == Self::ChaCha20 {
             let suites = &mut provider.cipher_suites;

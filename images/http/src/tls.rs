@@ -9,7 +9,7 @@ use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
     client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
     client::{verify_server_cert_signed_by_trust_anchor, verify_server_name},
-    crypto::{CryptoProvider, ring, verify_tls12_signature, verify_tls13_signature},
+    crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature},
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject},
     server::ParsedCertificate,
 };
@@ -104,7 +104,7 @@ impl TlsConfigs {
             }
         }
         let verifier = Verifier {
-            provider: ring::default_provider(),
+            provider: CipherPreference::detect().provider(),
             roots: (!self.skip_verify).then_some(roots),
             has_slow_clock: self.has_slow_clock,
         };
@@ -161,7 +161,7 @@ pub fn system_ca_bundle() -> Option<PathBuf> {
 /// Returns an insecure verifier that accepts any server certificate.
 pub fn insecure_verifier() -> Arc<dyn ServerCertVerifier> {
     Arc::new(Verifier {
-        provider: ring::default_provider(),
+        provider: CipherPreference::detect().provider(),
         roots: None,
         has_slow_clock: false,
     })
@@ -246,7 +246,7 @@ pub(crate) fn tls_error(e: &io::Error) -> Error {
 /// which webpki refuses because it is marked as a CA.
 #[derive(Debug)]
 struct Verifier {
-    provider: CryptoProvider,
+    provider: Arc<CryptoProvider>,
     /// `None` accepts any certificate.
     roots: Option<TrustedRoots>,
     has_slow_clock: bool,
