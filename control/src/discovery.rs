@@ -163,9 +163,10 @@ impl Endpoints {
             return false;
         }
         new.shrink_to_fit();
-        match new.is_empty() {
-            true => drop(self.by_node.remove(node)),
-            false => drop(self.by_node.insert(node.clone(), Arc::new(new))),
+        if new.is_empty() {
+            self.by_node.remove(node);
+        } else {
+            self.by_node.insert(node.clone(), Arc::new(new));
         }
         true
     }

@@ -146,21 +146,21 @@ impl Liveness {
             return false;
         }
         self.mark_dirty(node);
-        match is_restarting {
-            true => drop(
-                self.restarting
-                    .insert(node.clone(), now.plus(RESTART_GRACE_MS)),
-            ),
-            false => drop(self.restarting.remove(node)),
+        if is_restarting {
+            self.restarting
+                .insert(node.clone(), now.plus(RESTART_GRACE_MS));
+        } else {
+            self.restarting.remove(node);
         }
         true
     }
 
     /// Records whether `node` fails to respond to this node as leader.
     pub(crate) fn set_silent(&mut self, now: Millis, node: &NodeId, is_silent: bool) {
-        let is_changed = match is_silent {
-            true => self.silent.insert(node.clone()),
-            false => self.silent.remove(node),
+        let is_changed = if is_silent {
+            self.silent.insert(node.clone())
+        } else {
+            self.silent.remove(node)
         };
         if !is_changed {
             return;

@@ -210,9 +210,10 @@ impl Outage {
         let deadline = started_at
             .plus(allowed)
             .max(self.down_at.plus(PEER_REPORT_MS));
-        match last_seen_at.is_some_and(|last_seen_at| last_seen_at > self.down_at) {
-            true => deadline.plus(REJOIN_MS),
-            false => deadline,
+        if last_seen_at.is_some_and(|last_seen_at| last_seen_at > self.down_at) {
+            deadline.plus(REJOIN_MS)
+        } else {
+            deadline
         }
     }
 }

@@ -115,9 +115,10 @@ pub(crate) fn to_layer_stream<'a>(
     reject_non_tar(&head)?;
     let is_archive_only = ArchiveCompression::sniff(&head).is_some();
     let stream = Cursor::new(head).chain(reader);
-    Ok(match is_archive_only {
-        true => Box::new(Decoder::for_archive(stream, limits)?),
-        false => Box::new(stream),
+    Ok(if is_archive_only {
+        Box::new(Decoder::for_archive(stream, limits)?)
+    } else {
+        Box::new(stream)
     })
 }
 

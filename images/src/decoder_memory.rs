@@ -116,9 +116,10 @@ impl Share<'_> {
             return Ok(());
         }
         let budget = self.budget;
-        let total_max = match bytes <= SMALL_BYTES_MAX {
-            true => budget.bytes,
-            false => budget.bytes - RESERVE_BYTES,
+        let total_max = if bytes <= SMALL_BYTES_MAX {
+            budget.bytes
+        } else {
+            budget.bytes - RESERVE_BYTES
         };
         let mut is_taken = budget.lock().take(self.thread, more, total_max);
         if !is_taken {

@@ -194,9 +194,10 @@ mod tests {
             let mut count = 0;
             let result = for_each_block(&mut io::repeat(0), &mut |_| {
                 count += 1;
-                match count == failing {
-                    true => Err(Error::internal("full")),
-                    false => Ok(()),
+                if count == failing {
+                    Err(Error::internal("full"))
+                } else {
+                    Ok(())
                 }
             });
             assert_eq!((result, count), (Err(Error::internal("full")), failing));

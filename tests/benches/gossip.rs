@@ -197,9 +197,12 @@ impl SimCluster {
             return;
         };
         let from = self.nodes[packet.from].contact.node.clone();
-        self.with_node(packet.to, |gossip, now| match packet.is_datagram {
-            true => gossip.datagram(now, &from, &packet.bytes),
-            false => gossip.message(now, &from, &packet.bytes),
+        self.with_node(packet.to, |gossip, now| {
+            if packet.is_datagram {
+                gossip.datagram(now, &from, &packet.bytes)
+            } else {
+                gossip.message(now, &from, &packet.bytes)
+            }
         });
     }
 

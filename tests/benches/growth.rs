@@ -204,12 +204,13 @@ fn run_containers(_: &Node, api: &ApiClient, count: usize) {
 fn run_with_list(api: &ApiClient, pointer: &str, entries: Vec<Value>) {
     let mut spec = spec("s", 1, &[]);
     let field = spec.pointer_mut(pointer).expect("the spec has that list");
-    *field = match field.is_object() {
-        true => entries
+    *field = if field.is_object() {
+        entries
             .iter()
             .map(|pair| (pair[0].as_str().unwrap_or_default(), pair[1].clone()))
-            .collect(),
-        false => entries.into(),
+            .collect()
+    } else {
+        entries.into()
     };
     run_service(api, &spec, 1);
 }

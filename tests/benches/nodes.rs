@@ -84,14 +84,16 @@ fn costs(size: usize) -> [[f64; 5]; 6] {
 /// Returns the agents' mean CPU time, traffic and memory.
 fn means(swarm: &LargeSwarm) -> [f64; 3] {
     let nodes = swarm.cluster.running().map(|number| &swarm.cluster[number]);
-    let all = Vec::from_iter(nodes.map(|node| {
-        let pid = node.agent_pid();
-        [
-            cpu_time(pid).as_secs_f64() * 1e3,
-            node.sent_bytes() as f64 / 1e3,
-            anonymous(pid),
-        ]
-    }));
+    let all: Vec<_> = nodes
+        .map(|node| {
+            let pid = node.agent_pid();
+            [
+                cpu_time(pid).as_secs_f64() * 1e3,
+                node.sent_bytes() as f64 / 1e3,
+                anonymous(pid),
+            ]
+        })
+        .collect();
     [0, 1, 2].map(|index| all.iter().map(|it| it[index]).sum::<f64>() / all.len() as f64)
 }
 

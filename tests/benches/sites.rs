@@ -193,7 +193,11 @@ fn cost(channel: &Channel, command: &str) -> [f64; 3] {
         "/usr/bin/time -q -o cost -f '%e %U %S %M' \"$SKEP\" sites {command} >output; cat cost"
     );
     let printed = channel.sh(&timed);
-    let numbers = Vec::from_iter(printed.ok().split(' ').flat_map(str::parse::<f64>));
+    let numbers: Vec<_> = printed
+        .ok()
+        .split(' ')
+        .flat_map(str::parse::<f64>)
+        .collect();
     [
         numbers[0],
         numbers[1] + numbers[2],

@@ -80,7 +80,7 @@ fn synced(dir: &Path, read: impl Fn() -> u64) -> u64 {
 
 /// Returns the command's output if it succeeds.
 fn docker(socket: &Path, line: &str) -> Option<String> {
-    let args = Vec::from_iter(line.split(' '));
+    let args: Vec<_> = line.split(' ').collect();
     let output = run_with_timeout(TIMEOUT, &mut command(Client::Docker, socket, &args));
     (output.code == 0).then(|| output.ok().to_owned())
 }

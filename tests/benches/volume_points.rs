@@ -28,7 +28,7 @@ struct Round {
 pub(super) fn measure(report: &mut Report) {
     let pair = Pair::start();
     let plain = database(&pair, "plain", "-o interval=1h -o keep=0");
-    let rounds = Vec::from_iter((0..ROUNDS).map(|_| change_rows(&plain)));
+    let rounds: Vec<_> = (0..ROUNDS).map(|_| change_rows(&plain)).collect();
     report_writes(report, "keep=0", &rounds, 12.0);
 
     let volume = database(&pair, "points", "-o interval=1h");

@@ -411,7 +411,7 @@ impl Volume<'_> {
             "service create -d --name {name} --stop-signal KILL --mount src={name},dst=/v busybox sh -c"
         );
         pair.cluster[0]
-            .skep(&Vec::from_iter(create.split(' ').chain([WRITER])))
+            .skep(&create.split(' ').chain([WRITER]).collect::<Vec<_>>())
             .ok();
         pair.cluster.wait_for_tasks(0, name, 1, &[1]);
     }
@@ -445,15 +445,17 @@ impl Volume<'_> {
     fn busy_pause(&self, rounds: usize, change: impl Fn()) -> Duration {
         fs::write(self.dir.join("busy"), "").unwrap();
         sleep(Duration::from_millis(500));
-        let pauses = Vec::from_iter((0..rounds).map(|_| {
-            let before = self.total("Pauses");
-            change();
-            self.sync();
-            until("the pause is reported", || {
-                (self.total("Pauses") > before).then_some(())
-            });
-            Duration::from_millis(self.total("LastPauseMs"))
-        }));
+        let pauses: Vec<_> = (0..rounds)
+            .map(|_| {
+                let before = self.total("Pauses");
+                change();
+                self.sync();
+                until("the pause is reported", || {
+                    (self.total("Pauses") > before).then_some(())
+                });
+                Duration::from_millis(self.total("LastPauseMs"))
+            })
+            .collect();
         fs::remove_file(self.dir.join("busy")).unwrap();
         median(pauses)
     }

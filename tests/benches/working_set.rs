@@ -40,9 +40,10 @@ pub(crate) fn measure(report: &mut Report) {
             cluster[0].kill_agent();
             cgroup.start_agent(&mut cluster[0]);
         }
-        match suffices {
-            true => end = middle,
-            false => smallest = middle + 1,
+        if suffices {
+            end = middle;
+        } else {
+            smallest = middle + 1;
         }
     }
     let mib = LIMITS
@@ -97,9 +98,10 @@ impl MemoryCgroup {
 
     /// Returns false if the kernel cannot reclaim enough.
     fn set_limit(&self, mib: u64) -> bool {
-        let file = match self.is_v2 {
-            true => "memory.max",
-            false => "memory.limit_in_bytes",
+        let file = if self.is_v2 {
+            "memory.max"
+        } else {
+            "memory.limit_in_bytes"
         };
         match fs::write(self.dir.join(file), (mib << 20).to_string()) {
             Ok(()) => true,

@@ -167,9 +167,10 @@ fn volume_mounts_support_nocopy_and_subpath() {
             let args = [
                 "run", "--rm", "--mount", &mount, "busybox", "sh", "-c", line,
             ];
-            match options.contains("subpath") {
-                true => session.node.skep(&args),
-                false => session.run(&args),
+            if options.contains("subpath") {
+                session.node.skep(&args)
+            } else {
+                session.run(&args)
             }
         };
         assert_eq!(

@@ -219,9 +219,10 @@ impl FakeCluster {
         worker.reports += 1;
         let is_full = !worker.has_reported;
         worker.has_reported = true;
-        let ids = match is_full {
-            true => worker.assignments.clone(),
-            false => std::mem::take(&mut worker.unreported),
+        let ids = if is_full {
+            worker.assignments.clone()
+        } else {
+            std::mem::take(&mut worker.unreported)
         };
         worker.unreported.clear();
         let assigned = &worker.assignments;

@@ -17,9 +17,10 @@ const IMAGE_HOSTNAME: &str = "raspberrypi";
 
 /// Returns shell commands that hide this machine's own provisioning directory from a test node.
 pub(crate) fn hide_machines_card() -> String {
-    match Path::new(MACHINES_CARD).exists() {
-        true => "mount -t tmpfs none /boot/firmware && ".to_owned(),
-        false => String::new(),
+    if Path::new(MACHINES_CARD).exists() {
+        "mount -t tmpfs none /boot/firmware && ".to_owned()
+    } else {
+        String::new()
     }
 }
 

@@ -58,19 +58,23 @@ impl Random {
         let is_flow = self.below(3) > 0;
         let indent = self.pick(&["\n    - ", "\n      - "]);
         let items: Vec<String> = (0..=self.below(3))
-            .map(|_| match is_flow {
-                true => format!("{}{}", self.gap(), self.scalar()),
-                false => format!("{indent}{}", self.scalar()),
+            .map(|_| {
+                if is_flow {
+                    format!("{}{}", self.gap(), self.scalar())
+                } else {
+                    format!("{indent}{}", self.scalar())
+                }
             })
             .collect();
-        match is_flow {
-            true => format!(
+        if is_flow {
+            format!(
                 " [{}{}{}]",
                 items.join(","),
                 self.pick(&["", ","]),
                 self.gap()
-            ),
-            false => items.concat(),
+            )
+        } else {
+            items.concat()
         }
     }
 

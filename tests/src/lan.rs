@@ -157,9 +157,10 @@ impl Lan {
 
     fn host(&self, number: u8) -> IpAddr {
         let [a, b, c] = self.net;
-        match self.is_v6 {
-            true => Ipv6Addr::new(0xfd77, 0, 0, 0, 0, 0, 0, number.into()).into(),
-            false => Ipv4Addr::new(a, b, c, number).into(),
+        if self.is_v6 {
+            Ipv6Addr::new(0xfd77, 0, 0, 0, 0, 0, 0, number.into()).into()
+        } else {
+            Ipv4Addr::new(a, b, c, number).into()
         }
     }
 

@@ -136,7 +136,7 @@ impl LargeSwarm {
     }
 
     fn skep(&self, line: &str) -> CmdOutput {
-        self.cluster[0].skep(&Vec::from_iter(line.split(' ')))
+        self.cluster[0].skep(&line.split(' ').collect::<Vec<_>>())
     }
 
     fn wait_until_ready(&self) {
@@ -186,7 +186,7 @@ impl LargeSwarm {
 impl Drop for LargeSwarm {
     /// Ends all agents first. Otherwise the others would take over the tasks of each.
     fn drop(&mut self) {
-        for number in Vec::from_iter(self.cluster.running()) {
+        for number in self.cluster.running().collect::<Vec<_>>() {
             self.cluster[number].kill_agent();
         }
     }

@@ -23,9 +23,10 @@ pub fn separate_nodes() {
 /// Returns the root of the system that has the peer's programs. Benchmarks use Debian 13's Docker,
 /// which `tests/bench` unpacks, and tests the machine's own.
 pub fn docker_root() -> PathBuf {
-    match IS_ENABLED.load(Ordering::Relaxed) {
-        true => crate::target().join("docker-trixie"),
-        false => PathBuf::from("/"),
+    if IS_ENABLED.load(Ordering::Relaxed) {
+        crate::target().join("docker-trixie")
+    } else {
+        PathBuf::from("/")
     }
 }
 

@@ -42,7 +42,7 @@ pub type Round = fn(&mut Soak);
 
 #[track_caller]
 fn skep(node: &Node, line: &str) -> CmdOutput {
-    node.skep(&Vec::from_iter(line.split_whitespace()))
+    node.skep(&line.split_whitespace().collect::<Vec<_>>())
 }
 
 impl Soak {

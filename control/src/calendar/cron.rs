@@ -162,9 +162,10 @@ impl CronExpression {
         };
         let day = self.days >> time.day() & 1 == 1;
         let weekday = self.weekdays >> time.weekday().num_days_from_sunday() & 1 == 1;
-        let has_day = match self.matches_either_day {
-            true => day || weekday,
-            false => day && weekday,
+        let has_day = if self.matches_either_day {
+            day || weekday
+        } else {
+            day && weekday
         };
         has_day && self.months >> time.month() & 1 == 1
     }

@@ -180,9 +180,10 @@ fn as_go(value: &Value, is_written: bool) -> Value {
 
 fn to_json(function: &str, value: &Value) -> Result<String, String> {
     let value = as_go(value, true);
-    let mut text = match function.ends_with("Pretty") {
-        true => serde_json::to_string_pretty(&value).map_err(|error| error.to_string())?,
-        false => value.to_json(),
+    let mut text = if function.ends_with("Pretty") {
+        serde_json::to_string_pretty(&value).map_err(|error| error.to_string())?
+    } else {
+        value.to_json()
     };
     if !function.contains("Unescaped") {
         for (mark, escape) in [('<', "\\u003c"), ('>', "\\u003e"), ('&', "\\u0026")] {

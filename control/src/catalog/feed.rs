@@ -191,9 +191,10 @@ impl Feed {
         }
         self.recalls_until = self.recalls_until.filter(|until| now < *until);
         for (id, entry) in before {
-            match entry.version.is_none() && self.recalls_until.is_some() {
-                true => drop(self.nodes.insert(id, entry)),
-                false => is_changed = true,
+            if entry.version.is_none() && self.recalls_until.is_some() {
+                self.nodes.insert(id, entry);
+            } else {
+                is_changed = true;
             }
         }
         is_changed
@@ -337,9 +338,10 @@ mod tests {
                 node
             });
             feed.update(Millis(now), &listing(), live, |node, networks| {
-                match node.as_str() == serving {
-                    true => report(node, networks),
-                    false => NodeReport::default(),
+                if node.as_str() == serving {
+                    report(node, networks)
+                } else {
+                    NodeReport::default()
                 }
             });
             tasks(feed)

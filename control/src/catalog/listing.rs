@@ -304,7 +304,9 @@ mod tests {
             state.apply(index, WallTime(1), changes);
             let listing = Listing::for_node(&state, &"edge".into());
             let specs = listing.services[&"web".into()].earlier.iter();
-            Vec::from_iter(specs.map(|spec| spec.labels["skep.port"].clone()))
+            specs
+                .map(|spec| spec.labels["skep.port"].clone())
+                .collect::<Vec<_>>()
         };
         assert_eq!(earlier_ports(8, "82", ""), [""; 0]);
         assert_eq!(earlier_ports(9, "90", "web:2"), ["82"]);

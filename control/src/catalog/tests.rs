@@ -372,15 +372,18 @@ fn work_grows_with_the_size_of_the_catalogue() {
     ];
     for count in [100, 1000] {
         let mut catalog = catalog();
-        catalog.services = Vec::from_iter((0..count).map(|number| {
-            let route = format!("s{number}.lan/api");
-            let pairs = [("skep.route", route.as_str()), ("skep.tags", "a,b")];
-            let task = |slot| instance(&format!("{number:020}{slot:05}"), "n2", 1, Health::Passing);
-            Service {
-                instances: (0..5).map(task).collect(),
-                ..service(&format!("stack_service{number}"), &pairs)
-            }
-        }));
+        catalog.services = (0..count)
+            .map(|number| {
+                let route = format!("s{number}.lan/api");
+                let pairs = [("skep.route", route.as_str()), ("skep.tags", "a,b")];
+                let task =
+                    |slot| instance(&format!("{number:020}{slot:05}"), "n2", 1, Health::Passing);
+                Service {
+                    instances: (0..5).map(task).collect(),
+                    ..service(&format!("stack_service{number}"), &pairs)
+                }
+            })
+            .collect::<Vec<_>>();
         for source in SHIPPED.iter().chain(&usual) {
             let rendered = render_within(source, &catalog, Some(count * (24 << 10)));
             let rendered = rendered.unwrap_or_else(|error| panic!("{source}: {error}"));

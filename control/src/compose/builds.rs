@@ -89,9 +89,10 @@ pub(super) fn resolve(build: &mut Build, context: &Surroundings) {
 }
 
 fn context_path(path: &str, context: &Surroundings) -> String {
-    match path.contains("://") || path.starts_with("git@") {
-        true => path.to_owned(),
-        false => resolve::absolute_path(&context.folder, &resolve::expand_home(path, context)),
+    if path.contains("://") || path.starts_with("git@") {
+        path.to_owned()
+    } else {
+        resolve::absolute_path(&context.folder, &resolve::expand_home(path, context))
     }
 }
 
@@ -167,9 +168,10 @@ fn take_request(
         );
     }
     for (name, path) in pairs("additional_contexts")? {
-        let path = match path.contains(':') {
-            true => path,
-            false => resolve::absolute_path(&folder, &path),
+        let path = if path.contains(':') {
+            path
+        } else {
+            resolve::absolute_path(&folder, &path)
         };
         options.push(format!("--build-context={name}={path}"));
     }

@@ -8,10 +8,10 @@ const COMPOSE: Option<Dialect> = Some(Dialect::Compose);
 /// Loads one file for each text, which has the keys of the service `a`.
 fn load(layers: &[&str], dialect: Option<Dialect>) -> Result<Loaded, ComposeError> {
     let other = "b: {image: b, container_name: bee, volumes: ['vol:/v']}";
-    let files = Vec::from_iter(layers.iter().map(|keys| File {
+    let files: Vec<_> = layers.iter().map(|keys| File {
         text: format!("{{services: {{a: {{image: a, {keys}}}, {other}}}, volumes: {{vol: {{}}, far: {{driver: s3}}}}}}"),
         ..File::default()
-    }));
+    }).collect();
     let environment = [("TAG".to_owned(), "2".to_owned())].into();
     let context = Surroundings {
         folder: "/shop".to_owned(),

@@ -23,9 +23,10 @@ pub(super) struct DotEnv {
 impl DotEnv {
     /// Fails if any line was skipped.
     pub(super) fn reject_skipped(mut self) -> Result<Self, ComposeError> {
-        match self.skipped.is_empty() {
-            true => Ok(self),
-            false => Err(self.skipped.swap_remove(0)),
+        if self.skipped.is_empty() {
+            Ok(self)
+        } else {
+            Err(self.skipped.swap_remove(0))
         }
     }
 }

@@ -74,9 +74,10 @@ fn add_with_references(
             Err(reason) => return fail(format!("open {name}: {reason}")),
         };
         let dir = resolve::absolute_path(&own.folder, &resolve::expand_home(&other.base_dir, &own));
-        let mut variables = match other.is_base {
-            true => BTreeMap::new(),
-            false => default_variables(&file.name, &other, &dir, &own, fetch)?,
+        let mut variables = if other.is_base {
+            BTreeMap::new()
+        } else {
+            default_variables(&file.name, &other, &dir, &own, fetch)?
         };
         variables.extend(file.variables.clone());
         let next = File {
@@ -134,9 +135,10 @@ fn default_variables(
 
 /// Returns the key and the verb that error messages use for this kind of reference.
 fn key_and_verb(is_base: bool) -> (&'static str, &'static str) {
-    match is_base {
-        true => ("extends", "extends"),
-        false => ("include", "includes"),
+    if is_base {
+        ("extends", "extends")
+    } else {
+        ("include", "includes")
     }
 }
 
@@ -162,9 +164,12 @@ fn references(file: &File, context: &Surroundings) -> Result<Vec<FileReference>,
     }
     let lookup = |name: &str| context.variable(name);
     // The warnings are collected when the whole file is read.
-    let substitute = |node: &mut Node| match context.interpolates {
-        true => interpolate::interpolate(node, super::Dialect::Stack, &lookup, &mut Vec::new()),
-        false => Ok(()),
+    let substitute = |node: &mut Node| {
+        if context.interpolates {
+            interpolate::interpolate(node, super::Dialect::Stack, &lookup, &mut Vec::new())
+        } else {
+            Ok(())
+        }
     };
     let located = |problem: ComposeError| problem.in_file(&file.name);
     let (top, _) = read::read_document(&file.text)

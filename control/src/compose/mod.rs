@@ -283,9 +283,10 @@ fn read_all(
         }
         // Discard most warnings of a base file: only its services are used.
         let mut discarded = Remarks::default();
-        let remarks = match file.is_base {
-            true => &mut discarded,
-            false => &mut draft.reading.remarks,
+        let remarks = if file.is_base {
+            &mut discarded
+        } else {
+            &mut draft.reading.remarks
         };
         let stack = build_stack(file, &root, selection, &context, &bases, copies, remarks);
         if file.is_base {

@@ -66,9 +66,10 @@ impl Mount {
     }
 
     pub fn set_creates_source(&mut self, creates: bool) {
-        match creates {
-            true => self.extensions.set(CREATE_KEY, Value::Bool(true)),
-            false => self.extensions.reset(&[CREATE_KEY.to_owned()]),
+        if creates {
+            self.extensions.set(CREATE_KEY, Value::Bool(true))
+        } else {
+            self.extensions.reset(&[CREATE_KEY.to_owned()])
         }
     }
 

@@ -55,9 +55,10 @@ impl Section for Ports {
         for (number, item) in node.items()?.iter().enumerate() {
             let read = match &item.value {
                 Value::Map(_) => Port::read(item, dropped).and_then(|port| {
-                    match port.target.max(port.published) > u16::MAX.into() {
-                        true => Err(item.error("has a port greater than 65535")),
-                        false => Ok(vec![port]),
+                    if port.target.max(port.published) > u16::MAX.into() {
+                        Err(item.error("has a port greater than 65535"))
+                    } else {
+                        Ok(vec![port])
                     }
                 }),
                 _ => item.scalar().and_then(|text| {

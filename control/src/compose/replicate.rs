@@ -23,10 +23,14 @@ impl Stack {
         }
         let Pairs(options) = Pairs::read(&node, &mut DroppedKeys::default()).map_err(within)?;
         Options::check(&options).map_err(|why| within(ComposeError::new(node.position, why)))?;
-        let pairs = Vec::from_iter(options.iter().map(|(key, value)| format!("{key}={value}")));
-        Ok(Some(match pairs.is_empty() {
-            true => true.to_string(),
-            false => pairs.join(","),
+        let pairs: Vec<_> = options
+            .iter()
+            .map(|(key, value)| format!("{key}={value}"))
+            .collect();
+        Ok(Some(if pairs.is_empty() {
+            true.to_string()
+        } else {
+            pairs.join(",")
         }))
     }
 }

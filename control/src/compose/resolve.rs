@@ -274,9 +274,10 @@ pub(super) fn absolute_path(dir: &str, path: &str) -> String {
         return path.to_owned();
     }
     let is_windows = is_windows_absolute(dir);
-    let whole = match is_windows && is_windows_absolute(path) {
-        true => path.to_owned(),
-        false => format!("{dir}/{path}"),
+    let whole = if is_windows && is_windows_absolute(path) {
+        path.to_owned()
+    } else {
+        format!("{dir}/{path}")
     };
     // `C:`, or the two backslashes before a server's name.
     let (root, rest) = whole.split_at(if is_windows { 2 } else { 0 });

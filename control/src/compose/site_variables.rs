@@ -288,12 +288,13 @@ pub fn fill_site_values(text: &str, values: &BTreeMap<String, String>) -> Result
         missing: BTreeSet::new(),
     };
     filling.node(&mut root);
-    match filling.missing.is_empty() {
-        true => Ok(yaml::print::print_document::<true>(&root.value)),
-        false => Err(format!(
+    if filling.missing.is_empty() {
+        Ok(yaml::print::print_document::<true>(&root.value))
+    } else {
+        Err(format!(
             "it has no value for {}",
             Vec::from_iter(filling.missing).join(", ")
-        )),
+        ))
     }
 }
 

@@ -77,9 +77,10 @@ impl Consensus {
         if entry.index <= self.raw.store().members_index() {
             return false;
         }
-        let change = match entry.entry_type == EntryType::EntryConfChange as i32 {
-            true => ConfChange::decode(entry.data.as_slice()).ok(),
-            false => None,
+        let change = if entry.entry_type == EntryType::EntryConfChange as i32 {
+            ConfChange::decode(entry.data.as_slice()).ok()
+        } else {
+            None
         };
         let is_known =
             |conf_change: &ConfChange| ConfChangeType::from_i32(conf_change.change_type).is_some();

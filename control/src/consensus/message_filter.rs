@@ -103,9 +103,10 @@ pub(super) fn check(
         }
         MessageType::MsgTimeoutNow => {
             let is_leader = message.term == local.term && from == local.leader;
-            match is_leader && local.vote_floor.is_none() {
-                true => check_can_win(local),
-                false => Drop,
+            if is_leader && local.vote_floor.is_none() {
+                check_can_win(local)
+            } else {
+                Drop
             }
         }
         MessageType::MsgAppendResponse => check_append_response(message, local),
@@ -123,20 +124,22 @@ pub(super) fn check_position(from: u64, position: &LogPosition) -> Result<(), St
         && terms.iter().all(|term| *term <= position.term)
         && indexes.iter().all(|index| *index <= TERM_MAX)
         && position.voters.len() <= MEMBERS_MAX;
-    match is_valid {
-        true => Ok(()),
-        false => Err(format!(
+    if is_valid {
+        Ok(())
+    } else {
+        Err(format!(
             "a handshake from member {from} is refused: invalid log position"
-        )),
+        ))
     }
 }
 
 /// Drops a message that could win an election, unless this member is a voter with no pending
 /// writes. `raft` panics if it wins with unpersisted entries.
 fn check_can_win(local: &LocalState) -> Verdict {
-    match local.is_writing || !local.is_voter {
-        true => Drop,
-        false => Accept,
+    if local.is_writing || !local.is_voter {
+        Drop
+    } else {
+        Accept
     }
 }
 
@@ -205,12 +208,13 @@ fn check_snapshot(message: &Message) -> Verdict {
         && distinct.len() == ids().count()
         && distinct.len() <= MEMBERS_MAX
         && !distinct.contains(&0);
-    match is_not_joint && is_valid {
-        true => Accept,
-        false => reject(
+    if is_not_joint && is_valid {
+        Accept
+    } else {
+        reject(
             message,
             "the snapshot's membership configuration is invalid",
-        ),
+        )
     }
 }
 
@@ -229,9 +233,10 @@ fn check_append_response(message: &Message, local: &LocalState) -> Verdict {
     }
     // The rejection predates the follower's match index. `raft` would move the next index back
     // below the match index (fixed upstream, but not released).
-    match message.reject && message.reject_hint < local.matched {
-        true => Drop,
-        false => Accept,
+    if message.reject && message.reject_hint < local.matched {
+        Drop
+    } else {
+        Accept
     }
 }
 

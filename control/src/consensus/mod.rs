@@ -300,9 +300,10 @@ impl Consensus {
     }
 
     fn is_disk_dead(&self) -> bool {
-        match self.has_disk_error {
-            true => self.writing_ticks >= DISK_ERROR_TICKS,
-            false => self.writing_ticks >= DISK_STALL_TICKS,
+        if self.has_disk_error {
+            self.writing_ticks >= DISK_ERROR_TICKS
+        } else {
+            self.writing_ticks >= DISK_STALL_TICKS
         }
     }
 
@@ -512,9 +513,10 @@ impl Consensus {
     /// Returns true once the entries that were in the log at startup are applied. A leader must
     /// also have committed an entry of its own term, and a follower must know a leader.
     pub fn has_caught_up(&self) -> bool {
-        match self.is_leader() {
-            true => self.applied > self.startup_index && self.raw.raft.commit_to_current_term(),
-            false => self.leader().is_some() && self.applied >= self.startup_index,
+        if self.is_leader() {
+            self.applied > self.startup_index && self.raw.raft.commit_to_current_term()
+        } else {
+            self.leader().is_some() && self.applied >= self.startup_index
         }
     }
     /// Returns the index of the last entry returned as committed.

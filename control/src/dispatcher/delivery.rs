@@ -127,9 +127,10 @@ impl Dispatcher {
     /// Records that every node's assignments or cluster info changed at `index`.
     pub(crate) fn queue_all(&mut self, index: u64, is_assignment: bool) {
         for state in self.nodes.values_mut() {
-            match is_assignment {
-                true => state.assignment.advance(index),
-                false => state.info.advance(index),
+            if is_assignment {
+                state.assignment.advance(index)
+            } else {
+                state.info.advance(index)
             }
         }
         self.dirty.extend(self.nodes.keys().cloned());
@@ -181,9 +182,10 @@ impl Dispatcher {
             if let Some(state) = self.nodes.get_mut(&node) {
                 state.retry_at = None;
                 state.mark_unsent();
-                let silent_at = match is_connected(&node) {
-                    true => state.first_sent_at.map(|at| at.plus(SILENCE_TIMEOUT_MS)),
-                    false => state.connect_deadline,
+                let silent_at = if is_connected(&node) {
+                    state.first_sent_at.map(|at| at.plus(SILENCE_TIMEOUT_MS))
+                } else {
+                    state.connect_deadline
                 };
                 if silent_at.is_some_and(|at| at <= now)
                     && !std::mem::replace(&mut state.is_silent, true)

@@ -322,12 +322,13 @@ impl Keepers {
         let replica = replicas.nodes.entry(order.node.clone()).or_default();
         replica.order = None;
         replica.is_held = outcome == Outcome::Held;
-        let (delay, failures) = match replica.is_held {
-            true => (CONFIRMATION_MS, 0),
-            false => (
+        let (delay, failures) = if replica.is_held {
+            (CONFIRMATION_MS, 0)
+        } else {
+            (
                 backoff_ms(replica.failures),
                 replica.failures.saturating_add(1),
-            ),
+            )
         };
         replica.ask_at = now.plus(delay);
         replica.failures = failures;
@@ -454,13 +455,12 @@ impl<'a> Choice<'a> {
         let is_waiting = |it: &Replica| !it.is_active() && !it.is_due(now);
         let waiting = replicas.nodes.values().filter(|it| is_waiting(it));
         let waiting = waiting.filter(|it| it.failures > 0).count();
-        let mut nodes: Vec<&Node> = match held >= COPIES || waiting >= WAITING_MAX {
-            true => {
-                let active = replicas.nodes.iter().filter(|it| it.1.is_active());
-                let active = active.filter_map(|it| state.node(it.0));
-                active.chain(state.nodes_managing()).collect()
-            }
-            false => state.nodes().collect(),
+        let mut nodes: Vec<&Node> = if held >= COPIES || waiting >= WAITING_MAX {
+            let active = replicas.nodes.iter().filter(|it| it.1.is_active());
+            let active = active.filter_map(|it| state.node(it.0));
+            active.chain(state.nodes_managing()).collect()
+        } else {
+            state.nodes().collect()
         };
         let unknown = Replica::default();
         let replica = |node: &Node| replicas.nodes.get(&node.id).unwrap_or(&unknown);
@@ -481,9 +481,10 @@ impl<'a> Choice<'a> {
         });
         nodes.dedup_by_key(|node| &node.id);
         let suited = nodes.iter().take(COPIES).filter(|it| is_suited(it)).count();
-        nodes.truncate(match self.is_restricted {
-            true => suited,
-            false => suited.max(COPIES_MIN),
+        nodes.truncate(if self.is_restricted {
+            suited
+        } else {
+            suited.max(COPIES_MIN)
         });
         if nodes.len() == COPIES && nodes.iter().all(|node| replica(node).is_held) {
             let is_chosen = |id: &NodeId| nodes.iter().any(|node| node.id == *id);

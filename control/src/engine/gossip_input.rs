@@ -205,9 +205,10 @@ impl Engine {
         let has_outages = !out.down.is_empty();
         for (node, is_graceful) in out.down {
             has_changed |= self.liveness.mark_gone(&node);
-            match is_graceful {
-                true => has_changed |= self.liveness.set_restarting(at.now, &node, false),
-                false => self.begin_outage(at.now, &node),
+            if is_graceful {
+                has_changed |= self.liveness.set_restarting(at.now, &node, false);
+            } else {
+                self.begin_outage(at.now, &node)
             }
             self.stale_routes.nodes.insert(node);
         }
@@ -452,8 +453,9 @@ impl Engine {
 /// Returns a task's addresses as soon as they are assigned, so that other nodes can route replies
 /// to its first packet.
 fn task_addresses(assigned: &NodeAssignment, latest: &Attempt) -> Vec<Address> {
-    match latest.addresses.is_empty() {
-        true => assigned.addresses.clone(),
-        false => latest.addresses.clone(),
+    if latest.addresses.is_empty() {
+        assigned.addresses.clone()
+    } else {
+        latest.addresses.clone()
     }
 }

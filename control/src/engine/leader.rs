@@ -183,9 +183,10 @@ impl LeaderState {
                 continue;
             }
             let has_reported = id == own || self.cert_roles.contains_key(id);
-            let undelivered = match reach.is_cut_off(id) {
-                true => undelivered(id),
-                false => BTreeSet::new(),
+            let undelivered = if reach.is_cut_off(id) {
+                undelivered(id)
+            } else {
+                BTreeSet::new()
             };
             let reach = match reach.state(id) {
                 NodeState::Ready if has_reported => Planned::Up,

@@ -33,9 +33,10 @@ pub(super) fn decode_entry(data: &[u8], max_version: u16) -> Result<(Proposal, &
 /// Decodes a snapshot of the cluster state, with the same errors as `decode_entry`.
 pub(super) fn decode_snapshot(bytes: &[u8], max_version: u16) -> Result<State, u16> {
     let (required, _) = state::split_marker(bytes);
-    match required <= max_version {
-        true => State::from_snapshot(bytes).map_err(|_| max_version.saturating_add(1)),
-        false => Err(required),
+    if required <= max_version {
+        State::from_snapshot(bytes).map_err(|_| max_version.saturating_add(1))
+    } else {
+        Err(required)
     }
 }
 

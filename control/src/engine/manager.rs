@@ -131,9 +131,10 @@ impl Manager {
     }
     /// Returns how many ticks may be slept through. None are while the agent is stopping.
     pub(super) fn skippable_ticks(&self, is_stopping: bool) -> u64 {
-        match is_stopping {
-            true => 0,
-            false => self.raft.quiet_ticks().min(SKIPPED_TICKS_MAX) as u64,
+        if is_stopping {
+            0
+        } else {
+            self.raft.quiet_ticks().min(SKIPPED_TICKS_MAX) as u64
         }
     }
     pub(super) fn unplaced(&self) -> &BTreeMap<ServiceId, Unplaced> {

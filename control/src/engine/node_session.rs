@@ -265,9 +265,10 @@ impl Engine {
         self.worker.measure(cluster_info.measured_services());
         let cluster_info = Box::new(cluster_info);
         if !is_same && should_persist {
-            let due = match before.is_some_and(|before| before.differs_in_services(&cluster_info)) {
-                true => now.plus(WRITE_DELAY_MS),
-                false => now,
+            let due = if before.is_some_and(|before| before.differs_in_services(&cluster_info)) {
+                now.plus(WRITE_DELAY_MS)
+            } else {
+                now
             };
             let waiting = &mut self.waiting.info_write_due;
             *waiting = waiting.iter().copied().chain([due]).min();
@@ -329,22 +330,27 @@ impl Engine {
             description: &self.description,
             role: member.role,
             // The leader answers 0 with the current assignments.
-            generation: match worker.awaits_confirmation() {
-                true => 0,
-                false => worker.generation(),
+            generation: if worker.awaits_confirmation() {
+                0
+            } else {
+                worker.generation()
             },
             info_version: cluster_info.map_or(0, |durable| durable.version),
             all_ids: &|| worker.assigned().map(|it| it.id.clone()).collect(),
-            observed: &|id| match unpersisted.contains_key(id) {
-                true => durable.get(id).cloned(),
-                false => worker.seen(id).cloned(),
+            observed: &|id| {
+                if unpersisted.contains_key(id) {
+                    durable.get(id).cloned()
+                } else {
+                    worker.seen(id).cloned()
+                }
             },
             load: &|id| worker.load(id),
         };
         if let Some((leader, report)) = self.reporter.next_report(now, &facts) {
-            let message = match report.description.is_some() {
-                true => AnyMessage::Report(Box::new(report), self.storage.clone()),
-                false => Message::Report(Box::new(report)).into(),
+            let message = if report.description.is_some() {
+                AnyMessage::Report(Box::new(report), self.storage.clone())
+            } else {
+                Message::Report(Box::new(report)).into()
             };
             self.send(&leader, message, effects);
         }

@@ -29,9 +29,10 @@ pub(super) enum BootGrace {
 
 impl BootGrace {
     pub(super) fn new(has_booted: bool) -> Self {
-        match has_booted {
-            true => Self::Pending,
-            false => Self::Until(Millis(0)),
+        if has_booted {
+            Self::Pending
+        } else {
+            Self::Until(Millis(0))
         }
     }
 
@@ -71,9 +72,10 @@ impl Engine {
 
     /// Returns how long a request should wait for a leader, in ms.
     pub(super) fn leader_wait_ms(&self, now: Millis) -> u64 {
-        match self.outages.has_stalls(now) {
-            true => STALLING_LEADER_WAIT_MS,
-            false => LEADER_WAIT_MS,
+        if self.outages.has_stalls(now) {
+            STALLING_LEADER_WAIT_MS
+        } else {
+            LEADER_WAIT_MS
         }
     }
 

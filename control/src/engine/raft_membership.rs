@@ -368,17 +368,19 @@ impl Engine {
         let dirty = dirty.iter_among(self.state.nodes().map(|node| &node.id));
         let candidates: BTreeSet<&NodeId> = managing.chain(dirty).collect();
         for node in candidates.into_iter().filter_map(|id| self.state.node(id)) {
-            let addr = match node.id == *own {
-                true => self.member.as_ref().map(|member| member.addr),
-                false => self.liveness.gossip_addr(&node.id),
+            let addr = if node.id == *own {
+                self.member.as_ref().map(|member| member.addr)
+            } else {
+                self.liveness.gossip_addr(&node.id)
             };
             change = with_new_address(node, addr);
             if change.is_some() {
                 break;
             }
-            let cert_role = match node.id == *own {
-                true => own_role,
-                false => leader.cert_roles.get(&node.id).copied(),
+            let cert_role = if node.id == *own {
+                own_role
+            } else {
+                leader.cert_roles.get(&node.id).copied()
             };
             let step = next_step(node, cert_role, leader.leaving.contains(&node.id), raft);
             let result = match step {
@@ -463,9 +465,10 @@ fn next_step(
         Some(id) if !is_member(id) => MembershipStep::AddLearner(id),
         Some(id) if raft.learners().contains(&id) => {
             let progress = raft.progress(id);
-            match progress.is_some_and(|it| it.is_active && it.is_caught_up()) {
-                true => MembershipStep::Promote(id),
-                false => MembershipStep::None,
+            if progress.is_some_and(|it| it.is_active && it.is_caught_up()) {
+                MembershipStep::Promote(id)
+            } else {
+                MembershipStep::None
             }
         }
         Some(_) => MembershipStep::None,

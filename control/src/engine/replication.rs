@@ -250,9 +250,10 @@ impl Engine {
             return from_state;
         };
         let from_info = info.managers.iter().cloned();
-        match info.version > self.state.version() {
-            true => from_info.chain(from_state).collect(),
-            false => from_state.into_iter().chain(from_info).collect(),
+        if info.version > self.state.version() {
+            from_info.chain(from_state).collect()
+        } else {
+            from_state.into_iter().chain(from_info).collect()
         }
     }
 

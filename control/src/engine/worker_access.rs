@@ -38,9 +38,10 @@ impl Engine {
 
     /// Returns the managers that this node vouches for in its gossip record.
     pub(super) fn vouched_managers(&self) -> Vec<NodeId> {
-        match self.restrictions.is_some() && self.manager.is_some() {
-            true => self.listed_managers().cloned().collect(),
-            false => Vec::new(),
+        if self.restrictions.is_some() && self.manager.is_some() {
+            self.listed_managers().cloned().collect()
+        } else {
+            Vec::new()
         }
     }
 

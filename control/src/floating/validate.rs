@@ -132,11 +132,12 @@ pub(crate) fn check_in(
             .into_iter()
             .chain(name.map(Target::Name)),
     );
-    match all.len() > TARGETS_MAX {
-        true => Err(format!(
+    if all.len() > TARGETS_MAX {
+        Err(format!(
             "the limit \"floating addresses and mDNS names in a swarm\" is {TARGETS_MAX}: let services share one"
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 
@@ -168,7 +169,7 @@ pub(crate) fn subnet_warning(state: &State, spec: &ServiceSpec) -> Option<String
     let nodes = state
         .nodes()
         .filter_map(|it| it.addr.parse().map(|it: SocketAddr| it.ip()).ok());
-    let nodes = Vec::from_iter(nodes.filter(|it| it.is_ipv4() == ip.is_ipv4()));
+    let nodes: Vec<_> = nodes.filter(|it| it.is_ipv4() == ip.is_ipv4()).collect();
     let example = nodes.first()?;
     nodes.iter().all(|it| !subnet.contains(it)).then(|| {
         format!(

@@ -180,9 +180,10 @@ impl Gossip {
         } else if pings.received_at.len() < NODES_MAX {
             pings.received_at.insert(from.clone(), now);
         }
-        match self.active.contains_key(from) {
-            true => pings.cancel(from),
-            false => pings.has_changed = true,
+        if self.active.contains_key(from) {
+            pings.cancel(from)
+        } else {
+            pings.has_changed = true;
         }
     }
 
@@ -295,9 +296,10 @@ impl Gossip {
         let interval_ms = VERIFY_INTERVAL_MS * self.swim.slowdown();
         let busy_until = self.pings.verifying_until.max(now).plus(interval_ms);
         let is_allowed = busy_until.since(now) <= VERIFY_BURST * interval_ms;
-        match is_allowed {
-            true => self.pings.verifying_until = busy_until,
-            false => self.sync_with_trusted_soon(now),
+        if is_allowed {
+            self.pings.verifying_until = busy_until;
+        } else {
+            self.sync_with_trusted_soon(now)
         }
         is_allowed
     }

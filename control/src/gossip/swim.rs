@@ -174,11 +174,11 @@ impl Swim {
         let probe = self.unanswered.iter().rfind(|(target, _)| *target == key);
         if let Some(&(_, sent_at)) = probe.filter(|_| packet.is_ack) {
             self.unanswered.retain(|(target, _)| *target != key);
-            match self.cancel_indirect_probe(now, &packet.src) {
-                true => self
-                    .pace
-                    .note_answer(Duration::from_millis(now.since(sent_at)), PROBE_RTT),
-                false => self.pace.note_late(),
+            if self.cancel_indirect_probe(now, &packet.src) {
+                self.pace
+                    .note_answer(Duration::from_millis(now.since(sent_at)), PROBE_RTT)
+            } else {
+                self.pace.note_late()
             }
         }
     }

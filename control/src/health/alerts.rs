@@ -77,17 +77,18 @@ impl Notifier {
     ) -> Vec<(Condition, bool)> {
         self.follow(view);
         // A leader that is cut off sees every other node down, and none of that need be true.
-        let (ended, mut began) = match self.role == Role::Leader && self.outbox.is_quiet(now) {
-            true => (Vec::new(), self.report_cut_off(now, wall, view, monitor)),
-            false => (
+        let (ended, mut began) = if self.role == Role::Leader && self.outbox.is_quiet(now) {
+            (Vec::new(), self.report_cut_off(now, wall, view, monitor))
+        } else {
+            (
                 self.resolve(now, wall, monitor),
                 self.fire(now, wall, monitor),
-            ),
+            )
         };
         began.retain(|condition| self.effects.remove(&condition.key()).is_none());
         let ended = ended.into_iter().map(|condition| (condition, false));
         let began = began.into_iter().map(|condition| (condition, true));
-        let mut changes = Vec::from_iter(ended.chain(began));
+        let mut changes: Vec<_> = ended.chain(began).collect();
         changes.extend(self.follow_effects(now, monitor));
         if self.settings.webhook.is_empty() {
             self.ledger.alerts.retain(|it| it.ends_at.is_none());
@@ -133,7 +134,7 @@ impl Notifier {
                     .alerts
                     .iter()
                     .filter(|it| ledger.position(&it.condition.key()).is_none());
-                let inherited = Vec::from_iter(inherited.cloned());
+                let inherited: Vec<_> = inherited.cloned().collect();
                 ledger.alerts.splice(..0, inherited);
                 ledger.dropped = stored.dropped;
             }
@@ -177,7 +178,7 @@ impl Notifier {
         let ended = self
             .effects
             .extract_if(.., |key, _| !monitor.tracked.contains_key(key));
-        let mut changes = Vec::from_iter(ended.map(|(_, condition)| (condition, false)));
+        let mut changes: Vec<_> = ended.map(|(_, condition)| (condition, false)).collect();
         if self.role == Role::Follower || self.role == Role::Leader && self.outbox.is_quiet(now) {
             return changes;
         }
@@ -268,9 +269,10 @@ impl Notifier {
             let condition = self.as_alert(&tracked.finding.condition);
             let effects = monitor.describe_effects(tracked);
             let starts_at = before(wall, now.since(tracked.since));
-            match self.admit(condition.clone(), effects, starts_at) {
-                true => fired.push(condition),
-                false => self.overflow += 1,
+            if self.admit(condition.clone(), effects, starts_at) {
+                fired.push(condition)
+            } else {
+                self.overflow += 1;
             }
         }
         fired

@@ -24,10 +24,10 @@ pub(super) fn failures_of(node: &NodeId) -> [Key; 3] {
 
 /// Returns `a, b and 9 more`.
 pub(super) fn short_list(names: impl Iterator<Item = String>) -> String {
-    let names = Vec::from_iter(names);
+    let names: Vec<_> = names.collect();
     let shown = names.iter().take(NAMES_MAX);
     let shown = shown.map(|name| &name[..name.floor_char_boundary(NAME_BYTES_MAX)]);
-    let text = Vec::from_iter(shown).join(", ");
+    let text = shown.collect::<Vec<_>>().join(", ");
     match names.len().saturating_sub(NAMES_MAX) {
         0 => text,
         more => format!("{text} and {more} more"),
@@ -65,7 +65,7 @@ impl Monitor {
         let fires = |cause: &Tracked| cause.is_listed && now.since(cause.since) >= HOLD_MS;
         let all = self.tracked.iter();
         let explained = all.filter(|(_, effect)| self.cause_of(effect).is_some_and(fires));
-        let explained = BTreeSet::from_iter(explained.map(|(key, _)| key.clone()));
+        let explained: BTreeSet<_> = explained.map(|(key, _)| key.clone()).collect();
         for (key, tracked) in &mut self.tracked {
             if explained.contains(key) {
                 tracked.explained_at = Some(now);
@@ -82,7 +82,7 @@ impl Monitor {
                     .is_some_and(|found| std::ptr::eq(found, cause))
         };
         let effects = self.tracked.values().filter(follows);
-        let mut effects = Vec::from_iter(effects.map(|effect| &effect.finding.condition));
+        let mut effects: Vec<_> = effects.map(|effect| &effect.finding.condition).collect();
         effects.sort_by_key(|effect| (effect.severity, effect.kind, &effect.object_name));
         let mut seen = BTreeSet::new();
         let names = effects

@@ -9,7 +9,7 @@ const RENEWAL_MS: u64 = 60_000;
 
 pub(super) fn find(view: View<'_>) -> Vec<Finding> {
     let exposures = view.removed_holders().filter_map(exposure);
-    Vec::from_iter(exposures.chain(rotation(view)))
+    exposures.chain(rotation(view)).collect::<Vec<_>>()
 }
 
 fn exposure(holder: RemovedHolder<'_>) -> Option<Finding> {
@@ -43,7 +43,7 @@ fn rotation(view: View<'_>) -> Option<Finding> {
         let own = &node.description.tls;
         own.cert_issuer_public_key != issuer.cert_issuer_public_key
     };
-    let behind = Vec::from_iter(state.nodes().filter(is_behind));
+    let behind: Vec<_> = state.nodes().filter(is_behind).collect();
     let down = behind.iter().find(|node| view.is_down(&node.id));
     let first = *down.or(behind.first())?;
     let name = first.display_name();

@@ -92,12 +92,13 @@ impl Message {
             if self.is_firing && !alert.effects.is_empty() {
                 summary += &format!(". Affected: {}", cut(&alert.effects, field_bytes));
             }
-            lines.push(match self.is_firing {
-                true => format!(
+            lines.push(if self.is_firing {
+                format!(
                     "{fleet}: {summary} ({})\nWhat to do: {remedy}",
                     condition.severity.as_str()
-                ),
-                false => format!("{fleet}, resolved: {summary}"),
+                )
+            } else {
+                format!("{fleet}, resolved: {summary}")
             });
             let mut labels = json!({
                 "alertname": condition.kind,
@@ -154,9 +155,10 @@ fn fits(json: &Value) -> bool {
 }
 
 fn cut(text: &str, bytes_max: usize) -> String {
-    match text.len() <= bytes_max {
-        true => text.to_owned(),
-        false => format!("{}…", &text[..text.floor_char_boundary(bytes_max)]),
+    if text.len() <= bytes_max {
+        text.to_owned()
+    } else {
+        format!("{}…", &text[..text.floor_char_boundary(bytes_max)])
     }
 }
 

@@ -248,7 +248,7 @@ impl Monitor {
                 _ => tracked.is_present && tracked.is_listed,
             }
         };
-        let mut all = Vec::from_iter(self.tracked.values().filter(is_shown));
+        let mut all: Vec<_> = self.tracked.values().filter(is_shown).collect();
         all.sort_by_key(|it| {
             let condition = &it.finding.condition;
             (condition.severity, condition.kind, &condition.object_name)

@@ -52,33 +52,36 @@ pub(super) fn cut_off(view: View<'_>) -> Option<Condition> {
 
 fn addresses(view: View<'_>) -> Vec<Finding> {
     let statuses = view.floating_addresses();
-    Vec::from_iter(statuses.iter().filter_map(|status| {
-        let (kind, delay_ms) = match status.conflict {
-            Some(_) => (Kind::AddressConflict, 0),
-            // A node that boots may still be waiting for its lease.
-            None if status.is_unusable => (Kind::AddressUnusable, BOOT_MS),
-            None => return None,
-        };
-        let target = status.target.to_string();
-        let finding = Object::new(ObjectType::Address, &target, &target).critical(
-            kind,
-            format!(
-                "{target} of {}: {}",
-                status.services.join(", "),
-                status.message
-            ),
-            format!(
-                "give it a free address or name of the nodes' LAN: `skep service update \
+    statuses
+        .iter()
+        .filter_map(|status| {
+            let (kind, delay_ms) = match status.conflict {
+                Some(_) => (Kind::AddressConflict, 0),
+                // A node that boots may still be waiting for its lease.
+                None if status.is_unusable => (Kind::AddressUnusable, BOOT_MS),
+                None => return None,
+            };
+            let target = status.target.to_string();
+            let finding = Object::new(ObjectType::Address, &target, &target).critical(
+                kind,
+                format!(
+                    "{target} of {}: {}",
+                    status.services.join(", "),
+                    status.message
+                ),
+                format!(
+                    "give it a free address or name of the nodes' LAN: `skep service update \
                  --label-add {} {}`",
-                match target.parse::<std::net::IpAddr>() {
-                    Ok(_) => format!("{ADDRESS_LABEL}=ADDRESS"),
-                    Err(_) => format!("{MDNS_LABEL}=NAME"),
-                },
-                status.services.first().map_or("SERVICE", String::as_str)
-            ),
-        );
-        Some(finding.after(delay_ms))
-    }))
+                    match target.parse::<std::net::IpAddr>() {
+                        Ok(_) => format!("{ADDRESS_LABEL}=ADDRESS"),
+                        Err(_) => format!("{MDNS_LABEL}=NAME"),
+                    },
+                    status.services.first().map_or("SERVICE", String::as_str)
+                ),
+            );
+            Some(finding.after(delay_ms))
+        })
+        .collect::<Vec<_>>()
 }
 
 /// Finds the pairs of nodes that are both up, and do not reach each other. They share a condition,
@@ -120,11 +123,11 @@ fn quorum(view: View<'_>) -> Option<Finding> {
     if view.leader.is_some() {
         return None;
     }
-    let voters = Vec::from_iter(
-        view.state()
-            .nodes()
-            .filter_map(|it| view.manager_status(it)),
-    );
+    let voters: Vec<_> = view
+        .state()
+        .nodes()
+        .filter_map(|it| view.manager_status(it))
+        .collect();
     let count = |wanted| voters.iter().filter(|it| it.reachability == wanted).count();
     let reached = count(Reachability::Reachable);
     let lost = count(Reachability::Unreachable);
@@ -149,9 +152,10 @@ fn quorum(view: View<'_>) -> Option<Finding> {
         names if names.is_empty() => "tasks keep running".to_owned(),
         names => format!("the fenced services {names} stop, and other tasks keep running"),
     };
-    let answers = match hears_nobody(view) {
-        true => format!("{own} is cut off or all other nodes are down"),
-        false => format!("{reached} of {} managers answer", voters.len()),
+    let answers = if hears_nobody(view) {
+        format!("{own} is cut off or all other nodes are down")
+    } else {
+        format!("{reached} of {} managers answer", voters.len())
     };
     let summary = format!(
         "the swarm has no leader, and {answers}: {tasks}, but none is replaced on another node"
@@ -183,9 +187,10 @@ fn absence(view: View<'_>, node: &Node, object: Object<'_>) -> Option<Finding> {
     let is_successor = |it: &Node| it.id != *id && it.display_name() == name && view.is_up(&it.id);
     let has_successor = view.state().nodes().any(is_successor);
     let mut namesakes = view.state().nodes().filter(|it| it.id != *id);
-    let target = match namesakes.any(|it| it.display_name() == name) {
-        true => id.as_str(),
-        false => name,
+    let target = if namesakes.any(|it| it.display_name() == name) {
+        id.as_str()
+    } else {
+        name
     };
     let mut removal = format!("`skep node rm {target}`");
     if node.spec.role == NodeRole::Manager {
@@ -196,9 +201,10 @@ fn absence(view: View<'_>, node: &Node, object: Object<'_>) -> Option<Finding> {
         format!("if the board has a new card, remove its old entry with {removal}")
     } else {
         let port = view.contact(id).map_or(2377, |it| it.addr.port());
-        let keys = match view.has_held_ca_key(node) {
-            true => ". Its card has the CA's key, so then run `skep swarm ca --rotate`",
-            false => "",
+        let keys = if view.has_held_ca_key(node) {
+            ". Its card has the CA's key, so then run `skep swarm ca --rotate`"
+        } else {
+            ""
         };
         format!(
             "check its power, its network and UDP port {port}. If the board is gone for good, run \

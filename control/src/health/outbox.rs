@@ -62,10 +62,15 @@ impl Notifier {
             return None;
         }
         let refusal = |alert: &Alert| outbox.refused.get(&alert.condition.key());
-        let mut due = Vec::from_iter(self.ledger.alerts.iter().filter(|alert| {
-            (!alert.is_sent || alert.ends_at.is_some())
-                && refusal(alert).is_none_or(|refusal| refusal.retry_at <= now)
-        }));
+        let mut due: Vec<_> = self
+            .ledger
+            .alerts
+            .iter()
+            .filter(|alert| {
+                (!alert.is_sent || alert.ends_at.is_some())
+                    && refusal(alert).is_none_or(|refusal| refusal.retry_at <= now)
+            })
+            .collect();
         // New alerts go before ends and second attempts, and the worst of them first.
         let group = |alert: &Alert| {
             let condition = &alert.condition;

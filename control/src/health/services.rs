@@ -47,12 +47,13 @@ pub(super) fn find(
             object,
         };
         all.extend(judge.update());
-        let finding = match service.spec.mode.is_job() {
-            true => judge.job(earlier),
-            false => judge
+        let finding = if service.spec.mode.is_job() {
+            judge.job(earlier)
+        } else {
+            judge
                 .crash_loop()
                 .or_else(|| judge.missing(waiting))
-                .or_else(|| judge.blocked_update()),
+                .or_else(|| judge.blocked_update())
         };
         all.extend(finding.map(|finding| finding.explained_by(judge.possible_causes())));
     }
@@ -109,8 +110,8 @@ impl Judge<'_> {
             is_up && observed.is_some_and(Observed::is_running)
         };
         let live = state.assignments_of(id).filter(|task| task.is_live());
-        let stuck = Vec::from_iter(live.filter(|task| !runs(task)));
-        let mut nodes = BTreeSet::from_iter(stuck.iter().filter_map(|task| task.node.as_ref()));
+        let stuck: Vec<_> = live.filter(|task| !runs(task)).collect();
+        let mut nodes: BTreeSet<_> = stuck.iter().filter_map(|task| task.node.as_ref()).collect();
         // A task that no node takes may be waiting for one that it could run on.
         if nodes.is_empty() || stuck.iter().any(|task| task.node.is_none()) {
             let placement = self.service.spec.task_template.placement.as_ref();
@@ -119,7 +120,9 @@ impl Judge<'_> {
             nodes.extend(eligible.map(|node| &node.id));
         }
         let failures = nodes.into_iter().flat_map(causes::failures_of);
-        Vec::from_iter(failures.chain([(Kind::UpdateFailed, id.to_string())]))
+        failures
+            .chain([(Kind::UpdateFailed, id.to_string())])
+            .collect::<Vec<_>>()
     }
 
     fn update(&self) -> Option<Finding> {

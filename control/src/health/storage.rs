@@ -13,7 +13,10 @@ pub const BACKUP_AGE_SECONDS_MAX: i64 = 8 * 24 * 3_600;
 
 pub(super) fn find(view: View<'_>, images: &[copies::Status<'_>]) -> Vec<Finding> {
     let statuses = view.volumes.statuses();
-    let mut all = Vec::from_iter(statuses.iter().filter_map(|status| volume(view, status)));
+    let mut all: Vec<_> = statuses
+        .iter()
+        .filter_map(|status| volume(view, status))
+        .collect();
     all.extend(statuses.iter().filter_map(|status| risk(view, status)));
     all.extend(left_behind(view));
     for (node, storage) in view.storage.into_iter().flatten() {
@@ -150,7 +153,7 @@ fn volume(view: View<'_>, status: &VolumeStatus) -> Option<Finding> {
         format!("see `skep volume ps {name}`"),
     );
     let holders = status.copies.iter().map(|copy| &copy.node_id);
-    let mut causes = Vec::from_iter(holders.flat_map(causes::failures_of));
+    let mut causes: Vec<_> = holders.flat_map(causes::failures_of).collect();
     // With no copy in trouble, a node is lacking for one more.
     if !status.copies.iter().any(is_stuck) {
         causes.extend(absences(view));

@@ -81,10 +81,11 @@ impl Subnet {
     }
     /// Converts a number to an address of this subnet's family.
     pub(crate) fn address(self, number: u128) -> IpAddr {
-        match self.is_v6() {
-            true => Ipv6Addr::from_bits(number).into(),
+        if self.is_v6() {
+            Ipv6Addr::from_bits(number).into()
+        } else {
             // IPv4 numbers fit in 32 bits.
-            false => Ipv4Addr::from_bits(number as u32).into(),
+            Ipv4Addr::from_bits(number as u32).into()
         }
     }
 }

@@ -119,9 +119,10 @@ impl Label {
     }
 
     fn matches(&self, name: &str) -> bool {
-        match self.name.ends_with('.') {
-            true => name.starts_with(self.name),
-            false => name == self.name,
+        if self.name.ends_with('.') {
+            name.starts_with(self.name)
+        } else {
+            name == self.name
         }
     }
 }

@@ -37,9 +37,10 @@ pub fn progress<E>(
     let ca = describe_ca(cluster)?;
     let mut nodes = view.state().nodes();
     let is_complete = nodes.all(|node| has_same_issuer(&node.description.tls, &ca));
-    Ok(match is_complete && view.is_leader() {
-        true => RotationProgress::Complete,
-        false => RotationProgress::Waiting,
+    Ok(if is_complete && view.is_leader() {
+        RotationProgress::Complete
+    } else {
+        RotationProgress::Waiting
     })
 }
 

@@ -28,7 +28,9 @@ pub(super) fn review(pass: &mut PlanPass<'_>) {
     let state = pass.input.state;
     pass.paths = state.records::<HostPath>().collect();
     let scope = pass.scope.iter().filter_map(|id| state.service(id));
-    let scope = Vec::from_iter(scope.filter(|it| it.spec.labels.contains_key(CREATE_DIRS_LABEL)));
+    let scope: Vec<_> = scope
+        .filter(|it| it.spec.labels.contains_key(CREATE_DIRS_LABEL))
+        .collect();
     if pass.paths.is_empty() && scope.is_empty() {
         return;
     }
@@ -95,10 +97,11 @@ fn adopt_tasks(pass: &mut PlanPass<'_>, service: &Service) {
 pub(super) fn store(pass: &mut PlanPass<'_>) {
     let state = pass.input.state;
     for (path, record) in std::mem::take(&mut pass.paths) {
-        let change = match record.is_used || !record.nodes.is_empty() {
+        let change = if record.is_used || !record.nodes.is_empty() {
             // `unanswered` tells the user of a full quota.
-            true => state.put_record(path, &record).unwrap_or_default(),
-            false => state.remove_record::<HostPath>(path),
+            state.put_record(path, &record).unwrap_or_default()
+        } else {
+            state.remove_record::<HostPath>(path)
         };
         pass.plan.changes.extend(change);
     }
@@ -242,11 +245,12 @@ fn check_others(
             _ => {}
         }
     }
-    match record.nodes.is_empty() {
-        true => Ok(()),
-        false => Err(format!(
+    if record.nodes.is_empty() {
+        Ok(())
+    } else {
+        Err(format!(
             "bind source path {path} was on a node that has been removed: {remedy}"
-        )),
+        ))
     }
 }
 

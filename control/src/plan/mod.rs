@@ -429,7 +429,11 @@ impl<'a> PlanPass<'a> {
         let Some(mut loads) = self.loads.take() else {
             return Err("no suitable node".to_owned());
         };
-        let leaving = Vec::from_iter(leaving.iter().copied().filter(|it| self.input.is_alive(it)));
+        let leaving: Vec<_> = leaving
+            .iter()
+            .copied()
+            .filter(|it| self.input.is_alive(it))
+            .collect();
         let service_index = loads.service_index(&service.id);
         let requirement = loads.requirement(service_index, &assignment);
         let result = match loads.fit_replacing(node, service_index, &requirement, &leaving) {

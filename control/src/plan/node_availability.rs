@@ -146,13 +146,14 @@ impl LivenessTracker {
         let record = self.records.entry(node.clone()).or_default();
         record.version = self.version;
         record.is_older_version = storage.is_none();
-        match storage
+        if storage
             .iter()
             .flat_map(|it| &it.copies)
             .any(|it| !it.is_empty())
         {
-            true => self.holders.insert(node.clone()),
-            false => self.holders.remove(node),
+            self.holders.insert(node.clone())
+        } else {
+            self.holders.remove(node)
         };
         record.storage = storage;
     }

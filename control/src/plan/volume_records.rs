@@ -243,9 +243,10 @@ fn note_losses(input: PlanInput<'_>, name: &str, record: &mut VolumeRecord) {
 pub(super) fn store(pass: &mut PlanPass<'_>) {
     let state = pass.input.state;
     for (name, record) in std::mem::take(&mut pass.volumes) {
-        let change = match record.copies.is_empty() {
-            true => Ok(state.remove_record::<VolumeRecord>(&name)),
-            false => state.put_record(&name, &record),
+        let change = if record.copies.is_empty() {
+            Ok(state.remove_record::<VolumeRecord>(&name))
+        } else {
+            state.put_record(&name, &record)
         };
         match change {
             Ok(change) => pass.plan.changes.extend(change),

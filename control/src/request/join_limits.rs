@@ -134,9 +134,10 @@ impl Ledger {
 
     /// Returns the change that stores this ledger, unless it is stored already.
     fn store(&self, state: &State, role: NodeRole) -> Result<Option<Change>, ApiError> {
-        match *self == Self::default() {
-            true => Ok(state.remove_record::<Self>(role_name(role))),
-            false => state.put_record(role_name(role), self),
+        if *self == Self::default() {
+            Ok(state.remove_record::<Self>(role_name(role)))
+        } else {
+            state.put_record(role_name(role), self)
         }
     }
 

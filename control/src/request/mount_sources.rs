@@ -114,7 +114,7 @@ fn data_mounts(old: &ServiceSpec, new: &ServiceSpec, facts: &Facts<'_>) -> Vec<M
         let is_volume = mount.kind == "volume" && !mount.source.is_empty() && !is_packed;
         (volumes::binds_data(mount) || is_volume && !mount.read_only) && (facts.was_written)(mount)
     };
-    let mut found = Vec::from_iter(mounts(old).iter().filter(holds_data).cloned());
+    let mut found: Vec<_> = mounts(old).iter().filter(holds_data).cloned().collect();
     for mount in mounts(new).iter().filter(|_| is_compose(&old.labels)) {
         let is_unnamed = mount_at(old, &mount.target).is_none_or(|old| old.source.is_empty());
         let source = kept_volume_name(&old.name, 1, &mount.target);
@@ -275,7 +275,9 @@ fn older_kept_volumes(
     let added = mounts(new).iter().find(is_added)?;
     let usual_length = kept_volume_name(name, 1, "").len();
     let older = volumes::kept_volumes(context.state, current, 1);
-    let older = Vec::from_iter(older.filter(|volume| volume.len() != usual_length));
+    let older: Vec<_> = older
+        .filter(|volume| volume.len() != usual_length)
+        .collect();
     (!older.is_empty()).then(|| {
         format!(
             "WARNING: if service {name} had a volume at {}, it leaves that data in one of {}",

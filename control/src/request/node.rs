@@ -82,13 +82,14 @@ pub(super) fn remove(context: &mut Context<'_>, name_or_id: &str, force: bool) -
         return Err(ApiError::invalid(message));
     }
     if let Some((service, is_live)) = fenced_service_on(context, id) {
-        return Err(ApiError::invalid(match is_live {
-            true => format!(
+        return Err(ApiError::invalid(if is_live {
+            format!(
                 "node {id} may still run a task of service {service}, which is fenced: drain the node or switch it off, and try again when the task runs elsewhere, in some ten seconds"
-            ),
-            false => format!(
+            )
+        } else {
+            format!(
                 "node {id} had a task of service {service}, which is fenced, and the next one does not run yet: try again when it does, or when the node has been off for some ten seconds"
-            ),
+            )
         }));
     }
     Ok(Accepted {

@@ -30,9 +30,10 @@ pub(super) fn create(context: &mut Context<'_>, mut spec: ServiceSpec) -> Outcom
         id,
         ports,
         job: spec.mode.is_job().then(|| JobStatus {
-            last_execution: match is_scheduled(&spec.labels) {
-                true => WallTime::NEVER,
-                false => context.wall,
+            last_execution: if is_scheduled(&spec.labels) {
+                WallTime::NEVER
+            } else {
+                context.wall
             },
             ..JobStatus::default()
         }),
@@ -74,9 +75,10 @@ pub(super) fn update(
     let current = context.state.find_service(name_or_id)?;
     check_version(version, current.meta.version)?;
     let mut service = current.clone();
-    service.spec = match rollback {
-        true => rollback_spec(context.state, current)?,
-        false => prepare(context.state, spec, Some(&current.spec))?,
+    service.spec = if rollback {
+        rollback_spec(context.state, current)?
+    } else {
+        prepare(context.state, spec, Some(&current.spec))?
     };
     if service.spec.name != current.spec.name {
         return Err(ApiError::not_implemented(
@@ -94,13 +96,14 @@ pub(super) fn update(
     let (ports, mut warnings) =
         allocate_ports(context, &service.id, &service.spec, &current.ports)?;
     service.ports = ports;
-    match rollback {
-        true => service_history::record_rollback(context, current, &mut service),
-        false => warnings.extend(service_history::record_update(
+    if rollback {
+        service_history::record_rollback(context, current, &mut service)
+    } else {
+        warnings.extend(service_history::record_update(
             context,
             current,
             &mut service,
-        )),
+        ))
     }
     warnings.extend(kept_mounts);
     warnings.extend(moved_mounts);
@@ -310,9 +313,10 @@ fn allocate_ports(
             check_conflict(port, taken, owner)?;
         }
     }
-    let listeners = match requested.is_empty() {
-        true => Vec::new(),
-        false => host_listeners(context),
+    let listeners = if requested.is_empty() {
+        Vec::new()
+    } else {
+        host_listeners(context)
     };
     let mut free = FreePorts::new(others, &requested, before, &listeners);
     let mut ports = Vec::new();

@@ -31,9 +31,10 @@ pub(super) fn record_update(
     let new = settings(&service.spec);
     let is_repeated = keeps_tasks && old == new;
     if service.job.is_some() {
-        match is_repeated {
-            true => service.clone_from(current),
-            false => service.previous_spec = Some(current.spec.clone()),
+        if is_repeated {
+            service.clone_from(current)
+        } else {
+            service.previous_spec = Some(current.spec.clone());
         }
         if !is_repeated || has_job_failed(context, current) {
             restart_job(service, current, context.wall);

@@ -100,9 +100,10 @@ fn resume(
     }
     for progress in upgrade.nodes.values_mut() {
         if let UpgradeProgress::Failed(reason) = progress {
-            *progress = match skips_failed {
-                true => UpgradeProgress::Skipped(std::mem::take(reason)),
-                false => UpgradeProgress::Waiting,
+            *progress = if skips_failed {
+                UpgradeProgress::Skipped(std::mem::take(reason))
+            } else {
+                UpgradeProgress::Waiting
             };
         }
     }
@@ -132,12 +133,13 @@ pub fn check_upgrade(spec: &UpgradeSpec) -> Result<(), ApiError> {
         }
     }
     let periods = [spec.timeout_seconds, spec.monitor_seconds];
-    match periods.iter().all(|it| TRIAL_SECONDS.contains(it)) {
-        true => Ok(()),
-        false => Err(ApiError::invalid(format!(
+    if periods.iter().all(|it| TRIAL_SECONDS.contains(it)) {
+        Ok(())
+    } else {
+        Err(ApiError::invalid(format!(
             "a trial's timeout and monitoring period must each be between {}s and {}s",
             TRIAL_SECONDS.start(),
             TRIAL_SECONDS.end()
-        ))),
+        )))
     }
 }

@@ -76,7 +76,7 @@ impl Roster {
     pub fn check_current(&self, is_concerned: impl Fn(&Member) -> bool) -> Result<(), String> {
         let sites = self.sites.iter();
         let ahead = sites.filter(|(_, member)| member.is_ahead() && is_concerned(member));
-        let names = Vec::from_iter(ahead.map(|(name, _)| name.as_str()));
+        let names: Vec<_> = ahead.map(|(name, _)| name.as_str()).collect();
         if names.is_empty() {
             return Ok(());
         }

@@ -280,7 +280,7 @@ impl Poller {
             running: running.filter(|_| !facts.is_changed_by_hand).cloned(),
             deployment: self.status(Kind::Release, site, facts),
             upgrade: self.status(Kind::Upgrade, site, facts),
-            problem: Vec::from_iter(problems).join("; "),
+            problem: problems.collect::<Vec<_>>().join("; "),
             ..Report::default()
         }
     }

@@ -152,11 +152,12 @@ pub fn check_name(name: &str) -> Result<(), String> {
         lower.as_bytes(),
         [b'c', b'o', b'm', b'0'..=b'9'] | [b'l', b'p', b't', b'0'..=b'9']
     );
-    match is_port || DEVICE_NAMES.contains(&lower.as_str()) {
-        true => Err(format!(
+    if is_port || DEVICE_NAMES.contains(&lower.as_str()) {
+        Err(format!(
             "{name:?} cannot name a site, because Windows has no such file: choose another name"
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 
@@ -307,14 +308,21 @@ impl Roster {
         let mut counts = BTreeMap::<&str, usize>::new();
         for member in self.sites.values() {
             let given = member.release.as_ref().map(|job| job.target.as_str());
-            for release in BTreeSet::from_iter(given.into_iter().chain(member.running())) {
+            for release in given
+                .into_iter()
+                .chain(member.running())
+                .collect::<BTreeSet<_>>()
+            {
                 *counts.entry(release).or_default() += 1;
             }
         }
         counts.retain(|release, _| self.releases.contains_key(*release));
         let mut counts = Vec::from_iter(counts);
         counts.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
-        Vec::from_iter(counts.into_iter().map(|(release, _)| release.to_owned()))
+        counts
+            .into_iter()
+            .map(|(release, _)| release.to_owned())
+            .collect::<Vec<_>>()
     }
 
     /// Forgets the releases and upgrades that nothing refers to.

@@ -222,12 +222,11 @@ impl Roster {
 
     /// Returns why the site's last report may not be the truth, or why orders do not reach it.
     pub(super) fn channel_trouble(&self, member: &Member, now: i64) -> Option<Standing> {
-        let refusal = match member.has_stale_report {
-            true => {
-                "its report in the channel is older than one before it: if it has a new card, run \
+        let refusal = if member.has_stale_report {
+            "its report in the channel is older than one before it: if it has a new card, run \
                  \"skep sites step\" and copy the directory public"
-            }
-            false => &member.report_problem,
+        } else {
+            &member.report_problem
         };
         let silent = |how: &str| {
             let separator = if refusal.is_empty() { "" } else { ": " };

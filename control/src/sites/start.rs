@@ -108,10 +108,12 @@ impl Poller {
             Kind::Release => Vec::from_iter(smallest_bundle(site, memory)),
             Kind::Upgrade => {
                 let archives = own_upgrade(site, facts).archives.into_iter();
-                Vec::from_iter(archives.map(|archive| Blob {
-                    digest: archive.digest,
-                    size: archive.size,
-                }))
+                archives
+                    .map(|archive| Blob {
+                        digest: archive.digest,
+                        size: archive.size,
+                    })
+                    .collect::<Vec<_>>()
             }
         };
         let mut missing = files.into_iter();
@@ -133,9 +135,10 @@ impl Poller {
         }
         // A stick's order does not wait for a server that is silent.
         let does_without = site.is_from_stick && self.contact.silent_since.is_some();
-        match !contact::has_server(site) || does_without || self.contact.is_fresh(facts.now) {
-            true => Need::Begin,
-            false => Need::Contact,
+        if !contact::has_server(site) || does_without || self.contact.is_fresh(facts.now) {
+            Need::Begin
+        } else {
+            Need::Contact
         }
     }
 }

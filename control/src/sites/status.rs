@@ -66,9 +66,10 @@ fn of_unfinished_upgrade(facts: &Facts) -> JobStatus {
         .count();
     let message = format!("{upgraded} of {} boards are upgraded", nodes().count());
     // The others are off, or wait for one that is.
-    match upgraded > 0 && !nodes().any(UpgradeProgress::is_active) {
-        true => plain(JobState::Degraded, &message),
-        false => plain(JobState::Deploying, &message),
+    if upgraded > 0 && !nodes().any(UpgradeProgress::is_active) {
+        plain(JobState::Degraded, &message)
+    } else {
+        plain(JobState::Deploying, &message)
     }
 }
 

@@ -214,7 +214,9 @@ fn start_trying(site: &Site, facts: &Facts, revision: u64) -> Action {
     trial.watches_channel &= own.is_some_and(|own| own.is_unproven);
     let candidates = [own.and_then(|own| own.previous), history.last_good];
     let candidates = candidates.into_iter().flatten();
-    let mut candidates = Vec::from_iter(candidates.filter_map(|number| history.revision(number)));
+    let mut candidates: Vec<_> = candidates
+        .filter_map(|number| history.revision(number))
+        .collect();
     candidates.retain(|other| other.number != revision && other.status != RevisionStatus::Failed);
     // What ran just before had the channel. If its rollout was interrupted, it is the last resort.
     candidates.sort_by_key(|other| other.status != RevisionStatus::Deployed);
@@ -243,7 +245,7 @@ fn judge_upgrade(site: &Site, facts: &Facts) -> Option<Action> {
             }
             _ => None,
         });
-    let reasons = Vec::from_iter(reasons).join("; ");
+    let reasons = reasons.collect::<Vec<_>>().join("; ");
     let (stage, message) = match upgrade.is_over() {
         _ if upgrade.is_active() => return None,
         _ if upgrade.is_cancelled => (Stage::Failed, "somebody at the site has cancelled it"),

@@ -185,7 +185,11 @@ impl Roster {
 
     /// Returns the names of each wave's sites.
     fn divide(&self, waves: &[Wave], now: i64) -> Result<Vec<Vec<String>>, String> {
-        let mut left = Vec::from_iter(self.sites.iter().filter(|(_, member)| !member.is_pinned));
+        let mut left: Vec<_> = self
+            .sites
+            .iter()
+            .filter(|(_, member)| !member.is_pinned)
+            .collect();
         // A site that cannot report would hold an early wave up. The checksum keeps the first sites
         // the same from one release to the next, without taking them all from one end of the alphabet.
         left.sort_by_cached_key(|(name, member)| {

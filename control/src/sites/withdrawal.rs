@@ -105,7 +105,9 @@ impl Roster {
                 .assignment(kind)
                 .is_some_and(|job| job.target == old.target)
         });
-        let states = Vec::from_iter(given.filter_map(|member| Some(member.status(kind)?.state)));
+        let states: Vec<_> = given
+            .filter_map(|member| Some(member.status(kind)?.state))
+            .collect();
         // An owner who gives all sites each release at once may never run `step`.
         let has_worked = states.contains(&JobState::Running) && !states.contains(&JobState::Failed);
         let common = self.common_mut(kind).clone();

@@ -28,7 +28,7 @@ pub(super) fn reserve(transaction: &mut Transaction<'_, '_>, specs: &[ServiceSpe
             ..Attachment::default()
         }))
     });
-    let placeholders = Vec::from_iter(placeholders);
+    let placeholders: Vec<_> = placeholders.collect();
     if !placeholders.is_empty() {
         transaction.assume(placeholders);
     }
@@ -121,7 +121,7 @@ pub fn unapplied_warning(existing: &NetworkSpec, wanted: &NetworkSpec) -> Option
         ("labels", existing.labels == wanted.labels),
     ];
     let changed = keys.iter().filter(|(_, is_same)| !is_same);
-    let changed = Vec::from_iter(changed.map(|(key, _)| *key)).join(", ");
+    let changed = changed.map(|(key, _)| *key).collect::<Vec<_>>().join(", ");
     (!changed.is_empty()).then(|| {
         format!(
             "WARNING: network {} keeps its {changed}, because a network cannot change: give it \

@@ -124,11 +124,12 @@ fn apply(transaction: &mut Transaction<'_, '_>, mut deploy: StackDeploy) -> Resu
     let stack = deploy.stack.as_str();
     let options = &deploy.options;
     for name in transaction.other_services(stack, &deploy.services) {
-        match options.prune {
-            true => transaction.remove_service(name)?,
-            false => transaction.report.warnings.push(format!(
+        if options.prune {
+            transaction.remove_service(name)?
+        } else {
+            transaction.report.warnings.push(format!(
                 "service {name} is no longer in the stack's file and keeps running: --prune removes it"
-            )),
+            ))
         }
     }
     for spec in deploy.networks {

@@ -19,7 +19,10 @@ pub(super) fn check(
     prunes: bool,
 ) -> Result<(), ApiError> {
     let state = transaction.state();
-    let deployed = Vec::from_iter(state.stack_services(stack).map(|service| &service.spec));
+    let deployed: Vec<_> = state
+        .stack_services(stack)
+        .map(|service| &service.spec)
+        .collect();
     let recorded = state.record_ids::<VolumeRecord>(whole_project_volume(stack));
     let mut existing: BTreeSet<&str> = recorded.collect();
     existing.extend(project_volumes(specs).filter(|name| transaction.has_volume(name)));
@@ -105,7 +108,10 @@ fn check_names(
         }
     }
     let whole = whole_project_volume(stack);
-    let own = Vec::from_iter(existing.iter().filter(|name| name.starts_with(&whole)));
+    let own: Vec<_> = existing
+        .iter()
+        .filter(|name| name.starts_with(&whole))
+        .collect();
     let wanted: BTreeSet<&str> = project_volumes(specs).collect();
     let mut warnings = Vec::new();
     for volume in wanted.difference(existing) {

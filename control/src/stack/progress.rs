@@ -231,7 +231,10 @@ impl<'a> Evidence<'a> {
         if is_scheduled(&spec.labels) || self.awaits_job(service) {
             return whole;
         }
-        let mut parts = Vec::from_iter(slots.iter().map(|slot| self.assess_slot(service, slot)));
+        let mut parts: Vec<_> = slots
+            .iter()
+            .map(|slot| self.assess_slot(service, slot))
+            .collect();
         let count = parts.len() as u64;
         let wanted = spec.mode.slots();
         let config = spec.update_config.as_ref();
@@ -318,9 +321,10 @@ impl<'a> Evidence<'a> {
             failed_at: failed_at.unwrap_or(self.now),
         });
         Assessment {
-            failures: match progress.phase >= Restarting {
-                true => history.failures,
-                false => 0,
+            failures: if progress.phase >= Restarting {
+                history.failures
+            } else {
+                0
             },
             progress,
             started: 0,
@@ -355,9 +359,10 @@ impl<'a> Evidence<'a> {
             };
         }
         // An attempt that waits for its health check may still succeed.
-        let phase = match history.is_crash_loop(self.now) && state != TaskState::Starting {
-            true => Crashing,
-            false => Restarting,
+        let phase = if history.is_crash_loop(self.now) && state != TaskState::Starting {
+            Crashing
+        } else {
+            Restarting
         };
         match (latest.status.error(), history.last_failure) {
             (Some(TaskError::NeverHealthy), _) => blame(Failed, latest),

@@ -14,9 +14,10 @@ pub(super) fn admit(
 ) -> Result<(), ApiError> {
     let latest: LatestRelease = transaction.state().record(stack).unwrap_or_default();
     if options.is_unattended && options.release < latest.number {
-        let own = match options.release.is_empty() {
-            true => "this bundle has no number".to_owned(),
-            false => format!("this bundle is release {}", options.release),
+        let own = if options.release.is_empty() {
+            "this bundle has no number".to_owned()
+        } else {
+            format!("this bundle is release {}", options.release)
         };
         return Err(ApiError::invalid(format!(
             "{own}, and the stack has had the newer release {}: create a bundle with a higher \

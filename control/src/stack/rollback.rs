@@ -83,9 +83,10 @@ pub(super) fn run(
     let before = content::capture(transaction.state(), stack);
     if target == from && before.services == wanted.services {
         transaction.report.revision = Some(target);
-        return match std::mem::take(&mut history.record.rollout.is_automatic) {
-            true => history.store(transaction),
-            false => Ok(()),
+        return if std::mem::take(&mut history.record.rollout.is_automatic) {
+            history.store(transaction)
+        } else {
+            Ok(())
         };
     }
     restore(transaction, &history, &before, wanted).map_err(|error| {
@@ -188,7 +189,7 @@ fn retire_added_files(transaction: &mut Transaction<'_, '_>, stack: &str, before
             .is_some_and(|labels| belongs_to(labels, stack) && !labels.contains_key(VERSION_LABEL))
             && !used.contains(file.id.as_str())
     };
-    for StackFile { kind, name, .. } in Vec::from_iter(before.files.iter().filter(is_added)) {
+    for StackFile { kind, name, .. } in before.files.iter().filter(is_added).collect::<Vec<_>>() {
         files::retire(transaction, *kind, name);
         let action = format!("Removing {} {name}", kind.noun());
         transaction.report.actions.push(action);

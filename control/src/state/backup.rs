@@ -59,9 +59,10 @@ impl Backup {
         }
         let term = u64::from_le_bytes(*term);
         let state = State::from_snapshot(snapshot).map_err(|_| invalid())?;
-        match state.cluster.is_some() && term.max(state.version) <= POSITION_MAX {
-            true => Ok(Self { term, state }),
-            false => Err(invalid()),
+        if state.cluster.is_some() && term.max(state.version) <= POSITION_MAX {
+            Ok(Self { term, state })
+        } else {
+            Err(invalid())
         }
     }
 

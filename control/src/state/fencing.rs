@@ -33,19 +33,20 @@ fn fails_over(state: &State, service: &Service) -> bool {
     let Some(written) = replicate_options(&spec.labels).filter(|_| !spec.mode.is_global()) else {
         return false;
     };
-    let mounts = Vec::from_iter(local_mounts(&spec.task_template));
+    let mounts: Vec<_> = local_mounts(&spec.task_template).collect();
     let order = spec
         .update_config
         .as_ref()
         .map_or("", |config| &config.order);
     // Only its node will know the volumes that the image declares. To fence the task then would
     // restart it in the middle of a database's first start.
-    let may_have_data = match mounts.is_empty() {
-        true => is_single(service) && order != "start-first",
-        false => mounts.iter().any(|mount| {
+    let may_have_data = if mounts.is_empty() {
+        is_single(service) && order != "start-first"
+    } else {
+        mounts.iter().any(|mount| {
             let requested = Options::requested(spec, Some(mount));
             requested.is_some_and(|requested| requested.get("failover") == written.get("failover"))
-        }),
+        })
     };
     may_have_data
         && match written.get("failover") {

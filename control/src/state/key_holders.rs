@@ -73,7 +73,7 @@ pub(crate) fn follow(state: &State, changes: &[Change]) -> Vec<Change> {
     let is_current = |holder: &KeyHolder| holder.has_ca_key(state) || holder.has_passphrase(state);
     let managers = leaving.filter(|node| node.spec.role == NodeRole::Manager);
     let holders = managers.map(|node| (node, KeyHolder::of(state, node)));
-    let holders = Vec::from_iter(holders.filter(|(_, holder)| is_current(holder)));
+    let holders: Vec<_> = holders.filter(|(_, holder)| is_current(holder)).collect();
     if holders.is_empty() {
         return Vec::new();
     }
@@ -81,8 +81,9 @@ pub(crate) fn follow(state: &State, changes: &[Change]) -> Vec<Change> {
     let outdated = state.records().filter(|(_, holder)| !is_current(holder));
     let outdated =
         outdated.filter(|(id, _)| holders.iter().all(|(node, _)| node.id.as_str() != *id));
-    let mut records =
-        Vec::from_iter(outdated.filter_map(|(id, _)| state.remove_record::<KeyHolder>(id)));
+    let mut records: Vec<_> = outdated
+        .filter_map(|(id, _)| state.remove_record::<KeyHolder>(id))
+        .collect();
     for (node, holder) in &holders {
         match state.put_record(node.id.as_str(), holder) {
             Ok(change) => records.extend(change),

@@ -180,10 +180,11 @@ impl RecordKind {
 
     /// Returns the ID of the hidden secret that holds the record `id`.
     pub(crate) fn key(&self, id: &str) -> FileId {
-        match *self == UPGRADE {
+        if *self == UPGRADE {
             // 0.2.0 stores it without the dot.
-            true => self.name.into(),
-            false => format!("{}.{id}", self.name).into(),
+            self.name.into()
+        } else {
+            format!("{}.{id}", self.name).into()
         }
     }
 }

@@ -222,9 +222,10 @@ impl Rollout {
         }
         for node in fetching {
             // Two workers of a batch may have been promoted meanwhile.
-            let progress = match self.may_restart(&node) {
-                true => Progress::Trying,
-                false => Progress::Waiting,
+            let progress = if self.may_restart(&node) {
+                Progress::Trying
+            } else {
+                Progress::Waiting
             };
             self.upgrade.nodes.insert(node, progress);
         }

@@ -294,9 +294,10 @@ impl<'a> View<'a> {
             Some(node) => node.spec.role == NodeRole::Manager,
             None => info.any(|manager| manager.contact.node == *peer),
         };
-        match is_manager || self.worker_access() == WorkerAccess::Full {
-            true => certified,
-            false => NodeRole::Worker,
+        if is_manager || self.worker_access() == WorkerAccess::Full {
+            certified
+        } else {
+            NodeRole::Worker
         }
     }
     /// Returns true if a task of this node is to wait, once prepared, until another has stopped.
@@ -506,11 +507,12 @@ impl<'a> View<'a> {
     /// Explains a node's state.
     fn liveness_message(&self, node: &NodeId) -> String {
         let may_wait = self.state.may_lack_members() && self.worker_access() != WorkerAccess::Full;
-        match may_wait && self.liveness.is_silent(node) {
-            true => "it does not answer the leader: after a restore, a restricted worker waits up \
+        if may_wait && self.liveness.is_silent(node) {
+            "it does not answer the leader: after a restore, a restricted worker waits up \
                 to two minutes before it accepts the new manager; beyond that, check the network"
-                .into(),
-            false => self.liveness.message(node),
+                .into()
+        } else {
+            self.liveness.message(node)
         }
     }
     /// Returns the log format version that a reachable manager reports being unable to read, or 0.

@@ -21,7 +21,7 @@ impl View<'_> {
             let is_running = observed.is_some_and(Observed::is_running);
             (assignment.is_live(), is_running, assignment.born)
         };
-        let mut assignments = Vec::from_iter(self.state.assignments_of(&service.id));
+        let mut assignments: Vec<_> = self.state.assignments_of(&service.id).collect();
         assignments.retain(|assignment| assignment.node.is_some());
         assignments.sort_by_key(|assignment| rank(assignment));
         let live = assignments.iter().filter(|assignment| assignment.is_live());

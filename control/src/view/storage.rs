@@ -174,7 +174,7 @@ impl View<'_> {
             .services;
         let mut names = BTreeSet::new();
         for spec in &specs {
-            let mounts = Vec::from_iter(volumes::local_mounts(&spec.task_template));
+            let mounts: Vec<_> = volumes::local_mounts(&spec.task_template).collect();
             names.extend(mounts.iter().map(|mount| mount.source.clone()));
             // Only a task tells the names that a template or the node gives.
             let service = state.service_named(&spec.name).into_iter();

@@ -260,9 +260,10 @@ impl View<'_> {
             .filter(may_run)
             .max_by_key(|it| it.born)?;
         let name = self.state.node(old.node.as_ref()?)?.display_name();
-        Some(match old.is_live() {
-            true => format!("waits for its turn to replace the task on {name}"),
-            false => format!("waits for the previous task on {name} to stop"),
+        Some(if old.is_live() {
+            format!("waits for its turn to replace the task on {name}")
+        } else {
+            format!("waits for the previous task on {name} to stop")
         })
     }
 
@@ -322,9 +323,10 @@ fn build_task(
         slot: assignment.slot,
         node,
         revision: revision.clone(),
-        desired: match assignment.is_live() && revision.job.is_some() {
-            true => TaskState::Complete,
-            false => assignment.desired,
+        desired: if assignment.is_live() && revision.job.is_some() {
+            TaskState::Complete
+        } else {
+            assignment.desired
         },
         status,
         addresses: assignment.addresses.clone(),

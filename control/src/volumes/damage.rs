@@ -31,10 +31,10 @@ pub(crate) fn findings(
         return Vec::new();
     };
     let findings = record.nodes().filter_map(|node| {
-        let files = Vec::from_iter(damage.iter().filter(|file| file.node == *node));
+        let files: Vec<_> = damage.iter().filter(|file| file.node == *node).collect();
         let host = state.node(node)?.display_name();
         let paths = files.iter().map(|file| format!("{:?}", file.path));
-        let mut paths = Vec::from_iter(BTreeSet::from_iter(paths));
+        let mut paths = Vec::from_iter(paths.collect::<BTreeSet<_>>());
         let more = if paths.len() > PATHS_MAX { " and more" } else { "" };
         paths.truncate(PATHS_MAX);
         let intact = files.iter().find_map(|file| state.node(file.intact_on.as_ref()?));

@@ -23,7 +23,7 @@ pub(crate) fn reason(state: &State, name: &str) -> Option<String> {
     let copies = record
         .used_copies()
         .filter(|copy| state.node(&copy.node).is_some());
-    let hosts = Vec::from_iter(copies.map(|copy| copy.hostname.as_str()));
+    let hosts: Vec<_> = copies.map(|copy| copy.hostname.as_str()).collect();
     (hosts.len() > 1).then(|| format!("tasks use one copy each on {}", hosts.join(" and ")))
 }
 
@@ -39,9 +39,10 @@ pub(crate) fn warnings(state: &State, spec: &ServiceSpec) -> Vec<String> {
         (mount, why.to_owned())
     });
     let volumes = local_mounts(&spec.task_template).filter_map(|mount| {
-        let why = match spec.mode.is_global() {
-            true => Some("a global service has one copy on each node".to_owned()),
-            false => obstacle(mount).map(str::to_owned),
+        let why = if spec.mode.is_global() {
+            Some("a global service has one copy on each node".to_owned())
+        } else {
+            obstacle(mount).map(str::to_owned)
         };
         Some((mount, why.or_else(|| reason(state, &mount.source))?))
     });

@@ -54,9 +54,10 @@ impl<R: Serialize> WriteQueue<R> {
         self.cipher = Some(cipher);
         let is_clean = self.journal.is_empty() && self.in_flight.is_none();
         self.needs_rewrite |= !self.journal.is_empty();
-        self.rekeying = match is_clean {
-            true => Rekeying::Done,
-            false => Rekeying::Pending,
+        self.rekeying = if is_clean {
+            Rekeying::Done
+        } else {
+            Rekeying::Pending
         };
     }
 

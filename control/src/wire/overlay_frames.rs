@@ -64,9 +64,10 @@ pub fn datagrams(
     max_size: usize,
 ) -> impl Iterator<Item = Vec<u8>> {
     let fits = HEADER + frame.len() <= max_size;
-    let size = match fits {
-        true => frame.len(),
-        false => fragment_size(frame.len(), max_size.saturating_sub(FRAGMENT_HEADER)),
+    let size = if fits {
+        frame.len()
+    } else {
+        fragment_size(frame.len(), max_size.saturating_sub(FRAGMENT_HEADER))
     };
     let fragments = frame.chunks(size.max(1));
     let count = fragments.len();

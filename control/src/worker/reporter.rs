@@ -151,9 +151,10 @@ impl Reporter {
         }
         let mut changes = std::mem::take(&mut self.pending);
         self.number += 1;
-        let ids = match changes.is_full {
-            true => (input.all_ids)(),
-            false => changes.changed.iter().cloned().collect(),
+        let ids = if changes.is_full {
+            (input.all_ids)()
+        } else {
+            changes.changed.iter().cloned().collect()
         };
         changes.changed = ids.iter().cloned().collect();
         let load = |id: &AssignmentId| Some((id.clone(), (input.load)(id)?));

@@ -42,9 +42,10 @@ impl Backoff {
         } else {
             0
         };
-        match self.short_runs > SHORT_RUNS_FREE {
-            true => CYCLE_MS_MIN - ran_ms,
-            false => 0,
+        if self.short_runs > SHORT_RUNS_FREE {
+            CYCLE_MS_MIN - ran_ms
+        } else {
+            0
         }
     }
 }

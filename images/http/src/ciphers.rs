@@ -30,9 +30,10 @@ impl CipherPreference {
         // On 32-bit ARM, ring does not use AES instructions even if the CPU has them.
         #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
         let has_aes = false;
-        match has_aes {
-            true => Self::AesGcm,
-            false => Self::ChaCha20,
+        if has_aes {
+            Self::AesGcm
+        } else {
+            Self::ChaCha20
         }
     }
 

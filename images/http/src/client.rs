@@ -513,11 +513,12 @@ impl HttpResponse {
     pub fn read_document(self) -> Result<Vec<u8>> {
         let mut bytes = Vec::new();
         self.take(DOCUMENT_BYTES_MAX + 1).read_to_end(&mut bytes)?;
-        match bytes.len() as u64 > DOCUMENT_BYTES_MAX {
-            true => Err(Error::invalid(format!(
+        if bytes.len() as u64 > DOCUMENT_BYTES_MAX {
+            Err(Error::invalid(format!(
                 "JSON document is too large: more than {DOCUMENT_BYTES_MAX} bytes"
-            ))),
-            false => Ok(bytes),
+            )))
+        } else {
+            Ok(bytes)
         }
     }
 

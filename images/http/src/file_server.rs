@@ -309,9 +309,10 @@ impl FileServer {
 
     fn check(&self, path: &str, response: &HttpResponse) -> Result<(), FileError> {
         let status = response.status();
-        let server = match self.is_own(&response.url) {
-            true => "the server".to_owned(),
-            false => format!("it redirects to {}, which", url::origin(&response.url)),
+        let server = if self.is_own(&response.url) {
+            "the server".to_owned()
+        } else {
+            format!("it redirects to {}, which", url::origin(&response.url))
         };
         let text = format!("{}/{path}: {server} answers {status}", self.base);
         match status {

@@ -68,9 +68,10 @@ impl Proxies {
     }
 
     pub(crate) fn proxy_for(&self, target: &Uri) -> Result<Option<Proxy>> {
-        let (variable, setting) = match url::is_tls(target) {
-            true => ("HTTPS_PROXY", &self.https),
-            false => ("HTTP_PROXY", &self.http),
+        let (variable, setting) = if url::is_tls(target) {
+            ("HTTPS_PROXY", &self.https)
+        } else {
+            ("HTTP_PROXY", &self.http)
         };
         if setting.is_empty() || self.bypasses_proxy(target) {
             return Ok(None);

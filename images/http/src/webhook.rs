@@ -153,16 +153,17 @@ impl Webhook {
             body => format!("it answered {status}: {body}"),
         };
         let is_passing = [StatusCode::REQUEST_TIMEOUT, StatusCode::TOO_MANY_REQUESTS];
-        match status.is_server_error() || is_passing.contains(&status) {
-            true => Verdict::Busy(reason),
-            false => Verdict::Refused(reason),
+        if status.is_server_error() || is_passing.contains(&status) {
+            Verdict::Busy(reason)
+        } else {
+            Verdict::Refused(reason)
         }
     }
 
     /// Returns the start of a response's body as one line. An error page may repeat the URL.
     fn quote(&self, body: &[u8]) -> String {
         let text = String::from_utf8_lossy(body).replace(char::is_control, " ");
-        let mut text = Vec::from_iter(text.split_whitespace()).join(" ");
+        let mut text = text.split_whitespace().collect::<Vec<_>>().join(" ");
         let secret = self.url.path_and_query().map_or("", |path| path.as_str());
         let parts = secret.split(['/', '?', '&', '=', ':']);
         for part in parts.filter(|part| part.len() >= SECRET_BYTES_MIN) {

@@ -416,9 +416,10 @@ impl ManifestWalker<'_> {
                 Ok(or_default(index.media_type, OCI_INDEX))
             }
             Document::Manifest(manifest) => {
-                match depth > 0 && manifest.is_artifact() {
-                    true => self.keep_attestation(descriptor),
-                    false => self.add_variant(descriptor, &manifest).map_err(within)?,
+                if depth > 0 && manifest.is_artifact() {
+                    self.keep_attestation(descriptor)
+                } else {
+                    self.add_variant(descriptor, &manifest).map_err(within)?
                 }
                 Ok(or_default(manifest.media_type, OCI_MANIFEST))
             }
@@ -459,9 +460,10 @@ impl ManifestWalker<'_> {
         self.needed
             .extend([descriptor.digest, manifest.config.digest]);
         self.needed.extend(layers.iter().map(|layer| layer.digest));
-        let local = match layers == manifest.layers {
-            true => descriptor.digest,
-            false => self.write_local_manifest(&manifest.config, layers)?,
+        let local = if layers == manifest.layers {
+            descriptor.digest
+        } else {
+            self.write_local_manifest(&manifest.config, layers)?
         };
         self.needed.insert(local);
         let variant = Variant {

@@ -147,20 +147,20 @@ impl ExportPlan {
             // would lack. Such an archive could not be loaded.
             let is_single_variant = platform.is_some() || image.stored_manifest != image.manifest;
             // A blob that was deleted before it is pinned causes an error when it is read.
-            let blobs: BTreeSet<Digest> = match is_single_variant {
-                false => record.blobs.clone(),
-                true => variant_blobs(inner, &image)?,
+            let blobs: BTreeSet<Digest> = if is_single_variant {
+                variant_blobs(inner, &image)?
+            } else {
+                record.blobs.clone()
             };
             blobs.iter().for_each(|digest| lease.pin(*digest));
             self.blobs.extend(blobs);
-            let target = match is_single_variant {
-                false => record.target.clone(),
-                true => {
-                    let size = inner.blobs.size(&image.stored_manifest).unwrap_or(0);
-                    let mut target = Descriptor::new(OCI_MANIFEST, image.stored_manifest, size);
-                    target.platform = Some(image.platform.clone());
-                    target
-                }
+            let target = if is_single_variant {
+                let size = inner.blobs.size(&image.stored_manifest).unwrap_or(0);
+                let mut target = Descriptor::new(OCI_MANIFEST, image.stored_manifest, size);
+                target.platform = Some(image.platform.clone());
+                target
+            } else {
+                record.target.clone()
             };
             self.add_to_index(&target, &names);
             self.add_docker_entry(inner, &image, &names)?;

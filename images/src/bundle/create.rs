@@ -83,7 +83,7 @@ pub fn create_for(
     if let Some(recipient) = recipient {
         // A node that has a layer's content does without its compressed form.
         let forms = |layer: &Layer| [layer.descriptor.digest].into_iter().chain(layer.diff_id);
-        let missing = recipient.missing(&Vec::from_iter(plan.layers.iter().flat_map(forms)))?;
+        let missing = recipient.missing(&plan.layers.iter().flat_map(forms).collect::<Vec<_>>())?;
         plan.used_contents = plan
             .layers
             .iter()
@@ -213,9 +213,10 @@ impl<'a> BundlePlan<'a> {
         };
         let selected = select_variants(&images, &platforms)?;
         let is_plain = self.is_uncompressed || self.lacks_any_blob(&selected)?;
-        let plain = match is_plain && name.digest.is_none() {
-            true => self.uncompressed(&selected)?,
-            false => Vec::new(),
+        let plain = if is_plain && name.digest.is_none() {
+            self.uncompressed(&selected)?
+        } else {
+            Vec::new()
         };
         let target = match selected {
             _ if !plain.is_empty() => self.add_variants(&plain.iter().collect::<Vec<_>>())?,
@@ -413,7 +414,7 @@ impl<'a> BundlePlan<'a> {
         }
         if self.options.base.is_some() || !deltas.is_empty() {
             let sizes = deltas.iter().map(|(content, delta)| (content, delta.size));
-            let text = serde_json::to_string(&BTreeMap::from_iter(sizes));
+            let text = serde_json::to_string(&sizes.collect::<BTreeMap<_, _>>());
             let text = text.map_err(|e| Error::internal(e.to_string()))?;
             annotations.insert(CONTENTS_ANNOTATION.to_owned(), text);
         }
@@ -542,11 +543,12 @@ pub(super) fn resolve_image(
             }
         }
     }
-    match image.variants.is_empty() {
-        true => Err(Error::invalid(
+    if image.variants.is_empty() {
+        Err(Error::invalid(
             "the source has its name but none of its manifests",
-        )),
-        false => Ok(image),
+        ))
+    } else {
+        Ok(image)
     }
 }
 
@@ -625,11 +627,12 @@ fn select_variants<'a>(images: &'a [SourceImage], platforms: &[Platform]) -> Res
 
 fn verify_digest(text: Vec<u8>, expected: &Digest) -> Result<Vec<u8>> {
     let found = Digest::of(&text);
-    match found == *expected {
-        true => Ok(text),
-        false => Err(Error::invalid(format!(
+    if found == *expected {
+        Ok(text)
+    } else {
+        Err(Error::invalid(format!(
             "{expected}: its content has the digest {found}"
-        ))),
+        )))
     }
 }
 

@@ -91,9 +91,10 @@ impl Bundle {
             if to > file_size {
                 return Err(add_context(Error::invalid("unexpected EOF")));
             }
-            let layer = match kind == Kind::Directory {
-                true => None,
-                false => match parser
+            let layer = if kind == Kind::Directory {
+                None
+            } else {
+                match parser
                     .parse_entry(&path, size, &mut member.body)
                     .map_err(add_context)?
                 {
@@ -105,7 +106,7 @@ impl Bundle {
                     }
                     ParsedEntry::Delta(layer, _) => Some((layer, false)),
                     ParsedEntry::Metadata | ParsedEntry::Document(..) => None,
-                },
+                }
             };
             entries.push(Entry {
                 layer,
@@ -226,9 +227,12 @@ impl Bundle {
     #[must_use]
     pub fn kept_as(&self) -> BTreeMap<Digest, Digest> {
         let layers = self.entries.iter().filter_map(|entry| entry.layer);
-        let kept = layers.map(|(layer, is_full)| match is_full {
-            true => (layer, layer),
-            false => (layer, self.parser.diff_id(&layer).unwrap_or(layer)),
+        let kept = layers.map(|(layer, is_full)| {
+            if is_full {
+                (layer, layer)
+            } else {
+                (layer, self.parser.diff_id(&layer).unwrap_or(layer))
+            }
         });
         kept.collect()
     }

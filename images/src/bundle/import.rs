@@ -394,14 +394,13 @@ impl BundleReceiver<'_> {
         let new = index.manifests.iter().filter(|desc| desc.is_image());
         let new = new.filter(|desc| !store.was_brought(&desc.digest));
         let new_images = new.map(|desc| desc.digest).collect();
-        let images = match index.manifests.iter().all(|desc| is_stack(&desc)) {
+        let images = if index.manifests.iter().all(|desc| is_stack(&desc)) {
             // A stack may need no images beyond those of the base bundle.
-            true => Vec::new(),
-            false => {
-                archive::commit_images(self.inner, self.lease, &self.contents, &mut |update| {
-                    progress(Step::Unpack, update);
-                })?
-            }
+            Vec::new()
+        } else {
+            archive::commit_images(self.inner, self.lease, &self.contents, &mut |update| {
+                progress(Step::Unpack, update);
+            })?
         };
         Ok(Received {
             bundle: Digest::of(self.parser.index_bytes()?),

@@ -207,11 +207,11 @@ impl BundleParser {
         let diff_id = diff_id.ok_or_else(|| {
             Error::invalid("a delta must belong to a layer and must not be larger than it")
         })?;
-        let bytes = match diff_id == digest {
-            true => Some(desc.size),
-            false => self
-                .index()?
-                .annotation_entry(CONTENTS_ANNOTATION, &diff_id),
+        let bytes = if diff_id == digest {
+            Some(desc.size)
+        } else {
+            self.index()?
+                .annotation_entry(CONTENTS_ANNOTATION, &diff_id)
         };
         let bytes = bytes.ok_or_else(|| {
             Error::invalid(
@@ -244,9 +244,10 @@ impl BundleParser {
         let referenced = self.referenced.get(&digest).cloned();
         let referenced = referenced
             .ok_or_else(|| Error::invalid("no earlier entry of the bundle references it"))?;
-        match self.seen.insert(digest) {
-            true => Ok(referenced),
-            false => Err(Error::invalid("the bundle has it twice")),
+        if self.seen.insert(digest) {
+            Ok(referenced)
+        } else {
+            Err(Error::invalid("the bundle has it twice"))
         }
     }
 
@@ -322,11 +323,12 @@ impl BundleParser {
                 desc.digest
             )));
         }
-        match self.referenced.len() > BLOBS_MAX {
-            true => Err(Error::invalid(format!(
+        if self.referenced.len() > BLOBS_MAX {
+            Err(Error::invalid(format!(
                 "it references more than {BLOBS_MAX} blobs"
-            ))),
-            false => Ok(()),
+            )))
+        } else {
+            Ok(())
         }
     }
 }
@@ -347,8 +349,9 @@ fn read_bounded(body: &mut dyn Read, size: u64, max_bytes: u64) -> Result<Vec<u8
     }
     let mut bytes = Vec::new();
     body.take(size).read_to_end(&mut bytes)?;
-    match bytes.len() as u64 == size {
-        true => Ok(bytes),
-        false => Err(Error::invalid("unexpected EOF")),
+    if bytes.len() as u64 == size {
+        Ok(bytes)
+    } else {
+        Err(Error::invalid("unexpected EOF"))
     }
 }

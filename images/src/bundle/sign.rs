@@ -64,9 +64,10 @@ impl FromStr for PublicKey {
         let (kind, rest) = bytes.split_first_chunk::<2>().ok_or_else(invalid)?;
         let (id, key) = rest.split_first_chunk::<8>().ok_or_else(invalid)?;
         let key = key.try_into().map_err(|_| invalid())?;
-        match *kind == ALG_LEGACY {
-            true => Ok(Self { id: *id, key }),
-            false => Err(invalid()),
+        if *kind == ALG_LEGACY {
+            Ok(Self { id: *id, key })
+        } else {
+            Err(invalid())
         }
     }
 }
@@ -232,12 +233,13 @@ impl Signature {
         let key = UnparsedPublicKey::new(&ED25519, key.key);
         let is_valid = key.verify(signed, &self.signature).is_ok()
             && key.verify(&global_message, &self.global_signature).is_ok();
-        match is_valid {
-            true => Ok(()),
-            false => Err(Error::invalid(format!(
+        if is_valid {
+            Ok(())
+        } else {
+            Err(Error::invalid(format!(
                 "its signature by the key {} is invalid: it was changed after it was signed",
                 self.id()
-            ))),
+            )))
         }
     }
 }

@@ -81,11 +81,12 @@ impl Archive {
         if archive.images.is_empty() {
             archive.read_legacy_manifest().map_err(add_context)?;
         }
-        match archive.images.is_empty() && archive.unnamed.is_empty() {
-            true => Err(add_context(Error::invalid(
+        if archive.images.is_empty() && archive.unnamed.is_empty() {
+            Err(add_context(Error::invalid(
                 "it has no image with a name: neither in an index.json nor in a manifest.json",
-            ))),
-            false => Ok(archive),
+            )))
+        } else {
+            Ok(archive)
         }
     }
 
@@ -283,11 +284,12 @@ impl Files {
 pub(super) fn read_document(reader: impl Read, name: &str) -> Result<Vec<u8>> {
     let mut text = Vec::new();
     reader.take(DOCUMENT_BYTES_MAX + 1).read_to_end(&mut text)?;
-    match text.len() as u64 > DOCUMENT_BYTES_MAX {
-        true => Err(Error::invalid(format!(
+    if text.len() as u64 > DOCUMENT_BYTES_MAX {
+        Err(Error::invalid(format!(
             "{name}: JSON document is too large: more than {DOCUMENT_BYTES_MAX} bytes"
-        ))),
-        false => Ok(text),
+        )))
+    } else {
+        Ok(text)
     }
 }
 

@@ -102,9 +102,10 @@ impl ChunkList {
             });
             offset += u64::from(length);
         }
-        match offset == size {
-            true => Ok(Self { algorithm, chunks }),
-            false => Err(invalid_list_error()),
+        if offset == size {
+            Ok(Self { algorithm, chunks })
+        } else {
+            Err(invalid_list_error())
         }
     }
 

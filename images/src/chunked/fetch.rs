@@ -157,9 +157,10 @@ impl Store {
                     None => variant.manifest,
                     Some(_) => variant.id,
                 });
-            variants.chain([match is_compressed {
-                true => record.target.digest,
-                false => unpacked(&record.target.digest),
+            variants.chain([if is_compressed {
+                record.target.digest
+            } else {
+                unpacked(&record.target.digest)
             }])
         });
         all.collect()
@@ -351,9 +352,10 @@ impl Fetch {
         let size = layer_desc.size.saturating_mul(UNCOMPRESSED_RATIO_MAX);
         let (download_bytes, compressed) = self.space_needed(Some((*diff_id, size)));
         let needed = download_bytes.saturating_add(compressed);
-        let threshold = match is_worthwhile && self.inner.has_space(needed) {
-            true => layer_desc.size,
-            false => 0,
+        let threshold = if is_worthwhile && self.inner.has_space(needed) {
+            layer_desc.size
+        } else {
+            0
         };
         let downloaded = bytes_on_disk(&self.inner.blobs, layer);
         Some((*diff_id, threshold.saturating_sub(downloaded)))

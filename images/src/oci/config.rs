@@ -234,9 +234,10 @@ impl ImageConfig {
         let normalised = listed.clone().normalised();
         let is_same =
             normalised.architecture == from_config.architecture && !self.architecture.is_empty();
-        match is_same && listed.variant.is_empty() {
-            true => from_config,
-            false => normalised,
+        if is_same && listed.variant.is_empty() {
+            from_config
+        } else {
+            normalised
         }
     }
 }

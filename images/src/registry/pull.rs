@@ -280,9 +280,10 @@ impl Pull<'_, '_> {
         let unpack_bytes = inner.estimate_unpack_bytes(&manifest.layers, &config.rootfs.diff_ids);
         inner.ensure_space(needed, unpack_bytes)?;
         for desc in &manifest.layers {
-            let step = match missing_digests.contains(&desc.digest) {
-                true => Step::Wait,
-                false => Step::Exists,
+            let step = if missing_digests.contains(&desc.digest) {
+                Step::Wait
+            } else {
+                Step::Exists
             };
             self.report(step, desc, 0)?;
         }

@@ -203,9 +203,10 @@ impl Push<'_, '_> {
             self.report(Step::Wait, layer, 0)?;
         }
         for layer in layers {
-            let step = match self.push_blob(layer, true)? {
-                true => Step::Moved,
-                false => Step::Exists,
+            let step = if self.push_blob(layer, true)? {
+                Step::Moved
+            } else {
+                Step::Exists
             };
             self.report(step, layer, layer.size)?;
         }
@@ -222,14 +223,17 @@ impl Push<'_, '_> {
         }
         let file = self.store.inner.blobs.reader(&desc.digest)?;
         let body = UploadBody::new(Box::new(file), desc.size);
-        let on_progress = &mut |current| match report_progress {
-            true => (self.progress)(Transfer {
-                step: Step::Move,
-                layer: desc.digest,
-                current,
-                total: desc.size,
-            }),
-            false => Ok(()),
+        let on_progress = &mut |current| {
+            if report_progress {
+                (self.progress)(Transfer {
+                    step: Step::Move,
+                    layer: desc.digest,
+                    current,
+                    total: desc.size,
+                })
+            } else {
+                Ok(())
+            }
         };
         self.session
             .put_blob(self.path, &desc.digest, body, on_progress)?;
@@ -244,9 +248,10 @@ impl Push<'_, '_> {
         };
         for (position, doc) in documents.iter().enumerate() {
             let is_last = position + 1 == documents.len();
-            let reference = match is_last {
-                true => pushed.tag.clone(),
-                false => doc.digest.to_string(),
+            let reference = if is_last {
+                pushed.tag.clone()
+            } else {
+                doc.digest.to_string()
             };
             let media_type = match &doc.document {
                 Document::Index(index) => repository::document_type(&index.media_type, true),

@@ -358,9 +358,10 @@ impl Session {
     }
 
     fn check_status(&self, response: HttpResponse) -> Result<HttpResponse> {
-        match response.status().is_success() {
-            true => Ok(response),
-            false => Err(self.response_error(response)),
+        if response.status().is_success() {
+            Ok(response)
+        } else {
+            Err(self.response_error(response))
         }
     }
 

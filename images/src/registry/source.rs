@@ -65,9 +65,10 @@ impl RemoteState {
             }
         };
         for desc in descs {
-            let location = match is_index {
-                true => BlobLocation::Document(session_index),
-                false => BlobLocation::Blob(session_index),
+            let location = if is_index {
+                BlobLocation::Document(session_index)
+            } else {
+                BlobLocation::Blob(session_index)
             };
             self.locations.entry(desc.digest).or_insert(location);
         }

@@ -140,11 +140,12 @@ pub fn verify(
     let hex = archive.hex();
     // Tools put the digest before the name or after it, in either case, and some write a BOM.
     let mut words = checksums.split(|letter: char| !letter.is_ascii_alphanumeric());
-    match words.any(|word| word.eq_ignore_ascii_case(&hex)) {
-        true => Ok(()),
-        false => Err(Error::invalid(
+    if words.any(|word| word.eq_ignore_ascii_case(&hex)) {
+        Ok(())
+    } else {
+        Err(Error::invalid(
             "SHA256SUMS does not list its checksum: it is damaged, or of another release",
-        )),
+        ))
     }
 }
 

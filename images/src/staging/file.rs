@@ -142,10 +142,11 @@ impl StagedFile {
 
     /// Makes the content durable.
     pub(crate) fn sync(&self) -> io::Result<()> {
-        match self.has_bodies() {
+        if self.has_bodies() {
             // An fsync of each body would flush the disk's cache thousands of times.
-            true => Ok(rustix::fs::syncfs(&self.rest)?),
-            false => self.rest.sync_all(),
+            Ok(rustix::fs::syncfs(&self.rest)?)
+        } else {
+            self.rest.sync_all()
         }
     }
 

@@ -148,9 +148,10 @@ impl Blob {
             // the digest condemns them.
             _ => HashingReader::new(self.unverified()).read_to_digest()?.0,
         };
-        match actual == reassembled.digest {
-            true => Ok(()),
-            false => Err(reassembled.invalidate()),
+        if actual == reassembled.digest {
+            Ok(())
+        } else {
+            Err(reassembled.invalidate())
         }
     }
 

@@ -170,12 +170,10 @@ impl BlobStore {
         if !splits.layers_of(digest).is_empty() || splits.has_file_or_placeholder(digest) {
             return false;
         }
-        match file.has_bodies() {
-            true => splits.staged.insert(digest, file).is_ok(),
-            false => {
-                rustix::fs::renameat_with(CWD, file.path(), CWD, &path, RenameFlags::NOREPLACE)
-                    .is_ok()
-            }
+        if file.has_bodies() {
+            splits.staged.insert(digest, file).is_ok()
+        } else {
+            rustix::fs::renameat_with(CWD, file.path(), CWD, &path, RenameFlags::NOREPLACE).is_ok()
         }
     }
 

@@ -219,11 +219,12 @@ impl StoreInner {
                 "no space left on device: few inodes are free",
             ));
         }
-        match needed <= free {
-            true => Ok(()),
-            false => Err(Error::conflict(format!(
+        if needed <= free {
+            Ok(())
+        } else {
+            Err(Error::conflict(format!(
                 "no space left on device: a spare copy needs {needed} free bytes, and {free} are free"
-            ))),
+            )))
         }
     }
 
@@ -254,9 +255,10 @@ impl StoreInner {
             let extra =
                 extra.filter(|(_, recorded_at)| recorded_at.elapsed() < SIZE_CORRECTION_TTL);
             retained = retained.saturating_add(extra.map_or(0, |(bytes, _)| *bytes));
-            match diff_ids.get(depth) == Some(&layer.digest) && !is_dir_only(&layer.digest) {
-                true => largest = layer.size.max(largest),
-                false => retained = retained.saturating_add(layer.size),
+            if diff_ids.get(depth) == Some(&layer.digest) && !is_dir_only(&layer.digest) {
+                largest = layer.size.max(largest);
+            } else {
+                retained = retained.saturating_add(layer.size);
             }
         }
         retained.saturating_add(largest)
@@ -406,9 +408,10 @@ impl StoreInner {
         table.tags.retain(|_, tagged| tagged.target != target);
         table.records.remove(&target);
         self.commit_removal(&changing, state, table)?;
-        Ok(Some(match names.is_empty() {
-            true => target.to_string(),
-            false => names.join(", "),
+        Ok(Some(if names.is_empty() {
+            target.to_string()
+        } else {
+            names.join(", ")
         }))
     }
 

@@ -184,9 +184,10 @@ impl LayerStore {
             layer.verify_diff_id(tar.finish().0)?;
             Ok(unpacked)
         };
-        let mut unpacked = match is_large && is_compressed {
-            true => read_ahead(&mut tar, unpack_from)?,
-            false => unpack_from(&mut tar)?,
+        let mut unpacked = if is_large && is_compressed {
+            read_ahead(&mut tar, unpack_from)?
+        } else {
+            unpack_from(&mut tar)?
         };
         // A zstd window may take many megabytes.
         drop(tar.inner);

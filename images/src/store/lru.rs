@@ -87,7 +87,7 @@ mod tests {
         let image = Digest::of(b"a");
         (0..100).for_each(|n| history.record_use(image, &n.to_string()));
         history.thin_out(&["7".to_owned()].into());
-        assert_eq!(Vec::from_iter(history.users.keys()), ["0", "7"]);
+        assert_eq!(history.users.keys().collect::<Vec<_>>(), ["0", "7"]);
     }
 
     #[test]

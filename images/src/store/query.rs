@@ -219,11 +219,12 @@ impl Store {
         let names: Vec<_> = names
             .filter(|name| name.repository() == repository)
             .collect();
-        match names.is_empty() {
-            true => Err(Error::not_found(format!(
+        if names.is_empty() {
+            Err(Error::not_found(format!(
                 "An image does not exist locally with the tag: {repository}"
-            ))),
-            false => Ok(names),
+            )))
+        } else {
+            Ok(names)
         }
     }
 

@@ -63,9 +63,10 @@ fn load_archive(
     is_bundle: bool,
     on_unpack: &mut dyn FnMut(LoadProgress),
 ) -> Vec<LoadedImage> {
-    let result = match is_bundle {
-        true => receive(store, reader, on_unpack).map(|received| received.images),
-        false => store.load(reader, on_unpack),
+    let result = if is_bundle {
+        receive(store, reader, on_unpack).map(|received| received.images)
+    } else {
+        store.load(reader, on_unpack)
     };
     result.unwrap()
 }

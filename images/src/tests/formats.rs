@@ -419,11 +419,10 @@ fn attestations_and_signatures_are_not_taken_for_images() {
             if has_subject {
                 other["annotations"] = json!({"io.containerd.manifest.subject": image["digest"]});
             }
-            match is_nested {
-                true => {
-                    image = layout.blob(json!({"manifests": [other, image]}).to_string().as_bytes())
-                }
-                false => layout.index.push(other),
+            if is_nested {
+                image = layout.blob(json!({"manifests": [other, image]}).to_string().as_bytes())
+            } else {
+                layout.index.push(other)
             }
             layout.name(image, "signed:1");
             let (_dir, store) = store();

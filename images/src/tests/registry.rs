@@ -119,9 +119,10 @@ impl MockRegistry {
             "HTTP/1.1 {status}\r\nContent-Length: {}\r\n\r\n",
             rest.len()
         )?;
-        let cut = match path.contains("/blobs/") && blob.len() > LAYER_BYTES {
-            true => self.disconnect_after.lock().unwrap().pop(),
-            false => None,
+        let cut = if path.contains("/blobs/") && blob.len() > LAYER_BYTES {
+            self.disconnect_after.lock().unwrap().pop()
+        } else {
+            None
         };
         writer.write_all(&rest[..cut.unwrap_or(rest.len()).min(rest.len())])
     }
@@ -203,9 +204,10 @@ fn an_interrupted_pull_resumes_at_its_last_offset() {
     // Simulate a power failure in the middle of the pull.
     let stopped = store.pull(&name, None, Some(&test_login()), &mut |update| {
         last = update;
-        match update.current > 200_000 {
-            true => Err(crate::Error::conflict("no power")),
-            false => Ok(()),
+        if update.current > 200_000 {
+            Err(crate::Error::conflict("no power"))
+        } else {
+            Ok(())
         }
     });
     assert_eq!(stopped.unwrap_err().message, "no power");

@@ -201,9 +201,10 @@ fn the_platform_in_the_index_overrides_the_config() {
 fn retries_of_a_failing_pull_get_each_manifest_once() {
     let repository = repository();
     let mock = MockServer::start(None, move |request| {
-        match request.path().contains("/blobs/") {
-            true => empty("403 Forbidden"),
-            false => repository(request),
+        if request.path().contains("/blobs/") {
+            empty("403 Forbidden")
+        } else {
+            repository(request)
         }
     });
     let node = node();
@@ -218,9 +219,12 @@ fn a_rate_limit_counts_as_reachable_and_retry_after_is_obeyed() {
     let date = "Date: Mon, 01 Jan 2001 00:00:00 GMT\r\nRetry-After: Mon, 01 Jan 2001 00:10:00 GMT";
     for (path, header) in [("/manifests/", "Retry-After: 600"), ("/blobs/", date)] {
         let repository = repository();
-        let mock = MockServer::start(None, move |request| match request.path().contains(path) {
-            true => empty(format!("429 Too Many Requests\r\n{header}")),
-            false => repository(request),
+        let mock = MockServer::start(None, move |request| {
+            if request.path().contains(path) {
+                empty(format!("429 Too Many Requests\r\n{header}"))
+            } else {
+                repository(request)
+            }
         });
         let failure = node().pull(&mock.host).unwrap_err();
         assert!(
@@ -246,9 +250,10 @@ fn a_short_retry_after_is_waited_out() {
     let repository = repository();
     let is_first = Mutex::new(true);
     let mock = MockServer::start(None, move |request| {
-        match std::mem::take(&mut *is_first.lock().unwrap()) {
-            true => empty("503 Service Unavailable\r\nRetry-After: 1"),
-            false => repository(request),
+        if std::mem::take(&mut *is_first.lock().unwrap()) {
+            empty("503 Service Unavailable\r\nRetry-After: 1")
+        } else {
+            repository(request)
         }
     });
     node().pull(&mock.host).unwrap();

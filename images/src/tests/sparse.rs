@@ -37,9 +37,14 @@ fn sparse_tar(version: &str, prefix: &str, data: &[u8]) -> Vec<u8> {
         }
     };
     body.extend(data);
-    let records = Vec::from_iter(records.split(' ').map(|record| format!("{prefix}{record}")));
+    let records: Vec<_> = records
+        .split(' ')
+        .map(|record| format!("{prefix}{record}"))
+        .collect();
     let records = records.iter().map(|record| record.split_once('=').unwrap());
-    let records = Vec::from_iter(records.map(|(key, value)| (key, value.as_bytes())));
+    let records: Vec<_> = records
+        .map(|(key, value)| (key, value.as_bytes()))
+        .collect();
     let tar = TarBuilder::new().pax(&records).file(name, body);
     tar.file("after", "text").finish()
 }

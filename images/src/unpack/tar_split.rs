@@ -390,9 +390,10 @@ impl TarSplit {
         };
         let file = File::from(file.map_err(map_errno)?);
         let metadata = file.metadata()?;
-        match metadata.is_file() && metadata.len() == length {
-            true => Ok(file),
-            false => Err(mismatch_error()),
+        if metadata.is_file() && metadata.len() == length {
+            Ok(file)
+        } else {
+            Err(mismatch_error())
         }
     }
 }

@@ -57,9 +57,6 @@ impl FileSystem {
         let is_clean = self.tracks_mapped_stores() == Some(true)
             // SAFETY: the call takes no pointers, and the descriptor is open.
             && unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, flags) } == 0;
-        match is_clean {
-            true => Ok(()),
-            false => file.sync_data(),
-        }
+        if is_clean { Ok(()) } else { file.sync_data() }
     }
 }

@@ -105,9 +105,10 @@ impl Entry {
 
 /// Returns a path of this system as an entry has it, with slashes.
 pub fn tar_path(path: &Path) -> Vec<u8> {
-    match cfg!(windows) {
-        true => path.to_string_lossy().replace('\\', "/").into_bytes(),
-        false => path.as_os_str().as_encoded_bytes().to_vec(),
+    if cfg!(windows) {
+        path.to_string_lossy().replace('\\', "/").into_bytes()
+    } else {
+        path.as_os_str().as_encoded_bytes().to_vec()
     }
 }
 

@@ -39,9 +39,10 @@ pub fn copy_sparse(
         writeback.copy(from.take(data.end - data.start), to)?;
         done = data.end;
     }
-    match done < size {
-        true => to.set_len(size),
-        false => Ok(()),
+    if done < size {
+        to.set_len(size)
+    } else {
+        Ok(())
     }
 }
 

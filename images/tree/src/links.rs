@@ -54,11 +54,12 @@ impl HardLinks {
             self.bytes += INODE_BYTES + first.path.len();
             self.inodes.insert(inode.id(), first);
         }
-        match self.bytes > self.bytes_max {
-            true => Err(invalid(
+        if self.bytes > self.bytes_max {
+            Err(invalid(
                 "too many files have hard links: stop the containers, and run tar on the node",
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         }
     }
 }

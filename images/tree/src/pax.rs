@@ -48,9 +48,10 @@ pub(crate) fn parse_time(text: &[u8]) -> Option<Time> {
 }
 
 pub(crate) fn format_time(Time { seconds, nanos }: Time) -> String {
-    match seconds < 0 && nanos > 0 {
-        true => format!("-{}.{:09}", -(seconds + 1), NANOS_PER_SECOND - nanos),
-        false => format!("{seconds}.{nanos:09}"),
+    if seconds < 0 && nanos > 0 {
+        format!("-{}.{:09}", -(seconds + 1), NANOS_PER_SECOND - nanos)
+    } else {
+        format!("{seconds}.{nanos:09}")
     }
 }
 

@@ -316,9 +316,10 @@ impl<R: Read> TarReader<R> {
 }
 
 fn skip_by_reading<R: Read>(input: &mut R, count: u64) -> io::Result<()> {
-    match io::copy(&mut input.take(count), &mut io::sink())? == count {
-        true => Ok(()),
-        false => Err(truncated()),
+    if io::copy(&mut input.take(count), &mut io::sink())? == count {
+        Ok(())
+    } else {
+        Err(truncated())
     }
 }
 
@@ -476,9 +477,10 @@ fn stored_size(header: &Header) -> io::Result<u64> {
 
 /// Takes a blank field for 0. Drops the tar crate's error, which quotes arbitrary bytes.
 fn numeric_field<T: Default>(name: &str, raw: &[u8], decoded: io::Result<T>) -> io::Result<T> {
-    match raw.iter().all(|byte| matches!(byte, 0 | b' ')) {
-        true => Ok(T::default()),
-        false => decoded.map_err(|_| bad_field(name)),
+    if raw.iter().all(|byte| matches!(byte, 0 | b' ')) {
+        Ok(T::default())
+    } else {
+        decoded.map_err(|_| bad_field(name))
     }
 }
 

@@ -122,9 +122,10 @@ impl Writeback {
             sync_file_range(&file, libc::SYNC_FILE_RANGE_WAIT_BEFORE)?;
         }
         for file in &self.dirty {
-            match is_on_overlay(file) {
-                true => rustix::fs::fadvise(file, 0, None, Advice::DontNeed)?,
-                false => sync_file_range(file, libc::SYNC_FILE_RANGE_WRITE)?,
+            if is_on_overlay(file) {
+                rustix::fs::fadvise(file, 0, None, Advice::DontNeed)?
+            } else {
+                sync_file_range(file, libc::SYNC_FILE_RANGE_WRITE)?
             }
         }
         std::mem::swap(&mut self.in_flight, &mut self.dirty);

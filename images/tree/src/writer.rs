@@ -150,9 +150,10 @@ impl<W: Write> TarWriter<W> {
     }
 
     fn send_if_full(&mut self) -> io::Result<()> {
-        match self.chunk.len() >= BUFFER_BYTES {
-            true => self.send(),
-            false => Ok(()),
+        if self.chunk.len() >= BUFFER_BYTES {
+            self.send()
+        } else {
+            Ok(())
         }
     }
 
@@ -174,9 +175,10 @@ fn find_extents(
     let mut extents = Vec::new();
     let mut done = 0;
     while done < size {
-        let extent = match extents.len() + 1 < count_max {
-            true => find_data(done..size)?.unwrap_or(size..size),
-            false => done..size,
+        let extent = if extents.len() + 1 < count_max {
+            find_data(done..size)?.unwrap_or(size..size)
+        } else {
+            done..size
         };
         done = extent.end;
         extents.push(extent);
@@ -308,9 +310,10 @@ fn xattr_records(entry: &Entry) -> Vec<u8> {
 
 /// Returns nothing for a name that fits the header.
 fn long_name_record(key: &[u8], name: &[u8]) -> Vec<u8> {
-    match name.len() > NAME_BYTES {
-        true => pax::record(key, name),
-        false => Vec::new(),
+    if name.len() > NAME_BYTES {
+        pax::record(key, name)
+    } else {
+        Vec::new()
     }
 }
 

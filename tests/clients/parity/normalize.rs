@@ -20,9 +20,10 @@ pub(crate) fn replace_word(text: &str, word: &str, with: &str) -> String {
         let after = &rest[index + word.len()..];
         let inside = is_part(before.chars().last().or(replaced.chars().last()));
         replaced += before;
-        replaced += match inside || is_part(after.chars().next()) {
-            true => word,
-            false => with,
+        replaced += if inside || is_part(after.chars().next()) {
+            word
+        } else {
+            with
         };
         rest = after;
     }
@@ -119,9 +120,10 @@ fn mask_word(word: &str) -> String {
         masked.push(ch);
     }
     let masked = masked.trim_end().replace("@sha256:ID", "");
-    match word.as_bytes().windows(11).any(is_date) {
-        true => "TIME".to_owned(),
-        false => masked,
+    if word.as_bytes().windows(11).any(is_date) {
+        "TIME".to_owned()
+    } else {
+        masked
     }
 }
 

@@ -141,14 +141,13 @@ fn real_files_are_printed_as_dockers_client_prints_them() {
         let messages = messages.filter(|line| !line.starts_with("ignoring IP-address"));
         let missing: Vec<String> = messages.filter(|line| !output.err.contains(line)).collect();
         let expected_yaml = expected(name, "yml");
-        let is_same = match expected_yaml.is_empty() {
-            true => output.code != 0,
+        let is_same = if expected_yaml.is_empty() {
+            output.code != 0
+        } else {
             // Some files refer to paths in the parent directory.
-            false => {
-                output.code == 0
-                    && normalized_output(&output, &dir, "/corpus").replace(&parent, "/")
-                        == expected_yaml
-            }
+            output.code == 0
+                && normalized_output(&output, &dir, "/corpus").replace(&parent, "/")
+                    == expected_yaml
         };
         if !is_same || !missing.is_empty() {
             mismatches.push(format!("{name}: {} {missing:?}", output.err));
@@ -280,11 +279,10 @@ fn copy_dir(from: &Path, to: &Path) {
     for entry in fs::read_dir(from).expect("it can be read").flatten() {
         let path = entry.path();
         let to = to.join(entry.file_name());
-        match path.is_dir() {
-            true => copy_dir(&path, &to),
-            false => {
-                fs::write(&to, fs::read(&path).expect("it can be read")).expect("it is written")
-            }
+        if path.is_dir() {
+            copy_dir(&path, &to)
+        } else {
+            fs::write(&to, fs::read(&path).expect("it can be read")).expect("it is written")
         }
     }
 }

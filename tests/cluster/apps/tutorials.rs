@@ -232,9 +232,10 @@ fn update_under_load(cluster: &Cluster) {
 fn run_gateway(cluster: &Cluster) {
     let usual = Path::new("/var/run/docker.sock");
     // If this machine runs Docker, the usual path is Docker's socket, so use the node's own.
-    let socket = match usual.exists() {
-        true => cluster[0].socket(),
-        false => usual.to_owned(),
+    let socket = if usual.exists() {
+        cluster[0].socket()
+    } else {
+        usual.to_owned()
     };
     let mount = format!(
         "type=bind,source={},target=/var/run/docker.sock",

@@ -12,9 +12,10 @@ use std::sync::Arc;
 pub(crate) fn small_manager(binary: &Path) -> Node {
     let mut node = Node::prepare(&Arc::new(Lan::new()), "small");
     node.use_binary(binary);
-    let (root, file) = match Path::new("/sys/fs/cgroup/memory").is_dir() {
-        true => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes"),
-        false => ("/sys/fs/cgroup", "memory.max"),
+    let (root, file) = if Path::new("/sys/fs/cgroup/memory").is_dir() {
+        ("/sys/fs/cgroup/memory", "memory.limit_in_bytes")
+    } else {
+        ("/sys/fs/cgroup", "memory.max")
     };
     let parent = Path::new(root).join(node.cgroup());
     let group = parent.join("agent");

@@ -26,9 +26,10 @@ fn curl(url: &str) -> [&str; 4] {
 }
 
 fn url(host: &str) -> String {
-    match host.contains(':') {
-        true => format!("http://[{host}]:8000/"),
-        false => format!("http://{host}:8000/"),
+    if host.contains(':') {
+        format!("http://[{host}]:8000/")
+    } else {
+        format!("http://{host}:8000/")
     }
 }
 
@@ -72,9 +73,10 @@ fn a_bridge_with_a_running_container_hides_no_lan() {
     let netns = format!("--net=/proc/{}/ns/net", node.pid_of("web"));
     let inside = |args: &[&str]| node.run(&[&["nsenter", &netns], args].concat());
     let lease = |own: &str, length: u8, router: &str| {
-        let (family, flag, far) = match own.contains(':') {
-            true => ("-6", "nodad", "2001:db8::1"),
-            false => ("-4", "", "192.0.2.1"),
+        let (family, flag, far) = if own.contains(':') {
+            ("-6", "nodad", "2001:db8::1")
+        } else {
+            ("-4", "", "192.0.2.1")
         };
         let assign = |link, address| {
             format!(

@@ -33,11 +33,12 @@ fn start_node(hide_command: &str) -> Node {
 
 #[test]
 fn missing_memory_and_pids_controllers_only_cause_warnings() {
-    match Path::new("/sys/fs/cgroup/cgroup.controllers").exists() {
-        true => check_node(&start_node(HIDE_IN_V2)),
-        false => [UNMOUNT_V1, MOUNT_V2]
+    if Path::new("/sys/fs/cgroup/cgroup.controllers").exists() {
+        check_node(&start_node(HIDE_IN_V2))
+    } else {
+        [UNMOUNT_V1, MOUNT_V2]
             .iter()
-            .for_each(|hide_command| check_node(&start_node(hide_command))),
+            .for_each(|hide_command| check_node(&start_node(hide_command)))
     }
 }
 

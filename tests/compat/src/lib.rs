@@ -38,7 +38,7 @@ pub struct Released {
 /// Parses the text of `released/commits.txt`.
 #[track_caller]
 pub fn parse_commits(text: &str) -> Vec<Released> {
-    let parse = |line: &str| match Vec::from_iter(line.split(' '))[..] {
+    let parse = |line: &str| match line.split(' ').collect::<Vec<_>>()[..] {
         [commit, printed, variable] if commit.len() == 40 => Released {
             commit: commit.to_owned(),
             printed: printed.to_owned(),

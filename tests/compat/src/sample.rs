@@ -104,9 +104,10 @@ impl<'de> de::Deserializer<'de> for &mut Generator {
 
     fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         let number = self.next();
-        visitor.visit_string(match self.wants_digest {
-            true => format!("sha256:{number:064x}"),
-            false => format!("s{number}"),
+        visitor.visit_string(if self.wants_digest {
+            format!("sha256:{number:064x}")
+        } else {
+            format!("s{number}")
         })
     }
 

@@ -20,9 +20,10 @@ impl Cluster {
     /// Changes the address of node `n` or, at random, of all nodes.
     pub(crate) fn change_address(&mut self, n: usize) {
         let all = 0..self.nodes.len();
-        let moved = match self.rng.percent(50) {
-            true => all.clone(),
-            false => n..n + 1,
+        let moved = if self.rng.percent(50) {
+            all.clone()
+        } else {
+            n..n + 1
         };
         for n in moved {
             let node = &mut self.nodes[n];

@@ -37,7 +37,7 @@ impl Site {
             unplugged: None,
             refuses: None,
             texts: Vec::new(),
-            agents: Vec::from_iter((0..5).map(|_| Default::default())),
+            agents: (0..5).map(|_| Default::default()).collect::<Vec<_>>(),
             has_uplink: true,
             steps: seed,
             truncated: 0,
@@ -150,7 +150,7 @@ impl Site {
                 .into_iter()
                 .chain(names)
                 .map(|it| it.as_str().unwrap());
-            received.extend(has_uplink.then(|| Vec::from_iter(words).join(" ")));
+            received.extend(has_uplink.then(|| words.collect::<Vec<_>>().join(" ")));
             self.truncated = json["truncatedAlerts"].as_u64().unwrap();
         }
         notifier.unsaved()

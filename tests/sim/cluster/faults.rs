@@ -212,9 +212,10 @@ impl Cluster {
             return;
         };
         self.log(format!("a bit flips on the disk of {n}"));
-        match self.rng.percent(50) {
-            true => self.nodes[n].lose_power(self.now, &mut self.rng),
-            false => self.nodes[n].kill_agent(self.now, &mut self.rng),
+        if self.rng.percent(50) {
+            self.nodes[n].lose_power(self.now, &mut self.rng)
+        } else {
+            self.nodes[n].kill_agent(self.now, &mut self.rng)
         }
         self.on_agent_down(n);
         self.nodes[n].flip_bit(&mut self.rng);

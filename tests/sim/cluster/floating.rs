@@ -182,9 +182,10 @@ impl Site {
 
     fn set_power(&mut self, n: usize, is_on: bool) {
         self.cluster.nodes[n].is_kept_off = !is_on;
-        match is_on {
-            true => self.cluster.start(n),
-            false => self.cluster.power_off(n),
+        if is_on {
+            self.cluster.start(n)
+        } else {
+            self.cluster.power_off(n)
         }
     }
 }

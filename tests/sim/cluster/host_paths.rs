@@ -47,12 +47,13 @@ fn run(cluster: &mut Cluster, holders: &mut Holders, ms: u64) {
                     query.path
                 );
             }
-            let found = match holders.get(&query.path) == Some(&n) {
-                true => PathState::Present,
-                false => PathState::Missing {
+            let found = if holders.get(&query.path) == Some(&n) {
+                PathState::Present
+            } else {
+                PathState::Missing {
                     is_on_disk: false,
                     parents: 1,
-                },
+                }
             };
             answers.insert(query.path, (query.round, found));
         }
@@ -85,8 +86,10 @@ fn a_directory_is_created_on_one_node() {
             let leader = cluster.wait_for_leader();
             let state = cluster.view_of(leader).expect("it runs").state();
             for service in names.map(|name| state.service_named(&name).expect("it exists")) {
-                let mut nodes =
-                    Vec::from_iter(state.assignments_of(&service.id).map(|it| it.node.clone()));
+                let mut nodes: Vec<_> = state
+                    .assignments_of(&service.id)
+                    .map(|it| it.node.clone())
+                    .collect();
                 nodes.dedup();
                 assert_eq!(nodes, [Some(id(holders[path]))], "{path}");
             }

@@ -71,9 +71,10 @@ fn a_worker_is_authorized_for_exactly_the_images_of_its_tasks() {
                 // A cached approval outlives the task by less than its TTL.
                 let used_at = last_used.get(&(worker, image));
                 let is_recent = used_at.is_some_and(|at| cluster.now - at < APPROVAL_TTL_MS);
-                match is_served(cluster, &mut cache, worker, image) {
-                    true => assert!(is_recent, "{worker} still gets {image}"),
-                    false => assert!(!is_used, "{worker} does not get {image}"),
+                if is_served(cluster, &mut cache, worker, image) {
+                    assert!(is_recent, "{worker} still gets {image}")
+                } else {
+                    assert!(!is_used, "{worker} does not get {image}")
                 }
                 denials += u32::from(!is_approved);
             }

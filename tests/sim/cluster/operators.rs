@@ -335,9 +335,10 @@ impl Cluster {
             pending.chain([&item.acked]).all(Option::is_some)
         };
         let before = self.operators.nodes.get(&n).map(|item| item.acked);
-        let subject = match self.operators.nodes.get(&n).is_some_and(is_known) {
-            true => Subject::Other,
-            false => Subject::Node(n, Some(Availability::Active)),
+        let subject = if self.operators.nodes.get(&n).is_some_and(is_known) {
+            Subject::Other
+        } else {
+            Subject::Node(n, Some(Availability::Active))
         };
         let response = self.request(leader, Request::NodeJoin(Box::new(join)), subject);
         let Some(RequestReply::Joined(joined)) = response else {
@@ -579,9 +580,10 @@ impl Cluster {
     }
 
     fn set_random_role(&mut self, leader: usize, n: usize) {
-        let desired = match self.rng.percent(50) {
-            true => NodeRole::Manager,
-            false => NodeRole::Worker,
+        let desired = if self.rng.percent(50) {
+            NodeRole::Manager
+        } else {
+            NodeRole::Worker
         };
         let subject = |spec: &NodeSpec| Subject::Node(n, Some(spec.availability));
         self.update_node(leader, n, subject, |spec| spec.role = desired);
@@ -591,9 +593,10 @@ impl Cluster {
     /// the others keep a quorum.
     fn join_or_leave(&mut self, n: usize) {
         if self.nodes[n].member.is_none() {
-            let role = match self.rng.percent(30) {
-                true => NodeRole::Manager,
-                false => NodeRole::Worker,
+            let role = if self.rng.percent(30) {
+                NodeRole::Manager
+            } else {
+                NodeRole::Worker
             };
             self.join(n, role);
             return;

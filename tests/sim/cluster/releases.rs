@@ -261,7 +261,7 @@ impl Owner {
 
     fn remove_stack(&mut self) {
         let names = self.state().services().map(|it| it.spec.name.clone());
-        for service in Vec::from_iter(names) {
+        for service in names.collect::<Vec<_>>() {
             let leader = self.leader();
             self.cluster
                 .request(leader, Request::ServiceRemove { service }, Subject::Other)

@@ -55,9 +55,10 @@ impl Capacity {
     /// from the update.
     fn down_limit(&self, service: &ServiceId) -> u64 {
         let limit = |item: &BTreeMap<ServiceId, u64>| item.get(service).copied().unwrap_or(0);
-        match self.rolling_back.contains(service) {
-            true => limit(&self.update_limit).max(limit(&self.rollback_limit)),
-            false => limit(&self.update_limit),
+        if self.rolling_back.contains(service) {
+            limit(&self.update_limit).max(limit(&self.rollback_limit))
+        } else {
+            limit(&self.update_limit)
         }
     }
 
@@ -409,9 +410,10 @@ impl Cluster {
 
     /// Waits until every slot has one container that matches the current spec.
     fn wait_for_all_slots(&mut self, service: &Service) {
-        let expected = match service.spec.mode.is_global() {
-            true => self.nodes.len(),
-            false => service.spec.mode.replicas() as usize,
+        let expected = if service.spec.mode.is_global() {
+            self.nodes.len()
+        } else {
+            service.spec.mode.replicas() as usize
         };
         let container = &service.spec.task_template.container_spec;
         let container = (&container.image, &container.args);

@@ -101,11 +101,11 @@ impl Judge {
             "{history:?}"
         );
         for node in &self.owner.cluster.nodes {
-            let running = Vec::from_iter(
-                node.executor
-                    .running()
-                    .map(|(_, container)| container.args.concat()),
-            );
+            let running: Vec<_> = node
+                .executor
+                .running()
+                .map(|(_, container)| container.args.concat())
+                .collect();
             assert_eq!(running, [number.to_string()], "{history:?}");
         }
     }

@@ -195,7 +195,7 @@ fn a_task_that_no_other_node_can_take_outlasts_a_long_outage() {
         let tasks = cluster.nodes[1].executor.running();
         let tasks = tasks.filter(|(_, item)| item.service == service.id);
         (
-            Vec::from_iter(tasks.map(|(task, _)| task.clone())),
+            tasks.map(|(task, _)| task.clone()).collect::<Vec<_>>(),
             view.counts(service).running,
         )
     };

@@ -125,9 +125,10 @@ impl World {
             loop {
                 if let Some(time) = fault_at.take_if(|time| *time <= site.wake_at) {
                     let length_ms = rng.below(HOUR_MS);
-                    match rng.percent(50) {
-                        true => site.link_at = time + length_ms,
-                        false => site.cut_power(time, length_ms),
+                    if rng.percent(50) {
+                        site.link_at = time + length_ms;
+                    } else {
+                        site.cut_power(time, length_ms)
                     }
                 }
                 if site.wake_at >= end {

@@ -188,13 +188,12 @@ impl SimSite {
     }
 
     fn download(&mut self, now: u64, blob: Blob) {
-        let result = match self.has_link(now) {
-            true => {
-                let received = self.files.entry(blob.digest).or_default();
-                *received = blob.size.min(*received + STEP_BYTES);
-                Ok(*received)
-            }
-            false => Err(DownloadError::Interrupted("no link".to_owned())),
+        let result = if self.has_link(now) {
+            let received = self.files.entry(blob.digest).or_default();
+            *received = blob.size.min(*received + STEP_BYTES);
+            Ok(*received)
+        } else {
+            Err(DownloadError::Interrupted("no link".to_owned()))
         };
         self.poller.downloaded(&self.record, Millis(now), result);
     }

@@ -125,9 +125,14 @@ impl Commands {
         {
             words = rest;
             let spelling = word.split('=').next().unwrap_or(word);
-            let flags = match spelling.starts_with("--") {
-                true => vec![spelling.to_owned()],
-                false => Vec::from_iter(spelling.chars().skip(1).map(|short| format!("-{short}"))),
+            let flags = if spelling.starts_with("--") {
+                vec![spelling.to_owned()]
+            } else {
+                spelling
+                    .chars()
+                    .skip(1)
+                    .map(|short| format!("-{short}"))
+                    .collect::<Vec<_>>()
             };
             for flag in flags {
                 findings.command_flags += 1;

@@ -29,7 +29,7 @@ impl Labels {
     pub(super) fn read(files: &[Source]) -> Self {
         // The reference's prose names labels too, and must not vouch for itself.
         let rows = super::text_of(files, "docs/reference/labels.md").lines();
-        let mut definitions = Vec::from_iter(rows.filter_map(|row| row.split('`').nth(1)));
+        let mut definitions: Vec<_> = rows.filter_map(|row| row.split('`').nth(1)).collect();
         for file in files.iter().filter(|file| is_product(&file.path)) {
             // Test modules come last in a file.
             let product = file.text.split("#[cfg(test)]\nmod ").next();

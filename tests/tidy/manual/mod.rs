@@ -65,9 +65,10 @@ fn manual(files: &[Source]) -> impl Iterator<Item = &Source> {
 }
 
 fn passages(file: &Source) -> Vec<Passage> {
-    match file.path.ends_with(".md") {
-        true => markdown::passages(&file.text),
-        false => markdown::example_passages(&file.text),
+    if file.path.ends_with(".md") {
+        markdown::passages(&file.text)
+    } else {
+        markdown::example_passages(&file.text)
     }
 }
 

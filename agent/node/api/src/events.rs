@@ -67,7 +67,12 @@ async fn events<B: Events + Peers + System>(call: Call<B>) -> Result<Reply> {
     let events = call.node.events(since);
     let now = time::now();
     let is_requested = |event: &Event| until.is_none_or(|until| event.time <= until);
-    let mut past = Vec::from_iter(events.past.into_iter().filter(is_requested).map(event_body));
+    let mut past: Vec<_> = events
+        .past
+        .into_iter()
+        .filter(is_requested)
+        .map(event_body)
+        .collect();
     let wants_swarm = filters.matches_any("scope", |value| value == "swarm");
     // Other nodes get only swarm events; they have their own local events.
     let only_swarm = call.origin.is_node();
@@ -137,9 +142,10 @@ fn merge<T: 'static>(
                 Some(Poll::Pending) | None => {}
             }
         }
-        match streams.iter().all(Option::is_none) {
-            true => Poll::Ready(None),
-            false => Poll::Pending,
+        if streams.iter().all(Option::is_none) {
+            Poll::Ready(None)
+        } else {
+            Poll::Pending
         }
     })
 }

@@ -98,9 +98,12 @@ async fn primary<B: SwarmView>(
     record: &ReplicatedVolume,
 ) -> Result<Option<Contact>> {
     let id = record.primary.clone();
-    let found = node.view(move |view| match view.node_id() == Some(&id) {
-        true => Some(None),
-        false => view.contact(&id).filter(|_| view.is_up(&id)).map(Some),
+    let found = node.view(move |view| {
+        if view.node_id() == Some(&id) {
+            Some(None)
+        } else {
+            view.contact(&id).filter(|_| view.is_up(&id)).map(Some)
+        }
     });
     found.await.ok_or_else(|| {
         Error::unavailable(format!(

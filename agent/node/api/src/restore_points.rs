@@ -62,7 +62,7 @@ async fn gather<B: Peers + Replicas>(node: &B, name: &str) -> Result<PointList> 
     let copies = status.copies.iter().map(|copy| copy.node_id.clone());
     let mut list = PointList::default();
     let mut lists = 0;
-    for id in BTreeSet::from_iter(copies.chain(holders.clone())) {
+    for id in copies.chain(holders.clone()).collect::<BTreeSet<_>>() {
         let has_reported = holders.contains(&id);
         match points_on(node, id, name).await {
             Ok(points) => {
@@ -119,7 +119,7 @@ async fn points_on<B: Peers + Replicas>(
 
 fn missing(list: &PointList, what: String) -> Error {
     let warnings = list.warnings.iter().map(|warning| format!("; {warning}"));
-    Error::invalid(format!("{what}{}", String::from_iter(warnings)))
+    Error::invalid(format!("{what}{}", warnings.collect::<String>()))
 }
 
 async fn restore<B: Peers + Replicas>(mut call: Call<B>) -> Result<Reply> {

@@ -302,13 +302,16 @@ async fn only_holder<B: Peers + Volumes>(node: &B, name: &str, own: &Named) -> R
         });
     }
     if all.len() > 1 {
-        let names = all.iter().map(|it| match it.services.is_empty() {
-            true => it.hostname.clone(),
-            false => format!("{} (used by {})", it.hostname, it.services.join(" and ")),
+        let names = all.iter().map(|it| {
+            if it.services.is_empty() {
+                it.hostname.clone()
+            } else {
+                format!("{} (used by {})", it.hostname, it.services.join(" and "))
+            }
         });
         return Err(Error::conflict(format!(
             "several nodes have a volume {name}: {}: choose one with --node",
-            Vec::from_iter(names).join(", ")
+            names.collect::<Vec<_>>().join(", ")
         )));
     }
     Ok(all

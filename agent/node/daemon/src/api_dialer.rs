@@ -57,9 +57,10 @@ async fn wait_for_leader_change(engine: EngineHandle, node: NodeId) {
     let mut checks = 0;
     while checks < CHECKS_MIN {
         smol::Timer::after(POLL_INTERVAL).await;
-        checks = match is_leader(&engine, &node).await {
-            true => 0,
-            false => checks + 1,
+        checks = if is_leader(&engine, &node).await {
+            0
+        } else {
+            checks + 1
         };
     }
 }

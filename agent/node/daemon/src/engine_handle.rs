@@ -142,9 +142,10 @@ impl EngineHandle {
 
 /// Returns the access that workers have on this node, given its `--no-worker-requests` flag.
 pub(super) fn worker_access(view: View<'_>, no_worker_requests: bool) -> WorkerAccess {
-    match no_worker_requests {
-        true => WorkerAccess::None,
-        false => view.worker_access(),
+    if no_worker_requests {
+        WorkerAccess::None
+    } else {
+        view.worker_access()
     }
 }
 

@@ -50,9 +50,12 @@ impl KeyClients {
         client.greet(&greeting).await.ok()?;
         let key = key.ok()?;
         let id = client.key_id.clone();
-        let ended = self.engine.wait_for(move |view| match view.is_manager() {
-            true => (version(view, &id) != admitted).then_some(REVOKED),
-            false => Some("it is no longer a manager"),
+        let ended = self.engine.wait_for(move |view| {
+            if view.is_manager() {
+                (version(view, &id) != admitted).then_some(REVOKED)
+            } else {
+                Some("it is no longer a manager")
+            }
         });
         let serving = async {
             while self.pass_stream(&client, &key).await.is_some() {}

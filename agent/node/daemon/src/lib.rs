@@ -97,9 +97,10 @@ pub fn main(args: &[OsString]) -> ExitCode {
         Err(error) => {
             upgrade::launch_with_unknown_flags(args);
             let _ = error.print();
-            return match error.use_stderr() {
-                true => ExitCode::from(USAGE_EXIT_CODE),
-                false => ExitCode::SUCCESS,
+            return if error.use_stderr() {
+                ExitCode::from(USAGE_EXIT_CODE)
+            } else {
+                ExitCode::SUCCESS
             };
         }
     };
@@ -250,9 +251,10 @@ async fn shut_down(
         subsystems.executor.stop_all().await;
     }
     log::info!("stopped");
-    match is_upgrade {
-        true => upgrade::Installer::hand_over(),
-        false => Ok(()),
+    if is_upgrade {
+        upgrade::Installer::hand_over()
+    } else {
+        Ok(())
     }
 }
 
@@ -302,9 +304,10 @@ fn log_startup(facts: &NodeInfo) {
 
 /// Returns the log text for what happens to the containers at shutdown.
 fn shutdown_text(drains: bool) -> &'static str {
-    match drains {
-        true => "will be stopped too",
-        false => "run on",
+    if drains {
+        "will be stopped too"
+    } else {
+        "run on"
     }
 }
 

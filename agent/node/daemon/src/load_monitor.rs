@@ -123,7 +123,7 @@ async fn detect_nat(engine: &EngineHandle, network: &Network, previous: &mut BTr
         return;
     }
     // Check each report only once: a local address may be removed later.
-    let added = Vec::from_iter(current.difference(previous).cloned());
+    let added: Vec<_> = current.difference(previous).cloned().collect();
     let find = move || {
         added
             .into_iter()

@@ -25,9 +25,10 @@ impl Log for StderrLogger {
         }
         let line = format_line(now(), record);
         skep_base::log_ring::LOG.push(&line);
-        let line = match self.is_journal {
-            true => journal_line(record),
-            false => line,
+        let line = if self.is_journal {
+            journal_line(record)
+        } else {
+            line
         };
         // A failure to write to stderr cannot be reported anywhere.
         let _ = std::io::stderr().lock().write_all(line.as_bytes());
@@ -86,10 +87,7 @@ fn is_journal() -> bool {
 pub(crate) fn install(level: LevelFilter) {
     static PLAIN: StderrLogger = StderrLogger { is_journal: false };
     static JOURNAL: StderrLogger = StderrLogger { is_journal: true };
-    let logger = match is_journal() {
-        true => &JOURNAL,
-        false => &PLAIN,
-    };
+    let logger = if is_journal() { &JOURNAL } else { &PLAIN };
     // This fails only if the same logger is already installed.
     let _ = log::set_logger(logger);
     log::set_max_level(level);

@@ -148,9 +148,10 @@ impl ClusterClient {
             .send(ClusterRequest::File { file, reply })
             .await
             .is_ok();
-        let response = match is_sent {
-            true => reply_rx.recv().await.ok(),
-            false => None,
+        let response = if is_sent {
+            reply_rx.recv().await.ok()
+        } else {
+            None
         };
         response.unwrap_or_else(|| Err(agent_stopping()))
     }

@@ -64,9 +64,10 @@ impl HealthCheck {
         let command = match kind.as_str() {
             "CMD" => rest.to_vec(),
             "CMD-SHELL" => {
-                let shell = match config.shell.is_empty() {
-                    true => vec!["/bin/sh".to_owned(), "-c".to_owned()],
-                    false => config.shell.clone(),
+                let shell = if config.shell.is_empty() {
+                    vec!["/bin/sh".to_owned(), "-c".to_owned()]
+                } else {
+                    config.shell.clone()
                 };
                 [shell, vec![rest.join(" ")]].concat()
             }
@@ -101,9 +102,10 @@ impl HealthCheck {
 
     /// Returns the delay until the next probe. `uptime` is the time since the container started.
     fn next_delay(&self, health: &Health, uptime: Duration) -> Duration {
-        match health.status == HealthStatus::Starting && uptime < self.start_period {
-            true => self.start_interval,
-            false => self.interval,
+        if health.status == HealthStatus::Starting && uptime < self.start_period {
+            self.start_interval
+        } else {
+            self.interval
         }
     }
 

@@ -123,9 +123,10 @@ pub(crate) fn exit_observation(container: &Container, at_boot: bool) -> Option<O
             task: task.clone(),
             code: state.exit_code,
             oom: state.oom_killed,
-            message: match state.started_at.is_never() {
-                true => state.error.clone(),
-                false => String::new(),
+            message: if state.started_at.is_never() {
+                state.error.clone()
+            } else {
+                String::new()
             },
         }),
         // It never ran, so its restart policy does not apply.

@@ -101,9 +101,10 @@ impl LivePaths {
     fn create_link(&self, number: usize) -> std::io::Result<()> {
         fs::create_dir_all(self.dir())?;
         fs::set_permissions(self.dir(), fs::Permissions::from_mode(0o755))?;
-        match self.link(number).is_symlink() {
-            true => Ok(()),
-            false => symlink(format!("{LIVE_DIR}/{number}"), self.link(number)),
+        if self.link(number).is_symlink() {
+            Ok(())
+        } else {
+            symlink(format!("{LIVE_DIR}/{number}"), self.link(number))
         }
     }
 

@@ -64,13 +64,14 @@ fn is_resident(page: usize) -> bool {
 fn a_trim_frees_the_pages_between_the_survivors_of_a_peak() {
     for page in [pages::size(), 16 << 10] {
         let heap = Heap::new();
-        let blocks = Vec::from_iter((0..100_000).map(|n| Block::new(&heap, 16 + n % 300, 8)));
-        let used = BTreeSet::from_iter(
-            blocks
-                .iter()
-                .map(|it| it.pointer.addr() & !(pages::size() - 1)),
-        );
-        let _survivors = Vec::from_iter(blocks.into_iter().step_by(2_000));
+        let blocks: Vec<_> = (0..100_000)
+            .map(|n| Block::new(&heap, 16 + n % 300, 8))
+            .collect();
+        let used: BTreeSet<_> = blocks
+            .iter()
+            .map(|it| it.pointer.addr() & !(pages::size() - 1))
+            .collect();
+        let _survivors: Vec<_> = blocks.into_iter().step_by(2_000).collect();
         assert!(used.iter().all(|it| is_resident(*it)));
         heap.small().trim(page);
         let left = used.iter().filter(|it| is_resident(**it)).count();

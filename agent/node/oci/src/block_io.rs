@@ -52,9 +52,10 @@ pub fn disk_limits(
         for entry in entries {
             let device = device_numbers(&entry.path, devices)?;
             let rate = entry.rate;
-            let file = match cgroup_v2 {
-                true => ("io.max", format!("{device} {key}={rate}")),
-                false => (file, format!("{device} {rate}")),
+            let file = if cgroup_v2 {
+                ("io.max", format!("{device} {key}={rate}"))
+            } else {
+                (file, format!("{device} {rate}"))
             };
             let name = "Block I/O throttling";
             let files = vec![file];

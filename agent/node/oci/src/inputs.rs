@@ -139,9 +139,10 @@ pub struct Device {
 
 impl Device {
     pub(crate) fn kind(&self) -> LinuxDeviceType {
-        match self.block {
-            true => LinuxDeviceType::B,
-            false => LinuxDeviceType::C,
+        if self.block {
+            LinuxDeviceType::B
+        } else {
+            LinuxDeviceType::C
         }
     }
 }

@@ -357,9 +357,10 @@ fn sysctls(inputs: &SpecInputs, host: &HostConfig) -> HashMap<String, String> {
 fn propagation(inputs: &SpecInputs) -> &'static str {
     let receives_mounts =
         |bind: &BindMount| bind.is_shared() || bind.propagation.ends_with("slave");
-    match inputs.mounts.iter().any(receives_mounts) {
-        true => "slave",
-        false => "private",
+    if inputs.mounts.iter().any(receives_mounts) {
+        "slave"
+    } else {
+        "private"
     }
 }
 

@@ -284,12 +284,13 @@ fn joined_network(spec: &ServiceSpec) -> Option<&String> {
 /// Returns `host` if the service uses the host network. That mode also gives the container the
 /// node's hostname, unless the spec sets one.
 fn network_mode(spec: &ServiceSpec) -> String {
-    match networks(spec)
+    if networks(spec)
         .iter()
         .any(|network| network.target == "host")
     {
-        true => "host".to_owned(),
-        false => String::new(),
+        "host".to_owned()
+    } else {
+        String::new()
     }
 }
 
@@ -313,9 +314,10 @@ fn networking(spec: &ServiceSpec, addresses: &[Address]) -> NetworkingConfig {
         let endpoint = endpoints.entry(address.network.0.clone()).or_default();
         let ipam = endpoint.ipam_config.get_or_insert_default();
         let ip = address.ip.to_string();
-        match address.ip.is_ipv4() {
-            true => ipam.ipv4_address = ip,
-            false => ipam.ipv6_address = ip,
+        if address.ip.is_ipv4() {
+            ipam.ipv4_address = ip;
+        } else {
+            ipam.ipv6_address = ip;
         }
     }
     NetworkingConfig {

@@ -95,9 +95,10 @@ pub(crate) fn digest<const N: usize>(parts: &[&[u8]]) -> [u8; N] {
 
 /// Adds the next chunk to the hash of a file, which starts as `HOLE`.
 pub(crate) fn extend(content: Hash, chunk: u64, hashes: &ChunkHashes) -> Hash {
-    match *hashes == HOLES {
-        true => content,
-        false => digest(&[&content, &chunk.to_le_bytes(), hashes.as_flattened()]),
+    if *hashes == HOLES {
+        content
+    } else {
+        digest(&[&content, &chunk.to_le_bytes(), hashes.as_flattened()])
     }
 }
 

@@ -150,9 +150,10 @@ pub(crate) fn remove_file(path: &Path) -> io::Result<()> {
 
 /// Removes a quiet directory of any depth, if it exists. It follows no link.
 pub(crate) fn remove_tree(top: &Path) -> io::Result<()> {
-    match top.symlink_metadata().is_ok_and(|found| found.is_dir()) {
-        true => skep_base::disk::remove_tree(top).on("remove", top),
-        false => remove_file(top),
+    if top.symlink_metadata().is_ok_and(|found| found.is_dir()) {
+        skep_base::disk::remove_tree(top).on("remove", top)
+    } else {
+        remove_file(top)
     }
 }
 

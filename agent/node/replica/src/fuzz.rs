@@ -30,9 +30,12 @@ pub fn replica_side(input: &[u8]) -> usize {
     let scratch = Scratch::new();
     let root = scratch.writable.join("store");
     let store = Store::open(&root).expect("an empty store opens");
-    let admit = |name: &str, _| match VOLUMES.contains(&name) {
-        true => Ok(()),
-        false => Err("no such volume".to_owned()),
+    let admit = |name: &str, _| {
+        if VOLUMES.contains(&name) {
+            Ok(())
+        } else {
+            Err("no such volume".to_owned())
+        }
     };
     let mut peer = Peer { unread: input };
     let mut succeeded = 0;
@@ -85,7 +88,7 @@ pub fn primary_side(input: &[u8]) -> bool {
         &Progress::default(),
     );
     if let Ok(outcome) = &outcome {
-        let files = Vec::from_iter(outcome.volumes.iter().map(|volume| volume.files));
+        let files: Vec<_> = outcome.volumes.iter().map(|volume| volume.files).collect();
         assert_eq!(
             files,
             [Scratch::VOLUME_FILES],
@@ -248,9 +251,10 @@ impl Drop for Scratch {
 /// The ctime alone could miss a change within one tick of the kernel's clock.
 fn describe(path: &Path) -> String {
     let stat = path.symlink_metadata().expect("the file still exists");
-    let content: [u8; 8] = match stat.is_file() {
-        true => digest(&[&fs::read(path).expect("the file can be read")]),
-        false => [0; 8],
+    let content: [u8; 8] = if stat.is_file() {
+        digest(&[&fs::read(path).expect("the file can be read")])
+    } else {
+        [0; 8]
     };
     let identity = (
         stat.ino(),

@@ -55,9 +55,10 @@ pub(crate) fn walk(root: &Path, visit: Visitor) -> io::Result<bool> {
         let mut inode = found.inode_key();
         // The root's device can have another number after a reboot.
         inode[0] ^= device;
-        let identity = u64::from_le_bytes(match is_mount {
-            true => digest(&[found.path.as_os_str().as_bytes()]),
-            false => digest(&[inode.map(u64::to_le_bytes).as_flattened()]),
+        let identity = u64::from_le_bytes(if is_mount {
+            digest(&[found.path.as_os_str().as_bytes()])
+        } else {
+            digest(&[inode.map(u64::to_le_bytes).as_flattened()])
         });
         Ok(visit(&Entry { found, identity })?.filter(|_| !is_mount))
     });

@@ -217,9 +217,10 @@ impl<'a> Wire<'a> {
 
     /// Sends a keep-alive if one is due.
     pub(crate) fn keep_alive(&mut self) -> io::Result<()> {
-        match self.last_write.elapsed() >= KEEP_ALIVE {
-            true => self.send_encoded(&[0; 8]),
-            false => Ok(()),
+        if self.last_write.elapsed() >= KEEP_ALIVE {
+            self.send_encoded(&[0; 8])
+        } else {
+            Ok(())
         }
     }
 

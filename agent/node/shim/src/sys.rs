@@ -264,8 +264,9 @@ pub(crate) fn attach_device_program(cgroup: &OwnedFd, program: &[u64]) -> Result
             size_of::<ProgAttachAttr>(),
         )
     };
-    match ret < 0 {
-        true => Err(Error::last_os_error()),
-        false => Ok(()),
+    if ret < 0 {
+        Err(Error::last_os_error())
+    } else {
+        Ok(())
     }
 }

@@ -68,9 +68,10 @@ impl SendLimits {
         if is_crowd && name == 0 {
             self.queried_at = Some(now);
         }
-        let interval = match is_crowd && !is_manager {
-            true => CROWD_RESPONSE_INTERVAL,
-            false => RESPONSE_INTERVAL,
+        let interval = if is_crowd && !is_manager {
+            CROWD_RESPONSE_INTERVAL
+        } else {
+            RESPONSE_INTERVAL
         };
         is_due(&mut self.responded_at[name], now, interval)
     }
@@ -91,7 +92,7 @@ mod tests {
 
     #[test]
     fn a_hundred_members_that_miss_one_send_about_a_packet_a_second() {
-        let mut nodes = Vec::from_iter((0..100).map(|_| SendLimits::default()));
+        let mut nodes: Vec<_> = (0..100).map(|_| SendLimits::default()).collect();
         let start = Instant::now();
         let mut sent = [0; 100];
         for tick in 0..6_000 {

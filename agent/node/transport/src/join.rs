@@ -230,9 +230,10 @@ pub(crate) async fn serve(
     // Count the request only while it is evaluated. Otherwise a member that opens streams and
     // stalls could keep all others from getting certificates.
     let guard = JoinGuard::new(shared);
-    let response = match shared.joins.load(Ordering::Relaxed) > limits::JOINS_MAX {
-        true => transient_failure("too many nodes are joining at once"),
-        false => evaluate(shared, from, request).await,
+    let response = if shared.joins.load(Ordering::Relaxed) > limits::JOINS_MAX {
+        transient_failure("too many nodes are joining at once")
+    } else {
+        evaluate(shared, from, request).await
     };
     drop(guard);
     let bytes = codec::encode(&response).ok_or(FrameError::Malformed("join response"))?;

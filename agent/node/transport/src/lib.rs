@@ -581,10 +581,11 @@ impl Shared {
             let is_current = state.link.as_ref().is_some_and(|it| Arc::ptr_eq(it, link));
             if is_current {
                 state.link = None;
-                match link.established.elapsed() > limits::SIMULTANEOUS_DIAL {
-                    true => state.dial.failures = 0,
+                if link.established.elapsed() > limits::SIMULTANEOUS_DIAL {
+                    state.dial.failures = 0;
+                } else {
                     // A connection that closes immediately counts as a failed dial.
-                    false => state.dial.record_failure(random_byte()),
+                    state.dial.record_failure(random_byte())
                 }
             } else {
                 state.lingering.retain(|it| !Arc::ptr_eq(it, link));

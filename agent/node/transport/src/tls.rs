@@ -107,9 +107,10 @@ impl TlsState {
         clock: &Arc<Clock>,
     ) -> Result<Option<Self>> {
         let current = (&self.ca_certs_pem, &self.ca_crosses_pem);
-        let cas = match trust.ca_certs_pem.is_empty() {
-            true => current,
-            false => (&trust.ca_certs_pem, &trust.ca_crosses_pem),
+        let cas = if trust.ca_certs_pem.is_empty() {
+            current
+        } else {
+            (&trust.ca_certs_pem, &trust.ca_crosses_pem)
         };
         if cas == current && trust.removed == self.verifier.removed {
             return Ok(None);
@@ -400,9 +401,10 @@ impl ServerCertVerifier for PinnedCaVerifier {
         let name = name.map_err(|e| rejection(e.to_string()))?;
         // This request is how a node learns the swarm's time, so its own clock must not prevent it.
         let is_removed = |it: &Arc<MemberVerifier>| it.removed.contains(&certificate.node);
-        let now = match self.verifier.as_ref().is_some_and(is_removed) {
-            true => now,
-            false => proven_time(&self.clock),
+        let now = if self.verifier.as_ref().is_some_and(is_removed) {
+            now
+        } else {
+            proven_time(&self.clock)
         };
         if let Some(member_verifier) = member_verifier {
             return member_verifier.verify_server_cert(leaf, issuers, &name, &[], now);

@@ -53,9 +53,10 @@ struct Body<R> {
 impl<R: Read> Read for Body<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let mut sections = lock(&self.sections);
-        match self.is_closed.load(Ordering::SeqCst) {
-            true => Err(io::ErrorKind::BrokenPipe.into()),
-            false => sections.read(buffer),
+        if self.is_closed.load(Ordering::SeqCst) {
+            Err(io::ErrorKind::BrokenPipe.into())
+        } else {
+            sections.read(buffer)
         }
     }
 }

@@ -150,9 +150,10 @@ impl<R: Read> SectionReader<R> {
         self.from.read_exact(&mut length)?;
         let [kind] = kind;
         let length = u32::from_be_bytes(length) as usize;
-        match length <= PIECE_BYTES_MAX {
-            true => Ok(Some(Head { kind, length })),
-            false => Err(damaged()),
+        if length <= PIECE_BYTES_MAX {
+            Ok(Some(Head { kind, length }))
+        } else {
+            Err(damaged())
         }
     }
 

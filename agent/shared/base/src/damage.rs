@@ -37,9 +37,10 @@ impl Found {
         if self.entries.get(path) == Some(&entry) {
             return;
         }
-        match is_repaired {
-            true => log::warn!("{} was damaged: {}", path.display(), entry.text),
-            false => log::error!("{} is damaged: {}", path.display(), entry.text),
+        if is_repaired {
+            log::warn!("{} was damaged: {}", path.display(), entry.text)
+        } else {
+            log::error!("{} is damaged: {}", path.display(), entry.text)
         }
         self.entries.insert(path.to_owned(), entry);
         if self.entries.len() > FILES_MAX {
@@ -85,9 +86,10 @@ pub fn forget(path: &Path) {
 /// Returns one warning for each file.
 pub fn warnings() -> Vec<String> {
     let warning = |(path, entry): (&PathBuf, &Entry)| {
-        let prefix = match entry.is_repaired {
-            true => REPAIR_WARNING,
-            false => DAMAGE_WARNING,
+        let prefix = if entry.is_repaired {
+            REPAIR_WARNING
+        } else {
+            DAMAGE_WARNING
         };
         format!("{prefix}{}: {}", path.display(), entry.text)
     };

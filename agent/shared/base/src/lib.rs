@@ -81,7 +81,8 @@ pub mod resolver {
 }
 
 /// The version that this binary reports.
-pub const VERSION: &str = match cfg!(feature = "next") {
-    true => concat!(env!("CARGO_PKG_VERSION"), "-next"),
-    false => env!("CARGO_PKG_VERSION"),
+pub const VERSION: &str = if cfg!(feature = "next") {
+    concat!(env!("CARGO_PKG_VERSION"), "-next")
+} else {
+    env!("CARGO_PKG_VERSION")
 };

@@ -62,9 +62,10 @@ impl LogRing {
     /// Returns the lines from `position` on, and moves it behind them. Says so if some are lost.
     pub fn read(&self, position: &mut u64) -> Vec<u8> {
         let Lines { bytes, dropped } = &*self.lock();
-        let mut text = match *position < *dropped {
-            true => b"(lines are missing: the log grew faster than it was read)\n".to_vec(),
-            false => Vec::new(),
+        let mut text = if *position < *dropped {
+            b"(lines are missing: the log grew faster than it was read)\n".to_vec()
+        } else {
+            Vec::new()
         };
         text.extend(
             bytes

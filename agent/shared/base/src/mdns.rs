@@ -103,9 +103,10 @@ pub async fn send(socket: &UdpSocket, interfaces: &[u32], packet: impl Fn(u32) -
     join_groups(socket, interfaces);
     let own = addresses();
     let is_v4 = socket.local_addr().is_ok_and(|addr| addr.is_ipv4());
-    let to_v4: IpAddr = match is_v4 {
-        true => GROUP.into(),
-        false => GROUP.to_ipv6_mapped().into(),
+    let to_v4: IpAddr = if is_v4 {
+        GROUP.into()
+    } else {
+        GROUP.to_ipv6_mapped().into()
     };
     for index in interfaces {
         let Some(packet) = packet(*index) else {

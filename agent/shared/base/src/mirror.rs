@@ -75,9 +75,10 @@ pub fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
 
 /// Like [`read`], for a record that must exist: a missing file is restored too.
 pub fn read_required<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
-    match path.exists() {
-        true => read(path),
-        false => Ok(restore(path)),
+    if path.exists() {
+        read(path)
+    } else {
+        Ok(restore(path))
     }
 }
 

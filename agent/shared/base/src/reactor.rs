@@ -274,9 +274,12 @@ impl<T: AsFd> Source<T> {
 
     /// Clears the readiness and returns it. If there is none, the next event wakes `waker`.
     fn take_ready(&self, waker: &Waker) -> bool {
-        let taken = self.update(|it| match std::mem::take(&mut it.is_ready) {
-            true => (true, None),
-            false => (false, it.waker.replace(waker.clone())),
+        let taken = self.update(|it| {
+            if std::mem::take(&mut it.is_ready) {
+                (true, None)
+            } else {
+                (false, it.waker.replace(waker.clone()))
+            }
         });
         taken.is_some_and(|(was_ready, _replaced)| was_ready)
     }
@@ -306,9 +309,12 @@ mod tests {
         let mut future = pin!(future);
         let patience = Duration::from_secs(60);
         let started = Instant::now();
-        let woken = poll_fn(|context| match started.elapsed() < patience {
-            true => future.as_mut().poll(context),
-            false => Poll::Pending,
+        let woken = poll_fn(|context| {
+            if started.elapsed() < patience {
+                future.as_mut().poll(context)
+            } else {
+                Poll::Pending
+            }
         });
         smol::future::block_on(with_timeout(patience, woken)).expect("no wake-up came")
     }

@@ -40,7 +40,9 @@ pub fn accept_only(socket: impl AsFd, fields: &[Field]) -> io::Result<()> {
             instruction(libc::BPF_RET, 0, 0),
         ]
     });
-    let mut code = Vec::from_iter(tests.chain([instruction(libc::BPF_RET, 0, u32::MAX)]));
+    let mut code: Vec<_> = tests
+        .chain([instruction(libc::BPF_RET, 0, u32::MAX)])
+        .collect();
     let program = libc::sock_fprog {
         len: code.len() as u16,
         filter: code.as_mut_ptr(),

@@ -158,7 +158,10 @@ fn is_swarm_ca(rest: &[u8]) -> bool {
         .iter()
         .take(OVERLAP_BYTES)
         .take_while(|byte| **byte != b'-');
-    let body = Vec::from_iter(body.copied().filter(|byte| !byte.is_ascii_whitespace()));
+    let body: Vec<_> = body
+        .copied()
+        .filter(|byte| !byte.is_ascii_whitespace())
+        .collect();
     let der = STANDARD.decode(body);
     der.is_ok_and(|der| memmem::find(&der, b"swarm-ca").is_some())
 }
@@ -239,7 +242,7 @@ mod tests {
         for (text, expected) in table {
             let crlf = text.replace('\n', "\r\n");
             let utf16 = format!("\u{feff}{crlf}");
-            let utf16 = Vec::from_iter(utf16.encode_utf16().flat_map(u16::to_le_bytes));
+            let utf16: Vec<_> = utf16.encode_utf16().flat_map(u16::to_le_bytes).collect();
             let archived = [&[0; 512], text.as_bytes(), &[0; 512]].concat();
             for bytes in [text.as_bytes(), crlf.as_bytes(), &utf16, &archived] {
                 assert_eq!(Credential::in_bytes(bytes), expected, "{text}");

@@ -138,7 +138,9 @@ impl Follower {
     /// Ends the wait for a revision that is deployed, once its unchanged services work too.
     fn finish(&mut self, stack: &Stack, is_current: bool) -> Vec<DeployEvent> {
         let own = self.services.iter().filter(|_| is_current);
-        let own = Vec::from_iter(own.filter_map(|name| stack.services.get_key_value(name)));
+        let own: Vec<_> = own
+            .filter_map(|name| stack.services.get_key_value(name))
+            .collect();
         let mut events = Vec::new();
         for (name, progress) in &own {
             match progress.phase {

@@ -42,9 +42,10 @@ impl Upload {
     ) -> Result<Self, Failure> {
         let kept_as = bundle.kept_as();
         // The route checks the stack in any case, before it takes a layer.
-        let missing = match kept_as.is_empty() || request.until == Step::Loaded {
-            true => kept_as.values().map(|blob| (*blob, 0)).collect(),
-            false => check(transport, bundle, request)?,
+        let missing = if kept_as.is_empty() || request.until == Step::Loaded {
+            kept_as.values().map(|blob| (*blob, 0)).collect()
+        } else {
+            check(transport, bundle, request)?
         };
         let present = kept_as
             .iter()

@@ -44,11 +44,12 @@ pub fn request(specs: &Specs) -> Deploy {
 /// Fails if the request will be too large once its images are pinned.
 pub fn check_size(stack: &str, request: &Deploy) -> Result<(), String> {
     let json = serde_json::to_vec(request).map_err(|error| error.to_string())?;
-    match json.len() + PIN_BYTES * request.services.len() > DEPLOY_BYTES_MAX {
-        false => Ok(()),
-        true => Err(format!(
+    if json.len() + PIN_BYTES * request.services.len() > DEPLOY_BYTES_MAX {
+        Err(format!(
             "with its secrets and configs, stack {stack} exceeds the {DEPLOY_BYTES_MAX} bytes of one request"
-        )),
+        ))
+    } else {
+        Ok(())
     }
 }
 
@@ -92,7 +93,7 @@ pub fn guard_data(
 ) -> Result<Vec<String>, String> {
     let deployed = services.iter().map(|service| &service.spec);
     let is_own = |spec: &&ServiceSpec| spec.labels.get(STACK_LABEL).is_some_and(|own| own == stack);
-    let deployed = Vec::from_iter(deployed.filter(is_own));
+    let deployed: Vec<_> = deployed.filter(is_own).collect();
     let existing = volumes.iter().map(|volume| volume.name.as_str()).collect();
     stack::check_before_older_leader(stack, &deployed, &specs.services, &existing)
         .map_err(|why| format!("stack {stack} is refused, and nothing was changed: {why}"))
@@ -108,9 +109,10 @@ pub fn pin(spec: &mut ServiceSpec, digest: Option<Digest>, platforms: Vec<skep_i
     if !platforms.is_empty() {
         let platforms = platforms.into_iter().map(|platform| Platform {
             // Omit the architecture for ARM: nodes report `armv7l` but images say `arm`.
-            architecture: match platform.architecture.eq_ignore_ascii_case("arm") {
-                true => String::new(),
-                false => platform.architecture,
+            architecture: if platform.architecture.eq_ignore_ascii_case("arm") {
+                String::new()
+            } else {
+                platform.architecture
             },
             os: platform.os,
         });

@@ -200,9 +200,10 @@ impl BundledSecret {
 /// Rejects, with Docker's message, a stack name that is empty or contains whitespace or quotes.
 pub fn check_name(stack: &str) -> Result<(), String> {
     let is_empty = stack.trim().is_empty();
-    match is_empty || stack.contains(|c: char| c.is_whitespace() || "\"'".contains(c)) {
-        true => Err(format!("invalid stack name: {stack:?}")),
-        false => Ok(()),
+    if is_empty || stack.contains(|c: char| c.is_whitespace() || "\"'".contains(c)) {
+        Err(format!("invalid stack name: {stack:?}"))
+    } else {
+        Ok(())
     }
 }
 
@@ -211,12 +212,13 @@ pub fn name_of_file(path: &Path) -> Result<String, String> {
     let file_name = path.file_name().unwrap_or_default().to_string_lossy();
     let name = file_name.split('.').next().unwrap_or_default();
     let is_plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
-    match name.starts_with(|c: char| c.is_ascii_alphanumeric()) && name.chars().all(is_plain) {
-        true => Ok(name.to_owned()),
-        false => Err(format!(
+    if name.starts_with(|c: char| c.is_ascii_alphanumeric()) && name.chars().all(is_plain) {
+        Ok(name.to_owned())
+    } else {
+        Err(format!(
             "{name:?} cannot name a stack: rename the file, using letters, digits, - and _, or \
              create the bundle with --stack"
-        )),
+        ))
     }
 }
 

@@ -205,9 +205,10 @@ impl RootCa {
         set_validity(&mut params, now, lifetime.as_secs().min(NODE_VALIDITY_MAX));
         request.params = params;
         let certificate = request.signed_by(self.issuer()?).map_err(ca_error)?;
-        let separator = match self.certificate_pem.ends_with('\n') {
-            true => "",
-            false => "\n",
+        let separator = if self.certificate_pem.ends_with('\n') {
+            ""
+        } else {
+            "\n"
         };
         Ok(IssuedCert {
             node,

@@ -121,9 +121,10 @@ pub fn parse_pem_certs(pem: &str) -> Result<Vec<CertificateDer<'static>>> {
             return Err(bad_certificate("too many certificates in the PEM data"));
         }
     }
-    match certs.is_empty() {
-        true => Err(bad_certificate("no certificate in the PEM data")),
-        false => Ok(certs),
+    if certs.is_empty() {
+        Err(bad_certificate("no certificate in the PEM data"))
+    } else {
+        Ok(certs)
     }
 }
 

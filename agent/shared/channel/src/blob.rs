@@ -46,9 +46,10 @@ pub fn digest_of(mut file: impl Read) -> io::Result<String> {
 /// # Errors
 /// The file cannot be read.
 pub fn has_digest(file: impl Read, digest: &str) -> io::Result<bool> {
-    let found = match digest.starts_with(BLAKE3_PREFIX) {
-        true => digest_of(file)?,
-        false => skep_images::release::digest_of(file)?.to_string(),
+    let found = if digest.starts_with(BLAKE3_PREFIX) {
+        digest_of(file)?
+    } else {
+        skep_images::release::digest_of(file)?.to_string()
     };
     Ok(found == digest)
 }

@@ -34,13 +34,14 @@ impl Signer {
             grant: self.grant.clone(),
         };
         let bytes = serde_json::to_vec(&file).map_err(|error| error.to_string())?;
-        match bytes.len() > ORDER_BYTES_MAX {
-            false => Ok(bytes),
-            true => Err(format!(
+        if bytes.len() > ORDER_BYTES_MAX {
+            Err(format!(
                 "the order of site {site} would have {} bytes, and at most {ORDER_BYTES_MAX} fit: \
                  give it smaller values and secrets",
                 bytes.len()
-            )),
+            ))
+        } else {
+            Ok(bytes)
         }
     }
 }
@@ -64,9 +65,12 @@ fn verify(bytes: &[u8], site: &Enrolment, path: &str) -> Result<Order, String> {
     if bytes.len() > ORDER_BYTES_MAX {
         return Err(format!("it has more than {ORDER_BYTES_MAX} bytes"));
     }
-    let file: OrderFile = serde_json::from_slice(bytes).map_err(|error| match error.is_eof() {
-        true => format!("it ends after {} bytes: upload it again", bytes.len()),
-        false => "it is no order: check the URL, and what the server or a proxy sends".to_owned(),
+    let file: OrderFile = serde_json::from_slice(bytes).map_err(|error| {
+        if error.is_eof() {
+            format!("it ends after {} bytes: upload it again", bytes.len())
+        } else {
+            "it is no order: check the URL, and what the server or a proxy sends".to_owned()
+        }
     })?;
     if file.skep_order != 1 {
         return Err(format!("its format {} needs a newer skep", file.skep_order));
@@ -78,8 +82,9 @@ fn verify(bytes: &[u8], site: &Enrolment, path: &str) -> Result<Order, String> {
     let content = SiteKey::parse(&site.key)?.open(path, &sealed);
     let content = content.ok_or("it is for another site, or for another key of this one")?;
     let order: Order = serde_json::from_slice(&content).map_err(|error| error.to_string())?;
-    match serials.contains(&order.serial) {
-        true => Ok(order),
-        false => Err(format!("its key may not sign the serial {}", order.serial)),
+    if serials.contains(&order.serial) {
+        Ok(order)
+    } else {
+        Err(format!("its key may not sign the serial {}", order.serial))
     }
 }

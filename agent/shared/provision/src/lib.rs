@@ -78,7 +78,7 @@ pub fn misnamed_archives(dir: &Path) -> Vec<String> {
             )
         })
     });
-    let mut advice = Vec::from_iter(advice);
+    let mut advice: Vec<_> = advice.collect();
     advice.sort();
     advice
 }

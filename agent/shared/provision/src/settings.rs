@@ -66,9 +66,10 @@ pub fn parse(text: &str) -> (Settings, Vec<Mistake>) {
         Err(error) => {
             let line = parser.line_at(error.span.start);
             let source = text.lines().nth(line - 1).unwrap_or_default();
-            let message = match source.contains(['\u{201c}', '\u{201d}']) {
-                true => format!("{error}: use straight quotes (\"), not typographic ones"),
-                false => error.to_string(),
+            let message = if source.contains(['\u{201c}', '\u{201d}']) {
+                format!("{error}: use straight quotes (\"), not typographic ones")
+            } else {
+                error.to_string()
             };
             parser.mistakes.push(Mistake { line, message });
         }
@@ -232,9 +233,10 @@ fn addresses(value: &Value<'_>) -> Checked<Vec<String>> {
         let is_name = host.chars().all(is_name_char)
             && host.contains(|c: char| c.is_ascii_alphabetic())
             && port.parse::<u16>().is_ok();
-        match is_name || text.parse::<IpAddr>().is_ok() || text.parse::<SocketAddr>().is_ok() {
-            true => Ok(text.to_owned()),
-            false => Err(format!("{text:?} is not HOST or HOST:PORT")),
+        if is_name || text.parse::<IpAddr>().is_ok() || text.parse::<SocketAddr>().is_ok() {
+            Ok(text.to_owned())
+        } else {
+            Err(format!("{text:?} is not HOST or HOST:PORT"))
         }
     };
     list(value).iter().map(check).collect()

@@ -207,9 +207,10 @@ impl Search<'_> {
         {
             it.due = Some(Instant::now() + ROUND_MIN);
         }
-        match is_ours {
-            true => self.links.push(link),
-            false => self.fail(addr, other.to_owned()),
+        if is_ours {
+            self.links.push(link)
+        } else {
+            self.fail(addr, other.to_owned())
         }
         is_ours
     }
@@ -254,15 +255,12 @@ impl Search<'_> {
         for it in self.candidates.iter().take(LISTED_MAX) {
             text += &format!("\n  {}: {}", it.addr, it.outcome);
         }
-        text + match self.has_asked {
-            true => {
-                "\nCheck that the boards are on, and on this computer's network. From another \
+        text + if self.has_asked {
+            "\nCheck that the boards are on, and on this computer's network. From another \
                  network, give `skep fleet status` or `skep access import` a manager's --address."
-            }
-            false => {
-                "\nThis computer cannot send to any local network: connect it, and allow this \
+        } else {
+            "\nThis computer cannot send to any local network: connect it, and allow this \
                  program to use the network."
-            }
         }
     }
 }

@@ -16,9 +16,10 @@ pub(crate) struct PlainSocket {
 
 /// Opens a socket on a free port.
 pub(crate) fn bind(is_v4: bool) -> io::Result<Async<UdpSocket>> {
-    let any: IpAddr = match is_v4 {
-        true => Ipv4Addr::UNSPECIFIED.into(),
-        false => Ipv6Addr::UNSPECIFIED.into(),
+    let any: IpAddr = if is_v4 {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
     };
     Async::<UdpSocket>::bind((any, 0))
 }

@@ -111,9 +111,10 @@ fn assignable(text: &str, network: Option<&Network>, deploy: &Deploy) -> Result<
     let is_reserved = !(first..=last).contains(&ip_to_bits(ip))
         || ip == gateway.unwrap_or(subnet.gateway())
         || pool.aux_addresses.0.values().any(|it| it.parse() == Ok(ip));
-    match is_reserved {
-        true => Err("it is the gateway, in aux_addresses, or no host's address".into()),
-        false => Ok(ip),
+    if is_reserved {
+        Err("it is the gateway, in aux_addresses, or no host's address".into())
+    } else {
+        Ok(ip)
     }
 }
 

@@ -284,9 +284,10 @@ fn capabilities(add: &[String], drop: &[String]) -> (Vec<String>, Vec<String>) {
             }
         };
         let names: BTreeSet<String> = names.iter().map(name).collect();
-        match names.contains("ALL") {
-            true => BTreeSet::from(["ALL".to_owned()]),
-            false => names,
+        if names.contains("ALL") {
+            BTreeSet::from(["ALL".to_owned()])
+        } else {
+            names
         }
     };
     let add = normalize(add);

@@ -146,7 +146,10 @@ pub(super) fn bridge_notes(stack: &Stack) -> impl Iterator<Item = String> {
         .filter(|(_, it)| it.driver == "bridge" && !it.external.is_external);
     bridges.map(|(name, network)| {
         let options = network.driver_opts.0.keys().map(String::as_str);
-        let options = Vec::from_iter(options.filter(|it| *it != model::MTU_OPTION)).join(", ");
+        let options = options
+            .filter(|it| *it != model::MTU_OPTION)
+            .collect::<Vec<_>>()
+            .join(", ");
         let rest = if options.is_empty() {
             ""
         } else {
@@ -335,15 +338,16 @@ impl SpecBuilder<'_> {
             if !dependency.is_required || known.contains_key(other) {
                 continue;
             }
-            let error = match self.inactive.contains(other) {
-                true => invalid(
+            let error = if self.inactive.contains(other) {
+                invalid(
                     "is disabled because none of its profiles is active: activate one, or set required: false",
-                ),
-                false => undefined(
+                )
+            } else {
+                undefined(
                     "service",
                     other,
                     known.keys().filter(|dependency| *dependency != name),
-                ),
+                )
             };
             return Err(error.within(other).within("depends_on"));
         }

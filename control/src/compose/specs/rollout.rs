@@ -52,9 +52,10 @@ pub(super) fn endpoint_spec(service: &Service) -> EndpointSpec {
         host_ip: port.host_ip.0.clone(),
         ..PortConfig::default()
     };
-    let published = match uses_host_network(service) {
-        true => &[][..],
-        false => &service.ports.0[..],
+    let published = if uses_host_network(service) {
+        &[][..]
+    } else {
+        &service.ports.0[..]
     };
     let mut ports: Vec<PortConfig> = published.iter().map(port).collect();
     // Compose takes a port that is listed twice only once.

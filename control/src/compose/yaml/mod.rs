@@ -95,12 +95,13 @@ pub(super) fn parse(text: &str) -> Result<Document, ComposeError> {
 /// The parser's message does not say that the character is a tab, which looks like spaces.
 fn name_tab(text: &str, error: ComposeError) -> ComposeError {
     let line = text.lines().nth(error.position.line.saturating_sub(1));
-    match line.is_some_and(|it| it.trim_start_matches(' ').starts_with('\t')) {
-        true => ComposeError::new(
+    if line.is_some_and(|it| it.trim_start_matches(' ').starts_with('\t')) {
+        ComposeError::new(
             error.position,
             "the line is indented with a tab, which YAML does not allow: use spaces",
-        ),
-        false => error,
+        )
+    } else {
+        error
     }
 }
 

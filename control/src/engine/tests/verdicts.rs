@@ -24,7 +24,10 @@ impl Containers {
             }
             node.now = node.now.plus(250);
             let now = node.now;
-            let due = Vec::from_iter(self.crashes.extract_if(.., |_, time| *time <= now));
+            let due: Vec<_> = self
+                .crashes
+                .extract_if(.., |_, time| *time <= now)
+                .collect();
             for (task, _) in due {
                 node.exit_task(&task, 1);
             }
@@ -38,12 +41,13 @@ impl Containers {
         match step {
             Step::Prepare(run) => {
                 let image = run.spec.container_spec.image.clone();
-                node.observe(match image == "distant" && !self.has_link {
-                    true => Observation::Rejected {
+                node.observe(if image == "distant" && !self.has_link {
+                    Observation::Rejected {
                         task: run.task.clone(),
                         message: format!("{IMAGE_OUT_OF_REACH}: no route"),
-                    },
-                    false => prepared(&run.task),
+                    }
+                } else {
+                    prepared(&run.task)
                 });
                 self.images.insert(run.task, image);
             }

@@ -7,7 +7,7 @@ const MINUTE_MS: u64 = 60_000;
 /// Node 0 is public. The others are behind routers, `site_size` behind each.
 fn sites(seed: u8, nodes: usize, site_size: usize) -> SimNetwork {
     let mut net = SimNetwork::cluster(seed, nodes);
-    let workers = Vec::from_iter(1..nodes);
+    let workers: Vec<_> = (1..nodes).collect();
     for (index, site) in workers.chunks(site_size).enumerate() {
         net.partition(site, &workers[..index * site_size], false);
     }

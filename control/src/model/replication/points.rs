@@ -109,14 +109,15 @@ pub fn point_of_revision<'a>(
         let step = point.label.release.as_ref()?;
         (step.stack == stack).then_some((point, step))
     });
-    let found = match undoes_change_by_hand {
+    let found = if undoes_change_by_hand {
         // The rollback undoes all changes since the deploy, so the first of them counts.
-        true => steps
+        steps
             .take_while(|(_, step)| step.from == target && step.to == target)
-            .last(),
-        false => steps
+            .last()
+    } else {
+        steps
             .into_iter()
-            .find(|(_, step)| step.from == target && step.to != target),
+            .find(|(_, step)| step.from == target && step.to != target)
     };
     found.map(|(point, _)| point)
 }
@@ -137,9 +138,10 @@ pub struct PointPolicy {
 impl PointPolicy {
     /// Returns how long `node` keeps the volume's points, in milliseconds.
     pub fn keep_ms_on(&self, node: &NodeId) -> u64 {
-        match self.barred.contains(node) {
-            true => 0,
-            false => self.keep_ms.unwrap_or(KEEP_MS_DEFAULT),
+        if self.barred.contains(node) {
+            0
+        } else {
+            self.keep_ms.unwrap_or(KEEP_MS_DEFAULT)
         }
     }
 }
@@ -196,7 +198,12 @@ impl PointOrder {
 
     /// Says what the order waits for.
     pub fn describe(&self) -> String {
-        let names = Vec::from_iter(self.volumes.keys().map(String::as_str)).join(", ");
+        let names = self
+            .volumes
+            .keys()
+            .map(String::as_str)
+            .collect::<Vec<_>>()
+            .join(", ");
         match self.stage {
             _ if !self.is_restore() => format!("making a restore point of {names}"),
             OrderStage::Fetching => format!("fetching the restore point of {names}"),
@@ -262,21 +269,25 @@ mod tests {
     #[test]
     fn a_rollback_takes_the_point_at_which_its_revision_last_ran() {
         let steps = [(1, 2), (2, 1), (1, 1), (1, 3), (3, 3), (3, 3)];
-        let points = Vec::from_iter(steps.iter().zip(0..).map(|((from, to), bytes)| {
-            let release = Some(ReleaseStep {
-                stack: "shop".into(),
-                from: *from,
-                to: *to,
-            });
-            RestorePoint {
-                label: PointLabel {
-                    release,
-                    ..PointLabel::default()
-                },
-                bytes,
-                ..RestorePoint::default()
-            }
-        }));
+        let points: Vec<_> = steps
+            .iter()
+            .zip(0..)
+            .map(|((from, to), bytes)| {
+                let release = Some(ReleaseStep {
+                    stack: "shop".into(),
+                    from: *from,
+                    to: *to,
+                });
+                RestorePoint {
+                    label: PointLabel {
+                        release,
+                        ..PointLabel::default()
+                    },
+                    bytes,
+                    ..RestorePoint::default()
+                }
+            })
+            .collect();
         for (target, is_by_hand, expected) in [
             (1, false, Some(3)),
             (2, false, Some(1)),

@@ -42,9 +42,10 @@ impl Holdings {
             });
         // Until the new primary exists, this replica may yet be needed in its place.
         let is_settled = record.origin.is_none() && !record.is_removed && record.primary != *own;
-        match is_newer && is_settled && self.primary.is_none() {
-            true => Some(Step::SetReplicaAside),
-            false => self.step(own, record),
+        if is_newer && is_settled && self.primary.is_none() {
+            Some(Step::SetReplicaAside)
+        } else {
+            self.step(own, record)
         }
     }
 

@@ -174,7 +174,10 @@ mod tests {
         for (wal, is_wal_ready, expected) in cases {
             let records = BTreeMap::from([("data".into(), settled.clone()), ("wal".into(), wal)]);
             let plans = plan_rounds(&own, &records, |name, _| name == "data" || is_wal_ready);
-            let sent = Vec::from_iter(plans.into_iter().flat_map(|plan| plan.volumes.into_keys()));
+            let sent: Vec<_> = plans
+                .into_iter()
+                .flat_map(|plan| plan.volumes.into_keys())
+                .collect();
             assert_eq!(sent.join(" "), expected, "{:?}", records["wal"]);
         }
     }

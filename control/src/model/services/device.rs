@@ -136,12 +136,13 @@ pub fn is_privileged(labels: &Labels) -> bool {
 /// Returns true if nodes advertise the device with this name under `/dev`.
 pub fn is_device_advertised(name: &str) -> bool {
     let is_number = |rest: &str| !rest.is_empty() && rest.bytes().all(|b| b.is_ascii_digit());
-    let is_common = COMMON_DEVICES
-        .iter()
-        .any(|common| match common.ends_with('/') {
-            true => name.starts_with(common) || Some(name) == common.strip_suffix('/'),
-            false => name == *common,
-        });
+    let is_common = COMMON_DEVICES.iter().any(|common| {
+        if common.ends_with('/') {
+            name.starts_with(common) || Some(name) == common.strip_suffix('/')
+        } else {
+            name == *common
+        }
+    });
     let is_numbered = |common: &&str| name.strip_prefix(*common).is_some_and(is_number);
     !is_common && !COMMON_NUMBERED.iter().any(is_numbered)
 }
@@ -155,9 +156,10 @@ pub fn devices_label(names: impl IntoIterator<Item = String>) -> String {
         .collect();
     advertised.sort_unstable();
     let advertised = advertised.join(" ");
-    match advertised.len() <= NODE_DEVICES_BYTES_MAX {
-        true => advertised,
-        false => TOO_MANY_DEVICES.to_owned(),
+    if advertised.len() <= NODE_DEVICES_BYTES_MAX {
+        advertised
+    } else {
+        TOO_MANY_DEVICES.to_owned()
     }
 }
 

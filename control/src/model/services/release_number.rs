@@ -40,7 +40,7 @@ impl ReleaseNumber {
 
 impl fmt::Display for ReleaseNumber {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let groups = Vec::from_iter(self.groups.iter().map(u64::to_string));
+        let groups: Vec<_> = self.groups.iter().map(u64::to_string).collect();
         formatter.write_str(&groups.join("."))
     }
 }

@@ -125,9 +125,10 @@ impl Cluster {
     /// With Docker's default heartbeat period it is 0, and the link's history determines the delay.
     pub fn patience_ms(&self) -> u64 {
         let period = self.spec.dispatcher.heartbeat_period;
-        match period > HEARTBEAT_NANOS {
-            true => Millis(0).plus_nanos(period).0 * HEARTBEATS_MISSED,
-            false => 0,
+        if period > HEARTBEAT_NANOS {
+            Millis(0).plus_nanos(period).0 * HEARTBEATS_MISSED
+        } else {
+            0
         }
     }
     /// Returns the number of tasks kept per slot. Defaults to 5, as in Docker.

@@ -21,9 +21,10 @@ impl DirtyNodes {
         &'a self,
         all_nodes: impl Iterator<Item = &'a NodeId> + 'a,
     ) -> Box<dyn Iterator<Item = &'a NodeId> + 'a> {
-        match self.all {
-            true => Box::new(all_nodes),
-            false => Box::new(self.nodes.iter()),
+        if self.all {
+            Box::new(all_nodes)
+        } else {
+            Box::new(self.nodes.iter())
         }
     }
     pub(crate) fn is_empty(&self) -> bool {

@@ -51,10 +51,13 @@ pub fn parse_signal(text: &str) -> Option<i32> {
     let number = match (text.parse(), name.split_once(['+', '-'])) {
         (Ok(number), _) => number,
         (_, None) => named(name)?,
-        (_, Some((base @ ("RTMIN" | "RTMAX"), offset))) => match name.contains('+') {
-            true => named(base)?.saturating_add(offset.parse().ok()?),
-            false => named(base)?.saturating_sub(offset.parse().ok()?),
-        },
+        (_, Some((base @ ("RTMIN" | "RTMAX"), offset))) => {
+            if name.contains('+') {
+                named(base)?.saturating_add(offset.parse().ok()?)
+            } else {
+                named(base)?.saturating_sub(offset.parse().ok()?)
+            }
+        }
         _ => return None,
     };
     (1..=SIGNAL_MAX).contains(&number).then_some(number)

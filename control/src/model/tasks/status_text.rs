@@ -95,9 +95,10 @@ impl TaskStatus {
     /// Returns the error for those who may not see the task's spec. Only an error in a template
     /// quotes that spec: a node leaves arguments, environment values and options out of all others.
     pub fn public_error(&self) -> String {
-        match self.has_expansion_error() {
-            true => "expanding a template failed".to_owned(),
-            false => self.err.clone(),
+        if self.has_expansion_error() {
+            "expanding a template failed".to_owned()
+        } else {
+            self.err.clone()
         }
     }
 

@@ -50,7 +50,11 @@ fn is_met(input: PlanInput<'_>, other: &Service, condition: Condition) -> bool {
     let is_compose = is_compose(&other.spec.labels);
     // The last release's set-up step says nothing of this one's.
     let counts = |task: &&Assignment| !is_compose || comparer.matches(input.state, other, task);
-    let counted = Vec::from_iter(input.state.assignments_of(&other.id).filter(counts));
+    let counted: Vec<_> = input
+        .state
+        .assignments_of(&other.id)
+        .filter(counts)
+        .collect();
     let tasks = || counted.iter().copied();
     let state_of = |task: &Assignment| {
         let observed = input

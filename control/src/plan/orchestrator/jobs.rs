@@ -162,7 +162,10 @@ fn recent_runs(input: PlanInput<'_>, service: &Service) -> Vec<u64> {
     let tasks = input.state.assignments_of(&service.id);
     let earlier = tasks.filter(|it| it.revision != service.revision);
     let runs: BTreeSet<u64> = earlier.map(|it| it.revision).collect();
-    Vec::from_iter(runs.into_iter().rev().take(limit.saturating_sub(1)))
+    runs.into_iter()
+        .rev()
+        .take(limit.saturating_sub(1))
+        .collect::<Vec<_>>()
 }
 
 /// Returns the assignments that record which nodes hold a sticky job's volumes for the next run.

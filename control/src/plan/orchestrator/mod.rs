@@ -281,13 +281,17 @@ struct Surplus {
 /// Removes `surplus` slots, those that serve least first: see [`Surplus`].
 fn scale_down(pass: &mut PlanPass<'_>, service: &Service, slots: &mut Slots<'_>, surplus: usize) {
     let input = pass.input;
-    let desired = match volumes::is_sticky(input.state, service) {
+    let desired = if volumes::is_sticky(input.state, service) {
         // Keep the assignment, so that the slot returns to its node on scale-up.
-        true => TaskState::Shutdown,
-        false => TaskState::Remove,
+        TaskState::Shutdown
+    } else {
+        TaskState::Remove
     };
     let is_idle = |slot: &Slot<'_>| !slot.live.iter().any(|task| input.is_running(task));
-    let mut filled = Vec::from_iter(slots.iter().filter(|(_, slot)| !slot.live.is_empty()));
+    let mut filled: Vec<_> = slots
+        .iter()
+        .filter(|(_, slot)| !slot.live.is_empty())
+        .collect();
     filled.sort_by_key(|(_, slot)| is_idle(slot));
     let mut by_node: BTreeMap<Option<&NodeId>, usize> = BTreeMap::new();
     let mut ranked = Vec::new();

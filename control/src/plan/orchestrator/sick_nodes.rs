@@ -84,7 +84,7 @@ fn can_move(
     let is_sticky =
         input.is_sticky(task) || is_compose(labels) && volumes::prefers_its_node(service);
     if is_sticky || volumes::has_local(&service.spec.task_template) {
-        let slot = Vec::from_iter(input.state.assignments_in(&service.id, task.slot));
+        let slot: Vec<_> = input.state.assignments_in(&service.id, task.slot).collect();
         let is_tied = ties(pass, service, task, &slot)
             .iter()
             .any(|(node, _)| Some(node) == task.node.as_ref());
@@ -112,12 +112,11 @@ fn can_move(
             ..task.clone()
         },
     );
-    let leaving = Vec::from_iter(
-        leaving
-            .iter()
-            .copied()
-            .filter(|it| task.desired == TaskState::Ready && input.is_alive(it)),
-    );
+    let leaving: Vec<_> = leaving
+        .iter()
+        .copied()
+        .filter(|it| task.desired == TaskState::Ready && input.is_alive(it))
+        .collect();
     loads.with_released(&leaving, |loads| {
         loads.nodes.iter().enumerate().any(|(index, load)| {
             Some(&load.node.id) != task.node.as_ref()

@@ -19,7 +19,7 @@ fn recovered(input: PlanInput<'_>, name: &str) -> Option<ReplicatedVolume> {
     let copies = input
         .copies(name)
         .filter_map(|(node, it)| Some((node, it.held.epoch()?, it.held.primary)));
-    let copies = Vec::from_iter(copies.filter(|it| Some(it.1.volume) != removed));
+    let copies: Vec<_> = copies.filter(|it| Some(it.1.volume) != removed).collect();
     let (node, epoch, mark) = *copies
         .iter()
         .max_by_key(|it| (it.1.number, it.2.is_some()))?;

@@ -50,9 +50,9 @@ pub(super) fn successor<'a>(
         .replicas
         .iter()
         .filter_map(|it| input.state.node(it));
-    let mut known = Vec::from_iter(
-        replicas.filter_map(|it| Some((group.synced(input, &it.id)?.lag_at(since), it))),
-    );
+    let mut known: Vec<_> = replicas
+        .filter_map(|it| Some((group.synced(input, &it.id)?.lag_at(since), it)))
+        .collect();
     known.sort_by_key(|it| it.0);
     let mut first = None;
     for (loss_ms, node) in known {
@@ -90,7 +90,10 @@ fn writers<'a>(input: PlanInput<'a>, group: &Group<'_>) -> impl Iterator<Item = 
             && (task.is_live() || !is_replaced(task))
     };
     let tasks = state.assignments_on(&group.first().primary);
-    Vec::from_iter(tasks.filter(|task| mounts(task) && may_run(task))).into_iter()
+    tasks
+        .filter(|task| mounts(task) && may_run(task))
+        .collect::<Vec<_>>()
+        .into_iter()
 }
 
 /// Names a service whose task would keep running on a primary that is cut off.
@@ -150,7 +153,7 @@ pub(super) fn follow_later_epoch(input: PlanInput<'_>, group: &mut Group<'_>) ->
     // The volume may have moved to any node since, but a restricted worker's word is not enough.
     let holders = input.copies(group.name()).map(|(node, _)| node);
     let believed = holders.filter(|node| group.may_hold(input.state, node));
-    let believed = BTreeSet::from_iter(believed.map(|node| &node.id));
+    let believed: BTreeSet<_> = believed.map(|node| &node.id).collect();
     for (name, record) in &mut group.volumes {
         let is_unknown = record.primary == NodeId::default();
         let marks = input.copies(name).filter(|(node, _)| {

@@ -89,13 +89,15 @@ impl<'a> Group<'a> {
             let group = groups
                 .entry((record.group.clone(), record.primary.clone()))
                 .or_default();
-            let written = Vec::from_iter(mounts.iter().filter_map(|mount| mount.written.clone()));
-            match written.is_empty() {
-                true => group.written.push(record.options.chosen()),
-                false => {
-                    group.written.extend(written);
-                    group.declared.insert(name);
-                }
+            let written: Vec<_> = mounts
+                .iter()
+                .filter_map(|mount| mount.written.clone())
+                .collect();
+            if written.is_empty() {
+                group.written.push(record.options.chosen())
+            } else {
+                group.written.extend(written);
+                group.declared.insert(name);
             }
             group
                 .users

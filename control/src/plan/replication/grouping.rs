@@ -49,7 +49,10 @@ impl<'a> Keys<'a> {
         let mut earlier: BTreeMap<(&String, &NodeId), Vec<&str>> = BTreeMap::new();
         for (name, own) in uses {
             let labels = own.iter().map(|used| &used.user.service.spec.labels);
-            for stack in BTreeSet::from_iter(labels.filter_map(|labels| labels.get(STACK_LABEL))) {
+            for stack in labels
+                .filter_map(|labels| labels.get(STACK_LABEL))
+                .collect::<BTreeSet<_>>()
+            {
                 let others = earlier.entry((stack, &records[name].primary)).or_default();
                 match others
                     .iter()
@@ -73,12 +76,12 @@ impl<'a> Keys<'a> {
     ) -> bool {
         let keys = [self.by_volume[one], self.by_volume[other]];
         let members = self.by_volume.iter().filter(|(_, key)| keys.contains(key));
-        let members = Vec::from_iter(members.filter_map(|(name, _)| uses.get(name)));
+        let members: Vec<_> = members.filter_map(|(name, _)| uses.get(name)).collect();
         let all = || members.iter().copied().flatten();
         let failovers = all().filter_map(|used| used.written.as_ref()?.get("failover"));
         members.len() <= VOLUMES_MAX
             && all().all(|used| !used.is_one_of_many)
-            && BTreeSet::from_iter(failovers).len() < 2
+            && failovers.collect::<BTreeSet<_>>().len() < 2
             && state
                 .nodes()
                 .any(|node| all().all(|used| used.user.allows(state, node)))

@@ -130,16 +130,18 @@ impl<'a> PlanInput<'a> {
         let replicas = self
             .copies(volume)
             .filter(|(node, _)| node.id != record.primary && self.is_up(&node.id));
-        let mut all = Vec::from_iter(replicas.filter_map(|(node, copy)| {
-            let epoch = copy.held.replica?.epoch;
-            let age = ReplicaAge {
-                epoch: epoch.number,
-                changed: copy.changed,
-            };
-            let is_known =
-                record.replicas.contains(&node.id) && epoch.volume == record.epoch.volume;
-            is_known.then_some((node, age))
-        }));
+        let mut all: Vec<_> = replicas
+            .filter_map(|(node, copy)| {
+                let epoch = copy.held.replica?.epoch;
+                let age = ReplicaAge {
+                    epoch: epoch.number,
+                    changed: copy.changed,
+                };
+                let is_known =
+                    record.replicas.contains(&node.id) && epoch.volume == record.epoch.volume;
+                is_known.then_some((node, age))
+            })
+            .collect();
         // A step of the primary's clock can make the stored times lie, and a known lag cannot.
         let synced = |node: &Node| self.synced(volume, record, &node.id);
         let knows_lags = all.iter().all(|(node, _)| synced(node).is_some());

@@ -75,7 +75,11 @@ pub(super) fn target<'a>(
 ) -> Result<&'a Node, String> {
     let input = pass.input;
     let record = group.first();
-    let mut nodes = Vec::from_iter(input.state.nodes().filter(|node| node.id != record.primary));
+    let mut nodes: Vec<_> = input
+        .state
+        .nodes()
+        .filter(|node| node.id != record.primary)
+        .collect();
     nodes.retain(|node| !except.contains(&node.id));
     nodes.sort_by_cached_key(|node| {
         let has_failed = record

@@ -101,7 +101,7 @@ pub(crate) fn order_restore(
 /// Returns the changes of the orders that reach another stage, or end.
 pub(super) fn advance(input: PlanInput<'_>, timers: &mut Timers) -> Vec<Change> {
     let state = input.state;
-    let all = Vec::from_iter(open(state));
+    let all: Vec<_> = open(state).collect();
     timers
         .orders
         .retain(|id, _| all.iter().any(|order| order.id == *id));
@@ -114,7 +114,7 @@ pub(super) fn advance(input: PlanInput<'_>, timers: &mut Timers) -> Vec<Change> 
             .volumes
             .keys()
             .map(|name| (name, result(input, &order, name)));
-        let results = BTreeMap::from_iter(results);
+        let results: BTreeMap<_, _> = results.collect();
         let failure = results.values().flatten().find(|result| result.has_failed);
         let is_complete = results.values().all(Option::is_some);
         let next = match order.stage {

@@ -60,7 +60,7 @@ fn running_release(state: &State, group: &Group<'_>) -> Option<RunningRelease> {
     let stacks = stacks(group);
     let of_stacks = stacks.iter().flat_map(|stack| state.stack_services(stack));
     let services = group.users.iter().map(|user| user.service).chain(of_stacks);
-    let services = BTreeMap::from_iter(services.map(|service| (&service.id, service)));
+    let services: BTreeMap<_, _> = services.map(|service| (&service.id, service)).collect();
     let mut checksum = 0;
     for (id, service) in &services {
         // Each scheduled run of a job is a revision.

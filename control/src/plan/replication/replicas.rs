@@ -51,9 +51,16 @@ pub(super) fn review(
     timers: &mut Timers,
 ) {
     let state = input.state;
-    let mut replicas = Vec::from_iter(group.replicas().iter().filter_map(|it| state.node(it)));
-    let mut released =
-        BTreeSet::from_iter(group.volumes.iter().flat_map(|it| it.1.released.clone()));
+    let mut replicas: Vec<_> = group
+        .replicas()
+        .iter()
+        .filter_map(|it| state.node(it))
+        .collect();
+    let mut released: BTreeSet<_> = group
+        .volumes
+        .iter()
+        .flat_map(|it| it.1.released.clone())
+        .collect();
     let mut is_complete = false;
     if group.is_served(input) && group.first().moving.is_none() {
         // A new epoch forgets which nodes were released, and one of them may not have deleted its
@@ -110,7 +117,7 @@ pub(super) fn review(
             replicas.push(node);
         }
     }
-    let mut replicas = BTreeSet::from_iter(replicas.into_iter().map(|it| it.id.clone()));
+    let mut replicas: BTreeSet<_> = replicas.into_iter().map(|it| it.id.clone()).collect();
     released.retain(|it| state.node(it).is_some() && !replicas.contains(it));
     // While the others are in doubt, a replica that has not been deleted yet is kept.
     let is_kept = |node: &NodeId| {

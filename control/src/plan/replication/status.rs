@@ -36,9 +36,10 @@ pub(super) fn of(
         warnings: Vec::new(),
     };
     let is_working = group.is_served(input) && group.read_only_since(input).is_none();
-    let mut warnings = match is_working {
-        true => copy_warnings(group, &status),
-        false => Vec::from_iter(outage_warning(pass, group, &status)),
+    let mut warnings = if is_working {
+        copy_warnings(group, &status)
+    } else {
+        Vec::from_iter(outage_warning(pass, group, &status))
     };
     status.shortfall = (!warnings.is_empty()).then(|| warnings.join("; "));
     let noted = input.volume_notes(&record.primary, name);
@@ -148,12 +149,14 @@ fn copy(
 /// Says what the replicas have, for a user who must choose one without knowing their lags.
 fn replica_ages(input: PlanInput<'_>, name: &str, record: &ReplicatedVolume) -> Option<String> {
     let replicas = input.newest_replicas(name, record).into_iter();
-    let ages = Vec::from_iter(replicas.map(|(node, ReplicaAge { epoch, changed })| {
-        format!(
-            "{} (epoch {epoch}, last change at {changed})",
-            node.display_name()
-        )
-    }));
+    let ages: Vec<_> = replicas
+        .map(|(node, ReplicaAge { epoch, changed })| {
+            format!(
+                "{} (epoch {epoch}, last change at {changed})",
+                node.display_name()
+            )
+        })
+        .collect();
     (!ages.is_empty()).then(|| {
         format!(
             "its replicas, the newest first: {}: `skep volume promote {name}` takes the first",
@@ -176,19 +179,21 @@ fn copy_warnings(group: &Group<'_>, status: &VolumeStatus) -> Vec<String> {
         copy.state != CopyState::Down
             && (!copy.error.is_empty() || is_short && copy.state != CopyState::Ready)
     });
-    let mut warnings = Vec::from_iter(behind.map(|copy| {
-        let lag = match copy.lag_ms {
-            _ if copy.state == CopyState::Preparing => "is not complete".to_owned(),
-            Some(ms) => format!("lags by {}", lag_text(ms)),
-            None => "has an unknown lag".to_owned(),
-        };
-        let reason = if copy.error.is_empty() {
-            "a round is under way"
-        } else {
-            &copy.error
-        };
-        format!("the copy on {} {lag}: {reason}", copy.hostname)
-    }));
+    let mut warnings: Vec<_> = behind
+        .map(|copy| {
+            let lag = match copy.lag_ms {
+                _ if copy.state == CopyState::Preparing => "is not complete".to_owned(),
+                Some(ms) => format!("lags by {}", lag_text(ms)),
+                None => "has an unknown lag".to_owned(),
+            };
+            let reason = if copy.error.is_empty() {
+                "a round is under way"
+            } else {
+                &copy.error
+            };
+            format!("the copy on {} {lag}: {reason}", copy.hostname)
+        })
+        .collect();
     let living = count(|state| state != CopyState::Down);
     if living < wanted {
         warnings.push(format!(
@@ -240,9 +245,10 @@ fn outage_warning(
     let input = pass.input;
     let host = &group.first().primary_name;
     let notes = input.notes(&group.first().primary);
-    let disk_failure = match notes.is_some_and(|notes| notes.is_disk_hung) {
-        true => "has a disk on which writes hang",
-        false => "has a read-only disk",
+    let disk_failure = if notes.is_some_and(|notes| notes.is_disk_hung) {
+        "has a disk on which writes hang"
+    } else {
+        "has a read-only disk"
     };
     let (failure, reason) = match group.read_only_since(input) {
         Some(_) => (

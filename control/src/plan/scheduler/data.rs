@@ -182,9 +182,10 @@ pub(super) fn home(
         let is_excluded = !group.requirement.may_run_on(node)
             || group.failure_after_handover(input, loads, task, index)
                 == Some(FilterFailure::ReplicasMax);
-        let stays = match is_sticky {
-            true => tie == Tie::Own || !is_excluded,
-            false => !is_away && !is_excluded,
+        let stays = if is_sticky {
+            tie == Tie::Own || !is_excluded
+        } else {
+            !is_away && !is_excluded
         };
         if stays {
             return Some(index);

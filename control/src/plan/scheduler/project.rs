@@ -49,7 +49,9 @@ fn project_of<'a, 'p>(pass: &'p mut PlanPass<'a>, service: &Service) -> Option<&
 
 fn find_project<'a>(pass: &mut PlanPass<'a>, stack: &str) -> Project<'a> {
     let services = pass.input.state.stack_services(stack);
-    let services = Vec::from_iter(services.filter(|service| is_single_container(service)));
+    let services: Vec<_> = services
+        .filter(|service| is_single_container(service))
+        .collect();
     let mut project = Project::default();
     for service in services {
         if !is_member(service) {
@@ -74,13 +76,13 @@ fn data_nodes(pass: &mut PlanPass<'_>, service: &Service) -> Vec<NodeId> {
         return Vec::new();
     }
     let mounts = volumes::local_mounts(&service.spec.task_template);
-    let mut names = Vec::from_iter(mounts.map(|mount| mount.source.as_str()));
+    let mut names: Vec<_> = mounts.map(|mount| mount.source.as_str()).collect();
     names.extend(volumes::kept_volumes(state, service, 1));
     // A replicated volume takes its service along when it moves, whatever else that has.
     let replicated = names
         .iter()
         .filter_map(|name| state.replicated_volume(name));
-    let mut nodes = Vec::from_iter(replicated.map(|volume| volume.primary));
+    let mut nodes: Vec<_> = replicated.map(|volume| volume.primary).collect();
     if nodes.is_empty() {
         let homes = sticky::homes(input, &service.id).into_values();
         nodes.extend(homes.filter_map(|task| task.node.clone()));

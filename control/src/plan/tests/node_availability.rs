@@ -75,9 +75,10 @@ fn reschedule_after_delays_replacing_the_tasks_of_a_down_node() {
         cluster.set_liveness(1, NodeLiveness::Down);
         cluster.plan();
         assert_eq!(cluster.tasks_on(name, 1), 1);
-        match is_drained {
-            true => cluster.drain(&[1]),
-            false => cluster.now = cluster.now.plus(600_000),
+        if is_drained {
+            cluster.drain(&[1])
+        } else {
+            cluster.now = cluster.now.plus(600_000);
         }
         cluster.settle();
         assert_eq!(cluster.tasks_on(name, 2), 1);
@@ -310,7 +311,11 @@ fn a_node_that_returns_before_the_replacement_runs_keeps_its_task() {
     cluster.create("web", 2, |_| {});
     cluster.settle();
     let ids = |cluster: &TestCluster| {
-        Vec::from_iter(cluster.live("web").iter().map(|task| task.id.clone()))
+        cluster
+            .live("web")
+            .iter()
+            .map(|task| task.id.clone())
+            .collect::<Vec<_>>()
     };
     let before = ids(&cluster);
     cluster.set_liveness(1, NodeLiveness::Down);

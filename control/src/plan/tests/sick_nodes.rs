@@ -66,7 +66,11 @@ fn a_job_that_completed_while_its_node_was_cut_off_does_not_run_again() {
     cluster.set_liveness(1, NodeLiveness::Up);
     cluster.report(&first, TaskState::Complete);
     cluster.run_a_minute();
-    let tasks = Vec::from_iter(cluster.state.assignments().map(|it| (&it.id, it.desired)));
+    let tasks: Vec<_> = cluster
+        .state
+        .assignments()
+        .map(|it| (&it.id, it.desired))
+        .collect();
     assert_eq!(tasks, [(&first.id, TaskState::Complete)]);
 }
 
@@ -86,7 +90,7 @@ fn a_scheduled_global_job_runs_on_beside_a_failing_node_and_a_busy_one() {
         cluster.now = cluster.now.plus(60_000);
         cluster.plan();
         cluster.settle();
-        let mut tasks = Vec::from_iter(cluster.live("backup").into_iter().cloned());
+        let mut tasks: Vec<_> = cluster.live("backup").into_iter().cloned().collect();
         tasks.sort_by_key(|it| it.node.clone());
         cluster.report(&tasks[0], TaskState::Complete);
         cluster.report(&tasks[1], TaskState::Failed);

@@ -47,7 +47,7 @@ impl SwarmRestore {
     #[doc(hidden)]
     pub fn witnesses_of(&self, volumes: &[SavedVolume]) -> Vec<Contact> {
         let state = self.backup.state();
-        let mut holders = BTreeSet::from_iter(volumes.iter().map(|volume| volume.node.clone()));
+        let mut holders: BTreeSet<_> = volumes.iter().map(|volume| volume.node.clone()).collect();
         for (_, record) in state.records::<ReplicatedVolume>() {
             holders.extend(record.nodes().cloned());
         }
@@ -146,7 +146,9 @@ impl<'a> Draft<'a> {
         let labels = services
             .iter()
             .filter_map(|id| Some(&state.service(id)?.spec.labels));
-        let stacks = BTreeSet::from_iter(labels.filter_map(|labels| labels.get(STACK_LABEL)));
+        let stacks: BTreeSet<_> = labels
+            .filter_map(|labels| labels.get(STACK_LABEL))
+            .collect();
         for service in stacks
             .into_iter()
             .flat_map(|stack| state.stack_services(stack))

@@ -121,7 +121,7 @@ fn the_used_volume_keeps_its_name_and_its_user() {
     assert_eq!(node_of_user(&state).as_str(), "new");
 
     let (plan, state) = restore(&volumes, &[0], &[]);
-    assert_eq!(Vec::from_iter(plan.names.values()), ["files.from-a"]);
+    assert_eq!(plan.names.values().collect::<Vec<_>>(), ["files.from-a"]);
     assert_eq!(node_of_user(&state).as_str(), "b");
 }
 
@@ -129,7 +129,7 @@ fn the_used_volume_keeps_its_name_and_its_user() {
 fn a_survivor_keeps_its_local_volume_and_its_user() {
     let volumes = [saved("files", "a"), saved("files", "b")];
     let (plan, state) = restore(&volumes, &[0, 1], &[("b", Survivor::default())]);
-    assert_eq!(Vec::from_iter(plan.names.keys()), [&0]);
+    assert_eq!(plan.names.keys().collect::<Vec<_>>(), [&0]);
     assert_eq!(node_of_user(&state).as_str(), "b");
 }
 

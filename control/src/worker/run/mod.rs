@@ -385,9 +385,10 @@ impl Run {
     }
 
     fn running_message(&self) -> &'static str {
-        match self.wants_replacement {
-            true => OUTDATED_MESSAGE,
-            false => STARTED_MESSAGE,
+        if self.wants_replacement {
+            OUTDATED_MESSAGE
+        } else {
+            STARTED_MESSAGE
         }
     }
 

@@ -32,9 +32,10 @@ impl Run {
         let container = &self.assigned.task.container_spec;
         let grace = container.stop_grace_period.unwrap_or(GRACE_NANOS);
         let grace_ms = Millis(0).plus_nanos(grace).0;
-        let grace_ms = match self.is_isolated {
-            true => grace_ms.min(self.fence_timing.grace_ms),
-            false => grace_ms,
+        let grace_ms = if self.is_isolated {
+            grace_ms.min(self.fence_timing.grace_ms)
+        } else {
+            grace_ms
         };
         self.is_stopping = true;
         self.stop_state.count += 1;

@@ -19,9 +19,10 @@ impl Run {
         if status.err.is_empty() {
             status.err.clone_from(&reason);
         }
-        status.message = match reason.is_empty() {
-            true => status.state.as_str().to_owned(),
-            false => reason,
+        status.message = if reason.is_empty() {
+            status.state.as_str().to_owned()
+        } else {
+            reason
         };
         self.is_changed = true;
     }

@@ -21,7 +21,7 @@ fn with_records(records: &str, kind: u8, body: &[u8]) -> Vec<u8> {
         pax::record(key.as_bytes(), value.as_bytes())
     });
     [
-        block(b'x', "x", &Vec::from_iter(records)),
+        block(b'x', "x", &records.collect::<Vec<_>>()),
         block(kind, "f", body),
     ]
     .concat()

@@ -81,7 +81,7 @@ fn sample() -> tempfile::TempDir {
     skep_compat::require_root();
     let dir = tempfile::tempdir().unwrap();
     run(dir.path(), TREE);
-    let all_bytes = Vec::from_iter(0..=u8::MAX);
+    let all_bytes: Vec<_> = (0..=u8::MAX).collect();
     for (path, name, value) in [
         ("program", "security.capability", CAPABILITY),
         ("file", "user.binary", &all_bytes),

@@ -57,9 +57,10 @@ fn check(binary: &Path, refused: &[&str]) {
         let flags = "--from system.img --release archive.tar.gz -o card.img";
         let output = sh(&dir, &format!("$0 card {flags} --provision {name}"));
         assert!(!output.err.contains("names no version"), "{output}");
-        output.fails_with(match refused.contains(&name) {
-            true => "cannot read",
-            false => ACCEPTED,
+        output.fails_with(if refused.contains(&name) {
+            "cannot read"
+        } else {
+            ACCEPTED
         });
     }
 }

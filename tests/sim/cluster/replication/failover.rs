@@ -76,7 +76,7 @@ fn a_drain_whose_target_dies_tries_the_next_while_the_task_runs() {
         site.until("the drain", |site| {
             site.writers.contains(&true) && !site.writers[from]
         });
-        let times = Vec::from_iter(site.written.iter().map(|(time, _)| *time));
+        let times: Vec<_> = site.written.iter().map(|(time, _)| *time).collect();
         let gap_ms = times
             .windows(2)
             .map(|pair| pair[1] - pair[0])

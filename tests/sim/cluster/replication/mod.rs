@@ -470,8 +470,13 @@ impl Site {
     fn until(&mut self, what: &str, holds: impl Fn(&Self) -> bool) {
         let deadline = self.cluster.now + 180_000;
         while !holds(self) {
-            let held =
-                || BTreeMap::from_iter(self.nodes.iter().map(|it| it[0].holdings()).enumerate());
+            let held = || {
+                self.nodes
+                    .iter()
+                    .map(|it| it[0].holdings())
+                    .enumerate()
+                    .collect::<BTreeMap<_, _>>()
+            };
             assert!(
                 self.cluster.now < deadline,
                 "never: {what}: {:?} {:?} {:?}",
@@ -509,7 +514,7 @@ impl Site {
                 .chain(it[0].points.values())
                 .chain(it[0].primary.as_ref().map(|it| &it.1))
         });
-        let kept = std::collections::BTreeSet::from_iter(all.flatten());
+        let kept: std::collections::BTreeSet<_> = all.flatten().collect();
         assert_eq!(
             self.written.iter().find(|it| !kept.contains(it)),
             None,
@@ -563,9 +568,10 @@ impl Site {
 
     fn switch(&mut self, n: usize, is_on: bool) {
         self.cluster.nodes[n].is_kept_off = !is_on;
-        match is_on {
-            true => self.cluster.start(n),
-            false => self.cluster.power_off(n),
+        if is_on {
+            self.cluster.start(n)
+        } else {
+            self.cluster.power_off(n)
         }
     }
 

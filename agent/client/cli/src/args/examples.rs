@@ -101,9 +101,12 @@ pub(crate) fn sections(command: &Command) -> Vec<(&'static str, String)> {
 
 /// Returns the name of each label that a command sets, up to the equals sign, and its description.
 pub(crate) fn label_names(command: &Command) -> Vec<(String, String)> {
-    let name = |label: &Label| match label.name.ends_with('.') {
-        true => label.name.to_owned(),
-        false => format!("{}=", label.name),
+    let name = |label: &Label| {
+        if label.name.ends_with('.') {
+            label.name.to_owned()
+        } else {
+            format!("{}=", label.name)
+        }
     };
     let labels = labels_of(command);
     labels.map(|it| (name(it), it.help.to_owned())).collect()

@@ -68,8 +68,9 @@ pub(crate) fn select_host(global: &Flags, own: &Flags, sources: HostSources) -> 
         cert: global.str("tlscert"),
         key: global.str("tlskey"),
     };
-    match sources.dockers {
-        true => Host::select(&flags),
-        false => Host::select_target(&flags),
+    if sources.dockers {
+        Host::select(&flags)
+    } else {
+        Host::select_target(&flags)
     }
 }

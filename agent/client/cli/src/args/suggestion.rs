@@ -6,9 +6,12 @@ pub(crate) fn suggestion<'a>(
     prefix: &str,
     candidates: impl Iterator<Item = &'a str>,
 ) -> String {
-    let distance = |name: &str| match word.len() > 2 && name.starts_with(word) {
-        true => 1,
-        false => strsim::damerau_levenshtein(&word.to_lowercase(), name),
+    let distance = |name: &str| {
+        if word.len() > 2 && name.starts_with(word) {
+            1
+        } else {
+            strsim::damerau_levenshtein(&word.to_lowercase(), name)
+        }
     };
     // At equal distance `--env-add` is suggested before `--env-rm`, which is the less likely intent.
     let nearest = candidates

@@ -32,14 +32,12 @@ impl Config {
     /// Reads the configuration. A missing file counts as empty.
     pub(crate) fn open() -> CliResult<Self> {
         let path = super::context::config_directory().join("config.json");
-        let value = match path.exists() {
-            false => Value::Map(Vec::new()),
-            true => {
-                let text = files::read_text(&path.to_string_lossy(), CONFIG_BYTES_MAX)?;
-                let invalid =
-                    |e: serde_json::Error| Exit::failure(format!("{}: {e}", path.display()));
-                Value::parse(text.as_bytes()).map_err(invalid)?
-            }
+        let value = if path.exists() {
+            let text = files::read_text(&path.to_string_lossy(), CONFIG_BYTES_MAX)?;
+            let invalid = |e: serde_json::Error| Exit::failure(format!("{}: {e}", path.display()));
+            Value::parse(text.as_bytes()).map_err(invalid)?
+        } else {
+            Value::Map(Vec::new())
         };
         Ok(Self { path, value })
     }

@@ -173,9 +173,10 @@ impl Host {
                     Some(_) => DEFAULT_TLS_PORT,
                     None => DEFAULT_TCP_PORT,
                 };
-                let address = match has_port {
-                    true => address.to_owned(),
-                    false => format!("{address}:{port}"),
+                let address = if has_port {
+                    address.to_owned()
+                } else {
+                    format!("{address}:{port}")
                 };
                 Ok(match files {
                     Some(files) => Self::Tls(address, files),

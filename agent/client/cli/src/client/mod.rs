@@ -431,12 +431,13 @@ impl Client {
             .map_err(|e| RequestError::local(format!("invalid request: {e}")))?;
         let response = sender.send(request).await;
         self.keep_connection(sender);
-        response.map_err(
-            |e| match e.is_canceled() || e.is_closed() || e.is_incomplete_message() {
-                true => self.connect_error(&io::Error::from(io::ErrorKind::UnexpectedEof)),
-                false => RequestError::local(format!("error during connect: {}", error_chain(&e))),
-            },
-        )
+        response.map_err(|e| {
+            if e.is_canceled() || e.is_closed() || e.is_incomplete_message() {
+                self.connect_error(&io::Error::from(io::ErrorKind::UnexpectedEof))
+            } else {
+                RequestError::local(format!("error during connect: {}", error_chain(&e)))
+            }
+        })
     }
 
     /// Returns Docker's error message for an unreachable daemon.

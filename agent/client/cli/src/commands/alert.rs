@@ -50,26 +50,29 @@ const LISTING: Listing = Listing {
 };
 
 fn explain(error: RequestError) -> Exit {
-    match error.is_not_found() {
-        true => {
-            Exit::failure("this node or its leader is too old for alerts: run `skep swarm upgrade`")
-        }
-        false => error.into(),
+    if error.is_not_found() {
+        Exit::failure("this node or its leader is too old for alerts: run `skep swarm upgrade`")
+    } else {
+        error.into()
     }
 }
 
 fn list(inv: &Invocation) -> CliResult {
     let report: Conditions = inv.client.get_as(CONDITIONS_PATH).map_err(explain)?;
-    let rows = Vec::from_iter(report.conditions.iter().map(|it| {
-        Row::new()
-            .with("Severity", it.severity.as_str())
-            .with("Kind", it.kind.to_string())
-            .with("Type", it.object_type.as_str())
-            .with("Object", it.object_name.as_str())
-            .with("Summary", it.summary.as_str())
-            .with("Remedy", it.remedy.as_str())
-            .build()
-    }));
+    let rows: Vec<_> = report
+        .conditions
+        .iter()
+        .map(|it| {
+            Row::new()
+                .with("Severity", it.severity.as_str())
+                .with("Kind", it.kind.to_string())
+                .with("Type", it.object_type.as_str())
+                .with("Object", it.object_name.as_str())
+                .with("Summary", it.summary.as_str())
+                .with("Remedy", it.remedy.as_str())
+                .build()
+        })
+        .collect();
     LISTING.print(
         &LISTING.resolve_format(inv.flags.str("format"), false),
         &rows,

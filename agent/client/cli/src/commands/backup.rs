@@ -225,8 +225,9 @@ pub(super) fn restore(inv: &Invocation, init: &Value) -> CliResult<String> {
 }
 
 fn explain_missing_route(error: RequestError) -> Exit {
-    match error.is_not_found() {
-        true => Exit::failure("the daemon does not support backups: it must be a newer skep"),
-        false => error.into(),
+    if error.is_not_found() {
+        Exit::failure("the daemon does not support backups: it must be a newer skep")
+    } else {
+        error.into()
     }
 }

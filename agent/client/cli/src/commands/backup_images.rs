@@ -20,14 +20,13 @@ pub(super) struct Gathered {
 }
 
 pub(super) fn list(inv: &Invocation) -> CliResult<Vec<ImageCopies>> {
-    inv.client
-        .get_as(NEEDED_PATH)
-        .map_err(|error| match error.is_not_found() {
-            true => {
-                Exit::failure("the daemon does not support --with-images: it must be a newer skep")
-            }
-            false => error.into(),
-        })
+    inv.client.get_as(NEEDED_PATH).map_err(|error| {
+        if error.is_not_found() {
+            Exit::failure("the daemon does not support --with-images: it must be a newer skep")
+        } else {
+            error.into()
+        }
+    })
 }
 
 /// Makes the manager fetch the images that it lacks, and warns of those that no node has.

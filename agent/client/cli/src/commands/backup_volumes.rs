@@ -46,11 +46,12 @@ pub(super) fn max_pause_ms(inv: &Invocation) -> CliResult<i64> {
 pub(super) fn list(inv: &Invocation) -> CliResult<Inventory> {
     exit::warn("Listing the volumes of all nodes");
     let listed = inv.client.get_as(INVENTORY_PATH);
-    listed.map_err(|error| match error.is_not_found() {
-        true => {
+    listed.map_err(|error| {
+        if error.is_not_found() {
             Exit::failure("the daemon does not support --with-volumes: it must be a newer skep")
+        } else {
+            error.into()
         }
-        false => error.into(),
     })
 }
 
@@ -88,7 +89,7 @@ fn parts(inventory: &Inventory, max_pause_ms: i64) -> Vec<Part<'_>> {
     }
     for numbers in groups.values().flat_map(|group| group.chunks(RECORDED_MAX)) {
         let listed = numbers.iter().map(|number| &inventory.volumes[*number]);
-        let volumes = Vec::from_iter(listed.map(|listed| &listed.volume));
+        let volumes: Vec<_> = listed.map(|listed| &listed.volume).collect();
         let mut query = query(volumes[0]);
         for volume in &volumes {
             query = query.with("name", &volume.name);
@@ -141,7 +142,7 @@ pub(super) fn write(
         lacking.push(format!("any others of {}", printable(hostname)));
     }
     for part in parts(inventory, max_pause_ms) {
-        let labels = Vec::from_iter(part.volumes.into_iter().map(label));
+        let labels: Vec<_> = part.volumes.into_iter().map(label).collect();
         let subject = labels.join(", ");
         let mut meter = Meter::new(false);
         meter.set(&format!("Adding {subject}"), 0, 0);

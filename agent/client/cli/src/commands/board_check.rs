@@ -65,8 +65,9 @@ pub(super) fn check(dir: &Path) -> CliResult<Bundles> {
         check_backup(&backup, passphrase).map_err(about(&backup))?;
     }
     let paths = fs::read_dir(dir)?.flatten().map(|entry| entry.path());
-    let paths =
-        BTreeSet::from_iter(paths.filter(|it| it.is_file() && skep_provision::is_bundle_name(it)));
+    let paths: BTreeSet<_> = paths
+        .filter(|it| it.is_file() && skep_provision::is_bundle_name(it))
+        .collect();
     let flag = |name| settings.flags.iter().find(|it| it.name == name);
     if keys.ca.is_none() {
         for path in paths.iter().filter(|_| flag("bundle-dir").is_none()) {
@@ -103,7 +104,7 @@ impl Bundles {
     ) -> CliResult<Self> {
         let signers = settings.swarm_labels.get(BUNDLE_KEYS_LABEL).into_iter();
         let signers = signers.flat_map(|it| it.split(' ')).map(str::to_owned);
-        let signers = bundle::parse_keys(&Vec::from_iter(signers))?;
+        let signers = bundle::parse_keys(&signers.collect::<Vec<_>>())?;
         let mut bundles = Vec::new();
         let mut digests = Vec::new();
         for path in paths {
@@ -135,7 +136,7 @@ impl Bundles {
             let fitting = images
                 .iter()
                 .filter(|it| board.rank(&it.platform).is_some());
-            let fitting = Vec::from_iter(fitting.map(|it| &it.name));
+            let fitting: Vec<_> = fitting.map(|it| &it.name).collect();
             for image in images.iter().filter(|it| !fitting.contains(&&it.name)) {
                 let problem = format!(
                     "{}: {} is for {}, which this {arch} system cannot run: create the bundle with --platform {wanted}",

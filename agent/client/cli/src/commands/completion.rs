@@ -155,9 +155,10 @@ fn candidates(commands: &CommandTable, before: &[String], current: &str) -> Vec<
         };
     };
     let table = flags::table(command.flags);
-    let order = match command.flags_end_at_operand {
-        true => flags::FlagOrder::FlagsFirst,
-        false => flags::FlagOrder::Mixed,
+    let order = if command.flags_end_at_operand {
+        flags::FlagOrder::FlagsFirst
+    } else {
+        flags::FlagOrder::Mixed
     };
     let accepted = global::command_table(command.flags);
     let parsed = flags::parse(&accepted, &words[used..], order, opts::check);
@@ -202,7 +203,7 @@ fn task_names(client: &Client) -> RequestResult<Vec<String>> {
         let replicas = service.spec.mode.replicated.and_then(|mode| mode.replicas);
         let name = service.spec.name;
         let slots = (1..=replicas.unwrap_or(0)).map(|slot| format!("{name}.{slot}"));
-        Vec::from_iter(slots.chain([name.clone()]))
+        slots.chain([name.clone()]).collect::<Vec<_>>()
     })
 }
 
@@ -266,7 +267,7 @@ fn object_names(client: &Client, kind: &str) -> CliResult<Vec<Candidate>> {
         "NETWORK" => list(client, "/networks", |network: Network| [network.name])?,
         "VOLUME" => {
             let volumes = client.get_as::<ListResponse>("/volumes")?.volumes;
-            let mut names = Vec::from_iter(volumes.into_iter().map(|volume| volume.name));
+            let mut names: Vec<_> = volumes.into_iter().map(|volume| volume.name).collect();
             if matches!(client.host(), Host::Fleet(_)) && client.node().is_none() {
                 let all = list(client, LOCATIONS_PATH, |volume: Location| [volume.name]);
                 names.extend(all.unwrap_or_default());

@@ -36,9 +36,10 @@ pub(super) fn describe_skew() -> Option<String> {
 /// Returns `6 months behind` or `2 hours ahead of`.
 fn distance(behind_seconds: i64) -> String {
     let span = skep_units::human_duration(behind_seconds.abs()).to_lowercase();
-    match behind_seconds < 0 {
-        true => format!("{span} ahead of"),
-        false => format!("{span} behind"),
+    if behind_seconds < 0 {
+        format!("{span} ahead of")
+    } else {
+        format!("{span} behind")
     }
 }
 
@@ -75,8 +76,9 @@ fn set(client: &Client) -> RequestResult<ClockChange> {
 
 fn describe(change: &ClockChange) -> String {
     let distance = distance(change.behind_seconds);
-    match change.is_synchronized {
-        true => format!("NTP keeps its clock, which stays {distance} this computer's"),
-        false => format!("set. It was {distance} this computer's clock"),
+    if change.is_synchronized {
+        format!("NTP keeps its clock, which stays {distance} this computer's")
+    } else {
+        format!("set. It was {distance} this computer's clock")
     }
 }

@@ -132,11 +132,12 @@ fn run(inv: &Invocation) -> CliResult {
         ));
     }
     if !type_name.is_empty() {
-        return match KINDS.iter().any(|(kind, ..)| *kind == type_name) {
-            true => inspect_type(inv, type_name),
-            false => Err(Exit::failure(format!(
+        return if KINDS.iter().any(|(kind, ..)| *kind == type_name) {
+            inspect_type(inv, type_name)
+        } else {
+            Err(Exit::failure(format!(
                 "unknown type: {type_name:?}: must be one of \"config\", \"container\", \"image\", \"network\", \"node\", \"plugin\", \"secret\", \"service\", \"task\", \"volume\""
-            ))),
+            )))
         };
     }
     print_each(inv, &inv.operands, |name| fetch_any_type(inv, name))

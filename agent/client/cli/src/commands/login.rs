@@ -62,12 +62,11 @@ fn login(inv: &Invocation) -> CliResult {
         exit::print_line("Authenticating with existing credentials...")?;
         return verify_and_store(inv, &mut config, server, stored);
     }
-    let password = match from_stdin {
-        true => {
-            let text = files::read_text("-", PASSWORD_BYTES_MAX)?;
-            text.trim_end_matches(['\r', '\n']).to_owned()
-        }
-        false => password.to_owned(),
+    let password = if from_stdin {
+        let text = files::read_text("-", PASSWORD_BYTES_MAX)?;
+        text.trim_end_matches(['\r', '\n']).to_owned()
+    } else {
+        password.to_owned()
     };
     let needs_prompt = username.is_empty() || password.is_empty();
     if needs_prompt && !term::stdin_is_terminal() {
@@ -79,9 +78,10 @@ fn login(inv: &Invocation) -> CliResult {
         "" => prompt_username()?,
         name => name.to_owned(),
     };
-    let password = match password.is_empty() {
-        true => prompt::read_secret("Password: ")?,
-        false => password,
+    let password = if password.is_empty() {
+        prompt::read_secret("Password: ")?
+    } else {
+        password
     };
     let login = Login {
         username,
@@ -138,8 +138,9 @@ fn verify_and_store(
 
 fn logout(inv: &Invocation) -> CliResult {
     let server = server_key(inv.operands.first().map_or("", String::as_str));
-    match Config::open()?.erase(server)? {
-        true => exit::print_line(&format!("Removing login credentials for {server}")),
-        false => exit::print_line(&format!("Not logged in to {server}")),
+    if Config::open()?.erase(server)? {
+        exit::print_line(&format!("Removing login credentials for {server}"))
+    } else {
+        exit::print_line(&format!("Not logged in to {server}"))
     }
 }

@@ -60,9 +60,12 @@ fn write_all(inv: &Invocation) -> CliResult {
 
 /// Escapes non-ASCII characters, because groff reads its input as Latin-1.
 fn escape_non_ascii(page: &str) -> String {
-    let escaped = page.chars().map(|c| match c.is_ascii() {
-        true => c.to_string(),
-        false => format!("\\[u{:04X}]", u32::from(c)),
+    let escaped = page.chars().map(|c| {
+        if c.is_ascii() {
+            c.to_string()
+        } else {
+            format!("\\[u{:04X}]", u32::from(c))
+        }
     });
     escaped.collect()
 }
@@ -141,31 +144,37 @@ fn entry(short: Option<char>, long: &str, value: &str, about: &str) -> Entry {
 
 fn agent_options() -> Vec<Entry> {
     let agent = <skep_provision::flags::Flags as clap::CommandFactory>::command();
-    Vec::from_iter(agent.get_arguments().map(|flag| {
-        let value = flag
-            .get_value_names()
-            .filter(|_| flag.get_action().takes_values());
-        let value = value
-            .and_then(<[_]>::first)
-            .map_or("", |name| name.as_str());
-        let mut about = flag.get_help().map(ToString::to_string).unwrap_or_default();
-        if let Some(default) = flag.get_default_values().first() {
-            about += &format!(" (default {})", default.to_string_lossy());
-        }
-        entry(
-            flag.get_short(),
-            flag.get_long().unwrap_or_default(),
-            value,
-            &about,
-        )
-    }))
+    agent
+        .get_arguments()
+        .map(|flag| {
+            let value = flag
+                .get_value_names()
+                .filter(|_| flag.get_action().takes_values());
+            let value = value
+                .and_then(<[_]>::first)
+                .map_or("", |name| name.as_str());
+            let mut about = flag.get_help().map(ToString::to_string).unwrap_or_default();
+            if let Some(default) = flag.get_default_values().first() {
+                about += &format!(" (default {})", default.to_string_lossy());
+            }
+            entry(
+                flag.get_short(),
+                flag.get_long().unwrap_or_default(),
+                value,
+                &about,
+            )
+        })
+        .collect::<Vec<_>>()
 }
 
 fn client_options(blocks: &[&'static str]) -> Vec<Entry> {
-    Vec::from_iter(flags::table(blocks).iter().map(|flag| {
-        let kind = Some(help::display_kind(flag.kind)).filter(|kind| *kind != "bool");
-        entry(flag.short, flag.long, kind.unwrap_or_default(), flag.about)
-    }))
+    flags::table(blocks)
+        .iter()
+        .map(|flag| {
+            let kind = Some(help::display_kind(flag.kind)).filter(|kind| *kind != "bool");
+            entry(flag.short, flag.long, kind.unwrap_or_default(), flag.about)
+        })
+        .collect::<Vec<_>>()
 }
 
 fn add_options(page: &mut Roff, options: Vec<Entry>) {
@@ -195,7 +204,7 @@ mod tests {
                     escape(about).replace('<', "&lt;")
                 )
             });
-        let rows = String::from_iter(rows);
+        let rows: String = rows.collect();
         if !rows.is_empty() {
             text += &format!("\n| option | meaning |\n|---|---|\n{rows}");
         }
@@ -218,7 +227,7 @@ mod tests {
             "Run this machine as a node",
             agent_options(),
         );
-        let mut all = Vec::from_iter(crate::commands::ALL.all());
+        let mut all: Vec<_> = crate::commands::ALL.all().collect();
         all.sort_by_key(|command| command.names[0]);
         for command in all {
             let about = match &command.names[1..] {

@@ -181,9 +181,10 @@ mod tests {
             let argv = line.split(' ').skip(1).take_while(|arg| *arg != ">");
             let argv: Vec<String> = argv.map(str::to_owned).collect();
             let (command, used) = ALL.find(&argv).expect(line);
-            let order = match command.flags_end_at_operand {
-                true => flags::FlagOrder::FlagsFirst,
-                false => flags::FlagOrder::Mixed,
+            let order = if command.flags_end_at_operand {
+                flags::FlagOrder::FlagsFirst
+            } else {
+                flags::FlagOrder::Mixed
             };
             let table = flags::table(command.flags);
             let parsed =

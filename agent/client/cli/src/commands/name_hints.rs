@@ -21,11 +21,12 @@ pub(crate) fn for_error(client: &Client, error: &str) -> String {
     let ending = format!("_{name}");
     let services: Vec<Service> = client.get_as("/services").unwrap_or_default();
     let names = services.into_iter().map(|service| service.spec.name);
-    let mut names = Vec::from_iter(names.filter(|service| service.ends_with(&ending)));
+    let mut names: Vec<_> = names.filter(|service| service.ends_with(&ending)).collect();
     names.sort();
     names.truncate(SUGGESTIONS_MAX);
-    match names.is_empty() {
-        true => String::new(),
-        false => format!("\nDid you mean {}?", names.join(" or ")),
+    if names.is_empty() {
+        String::new()
+    } else {
+        format!("\nDid you mean {}?", names.join(" or "))
     }
 }

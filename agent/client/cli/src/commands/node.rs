@@ -168,9 +168,12 @@ fn load_rows(nodes: &[GossipStatus]) -> Vec<Value> {
 }
 
 fn load_row(name: &str, node: &GossipStatus) -> Value {
-    let percent = |sixteenths: u32| match node.up {
-        true => format!("{}%", u64::from(sixteenths) * 100 / 16),
-        false => "-".to_owned(),
+    let percent = |sixteenths: u32| {
+        if node.up {
+            format!("{}%", u64::from(sixteenths) * 100 / 16)
+        } else {
+            "-".to_owned()
+        }
     };
     Row::new()
         .with("Hostname", name)
@@ -522,7 +525,7 @@ fn prune(inv: &Invocation) -> CliResult {
     deleted
         .iter()
         .for_each(|id| NodeVolumes::warn_of_removal(&volumes, id.as_str()));
-    let ids = Vec::from_iter(deleted.iter().map(ToString::to_string));
+    let ids: Vec<_> = deleted.iter().map(ToString::to_string).collect();
     super::alert::warn_of_exposed_keys(inv, &ids);
     let lines: String = deleted.iter().map(|id| format!("{id}\n")).collect();
     exit::print_line(&format!("Deleted Nodes:\n{lines}"))

@@ -43,9 +43,10 @@ fn path(node: &str, action: &str, query: Query) -> String {
 }
 
 fn explain_missing_route(error: RequestError) -> Exit {
-    match error.is_missing_route() {
-        true => Exit::failure("the daemon lacks this command: it must be a newer skep"),
-        false => error.into(),
+    if error.is_missing_route() {
+        Exit::failure("the daemon lacks this command: it must be a newer skep")
+    } else {
+        error.into()
     }
 }
 

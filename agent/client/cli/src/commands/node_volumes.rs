@@ -68,11 +68,17 @@ impl NodeVolumes {
                 .iter()
                 .filter(|it| it.node_id == node && !it.is_replicated)
         };
-        let names = own().map(|it| match it.services.is_empty() {
-            true => it.name.clone(),
-            false => format!("{} (used by {})", it.name, it.services.join(" and ")),
+        let names = own().map(|it| {
+            if it.services.is_empty() {
+                it.name.clone()
+            } else {
+                format!("{} (used by {})", it.name, it.services.join(" and "))
+            }
         });
-        Some((&own().next()?.hostname, Vec::from_iter(names).join(", ")))
+        Some((
+            &own().next()?.hostname,
+            names.collect::<Vec<_>>().join(", "),
+        ))
     }
 
     fn warn(listed: &RequestResult<Self>, node: &str, outcome: &str) {

@@ -96,10 +96,11 @@ pub(crate) fn chosen_node(
 
 /// Returns how far the names among the command's operands are looked for.
 pub(crate) fn resolution(command: &Command) -> Option<&'static str> {
-    match command.operands.contains("CONTAINER") {
-        true => Some(SERVICES),
+    if command.operands.contains("CONTAINER") {
+        Some(SERVICES)
+    } else {
         // For `inspect`, a service's name means the service.
-        false => is_among(command, &["inspect", "volume inspect", "volume rm"]).then_some(OBJECTS),
+        is_among(command, &["inspect", "volume inspect", "volume rm"]).then_some(OBJECTS)
     }
 }
 

@@ -152,7 +152,7 @@ fn print_applications(client: &Client, nodes: &[Node]) -> CliResult {
     let hostnames = nodes
         .iter()
         .map(|node| (node.id.as_str(), &node.description.hostname));
-    let hostnames = BTreeMap::from_iter(hostnames);
+    let hostnames: BTreeMap<_, _> = hostnames.collect();
     let mut applications = BTreeMap::<&str, Application>::new();
     for service in &services {
         let name = service.spec.labels.get(NAMESPACE_LABEL);
@@ -225,7 +225,9 @@ pub(super) fn print_trouble(client: &Client, nodes: &[Node], rows_max: usize) ->
         clock.is_some_and(|clock| clock == CLOCK_UNSET)
     };
     let unset = nodes.iter().filter(is_unset);
-    let unset = Vec::from_iter(unset.map(|node| node.description.hostname.clone()));
+    let unset: Vec<_> = unset
+        .map(|node| node.description.hostname.clone())
+        .collect();
     let clock = fleet_clock::describe_skew().or_else(|| {
         let names = Some(unset)
             .filter(|names| !names.is_empty())
@@ -242,10 +244,11 @@ pub(super) fn print_trouble(client: &Client, nodes: &[Node], rows_max: usize) ->
     for warning in warnings.iter().filter(|it| !it.ends_with(" support")) {
         text += &format!("\n{warning}");
     }
-    match text.is_empty() {
-        true => exit::print_line(
+    if text.is_empty() {
+        exit::print_line(
             "\nNo problems. A task that is still starting counts as one after a minute.",
-        ),
-        false => exit::print_line(&printable(&text)),
+        )
+    } else {
+        exit::print_line(&printable(&text))
     }
 }

@@ -259,9 +259,10 @@ fn with_advertise_hint(error: RequestError) -> Exit {
         "could not choose an IP address to advertise",
         "could not find the system's IP address",
     ];
-    match PHRASES.iter().any(|text| error.message.contains(text)) {
-        true => Exit::failure(format!("{error} - specify one with --advertise-addr")),
-        false => error.into(),
+    if PHRASES.iter().any(|text| error.message.contains(text)) {
+        Exit::failure(format!("{error} - specify one with --advertise-addr"))
+    } else {
+        error.into()
     }
 }
 
@@ -409,9 +410,10 @@ fn update(inv: &Invocation) -> CliResult {
         let given: Vec<String> = given.filter(|key| !key.is_empty()).cloned().collect();
         let keys = bundle::parse_keys(&given)?;
         let keys: Vec<String> = keys.iter().map(ToString::to_string).collect();
-        match keys.is_empty() {
-            true => spec.at_mut("Labels").remove(BUNDLE_KEYS_LABEL),
-            false => spec.at_mut("Labels").set(BUNDLE_KEYS_LABEL, keys.join(" ")),
+        if keys.is_empty() {
+            spec.at_mut("Labels").remove(BUNDLE_KEYS_LABEL)
+        } else {
+            spec.at_mut("Labels").set(BUNDLE_KEYS_LABEL, keys.join(" "))
         }
     }
     submit_update(inv, &swarm, "")?;
@@ -420,9 +422,10 @@ fn update(inv: &Invocation) -> CliResult {
     }
     if let Some(passphrase) = passphrase {
         let body = Some(serde_json::json!(passphrase));
-        inv.client.post(PASSPHRASE_PATH, body).map_err(|error| match error.is_not_found() {
-            true => Exit::failure("this node or its leader is too old to change the passphrase: run `skep swarm upgrade`"),
-            false => error.into(),
+        inv.client.post(PASSPHRASE_PATH, body).map_err(|error| if error.is_not_found() {
+            Exit::failure("this node or its leader is too old to change the passphrase: run `skep swarm upgrade`")
+        } else {
+            error.into()
         })?;
         super::stack::project_files::known_passphrases::remember(&passphrase);
     }

@@ -62,9 +62,12 @@ impl<'i> NameResolver<'i> {
 
     /// Returns a node's name, or its ID if it has no name or no longer exists.
     pub(super) fn node(&mut self, id: &str) -> String {
-        self.lookup("nodes", id, |node: Node| match node.spec.name.is_empty() {
-            true => node.description.hostname,
-            false => node.spec.name,
+        self.lookup("nodes", id, |node: Node| {
+            if node.spec.name.is_empty() {
+                node.description.hostname
+            } else {
+                node.spec.name
+            }
         })
     }
 

@@ -37,9 +37,10 @@ fn run(inv: &Invocation) -> CliResult {
 
 /// `name` is that of an imported fleet, or any URL that `-H` takes.
 fn choose(name: &str) -> CliResult {
-    let url = match name.contains("://") {
-        true => name.trim().to_owned(),
-        false => format!("skep://{}", name.trim_end_matches('/')),
+    let url = if name.contains("://") {
+        name.trim().to_owned()
+    } else {
+        format!("skep://{}", name.trim_end_matches('/'))
     };
     if let Host::Fleet(fleet) = Host::parse(&url, None)?
         && !fleets::names().contains(&fleet)

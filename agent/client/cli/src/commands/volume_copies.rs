@@ -90,11 +90,10 @@ pub(super) fn get(inv: &Invocation, name: &str) -> RequestResult<Vec<VolumeStatu
 
 fn list(inv: &Invocation) -> CliResult {
     let volumes = get(inv, inv.operands.first().map_or("", String::as_str))?;
-    let rows = Vec::from_iter(
-        volumes
-            .iter()
-            .flat_map(|volume| volume.copies.iter().map(|it| row(volume, it))),
-    );
+    let rows: Vec<_> = volumes
+        .iter()
+        .flat_map(|volume| volume.copies.iter().map(|it| row(volume, it)))
+        .collect();
     LISTING.print(
         &LISTING.resolve_format(inv.flags.str("format"), false),
         &rows,
@@ -174,12 +173,11 @@ fn send_rounds(inv: &Invocation, name: &str, verifies: bool) -> RequestResult<Sy
         let (_running, ended) = channel::<()>();
         scope.spawn(move || {
             while ended.recv_timeout(PROGRESS_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                let busy = Vec::from_iter(
-                    copies(inv, name)
-                        .iter()
-                        .filter(|it| it.progress.is_some())
-                        .map(|it| format!(": {}{}", it.hostname, progress(it))),
-                );
+                let busy: Vec<_> = copies(inv, name)
+                    .iter()
+                    .filter(|it| it.progress.is_some())
+                    .map(|it| format!(": {}{}", it.hostname, progress(it)))
+                    .collect();
                 exit::warn(&format!("Waiting for the replicas{}", busy.concat()));
             }
         });

@@ -54,9 +54,10 @@ const LISTING: Listing = Listing {
 };
 
 fn explain(error: RequestError) -> Exit {
-    match error.is_missing_route() {
-        true => Exit::failure("this swarm has no restore points: upgrade this node and the leader"),
-        false => error.into(),
+    if error.is_missing_route() {
+        Exit::failure("this swarm has no restore points: upgrade this node and the leader")
+    } else {
+        error.into()
     }
 }
 
@@ -86,7 +87,7 @@ fn list(inv: &Invocation) -> CliResult {
             .build()
     });
     let format = LISTING.resolve_format(inv.flags.str("format"), inv.flags.bool("quiet"));
-    LISTING.print(&format, &Vec::from_iter(rows))?;
+    LISTING.print(&format, &rows.collect::<Vec<_>>())?;
     for warning in warnings {
         exit::warn(&format!("WARNING: {warning}"));
     }
@@ -169,12 +170,13 @@ pub(super) fn follow(inv: &Invocation, restoring: &Restoring) -> CliResult {
             }
             std::thread::sleep(POLL);
         };
-        match outcome.is_restored {
-            true => exit::warn(&format!("Restored volume {volume}. {}", outcome.message)),
-            false => failures.push(format!(
+        if outcome.is_restored {
+            exit::warn(&format!("Restored volume {volume}. {}", outcome.message))
+        } else {
+            failures.push(format!(
                 "volume {volume} was not restored: {}",
                 outcome.message
-            )),
+            ))
         }
     }
     Exit::from_failures(failures)

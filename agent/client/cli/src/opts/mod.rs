@@ -57,9 +57,10 @@ fn check_pem_file(path: &str) -> Result<(), String> {
         let reason = reason.split(" (os error").next().unwrap_or_default();
         format!("open {path}: {reason}")
     })?;
-    match text.starts_with("-----BEGIN ") {
-        true => Ok(()),
-        false => Err("file contents must be in PEM format".to_owned()),
+    if text.starts_with("-----BEGIN ") {
+        Ok(())
+    } else {
+        Err("file contents must be in PEM format".to_owned())
     }
 }
 

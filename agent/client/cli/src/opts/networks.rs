@@ -192,9 +192,10 @@ fn endpoint(attachment: &Attachment, flags: &Flags) -> Result<EndpointSettings, 
     };
     Ok(EndpointSettings {
         ipam_config: Some(ipam).filter(|ipam| *ipam != EndpointIpamConfig::default()),
-        links: match user_defined {
-            true => flags.list("link").to_vec(),
-            false => Vec::new(),
+        links: if user_defined {
+            flags.list("link").to_vec()
+        } else {
+            Vec::new()
         },
         aliases: attachment.aliases.clone(),
         driver_opts: attachment.options.clone(),

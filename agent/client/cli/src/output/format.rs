@@ -51,9 +51,10 @@ impl Row {
 
     /// Adds the `ID` column, shortened if `truncate` is set.
     pub(crate) fn id(self, id: &str, truncate: bool) -> Self {
-        let shown = match truncate {
-            true => short_id(id),
-            false => id.to_owned(),
+        let shown = if truncate {
+            short_id(id)
+        } else {
+            id.to_owned()
         };
         self.with("ID", shown)
     }

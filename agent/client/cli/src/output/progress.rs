@@ -69,9 +69,10 @@ impl Display {
         message: &ProgressMessage,
         print: impl Fn(&str) -> CliResult,
     ) -> CliResult {
-        match crate::term::stdout_is_terminal() {
-            true => self.bars.get_or_insert_default().update(message),
-            false => print(&plain_line(message)),
+        if crate::term::stdout_is_terminal() {
+            self.bars.get_or_insert_default().update(message)
+        } else {
+            print(&plain_line(message))
         }
     }
 }

@@ -22,9 +22,10 @@ impl From<WallTime> for Timestamp {
     /// Converts "never" to Go's zero time, the start of year 1.
     fn from(time: WallTime) -> Self {
         Self {
-            seconds: match time.is_never() {
-                true => GO_ZERO_TIME,
-                false => time.seconds(),
+            seconds: if time.is_never() {
+                GO_ZERO_TIME
+            } else {
+                time.seconds()
             },
             nanoseconds: time.0.rem_euclid(units::SECOND) as u32,
         }

@@ -32,11 +32,10 @@ fn path_variable(name: &str) -> Option<PathBuf> {
 
 /// Returns the directory of skep's own settings, which may not exist.
 pub(crate) fn config_dir() -> io::Result<PathBuf> {
-    let base = match cfg!(windows) {
-        true => path_variable("APPDATA"),
-        false => {
-            path_variable("XDG_CONFIG_HOME").or_else(|| Some(std::env::home_dir()?.join(".config")))
-        }
+    let base = if cfg!(windows) {
+        path_variable("APPDATA")
+    } else {
+        path_variable("XDG_CONFIG_HOME").or_else(|| Some(std::env::home_dir()?.join(".config")))
     };
     let dir = path_variable("SKEP_CONFIG").or(base.map(|it| it.join("skep")));
     dir.ok_or_else(|| io::Error::other("the user has no home directory: set SKEP_CONFIG"))
@@ -44,9 +43,12 @@ pub(crate) fn config_dir() -> io::Result<PathBuf> {
 
 /// Returns the directory for large temporary files. Linux often has `/tmp` in memory.
 pub(crate) fn temp_dir() -> PathBuf {
-    path_variable("TMPDIR").unwrap_or_else(|| match cfg!(unix) {
-        true => "/var/tmp".into(),
-        false => std::env::temp_dir(),
+    path_variable("TMPDIR").unwrap_or_else(|| {
+        if cfg!(unix) {
+            "/var/tmp".into()
+        } else {
+            std::env::temp_dir()
+        }
     })
 }
 

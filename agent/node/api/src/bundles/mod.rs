@@ -134,9 +134,10 @@ impl<B: Backend> Deploy<B> {
                 "the leader is deploying other bundles: try again later",
             ))
         };
-        let mut permit = match self.is_restricted {
-            true => Some(WORKER_DEPLOYS.try_acquire().ok_or_else(busy)?),
-            false => None,
+        let mut permit = if self.is_restricted {
+            Some(WORKER_DEPLOYS.try_acquire().ok_or_else(busy)?)
+        } else {
+            None
         };
         let mut request = match request {
             Some(request) => request,

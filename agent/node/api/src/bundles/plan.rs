@@ -111,9 +111,10 @@ impl<'a, B: Backend> Plan<'a, B> {
         options.is_unattended = request.origin == BundleOrigin::Unattended;
         // Anyone can rename a file, but nobody can change a number that is signed.
         let named = ReleaseNumber::of_file(&request.file_name);
-        options.release = match named.is_empty() || is_signed && !settings.release.is_empty() {
-            true => settings.release.clone(),
-            false => named,
+        options.release = if named.is_empty() || is_signed && !settings.release.is_empty() {
+            settings.release.clone()
+        } else {
+            named
         };
         options.source = match request.origin {
             BundleOrigin::Project => "skep up".to_owned(),
@@ -198,7 +199,7 @@ impl<'a, B: Backend> Plan<'a, B> {
     }
 
     async fn check_external_networks(&self, specs: &Specs) -> Result<(), Failure> {
-        for name in Vec::from_iter(specs::external_networks(specs)) {
+        for name in specs::external_networks(specs).collect::<Vec<_>>() {
             let path = format!("/networks/{}", percent_encode(name));
             let scope = match self.deploy.api.get::<Network>(&path).await {
                 Ok(network) => Some(network.scope),

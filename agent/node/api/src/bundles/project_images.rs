@@ -34,8 +34,10 @@ async fn gather_images<B: SwarmImages + SwarmView>(call: Call<B>) -> Result<Repl
         let names = own.flat_map(|spec| spec.task_template.container_spec.images());
         let platforms = state.nodes().map(|node| &node.description.platform);
         (
-            BTreeSet::from_iter(names.map(str::to_owned)),
-            BTreeSet::from_iter(platforms.map(|platform| platform.architecture.clone())),
+            names.map(str::to_owned).collect::<BTreeSet<_>>(),
+            platforms
+                .map(|platform| platform.architecture.clone())
+                .collect::<BTreeSet<_>>(),
         )
     });
     let (names, architectures) = wanted.await;
@@ -111,7 +113,10 @@ async fn find_credentials<B: SwarmImages + SwarmView>(call: Call<B>) -> Result<R
             found.extend(mounts.iter().map(|mount| {
                 PackedCredential {
                     service: mount.service.clone(),
-                    path: PathBuf::from_iter(Path::new(&mount.path).iter().chain(&file))
+                    path: Path::new(&mount.path)
+                        .iter()
+                        .chain(&file)
+                        .collect::<PathBuf>()
                         .display()
                         .to_string(),
                     kind: credential.noun().to_owned(),

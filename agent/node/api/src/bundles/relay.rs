@@ -41,9 +41,9 @@ pub(super) async fn required_keys<B: Peers + Stacks>(node: &B) -> Result<Vec<Pub
     };
     let managers = node.view(|view| {
         let managers = view.state().nodes_managing();
-        Vec::from_iter(
-            managers.map(|node| format!("{} at {}", node.description.hostname, node.addr)),
-        )
+        managers
+            .map(|node| format!("{} at {}", node.description.hostname, node.addr))
+            .collect::<Vec<_>>()
     });
     Err(Error::forbidden(format!(
         "this worker cannot deploy bundles, because {reason}: use a manager: {}",

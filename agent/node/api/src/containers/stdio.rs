@@ -57,9 +57,10 @@ async fn attach<B: ContainerStdio + Containers>(call: Call<B>) -> Result<Reply> 
     let node = call.node.clone();
     let id = container.id.clone();
     // Attach before responding, so that no output of a following start is missed.
-    let live = match stream {
-        true => node.attach(id.as_str(), options).await?,
-        false => AttachedIo::empty(),
+    let live = if stream {
+        node.attach(id.as_str(), options).await?
+    } else {
+        AttachedIo::empty()
     };
     // Replay ends here, so that later output is delivered only by the live stream.
     let until = stream.then(time::now);

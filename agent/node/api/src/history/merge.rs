@@ -103,7 +103,7 @@ mod tests {
                 ..Entry::default()
             };
             let entries = seen.map(|(node, seconds)| (node, entry(seconds * SECOND)));
-            let times = Vec::from_iter(events(entries.into()).iter().map(|it| it.time));
+            let times: Vec<_> = events(entries.into()).iter().map(|it| it.time).collect();
             assert_eq!(times, expected, "{witness:?} {seen:?}");
         }
     }

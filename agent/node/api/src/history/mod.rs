@@ -192,20 +192,23 @@ pub(crate) async fn gather<B: Events + Peers + System>(
     let sources = call.node.view(|view| sources(view, hostname)).await;
     let workers = sources.iter().filter(|it| !it.is_manager).count();
     let share = (ENTRIES_MAX / workers.max(1)).max(WORKER_ENTRIES_MIN);
-    let requests = Vec::from_iter(sources.into_iter().map(|source| {
-        let query = HistoryQuery {
-            now: now.0,
-            since: since.0,
-            until: until.map_or(i64::MAX, |it| it.0),
-            limit: if source.is_manager {
-                ENTRIES_MAX
-            } else {
-                share
-            },
-        };
-        let node = call.node.clone();
-        threads::spawn(async move { (ask(&node, &source, query, started).await, source) })
-    }));
+    let requests: Vec<_> = sources
+        .into_iter()
+        .map(|source| {
+            let query = HistoryQuery {
+                now: now.0,
+                since: since.0,
+                until: until.map_or(i64::MAX, |it| it.0),
+                limit: if source.is_manager {
+                    ENTRIES_MAX
+                } else {
+                    share
+                },
+            };
+            let node = call.node.clone();
+            threads::spawn(async move { (ask(&node, &source, query, started).await, source) })
+        })
+        .collect();
     let mut all = Histories::default();
     for (number, request) in requests.into_iter().enumerate() {
         let (answer, source) = request.await;

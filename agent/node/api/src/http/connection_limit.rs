@@ -93,12 +93,13 @@ impl Overflow {
 
     /// Refuses a route that streams.
     pub(super) fn check(self, pattern: &str) -> Result<()> {
-        match STREAMING_ROUTES
+        if STREAMING_ROUTES
             .iter()
             .any(|suffix| pattern.ends_with(suffix))
         {
-            true => Err(self.limit_error()),
-            false => Ok(()),
+            Err(self.limit_error())
+        } else {
+            Ok(())
         }
     }
 

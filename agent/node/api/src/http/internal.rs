@@ -67,9 +67,10 @@ impl<B: Backend> InternalClient<B> {
         let reply = proxy::handle(self.node.clone(), &execs, route, request).await?;
         let status = reply.status();
         let bytes = collect(reply.into_body()).await?;
-        match status.is_success() {
-            true => Ok(bytes),
-            false => Err(proxy::error_from_response(status, &bytes)),
+        if status.is_success() {
+            Ok(bytes)
+        } else {
+            Err(proxy::error_from_response(status, &bytes))
         }
     }
 }

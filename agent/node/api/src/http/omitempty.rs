@@ -43,9 +43,12 @@ pub(crate) fn without_empty(value: Value) -> Value {
         Value::Object(members) => Value::Object(
             members
                 .into_iter()
-                .map(|(name, member)| match is_map(&name, &member) {
-                    true => (name, member),
-                    false => (name, without_empty(member)),
+                .map(|(name, member)| {
+                    if is_map(&name, &member) {
+                        (name, member)
+                    } else {
+                        (name, without_empty(member))
+                    }
                 })
                 .filter(|(name, member)| is_kept(name, member))
                 .collect(),

@@ -72,9 +72,10 @@ async fn prefetch<B: SwarmImages + SwarmView>(call: Call<B>) -> Result<Reply> {
     let pinned = pinned.familiar();
     let (progress, lines) = bounded::<Result<ProgressMessage>>(LINES_MAX);
     skep_base::threads::spawn(async move {
-        let fetched = match needs_pull {
-            true => pull_for_nodes(&node, &nodes, &pinned, login, &progress).await,
-            false => Ok(()),
+        let fetched = if needs_pull {
+            pull_for_nodes(&node, &nodes, &pinned, login, &progress).await
+        } else {
+            Ok(())
         };
         let sent = match fetched {
             Ok(()) => distribute(&node, nodes, &pinned, &progress).await,
@@ -147,9 +148,10 @@ fn pull(
     login: Option<&Login>,
 ) -> skep_images::Result<()> {
     let pulled = store.pull(name, Some(platform), login, &mut |_| Ok(()))?;
-    match pulled.was_brought {
-        true => Ok(()),
-        false => store.came_from_registry(&pulled.target, &name.parse()?),
+    if pulled.was_brought {
+        Ok(())
+    } else {
+        store.came_from_registry(&pulled.target, &name.parse()?)
     }
 }
 

@@ -154,9 +154,10 @@ pub(super) async fn pull<B: Events + SwarmImages>(call: Call<B>) -> Result<Reply
     let store = call.node.images().clone();
     try_stream_lines(move |emit| {
         let wants_all = reference.tag.is_none() && reference.digest.is_none();
-        let names = match wants_all {
-            false => vec![reference],
-            true => list_tags(&store, &reference, login.as_ref(), emit)?,
+        let names = if wants_all {
+            list_tags(&store, &reference, login.as_ref(), emit)?
+        } else {
+            vec![reference]
         };
         for reference in names {
             pull_one(&node, &reference, platform.as_ref(), login.as_ref(), emit)?;
@@ -202,9 +203,10 @@ fn pull_one<B: SwarmImages>(
         // Delay the title until the transfer begins, so earlier errors set the HTTP status.
         let is_connected = has_started.replace(true) || emit(title.clone());
         let line = progress.line(&PULL_STATUS, &update);
-        match is_connected && line.is_none_or(&mut *emit) {
-            true => Ok(()),
-            false => Err(disconnect_error()),
+        if is_connected && line.is_none_or(&mut *emit) {
+            Ok(())
+        } else {
+            Err(disconnect_error())
         }
     };
     let familiar = reference.familiar();
@@ -273,12 +275,13 @@ fn pull_from_peers<B: SwarmImages>(
         // Keep the message: other nodes may have the image although it does not fit here.
         Err(e) => e.message,
     };
-    Err(match failure.is_unreachable {
-        true => Error::internal(format!(
+    Err(if failure.is_unreachable {
+        Error::internal(format!(
             "{}; {not_found}; without a registry, add images with \"load\" and \"bundle deploy\"",
             failure.error
-        )),
-        false => registry_error(failure.error.clone()),
+        ))
+    } else {
+        registry_error(failure.error.clone())
     })
 }
 
@@ -338,9 +341,10 @@ async fn push<B: Events + Images>(call: Call<B>) -> Result<Reply> {
             let pushed = store.push(&text, platform, login.as_ref(), &mut |update| {
                 let is_connected = title.take().is_none_or(&mut *emit);
                 let line = progress.line(&PUSH_STATUS, &update);
-                match is_connected && line.is_none_or(&mut *emit) {
-                    true => Ok(()),
-                    false => Err(disconnect_error()),
+                if is_connected && line.is_none_or(&mut *emit) {
+                    Ok(())
+                } else {
+                    Err(disconnect_error())
                 }
             });
             let pushed = pushed.map_err(registry_error)?;

@@ -74,9 +74,10 @@ pub(super) fn summary_body(
         parent_id: String::new(),
         repo_digests,
         repo_tags,
-        shared_size: match shared {
-            true => summary.shared_size.cast_signed(),
-            false => NOT_COMPUTED,
+        shared_size: if shared {
+            summary.shared_size.cast_signed()
+        } else {
+            NOT_COMPUTED
         },
         size,
         virtual_size: (version < VIRTUAL_SIZE_BEFORE).then_some(size),
@@ -147,9 +148,10 @@ fn comment(image: &Image) -> &str {
 }
 
 fn defaults_body(defaults: ContainerDefaults, version: u16) -> ImageDefaults {
-    match version >= PLAIN_CONFIG_SINCE {
-        true => ImageDefaults::Plain(defaults),
-        false => ImageDefaults::Padded(defaults),
+    if version >= PLAIN_CONFIG_SINCE {
+        ImageDefaults::Plain(defaults)
+    } else {
+        ImageDefaults::Padded(defaults)
     }
 }
 

@@ -59,7 +59,7 @@ pub(super) fn report_loaded<B: Events + SwarmImages>(
     let tags = loaded
         .iter()
         .filter_map(|it| Some((it.name.clone()?, it.id.to_string())));
-    for tags in Vec::from_iter(BTreeMap::from_iter(tags)).chunks(ANNOUNCEMENTS_MAX) {
+    for tags in Vec::from_iter(tags.collect::<BTreeMap<_, _>>()).chunks(ANNOUNCEMENTS_MAX) {
         let tasks = tags.iter().cloned().map(|(name, id)| {
             let node = node.clone();
             skep_base::threads::spawn(async move { announce_tag(&node, &name, &id).await })

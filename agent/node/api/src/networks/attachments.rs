@@ -140,11 +140,12 @@ pub(crate) async fn take_swarm_networks<B: Networks + Peers>(
 
 fn check_attachable(network: &Network) -> Result<()> {
     let name = &network.spec.name;
-    match network.spec.attachable {
-        true => Ok(()),
-        false => Err(Error::forbidden(format!(
+    if network.spec.attachable {
+        Ok(())
+    } else {
+        Err(Error::forbidden(format!(
             "Could not attach to network {name}: rpc error: code = PermissionDenied desc = network {name} not manually attachable"
-        ))),
+        )))
     }
 }
 
@@ -233,9 +234,10 @@ fn set_addresses(settings: &mut EndpointSettings, addresses: &[Address]) {
     let ipam = settings.ipam_config.get_or_insert_default();
     for address in addresses {
         let ip = address.ip.to_string();
-        match address.ip.is_ipv4() {
-            true => ipam.ipv4_address = ip,
-            false => ipam.ipv6_address = ip,
+        if address.ip.is_ipv4() {
+            ipam.ipv4_address = ip;
+        } else {
+            ipam.ipv6_address = ip;
         }
     }
 }

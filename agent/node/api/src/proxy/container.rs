@@ -30,9 +30,10 @@ pub(super) async fn handle<B: Containers + Peers + System>(
         Some(contact) => forward(&node, contact, with_strict_inspect(request)).await?,
         None => handler(request.into_call(node.clone())).await?,
     };
-    match is_reported && reply.status().is_success() {
-        true => Ok(chosen::with_node_header(&node, remote.as_ref(), reply).await),
-        false => Ok(reply),
+    if is_reported && reply.status().is_success() {
+        Ok(chosen::with_node_header(&node, remote.as_ref(), reply).await)
+    } else {
+        Ok(reply)
     }
 }
 
@@ -142,9 +143,10 @@ pub(super) async fn forward<B: Peers>(
     let empty = || RequestBody::from_bytes(Bytes::new());
     let mut body = std::mem::replace(&mut request.body, empty());
     // A connection can only be upgraded after the request body has been read completely.
-    let body = match upgrade.is_some() || body.is_ended() {
-        true => tunnel::buffered_body(Bytes::from(read_body(&mut body, JSON_BYTES_MAX).await?)),
-        false => tunnel::streaming_body(body),
+    let body = if upgrade.is_some() || body.is_ended() {
+        tunnel::buffered_body(Bytes::from(read_body(&mut body, JSON_BYTES_MAX).await?))
+    } else {
+        tunnel::streaming_body(body)
     };
     tunnel::forward(node, to, &head, body, upgrade).await
 }

@@ -46,9 +46,10 @@ pub(crate) async fn handle<B: Routing>(
         && !["/containers", "/exec"]
             .iter()
             .any(|it| route.pattern.starts_with(it));
-    let caller = match is_recorded {
-        true => request.caller.describe(&node).await,
-        false => String::new(),
+    let caller = if is_recorded {
+        request.caller.describe(&node).await
+    } else {
+        String::new()
     };
     skep_backend::caller::scope(caller, Box::pin(dispatch(node, execs, route, request))).await
 }

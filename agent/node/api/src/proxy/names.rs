@@ -170,7 +170,7 @@ fn only(name: &str, mut matches: Vec<Match>) -> Result<Option<Match>> {
     if matches.len() <= 1 {
         return Ok(matches.pop());
     }
-    let mut descriptions = Vec::from_iter(matches.into_iter().map(|found| found.description));
+    let mut descriptions: Vec<_> = matches.into_iter().map(|found| found.description).collect();
     descriptions.sort();
     let more = descriptions.len().saturating_sub(MATCHES_MAX);
     descriptions.truncate(MATCHES_MAX);
@@ -264,15 +264,19 @@ async fn plain_containers<B: Peers + System>(node: &B, name: &str) -> Vec<Match>
     let contacts = node.view(|view| {
         let ids = view.state().nodes().map(|node| &node.id);
         let others = ids.filter(|id| view.node_id() != Some(id) && view.is_up(id));
-        Vec::from_iter(others.filter_map(|id| view.contact(id)))
+        others.filter_map(|id| view.contact(id)).collect::<Vec<_>>()
     });
     let mut matches = Vec::new();
     for batch in contacts.await.chunks(NODES_AT_ONCE) {
-        let questions = Vec::from_iter(batch.iter().cloned().map(|contact| {
-            let node = node.clone();
-            let name = name.to_owned();
-            spawn(async move { match_on(&node, &contact, &name).await })
-        }));
+        let questions: Vec<_> = batch
+            .iter()
+            .cloned()
+            .map(|contact| {
+                let node = node.clone();
+                let name = name.to_owned();
+                spawn(async move { match_on(&node, &contact, &name).await })
+            })
+            .collect();
         for question in questions {
             matches.extend(question.await);
         }

@@ -290,9 +290,10 @@ impl PeerResponse {
         let (head, body) = self.response.into_parts();
         let mut reply = response::empty(head.status);
         *reply.headers_mut() = end_to_end_headers(&head.headers);
-        *reply.body_mut() = match hyper::body::Body::is_end_stream(&body) {
-            true => Body::Buffered(None),
-            false => Body::Streaming(Box::pin(body_chunks(body, self.connection))),
+        *reply.body_mut() = if hyper::body::Body::is_end_stream(&body) {
+            Body::Buffered(None)
+        } else {
+            Body::Streaming(Box::pin(body_chunks(body, self.connection)))
         };
         reply
     }
@@ -333,9 +334,10 @@ impl PeerResponse {
         let mut body = RequestBody::new(self.response.into_body());
         let bytes = request::read_body(&mut body, JSON_BYTES_MAX).await?;
         drop(self.connection);
-        match status.is_success() {
-            true => Ok(bytes),
-            false => Err(error_from_response(status, &bytes)),
+        if status.is_success() {
+            Ok(bytes)
+        } else {
+            Err(error_from_response(status, &bytes))
         }
     }
 

@@ -17,9 +17,9 @@ async fn list<B: SwarmView>(call: Call<B>) -> Result<Reply> {
         .node
         .view(|view| view.floating_addresses().to_vec())
         .await;
-    Ok(response::json(&Vec::from_iter(
-        statuses.into_iter().map(body),
-    )))
+    Ok(response::json(
+        &statuses.into_iter().map(body).collect::<Vec<_>>(),
+    ))
 }
 
 fn body(status: Status) -> FloatingAddress {

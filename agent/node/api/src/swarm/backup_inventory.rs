@@ -75,10 +75,13 @@ async fn list<B: Backups + Peers + Volumes>(call: Call<B>) -> Result<Reply> {
     };
     let mut answers = Vec::new();
     for members in swarm.members.chunks(QUESTIONS_MAX) {
-        let questions = Vec::from_iter(members.iter().map(|member| {
-            let question = ask(node.clone(), member.is_own, member.contact.clone());
-            skep_base::threads::spawn(question)
-        }));
+        let questions: Vec<_> = members
+            .iter()
+            .map(|member| {
+                let question = ask(node.clone(), member.is_own, member.contact.clone());
+                skep_base::threads::spawn(question)
+            })
+            .collect();
         for (member, question) in members.iter().zip(questions) {
             let volumes = question.await;
             answers.push(Answer { member, volumes });

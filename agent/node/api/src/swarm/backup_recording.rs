@@ -25,7 +25,12 @@ pub(super) fn routes<B: Backups + Peers>(router: &mut Router<B>) {
 
 async fn record<B: Backups + Peers>(call: Call<B>) -> Result<Reply> {
     let node = &call.node;
-    let names = BTreeSet::from_iter(call.query.all("name").into_iter().map(str::to_owned));
+    let names: BTreeSet<_> = call
+        .query
+        .all("name")
+        .into_iter()
+        .map(str::to_owned)
+        .collect();
     if names.is_empty() {
         return Err(Error::invalid("name at least one volume to record"));
     }

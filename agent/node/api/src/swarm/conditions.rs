@@ -27,9 +27,10 @@ pub(super) fn routes<B: Alerts + Peers + SwarmRequests>(router: &mut Router<B>) 
 
 async fn list<B: Alerts + Peers>(call: Call<B>) -> Result<Reply> {
     let with_counts = call.query.flag("counts");
-    Ok(response::json(&match call.origin.is_node() {
-        true => call.node.conditions(with_counts).await?,
-        false => fetch_conditions(&call.node, with_counts).await?,
+    Ok(response::json(&if call.origin.is_node() {
+        call.node.conditions(with_counts).await?
+    } else {
+        fetch_conditions(&call.node, with_counts).await?
     }))
 }
 

@@ -40,11 +40,12 @@ pub(super) fn routes<B: Machine + Peers + SwarmRequests>(router: &mut Router<B>)
 }
 
 fn refuse_workers<B>(call: &Call<B>) -> Result<()> {
-    match call.origin.is_node() && !call.is_from_manager {
-        true => Err(Error::forbidden(
+    if call.origin.is_node() && !call.is_from_manager {
+        Err(Error::forbidden(
             "only a manager may ask this of another node",
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 

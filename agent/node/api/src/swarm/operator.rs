@@ -40,9 +40,10 @@ pub(super) async fn service_update<B: SwarmView>(
     }
     let spec = spec.clone();
     redact::service(&mut service);
-    match settings(&service.spec) == settings(asked) {
-        true => Ok((service.id.0, spec)),
-        false => Err(service_refusal(&spec.name)),
+    if settings(&service.spec) == settings(asked) {
+        Ok((service.id.0, spec))
+    } else {
+        Err(service_refusal(&spec.name))
     }
 }
 
@@ -56,20 +57,22 @@ pub(super) async fn node_update<B: SwarmView>(
     let mut node = read_state(node, move |view| view.find_node(&id).cloned()).await?;
     check_version(&node.meta, version)?;
     node.spec.availability = asked.availability;
-    match node.spec == *asked {
-        true => Ok(node.id.0),
-        false => Err(Error::forbidden(format!(
+    if node.spec == *asked {
+        Ok(node.id.0)
+    } else {
+        Err(Error::forbidden(format!(
             "an operator may change only the availability of node {}: use a key with the role admin",
             node.description.hostname
-        ))),
+        )))
     }
 }
 
 /// The engine checks the same version, so the object cannot change after the comparison.
 fn check_version(meta: &Meta, version: u64) -> Result<()> {
-    match meta.version.index == version {
-        true => Ok(()),
-        false => Err(Error::internal("update out of sequence")),
+    if meta.version.index == version {
+        Ok(())
+    } else {
+        Err(Error::internal("update out of sequence"))
     }
 }
 

@@ -79,9 +79,10 @@ impl<B: SwarmView> Watch<B> {
         });
         let (sent, mut changes, took) = compared.await?;
         self.sent = sent;
-        self.pause = match changes.more {
-            true => took.min(PAUSE_MAX),
-            false => (took * PAUSE_FACTOR).clamp(INTERVAL, PAUSE_MAX),
+        self.pause = if changes.more {
+            took.min(PAUSE_MAX)
+        } else {
+            (took * PAUSE_FACTOR).clamp(INTERVAL, PAUSE_MAX)
         };
         while let Some(event) = smol::future::poll_once(self.events.next()).await {
             // The log ends the stream of a reader that has fallen behind.

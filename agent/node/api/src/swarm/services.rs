@@ -197,10 +197,11 @@ async fn update<B: SwarmRequests>(mut call: Call<B>) -> Result<Reply> {
         (service, spec) =
             super::operator::service_update(&call.node, service, version, &spec).await?;
     }
-    let image = match rollback {
+    let image = if rollback {
         // A rollback uses the previous image, which is not known here.
-        true => String::new(),
-        false => spec.task_template.container_spec.image.clone(),
+        String::new()
+    } else {
+        spec.task_template.container_spec.image.clone()
     };
     let request = Request::ServiceUpdate {
         service,

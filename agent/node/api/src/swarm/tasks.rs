@@ -64,7 +64,8 @@ impl TaskList {
         let ids = tasks
             .iter()
             .flat_map(|task| task.addresses.iter().map(|a| &a.network));
-        let networks = BTreeSet::from_iter(ids)
+        let networks = ids
+            .collect::<BTreeSet<_>>()
             .into_iter()
             .filter_map(|id| Some((id.clone(), view.state().network(id)?.clone())))
             .collect();

@@ -50,11 +50,12 @@ async fn require_manager<B: SwarmView>(call: &mut Call<B>) -> Result<()> {
         None if view.is_member() => Ok(view.is_manager()),
         None => view.managed().map(|_| true),
     });
-    match check.await? {
-        true => Ok(()),
-        false => Err(Error::forbidden(
+    if check.await? {
+        Ok(())
+    } else {
+        Err(Error::forbidden(
             "only a manager can upgrade the swarm: send the request to a manager's own socket",
-        )),
+        ))
     }
 }
 

@@ -180,22 +180,25 @@ impl Watcher {
         while let Ok(verdict) = self.received.try_recv() {
             self.record(verdict);
         }
-        let has_result = |bundle: &Path| match self.results.has_result(bundle) {
-            true => Some(true),
-            false => match self.results.marker(bundle) {
-                Some(marker) => self.api.has_marker(&marker).ok(),
-                None => Some(false),
-            },
+        let has_result = |bundle: &Path| {
+            if self.results.has_result(bundle) {
+                Some(true)
+            } else {
+                match self.results.marker(bundle) {
+                    Some(marker) => self.api.has_marker(&marker).ok(),
+                    None => Some(false),
+                }
+            }
         };
         let due = self
             .scanned
             .take_due(super::list_bundles(&self.dir), has_result);
-        let mut due = Vec::from_iter(due.into_iter().map(Candidate::read));
+        let mut due: Vec<_> = due.into_iter().map(Candidate::read).collect();
         due.extend(self.deltas_of(&due));
         // Read first: the medium may be removed during the deploy.
         let headings = due.iter().map(|bundle| &bundle.path);
         let headings = headings.map(|path| (path.clone(), self.results.heading(path)));
-        let mut headings = BTreeMap::from_iter(headings);
+        let mut headings: BTreeMap<_, _> = headings.collect();
         let request_for = |bundle: &Candidate| DeployRequest {
             leaves_marker: self.results.marker(&bundle.path).is_some(),
             ..super::unattended(&bundle.path, Step::Proven)
@@ -223,7 +226,7 @@ impl Watcher {
         let paths = self.scanned.files.keys().filter(|_| !due.is_empty());
         let failed = paths.filter(|path| self.results.has_failed(path));
         let failed = failed.filter(|path| due.iter().all(|bundle| bundle.path != **path));
-        let mut deltas = Vec::from_iter(failed.cloned().map(Candidate::read));
+        let mut deltas: Vec<_> = failed.cloned().map(Candidate::read).collect();
         deltas.retain(|delta| {
             delta.base.is_some() && due.iter().any(|base| base.digest == delta.base)
         });

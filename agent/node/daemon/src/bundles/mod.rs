@@ -140,7 +140,7 @@ fn start_newest(
     while let Some(first) = due.first().cloned() {
         let is_same =
             |other: &mut Candidate| other.path == first.path || other.has_stack_of(&first);
-        let mut releases = Vec::from_iter(due.extract_if(.., is_same));
+        let mut releases: Vec<_> = due.extract_if(.., is_same).collect();
         releases.sort_by(|one, other| one.number.cmp(&other.number));
         while let Some(newest) = releases.pop() {
             let request = request_for(&newest);
@@ -179,7 +179,7 @@ fn load_bases(api: &LocalApi, delta: &Candidate, older: &[Candidate], request: &
         until: Step::Loaded,
         ..request.clone()
     };
-    for base in Vec::from_iter(bases).into_iter().rev() {
+    for base in bases.collect::<Vec<_>>().into_iter().rev() {
         // The delta's own error then names the layer that it lacks.
         if let Err(failure) = Rollout::start(api, &base.path, request.clone()) {
             log::warn!(

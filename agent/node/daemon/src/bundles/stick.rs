@@ -120,9 +120,10 @@ pub(crate) fn deploy(flags: &Flags, device: &Path) -> Result<()> {
         return ignore(reason);
     }
     let stick = Mounted::new(device, &mount_point)?;
-    let failures = match wanted.takes_bundles {
-        true => deploy_all(&wanted.client, &wanted.swarm, &stick),
-        false => 0,
+    let failures = if wanted.takes_bundles {
+        deploy_all(&wanted.client, &wanted.swarm, &stick)
+    } else {
+        0
     };
     let is_for_site =
         |name: &String| !wanted.takes_bundles || stick_channel::has_channel(&stick, name);
@@ -223,7 +224,7 @@ fn wait_for_decision(run_dir: &Path) -> Result<Decision> {
 /// Deploys the bundles that are due, and writes their result files. Returns how many failed.
 fn deploy_all(api: &LocalApi, swarm: &ClusterId, stick: &Mounted) -> usize {
     let paths = super::bundles_in(stick.path()).into_iter();
-    let found = Vec::from_iter(paths.map(|path| inspect(api, swarm, path)));
+    let found: Vec<_> = paths.map(|path| inspect(api, swarm, path)).collect();
     let mut outcomes: BTreeMap<PathBuf, Outcome> = BTreeMap::new();
     let mut due = Vec::new();
     for (index, own) in found.iter().enumerate() {
@@ -279,9 +280,10 @@ fn deploy_all(api: &LocalApi, swarm: &ClusterId, stick: &Mounted) -> usize {
 fn inspect(api: &LocalApi, swarm: &ClusterId, path: PathBuf) -> Found {
     let heading = result_files::heading_for(&path, swarm);
     // `--bundle-dir` leaves only the file.
-    let is_deployed = match result_files::has_done_file(&path, &heading) {
-        true => Ok(true),
-        false => api.has_marker(&Marker::new(&file_name(&path), &heading)),
+    let is_deployed = if result_files::has_done_file(&path, &heading) {
+        Ok(true)
+    } else {
+        api.has_marker(&Marker::new(&file_name(&path), &heading))
     };
     Found {
         bundle: Candidate::read(path),

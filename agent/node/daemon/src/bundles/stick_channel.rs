@@ -61,11 +61,12 @@ fn open(channel: &Path, path: &str) -> Result<File, String> {
     let file = channel.join(path);
     let is_plain = file.parent().is_some_and(is_plain_dir)
         && fs::symlink_metadata(&file).is_ok_and(|metadata| metadata.is_file());
-    match is_plain {
-        true => File::open(&file).map_err(|error| format!("open {path}: {error}")),
-        false => Err(format!(
+    if is_plain {
+        File::open(&file).map_err(|error| format!("open {path}: {error}"))
+    } else {
+        Err(format!(
             "the stick has no file {path}: copy the whole directory public to it"
-        )),
+        ))
     }
 }
 
@@ -84,7 +85,7 @@ fn find_channels(top: &Path, name: &str) -> Vec<PathBuf> {
             .flatten()
             .flatten();
         let inner = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
-        let inner = Vec::from_iter(inner.take(DIRS_MAX).map(|entry| entry.path()));
+        let inner: Vec<_> = inner.take(DIRS_MAX).map(|entry| entry.path()).collect();
         searched = dirs.len();
         dirs.extend(inner);
     }
@@ -103,12 +104,13 @@ fn follow(api: &LocalApi, channel: &Path) -> Result<(), String> {
     let mut shown = String::new();
     while Instant::now() < deadline {
         // An upgrade restarts the agents.
-        let status =
-            api.get::<SiteStatus>(STATUS_PATH)
-                .and_then(|status| match status.name.is_empty() {
-                    true => Err("the leader has changed".to_owned()),
-                    false => Ok(status),
-                });
+        let status = api.get::<SiteStatus>(STATUS_PATH).and_then(|status| {
+            if status.name.is_empty() {
+                Err("the leader has changed".to_owned())
+            } else {
+                Ok(status)
+            }
+        });
         let line = status
             .as_ref()
             .map_or_else(String::clone, |status| status.summary.join(", "));

@@ -135,9 +135,10 @@ pub(super) async fn send_alerts(health: Arc<Health>) {
         }
         // At once, so that a manager that dies now causes no repetition, and no alert without an end.
         let is_leader = lock(&health.notifier).role() == Role::Leader;
-        match is_leader {
-            true => clock::with_timeout(TIMEOUT, save(health.clone())).await,
-            false => clock::with_timeout(TIMEOUT, handover::keep(&health, false)).await,
+        if is_leader {
+            clock::with_timeout(TIMEOUT, save(health.clone())).await
+        } else {
+            clock::with_timeout(TIMEOUT, handover::keep(&health, false)).await
         };
     }
 }
@@ -182,10 +183,11 @@ pub(crate) async fn test(health: &Health) -> Result<Vec<String>> {
     if !settings.heartbeat.is_empty() {
         lines.push(health.heartbeat.call(&settings.heartbeat, None).await?);
     }
-    match lines.is_empty() {
-        true => Err(Error::invalid(
+    if lines.is_empty() {
+        Err(Error::invalid(
             "the swarm has no webhook: set one with `skep swarm update --alert-webhook URL`",
-        )),
-        false => Ok(lines),
+        ))
+    } else {
+        Ok(lines)
     }
 }

@@ -143,9 +143,10 @@ async fn run(health: Arc<Health>) {
                 &condition.summary,
                 is_firing,
             );
-            match is_firing {
-                true => log::warn!("{}: {}", condition.kind, condition.summary),
-                false => log::info!("{} of {} has ended", condition.kind, condition.object_name),
+            if is_firing {
+                log::warn!("{}: {}", condition.kind, condition.summary)
+            } else {
+                log::info!("{} of {} has ended", condition.kind, condition.object_name)
             }
         }
         if !is_manager && !owes_ends {

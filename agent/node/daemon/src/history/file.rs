@@ -142,7 +142,7 @@ mod compat {
     fn reads_version_1() {
         skep_compat::json::<Entry>("history-entry");
         let stored = read(&skep_compat::path("format1/history")).unwrap();
-        let entries = Vec::from_iter(newest_first(&stored).map(|(_, entry)| entry));
+        let entries: Vec<_> = newest_first(&stored).map(|(_, entry)| entry).collect();
         let lines = String::from_utf8_lossy(&stored).matches("\n1 ").count();
         assert!(lines > 0, "format1/history is missing or empty");
         assert_eq!(entries.len(), lines);

@@ -100,7 +100,7 @@ impl Journal {
     }
 
     fn queue_folds(&mut self) {
-        for entry in Vec::from_iter(self.unstored_folds()) {
+        for entry in self.unstored_folds().collect::<Vec<_>>() {
             self.queue.retain(|it| it.fold != entry.fold);
             self.enqueue(entry);
         }
@@ -140,6 +140,10 @@ impl Journal {
     }
 
     pub(super) fn unwritten(&self) -> Vec<Entry> {
-        Vec::from_iter(self.queue.iter().cloned().chain(self.unstored_folds()))
+        self.queue
+            .iter()
+            .cloned()
+            .chain(self.unstored_folds())
+            .collect::<Vec<_>>()
     }
 }

@@ -23,7 +23,9 @@ fn scratch_file(name: &str) -> PathBuf {
 
 fn names(path: &Path) -> Vec<String> {
     let bytes = file::read(path).unwrap();
-    Vec::from_iter(file::newest_first(&bytes).map(|it| it.1.get("name").to_owned()))
+    file::newest_first(&bytes)
+        .map(|it| it.1.get("name").to_owned())
+        .collect::<Vec<_>>()
 }
 
 #[test]
@@ -103,7 +105,9 @@ fn a_crash_loop_is_written_every_ten_minutes_and_then_no_more() {
         written.extend(journal.take(journal.due().unwrap()));
         assert!(written.len() <= entries_max + 5 && journal.due().is_none());
         let kept = written.into_iter().rev().filter(file::latest_counts());
-        let counts = Vec::from_iter(kept.map(|it| it.get("repeats").parse().unwrap_or(1)));
+        let counts: Vec<_> = kept
+            .map(|it| it.get("repeats").parse().unwrap_or(1))
+            .collect();
         assert!(counts.len() <= entries_max, "{counts:?}");
         assert_eq!(counts.iter().sum::<u32>(), 3600);
     }
@@ -131,7 +135,11 @@ fn entries_keep_their_order_and_age_whatever_the_clock_showed() {
         };
         let present = entries.next().unwrap();
         let history = dating::select(entries, &present, query);
-        Vec::from_iter(history.entries.iter().map(|it| TODAY - it.shown / SECOND))
+        history
+            .entries
+            .iter()
+            .map(|it| TODAY - it.shown / SECOND)
+            .collect::<Vec<_>>()
     };
     let old = TODAY - 5000;
     let stale = TODAY - 90_000;

@@ -8,12 +8,13 @@ use std::process::Command;
 
 /// Fails unless this is the machine's own agent.
 pub(crate) fn check() -> Result<()> {
-    match Sharing::read().is_the_machine() {
-        true => Ok(()),
-        false => Err(Error::conflict(
+    if Sharing::read().is_the_machine() {
+        Ok(())
+    } else {
+        Err(Error::conflict(
             "the node runs in namespaces of its own, and does not reboot a machine that it shares: \
              restart its agent there",
-        )),
+        ))
     }
 }
 

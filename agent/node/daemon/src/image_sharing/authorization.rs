@@ -252,14 +252,15 @@ impl ImageSharing {
             write_message(&mut stream, &ImageRequest::Grant(layer)),
         )
         .await?;
-        match with_timeout(
+        if with_timeout(
             RESPONSE_TIMEOUT,
             read_message(&mut stream, REQUEST_BYTES_MAX),
         )
         .await?
         {
-            true => Ok(Some(stream)),
-            false => Err(io::Error::other("the leader denies worker requests")),
+            Ok(Some(stream))
+        } else {
+            Err(io::Error::other("the leader denies worker requests"))
         }
     }
 

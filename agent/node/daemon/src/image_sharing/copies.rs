@@ -110,9 +110,10 @@ impl ImageSharing {
                 });
                 running.push((key, task));
             }
-            let tick = Timer::next_tick(match changed_at.elapsed() < BUSY_PERIOD {
-                true => BUSY_INTERVAL,
-                false => IDLE_INTERVAL,
+            let tick = Timer::next_tick(if changed_at.elapsed() < BUSY_PERIOD {
+                BUSY_INTERVAL
+            } else {
+                IDLE_INTERVAL
             });
             let answered = async {
                 let _ = woken.recv().await;

@@ -511,9 +511,10 @@ impl ImageSharing {
                 let message =
                     format!("No such image: {name}: none of {count} other nodes gives {digest}");
                 // A node that advertises the image has it, so it was not reached.
-                return Err(match sources.is_empty() && !has_unreached_holder {
-                    true => Error::not_found(message),
-                    false => Error::unavailable(message),
+                return Err(if sources.is_empty() && !has_unreached_holder {
+                    Error::not_found(message)
+                } else {
+                    Error::unavailable(message)
                 });
             };
             let stored =

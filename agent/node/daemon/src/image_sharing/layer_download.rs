@@ -151,12 +151,13 @@ impl ImageSharing {
                     self.shared.busy_nodes.note(&source);
                     let gave_up = lock(&download.scheduler).failed(monotonic(), &source, part);
                     let layer = download.layer.short();
-                    match gave_up {
-                        true => log::warn!(
+                    if gave_up {
+                        log::warn!(
                             "failed to download layer {layer} from node {source}: {reason}; \
                              giving up on this node"
-                        ),
-                        false => log::debug!("node {source}: layer {layer}: {reason}"),
+                        )
+                    } else {
+                        log::debug!("node {source}: layer {layer}: {reason}")
                     }
                 }
             }
@@ -222,18 +223,17 @@ impl ImageSharing {
         *claimed = Some(part);
         let ranges = download.partial.wanted(part);
         with_timeout(RESPONSE_TIMEOUT, write_message(&mut stream, &ranges)).await?;
-        match self
+        if self
             .receive_part(download, &mut stream, part, &ranges)
             .await?
         {
-            true => lock(&download.scheduler).arrived(monotonic(), source, part),
-            false => {
-                log::warn!(
-                    "node {source} sent wrong bytes of layer {}: it will not be used as a source again",
-                    download.layer
-                );
-                lock(&download.scheduler).lied(source, part);
-            }
+            lock(&download.scheduler).arrived(monotonic(), source, part)
+        } else {
+            log::warn!(
+                "node {source} sent wrong bytes of layer {}: it will not be used as a source again",
+                download.layer
+            );
+            lock(&download.scheduler).lied(source, part);
         }
         Ok(())
     }

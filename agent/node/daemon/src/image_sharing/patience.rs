@@ -92,9 +92,10 @@ impl ImageSharing {
             engine.view(|view| view.said().all(|(node, ..)| !view.is_out_of_reach(node)));
         // Finding the loader costs the leader a query, and the leader may be the busy node.
         let needs_loader = waited >= OTHER_PATIENCE || !reaches_all.await;
-        let loader = match needs_loader {
-            true => self.loader_of(&reference).await,
-            false => None,
+        let loader = if needs_loader {
+            self.loader_of(&reference).await
+        } else {
+            None
         };
         let awaited = engine.view(move |view| {
             let is_awaited = |node: &&NodeId| {

@@ -167,15 +167,17 @@ impl ImageSharing {
         let mut delay = POLL_INTERVAL;
         loop {
             let is_needed = !self.shared.store.damaged().is_empty();
-            let is_news = match is_needed {
-                true => skep_base::clock::with_timeout(delay, found.recv())
+            let is_news = if is_needed {
+                skep_base::clock::with_timeout(delay, found.recv())
                     .await
-                    .is_some(),
-                false => found.recv().await.is_ok(),
+                    .is_some()
+            } else {
+                found.recv().await.is_ok()
             };
-            delay = match is_news {
-                true => POLL_INTERVAL,
-                false => (delay * 2).min(RETRY_DELAY_MAX),
+            delay = if is_news {
+                POLL_INTERVAL
+            } else {
+                (delay * 2).min(RETRY_DELAY_MAX)
             };
             for (target, damage) in self.shared.store.damaged() {
                 for platform in damage.platforms {
@@ -203,12 +205,13 @@ impl ImageSharing {
                 "{}@{target}",
                 store.repositories(&target).first().ok_or(error)?
             );
-            match store
+            if store
                 .pull(&name, Some(&platform), None, &mut |_| Ok(()))?
                 .was_brought
             {
-                true => Ok(()),
-                false => Ok(store.came_by_itself(&target)?),
+                Ok(())
+            } else {
+                Ok(store.came_by_itself(&target)?)
             }
         })
         .await

@@ -69,13 +69,15 @@ impl ImageSharing {
             .await;
         // Otherwise a compromised worker could choose the image that all nodes run under a name.
         let distrusts_workers = self.worker_access().await != WorkerAccess::Full;
-        let targets = match is_manager && !distrusts_workers {
-            true => others,
-            false => self.shared.engine.view(|view| view.other_managers()).await,
+        let targets = if is_manager && !distrusts_workers {
+            others
+        } else {
+            self.shared.engine.view(|view| view.other_managers()).await
         };
-        let (enough, timeout) = match is_manager {
-            true => (usize::MAX, LOOKUP_TIMEOUT),
-            false => (1, SEARCH_TIMEOUT),
+        let (enough, timeout) = if is_manager {
+            (usize::MAX, LOOKUP_TIMEOUT)
+        } else {
+            (1, SEARCH_TIMEOUT)
         };
         let request = ImageRequest::Resolve(name.to_owned());
         let responses = self.query_nodes::<Vec<u8>>(&targets, &request, enough, timeout);

@@ -180,9 +180,10 @@ impl ImageSharing {
             let store = self.shared.store.clone();
             return skep_base::threads::unblock(move || store.distribution(&name).ok()).await;
         }
-        match self.may_resolve(&from.node, &name).await {
-            true => self.resolve_image_name(&name).await.ok(),
-            false => None,
+        if self.may_resolve(&from.node, &name).await {
+            self.resolve_image_name(&name).await.ok()
+        } else {
+            None
         }
     }
 
@@ -213,16 +214,20 @@ impl ImageSharing {
     /// Returns the layer's chunk list, or `None` if the layer is missing or corrupt.
     async fn chunk_list(&self, layer: Digest, is_blake3: bool) -> Option<Arc<Vec<u8>>> {
         let upload = self.upload_state(layer);
-        let mut chunks = match is_blake3 {
-            true => upload.blake3_chunks.lock().await,
-            false => upload.sha256_chunks.lock().await,
+        let mut chunks = if is_blake3 {
+            upload.blake3_chunks.lock().await
+        } else {
+            upload.sha256_chunks.lock().await
         };
         if chunks.is_none() {
             let store = self.shared.store.clone();
             let list = move || {
-                store.missing(&[layer]).is_empty().then(|| match is_blake3 {
-                    true => store.blake3_chunks(&layer),
-                    false => store.chunks(&layer),
+                store.missing(&[layer]).is_empty().then(|| {
+                    if is_blake3 {
+                        store.blake3_chunks(&layer)
+                    } else {
+                        store.chunks(&layer)
+                    }
                 })
             };
             match skep_base::threads::unblock(list).await? {

@@ -70,9 +70,10 @@ impl ImageSharing {
         let request = ImageRequest::Tag(tag.clone(), image);
         let started = Instant::now();
         while started.elapsed() < RECORD_TIMEOUT {
-            let recorded = match self.shared.engine.view(|view| view.is_leader()).await {
-                true => Ok(self.record_tag(own.clone(), tag.clone(), image).await),
-                false => self.query_leader(&request, RECORD_TIMEOUT).await,
+            let recorded = if self.shared.engine.view(|view| view.is_leader()).await {
+                Ok(self.record_tag(own.clone(), tag.clone(), image).await)
+            } else {
+                self.query_leader(&request, RECORD_TIMEOUT).await
             };
             match recorded {
                 Ok(Some(())) => return Ok(()),
@@ -142,12 +143,11 @@ impl ImageSharing {
     }
 
     pub(super) async fn serve_tag(&self, from: &Peer, tag: &str, image: Digest) -> Option<()> {
-        match self.is_trusted(from).await {
-            true => {
-                self.record_tag(from.node.clone(), canonical_tag(tag)?, image)
-                    .await
-            }
-            false => Some(()),
+        if self.is_trusted(from).await {
+            self.record_tag(from.node.clone(), canonical_tag(tag)?, image)
+                .await
+        } else {
+            Some(())
         }
     }
 

@@ -108,12 +108,11 @@ fn register_tasks(registry: &mut Registry, counts: &TaskCounts) {
         tasks.collect(),
     );
     let by_service = |value: fn(&ServiceTally) -> Option<u64>| {
-        Vec::from_iter(
-            counts
-                .services
-                .iter()
-                .filter_map(|(name, it)| Some((label("service", name), value(it)?))),
-        )
+        counts
+            .services
+            .iter()
+            .filter_map(|(name, it)| Some((label("service", name), value(it)?)))
+            .collect::<Vec<_>>()
     };
     register_gauges(
         registry,

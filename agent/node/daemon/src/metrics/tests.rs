@@ -78,7 +78,7 @@ fn the_manual_has_the_reference() {
     let rows = |is_manager| {
         let page = page::to_classic(&page(is_manager));
         let families = page.split("# HELP ").skip(1).map(|family| {
-            let lines = Vec::from_iter(family.lines());
+            let lines: Vec<_> = family.lines().collect();
             let (name, help) = lines[0].split_once(' ').unwrap();
             let (_, kind) = lines[1].rsplit_once(' ').unwrap();
             let labels = lines[2]
@@ -87,13 +87,13 @@ fn the_manual_has_the_reference() {
             format!(
                 "| `{name}` | {} | {} | {} |\n",
                 kind.replace("untyped", "gauge"),
-                Vec::from_iter(labels).join(", "),
+                labels.collect::<Vec<_>>().join(", "),
                 help.trim_end_matches('.')
             )
         });
-        std::collections::BTreeSet::from_iter(
-            families.filter(|row| !row.contains("skep_heap_bytes")),
-        )
+        families
+            .filter(|row| !row.contains("skep_heap_bytes"))
+            .collect::<std::collections::BTreeSet<_>>()
     };
     let head = "| name | type | labels | meaning |\n|---|---|---|---|\n";
     let text = format!(

@@ -53,13 +53,12 @@ pub(super) async fn run(shared: &Shared, flags: &Flags, agent: &Agent) {
 async fn report_rollouts(shared: &Shared, agent: &Agent, failures: &[String]) {
     let mut reported = Vec::new();
     loop {
-        let revisions =
-            agent.engine.view(|view| {
-                let histories = view.state().records::<StackHistory>();
-                Vec::from_iter(histories.filter_map(|(name, history)| {
-                    Some((name.to_owned(), history.current()?.clone()))
-                }))
-            });
+        let revisions = agent.engine.view(|view| {
+            let histories = view.state().records::<StackHistory>();
+            histories
+                .filter_map(|(name, history)| Some((name.to_owned(), history.current()?.clone())))
+                .collect::<Vec<_>>()
+        });
         let revisions = revisions.await;
         let with = |status| {
             revisions
@@ -67,9 +66,9 @@ async fn report_rollouts(shared: &Shared, agent: &Agent, failures: &[String]) {
                 .filter(move |(_, revision)| revision.status == status)
         };
         let failed = with(RevisionStatus::Failed);
-        let failed = Vec::from_iter(
-            failed.map(|(name, revision)| format!("stack {name} failed: {}", revision.message)),
-        );
+        let failed: Vec<_> = failed
+            .map(|(name, revision)| format!("stack {name} failed: {}", revision.message))
+            .collect();
         if failed != reported {
             shared
                 .problems

@@ -81,7 +81,7 @@ async fn search(shared: &Shared, flags: &Flags, agent: &Agent, spare: Option<Key
         ));
         shared
             .problems
-            .set_all(Topic::Stranded, Vec::from_iter(report))
+            .set_all(Topic::Stranded, report.collect::<Vec<_>>())
             .await;
     }
 }

@@ -90,7 +90,7 @@ impl Rounds {
         }
         let new = {
             let mut findings = lock(&self.link.damage);
-            let new = Vec::from_iter(current.difference(&findings.current).cloned());
+            let new: Vec<_> = current.difference(&findings.current).cloned().collect();
             findings.current = current;
             if check == Check::Contents {
                 findings.lasting.clear();

@@ -287,9 +287,10 @@ impl Replication {
             for input in [AnyInput::Notes(notes), AnyInput::Copies(reports)] {
                 self.shared.engine.send(Message::input(input)).await;
             }
-            match has_errors {
-                true => drop(clock::with_timeout(RETRY, self.shared.wake.wait()).await),
-                false => self.shared.wake.wait().await,
+            if has_errors {
+                clock::with_timeout(RETRY, self.shared.wake.wait()).await;
+            } else {
+                self.shared.wake.wait().await
             }
         }
     }
@@ -301,7 +302,12 @@ impl Replication {
         let Orders { node, volumes, .. } = &table.orders;
         let mut reports = CopyReports::new();
         let mut refusals = BTreeMap::new();
-        for name in BTreeSet::from_iter(volumes.keys().chain(marks.keys()).chain(replicas.keys())) {
+        for name in volumes
+            .keys()
+            .chain(marks.keys())
+            .chain(replicas.keys())
+            .collect::<BTreeSet<_>>()
+        {
             let replica = replicas.get(name).copied().flatten();
             let held = Holdings {
                 has_directory: self.shared.primaries.exists(name),

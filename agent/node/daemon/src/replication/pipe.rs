@@ -183,7 +183,7 @@ mod tests {
         let (one, other) = smol::net::unix::UnixStream::pair().unwrap();
         let mut sender = Pipe::new(one);
         let mut receiver = Pipe::new(other);
-        let sent = Vec::from_iter((0..3 * WINDOW).map(|it| (it % 251) as u8));
+        let sent: Vec<_> = (0..3 * WINDOW).map(|it| (it % 251) as u8).collect();
         sender.write_all(&sent[..WINDOW]).unwrap();
         drop(
             receiver

@@ -173,7 +173,7 @@ impl Run {
         });
         let mut lacking = BTreeSet::from_iter(&self.volumes);
         let mut failure = Error::unavailable("it has no replica");
-        for (link, task) in links.iter().zip(Vec::from_iter(tasks)) {
+        for (link, task) in links.iter().zip(tasks.collect::<Vec<_>>()) {
             match task.await {
                 Ok(()) => lacking.retain(|name| !link.volumes.contains_key(*name)),
                 Err(error) => failure = error,
@@ -187,7 +187,7 @@ impl Run {
         let primaries = self.node.shared.primaries.clone();
         let marker = |name: &String| primaries.rounds_dir(name).join(RESTORED_FILE);
         // The agent has restarted, or the swarm has been restored from a backup with this order.
-        let markers = Vec::from_iter(self.volumes.iter().map(marker));
+        let markers: Vec<_> = self.volumes.iter().map(marker).collect();
         let key = self.key.clone();
         let is_done = move |path: &std::path::PathBuf| {
             std::fs::read(path).is_ok_and(|id| id == key.as_bytes())
@@ -207,9 +207,10 @@ impl Run {
         let key = self.key.clone();
         let is_ordered = self.order().is_some();
         let (staged, asides) = threads::unblock(move || {
-            let asides = match is_ordered {
-                true => node.exchange(&staged, &key, saved.is_err()),
-                false => Err(Error::conflict("the leader has given the restore up")),
+            let asides = if is_ordered {
+                node.exchange(&staged, &key, saved.is_err())
+            } else {
+                Err(Error::conflict("the leader has given the restore up"))
             };
             (staged, asides)
         })

@@ -53,7 +53,9 @@ impl Replication {
         let Ok(store) = self.store() else { return };
         let lineages = |orders: &Orders| {
             let records = orders.volumes.iter();
-            BTreeMap::from_iter(records.map(|(name, record)| (name.clone(), record.epoch.volume)))
+            records
+                .map(|(name, record)| (name.clone(), record.epoch.volume))
+                .collect::<BTreeMap<_, _>>()
         };
         if old.keep_ms != new.keep_ms || lineages(old) != lineages(new) {
             store.set_lineages(lineages(new));
@@ -79,9 +81,10 @@ impl Replication {
                 self.wake();
             }
             let changed = self.shared.points_changed.wait();
-            match has_any {
-                true => drop(clock::with_timeout(TEND_INTERVAL, changed).await),
-                false => changed.await,
+            if has_any {
+                clock::with_timeout(TEND_INTERVAL, changed).await;
+            } else {
+                changed.await
             }
         }
     }

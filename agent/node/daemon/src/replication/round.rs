@@ -51,7 +51,7 @@ impl Pause for Freezer {
     }
 
     fn freeze(&mut self) -> io::Result<Option<Instant>> {
-        let names = Vec::from_iter(self.link.volumes.keys().cloned());
+        let names: Vec<_> = self.link.volumes.keys().cloned().collect();
         let frozen = block_on(self.executor.freeze_volumes(&names, self.limit))
             .inspect_err(|_| self.has_failed = true)
             .map_err(|it| io::Error::other(it.message))?;
@@ -120,7 +120,13 @@ impl Rounds {
         let began = Instant::now();
         let result = self.send(check).await;
         self.latest = Some((began, Instant::now()));
-        let names = Vec::from_iter(self.link.volumes.keys().cloned()).join(", ");
+        let names = self
+            .link
+            .volumes
+            .keys()
+            .cloned()
+            .collect::<Vec<_>>()
+            .join(", ");
         let to = &self.link.to;
         let has_failed_before = lock(&self.link.reports)[0].fault.is_some();
         match &result {

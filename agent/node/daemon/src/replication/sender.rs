@@ -123,9 +123,11 @@ impl Rounds {
             .map(|it| it.moving.as_ref())
             .reduce(|one, other| one.filter(|_| one == other));
         (
-            Options::merged(&Vec::from_iter(
-                records().map(|record| record.options.chosen()),
-            )),
+            Options::merged(
+                &records()
+                    .map(|record| record.options.chosen())
+                    .collect::<Vec<_>>(),
+            ),
             moving.flatten().filter(|it| it.to == self.link.to).cloned(),
         )
     }
@@ -247,12 +249,12 @@ impl Rounds {
 
     async fn wait_for_writers(&mut self, moving: &Move) -> Result<(), String> {
         while !self.link.is_cancelled() && self.duty().1.is_some_and(|it| it.id == moving.id) {
-            let writers = Vec::from_iter(
-                self.link
-                    .volumes
-                    .keys()
-                    .flat_map(|it| self.node.shared.primaries.writers(it)),
-            );
+            let writers: Vec<_> = self
+                .link
+                .volumes
+                .keys()
+                .flat_map(|it| self.node.shared.primaries.writers(it))
+                .collect();
             if let Some(writer) = writers.iter().find(|it| !it.is_task) {
                 return Err(format!(
                     "container {} uses it and belongs to no service: stop that container",

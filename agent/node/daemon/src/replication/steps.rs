@@ -125,7 +125,7 @@ impl Replication {
             Step::Mark => match &duty.adoption {
                 Some(adoption) => {
                     primaries.adopt(name, mark, &record.labels, &adoption.paths)?;
-                    let paths = Vec::from_iter(adoption.paths.values());
+                    let paths: Vec<_> = adoption.paths.values().collect();
                     log::info!("volume {name} starts with a copy of {paths:?}");
                 }
                 None => primaries.mark(name, mark, &record.labels)?,
@@ -197,15 +197,14 @@ impl Replication {
     fn keep_unsent(&self, name: &str, epoch: Epoch, record: &ReplicatedVolume) -> Result<()> {
         let primaries = &self.shared.primaries;
         let rounds = primaries.rounds_dir(name);
-        let states = match record.epoch.number == epoch.number + 1 {
-            true => vec![rounds.join(record.primary.as_str())],
+        let states = if record.epoch.number == epoch.number + 1 {
+            vec![rounds.join(record.primary.as_str())]
+        } else {
             // Any of its replicas may have been the one that was promoted.
-            false => {
-                let all = std::fs::read_dir(&rounds)?
-                    .flatten()
-                    .map(|entry| entry.path());
-                all.filter(|path| path.is_dir()).collect()
-            }
+            let all = std::fs::read_dir(&rounds)?
+                .flatten()
+                .map(|entry| entry.path());
+            all.filter(|path| path.is_dir()).collect()
         };
         let unsent = Unsent::find(
             &primaries.data_dir(name),

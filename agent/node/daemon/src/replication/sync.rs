@@ -44,7 +44,7 @@ impl Replication {
     pub(crate) async fn send_last_rounds(&self, is_shutdown: bool) {
         let links = lock(&self.shared.table).senders.clone();
         let volumes = links.iter().flat_map(|link| link.volumes.keys().cloned());
-        let volumes = Vec::from_iter(BTreeSet::from_iter(volumes));
+        let volumes = Vec::from_iter(volumes.collect::<BTreeSet<_>>());
         if volumes.is_empty() {
             return;
         }
@@ -68,7 +68,7 @@ impl Replication {
         let rounds = links
             .into_iter()
             .map(|link| threads::spawn(send_last_round(link, limit)));
-        for round in Vec::from_iter(rounds) {
+        for round in rounds.collect::<Vec<_>>() {
             round.await;
         }
     }
@@ -123,14 +123,17 @@ pub(super) async fn order(
     name: &str,
     check: Check,
 ) -> Option<Vec<SyncedCopy>> {
-    let replies = Vec::from_iter(links.iter().map(|link| {
-        let (reply, replied) = bounded(1);
-        let mut orders = lock(&link.orders);
-        orders.retain(|it| !it.1.is_closed());
-        orders.extend((!link.is_cancelled()).then_some((check, reply)));
-        link.wake();
-        replied
-    }));
+    let replies: Vec<_> = links
+        .iter()
+        .map(|link| {
+            let (reply, replied) = bounded(1);
+            let mut orders = lock(&link.orders);
+            orders.retain(|it| !it.1.is_closed());
+            orders.extend((!link.is_cancelled()).then_some((check, reply)));
+            link.wake();
+            replied
+        })
+        .collect();
     let mut copies = Vec::new();
     for (link, replied) in links.iter().zip(replies) {
         let copy = SyncedCopy {

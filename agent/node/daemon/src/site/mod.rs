@@ -111,9 +111,9 @@ impl SiteLeadership {
         let failures = failures
             .into_iter()
             .filter(|(_, reason)| !reason.is_empty());
-        Vec::from_iter(
-            failures.map(|(what, reason)| format!("WARNING: this site {what}: {reason}")),
-        )
+        failures
+            .map(|(what, reason)| format!("WARNING: this site {what}: {reason}"))
+            .collect::<Vec<_>>()
     }
 
     fn with_poller<T>(&self, snapshot: &Snapshot, work: impl FnOnce(&mut Poller) -> T) -> T {

@@ -216,9 +216,10 @@ impl Link {
         with_diagnosis: bool,
     ) -> Result<(), String> {
         let name = &snapshot.site.enrolment.name;
-        let path = match with_diagnosis {
-            true => diagnosis_path(name),
-            false => report_path(name),
+        let path = if with_diagnosis {
+            diagnosis_path(name)
+        } else {
+            report_path(name)
         };
         let file = snapshot.report(leadership, with_diagnosis).await;
         let file = file.map_err(|error| error.message)?;

@@ -85,17 +85,17 @@ impl Swarm {
                 .map(|manager| (manager.node.0.clone(), manager.addr.to_string()))
                 .collect();
         }
-        let error = match self.is_removed() {
-            true => WAS_REMOVED.to_owned(),
-            false => {
-                let trouble = lock(&self.shared.last_error).clone();
-                trouble.or(status.error).unwrap_or_default()
-            }
+        let error = if self.is_removed() {
+            WAS_REMOVED.to_owned()
+        } else {
+            let trouble = lock(&self.shared.last_error).clone();
+            trouble.or(status.error).unwrap_or_default()
         };
         SwarmInfo {
-            state: match error.is_empty() {
-                true => SwarmState::Active,
-                false => SwarmState::Error,
+            state: if error.is_empty() {
+                SwarmState::Active
+            } else {
+                SwarmState::Error
             },
             node_id: lock(&self.shared.identity).node.0.clone(),
             node_addr: member.addr.ip().to_string(),

@@ -63,9 +63,10 @@ impl Installer {
             record.end_trial(Err(reason.to_owned()));
             // The launcher has preferred the installed binary.
             record.current = record.current.filter(|_| Stage::own().is_some());
-            let stored = match record == stored {
-                true => Ok(()),
-                false => binaries.write(&record),
+            let stored = if record == stored {
+                Ok(())
+            } else {
+                binaries.write(&record)
             };
             match stored {
                 Ok(()) => binaries.prune(&record),
@@ -155,9 +156,10 @@ impl Installer {
     /// # Errors
     /// This binary cannot be run again.
     pub(crate) fn hand_over() -> Result<()> {
-        match is_on_trial() {
-            true => Ok(()),
-            false => Err(Stage::Supervisor.exec(Path::new(SELF_EXE))),
+        if is_on_trial() {
+            Ok(())
+        } else {
+            Err(Stage::Supervisor.exec(Path::new(SELF_EXE)))
         }
     }
 }

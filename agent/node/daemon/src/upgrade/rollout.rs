@@ -67,9 +67,10 @@ async fn drive(upgrader: &Arc<Upgrader>) -> Option<u64> {
         } else if !upgrade.is_active() && (upgrade.is_over() || upgrade.is_halted()) {
             return Some(version);
         }
-        let interval = match upgrade.is_active() {
-            true => ROUND_INTERVAL,
-            false => WAITING_INTERVAL,
+        let interval = if upgrade.is_active() {
+            ROUND_INTERVAL
+        } else {
+            WAITING_INTERVAL
         };
         smol::Timer::after(interval).await;
     }

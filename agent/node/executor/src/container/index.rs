@@ -190,9 +190,10 @@ impl Table {
     }
 
     fn reserve(&mut self, name: &str, id: &str, random: impl FnMut() -> u32) -> Result<String> {
-        let name = match name.is_empty() {
-            true => names::generate(random, |name| self.names.contains_key(name)),
-            false => names::validate(name)?.to_owned(),
+        let name = if name.is_empty() {
+            names::generate(random, |name| self.names.contains_key(name))
+        } else {
+            names::validate(name)?.to_owned()
         };
         if let Some(owner) = self.names.get(&name) {
             return Err(names::conflict(&name, owner));

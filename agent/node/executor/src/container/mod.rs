@@ -168,9 +168,10 @@ impl Container {
     /// rootfs mount instead: see [`skep_shim::create::rootfs::last_mounted`].
     pub(crate) fn save_started(&self, durability: Durability) -> Result<()> {
         let is_first = self.lock().saved == State::default();
-        match is_first && durability == Durability::Cached {
-            true => Ok(()),
-            false => self.save_state(durability),
+        if is_first && durability == Durability::Cached {
+            Ok(())
+        } else {
+            self.save_state(durability)
         }
     }
 
@@ -207,9 +208,10 @@ impl ContainerInner {
 /// exists. A task's container is tracked by the engine, and an auto-remove container would be gone
 /// after a reboot anyway.
 pub(crate) fn durability(record: &Record) -> Durability {
-    match record.task.is_some() || record.create.host.auto_remove {
-        true => Durability::Cached,
-        false => Durability::Synced,
+    if record.task.is_some() || record.create.host.auto_remove {
+        Durability::Cached
+    } else {
+        Durability::Synced
     }
 }
 

@@ -218,9 +218,10 @@ impl State {
     }
 
     pub(crate) fn check_kill(&self, id: &str) -> Result<()> {
-        match self.is_running() {
-            true => Ok(()),
-            false => Err(Error::conflict(format!("container {id} is not running"))),
+        if self.is_running() {
+            Ok(())
+        } else {
+            Err(Error::conflict(format!("container {id} is not running")))
         }
     }
 

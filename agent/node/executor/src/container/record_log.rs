@@ -255,9 +255,10 @@ impl LogFile {
         self.needs_rewrite = true;
         let payloads: Vec<Vec<u8>> = entries.values().map(compress).collect::<Result<_>>()?;
         let payloads: Vec<&[u8]> = payloads.iter().map(Vec::as_slice).collect();
-        let write = match payloads.is_empty() {
-            true => self.journal.erase(),
-            false => self.journal.replace(random_sequence()?, &payloads),
+        let write = if payloads.is_empty() {
+            self.journal.erase()
+        } else {
+            self.journal.replace(random_sequence()?, &payloads)
         };
         self.perform(write)?;
         self.needs_rewrite = false;
@@ -265,9 +266,10 @@ impl LogFile {
     }
 
     fn write(&mut self, payload: &[u8]) -> Result<()> {
-        let write = match self.journal.is_empty() {
-            true => self.journal.replace(random_sequence()?, &[payload]),
-            false => self.journal.append(payload),
+        let write = if self.journal.is_empty() {
+            self.journal.replace(random_sequence()?, &[payload])
+        } else {
+            self.journal.append(payload)
         };
         self.perform(write)
     }

@@ -52,9 +52,10 @@ impl ContainerFs {
             let location = fs.resolve_path(&container, &path)?;
             let found = stat(&location, &path).map_err(|e| path_error(&e, &path, &name_or_id))?;
             // Clients replace this name with the destination's name.
-            let name = match path.ends_with("/.") {
-                true => PathBuf::from("."),
-                false => PathBuf::from(&found.name),
+            let name = if path.ends_with("/.") {
+                PathBuf::from(".")
+            } else {
+                PathBuf::from(&found.name)
             };
             Ok((
                 found,
@@ -193,20 +194,20 @@ fn is_link(stat: &Stat) -> bool {
 
 fn stat(location: &ResolvedPath, path: &str) -> io::Result<PathStat> {
     // A trailing slash means that a symlink to a directory is followed.
-    let follow = match path.ends_with('/') || path.ends_with("/.") {
-        true => OFlags::DIRECTORY,
-        false => OFlags::NOFOLLOW,
+    let follow = if path.ends_with('/') || path.ends_with("/.") {
+        OFlags::DIRECTORY
+    } else {
+        OFlags::NOFOLLOW
     };
     let fd = location.root.open(&location.path, OFlags::PATH | follow)?;
     let stat = rustix::fs::fstat(&fd)?;
-    let link_target = match is_link(&stat) {
-        true => {
-            let link = rustix::fs::readlinkat(&fd, c"", Vec::new())?;
-            let link = PathBuf::from(OsStr::from_bytes(link.as_bytes()));
-            let parent = Path::new(path).parent().unwrap_or(Path::new("/"));
-            clean_path(&parent.join(link).to_string_lossy())
-        }
-        false => String::new(),
+    let link_target = if is_link(&stat) {
+        let link = rustix::fs::readlinkat(&fd, c"", Vec::new())?;
+        let link = PathBuf::from(OsStr::from_bytes(link.as_bytes()));
+        let parent = Path::new(path).parent().unwrap_or(Path::new("/"));
+        clean_path(&parent.join(link).to_string_lossy())
+    } else {
+        String::new()
     };
     let cleaned = clean_path(path);
     let name = Path::new(&cleaned)

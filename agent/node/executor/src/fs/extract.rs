@@ -37,13 +37,15 @@ pub(super) fn extract(
         dir: &dest.path,
         map_name: &|name| Some(relative_path(name)),
         symlinks: Symlinks::InRoot,
-        overwrite: match options.no_overwrite_dir_non_dir {
-            true => Overwrite::SameKind,
-            false => Overwrite::ExceptTrees,
+        overwrite: if options.no_overwrite_dir_non_dir {
+            Overwrite::SameKind
+        } else {
+            Overwrite::ExceptTrees
         },
-        owner: match options.copy_owner {
-            true => Owner::ParentDir,
-            false => Owner::Archive,
+        owner: if options.copy_owner {
+            Owner::ParentDir
+        } else {
+            Owner::Archive
         },
         skip_nodes: None,
         entries_max: ENTRIES_MAX,

@@ -84,7 +84,7 @@ impl Writes {
         let is_written =
             |it: &&MountRecord| it.kind == "volume" || it.kind == "bind" && it.writable;
         let written = mounts.iter().filter(is_written);
-        let paths = Vec::from_iter(written.map(|it| PathBuf::from(&it.source)));
+        let paths: Vec<_> = written.map(|it| PathBuf::from(&it.source)).collect();
         let writes = self.clone();
         async move {
             loop {

@@ -55,9 +55,10 @@ impl Images {
             None | Some("") => None,
             Some(text) => Some(text.parse::<Platform>()?),
         };
-        let found = match task.is_some() && platform.is_none() {
-            true => self.find_task_image(name).await,
-            false => self.find_image(name, platform.clone()).await,
+        let found = if task.is_some() && platform.is_none() {
+            self.find_task_image(name).await
+        } else {
+            self.find_image(name, platform.clone()).await
         };
         match (found, task) {
             (Err(error), Some(task)) if error.kind == Kind::NotFound => {
@@ -85,11 +86,14 @@ impl Images {
         }
         let images = self.store.clone();
         let name = name.to_owned();
-        skep_base::threads::unblock(move || match images.lacks_own_variant(&found.0) {
-            true => Err(Error::not_found(format!(
-                "No such image: {name}: this node has it only for another platform"
-            ))),
-            false => Ok(found),
+        skep_base::threads::unblock(move || {
+            if images.lacks_own_variant(&found.0) {
+                Err(Error::not_found(format!(
+                    "No such image: {name}: this node has it only for another platform"
+                )))
+            } else {
+                Ok(found)
+            }
         })
         .await
     }

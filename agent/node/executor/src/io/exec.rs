@@ -189,9 +189,10 @@ impl ExecSessions {
             .emit(&container, &format!("exec_start: {line}"), &extra);
         let (done_tx, done_rx) = bounded(1);
         self.watch_exec(shim, prepared.id.clone(), container.id.clone(), done_tx);
-        Ok(match start.detach {
-            true => AttachedIo::empty(),
-            false => hold_until_exit(stdio::to_attached(started.streams), done_rx),
+        Ok(if start.detach {
+            AttachedIo::empty()
+        } else {
+            hold_until_exit(stdio::to_attached(started.streams), done_rx)
         })
     }
 

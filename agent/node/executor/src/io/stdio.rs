@@ -164,9 +164,10 @@ impl ContainerStdio {
                     &staged,
                 )
             };
-            delay = match skep_base::threads::unblock(compress).await {
-                true => COMPRESS_INTERVAL,
-                false => COMPRESS_RETRY_DELAY,
+            delay = if skep_base::threads::unblock(compress).await {
+                COMPRESS_INTERVAL
+            } else {
+                COMPRESS_RETRY_DELAY
             };
         }
     }
@@ -190,9 +191,10 @@ fn to_log_line(entry: Entry, details: &Labels) -> LogLine {
         bytes.push(b'\n');
     }
     LogLine {
-        stream: match entry.stderr {
-            true => StdStream::Stderr,
-            false => StdStream::Stdout,
+        stream: if entry.stderr {
+            StdStream::Stderr
+        } else {
+            StdStream::Stdout
         },
         time: WallTime(entry.time),
         bytes,

@@ -216,12 +216,13 @@ impl Executor {
             create.config.domainname.clone_from(&config.domainname);
         }
         if create.config.hostname.is_empty() {
-            create.config.hostname = match shares_names {
-                true => rustix::system::uname()
+            create.config.hostname = if shares_names {
+                rustix::system::uname()
                     .nodename()
                     .to_string_lossy()
-                    .into_owned(),
-                false => id.chars().take(12).collect(),
+                    .into_owned()
+            } else {
+                id.chars().take(12).collect()
             };
         }
         Ok(())
@@ -261,8 +262,9 @@ fn split_command(create: &ContainerCreate) -> Result<(String, Vec<String>)> {
 
 /// Returns `linux`, or the full platform if the image's architecture is not this node's.
 fn platform_name(image: &skep_images::Platform) -> String {
-    match image.architecture == skep_images::Platform::host().architecture {
-        true => "linux".into(),
-        false => image.to_string(),
+    if image.architecture == skep_images::Platform::host().architecture {
+        "linux".into()
+    } else {
+        image.to_string()
     }
 }

@@ -151,7 +151,7 @@ impl Frozen {
         let mut has_lasted = self.paused.iter().all(|it| cgroup::is_frozen(it))
             && self.volumes.iter().all(is_same)
             && self.watch.is_intact();
-        let releases = Vec::from_iter(self.holds.into_iter().map(FreezeHold::release));
+        let releases: Vec<_> = self.holds.into_iter().map(FreezeHold::release).collect();
         for release in releases {
             has_lasted &= with_timeout(THAW_TIMEOUT, release).await == Some(true);
         }

@@ -79,7 +79,7 @@ impl Executor {
                 .iter()
                 .take(NAMED_FILES_MAX)
                 .map(|it| format!("./{}", it.display()));
-            let files = Vec::from_iter(named).join(", ");
+            let files = named.collect::<Vec<_>>().join(", ");
             let count = held_back.len().to_string();
             log::warn!(
                 "container {}: held back {count} of the project's files, because the application has written there: \
@@ -121,7 +121,7 @@ impl Executor {
             .mounts
             .iter()
             .filter_map(|it| Some((it, it.project()?)));
-        let mut mounts = Vec::from_iter(mounts.filter(|(_, it)| !it.is_immutable));
+        let mut mounts: Vec<_> = mounts.filter(|(_, it)| !it.is_immutable).collect();
         mounts.sort_by_key(|(_, it)| it.path);
         let mut held_back = Vec::new();
         for (mount, project) in mounts {

@@ -248,9 +248,10 @@ impl Executor {
         }
         // The previous agent died before it could stop the container.
         inner.state.cut_off = false;
-        inner.state.status = match frozen {
-            true => Status::Paused,
-            false => Status::Running,
+        inner.state.status = if frozen {
+            Status::Paused
+        } else {
+            Status::Running
         };
         inner.shim = Some(shim.clone());
         inner.sandbox = live.sandbox.clone();

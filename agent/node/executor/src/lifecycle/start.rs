@@ -362,9 +362,10 @@ impl Executor {
             }
             // Sync the state if the restart policy must restart the container after a reboot.
             let policy = inner.record.create.host.restart_policy.name.as_str();
-            match initiator == Initiator::User && !matches!(policy, "" | "no") {
-                true => inner.durability(),
-                false => Durability::Cached,
+            if initiator == Initiator::User && !matches!(policy, "" | "no") {
+                inner.durability()
+            } else {
+                Durability::Cached
             }
         };
         let container_ref = container.clone();
@@ -477,9 +478,10 @@ fn seccomp_profile(create: &ContainerCreate) -> Result<Option<String>> {
             let mut bytes = Vec::new();
             let read = File::open(path)
                 .and_then(|file| file.take(PROFILE_BYTES_MAX + 1).read_to_end(&mut bytes));
-            match read.map_err(|e| failed(e.to_string()))? as u64 > PROFILE_BYTES_MAX {
-                true => Err(failed(format!("larger than {PROFILE_BYTES_MAX} bytes"))),
-                false => Ok(Some(skep_units::text::decode(&bytes))),
+            if read.map_err(|e| failed(e.to_string()))? as u64 > PROFILE_BYTES_MAX {
+                Err(failed(format!("larger than {PROFILE_BYTES_MAX} bytes")))
+            } else {
+                Ok(Some(skep_units::text::decode(&bytes)))
             }
         }
     }

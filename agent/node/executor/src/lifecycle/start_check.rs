@@ -21,9 +21,10 @@ use std::path::{Path, PathBuf};
 const FREE_BYTES_MIN: u64 = 256 << 10;
 const FREE_INODES_MIN: u64 = 16;
 /// The values of `e_machine` that this node's kernel may run: both widths of its architecture.
-const ELF_MACHINES: [u16; 2] = match cfg!(target_arch = "x86_64") {
-    true => [libc::EM_386, libc::EM_X86_64],
-    false => [libc::EM_ARM, libc::EM_AARCH64],
+const ELF_MACHINES: [u16; 2] = if cfg!(target_arch = "x86_64") {
+    [libc::EM_386, libc::EM_X86_64]
+} else {
+    [libc::EM_ARM, libc::EM_AARCH64]
 };
 /// The runtime mounts these in every container.
 const RUNTIME_MOUNTS: [&str; 4] = ["/dev", "/proc", "/sys", "/sbin/docker-init"];
@@ -85,9 +86,10 @@ fn check_space(dir: &Path) -> Result<()> {
         rustix::fs::fallocate(file, rustix::fs::FallocateFlags::empty(), 0, FREE_BYTES_MIN)
     };
     let no_space = rustix::io::Errno::NOSPC;
-    match is_full || probe() == Err(no_space) {
-        true => Err(disk::io_error("write", dir, &no_space.into())),
-        false => Ok(()),
+    if is_full || probe() == Err(no_space) {
+        Err(disk::io_error("write", dir, &no_space.into()))
+    } else {
+        Ok(())
     }
 }
 

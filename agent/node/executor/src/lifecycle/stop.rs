@@ -243,9 +243,10 @@ impl Executor {
     /// they paused it again.
     pub(super) async fn end_temporary_pause(&self, container: &Arc<Container>) -> Result<()> {
         let _guard = container.op_lock.lock().await;
-        match self.pause_marker(container).exists() {
-            true => self.resume(container).await,
-            false => Ok(()),
+        if self.pause_marker(container).exists() {
+            self.resume(container).await
+        } else {
+            Ok(())
         }
     }
 
@@ -340,7 +341,7 @@ impl Executor {
         self.inner.observer.mute();
         let primaries = self.primaries();
         let writers = volumes.iter().flat_map(|volume| primaries.writers(volume));
-        let names = std::collections::BTreeSet::from_iter(writers.map(|writer| writer.name));
+        let names: std::collections::BTreeSet<_> = writers.map(|writer| writer.name).collect();
         let mut containers = self.inner.containers.all();
         containers.retain(|container| names.contains(&container.name()));
         self.stop_for_shutdown(containers).await;

@@ -61,14 +61,15 @@ pub(super) fn check_stop(container: &Container) -> Result<()> {
         let inner = container.lock();
         is_compose_task(&inner.record) && inner.state.is_running()
     };
-    match is_running_task {
-        false => Ok(()),
-        true => Err(Error::conflict(format!(
+    if is_running_task {
+        Err(Error::conflict(format!(
             "container {} is a task, which the swarm would start again: stop it with \"skep \
              service scale {1}=0\", and start it with \"skep service scale {1}=1\"",
             container.name(),
             service_of(container)
-        ))),
+        )))
+    } else {
+        Ok(())
     }
 }
 

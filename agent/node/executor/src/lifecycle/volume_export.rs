@@ -150,11 +150,12 @@ impl Export {
             };
             let deadline = frozen.deadline();
             let is_late = || deadline.is_some_and(|it| it <= Instant::now());
-            let listing = snapshot.capture(&self.root, &mut |_| match is_late()
-                || self.items.is_closed()
-            {
-                true => Err(io::ErrorKind::TimedOut.into()),
-                false => Ok(()),
+            let listing = snapshot.capture(&self.root, &mut |_| {
+                if is_late() || self.items.is_closed() {
+                    Err(io::ErrorKind::TimedOut.into())
+                } else {
+                    Ok(())
+                }
             });
             let has_lasted = block_on(frozen.thaw());
             let was_late = is_late();
@@ -164,12 +165,13 @@ impl Export {
                 self.report("Sending", 0, total)?;
                 return snapshot.write(listing?, tar).map(|()| paused);
             }
-            failure = match was_late {
-                true => format!(
+            failure = if was_late {
+                format!(
                     "reading the files that keep changing needs a longer pause than {:?}: raise --max-pause, or stop the volume's containers",
                     self.max_pause
-                ),
-                false => DISTURBED.to_owned(),
+                )
+            } else {
+                DISTURBED.to_owned()
             };
         }
         Err(io::Error::other(failure))

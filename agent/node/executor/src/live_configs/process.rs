@@ -23,9 +23,10 @@ pub(super) fn examine(pid: u32, signal: i32) -> Option<(Millis, Handler)> {
         return Some((started, Handler::Main));
     }
     let children = read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap_or_default();
-    match children.split_whitespace().take(CHILDREN_MAX).any(catches) {
-        true => Some((started, Handler::Child)),
-        false => Some((started, Handler::Missing)),
+    if children.split_whitespace().take(CHILDREN_MAX).any(catches) {
+        Some((started, Handler::Child))
+    } else {
+        Some((started, Handler::Missing))
     }
 }
 

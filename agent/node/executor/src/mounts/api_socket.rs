@@ -72,9 +72,10 @@ impl StableApiSocket {
         let is_own = |(path, device, inode): &(PathBuf, u64, u64)| {
             *path == source || identity == Some((*device, *inode))
         };
-        match self.agent_sockets.iter().any(is_own) {
-            true => self.path.clone(),
-            false => source,
+        if self.agent_sockets.iter().any(is_own) {
+            self.path.clone()
+        } else {
+            source
         }
     }
 

@@ -139,12 +139,10 @@ impl ContainerMounts {
                 let volume = Volume {
                     name: mounted.name.clone(),
                     created: now(),
-                    labels: match mounted.anonymous {
-                        true => Labels::from([(
-                            "com.docker.volume.anonymous".to_owned(),
-                            String::new(),
-                        )]),
-                        false => request.volume_labels,
+                    labels: if mounted.anonymous {
+                        Labels::from([("com.docker.volume.anonymous".to_owned(), String::new())])
+                    } else {
+                        request.volume_labels
                     },
                     options: request.volume_options,
                     anonymous: mounted.anonymous,

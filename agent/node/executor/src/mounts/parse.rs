@@ -63,9 +63,10 @@ pub(super) fn parse(create: &ContainerCreate) -> Result<Vec<MountRequest>> {
             requests.push(volume_request("", target, &create.host.volume_driver));
         }
     }
-    match requests.len() > MOUNTS_MAX {
-        true => Err(Error::invalid(format!("more than {MOUNTS_MAX} mounts"))),
-        false => Ok(requests),
+    if requests.len() > MOUNTS_MAX {
+        Err(Error::invalid(format!("more than {MOUNTS_MAX} mounts")))
+    } else {
+        Ok(requests)
     }
 }
 

@@ -128,14 +128,13 @@ impl NetworkService {
             endpoints.remove("none");
             record.create.host.network_mode = name.clone();
         }
-        let sandbox = match is_running {
-            true => {
-                self.reserve_addresses().await;
-                let network = &self.network;
-                let joined = network.connect(id.as_str(), container.id.as_str(), settings);
-                Some(joined.await?)
-            }
-            false => None,
+        let sandbox = if is_running {
+            self.reserve_addresses().await;
+            let network = &self.network;
+            let joined = network.connect(id.as_str(), container.id.as_str(), settings);
+            Some(joined.await?)
+        } else {
+            None
         };
         self.store_network_change(&container, record, sandbox, &view, "connect")
             .await
@@ -181,13 +180,12 @@ impl NetworkService {
                 .cloned()
                 .unwrap_or_else(|| "none".into());
         }
-        let sandbox = match is_running {
-            true => {
-                let network = &self.network;
-                let left = network.disconnect(id.as_str(), container.id.as_str());
-                Some(left.await?)
-            }
-            false => None,
+        let sandbox = if is_running {
+            let network = &self.network;
+            let left = network.disconnect(id.as_str(), container.id.as_str());
+            Some(left.await?)
+        } else {
+            None
         };
         self.store_network_change(&container, record, sandbox, &view, "disconnect")
             .await
@@ -258,9 +256,12 @@ impl NetworkService {
             .iter()
             .filter(|container| uses(container))
             .count();
-        let with_length = |address: &str, length: u8| match address.is_empty() {
-            true => String::new(),
-            false => format!("{address}/{length}"),
+        let with_length = |address: &str, length: u8| {
+            if address.is_empty() {
+                String::new()
+            } else {
+                format!("{address}/{length}")
+            }
         };
         let containers = view
             .members
@@ -297,9 +298,10 @@ pub(crate) fn attach_request(record: &Record) -> AttachRequest {
         name: record.name.clone(),
         hostname: config.hostname.clone(),
         domainname: config.domainname.clone(),
-        mode: match config.network_disabled {
-            true => "none".into(),
-            false => host.network_mode.clone(),
+        mode: if config.network_disabled {
+            "none".into()
+        } else {
+            host.network_mode.clone()
         },
         endpoints: record.create.networking.endpoints_config.clone(),
         ports: host.port_bindings.clone(),

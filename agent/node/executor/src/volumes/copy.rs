@@ -70,9 +70,10 @@ fn remove_partial_copy(image: &Path, volume: &Path) {
     for entry in fs::read_dir(image).into_iter().flatten().flatten() {
         let copy = volume.join(entry.file_name());
         // Entries that were not copied yet do not exist.
-        let _ = match entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-            true => disk::remove_tree(&copy),
-            false => fs::remove_file(&copy),
+        let _ = if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+            disk::remove_tree(&copy)
+        } else {
+            fs::remove_file(&copy)
         };
     }
 }

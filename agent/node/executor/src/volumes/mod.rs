@@ -373,9 +373,10 @@ impl Volumes {
         }
         let volume_lock = self.volume_lock(name);
         let _guard = lock(&volume_lock);
-        match is_used() {
-            true => Ok(()),
-            false => unmount(&self.path(name)),
+        if is_used() {
+            Ok(())
+        } else {
+            unmount(&self.path(name))
         }
     }
 

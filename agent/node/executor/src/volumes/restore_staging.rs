@@ -59,11 +59,12 @@ impl RestoreStaging {
     fn dir(&self, session: &str) -> Result<PathBuf> {
         let dir = self.root().join(session);
         let is_id = !session.is_empty() && session.bytes().all(|byte| byte.is_ascii_hexdigit());
-        match is_id && dir.is_dir() {
-            true => Ok(dir),
-            false => Err(Error::conflict(
+        if is_id && dir.is_dir() {
+            Ok(dir)
+        } else {
+            Err(Error::conflict(
                 "the restore has lost its volumes, because the agent restarted or another restore began: restore again",
-            )),
+            ))
         }
     }
 
@@ -98,19 +99,25 @@ impl RestoreStaging {
                 taken.push(name.as_str());
             }
         }
-        match taken.is_empty() {
-            true => Ok(()),
-            false => Err(Error::conflict(format!(
+        if taken.is_empty() {
+            Ok(())
+        } else {
+            Err(Error::conflict(format!(
                 "this node has volumes with files or containers that the backup would overwrite, so nothing was restored: {}: remove them with `skep volume rm`, or keep them and add --skip-volumes",
                 taken.join(", ")
-            ))),
+            )))
         }
     }
 
     /// Makes the volumes of an upload durable.
     pub fn stage(&self, session: &str, upload: VolumeUpload) -> Result<()> {
         let dir = self.dir(session)?;
-        let names = Vec::from_iter(upload.names.values().cloned()).join(", ");
+        let names = upload
+            .names
+            .values()
+            .cloned()
+            .collect::<Vec<_>>()
+            .join(", ");
         self.unpack(&dir, upload).map_err(|error| {
             let remedy = match error.kind() {
                 io::ErrorKind::StorageFull => ": use a larger disk, or add --skip-volumes",

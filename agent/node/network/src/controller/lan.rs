@@ -48,9 +48,10 @@ impl NetworkController {
             return false;
         }
         let occupied: Vec<IpNet> = self.lan.prefixes().collect();
-        let moved = match self.containers.endpoints().any(|it| it.network_id == id.0) {
-            true => Err(Error::conflict("stop the containers on network bridge")),
-            false => self.catalog.move_default_bridge(&id, self.bip, &occupied),
+        let moved = if self.containers.endpoints().any(|it| it.network_id == id.0) {
+            Err(Error::conflict("stop the containers on network bridge"))
+        } else {
+            self.catalog.move_default_bridge(&id, self.bip, &occupied)
         };
         let failure = self.bip.zip(moved.as_ref().err());
         let warning = failure.map(|(bip, e)| format!("WARNING: --bip {bip} is not in effect: {e}"));

@@ -60,10 +60,11 @@ fn container_names(catalog: &Catalog, containers: &Containers) -> Vec<ContainerN
             if !network.is_some_and(|network| network.is_overlay()) {
                 continue;
             }
-            let dns_names = match request.is_task {
+            let dns_names = if request.is_task {
                 // A reverse lookup returns the first name.
-                true => vec![request.name.clone(), request.hostname.clone()],
-                false => endpoint.dns_names.clone(),
+                vec![request.name.clone(), request.hostname.clone()]
+            } else {
+                endpoint.dns_names.clone()
             };
             bytes += dns_names.iter().map(String::len).sum::<usize>();
             if bytes > BYTES_MAX {

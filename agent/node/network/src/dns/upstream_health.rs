@@ -65,9 +65,10 @@ impl UpstreamHealth {
     }
 
     pub(super) fn timeout(&self, upstream: SocketAddr, now: Instant) -> Duration {
-        match self.is_unresponsive(upstream, now) {
-            true => UNRESPONSIVE_TIMEOUT,
-            false => ATTEMPT_TIMEOUT,
+        if self.is_unresponsive(upstream, now) {
+            UNRESPONSIVE_TIMEOUT
+        } else {
+            ATTEMPT_TIMEOUT
         }
     }
 

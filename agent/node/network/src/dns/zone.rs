@@ -215,9 +215,10 @@ impl Zone {
                 .iter()
                 .filter_map(|service| Some(service.targets(service.target_port(port, protocol)?)))
                 .collect();
-            return match targets.is_empty() {
-                true => Lookup::NxDomain,
-                false => Lookup::Found(targets.concat()),
+            return if targets.is_empty() {
+                Lookup::NxDomain
+            } else {
+                Lookup::Found(targets.concat())
             };
         }
         match (self.addresses(client, &owner), port.parse()) {

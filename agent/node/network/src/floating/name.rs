@@ -167,13 +167,14 @@ impl Name {
             let [address, absent] = self.records(arrival.interface, SHORT_TTL)?;
             let mut packet = reply(query.id());
             packet.questions.push(question.clone());
-            match query
+            if query
                 .questions
                 .iter()
                 .any(|it| address.match_qtype(it.qtype))
             {
-                true => packet.answers.push(address),
-                false => packet.additional_records.push(absent),
+                packet.answers.push(address)
+            } else {
+                packet.additional_records.push(absent)
             }
             return packet.build_bytes_vec().ok();
         }

@@ -119,13 +119,12 @@ impl FlowFilter<'_> {
                     return false;
                 };
                 let server = flow.reply.source;
-                let is_valid = match flow.original.protocol == Protocol::Udp.number() {
-                    true => backends.contains(&server),
-                    false => {
-                        let may_be_alive = alive.is_empty() || alive.contains(&server);
-                        let is_dnated = server != flow.original.destination;
-                        backends.contains(&server) || (is_dnated && may_be_alive)
-                    }
+                let is_valid = if flow.original.protocol == Protocol::Udp.number() {
+                    backends.contains(&server)
+                } else {
+                    let may_be_alive = alive.is_empty() || alive.contains(&server);
+                    let is_dnated = server != flow.original.destination;
+                    backends.contains(&server) || (is_dnated && may_be_alive)
                 };
                 !is_valid
             }

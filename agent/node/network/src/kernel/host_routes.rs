@@ -78,9 +78,10 @@ impl Links {
 
     /// Adds a route without a gateway.
     pub(crate) fn add_route(&mut self, route: &Route) -> Result<()> {
-        let scope = match route.is_local {
-            true => libc::RT_SCOPE_HOST,
-            false => libc::RT_SCOPE_LINK,
+        let scope = if route.is_local {
+            libc::RT_SCOPE_HOST
+        } else {
+            libc::RT_SCOPE_LINK
         };
         let flags = flag::CREATE | flag::REPLACE;
         self.send(&[route_message(libc::RTM_NEWROUTE, flags, scope, route)])
@@ -126,9 +127,10 @@ impl Links {
                 attributes,
             ))
         })?;
-        match replacements.is_empty() {
-            true => Ok(()),
-            false => self.send(&replacements),
+        if replacements.is_empty() {
+            Ok(())
+        } else {
+            self.send(&replacements)
         }
     }
 
@@ -206,9 +208,10 @@ fn message(kind: u16, flags: u16, header: &[u8], attributes: Attributes) -> Mess
 fn route_message(kind: u16, flags: u16, scope: u8, route: &Route) -> Message {
     let address = route.destination.addr();
     let length = route.destination.prefix_len();
-    let route_type = match route.is_local {
-        true => libc::RTN_LOCAL,
-        false => libc::RTN_UNICAST,
+    let route_type = if route.is_local {
+        libc::RTN_LOCAL
+    } else {
+        libc::RTN_UNICAST
     };
     let family = family(address.is_ipv4());
     let attributes = Attributes::default()

@@ -96,11 +96,12 @@ fn attach(name: &str) -> Result<File> {
 fn tap_error(name: &str, error: &io::Error) -> Error {
     let is_absent = error.kind() == io::ErrorKind::NotFound
         || matches!(error.raw_os_error(), Some(libc::ENODEV | libc::ENXIO));
-    match is_absent {
-        true => Error {
+    if is_absent {
+        Error {
             kind: Kind::NotImplemented,
             message: format!("there is no {DEVICE} (module tun)"),
-        },
-        false => Error::internal(format!("TAP device {name}: {error}")),
+        }
+    } else {
+        Error::internal(format!("TAP device {name}: {error}"))
     }
 }

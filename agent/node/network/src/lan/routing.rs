@@ -68,9 +68,12 @@ impl Confinement {
     /// stays without its subnet, as the source of ARP requests. An IPv6 address goes, because the
     /// kernel would choose it as the source for the LAN host that has it too.
     pub(crate) fn apply_to(&self, bridge: &DesiredBridge) -> DesiredBridge {
-        let assigned = |address: &IpNet| match self.contains(&bridge.name, *address) {
-            true => address.addr().is_ipv4().then(|| address.addr().into()),
-            false => Some(*address),
+        let assigned = |address: &IpNet| {
+            if self.contains(&bridge.name, *address) {
+                address.addr().is_ipv4().then(|| address.addr().into())
+            } else {
+                Some(*address)
+            }
         };
         DesiredBridge {
             addresses: bridge.addresses.iter().filter_map(assigned).collect(),

@@ -22,9 +22,10 @@ pub(crate) fn with_assigned_address<'a>(
     // A leader of 0.2.0 or older assigns nothing on this network.
     let fixed = settings.driver_opts.get(ADDRESS_OPTION).into_iter();
     for ip in fixed.flat_map(|all| all.split(',')).map(str::trim) {
-        match ip.contains(':') {
-            true => ipam.ipv6_address = ip.into(),
-            false => ipam.ipv4_address = ip.into(),
+        if ip.contains(':') {
+            ipam.ipv6_address = ip.into();
+        } else {
+            ipam.ipv4_address = ip.into();
         }
     }
     if ipam.ipv4_address.is_empty() {

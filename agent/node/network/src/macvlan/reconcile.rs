@@ -125,9 +125,10 @@ impl Macvlan {
         if !desired.is_empty() {
             self.sockets.insert(container.to_owned(), socket);
         }
-        match is_changed {
-            true => attached.set_default_routes(),
-            false => Ok(()),
+        if is_changed {
+            attached.set_default_routes()
+        } else {
+            Ok(())
         }
     }
 }

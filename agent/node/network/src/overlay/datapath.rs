@@ -126,15 +126,17 @@ impl Datapath {
 
     /// Returns the default MTU for a network without an explicit one.
     pub(super) fn mtu(&self, config: &NetworkConfig) -> u32 {
-        let mtu = match config.is_encrypted {
-            true => self.mtu_encrypted,
-            false => self.mtu,
+        let mtu = if config.is_encrypted {
+            self.mtu_encrypted
+        } else {
+            self.mtu
         };
         let mut subnets = config.subnets.iter();
-        match subnets.any(|subnet| subnet.prefix.addr().is_ipv6()) {
+        if subnets.any(|subnet| subnet.prefix.addr().is_ipv6()) {
             // IPv6 has a minimum MTU. Packets too large for the path are fragmented.
-            true => mtu.max(MTU_MIN),
-            false => mtu,
+            mtu.max(MTU_MIN)
+        } else {
+            mtu
         }
     }
 
@@ -150,9 +152,10 @@ impl Datapath {
 
     /// Returns which part of a network's traffic uses QUIC datagrams.
     pub(super) fn quic_scope(&self, config: &NetworkConfig) -> QuicScope {
-        match config.is_encrypted || self.lacks_vxlan() {
-            true => QuicScope::All,
-            false => QuicScope::Fallback,
+        if config.is_encrypted || self.lacks_vxlan() {
+            QuicScope::All
+        } else {
+            QuicScope::Fallback
         }
     }
 

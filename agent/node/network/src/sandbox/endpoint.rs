@@ -175,11 +175,12 @@ type Allocation = Result<Option<(IpAddr, IpNet)>>;
 /// allocates locally, since another node might use the same address.
 fn use_assigned(pools: &mut [Pool], v4: bool, requested: &str) -> Allocation {
     if requested.is_empty() {
-        return match pools.iter().any(|pool| has_family(pool, v4)) {
-            true => Err(Error::unavailable(
+        return if pools.iter().any(|pool| has_family(pool, v4)) {
+            Err(Error::unavailable(
                 "the swarm's leader has given this container no address on an overlay network: try again when it is in reach",
-            )),
-            false => Ok(None),
+            ))
+        } else {
+            Ok(None)
         };
     }
     let (requested, pool) = find_pool(pools, v4, requested)?;

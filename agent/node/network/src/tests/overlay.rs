@@ -218,9 +218,10 @@ impl TestNode {
         self.attach_with(name, first, |attach| {
             for (network, ip) in addresses {
                 let mut ipam = EndpointIpamConfig::default();
-                match ip.contains(':') {
-                    true => ipam.ipv6_address = (*ip).into(),
-                    false => ipam.ipv4_address = (*ip).into(),
+                if ip.contains(':') {
+                    ipam.ipv6_address = (*ip).into();
+                } else {
+                    ipam.ipv4_address = (*ip).into();
                 }
                 let endpoint = EndpointSettings {
                     ipam_config: Some(ipam),

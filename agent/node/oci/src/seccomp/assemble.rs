@@ -112,9 +112,12 @@ fn compile_arch(profile: &Profile, arch: Arch) -> Vec<Instruction> {
         .next_back()
         .map(|(number, _)| *number);
     let denies = ![ALLOW, LOG, TRACE].contains(&(profile.default & ACTION_MASK));
-    let fallback = |number: u32| match denies && newest.is_some_and(|newest| number > newest) {
-        true => vec![statement(RETURN, ERRNO | ENOSYS)],
-        false => vec![statement(RETURN, profile.default)],
+    let fallback = |number: u32| {
+        if denies && newest.is_some_and(|newest| number > newest) {
+            vec![statement(RETURN, ERRNO | ENOSYS)]
+        } else {
+            vec![statement(RETURN, profile.default)]
+        }
     };
     let mut ranges = vec![SyscallRange {
         first: 0,
@@ -363,9 +366,10 @@ mod tests {
                         let args = [flag, 0, 0, 0, 0, 0];
                         assert_eq!(
                             interpret(&program, arch.audit(), called, args),
-                            match is_too_new {
-                                true => ERRNO | ENOSYS,
-                                false => expected(&profile, &names, args),
+                            if is_too_new {
+                                ERRNO | ENOSYS
+                            } else {
+                                expected(&profile, &names, args)
                             },
                             "{arch:?} {nr} {flag:#x}"
                         );

@@ -159,9 +159,10 @@ pub(super) fn run(
         }
     };
     let state = State { content, ..state };
-    match volume.outcome.sent == sent {
-        true => volume.set_state(sender, id, state)?,
-        false => volume.record(sender, Record::State(id, state, Origin::Primary))?,
+    if volume.outcome.sent == sent {
+        volume.set_state(sender, id, state)?
+    } else {
+        volume.record(sender, Record::State(id, state, Origin::Primary))?
     }
     Ok(true)
 }

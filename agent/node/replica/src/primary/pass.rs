@@ -85,10 +85,11 @@ impl Pass<'_, '_, '_> {
                 link.child
             });
         let id = self.identify(entry, linked)?;
-        let is_usable = match self.seen.contains(id) {
+        let is_usable = if self.seen.contains(id) {
             // A directory is met twice only if it moved.
-            true => entry.file_type() != FileType::Directory,
-            false => self.update(entry, id)?,
+            entry.file_type() != FileType::Directory
+        } else {
+            self.update(entry, id)?
         };
         if !is_usable {
             self.sender.cost.is_disturbed = true;

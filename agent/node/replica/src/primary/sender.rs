@@ -133,9 +133,10 @@ impl<'a> Sender<'a> {
     }
 
     fn check_cancelled(&self) -> io::Result<()> {
-        match self.progress.is_cancelled.load(Relaxed) {
-            true => Err(io::Error::other("the round was cancelled")),
-            false => Ok(()),
+        if self.progress.is_cancelled.load(Relaxed) {
+            Err(io::Error::other("the round was cancelled"))
+        } else {
+            Ok(())
         }
     }
 

@@ -22,21 +22,21 @@ pub(super) fn run(replica: &mut Replica) -> io::Result<()> {
     // A manifest that an interrupted compaction left there is also a restore point's.
     disk::remove_file(&path)?;
     let mut new = Appender::open(path, Mark::default())?;
-    let copy_current =
-        |index: &Index, new: &mut Appender, from, to| {
-            manifest::scan(&old, from, to, &mut |record, offset| match index
-                .is_current(&record, offset)
-            {
-                true => new.append(&record),
-                false => Ok(()),
-            })
-            .and_then(|end| {
-                disk::ensure(
-                    end.offset == to,
-                    "the manifest changed while it was read; check the disk",
-                )
-            })
-        };
+    let copy_current = |index: &Index, new: &mut Appender, from, to| {
+        manifest::scan(&old, from, to, &mut |record, offset| {
+            if index.is_current(&record, offset) {
+                new.append(&record)
+            } else {
+                Ok(())
+            }
+        })
+        .and_then(|end| {
+            disk::ensure(
+                end.offset == to,
+                "the manifest changed while it was read; check the disk",
+            )
+        })
+    };
 
     let mut index = replica.index()?;
     copy_current(&index, &mut new, Mark::default(), head.committed.offset)?;
@@ -47,7 +47,7 @@ pub(super) fn run(replica: &mut Replica) -> io::Result<()> {
         new.append(&Record::State(id, inode.state, inode.origin))?;
     }
     let committed = new.end;
-    let links = Vec::from_iter(index.links.keys().copied());
+    let links: Vec<_> = index.links.keys().copied().collect();
 
     let end = index.load_staged(&old, head.committed)?;
     copy_current(&index, &mut new, head.committed, end.offset)?;

@@ -191,15 +191,16 @@ impl Store {
     }
 
     fn unlock(&self, name: &str, status: Status) {
-        match status.exists {
-            true => self.statuses().insert(
+        if status.exists {
+            self.statuses().insert(
                 name.to_owned(),
                 Status {
                     is_locked: false,
                     ..status
                 },
-            ),
-            false => self.statuses().remove(name),
+            )
+        } else {
+            self.statuses().remove(name)
         };
         self.unlocked.notify_all();
     }

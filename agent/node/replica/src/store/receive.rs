@@ -73,7 +73,10 @@ pub(super) fn run<'a>(store: &'a Store, wire: Wire<'a>, admit: Admit<'a>) -> io:
     if result.is_ok() {
         points::after_round(&mut replicas, session.is_committed);
     }
-    let volumes = Vec::from_iter(replicas.iter().map(|replica| replica.name.clone()));
+    let volumes: Vec<_> = replicas
+        .iter()
+        .map(|replica| replica.name.clone())
+        .collect();
     result.map(|()| Received {
         volumes,
         instant: session.instant,
@@ -102,7 +105,7 @@ impl Session<'_> {
         };
         admit_all()?;
         let store = self.store;
-        let names = Vec::from_iter(volumes.iter().map(|(name, _)| name.as_str()));
+        let names: Vec<_> = volumes.iter().map(|(name, _)| name.as_str()).collect();
         let replicas = self.wire.during(|| store.lock_all(&names))?;
         // The lock's last holder may have promoted or removed the replica.
         admit_all()?;
@@ -118,9 +121,11 @@ impl Session<'_> {
             let summaries: io::Result<_> = self.members.iter_mut().map(Member::begin).collect();
             let summaries = summaries?;
             let members = self.members.iter();
-            points::before_round(&Vec::from_iter(
-                members.map(|member| (&member.replica, member.epoch)),
-            ));
+            points::before_round(
+                &members
+                    .map(|member| (&member.replica, member.epoch))
+                    .collect::<Vec<_>>(),
+            );
             Ok(summaries)
         })?;
         self.store
@@ -273,8 +278,9 @@ impl Session<'_> {
         self.check_admitted()?;
         self.has_tried_commit = true;
         let changed = self.members.iter_mut().zip(heads);
-        let mut changed =
-            Vec::from_iter(changed.filter_map(|(member, head)| Some((&mut member.replica, head?))));
+        let mut changed: Vec<_> = changed
+            .filter_map(|(member, head)| Some((&mut member.replica, head?)))
+            .collect();
         self.wire.during(|| replica::commit(&mut changed))?;
         self.is_committed = true;
         changed

@@ -145,9 +145,10 @@ impl<'a> Replica<'a> {
             .filter(|id| index.get(*id).is_file());
         self.status.is_damaged |=
             found.count() != index.inodes.iter().filter(|inode| inode.is_file()).count();
-        match self.status.is_damaged {
-            true => Err(self.damaged(&self.files())),
-            false => Ok(()),
+        if self.status.is_damaged {
+            Err(self.damaged(&self.files()))
+        } else {
+            Ok(())
         }
     }
 
@@ -198,9 +199,10 @@ impl<'a> Replica<'a> {
     /// Makes `paths` durable, and the names in `files`.
     pub(super) fn sync(&self, paths: impl Iterator<Item = PathBuf>) -> io::Result<()> {
         let paths: Vec<_> = paths.take(FSYNCS_MAX + 1).collect();
-        match paths.len() > FSYNCS_MAX {
-            true => disk::sync_file_system(&self.dir)?,
-            false => paths.iter().try_for_each(|path| disk::sync(path))?,
+        if paths.len() > FSYNCS_MAX {
+            disk::sync_file_system(&self.dir)?
+        } else {
+            paths.iter().try_for_each(|path| disk::sync(path))?
         }
         disk::sync(&self.files())
     }

@@ -67,9 +67,10 @@ impl Stage {
         replica.remove_unlisted(&self.index)?;
         let mut journaled = IdSet::default();
         for id in ids_in(&replica.journals())? {
-            match self.index.get(id).is_file() {
-                true => drop(journaled.insert(id)),
-                false => disk::remove_file(&replica.journal(id))?,
+            if self.index.get(id).is_file() {
+                journaled.insert(id);
+            } else {
+                disk::remove_file(&replica.journal(id))?
             }
         }
         for id in self.index.ids() {
@@ -254,9 +255,10 @@ impl Stage {
             Record::Remove(id) if self.index.get(id).is_file() => {
                 // Its space is free only when it is closed.
                 self.writeback.finish().on("write to", &replica.dir)?;
-                match self.index.get(id).is_committed {
-                    true => disk::remove_file(&replica.journal(id))?,
-                    false => disk::remove_file(&replica.file(id))?,
+                if self.index.get(id).is_committed {
+                    disk::remove_file(&replica.journal(id))?
+                } else {
+                    disk::remove_file(&replica.file(id))?
                 }
             }
             _ => {}

@@ -99,7 +99,9 @@ impl Disk {
         let path = self.dir.path().join("image");
         let image = fs::read(&path).unwrap();
         let blocks = (0..).step_by(1024).zip(image.chunks(1024));
-        let offsets = Vec::from_iter(blocks.filter(|(_, block)| block.starts_with(marker)));
+        let offsets: Vec<_> = blocks
+            .filter(|(_, block)| block.starts_with(marker))
+            .collect();
         assert!(!offsets.is_empty());
         for (offset, _) in offsets {
             patch(&path, offset + marker.len() as u64, 16);

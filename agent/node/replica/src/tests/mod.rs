@@ -229,9 +229,12 @@ impl Pair {
         let store = &self.store;
         let trace = &self.trace;
         let refuses = self.refuses_after_freeze;
-        let admit = move |_: &str, _| match refuses && trace.freezes.load(Relaxed) > 0 {
-            true => Err("not the primary".to_owned()),
-            false => Ok(()),
+        let admit = move |_: &str, _| {
+            if refuses && trace.freezes.load(Relaxed) > 0 {
+                Err("not the primary".to_owned())
+            } else {
+                Ok(())
+            }
         };
         std::thread::scope(|scope| {
             let receiver = scope.spawn(move || store.receive_round(&mut other, &admit));
@@ -283,7 +286,7 @@ impl Pair {
     #[track_caller]
     fn assert_holds(&self, expected: &Tree) {
         let copies = self.copies();
-        let differences = Vec::from_iter(copies.symmetric_difference(expected));
+        let differences: Vec<_> = copies.symmetric_difference(expected).collect();
         assert!(differences.is_empty(), "{differences:#?}");
     }
 

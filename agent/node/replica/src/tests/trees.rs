@@ -119,10 +119,9 @@ impl Random {
     fn change(&mut self, top: &Path) -> io::Result<()> {
         let all = paths(top);
         let with = |test: fn(&fs::Metadata) -> bool| {
-            Vec::from_iter(
-                all.iter()
-                    .filter(|path| test(&path.symlink_metadata().unwrap())),
-            )
+            all.iter()
+                .filter(|path| test(&path.symlink_metadata().unwrap()))
+                .collect::<Vec<_>>()
         };
         let old = self.pick(&all);
         let files = with(fs::Metadata::is_file);

@@ -115,9 +115,10 @@ pub fn detect_features() -> KernelFeatures {
 
 /// Returns the available CPUs or memory nodes. `name` is `cpuset.cpus` or `cpuset.mems`.
 pub fn available_cpuset(name: &str) -> String {
-    let file = match is_v2() {
-        true => format!("{name}.effective"),
-        false => format!("cpuset/{name}"),
+    let file = if is_v2() {
+        format!("{name}.effective")
+    } else {
+        format!("cpuset/{name}")
     };
     let list = std::fs::read_to_string(Path::new(ROOT).join(file)).unwrap_or_default();
     list.trim().to_owned()

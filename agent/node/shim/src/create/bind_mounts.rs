@@ -150,9 +150,10 @@ pub(super) fn pin_subpaths(binds: &mut [BindMount], dir: &Path) -> Result<()> {
         }
         let tree = clone_source(bind)?;
         let target = dir.join(format!("part-{number}"));
-        match FileType::from_raw_mode(rustix::fs::fstat(&tree)?.st_mode).is_dir() {
-            true => std::fs::create_dir_all(&target)?,
-            false => drop(File::create(&target)?),
+        if FileType::from_raw_mode(rustix::fs::fstat(&tree)?.st_mode).is_dir() {
+            std::fs::create_dir_all(&target)?
+        } else {
+            File::create(&target)?;
         }
         attach(&tree, &target)?;
         bind.source = target;

@@ -52,9 +52,10 @@ pub fn read_in_root(root: &Path, path: &str) -> String {
         let flags = OFlags::PATH | OFlags::CLOEXEC;
         let fd = open_in_root(&dir, Path::new(path), flags, Mode::empty())?;
         let mode = rustix::fs::fstat(&fd)?.st_mode;
-        match rustix::fs::FileType::from_raw_mode(mode).is_file() {
-            true => std::fs::File::open(format!("/proc/self/fd/{}", fd.as_raw_fd())),
-            false => Err(std::io::ErrorKind::InvalidInput.into()),
+        if rustix::fs::FileType::from_raw_mode(mode).is_file() {
+            std::fs::File::open(format!("/proc/self/fd/{}", fd.as_raw_fd()))
+        } else {
+            Err(std::io::ErrorKind::InvalidInput.into())
         }
     };
     if let Ok(file) = open() {
@@ -127,14 +128,16 @@ fn collect_devices(inputs: &SpecInputs) -> std::io::Result<Vec<Device>> {
         let resolved =
             std::fs::canonicalize(from).map_err(|e| device_error(from, &os_error_text(&e)))?;
         let before = found.len();
-        match resolved.is_dir() {
-            true => walk_devices(&resolved, to, permissions, &mut found),
-            false => found.extend(stat_device(&resolved, to, permissions)),
+        if resolved.is_dir() {
+            walk_devices(&resolved, to, permissions, &mut found)
+        } else {
+            found.extend(stat_device(&resolved, to, permissions))
         }
         if found.len() == before {
-            let cause = match resolved.is_dir() {
-                true => "not a device node, and the directory holds none: name a symlink in it",
-                false => "not a device node",
+            let cause = if resolved.is_dir() {
+                "not a device node, and the directory holds none: name a symlink in it"
+            } else {
+                "not a device node"
             };
             return Err(device_error(from, cause));
         }

@@ -195,9 +195,10 @@ impl Mount {
         match open_in(source, relative) {
             Ok(found) => {
                 let kind = FileType::from_raw_mode(rustix::fs::fstat(found)?.st_mode);
-                match kind.is_dir() == is_directory {
-                    true => Ok(()),
-                    false => Err(rustix::io::Errno::NOTDIR.into()),
+                if kind.is_dir() == is_directory {
+                    Ok(())
+                } else {
+                    Err(rustix::io::Errno::NOTDIR.into())
                 }
             }
             Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),

@@ -47,9 +47,12 @@ fn compress_task_logs(task_dir: &Path, temp_path: &Path) -> io::Result<()> {
     full.pop();
     for number in full {
         let path = dir.join(file_name(number));
-        let compressed = File::open(&path).and_then(|file| match is_compressed(&file) {
-            true => Ok(()),
-            false => replace_with_compressed(file, &path, temp_path),
+        let compressed = File::open(&path).and_then(|file| {
+            if is_compressed(&file) {
+                Ok(())
+            } else {
+                replace_with_compressed(file, &path, temp_path)
+            }
         });
         match compressed {
             // The shim has rotated the file out.
@@ -94,9 +97,10 @@ pub(super) enum LogFile {
 impl LogFile {
     pub(super) fn open(path: &Path) -> io::Result<Self> {
         let file = File::open(path)?;
-        Ok(match is_compressed(&file) {
-            true => Self::Gzip(Box::new(GzDecoder::new(file)), 0),
-            false => Self::Plain(file),
+        Ok(if is_compressed(&file) {
+            Self::Gzip(Box::new(GzDecoder::new(file)), 0)
+        } else {
+            Self::Plain(file)
         })
     }
 

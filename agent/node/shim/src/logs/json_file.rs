@@ -33,9 +33,10 @@ impl JsonFile {
     pub(super) fn push(&mut self, time: i64, stderr: bool, partial: bool, data: &[u8]) {
         let text = String::from_utf8_lossy(data) + if partial { "" } else { "\n" };
         let stream = if stderr { "stderr" } else { "stdout" };
-        let attributes = match self.attributes.is_empty() {
-            true => String::new(),
-            false => format!(r#""attrs":{},"#, json!(self.attributes)),
+        let attributes = if self.attributes.is_empty() {
+            String::new()
+        } else {
+            format!(r#""attrs":{},"#, json!(self.attributes))
         };
         // In Docker's order: some shippers match the line with a regular expression.
         let text = json!(text);

@@ -62,9 +62,10 @@ impl LeaseWatchdog {
             self.expires_at = until.unwrap_or(self.expires_at);
         }
         let kill_at = self.expires_at.saturating_add(self.lease.timing.grace_ms);
-        let next = match self.stop_sent {
-            true => kill_at,
-            false => self.expires_at.saturating_add(AGENT_GRACE_MS),
+        let next = if self.stop_sent {
+            kill_at
+        } else {
+            self.expires_at.saturating_add(AGENT_GRACE_MS)
         };
         if next > now {
             return (LeaseAction::Nothing, POLL_INTERVAL_MS.min(next - now));

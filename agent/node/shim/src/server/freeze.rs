@@ -86,7 +86,7 @@ impl Monitor {
             return None;
         }
         let now = now();
-        let clients = Vec::from_iter(self.clients.iter().map(|it| it.id));
+        let clients: Vec<_> = self.clients.iter().map(|it| it.id).collect();
         self.freeze.execs.retain(|(id, _)| clients.contains(id));
         self.end_holds(|hold| hold.until <= now || !clients.contains(&hold.client));
         let mut wait_ms = POLL_INTERVAL_MS;
@@ -111,7 +111,11 @@ impl Monitor {
 
     /// Ends the matching holds, and thaws the container after the last one.
     fn end_holds(&mut self, ends: impl Fn(&Hold) -> bool) {
-        let ended = Vec::from_iter(self.freeze.holds.extract_if(.., |hold| ends(hold)));
+        let ended: Vec<_> = self
+            .freeze
+            .holds
+            .extract_if(.., |hold| ends(hold))
+            .collect();
         for hold in ended.iter().filter(|hold| !hold.is_confirmed) {
             self.respond(hold.client, &Response::Held(false));
         }

@@ -64,7 +64,9 @@ fn check_exit_during(held: &str, clean_up_held: Option<&str>, pid_mode: &str) {
     assert!(!host_file.exists(), "the exec ran on the host");
     let cgroup = cgroup::controller_dir(&fixture.launch.inputs.cgroup_path, "memory");
     assert!(!cgroup.exists(), "{cgroup:?} is left");
-    let files = Vec::from_iter(std::fs::read_dir(&fixture.launch.run_dir).unwrap());
+    let files: Vec<_> = std::fs::read_dir(&fixture.launch.run_dir)
+        .unwrap()
+        .collect();
     assert!(files.is_empty(), "{files:?} are left");
 }
 

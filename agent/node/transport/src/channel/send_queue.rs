@@ -38,9 +38,10 @@ pub(crate) struct Queue {
 impl Queue {
     pub(crate) fn push(&mut self, channel: Channel, frame: Frame, since: u16) -> PushResult {
         let is_oversized = frame.len() > BYTES_MAX;
-        let fits = match is_oversized {
-            true => !self.has_oversized,
-            false => self.bytes + frame.len() <= BYTES_MAX,
+        let fits = if is_oversized {
+            !self.has_oversized
+        } else {
+            self.bytes + frame.len() <= BYTES_MAX
         };
         if !fits || self.frames.len() >= MESSAGES_MAX {
             return match channel {
@@ -51,9 +52,10 @@ impl Queue {
                 }
             };
         }
-        match is_oversized {
-            true => self.has_oversized = true,
-            false => self.bytes += frame.len(),
+        if is_oversized {
+            self.has_oversized = true;
+        } else {
+            self.bytes += frame.len();
         }
         self.frames.push_back((since, frame));
         PushResult::Queued
@@ -63,9 +65,10 @@ impl Queue {
     /// version.
     pub(crate) fn pop(&mut self, version: u16) -> Option<Frame> {
         while let Some((since, frame)) = self.frames.pop_front() {
-            match frame.len() > BYTES_MAX {
-                true => self.has_oversized = false,
-                false => self.bytes -= frame.len(),
+            if frame.len() > BYTES_MAX {
+                self.has_oversized = false;
+            } else {
+                self.bytes -= frame.len();
             }
             if since <= version {
                 return Some(frame);

@@ -123,11 +123,14 @@ impl ExternalCaClient {
             "certificate_request": encode_pem("CERTIFICATE REQUEST", &next.csr()?),
             "profile": CROSS_PROFILE,
         });
-        self.sign(&payload, &|der| match next.is_cross_cert(der)? {
-            true => Ok(()),
-            false => Err(unavailable(format_args!(
-                "its profile {CROSS_PROFILE:?} made no CA of the new root's subject and key"
-            ))),
+        self.sign(&payload, &|der| {
+            if next.is_cross_cert(der)? {
+                Ok(())
+            } else {
+                Err(unavailable(format_args!(
+                    "its profile {CROSS_PROFILE:?} made no CA of the new root's subject and key"
+                )))
+            }
         })
     }
 

@@ -27,9 +27,10 @@ struct KeyRecord {
 impl NodeKey {
     /// Loads the key at `path`. If it `must_exist`, a missing file is restored from its copy.
     pub(super) fn read(path: &Path, must_exist: bool) -> Result<Option<Self>> {
-        let stored: Option<KeyRecord> = match must_exist {
-            true => mirror::read_required(path)?,
-            false => mirror::read(path)?,
+        let stored: Option<KeyRecord> = if must_exist {
+            mirror::read_required(path)?
+        } else {
+            mirror::read(path)?
         };
         let key = stored.map(|stored| Self::from_pem(&stored.key));
         key.transpose().map_err(|e| e.context(path.display()))

@@ -130,9 +130,10 @@ async fn open_bi(shared: &Arc<Shared>, link: &Arc<Link>, channel: Channel) -> Op
     let accepted = async {
         let (mut send, mut receive) = opened.await?;
         send_hello(link, channel, &mut send).await?;
-        match codec::read_hello(&mut receive).await? == AnyStream::Exchange(channel) {
-            true => Ok((send, receive)),
-            false => Err(FrameError::Malformed("hello")),
+        if codec::read_hello(&mut receive).await? == AnyStream::Exchange(channel) {
+            Ok((send, receive))
+        } else {
+            Err(FrameError::Malformed("hello"))
         }
     };
     // Give up once superseded: the next connection needs this channel, and the peer may be gone.
@@ -267,9 +268,10 @@ async fn read_message(
     if length > max {
         return Err(FrameError::TooLarge { bytes: length, max });
     }
-    let _permit = match length > limits::LARGE_RECV_BYTES {
-        true => Some(link.large_in.acquire().await),
-        false => None,
+    let _permit = if length > limits::LARGE_RECV_BYTES {
+        Some(link.large_in.acquire().await)
+    } else {
+        None
     };
     let bytes = codec::read_body(stream, length).await?;
     match AnyMessage::read(&bytes) {

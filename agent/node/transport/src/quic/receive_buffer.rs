@@ -66,9 +66,10 @@ impl ReceiveBuffer {
             *meta = *message;
             meta.len = size;
             meta.stride = size;
-            self.next = match end < length {
-                true => (slot, end),
-                false => (slot + 1, 0),
+            self.next = if end < length {
+                (slot, end)
+            } else {
+                (slot + 1, 0)
             };
             copied += 1;
         }

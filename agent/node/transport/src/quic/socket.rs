@@ -113,9 +113,10 @@ pub(crate) fn wildcard(addr: SocketAddr) -> SocketAddr {
 }
 
 fn bind(addr: SocketAddr) -> io::Result<Socket> {
-    let socket = match addr.ip().is_unspecified() {
-        true => bind_dual_stack(addr.port())?,
-        false => UdpSocket::bind(addr)?,
+    let socket = if addr.ip().is_unspecified() {
+        bind_dual_stack(addr.port())?
+    } else {
+        UdpSocket::bind(addr)?
     };
     let is_v4 = socket.local_addr()?.is_ipv4();
     let reader = socket.try_clone()?;
@@ -218,12 +219,13 @@ impl AsyncUdpSocket for Socket {
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        let sent = match self.is_v4 {
-            true => self.inner.try_send(&Transmit {
+        let sent = if self.is_v4 {
+            self.inner.try_send(&Transmit {
                 destination: unmapped(transmit.destination),
                 ..transmit.clone()
-            }),
-            false => self.inner.try_send(transmit),
+            })
+        } else {
+            self.inner.try_send(transmit)
         };
         if let Err(e) = &sent
             && e.kind() == io::ErrorKind::WouldBlock

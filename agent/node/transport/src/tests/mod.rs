@@ -51,9 +51,10 @@ fn key() -> Arc<NodeKey> {
 fn ordered_keys() -> (Arc<NodeKey>, Arc<NodeKey>) {
     let one = key();
     let two = key();
-    match node_id(one.public()) < node_id(two.public()) {
-        true => (one, two),
-        false => (two, one),
+    if node_id(one.public()) < node_id(two.public()) {
+        (one, two)
+    } else {
+        (two, one)
     }
 }
 

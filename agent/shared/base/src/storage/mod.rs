@@ -170,11 +170,11 @@ impl<D: Device> Log<D> {
     fn rotate_old_logs(&mut self, count: usize) {
         for number in (0..=OLD_LOGS_MAX).rev() {
             // Most of these files do not exist.
-            let _ = match number < count {
-                true => self
-                    .device
-                    .rename(&old_log_name(number), &old_log_name(number + 1)),
-                false => self.device.remove(&old_log_name(number)),
+            let _ = if number < count {
+                self.device
+                    .rename(&old_log_name(number), &old_log_name(number + 1))
+            } else {
+                self.device.remove(&old_log_name(number))
             };
         }
     }

@@ -133,9 +133,10 @@ fn load_certificates(path: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
     let text = skep_text_file::read_text(path).map_err(|e| file_error(path, e))?;
     let found = CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>();
     let found = found.map_err(|e| file_error(path, e))?;
-    match found.is_empty() {
-        true => Err(file_error(path, "there is no certificate in it")),
-        false => Ok(found),
+    if found.is_empty() {
+        Err(file_error(path, "there is no certificate in it"))
+    } else {
+        Ok(found)
     }
 }
 

@@ -24,9 +24,10 @@ const LISTING: Listing = Listing {
 };
 
 fn fetch(inv: &Invocation) -> CliResult<Vec<AccessKey>> {
-    inv.client.get_as(PATH).map_err(|error| match error.is_not_found() {
-        true => Exit::failure("this swarm takes no access keys: this node and the leader need skep 0.3.0 or later"),
-        false => error.into(),
+    inv.client.get_as(PATH).map_err(|error| if error.is_not_found() {
+        Exit::failure("this swarm takes no access keys: this node and the leader need skep 0.3.0 or later")
+    } else {
+        error.into()
     })
 }
 
@@ -84,7 +85,7 @@ pub(super) fn list(inv: &Invocation) -> CliResult {
         row.with("Role", key.role.as_str()).build()
     };
     let format = LISTING.resolve_format(inv.flags.str("format"), inv.flags.bool("quiet"));
-    LISTING.print(&format, &Vec::from_iter(keys.into_iter().map(row)))
+    LISTING.print(&format, &keys.into_iter().map(row).collect::<Vec<_>>())
 }
 
 pub(super) fn remove(inv: &Invocation) -> CliResult {

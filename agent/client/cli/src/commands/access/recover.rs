@@ -51,9 +51,10 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
         std::fs::remove_file(&key_path)?;
         return Err(error.into());
     }
-    let selection = match use_target::choose_first(inv, name) {
-        true => String::new(),
-        false => format!("  skep use {name}\n"),
+    let selection = if use_target::choose_first(inv, name) {
+        String::new()
+    } else {
+        format!("  skep use {name}\n")
     };
     exit::print_line(&format!(
         "Your new key is {}: back it up.\n\
@@ -66,7 +67,7 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
 /// Returns the settings with this `admin-key`, and all their other lines as they are.
 fn with_admin_key(text: &str, id: &str) -> Result<String, String> {
     let is_key = |line: &&str| line.split('=').next().map(str::trim) == Some("admin-key");
-    let mut lines = Vec::from_iter(text.lines().filter(|line| !is_key(line)));
+    let mut lines: Vec<_> = text.lines().filter(|line| !is_key(line)).collect();
     let setting = format!("admin-key = \"{id}\"");
     match lines
         .iter()

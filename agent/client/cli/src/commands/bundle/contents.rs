@@ -63,7 +63,7 @@ impl Contents {
         Ok(Self {
             stack_file: stack_file::print(stack, settings, &specs)?,
             secrets: secrets.collect(),
-            images: Vec::from_iter(BTreeSet::from_iter(images)),
+            images: Vec::from_iter(images.collect::<BTreeSet<_>>()),
             specs,
         })
     }

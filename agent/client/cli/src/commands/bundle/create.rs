@@ -78,15 +78,14 @@ fn run(inv: &Invocation) -> CliResult {
     if !is_open(&contents.stack_file) {
         stack::check::offline(contents.specs)?;
     }
-    let secrets = match contents.secrets.is_empty() {
-        true => None,
-        false => {
-            let passphrase = passphrase::read(inv, "Passphrase for the secrets: ")?;
-            Some(skep_bundle::passphrase::encrypt(
-                &contents.secrets,
-                &passphrase.text,
-            )?)
-        }
+    let secrets = if contents.secrets.is_empty() {
+        None
+    } else {
+        let passphrase = passphrase::read(inv, "Passphrase for the secrets: ")?;
+        Some(skep_bundle::passphrase::encrypt(
+            &contents.secrets,
+            &passphrase.text,
+        )?)
     };
     let services = &project.loaded.stack.services;
     let built = project
@@ -94,7 +93,7 @@ fn run(inv: &Invocation) -> CliResult {
         .builds()
         .keys()
         .filter_map(|name| services.get(name));
-    let built = Vec::from_iter(built.map(|service| service.image.clone()));
+    let built: Vec<_> = built.map(|service| service.image.clone()).collect();
     let mut images = contents.images;
     let mut sources = open_sources(inv, &images, &built, &platforms)?;
     if !packed.names().is_empty() {
@@ -133,11 +132,12 @@ fn check_output(inv: &Invocation) -> CliResult {
     let named = ["base", "sign", "passphrase-file"].map(|flag| inv.flags.str(flag));
     let stack_files = inv.operands.iter().map(String::as_str);
     let mut inputs = archives(inv).chain(named).chain(stack_files);
-    match inputs.any(|input| std::fs::canonicalize(input).is_ok_and(|input| input == replaced)) {
-        true => Err(Exit::failure(format!(
+    if inputs.any(|input| std::fs::canonicalize(input).is_ok_and(|input| input == replaced)) {
+        Err(Exit::failure(format!(
             "the bundle would replace {output}, which it is made from: give -o another name"
-        ))),
-        false => Ok(()),
+        )))
+    } else {
+        Ok(())
     }
 }
 
@@ -147,7 +147,7 @@ fn pack_project(inv: &Invocation, project: &mut stack::Project) -> CliResult<Pro
         return Ok(ProjectImages::default());
     }
     let named = ["output", "base", "sign", "passphrase-file"].map(|flag| flags.str(flag));
-    project_files::carry(project, &Vec::from_iter(archives(inv).chain(named)))
+    project_files::carry(project, &archives(inv).chain(named).collect::<Vec<_>>())
 }
 
 fn write_bundle(output: &str, recipe: &BundleOptions<'_>) -> CliResult {

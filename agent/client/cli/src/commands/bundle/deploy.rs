@@ -132,9 +132,10 @@ pub(crate) fn show_events(
                     services,
                     revision,
                 };
-                match has_verdict {
-                    true => judged = Some(accepted),
-                    false => return Ok(Ok(accepted)),
+                if has_verdict {
+                    judged = Some(accepted);
+                } else {
+                    return Ok(Ok(accepted));
                 }
             }
             DeployEvent::Deployed(_) => {

@@ -134,11 +134,12 @@ impl Docker {
         platforms: &[Platform],
         output: &str,
     ) -> CliResult<Vec<Box<dyn Source>>> {
-        match self.is_skep {
-            true => Ok(vec![Box::new(NodeSource::new(Client::new(
+        if self.is_skep {
+            Ok(vec![Box::new(NodeSource::new(Client::new(
                 self.host().clone(),
-            )))]),
-            false => dockerd::sources(&self.client, images, platforms, output),
+            )))])
+        } else {
+            dockerd::sources(&self.client, images, platforms, output)
         }
     }
 }

@@ -47,9 +47,10 @@ pub(super) fn sources(
         if version.platform.name != "skep" {
             return dockerd::sources(&client, images, platforms, output);
         }
-        let newer = match inv.flags.changed("from") {
-            true => Vec::new(),
-            false => docker_first(inv, images, built, platforms, output)?,
+        let newer = if inv.flags.changed("from") {
+            Vec::new()
+        } else {
+            docker_first(inv, images, built, platforms, output)?
         };
         let rest = images
             .iter()

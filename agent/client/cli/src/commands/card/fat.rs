@@ -44,9 +44,10 @@ impl Fat {
         let mut bytes = Vec::new();
         let file = self.fs.root_dir().open_file(path)?;
         file.take(TEXT_BYTES_MAX + 1).read_to_end(&mut bytes)?;
-        match bytes.len() as u64 > TEXT_BYTES_MAX {
-            true => Err(io::Error::other(format!("{path} is too large"))),
-            false => Ok(bytes),
+        if bytes.len() as u64 > TEXT_BYTES_MAX {
+            Err(io::Error::other(format!("{path} is too large")))
+        } else {
+            Ok(bytes)
         }
     }
 

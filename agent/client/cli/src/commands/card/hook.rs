@@ -59,13 +59,15 @@ pub(super) fn add_to_cmdline(cmdline: &[u8], is_32_bit: bool) -> CliResult<Strin
     let padded = format!("{line} ");
     let ends = [" systemd.run", " systemd.unit=", " -- "].map(|word| padded.find(word));
     let (before, after) = line.split_at(ends.into_iter().flatten().min().unwrap_or(line.len()));
-    let line = match before.split_whitespace().any(|word| word == MEMORY_WORD) {
-        true => format!("{before} {WORDS}{after}"),
-        false => format!("{before} {MEMORY_WORD} {WORDS}{after}"),
+    let line = if before.split_whitespace().any(|word| word == MEMORY_WORD) {
+        format!("{before} {WORDS}{after}")
+    } else {
+        format!("{before} {MEMORY_WORD} {WORDS}{after}")
     };
-    let limit = match is_32_bit {
-        true => LINE_BYTES_MAX_32_BIT,
-        false => LINE_BYTES_MAX,
+    let limit = if is_32_bit {
+        LINE_BYTES_MAX_32_BIT
+    } else {
+        LINE_BYTES_MAX
     };
     if line.len() > limit {
         return Err(Exit::failure(format!(

@@ -74,9 +74,10 @@ struct Os<'a> {
 
 /// Returns where the manifest of `image` goes.
 pub(super) fn manifest_path(image: &Path) -> PathBuf {
-    match image.extension().is_some_and(|ending| ending == "img") {
-        true => image.with_extension(EXTENSION),
-        false => image.with_added_extension(EXTENSION),
+    if image.extension().is_some_and(|ending| ending == "img") {
+        image.with_extension(EXTENSION)
+    } else {
+        image.with_added_extension(EXTENSION)
     }
 }
 

@@ -168,9 +168,10 @@ fn check_output(output: &Path, options: &Options, provision: &Provision) -> CliR
     let provisioned = provision.entries.iter().map(|entry| &entry.source);
     let inputs = [&options.from, &options.binary].into_iter();
     let mut inputs = inputs.chain(&options.release).chain(provisioned);
-    match inputs.any(|input| crate::sys::is_same_file(input, output)) {
-        true => refuse("this is also an input: choose another name for the output"),
-        false => Ok(()),
+    if inputs.any(|input| crate::sys::is_same_file(input, output)) {
+        refuse("this is also an input: choose another name for the output")
+    } else {
+        Ok(())
     }
 }
 

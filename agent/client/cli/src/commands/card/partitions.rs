@@ -31,9 +31,10 @@ impl Partition {
     }
 
     fn locate(&self, offset: u64, length: usize) -> io::Result<u64> {
-        match offset.saturating_add(length as u64) <= self.size {
-            true => Ok(self.start + offset),
-            false => Err(invalid("a file system is larger than its partition")),
+        if offset.saturating_add(length as u64) <= self.size {
+            Ok(self.start + offset)
+        } else {
+            Err(invalid("a file system is larger than its partition"))
         }
     }
 }
@@ -54,11 +55,12 @@ pub(super) fn read(image: &Rc<File>) -> io::Result<Vec<Partition>> {
     let mbr = read_bytes(image, 0, SECTOR_BYTES)?;
     check_head(&mbr)?;
     let entries = || mbr[446..510].chunks(16).filter(|entry| entry[4] != 0);
-    let extents = match entries().any(|entry| entry[4] == MBR_TYPE_GPT) {
-        true => gpt_extents(image)?,
-        false => entries()
+    let extents = if entries().any(|entry| entry[4] == MBR_TYPE_GPT) {
+        gpt_extents(image)?
+    } else {
+        entries()
             .map(|entry| (number(&entry[8..12]), number(&entry[12..16])))
-            .collect(),
+            .collect()
     };
     let partition = |(first, sectors): (u64, u64)| {
         if first.saturating_add(sectors) > image_bytes / SECTOR_BYTES {

@@ -32,9 +32,10 @@ impl Provision {
             if let Some(advice) = skep_provision::misnamed(dir, "skep.toml") {
                 return Err(advice.into());
             }
-            let advice = match dir.join("member/skep.toml").is_file() {
-                true => "name its subdirectory founder or member",
-                false => "`skep fleet init` writes provisioning directories",
+            let advice = if dir.join("member/skep.toml").is_file() {
+                "name its subdirectory founder or member"
+            } else {
+                "`skep fleet init` writes provisioning directories"
             };
             return Err(format!("it has no skep.toml: {advice}")).with_path(dir);
         }

@@ -127,9 +127,10 @@ impl Root {
 
     fn init_format(&self, has_user_data: bool) -> InitFormat {
         if has_user_data && self.has("/usr/bin/cloud-init") {
-            match self.has(CLOUD_INIT_PI_MODULE) {
-                true => InitFormat::CloudinitRpi,
-                false => InitFormat::Cloudinit,
+            if self.has(CLOUD_INIT_PI_MODULE) {
+                InitFormat::CloudinitRpi
+            } else {
+                InitFormat::Cloudinit
             }
         } else if self.has("/var/lib/dpkg/info/rpi-preseed.list") {
             InitFormat::RpiPreseed

@@ -361,9 +361,10 @@ fn push(inv: &Invocation) -> CliResult {
     let response =
         client.request_with_auth(login.as_deref(), Method::POST, &path, RequestBody::Empty)?;
     progress::show(response, flags.bool("quiet"))?;
-    match flags.bool("quiet") {
-        true => exit::print_line(&canonical_name(&format!("{repository}:{tag}"))),
-        false => Ok(()),
+    if flags.bool("quiet") {
+        exit::print_line(&canonical_name(&format!("{repository}:{tag}")))
+    } else {
+        Ok(())
     }
 }
 

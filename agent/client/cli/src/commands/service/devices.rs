@@ -9,9 +9,10 @@ use skep_control::model::{DEVICES_LABEL, DeviceMapping, Labels, PRIVILEGED_LABEL
 /// Applies the device and privilege flags to a service's labels.
 pub(super) fn apply_labels(flags: &Flags, labels: &mut Labels) -> CliResult {
     if flags.changed("privileged") {
-        match flags.bool("privileged") {
-            true => labels.insert(PRIVILEGED_LABEL.to_owned(), "true".to_owned()),
-            false => labels.remove(PRIVILEGED_LABEL),
+        if flags.bool("privileged") {
+            labels.insert(PRIVILEGED_LABEL.to_owned(), "true".to_owned())
+        } else {
+            labels.remove(PRIVILEGED_LABEL)
         };
     }
     let removed = flags.list("device-rm");
@@ -34,9 +35,10 @@ pub(super) fn apply_labels(flags: &Flags, labels: &mut Labels) -> CliResult {
         resources::parse_device(device)?;
         devices.push(device);
     }
-    match devices.is_empty() {
-        true => labels.remove(DEVICES_LABEL),
-        false => labels.insert(DEVICES_LABEL.to_owned(), devices.join(",")),
+    if devices.is_empty() {
+        labels.remove(DEVICES_LABEL)
+    } else {
+        labels.insert(DEVICES_LABEL.to_owned(), devices.join(","))
     };
     Ok(())
 }

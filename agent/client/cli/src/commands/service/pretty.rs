@@ -43,9 +43,12 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
 
 /// Fetches a service with the daemon's defaults filled in.
 fn fetch_service<T>(name: &str, get: impl Fn(&str) -> RequestResult<T>) -> RequestResult<T> {
-    get(&path(name, "?insertDefaults=true")).map_err(|error| match error.is_not_found() {
-        true => RequestError::local(format!("Error: no such service: {name}")),
-        false => error,
+    get(&path(name, "?insertDefaults=true")).map_err(|error| {
+        if error.is_not_found() {
+            RequestError::local(format!("Error: no such service: {name}"))
+        } else {
+            error
+        }
     })
 }
 

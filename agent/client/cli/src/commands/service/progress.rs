@@ -390,9 +390,10 @@ impl Progress {
         } else {
             0
         };
-        let reason = match self.empty_polls > EMPTY_POLLS_MAX {
-            true => Some("no node that is up and active has been given a task".to_owned()),
-            false => wait_reason(tasks).filter(|_| !self.has_shown_error),
+        let reason = if self.empty_polls > EMPTY_POLLS_MAX {
+            Some("no node that is up and active has been given a task".to_owned())
+        } else {
+            wait_reason(tasks).filter(|_| !self.has_shown_error)
         };
         match reason {
             Some(reason) => self

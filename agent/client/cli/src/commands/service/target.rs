@@ -16,9 +16,10 @@ pub(crate) fn path(name: &str, rest: &str) -> String {
 
 /// Returns the credentials for the service image's registry if `--with-registry-auth` is set.
 pub(crate) fn registry_auth(inv: &Invocation, spec: &ServiceSpec) -> CliResult<Option<String>> {
-    match inv.flags.bool("with-registry-auth") {
-        true => credentials::auth_header_for_image(&spec.task_template.container_spec.image),
-        false => Ok(None),
+    if inv.flags.bool("with-registry-auth") {
+        credentials::auth_header_for_image(&spec.task_template.container_spec.image)
+    } else {
+        Ok(None)
     }
 }
 
@@ -97,12 +98,13 @@ mod tests {
         let mut sent = Vec::new();
         let submit = |version| {
             sent.push(version);
-            match version == accepted {
-                true => Ok(()),
-                false => Err(RequestError {
+            if version == accepted {
+                Ok(())
+            } else {
+                Err(RequestError {
                     status: Some(500),
                     ..RequestError::local(refusal)
-                }),
+                })
             }
         };
         let result = retry_while_unchanged(&service(1, "a"), submit, || Ok(inspect()));

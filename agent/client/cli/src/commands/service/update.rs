@@ -82,9 +82,10 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
     if flags.bool("detach") {
         Ok(())
     } else {
-        let request = match rollback {
-            true => progress::Request::Rollback,
-            false => progress::Request::Spec(update.read.update_status),
+        let request = if rollback {
+            progress::Request::Rollback
+        } else {
+            progress::Request::Spec(update.read.update_status)
         };
         progress::wait_for(inv, name, &request, flags.bool("quiet"), &interrupt)
     }

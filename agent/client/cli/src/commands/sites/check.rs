@@ -52,7 +52,7 @@ pub(super) fn release_at(
         let deployment = release.deployment(settings);
         let key = (
             deployment.values.clone(),
-            Vec::from_iter(deployment.secrets.keys().cloned()),
+            deployment.secrets.keys().cloned().collect::<Vec<_>>(),
         );
         let verdict = verdicts
             .entry(key)
@@ -81,7 +81,7 @@ fn check(text: &[u8], deployment: &Deployment, has_own_secrets: bool) -> Result<
     let secrets = file.take_secrets(&mut specs);
     let missing = BundledSecret::fill_given(&mut specs, secrets, &deployment.secrets)?;
     if !missing.is_empty() && !has_own_secrets {
-        let keys = Vec::from_iter(missing.iter().map(|secret| secret.key.as_str()));
+        let keys: Vec<_> = missing.iter().map(|secret| secret.key.as_str()).collect();
         return Err(format!("it has no secret {}", keys.join(", ")));
     }
     skep_bundle::specs::prepare(&mut specs);

@@ -160,8 +160,8 @@ impl Directory {
         let sites = self.roster.sites.iter();
         let changed =
             sites.filter(|(_, member)| member.serial > 0 && self.roster.has_new_order(member));
-        let names = Vec::from_iter(changed.map(|(name, _)| name.clone()));
-        let names = Vec::from_iter(names.iter().map(String::as_str));
+        let names: Vec<_> = changed.map(|(name, _)| name.clone()).collect();
+        let names: Vec<_> = names.iter().map(String::as_str).collect();
         super::reports::read_or_warn(self, Some(&names));
     }
 
@@ -173,7 +173,12 @@ impl Directory {
         if !self.has_read_reports {
             self.read_reports_of_new_orders();
         }
-        let serials = Vec::from_iter(self.roster.sites.values().map(|member| member.serial));
+        let serials: Vec<_> = self
+            .roster
+            .sites
+            .values()
+            .map(|member| member.serial)
+            .collect();
         self.roster.settle(self.now)?;
         let signer = Signer::of(&self.roster)?;
         for ((name, member), serial) in self.roster.sites.iter().zip(serials) {

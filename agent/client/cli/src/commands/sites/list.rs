@@ -62,11 +62,13 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
         .sites
         .iter()
         .filter(|(name, _)| only.is_none_or(|only| only == *name));
-    let mut lines = Vec::from_iter(sites.map(|(name, member)| Line {
-        name,
-        member,
-        standing: roster.standing(member, directory.now),
-    }));
+    let mut lines: Vec<_> = sites
+        .map(|(name, member)| Line {
+            name,
+            member,
+            standing: roster.standing(member, directory.now),
+        })
+        .collect();
     lines.sort_by_key(|line| (!line.has_trouble(), line.standing.state));
     let format = inv.flags.str("format");
     if let Some(line) = lines
@@ -75,7 +77,7 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
     {
         exit::print(&printable(&line.in_full(&directory)))?;
     } else {
-        let rows = Vec::from_iter(lines.iter().map(|line| line.row(&directory)));
+        let rows: Vec<_> = lines.iter().map(|line| line.row(&directory)).collect();
         LISTING.print(&LISTING.resolve_format(format, false), &rows)?;
     }
     if let Some(rollout) = roster
@@ -88,9 +90,10 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
         }
     }
     read?;
-    match lines.iter().any(Line::has_trouble) || only.is_none() && roster.is_halted() {
-        true => Err(Exit::quiet(1)),
-        false => Ok(()),
+    if lines.iter().any(Line::has_trouble) || only.is_none() && roster.is_halted() {
+        Err(Exit::quiet(1))
+    } else {
+        Ok(())
     }
 }
 
@@ -104,7 +107,7 @@ fn request_diagnosis(directory: &mut Directory, name: &str) -> CliResult {
 }
 
 fn joined(parts: impl Iterator<Item = String>) -> String {
-    clean_name(&Vec::from_iter(BTreeSet::from_iter(parts)).join(","))
+    clean_name(&Vec::from_iter(parts.collect::<BTreeSet<_>>()).join(","))
 }
 
 impl Line<'_> {

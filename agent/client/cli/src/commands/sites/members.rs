@@ -27,9 +27,12 @@ fn parse_url(text: &str) -> CliResult<String> {
     if text == "none" {
         return Ok(String::new());
     }
-    FileServer::new(text, "").map_err(|error| match text.contains('@') {
-        true => format!("--url: {error}; percent-encode a password, as %40 for @"),
-        false => format!("--url: {error}"),
+    FileServer::new(text, "").map_err(|error| {
+        if text.contains('@') {
+            format!("--url: {error}; percent-encode a password, as %40 for @")
+        } else {
+            format!("--url: {error}")
+        }
     })?;
     Ok(text.trim_end_matches('/').to_owned())
 }
@@ -80,7 +83,10 @@ fn named_sites(
     names: &[String],
     common: &Settings,
 ) -> CliResult<Vec<(String, Settings)>> {
-    let mut sites = Vec::from_iter(names.iter().map(|name| (name.clone(), common.clone())));
+    let mut sites: Vec<_> = names
+        .iter()
+        .map(|name| (name.clone(), common.clone()))
+        .collect();
     if let Some(path) = inv.flags.get("from") {
         for (name, own) in spreadsheet::read(path)? {
             let mut settings = common.clone();
@@ -88,9 +94,10 @@ fn named_sites(
             sites.push((name, settings));
         }
     }
-    match sites.is_empty() {
-        true => Err(Exit::failure("name a site, or a CSV file with --from")),
-        false => Ok(sites),
+    if sites.is_empty() {
+        Err(Exit::failure("name a site, or a CSV file with --from"))
+    } else {
+        Ok(sites)
     }
 }
 
@@ -113,7 +120,7 @@ pub(super) fn add(inv: &Invocation) -> CliResult {
         .sites
         .keys()
         .map(|name| name.to_ascii_lowercase());
-    let mut taken = BTreeSet::from_iter(taken);
+    let mut taken: BTreeSet<_> = taken.collect();
     for (name, settings) in &sites {
         check_name(name)?;
         if !taken.insert(name.to_ascii_lowercase()) {
@@ -124,7 +131,7 @@ pub(super) fn add(inv: &Invocation) -> CliResult {
         let key = key_of_new_site(&directory, name)?;
         directory.roster.add(name, key, settings.clone());
     }
-    let names = Vec::from_iter(sites.iter().map(|(name, _)| name.as_str()));
+    let names: Vec<_> = sites.iter().map(|(name, _)| name.as_str()).collect();
     check::sites(&directory, &names)?;
     directory.settle()?;
     for (done, name) in names.iter().enumerate() {
@@ -226,30 +233,38 @@ pub(super) fn set(inv: &Invocation) -> CliResult {
         None => {}
     }
     for (name, given) in &changes {
-        let own = match is_for_all {
-            true => &mut directory.roster.defaults,
-            false => {
-                directory.member(name)?;
-                &mut directory
-                    .roster
-                    .sites
-                    .entry(name.clone())
-                    .or_default()
-                    .settings
-            }
+        let own = if is_for_all {
+            &mut directory.roster.defaults
+        } else {
+            directory.member(name)?;
+            &mut directory
+                .roster
+                .sites
+                .entry(name.clone())
+                .or_default()
+                .settings
         };
         unset
             .iter()
             .try_for_each(|unset| remove_setting(own, unset, name))?;
         own.merge(given);
     }
-    let changed = match is_for_all {
-        true => Vec::from_iter(directory.roster.sites.keys().map(String::as_str)),
-        false => Vec::from_iter(changes.iter().map(|(name, _)| name.as_str())),
+    let changed = if is_for_all {
+        directory
+            .roster
+            .sites
+            .keys()
+            .map(String::as_str)
+            .collect::<Vec<_>>()
+    } else {
+        changes
+            .iter()
+            .map(|(name, _)| name.as_str())
+            .collect::<Vec<_>>()
     };
     check::sites(&directory, &changed)?;
     check::warn_of_unused(&directory.roster, changes.iter().map(|(_, given)| given));
-    let changed = Vec::from_iter(changed.into_iter().map(str::to_owned));
+    let changed: Vec<_> = changed.into_iter().map(str::to_owned).collect();
     number_new_values(&mut directory, &changed, inv.flags.bool("now"))?;
     directory.publish()
 }
@@ -260,11 +275,10 @@ fn number_new_values(directory: &mut Directory, names: &[String], is_urgent: boo
         let state = member.status(Kind::Release).map(|status| status.state);
         (member.release.as_ref().map(|job| job.id), state)
     };
-    let before = Vec::from_iter(
-        names
-            .iter()
-            .map(|name| job_of(&directory.roster.sites[name])),
-    );
+    let before: Vec<_> = names
+        .iter()
+        .map(|name| job_of(&directory.roster.sites[name]))
+        .collect();
     directory.settle()?;
     let mut held = Vec::new();
     let mut failed = Vec::new();
@@ -316,7 +330,7 @@ fn remove_setting(settings: &mut Settings, name: &str, site: &str) -> CliResult 
 
 pub(super) fn remove(inv: &Invocation) -> CliResult {
     let mut directory = Directory::open(inv)?;
-    let names = BTreeSet::from_iter(inv.operands[1..].iter().map(String::as_str));
+    let names: BTreeSet<_> = inv.operands[1..].iter().map(String::as_str).collect();
     names
         .iter()
         .try_for_each(|name| directory.member(name).map(drop))?;
@@ -341,11 +355,10 @@ pub(super) fn remove(inv: &Invocation) -> CliResult {
 }
 
 fn explain(error: RequestError) -> Exit {
-    match error.is_not_found() {
-        true => {
-            Exit::failure("this node or its leader is too old for sites: run `skep swarm upgrade`")
-        }
-        false => error.into(),
+    if error.is_not_found() {
+        Exit::failure("this node or its leader is too old for sites: run `skep swarm upgrade`")
+    } else {
+        error.into()
     }
 }
 

@@ -139,7 +139,7 @@ pub(super) fn warn_of_refusals(directory: &Directory) {
 fn find_all(directory: &Directory, only: Option<&[&str]>) -> Vec<(String, Found)> {
     let sites = directory.roster.sites.iter();
     let is_wanted = |name: &str| only.is_none_or(|only| only.binary_search(&name).is_ok());
-    let sites = Vec::from_iter(sites.filter(|(name, _)| is_wanted(name)));
+    let sites: Vec<_> = sites.filter(|(name, _)| is_wanted(name)).collect();
     let public = directory.public();
     let url = &directory.roster.url;
     let next = AtomicUsize::new(0);

@@ -57,7 +57,7 @@ pub(super) fn release(inv: &Invocation) -> CliResult {
         .sites
         .iter()
         .filter(|(_, member)| !member.is_pinned);
-    let names = Vec::from_iter(unpinned.map(|(name, _)| name.as_str()));
+    let names: Vec<_> = unpinned.map(|(name, _)| name.as_str()).collect();
     check::release_at(&directory, &new.release, &new.bundle, &names)?;
     plan.target.clone_from(&new.release.bundle.digest);
     directory.roster.start(plan, directory.now)?;
@@ -73,7 +73,11 @@ pub(super) fn upgrade(inv: &Invocation) -> CliResult {
     let spec = crate::commands::upgrade::read_spec(inv, paths)?;
     skep_control::request::check_upgrade(&spec).map_err(|error| error.to_string())?;
     reports::read_or_warn(&mut directory, None);
-    let digests = BTreeSet::from_iter(spec.archives.iter().map(|archive| archive.digest.as_str()));
+    let digests: BTreeSet<_> = spec
+        .archives
+        .iter()
+        .map(|archive| archive.digest.as_str())
+        .collect();
     plan.target = Vec::from_iter(digests).join(" ");
     directory
         .roster
@@ -99,9 +103,10 @@ pub(super) fn step(inv: &Invocation) -> CliResult {
     read?;
     reports::warn_of_refusals(&directory);
     directory.roster.check_current(|_| true)?;
-    match directory.roster.is_halted() {
-        true => Err(Exit::quiet(1)),
-        false => Ok(()),
+    if directory.roster.is_halted() {
+        Err(Exit::quiet(1))
+    } else {
+        Ok(())
     }
 }
 
@@ -138,7 +143,7 @@ pub(super) fn roll_back(inv: &Invocation) -> CliResult {
     // A value that only the earlier release uses may have been removed since.
     check::sites(
         &directory,
-        &Vec::from_iter(returning.iter().map(String::as_str)),
+        &returning.iter().map(String::as_str).collect::<Vec<_>>(),
     )?;
     directory.publish()?;
     if staying > 0 {

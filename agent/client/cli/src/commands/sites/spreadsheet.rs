@@ -27,7 +27,7 @@ pub(super) fn read(path: &str) -> CliResult<Vec<(String, Settings)>> {
         Err(mistakes) => mistakes.into_iter().take(MISTAKES_MAX),
     };
     let lines = mistakes.map(|mistake| format!("{path}: {mistake}"));
-    Err(Vec::from_iter(lines).join("\n").into())
+    Err(lines.collect::<Vec<_>>().join("\n").into())
 }
 
 /// The files of secrets are relative to `dir`.
@@ -58,9 +58,10 @@ fn parse(bytes: &[u8], dir: &Path) -> Result<Vec<(String, Settings)>, Vec<String
     if sites.is_empty() && mistakes.is_empty() {
         mistakes.push("it has no site below its first row".to_owned());
     }
-    match mistakes.is_empty() {
-        true => Ok(sites),
-        false => Err(mistakes),
+    if mistakes.is_empty() {
+        Ok(sites)
+    } else {
+        Err(mistakes)
     }
 }
 
@@ -182,7 +183,9 @@ fn read_row(
     if filled.clone().any(is_padded) {
         return Err("a space after a delimiter would be part of the value: remove it".to_owned());
     }
-    let filled = Vec::from_iter(filled.map(|(column, cell)| (title_of(column), cell.as_str())));
+    let filled: Vec<_> = filled
+        .map(|(column, cell)| (title_of(column), cell.as_str()))
+        .collect();
     // A spreadsheet makes `poll` into `Poll`. Only a title in capitals is a variable of that name.
     let is_called = |title: &str, name: &str| {
         title.eq_ignore_ascii_case(name) && title != title.to_ascii_uppercase()

@@ -111,7 +111,12 @@ fn check_built_images(inv: &Invocation, stack: &str, loaded: &mut Loaded) -> Cli
         exit::warn(&format!(
             "WARNING: nothing is built for {}, so the image that the swarm has will run: \"skep up\" \
              builds and sends a new one",
-            Vec::from_iter(loaded.builds().keys().cloned()).join(", ")
+            loaded
+                .builds()
+                .keys()
+                .cloned()
+                .collect::<Vec<_>>()
+                .join(", ")
         ));
     }
     Ok(())
@@ -196,9 +201,10 @@ impl<'a> Deployment<'a> {
 
     /// Asks the leader whether it would take the stack, before images are moved for it.
     pub(crate) fn dry_run(&self) -> CliResult {
-        match self.is_atomic {
-            true => self.submit(true).map(drop),
-            false => Ok(()),
+        if self.is_atomic {
+            self.submit(true).map(drop)
+        } else {
+            Ok(())
         }
     }
 
@@ -216,13 +222,14 @@ impl<'a> Deployment<'a> {
             image::prefetch_for(inv, wanted)?;
         }
         let mut report = StackReport::default();
-        match self.is_atomic {
-            true => report = self.submit(false)?,
-            false => stepwise::deploy(inv, self.stack, &self.specs, self.options.prune)?,
+        if self.is_atomic {
+            report = self.submit(false)?;
+        } else {
+            stepwise::deploy(inv, self.stack, &self.specs, self.options.prune)?
         }
         let mut screen = Screen::new(&inv.client, inv.flags.bool("quiet"));
         screen.show_report(&report)?;
-        let names = Vec::from_iter(services.iter().map(|spec| spec.name.clone()));
+        let names: Vec<_> = services.iter().map(|spec| spec.name.clone()).collect();
         match report.revision {
             _ if !waits(inv) => Ok(Vec::new()),
             Some(revision) => screen

@@ -55,11 +55,12 @@ const LISTING: Listing = Listing {
 
 /// Explains the response of a daemon that lacks the stack routes.
 pub(super) fn explain(error: RequestError) -> Exit {
-    match error.is_not_found() {
-        true => Exit::failure(
+    if error.is_not_found() {
+        Exit::failure(
             "this swarm keeps no history of stacks: this node and the leader need skep 0.3.0 or later",
-        ),
-        false => error.into(),
+        )
+    } else {
+        error.into()
     }
 }
 
@@ -102,7 +103,10 @@ fn history(inv: &Invocation) -> CliResult {
             .build()
     };
     let format = LISTING.resolve_format(inv.flags.str("format"), inv.flags.bool("quiet"));
-    LISTING.print(&format, &Vec::from_iter(history.revisions.iter().map(row)))
+    LISTING.print(
+        &format,
+        &history.revisions.iter().map(row).collect::<Vec<_>>(),
+    )
 }
 
 fn roll_back(inv: &Invocation) -> CliResult {

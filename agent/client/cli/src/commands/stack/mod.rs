@@ -58,9 +58,10 @@ fn config(inv: &Invocation) -> CliResult {
     for warning in &loaded.remarks.unprintable {
         exit::warn(&format!("WARNING: {warning}"));
     }
-    match loaded.stack.is_compose() {
-        true => warn_ignored(&loaded),
-        false => warn_dropped(&loaded),
+    if loaded.stack.is_compose() {
+        warn_ignored(&loaded)
+    } else {
+        warn_dropped(&loaded)
     }
     let heading = name
         .iter()

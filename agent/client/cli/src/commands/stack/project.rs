@@ -134,7 +134,9 @@ impl Project {
             .services
             .values()
             .flat_map(|service| &service.env_file.0);
-        let stated = Vec::from_iter(stated.map(|file| Path::new(&file.path).file_name()));
+        let stated: Vec<_> = stated
+            .map(|file| Path::new(&file.path).file_name())
+            .collect();
         let named = texts.keys().map(PathBuf::from);
         let named = named.filter(|path| stated.contains(&path.file_name()));
         let env_files = named
@@ -230,12 +232,11 @@ fn surroundings(
 /// Returns the files of `COMPOSE_FILE`, else the current directory's Compose file and its override
 /// file. Compose also takes the variable from `.env`, and searches the parent directories.
 fn default_files(is_compose: bool, env_files: &[String]) -> CliResult<Vec<String>> {
-    let list = match is_compose {
-        true => {
-            let (mut context, _) = surroundings(".".to_owned(), env_files, &BTreeSet::new())?;
-            context.environment.remove(FILES_VARIABLE)
-        }
-        false => std::env::var(FILES_VARIABLE).ok(),
+    let list = if is_compose {
+        let (mut context, _) = surroundings(".".to_owned(), env_files, &BTreeSet::new())?;
+        context.environment.remove(FILES_VARIABLE)
+    } else {
+        std::env::var(FILES_VARIABLE).ok()
     };
     if let Some(list) = list.filter(|text| !text.is_empty()) {
         return Ok(std::env::split_paths(&list)
@@ -263,11 +264,10 @@ fn default_files(is_compose: bool, env_files: &[String]) -> CliResult<Vec<String
             return Ok([main].into_iter().chain(find(".override")).collect());
         }
     }
-    Err(Exit::failure(match is_compose {
-        true => {
-            "no compose.yaml is in this directory or above it: specify a Compose file (with -f)"
-        }
-        false => "specify a Compose file (with --compose-file)",
+    Err(Exit::failure(if is_compose {
+        "no compose.yaml is in this directory or above it: specify a Compose file (with -f)"
+    } else {
+        "specify a Compose file (with --compose-file)"
     }))
 }
 

@@ -65,9 +65,10 @@ impl<'a> Screen<'a> {
     pub(crate) fn show(&mut self, event: &DeployEvent) -> CliResult {
         if let DeployEvent::Progress(message) = event {
             let is_name = !message.stream.is_empty();
-            return match self.is_quiet || is_name && !self.names_images {
-                true => Ok(()),
-                false => self.progress.show(message, exit::print),
+            return if self.is_quiet || is_name && !self.names_images {
+                Ok(())
+            } else {
+                self.progress.show(message, exit::print)
             };
         }
         self.progress = progress::Display::default();
@@ -162,6 +163,6 @@ fn last_lines(client: &Client, task: &str) -> Option<String> {
         rest = later;
     }
     let text = String::from_utf8_lossy(&output);
-    let lines = Vec::from_iter(text.lines().map(|line| format!("  {line}\n")));
+    let lines: Vec<_> = text.lines().map(|line| format!("  {line}\n")).collect();
     (!lines.is_empty()).then(|| lines.concat())
 }

@@ -55,12 +55,15 @@ async fn timeline(hub: &Hub, hours: Option<i64>) -> RequestResult<Value> {
         api_time(since)
     );
     let Timeline { events, gaps } = fetch(hub, &path).await?;
-    let events = Value::from_iter(events.iter().map(|it| {
-        let time = it.time_nano / NANOS_PER_MILLI;
-        let attributes = &it.actor.attributes;
-        json!({"time": time, "kind": it.kind, "action": it.action, "attributes": attributes})
-    }));
-    let gaps = Value::from_iter(gaps.iter().map(|it| json!([it.node, it.reason])));
+    let events: Value = events
+        .iter()
+        .map(|it| {
+            let time = it.time_nano / NANOS_PER_MILLI;
+            let attributes = &it.actor.attributes;
+            json!({"time": time, "kind": it.kind, "action": it.action, "attributes": attributes})
+        })
+        .collect();
+    let gaps: Value = gaps.iter().map(|it| json!([it.node, it.reason])).collect();
     Ok(json!({"events": events, "gaps": gaps}))
 }
 
@@ -68,11 +71,11 @@ async fn volumes(hub: &Hub) -> RequestResult<Value> {
     let VolumeReply { volumes, .. } = fetch(hub, replication::PATH).await?;
     let locations: Vec<Location> = fetch(hub, LOCATIONS_PATH).await?;
     let names = volumes.iter().map(|it| &it.name);
-    let names = BTreeSet::from_iter(names.chain(locations.iter().map(|it| &it.name)));
-    Ok(Value::from_iter(names.into_iter().map(|name| {
+    let names: BTreeSet<_> = names.chain(locations.iter().map(|it| &it.name)).collect();
+    Ok(names.into_iter().map(|name| {
         let places = || locations.iter().filter(|it| it.name == *name);
-        let services = BTreeSet::from_iter(places().flat_map(|it| &it.services));
-        let mut notes = BTreeSet::from_iter(places().flat_map(|it| &it.warnings));
+        let services: BTreeSet<_> = places().flat_map(|it| &it.services).collect();
+        let mut notes: BTreeSet<_> = places().flat_map(|it| &it.warnings).collect();
         let mut copies = Vec::new();
         if let Some(volume) = volumes.iter().find(|it| it.name == *name) {
             notes.extend(volume.warnings.iter().chain(&volume.unavailable));
@@ -87,7 +90,7 @@ async fn volumes(hub: &Hub) -> RequestResult<Value> {
             json!({"node": it.node_id, "role": "local", "state": null, "lag": null, "error": ""})
         }));
         json!({"name": name, "services": services, "notes": notes, "copies": copies})
-    })))
+    }).collect::<Value>())
 }
 
 async fn points(hub: &Hub, volume: &str) -> RequestResult<Value> {
@@ -98,30 +101,37 @@ async fn points(hub: &Hub, volume: &str) -> RequestResult<Value> {
         }
         result => result?,
     };
-    let points = Value::from_iter(points.iter().map(|point| {
-        json!({
-            "name": point.label.name,
-            "time": super::time::from_node(point.changed_at.0),
-            "cause": point.label.cause,
-            "node": point.hostname,
-            "size": point.bytes,
+    let points: Value = points
+        .iter()
+        .map(|point| {
+            json!({
+                "name": point.label.name,
+                "time": super::time::from_node(point.changed_at.0),
+                "cause": point.label.cause,
+                "node": point.hostname,
+                "size": point.bytes,
+            })
         })
-    }));
+        .collect();
     Ok(json!({"points": points, "warnings": warnings}))
 }
 
 async fn revisions(hub: &Hub, stack: &str) -> RequestResult<Value> {
     let Stack { history, .. } = fetch(hub, &stack_path(stack, "")).await?;
-    Ok(Value::from_iter(history.revisions.iter().map(|it| {
-        json!({
-            "number": it.number,
-            "time": super::time::from_node(it.created_at.0),
-            "source": it.source,
-            "status": it.status.as_str(),
-            "message": it.message,
-            "current": it.number == history.rollout.revision,
+    Ok(history
+        .revisions
+        .iter()
+        .map(|it| {
+            json!({
+                "number": it.number,
+                "time": super::time::from_node(it.created_at.0),
+                "source": it.source,
+                "status": it.status.as_str(),
+                "message": it.message,
+                "current": it.number == history.rollout.revision,
+            })
         })
-    })))
+        .collect::<Value>())
 }
 
 async fn check(hub: &Hub, id: &str) -> RequestResult<Value> {

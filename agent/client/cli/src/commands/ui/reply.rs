@@ -47,9 +47,10 @@ impl Refusal {
     /// Answers a script with JSON, and a person with text.
     pub(super) fn into_reply(self, is_for_script: bool) -> Reply {
         let message = self.message;
-        let mut reply = match is_for_script {
-            true => whole("application/json", json_line(&ErrorResponse { message })),
-            false => whole(TEXT, (message + "\n").into()),
+        let mut reply = if is_for_script {
+            whole("application/json", json_line(&ErrorResponse { message }))
+        } else {
+            whole(TEXT, (message + "\n").into())
         };
         *reply.status_mut() = self.status;
         reply

@@ -43,9 +43,10 @@ pub(super) async fn respond(
         .unwrap_or_default()
         .to_lowercase();
     let search = Search { reader, text };
-    Ok(match is_download {
-        true => search.download(&name),
-        false => search.list(reply::number(head, "since")?.is_some()).await,
+    Ok(if is_download {
+        search.download(&name)
+    } else {
+        search.list(reply::number(head, "since")?.is_some()).await
     })
 }
 

@@ -224,7 +224,9 @@ impl State {
             .filter(|it| it.is_ready())
             .map(|it| &it.node);
         let others = nodes.filter(|it| it.spec.role == "manager" && it.id.as_str() != id);
-        Vec::from_iter(others.map(|it| format!("{} ({})", it.description.hostname, it.status.addr)))
+        others
+            .map(|it| format!("{} ({})", it.description.hostname, it.status.addr))
+            .collect::<Vec<_>>()
     }
 
     pub(super) fn detail(&self, id: &str) -> Option<NodeDetail> {

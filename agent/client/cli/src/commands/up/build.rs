@@ -49,7 +49,7 @@ pub(super) fn run(
     let services = &project.loaded.stack.services;
     let requests = project.loaded.builds().iter();
     let requests = requests.filter_map(|(key, request)| Some((&services.get(key)?.image, request)));
-    let requests = Vec::from_iter(requests);
+    let requests: Vec<_> = requests.collect();
     let tags = BuiltTags {
         images: requests.iter().map(|(image, _)| (*image).clone()).collect(),
         first: platforms.first().cloned(),
@@ -82,11 +82,10 @@ pub(super) fn run(
                 &format!("--tag={tag}"),
             ]);
             command.args(&request.options);
-            let hint = match platform.architecture == Platform::host().architecture {
-                true => "",
-                false => {
-                    ". If it says \"exec format error\", install QEMU's binfmt handlers for Docker."
-                }
+            let hint = if platform.architecture == Platform::host().architecture {
+                ""
+            } else {
+                ". If it says \"exec format error\", install QEMU's binfmt handlers for Docker."
             };
             build(command, request, project).map_err(|Exit { message, .. }| {
                 format!(
@@ -101,7 +100,11 @@ pub(super) fn run(
 fn cannot_build(tags: &BuiltTags, reason: &str) -> Exit {
     Exit::failure(format!(
         "cannot build {}: {reason}: start Docker, or name it with DOCKER_HOST or a context",
-        Vec::from_iter(tags.images.iter().map(String::as_str)).join(", ")
+        tags.images
+            .iter()
+            .map(String::as_str)
+            .collect::<Vec<_>>()
+            .join(", ")
     ))
 }
 
@@ -111,9 +114,10 @@ fn build(mut command: Command, request: &BuildRequest, project: &Project) -> Cli
     let is_local = directory.is_absolute();
     let stated = Some(request.dockerfile.as_str()).filter(|name| !name.is_empty());
     let dockerfile = directory.join(stated.unwrap_or("Dockerfile"));
-    let filtered = match is_local {
-        true => context::without_credentials(directory, &dockerfile, &project.dir)?,
-        false => None,
+    let filtered = if is_local {
+        context::without_credentials(directory, &dockerfile, &project.dir)?
+    } else {
+        None
     };
     let inline = Some(request.inline_dockerfile.as_str()).filter(|text| !text.is_empty());
     match (&filtered, inline, stated) {

@@ -31,9 +31,10 @@ pub(super) fn without_credentials(
     let root =
         fs::canonicalize(root).map_err(|error| format!("context {}: {error}", root.display()))?;
     let own_ignore_file = dockerfile.with_added_extension("dockerignore");
-    let ignore_file = match own_ignore_file.exists() {
-        true => own_ignore_file,
-        false => root.join(IGNORE_FILE),
+    let ignore_file = if own_ignore_file.exists() {
+        own_ignore_file
+    } else {
+        root.join(IGNORE_FILE)
     };
     let ignore = DockerIgnore::read(&root, &ignore_file)?;
     let passphrases = KnownPassphrases::find(project, &[]);

@@ -63,7 +63,7 @@ pub(super) fn choose(
         sources.extend(save(docker, &to_save, &target.platforms)?);
     }
     if !to_pull.is_empty() {
-        let names = Vec::from_iter(to_pull.iter().map(|image| image.as_str()));
+        let names: Vec<_> = to_pull.iter().map(|image| image.as_str()).collect();
         exit::warn(&format!("Taking from the registry: {}", names.join(", ")));
         let registry = Remote::new(registries(target)?, &registry_login);
         sources.push(Box::new(Selected::new(Box::new(registry), to_pull)?));
@@ -106,7 +106,10 @@ fn find_variants(
 }
 
 fn is_same(release: &Release, variants: &Variants) -> bool {
-    let wanted = BTreeSet::from_iter(variants.values().map(|variant| variant.id.clone()));
+    let wanted: BTreeSet<_> = variants
+        .values()
+        .map(|variant| variant.id.clone())
+        .collect();
     let deployed = release
         .variants
         .iter()
@@ -116,7 +119,7 @@ fn is_same(release: &Release, variants: &Variants) -> bool {
 
 fn check_built(to_pull: &[&String], unnamed: &[String], platforms: &[Platform]) -> CliResult {
     let missing = unnamed.iter().filter(|image| to_pull.contains(image));
-    let missing = Vec::from_iter(missing.map(String::as_str));
+    let missing: Vec<_> = missing.map(String::as_str).collect();
     if missing.is_empty() {
         return Ok(());
     }
@@ -124,7 +127,11 @@ fn check_built(to_pull: &[&String], unnamed: &[String], platforms: &[Platform]) 
         "no Docker of this computer has the image {} for {}: run this without --no-build, on a Docker \
          that can build for that platform",
         missing.join(" or "),
-        Vec::from_iter(platforms.iter().map(ToString::to_string)).join(" or ")
+        platforms
+            .iter()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>()
+            .join(" or ")
     )))
 }
 
@@ -134,11 +141,10 @@ fn save(
     images: &BTreeMap<&String, Variants>,
     platforms: &[Platform],
 ) -> CliResult<Vec<Box<dyn Source>>> {
-    let tags = Vec::from_iter(
-        images
-            .values()
-            .flat_map(|variants| variants.keys().cloned()),
-    );
+    let tags: Vec<_> = images
+        .values()
+        .flat_map(|variants| variants.keys().cloned())
+        .collect();
     if tags.is_empty() {
         return Ok(Vec::new());
     }
@@ -165,11 +171,10 @@ fn registries(target: &Target) -> CliResult<Registries> {
         .index_configs
         .into_values()
         .filter(|index| !index.secure);
-    let insecure = Vec::from_iter(
-        named
-            .map(|index| index.name)
-            .chain(config.insecure_registry_cidrs),
-    );
+    let insecure: Vec<_> = named
+        .map(|index| index.name)
+        .chain(config.insecure_registry_cidrs)
+        .collect();
     let registries = Registries::new(&config.mirrors, &insecure)?;
     Ok(registries.with_proxies(Proxies::from_environment()))
 }

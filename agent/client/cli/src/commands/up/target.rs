@@ -47,13 +47,14 @@ pub(super) struct DeployedImages {
 /// Lists the swarm's nodes. As the first request, it also explains a wrong target.
 pub(super) fn nodes(client: &Client) -> CliResult<Vec<Node>> {
     client.get_as("/nodes").map_err(|error| {
-        match error.kind == RequestErrorKind::Unreachable && client.host().is_default() {
-            true => Exit::failure(format!(
+        if error.kind == RequestErrorKind::Unreachable && client.host().is_default() {
+            Exit::failure(format!(
                 "no fleet is selected, and no agent answers at {}: name the fleet with `skep use FLEET`, \
                  -H skep://FLEET or SKEP_HOST. DOCKER_HOST names only the Docker that builds.",
                 client.host()
-            )),
-            false => error.into(),
+            ))
+        } else {
+            error.into()
         }
     })
 }
@@ -151,7 +152,7 @@ impl Recipient for Target {
     fn older_layers(&self) -> Vec<Digest> {
         let variants = self.releases.iter().flat_map(|release| &release.variants);
         let layers = variants.flat_map(|variant| variant.diff_ids.iter().copied());
-        Vec::from_iter(BTreeSet::from_iter(layers))
+        Vec::from_iter(layers.collect::<BTreeSet<_>>())
     }
 
     fn chunks(&self, diff_id: &Digest) -> Result<Option<Vec<u8>>> {

@@ -39,9 +39,10 @@ pub(crate) fn spawn_connected(mut command: Command) -> io::Result<(Child, Socket
 
 /// Returns where Docker, and rootless Docker or Docker Desktop, listen.
 pub(crate) fn docker_sockets() -> Vec<String> {
-    let users = match cfg!(target_os = "macos") {
-        true => std::env::home_dir().map(|home| home.join(".docker/run")),
-        false => sys::path_variable("XDG_RUNTIME_DIR"),
+    let users = if cfg!(target_os = "macos") {
+        std::env::home_dir().map(|home| home.join(".docker/run"))
+    } else {
+        sys::path_variable("XDG_RUNTIME_DIR")
     };
     let dirs = [std::path::PathBuf::from("/var/run")]
         .into_iter()

@@ -116,11 +116,12 @@ impl Drop for Writer {
 }
 
 fn native_path(path: &str) -> io::Result<PathBuf> {
-    match with_slashes(path).starts_with(PIPE_PREFIX) {
-        true => Ok(path.replace('/', "\\").into()),
-        false => Err(io::Error::other(format!(
+    if with_slashes(path).starts_with(PIPE_PREFIX) {
+        Ok(path.replace('/', "\\").into())
+    } else {
+        Err(io::Error::other(format!(
             "this is not a named pipe, such as {PIPE_PREFIX}skep"
-        ))),
+        )))
     }
 }
 

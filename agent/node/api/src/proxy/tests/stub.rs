@@ -203,9 +203,10 @@ impl Peers for Stub {
     }
 
     async fn read_barrier(&self) -> Result<()> {
-        match self.state().has_quorum {
-            true => Ok(()),
-            false => Err(Error::unavailable("deposed")),
+        if self.state().has_quorum {
+            Ok(())
+        } else {
+            Err(Error::unavailable("deposed"))
         }
     }
 
@@ -223,13 +224,14 @@ impl Peers for Stub {
 
 impl Containers for Stub {
     async fn container(&self, container: &str, _size: bool) -> Result<Container> {
-        match self.state().containers.iter().any(|name| name == container) {
-            true => Ok(Container {
+        if self.state().containers.iter().any(|name| name == container) {
+            Ok(Container {
                 id: container.into(),
                 name: container.into(),
                 ..Container::default()
-            }),
-            false => Err(Error::not_found(format!("No such container: {container}"))),
+            })
+        } else {
+            Err(Error::not_found(format!("No such container: {container}")))
         }
     }
 
@@ -326,12 +328,13 @@ impl Execs for Stub {
             .operations
             .iter()
             .any(|done| done.starts_with("exec"));
-        match exists && exec == "e1" {
-            true => Ok(Exec {
+        if exists && exec == "e1" {
+            Ok(Exec {
                 id: exec.into(),
                 ..Exec::default()
-            }),
-            false => Err(Error::not_found(format!("No such exec instance: {exec}"))),
+            })
+        } else {
+            Err(Error::not_found(format!("No such exec instance: {exec}")))
         }
     }
 

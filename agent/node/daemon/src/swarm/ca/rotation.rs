@@ -47,10 +47,11 @@ impl CertificateAuthority {
             next.certificate_pem().clone_into(&mut after.ca_cert_pem);
         }
         self.check_signer(&after).await?;
-        let cross = match is_same {
+        let cross = if is_same {
             // The certificate is unchanged. Only its key is added or removed.
-            true => Ok(String::new()),
-            false => self.cross_sign(&cluster, &before.external_cas, next).await,
+            Ok(String::new())
+        } else {
+            self.cross_sign(&cluster, &before.external_cas, next).await
         };
         // It must be possible to replace a CA that can no longer sign.
         let ca_cross_pem = cross.unwrap_or_else(|error| {

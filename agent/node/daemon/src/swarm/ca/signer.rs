@@ -57,9 +57,10 @@ impl CertificateAuthority {
         let request = self.own_csr()?;
         let validity = cluster.spec.ca_config.node_cert_expiry;
         // Sign locally if possible, so that an external CA outage cannot keep managers apart.
-        let chain_pem = match cluster.ca_key_pem.is_empty() {
-            true => self.issue(&cluster, &request, role, validity).await?,
-            false => self.issue_locally(&cluster, &request, role, validity)?,
+        let chain_pem = if cluster.ca_key_pem.is_empty() {
+            self.issue(&cluster, &request, role, validity).await?
+        } else {
+            self.issue_locally(&cluster, &request, role, validity)?
         };
         Ok(Membership {
             chain_pem,

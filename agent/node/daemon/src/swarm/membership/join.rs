@@ -248,9 +248,10 @@ impl Swarm {
             Ok(JoinDecision::Refused {
                 reason,
                 is_transient,
-            }) => Err(match is_transient {
-                true => Error::unavailable(reason),
-                false => Error::invalid(reason),
+            }) => Err(if is_transient {
+                Error::unavailable(reason)
+            } else {
+                Error::invalid(reason)
             }),
             // Managers send this only for requests without a token.
             Ok(JoinDecision::NotAMember) => Err(Error::unavailable(

@@ -70,11 +70,10 @@ impl Swarm {
     /// Returns the names that do not resolve, as warnings for `info`.
     pub(crate) fn name_warnings(&self) -> Vec<String> {
         let names = lock(&self.shared.unresolved_names.names);
-        Vec::from_iter(
-            names
-                .iter()
-                .map(|name| format!("WARNING: {}", describe_unresolved(name))),
-        )
+        names
+            .iter()
+            .map(|name| format!("WARNING: {}", describe_unresolved(name)))
+            .collect::<Vec<_>>()
     }
 
     async fn look_up_managers(&self, configured: &[String]) {

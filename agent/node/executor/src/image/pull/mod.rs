@@ -207,11 +207,14 @@ impl Puller {
         let reference = name.to_owned();
         skep_base::threads::unblock(move || {
             let images = &puller.images.store;
-            let check_cancelled = &mut |_| match puller.images.steps.is_superseded(&task) {
-                true => Err(skep_images::Error::conflict(
-                    "the task is not wanted any more",
-                )),
-                false => Ok(()),
+            let check_cancelled = &mut |_| {
+                if puller.images.steps.is_superseded(&task) {
+                    Err(skep_images::Error::conflict(
+                        "the task is not wanted any more",
+                    ))
+                } else {
+                    Ok(())
+                }
             };
             let platform = Platform::host();
             let pulled =

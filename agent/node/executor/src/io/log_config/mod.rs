@@ -308,20 +308,24 @@ fn parse_address(options: &Labels) -> Result<Address> {
     }
     let (scheme, rest) = text.split_once("://").unwrap_or(("", text));
     match scheme {
-        "unix" | "unixgram" => match Path::new(rest).exists() {
-            true => Ok(Address::Unix(rest.into())),
-            false => Err(Error::invalid(format!(
-                "stat {rest}: no such file or directory"
-            ))),
-        },
+        "unix" | "unixgram" => {
+            if Path::new(rest).exists() {
+                Ok(Address::Unix(rest.into()))
+            } else {
+                Err(Error::invalid(format!(
+                    "stat {rest}: no such file or directory"
+                )))
+            }
+        }
         "tcp" | "udp" | "tcp+tls" => {
             let host = rest.split('/').next().unwrap_or_default();
             let has_port = host.rsplit_once(':').is_some_and(|(host, port)| {
                 !port.contains(']') && (!host.contains(':') || host.ends_with(']'))
             });
-            let host = match has_port {
-                true => host.to_owned(),
-                false => format!("{host}:{SYSLOG_PORT}"),
+            let host = if has_port {
+                host.to_owned()
+            } else {
+                format!("{host}:{SYSLOG_PORT}")
             };
             Ok(match scheme {
                 "tcp+tls" => Address::Tls(host),
@@ -385,9 +389,10 @@ fn tls_settings(host: &str, options: &Labels) -> ClientTlsOptions {
     ClientTlsOptions {
         name: name.trim_matches(['[', ']']).to_owned(),
         // As in Docker, the option's presence disables verification, whatever its value.
-        ca: match options.contains_key("syslog-tls-skip-verify") {
-            true => None,
-            false => Some(ca_file().unwrap_or_else(|| DEFAULT_CA_BUNDLE.into())),
+        ca: if options.contains_key("syslog-tls-skip-verify") {
+            None
+        } else {
+            Some(ca_file().unwrap_or_else(|| DEFAULT_CA_BUNDLE.into()))
         },
         client_cert: (cert.is_some() || key.is_some())
             .then(|| (cert.unwrap_or_default(), key.unwrap_or_default())),

@@ -63,9 +63,10 @@ impl Volumes {
     /// Empties the ledger of a volume that has got other files.
     pub(crate) fn forget_project_files(&self, name: &str) -> Result<()> {
         let path = self.root.join(name).join(LEDGER);
-        match path.exists() {
-            true => mirror::write(&path, &Ledger::default()),
-            false => Ok(()),
+        if path.exists() {
+            mirror::write(&path, &Ledger::default())
+        } else {
+            Ok(())
         }
     }
 
@@ -299,9 +300,10 @@ impl<'a> Update<'a> {
         let removals = all.clone().rev().filter(|(_, (_, it))| it.is_none());
         let mut held_back = Vec::new();
         for (index, (path, entry)) in removals.chain(all.filter(|(_, (_, it))| it.is_some())) {
-            match self.change(path, entry.as_ref(), &self.staged(index))? || entry.is_none() {
-                true => self.ledger.record(path, entry.as_ref()),
-                false => held_back.push(path.clone()),
+            if self.change(path, entry.as_ref(), &self.staged(index))? || entry.is_none() {
+                self.ledger.record(path, entry.as_ref())
+            } else {
+                held_back.push(path.clone())
             }
         }
         for parent in changes

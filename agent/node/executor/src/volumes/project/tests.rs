@@ -31,7 +31,7 @@ fn show(dir: &Path) -> String {
             fs::read_to_string(dir.join(&path)).unwrap()
         )),
     });
-    Vec::from_iter(words).join(" ")
+    words.collect::<Vec<_>>().join(" ")
 }
 
 fn volume() -> tempfile::TempDir {
@@ -42,12 +42,11 @@ fn volume() -> tempfile::TempDir {
 
 fn update(dir: &Path, top: &str, release: &str) -> io::Result<String> {
     let held_back = Update::open(dir, top.as_ref())?.run(Some(&dir.join(release)), &|| (0, 0))?;
-    Ok(Vec::from_iter(
-        held_back
-            .iter()
-            .map(|it| it.strip_prefix(top).unwrap().to_str().unwrap()),
-    )
-    .join(" "))
+    Ok(held_back
+        .iter()
+        .map(|it| it.strip_prefix(top).unwrap().to_str().unwrap())
+        .collect::<Vec<_>>()
+        .join(" "))
 }
 
 #[test]

@@ -117,13 +117,15 @@ impl Volumes {
             volume.options.clear();
             mirror::write(&dir.join(RECORD), &volume)?;
         }
-        let (from, to, parent) = match has_dir {
-            true => (staged.join(DATA), dir.join(DATA), &dir),
-            false => (staged, dir.clone(), &self.root),
+        let (from, to, parent) = if has_dir {
+            (staged.join(DATA), dir.join(DATA), &dir)
+        } else {
+            (staged, dir.clone(), &self.root)
         };
-        let flags = match to.exists() {
-            true => RenameFlags::EXCHANGE,
-            false => RenameFlags::empty(),
+        let flags = if to.exists() {
+            RenameFlags::EXCHANGE
+        } else {
+            RenameFlags::empty()
         };
         rustix::fs::renameat_with(CWD, &from, CWD, &to, flags)
             .map_err(|e| disk::io_error("replace", &to, &e.into()))?;

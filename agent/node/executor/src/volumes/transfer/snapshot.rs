@@ -149,7 +149,11 @@ impl Snapshot {
             copy.read_exact_at(old, at)?;
             let pages = new.chunks(PAGE_BYTES).zip(old.chunks(PAGE_BYTES));
             let mut start = 0;
-            for run in Vec::from_iter(pages.map(|(new, old)| new != old)).chunk_by(bool::eq) {
+            for run in pages
+                .map(|(new, old)| new != old)
+                .collect::<Vec<_>>()
+                .chunk_by(bool::eq)
+            {
                 let end = length.min(start + run.len() * PAGE_BYTES);
                 if run[0] {
                     self.scratch

@@ -72,7 +72,7 @@ impl Place {
         let names = path
             .split(|byte| *byte == b'/')
             .filter(|name| !matches!(*name, b"" | b"."));
-        let mut names = Vec::from_iter(names.take(DEPTH_MAX + 1));
+        let mut names: Vec<_> = names.take(DEPTH_MAX + 1).collect();
         if names.len() > DEPTH_MAX {
             return Err(too_deep());
         }

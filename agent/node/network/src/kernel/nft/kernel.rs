@@ -123,9 +123,10 @@ impl Firewall {
         prepared: &PreparedTable,
     ) -> Result<()> {
         self.write(installed, prepared)?;
-        match installed.has_marker(prepared) {
-            true => self.reconcile_count(prepared),
-            false => Ok(()),
+        if installed.has_marker(prepared) {
+            self.reconcile_count(prepared)
+        } else {
+            Ok(())
         }
     }
 

@@ -70,7 +70,10 @@ pub(super) struct Chain {
 impl Chain {
     pub(super) fn read(volume: &str, dir: PathBuf, is_retired: bool) -> io::Result<Self> {
         let names = names_in(&dir.join(POINTS_DIR))?;
-        let mut numbers = Vec::from_iter(names.iter().filter_map(|name| name.parse::<u64>().ok()));
+        let mut numbers: Vec<_> = names
+            .iter()
+            .filter_map(|name| name.parse::<u64>().ok())
+            .collect();
         numbers.sort_unstable();
         let mut points = Vec::new();
         let mut leftovers = Vec::new();
@@ -114,7 +117,7 @@ impl Chain {
         }
         // The points between two compactions share one manifest.
         let manifests = self.points.iter().map(|point| point.manifest().metadata());
-        let mut manifests = Vec::from_iter(manifests.flatten());
+        let mut manifests: Vec<_> = manifests.flatten().collect();
         manifests.dedup_by_key(|manifest| manifest.ino());
         bytes += manifests.iter().map(|manifest| manifest.len()).sum::<u64>();
         if self.is_retired {

@@ -97,9 +97,10 @@ impl Points {
 
     /// Deletes points until the disk has room for `bytes` more, or none is left.
     pub(super) fn make_room(&self, bytes: u64) -> io::Result<()> {
-        match Space::of(&self.root)?.has_room_for_points(bytes) {
-            true => Ok(()),
-            false => self.lock().give_way(bytes),
+        if Space::of(&self.root)?.has_room_for_points(bytes) {
+            Ok(())
+        } else {
+            self.lock().give_way(bytes)
         }
     }
 }
@@ -237,7 +238,7 @@ impl Locked<'_> {
                 made_ms: point.stored.made.clock_ms,
                 is_open: self.state.open.contains(&point.stored.label.name),
             });
-            let ages = Vec::from_iter(ages);
+            let ages: Vec<_> = ages.collect();
             let Some(place) = retention::surplus(&ages, now.clock_ms, keep_ms, chain.is_retired)
             else {
                 break;
@@ -320,7 +321,7 @@ fn warn(replicas: &[&Replica], result: io::Result<()>) {
 
 /// Makes the points that are due before a round of these epochs changes the replicas.
 pub(super) fn before_round(members: &[(&Replica, Epoch)]) {
-    let replicas = Vec::from_iter(members.iter().map(|(replica, _)| *replica));
+    let replicas: Vec<_> = members.iter().map(|(replica, _)| *replica).collect();
     let Some((first, epoch)) = members.first() else {
         return;
     };
@@ -340,7 +341,7 @@ pub(super) fn before_round(members: &[(&Replica, Epoch)]) {
 
 /// Makes and deletes the points that are due after a round.
 pub(super) fn after_round(replicas: &mut [Replica], has_committed: bool) {
-    let replicas = Vec::from_iter(replicas.iter());
+    let replicas: Vec<_> = replicas.iter().collect();
     let Some(first) = replicas.first() else {
         return;
     };
@@ -350,9 +351,10 @@ pub(super) fn after_round(replicas: &mut [Replica], has_committed: bool) {
         for replica in &replicas {
             points.expire(&mut Chain::read(&replica.name, replica.dir.clone(), false)?)?;
         }
-        match has_committed {
-            true => points.give_way(0),
-            false => Ok(()),
+        if has_committed {
+            points.give_way(0)
+        } else {
+            Ok(())
         }
     };
     warn(&replicas, update());
@@ -405,7 +407,7 @@ impl Store {
         label: &PointLabel,
         deadline: Instant,
     ) -> io::Result<()> {
-        let names = Vec::from_iter(volumes.iter().map(String::as_str));
+        let names: Vec<_> = volumes.iter().map(String::as_str).collect();
         let mut replicas = self.lock_all_until(&names, Some(deadline))?;
         for replica in &mut replicas {
             replica.recover()?;

@@ -145,7 +145,7 @@ mod tests {
             .chain(215..=240);
         assert_eq!(
             kept(points, 240, 7 * DAY_MS, false),
-            Vec::from_iter(expected)
+            expected.collect::<Vec<_>>()
         );
     }
 
@@ -161,13 +161,13 @@ mod tests {
 
     #[test]
     fn releases_are_bounded_and_a_point_that_is_read_stays() {
-        let mut points = Vec::from_iter((0..60).map(|hour| point(Kind::Ordered, hour)));
+        let mut points: Vec<_> = (0..60).map(|hour| point(Kind::Ordered, hour)).collect();
         points[0].is_open = true;
         points.push(point(Kind::Reading, 60));
         let expected = [0].into_iter().chain(11..60);
         assert_eq!(
             kept(points, 60, 7 * DAY_MS, false),
-            Vec::from_iter(expected)
+            expected.collect::<Vec<_>>()
         );
     }
 

@@ -128,10 +128,7 @@ fn link_whole(
             disk::link(&path_of(id), &point.whole(id))?;
         }
     }
-    match has_any {
-        true => disk::sync(&dir),
-        false => Ok(()),
-    }
+    if has_any { disk::sync(&dir) } else { Ok(()) }
 }
 
 /// Returns true if the replica's file with this ID is still the one that `point` needs.

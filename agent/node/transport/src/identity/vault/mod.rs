@@ -112,9 +112,10 @@ impl Vault {
         let seal_path = dir.join(SECRETS_FILE);
         let key_path = dir.join(KEY_FILE);
         let is_member = dir.join(super::MEMBER_FILE).exists();
-        let seal = match is_member {
-            true => mirror::read_required(&seal_path),
-            false => mirror::read(&seal_path),
+        let seal = if is_member {
+            mirror::read_required(&seal_path)
+        } else {
+            mirror::read(&seal_path)
         };
         let mut damaged = seal.is_err().then_some(&seal_path);
         let log = match seal {

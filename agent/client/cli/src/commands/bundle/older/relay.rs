@@ -54,8 +54,9 @@ pub(super) fn deploy(
     let outcome: RelayOutcome = response.decode().map_err(|error: RequestError| {
         format!("lost the leader, so the outcome is unknown: deploy the bundle again: {error}")
     })?;
-    match outcome.deployed {
-        true => exit::print(&outcome.output),
-        false => Err(Exit::failure(outcome.output.trim_end())),
+    if outcome.deployed {
+        exit::print(&outcome.output)
+    } else {
+        Err(Exit::failure(outcome.output.trim_end()))
     }
 }

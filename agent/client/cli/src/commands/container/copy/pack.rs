@@ -10,9 +10,10 @@ use std::path::{Path, PathBuf};
 /// Writes `source` under `name`, and returns the bytes written. Follows no symlink, except `source`
 /// itself with `follow`.
 pub(super) fn pack(to: impl Write, source: &Path, name: &str, follow: bool) -> io::Result<u64> {
-    let top = match follow {
-        true => source.canonicalize()?,
-        false => source.to_owned(),
+    let top = if follow {
+        source.canonicalize()?
+    } else {
+        source.to_owned()
     };
     let mut tar = TarWriter::new(to, Format::Gnu);
     let mut pending = vec![(top, PathBuf::from(name))];

@@ -79,9 +79,10 @@ fn write_entry(
         Kind::Symlink => {
             let _ = fs::remove_file(&path);
             std::os::unix::fs::symlink(entry.os_link(), &path)?;
-            match keep_owner {
-                true => std::os::unix::fs::lchown(&path, Some(entry.uid), Some(entry.gid)),
-                false => Ok(()),
+            if keep_owner {
+                std::os::unix::fs::lchown(&path, Some(entry.uid), Some(entry.gid))
+            } else {
+                Ok(())
             }
         }
         // Creating one needs a privilege.

@@ -81,7 +81,7 @@ impl DockerIgnore {
             .ancestors()
             .take_while(|above| *above != wanted && *above != self.root);
         let relative = below.filter_map(|above| above.strip_prefix(&self.root).ok());
-        let names = Vec::from_iter(relative.map(sys::with_slashes));
+        let names: Vec<_> = relative.map(sys::with_slashes).collect();
         let matches = |pattern: &&Pattern| names.iter().any(|name| pattern.regex.is_match(name));
         let last = self.patterns.iter().rfind(matches);
         last.is_some_and(|pattern| !pattern.is_exception)

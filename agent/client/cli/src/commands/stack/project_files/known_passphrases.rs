@@ -36,7 +36,7 @@ impl KnownPassphrases {
             .lines()
             .map(str::to_owned)
             .collect();
-        let mut files = Vec::from_iter(private_files.iter().map(PathBuf::from));
+        let mut files: Vec<_> = private_files.iter().map(PathBuf::from).collect();
         let mut dirs = vec![root.to_owned()];
         for depth in 0..=SEARCH_DEPTH {
             files.extend(dirs.iter().flat_map(|dir| NAMES.map(|name| dir.join(name))));

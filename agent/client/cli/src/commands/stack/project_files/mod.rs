@@ -54,7 +54,7 @@ pub(crate) fn carry(project: &mut Project, own_files: &[&str]) -> CliResult<Proj
     let mut packer = Packer::new(&root, KnownPassphrases::find(&root, own_files));
     let builds = project.loaded.builds().values();
     let contexts = builds.filter_map(|build| fs::canonicalize(&build.context).ok());
-    for dir in BTreeSet::from_iter(contexts.chain([root.clone()])) {
+    for dir in contexts.chain([root.clone()]).collect::<BTreeSet<_>>() {
         if dir.starts_with(&root) && dir.is_dir() {
             let file = dir.join(".dockerignore");
             packer.ignores.push(DockerIgnore::read(&dir, &file)?);
@@ -259,9 +259,10 @@ fn leave_on_node(
     if has_content(&source) || dir.parent().is_some() && source.starts_with(dir) {
         mount.set_creates_source(false);
     }
-    let outcome = match mount.creates_source() {
-        true => "it is created if no node has it",
-        false => "a node must have this path",
+    let outcome = if mount.creates_source() {
+        "it is created if no node has it"
+    } else {
+        "a node must have this path"
     };
     packer
         .left_out

@@ -37,11 +37,13 @@ pub(crate) fn prepare_deploy(
         .services
         .values_mut()
         .flat_map(|service| &mut service.volumes.0);
-    let own = Vec::from_iter(mounts.filter(|mount| {
-        mount.creates_source()
-            && is_ordinary_path(&mount.source)
-            && has_content(mount.source.as_ref())
-    }));
+    let own: Vec<_> = mounts
+        .filter(|mount| {
+            mount.creates_source()
+                && is_ordinary_path(&mount.source)
+                && has_content(mount.source.as_ref())
+        })
+        .collect();
     if !own.is_empty() && !node_sees(inv, &project.dir)? {
         for mount in own {
             mount.set_creates_source(false);

@@ -45,9 +45,10 @@ fn report(findings: &mut Findings, age: &BackupAge) {
     } else if is_due || age.seconds.is_none() {
         text += ": `skep swarm backup -o FILE` makes one";
     }
-    let severity = match is_due {
-        true => Severity::Warning,
-        false => Severity::Pass,
+    let severity = if is_due {
+        Severity::Warning
+    } else {
+        Severity::Pass
     };
     findings.add(severity, "backup", &text);
 }

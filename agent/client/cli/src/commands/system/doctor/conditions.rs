@@ -10,9 +10,10 @@ pub(super) fn check(findings: &mut Findings, inv: &Invocation) {
         // A restricted worker may not ask.
         Err(error) if error.status == Some(403) => return,
         Err(error) => {
-            let reason = match error.is_not_found() {
-                true => "this node or its leader is too old: run `swarm upgrade`".to_owned(),
-                false => error.to_string(),
+            let reason = if error.is_not_found() {
+                "this node or its leader is too old: run `swarm upgrade`".to_owned()
+            } else {
+                error.to_string()
             };
             return findings.add(
                 Severity::Warning,

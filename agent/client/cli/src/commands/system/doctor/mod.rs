@@ -52,9 +52,10 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
     match &info {
         Ok(info) => {
             let version = &info.server_version;
-            let place = match matches!(host, Host::Fleet(_)) || inv.client.node().is_some() {
-                true => format!("{host}, on {}", info.name),
-                false => host.to_string(),
+            let place = if matches!(host, Host::Fleet(_)) || inv.client.node().is_some() {
+                format!("{host}, on {}", info.name)
+            } else {
+                host.to_string()
             };
             findings.add(Severity::Pass, "agent", &format!("{version} at {place}"));
             is_disk_reported = check_warnings(&mut findings, &info.warnings);
@@ -89,9 +90,10 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
         machine::check(&mut findings, &facts, is_disk_reported);
     }
     exit::print(&table::align(&findings.text, 0, 2))?;
-    match findings.has_problem {
-        true => Err(Exit::quiet(1)),
-        false => Ok(()),
+    if findings.has_problem {
+        Err(Exit::quiet(1))
+    } else {
+        Ok(())
     }
 }
 
@@ -136,11 +138,10 @@ fn check_warnings(findings: &mut Findings, warnings: &[String]) -> bool {
 
 /// Reports that the agent is unreachable, with the likely cause and fix.
 fn report_unreachable_agent(findings: &mut Findings, error: &RequestError, is_local: bool) {
-    let remedy = match error.kind == crate::client::RequestErrorKind::PermissionDenied {
-        true => ": be root, or a member of the group docker",
-        false => {
-            " Start the agent with `systemctl start skep` or, as root, `skep agent`; `journalctl -u skep` shows why it exited"
-        }
+    let remedy = if error.kind == crate::client::RequestErrorKind::PermissionDenied {
+        ": be root, or a member of the group docker"
+    } else {
+        " Start the agent with `systemctl start skep` or, as root, `skep agent`; `journalctl -u skep` shows why it exited"
     };
     findings.add(Severity::Problem, "agent", &format!("{error}{remedy}"));
     let in_use = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, PORT))
@@ -247,7 +248,7 @@ fn name_managers(findings: &mut Findings, swarm: &SwarmInfo, peers: &[GossipStat
     });
     let text = format!(
         "this worker reaches the leader. To check the whole swarm, run `doctor` on a manager: {}",
-        Vec::from_iter(names).join(", ")
+        names.collect::<Vec<_>>().join(", ")
     );
     findings.add(Severity::Pass, "swarm", &text);
 }

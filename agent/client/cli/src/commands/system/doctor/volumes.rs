@@ -33,7 +33,11 @@ pub(super) fn check(findings: &mut Findings, inv: &Invocation, nodes: &[Node]) {
             &format!("{}@{}", volume.name, volume.node_id),
         )
     };
-    let unreported = Vec::from_iter(volumes.locations.iter().filter(|it| !is_condition(it)));
+    let unreported: Vec<_> = volumes
+        .locations
+        .iter()
+        .filter(|it| !is_condition(it))
+        .collect();
     for location in unreported {
         for warning in &location.warnings {
             let text = format!(
@@ -54,13 +58,16 @@ fn check_replicas(findings: &mut Findings, inv: &Invocation) {
         all.any(|it| format!("{}: {}", it.summary, it.remedy).contains(text))
     };
     let warnings = match crate::commands::volume_copies::get(inv, "") {
-        Ok(all) => Vec::from_iter(all.iter().flat_map(|volume| {
-            volume
-                .warnings
-                .iter()
-                .filter(|text| !is_listed(&volume.name, text))
-                .map(|it| format!("{}: {it}", volume.name))
-        })),
+        Ok(all) => all
+            .iter()
+            .flat_map(|volume| {
+                volume
+                    .warnings
+                    .iter()
+                    .filter(|text| !is_listed(&volume.name, text))
+                    .map(|it| format!("{}: {it}", volume.name))
+            })
+            .collect::<Vec<_>>(),
         // The leader is too old to have any.
         Err(error) if error.is_not_found() => return,
         Err(error) => vec![format!("failed to list the replicated volumes: {error}")],

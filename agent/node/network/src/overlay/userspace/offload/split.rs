@@ -55,9 +55,10 @@ fn segment_headers(header: VirtioHeader, layout: TcpLayout, frame: &[u8]) -> Opt
         return None;
     }
     // The kernel's partial sum is right even with a routing header, but includes the length.
-    let addresses = match header.needs_checksum {
-        true => Checksum::of(&frame[tcp + TCP_CHECKSUM..][..2]).with_field(!tcp_length),
-        false => layout.address_sum(frame),
+    let addresses = if header.needs_checksum {
+        Checksum::of(&frame[tcp + TCP_CHECKSUM..][..2]).with_field(!tcp_length)
+    } else {
+        layout.address_sum(frame)
     };
     let sequence = layout.sequence(frame);
     let id = field(frame, ip + IPV4_ID);

@@ -82,18 +82,20 @@ impl TcpLayout {
 
     /// Returns the sum of the pseudo-header, without its length.
     pub(super) fn address_sum(self, frame: &[u8]) -> Checksum {
-        let addresses = match self.is_v6 {
-            true => self.ip + IPV6_ADDRESSES..self.ip + IPV6_BYTES,
-            false => self.ip + IPV4_ADDRESSES..self.ip + IPV4_BYTES,
+        let addresses = if self.is_v6 {
+            self.ip + IPV6_ADDRESSES..self.ip + IPV6_BYTES
+        } else {
+            self.ip + IPV4_ADDRESSES..self.ip + IPV4_BYTES
         };
         Checksum::of(&frame[addresses]).with_field(PROTOCOL_TCP.into())
     }
 
     /// Returns the position of the IP length field, and its value in a frame of `size` bytes.
     pub(super) fn ip_length(self, size: usize) -> (usize, usize) {
-        match self.is_v6 {
-            true => (self.ip + IPV6_LENGTH, size - self.ip - IPV6_BYTES),
-            false => (self.ip + IPV4_LENGTH, size - self.ip),
+        if self.is_v6 {
+            (self.ip + IPV6_LENGTH, size - self.ip - IPV6_BYTES)
+        } else {
+            (self.ip + IPV4_LENGTH, size - self.ip)
         }
     }
 
