@@ -355,14 +355,18 @@ fn node_behind_proxy(
     (certificate, key): &(rcgen::Certificate, KeyPair),
     client: Option<&rcgen::Certificate>,
 ) -> Node {
-    let builder = ServerConfig::builder_with_protocol_versions(&[&TLS12]);
+    let provider = skep_http::CipherPreference::detect().provider();
+    let builder = ServerConfig::builder_with_provider(provider.clone());
+    let builder = builder.with_protocol_versions(&[&TLS12]).unwrap();
     let builder = match client {
         None => builder.with_no_client_auth(),
         Some(client) => {
             let mut roots = RootCertStore::empty();
             roots.add(client.der().clone()).unwrap();
             builder.with_client_cert_verifier(
-                WebPkiClientVerifier::builder(roots.into()).build().unwrap(),
+                WebPkiClientVerifier::builder_with_provider(roots.into(), provider)
+                    .build()
+                    .unwrap(),
             )
         }
     };

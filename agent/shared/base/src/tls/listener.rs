@@ -322,12 +322,12 @@ mod tests {
         listener.process_new_packets().unwrap();
         let suite = listener.negotiated_cipher_suite().unwrap();
         if suite.tls13().is_some() {
-            use rustls::quic::{ClientConnection, ServerConnection, Version::V1};
+            use rustls::quic::{ClientConnection, ServerConnection, Space, Version::V1};
             let mut hello = Vec::new();
             let mut dialer = ClientConnection::new(client, V1, name, vec![0]).unwrap();
             dialer.write_hs(&mut hello);
             let mut listener = ServerConnection::new(server, V1, vec![0]).unwrap();
-            listener.read_hs(&hello).unwrap();
+            listener.read_hs_in_space(&hello, Space::Initial).unwrap();
             assert_eq!(listener.negotiated_cipher_suite(), Some(suite));
         }
         suite.suite()
