@@ -97,7 +97,7 @@ jobs:
           key: rust-${{ steps.prepare.outputs.rust }}-${{ hashFiles('Cargo.lock', 'Cargo.toml', 'cross/build', 'tests/run') }}
           restore-keys: rust-${{ steps.prepare.outputs.rust }}-
 
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none

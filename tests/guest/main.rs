@@ -8,6 +8,7 @@ mod clock;
 mod floating;
 mod package;
 mod pi5;
+mod quickstart;
 mod replication;
 mod settings;
 mod shutdown;

@@ -64,6 +64,7 @@ pub struct Guest {
     name: ResourceName,
     /// Its place among the guests of its LAN, from 0.
     number: u8,
+    qemu_options: &'static [&'static str],
     qemu: Option<Background>,
     _dhcp: Arc<Background>,
     lan: Arc<Lan>,
@@ -75,7 +76,21 @@ impl Guest {
     /// # Panics
     /// When the image is missing or the guest does not boot.
     pub fn start() -> Self {
+        Self::start_with(&[])
+    }
+
+    /// Like `start`, with a clock that advances by 1 ns for each instruction. The guest's programs
+    /// then see a CPU like a board's, however slow the emulation is.
+    ///
+    /// # Panics
+    /// When the image is missing or the guest does not boot.
+    pub fn start_with_instruction_clock() -> Self {
+        Self::start_with(&["-icount", "shift=0"])
+    }
+
+    fn start_with(qemu_options: &'static [&'static str]) -> Self {
         let [mut guest] = Self::without_disks();
+        guest.qemu_options = qemu_options;
         let mut copy = Command::new("cp");
         copy.arg("--sparse=always")
             .args([Self::image(), guest.disk()]);
@@ -118,6 +133,7 @@ impl Guest {
                 system,
                 name,
                 number: count - 1,
+                qemu_options: &[],
                 qemu: None,
                 _dhcp: Arc::clone(&dhcp),
                 lan: Arc::clone(&lan),
@@ -159,6 +175,7 @@ impl Guest {
             .args(["-serial", "stdio", "-m", "512", "-smp", "1"])
             .args(["-accel", "tcg,tb-size=1024"])
             .args(self.system.machine_options())
+            .args(self.qemu_options)
             .args(["-append", cmdline.ok()])
             .args([
                 "-drive",
