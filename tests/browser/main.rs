@@ -121,7 +121,7 @@ fn the_page_says_what_a_role_may_not_do_and_shows_the_rest() {
     cluster.load("busybox");
     let create = "service create -d --name sick --restart-condition none --stop-signal KILL \
         --health-cmd false --health-interval 1s --health-retries 1 busybox tail -f /proc/version";
-    cluster[0].skep(&Vec::from_iter(create.split(' '))).ok();
+    cluster[0].skep(&create.split(' ').collect::<Vec<_>>()).ok();
     let laptop = Laptop::new(cluster[0].lan());
     let desk = desk();
     // The desk has no network, so the laptop's proxy holds the key.

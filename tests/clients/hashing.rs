@@ -17,7 +17,7 @@ fn hashed_bytes(node: &Node) -> u64 {
 /// beside that.
 #[track_caller]
 fn assert_passes(what: &str, nodes: &[(&Node, f64)], step: impl FnOnce()) {
-    let before = Vec::from_iter(nodes.iter().map(|(node, _)| hashed_bytes(node)));
+    let before: Vec<_> = nodes.iter().map(|(node, _)| hashed_bytes(node)).collect();
     step();
     for ((node, expected), before) in nodes.iter().zip(before) {
         let passes = (hashed_bytes(node) - before) as f64 / LAYER_BYTES as f64;
@@ -58,7 +58,7 @@ fn a_byte_of_a_layer_passes_sha_256_once() {
     fs::write(path("registry.yml"), config).unwrap();
     let _registry = first.spawn(&["docker-registry", "serve", &path("registry.yml")]);
     let skep = |line: &str| {
-        first.skep(&Vec::from_iter(line.split(' '))).ok();
+        first.skep(&line.split(' ').collect::<Vec<_>>()).ok();
     };
     let remove_all = || {
         for node in [first, second] {

@@ -32,7 +32,7 @@ fn reboots(node: &Node) -> usize {
 }
 
 fn skep(node: &Node, line: &str) -> CmdOutput {
-    node.skep(&Vec::from_iter(line.split(' ')))
+    node.skep(&line.split(' ').collect::<Vec<_>>())
 }
 
 fn wait_for_managers(cluster: &Cluster) {

@@ -10,7 +10,7 @@ fn a_replica_of_a_busy_volume_is_one_instant_and_the_writer_is_thawed() {
     let guest = Guest::start();
     guest.install(&[]).ok();
     let manager = Node::start_in(guest.lan(), "manager");
-    let skep = |line: &str| manager.skep(&Vec::from_iter(line.split(' ')));
+    let skep = |line: &str| manager.skep(&line.split(' ').collect::<Vec<_>>());
     skep("swarm init").ok();
     let token = skep("swarm join-token -q worker");
     let address = manager.address();

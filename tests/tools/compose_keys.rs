@@ -85,6 +85,6 @@ fn a_container_sees_the_same_as_under_compose() {
     .ok();
     let ours = observe(&node, |number| format!(r"shop_case{number}\."));
     let pairs = CASES.iter().zip(theirs.iter().zip(&ours));
-    let different = Vec::from_iter(pairs.filter(|(_, (theirs, ours))| theirs != ours));
+    let different: Vec<_> = pairs.filter(|(_, (theirs, ours))| theirs != ours).collect();
     assert!(different.is_empty(), "{different:#?}");
 }

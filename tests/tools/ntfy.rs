@@ -14,7 +14,8 @@ fn ntfy_shows_a_dead_board_with_twelve_services_as_one_message() {
     // The test's own polling would use up the requests that ntfy allows one address.
     let limit = "--visitor-request-limit-exempt-hosts=127.0.0.1";
     let _ntfy = cluster[0].spawn(&[&tool_path("ntfy"), "serve", "--listen-http", SERVER, limit]);
-    let skep = |cluster: &Cluster, line: &str| cluster[0].skep(&Vec::from_iter(line.split(' ')));
+    let skep =
+        |cluster: &Cluster, line: &str| cluster[0].skep(&line.split(' ').collect::<Vec<_>>());
     let messages = |cluster: &Cluster, topic: &str| {
         let url = format!("http://{SERVER}/{topic}/json?poll=1");
         let lines = cluster[0]
@@ -23,7 +24,9 @@ fn ntfy_shows_a_dead_board_with_twelve_services_as_one_message() {
         let parsed = lines
             .lines()
             .map(|line| serde_json::from_str::<Value>(line).unwrap());
-        Vec::from_iter(parsed.map(|json| json["message"].as_str().unwrap().to_owned()))
+        parsed
+            .map(|json| json["message"].as_str().unwrap().to_owned())
+            .collect::<Vec<_>>()
     };
     for (topic, query, start) in [
         ("templated", "?template=alertmanager", "Status: Firing"),

@@ -173,7 +173,7 @@ impl Fault {
             Self::InterruptedMove(outage) => {
                 let command = move_to(replica);
                 let mut client = swarm.cluster[swarm.via]
-                    .spawn_client(Client::Skep, &Vec::from_iter(command.split(' ')));
+                    .spawn_client(Client::Skep, &command.split(' ').collect::<Vec<_>>());
                 let stage = random.pick(&["copying", "stopping", "stopping"]);
                 within(PATIENCE, "the move is under way", || {
                     (client.has_exited() || client.output().contains(stage)).then_some(())

@@ -71,8 +71,8 @@ impl Ledger {
     pub(super) fn update(&mut self) {
         self.file.read_to_string(&mut self.unread).unwrap();
         let complete = self.unread.rfind('\n').map_or(0, |it| it + 1);
-        for line in String::from_iter(self.unread.drain(..complete)).lines() {
-            let words = Vec::from_iter(line.split(' '));
+        for line in self.unread.drain(..complete).collect::<String>().lines() {
+            let words: Vec<_> = line.split(' ').collect();
             let id = words[0];
             let time = words[1].parse().unwrap();
             let run = self.runs.entry(id.to_owned()).or_default();
@@ -98,7 +98,7 @@ impl Ledger {
     fn prefix(&self, spans: &[&str]) -> Vec<(String, usize)> {
         let mut found = Vec::new();
         for span in spans {
-            let fields = Vec::from_iter(span.split('|'));
+            let fields: Vec<_> = span.split('|').collect();
             let [first, last, count] = [1, 2, 3].map(|it| fields[it].parse::<usize>().unwrap());
             let writer = &self.runs[fields[0]];
             let before = writer.rows_found();

@@ -69,16 +69,19 @@ fn every_copy_is_sound_and_within_its_reported_lag() {
     let began = now();
     let mut seeds = Random { state: seed as u64 };
     let failed = thread::scope(|scope| {
-        let swarms = Vec::from_iter((0..faults).zip(SETUPS).map(|(index, setup)| {
-            let count = (faults - index).div_ceil(SETUPS.len());
-            let random = Random {
-                state: seeds.below(usize::MAX) as u64,
-            };
-            let thread = thread::Builder::new().name(format!("databases-{index}"));
-            thread
-                .spawn_scoped(scope, move || run(setup, count, random, summary))
-                .unwrap()
-        }));
+        let swarms: Vec<_> = (0..faults)
+            .zip(SETUPS)
+            .map(|(index, setup)| {
+                let count = (faults - index).div_ceil(SETUPS.len());
+                let random = Random {
+                    state: seeds.below(usize::MAX) as u64,
+                };
+                let thread = thread::Builder::new().name(format!("databases-{index}"));
+                thread
+                    .spawn_scoped(scope, move || run(setup, count, random, summary))
+                    .unwrap()
+            })
+            .collect();
         swarms.into_iter().filter_map(|it| it.join().err()).count()
     });
     let summary = summary.lock().unwrap();

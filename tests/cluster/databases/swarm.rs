@@ -201,7 +201,7 @@ impl Swarm {
     }
 
     pub(super) fn skep(&self, command: &str) -> CmdOutput {
-        self.cluster[self.via].skep(&Vec::from_iter(command.split(' ')))
+        self.cluster[self.via].skep(&command.split(' ').collect::<Vec<_>>())
     }
 
     /// Repeats a command that may meet an election, or a node that is not back yet.
@@ -304,7 +304,7 @@ impl Drop for Swarm {
         for Ledger { name, .. } in &self.ledgers {
             let path = self.cluster[0].dir().join(format!("ledger/{name}.log"));
             let log = fs::read_to_string(path).unwrap_or_default();
-            let lines = Vec::from_iter(log.lines());
+            let lines: Vec<_> = log.lines().collect();
             let tail = &lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..];
             eprintln!("-- the end of {name}'s log\n{}", tail.join("\n"));
         }

@@ -6,7 +6,7 @@ use std::fs;
 const PASSWORD: &str = "hunter2-hunter2";
 
 fn skep(node: &Node, line: &str) -> String {
-    let output = node.skep(&Vec::from_iter(line.split(' ')));
+    let output = node.skep(&line.split(' ').collect::<Vec<_>>());
     output.ok().to_owned()
 }
 

@@ -53,7 +53,7 @@ fn check_writes(node: &Node, what: &str, copies: u64, work: impl FnOnce() + Send
 }
 
 fn skep(node: &Node, command: &str) -> String {
-    node.skep(&Vec::from_iter(command.split(' ')))
+    node.skep(&command.split(' ').collect::<Vec<_>>())
         .ok()
         .to_owned()
 }

@@ -183,7 +183,9 @@ fn every_text_file_is_read_as_windows_saves_it() {
     ];
     for (files, command, expected) in table {
         let paths = files.split(' ').map(|name| fleet.path(name));
-        let files = Vec::from_iter(paths.map(|path| (fs::read_to_string(&path).unwrap(), path)));
+        let files: Vec<_> = paths
+            .map(|path| (fs::read_to_string(&path).unwrap(), path))
+            .collect();
         for encode in encodings {
             for (text, path) in &files {
                 fs::write(

@@ -69,7 +69,7 @@ fn a_restricted_worker_takes_signed_releases_and_a_bad_one_is_rolled_back() {
     let create = |content: &str, more_services: &str, flags: &str| {
         fs::write(fleet.path("content"), content).unwrap();
         let flags = format!("--stack shop --prune --rollback-on-failure --with-secrets {flags}");
-        fleet.create_bundle(&stack(more_services), &Vec::from_iter(flags.split(' ')));
+        fleet.create_bundle(&stack(more_services), &flags.split(' ').collect::<Vec<_>>());
     };
     let signed = "--sign key --passphrase-file phrase";
     create(
@@ -80,7 +80,7 @@ fn a_restricted_worker_takes_signed_releases_and_a_bad_one_is_rolled_back() {
     let flags = format!(
         "--managers 1 --bundle shop.skep --bundle-key {PUBLIC_KEY} --passphrase-file phrase"
     );
-    fleet.init(&Vec::from_iter(flags.split(' '))).ok();
+    fleet.init(&flags.split(' ').collect::<Vec<_>>()).ok();
     let lan = Arc::new(Lan::new());
     let [mut founder, mut worker] = ["founder", "member"].map(|it| fleet.flash(&lan, it));
     let card = worker.card().display().to_string();
@@ -122,7 +122,7 @@ fn a_restricted_worker_takes_signed_releases_and_a_bad_one_is_rolled_back() {
     let older = drop_bundle(&fleet, &worker, "shop.2.skep").unwrap_err();
     assert!(older.contains("newer"), "{older}");
     let removals = "events --since 1h --until 0s --filter type=service --filter event=remove";
-    let removals = founder.skep(&Vec::from_iter(removals.split(' ')));
+    let removals = founder.skep(&removals.split(' ').collect::<Vec<_>>());
     assert!(
         removals.ok().contains(&info(&worker, "{{.Name}}")),
         "{removals}"

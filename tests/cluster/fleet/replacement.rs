@@ -5,7 +5,7 @@ use skep_tests::{CmdOutput, Fleet, Lan};
 use std::sync::Arc;
 
 fn skep(node: &Node, line: &str) -> CmdOutput {
-    node.skep(&Vec::from_iter(line.split(' ')))
+    node.skep(&line.split(' ').collect::<Vec<_>>())
 }
 
 /// Returns the founder, which is the only manager, and a member.

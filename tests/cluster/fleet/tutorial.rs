@@ -150,7 +150,7 @@ fn every_command_of_the_tutorial_does_what_it_says() {
     let page = fs::read_to_string(root().join("docs/tutorial.md")).unwrap();
     let (to_first_page, _) = page.split_once("\ncurl ").unwrap();
     assert_eq!(to_first_page.matches("\nskep ").count(), 5);
-    for pair in Vec::from_iter(page.split("```")).chunks_exact(2) {
+    for pair in page.split("```").collect::<Vec<_>>().chunks_exact(2) {
         let prose = pair[0];
         let (language, code) = pair[1].split_once('\n').unwrap();
         prose

@@ -82,7 +82,10 @@ fn every_manager_names_each_broken_service_and_no_other() {
     }
     cluster.wait_for_tasks(0, "fine", 3, &[]);
     for node in [&cluster[0], &cluster[1]] {
-        wait_for_list(node, &Vec::from_iter(expected.iter().map(String::as_str)));
+        wait_for_list(
+            node,
+            &expected.iter().map(String::as_str).collect::<Vec<_>>(),
+        );
         until("doctor and the metrics have the same list", || {
             let doctor = skep(node, "doctor");
             let page = metrics(node);

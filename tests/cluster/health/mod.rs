@@ -24,7 +24,7 @@ fn listed(node: &Node) -> BTreeSet<String> {
 
 #[track_caller]
 fn wait_for_list(node: &Node, expected: &[&str]) {
-    let expected = BTreeSet::from_iter(expected.iter().map(|it| it.to_string()));
+    let expected: BTreeSet<_> = expected.iter().map(|it| it.to_string()).collect();
     let mut last = BTreeSet::new();
     within(TIMEOUT, &format!("the conditions are {expected:?}"), || {
         std::thread::sleep(Duration::from_millis(500));

@@ -88,7 +88,7 @@ fn start_shop() -> Cluster {
 fn backup(node: &Node, flags: &str) -> (PathBuf, CmdOutput) {
     let file = node.dir().join("site.backup");
     let command = format!("swarm backup --with-volumes -o {} {flags}", file.display());
-    let arguments = Vec::from_iter(command.split_whitespace());
+    let arguments: Vec<_> = command.split_whitespace().collect();
     let output = node.client_with_input(Client::Skep, &arguments, PASSPHRASE.as_bytes());
     (file, output)
 }
@@ -295,7 +295,7 @@ fn missing_volumes_are_named_and_those_of_one_name_stay_apart() {
     );
     let names = skep(&cluster[3], "volume ls -q");
     let read = |name| fs::read_to_string(files(&cluster[3], name).join("rows")).unwrap();
-    let mut contents = Vec::from_iter(names.lines().into_iter().map(read));
+    let mut contents: Vec<_> = names.lines().into_iter().map(read).collect();
     contents.sort();
     assert_eq!(contents, ["0", "1"], "{names}");
 }

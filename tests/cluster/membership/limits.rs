@@ -94,7 +94,7 @@ fn costly_requests_are_rejected_with_the_name_of_the_limit() {
 
     let ports = (1..=20_000).map(|port| json!({"TargetPort": port, "PublishedPort": port}));
     let mut published = unschedulable_spec("ports", 1, json!({}));
-    published["EndpointSpec"] = json!({"Ports": Vec::from_iter(ports)});
+    published["EndpointSpec"] = json!({"Ports": ports.collect::<Vec<_>>()});
     assert_limit_error(
         &node,
         create,
@@ -218,7 +218,7 @@ fn extends_cannot_exhaust_the_clients_stack_or_memory() {
     let file = node.dir().join("stack.yml");
     let config = |base: &str, count: usize, parent: fn(usize) -> usize| {
         let others = (1..count).map(|n| format!("  s{n}: {{extends: s{}}}\n", parent(n)));
-        let text = format!("services:\n  s0: {base}\n{}", String::from_iter(others));
+        let text = format!("services:\n  s0: {base}\n{}", others.collect::<String>());
         fs::write(&file, text).unwrap();
         node.skep(&["stack", "config", "-c", file.to_str().unwrap()])
     };
@@ -226,7 +226,7 @@ fn extends_cannot_exhaust_the_clients_stack_or_memory() {
     config("{image: web}", 20_000, |n| n - 1).fails_with("limit \"chain of extends\"");
     let large = format!("{{image: web, hostname: {}}}", "x".repeat(500_000));
     config(&large, 10_000, |_| 0).fails_with("limit \"copied by extends\"");
-    let variables = Vec::from_iter((0..10_000).map(|n| format!("V{n}=x")));
+    let variables: Vec<_> = (0..10_000).map(|n| format!("V{n}=x")).collect();
     let many = format!("{{image: web, environment: [{}]}}", variables.join(","));
     config(&many, 100, |_| 0).fails_with("limit \"copied by extends\"");
     fs::write(node.dir().join("many.env"), variables.join("\n")).unwrap();

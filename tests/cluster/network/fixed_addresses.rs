@@ -15,7 +15,7 @@ pub(super) fn stack_file(node: &Node, network: &str, services: &[&str]) -> Strin
         .map(|(n, keys)| format!("  s{n}: {{image: 'web:1', stop_signal: KILL, {keys}}}\n"));
     let text = format!(
         "networks:\n  lan: {{{network}}}\nservices:\n{}",
-        String::from_iter(services)
+        services.collect::<String>()
     );
     let path = node.dir().join("stack.yml");
     std::fs::write(&path, text).unwrap();

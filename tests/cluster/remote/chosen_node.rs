@@ -225,7 +225,11 @@ fn a_compose_name_on_another_node_wins_over_local_ids_for_either_client() {
     let cluster = Cluster::start(1, 1);
     cluster.load("busybox");
     for (node, other_node) in [(&cluster[0], "n1"), (&cluster[1], "n0")] {
-        let skep = |line: &str| node.skep(&Vec::from_iter(line.split(' '))).ok().to_owned();
+        let skep = |line: &str| {
+            node.skep(&line.split(' ').collect::<Vec<_>>())
+                .ok()
+                .to_owned()
+        };
         let id = skep("create busybox");
         let name = &id[..6];
         skep(&format!(

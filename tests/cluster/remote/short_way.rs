@@ -79,7 +79,7 @@ fn status_completion_and_ages_are_right_half_a_year_from_the_laptop() {
     let admin = |line: &str| laptop.skep("admin", line);
     admin("service create -q --name web -p 8000:8000 --constraint node.hostname==n1 web:1").ok();
     let status = admin("status");
-    let words = Vec::from_iter(status.ok().split_whitespace()).join(" ");
+    let words = status.ok().split_whitespace().collect::<Vec<_>>().join(" ");
     let url = format!("web 1/1 n1 http://{}:8000", cluster[1].address());
     for text in [
         &url,

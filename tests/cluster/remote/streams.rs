@@ -25,7 +25,7 @@ fn listen_with_tls(node: &mut Node, pem: &SelfSigned) -> String {
     let tls = format!("-H tcp://127.0.0.1:2376 --tlscacert {cert} --tlscert {cert} --tlskey {key}");
     let flags = format!("-H {} {tls}", node.host());
     node.stop_agent();
-    node.set_flags(&Vec::from_iter(flags.split(' ')));
+    node.set_flags(&flags.split(' ').collect::<Vec<_>>());
     node.start_agent();
     format!("--tlsverify {tls}")
 }
@@ -60,7 +60,7 @@ fn unread_input_costs_no_output_on_any_path() {
     let manager = &cluster[0];
     manager.load("busybox");
     let create = "service create -q --name box --mode global --stop-signal KILL busybox sleep 1d";
-    manager.skep(&Vec::from_iter(create.split(' '))).ok();
+    manager.skep(&create.split(' ').collect::<Vec<_>>()).ok();
     let [near, far] = [0, 1].map(|it| format!("exec -i {}", cluster[it].skep(&["ps", "-q"]).ok()));
     let laptop = laptop_at(&cluster, 0, &["admin"]);
     let _proxy = laptop.proxy("admin");

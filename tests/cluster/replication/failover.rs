@@ -102,7 +102,10 @@ fn a_returning_primary_becomes_a_replica_and_keeps_only_what_it_never_sent() {
         assert_eq!(copies(&cluster, 0, 2), [0, 1]);
         assert!(cluster[0].sent_bytes() - sent < 1 << 20);
         let kept = fs::read_dir(files(&cluster[1], "shop_data.diverged-1"));
-        let kept = kept.map(|all| Vec::from_iter(all.map(|file| file.unwrap().file_name())));
+        let kept = kept.map(|all| {
+            all.map(|file| file.unwrap().file_name())
+                .collect::<Vec<_>>()
+        });
         assert_eq!(kept.ok(), has_late_write.then(|| vec!["late".into()]));
         move_to(&cluster, 0, 1).ok();
     }

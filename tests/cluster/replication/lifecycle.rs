@@ -9,9 +9,11 @@ fn a_volume_is_verified_rebuilt_and_removed_on_all_nodes() {
     let mut cluster = Cluster::start(1, 2);
     cluster.load("busybox");
     let create = |flags: &str| {
-        cluster[0].docker(&Vec::from_iter(
-            format!("volume create -d replicated {flags}").split(' '),
-        ))
+        cluster[0].docker(
+            &format!("volume create -d replicated {flags}")
+                .split(' ')
+                .collect::<Vec<_>>(),
+        )
     };
     create("-o copies=0 shop_data").fails_with("use 1 to 5");
     create("../x").fails_with("invalid name");

@@ -36,7 +36,7 @@ fn replicated(options: &str) -> String {
 }
 
 fn skep(node: &Node, command: &str) -> CmdOutput {
-    node.skep(&Vec::from_iter(command.split(' ')))
+    node.skep(&command.split(' ').collect::<Vec<_>>())
 }
 
 fn files(node: &Node, volume: &str) -> PathBuf {
@@ -72,11 +72,10 @@ fn copies(cluster: &Cluster, via: usize, count: usize) -> Vec<usize> {
             "volume ps shop_data --format {{.State}}:{{.Node}}",
         )
         .out;
-        let ready = Vec::from_iter(
-            listed
-                .lines()
-                .filter_map(|it| cluster.number_of(it.strip_prefix("Ready:")?)),
-        );
+        let ready: Vec<_> = listed
+            .lines()
+            .filter_map(|it| cluster.number_of(it.strip_prefix("Ready:")?))
+            .collect();
         (listed.starts_with("Ready") && ready.len() == count).then_some(ready)
     })
 }

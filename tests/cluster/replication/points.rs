@@ -27,7 +27,7 @@ fn release(node: &Node, name: &str, options: &str) -> CmdOutput {
 
 fn read(node: &Node, volume: &str, file: &str) -> String {
     let text = fs::read_to_string(files(node, volume).join(file)).unwrap_or_default();
-    Vec::from_iter(text.split_whitespace()).join(" ")
+    text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 fn wait_for_starts(node: &Node, volume: &str, starts: &str) {

@@ -36,7 +36,7 @@ fn exec(cluster: &Cluster, service: &str, script: &str) -> (usize, String) {
             (output.code == 0).then(|| {
                 (
                     node,
-                    Vec::from_iter(output.out.split_whitespace()).join(" "),
+                    output.out.split_whitespace().collect::<Vec<_>>().join(" "),
                 )
             })
         })

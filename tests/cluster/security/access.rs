@@ -99,7 +99,7 @@ fn open_requests_end_when_their_node_loses_access() {
     let worker = &cluster[2];
     leader.load("busybox");
     let create = "service create -d --name db --constraint node.hostname==n0 busybox sh -c";
-    let mut create = Vec::from_iter(create.split(' '));
+    let mut create: Vec<_> = create.split(' ').collect();
     create.push(TICK);
     leader.skep(&create).ok();
     cluster.wait_for_tasks(0, "db", 1, &[1, 2]);
@@ -138,7 +138,7 @@ fn open_requests_end_when_their_node_loses_access() {
         for client in &mut clients {
             assert!(!client.has_exited(), "{restriction}: {}", client.output());
         }
-        node.skep(&Vec::from_iter(restriction.split(' '))).ok();
+        node.skep(&restriction.split(' ').collect::<Vec<_>>()).ok();
         for (command, client) in commands.iter().zip(&mut clients) {
             until(&format!("{command:?} ends after {restriction}"), || {
                 client.has_exited().then_some(())

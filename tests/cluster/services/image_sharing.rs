@@ -440,7 +440,7 @@ fn a_task_waits_for_a_silent_holder_and_asks_no_registry() {
     cluster.init();
     cluster[0].load("web1");
     let create = "service create -d --name web --constraint node.role==worker web:1";
-    cluster[0].skep(&Vec::from_iter(create.split(' '))).ok();
+    cluster[0].skep(&create.split(' ').collect::<Vec<_>>()).ok();
     let id = cluster[0].skep(&["image", "inspect", "-f", "{{.Id}}", "web:1"]);
     let config = cluster[0]
         .data_dir()
@@ -506,7 +506,7 @@ fn a_task_waits_for_a_loader_that_is_out_of_reach_and_names_it() {
     std::thread::sleep(Duration::from_secs(20));
     cluster[1].load("web1");
     let create = "service create -d --name web --constraint node.hostname==n2 web:1";
-    cluster[0].skep(&Vec::from_iter(create.split(' '))).ok();
+    cluster[0].skep(&create.split(' ').collect::<Vec<_>>()).ok();
     let wait_for_status = |manager: &Node, text: &str| {
         within(TRANSFER_TIMEOUT, text, || {
             let tasks = manager.skep(&["service", "ps", "--no-trunc", "web"]);

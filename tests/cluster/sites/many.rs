@@ -9,7 +9,7 @@ const MARK: &str = "the next release";
 
 /// The first `first_wave` sites have the label `ring=test`.
 fn run_rollouts(channel: &Channel, count: usize, first_wave: usize) {
-    let names = Vec::from_iter((0..count).map(|number| format!("shop-{number}")));
+    let names: Vec<_> = (0..count).map(|number| format!("shop-{number}")).collect();
     let ring = |number| if number < first_wave { "test" } else { "" };
     let rows = names
         .iter()
@@ -23,7 +23,7 @@ fn run_rollouts(channel: &Channel, count: usize, first_wave: usize) {
         ),
     );
     channel.publish("add", "--from sites.csv --poll 5s");
-    let boards = Vec::from_iter(names.iter().map(|name| channel.boot(name)));
+    let boards: Vec<_> = names.iter().map(|name| channel.boot(name)).collect();
     names
         .iter()
         .for_each(|name| drop(channel.wait_for(name, &["idle"])));

@@ -49,7 +49,7 @@ impl Scene {
 
     fn spawn(&self, line: &str) -> Background {
         self.node
-            .spawn_client(Client::Skep, &Vec::from_iter(line.split(' ')))
+            .spawn_client(Client::Skep, &line.split(' ').collect::<Vec<_>>())
     }
 
     fn freeze(&self, limit: &str) -> Background {

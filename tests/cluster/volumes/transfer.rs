@@ -44,10 +44,12 @@ fn describe(root: &Path, xattrs: Option<&str>) -> Vec<String> {
             .unwrap()
             .split_terminator('\0');
         let names = names.filter(|name| xattrs.is_some_and(|it| name.starts_with(it)));
-        let attributes = BTreeMap::from_iter(names.map(|name| {
-            let length = lgetxattr(&path, name, &mut value[..]).unwrap();
-            (name, value[..length].to_vec())
-        }));
+        let attributes: BTreeMap<_, _> = names
+            .map(|name| {
+                let length = lgetxattr(&path, name, &mut value[..]).unwrap();
+                (name, value[..length].to_vec())
+            })
+            .collect();
         let has_holes = meta.blocks() * 1024 < meta.len();
         let content = meta
             .is_file()
@@ -331,7 +333,10 @@ fn an_export_is_one_instant_of_files_that_keep_changing() {
     );
     assert_eq!(exports.ok().lines().count(), 4);
     for line in exports.lines() {
-        let rows = Vec::from_iter(line.split(' ').map(|it| it.parse::<u64>().unwrap()));
+        let rows: Vec<_> = line
+            .split(' ')
+            .map(|it| it.parse::<u64>().unwrap())
+            .collect();
         assert!(
             rows.iter().rev().is_sorted() && rows[0] - rows[2] <= 1,
             "{line}"

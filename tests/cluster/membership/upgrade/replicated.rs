@@ -28,7 +28,7 @@ echo "$QUERY_STRING" >>/data/rows && printf 'Content-Type: text/plain\r\n\r\ntak
 "#;
 
 fn client(node: &Node, line: &str) -> CmdOutput {
-    node.skep(&Vec::from_iter(line.split(' ')))
+    node.skep(&line.split(' ').collect::<Vec<_>>())
 }
 
 /// Repeats a command that fails while the swarm elects a leader or a node comes back.
