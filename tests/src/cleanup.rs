@@ -288,6 +288,7 @@ mod tests {
     use crate::{Background, until};
 
     #[test]
+    #[ignore = "needs root"]
     fn a_process_that_the_scan_misses_is_killed_through_its_cgroup() {
         let name = claim("c");
         let mut roots = ["/sys/fs/cgroup/pids", "/sys/fs/cgroup"]

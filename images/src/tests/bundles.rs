@@ -132,6 +132,7 @@ fn two_images() -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_bundle_contains_its_images_and_each_layer_once() {
     let fixture = Fixture::new();
     let images = names(&["web:1", "db:1"]);
@@ -172,6 +173,7 @@ fn a_bundle_contains_its_images_and_each_layer_once() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn merges_platforms_from_several_sources_and_filters_them() {
     let fixture = Fixture::new();
     let source_for = |platform: &str, content: &str| {
@@ -214,6 +216,7 @@ fn merges_platforms_from_several_sources_and_filters_them() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_incremental_bundle_omits_the_layers_of_its_base() {
     let fixture = Fixture::new();
     let images = names(&["web:1"]);
@@ -256,6 +259,7 @@ fn an_incremental_bundle_omits_the_layers_of_its_base() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn receive_reports_images_that_no_user_had_loaded_before() {
     let fixture = Fixture::new();
     let store = fixture.store("a");
@@ -284,6 +288,7 @@ fn random_files(files: std::ops::Range<u32>) -> TarBuilder {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_slightly_changed_layer_is_sent_as_a_delta() {
     let fixture = Fixture::new();
     let images = names(&["web:1"]);
@@ -382,6 +387,7 @@ fn compressed_archive(platform: &str, compress: fn(&[u8]) -> Vec<u8>, version: &
 }
 
 #[test]
+#[ignore = "needs root"]
 fn compressed_layers_are_sent_as_deltas_and_images_keep_their_digests() {
     // Include a second platform, whose layers are not unpacked.
     let host = Platform::host().to_string();
@@ -427,6 +433,7 @@ fn compressed_layers_are_sent_as_deltas_and_images_keep_their_digests() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_base_layer_is_fetched_from_a_peer_compressed_or_uncompressed() {
     let fixture = Fixture::new();
     let host = Platform::host().to_string();
@@ -447,6 +454,7 @@ fn a_base_layer_is_fetched_from_a_peer_compressed_or_uncompressed() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn missing_base_layers_are_fetched_from_a_peer() {
     let fixture = Fixture::new();
     let images = names(&["web:1"]);
@@ -503,6 +511,7 @@ fn received_layers_are_kept_when_a_base_layer_is_unavailable() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_third_bundle_is_also_small_if_a_source_has_the_previous_image() {
     let fixture = Fixture::new();
     let images = names(&["web:1"]);
@@ -527,6 +536,7 @@ fn a_third_bundle_is_also_small_if_a_source_has_the_previous_image() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn layers_converted_to_uncompressed_are_also_sent_as_deltas() {
     let fixture = Fixture::new();
     let images = names(&["web:1"]);
@@ -566,6 +576,7 @@ fn layers_converted_to_uncompressed_are_also_sent_as_deltas() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn layers_received_before_an_interruption_are_not_sent_again() {
     let fixture = Fixture::new();
     let images = names(&["web:1", "db:1"]);
@@ -599,6 +610,7 @@ fn layers_received_before_an_interruption_are_not_sent_again() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_interrupted_layer_resumes_at_its_last_offset() {
     let fixture = Fixture::new();
     let images = names(&["web:1"]);
@@ -667,6 +679,7 @@ impl Read for StalledReader {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_stalled_upload_does_not_block_a_pull_and_is_cleaned_up_later() {
     let fixture = Fixture::new();
     let images = names(&["web:1"]);
@@ -706,6 +719,7 @@ fn a_stalled_upload_does_not_block_a_pull_and_is_cleaned_up_later() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_retry_resumes_while_the_previous_attempt_is_still_stalled() {
     let fixture = Fixture::new();
     let images = names(&["web:1"]);
@@ -801,6 +815,7 @@ fn invalid_bundles(
 }
 
 #[test]
+#[ignore = "needs root"]
 fn rejects_invalid_bundles_with_specific_errors_and_leaves_no_files() {
     let fixture = Fixture::new();
     let images = names(&["web:1", "db:1"]);

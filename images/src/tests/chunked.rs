@@ -76,6 +76,7 @@ pub(super) fn transfer_part(from: &Store, layer: &Digest, partial: &Partial, par
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_download_in_parts_resumes_after_a_restart() {
     let (peer, target) = node_with_image("web:1", layer(1));
     let mut local = node();
@@ -140,6 +141,7 @@ fn a_download_in_parts_resumes_after_a_restart() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn chunks_present_in_any_local_layer_are_not_downloaded() {
     const FILE_BYTES: usize = 400_000;
     let local = node();
@@ -179,6 +181,7 @@ fn chunks_present_in_any_local_layer_are_not_downloaded() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn duplicate_chunks_of_a_layer_are_downloaded_once() {
     const FILE_BYTES: usize = 1_500_000;
     let files = TarBuilder::new().file("one", random_bytes(1, FILE_BYTES));
@@ -209,6 +212,7 @@ fn duplicate_chunks_of_a_layer_are_downloaded_once() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn only_chunks_lost_in_a_power_failure_are_downloaded_again() {
     let (peer, target) = node_with_image("web:1", layer(1));
     let mut local = node();
@@ -256,6 +260,7 @@ fn only_chunks_lost_in_a_power_failure_are_downloaded_again() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn two_concurrent_fetches_share_downloaded_layers() {
     let peer = node();
     let names = ["web:2", "db:2"];
@@ -298,6 +303,7 @@ fn two_concurrent_fetches_share_downloaded_layers() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_small_change_in_a_layer_transfers_few_bytes() {
     let (peer, target) = node_with_image("web:2", layer(2));
     for before in ["web:1", "another:1"] {
@@ -323,6 +329,7 @@ fn a_small_change_in_a_layer_transfers_few_bytes() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_older_layer_without_a_sample_is_also_searched_for_chunks() {
     let parts = ["a", "b", "c", "d"].into_iter().zip(1..);
     let parts: Vec<_> = parts
@@ -356,6 +363,7 @@ fn an_older_layer_without_a_sample_is_also_searched_for_chunks() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn chunks_shared_by_two_layers_of_an_image_are_transferred_once() {
     let local = node();
     let peer = node();
@@ -379,6 +387,7 @@ fn chunks_shared_by_two_layers_of_an_image_are_transferred_once() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_fetch_does_not_move_a_tag_from_a_newer_user_loaded_image() {
     let (peer, target) = node_with_image("web:1", layer(1));
     let local = node();
@@ -410,6 +419,7 @@ fn a_fetch_does_not_move_a_tag_from_a_newer_user_loaded_image() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn detects_wrong_documents_chunk_lists_and_chunks() {
     let (peer, target) = node_with_image("web:1", layer(1));
     let local = node();
@@ -454,6 +464,7 @@ fn detects_wrong_documents_chunk_lists_and_chunks() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn reports_an_image_that_has_no_variant_for_the_host() {
     let peer = node();
     let mut layout = super::builders::LayoutBuilder::default();
@@ -480,6 +491,7 @@ fn reports_an_image_that_has_no_variant_for_the_host() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_node_fetches_only_the_variant_for_its_platform() {
     let platforms = ["linux/arm64", "linux/arm/v7"];
     let layers = platforms.map(|platform| TarBuilder::new().file("platform", platform).finish());
@@ -538,6 +550,7 @@ fn an_image_too_large_for_the_disk_is_rejected_before_download() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn two_fetches_of_one_image_leave_no_blob_that_one_would_not() {
     let (peer, target) = node_with_image("web:1", layer(1));
     let blob_count = || {

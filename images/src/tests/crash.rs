@@ -60,6 +60,7 @@ fn assert_consistent(temp_dir: &Path, old: Digest, new: Digest) -> bool {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_crash_while_loading_leaves_all_or_nothing() {
     let outer = tempfile::tempdir().unwrap();
     let data = outer.path().join("data");
@@ -126,6 +127,7 @@ fn lose_unsynced(data: &Path, dir: &str, synced: &[String]) {
 
 /// A load syncs nothing before its end, and by then it has dropped the tars of its layers.
 #[test]
+#[ignore = "needs root"]
 fn a_power_failure_while_loading_leaves_no_torn_layer() {
     let outer = tempfile::tempdir().unwrap();
     let data = outer.path().join("data");
@@ -187,6 +189,7 @@ fn list_under<'a>(paths: &'a [String], prefix: &str) -> Vec<&'a str> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn open_removes_files_that_the_table_does_not_reference() {
     let temp_dir = tempfile::tempdir().unwrap();
     let data = temp_dir.path();
@@ -220,6 +223,7 @@ fn open_removes_files_that_the_table_does_not_reference() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_lost_layer_that_was_partly_restored_is_unpacked_again() {
     let temp_dir = tempfile::tempdir().unwrap();
     let open = || Store::open_with(temp_dir.path(), small_limits()).unwrap();
@@ -236,6 +240,7 @@ fn a_lost_layer_that_was_partly_restored_is_unpacked_again() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_corrupt_table_loses_no_image() {
     let temp_dir = tempfile::tempdir().unwrap();
     let data = temp_dir.path();
@@ -271,6 +276,7 @@ fn a_corrupt_table_loses_no_image() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn loading_again_repairs_corrupt_blobs() {
     let temp_dir = tempfile::tempdir().unwrap();
     let store = Store::open_with(temp_dir.path(), small_limits()).unwrap();
@@ -306,6 +312,7 @@ fn loading_again_repairs_corrupt_blobs() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn nothing_is_written_when_nothing_changes() {
     let temp_dir = tempfile::tempdir().unwrap();
     let store = Store::open_with(temp_dir.path(), small_limits()).unwrap();

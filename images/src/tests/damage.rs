@@ -76,6 +76,7 @@ fn fetch(to: &Store, from: &Store, target: Digest) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn damage_to_any_file_is_named_and_repaired() {
     let archive = archive();
     let peer = loaded(&archive);
@@ -132,6 +133,7 @@ fn damage_to_any_file_is_named_and_repaired() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_repair_restores_lost_entries_and_reaches_open_files() {
     let archive = archive();
     let Node { dir: _dir, store } = loaded(&archive);
@@ -151,6 +153,7 @@ fn a_repair_restores_lost_entries_and_reaches_open_files() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_tar_that_overwrites_its_own_files_is_intact() {
     let tar = || TarBuilder::new().dir("a/").file("a/b", "first");
     for tar in [

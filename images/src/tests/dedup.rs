@@ -41,6 +41,7 @@ fn link_count(layer: &Path, name: &str) -> u64 {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn programs_are_shared_by_default_and_other_files_on_request() {
     let (_dir, store) = store();
     let files = || {
@@ -68,6 +69,7 @@ fn programs_are_shared_by_default_and_other_files_on_request() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn package_files_are_shared_but_application_files_are_not() {
     let (_dir, store) = store();
     let cases = [
@@ -93,6 +95,7 @@ fn package_files_are_shared_but_application_files_are_not() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn with_reflinks_only_changed_blocks_are_written() {
     const FILE_BYTES: usize = 8_000_123;
     for kind in ["btrfs", "xfs"] {
@@ -131,6 +134,7 @@ fn with_reflinks_only_changed_blocks_are_written() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_file_at_the_link_limit_is_not_shared() {
     let (dir, store) = store();
     let files = || TarBuilder::new().file("a", program());
@@ -142,6 +146,7 @@ fn a_file_at_the_link_limit_is_not_shared() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_file_that_differs_in_one_byte_is_not_shared() {
     for offset in [4, 200_000, program().len() - 1] {
         let (_dir, store) = store();
@@ -162,6 +167,7 @@ fn a_file_that_differs_in_one_byte_is_not_shared() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_file_with_different_metadata_is_not_shared() {
     let with = |change: fn(&mut Header)| {
         let size = program().len() as u64;
@@ -197,6 +203,7 @@ fn a_file_with_different_metadata_is_not_shared() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn sharing_keeps_distinct_files_distinct_and_never_modifies_other_layers() {
     let (_dir, store) = store();
     let a = || TarBuilder::new().file("a", program());

@@ -91,6 +91,7 @@ impl Read for HookedReader<'_> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_load_needs_space_for_the_image_plus_one_layer() {
     let bytes = archive("x:1", &layers::<5>());
     for is_bundle in [false, true] {
@@ -117,6 +118,7 @@ fn a_load_needs_space_for_the_image_plus_one_layer() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_table_is_not_written_early_if_no_blob_file_can_be_deleted() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
@@ -154,6 +156,7 @@ fn snapshot_mid_load(dir: &Path, is_bundle: bool) -> PathBuf {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_power_failure_during_a_load_leaves_no_layers() {
     let dir = tempfile::tempdir().unwrap();
     let snapshot = snapshot_mid_load(dir.path(), false);
@@ -162,6 +165,7 @@ fn a_power_failure_during_a_load_leaves_no_layers() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_power_failure_keeps_the_layers_of_a_bundle_for_a_retry() {
     let dir = tempfile::tempdir().unwrap();
     let snapshot = snapshot_mid_load(dir.path(), true);
@@ -189,6 +193,7 @@ fn a_power_failure_keeps_the_layers_of_a_bundle_for_a_retry() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_load_that_fails_at_its_last_layer_leaves_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
@@ -220,6 +225,7 @@ fn space_estimate_counts_all_compressed_layers_and_the_largest_plain_one() {
 
 /// These layers have no blob files whose deletion would free space.
 #[test]
+#[ignore = "needs root"]
 fn space_estimate_counts_all_plain_layers_reused_on_another_base() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
@@ -233,6 +239,7 @@ fn space_estimate_counts_all_plain_layers_reused_on_another_base() {
 
 /// Otherwise every retry of a task would fill the disk again.
 #[test]
+#[ignore = "needs root"]
 fn a_layer_that_filled_the_disk_is_rejected_before_it_is_unpacked_again() {
     on_tmpfs("size=12m", |mount_dir| {
         let store = Store::open(mount_dir).unwrap();
@@ -249,6 +256,7 @@ fn a_layer_that_filled_the_disk_is_rejected_before_it_is_unpacked_again() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn images_are_evicted_when_inodes_run_low() {
     on_tmpfs("size=1g,nr_inodes=400", |mount_dir| {
         let store = open(mount_dir);

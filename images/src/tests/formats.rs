@@ -38,6 +38,7 @@ fn legacy_docker_archive() -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn loads_a_legacy_docker_archive_with_symlinked_layers() {
     let (temp_dir, store) = store();
     let loaded = load(&store, &legacy_docker_archive()).unwrap();
@@ -69,6 +70,7 @@ fn loads_a_legacy_docker_archive_with_symlinked_layers() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn loading_again_does_not_replace_existing_blob_files() {
     use std::os::unix::fs::MetadataExt;
     let (temp_dir, store) = store();
@@ -84,6 +86,7 @@ fn loading_again_does_not_replace_existing_blob_files() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn loads_gzip_zstd_and_plain_layers_from_a_tar_or_directory() {
     let tars: Vec<Vec<u8>> = (0..3)
         .map(|n| TarBuilder::new().file(&format!("f{n}"), "x").finish())
@@ -128,6 +131,7 @@ fn loads_gzip_zstd_and_plain_layers_from_a_tar_or_directory() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn unpacks_the_host_variant_of_a_nested_index_and_keeps_the_others() {
     let host = Platform::host().to_string();
     let foreign = if host.contains("arm64") {
@@ -202,6 +206,7 @@ fn unpacks_the_host_variant_of_a_nested_index_and_keeps_the_others() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn distribution_lists_platforms_that_are_not_stored_locally() {
     let host = Platform::host().to_string();
     let mut layout = LayoutBuilder::default();
@@ -219,6 +224,7 @@ fn distribution_lists_platforms_that_are_not_stored_locally() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn saved_archives_are_readable_by_old_docker_versions() {
     let tar = hello_layer();
     let mut layout = LayoutBuilder::default();
@@ -246,6 +252,7 @@ fn saved_archives_are_readable_by_old_docker_versions() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn imports_a_root_file_system() {
     let (_dir, store) = store();
     let changes = ["CMD [\"/hello\"]", "ENV A=1", "EXPOSE 80"]
@@ -292,6 +299,7 @@ fn imports_a_root_file_system() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn commits_container_changes_as_a_new_layer() {
     let (_dir, store) = store();
     let loaded = load(&store, &layout("web:1", &[hello_layer()]).tar()).unwrap();
@@ -341,6 +349,7 @@ fn commits_container_changes_as_a_new_layer() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn concurrent_loads_share_layers_safely() {
     let (_dir, store) = store();
     let shared: Vec<Vec<u8>> = (0..4)
@@ -389,6 +398,7 @@ fn concurrent_loads_share_layers_safely() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn attestations_and_signatures_are_not_taken_for_images() {
     let host = Platform::host().to_string();
     let payload = b"{\"predicate\":1}";

@@ -8,6 +8,7 @@ use std::fs;
 use std::sync::{Arc, Mutex};
 
 #[test]
+#[ignore = "needs root"]
 fn evicts_only_automatically_fetched_images_that_are_not_needed() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open_with(dir.path(), small_limits()).unwrap();
@@ -74,6 +75,7 @@ fn evicts_only_automatically_fetched_images_that_are_not_needed() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_load_evicts_an_image_but_keeps_the_layers_it_shares() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open_with(dir.path(), small_limits()).unwrap();
@@ -179,6 +181,7 @@ fn resuming_a_layer_requires_space_to_unpack_all_of_it() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn evicts_the_least_recently_used_image_first() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open_with(dir.path(), small_limits()).unwrap();

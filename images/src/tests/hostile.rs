@@ -478,6 +478,7 @@ fn bad_layouts() -> Vec<Case> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn rejects_every_malicious_archive_and_leaves_no_files() {
     let outer = tempfile::tempdir().unwrap();
     let data = outer.path().join("a/b/c/data");

@@ -23,6 +23,7 @@ fn xattr(path: &Path, name: &str) -> Option<Vec<u8>> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn owners_modes_times_links_and_devices_are_kept() {
     let temp_dir = tempfile::tempdir().unwrap();
     let mut suid = TarBuilder::header(EntryType::Regular, b"bin/su", b"", 2, 0o4755);
@@ -101,6 +102,7 @@ fn owners_modes_times_links_and_devices_are_kept() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn writing_through_links_stays_inside_the_layer() {
     let outer = tempfile::tempdir().unwrap();
     let data = outer.path().join("data");
@@ -136,6 +138,7 @@ fn writing_through_links_stays_inside_the_layer() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn whiteouts_are_converted_to_the_overlayfs_format() {
     let temp_dir = tempfile::tempdir().unwrap();
     let lower = TarBuilder::new()
@@ -198,6 +201,7 @@ fn whiteouts_are_converted_to_the_overlayfs_format() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_file_below_a_whiteout_starts_a_new_directory() {
     let temp_dir = tempfile::tempdir().unwrap();
     let lower = TarBuilder::new().dir("a/").file("a/old", "").finish();
@@ -213,6 +217,7 @@ fn a_file_below_a_whiteout_starts_a_new_directory() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_opaque_root_hides_all_lower_layers() {
     let temp_dir = tempfile::tempdir().unwrap();
     let lower = TarBuilder::new()
@@ -247,6 +252,7 @@ fn overlay_paths(temp_dir: &Path, dirs: &[PathBuf]) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn implicit_directories_inherit_metadata_from_lower_layers() {
     let temp_dir = tempfile::tempdir().unwrap();
     let mut secret = TarBuilder::header(EntryType::Directory, b"secret/", b"", 0, 0o1770);
@@ -272,6 +278,7 @@ fn implicit_directories_inherit_metadata_from_lower_layers() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_sparse_file_is_unpacked_with_its_full_content() {
     let temp_dir = tempfile::tempdir().unwrap();
     let mut header = tar::Header::new_gnu();

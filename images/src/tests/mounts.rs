@@ -44,6 +44,7 @@ pub(super) fn on_file_system(kind: &str, test: impl FnOnce(&Path) + Send) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn other_tests_do_not_see_a_tests_mount() {
     let check = |root: &Path| {
         let lists_root = |table: &str| {

@@ -23,6 +23,7 @@ fn image_use(image: Digest, running: bool) -> ImageUse {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn resolves_an_image_by_name_id_prefix_and_digest() {
     let (_dir, store) = store_with(&["web:1", "web:latest"]);
     let image = store.resolve("web", None).unwrap();
@@ -56,6 +57,7 @@ fn resolves_an_image_by_name_id_prefix_and_digest() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn moving_a_tag_leaves_the_old_image_untagged() {
     let (_dir, store) = store_with(&["a:1"]);
     let old = store.resolve("a:1", None).unwrap();
@@ -79,6 +81,7 @@ fn moving_a_tag_leaves_the_old_image_untagged() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn removal_follows_dockers_rules() {
     let (_dir, store) = store_with(&["a:1"]);
     let id = store.resolve("a:1", None).unwrap().id;
@@ -131,6 +134,7 @@ fn removal_follows_dockers_rules() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_image_in_use_survives_a_forced_removal() {
     let (temp_dir, store) = store_with(&["a:1", "b:1"]);
     let id = store.resolve("a:1", None).unwrap().id;
@@ -164,6 +168,7 @@ fn an_image_in_use_survives_a_forced_removal() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn prune_skips_used_tagged_held_and_filtered_images() {
     let (_dir, store) = store_with(&["a:1", "b:1", "c:1", "d:1"]);
     let id = |name: &str| store.resolve(name, None).unwrap().id;
@@ -188,6 +193,7 @@ fn prune_skips_used_tagged_held_and_filtered_images() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn rejects_invalid_tags_and_unknown_images() {
     let (_dir, store) = store_with(&["a:1"]);
     assert!(

@@ -185,6 +185,7 @@ fn open(dir: &Path) -> Store {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_interrupted_pull_resumes_at_its_last_offset() {
     let dir = tempfile::tempdir().unwrap();
     let registry = Arc::new(registry());
@@ -234,6 +235,7 @@ fn an_interrupted_pull_resumes_at_its_last_offset() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn eviction_keeps_the_layers_that_a_pull_reuses() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
@@ -281,6 +283,7 @@ fn a_repeated_layer_needs_space_for_one_download() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn pulls_a_docker_hub_image_from_a_mirror() {
     let dir = tempfile::tempdir().unwrap();
     let mirror = Arc::new(MockRegistry {
@@ -342,6 +345,7 @@ fn a_blob_with_the_wrong_digest_is_not_stored() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_pull_replaces_the_damaged_files_that_it_would_skip() {
     let dir = tempfile::tempdir().unwrap();
     let registry = Arc::new(registry());

@@ -189,6 +189,7 @@ fn node() -> Node {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_platform_in_the_index_overrides_the_config() {
     let mock = MockServer::start(None, repository_for("linux/s390x"));
     let node = node();
@@ -246,6 +247,7 @@ fn a_rate_limit_counts_as_reachable_and_retry_after_is_obeyed() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_short_retry_after_is_waited_out() {
     let repository = repository();
     let is_first = Mutex::new(true);
@@ -260,6 +262,7 @@ fn a_short_retry_after_is_waited_out() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_redirected_registry_gets_the_login_but_blob_storage_does_not() {
     let content = repository();
     let storage = MockServer::start(None, move |request| match request.header("authorization") {
@@ -304,6 +307,7 @@ fn challenge(request: &Request) -> Response {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_push_sends_content_length_for_an_empty_body() {
     let content = repository();
     let mock = MockServer::start(None, move |request| {
@@ -405,6 +409,7 @@ fn node_behind_proxy(
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_self_signed_certificate_is_trusted_if_installed_valid_and_for_the_host() {
     for (name, last_year, is_installed, expected_error) in [
         ("registry.test", 2999, true, None),
@@ -428,6 +433,7 @@ fn a_self_signed_certificate_is_trusted_if_installed_valid_and_for_the_host() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_client_certificate_is_sent() {
     let own = self_signed("registry.test", 2999);
     let client = rcgen::generate_simple_self_signed(["node".to_owned()]).unwrap();
@@ -446,6 +452,7 @@ fn a_client_certificate_is_sent() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn plain_requests_are_forwarded_by_the_http_proxy() {
     let proxy = MockServer::start(None, repository());
     let registries = Registries::new(&["http://mirror.test".into()], &[]).unwrap();

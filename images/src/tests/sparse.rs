@@ -67,6 +67,7 @@ fn import(store: &Store, tar: &[u8]) -> PathBuf {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_sparse_layer_is_unpacked_verified_repaired_and_saved() {
     // Only the larger one gets tar-split metadata and a staged body.
     for (version, length) in VERSIONS
@@ -108,6 +109,7 @@ fn a_sparse_layer_is_unpacked_verified_repaired_and_saved() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_layer_that_was_unpacked_in_its_encoded_form_still_verifies() {
     for version in VERSIONS {
         let root = tempfile::tempdir().unwrap();
@@ -129,6 +131,7 @@ fn a_layer_that_was_unpacked_in_its_encoded_form_still_verifies() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn cp_and_import_keep_holes() {
     let options = Options {
         dir: Path::new("/"),
@@ -151,6 +154,7 @@ fn cp_and_import_keep_holes() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_capability_may_hold_a_line_feed() {
     let root = tempfile::tempdir().unwrap();
     let store = Store::open(root.path()).unwrap();

@@ -17,6 +17,7 @@ fn restart(Node { dir, store }: Node) -> Node {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_received_file_survives_power_cuts_and_becomes_the_layers_own() {
     let (peer, target) = node_with_image("web:1", layer(1));
     let digest = Digest::of(&layer(1));
@@ -64,6 +65,7 @@ fn a_received_file_survives_power_cuts_and_becomes_the_layers_own() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_wrong_layout_changes_no_layer() {
     let (peer, target) = node_with_image("web:1", layer(1));
     let layouts: [&[u64]; 6] = [
@@ -128,6 +130,7 @@ fn a_stream_resumes_or_ends_at_any_offset() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_tar_that_its_layer_cannot_rebuild_ends_as_a_plain_file() {
     let twice = TarBuilder::new().file("a", random_bytes(1, 300_000));
     let twice = twice.file("a", random_bytes(2, 300_000)).finish();
@@ -138,6 +141,7 @@ fn a_tar_that_its_layer_cannot_rebuild_ends_as_a_plain_file() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_task_gets_its_image_while_the_table_is_written() {
     let Node { dir, store } = node();
     let id = load(&store, &layout("x:1", &[hello_layer()]).tar()).unwrap()[0].id;

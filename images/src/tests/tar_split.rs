@@ -139,6 +139,7 @@ impl Node {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_layer_is_stored_once_and_rebuilt_correctly_at_any_offset() {
     let mut local = node();
     let layer = mixed_layer();
@@ -185,6 +186,7 @@ fn a_layer_is_stored_once_and_rebuilt_correctly_at_any_offset() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_content_of_a_compressed_layer_is_readable_by_its_diff_id() {
     let local = node();
     let layer = large_layer("file");
@@ -202,6 +204,7 @@ fn the_content_of_a_compressed_layer_is_readable_by_its_diff_id() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_saved_layer_is_identical_to_the_loaded_one() {
     let local = node();
     let peer = node();
@@ -230,6 +233,7 @@ fn a_saved_layer_is_identical_to_the_loaded_one() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_layer_with_a_multi_megabyte_pax_record_is_rebuilt_correctly() {
     let local = node();
     let mut comment = random_bytes(3 << 20);
@@ -247,6 +251,7 @@ fn a_layer_with_a_multi_megabyte_pax_record_is_rebuilt_correctly() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_layer_with_a_duplicate_path_keeps_its_blob_file() {
     let local = node();
     let twice = [random_bytes(70_000), random_bytes(70_001)]
@@ -269,6 +274,7 @@ fn a_layer_with_a_duplicate_path_keeps_its_blob_file() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_layer_modified_on_disk_counts_as_missing_until_reloaded() {
     let damages: [fn(&Path); 3] = [
         |file| {
@@ -307,6 +313,7 @@ fn a_layer_modified_on_disk_counts_as_missing_until_reloaded() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_reader_of_a_removed_layer_does_not_damage_the_reloaded_one() {
     let local = node();
     let layer = large_layer("file");
@@ -322,6 +329,7 @@ fn a_reader_of_a_removed_layer_does_not_damage_the_reloaded_one() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn tar_split_metadata_is_deleted_only_once_the_blob_file_exists() {
     let local = node();
     let layer = large_layer("file");
@@ -348,6 +356,7 @@ fn tar_split_metadata_is_deleted_only_once_the_blob_file_exists() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_load_does_not_commit_layers_that_another_thread_is_unpacking() {
     let local = node();
     let layer = large_layer("file");
@@ -362,6 +371,7 @@ fn a_load_does_not_commit_layers_that_another_thread_is_unpacking() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_image_with_a_lost_layer_is_complete_again_after_reloading() {
     let mut local = node();
     let archive = layout("x:1", &[hello_layer(), large_layer("file")]).tar();
@@ -386,6 +396,7 @@ fn an_image_with_a_lost_layer_is_complete_again_after_reloading() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn data_with_the_wrong_digest_does_not_replace_a_layer() {
     let local = node();
     let layer = large_layer("file");
@@ -407,6 +418,7 @@ fn data_with_the_wrong_digest_does_not_replace_a_layer() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_needed_blob_outlives_the_image_whose_directory_rebuilds_it() {
     let local = node();
     let layer = large_layer("shared");
@@ -439,6 +451,7 @@ fn a_needed_blob_outlives_the_image_whose_directory_rebuilds_it() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_crash_leaves_either_the_blob_file_or_a_way_to_rebuild_it() {
     let mut local = node();
     load(&local.store, &layout("old:1", &[hello_layer()]).tar()).unwrap();
@@ -510,6 +523,7 @@ fn a_blob_that_was_damaged_before_it_is_unpacked_is_rejected() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_stored_chunk_list_is_served_only_while_the_layer_matches_it() {
     let local = node();
     let layer = large_layer("file");
@@ -551,6 +565,7 @@ fn the_stored_chunk_list_is_served_only_while_the_layer_matches_it() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_layer_that_stands_in_for_a_blob_outlives_its_failed_load() {
     for is_needed in [false, true] {
         let local = node();
@@ -588,6 +603,7 @@ fn a_layer_that_stands_in_for_a_blob_outlives_its_failed_load() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_reader_that_opened_a_blob_file_outlives_its_replacement() {
     let local = node();
     let layer = large_layer("file");
@@ -604,6 +620,7 @@ fn a_reader_that_opened_a_blob_file_outlives_its_replacement() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_layer_that_occurs_twice_in_an_image_is_unpacked_twice() {
     let local = node();
     let layer = large_layer("file");

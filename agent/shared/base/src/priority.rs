@@ -38,6 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs root"]
     fn a_raised_priority_is_not_inherited_and_replaces_no_chosen_one() {
         let nice = || getpriority_process(None).unwrap();
         for (chosen, raised) in [(0, RAISED_NICE), (5, 5), (RAISED_NICE, RAISED_NICE)] {

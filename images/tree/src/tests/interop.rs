@@ -168,6 +168,7 @@ fn extract(dir: &Path) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn reads_what_other_programs_write() {
     let dir = sample();
     let gnu_tar = |options: &str| format!("tar -C tree -cSf tar {options} .");
@@ -200,6 +201,7 @@ fn reads_what_other_programs_write() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn other_programs_read_what_it_writes() {
     let dir = sample();
     let umoci = format!(

@@ -131,6 +131,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_stick_is_mounted_privately_and_without_privileges() {
         let dir = std::env::temp_dir().join(format!("skep-partition-{}", std::process::id()));
         fs::create_dir(&dir).unwrap();

@@ -142,6 +142,7 @@ mod tests {
 
     /// Needs root to set overlayfs attributes.
     #[test]
+    #[ignore = "needs root"]
     fn an_opaque_directory_lists_hidden_files_as_deleted() {
         skep_compat::require_root();
         let base = std::env::temp_dir().join(format!("skep-changes-{}", std::process::id()));

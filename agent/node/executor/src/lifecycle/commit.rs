@@ -171,6 +171,7 @@ mod tests {
 
     /// Needs root to set overlayfs attributes.
     #[test]
+    #[ignore = "needs root"]
     fn overlay_markers_become_layer_whiteouts() {
         skep_compat::require_root();
         let base = std::env::temp_dir().join(format!("skep-commit-{}", std::process::id()));

@@ -521,6 +521,7 @@ mod tests {
 
     /// Needs root; mounts only in a namespace of the test's own thread.
     #[test]
+    #[ignore = "needs root"]
     fn nothing_is_erased_through_a_mount() {
         use rustix::mount::{MountPropagationFlags, mount_bind, mount_change};
         use rustix::thread::{UnshareFlags, unshare_unsafe};

@@ -37,6 +37,7 @@ fn resolve_v6(netns: &Path, name: &str) -> Vec<IpAddr> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn resolves_aaaa_records_over_tcp() {
     with_node(|node| {
         node.create_network("six", |spec| {

@@ -241,6 +241,7 @@ fn both(text: &str) -> (Option<String>, Option<String>) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn task_replies_through_the_ingress_node() {
     with_node(|test_node| {
         test_node.set_local_id();
@@ -326,6 +327,7 @@ fn task_replies_through_the_ingress_node() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn port_binds_only_its_host_ip_and_flows_to_gone_tasks_are_reset() {
     with_node(|test_node| {
         test_node.set_local_id();
@@ -404,6 +406,7 @@ fn port_binds_only_its_host_ip_and_flows_to_gone_tasks_are_reset() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn node_without_a_task_forwards_to_a_remote_one() {
     with_node(|test_node| {
         test_node.set_local_id();

@@ -14,6 +14,7 @@ fn forged_frame() -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn containers_cannot_inject_vxlan_frames_or_leave_an_internal_network() {
     two_nodes(1500, |one, two| {
         configure_node(one, "one", front_and_back(V4));

@@ -3,6 +3,7 @@
 use super::*;
 
 #[test]
+#[ignore = "needs root"]
 fn a_dns_server_is_reached_behind_the_router_or_in_its_container() {
     with_node(|node| {
         let router = node.external_host();

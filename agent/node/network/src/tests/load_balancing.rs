@@ -152,6 +152,7 @@ fn count_by_backend(netns: &Path, port: u16, count: usize) -> BTreeMap<String, u
 }
 
 #[test]
+#[ignore = "needs root"]
 fn vip_balances_evenly_and_works_from_a_backend_to_itself() {
     const CONNECTIONS: usize = 4000;
     with_node(|node| {
@@ -200,6 +201,7 @@ fn vip_balances_evenly_and_works_from_a_backend_to_itself() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn vip_without_backends_refuses_connections_immediately() {
     with_node(|node| {
         let id = create_front(node);
@@ -232,6 +234,7 @@ fn vip_without_backends_refuses_connections_immediately() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn tcp_flows_survive_draining_and_are_reset_when_the_backend_is_gone() {
     with_node(|node| {
         let id = create_front(node);
@@ -283,6 +286,7 @@ fn tcp_flows_survive_draining_and_are_reset_when_the_backend_is_gone() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_crowded_node_collects_further_backends_and_removes_backends_at_once() {
     with_node(|node| {
         let id = create_front(node);
@@ -315,6 +319,7 @@ fn a_crowded_node_collects_further_backends_and_removes_backends_at_once() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn published_udp_flow_moves_to_another_task_when_its_backend_drains() {
     with_node(|node| {
         let external = node.external_host();
@@ -336,6 +341,7 @@ fn published_udp_flow_moves_to_another_task_when_its_backend_drains() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn local_tasks_are_preferred_if_configured() {
     with_node(|node| {
         let id = create_front(node);
@@ -359,6 +365,7 @@ fn local_tasks_are_preferred_if_configured() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn vip_tables_survive_a_restart_and_are_repaired() {
     with_node(|node| {
         let id = create_front(node);
@@ -406,6 +413,7 @@ fn vip_tables_survive_a_restart_and_are_repaired() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn dns_queries_are_queued_while_the_agent_is_down() {
     with_node(|node| {
         create_front(node);
@@ -429,6 +437,7 @@ fn dns_queries_are_queued_while_the_agent_is_down() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn service_names_resolve_to_vips_or_tasks() {
     with_node(|node| {
         let id = create_front(node);
@@ -478,6 +487,7 @@ fn service_names_resolve_to_vips_or_tasks() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_thousand_endpoints_are_programmed() {
     const SERVICES: u8 = 100;
     const TASKS: u8 = 10;

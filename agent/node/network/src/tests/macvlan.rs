@@ -44,6 +44,7 @@ fn interface(netns: &Path) -> Link {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn macvlan_containers_are_reachable_on_the_lan() {
     with_node(|node| {
         let external = create_lan(node);
@@ -74,6 +75,7 @@ fn macvlan_containers_are_reachable_on_the_lan() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn macvlan_interface_survives_a_restart_and_is_recreated_if_deleted() {
     with_node(|node| {
         let external = create_lan(node);
@@ -109,6 +111,7 @@ fn macvlan_interface_survives_a_restart_and_is_recreated_if_deleted() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn running_container_joins_and_leaves_a_macvlan_network() {
     with_node(|node| {
         let external = create_lan(node);
@@ -128,6 +131,7 @@ fn running_container_joins_and_leaves_a_macvlan_network() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn invalid_macvlan_options_are_rejected_with_docker_messages() {
     with_node(|node| {
         create_lan(node);
@@ -159,6 +163,7 @@ fn invalid_macvlan_options_are_rejected_with_docker_messages() {
 /// If the kernel supports VLAN and dummy links, they are created and removed with their network.
 /// Otherwise the error names the missing module.
 #[test]
+#[ignore = "needs root"]
 fn parent_links_are_created_if_the_kernel_supports_them() {
     with_node(|node| {
         node.external_host();
@@ -190,6 +195,7 @@ fn parent_links_are_created_if_the_kernel_supports_them() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn network_inherits_settings_from_a_config_only_network() {
     with_node(|node| {
         node.external_host();

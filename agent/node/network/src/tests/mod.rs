@@ -292,6 +292,7 @@ fn resolve(netns: &Path, name: &str) -> (u8, Vec<IpAddr>) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn two_containers_communicate_and_detach_leaves_nothing() {
     with_node(|node| {
         let before = node.kernel_state();
@@ -319,6 +320,7 @@ fn two_containers_communicate_and_detach_leaves_nothing() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn published_port_preserves_the_client_address() {
     with_node(|node| {
         let external = node.external_host();
@@ -380,6 +382,7 @@ fn published_port_preserves_the_client_address() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn port_conflicts_are_reported_and_failed_attaches_roll_back() {
     with_node(|node| {
         let (first, _) = node.attach_with("first", "bridge", |attach| {
@@ -433,6 +436,7 @@ fn port_conflicts_are_reported_and_failed_attaches_roll_back() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn dns_follows_container_and_service_changes() {
     with_node(|node| {
         let id = node.create_network("front", |_| {});
@@ -515,6 +519,7 @@ fn service_routes(network: &str, backends: &[&LiveContainer], port: u32) -> Rout
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_services_port_is_balanced_over_live_backends() {
     with_node(|node| {
         let external = node.external_host();
@@ -568,6 +573,7 @@ fn a_services_port_is_balanced_over_live_backends() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn restarted_agent_leaves_correct_state_unchanged() {
     with_node(|node| {
         let external = node.external_host();
@@ -609,6 +615,7 @@ fn restarted_agent_leaves_correct_state_unchanged() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn internal_networks_and_disabled_icc_block_traffic() {
     with_node(|node| {
         let external = node.external_host();
@@ -637,6 +644,7 @@ fn internal_networks_and_disabled_icc_block_traffic() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn custom_dns_server_is_queried_from_the_container_namespace() {
     with_node(|node| {
         node.create_network("inner", |spec| spec.internal = true);
@@ -664,6 +672,7 @@ fn custom_dns_server_is_queried_from_the_container_namespace() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn running_container_connects_to_and_disconnects_from_networks() {
     with_node(|node| {
         node.create_network("front", |_| {});
@@ -729,6 +738,7 @@ fn running_container_connects_to_and_disconnects_from_networks() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn ipv6_works_when_enabled() {
     with_node(|node| {
         let id = node.create_network("six", |spec| {
@@ -755,6 +765,7 @@ fn ipv6_works_when_enabled() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn repair_re_enables_ip_forwarding() {
     with_node(|node| {
         let path = "/proc/sys/net/ipv4/ip_forward";
@@ -765,6 +776,7 @@ fn repair_re_enables_ip_forwarding() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn sysctl_is_raised_and_never_lowered() {
     with_node(|_| {
         let path = "net/ipv4/ip_default_ttl";
@@ -777,6 +789,7 @@ fn sysctl_is_raised_and_never_lowered() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn host_none_and_container_modes_use_the_right_namespace() {
     with_node(|node| {
         let host = node

@@ -287,6 +287,7 @@ pub(super) fn front_and_back(vteps: [&str; 2]) -> Routes {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn containers_reach_each_other_across_nodes_and_no_other_network() {
     two_nodes(1500, |one, two| {
         let topology = front_and_back(V4);
@@ -351,6 +352,7 @@ fn containers_reach_each_other_across_nodes_and_no_other_network() {
 
 /// This must also work without a gateway between the subnets, as on an internal network.
 #[test]
+#[ignore = "needs root"]
 fn all_subnets_of_a_network_reach_each_other() {
     two_nodes(1500, |one, two| {
         let on_one = [
@@ -395,6 +397,7 @@ fn assert_broadcast_stays_local(from: &Path, to: &Path) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn warns_if_an_overlay_overlaps_another_node() {
     with_node(|test_node| {
         for (vteps, expected) in [(V4, 0), (["10.0.1.77", "10.0.1.78"], 1)] {
@@ -409,6 +412,7 @@ fn warns_if_an_overlay_overlaps_another_node() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn warns_while_the_vxlan_port_is_in_use() {
     with_node(|test_node| {
         let taken = UdpSocket::bind("0.0.0.0:4789").unwrap();
@@ -427,6 +431,7 @@ fn warns_while_the_vxlan_port_is_in_use() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn joining_signals_the_link_mtu_once() {
     two_nodes(1400, |one, _| {
         let changes = one.run(|test_node| test_node.controller().overlay().link_changes());
@@ -443,6 +448,7 @@ fn joining_signals_the_link_mtu_once() {
 
 /// The containers' MTU follows changes of the link and path MTU.
 #[test]
+#[ignore = "needs root"]
 fn smaller_path_mtu_is_applied_inside_the_container() {
     two_nodes(1500, |one, _| {
         configure_node(one, "one", front_and_back(V4));
@@ -489,6 +495,7 @@ fn smaller_path_mtu_is_applied_inside_the_container() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn ipv6_works_as_underlay_and_as_overlay() {
     two_nodes(1600, |one, two| {
         let topology = routes(
@@ -522,6 +529,7 @@ fn ipv6_works_as_underlay_and_as_overlay() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn address_that_moves_between_nodes_stays_reachable() {
     two_nodes(1500, |one, two| {
         let here = [address_on("front", "10.0.1.5")];
@@ -555,6 +563,7 @@ fn address_that_moves_between_nodes_stays_reachable() {
 
 /// Simulates a node that is removed, stops its containers and joins again.
 #[test]
+#[ignore = "needs root"]
 fn re_added_network_can_assign_addresses_again() {
     two_nodes(1500, |one, _two| {
         one.run(|test_node| {
@@ -576,6 +585,7 @@ fn re_added_network_can_assign_addresses_again() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn ingress_bridge_has_the_node_address_and_tasks_get_no_gateway() {
     two_nodes(1500, |one, two| {
         let mut topology = routes(V4, &[], &[address_on("ingress", "10.0.0.20")]);
@@ -600,6 +610,7 @@ fn ingress_bridge_has_the_node_address_and_tasks_get_no_gateway() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn thousands_of_endpoints_are_programmed_quickly() {
     two_nodes(1500, |one, _two| {
         one.run(|test_node| {

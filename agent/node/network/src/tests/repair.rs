@@ -13,6 +13,7 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 #[test]
+#[ignore = "needs root"]
 fn repair_restores_bridge_routes_and_route_localnet() {
     two_nodes(1500, |one, _| {
         configure_node(one, "one", front_and_back(V4));
@@ -38,6 +39,7 @@ fn repair_restores_bridge_routes_and_route_localnet() {
 
 #[test]
 #[expect(clippy::too_many_lines, reason = "one scenario")]
+#[ignore = "needs root"]
 fn repair_reverts_external_changes_and_leaves_foreign_links_alone() {
     two_nodes(1500, |one, two| {
         let label = front_and_back(V4);

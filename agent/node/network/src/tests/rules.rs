@@ -30,6 +30,7 @@ fn dnat_ruleset(targets: [&str; 2]) -> Ruleset {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn no_packet_passes_between_old_rules_and_new_ones() {
     with_node(|_| {
         let rulesets = [["127.0.0.1", "127.0.0.2"], ["127.0.0.2", "127.0.0.1"]].map(dnat_ruleset);
@@ -80,6 +81,7 @@ fn no_packet_passes_between_old_rules_and_new_ones() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn table_is_not_recreated_when_its_rules_change() {
     with_node(|_| {
         let [one, other] =
@@ -101,6 +103,7 @@ fn table_is_not_recreated_when_its_rules_change() {
 
 /// Flushing a table leaves its chains, including the marker chain that identifies its content.
 #[test]
+#[ignore = "needs root"]
 fn repair_restores_flushed_rules() {
     with_node(|node| {
         let external = node.external_host();
@@ -128,6 +131,7 @@ fn repair_restores_flushed_rules() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn differing_kernel_rule_count_is_adopted() {
     with_node(|_| {
         let rules = dnat_ruleset(["127.0.0.1", "127.0.0.2"]);
@@ -149,6 +153,7 @@ fn differing_kernel_rule_count_is_adopted() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn conntrack_cleanup_skips_closed_connections() {
     with_node(|_| {
         // A NAT rule enables connection tracking in this namespace.

@@ -48,6 +48,7 @@ fn recv_packet(socket: &UdpSocket) -> Option<(u16, u16, u8)> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn sctp_ports_are_forwarded_in_both_directions_and_balanced() {
     with_node(|node| {
         let external = node.external_host();

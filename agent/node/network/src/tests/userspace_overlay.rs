@@ -63,6 +63,7 @@ fn link_names(node: &NodeThread) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn encrypted_overlay_uses_only_quic_datagrams() {
     two_nodes(1500, |one, two| {
         let topology = routes(
@@ -142,6 +143,7 @@ fn assert_data_arrives(from: &Path, to: &Path, address: IpAddr) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn bulk_data_travels_in_batches_of_ordinary_frames() {
     two_nodes(1500, |one, two| {
         let topology = routes(
@@ -179,6 +181,7 @@ fn bulk_data_travels_in_batches_of_ordinary_frames() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_node_without_vxlan_shares_networks_with_others() {
     two_nodes(1500, |one, two| {
         two.run(|test_node| {
@@ -242,6 +245,7 @@ fn a_node_without_vxlan_shares_networks_with_others() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn node_behind_nat_uses_quic_datagrams() {
     two_nodes(1500, |_, two| {
         let topology = routes(
@@ -269,6 +273,7 @@ fn node_behind_nat_uses_quic_datagrams() {
 /// A VXLAN tunnel cannot span IP families, so these nodes use QUIC datagrams. No frame may exceed
 /// the receiving interface's MTU.
 #[test]
+#[ignore = "needs root"]
 fn ipv4_and_ipv6_nodes_use_the_same_overlay_mtu() {
     two_nodes(1500, |one, two| {
         let both = ["192.0.2.1", "2001:db8::2"];
@@ -299,6 +304,7 @@ fn ipv4_and_ipv6_nodes_use_the_same_overlay_mtu() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn link_kind_probe_detects_support_and_creates_nothing() {
     with_node(|test_node| {
         let before = test_node.kernel_state();
@@ -311,6 +317,7 @@ fn link_kind_probe_detects_support_and_creates_nothing() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn frames_from_the_wrong_node_are_dropped() {
     two_nodes(1500, |one, two| {
         let topology = routes(

@@ -21,6 +21,7 @@ fn damaged(path: &str, is_intact_on_replica: bool) -> [DamagedFile; 1] {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn rot_on_the_primary_is_named_and_never_replaces_the_replicas_bytes() {
     for (size, check, is_aged) in [
         (100, Check::Timestamps, false),
@@ -70,6 +71,7 @@ fn rot_on_the_primary_is_named_and_never_replaces_the_replicas_bytes() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn rot_in_a_promoted_replica_is_named_by_the_first_round() {
     let mut pair = Pair::new();
     patch(&pair.path("a/photo"), 0, MB);
@@ -90,6 +92,7 @@ fn rot_in_a_promoted_replica_is_named_by_the_first_round() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_replaced_primary_keeps_only_what_it_never_sent() {
     for (script, expected) in [
         ("true", ""),

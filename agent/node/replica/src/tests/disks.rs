@@ -179,11 +179,13 @@ fn cut_at_every_write(flush: fn(&Path)) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_power_cut_that_loses_all_unsynced_writes_leaves_one_round() {
     cut_at_every_write(|_| ());
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_power_cut_that_loses_only_data_leaves_one_round() {
     cut_at_every_write(|disk| {
         File::create(disk.join("other"))
@@ -194,11 +196,13 @@ fn a_power_cut_that_loses_only_data_leaves_one_round() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_kill_at_any_write_leaves_one_round() {
     cut_at_every_write(|disk| disk::sync_file_system(disk).unwrap());
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_power_cut_on_the_primary_hides_no_difference() {
     let disk = Disk::new("mkfs.ext4", 16);
     let mut pair = Pair::on(Some(&disk.path), None);
@@ -237,6 +241,7 @@ fn a_power_cut_on_the_primary_hides_no_difference() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_idle_volume_is_never_written_or_paused() {
     let disk = Disk::new("mkfs.ext4 -E lazy_itable_init=0", 32);
     let mut pair = Pair::on(Some(&disk.path), Some(&disk.path));
@@ -276,6 +281,7 @@ fn an_idle_volume_is_never_written_or_paused() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_reported_writes_are_those_of_the_disk() {
     for (files, bytes) in [(1, 100), (8, 100), (1, MB)] {
         let disk = Disk::new(
@@ -303,6 +309,7 @@ fn the_reported_writes_are_those_of_the_disk() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn stores_to_a_mapped_page_are_noticed() {
     for mkfs in ["mkfs.ext4", "mkfs.xfs", "mkfs.btrfs"] {
         let disk = Disk::new(mkfs, 320);
@@ -341,6 +348,7 @@ fn stores_to_a_mapped_page_are_noticed() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn timestamps_in_whole_seconds_hide_no_change() {
     let disk = Disk::new("mkfs.ext4 -I 128", 16);
     let mut pair = Pair::on(Some(&disk.path), None);
@@ -355,6 +363,7 @@ fn timestamps_in_whole_seconds_hide_no_change() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn with_reflinks_a_pause_reads_no_large_file() {
     for (mkfs, read) in [
         ("mkfs.xfs", 0),
@@ -385,6 +394,7 @@ fn with_reflinks_a_pause_reads_no_large_file() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_full_replica_keeps_its_round_and_a_reserve() {
     let disk = Disk::new("mkfs.ext4", 32);
     let mut pair = Pair::on(None, Some(&disk.path));
@@ -414,6 +424,7 @@ fn a_full_replica_keeps_its_round_and_a_reserve() {
 
 /// A primary on such a disk counts as fenced.
 #[test]
+#[ignore = "needs root"]
 fn only_a_disk_that_takes_no_writes_counts_as_read_only() {
     use skep_base::disk::is_on_read_only_disk;
     for mkfs in ["mkfs.ext4", "mkfs.xfs"] {
@@ -440,6 +451,7 @@ fn only_a_disk_that_takes_no_writes_counts_as_read_only() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_error_counts_only_if_ext4_stops_writing() {
     let disk = Disk::new("mkfs.ext4", 64);
     run(&disk.path, "touch file");

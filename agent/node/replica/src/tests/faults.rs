@@ -6,11 +6,13 @@ use crate::manifest::{Origin, Record, State};
 use crate::wire::{Change, Request};
 
 #[test]
+#[ignore = "needs root"]
 fn a_stream_cut_at_any_byte_commits_all_or_nothing() {
     cut_stream(1);
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_cut_stream_commits_all_or_nothing() {
     cut_stream(11);
 }
@@ -35,6 +37,7 @@ fn cut_stream(step: usize) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_interrupted_first_copy_resumes() {
     for restarts in [false, true] {
         let mut pair = Pair::new();
@@ -60,6 +63,7 @@ fn an_interrupted_first_copy_resumes() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_check_of_contents_finds_and_repairs_damage() {
     let mut pair = Pair::new();
     for (name, size) in [
@@ -96,6 +100,7 @@ fn a_check_of_contents_finds_and_repairs_damage() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_damaged_replica_fails_alone_and_is_rebuilt() {
     let mut pair = Pair::new();
     assert!(!pair.replica.exists());
@@ -125,6 +130,7 @@ fn a_damaged_replica_fails_alone_and_is_rebuilt() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_primary_does_not_trust_its_caches() {
     let mut pair = Pair::new();
     patch(&pair.path("a/db"), 0, MB);
@@ -215,6 +221,7 @@ fn script(version: u32, name: &str, extra: Change) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn invalid_messages_are_refused() {
     let pair = Pair::new();
     let play = |bytes: &[u8]| {

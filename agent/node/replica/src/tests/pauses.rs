@@ -4,6 +4,7 @@ use super::*;
 use std::os::unix::fs::MetadataExt;
 
 #[test]
+#[ignore = "needs root"]
 fn failed_pauses_commit_nothing_and_take_bounded_space() {
     let mut pair = Pair::new();
     let db = pair.path("a/db");
@@ -32,6 +33,7 @@ fn failed_pauses_commit_nothing_and_take_bounded_space() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_hopeless_pause_is_reported_and_not_used() {
     let mut pair = Pair::new();
     pair.sources[0].recent = Duration::from_millis(200);
@@ -59,6 +61,7 @@ fn a_hopeless_pause_is_reported_and_not_used() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_file_that_changes_faster_than_it_is_read_costs_one_pass() {
     let mut pair = Pair::new();
     let path = pair.path("a/db");
@@ -87,6 +90,7 @@ fn a_file_that_changes_faster_than_it_is_read_costs_one_pass() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_buffer_limits_only_a_real_pause() {
     let mut pair = Pair::new();
     let db = pair.path("a/db");
@@ -119,6 +123,7 @@ fn long_work_keeps_the_stream_alive() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_round_locks_only_its_volumes_and_thaws_when_cancelled() {
     let mut pair = Pair::new();
     pair.sync();

@@ -73,6 +73,7 @@ fn names(pair: &Pair) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn every_point_has_the_files_of_its_instant() {
     for seed in 1..=3 {
         let mut pair = Pair::new();
@@ -105,6 +106,7 @@ fn every_point_has_the_files_of_its_instant() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_point_takes_only_the_blocks_that_changed_and_outlasts_repairs() {
     let mut pair = Pair::new();
     patch(&pair.path("a/db"), 0, 8 * MB);
@@ -125,6 +127,7 @@ fn a_point_takes_only_the_blocks_that_changed_and_outlasts_repairs() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn rounds_go_on_while_a_replica_is_read() {
     /// Runs a round that rewrites the file after each part of the archive.
     struct Disturbing<'a> {
@@ -174,6 +177,7 @@ fn rounds_go_on_while_a_replica_is_read() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn points_outlast_the_promotion_of_their_replica() {
     // The larger volume's unchanged file is copied only after its tasks have started.
     for cold_bytes in [10, 2 * MB] {
@@ -213,6 +217,7 @@ fn points_outlast_the_promotion_of_their_replica() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_new_primary_finds_the_replicas_content_in_a_point() {
     let mut pair = Pair::new();
     pair.sync();
@@ -232,6 +237,7 @@ fn a_new_primary_finds_the_replicas_content_in_a_point() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_commit_of_a_version_without_points_ends_them() {
     let mut pair = Pair::new();
     pair.sync();
@@ -248,6 +254,7 @@ fn a_commit_of_a_version_without_points_ends_them() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn points_keep_to_their_share_and_give_way_to_rounds() {
     let disk = Disk::new("mkfs.ext4 -b 4096 -m 0", 64);
     let mut pair = Pair::on(None, Some(&disk.path));
@@ -267,6 +274,7 @@ fn points_keep_to_their_share_and_give_way_to_rounds() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_recording_replays_to_the_same_volumes() {
     let mut pair = Pair::new();
     let mut random = Random { state: 5 };

@@ -70,16 +70,19 @@ fn random_rounds(seed: u64, rounds: u32) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_copy_equals_the_frozen_source() {
     (0..3).for_each(|seed| random_rounds(seed, 40));
 }
 
 #[test]
+#[ignore = "needs root"]
 fn thousands_of_copies_equal_the_frozen_source() {
     (100..120).for_each(|seed| random_rounds(seed, 100));
 }
 
 #[test]
+#[ignore = "needs root"]
 fn passes_tolerate_a_concurrent_writer() {
     let mut pair = Pair::new();
     let dir = pair.primary.clone();
@@ -108,6 +111,7 @@ fn passes_tolerate_a_concurrent_writer() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_directory_that_becomes_a_link_is_not_followed() {
     let pair = Pair::new();
     fs::create_dir(pair.path("a/dir")).unwrap();
@@ -124,6 +128,7 @@ fn a_directory_that_becomes_a_link_is_not_followed() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn only_differences_are_sent() {
     let mut pair = Pair::new();
     patch(&pair.path("a/db"), 0, 20 * MB);
@@ -160,6 +165,7 @@ fn only_differences_are_sent() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_move_reverses_the_direction_without_copying() {
     let mut old = Pair::new();
     let mut new = Pair::new();
@@ -192,6 +198,7 @@ fn a_move_reverses_the_direction_without_copying() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn only_the_current_primary_can_overwrite() {
     let mut pair = Pair::new();
     pair.sync();
@@ -227,6 +234,7 @@ fn only_the_current_primary_can_overwrite() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn deep_trees_huge_holes_and_mount_points() {
     let mut pair = Pair::new();
     let descend = |top: &Path, create: bool| {

@@ -190,6 +190,7 @@ mod tests {
 
     /// Needs root and a cgroup v2 mount.
     #[test]
+    #[ignore = "needs root"]
     fn the_kernel_accepts_the_device_program() {
         skep_compat::require_root();
         let root = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"]

@@ -213,6 +213,7 @@ mod tests {
 
     /// Needs root; mounts only in a namespace of the test's own thread.
     #[test]
+    #[ignore = "needs root"]
     fn many_layers_mount_by_the_mount_api_and_by_symlinks() {
         skep_compat::require_root();
         let base = std::env::temp_dir().join(format!("skep-rootfs-{}", std::process::id()));

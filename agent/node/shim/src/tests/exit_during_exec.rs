@@ -71,6 +71,7 @@ fn check_exit_during(held: &str, clean_up_held: Option<&str>, pid_mode: &str) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_exec_neither_outlives_its_container_nor_runs_outside_it() {
     let cases = [
         // libcontainer lists the namespaces of init.

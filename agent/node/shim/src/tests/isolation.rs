@@ -3,6 +3,7 @@
 use super::*;
 
 #[test]
+#[ignore = "needs root"]
 fn a_container_is_confined_by_default() {
     let script = "cat /proc/self/status; cat /proc/self/cgroup; id; pwd; env; hostname; ls /proc/self/fd; mount; \
                   touch /proc/sys/kernel/msgmax; hostname boo; unshare -m true; \
@@ -56,6 +57,7 @@ fn a_container_is_confined_by_default() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn user_limits_and_security_options_are_applied() {
     let script = "id; cat /proc/self/status; touch /x; cat /data/file; touch /data/y; \
                   ulimit -n; cat /proc/sys/net/ipv4/ip_unprivileged_port_start; mount";
@@ -107,6 +109,7 @@ fn user_limits_and_security_options_are_applied() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_container_starts_with_dockers_minimum_memory_limit() {
     let mut fixture = fixture(&["echo", "small"]);
     fixture.launch.inputs.create.host.memory = 6 << 20;
@@ -115,6 +118,7 @@ fn a_container_starts_with_dockers_minimum_memory_limit() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_container_may_have_one_process_and_no_more() {
     let mut fixture = fixture(&["sh", "-c", "echo one; (echo two); echo three"]);
     assert!(
@@ -127,6 +131,7 @@ fn a_container_may_have_one_process_and_no_more() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn memory_kills_are_named() {
     let mut fixture = fixture(&["tail", "/dev/zero"]);
     assert!(
@@ -143,6 +148,7 @@ fn memory_kills_are_named() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn limits_show_change_and_are_counted() {
     let mut fixture = fixture(&["sh", "-c", "while :; do sleep 0.05; done"]);
     assert!(
@@ -179,6 +185,7 @@ fn limits_show_change_and_are_counted() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_unsupported_blkio_weight_is_a_warning() {
     let mut fixture = fixture(&["sleep", "60"]);
     fixture.launch.inputs.create.host.blkio_weight = 300;
@@ -204,6 +211,7 @@ fn an_unsupported_blkio_weight_is_a_warning() {
 /// a v2 hierarchy, which has no controllers there. That simulates a node without the memory
 /// controller.
 #[test]
+#[ignore = "needs root"]
 fn version_two_without_controllers_works_too() {
     skep_compat::require_root();
     let script =

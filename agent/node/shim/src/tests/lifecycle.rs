@@ -3,6 +3,7 @@
 use super::*;
 
 #[test]
+#[ignore = "needs root"]
 fn exit_code_and_output_are_recorded() {
     let fixture = fixture(&["sh", "-c", "echo out; echo err >&2; exit 7"]);
     let (record, out) = fixture.run();
@@ -31,6 +32,7 @@ fn exit_code_and_output_are_recorded() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_exec_format_error_exits_with_255_and_logs_the_reason() {
     use std::os::unix::fs::PermissionsExt;
     let fixture = fixture(&["/bin/text"]);
@@ -42,6 +44,7 @@ fn an_exec_format_error_exits_with_255_and_logs_the_reason() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn start_failures_have_dockers_exit_codes_and_messages() {
     for (command, code, expected) in [
         (
@@ -81,6 +84,7 @@ fn start_failures_have_dockers_exit_codes_and_messages() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn mounting_a_file_onto_a_directory_reports_both_paths() {
     let mut fixture = fixture(&["sh"]);
     let source = fixture.base.join("layer/etc/passwd");
@@ -101,6 +105,7 @@ fn mounting_a_file_onto_a_directory_reports_both_paths() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn start_errors_name_the_rejected_value() {
     type Configure = fn(&mut ContainerCreate);
     let sysctl: Configure = |create| {
@@ -148,6 +153,7 @@ fn start_errors_name_the_rejected_value() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_new_agent_reconnects_to_the_shim() {
     let fixture = fixture(&[
         "sh",
@@ -191,6 +197,7 @@ fn a_new_agent_reconnects_to_the_shim() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_held_listener_reaches_the_next_agent_but_not_the_container() {
     use std::io::{Read, Write};
     use std::os::unix::net::{UnixListener, UnixStream};
@@ -240,6 +247,7 @@ fn a_held_listener_reaches_the_next_agent_but_not_the_container() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_container_restarts_after_its_shim_was_killed() {
     let fixture = fixture(&["sleep", "60"]);
     let control = fixture.start().dial().unwrap();
@@ -257,6 +265,7 @@ fn a_container_restarts_after_its_shim_was_killed() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_paused_container_rejects_exec_and_can_be_killed() {
     let fixture = fixture(&["sh", "-c", "while :; do echo tick; sleep 0.01; done"]);
     let cgroup = fixture.launch.inputs.cgroup_path.clone();
@@ -290,6 +299,7 @@ fn a_paused_container_rejects_exec_and_can_be_killed() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn no_line_of_a_fast_container_is_lost() {
     let fixture = fixture(&["seq", "1", "50000"]);
     let (record, out) = fixture.run();
@@ -305,6 +315,7 @@ fn no_line_of_a_fast_container_is_lost() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn log_followers_get_all_lines_and_stop_at_exit() {
     let fixture = fixture(&[
         "sh",
@@ -328,6 +339,7 @@ fn log_followers_get_all_lines_and_stop_at_exit() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_container_is_stopped_when_its_lease_expires() {
     let script = "trap 'exit 9' TERM; while :; do sleep 0.1; done";
     let mut fixture = fixture(&["sh", "-c", script]);
@@ -346,6 +358,7 @@ fn a_container_is_stopped_when_its_lease_expires() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_started_container_is_already_the_child_of_its_shim() {
     // On one CPU, the shim can preempt its exiting child as soon as that has closed the error pipe.
     let mut cpus = rustix::thread::CpuSet::new();

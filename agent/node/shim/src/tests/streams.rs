@@ -3,6 +3,7 @@
 use super::*;
 
 #[test]
+#[ignore = "needs root"]
 fn attach_carries_stdin_and_both_outputs() {
     let mut fixture = fixture(&["sh", "-c", "cat; echo done >&2"]);
     fixture.launch.inputs.create.config.open_stdin = true;
@@ -34,6 +35,7 @@ fn attach_carries_stdin_and_both_outputs() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_container_can_be_stopped_with_the_maximum_of_attached_clients() {
     let fixture = fixture(&["sleep", "60"]);
     smol::future::block_on(async {
@@ -48,6 +50,7 @@ fn a_container_can_be_stopped_with_the_maximum_of_attached_clients() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn clients_attached_before_the_start_get_all_output() {
     let mut fixture = fixture(&["echo", "first"]);
     fixture.launch.early_clients = vec![
@@ -70,6 +73,7 @@ fn clients_attached_before_the_start_get_all_output() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_terminal_can_be_resized_and_merges_stdout_and_stderr() {
     let mut fixture = fixture(&[
         "sh",
@@ -122,6 +126,7 @@ fn shell_exec(id: &str, script: &str) -> ExecSpec {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn execs_run_in_the_container_and_are_confined() {
     let mut fixture = fixture(&["sleep", "60"]);
     fixture.launch.inputs.create.config.env = vec!["A=1".to_owned()];
@@ -175,6 +180,7 @@ fn execs_run_in_the_container_and_are_confined() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn execs_have_their_own_stdio_and_failures() {
     let fixture = fixture(&["sleep", "60"]);
     smol::future::block_on(async {

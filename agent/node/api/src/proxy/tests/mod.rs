@@ -22,6 +22,7 @@ fn two_nodes() -> (Lan, Stub, Stub) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_leaders_response_is_relayed_to_the_client() {
     smol::future::block_on(async {
         let (_, one, two) = two_nodes();
@@ -49,6 +50,7 @@ fn the_leaders_response_is_relayed_to_the_client() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_half_closed_client_gets_the_response() {
     smol::future::block_on(async {
         let (_, one, _two) = two_nodes();
@@ -63,6 +65,7 @@ fn a_half_closed_client_gets_the_response() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn invalid_json_is_rejected_by_the_leader() {
     smol::future::block_on(async {
         let (_, one, _two) = two_nodes();
@@ -75,6 +78,7 @@ fn invalid_json_is_rejected_by_the_leader() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_request_is_never_forwarded_twice() {
     smol::future::block_on(async {
         let (lan, one, two) = two_nodes();
@@ -91,6 +95,7 @@ fn a_request_is_never_forwarded_twice() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_request_waits_for_a_leader_change() {
     smol::future::block_on(async {
         let (lan, one, two) = two_nodes();
@@ -109,6 +114,7 @@ fn a_request_waits_for_a_leader_change() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_write_that_a_dead_leader_never_got_goes_to_the_next_one() {
     smol::future::block_on(async {
         let (lan, one, two) = two_nodes();
@@ -124,6 +130,7 @@ fn a_write_that_a_dead_leader_never_got_goes_to_the_next_one() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_write_with_an_unknown_outcome_is_not_retried() {
     smol::future::block_on(async {
         let (lan, one, two) = two_nodes();
@@ -147,6 +154,7 @@ fn a_write_with_an_unknown_outcome_is_not_retried() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_leader_without_quorum_does_not_serve_reads() {
     smol::future::block_on(async {
         let (_, one, two) = two_nodes();
@@ -170,6 +178,7 @@ fn a_leader_without_quorum_does_not_serve_reads() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn peers_may_use_only_the_swarm_routes_that_their_access_allows() {
     smol::future::block_on(async {
         let (lan, _, two) = two_nodes();
@@ -212,6 +221,7 @@ fn peers_may_use_only_the_swarm_routes_that_their_access_allows() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_task_request_goes_to_the_node_that_the_leader_reports() {
     smol::future::block_on(async {
         let (lan, one, two) = two_nodes();
@@ -249,6 +259,7 @@ fn a_task_request_goes_to_the_node_that_the_leader_reports() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_request_body_is_streamed_to_the_other_node() {
     smol::future::block_on(async {
         let (_, one, two) = two_nodes();
@@ -277,6 +288,7 @@ fn a_request_body_is_streamed_to_the_other_node() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_upgraded_connection_is_relayed_to_the_other_node() {
     smol::future::block_on(async {
         let (_, one, two) = two_nodes();

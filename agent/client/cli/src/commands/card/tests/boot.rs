@@ -111,6 +111,7 @@ fn new_board() -> (Workshop, Board) {
 }
 
 #[test]
+#[ignore = "needs tools for disk images: tests/run unit"]
 fn the_first_boot_installs_this_program_with_all_units_and_leaves_no_hook() {
     let shop = Workshop::new("amd64");
     shop.build().make(|options| options.release = None).unwrap();
@@ -137,6 +138,7 @@ fn the_first_boot_installs_this_program_with_all_units_and_leaves_no_hook() {
 }
 
 #[test]
+#[ignore = "needs tools for disk images: tests/run unit"]
 fn a_release_that_a_browser_has_unpacked_is_installed() {
     let shop = Workshop::new("amd64");
     shop.build().sh("gunzip release.tar.gz");
@@ -149,6 +151,7 @@ fn a_release_that_a_browser_has_unpacked_is_installed() {
 }
 
 #[test]
+#[ignore = "needs tools for disk images: tests/run unit"]
 fn the_hook_survives_imager_customising_the_output() {
     // Imager's own clean-up, and the one that Raspberry Pi OS's imager_fixup puts in its place.
     for clean_up in [r"s| systemd.run.*||g", r"s| systemd\.[^ ]*||g"] {
@@ -178,6 +181,7 @@ fn the_hook_survives_imager_customising_the_output() {
 }
 
 #[test]
+#[ignore = "needs tools for disk images: tests/run unit"]
 fn a_failed_installation_is_reported_on_the_card_and_repeated() {
     let (_shop, board) = new_board();
     let archive = "boot/firmware/skep-card/release.tar.gz";
@@ -199,6 +203,7 @@ fn a_failed_installation_is_reported_on_the_card_and_repeated() {
 
 /// After a cut, each of the two file systems may have lost what was written since the last sync.
 #[test]
+#[ignore = "needs tools for disk images: tests/run unit"]
 fn a_power_cut_before_any_command_is_survived() {
     let (shop, board) = new_board();
     shop.put("states/list", "");

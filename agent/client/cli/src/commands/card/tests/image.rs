@@ -22,6 +22,7 @@ fn manifest(shop: &Workshop, name: &str) -> Value {
 }
 
 #[test]
+#[ignore = "needs tools for disk images: tests/run unit"]
 fn only_the_fat_partition_changes_and_other_tools_read_it() {
     for (label, fat_bits, from) in [("dos", 32, "in.img.xz"), ("gpt", 16, "in.img")] {
         let mut shop = Workshop::new("arm64");
@@ -60,6 +61,7 @@ fn only_the_fat_partition_changes_and_other_tools_read_it() {
 }
 
 #[test]
+#[ignore = "needs tools for disk images: tests/run unit"]
 fn the_manifest_locates_and_hashes_the_image() {
     let shop = Workshop::new("armhf");
     shop.put("out/a #1.img", "an older image");
@@ -80,6 +82,7 @@ fn the_manifest_locates_and_hashes_the_image() {
 }
 
 #[test]
+#[ignore = "needs tools for disk images: tests/run unit"]
 fn the_manifest_names_the_way_that_the_system_takes_settings() {
     let shop = Workshop::new("arm64");
     let module = "root/usr/lib/python3/dist-packages/cloudinit/config/cc_raspberry_pi.py";
@@ -100,6 +103,7 @@ fn the_manifest_names_the_way_that_the_system_takes_settings() {
 }
 
 #[test]
+#[ignore = "needs tools for disk images: tests/run unit"]
 fn settings_that_imager_has_written_are_kept() {
     let shop = Workshop::new("armhf");
     shop.put("boot/cmdline.txt", format!("{CMDLINE}{IMAGER_WORDS}"));
@@ -132,6 +136,7 @@ fn the_hook_goes_before_the_arguments_of_init_and_repeats_nothing() {
 }
 
 #[test]
+#[ignore = "needs tools for disk images: tests/run unit"]
 fn an_archive_is_found_by_the_programs_architecture_and_not_the_kernels() {
     let shop = Workshop::new("armhf");
     shop.put("boot/kernel8.img", elf("arm64"));
@@ -147,6 +152,7 @@ fn an_archive_is_found_by_the_programs_architecture_and_not_the_kernels() {
 }
 
 #[test]
+#[ignore = "needs tools for disk images: tests/run unit"]
 fn a_system_that_has_booted_without_skep_is_accepted_and_noticed() {
     let shop = Workshop::new("arm64");
     assert!(!shop.build().make(|_| {}).unwrap().system.has_machine_id);

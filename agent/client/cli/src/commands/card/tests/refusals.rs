@@ -10,6 +10,7 @@ fn refuses(shop: &Workshop, expected: &str, change: impl FnOnce(&mut Options)) {
 }
 
 #[test]
+#[ignore = "needs tools for disk images: tests/run unit"]
 fn unusable_systems_are_refused() {
     let fstab = |options| format!("/dev/a /boot/firmware vfat {options} 0 2").into_bytes();
     let long = format!("{CMDLINE} {}", "x".repeat(400));
@@ -47,6 +48,7 @@ fn unusable_systems_are_refused() {
 }
 
 #[test]
+#[ignore = "needs tools for disk images: tests/run unit"]
 fn damaged_downloads_are_refused() {
     let mut shop = Workshop::new("arm64");
     shop.label = "gpt";
@@ -71,6 +73,7 @@ fn damaged_downloads_are_refused() {
 }
 
 #[test]
+#[ignore = "needs tools for disk images: tests/run unit"]
 fn wrong_and_damaged_releases_are_refused() {
     let shop = Workshop::new("arm64");
     shop.build();
@@ -89,6 +92,7 @@ fn wrong_and_damaged_releases_are_refused() {
 }
 
 #[test]
+#[ignore = "needs tools for disk images: tests/run unit"]
 fn provisioning_directories_that_fat_cannot_hold_are_refused() {
     let shop = Workshop::new("arm64");
     shop.build().sh("mv provision good");
@@ -109,6 +113,7 @@ fn provisioning_directories_that_fat_cannot_hold_are_refused() {
 }
 
 #[test]
+#[ignore = "needs tools for disk images: tests/run unit"]
 fn a_full_fat_partition_is_reported_with_its_numbers() {
     let shop = Workshop::new("arm64");
     shop.put("provision/shop.skep", vec![1; 4 * MIB as usize]);
@@ -117,6 +122,7 @@ fn a_full_fat_partition_is_reported_with_its_numbers() {
 }
 
 #[test]
+#[ignore = "needs tools for disk images: tests/run unit"]
 fn no_input_and_no_earlier_output_is_replaced_by_a_failure() {
     let shop = Workshop::new("arm64");
     shop.build().sh("ln -s in.img link.img; mkfifo pipe");

@@ -13,6 +13,7 @@ const BIP: &str = "[agent]\nbip = \"172.30.0.1/24\"";
 const OLD_SETTINGS: &str = "[labels]\na = \"b\"\n[agent]\njson-logs = true\n[swarm]\nmanagers = 1";
 
 #[test]
+#[ignore = "needs tools for disk images: tests/run unit"]
 fn an_archive_must_read_the_settings_whether_it_is_named_or_found() {
     let shop = Workshop::new("arm64");
     shop.build();
