@@ -159,6 +159,9 @@ fn the_replica_of_a_dead_primary_is_backed_up_and_restored() {
     wait_for_text(&cluster[0], "volume ps shop_data", "Down");
     let (file, output) = backup(&cluster[0], "");
     assert!(output.err.contains("takes its replica on n2"), "{output}");
+    // The dead node also had a local volume, which the backup lacks.
+    output.fails_with("site.backup.incomplete-1 was written");
+    let file = file.with_added_extension("incomplete-1");
     cluster[0].power_off();
     cluster[2].power_off();
     cluster[3].load("busybox");
