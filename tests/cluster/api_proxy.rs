@@ -16,6 +16,10 @@ pub(crate) struct Request {
 }
 
 impl Request {
+    pub(crate) fn is_post(&self) -> bool {
+        self.head.starts_with("POST ")
+    }
+
     pub(crate) fn path_ends_with(&self, suffix: &str) -> bool {
         let path = self.head.split([' ', '?']).nth(1);
         path.is_some_and(|path| path.ends_with(suffix))

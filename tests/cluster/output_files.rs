@@ -3,9 +3,17 @@
 use crate::api_proxy::{self, cut_response, response};
 use skep_tests::{Cluster, CmdOutput, Node, run, skep};
 use std::fs;
+use std::os::unix::fs::{MetadataExt, symlink};
 
 const GOOD: &[u8] = b"the file of yesterday";
 const BACKUP: &str = "swarm backup --with-volumes --with-images --passphrase-file phrase";
+const COMMANDS: [&str; 5] = [
+    "save busybox",
+    "export box",
+    "volume export data",
+    "bundle create --from socket stack.yml",
+    BACKUP,
+];
 
 /// Returns a swarm with the image `busybox`, the container `box` and the volume `data`.
 fn start() -> Cluster {
@@ -103,13 +111,7 @@ fn a_file_is_replaced_only_once_all_of_it_is_written() {
     let node = &cluster[0];
     // A write beyond 4 kB then fails, as on a full disk.
     let size_limit = "trap '' XFSZ; ulimit -f 8";
-    for command in [
-        "save busybox",
-        "export box",
-        "volume export data",
-        "bundle create --from socket stack.yml",
-        BACKUP,
-    ] {
+    for command in COMMANDS {
         let output = replace_file(node, size_limit, &node.host(), command);
         output.fails_with("too large");
         assert!(is_untouched(node) && file_count(node) == 1, "{output}");
@@ -120,4 +122,34 @@ fn a_file_is_replaced_only_once_all_of_it_is_written() {
     replace_file(node, "", &node.host(), "access create guest --role reader")
         .fails_with("is not a new file");
     assert!(is_untouched(node) && file_count(node) == 1);
+}
+
+#[test]
+fn a_symlink_stays_and_a_private_file_stays_private() {
+    let cluster = start();
+    let node = &cluster[0];
+    let link = node.dir().join("out/file");
+    fs::remove_file(&link).unwrap();
+    symlink("../stick", &link).unwrap();
+    for command in COMMANDS {
+        replace_file(node, "chmod 600 stick", &node.host(), command).ok();
+        assert!(link.is_symlink() && !is_untouched(node), "{command}");
+        assert_eq!(link.metadata().unwrap().mode() & 0o777, 0o600, "{command}");
+        replace_file(node, "rm stick", &node.host(), command)
+            .fails_with("is a symlink to ../stick");
+        assert!(link.is_symlink() && !link.exists(), "{command}");
+    }
+}
+
+#[test]
+fn an_image_that_cannot_be_fetched_leaves_the_volumes_a_backup() {
+    let cluster = start();
+    let node = &cluster[0];
+    let host = api_proxy::start(node, &node.dir().join("proxy.sock"), |request| {
+        let is_fetch = request.is_post() && request.path_ends_with("/backup/images");
+        is_fetch.then(|| response(500, br#"{"message": "a layer is damaged"}"#))
+    });
+    let output = replace_file(node, "", &host, BACKUP);
+    output.fails_with("out/file.incomplete-1 was written, but lacks the images");
+    assert!(is_untouched(node), "{output}");
 }

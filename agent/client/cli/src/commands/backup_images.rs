@@ -15,7 +15,7 @@ use std::io::{self, Read};
 #[derive(Default)]
 pub(super) struct Gathered {
     pub(super) digests: BTreeSet<String>,
-    /// The services whose current image no node has, for any architecture.
+    /// The services whose current image no node has for any architecture, or could not be fetched.
     pub(super) incomplete: BTreeSet<String>,
 }
 
@@ -29,10 +29,11 @@ pub(super) fn list(inv: &Invocation) -> CliResult<Vec<ImageCopies>> {
     })
 }
 
-/// Makes the manager fetch the images that it lacks, and warns of those that no node has.
+/// Makes the manager fetch the images that it lacks, and warns of those that it cannot get.
 pub(super) fn gather(inv: &Invocation, images: &[ImageCopies]) -> CliResult<Gathered> {
     let mut digests = BTreeSet::new();
     let mut found = BTreeSet::new();
+    let mut incomplete = BTreeSet::new();
     for image in images {
         let label = image.label();
         exit::print_line(&format!("Adding image {label}"))?;
@@ -44,17 +45,21 @@ pub(super) fn gather(inv: &Invocation, images: &[ImageCopies]) -> CliResult<Gath
             Err(error) if error.is_not_found() => {
                 exit::warn(&format!("WARNING: no node that is up has image {label}"));
             }
+            // One damaged image must not leave the volumes without a backup.
             Err(error) => {
-                return Err(Exit::failure(format!(
-                    "failed to fetch image {label} to this manager, so nothing was written: {error}"
-                )));
+                exit::warn(&format!(
+                    "WARNING: failed to fetch image {label} to this manager: {error}"
+                ));
+                if image.is_current {
+                    incomplete.insert(image.service.clone());
+                }
             }
         }
     }
     let missing = images
         .iter()
         .filter(|it| it.is_current && !found.contains(&it.image));
-    let incomplete = missing.map(|image| image.service.clone()).collect();
+    incomplete.extend(missing.map(|image| image.service.clone()));
     Ok(Gathered {
         digests,
         incomplete,

@@ -115,11 +115,7 @@ fn export(inv: &Invocation) -> CliResult {
             ));
         }
         "" | "-" => None,
-        _ => {
-            // A symlink, such as /dev/stdout, stays.
-            let target = std::fs::canonicalize(output).unwrap_or_else(|_| output.into());
-            Some(Draft::create(&target, draft::PRIVATE).map_err(with_path)?)
-        }
+        _ => Some(Draft::create(output.as_ref(), draft::PRIVATE).map_err(with_path)?),
     };
     let Holder {
         node_id, hostname, ..

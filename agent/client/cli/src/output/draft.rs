@@ -63,7 +63,28 @@ pub(crate) struct Draft {
 }
 
 impl Draft {
+    /// Begins an output that the user has named. As with a shell's `>`, a symlink stays and its
+    /// target gets the content, and a private file stays private.
     pub(crate) fn create(path: &Path, mode: u32) -> io::Result<Self> {
+        match fs::metadata(path) {
+            Ok(existing) if existing.is_file() => {
+                let target = if path.is_symlink() {
+                    fs::canonicalize(path)?
+                } else {
+                    path.to_owned()
+                };
+                Self::create_at(&target, mode & widest_mode(&existing))
+            }
+            // The link may lead to a disk that is not mounted, which the file would never reach.
+            Err(error) if path.is_symlink() => Err(io::Error::other(format!(
+                "it is a symlink to {}: {error}: mount that disk, or name the target itself",
+                fs::read_link(path)?.display()
+            ))),
+            _ => Self::create_at(path, mode),
+        }
+    }
+
+    fn create_at(path: &Path, mode: u32) -> io::Result<Self> {
         // The rename would replace a device such as /dev/null.
         if fs::metadata(path).is_ok_and(|metadata| !metadata.is_file()) {
             return Err(io::Error::other(
@@ -85,7 +106,7 @@ impl Draft {
     }
 
     fn with_content(path: &Path, bytes: &[u8], mode: u32) -> io::Result<Self> {
-        let draft = Self::create(path, mode)?;
+        let draft = Self::create_at(path, mode)?;
         draft.file.as_ref().write_all(bytes)?;
         Ok(draft)
     }
@@ -138,6 +159,17 @@ impl Draft {
         }
         Ok(())
     }
+}
+
+/// Returns the permissions that a file may have which replaces `existing`.
+#[cfg(unix)]
+fn widest_mode(existing: &fs::Metadata) -> u32 {
+    std::os::unix::fs::MetadataExt::mode(existing) | PRIVATE
+}
+
+#[cfg(not(unix))]
+fn widest_mode(_existing: &fs::Metadata) -> u32 {
+    PUBLIC
 }
 
 fn sync_directory(dir: &Path) -> io::Result<()> {
