@@ -139,6 +139,10 @@ fn a_symlink_stays_and_a_private_file_stays_private() {
             .fails_with("is a symlink to ../stick");
         assert!(link.is_symlink() && !link.exists(), "{command}");
     }
+    let setup = "chown 1234:5678 stick; chmod 640 stick";
+    replace_file(node, setup, &node.host(), "save busybox").ok();
+    let replaced = link.metadata().unwrap();
+    assert_eq!((replaced.uid(), replaced.gid()), (1234, 5678));
 }
 
 #[test]

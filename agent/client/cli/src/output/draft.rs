@@ -73,7 +73,7 @@ impl Draft {
                 } else {
                     path.to_owned()
                 };
-                Self::create_at(&target, mode & widest_mode(&existing))
+                Self::create_like(&target, mode, &existing)
             }
             // The link may lead to a disk that is not mounted, which the file would never reach.
             Err(error) if path.is_symlink() => Err(io::Error::other(format!(
@@ -82,6 +82,26 @@ impl Draft {
             ))),
             _ => Self::create_at(path, mode),
         }
+    }
+
+    /// Begins a file that gives no permission to others that `existing` does not give.
+    #[cfg(unix)]
+    fn create_like(path: &Path, mode: u32, existing: &fs::Metadata) -> io::Result<Self> {
+        use std::os::unix::fs::{MetadataExt as _, fchown};
+        let narrowed = mode & (existing.mode() | PRIVATE);
+        let draft = Self::create_at(path, narrowed)?;
+        // The narrower mode would lock the old file's owner and group out. Only root may give a
+        // file away, and FAT has no owners, so either call may fail.
+        if narrowed != mode {
+            let _ = fchown(&draft.file, None, Some(existing.gid()));
+            let _ = fchown(&draft.file, Some(existing.uid()), None);
+        }
+        Ok(draft)
+    }
+
+    #[cfg(not(unix))]
+    fn create_like(path: &Path, mode: u32, _existing: &fs::Metadata) -> io::Result<Self> {
+        Self::create_at(path, mode)
     }
 
     fn create_at(path: &Path, mode: u32) -> io::Result<Self> {
@@ -159,17 +179,6 @@ impl Draft {
         }
         Ok(())
     }
-}
-
-/// Returns the permissions that a file may have which replaces `existing`.
-#[cfg(unix)]
-fn widest_mode(existing: &fs::Metadata) -> u32 {
-    std::os::unix::fs::MetadataExt::mode(existing) | PRIVATE
-}
-
-#[cfg(not(unix))]
-fn widest_mode(_existing: &fs::Metadata) -> u32 {
-    PUBLIC
 }
 
 fn sync_directory(dir: &Path) -> io::Result<()> {
