@@ -226,6 +226,7 @@ fn version_two_without_controllers_works_too() {
     let ran = std::process::Command::new("unshare")
         .args(["-m", "sh", "-c", script])
         .arg(std::env::current_exe().unwrap())
+        .arg("--include-ignored")
         .args(["tests::isolation", "tests::lifecycle", "tests::streams"])
         .args(skipped.map(|name| format!("--skip={name}")))
         .output()
