@@ -328,7 +328,7 @@ const SERVICE_COMMANDS: &[(&str, MustMatch)] = &[
     ("service rollback nope", All),
     ("service rm nope", All),
     (
-        "inspect --type service --format '{{.Spec.Name}} {{.Spec.Mode}}' full",
+        "inspect --type service --format '{{.Spec.Name}} {{truncate (print .Spec.Mode) 9}}' full",
         Engines("Go prints its own types' pointers"),
     ),
 ];
