@@ -78,6 +78,8 @@ fn only_a_cluster_test_that_timed_out_is_repeated() {
     let mut command = Command::new(root().join("tests/runner/verdict"));
     command.arg(dir).arg("all()").current_dir(dir);
     command.env("CARGO_TARGET_DIR", dir.join("target"));
+    // A build beside the tests may hold the lock of the shared one.
+    command.env("CARGO_HOME", dir.join("cargo"));
     let output = run_with_timeout(TIMEOUT, &mut command);
     output.ok();
 
