@@ -146,6 +146,26 @@ fn a_symlink_stays_and_a_private_file_stays_private() {
 }
 
 #[test]
+fn a_file_that_the_shell_appends_to_is_not_replaced() {
+    let cluster = start();
+    let node = &cluster[0];
+    let run_with_output = |command: &str, output: &str| {
+        let script = format!("exec \"$0\" -H {} {command} -o {output}", node.host());
+        let mut shell = node.in_netns(&["sh", "-ec", &script]);
+        shell.arg(skep()).env("SKEP_CONFIG", "config");
+        run(shell.current_dir(node.dir()))
+    };
+    for command in COMMANDS {
+        for output in ["/dev/stdout >>out/file", "/dev/fd/3 3>>out/file"] {
+            run_with_output(command, output).fails_with("already open");
+            assert!(is_untouched(node), "{command} -o {output}");
+        }
+    }
+    run_with_output("bundle create --from socket stack.yml", "-").fails_with("standard output");
+    assert!(!node.dir().join("-").exists());
+}
+
+#[test]
 fn an_image_that_cannot_be_fetched_leaves_the_volumes_a_backup() {
     let cluster = start();
     let node = &cluster[0];

@@ -157,7 +157,8 @@ impl Consensus {
     pub(super) fn extend_election(&mut self) -> bool {
         let raft = &mut self.raw.raft;
         let extends = match raft.state {
-            // A leader that has stepped down has nobody to wait for, and the others wait for it.
+            // A leader that has stepped down expects no heartbeat, and its followers have extended
+            // their timeouts for it. So it starts the next election on time.
             StateRole::Follower if raft.leader_id == 0 && raft.vote == raft.id => false,
             StateRole::Follower => self.timeouts.extend(&[raft.leader_id]),
             // A candidate that starts over discards the votes that are on their way, so it would

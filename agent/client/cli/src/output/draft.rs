@@ -14,6 +14,8 @@ use std::rc::Rc;
 pub(crate) const PRIVATE: u32 = 0o600;
 /// The mode of a file whose readers the umask decides.
 pub(crate) const PUBLIC: u32 = 0o666;
+/// The most symlinks that Linux follows in one path.
+const SYMLINKS_MAX: usize = 40;
 
 /// Replaces the file at `path` with `bytes`. The error names the path.
 pub(crate) fn write(
@@ -66,6 +68,12 @@ impl Draft {
     /// Begins an output that the user has named. As with a shell's `>`, a symlink stays and its
     /// target gets the content, and a private file stays private.
     pub(crate) fn create(path: &Path, mode: u32) -> io::Result<Self> {
+        // The shell has opened that file, perhaps to append, and a rename would drop its content.
+        if names_open_descriptor(path) {
+            return Err(io::Error::other(
+                "it stands for a file that is already open: name the file itself",
+            ));
+        }
         match fs::metadata(path) {
             Ok(existing) if existing.is_file() => {
                 let target = if path.is_symlink() {
@@ -179,6 +187,15 @@ impl Draft {
         }
         Ok(())
     }
+}
+
+/// Returns true for `/dev/stdout`, `/dev/fd/N` and links to them.
+fn names_open_descriptor(path: &Path) -> bool {
+    let follow = |link: &PathBuf| Some(parent(link).join(fs::read_link(link).ok()?));
+    std::iter::successors(Some(path.to_owned()), follow)
+        .take(SYMLINKS_MAX)
+        .filter_map(|step| fs::canonicalize(parent(&step)).ok())
+        .any(|dir| dir == Path::new("/dev/fd") || (dir.starts_with("/proc") && dir.ends_with("fd")))
 }
 
 fn sync_directory(dir: &Path) -> io::Result<()> {

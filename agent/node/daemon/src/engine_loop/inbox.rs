@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - No source starves another. A leader's queue of messages may not run empty for minutes, and
-//!   only its timers tell the engine of that overload.
+//!   the engine detects that overload only when its timers run.
 //! - The timer fires after the inputs that were queued when it was due, because they may hold the
 //!   answer for which it waits.
 

@@ -126,6 +126,11 @@ fn archives(inv: &Invocation) -> impl Iterator<Item = &str> {
 /// The output replaces its file, which must not be the only copy of an input.
 fn check_output(inv: &Invocation) -> CliResult {
     let output = inv.flags.str("output");
+    if output == "-" {
+        return Err(Exit::failure(
+            "a bundle cannot go to standard output: name its file with -o FILE",
+        ));
+    }
     let Ok(replaced) = std::fs::canonicalize(output) else {
         return Ok(());
     };
