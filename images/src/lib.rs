@@ -48,6 +48,7 @@ mod oci_layout;
 mod pipeline;
 pub mod registry;
 pub mod release;
+mod resume;
 #[cfg(target_os = "linux")]
 mod staging;
 #[cfg(target_os = "linux")]

@@ -10,6 +10,7 @@ mod bundle;
 mod catalog;
 mod client;
 mod cluster;
+mod compose;
 mod disk_writes;
 mod fleet;
 mod full_size;
@@ -42,7 +43,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 /// A named group of measurements that share their setup.
 type Group = (&'static str, fn(&mut Report));
 
-const GROUPS: [Group; 28] = [
+const GROUPS: [Group; 29] = [
     ("sizes", sizes::measure),
     ("start", start::measure),
     ("service", service::measure),
@@ -60,6 +61,7 @@ const GROUPS: [Group; 28] = [
     ("fleet", fleet::measure),
     ("bundle", bundle::measure),
     ("up", up::measure),
+    ("compose", compose::measure),
     ("sites", sites::measure),
     ("network", network::measure),
     ("address", address::measure),

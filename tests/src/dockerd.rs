@@ -164,6 +164,18 @@ impl Dockerd {
         });
     }
 
+    /// Restarts it with containerd's image store, which is empty. Needs Debian 13's Docker.
+    ///
+    /// # Panics
+    /// If dockerd does not respond.
+    pub fn use_containerd_store(&mut self) {
+        self.stop();
+        let settings = r#"{"features": {"containerd-snapshotter": true}}"#;
+        fs::write(self.name.dir().join("etc/docker/daemon.json"), settings)
+            .expect("write the settings");
+        self.restart();
+    }
+
     /// Simulates a power cut: disconnects the node and kills all its processes.
     pub fn power_off(&mut self) {
         self.lan.set_link(&self.port, false);
@@ -247,6 +259,11 @@ impl Dockerd {
         run(Command::new(crate::docker())
             .env("DOCKER_HOST", self.host())
             .args(args))
+    }
+
+    /// Starts a program in its network namespace.
+    pub fn spawn_beside(&self, args: &[&str]) -> Background {
+        Background::start(&mut netns_command(&self.port.netns, args))
     }
 
     /// Loads a sample image.

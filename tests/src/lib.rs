@@ -41,6 +41,7 @@ mod loop_device;
 mod needs;
 mod node;
 mod noise;
+mod owner;
 mod packages;
 mod paths;
 mod program;
@@ -78,6 +79,7 @@ pub use laptop::Laptop;
 pub use large_swarm::LargeSwarm;
 pub use node::{Client, Node, Reply};
 pub use noise::{noise_image, noise_tar};
+pub use owner::Owner;
 pub use packages::Packages;
 pub use paths::{
     count_modified_since, dist, docker, quick_build, released_binary, root, sample, sample_for,

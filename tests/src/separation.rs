@@ -20,8 +20,8 @@ pub fn separate_nodes() {
     IS_ENABLED.store(true, Ordering::Relaxed);
 }
 
-/// Returns the root of the system that has the peer's programs. Benchmarks use Debian 13's Docker,
-/// which `tests/bench` unpacks, and tests the machine's own.
+/// Returns the root of the system that has the peer's programs. After [`separate_nodes`] it is
+/// Debian 13's Docker, which `tests/runner/docker-trixie` unpacks, and otherwise the machine's own.
 pub fn docker_root() -> PathBuf {
     if IS_ENABLED.load(Ordering::Relaxed) {
         crate::target().join("docker-trixie")

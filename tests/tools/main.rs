@@ -2,7 +2,9 @@
 //!
 //! Run these with `tests/run tools`, which installs the programs from conda-forge.
 
+mod builds;
 mod compose_keys;
+mod compose_verbs;
 mod nomad;
 mod ntfy;
 

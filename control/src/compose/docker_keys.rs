@@ -120,6 +120,7 @@ pub(super) fn translate(
     for entry in entries.iter_mut().filter(|it| KEPT.contains(&&*it.key)) {
         entry.key = kept_key(&entry.key);
     }
+    super::client_keys::keep(entries, &mut ineffective.dropped);
     quota_to_cpus(entries)?;
     for (key, path) in MOVED {
         if let Some(at) = entries.iter().position(|entry| entry.key == *key) {

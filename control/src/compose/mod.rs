@@ -23,6 +23,7 @@
 
 mod builds;
 mod bundled;
+mod client_keys;
 mod compose_merge;
 mod copies;
 mod dialect;
@@ -61,6 +62,8 @@ pub use crate::deprecated::compose::*;
 #[doc(hidden)]
 pub use builds::{APPLIED_BUILD_KEYS, BuildRequest};
 pub use bundled::BundleSettings;
+#[doc(hidden)]
+pub use client_keys::{CLIENT_KEYS, ClientKeys, WatchRule};
 pub use dialect::{Dialect, Header};
 pub use docker_keys::Ineffective;
 pub use encoding::decode;
@@ -198,6 +201,8 @@ pub struct Draft {
     /// The user has chosen the dialect.
     is_dialect_chosen: bool,
     inactive: BTreeSet<String>,
+    /// The profiles of each service that has any.
+    profiles: BTreeMap<String, Vec<String>>,
 }
 
 /// A stack, merged from all its files.
@@ -210,6 +215,7 @@ pub struct Loaded {
     inactive: BTreeSet<String>,
     /// How to build the image of each service that has `build`.
     builds: BTreeMap<String, BuildRequest>,
+    client_keys: BTreeMap<String, ClientKeys>,
 }
 
 /// Parses stack files in order; the first file has no special role. The files that they include or
@@ -266,12 +272,17 @@ fn read_all(
         },
         is_dialect_chosen: dialect.is_some(),
         inactive: BTreeSet::new(),
+        profiles: BTreeMap::new(),
     };
     let mut bases = Bases::new();
     let copies = &mut copies::Copies::default();
     let parsed = parse_all(files, &context, &mut draft.reading)?;
     for (file, root, selection) in parsed {
         draft.inactive.extend(selection.inactive.iter().cloned());
+        for (service, names) in selection.profiles.iter().filter(|_| !file.is_base) {
+            let known = draft.profiles.entry(service.clone()).or_default();
+            known.extend_from_slice(names);
+        }
         let context = context.for_file(file);
         let apart = files.iter().take(file.apart);
         let apart = apart.filter(|file| !file.is_base).count();
@@ -453,6 +464,12 @@ fn section<'a>(root: &'a mut [Entry], name: &str) -> &'a mut [Entry] {
 }
 
 impl Draft {
+    /// Returns the profiles of each service that has any, whether or not one is active.
+    #[doc(hidden)]
+    pub fn profiles(&self) -> &BTreeMap<String, Vec<String>> {
+        &self.profiles
+    }
+
     /// Returns the absolute paths of the env, label and security profile files that services name.
     pub fn named_files(&self) -> impl Iterator<Item = String> {
         self.files.iter().flat_map(|layer| {
@@ -509,6 +526,7 @@ impl Draft {
             .retain(|warning| seen.insert(warning.clone()));
         let builds = builds::take_requests(&mut stack).map_err(located)?;
         Ok(Loaded {
+            client_keys: client_keys::take(&mut stack),
             stack,
             builds,
             remarks,
@@ -568,6 +586,12 @@ impl Loaded {
         &self.builds
     }
 
+    /// Returns the keys that only `skep compose` applies, by the service's key.
+    #[doc(hidden)]
+    pub fn client_keys(&self) -> &BTreeMap<String, ClientKeys> {
+        &self.client_keys
+    }
+
     /// Returns the API specs for deploying the stack as `name`.
     pub fn specs(&self, name: &str) -> Result<Specs, ComposeError> {
         let specs = specs::build_specs(&self.stack, &self.inactive, name);
@@ -612,6 +636,12 @@ impl Stack {
                 service.image.clone()
             })
             .collect()
+    }
+
+    /// Returns what [`Self::to_yaml`] prints for a Compose project, as JSON.
+    #[doc(hidden)]
+    pub fn to_json(&self) -> crate::format::json::Value {
+        self.lossless().print().to_json()
     }
 
     /// Prints the stack as YAML in long syntax, exactly as Docker's client does. One with Compose's

@@ -18,7 +18,7 @@ const CHAIN_MAX: usize = 1_000;
 /// The `profiles` and `extends` settings of a file's services, by service name.
 #[derive(Debug, Default)]
 pub(super) struct Selection {
-    profiles: BTreeMap<String, Vec<String>>,
+    pub(super) profiles: BTreeMap<String, Vec<String>>,
     /// The base of each service that has `extends`.
     bases: BTreeMap<String, (Position, Base)>,
     /// The paths tagged `!reset` or `!override`, at which earlier values are discarded.

@@ -39,6 +39,14 @@ pub struct Variable {
     pub(super) value: Option<String>,
 }
 
+impl Variable {
+    /// Returns its value, which may come from `.env`.
+    #[doc(hidden)]
+    pub fn value(&self) -> Option<&str> {
+        self.value.as_deref()
+    }
+}
+
 impl Section for Variable {
     fn read(node: &Node, _: &mut DroppedKeys) -> Result<Self, ComposeError> {
         let name = node.text()?.to_owned();

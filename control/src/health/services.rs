@@ -37,7 +37,9 @@ pub(super) fn find(
     *waiting = state.assignments().filter(is_waiting).map(since).collect();
     let evidence = Evidence::of(view);
     let mut all = Vec::new();
-    for service in state.services() {
+    // Whoever ran a one-off has its exit code.
+    let services = state.services();
+    for service in services.filter(|service| !is_one_off(&service.spec.labels)) {
         let object = Object::new(ObjectType::Service, service.id.as_str(), &service.spec.name);
         let judge = Judge {
             now,

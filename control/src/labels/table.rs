@@ -78,6 +78,11 @@ pub const TABLE: &[Label] = &[
         .details("[`--compose`](compose.md#the-switch) sets it"),
     label(Service, CONTAINER_NAME_LABEL, "=db", "Let commands find the container of a Compose project's task by this name")
         .details("`container_name:` sets it"),
+    label(Service, STOPPED_LABEL, "=2", "With 0 replicas, the service is stopped, and gets this many when it is started")
+        .details("`skep compose stop` sets it"),
+    label(Service, ONE_OFF_LABEL, "=web", ""),
+    label(Service, HELD_LABEL, "=true", ""),
+    label(Service, NO_DRAIN_LABEL, "=true", ""),
     label(Service, LEAVE_DATA_LABEL, "=/data", "Let the mount with this target get another source, and start without its data")
         .details("A list with commas. See [data](promises.md#data)"),
     label(Service, STICKY_LABEL, "=true", "Keep each task on the node that has its volumes").requires(Value::Boolean)

@@ -209,6 +209,10 @@ fn prepare(
         let replicated = mode.get_or_insert(ReplicatedService { replicas: None });
         replicated.replicas.get_or_insert(1);
     }
+    // A service that was scaled up is no longer stopped, and a later scale to 0 is no stop.
+    if spec.stopped_replicas().is_none() {
+        spec.labels.remove(STOPPED_LABEL);
+    }
     if let Some(job) = &mut spec.mode.replicated_job {
         job.max_concurrent = Some(job.at_once());
         job.total_completions = Some(job.completions());

@@ -4,7 +4,7 @@ use super::*;
 use crate::state::spec_diff::is_same_task;
 
 pub(super) fn capture(state: &State, stack: &str) -> StackContent {
-    let services = state.stack_services(stack);
+    let services = state.revision_services(stack);
     let mut services: Vec<_> = services.map(|it| recorded_spec(state, it)).collect();
     services.sort_by(|a, b| a.name.cmp(&b.name));
     let tasks = || services.iter().map(|spec| &spec.task_template);
@@ -30,6 +30,7 @@ pub(super) fn capture(state: &State, stack: &str) -> StackContent {
 pub(super) fn recorded_spec(state: &State, service: &Service) -> ServiceSpec {
     let mut spec = service.spec.clone();
     spec.task_template.force_update = 0;
+    spec.start();
     if let Some(scale) = spec.autoscale() {
         spec.set_replicas(scale.min);
     }

@@ -14,12 +14,14 @@ pub(super) fn run(
 ) -> Result<(), ApiError> {
     let stack = deploy.stack.clone();
     let options = deploy.options.clone();
-    let named = service_names(&deploy)?;
+    let mut named = service_names(&deploy)?;
     releases::admit(transaction, &stack, &options)?;
-    moved_data::check(transaction, &stack, &deploy.services, options.prune)?;
+    moved_data::check(transaction, &stack, &deploy.services, &options)?;
     check_failover(transaction.state(), &deploy.services)?;
     apply(transaction, deploy)?;
     check_dependencies(transaction.state(), &named)?;
+    check_container_names(transaction.state(), &stack, &named)?;
+    transaction.report.changes = changes::list(evidence.state, transaction.state(), &stack, &named);
     let after = content::capture(transaction.state(), &stack);
     if after.services.is_empty() {
         return Ok(());
@@ -35,6 +37,11 @@ pub(super) fn run(
             history.record.rollout.rollback_on_failure |= options.rollback_on_failure;
         }
         _ => {
+            // The new revision also has the services of an open rollout, so it must not pass as
+            // good without them.
+            if history.status() == Some(RevisionStatus::Deploying) {
+                named.extend(&history.record.rollout.services & &options.kept);
+            }
             history.interrupt(evidence);
             if !is_unchanged {
                 adopt(&mut history, evidence, &before, transaction.wall());
@@ -120,10 +127,33 @@ fn check_dependencies(state: &State, names: &BTreeSet<String>) -> Result<(), Api
     }
 }
 
+/// Refuses a second service with the `container_name` of another, as after a rename. Both would
+/// run on the same data.
+fn check_container_names(
+    state: &State,
+    stack: &str,
+    named: &BTreeSet<String>,
+) -> Result<(), ApiError> {
+    let mut owners: BTreeMap<&String, &String> = BTreeMap::new();
+    for Service { spec, .. } in state.stack_services(stack) {
+        let name = &spec.name;
+        if let Some(container) = spec.labels.get(CONTAINER_NAME_LABEL)
+            && let Some(other) = owners.insert(container, name)
+            && (named.contains(name) || named.contains(other))
+        {
+            return Err(ApiError::invalid(format!(
+                "the container name {container} is used by both {other} and {name}: remove the \
+                 service that is no longer wanted, or change the name"
+            )));
+        }
+    }
+    Ok(())
+}
+
 fn apply(transaction: &mut Transaction<'_, '_>, mut deploy: StackDeploy) -> Result<(), ApiError> {
     let stack = deploy.stack.as_str();
     let options = &deploy.options;
-    for name in transaction.other_services(stack, &deploy.services) {
+    for name in &transaction.other_services(stack, &deploy.services) - &options.kept {
         if options.prune {
             transaction.remove_service(name)?
         } else {
@@ -161,7 +191,7 @@ pub(super) fn adopt(
     if !history.differs_from(found) {
         return;
     }
-    let services = || evidence.state.stack_services(history.stack);
+    let services = || evidence.state.revision_services(history.stack);
     // Where one service has rolled back by itself, the others still run the failed revision.
     let mut updates = services().flat_map(|service| &service.update_status);
     if history.status() == Some(RevisionStatus::Failed)

@@ -5,6 +5,7 @@
 //! | `offline`, `rehearsal` | the checks that need no swarm |
 //! | `transaction` | runs several requests against a copy of the state |
 //! | `deploy`, `rollback`, `files` | turn a stack or a revision into those requests |
+//! | `changes` | names what a deploy changes |
 //! | `content`, `history` | what a revision holds, and which revisions are kept |
 //! | `releases`, `moved_data` | the guards against an older bundle, and against a start on other data |
 //! | `slot_history`, `progress` | judge each slot, and each service |
@@ -16,6 +17,7 @@
 //! - The last revision that worked stays in the history, and an automatic rollback returns to it.
 
 mod addresses;
+mod changes;
 mod content;
 mod deploy;
 mod files;

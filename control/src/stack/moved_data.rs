@@ -4,7 +4,8 @@
 use super::transaction::Transaction;
 use crate::error::ApiError;
 use crate::model::replication::replicate_options;
-use crate::model::{Mount, PROJECT_DRIVER, STACK_LABEL, Service, ServiceSpec};
+use crate::model::stack::DeployOptions;
+use crate::model::{Mount, PROJECT_DRIVER, STACK_LABEL, Service, ServiceSpec, is_one_off};
 use crate::request::mount_sources::{self, Facts, mounts};
 use crate::state::State;
 use crate::volumes::{User, VolumeRecord};
@@ -16,11 +17,11 @@ pub(super) fn check(
     transaction: &mut Transaction<'_, '_>,
     stack: &str,
     specs: &[ServiceSpec],
-    prunes: bool,
+    options: &DeployOptions,
 ) -> Result<(), ApiError> {
     let state = transaction.state();
     let deployed: Vec<_> = state
-        .stack_services(stack)
+        .revision_services(stack)
         .map(|service| &service.spec)
         .collect();
     let recorded = state.record_ids::<VolumeRecord>(whole_project_volume(stack));
@@ -28,25 +29,35 @@ pub(super) fn check(
     existing.extend(project_volumes(specs).filter(|name| transaction.has_volume(name)));
     let mut warnings =
         check_names(stack, &deployed, specs, &existing).map_err(ApiError::invalid)?;
-    warnings.extend(left_behind(state, stack, specs, prunes));
+    warnings.extend(left_behind(state, stack, specs, options));
     transaction.report.warnings.extend(warnings);
     Ok(())
 }
 
 /// Names the volumes that lose their last service, or have lost it while the stack was down. No
 /// update of a service shows either.
-fn left_behind(state: &State, stack: &str, specs: &[ServiceSpec], prunes: bool) -> Vec<String> {
-    let is_wanted = |name: &str| specs.iter().any(|spec| spec.name == name);
+fn left_behind(
+    state: &State,
+    stack: &str,
+    specs: &[ServiceSpec],
+    options: &DeployOptions,
+) -> Vec<String> {
+    let is_wanted =
+        |name: &str| options.kept.contains(name) || specs.iter().any(|spec| spec.name == name);
     let is_pruned = |service: &Service| {
         let own = service.spec.labels.get(STACK_LABEL);
-        prunes && own.is_some_and(|own| own == stack) && !is_wanted(&service.spec.name)
+        options.prune && own.is_some_and(|own| own == stack) && !is_wanted(&service.spec.name)
     };
     let adds_service = specs
         .iter()
-        .any(|spec| state.service_named(&spec.name).is_none());
+        .any(|spec| state.service_named(&spec.name).is_none() && !is_one_off(&spec.labels));
     let has_left = |user: &User| match state.service_named(&user.service) {
         Some(service) => is_pruned(service),
-        None => adds_service && user.service.starts_with(&format!("{stack}_")),
+        None => {
+            adds_service
+                && user.service.starts_with(&format!("{stack}_"))
+                && !options.kept.contains(&user.service)
+        }
     };
     let staying = state.services().filter(|service| !is_pruned(service));
     let all = staying.map(|service| &service.spec).chain(specs);

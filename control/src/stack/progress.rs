@@ -75,9 +75,10 @@ pub fn progress(view: View<'_>, stack: &str) -> BTreeMap<String, ServiceProgress
     let assess = |service: &Service| {
         let mut progress = evidence.assess(service).progress;
         progress.warnings = evidence.warnings(service);
+        progress.is_settled = evidence.is_settled(service);
         (service.spec.name.clone(), progress)
     };
-    view.state.stack_services(stack).map(assess).collect()
+    view.state.revision_services(stack).map(assess).collect()
 }
 
 fn at(phase: ServicePhase, reason: impl Into<String>) -> ServiceProgress {
@@ -376,6 +377,36 @@ impl<'a> Evidence<'a> {
             }
             _ => at(Starting, error_of(latest)),
         }
+    }
+
+    /// See [`ServiceProgress::is_settled`].
+    fn is_settled(self, service: &Service) -> bool {
+        let spec = &service.spec;
+        if is_scheduled(&spec.labels) || self.awaits_job(service) {
+            return true;
+        }
+        let slots = self.slots(service);
+        let has_all_slots = if spec.mode.replicated.is_some() {
+            slots.len() as u64 == spec.mode.replicas()
+        } else {
+            !slots.is_empty()
+        };
+        let has_started = |slot: &Slot<'_>| {
+            slot.history.has_completed() || slot.history.latest().is_some_and(Attempt::has_process)
+        };
+        let wanted: BTreeSet<_> = slots.iter().map(|slot| &slot.task.id).collect();
+        let is_left_over = |task: &Assignment| {
+            let is_reachable = task
+                .node
+                .as_ref()
+                .is_some_and(|node| !self.liveness.is_down(node));
+            !wanted.contains(&task.id)
+                && is_reachable
+                && self.observed.get(&task.id).is_some_and(Observed::is_active)
+        };
+        has_all_slots
+            && slots.iter().all(has_started)
+            && !self.state.assignments_of(&service.id).any(is_left_over)
     }
 
     /// Returns where the service's tasks do not have the files that its spec suggests.

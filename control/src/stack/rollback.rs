@@ -147,6 +147,11 @@ fn restore(
         if current == Some(&spec) {
             continue;
         }
+        // The owner has stopped it, and no revision records that.
+        let stored = transaction.state().service_named(&spec.name);
+        if stored.is_some_and(|stored| stored.spec.stopped_replicas().is_some()) {
+            spec.stop();
+        }
         let mut changes = transaction.service_changes(stack, spec, None)?;
         for change in changes.iter_mut().filter(|_| current.is_some()) {
             if let Change::PutService(service) = change {

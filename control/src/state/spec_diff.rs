@@ -112,13 +112,16 @@ fn compare(old: &Revision, new: &Revision) -> Difference {
 
 /// Returns true if two templates differ at most in defaults and in the order of lists.
 pub(crate) fn is_same_task(one: &TaskSpec, other: &TaskSpec) -> bool {
-    let normal = |task: &TaskSpec| {
-        normalized(&Revision {
-            task: task.clone(),
-            ..Revision::default()
-        })
+    one == other || normalized_task(one) == normalized_task(other)
+}
+
+/// Returns a template with its defaults, and with its lists in one order.
+pub(crate) fn normalized_task(task: &TaskSpec) -> TaskSpec {
+    let revision = Revision {
+        task: task.clone(),
+        ..Revision::default()
     };
-    one == other || normal(one) == normal(other)
+    normalized(&revision).task
 }
 
 /// Sorts the lists whose order has no effect. Docker's client sorts some of them on

@@ -38,6 +38,12 @@ impl State {
         })
     }
 
+    /// Returns the services that the stack's revisions record: all but its one-offs.
+    pub(crate) fn revision_services(&self, stack: &str) -> impl Iterator<Item = &Service> {
+        let services = self.stack_services(stack);
+        services.filter(|service| !crate::model::is_one_off(&service.spec.labels))
+    }
+
     /// Returns the service specs of all retained revisions of stacks. Each call decodes them.
     pub fn revision_specs(&self) -> impl Iterator<Item = ServiceSpec> {
         let contents = self.records::<StackContent>();

@@ -9,6 +9,7 @@ mod admission;
 mod catalog;
 mod confirmation;
 mod fence;
+mod order;
 mod record;
 pub(crate) mod reporter;
 mod restart;
@@ -207,6 +208,8 @@ pub struct Worker {
     unhealthy_starts: BTreeSet<AssignmentId>,
     /// The runs that wait for a removed task of their slot to end.
     successors: BTreeSet<AssignmentId>,
+    /// The runs that wait for another service of their project to start or to stop.
+    waiting_in_order: BTreeSet<AssignmentId>,
     /// The secrets and configs in the last `KeepFiles` step.
     files: BTreeSet<FileId>,
     stored_files: BTreeSet<FileId>,
@@ -491,6 +494,7 @@ impl Worker {
         self.successors.remove(id);
         self.successors
             .extend(awaits_predecessor.then(|| id.clone()));
+        self.update_turn(id);
         let Some(run) = self.runs.get_mut(id) else {
             return;
         };
@@ -505,8 +509,13 @@ impl Worker {
         }
         let slot = run.slot();
         let has_left = run.assigned().desired == TaskState::Remove && !run.observed().is_active();
+        let service =
+            (!self.waiting_in_order.is_empty()).then(|| run.assigned().service_name.clone());
         self.trim_history(&slot);
         self.flush_run(id);
+        if let Some(service) = service {
+            self.pass_turn(at, &service);
+        }
         if has_left {
             for successor in std::mem::take(&mut self.successors) {
                 self.drive(at, &successor);

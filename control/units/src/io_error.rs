@@ -13,3 +13,10 @@ pub fn format_io_error(e: &io::Error) -> String {
         _ => text,
     }
 }
+
+/// Formats an OS error like Go: in lowercase and without Rust's `(os error N)` suffix.
+pub fn error_text(e: &io::Error) -> String {
+    let text = e.to_string();
+    let text = text.split(" (os error").next().unwrap_or("");
+    text.to_lowercase()
+}

@@ -7,11 +7,13 @@
 mod bridge;
 mod io_error;
 mod net;
+mod sizes;
 pub mod text;
 
 pub use bridge::BridgeAddress;
-pub use io_error::format_io_error;
+pub use io_error::{error_text, format_io_error};
 pub use net::{parse_cidr, percent_decode, percent_encode};
+pub use sizes::{binary_size, human_size, short_size};
 
 /// Nanoseconds in a second.
 const SECOND: i64 = 1_000_000_000;

@@ -122,7 +122,7 @@ pub fn create_delta(
     plan.is_uncompressed = bundle.is_uncompressed();
     plan.add_stack();
     for target in bundle.image_targets()? {
-        plan.add_whole(&resolve_image(sources[0].as_ref(), 0, target.clone())?);
+        plan.add_whole(&resolve_image(sources[0].as_ref(), 0, target.clone(), &[])?);
         plan.index.push(target.clone());
     }
     plan.omit_base_layers();
@@ -135,6 +135,8 @@ pub(super) struct SourceImage {
     /// The indexes between the target and its variants.
     indexes: Vec<Vec<u8>>,
     pub(super) variants: Vec<Variant>,
+    /// Its index has variants that were not read.
+    is_partial: bool,
 }
 
 struct BundlePlan<'a> {
@@ -188,11 +190,16 @@ impl<'a> BundlePlan<'a> {
 
     fn add(&mut self, text: &str) -> Result<()> {
         let name = text.parse::<Reference>()?.tagged();
+        // A registry counts each manifest as a pull. An image that is named by its digest keeps
+        // its index, and so all its variants.
+        let recipient = self.recipient.filter(|_| name.digest.is_none());
+        let wanted = recipient.map(Recipient::platforms).unwrap_or_default();
         let mut images = Vec::new();
         for (source_index, source) in self.options.sources.iter().enumerate() {
             let within = |e: Error| e.within(source.name());
             if let Some(target) = source.find(&name).map_err(within)? {
-                images.push(resolve_image(source.as_ref(), source_index, target).map_err(within)?);
+                let image = resolve_image(source.as_ref(), source_index, target, &wanted);
+                images.push(image.map_err(within)?);
                 // The other sources would ask a registry for it.
                 if text.starts_with(super::project::REPOSITORY) {
                     break;
@@ -483,16 +490,23 @@ fn index_base_chunks(
     Ok(chunks)
 }
 
-/// Resolves `target` in one source, down to the layers of each available variant.
+/// Resolves `target` in one source, down to the layers of each available variant. It passes over
+/// the variants that run on none of the `wanted` platforms, unless no variant does.
 pub(super) fn resolve_image(
     source: &dyn Source,
     source_index: usize,
     target: Descriptor,
+    wanted: &[Platform],
 ) -> Result<SourceImage> {
     let mut image = SourceImage {
         target: target.clone(),
         indexes: Vec::new(),
         variants: Vec::new(),
+        is_partial: false,
+    };
+    let is_wanted = |variant: &Descriptor| {
+        let runs = |own: &Platform| wanted.iter().any(|node| node.rank(own).is_some());
+        variant.platform.as_ref().is_none_or(runs)
     };
     let mut pending = vec![target];
     let mut visited = 0;
@@ -511,7 +525,11 @@ pub(super) fn resolve_image(
                 image.indexes.push(text);
                 let images = index.manifests.into_iter().filter(Descriptor::is_image);
                 // `pending` is a stack, so push in reverse order.
-                let images: Vec<Descriptor> = images.collect();
+                let mut images: Vec<Descriptor> = images.collect();
+                if source.counts_pulls() && images.iter().any(is_wanted) {
+                    image.is_partial |= !images.iter().all(is_wanted);
+                    images.retain(is_wanted);
+                }
                 pending.extend(images.into_iter().rev());
             }
             Document::Manifest(manifest) if manifest.is_artifact() => {}
@@ -612,7 +630,8 @@ fn select_variants<'a>(images: &'a [SourceImage], platforms: &[Platform]) -> Res
         }
     }
     let is_whole = |image: &&SourceImage| {
-        image.variants.len() == selected.len()
+        !image.is_partial
+            && image.variants.len() == selected.len()
             && image.variants.iter().all(|variant| {
                 selected
                     .iter()

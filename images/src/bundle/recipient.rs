@@ -26,6 +26,8 @@ pub struct ImageVariant {
     /// The digest of its config.
     pub id: Digest,
     pub diff_ids: Vec<Digest>,
+    /// When it was built, as RFC 3339 writes it, if its config says so.
+    pub created: Option<String>,
 }
 
 /// Returns what a source has of an image, without reading a layer.
@@ -33,11 +35,14 @@ pub fn variants(source: &dyn Source, name: &Reference) -> Result<Vec<ImageVarian
     let Some(target) = source.find(name)? else {
         return Ok(Vec::new());
     };
-    let variants = resolve_image(source, 0, target)?.variants.into_iter();
+    let variants = resolve_image(source, 0, target, &[])?.variants.into_iter();
     let variants = variants.map(|variant| {
         let [_, config] = &variant.documents;
         ImageVariant {
             id: Digest::of(config),
+            created: serde_json::from_slice::<serde_json::Value>(config)
+                .ok()
+                .and_then(|config| Some(config.get("created")?.as_str()?.to_owned())),
             diff_ids: variant
                 .layers
                 .iter()

@@ -35,6 +35,11 @@ pub trait Source {
     fn has(&self, _layer: &Digest) -> Result<bool> {
         Ok(true)
     }
+    /// Returns true if each manifest that is read counts against a rate limit.
+    #[doc(hidden)]
+    fn counts_pulls(&self) -> bool {
+        false
+    }
     /// Returns the source's name for error messages.
     fn name(&self) -> String;
 }

@@ -8,9 +8,10 @@
 //! | `auth` | credentials and authentication challenges |
 //! | `repository` | manifest and blob requests to one repository |
 //! | `pull`, `push` | transfers of images between a repository and the store |
-//! | `source` | registries as an image source for bundles |
+//! | `source`, `blob_cache` | registries as an image source for bundles, and what a client keeps of them |
 
 mod auth;
+mod blob_cache;
 mod cache;
 mod client;
 mod location;
@@ -35,6 +36,8 @@ pub use skep_http::{
     CipherPreference, Proxies, Resolver, insecure_verifier, is_in_hosts_file, set_resolver,
     system_ca_bundle,
 };
+#[doc(hidden)]
+pub use source::PullEvent;
 pub use source::Remote;
 
 use crate::error::{Error, Kind, Result};

@@ -128,6 +128,11 @@ impl Session {
         Ok(())
     }
 
+    /// Returns the delay that the registry has asked for, and lets the session send requests again.
+    pub(super) fn take_retry_after(&self) -> Option<Duration> {
+        self.client.throttled.take().map(|(wait, _)| wait)
+    }
+
     /// Checks that the registry accepts the credentials.
     pub(super) fn check_login(&mut self) -> Result<()> {
         let response = self.ping()?;

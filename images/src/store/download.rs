@@ -9,25 +9,14 @@ use crate::error::{Error, Kind, Result};
 use crate::limits::COPY_BUFFER_BYTES;
 use crate::oci::digest::{Digest, Hasher};
 use crate::oci::manifest::Descriptor;
+use crate::resume::{self, OnProgress, OpenAt, Sink};
 use crate::staging::{self, Appender};
 use std::{
     fs,
     io::{self, Read},
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
-    time::Duration,
 };
-
-/// Number of consecutive attempts without progress after which a download fails.
-const ATTEMPTS_MAX: u32 = 5;
-/// Delay before the first retry. It doubles with each further retry.
-const RETRY_DELAY: Duration = Duration::from_millis(500);
-
-/// Opens the remote blob at the given byte offset.
-pub(crate) type OpenAt<'a> = dyn FnMut(u64) -> Result<Box<dyn Read>> + 'a;
-/// Progress callback that receives the number of bytes stored so far. Returning an error aborts the
-/// attempt.
-pub(crate) type OnProgress<'a> = dyn FnMut(u64) -> Result<()> + 'a;
 
 pub(crate) struct Downloads {
     dir: PathBuf,
@@ -102,11 +91,11 @@ impl Downloads {
         }
         create_private_dir(&self.dir)?;
         let path = self.dir.join(desc.digest.hex());
-        let mut partial = PartialFile::open(&path, start, desc.size)?;
+        let mut partial = PartialFile::open(&path, start)?;
         if partial.count < start {
             return Err(resume_error());
         }
-        if let Err(error) = partial.append(reader, &mut |_| Ok(())) {
+        if let Err(error) = resume::append(&mut partial, desc.size, reader, &mut |_| Ok(())) {
             // Keep the partial file only after a read error. On a full disk it would waste space.
             if error.kind != Kind::Internal {
                 let _ = staging::discard(&path);
@@ -157,27 +146,8 @@ fn download_with_retries(
     open: &mut OpenAt<'_>,
     on_progress: &mut OnProgress<'_>,
 ) -> Result<PartialFile> {
-    let mut partial = PartialFile::open(path, desc.size, desc.size)?;
-    let mut attempts = 0;
-    while partial.count < desc.size {
-        let before = partial.count;
-        let result = open(before).and_then(|mut reader| partial.append(&mut *reader, on_progress));
-        if partial.count > before {
-            attempts = 0;
-        }
-        let error = match result {
-            Ok(()) if partial.count == desc.size => break,
-            Ok(()) => Error::internal("unexpected EOF"),
-            Err(error) => error,
-        };
-        attempts += 1;
-        // Retry only transient errors. A rejection would just be repeated.
-        if error.kind != Kind::Internal || attempts == ATTEMPTS_MAX {
-            return Err(error);
-        }
-        log::info!("failed to download blob {}: {error}; retrying", desc.digest);
-        std::thread::sleep(RETRY_DELAY * 2_u32.pow(attempts - 1));
-    }
+    let mut partial = PartialFile::open(path, desc.size)?;
+    resume::download(&mut partial, desc, open, on_progress)?;
     Ok(partial)
 }
 
@@ -186,12 +156,11 @@ struct PartialFile {
     hasher: Hasher,
     lister: TarLister,
     count: u64,
-    size: u64,
 }
 
 impl PartialFile {
     /// Opens the file for appending. Keeps and hashes at most `keep_bytes` of its existing bytes.
-    fn open(path: &Path, keep_bytes: u64, size: u64) -> Result<Self> {
+    fn open(path: &Path, keep_bytes: u64) -> Result<Self> {
         let add_context = |e: io::Error| path_error(path, e);
         if keep_bytes == 0 {
             let _ = staging::discard(path);
@@ -202,7 +171,6 @@ impl PartialFile {
             hasher: Hasher::new(),
             lister: TarLister::new(),
             count: 0,
-            size,
         };
         let mut buffer = vec![0; COPY_BUFFER_BYTES];
         while let left @ 1.. = partial.file.size() - partial.count {
@@ -240,30 +208,16 @@ impl PartialFile {
         self.hasher.update(bytes);
         self.count += bytes.len() as u64;
     }
+}
 
-    fn append(&mut self, reader: &mut dyn Read, on_progress: &mut OnProgress<'_>) -> Result<()> {
-        let mut buffer = vec![0; COPY_BUFFER_BYTES];
-        loop {
-            let count = match reader.read(&mut buffer) {
-                Ok(count) => count,
-                // A failure of the peer or the network is `Internal`, so it is retried.
-                Err(e) => return Err(Error::internal(Error::from(e).message)),
-            };
-            let bytes = buffer.get(..count).unwrap_or_default();
-            if bytes.is_empty() {
-                return Ok(());
-            }
-            if self.count + count as u64 > self.size {
-                return Err(Error::invalid(format!(
-                    "received more than the {} bytes that its manifest specifies",
-                    self.size
-                )));
-            }
-            // A write error such as a full disk is `Conflict`, so it is not retried.
-            let written = self.file.append(bytes);
-            written.map_err(|e| Error::conflict(Error::from(e).message))?;
-            self.hash_bytes(bytes);
-            on_progress(self.count)?;
-        }
+impl Sink for PartialFile {
+    fn count(&self) -> u64 {
+        self.count
+    }
+
+    fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.file.append(bytes)?;
+        self.hash_bytes(bytes);
+        Ok(())
     }
 }

@@ -3,13 +3,13 @@
 //! references, so a failed load leaves the store unchanged.
 
 use super::blobs::{Arrival, StoredBlob};
-use super::download::{OnProgress, OpenAt};
 use super::layers::{LayerRef, empty_trash};
 use super::{StoreInner, lock};
 use crate::chunked::ChunkList;
 use crate::error::Result;
 use crate::oci::digest::Digest;
 use crate::oci::manifest::Descriptor;
+use crate::resume::{OnProgress, OpenAt};
 use crate::staging::StagedFile;
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,6 +1,6 @@
 //! Tests that no deploy or bundle takes a credential along, and that `doctor` finds one that did.
 
-use super::up::Owner;
+use skep_tests::Owner;
 use skep_tests::{run, skep, until};
 use std::fs;
 use std::process::Command;

@@ -1,8 +1,8 @@
 //! Tests that `skep up` upgrades a registry's image with deltas, and with whole layers when they fail.
 
-use super::up::{Owner, SERVE};
+use super::up::SERVE;
 use crate::api_proxy::{self, Request, cut_response, response};
-use skep_tests::{run, sample};
+use skep_tests::{Owner, run, sample};
 use std::path::Path;
 use std::process::Command;
 

@@ -1,7 +1,7 @@
 //! Tests that a Compose project is one unit, whose containers get what Compose gives them.
 
 use super::project_files::container;
-use super::up::Owner;
+use skep_tests::Owner;
 use skep_tests::until;
 
 const SLEEPER: &str = "image: busybox, command: [sleep, 1d], stop_signal: KILL, restart: always";

@@ -3,6 +3,7 @@
 use crate::output::exit::{CliResult, Exit};
 use crate::output::{draft, stdcopy};
 use crate::sys;
+pub(crate) use skep_units::error_text;
 use std::fs::File;
 use std::io::{self, Read, Seek as _};
 use std::num::NonZeroU64;
@@ -31,13 +32,6 @@ pub(crate) fn read(path: &str, limit: u64) -> CliResult<Vec<u8>> {
 /// Like [`read`], for text that any editor may have saved.
 pub(crate) fn read_text(path: &str, limit: u64) -> CliResult<String> {
     Ok(skep_units::text::decode(&read(path, limit)?))
-}
-
-/// Formats an OS error like Go: in lowercase and without Rust's `(os error N)` suffix.
-pub(crate) fn error_text(e: &io::Error) -> String {
-    let text = e.to_string();
-    let text = text.split(" (os error").next().unwrap_or("");
-    text.to_lowercase()
 }
 
 /// Copies a download to a file, or to standard output if `output` is empty. The file is created

@@ -72,13 +72,34 @@ fn run(program: &str, argv: &[String]) -> CliResult {
     if rest[0] == "help" {
         return args::help::print_for(&ALL, program, &rest[1..]);
     }
+    let (rest, group_flags) = take_group_flags(program, rest)?;
+    let rest = &rest;
     let Some((command, used)) = ALL.find(rest) else {
+        if args::global::wants_help(&group_flags) {
+            return args::help::print_for(&ALL, program, &rest[..1]);
+        }
         return no_such_command(program, rest);
     };
-    if args::global::wants_help(&top.flags) {
+    if args::global::wants_help(&top.flags) || args::global::wants_help(&group_flags) {
         return args::help::print_for(&ALL, program, &rest[..used]);
     }
-    run_command(program, command, rest, used, &top.flags)
+    run_command(program, command, rest, used, &top.flags, group_flags)
+}
+
+/// Takes out the flags between the name of a group and that of its command.
+fn take_group_flags(program: &str, argv: &[String]) -> CliResult<(Vec<String>, Flags)> {
+    let group = &argv[0];
+    let Some(own) = ALL.flags_of_group(group) else {
+        return Ok((argv.to_vec(), Flags::default()));
+    };
+    let table = args::global::command_table(&[own]);
+    let order = args::flags::FlagOrder::FlagsFirst;
+    let parsed = args::flags::parse(&table, &argv[1..], order, opts::check)
+        .map_err(|error| args::help::flag_error(program, group, "[OPTIONS] COMMAND", error))?;
+    Ok((
+        [vec![group.clone()], parsed.operands].concat(),
+        parsed.flags,
+    ))
 }
 
 fn run_command(
@@ -87,6 +108,7 @@ fn run_command(
     argv: &[String],
     used: usize,
     top: &Flags,
+    group_flags: Flags,
 ) -> CliResult {
     let path = argv[..used].join(" ");
     let table = args::global::command_table(command.flags);
@@ -97,6 +119,7 @@ fn run_command(
     };
     let mut parsed = args::flags::parse(&table, &argv[used..], order, opts::check)
         .map_err(|error| args::help::flag_error(program, &path, command.operands, error))?;
+    parsed.flags.add_earlier(group_flags);
     let bare = command.shows_help_without_flags && parsed.flags.is_empty();
     if bare || args::global::wants_help(&parsed.flags) {
         return args::help::print_for(&ALL, program, &argv[..used]);
@@ -178,6 +201,11 @@ fn fleet_meant_by(host: &Host) -> Option<String> {
 }
 
 fn no_such_command(program: &str, argv: &[String]) -> CliResult {
+    if let [group, verb, ..] = argv
+        && group == "compose"
+    {
+        commands::compose::refuse_verb(verb)?;
+    }
     let group = ALL.groups.iter().find(|g| g.name == argv[0]);
     match (group, argv.get(1).map(String::as_str)) {
         (Some(group), Some("--help" | "-h")) => {
@@ -219,12 +247,11 @@ fn no_such_command(program: &str, argv: &[String]) -> CliResult {
 fn alternative_hint(arg: &str) -> &'static str {
     match arg {
         "build" | "builder" | "buildx" => {
-            "skep does not build images: `skep up` has your Docker build those of a Compose project.\n"
+            "skep does not build images: `skep compose build` has your Docker build those of a Compose project.\n"
         }
         "agent" if !sys::HAS_AGENT => {
             "Nodes run on Linux. On this system, skep is only the client.\n"
         }
-        "compose" => "`skep up` runs the same files.\n",
         "context" => {
             "`--context` uses the contexts that Docker's client made; `-H` names a node.\n"
         }
@@ -258,8 +285,9 @@ mod tests {
             Ok(()) => String::new(),
         };
         assert_eq!(
-            message("compose"),
-            "skep: unknown command: skep compose\n`skep up` runs the same files.\n\n\
+            message("context"),
+            "skep: unknown command: skep context\n`--context` uses the contexts that Docker's \
+             client made; `-H` names a node.\n\n\
              Run 'skep --help' for more information"
         );
         assert_eq!(

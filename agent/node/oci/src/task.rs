@@ -1,10 +1,10 @@
 //! Translates a service's task into a container create request, as dockerd's swarm executor does.
 
 use skep_control::model::{
-    Address, Argv, CONTAINER_NAME_LABEL, ComposeNames, Config, ContainerCreate, DeviceMapping,
-    Empty, EndpointSettings, HostConfig, IPC_LABEL, Labels, LogConfig, NETWORK_MODE_LABEL,
-    NetworkAttachmentConfig, NetworkingConfig, OWNER_PREFIX, PID_LABEL, PortBinding, PortConfig,
-    SECOND, ServiceSpec, device_rules, is_privileged,
+    Address, Argv, CONTAINER_NAME_LABEL, ComposeNames, Condition, Config, ContainerCreate,
+    Dependency, DeviceMapping, Empty, EndpointSettings, HostConfig, IPC_LABEL, Labels, LogConfig,
+    NETWORK_MODE_LABEL, NetworkAttachmentConfig, NetworkingConfig, OWNER_PREFIX, PID_LABEL,
+    PortBinding, PortConfig, SECOND, ServiceSpec, device_rules, is_one_off, is_privileged,
 };
 use std::collections::BTreeMap;
 
@@ -16,6 +16,13 @@ pub const SERVICE_ID_LABEL: &str = "com.docker.swarm.service.id";
 
 /// The label that holds its name.
 pub const SERVICE_NAME_LABEL: &str = "com.docker.swarm.service.name";
+
+/// Compose's label for the project that a container belongs to.
+pub const PROJECT_LABEL: &str = "com.docker.compose.project";
+/// Compose's label for the container's service, without the project's name.
+pub const PROJECT_SERVICE_LABEL: &str = "com.docker.compose.service";
+/// Compose's label for the services that a container depends on, as `SERVICE:CONDITION:RESTART,...`.
+pub const DEPENDS_ON_LABEL: &str = "com.docker.compose.depends_on";
 
 /// The identifiers from which a task's container name and labels are built.
 #[derive(Clone, Copy, Debug)]
@@ -43,13 +50,14 @@ impl TaskIdentity<'_> {
         let mut labels = user.clone();
         if let Some(names) = ComposeNames::of(self.service_name, of_service) {
             for (key, value) in [
-                ("com.docker.compose.project", names.project.to_owned()),
-                ("com.docker.compose.service", names.service.to_owned()),
+                (PROJECT_LABEL, names.project.to_owned()),
+                (PROJECT_SERVICE_LABEL, names.service.to_owned()),
                 (
                     "com.docker.compose.container-number",
                     self.slot.max(1).to_string(),
                 ),
                 ("com.docker.compose.oneoff", "False".to_owned()),
+                (DEPENDS_ON_LABEL, depends_on(of_service)),
                 (CONTAINER_NAME_LABEL, names.container(self.slot)),
             ] {
                 labels.entry(key.to_owned()).or_insert(value);
@@ -69,6 +77,19 @@ impl TaskIdentity<'_> {
     }
 }
 
+fn depends_on(of_service: &Labels) -> String {
+    let dependencies = Dependency::all(of_service).unwrap_or_default();
+    let entries = dependencies.iter().map(|dependency| {
+        let condition = match dependency.condition {
+            Condition::Started => "service_started",
+            Condition::Healthy => "service_healthy",
+            Condition::Completed => "service_completed_successfully",
+        };
+        format!("{}:{condition}:false", dependency.service)
+    });
+    entries.collect::<Vec<_>>().join(",")
+}
+
 /// Builds the create request for a task of `spec`. Networks are keyed by their targets in the spec,
 /// and `addresses` holds the addresses that the leader assigned. The executor adds secrets and
 /// configs separately, as files.
@@ -84,6 +105,8 @@ pub fn container_create(
         env: container.env.clone(),
         tty: container.tty,
         open_stdin: container.open_stdin,
+        // The command of a one-off must see the end of the input that is piped to it.
+        stdin_once: container.open_stdin && is_one_off(&spec.labels),
         image: container.image.clone(),
         entrypoint: argv(&container.command),
         cmd: argv(&container.args),

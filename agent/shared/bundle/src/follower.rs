@@ -17,6 +17,8 @@ const NODE_WAIT_MAX: Duration = Duration::from_secs(120);
 /// How long to wait for anything else while nothing changes.
 const SILENCE_MAX: Duration = Duration::from_secs(1900);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// A task usually starts within milliseconds, so the first looks come this soon.
+const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const PROBATION_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 pub struct Follower {
@@ -26,6 +28,8 @@ pub struct Follower {
     services: Vec<String>,
     /// It waits for as long as the leader does, and through the revision's first ten minutes.
     is_patient: bool,
+    /// It waits only until the services' tasks have started.
+    ends_at_start: bool,
     is_deployed: bool,
     is_finished: bool,
     statuses: BTreeMap<String, String>,
@@ -41,6 +45,7 @@ impl Follower {
             revision,
             services,
             is_patient,
+            ends_at_start: false,
             is_deployed: false,
             is_finished: false,
             statuses: BTreeMap::new(),
@@ -50,12 +55,18 @@ impl Follower {
         }
     }
 
+    /// Makes it end as soon as the tasks have started. The leader judges them all the same.
+    pub fn until_started(mut self) -> Self {
+        self.ends_at_start = true;
+        self
+    }
+
     /// Returns the time until the next look at the stack, or `None` after the last event.
     pub fn pause(&self) -> Option<Duration> {
         match self.is_deployed {
             _ if self.is_finished => None,
             true => Some(PROBATION_POLL_INTERVAL),
-            false => Some(POLL_INTERVAL),
+            false => Some(poll_interval(self.changed_at)),
         }
     }
 
@@ -77,6 +88,14 @@ impl Follower {
         };
         let mut events = Vec::from_iter(self.blame(own.failed_task.as_ref()));
         let is_current = history.rollout.revision == self.revision;
+        let is_open = matches!(
+            own.status,
+            RevisionStatus::Deploying | RevisionStatus::Deployed
+        );
+        if self.ends_at_start && is_current && is_open && self.have_started(stack) {
+            self.is_finished = true;
+            return events;
+        }
         match own.status {
             RevisionStatus::Deployed if self.is_deployed => {
                 self.is_finished = !is_current || !own.is_unproven;
@@ -101,6 +120,16 @@ impl Follower {
                 .extend(self.end(Cause::Rollout, &format!("was interrupted: {}", own.message))),
         }
         events
+    }
+
+    /// A task that starts after failures has not shown that it will stay.
+    fn have_started(&self, stack: &Stack) -> bool {
+        self.services.iter().all(|name| {
+            let progress = stack.services.get(name);
+            progress.is_some_and(|progress| {
+                progress.is_settled && progress.phase < ServicePhase::Restarting
+            })
+        })
     }
 
     /// Shows what the services wait for, and gives up if that does not change.
@@ -199,6 +228,11 @@ impl Follower {
         let message = format!("revision {} of stack {} {what}", self.revision, self.stack);
         DeployEvent::Failed(Failure::new(cause, message))
     }
+}
+
+/// Returns the time until the next look at something that last changed at `changed_at`.
+pub fn poll_interval(changed_at: Instant) -> Duration {
+    (changed_at.elapsed() / 8).clamp(FIRST_POLL_INTERVAL, POLL_INTERVAL)
 }
 
 /// Says what runs instead of a revision that failed. Returns `None` while a rollback is under way.

@@ -1,6 +1,7 @@
 //! The client of the route that deploys a bundle. `bundle deploy`, `skep up`, the dashboard, a
 //! stick, a directory and a card all use it.
 
+use skep_control::model::stack::StackReport;
 use skep_images::Digest;
 use skep_images::bundle::Bundle;
 use skep_types::bundle::{Cause, DEPLOY_PATH, DeployEvent, DeployRequest, Failure, Step};
@@ -79,18 +80,40 @@ pub fn check(
     bundle: &Bundle,
     request: &DeployRequest,
 ) -> Result<BTreeMap<Digest, u64>, Failure> {
+    let mut events = send_documents(transport, bundle, request)?;
+    loop {
+        if let DeployEvent::Missing(missing) = events.next_event()? {
+            return Ok(missing);
+        }
+    }
+}
+
+/// Returns what the leader would do with a request that has a `project`. Changes nothing.
+pub fn plan(
+    transport: &dyn Transport,
+    bundle: &Bundle,
+    request: &DeployRequest,
+) -> Result<StackReport, Failure> {
+    let mut events = send_documents(transport, bundle, request)?;
+    loop {
+        if let DeployEvent::Planned(report) = events.next_event()? {
+            return Ok(report);
+        }
+    }
+}
+
+fn send_documents(
+    transport: &dyn Transport,
+    bundle: &Bundle,
+    request: &DeployRequest,
+) -> Result<Events, Failure> {
     let (documents, bytes) = bundle.without(&bundle.brings(), &BTreeMap::new());
     let body = Box::new(documents);
     let request = DeployRequest {
         until: Step::Checked,
         ..request.clone()
     };
-    let mut events = Upload { body, bytes }.send(transport, &request)?;
-    loop {
-        if let DeployEvent::Missing(missing) = events.next_event()? {
-            return Ok(missing);
-        }
-    }
+    Upload { body, bytes }.send(transport, &request)
 }
 
 /// The response to a deploy.

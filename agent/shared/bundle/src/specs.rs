@@ -29,6 +29,28 @@ pub fn prepare(specs: &mut Specs) -> Vec<String> {
     templates.chain(networks).chain(files).collect()
 }
 
+/// Keeps the `services` with these full names, and the networks, secrets and configs that they use.
+pub fn select(specs: &mut Specs, services: &BTreeSet<String>) {
+    let count = specs.services.len();
+    specs.services.retain(|spec| services.contains(&spec.name));
+    // A whole project also has the files that none of its services uses.
+    if specs.services.len() == count {
+        return;
+    }
+    let tasks = || specs.services.iter().map(|spec| &spec.task_template);
+    let attachments = tasks().flat_map(|task| &task.networks);
+    let networks: BTreeSet<&String> = attachments.map(|network| &network.target).collect();
+    specs.networks.retain(|spec| networks.contains(&spec.name));
+    specs
+        .external_networks
+        .retain(|name| networks.contains(name));
+    let used = tasks().flat_map(|task| task.container_spec.files());
+    let used: BTreeSet<_> = used.map(|file| (file.kind, file.name)).collect();
+    specs
+        .files
+        .retain(|file| used.contains(&(file.kind, file.spec.name.as_str())));
+}
+
 /// Returns the request for specs whose secrets and configs have their content.
 pub fn request(specs: &Specs) -> Deploy {
     let files = |kind| specs.files.iter().filter(move |file| file.kind == kind);

@@ -5,12 +5,15 @@ use serde::{Deserialize, Serialize};
 use skep_control::model::TaskId;
 use skep_control::model::stack::StackReport;
 use skep_images::{Descriptor, Digest};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Takes a bundle, which a line with [`DeployRequest`] may precede, and returns [`DeployEvent`]s.
 pub const DEPLOY_PATH: &str = "/skep/v1/bundles/deploy";
 /// Returns a [`PackedCredential`] for each credential among the project files of the services.
 pub const CREDENTIALS_PATH: &str = "/skep/v1/packed-credentials";
+/// `POST` takes the names of images, and returns a [`LatestLoad`] for each that was ever loaded.
+/// A node that has this route also knows [`ProjectDeploy`].
+pub const LOADS_PATH: &str = "/skep/v1/images/loads";
 /// `POST` takes a JSON string, which replaces the passphrase that the swarm keeps for bundles.
 pub const PASSPHRASE_PATH: &str = "/skep/v1/bundles/passphrase";
 
@@ -38,6 +41,31 @@ pub struct DeployRequest {
     pub leaves_marker: bool,
     /// Omits the progress of single layers.
     pub is_quiet: bool,
+    /// Only a bundle that was made on the spot may have it, because no signature covers it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub project: Option<ProjectDeploy>,
+}
+
+/// Which part of a bundle's project is deployed, and with which of the swarm's own images.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ProjectDeploy {
+    /// The full names of the services to deploy.
+    pub services: BTreeSet<String>,
+    /// The full names of those that stay as they are, whether or not the bundle has them.
+    pub kept: BTreeSet<String>,
+    /// The images that the bundle lacks because the swarm has them, by their names in the stack.
+    pub pins: BTreeMap<String, Digest>,
+}
+
+/// What a tag means in a swarm: the image that was last loaded, pulled or built under it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct LatestLoad {
+    pub name: String,
+    pub digest: Digest,
+    /// A node that is up has it.
+    pub is_available: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,10 +76,20 @@ pub enum BundleOrigin {
     File,
     /// `skep up` has just made it. It never was a file, so it needs no signature.
     Project,
+    /// The same for `skep compose`. A node before 0.4.0 refuses it, where it would ignore the
+    /// [`ProjectDeploy`].
+    Compose,
     /// A stick, a directory or a card.
     Unattended,
     /// A site's leader has it from a signed order, which names its digest.
     Order,
+}
+
+impl BundleOrigin {
+    /// Returns true if the client has just made the bundle from a project's directory.
+    pub fn is_project(self) -> bool {
+        matches!(self, Self::Project | Self::Compose)
+    }
 }
 
 /// The steps of a deploy, in their order.
@@ -74,6 +112,8 @@ pub enum Step {
 /// One line of the response.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum DeployEvent {
+    /// What the leader would do. It precedes [`DeployEvent::Missing`] for a [`ProjectDeploy`].
+    Planned(StackReport),
     /// Ends [`Step::Checked`]: the blobs that the node lacks, with the bytes that it has of each.
     Missing(BTreeMap<Digest, u64>),
     Progress(ProgressMessage),

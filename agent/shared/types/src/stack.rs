@@ -55,6 +55,8 @@ pub struct Stack {
     pub is_changed_by_hand: bool,
     /// The leader refuses a deploy that would part a mount from its data. Older ones do not.
     pub guards_data: bool,
+    /// The leader deploys parts of a project, and knows stopped services and one-offs.
+    pub knows_compose: bool,
 }
 
 /// A signed bundle whose images the leader has.

@@ -1,6 +1,7 @@
 //! The syntax tree of a stack file, with a source position for every value.
 
 use crate::compose::error::{ComposeError, Position};
+use crate::format::json;
 
 /// A value and its position in the file.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -67,6 +68,25 @@ impl Value {
             node: value.into(),
         };
         Self::Map(entries.into_iter().map(entry).collect())
+    }
+
+    pub(crate) fn to_json(&self) -> json::Value {
+        match self {
+            Self::Null => json::Value::Null,
+            Self::Bool(value) => json::Value::Bool(*value),
+            Self::Int(value) => {
+                i64::try_from(*value).map_or(json::Value::Float(*value as f64), json::Value::Int)
+            }
+            Self::Float(value) => json::Value::Float(*value),
+            Self::Text(text) => json::Value::String(text.clone()),
+            Self::List(items) => {
+                json::Value::List(items.iter().map(|item| item.value.to_json()).collect())
+            }
+            Self::Map(entries) => {
+                let member = |entry: &Entry| (entry.key.clone(), entry.node.value.to_json());
+                json::Value::Map(entries.iter().map(member).collect())
+            }
+        }
     }
 
     /// Builds a list without source positions.

@@ -26,7 +26,7 @@ pub fn replicate_options(labels: &Labels) -> Option<Labels> {
 /// Returns true if the service's tasks get their anonymous volumes again, and those that their
 /// image declares.
 pub fn keeps_volumes(labels: &Labels) -> bool {
-    is_compose(labels) || replicate_options(labels).is_some()
+    (is_compose(labels) || replicate_options(labels).is_some()) && !crate::model::is_one_off(labels)
 }
 
 impl Options {

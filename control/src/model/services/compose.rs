@@ -15,6 +15,35 @@ pub const LEAVE_DATA_LABEL: &str = "skep.leave-data";
 /// Begins a namespace's mode that names its *owner*: the service whose namespace is joined.
 pub const OWNER_PREFIX: &str = "service:";
 
+/// Marks a *one-off*: a service that runs one command of `compose run`, and belongs to no revision
+/// of its stack. The value names the service whose settings it has.
+#[doc(hidden)]
+pub const ONE_OFF_LABEL: &str = "skep.one-off";
+/// Keeps the service's new tasks from starting, so that a client can attach to them first.
+#[doc(hidden)]
+pub const HELD_LABEL: &str = "skep.held";
+
+/// The leader adds it to the assignment of a task that stops while no other task of its service is
+/// to run. Requests have nowhere else to go, so draining would only prolong the outage.
+pub(crate) const NO_DRAIN_LABEL: &str = "skep.no-drain";
+
+#[doc(hidden)]
+pub fn is_one_off(labels: &Labels) -> bool {
+    labels.contains_key(ONE_OFF_LABEL)
+}
+
+/// Returns the full names of the services that a service of a stack waits for, or whose namespaces
+/// it joins.
+#[doc(hidden)]
+pub fn needed_services(labels: &Labels) -> Vec<String> {
+    let stack = labels.get(STACK_LABEL).map_or("", String::as_str);
+    let awaited = Dependency::all(labels).unwrap_or_default().into_iter();
+    let awaited = awaited.map(|dependency| format!("{stack}_{}", dependency.service));
+    awaited
+        .chain(namespace_owners(labels).map(str::to_owned))
+        .collect()
+}
+
 pub fn is_compose(labels: &Labels) -> bool {
     label_bool(labels, COMPOSE_LABEL) == Some(true)
 }

@@ -12,6 +12,7 @@ mod release_number;
 mod service;
 #[doc(hidden)]
 pub mod stack;
+mod stopped;
 
 pub use autoscale::*;
 pub use compose::*;
@@ -21,3 +22,4 @@ pub use device::*;
 pub use fence::*;
 pub use file::*;
 pub use service::*;
+pub use stopped::STOPPED_LABEL;

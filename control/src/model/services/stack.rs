@@ -50,6 +50,10 @@ pub struct DeployOptions {
     /// It comes from a stick, a directory, a card or a restricted worker, and not from an admin.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_unattended: bool,
+    /// The project's services that this deploy leaves as they are, also with `prune`.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub kept: BTreeSet<String>,
 }
 
 /// The last numbered bundle that was deployed as a stack.
@@ -70,6 +74,38 @@ pub struct StackReport {
     /// One line for each object, in the words of Docker's client.
     pub actions: Vec<String>,
     pub warnings: Vec<String>,
+    /// The plan of a deploy. A leader before 0.4.0 makes none.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub changes: Vec<ServiceChange>,
+}
+
+/// What a deploy does to one service.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ServiceChange {
+    pub service: String,
+    pub action: ServiceAction,
+    /// One phrase for each difference, such as `variable PORT changed`.
+    pub details: Vec<String>,
+}
+
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ServiceAction {
+    #[default]
+    Keep,
+    Create,
+    /// Its tasks are replaced.
+    Recreate,
+    /// It was stopped.
+    Start,
+    Remove,
+    /// Its spec changes, and its tasks stay.
+    #[serde(other)]
+    Update,
 }
 
 /// A stack's retained revisions. Each has its [`StackContent`] in another record, so that a change
@@ -228,6 +264,11 @@ pub struct ServiceProgress {
     /// Where its tasks do not have the files that its spec suggests.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+    /// Each task that its spec asks for has a process or has completed, and no other task runs on
+    /// a node that is up. That does not say that they will go on working.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_settled: bool,
 }
 
 /// The passphrase that `fleet init` was given. No route returns it.

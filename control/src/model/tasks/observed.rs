@@ -40,6 +40,14 @@ impl Attempt {
                 _ => false,
             }
     }
+    /// Returns true if its process runs, even if no health check has passed yet.
+    pub(crate) fn has_process(&self) -> bool {
+        let container = self.status.container.as_ref();
+        match self.status.state {
+            TaskState::Starting => container.is_some_and(|container| container.pid != 0),
+            state => state == TaskState::Running,
+        }
+    }
     /// Returns true if the attempt failed or was rejected, as opposed to being stopped on request
     /// or by its node going down.
     pub fn has_failed(&self) -> bool {

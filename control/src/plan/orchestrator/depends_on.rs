@@ -10,7 +10,7 @@ use crate::state::dependencies::{find, has_started};
 pub(crate) fn wait_reason(input: PlanInput<'_>, service: &Service) -> Option<String> {
     let waits =
         service.spec.labels.contains_key(DEPENDS_LABEL) && !has_started(input.state, service);
-    waits.then(|| first_unmet(input, service))?
+    waits.then(|| first_unmet(input, service, |_| true))?
 }
 
 /// Like `wait_reason`, for a task that would be the first of a new spec. Its predecessor runs on
@@ -27,16 +27,29 @@ pub(crate) fn update_wait_reason(
         && task.revision == service.revision
         && !service.update_state().is_some_and(UpdateState::is_rollback)
         && !tasks.any(|it| it.node.is_some() && comparer.matches(input.state, service, it));
-    waits.then(|| first_unmet(input, service))?
+    // A deploy starts the dependencies along with the update. One that is stopped or gone is not
+    // about to start, and must not keep the owner from restarting the service.
+    let is_to_run = |other: Option<&Service>| {
+        other.is_some_and(|other| other.spec.stopped_replicas().is_none())
+    };
+    waits.then(|| first_unmet(input, service, is_to_run))?
 }
 
-fn first_unmet(input: PlanInput<'_>, service: &Service) -> Option<String> {
+fn first_unmet(
+    input: PlanInput<'_>,
+    service: &Service,
+    counts: impl Fn(Option<&Service>) -> bool,
+) -> Option<String> {
     // Stored labels were validated on submission.
     let dependencies = Dependency::all(&service.spec.labels).ok()?;
     let unmet = dependencies.iter().find_map(|dependency| {
         let condition = dependency.condition.as_str();
         let name = &dependency.service;
-        let Some(other) = find(input.state, service, name) else {
+        let other = find(input.state, service, name);
+        if !counts(other) {
+            return None;
+        }
+        let Some(other) = other else {
             return Some(format!("service {name} to be there"));
         };
         let is_met = is_met(input, other, dependency.condition);

@@ -249,7 +249,12 @@ fn plan_replicated(pass: &mut PlanPass<'_>, service: &Service, slots: &mut Slots
             let revision = old.map_or(of_new_slot, |old| {
                 release::revision_after(pass.input, service, old)
             });
-            pass.create(service, number, initial_desired(slot)).revision = revision;
+            let desired = if service.spec.labels.contains_key(HELD_LABEL) {
+                TaskState::Ready
+            } else {
+                initial_desired(slot)
+            };
+            pass.create(service, number, desired).revision = revision;
         }
     } else if live > desired_count {
         scale_down(pass, service, slots, (live - desired_count) as usize);
@@ -281,8 +286,9 @@ struct Surplus {
 /// Removes `surplus` slots, those that serve least first: see [`Surplus`].
 fn scale_down(pass: &mut PlanPass<'_>, service: &Service, slots: &mut Slots<'_>, surplus: usize) {
     let input = pass.input;
-    let desired = if volumes::is_sticky(input.state, service) {
-        // Keep the assignment, so that the slot returns to its node on scale-up.
+    let is_stopped = service.spec.stopped_replicas().is_some();
+    let desired = if is_stopped || volumes::is_sticky(input.state, service) {
+        // The assignment stays, so that the slot returns to its node, and its log can be read.
         TaskState::Shutdown
     } else {
         TaskState::Remove
@@ -299,7 +305,8 @@ fn scale_down(pass: &mut PlanPass<'_>, service: &Service, slots: &mut Slots<'_>,
         let last = slot.live.last();
         let node = last.and_then(|last| last.node.as_ref());
         let position_on_node = by_node.entry(node).or_default();
-        *position_on_node += 1;
+        // Compose removes the highest numbers, and a number may stand for a slot's data.
+        *position_on_node += usize::from(!is_compose(&service.spec.labels));
         let is_leaving =
             |task: &&Assignment| input.is_draining(task) || input.is_on_down_node(task);
         ranked.push(Surplus {

@@ -16,11 +16,13 @@ pub(crate) fn plan(pass: &mut PlanPass<'_>) {
         let stored = state.service(service);
         let is_removed = stored.is_none();
         let is_sticky = stored.is_some_and(|it| volumes::is_sticky(state, it));
+        let is_stopped = stored.is_some_and(|stored| stored.spec.stopped_replicas().is_some());
         // Already sorted by slot, except for global services.
         let mut slots: Vec<&Assignment> = state.assignments_of(service).collect();
         slots.sort_by(|one, other| slot_key(one).cmp(&slot_key(other)));
         for slot in slots.chunk_by_mut(|one, other| slot_key(one) == slot_key(other)) {
-            let is_renewed = pass.is_renewed(service, slot[0].slot);
+            // A stopped slot keeps its history as if it had a task.
+            let is_renewed = pass.is_renewed(service, slot[0].slot) || is_stopped;
             let home = is_sticky
                 .then(|| home_assignment(pass.input, slot))
                 .flatten();

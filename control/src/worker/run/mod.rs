@@ -12,6 +12,7 @@ mod stop;
 mod wait;
 
 use super::confirmation::Confirmation;
+use super::order::Turn;
 use super::start_timeout::{START_TIMEOUT_ERROR, StartTimer};
 use super::{NodeRecord, Observation, Step, TaskRun, restart};
 use crate::catalog::reload::RenderStatus;
@@ -93,6 +94,7 @@ pub(super) struct Run {
     is_start_blocked: bool,
     /// A removed task of its slot still runs on its data.
     pub(super) awaits_predecessor: bool,
+    pub(super) turn: Turn,
     /// It is no longer in the leader's assignment set.
     is_retired: bool,
     /// The state must be persisted.
@@ -260,6 +262,10 @@ impl Run {
                 steps.push(Step::Prepare(Box::new(run)));
             }
             TaskState::Ready if self.may_start() && self.start_at <= at.now => {
+                if let Some(service) = self.turn.delays_start(at.now) {
+                    let reason = format!("waits for service {service}");
+                    return self.set_wait_reason(reason);
+                }
                 if !self.confirmation.admit(at.now) {
                     // The report asks for the confirmation.
                     self.is_changed = true;
@@ -320,7 +326,7 @@ impl Run {
             if self.removing.insert(number) {
                 steps.push(Step::Remove { task });
             }
-        } else if !self.is_stopping && self.is_drained(at.now) {
+        } else if !self.is_stopping && self.is_drained(at.now) && !self.turn.delays_stop(at.now) {
             steps.push(self.stop(at.now, task));
         }
     }
@@ -332,6 +338,7 @@ impl Run {
         let is_backend = self.observed.is_running() && !self.assigned.addresses.is_empty();
         let delay_ms = match (is_backend, self.may_be_in_files) {
             (false, _) => 0,
+            (true, false) if self.assigned.service_labels.contains_key(NO_DRAIN_LABEL) => 0,
             (true, false) => DRAIN_DELAY_MS * self.slowdown.max(1),
             (true, true) => CATALOG_DRAIN_DELAY_MS * self.slowdown.max(1),
         };
@@ -678,14 +685,15 @@ impl Run {
             return Some(deadline);
         }
         if !self.assigned.is_live() {
-            return self.stop_at.filter(|_| !is_terminal(last));
+            let stop_at = self.stop_at.filter(|_| !is_terminal(last));
+            return stop_at.map(|stop_at| self.turn.postpone(stop_at));
         }
         if is_terminal(last) {
             return self.next_at;
         }
         let waits = last.status.state == TaskState::Ready && self.may_start();
         let next_step = waits
-            .then_some(self.start_at)
+            .then(|| self.turn.postpone(self.start_at))
             .or(self.stop_at)
             .or(self.start_timer.deadline());
         let timers = [next_step, self.prepare_at, self.overdue_at];

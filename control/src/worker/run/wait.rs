@@ -11,7 +11,10 @@ impl Run {
         let Some(Attempt { status, .. }) = self.observed.attempts.last_mut() else {
             return;
         };
-        if !matches!(status.state, TaskState::Preparing | TaskState::Starting) {
+        if !matches!(
+            status.state,
+            TaskState::Preparing | TaskState::Ready | TaskState::Starting
+        ) {
             return;
         }
         end(status);

@@ -19,8 +19,6 @@ pub(crate) struct Command {
     pub(crate) flags_end_at_operand: bool,
     /// Shows the help if no flag is given.
     pub(crate) shows_help_without_flags: bool,
-    /// Docker's variables and contexts name the Docker that builds, and not the node.
-    pub(crate) uses_docker_to_build: bool,
     pub(crate) run: fn(&Invocation) -> CliResult,
 }
 
@@ -41,18 +39,12 @@ impl Command {
             flags,
             flags_end_at_operand: false,
             shows_help_without_flags: false,
-            uses_docker_to_build: false,
             run,
         }
     }
 
     pub(crate) const fn flags_first(mut self) -> Self {
         self.flags_end_at_operand = true;
-        self
-    }
-
-    pub(crate) const fn builds_with_docker(mut self) -> Self {
-        self.uses_docker_to_build = true;
         self
     }
 
@@ -76,9 +68,16 @@ pub(crate) struct CommandTable {
     pub(crate) groups: &'static [Group],
     /// The commands of each module.
     pub(crate) modules: &'static [&'static [Command]],
+    /// The groups that have flags between their name and the command's, with those flags.
+    pub(crate) group_flags: &'static [(&'static str, &'static str)],
 }
 
 impl CommandTable {
+    pub(crate) fn flags_of_group(&self, group: &str) -> Option<&'static str> {
+        let found = self.group_flags.iter().find(|(name, _)| *name == group);
+        found.map(|(_, flags)| *flags)
+    }
+
     /// Returns all commands.
     pub(crate) fn all(&self) -> impl Iterator<Item = &'static Command> + use<> {
         self.modules.iter().flat_map(|table| table.iter())
@@ -154,4 +153,22 @@ pub(crate) struct Invocation {
     /// The value of `--context`.
     pub(crate) docker_context: Option<String>,
     pub(crate) commands: &'static CommandTable,
+}
+
+impl Invocation {
+    /// Runs another command against the same node.
+    pub(crate) fn run_command(&self, name: &str, flags: Flags, operands: Vec<String>) -> CliResult {
+        let mut all = self.commands.all();
+        let command = all.find(|command| command.names.contains(&name));
+        let command = command.ok_or_else(|| format!("unknown command: {name}"))?;
+        (command.run)(&Self {
+            program: self.program.clone(),
+            path: name.to_owned(),
+            flags,
+            operands,
+            client: Client::new(self.client.host().clone()),
+            docker_context: self.docker_context.clone(),
+            commands: self.commands,
+        })
+    }
 }

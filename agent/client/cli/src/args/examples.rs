@@ -63,6 +63,17 @@ skep service logs -f web
 skep service rollback web
 skep secret create db-password password.txt
 skep config create app app.conf
+skep compose up -d
+skep compose up -d --build web
+skep compose up -d --dry-run
+skep compose down
+skep compose ps -a
+skep compose logs -f --tail 100 web
+skep compose exec -T db pg_dump shop > shop.sql
+skep compose run --rm web migrate
+skep compose pull db
+skep compose cp web:/etc/nginx/nginx.conf .
+skep compose scale worker=3
 skep stack deploy -c stack.yml shop
 skep stack config -c stack.yml -c production.yml
 skep bundle create stack.yml -o shop.skep --platform linux/arm64

@@ -252,6 +252,20 @@ impl Flags {
         self.values.insert(long, vec![value]);
     }
 
+    /// Adds the flags of another part of the command line. They come first.
+    pub(crate) fn add_earlier(&mut self, earlier: Self) {
+        for (long, values) in earlier.values {
+            self.values.entry(long).or_default().splice(..0, values);
+        }
+    }
+
+    /// Returns those of the flags that have these names.
+    pub(crate) fn only(&self, names: &[&str]) -> Self {
+        let mut values = self.values.clone();
+        values.retain(|long, _| names.contains(long));
+        Self { values }
+    }
+
     /// Whether no flag was given at all.
     pub(crate) fn is_empty(&self) -> bool {
         self.values.is_empty()

@@ -1,8 +1,11 @@
 //! The flags that come before the command name, and the host that they select.
 
 use super::flags::{self, Flag, Flags};
+use crate::client::Client;
 use crate::client::host::{Host, HostFlags};
 use crate::output::exit::CliResult;
+use crate::sys;
+use skep_types::system::Version;
 
 /// Flags accepted before the command name.
 pub(crate) const GLOBAL_FLAGS: &str = "\
@@ -50,10 +53,20 @@ pub(crate) fn wants_help(flags: &Flags) -> bool {
     flags.bool("help") || flags.bool("short-help")
 }
 
+/// What Docker's variables and contexts mean to a command.
+#[derive(Clone, Copy)]
+pub(crate) enum DockerSettings {
+    /// They name its daemon, as they do for `docker`.
+    Daemon,
+    /// They name its target if that is a skep node. A Docker daemon only builds.
+    IfSkep,
+    Ignored,
+}
+
 /// Which settings may name a command's host, besides `-H` and `SKEP_HOST`.
 #[derive(Clone, Copy)]
 pub(crate) struct HostSources {
-    pub(crate) dockers: bool,
+    pub(crate) dockers: DockerSettings,
     pub(crate) remembered: bool,
 }
 
@@ -68,9 +81,15 @@ pub(crate) fn select_host(global: &Flags, own: &Flags, sources: HostSources) -> 
         cert: global.str("tlscert"),
         key: global.str("tlskey"),
     };
-    if sources.dockers {
-        Host::select(&flags)
-    } else {
-        Host::select_target(&flags)
+    match sources.dockers {
+        DockerSettings::Daemon => Host::select(&flags),
+        DockerSettings::IfSkep => Host::select_target(&flags, &is_docker),
+        DockerSettings::Ignored => Host::select_own(&flags),
     }
+}
+
+/// Returns `None` if the daemon does not say what it is.
+fn is_docker(host: &Host) -> Option<bool> {
+    let version = sys::without_signals(|| Client::new(host.clone()).get_as::<Version>("/version"));
+    Some(version.ok()?.platform.name != "skep")
 }

@@ -11,9 +11,9 @@ const OWNER_COMMANDS: [&str; 10] = [
     "card",
     "use",
     "status",
-    "up",
-    "logs",
-    "exec",
+    "compose up",
+    "compose logs",
+    "compose exec",
     "stack rollback",
     "doctor",
     "ui",
@@ -185,10 +185,18 @@ pub(crate) fn group_text(commands: &CommandTable, program: &str, group: &Group) 
         })
         .collect();
     rows.sort_unstable();
+    let own_flags = commands.flags_of_group(group.name);
+    let options = own_flags.map(|own| options_text(&flags::table(&[own]), "Options"));
     format!(
-        "Usage:  {program} {} COMMAND\n\n{}\n{}\nRun '{program} {} COMMAND --help' for more information on a command.\n",
+        "Usage:  {program} {}{} COMMAND\n\n{}\n{}{}\nRun '{program} {} COMMAND --help' for more information on a command.\n",
         group.name,
+        if own_flags.is_some() {
+            " [OPTIONS]"
+        } else {
+            ""
+        },
         group.about,
+        options.unwrap_or_default(),
         listing("Commands", &rows),
         group.name
     )

@@ -98,8 +98,55 @@ impl Host {
         Self::parse(explicit, tls_files(flags)).map_err(Exit::failure)
     }
 
-    /// Selects the swarm to deploy to, which none of Docker's settings names.
-    pub(crate) fn select_target(flags: &HostFlags<'_>) -> Result<Self, Exit> {
+    /// Selects the swarm for one of skep's own commands: `-H`, `SKEP_HOST`, a context or
+    /// `DOCKER_HOST` that is no Docker daemon, `skep use`, the current context if it is a skep node,
+    /// the default socket.
+    ///
+    /// A host that the user has named is never passed over because it does not answer: the command
+    /// would then act on another swarm.
+    pub(crate) fn select_target(
+        flags: &HostFlags<'_>,
+        is_docker: &dyn Fn(&Self) -> Option<bool>,
+    ) -> Result<Self, Exit> {
+        let context = flags.context.filter(|name| !name.is_empty());
+        let own = Self::select_own(flags);
+        if !flags.hosts.is_empty() || env_var("SKEP_HOST").is_some() {
+            let own = own?;
+            return match context
+                .map(|name| Self::of_docker(Some(name)))
+                .transpose()?
+                .flatten()
+            {
+                Some(other) if other != own && is_docker(&other) == Some(false) => {
+                    Err(Exit::failure(format!(
+                        "--context names the swarm at {other}, and -H or SKEP_HOST the one at \
+                         {own}: name only one"
+                    )))
+                }
+                _ => Ok(own),
+            };
+        }
+        let is_named = context.is_some()
+            || env_var("DOCKER_HOST").is_some()
+            || env_var("DOCKER_CONTEXT").is_some();
+        if is_named {
+            // Docker's default context names no host.
+            let has_host = Self::of_docker(context)?.is_some();
+            let named = Self::select(flags)?;
+            if has_host && is_docker(&named) != Some(true) {
+                return Ok(named);
+            }
+        } else if remembered_host(flags)?.is_none()
+            && let Ok(Some(current)) = Self::of_docker(None)
+            && is_docker(&current) == Some(false)
+        {
+            return Ok(current);
+        }
+        own
+    }
+
+    /// Selects the host that skep's own settings name.
+    pub(crate) fn select_own(flags: &HostFlags<'_>) -> Result<Self, Exit> {
         let named = match flags.hosts {
             [] => match env_var("SKEP_HOST") {
                 None => remembered_host(flags)?,

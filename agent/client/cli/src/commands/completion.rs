@@ -133,7 +133,7 @@ fn candidates(commands: &CommandTable, before: &[String], current: &str) -> Vec<
     context::use_config_flag(top.flags.get("config"));
     let objects = |kind: &str, own: &flags::Flags| {
         let sources = global::HostSources {
-            dockers: true,
+            dockers: global::DockerSettings::Daemon,
             remembered: true,
         };
         let client = global::select_host(&top.flags, own, sources).map(Client::new);

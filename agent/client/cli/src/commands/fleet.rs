@@ -6,7 +6,6 @@
 
 use super::access::fleet::{ADMIN_FILE, adopt, write_admin_key};
 use super::bundle;
-use super::stack::project_files::known_passphrases;
 use crate::args::command::{Arity, Command, Invocation};
 use crate::files;
 use crate::output::draft;
@@ -17,6 +16,7 @@ use skep_base::provision::{self, FleetKeys, MANAGERS, MANAGERS_DEFAULT};
 use skep_bundle::passphrase::PASSPHRASE_BYTES_MAX;
 use skep_bundle::stack_file::StackFile;
 use skep_images::bundle::{Bundle, PublicKey};
+use skep_project::files::known_passphrases;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
@@ -37,8 +37,7 @@ pub(super) const COMMANDS: &[Command] = &[Command::new(
 . token-expires duration The members' token expires this long after the swarm is founded
 . token-uses uint The members' token admits this many nodes"],
     init,
-)
-.builds_with_docker(),
+),
 Command::new(
     &["fleet member"],
     "DIR",

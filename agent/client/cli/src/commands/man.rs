@@ -45,10 +45,11 @@ fn write_all(inv: &Invocation) -> CliResult {
     write("", &top)?;
     write("agent", &agent_page())?;
     for group in inv.commands.groups {
-        write(
-            group.name,
-            &index_page(inv.commands, group.name, group.about),
-        )?;
+        let mut page = index_page(inv.commands, group.name, group.about);
+        if let Some(flags) = inv.commands.flags_of_group(group.name) {
+            add_options(&mut page, client_options(&[flags]));
+        }
+        write(group.name, &page)?;
     }
     for command in inv.commands.all() {
         for name in command.names {
@@ -227,6 +228,14 @@ mod tests {
             "Run this machine as a node",
             agent_options(),
         );
+        for (group, flags) in crate::commands::ALL.group_flags {
+            page += &section(
+                &format!("skep {group}"),
+                "[OPTIONS] COMMAND",
+                "These options come before the command",
+                client_options(&[flags]),
+            );
+        }
         let mut all: Vec<_> = crate::commands::ALL.all().collect();
         all.sort_by_key(|command| command.names[0]);
         for command in all {

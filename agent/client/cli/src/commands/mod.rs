@@ -9,6 +9,7 @@ mod board_check;
 mod bundle;
 mod card;
 pub(crate) mod completion;
+pub(crate) mod compose;
 mod container;
 mod document;
 pub(crate) mod fleet;
@@ -48,6 +49,7 @@ use crate::args::command::{Command, CommandTable, Group};
 pub(crate) static ALL: CommandTable = CommandTable {
     groups: GROUPS,
     modules: MODULES,
+    group_flags: &[("compose", compose::FLAGS)],
 };
 
 const GROUPS: &[Group] = &[
@@ -65,6 +67,11 @@ const GROUPS: &[Group] = &[
         name: "bundle",
         about: "Work with bundles: a stack and its images in one file",
         needs_swarm: false,
+    },
+    Group {
+        name: "compose",
+        about: "Run a Compose project on the fleet, with the verbs of docker compose",
+        needs_swarm: true,
     },
     Group {
         name: "config",
@@ -151,6 +158,7 @@ const MODULES: &[&[Command]] = &[
     service::COMMANDS,
     secret::SECRETS,
     secret::CONFIGS,
+    compose::COMMANDS,
     up::COMMANDS,
     stack::COMMANDS,
     bundle::COMMANDS,

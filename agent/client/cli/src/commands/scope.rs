@@ -5,7 +5,7 @@
 
 use crate::args::command::{Command, Invocation};
 use crate::args::flags::{self, Flags};
-use crate::args::global::HostSources;
+use crate::args::global::{DockerSettings, HostSources};
 use crate::client::host::Host;
 use crate::client::routing;
 use crate::output::exit::{CliResult, Exit};
@@ -42,6 +42,27 @@ const WITHOUT_NODE: [&str; 4] = ["proxy", "system dial-stdio", "ui", "use"];
 /// The commands that must work whatever `skep use` has stored. A bundle's images come from Docker,
 /// and not from the fleet that it is for.
 const WITHOUT_REMEMBERED: [&str; 4] = ["bundle create", "card", "completion", "use"];
+/// The commands about a swarm that no Docker daemon can serve, and the groups of only such commands.
+const OWN_COMMANDS: [&str; 9] = [
+    "down",
+    "sites join",
+    "sites leave",
+    "stack history",
+    "stack rollback",
+    "status",
+    "swarm backup",
+    "swarm upgrade",
+    "up",
+];
+const OWN_GROUPS: [&str; 2] = ["alert", "compose"];
+/// The commands that Docker's settings say nothing about, and which must work whatever they name.
+const WITHOUT_DAEMON: [&str; 5] = [
+    "access recover",
+    "compose config",
+    "compose version",
+    "fleet init",
+    "use",
+];
 
 fn is_among(command: &Command, names: &[&str]) -> bool {
     command.names.iter().any(|name| names.contains(name))
@@ -51,8 +72,16 @@ pub(crate) fn host_sources(command: &Command) -> HostSources {
     // All but two of the `sites` commands work on a directory alone.
     let is_about_directory = command.names[0].starts_with("sites ")
         && !is_among(command, &["sites join", "sites leave"]);
+    let (group, _) = command.names[0].split_once(' ').unwrap_or_default();
+    let dockers = if is_about_directory || is_among(command, &WITHOUT_DAEMON) {
+        DockerSettings::Ignored
+    } else if OWN_GROUPS.contains(&group) || is_among(command, &OWN_COMMANDS) {
+        DockerSettings::IfSkep
+    } else {
+        DockerSettings::Daemon
+    };
     HostSources {
-        dockers: !command.uses_docker_to_build && !is_about_directory,
+        dockers,
         remembered: !is_among(command, &WITHOUT_REMEMBERED) && !is_about_directory,
     }
 }
@@ -84,7 +113,7 @@ pub(crate) fn chosen_node(
             "--node is empty: `skep status` lists the boards",
         ));
     }
-    if is_among(command, &WITHOUT_NODE) {
+    if is_among(command, &WITHOUT_NODE) || command.names[0].starts_with("compose ") {
         return Err(format!(
             "{} is not about one node: leave out --node",
             command.names[0]
@@ -106,6 +135,9 @@ pub(crate) fn resolution(command: &Command) -> Option<&'static str> {
 
 /// Does what precedes any command: it names the node, and learns that node's time.
 pub(crate) fn prepare(command: &Command, inv: &Invocation) -> CliResult {
+    if command.names[0].starts_with("compose ") {
+        super::compose::refuse_unsupported(command, inv)?;
+    }
     let lists_all = is_among(command, &["container stats"]) && inv.operands.is_empty();
     if lists_all || is_among(command, &ON_ONE_NODE) {
         name_answering_node(inv)?;
@@ -133,7 +165,15 @@ mod tests {
 
     #[test]
     fn the_tables_name_commands_and_no_prune_is_left_out() {
-        for name in [&ON_ONE_NODE[..], &WITHOUT_NODE, &WITHOUT_REMEMBERED].concat() {
+        for name in [
+            &ON_ONE_NODE[..],
+            &WITHOUT_NODE,
+            &WITHOUT_REMEMBERED,
+            &OWN_COMMANDS,
+            &WITHOUT_DAEMON,
+        ]
+        .concat()
+        {
             assert!(
                 ALL.all().any(|command| is_among(command, &[name])),
                 "{name}"

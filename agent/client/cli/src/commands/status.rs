@@ -1,7 +1,7 @@
 //! `status`: one screen of a fleet's boards, its applications with their URLs, and its trouble.
 
+use super::compose::deploy::urls::urls_of;
 use super::fleet_clock;
-use super::up::urls::urls_of;
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::host::Host;
 use crate::client::{Client, fleets};

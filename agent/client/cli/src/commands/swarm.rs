@@ -427,7 +427,7 @@ fn update(inv: &Invocation) -> CliResult {
         } else {
             error.into()
         })?;
-        super::stack::project_files::known_passphrases::remember(&passphrase);
+        skep_project::files::known_passphrases::remember(&passphrase);
     }
     exit::warn_of_labels(Scope::Swarm, &swarm.typed.spec.labels);
     exit::print_line("Swarm updated.")?;

@@ -13,8 +13,7 @@ pub(super) const COMMAND: Command = Command::new(
     Arity::AtMost(1),
     &[". forget bool Send them to this machine's own agent again"],
     run,
-)
-.builds_with_docker();
+);
 
 fn run(inv: &Invocation) -> CliResult {
     match (inv.operands.first(), inv.flags.bool("forget")) {

@@ -57,6 +57,18 @@ impl From<std::io::Error> for Exit {
     }
 }
 
+impl From<skep_project::Error> for Exit {
+    fn from(error: skep_project::Error) -> Self {
+        Self::failure(error.message)
+    }
+}
+
+impl From<Exit> for skep_project::Error {
+    fn from(exit: Exit) -> Self {
+        Self::new(exit.message)
+    }
+}
+
 impl From<String> for Exit {
     fn from(message: String) -> Self {
         Self::failure(message)

@@ -10,6 +10,6 @@ pub(crate) mod prompt;
 pub(crate) mod stdcopy;
 pub(crate) mod table;
 pub(crate) mod template;
-pub(crate) mod text;
+pub(crate) use skep_units::text;
 pub(crate) mod time;
 pub(crate) mod units;

@@ -215,6 +215,7 @@ pub(super) static ROWS: &[Row] = rows! {
         POST "/commit" Admin Full "Create an image from a container";
         GET "/distribution/{name...}/json" Admin Full "Resolve an image's digest";
         GET "/skep/v1/images/copies" Reader Full "List the copies of the swarm's images";
+        POST "/skep/v1/images/loads" Admin Full "Ask which images some tags mean in the swarm";
         POST "/skep/v1/images/prefetch" Admin Full "Send images to nodes";
         POST "/skep/v1/images/verify" Admin Full "Verify this node's images";
     }

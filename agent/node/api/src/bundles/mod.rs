@@ -160,14 +160,18 @@ impl<B: Backend> Deploy<B> {
             return Ok(());
         }
         let mut plan = Plan::new(self, &head, &request, !keys.is_empty()).await?;
-        plan.submit(true).await?;
+        plan.pin_images(&head).await?;
+        let planned = plan.submit(true).await?;
         if request.until == Step::Checked {
+            if request.project.is_some() {
+                self.emit(DeployEvent::Planned(planned)).await;
+            }
             return self
                 .report_missing(head.layer_blobs(), request.origin)
                 .await;
         }
         self.load(whole, keys, &request).await?;
-        plan.pin_images(&head).await?;
+        plan.find_images(&head).await?;
         plan.prefetch().await?;
         let report = plan.submit(false).await?;
         let (stack, services) = plan.into_names();
@@ -217,6 +221,9 @@ impl<B: Backend> Deploy<B> {
             return Err(refusal(format!("invalid file name {name:?}")));
         }
         let node = &self.api.node;
+        if self.is_restricted || !request.origin.is_project() {
+            request.project = None;
+        }
         if self.is_restricted {
             request.origin = BundleOrigin::Unattended;
             // No signature covers these.
@@ -231,7 +238,7 @@ impl<B: Backend> Deploy<B> {
         }
         match request.origin {
             // Its caller may `load` and `stack deploy` the same without any signature.
-            BundleOrigin::Project | BundleOrigin::Order => Ok(Vec::new()),
+            BundleOrigin::Project | BundleOrigin::Compose | BundleOrigin::Order => Ok(Vec::new()),
             _ => bundles::trusted_keys(node).await.map_err(failure),
         }
     }
@@ -244,7 +251,7 @@ impl<B: Backend> Deploy<B> {
         let missing = with_store(&self.api.node, move |store| {
             // A damaged layer counts as missing, so that the bundle repairs it. `skep up` has
             // already left out all that the node has.
-            if origin != BundleOrigin::Project {
+            if !origin.is_project() {
                 store.verify_blobs(&blobs);
             }
             let missing = store.missing(&blobs).into_iter();

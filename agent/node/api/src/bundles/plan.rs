@@ -15,15 +15,15 @@ use skep_bundle::stack_file::{BundledSecret, StackFile};
 use skep_control::compose::{BundleSettings, Specs};
 use skep_control::model::STACK_LABEL;
 use skep_control::model::stack::{DeployOptions, ReleaseNumber, StackReport};
-use skep_images::Reference;
 use skep_images::bundle::BundleHead;
+use skep_images::{Digest, Reference};
 use skep_types::bundle::{BundleOrigin, Cause, DeployEvent, DeployRequest, Failure};
 use skep_types::image::{ProgressMessage, image_in_spec};
 use skep_types::network::Network;
 use skep_types::service::Service;
 use skep_types::stack::{self, CHECK_SECRETS_PATH, SealedSecrets};
 use skep_types::volume::{LOCATIONS_PATH, Location};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 pub(super) fn stack_path(stack: &str, rest: &str) -> String {
@@ -34,6 +34,10 @@ pub(super) struct Plan<'a, B> {
     deploy: &'a Deploy<B>,
     stack: String,
     request: stack::Deploy,
+    /// The images that the client wants from the swarm, by their names in the stack.
+    pins: BTreeMap<String, Digest>,
+    /// The services that have no image yet, or one that is not loaded yet.
+    unresolved: BTreeSet<String>,
 }
 
 impl<'a, B: Backend> Plan<'a, B> {
@@ -60,8 +64,10 @@ impl<'a, B: Backend> Plan<'a, B> {
             deploy,
             stack,
             request: stack::Deploy::default(),
+            pins: BTreeMap::new(),
+            unresolved: BTreeSet::new(),
         };
-        let options = plan.options(&settings, request, is_signed)?;
+        let mut options = plan.options(&settings, request, is_signed)?;
         if request.stack.is_none() && settings.stack.is_none() {
             plan.warn_of_new_stack().await?;
         }
@@ -69,11 +75,16 @@ impl<'a, B: Backend> Plan<'a, B> {
         let sealed = plan
             .fill_secrets(&mut specs, secrets, encrypted, request)
             .await?;
+        if let Some(project) = &request.project {
+            specs::select(&mut specs, &project.services);
+            plan.pins.clone_from(&project.pins);
+            options.kept.clone_from(&project.kept);
+        }
         for warning in specs::prepare(&mut specs) {
             deploy.emit(DeployEvent::Warning(warning)).await;
         }
         plan.check_external_networks(&specs).await?;
-        plan.guard_data_for_older_leader(&specs).await?;
+        plan.allow_for_older_leader(&specs, request.origin).await?;
         plan.request = stack::Deploy {
             sealed_secrets: sealed,
             options,
@@ -118,6 +129,7 @@ impl<'a, B: Backend> Plan<'a, B> {
         };
         options.source = match request.origin {
             BundleOrigin::Project => "skep up".to_owned(),
+            BundleOrigin::Compose => "skep compose".to_owned(),
             BundleOrigin::Order => format!("order for {}", request.file_name),
             _ => format!("bundle {}", request.file_name)
                 .trim_end()
@@ -211,13 +223,23 @@ impl<'a, B: Backend> Plan<'a, B> {
         Ok(())
     }
 
-    /// During an upgrade, the leader may be of a version that left this guard to its clients.
-    async fn guard_data_for_older_leader(&self, specs: &Specs) -> Result<(), Failure> {
+    /// During an upgrade, the leader may be of a version that left the guard of data to its
+    /// clients, or that would prune the services which a deploy wants to keep.
+    async fn allow_for_older_leader(
+        &self,
+        specs: &Specs,
+        origin: BundleOrigin,
+    ) -> Result<(), Failure> {
         let api = &self.deploy.api;
         let state: stack::Stack = api
             .get(&stack_path(&self.stack, ""))
             .await
             .map_err(failure)?;
+        if origin == BundleOrigin::Compose && !state.knows_compose {
+            return Err(refusal(
+                "the leader is older than \"skep compose\" needs: finish \"skep swarm upgrade\"",
+            ));
+        }
         if state.guards_data {
             return Ok(());
         }
@@ -230,22 +252,54 @@ impl<'a, B: Backend> Plan<'a, B> {
         Ok(())
     }
 
-    /// Ties each service to the bundle's own image, whatever its tag means by now.
+    /// Ties each service to the bundle's own image, whatever its tag means by now, or to the one that
+    /// the client has chosen among the swarm's. That needs no layer, so the leader's plan has it.
     pub(super) async fn pin_images(&mut self, head: &BundleHead) -> Result<(), Failure> {
-        let node = &self.deploy.api.node;
+        let mut deployed = Vec::new();
+        if !self.pins.is_empty() {
+            let services = self.deploy.api.get::<Vec<Service>>("/services").await;
+            deployed = services.map_err(failure)?;
+        }
+        // The services that run an image know its platforms, also while its nodes are away.
+        let mut platforms = BTreeMap::new();
+        for Service { spec, .. } in deployed {
+            let task = spec.task_template;
+            let known = task.placement.unwrap_or_default().platforms;
+            if spec.labels.get(STACK_LABEL) == Some(&self.stack) {
+                platforms.insert(task.container_spec.image, known);
+            }
+        }
         for spec in &mut self.request.services {
             let image = &mut spec.task_template.container_spec.image;
+            let chosen = self.pins.get(image).copied();
             *image = image_in_spec(image);
             let reference = image.parse::<Reference>().map_err(failure)?.tagged();
-            let found = match head.target_of(&reference) {
-                Some(digest) => {
-                    let pinned = Reference {
-                        digest: Some(digest),
-                        ..reference
-                    };
-                    with_store(node, move |store| store.distribution(&pinned.to_string())).await
-                }
-                None => node.resolve_image(image).await.map(|(found, _)| found),
+            specs::pin(spec, chosen.or(head.target_of(&reference)), Vec::new());
+            let task = &mut spec.task_template;
+            match chosen.and(platforms.get(&task.container_spec.image)) {
+                Some(known) => task.placement.get_or_insert_default().platforms = known.clone(),
+                None => drop(self.unresolved.insert(spec.name.clone())),
+            }
+        }
+        Ok(())
+    }
+
+    /// Ties the other services to the nodes that can run their images, once those are loaded.
+    pub(super) async fn find_images(&mut self, head: &BundleHead) -> Result<(), Failure> {
+        let node = &self.deploy.api.node;
+        for spec in &mut self.request.services {
+            if !self.unresolved.contains(&spec.name) {
+                continue;
+            }
+            let image = &spec.task_template.container_spec.image;
+            let reference = image.parse::<Reference>().map_err(failure)?.tagged();
+            let found = if head.target_of(&reference).is_some() {
+                with_store(node, move |store| {
+                    store.distribution(&reference.to_string())
+                })
+                .await
+            } else {
+                node.resolve_image(image).await.map(|(found, _)| found)
             };
             let found = found.map_err(|e| failure(e.context(format_args!("image {image}"))))?;
             specs::pin(spec, Some(found.descriptor.digest), found.platforms);

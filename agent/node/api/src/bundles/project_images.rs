@@ -10,13 +10,16 @@ use skep_bundle::credentials::Credential;
 use skep_control::model::STACK_LABEL;
 use skep_control::model::stack::BundlePassphrase;
 use skep_images::bundle::PROJECT_CONTENT;
-use skep_types::bundle::{CREDENTIALS_PATH, DirectoryIdentity, PackedCredential, StackImage};
+use skep_types::bundle::{
+    CREDENTIALS_PATH, DirectoryIdentity, LOADS_PATH, PackedCredential, StackImage,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 pub(super) fn routes<B: SwarmImages + SwarmView>(router: &mut Router<B>) {
     router.post("/skep/v1/stacks/{name}/images", gather_images);
+    router.post(LOADS_PATH, list_loads);
     router.get("/skep/v1/directory", identify_directory);
     router.with_target(RouteTarget::Leader, |router| {
         router.get(CREDENTIALS_PATH, find_credentials);
@@ -54,6 +57,15 @@ async fn gather_images<B: SwarmImages + SwarmView>(call: Call<B>) -> Result<Repl
         }
     }
     Ok(response::json(&images))
+}
+
+async fn list_loads<B: SwarmImages>(mut call: Call<B>) -> Result<Reply> {
+    let names: BTreeSet<String> = call.json().await?;
+    let mut loads = Vec::new();
+    for name in names {
+        loads.extend(call.node.latest_load(&name).await);
+    }
+    Ok(response::json(&loads))
 }
 
 /// Lets a client find out whether this node has its project's directory.

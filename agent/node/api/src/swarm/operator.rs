@@ -8,7 +8,7 @@ use super::{read_state, redact};
 use serde_json::Value;
 use skep_backend::SwarmView;
 use skep_base::error::{Error, Result};
-use skep_control::model::{Meta, NodeSpec, ServiceSpec};
+use skep_control::model::{Meta, NodeSpec, STOPPED_LABEL, ServiceSpec};
 use skep_control::request::insert_defaults;
 
 pub(super) fn service_refusal(name: &str) -> Error {
@@ -33,6 +33,11 @@ pub(super) async fn service_update<B: SwarmView>(
     {
         mode.replicas = asked.replicas;
     }
+    // A stop is a scale to 0 that remembers the replicas.
+    match asked.labels.get(STOPPED_LABEL) {
+        Some(replicas) => spec.labels.insert(STOPPED_LABEL.into(), replicas.clone()),
+        None => spec.labels.remove(STOPPED_LABEL),
+    };
     if let Some(job) = &mut spec.mode.replicated_job
         && let Some(asked) = &asked.mode.replicated_job
     {

@@ -34,6 +34,7 @@ async fn inspect<B: SwarmView>(call: Call<B>) -> Result<Reply> {
             services,
             is_changed_by_hand: skep_control::stack::is_changed_by_hand(view.state(), &name),
             guards_data: true,
+            knows_compose: true,
         })
     });
     Ok(response::json(&stack.await?))

@@ -6,6 +6,7 @@ use skep_control::distribution::copies::Removal;
 use skep_control::engine::Contact;
 use skep_images::registry::Transfer;
 use skep_images::{Digest, Distribution, ImageUse, Platform, Store};
+use skep_types::bundle::LatestLoad;
 use skep_types::image_copies::ImageCopies;
 use smol::channel::Sender;
 
@@ -46,6 +47,8 @@ pub trait SwarmImages: Images {
     fn announce_tag(&self, name: &str, image: &str) -> later!(Result<()>);
     /// Returns a pinned reference to a tag's latest load, if this node has an earlier one.
     fn newer_image(&self, name: &str) -> later!(Option<String>);
+    /// Returns the image that was last loaded under a tag, on any node.
+    fn latest_load(&self, name: &str) -> later!(Option<LatestLoad>);
     /// Returns why the swarm needs this image or tag here, or `None` if it may be removed now.
     fn release_image(&self, name: &str, removal: Removal) -> later!(Option<String>);
     /// Lists the images that the swarm needs and, on the leader, their copies.

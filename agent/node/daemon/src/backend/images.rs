@@ -7,6 +7,7 @@ use skep_control::distribution::copies::Removal;
 use skep_control::engine::Contact;
 use skep_images::registry::Transfer;
 use skep_images::{Digest, Distribution, ImageUse, Platform, Store};
+use skep_types::bundle::LatestLoad;
 use skep_types::image_copies::ImageCopies;
 use smol::channel::Sender;
 
@@ -68,6 +69,10 @@ impl SwarmImages for Node {
 
     async fn newer_image(&self, name: &str) -> Option<String> {
         self.subsystems.image_sharing.newer_image(name).await
+    }
+
+    async fn latest_load(&self, name: &str) -> Option<LatestLoad> {
+        self.subsystems.image_sharing.describe_load(name).await
     }
 
     async fn release_image(&self, name: &str, removal: Removal) -> Option<String> {

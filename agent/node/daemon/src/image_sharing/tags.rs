@@ -183,6 +183,16 @@ impl ImageSharing {
         }
     }
 
+    /// Returns the recorded load of a tag, and whether a node that is up still has it.
+    pub(crate) async fn describe_load(&self, name: &str) -> Option<skep_types::bundle::LatestLoad> {
+        let load = self.latest_load(name).await?;
+        Some(skep_types::bundle::LatestLoad {
+            name: name.to_owned(),
+            digest: load.image,
+            is_available: self.find_load(name, &load).await.is_some(),
+        })
+    }
+
     /// Returns the node on which a user loaded the pinned image `name`, if it is its tag's latest.
     pub(super) async fn loader_of(&self, name: &Reference) -> Option<NodeId> {
         let load = self.latest_load_behind(name).await?;

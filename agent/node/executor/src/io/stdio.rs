@@ -1,6 +1,6 @@
 //! Streams between a client and a container: attach, logs and terminal resize.
 
-use super::log_config;
+use super::{earlier_runs, log_config};
 use crate::container::index::ContainerIndex;
 use crate::container::record::Status;
 use crate::container::{Container, WAITING_CLIENTS_MAX, WaitingClient};
@@ -138,13 +138,18 @@ impl ContainerStdio {
         };
         let line = move |entry: Entry| to_log_line(entry, &details);
         let dir = container.dir.clone();
-        if query.follow && is_running {
-            let lines = logs::follow(dir, select).map(move |entry| entry.map(&line));
-            return Ok(Box::pin(lines));
-        }
-        let reader = skep_base::threads::unblock(move || logs::read(&dir, &select)).await?;
-        let lines = logs::stream(reader).map(move |entry| Ok(line(entry)));
-        Ok(Box::pin(lines))
+        let follows = query.follow && is_running;
+        let followed = follows.then(|| logs::follow(dir.clone(), select.clone()));
+        let readers = skep_base::threads::unblock(move || {
+            let mut readers = earlier_runs::read(&dir, &select)?;
+            if !follows {
+                readers.push(logs::read(&dir, &select)?);
+            }
+            Ok::<_, Error>(readers)
+        });
+        let stored = stream::iter(readers.await?).flat_map(logs::stream).map(Ok);
+        let entries = stored.chain(stream::iter(followed).flatten());
+        Ok(Box::pin(entries.map(move |entry| entry.map(&line))))
     }
 
     /// Compresses the rotated log files of containers that enable it, for the lifetime of the

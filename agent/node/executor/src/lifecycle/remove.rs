@@ -3,6 +3,7 @@
 use super::Executor;
 use crate::container::Container;
 use crate::container::record::Status;
+use crate::io::earlier_runs;
 use skep_backend::RemoveOptions;
 use skep_base::disk;
 use skep_base::error::{Kind, Result};
@@ -101,6 +102,9 @@ impl Executor {
                 .release_volumes(&container, with_volumes);
             let _ = std::fs::remove_dir_all(executor.inner.paths.container_run_dir(id));
             executor.inner.secrets.remove_files(id);
+            if let Err(error) = earlier_runs::hand_over(&container, &executor.inner.containers) {
+                log::warn!("container {id}: its log is lost to its service: {error}");
+            }
             match disk::remove_tree(dir) {
                 Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
                     // The container is removed anyway. The next agent start retries the deletion.

@@ -9,6 +9,7 @@ use skep_base::clock::with_timeout;
 use skep_base::disk::{self, Durability};
 use skep_base::error::{Error, Kind, Result};
 use skep_control::worker::Observation;
+use skep_oci::task::{DEPENDS_ON_LABEL, PROJECT_LABEL, PROJECT_SERVICE_LABEL};
 use skep_shim::cgroup;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,6 +20,9 @@ const GRACE_SECONDS: i64 = 10;
 /// Timeout for a process to exit after SIGKILL. A process that is stuck in the kernel, for example
 /// on a dead NFS server, is then reported as an error.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a container waits at a shutdown for those that depend on it. It covers two default
+/// grace periods.
+const DEPENDANTS_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// Options for stopping a container.
 #[derive(Clone, Copy, Debug, Default)]
@@ -359,10 +363,13 @@ impl Executor {
             marker.await;
         }
         let tasks: Vec<_> = running
-            .into_iter()
+            .iter()
+            .cloned()
             .map(|container| {
                 let executor = self.clone();
+                let dependants = dependants_of(&container, &running);
                 skep_base::threads::spawn(async move {
+                    with_timeout(DEPENDANTS_TIMEOUT, wait_for_exits(dependants)).await;
                     let _guard = container.op_lock.lock().await;
                     container.lock().is_restarting = true;
                     if let Err(error) = executor
@@ -376,6 +383,31 @@ impl Executor {
             .collect();
         for task in tasks {
             task.await;
+        }
+    }
+}
+
+/// Returns those of `others` that depend on the container's service, by Compose's labels.
+fn dependants_of(container: &Container, others: &[Arc<Container>]) -> Vec<Arc<Container>> {
+    let label = |container: &Container, key: &str| {
+        let labels = &container.lock().record.create.config.labels;
+        labels.get(key).cloned().unwrap_or_default()
+    };
+    let project = label(container, PROJECT_LABEL);
+    let entry = format!("{}:", label(container, PROJECT_SERVICE_LABEL));
+    let depends = |other: &&Arc<Container>| {
+        let entries = label(other, DEPENDS_ON_LABEL);
+        label(other, PROJECT_LABEL) == project
+            && entries.split(',').any(|own| own.starts_with(&entry))
+    };
+    others.iter().filter(depends).cloned().collect()
+}
+
+async fn wait_for_exits(containers: Vec<Arc<Container>>) {
+    for container in containers {
+        let exit = container.next_exit();
+        if container.lock().state.is_running() {
+            let _ = exit.recv().await;
         }
     }
 }

@@ -29,7 +29,7 @@ mod writer;
 pub use compression::compress_logs;
 pub use gelf::{Gelf, GelfFraming};
 pub use message::{LogFormat, Syslog, SyslogFormat};
-pub use reader::{LogFilter, follow, read, stream};
+pub use reader::{LogFilter, Reader, follow, read, stream};
 pub use remote::{LogAddress, LogForwarding};
 pub(crate) use writer::Writer;
 
@@ -38,7 +38,7 @@ pub use skep_base::tls::ClientTlsOptions;
 use std::path::Path;
 
 /// The name of the log directory inside a task's directory.
-const LOG_DIR: &str = "log";
+pub const LOG_DIR: &str = "log";
 
 /// The default `max-size`: bytes per log file.
 pub(crate) const FILE_BYTES_DEFAULT: u64 = 5_000_000;

@@ -1,9 +1,11 @@
 //! Files and directories on Linux and macOS.
 
-use std::fs::{DirBuilder, File};
+use std::fs::{self, DirBuilder, File, Metadata};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
+
+pub use std::os::unix::fs::symlink;
 
 /// Creates a file for reading and writing. Fails if it exists.
 pub fn create_new(path: &Path, mode: u32) -> io::Result<File> {
@@ -27,4 +29,23 @@ pub fn create_private_dir(path: &Path) -> io::Result<()> {
 /// Fsyncs a directory, which makes its entries durable.
 pub fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
+}
+
+/// Returns whether both paths lead to one existing file.
+pub fn is_same_file(one: &Path, other: &Path) -> bool {
+    let identity = |path| fs::metadata(path).map(|file| (file.dev(), file.ino())).ok();
+    identity(one).is_some_and(|own| Some(own) == identity(other))
+}
+
+/// Returns the mode, user and group that a file with this content gets on a node.
+pub fn mode_and_owner(metadata: &Metadata, _content: &[u8]) -> [u32; 3] {
+    if cfg!(target_os = "linux") {
+        return [metadata.mode(), metadata.uid(), metadata.gid()];
+    }
+    let of_link = if metadata.is_symlink() { 0o777 } else { 0 };
+    [
+        metadata.mode() | of_link,
+        super::FIRST_USER,
+        super::FIRST_USER,
+    ]
 }

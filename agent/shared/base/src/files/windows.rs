@@ -143,3 +143,23 @@ pub fn create_private_dir(path: &Path) -> io::Result<()> {
 pub fn sync_dir(_: &Path) -> io::Result<()> {
     Ok(())
 }
+
+pub use std::os::windows::fs::symlink_file as symlink;
+
+pub fn is_same_file(one: &Path, other: &Path) -> bool {
+    one.canonicalize()
+        .is_ok_and(|own| Some(own) == other.canonicalize().ok())
+}
+
+/// Windows has no execute bit, so programs are known by their first bytes.
+pub fn mode_and_owner(metadata: &std::fs::Metadata, content: &[u8]) -> [u32; 3] {
+    let is_program = content.starts_with(b"#!") || content.starts_with(b"\x7fELF");
+    let mode = if metadata.is_symlink() {
+        0o777
+    } else if metadata.is_dir() || is_program {
+        0o755
+    } else {
+        0o644
+    };
+    [mode, super::FIRST_USER, super::FIRST_USER]
+}

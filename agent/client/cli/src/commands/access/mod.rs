@@ -57,8 +57,7 @@ q quiet bool Only display names"],
         Arity::Exactly(2),
         &[],
         recover::run,
-    )
-    .builds_with_docker(),
+    ),
     Command::new(
         &["fleet status"],
         "[OPTIONS] DIR|FLEET",

@@ -1,10 +1,8 @@
 //! `bundle create`: writes a stack, resolved on this machine, and its images to one file.
 
-use super::contents::Contents;
 use super::keys::KEY_BYTES_MAX;
-use super::{node, passphrase};
+use super::{node, passphrase, registry};
 use crate::args::command::{Arity, Command, Invocation};
-use crate::client::credentials;
 use crate::commands::stack::{self, project_files};
 use crate::files;
 use crate::output::draft;
@@ -15,12 +13,12 @@ use indicatif::{ProgressBar, ProgressStyle};
 use skep_bundle::stack_file::{self, StackFile};
 use skep_control::compose::{BundleSettings, is_open};
 use skep_control::model::stack::ReleaseNumber;
-use skep_http::Proxies;
 use skep_images::Platform;
 use skep_images::bundle::{
     Archive, Bundle, BundleOptions, ProjectImages, SecretKey, Source, create,
 };
-use skep_images::registry::{Login, Registries, Remote};
+use skep_images::registry::Registries;
+use skep_project::{Contents, Project, Reading, check, files::carry};
 use std::path::Path;
 
 pub(super) const COMMAND: Command = Command::new(
@@ -76,7 +74,7 @@ fn run(inv: &Invocation) -> CliResult {
     let contents = Contents::read(&project, &settings, flags.bool("with-secrets"))?;
     // `sites release` checks such a stack, with each site's values.
     if !is_open(&contents.stack_file) {
-        stack::check::offline(contents.specs)?;
+        check::offline(contents.specs)?;
     }
     let secrets = if contents.secrets.is_empty() {
         None
@@ -146,13 +144,16 @@ fn check_output(inv: &Invocation) -> CliResult {
     }
 }
 
-fn pack_project(inv: &Invocation, project: &mut stack::Project) -> CliResult<ProjectImages> {
+fn pack_project(inv: &Invocation, project: &mut Project) -> CliResult<ProjectImages> {
     let flags = &inv.flags;
     if !flags.bool_or(project_files::FLAG, true) {
         return Ok(ProjectImages::default());
     }
     let named = ["output", "base", "sign", "passphrase-file"].map(|flag| flags.str(flag));
-    project_files::carry(project, &archives(inv).chain(named).collect::<Vec<_>>())
+    Ok(carry(
+        project,
+        &archives(inv).chain(named).collect::<Vec<_>>(),
+    )?)
 }
 
 fn write_bundle(output: &str, recipe: &BundleOptions<'_>) -> CliResult {
@@ -173,10 +174,7 @@ fn write_bundle(output: &str, recipe: &BundleOptions<'_>) -> CliResult {
 }
 
 /// Reads the stack, and what the bundle records. A delta is for the stack of its base.
-fn load_project(
-    inv: &Invocation,
-    base: Option<&Bundle>,
-) -> CliResult<(stack::Project, BundleSettings)> {
+fn load_project(inv: &Invocation, base: Option<&Bundle>) -> CliResult<(Project, BundleSettings)> {
     let mut settings = BundleSettings::default();
     settings.prune = inv.flags.bool("prune");
     settings.rollback_on_failure = inv.flags.bool("rollback-on-failure");
@@ -190,13 +188,12 @@ fn load_project(
         (None, Some(base)) => StackFile::parse_open(base.stack()?)?.settings.stack,
         (None, None) => None,
     };
-    let mut project = stack::Project::load(
-        inv,
+    let mut project = Project::load(
         &inv.operands,
         requested,
-        stack::Reading {
+        Reading {
             leaves_site_variables: true,
-            ..stack::Reading::from_flags(inv)
+            ..stack::reading(inv)
         },
     )?;
     stack::warn_ignored(&project.loaded);
@@ -242,8 +239,7 @@ fn open_sources<'a>(
             None if text == "registry" => {
                 let mirrors = inv.flags.list("registry-mirror");
                 let registries = Registries::new(mirrors, inv.flags.list("insecure-registry"))?;
-                let registries = registries.with_proxies(Proxies::from_environment());
-                return Ok(Box::new(Remote::new(registries, &registry_login)));
+                return Ok(Box::new(registry::open(registries, false)));
             }
             _ => text,
         };
@@ -257,14 +253,6 @@ fn open_sources<'a>(
         }
     }
     Ok(sources)
-}
-
-/// Returns the user's credentials for a registry. Warns and returns `None` if they are unreadable.
-pub(crate) fn registry_login(domain: &str) -> Option<Login> {
-    credentials::login_for_registry(domain).unwrap_or_else(|exit| {
-        exit::warn(&exit.message);
-        None
-    })
 }
 
 pub(crate) fn read_secret_key(path: &str) -> CliResult<SecretKey> {

@@ -9,6 +9,7 @@ use crate::output::exit::{self, CliResult};
 use crate::term;
 use skep_bundle::route::{Events, Upload};
 use skep_bundle::stack_file::StackFile;
+use skep_control::model::stack::ServiceChange;
 use skep_images::bundle::Bundle;
 use skep_types::bundle::{Cause, DeployEvent, DeployRequest, Failure, Step};
 use std::path::Path;
@@ -38,6 +39,7 @@ pub(crate) struct Accepted {
     pub(crate) services: Vec<String>,
     /// `None` if the route has already given the verdict.
     pub(crate) revision: Option<u64>,
+    pub(crate) changes: Vec<ServiceChange>,
 }
 
 fn run(inv: &Invocation) -> CliResult {
@@ -91,6 +93,7 @@ fn run(inv: &Invocation) -> CliResult {
         stack,
         services,
         revision,
+        ..
     } = accepted;
     match revision {
         Some(revision) if waits => screen
@@ -131,6 +134,7 @@ pub(crate) fn show_events(
                     stack,
                     services,
                     revision,
+                    changes: report.changes,
                 };
                 if has_verdict {
                     judged = Some(accepted);

@@ -3,22 +3,26 @@
 use super::dockerd;
 use super::node::{NodeSource, not_found_to_none};
 use crate::args::command::Invocation;
+use crate::client::context::config_directory;
 use crate::client::host::Host;
 use crate::client::{Client, Query, RequestErrorKind};
 use crate::output::exit::CliResult;
 use crate::sys;
-use serde::Deserialize;
 use skep_images::bundle::Source;
 use skep_images::{Platform, Reference};
+use skep_project::docker::{Docker, DockerImage};
 use skep_types::node::Node;
 use skep_types::system::{Info, Version};
+use std::process::Command;
 
-pub(crate) struct Docker {
+pub(crate) struct LocalDocker {
     client: Client,
-    /// It was found where `docker` does not look by itself.
-    is_guessed: bool,
+    /// The flags that make `docker` use this daemon.
+    global_flags: Vec<String>,
     /// A skep node of another swarm stands in for it, and cannot build.
     is_skep: bool,
+    /// The one whose programs it runs without emulation.
+    platform: Option<Platform>,
 }
 
 /// Why no Docker can be used.
@@ -28,30 +32,7 @@ pub(crate) struct NoDocker {
     pub(crate) is_surprising: bool,
 }
 
-/// The part of an image's description that every version of Docker has.
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(crate) struct DockerImage {
-    /// The digest of its config, or with containerd's store that of its index.
-    pub(crate) id: String,
-    os: String,
-    architecture: String,
-    variant: String,
-    /// Empty unless it has been in a registry.
-    pub(crate) repo_digests: Vec<String>,
-}
-
-impl DockerImage {
-    pub(crate) fn platform(&self) -> Platform {
-        let mut platform = Platform::default();
-        platform.os.clone_from(&self.os);
-        platform.architecture.clone_from(&self.architecture);
-        platform.variant.clone_from(&self.variant);
-        platform.normalised()
-    }
-}
-
-impl Docker {
+impl LocalDocker {
     /// Never returns a node of the swarm that `inv` talks to.
     pub(crate) fn find(inv: &Invocation) -> Result<Self, NoDocker> {
         let surprise = |reason: String| NoDocker {
@@ -61,16 +42,22 @@ impl Docker {
         let named = Host::of_docker(inv.docker_context.as_deref())
             .map_err(|exit| surprise(exit.message))?;
         let is_named = named.is_some();
-        let defaults = || sys::docker_sockets().into_iter().map(Host::Unix).collect();
-        let hosts: Vec<Host> = named.map_or_else(defaults, |host| vec![host]);
+        // The defaults count beside a named host only if that is the swarm.
+        let defaults = sys::docker_sockets().into_iter().map(Host::Unix);
+        let hosts = named.into_iter().chain(defaults);
         let mut reason = "no Docker runs on this computer".to_owned();
-        for (index, host) in hosts.into_iter().enumerate() {
+        for (index, host) in hosts.enumerate() {
             let client = Client::new(host);
-            let is_skep = match client.get_as::<Version>("/version") {
-                Ok(version) => version.platform.name == "skep",
-                Err(error) if error.kind == RequestErrorKind::Unreachable && !is_named => continue,
+            let version = match client.get_as::<Version>("/version") {
+                Ok(version) => version,
+                Err(error)
+                    if error.kind == RequestErrorKind::Unreachable && (!is_named || index > 0) =>
+                {
+                    continue;
+                }
                 Err(error) => return Err(surprise(error.to_string())),
             };
+            let is_skep = version.platform.name == "skep";
             if client.host() == inv.client.host() || is_skep && is_in_swarm_of(&client, &inv.client)
             {
                 reason = format!(
@@ -79,10 +66,20 @@ impl Docker {
                 );
                 continue;
             }
+            let global_flags = match &inv.docker_context {
+                // It was found where `docker` does not look by itself.
+                _ if index > 0 => vec![format!("--host={}", client.host())],
+                Some(context) => vec![format!("--context={context}")],
+                None => Vec::new(),
+            };
             return Ok(Self {
                 client,
-                is_guessed: index > 0,
+                global_flags,
                 is_skep,
+                platform: format!("{}/{}", version.os, version.arch)
+                    .parse()
+                    .ok()
+                    .map(Platform::normalised),
             });
         }
         Err(NoDocker {
@@ -91,28 +88,44 @@ impl Docker {
         })
     }
 
-    pub(crate) fn host(&self) -> &Host {
-        self.client.host()
-    }
-
-    /// Returns the flags that make `docker` use this daemon.
-    pub(crate) fn global_flags(&self, inv: &Invocation) -> Vec<String> {
-        match &inv.docker_context {
-            Some(context) => vec![format!("--context={context}")],
-            None => Vec::from_iter(self.is_guessed.then(|| format!("--host={}", self.host()))),
+    /// Returns those of `images` that it has. Temporary files go next to `output`.
+    pub(crate) fn sources_beside(
+        &self,
+        images: &[String],
+        platforms: &[Platform],
+        output: &str,
+    ) -> CliResult<Vec<Box<dyn Source>>> {
+        if self.is_skep {
+            Ok(vec![Box::new(NodeSource::new(Client::new(
+                self.client.host().clone(),
+            )))])
+        } else {
+            dockerd::sources(&self.client, images, platforms, output)
         }
     }
+}
 
-    pub(crate) fn can_build(&self) -> bool {
-        !self.is_skep
+impl Docker for LocalDocker {
+    fn platform(&self) -> Option<&Platform> {
+        self.platform.as_ref()
     }
 
-    /// With a `platform`, a daemon that has several variants describes that one.
-    pub(crate) fn inspect(
+    fn has_containerd_store(&self) -> bool {
+        let info = self.client.get("/info").unwrap_or_default();
+        info.at("DriverStatus")
+            .to_json()
+            .contains("io.containerd.snapshotter")
+    }
+
+    fn keeps_digests(&self) -> bool {
+        self.is_skep || self.has_containerd_store()
+    }
+
+    fn inspect(
         &self,
         image: &str,
         platform: Option<&Platform>,
-    ) -> CliResult<Option<DockerImage>> {
+    ) -> skep_project::Result<Option<DockerImage>> {
         let path = format!(
             "/images/{}/json",
             image.parse::<Reference>()?.tagged().familiar()
@@ -127,20 +140,23 @@ impl Docker {
         }
     }
 
-    /// Returns those of `images` that it has. Temporary files go next to `output`.
-    pub(crate) fn sources(
+    fn sources(
         &self,
         images: &[String],
         platforms: &[Platform],
-        output: &str,
-    ) -> CliResult<Vec<Box<dyn Source>>> {
+    ) -> skep_project::Result<Vec<Box<dyn Source>>> {
+        let beside = sys::temp_dir().join("bundle").display().to_string();
+        Ok(self.sources_beside(images, platforms, &beside)?)
+    }
+
+    fn client(&self) -> Result<Command, String> {
         if self.is_skep {
-            Ok(vec![Box::new(NodeSource::new(Client::new(
-                self.host().clone(),
-            )))])
-        } else {
-            dockerd::sources(&self.client, images, platforms, output)
+            return Err(format!("{} is a skep node", self.client.host()));
         }
+        let mut command = Command::new("docker");
+        command.env("DOCKER_CONFIG", config_directory());
+        command.args(&self.global_flags);
+        Ok(command)
     }
 }
 

@@ -101,7 +101,17 @@ struct DockerdArchive {
 
 impl Source for DockerdArchive {
     fn find(&self, name: &Reference) -> Result<Option<Descriptor>> {
-        self.archive.as_ref().map_or(Ok(None), |it| it.find(name))
+        let Some(archive) = &self.archive else {
+            return Ok(None);
+        };
+        // Podman gives a name without a registry the domain `localhost`.
+        match (
+            archive.find(name)?,
+            format!("localhost/{}", name.familiar()).parse(),
+        ) {
+            (None, Ok(local)) => archive.find(&local),
+            (found, _) => Ok(found),
+        }
     }
 
     fn open(&self, blob: &Digest) -> Result<Option<Box<dyn Read + '_>>> {

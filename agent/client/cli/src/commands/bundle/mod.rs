@@ -3,7 +3,6 @@
 //! [`skep_images::bundle`] defines the format. This module handles the files, the node and the
 //! stack, which is resolved at creation and deployed like any other.
 
-pub(super) mod contents;
 pub(super) mod create;
 pub(super) mod deploy;
 pub(super) mod docker;
@@ -13,7 +12,7 @@ pub(super) mod node;
 mod older;
 pub(super) mod passphrase;
 pub(super) mod preflight;
-pub(super) mod selected;
+pub(super) mod registry;
 
 pub(super) use keys::parse_keys;
 

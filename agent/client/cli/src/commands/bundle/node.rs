@@ -1,8 +1,7 @@
 //! Finds the daemon that has a bundle's images, and reads them from a skep node.
 
-use super::docker::Docker;
+use super::docker::LocalDocker;
 use super::dockerd;
-use super::selected::Selected;
 use crate::args::command::Invocation;
 use crate::client::host::Host;
 use crate::client::{Client, RequestBody, RequestError, RequestErrorKind};
@@ -10,6 +9,8 @@ use crate::output::exit::{self, CliResult, Exit};
 use hyper::Method;
 use skep_images::bundle::Source;
 use skep_images::{Descriptor, Digest, Error, Platform, Reference, Result};
+use skep_project::Selected;
+use skep_project::docker::Docker as _;
 use skep_types::image::DistributionInspect;
 use skep_types::system::Version;
 use std::io::Read;
@@ -82,7 +83,7 @@ fn docker_first(
     if suspect.is_empty() {
         return Ok(Vec::new());
     }
-    let docker = Docker::find(inv).ok();
+    let docker = LocalDocker::find(inv).ok();
     let mut found = Vec::new();
     for image in suspect {
         match &docker {
@@ -99,9 +100,11 @@ fn docker_first(
     let Some(docker) = docker.filter(|_| !found.is_empty()) else {
         return Ok(Vec::new());
     };
-    let sources = docker.sources(&found, platforms, output)?.into_iter();
+    let sources = docker
+        .sources_beside(&found, platforms, output)?
+        .into_iter();
     sources
-        .map(|source| Selected::new(source, &found))
+        .map(|source| Ok(Selected::new(source, &found)?))
         .collect()
 }
 

@@ -27,7 +27,7 @@ pub(crate) fn check(
         ));
     }
     let specs = StackFile::parse(bundle.stack()?)?.specs(name)?;
-    stack::check::offline(specs.clone())?;
+    skep_project::check::offline(specs.clone())?;
     if let Some(secret) = specs.files.iter().find(|it| it.kind != FileKind::Config) {
         match (bundle.secrets()?, passphrase) {
             (Some(encrypted), Some(passphrase)) => {

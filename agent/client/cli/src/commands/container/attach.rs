@@ -217,6 +217,54 @@ pub(super) fn exit_with(wait_response: Response) -> CliResult {
     }
 }
 
+/// The user's streams on a container that someone else is about to start.
+pub(crate) struct AttachedRun {
+    attachment: Attachment,
+    wait_response: Response,
+    resize: Option<String>,
+}
+
+impl AttachedRun {
+    /// Attaches, and forwards the `signals` to the container.
+    pub(crate) fn begin(
+        client: &Client,
+        id: &str,
+        stdin: bool,
+        tty: bool,
+        signals: Signals,
+    ) -> CliResult<Self> {
+        let resize = (tty && term::stdout_is_terminal()).then(|| resize_path("containers", id));
+        let targets = SignalTargets {
+            proxy_to: Some(id.to_owned()),
+            resize: resize.clone(),
+        };
+        handle_signals(signals, client.host(), targets);
+        let streams = StreamOptions {
+            stdin,
+            stdout: true,
+            stderr: true,
+            tty,
+            detach_keys: String::new(),
+        };
+        Ok(Self {
+            attachment: attach(client, id, &streams)?,
+            wait_response: wait_for_run(client, id, false)?,
+            resize,
+        })
+    }
+
+    /// Copies the streams of the container, which has started, and uses its exit code.
+    pub(crate) fn finish(self, client: &Client) -> CliResult {
+        if let Some(resize) = &self.resize {
+            send_initial_size(client, resize);
+        }
+        match self.attachment.finish()? {
+            AttachEnd::Detached => Ok(()),
+            AttachEnd::Closed => exit_with(self.wait_response),
+        }
+    }
+}
+
 /// Signal handling while streams are attached.
 #[derive(Clone)]
 pub(super) struct SignalTargets {
@@ -289,7 +337,7 @@ pub(super) fn resize_path(kind: &str, id: &str) -> String {
 }
 
 /// Fails if an interactive TTY is requested but stdin is not a terminal.
-pub(super) fn check_terminal(stdin: bool, tty: bool) -> CliResult {
+pub(crate) fn check_terminal(stdin: bool, tty: bool) -> CliResult {
     if stdin && tty && !term::stdin_is_terminal() {
         return Err(Exit::failure("the input device is not a TTY"));
     }

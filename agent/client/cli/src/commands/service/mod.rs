@@ -15,6 +15,7 @@ mod outcome;
 mod pretty;
 mod progress;
 mod screen;
+pub(super) mod slot_logs;
 mod spec;
 pub(super) mod target;
 mod update;

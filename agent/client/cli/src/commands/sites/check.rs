@@ -3,7 +3,6 @@
 use super::directory::Directory;
 use super::{show_progress, some_sites};
 use crate::commands::bundle::preflight;
-use crate::commands::stack;
 use crate::output::exit::{self, CliResult, Exit};
 use skep_bundle::stack_file::{BundledSecret, StackFile};
 use skep_control::model::site::Deployment;
@@ -85,7 +84,7 @@ fn check(text: &[u8], deployment: &Deployment, has_own_secrets: bool) -> Result<
         return Err(format!("it has no secret {}", keys.join(", ")));
     }
     skep_bundle::specs::prepare(&mut specs);
-    stack::check::validate(&specs)?;
+    skep_project::check::validate(&specs)?;
     // Only the site knows whether it has those.
     if file.has_external_objects() {
         return Ok(());

@@ -3,12 +3,11 @@
 //! Invariants: the leader takes the whole stack or nothing of it. Deploying the same stack again
 //! changes nothing.
 
-use super::content::read_content;
 use super::ignored::warn_ignored;
 use super::name::{check_name, stack_path, stack_query};
-use super::project::{FILE_FLAGS, PROJECT_FLAGS, Project};
+use super::project::{self, FILE_FLAGS, PROJECT_FLAGS};
 use super::rollout::Screen;
-use super::{check, project_files, stepwise};
+use super::{project_files, stepwise};
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::percent_encode;
 use crate::commands::image;
@@ -19,6 +18,7 @@ use skep_control::compose::{IMAGE_LABEL, Loaded, Specs};
 use skep_control::model::ServiceSpec;
 use skep_control::model::stack::{DeployOptions, StackReport};
 use skep_images::Platform;
+use skep_project::{check, read_content};
 use skep_types::network::Network;
 use skep_types::service::Service;
 use skep_types::stack::{Deploy, SealedSecrets, Stack};
@@ -53,7 +53,7 @@ fn run(inv: &Invocation) -> CliResult {
             "Invalid option {resolve} for flag --resolve-image"
         )));
     }
-    let mut project = Project::from_flags(inv)?;
+    let mut project = project::load(inv)?;
     let stack = &project.name.clone().ok_or_else(|| Exit::failure("the stack has no name: give one as the argument, or use --compose for the project's name"))?;
     warn_ignored(&project.loaded);
     let images = project_files::prepare_deploy(inv, &mut project, stack)?;

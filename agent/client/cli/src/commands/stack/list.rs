@@ -156,7 +156,11 @@ pub(crate) fn remove_stacks(inv: &Invocation, stacks: &[String], waits: bool) ->
 }
 
 /// Returns the name and ID of each of a stack's objects of one kind, sorted by name.
-fn list_objects(inv: &Invocation, stack: &str, noun: &str) -> CliResult<Vec<(String, String)>> {
+pub(crate) fn list_objects(
+    inv: &Invocation,
+    stack: &str,
+    noun: &str,
+) -> CliResult<Vec<(String, String)>> {
     let url = stack_query(stack).append_to(&format!("/{noun}s"));
     let client = &inv.client;
     let mut objects: Vec<(String, String)> = match noun {

@@ -1,32 +1,31 @@
 //! The `stack` commands. A stack is a set of services, networks and other objects described by
 //! Compose files.
 //!
-//! [`skep_control::compose`] interprets the files. `project` reads them and the environment.
+//! [`skep_control::compose`] interprets the files. [`skep_project`] reads them and the environment.
 
-pub(super) mod check;
-mod content;
 mod deploy;
 mod history;
 mod ignored;
 mod list;
 mod name;
+mod plan;
 mod project;
 pub(super) mod project_files;
 pub(super) mod rollout;
 mod stepwise;
 
-pub(super) use content::read_content;
 pub(super) use deploy::Deployment;
 pub(super) use ignored::warn_ignored;
-pub(super) use list::remove_stacks;
+pub(super) use list::{list_objects, remove_stacks};
 pub(super) use name::{check_name, stack_path, stack_query};
-pub(super) use project::{PROJECT_FLAGS, Project, Reading};
+pub(super) use project::{PROJECT_FLAGS, reading};
 
 use crate::args::command::{Arity, Command, Invocation};
 use crate::output::exit::{self, CliResult};
 use ignored::warn_dropped;
 use project::FILE_FLAGS;
 use skep_bundle::stack_file::ANY_NAME;
+use skep_project::{Project, check};
 
 pub(super) const COMMANDS: &[Command] = &[
     deploy::COMMAND,
@@ -54,7 +53,7 @@ fn config(inv: &Invocation) -> CliResult {
     let interpolate = !inv.flags.bool("skip-interpolation");
     let Project {
         mut loaded, name, ..
-    } = Project::from_flags(inv)?;
+    } = project::load(inv)?;
     for warning in &loaded.remarks.unprintable {
         exit::warn(&format!("WARNING: {warning}"));
     }

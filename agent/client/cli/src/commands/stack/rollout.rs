@@ -14,9 +14,9 @@ use skep_control::model::TaskId;
 use skep_control::model::stack::StackReport;
 use skep_types::bundle::{DeployEvent, Failure};
 use skep_types::stack::Stack;
-use std::io::Read as _;
+use std::io::{Read as _, Write as _};
 use std::sync::mpsc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// How much of a failed task's output is shown.
 const LAST_LINES: usize = 20;
@@ -27,8 +27,12 @@ const LOGS_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct Screen<'a> {
     client: &'a Client,
     is_quiet: bool,
-    /// It lists the images that a bundle has loaded, whether or not they were new.
-    names_images: bool,
+    /// It shows the leader's plan, and not each object and image that was sent.
+    shows_plan: bool,
+    /// It writes to standard error, as Compose does, so that a command's own output stays apart.
+    uses_stderr: bool,
+    /// When it stops waiting for a verdict.
+    deadline: Option<Instant>,
     progress: progress::Display,
     /// Of the task that failed last. They are read at once, because a rollback may remove the task.
     last_lines: String,
@@ -39,20 +43,58 @@ impl<'a> Screen<'a> {
         Self {
             client,
             is_quiet,
-            names_images: true,
+            shows_plan: false,
+            uses_stderr: false,
+            deadline: None,
             progress: progress::Display::default(),
             last_lines: String::new(),
         }
     }
 
-    pub(crate) fn without_image_names(mut self) -> Self {
-        self.names_images = false;
-        self
+    pub(crate) fn for_up(client: &'a Client) -> Self {
+        Self {
+            shows_plan: true,
+            ..Self::new(client, false)
+        }
+    }
+
+    pub(crate) fn for_compose(client: &'a Client, is_quiet: bool) -> Self {
+        Self {
+            is_quiet,
+            uses_stderr: true,
+            ..Self::for_up(client)
+        }
+    }
+
+    pub(crate) fn set_deadline(&mut self, deadline: Option<Instant>) {
+        self.deadline = deadline;
+    }
+
+    /// Prints a line of progress.
+    pub(crate) fn say(&self, line: &str) -> CliResult {
+        if self.is_quiet && self.uses_stderr {
+            return Ok(());
+        }
+        self.output()(&format!("{}\n", printable(line)))
+    }
+
+    fn output(&self) -> fn(&str) -> CliResult {
+        if self.uses_stderr {
+            |text| Ok(std::io::stderr().write_all(text.as_bytes())?)
+        } else {
+            exit::print
+        }
     }
 
     pub(crate) fn show_report(&self, report: &StackReport) -> CliResult {
-        for action in &report.actions {
-            exit::print_line(action)?;
+        // A leader before 0.4.0 makes no plan.
+        let lines = if self.shows_plan && (self.uses_stderr || !report.changes.is_empty()) {
+            super::plan::lines(&report.changes)
+        } else {
+            report.actions.clone()
+        };
+        for line in lines {
+            self.say(&line)?;
         }
         for warning in &report.warnings {
             exit::warn(&printable(warning));
@@ -65,10 +107,10 @@ impl<'a> Screen<'a> {
     pub(crate) fn show(&mut self, event: &DeployEvent) -> CliResult {
         if let DeployEvent::Progress(message) = event {
             let is_name = !message.stream.is_empty();
-            return if self.is_quiet || is_name && !self.names_images {
+            return if self.is_quiet || is_name && self.shows_plan {
                 Ok(())
             } else {
-                self.progress.show(message, exit::print)
+                self.progress.show(message, self.output())
             };
         }
         self.progress = progress::Display::default();
@@ -79,7 +121,7 @@ impl<'a> Screen<'a> {
             _ => {}
         }
         for line in output_of(event).iter().filter(|_| !self.is_quiet) {
-            exit::print_line(&printable(line))?;
+            self.say(line)?;
         }
         for warning in warnings_of(event) {
             exit::warn(&printable(warning));
@@ -103,12 +145,35 @@ impl<'a> Screen<'a> {
         services: Vec<String>,
         interrupt: &Interrupt,
     ) -> CliResult<bool> {
-        let mut follower = Follower::new(stack, revision, services, false);
+        self.follow_with(
+            stack,
+            Follower::new(stack, revision, services, false),
+            interrupt,
+        )
+    }
+
+    /// Like [`Self::follow`], until the `follower` ends.
+    pub(crate) fn follow_with(
+        &mut self,
+        stack: &str,
+        mut follower: Follower,
+        interrupt: &Interrupt,
+    ) -> CliResult<bool> {
         while !interrupt.is_pressed() {
             for event in look(self.client, stack, &mut follower) {
                 self.show(&event)?;
             }
             match follower.pause() {
+                Some(_)
+                    if self
+                        .deadline
+                        .is_some_and(|deadline| Instant::now() >= deadline) =>
+                {
+                    return Err(Exit::failure(format!(
+                        "stack {stack} is not ready within --wait-timeout, and the leader goes on \
+                         with it: see \"skep stack history {stack}\""
+                    )));
+                }
                 Some(pause) => std::thread::sleep(pause),
                 None => return Ok(true),
             }

@@ -3,7 +3,6 @@
 //!
 //! Invariant: all that the client can check is checked before the first change.
 
-use super::check;
 use super::name::stack_query;
 use crate::args::command::Invocation;
 use crate::client::filters::Filters;
@@ -14,6 +13,7 @@ use serde::de::IgnoredAny;
 use skep_bundle::specs::file_body;
 use skep_control::compose::{NewFile, Specs};
 use skep_control::model::{FileKind, NetworkSpec, ServiceSpec};
+use skep_project::check;
 use skep_types::network::Network;
 use skep_types::secret::Secret;
 use skep_types::service::{CreateResponse, Service};

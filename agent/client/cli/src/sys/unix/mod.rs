@@ -9,10 +9,9 @@ pub(crate) use std::os::unix::fs::FileExt;
 pub(crate) use terminal::*;
 
 use chrono::FixedOffset;
-use std::fs::{self, File, Metadata};
+use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 pub(crate) fn hostname() -> String {
@@ -29,25 +28,6 @@ pub(crate) fn unbuffered(stream: impl AsFd) -> io::Result<File> {
 pub(crate) fn free_bytes(dir: &Path) -> io::Result<u64> {
     let disk = rustix::fs::statvfs(dir)?;
     Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
-}
-
-/// Returns whether both paths lead to one existing file.
-pub(crate) fn is_same_file(one: &Path, other: &Path) -> bool {
-    let identity = |path| fs::metadata(path).map(|it| (it.dev(), it.ino())).ok();
-    identity(one).is_some_and(|it| Some(it) == identity(other))
-}
-
-/// Returns the mode, user and group that a file with this content gets on a node.
-pub(crate) fn mode_and_owner(metadata: &Metadata, _content: &[u8]) -> [u32; 3] {
-    if super::HAS_AGENT {
-        return [metadata.mode(), metadata.uid(), metadata.gid()];
-    }
-    let of_link = if metadata.is_symlink() { 0o777 } else { 0 };
-    [
-        metadata.mode() | of_link,
-        super::FIRST_USER,
-        super::FIRST_USER,
-    ]
 }
 
 /// Returns what follows `file://` in the URL of an absolute path, not yet escaped.

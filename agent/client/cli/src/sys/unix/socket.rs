@@ -42,7 +42,7 @@ pub(crate) fn docker_sockets() -> Vec<String> {
     let users = if cfg!(target_os = "macos") {
         std::env::home_dir().map(|home| home.join(".docker/run"))
     } else {
-        sys::path_variable("XDG_RUNTIME_DIR")
+        skep_base::files::path_variable("XDG_RUNTIME_DIR")
     };
     let dirs = [std::path::PathBuf::from("/var/run")]
         .into_iter()

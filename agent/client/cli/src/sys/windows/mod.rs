@@ -11,7 +11,7 @@ pub(crate) use terminal::*;
 
 use chrono::FixedOffset;
 use skep_base::files::{check, wide};
-use std::fs::{self, File, Metadata};
+use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::os::windows::io::AsHandle;
 use std::path::Path;
@@ -57,21 +57,6 @@ pub(crate) fn free_bytes(dir: &Path) -> io::Result<u64> {
     // SAFETY: the name is terminated, and the other results are optional.
     check(unsafe { GetDiskFreeSpaceExW(name.as_ptr(), &mut free, null_mut(), null_mut()) })?;
     Ok(free)
-}
-
-pub(crate) fn is_same_file(one: &Path, other: &Path) -> bool {
-    fs::canonicalize(one).is_ok_and(|it| Some(it) == fs::canonicalize(other).ok())
-}
-
-/// Windows has no execute bit, so programs are known by their first bytes.
-pub(crate) fn mode_and_owner(metadata: &Metadata, content: &[u8]) -> [u32; 3] {
-    let is_program = content.starts_with(b"#!") || content.starts_with(b"\x7fELF");
-    let mode = match metadata.file_type() {
-        it if it.is_symlink() => 0o777,
-        it if it.is_dir() || is_program => 0o755,
-        _ => 0o644,
-    };
-    [mode, super::FIRST_USER, super::FIRST_USER]
 }
 
 pub(crate) fn url_path(path: &Path) -> Vec<u8> {

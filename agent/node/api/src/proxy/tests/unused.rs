@@ -138,6 +138,7 @@ impl SwarmImages for Stub {
 
     empty! {
         async fn newer_image(&str) -> Option<String>;
+        async fn latest_load(&str) -> Option<skep_types::bundle::LatestLoad>;
         async fn release_image(&str, Removal) -> Option<String>;
         async fn image_copies() -> Vec<ImageCopies>;
     }

@@ -43,7 +43,7 @@ struct Stat {
 }
 
 /// Splits `CONTAINER:PATH`. An operand that starts with a slash, a dot or a drive is a local path.
-fn split_operand(operand: &str) -> (Option<&str>, &str) {
+pub(crate) fn split_operand(operand: &str) -> (Option<&str>, &str) {
     if operand.starts_with(['/', '.']) || sys::is_windows_path(operand) {
         return (None, operand);
     }

@@ -1,0 +1,46 @@
+//! Registries as the source of a bundle's images, with the user's logins and cache.
+
+use crate::client::credentials;
+use crate::output::exit;
+use crate::output::format::short_id;
+use crate::output::meter::Meter;
+use crate::output::text::printable;
+use skep_http::Proxies;
+use skep_images::registry::{Login, PullEvent, Registries, Remote};
+
+/// The most bytes of downloaded layers that this computer keeps.
+const CACHE_BYTES_MAX: u64 = 4 << 30;
+
+pub(crate) fn open(registries: Registries, is_quiet: bool) -> Remote<'static> {
+    let registries = registries.with_proxies(Proxies::from_environment());
+    let mut meter: Option<Meter> = None;
+    let report = move |event: PullEvent<'_>| match event {
+        PullEvent::Downloading {
+            layer,
+            current,
+            total,
+        } => {
+            let status = format!("Downloading layer {}", short_id(&layer.to_string()));
+            meter
+                .get_or_insert_with(|| Meter::new(is_quiet))
+                .set(&status, current, total);
+            if let Some(finished) = meter.take_if(|_| current == total) {
+                finished.finish();
+            }
+        }
+        PullEvent::Warning(text) => exit::warn(&printable(&format!("WARNING: {text}"))),
+    };
+    let remote = Remote::new(registries, &registry_login).reporting_to(Box::new(report));
+    match skep_base::files::cache_dir() {
+        Some(dir) => remote.with_cache(dir.join("blobs"), CACHE_BYTES_MAX),
+        None => remote,
+    }
+}
+
+/// Returns the user's credentials for a registry. Warns and returns `None` if they are unreadable.
+fn registry_login(domain: &str) -> Option<Login> {
+    credentials::login_for_registry(domain).unwrap_or_else(|exit| {
+        exit::warn(&exit.message);
+        None
+    })
+}

@@ -1,0 +1,74 @@
+//! Gives a deploy this computer's Docker and its way to the registries, each only when it is needed.
+
+use crate::args::command::Invocation;
+use crate::commands::bundle::docker::{LocalDocker, NoDocker};
+use crate::commands::bundle::registry;
+use crate::output::exit::{self, Exit};
+use skep_images::bundle::Source;
+use skep_images::registry::Registries;
+use skep_project::docker::Docker;
+use skep_project::images::Laptop;
+use skep_types::system::Info;
+use std::cell::OnceCell;
+use std::rc::Rc;
+
+pub(super) struct ThisComputer<'a> {
+    inv: &'a Invocation,
+    docker: OnceCell<Result<LocalDocker, NoDocker>>,
+    registries: OnceCell<Rc<dyn Source>>,
+}
+
+impl<'a> ThisComputer<'a> {
+    pub(super) fn new(inv: &'a Invocation) -> Self {
+        Self {
+            inv,
+            docker: OnceCell::new(),
+            registries: OnceCell::new(),
+        }
+    }
+}
+
+impl Laptop for ThisComputer<'_> {
+    fn docker(&self) -> Result<&dyn Docker, &str> {
+        let found = self.docker.get_or_init(|| {
+            LocalDocker::find(self.inv).inspect_err(|none| {
+                if none.is_surprising {
+                    exit::warn(&format!(
+                        "WARNING: Docker's images are not used: {}",
+                        none.reason
+                    ));
+                }
+            })
+        });
+        match found {
+            Ok(docker) => Ok(docker),
+            Err(none) => Err(&none.reason),
+        }
+    }
+
+    fn registries(&self) -> skep_project::Result<Rc<dyn Source>> {
+        if let Some(registries) = self.registries.get() {
+            return Ok(registries.clone());
+        }
+        // With the node's own settings, an image's name means here what it means there.
+        let info: Info = self.inv.client.get_as("/info").map_err(Exit::from)?;
+        let config = info.registry_config;
+        let named = config
+            .index_configs
+            .into_values()
+            .filter(|index| !index.secure);
+        let insecure: Vec<_> = named
+            .map(|index| index.name)
+            .chain(config.insecure_registry_cidrs)
+            .collect();
+        let remote = registry::open(
+            Registries::new(&config.mirrors, &insecure)?,
+            self.is_quiet(),
+        );
+        Ok(self.registries.get_or_init(|| Rc::new(remote)).clone())
+    }
+
+    fn is_quiet(&self) -> bool {
+        self.inv.flags.bool("quiet") || self.inv.flags.bool("quiet-pull")
+    }
+}

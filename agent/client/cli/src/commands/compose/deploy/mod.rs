@@ -1,0 +1,264 @@
+//! Deploys the Compose project of a directory, or some of its services. `skep up`, and the verbs of
+//! `skep compose` that create anything, are sets of [`Options`] for this.
+//!
+//! It makes a bundle of what the swarm lacks, and sends it to the route that takes every bundle.
+//!
+//! Invariants:
+//! - A service keeps its image until the owner builds, pulls or loads another.
+//! - A delta never fails a deploy: whatever goes wrong with it, the whole layer is sent.
+
+mod laptop;
+pub(crate) mod target;
+mod upload;
+pub(crate) mod urls;
+
+use super::project::{full_name, with_dependencies};
+use crate::args::command::Invocation;
+use crate::commands::bundle::deploy::Accepted;
+use crate::commands::stack::rollout::Screen;
+use crate::commands::stack::{self, project_files};
+use crate::output::exit::{self, CliResult, Exit};
+use laptop::ThisComputer;
+use skep_bundle::passphrase;
+use skep_control::compose::{APPLIED_BUILD_KEYS, BundleSettings, CLIENT_KEYS, IMAGE_LABEL};
+use skep_control::model::{DEPENDS_LABEL, ServiceSpec};
+use skep_images::bundle::ProjectImages;
+use skep_project::images::{self, ImagePolicy};
+use skep_project::{Contents, Project};
+use skep_types::bundle::{BundleOrigin, DeployRequest, ProjectDeploy, Step};
+use std::collections::BTreeSet;
+use target::Target;
+use upload::Cargo;
+
+pub(crate) struct Options {
+    pub(crate) origin: BundleOrigin,
+    /// The full names of the services to deploy. Empty for all that are active.
+    pub(crate) services: BTreeSet<String>,
+    pub(crate) has_dependencies: bool,
+    /// It deploys only services that the swarm lacks.
+    pub(crate) only_creates: bool,
+    /// It removes the stack's services that the project does not have.
+    pub(crate) removes_orphans: bool,
+    pub(crate) images: ImagePolicy,
+}
+
+impl Options {
+    /// Returns those of `skep compose up` without flags.
+    pub(crate) fn new(services: BTreeSet<String>) -> Self {
+        Self {
+            origin: BundleOrigin::Compose,
+            services,
+            has_dependencies: true,
+            only_creates: false,
+            removes_orphans: false,
+            images: ImagePolicy::default(),
+        }
+    }
+}
+
+/// Warns of the keys without effect, and names the images that are built.
+pub(crate) fn prepare(project: &mut Project, name: &str) -> CliResult {
+    let ineffective = &mut project.loaded.remarks.ineffective;
+    ineffective.unsupported.remove("build");
+    for key in APPLIED_BUILD_KEYS.iter().chain(&CLIENT_KEYS) {
+        ineffective.dropped.remove(*key);
+    }
+    stack::warn_ignored(&project.loaded);
+    project.unnamed_images = project.loaded.stack.name_built_images(name);
+    // With pruning, an empty file would remove the whole application.
+    if project.loaded.stack.services.is_empty() {
+        return Err(Exit::failure(
+            "the project has no active service: check its files and profiles, or remove it with \"skep compose down\"",
+        ));
+    }
+    Ok(())
+}
+
+/// Returns the specs of a prepared project's services.
+pub(crate) fn specs(project: &Project, name: &str) -> CliResult<Vec<ServiceSpec>> {
+    let specs = project.loaded.specs(name);
+    Ok(specs.map_err(|problem| problem.to_string())?.services)
+}
+
+/// The outcome of a deploy that the leader has accepted, or of a dry run.
+pub(crate) struct Deployed {
+    /// `None` after a dry run, or if there was nothing to deploy.
+    pub(crate) accepted: Option<Accepted>,
+    /// The full names of the services that were asked for, with their dependencies.
+    pub(crate) selected: BTreeSet<String>,
+}
+
+/// Deploys a prepared project, and returns when the leader has accepted it.
+pub(crate) fn run(
+    inv: &Invocation,
+    mut project: Project,
+    target: &mut Target,
+    options: &Options,
+    screen: &mut Screen<'_>,
+) -> CliResult<Deployed> {
+    let name = target.stack.clone();
+    let selected = select(&mut project, target, options)?;
+    let mut services = selected.clone();
+    services.retain(|service| !options.only_creates || target.service(service).is_none());
+    let kept = kept_services(&project, target, &services, options);
+    if services.is_empty() {
+        let accepted = None;
+        return Ok(Deployed { accepted, selected });
+    }
+    let packed = pack(inv, &mut project, target, options)?;
+    let mut settings = BundleSettings::default();
+    settings.stack = Some(name);
+    settings.prune = options.removes_orphans;
+    settings.rollback_on_failure = true;
+    let contents = Contents::read(&project, &settings, true)?;
+
+    let mut specs = contents.specs.services.iter().collect::<Vec<_>>();
+    specs.retain(|spec| services.contains(&spec.name));
+    let names = specs.iter().filter_map(|spec| spec.labels.get(IMAGE_LABEL));
+    let names: BTreeSet<String> = names.cloned().collect();
+    let mut chosen = images::choose(
+        &ThisComputer::new(inv),
+        &project,
+        target,
+        &names,
+        &options.images,
+    )?;
+    let mounted = specs
+        .iter()
+        .flat_map(|spec| spec.task_template.container_spec.images());
+    let mounted: BTreeSet<&str> = mounted.collect();
+    let files = packed.names().into_iter();
+    chosen
+        .sent
+        .extend(files.filter(|image| mounted.contains(image.as_str())));
+    chosen.sources.insert(0, Box::new(packed));
+
+    let mut request = DeployRequest {
+        origin: options.origin,
+        until: Step::Accepted,
+        project: Some(ProjectDeploy {
+            services,
+            kept,
+            pins: std::mem::take(&mut chosen.pins),
+        }),
+        ..DeployRequest::default()
+    };
+    let mut secrets = None;
+    if !contents.secrets.is_empty() {
+        let (encrypted, passphrase) = passphrase::encrypt_once(&contents.secrets)?;
+        secrets = Some(encrypted);
+        request.passphrases = vec![passphrase];
+    }
+    let cargo = Cargo {
+        stack_file: &contents.stack_file,
+        secrets: secrets.as_deref(),
+        images: &chosen,
+    };
+    let accepted = if options.images.is_dry_run {
+        screen.show_report(&upload::plan(target, &cargo, &request, screen)?)?;
+        exit::warn("This was a dry run, so nothing was changed.");
+        None
+    } else {
+        Some(upload::deploy(target, &cargo, &request, screen)?)
+    };
+    Ok(Deployed { accepted, selected })
+}
+
+/// Builds or pulls the images of some services, and makes them the swarm's images of those names.
+/// No service changes.
+pub(crate) fn load_images(
+    inv: &Invocation,
+    project: &Project,
+    target: &mut Target,
+    names: &BTreeSet<String>,
+    policy: &ImagePolicy,
+) -> CliResult {
+    let chosen = images::choose(&ThisComputer::new(inv), project, target, names, policy)?;
+    if chosen.sent.is_empty() {
+        return Ok(());
+    }
+    upload::load(target, &chosen, inv.flags.bool("quiet"))
+}
+
+fn select(
+    project: &mut Project,
+    target: &Target,
+    options: &Options,
+) -> CliResult<BTreeSet<String>> {
+    let specs = specs(project, &target.stack)?;
+    if options.services.is_empty() {
+        return Ok(specs.into_iter().map(|spec| spec.name).collect());
+    }
+    if options.has_dependencies {
+        return Ok(with_dependencies(&specs, &options.services));
+    }
+    // The leader would let the service wait for ever for a dependency that is not to start.
+    let will_run = |key: &str| {
+        let name = full_name(&target.stack, key);
+        let deployed = target.service(&name);
+        options.services.contains(&name)
+            || deployed.is_some_and(|service| service.spec.stopped_replicas().is_none())
+    };
+    for service in project.loaded.stack.services.values_mut() {
+        let labels = &mut service.deploy.labels.0;
+        if let Some(list) = labels.remove(DEPENDS_LABEL) {
+            let mut entries: Vec<&str> = list.split(',').collect();
+            entries.retain(|entry| will_run(entry.split(':').next().unwrap_or_default().trim()));
+            if !entries.is_empty() {
+                labels.insert(DEPENDS_LABEL.to_owned(), entries.join(","));
+            }
+        }
+    }
+    Ok(options.services.clone())
+}
+
+/// Returns the services that a deploy of `services` must leave alone, and warns of orphans: the
+/// stack's services that the project does not have in any profile.
+fn kept_services(
+    project: &Project,
+    target: &Target,
+    services: &BTreeSet<String>,
+    options: &Options,
+) -> BTreeSet<String> {
+    if options.origin == BundleOrigin::Project {
+        return BTreeSet::new();
+    }
+    let keys = project
+        .loaded
+        .stack
+        .services
+        .keys()
+        .chain(project.profiles.keys());
+    let mut kept: BTreeSet<String> = keys.map(|key| full_name(&target.stack, key)).collect();
+    let orphans = target.others(&kept);
+    if !options.removes_orphans && !orphans.is_empty() {
+        exit::warn(&format!(
+            "WARNING: the project's files no longer have {}: --remove-orphans removes that",
+            orphans.join(", ")
+        ));
+        kept.extend(orphans);
+    }
+    &kept - services
+}
+
+/// Returns the project's files that travel, and rewrites their mounts.
+fn pack(
+    inv: &Invocation,
+    project: &mut Project,
+    target: &Target,
+    options: &Options,
+) -> CliResult<ProjectImages> {
+    let containers = target
+        .services
+        .iter()
+        .map(|service| &service.spec.task_template.container_spec);
+    let mut mounts = containers.flat_map(|container| &container.mounts);
+    let is_bound_in_place = mounts.any(|mount| {
+        mount.kind == "bind" && std::path::Path::new(&mount.source).starts_with(&project.dir)
+    });
+    // `skep up` sends the files also from the node itself, unless their data is already in use there.
+    if options.origin == BundleOrigin::Project && !is_bound_in_place {
+        return Ok(skep_project::files::carry(project, &[])?);
+    }
+    Ok(project_files::prepare_deploy(inv, project, &target.stack)?.unwrap_or_default())
+}

@@ -1,0 +1,317 @@
+//! Finds out what the swarm of a deploy can run, and what it already has.
+
+use crate::args::command::Invocation;
+use crate::client::{Client, RequestBody, RequestError, RequestErrorKind};
+use crate::commands::bundle::node::{NodeSource, not_found_to_none};
+use crate::commands::stack::{stack_path, stack_query};
+use crate::output::exit::{self, CliResult, Exit};
+use hyper::{Method, StatusCode};
+use skep_control::model::is_one_off;
+use skep_images::bundle::{ImageVariant, Recipient, Source, variants};
+use skep_images::{Descriptor, Digest, Error, Platform, Reference, Result};
+use skep_project::images::{Fleet, Release};
+use skep_types::bundle::{BundleOrigin, LOADS_PATH, LatestLoad, StackImage};
+use skep_types::image::image_in_spec;
+use skep_types::node::Node;
+use skep_types::service::Service;
+use std::cell::OnceCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Read;
+use std::rc::Rc;
+use std::sync::mpsc;
+use std::time::Duration;
+
+/// The delay before the client prints that the node is fetching the stack's images.
+const PATIENCE: Duration = Duration::from_secs(2);
+/// The most bytes of a layer's list of chunks.
+const CHUNK_LIST_BYTES_MAX: u64 = 64 << 20;
+
+pub(crate) struct Target {
+    pub(crate) client: Client,
+    pub(crate) stack: String,
+    /// Those of its nodes, each once.
+    pub(super) platforms: Vec<Platform>,
+    /// The stack's services.
+    pub(crate) services: Vec<Service>,
+    /// The node is of 0.4.0 or later, so a request can name the swarm's images for it.
+    takes_pins: bool,
+    /// The node fetches the stack's images only once something is to be compared with them.
+    gathered: OnceCell<Gathered>,
+    /// The node has refused a delta.
+    wants_whole_layers: bool,
+}
+
+/// The images that the stack runs now.
+struct Gathered {
+    source: Rc<DeployedImages>,
+    releases: Vec<Release>,
+}
+
+/// Their documents, which are equal to those of any other copy with the same ID.
+struct DeployedImages {
+    node: NodeSource,
+    images: Vec<StackImage>,
+}
+
+/// Lists the swarm's nodes. As the first request, it also explains a wrong target.
+pub(crate) fn nodes(client: &Client) -> CliResult<Vec<Node>> {
+    client.get_as("/nodes").map_err(|error| {
+        if error.kind == RequestErrorKind::Unreachable && client.host().is_default() {
+            Exit::failure(format!(
+                "no fleet is selected, and no agent answers at {}: name the fleet with `skep use FLEET`, \
+                 -H skep://FLEET or SKEP_HOST. A Docker daemon only builds.",
+                client.host()
+            ))
+        } else {
+            error.into()
+        }
+    })
+}
+
+/// Returns the error for a daemon that cannot do what `skep compose` asks.
+pub(crate) fn too_old(client: &Client) -> Exit {
+    Exit::failure(format!(
+        "{} is no skep node, or an older one than \"skep compose\" needs: upgrade it with \"skep \
+         swarm upgrade\"",
+        client.host()
+    ))
+}
+
+impl Target {
+    /// Fails before anything is built if the node would refuse this client's deploy.
+    pub(crate) fn survey(inv: &Invocation, stack: &str, origin: BundleOrigin) -> CliResult<Self> {
+        let mut platforms = Vec::new();
+        for node in nodes(&inv.client)? {
+            let described = node.description.platform;
+            // A node that has not reported yet has none.
+            if let Ok(platform) =
+                format!("{}/{}", described.os, described.architecture).parse::<Platform>()
+            {
+                platforms.push(platform.normalised());
+            }
+        }
+        platforms.sort_by_key(ToString::to_string);
+        platforms.dedup();
+        let takes_pins = match inv.client.post_as::<Vec<LatestLoad>>(LOADS_PATH, &[""; 0]) {
+            Ok(_) => true,
+            Err(error) if error.is_not_found() && origin == BundleOrigin::Project => false,
+            Err(error) if error.is_not_found() => return Err(too_old(&inv.client)),
+            Err(error) => return Err(error.into()),
+        };
+        let target = Self {
+            client: Client::new(inv.client.host().clone()),
+            stack: stack.to_owned(),
+            platforms,
+            services: inv
+                .client
+                .get_as(&stack_query(stack).append_to("/services"))?,
+            takes_pins,
+            gathered: OnceCell::new(),
+            wants_whole_layers: false,
+        };
+        if !takes_pins {
+            let images = gather_images(&target.client, stack)?;
+            target.gathered.get_or_init(|| target.describe(images));
+        }
+        Ok(target)
+    }
+
+    pub(crate) fn service(&self, name: &str) -> Option<&Service> {
+        self.services
+            .iter()
+            .find(|service| service.spec.name == name)
+    }
+
+    /// Returns the names of the stack's services that are not among `known`, apart from one-offs.
+    pub(crate) fn others(&self, known: &BTreeSet<String>) -> Vec<String> {
+        let specs = self.services.iter().map(|service| &service.spec);
+        let others = specs.filter(|spec| !known.contains(&spec.name) && !is_one_off(&spec.labels));
+        others.map(|spec| spec.name.clone()).collect()
+    }
+
+    fn gathered(&self) -> &Gathered {
+        // Without them, more is sent.
+        let images = || gather_images(&self.client, &self.stack).unwrap_or_default();
+        self.gathered.get_or_init(|| self.describe(images()))
+    }
+
+    fn describe(&self, images: Vec<StackImage>) -> Gathered {
+        let node = NodeSource::new(Client::new(self.client.host().clone()));
+        let source = DeployedImages { node, images };
+        let mut releases = Vec::new();
+        for image in &source.images {
+            if let Ok(name) = image.name.parse()
+                && let Ok(variants) = variants(&source, &name)
+            {
+                releases.push(Release {
+                    name: image.name.clone(),
+                    digest: image.target.digest,
+                    variants,
+                });
+            }
+        }
+        let source = Rc::new(source);
+        Gathered { source, releases }
+    }
+
+    /// Forgets the layers that deltas are made from, so that the next bundle has whole layers.
+    pub(super) fn forget_bases(&mut self) {
+        self.wants_whole_layers = true;
+    }
+}
+
+/// Has the node that takes the bundle fetch the stack's images from the others, which is faster than
+/// from here.
+fn gather_images(client: &Client, stack: &str) -> CliResult<Vec<StackImage>> {
+    let (_waiting, done) = mpsc::channel::<()>();
+    std::thread::spawn(move || {
+        if done.recv_timeout(PATIENCE) == Err(mpsc::RecvTimeoutError::Timeout) {
+            exit::warn(
+                "The node is fetching the stack's present images from the others, so that less is sent.",
+            );
+        }
+    });
+    match client.post_as(&stack_path(stack, "/images"), &()) {
+        Ok(images) => Ok(images),
+        Err(error) if error.is_not_found() => Err(Exit::failure(format!(
+            "{} is no skep node, or an older one than \"skep up\" needs: upgrade it with \"skep swarm \
+             upgrade\", or use \"skep stack deploy --compose\"",
+            client.host()
+        ))),
+        // The node would refuse this client's deploy too, but only after the build.
+        Err(error) if error.status == Some(StatusCode::FORBIDDEN.as_u16()) => Err(error.into()),
+        Err(error) => {
+            exit::warn(&format!(
+                "WARNING: the node did not list the stack's images, so whole layers are sent: {error}"
+            ));
+            Ok(Vec::new())
+        }
+    }
+}
+
+fn failed(error: RequestError) -> Error {
+    Error::internal(error.to_string())
+}
+
+impl Fleet for Target {
+    fn node_platforms(&self) -> &[Platform] {
+        &self.platforms
+    }
+
+    fn takes_pins(&self) -> bool {
+        self.takes_pins
+    }
+
+    fn running(&self, image: &str) -> Option<Digest> {
+        let specs = self.services.iter().map(|service| &service.spec);
+        let wanted = image_in_spec(image);
+        let mut own = specs.filter(|spec| !is_one_off(&spec.labels));
+        own.find_map(|spec| {
+            let running = &spec.task_template.container_spec.image;
+            let (name, digest) = running.split_once('@')?;
+            (name == wanted || *running == wanted).then(|| digest.parse().ok())?
+        })
+    }
+
+    fn latest_loads(
+        &self,
+        images: &[&String],
+    ) -> skep_project::Result<BTreeMap<String, LatestLoad>> {
+        if !self.takes_pins {
+            return Ok(BTreeMap::new());
+        }
+        let loads: Vec<LatestLoad> = self
+            .client
+            .post_as(LOADS_PATH, &images)
+            .map_err(Exit::from)?;
+        Ok(loads
+            .into_iter()
+            .map(|load| (load.name.clone(), load))
+            .collect())
+    }
+
+    fn releases(&self) -> &[Release] {
+        &self.gathered().releases
+    }
+
+    fn release_source(&self) -> Rc<dyn Source> {
+        self.gathered().source.clone()
+    }
+
+    fn variants_of(&self, image: &str, digest: Digest) -> Vec<ImageVariant> {
+        let gathered = self.gathered();
+        if let Some(release) = gathered
+            .releases
+            .iter()
+            .find(|release| release.digest == digest)
+        {
+            return release.variants.clone();
+        }
+        let Ok(mut name) = image.parse::<Reference>() else {
+            return Vec::new();
+        };
+        name.digest = Some(digest);
+        variants(&gathered.source.node, &name).unwrap_or_default()
+    }
+}
+
+impl Recipient for Target {
+    fn platforms(&self) -> Vec<Platform> {
+        self.platforms.clone()
+    }
+
+    fn missing(&self, blobs: &[Digest]) -> Result<BTreeSet<Digest>> {
+        if blobs.is_empty() {
+            return Ok(BTreeSet::new());
+        }
+        self.gathered();
+        // The node checks its layers by itself, and `doctor` at once. Here it would take a minute.
+        let path = "/skep/v1/blobs/missing?unverified=1";
+        self.client.post_as(path, &blobs).map_err(failed)
+    }
+
+    fn older_layers(&self) -> Vec<Digest> {
+        if self.wants_whole_layers {
+            return Vec::new();
+        }
+        let releases = self.gathered().releases.iter();
+        let variants = releases.flat_map(|release| &release.variants);
+        let layers = variants.flat_map(|variant| variant.diff_ids.iter().copied());
+        layers.collect::<BTreeSet<_>>().into_iter().collect()
+    }
+
+    fn chunks(&self, diff_id: &Digest) -> Result<Option<Vec<u8>>> {
+        let path = format!("/skep/v1/blobs/{diff_id}/chunks");
+        let response = self.client.request(Method::GET, &path, RequestBody::Empty);
+        let Some(response) = not_found_to_none(response)? else {
+            return Ok(None);
+        };
+        let mut list = Vec::new();
+        response.take(CHUNK_LIST_BYTES_MAX).read_to_end(&mut list)?;
+        Ok(Some(list))
+    }
+}
+
+impl Source for DeployedImages {
+    fn find(&self, name: &Reference) -> Result<Option<Descriptor>> {
+        let is_named = |image: &&StackImage| {
+            image
+                .name
+                .parse::<Reference>()
+                .is_ok_and(|own| own == *name)
+        };
+        Ok(self
+            .images
+            .iter()
+            .find(is_named)
+            .map(|image| image.target.clone()))
+    }
+
+    fn open(&self, blob: &Digest) -> Result<Option<Box<dyn Read + '_>>> {
+        self.node.open(blob)
+    }
+
+    fn name(&self) -> String {
+        self.node.name()
+    }
+}

@@ -1,0 +1,326 @@
+//! `start`, `stop`, `restart` and `kill`: change whether a project's services run, and nothing else.
+//!
+//! They update services as `service scale` and `service update --force` do, which an operator's key
+//! may. The services are changed in the order of `depends_on`, and each node keeps that order.
+
+use super::DRY_RUN_FLAG;
+use super::deployed::{Container, Deployed, State, ask_each, warn_of_absent_nodes};
+use super::project::{Scope, announce, say, with_dependencies};
+use super::wait::{self, Until};
+use crate::args::command::{Arity, Command, Invocation};
+use crate::client::Query;
+use crate::commands::service::target::update_spec;
+use crate::output::exit::{self, CliResult, Exit};
+use skep_control::model::{ServiceSpec, is_one_off};
+use skep_types::service::Service;
+use std::time::{Duration, Instant};
+
+pub(super) const TIMEOUT_FLAG: &str = "t timeout int Kill what has not stopped after this many seconds, if that is before its stop_grace_period ends";
+pub(super) const WAIT_FLAGS: &str = "\
+. wait bool Wait until the services are healthy, and have run for their update_config.monitor
+. wait-timeout int Give up that wait after this many seconds";
+/// Docker's numbers and names of the signals after which it restarts no container.
+const ENDING_SIGNALS: [&str; 4] = ["9", "KILL", "15", "TERM"];
+/// A task gets its stop signal only once it has left the load balancers, which takes this long.
+const DRAIN_TIME: Duration = Duration::from_secs(1);
+
+pub(super) const START: Command = Command::new(
+    &["compose start"],
+    "[OPTIONS] [SERVICE...]",
+    "Start services that are stopped or have exited, and those that they depend on",
+    Arity::Any,
+    &[WAIT_FLAGS, DRY_RUN_FLAG],
+    start,
+);
+
+pub(super) const STOP: Command = Command::new(
+    &["compose stop"],
+    "[OPTIONS] [SERVICE...]",
+    "Stop services. They stay stopped through reboots, and raise no alert",
+    Arity::Any,
+    &[TIMEOUT_FLAG, DRY_RUN_FLAG],
+    stop,
+);
+
+pub(super) const RESTART: Command = Command::new(
+    &["compose restart"],
+    "[OPTIONS] [SERVICE...]",
+    "Replace the containers of services, with the settings that they have",
+    Arity::Any,
+    &[
+        TIMEOUT_FLAG,
+        ". no-deps bool Accepted, without effect: no other service is restarted",
+        DRY_RUN_FLAG,
+    ],
+    restart,
+);
+
+pub(super) const KILL: Command = Command::new(
+    &["compose kill"],
+    "[OPTIONS] [SERVICE...]",
+    "Send a signal to services. After KILL or TERM they stay stopped",
+    Arity::Any,
+    &[
+        "\
+s signal string The signal (default SIGKILL)
+. remove-orphans bool Also kill the services that the files no longer have",
+        DRY_RUN_FLAG,
+    ],
+    kill,
+);
+
+/// Finds the project of a verb that changes it, and names the target.
+pub(super) fn open(inv: &Invocation, named: &[String]) -> CliResult<(Scope, Deployed)> {
+    let scope = Scope::find(inv, named)?;
+    announce(inv, &scope.name);
+    let deployed = Deployed::read(inv, &scope)?;
+    wait::check_leader(inv, &scope.name)?;
+    Ok((scope, deployed))
+}
+
+/// Applies `edit` to a service's spec, unless this is a dry run.
+pub(super) fn update(
+    inv: &Invocation,
+    verb: &str,
+    service: &Service,
+    edit: impl FnOnce(&mut ServiceSpec),
+) -> CliResult {
+    let mut spec = service.spec.clone();
+    edit(&mut spec);
+    if spec == service.spec {
+        return Ok(());
+    }
+    say(inv, &format!("{verb} service {}", spec.name));
+    if !inv.flags.bool("dry-run") {
+        let response = update_spec(inv, None, service, &Query::new(), &spec)?;
+        response
+            .warnings
+            .iter()
+            .flatten()
+            .for_each(|warning| exit::warn(warning));
+    }
+    Ok(())
+}
+
+pub(super) fn replace_tasks(spec: &mut ServiceSpec) {
+    spec.start();
+    let count = &mut spec.task_template.force_update;
+    *count = count.wrapping_add(1);
+}
+
+/// Starts a service that is stopped, or whose containers have all exited.
+pub(super) fn revive(inv: &Invocation, deployed: &Deployed, service: &Service) -> CliResult {
+    let containers = deployed.containers_of(service);
+    let has_exited = |container: &Container<'_>| container.state == State::Exited;
+    if service.spec.stopped_replicas().is_some() {
+        update(inv, "Starting", service, ServiceSpec::start)
+    } else if !service.spec.mode.is_job()
+        && !containers.is_empty()
+        && containers.iter().all(has_exited)
+    {
+        update(inv, "Starting", service, replace_tasks)
+    } else {
+        Ok(())
+    }
+}
+
+/// Waits for services that were changed, and kills those of the `old` containers that outlast
+/// `--timeout`.
+pub(super) fn settle(
+    inv: &Invocation,
+    project: &str,
+    services: &[&Service],
+    old: &[Container<'_>],
+) -> CliResult {
+    if inv.flags.bool("dry-run") {
+        return Ok(());
+    }
+    let names: Vec<String> = services
+        .iter()
+        .map(|service| service.spec.name.clone())
+        .collect();
+    let until = if inv.flags.bool("wait") {
+        Until::Working
+    } else {
+        Until::Settled
+    };
+    let mut timeout = Timeout::start(inv);
+    wait::services(inv, project, &names, until, &mut || {
+        timeout.enforce(inv, old)
+    })
+}
+
+/// The `--timeout` of a verb that stops containers.
+pub(super) struct Timeout {
+    ends_at: Option<Instant>,
+}
+
+impl Timeout {
+    pub(super) fn start(inv: &Invocation) -> Self {
+        let seconds = inv
+            .flags
+            .int("timeout")
+            .and_then(|seconds| u64::try_from(seconds).ok());
+        let time = seconds.map(|seconds| match seconds {
+            0 => Duration::ZERO,
+            _ => Duration::from_secs(seconds) + DRAIN_TIME,
+        });
+        Self {
+            ends_at: time.and_then(|time| Instant::now().checked_add(time)),
+        }
+    }
+
+    /// Kills the containers once, when the time is over.
+    pub(super) fn enforce(&mut self, inv: &Invocation, containers: &[Container<'_>]) -> CliResult {
+        if self.ends_at.take_if(|end| *end <= Instant::now()).is_some()
+            && let Err(error) = signal(inv, containers, "KILL")
+        {
+            exit::warn(&format!(
+                "WARNING: --timeout has no effect: {}",
+                error.message
+            ));
+        }
+        Ok(())
+    }
+}
+
+/// Signals those of the containers that still run.
+fn signal(inv: &Invocation, containers: &[Container<'_>], signal: &str) -> CliResult {
+    let running = containers
+        .iter()
+        .filter(|container| container.state == State::Running);
+    let running: Vec<_> = running.collect();
+    let path = Query::new().with("signal", signal).append_to("/kill");
+    let results = ask_each(&running, |container| {
+        match inv.client.post(&container.path(&path), None) {
+            Err(error) if !matches!(error.status, Some(404 | 409)) => {
+                Some(format!("{}: {error}", container.name))
+            }
+            _ => None,
+        }
+    });
+    Exit::from_failures(results.into_iter().flatten().collect())
+}
+
+fn start(inv: &Invocation) -> CliResult {
+    let (scope, deployed) = open(inv, &inv.operands)?;
+    if deployed.services.is_empty() {
+        let project = &scope.name;
+        return Err(format!(
+            "project {project} has no container to start: run \"skep compose up -d\""
+        )
+        .into());
+    }
+    let mut named = scope.full_names();
+    for absent in named.iter().filter(|name| deployed.service(name).is_none()) {
+        exit::warn(&format!(
+            "WARNING: service {absent} has no container to start: run \"skep compose up -d\""
+        ));
+    }
+    named.extend(
+        deployed
+            .in_scope(&scope)
+            .iter()
+            .map(|service| service.spec.name.clone()),
+    );
+    // The files also know the dependencies of a service that is not deployed.
+    let declared = scope
+        .files
+        .as_ref()
+        .and_then(|files| files.loaded.specs(&scope.name).ok());
+    let declared = declared.iter().flat_map(|specs| &specs.services);
+    let specs = declared.chain(deployed.services.iter().map(|service| &service.spec));
+    let wanted = with_dependencies(specs, &named);
+    let mut services: Vec<&Service> = deployed.services.iter().collect();
+    services.retain(|service| wanted.contains(&service.spec.name));
+    for service in &services {
+        revive(inv, &deployed, service)?;
+    }
+    settle(inv, &scope.name, &services, &[])
+}
+
+/// Stops services, each before those that it needs, without waiting.
+pub(super) fn order_stops(
+    inv: &Invocation,
+    deployed: &Deployed,
+    services: &[&Service],
+) -> CliResult {
+    let is_unstoppable = |service: &&&Service| service.spec.mode.replicated.is_none();
+    if let Some(service) = services.iter().find(is_unstoppable) {
+        return Err(Exit::failure(format!(
+            "service {} is global or a job, which cannot be stopped, so nothing was changed: name \
+             the other services, or remove it with \"skep compose down\"",
+            service.spec.name
+        )));
+    }
+    for service in services.iter().rev() {
+        update(inv, "Stopping", service, ServiceSpec::stop)?;
+    }
+    let tasks: Vec<_> = services
+        .iter()
+        .flat_map(|service| deployed.tasks_of(service))
+        .collect();
+    warn_of_absent_nodes(&deployed.nodes, tasks.into_iter());
+    Ok(())
+}
+
+fn stop(inv: &Invocation) -> CliResult {
+    let (scope, deployed) = open(inv, &inv.operands)?;
+    let services = deployed.in_scope(&scope);
+    order_stops(inv, &deployed, &services)?;
+    settle(inv, &scope.name, &services, &deployed.containers(&services))
+}
+
+fn restart(inv: &Invocation) -> CliResult {
+    let (scope, deployed) = open(inv, &inv.operands)?;
+    let services = deployed.in_scope(&scope);
+    if services.is_empty() {
+        exit::warn(&format!(
+            "Project {} has no such container to restart.",
+            scope.name
+        ));
+    }
+    for service in &services {
+        update(inv, "Restarting", service, replace_tasks)?;
+    }
+    settle(inv, &scope.name, &services, &deployed.containers(&services))
+}
+
+fn kill(inv: &Invocation) -> CliResult {
+    let (scope, deployed) = open(inv, &inv.operands)?;
+    let mut services: Vec<&Service> = deployed.services.iter().collect();
+    services.retain(|service| {
+        let name = &service.spec.name;
+        let is_orphan = inv.flags.bool("remove-orphans") && scope.is_orphan(name);
+        let mut containers = deployed.containers_of(service).into_iter();
+        !is_one_off(&service.spec.labels)
+            && (scope.covers(name) || is_orphan)
+            && containers.any(|container| container.state != State::Exited)
+    });
+    if services.is_empty() {
+        say(inv, "no container to kill");
+        return Ok(());
+    }
+    let name = inv.flags.get("signal").unwrap_or("KILL").to_uppercase();
+    let ends = ENDING_SIGNALS.contains(&name.trim_start_matches("SIG"));
+    let containers = deployed.containers(&services);
+    if ends {
+        // A key that may not send the signal must not stop the service instead.
+        if let Some(container) = containers
+            .iter()
+            .find(|container| container.state == State::Running)
+        {
+            inv.client.get_text(&container.path("/top"))?;
+        }
+        // Otherwise the node would start the next container at once.
+        order_stops(inv, &deployed, &services)?;
+    }
+    if inv.flags.bool("dry-run") {
+        return Ok(());
+    }
+    signal(inv, &containers, &name)?;
+    if ends {
+        settle(inv, &scope.name, &services, &[])?;
+    }
+    Ok(())
+}

@@ -1,0 +1,180 @@
+//! `logs`: prints the logs of a project's services, each line with its container's name.
+
+use super::deployed::{Deployed, container_name};
+use super::inside::INDEX_FLAG;
+use super::project::Scope;
+use crate::args::command::{Arity, Command, Invocation};
+use crate::client::Client;
+use crate::commands::service::slot_logs::{self, Line, Selection};
+use crate::output::exit::{self, CliResult, Exit};
+use skep_base::mutex::lock;
+use skep_control::model::STACK_LABEL;
+use skep_types::service::Service;
+use std::collections::BTreeMap;
+use std::io::{self, Write as _};
+use std::sync::{Arc, Mutex};
+
+pub(super) const COMMAND: Command = Command::new(
+    &["compose logs"],
+    "[OPTIONS] [SERVICE...]",
+    "Show the logs of services, across their restarts and from all nodes",
+    Arity::Any,
+    &[
+        "\
+f follow bool Follow log output
+. since string Show logs since a timestamp (2013-01-02T13:23:37Z) or a relative time (42m)
+. until string Show logs before a timestamp or a relative time
+n tail string Show that many lines from the end of each container's log
+t timestamps bool Show when each line was written
+. no-log-prefix bool Do not begin lines with their container's name
+. no-color bool Accepted, without effect",
+        INDEX_FLAG,
+    ],
+    run,
+);
+
+fn run(inv: &Invocation) -> CliResult {
+    let mut selection = Selection::from_flags(&inv.flags)?;
+    selection.slot = inv
+        .flags
+        .int("index")
+        .and_then(|index| u64::try_from(index).ok());
+    selection.slot.take_if(|slot| *slot == 0);
+    if selection.slot.is_some() && inv.operands.len() != 1 {
+        return Err(Exit::failure("--index requires one service to be selected"));
+    }
+    let scope = Scope::find(inv, &inv.operands)?;
+    let deployed = Deployed::read(inv, &scope)?;
+    let services: Vec<Service> = deployed.in_scope(&scope).into_iter().cloned().collect();
+    if services.is_empty() {
+        exit::warn(&format!(
+            "Project {} has no such container on {}.",
+            scope.name,
+            inv.client.host()
+        ));
+    }
+    let mut printer = Printer::new(inv, services.clone());
+    slot_logs::read(&inv.client, &services, &selection, &mut |line| {
+        printer.print(line)
+    })
+}
+
+struct Printer {
+    services: Vec<Service>,
+    has_prefix: bool,
+    has_time: bool,
+    /// Of the longest name so far.
+    width: usize,
+    /// The time of the last line of each service and slot.
+    latest: BTreeMap<(usize, u64), String>,
+}
+
+impl Printer {
+    fn new(inv: &Invocation, services: Vec<Service>) -> Self {
+        let widths = services.iter().map(|service| name(service, 1).len());
+        Self {
+            width: widths.max().unwrap_or(0),
+            services,
+            has_prefix: !inv.flags.bool("no-log-prefix"),
+            has_time: inv.flags.bool("timestamps"),
+            latest: BTreeMap::new(),
+        }
+    }
+
+    /// As Compose does, it writes both streams to standard output.
+    fn print(&mut self, line: &Line) -> CliResult {
+        self.latest
+            .insert((line.service, line.slot), line.time.clone());
+        let mut bytes = Vec::new();
+        if self.has_prefix {
+            let name = name(&self.services[line.service], line.slot);
+            self.width = self.width.max(name.len());
+            write!(bytes, "{name:0$}  | ", self.width)?;
+        }
+        if self.has_time {
+            write!(bytes, "{} ", line.time)?;
+        }
+        bytes.extend(line.text.strip_suffix(b"\n").unwrap_or(&line.text));
+        bytes.push(b'\n');
+        match io::stdout().write_all(&bytes) {
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Err(Exit::quiet(1)),
+            written => Ok(written?),
+        }
+    }
+}
+
+/// Returns a container's name without that of its project.
+fn name(service: &Service, slot: u64) -> String {
+    let name = container_name(&service.spec, slot);
+    let project = service
+        .spec
+        .labels
+        .get(STACK_LABEL)
+        .map_or("", String::as_str);
+    let short = name
+        .strip_prefix(project)
+        .and_then(|rest| rest.strip_prefix('-'));
+    short.map_or_else(|| name.clone(), str::to_owned)
+}
+
+/// Logs that a thread prints until the process ends.
+pub(super) struct Background {
+    client: Client,
+    services: Vec<Service>,
+    selection: Selection,
+    /// `None` once the thread is to print no more.
+    printer: Arc<Mutex<Option<Printer>>>,
+}
+
+/// Follows the logs from the second `since`.
+pub(super) fn follow_in_background(
+    inv: &Invocation,
+    services: Vec<Service>,
+    since: i64,
+) -> Background {
+    let background = Background {
+        client: Client::new(inv.client.host().clone()),
+        printer: Arc::new(Mutex::new(Some(Printer::new(inv, services.clone())))),
+        services: services.clone(),
+        selection: Selection {
+            since: since.to_string(),
+            ..Selection::default()
+        },
+    };
+    let client = Client::new(inv.client.host().clone());
+    let printer = background.printer.clone();
+    let selection = Selection {
+        follows: true,
+        ..background.selection.clone()
+    };
+    std::thread::spawn(move || {
+        let mut print = |line: &Line| {
+            lock(&printer)
+                .as_mut()
+                .map_or(Ok(()), |printer| printer.print(line))
+        };
+        if let Err(error) = slot_logs::read(&client, &services, &selection, &mut print) {
+            exit::warn(&format!("WARNING: the logs have ended: {}", error.message));
+        }
+    });
+    background
+}
+
+impl Background {
+    /// Prints the last lines of services that have ended, which the thread may not have got yet.
+    pub(super) fn finish(self) -> CliResult {
+        let Some(mut printer) = lock(&self.printer).take() else {
+            return Ok(());
+        };
+        let printed = printer.latest.clone();
+        slot_logs::read(
+            &self.client,
+            &self.services,
+            &self.selection,
+            &mut |line| match printed.get(&(line.service, line.slot)) {
+                Some(latest) if line.time <= *latest => Ok(()),
+                _ => printer.print(line),
+            },
+        )
+    }
+}

@@ -1,0 +1,257 @@
+//! Reads services' logs as one log for each slot, across all its restarts.
+//!
+//! The stored lines come first, in the order of their times. Only then new ones are followed,
+//! because a node sends the followed logs of several tasks in no order.
+
+use super::logs::parse_details;
+use super::target::path;
+use crate::client::{Client, Query, RequestBody, percent_encode};
+use crate::output::exit::{CliResult, Exit};
+use crate::output::stdcopy;
+use crate::output::time::Timestamp;
+use hyper::Method;
+use skep_types::service::Service;
+use skep_types::task::Task;
+use std::collections::{BTreeMap, VecDeque};
+use std::io::{BufRead as _, BufReader, Read as _};
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+
+/// The lines that wait between a service's reader and the printer.
+const QUEUED_LINES_MAX: usize = 256;
+/// The longest line that is read. A node splits lines well below it.
+const LINE_BYTES_MAX: u64 = 1 << 20;
+/// The lines of each task that are read again when following begins, so that none of those is lost
+/// that were written in between.
+const OVERLAP_LINES: u64 = 1000;
+
+/// Which lines are wanted.
+#[derive(Clone, Default)]
+pub(crate) struct Selection {
+    /// As the API takes them.
+    pub(crate) since: String,
+    pub(crate) until: String,
+    /// Of each slot.
+    pub(crate) tail: Option<u64>,
+    pub(crate) slot: Option<u64>,
+    pub(crate) follows: bool,
+}
+
+pub(crate) struct Line {
+    /// The position of its service among those that were asked for.
+    pub(crate) service: usize,
+    pub(crate) slot: u64,
+    /// In RFC 3339 with nine decimals, so that it sorts as text.
+    pub(crate) time: String,
+    pub(crate) is_stderr: bool,
+    pub(crate) text: Vec<u8>,
+}
+
+enum Item {
+    Line(Line),
+    Failed(Exit),
+    /// All stored lines have been sent.
+    CaughtUp,
+}
+
+impl Selection {
+    /// Reads the flags that the commands for logs share.
+    pub(crate) fn from_flags(flags: &crate::args::flags::Flags) -> CliResult<Self> {
+        let time = |name: &str| {
+            Timestamp::api_parameter(flags.str(name))
+                .map_err(|error| format!("invalid value for {name:?}: {error}"))
+        };
+        Ok(Self {
+            since: time("since")?,
+            until: time("until")?,
+            // As in Docker, anything but a number means all.
+            tail: flags.str("tail").parse().ok(),
+            slot: None,
+            follows: flags.bool("follow"),
+        })
+    }
+}
+
+/// Passes each line to `print`. A service whose log cannot be read fails this only at the end.
+pub(crate) fn read(
+    client: &Client,
+    services: &[Service],
+    selection: &Selection,
+    print: &mut dyn FnMut(&Line) -> CliResult,
+) -> CliResult {
+    let (live_sender, live) = sync_channel(QUEUED_LINES_MAX);
+    let mut stored: Vec<Receiver<Item>> = Vec::new();
+    for (position, service) in services.iter().enumerate() {
+        let (sender, receiver) = sync_channel(QUEUED_LINES_MAX);
+        stored.push(receiver);
+        let reader = Reader {
+            client: Client::new(client.host().clone()),
+            service: service.clone(),
+            position,
+            selection: selection.clone(),
+            slots: BTreeMap::new(),
+            latest: BTreeMap::new(),
+        };
+        let live_sender = live_sender.clone();
+        std::thread::spawn(move || reader.run(&sender, &live_sender));
+    }
+    drop(live_sender);
+    let mut failures = Vec::new();
+    let mut next = |receiver: &Receiver<Item>| loop {
+        match receiver.recv() {
+            Ok(Item::Line(line)) => return Some(line),
+            Ok(Item::Failed(error)) => failures.push(error.message),
+            Ok(Item::CaughtUp) | Err(_) => return None,
+        }
+    };
+    let mut heads: BTreeMap<(String, usize), Line> = BTreeMap::new();
+    let keyed = |line: Line| ((line.time.clone(), line.service), line);
+    heads.extend(stored.iter().filter_map(&mut next).map(keyed));
+    while let Some((_, line)) = heads.pop_first() {
+        print(&line)?;
+        heads.extend(next(&stored[line.service]).map(keyed));
+    }
+    if selection.follows {
+        failures
+            .iter()
+            .for_each(|failure| crate::output::exit::warn(failure));
+        failures.clear();
+    }
+    for item in live {
+        match item {
+            Item::Line(line) => print(&line)?,
+            Item::Failed(error) => return Err(error),
+            Item::CaughtUp => {}
+        }
+    }
+    Exit::from_failures(failures)
+}
+
+/// Reads the log of one service.
+struct Reader {
+    client: Client,
+    service: Service,
+    position: usize,
+    selection: Selection,
+    /// The slot of each task, and the time of its last line that was read.
+    slots: BTreeMap<String, u64>,
+    latest: BTreeMap<String, String>,
+}
+
+impl Reader {
+    fn run(mut self, stored: &SyncSender<Item>, live: &SyncSender<Item>) {
+        let name = self.service.spec.name.clone();
+        let failed =
+            |error: Exit| Item::Failed(Exit::failure(format!("{name}: {}", error.message)));
+        let tail = self.selection.tail;
+        let mut kept: BTreeMap<u64, VecDeque<Line>> = BTreeMap::new();
+        // At least one line of each task says where its followed lines begin.
+        let result = self.request(false, tail.map(|tail| tail.max(1)), &mut |line| {
+            let Some(tail) = tail else {
+                return stored.send(Item::Line(line)).is_ok();
+            };
+            let lines = kept.entry(line.slot).or_default();
+            lines.push_back(line);
+            if lines.len() as u64 > tail {
+                lines.pop_front();
+            }
+            true
+        });
+        let mut last: Vec<Line> = kept.into_values().flatten().collect();
+        last.sort_by(|one, other| one.time.cmp(&other.time));
+        let items = last
+            .into_iter()
+            .map(Item::Line)
+            .chain(result.err().map(failed));
+        // The printer may have ended.
+        let _ = items
+            .chain([Item::CaughtUp])
+            .try_for_each(|item| stored.send(item));
+        if self.selection.follows {
+            let mut send = |line| live.send(Item::Line(line)).is_ok();
+            if let Err(error) = self.request(true, Some(OVERLAP_LINES), &mut send) {
+                let _ = live.send(failed(error));
+            }
+        }
+    }
+
+    /// Passes on the lines that have not been read yet, until `take` returns false.
+    fn request(
+        &mut self,
+        follows: bool,
+        tail: Option<u64>,
+        take: &mut dyn FnMut(Line) -> bool,
+    ) -> CliResult {
+        let query = ["stdout", "stderr", "timestamps", "details"]
+            .into_iter()
+            .fold(Query::new(), |query, name| query.flag(name, true))
+            .flag("follow", follows)
+            .with_nonempty("since", &self.selection.since)
+            .with_nonempty("until", &self.selection.until)
+            .with(
+                "tail",
+                tail.map_or("all".to_owned(), |tail| tail.to_string()),
+            );
+        let path = query.append_to(&path(&self.service.id, "/logs"));
+        let mut body = BufReader::new(self.client.request(
+            Method::GET,
+            &path,
+            RequestBody::Empty,
+        )?);
+        let has_frames = !self.service.spec.task_template.container_spec.tty;
+        let read_before = std::mem::take(&mut self.latest);
+        loop {
+            let mut bytes = Vec::new();
+            let mut stream = 1;
+            if has_frames {
+                let Some(frame) = stdcopy::next_frame(&mut body)? else {
+                    return Ok(());
+                };
+                stream = frame.stream;
+                let length = (frame.length as u64).min(LINE_BYTES_MAX);
+                body.by_ref().take(length).read_to_end(&mut bytes)?;
+            } else if body
+                .by_ref()
+                .take(LINE_BYTES_MAX)
+                .read_until(b'\n', &mut bytes)?
+                == 0
+            {
+                return Ok(());
+            }
+            let mut parts = bytes.splitn(3, |byte| *byte == b' ');
+            let mut word =
+                || String::from_utf8_lossy(parts.next().unwrap_or_default()).into_owned();
+            let time = word();
+            let task = parse_details(&word()).remove("com.docker.swarm.task.id");
+            // The node says in an error frame which logs it could not get.
+            let Some(task) = task.filter(|_| stream <= 2) else {
+                return Err(Exit::failure(String::from_utf8_lossy(&bytes).trim_end()));
+            };
+            let slot = self.slot_of(&task);
+            let is_new = read_before.get(&task).is_none_or(|latest| time > *latest);
+            self.latest.insert(task, time.clone());
+            let line = Line {
+                service: self.position,
+                slot,
+                time,
+                is_stderr: stream == 2,
+                text: parts.next().unwrap_or_default().to_vec(),
+            };
+            if is_new && self.selection.slot.is_none_or(|wanted| wanted == slot) && !take(line) {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Counts from 1, also for a task that has no slot or has just left the history.
+    fn slot_of(&mut self, task: &str) -> u64 {
+        if let Some(slot) = self.slots.get(task) {
+            return *slot;
+        }
+        let found = self
+            .client
+            .get_as::<Task>(&format!("/tasks/{}", percent_encode(task)));
+        let slot = found.map_or(1, |found| found.slot.max(1));
+        self.slots.insert(task.to_owned(), slot);
+        slot
+    }
+}

@@ -1,0 +1,29 @@
+//! Writes the leader's plan for a deploy as lines.
+
+use skep_control::model::stack::{ServiceAction, ServiceChange};
+
+/// Returns a line for each service that changes, with its differences below it, and one line for
+/// all others.
+pub(super) fn lines(changes: &[ServiceChange]) -> Vec<String> {
+    let mut lines = Vec::new();
+    let mut unchanged = Vec::new();
+    for change in changes {
+        let verb = match change.action {
+            ServiceAction::Keep => {
+                unchanged.push(change.service.as_str());
+                continue;
+            }
+            ServiceAction::Create => "Creating",
+            ServiceAction::Recreate => "Recreating",
+            ServiceAction::Start => "Starting",
+            ServiceAction::Remove => "Removing",
+            ServiceAction::Update => "Updating",
+        };
+        lines.push(format!("{verb} service {}", change.service));
+        lines.extend(change.details.iter().map(|detail| format!("  {detail}")));
+    }
+    if !unchanged.is_empty() {
+        lines.push(format!("Unchanged: {}", unchanged.join(", ")));
+    }
+    lines
+}

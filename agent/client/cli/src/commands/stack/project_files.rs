@@ -1,0 +1,196 @@
+//! Decides whether a deploy sends the project's files to the swarm, and sends them.
+
+use crate::args::command::Invocation;
+use crate::client::{Query, RequestBody, host::Host};
+use crate::commands::stack::name::stack_query;
+use crate::output::exit::{self, CliResult};
+use crate::output::progress;
+use crate::sys;
+use hyper::Method;
+use skep_control::model::is_ordinary_path;
+use skep_control::model::replication::ADOPT_LABEL;
+use skep_images::bundle::ProjectImages;
+use skep_project::Project;
+use skep_project::files::{bound_directory, carry, has_content, replicates, volume_name};
+use skep_types::bundle::DirectoryIdentity;
+use skep_types::service::Service;
+use skep_types::system::Info;
+use skep_types::volume::{LOCATIONS_PATH, Location};
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::{fs, io};
+
+pub(crate) const FLAG: &str = "project-files";
+
+/// Returns the files that `stack deploy` must send, if they travel. Otherwise it keeps an empty
+/// directory from standing in for files that only the client has.
+pub(crate) fn prepare_deploy(
+    inv: &Invocation,
+    project: &mut Project,
+    stack: &str,
+) -> CliResult<Option<ProjectImages>> {
+    if should_travel(inv, project, stack)? {
+        adopt_in_place(inv, project, stack)?;
+        return Ok(Some(carry(project, &[])?));
+    }
+    let mounts = project
+        .loaded
+        .stack
+        .services
+        .values_mut()
+        .flat_map(|service| &mut service.volumes.0);
+    let own: Vec<_> = mounts
+        .filter(|mount| {
+            mount.creates_source()
+                && is_ordinary_path(&mount.source)
+                && has_content(mount.source.as_ref())
+        })
+        .collect();
+    if !own.is_empty() && !node_sees(inv, &project.dir)? {
+        for mount in own {
+            mount.set_creates_source(false);
+            if Path::new(&mount.source).starts_with(&project.dir) {
+                exit::warn(&format!(
+                    "WARNING: {} is not sent, so a node must have that path: --{FLAG} sends it",
+                    mount.source
+                ));
+            }
+        }
+    }
+    Ok(None)
+}
+
+/// Returns true if `stack deploy` sends the files, and false if it binds them in place.
+fn should_travel(inv: &Invocation, project: &Project, stack: &str) -> CliResult<bool> {
+    let mut mounts = project
+        .loaded
+        .stack
+        .services
+        .values()
+        .flat_map(|service| &service.volumes.0);
+    // Only a volume can be replicated.
+    let is_replicated = replicates(project);
+    if inv.flags.changed(FLAG)
+        || !(project.loaded.stack.is_compose() || is_replicated)
+        || !mounts.any(|mount| {
+            mount.kind == "bind" || bound_directory(&project.loaded.stack.volumes, mount).is_some()
+        })
+    {
+        return Ok(inv.flags.bool(FLAG));
+    }
+    if is_replicated || !node_sees(inv, &project.dir)? {
+        return Ok(true);
+    }
+    let volumes = Vec::from_iter(project_volumes(inv, stack)?);
+    if !volumes.is_empty() {
+        exit::warn(&format!(
+            "Stack {stack} keeps its data in {}, so the project's files are copied and not bound in place.",
+            volumes.join(", ")
+        ));
+    }
+    Ok(!volumes.is_empty())
+}
+
+/// Has the node copy the directories that a replicated project writes to, if they are its own. They
+/// may be large and in use, so they are not packed.
+fn adopt_in_place(inv: &Invocation, project: &mut Project, stack: &str) -> CliResult {
+    if !replicates(project) || !node_sees(inv, &project.dir)? {
+        return Ok(());
+    }
+    let deployed: Vec<Service> = inv
+        .client
+        .get_as(&stack_query(stack).append_to("/services"))?;
+    let has_adopted = deployed
+        .iter()
+        .any(|service| service.spec.labels.contains_key(ADOPT_LABEL));
+    // Its files have been packed so far, and their changes should go on arriving.
+    if !deployed.is_empty() && !has_adopted && !project_volumes(inv, stack)?.is_empty() {
+        return Ok(());
+    }
+    let info: Info = inv.client.get_as("/info")?;
+    let dir = fs::canonicalize(&project.dir)?;
+    let label = format!("{}:{}", info.swarm.node_id, dir.display());
+    for service in project.loaded.stack.services.values_mut() {
+        let written = service.volumes.0.iter_mut().filter(|mount| {
+            let source = fs::canonicalize(&mount.source);
+            mount.kind == "bind"
+                && !mount.read_only
+                && source.is_ok_and(|source| source.starts_with(&dir))
+        });
+        for mount in written {
+            service
+                .deploy
+                .labels
+                .0
+                .insert(ADOPT_LABEL.to_owned(), label.clone());
+            if Path::new(&mount.source).is_dir() {
+                mount.leave_content();
+                exit::warn(&format!(
+                    "The node copies {} into a replicated volume once, and then no longer uses it. Mount it :ro if your changes there should arrive.",
+                    mount.source
+                ));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns true if the node has this very directory under the same path.
+fn node_sees(inv: &Invocation, dir: &Path) -> CliResult<bool> {
+    let Host::Unix(socket) = inv.client.host() else {
+        return Ok(false);
+    };
+    let dir = fs::canonicalize(dir)?;
+    // The socket may be forwarded, or mounted into a container.
+    let query = Query::new().with("path", dir.to_string_lossy());
+    match inv
+        .client
+        .get_as::<DirectoryIdentity>(&query.append_to("/skep/v1/directory"))
+    {
+        Ok(seen) => Ok(DirectoryIdentity::of(&dir) == Some(seen)),
+        Err(error) if matches!(error.status, Some(403 | 404)) => seems_to_see(inv, socket, &dir),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// The fallback of `node_sees` for a daemon that lacks or forbids the directory route.
+fn seems_to_see(inv: &Invocation, socket: &str, dir: &Path) -> CliResult<bool> {
+    let info: Info = inv.client.get_as("/info")?;
+    if !sys::HAS_AGENT || matches!(fs::exists(&info.docker_root_dir), Ok(false)) {
+        return Ok(false);
+    }
+    // Only root may look through the agent's root directory.
+    let root = sys::peer_pid(socket)
+        .map(|pid| format!("/proc/{pid}/root"))
+        .filter(|root| Path::new(root).exists());
+    Ok(root.is_none_or(|root| sys::is_same_file(format!("{root}{}", dir.display()).as_ref(), dir)))
+}
+
+/// Returns the volumes of all nodes, or none if the daemon lacks or forbids the route.
+pub(crate) fn all_volumes(inv: &Invocation) -> CliResult<Vec<Location>> {
+    match inv.client.get_as(LOCATIONS_PATH) {
+        Err(error) if matches!(error.status, Some(403 | 404)) => Ok(Vec::new()),
+        all => Ok(all?),
+    }
+}
+
+/// Returns the stack's project volumes on all nodes. They outlast `stack rm`.
+fn project_volumes(inv: &Invocation, stack: &str) -> CliResult<BTreeSet<String>> {
+    let prefix = format!("{stack}_{}", volume_name(""));
+    let names = all_volumes(inv)?.into_iter().map(|volume| volume.name);
+    Ok(names.filter(|name| name.starts_with(&prefix)).collect())
+}
+
+/// Loads the images on the node, from which the other nodes fetch them.
+pub(crate) fn upload(inv: &Invocation, images: ProjectImages) -> CliResult {
+    let (reader, writer) = io::pipe()?;
+    // It fails only if the request does.
+    std::thread::spawn(move || images.write_archive(writer));
+    let response = inv.client.request(
+        Method::POST,
+        "/images/load?quiet=1",
+        RequestBody::Tar(Box::new(reader)),
+    );
+    let response = response.map_err(|e| format!("failed to send the project's files: {e}"))?;
+    progress::show_on_stderr(response, true)
+}

@@ -1,0 +1,185 @@
+//! `skep up` and `skep down`: make a stack match the Compose project of the current directory, or
+//! remove it.
+//!
+//! Their operand names the stack, where Compose's names a service. Invariant: a Compose user's
+//! habit starts no second copy of a project, and removes no other project.
+
+use super::compose::deploy::target::{self, Target};
+use super::compose::deploy::{self, Options, urls};
+use super::compose::project::full_name;
+use super::service::Interrupt;
+use super::stack;
+use super::stack::rollout::Screen;
+use crate::args::command::{Arity, Command, Invocation};
+use crate::output::exit::{self, CliResult, Exit};
+use crate::output::prompt;
+use crate::term;
+use skep_project::build::BuildPolicy;
+use skep_project::images::{ImagePolicy, PullPolicy};
+use skep_project::{Project, Reading};
+use skep_types::bundle::BundleOrigin;
+use skep_types::service::Service;
+use skep_types::task::Task;
+use std::collections::BTreeSet;
+
+const PROJECT_FLAGS: &str = "\
+f file list Path to a Compose file; later files override earlier ones (default: compose.yaml)
+. env-file list Read variables from this file, and not from .env (default $COMPOSE_ENV_FILES)
+. profile list Also include the services of this profile";
+
+pub(super) const COMMANDS: &[Command] = &[
+    Command::new(
+        &["up"],
+        "[OPTIONS] [STACK]",
+        "Build, send and deploy this directory's Compose project, and roll back if it fails",
+        Arity::AtMost(1),
+        &[
+            PROJECT_FLAGS,
+            "\
+. build bool Accepted, without effect: Docker always builds, from its cache if it can
+d detach bool Accepted, without effect: no logs are followed
+. no-build bool Take the images of services with build as Docker has them",
+        ],
+        up,
+    ),
+    Command::new(
+        &["down"],
+        "[OPTIONS] [STACK]",
+        "Remove the services of this directory's Compose project, and keep its data",
+        Arity::AtMost(1),
+        &[PROJECT_FLAGS],
+        down,
+    ),
+];
+
+/// Returns the project with the name of its stack, which is its own unless one is `requested`.
+fn load_project(
+    inv: &Invocation,
+    requested: Option<&String>,
+    is_quiet: bool,
+) -> CliResult<(Project, String)> {
+    let reading = Reading {
+        is_compose: true,
+        is_quiet,
+        ..stack::reading(inv)
+    };
+    let project = Project::load(inv.flags.list("file"), requested.cloned(), reading)?;
+    let name = project.name.clone().ok_or_else(|| {
+        Exit::failure("the directory's name cannot name a stack: give one as the argument")
+    })?;
+    stack::check_name(&name)?;
+    Ok((project, name))
+}
+
+/// Refuses an operand that the user seems to mean as a service, unless its stack is this project.
+fn check_operand(inv: &Invocation, verb: &str) -> CliResult {
+    let Some(operand) = inv.operands.first() else {
+        return Ok(());
+    };
+    // Without a project here, the operand can only be a stack.
+    let Ok((project, own_name)) = load_project(inv, None, true) else {
+        return Ok(());
+    };
+    let keys = project
+        .loaded
+        .stack
+        .services
+        .keys()
+        .chain(project.profiles.keys());
+    let keys: BTreeSet<&String> = keys.collect();
+    if !keys.contains(operand) || own_name == *operand {
+        return Ok(());
+    }
+    let services_of = |stack: &str| -> CliResult<Vec<Service>> {
+        Ok(inv
+            .client
+            .get_as(&stack::stack_query(stack).append_to("/services"))?)
+    };
+    let named = services_of(operand)?;
+    let expected: BTreeSet<String> = keys.iter().map(|key| full_name(operand, key)).collect();
+    let has = |name: &String| named.iter().any(|service| service.spec.name == *name);
+    let is_foreign = |service: &Service| !expected.contains(&service.spec.name);
+    let runs_here = !services_of(&own_name)?.is_empty();
+    let problem = if named.is_empty() && runs_here {
+        format!("this project runs as the stack {own_name}")
+    } else if named.iter().any(is_foreign) && (runs_here || !has(&full_name(operand, operand))) {
+        format!("the stack {operand} is another project")
+    } else {
+        return Ok(());
+    };
+    Err(Exit::failure(format!(
+        "\"skep {verb}\" takes {operand} as the name of a stack, but {problem}, so nothing was \
+         changed: for the service, run \"skep compose {verb}{} {operand}\"",
+        if verb == "up" { " -d" } else { "" }
+    )))
+}
+
+fn up(inv: &Invocation) -> CliResult {
+    let (mut project, name) = load_project(inv, inv.operands.first(), false)?;
+    exit::warn(&format!("Stack {name} on {}", inv.client.host()));
+    deploy::prepare(&mut project, &name)?;
+    let mut target = Target::survey(inv, &name, BundleOrigin::Project)?;
+    check_operand(inv, "up")?;
+    confirm_removals(&project, &target)?;
+    let options = Options {
+        origin: BundleOrigin::Project,
+        removes_orphans: true,
+        images: ImagePolicy {
+            build: if inv.flags.bool("no-build") {
+                BuildPolicy::AsInDocker
+            } else {
+                BuildPolicy::Always
+            },
+            default_pull: PullPolicy::Newer,
+            tags_own_names: true,
+            ..ImagePolicy::default()
+        },
+        ..Options::new(BTreeSet::new())
+    };
+    let mut screen = Screen::for_up(&inv.client);
+    let deployed = deploy::run(inv, project, &mut target, &options, &mut screen)?;
+    // Ctrl-C ends this process as it ends any other. The leader goes on, and rolls back by itself.
+    let interrupt = Interrupt::install(true)?;
+    if let Some(accepted) = deployed.accepted
+        && let Some(revision) = accepted.revision
+    {
+        screen.follow(&name, revision, accepted.services, &interrupt)?;
+    }
+    let lines = urls::lines(&inv.client, &name);
+    lines.iter().try_for_each(|line| screen.say(line))
+}
+
+/// Asks a person before services are removed. A script has always had them removed.
+fn confirm_removals(project: &Project, target: &Target) -> CliResult {
+    let keys = project.loaded.stack.services.keys();
+    let removed = target.others(&keys.map(|key| full_name(&target.stack, key)).collect());
+    if removed.is_empty() || !term::stdin_is_terminal() || !term::stdout_is_terminal() {
+        return Ok(());
+    }
+    let question = format!(
+        "These files do not have {}, which \"skep up\" removes, and \"skep compose up\" keeps. Remove?",
+        removed.join(", ")
+    );
+    prompt::confirm(false, &question).map_err(|_| Exit::failure("Nothing was changed."))
+}
+
+fn down(inv: &Invocation) -> CliResult {
+    let name = match inv.operands.first() {
+        Some(name) => name.clone(),
+        None => {
+            let (_, name) = load_project(inv, None, true)?;
+            name
+        }
+    };
+    exit::warn(&format!("Stack {name} on {}", inv.client.host()));
+    let nodes = target::nodes(&inv.client)?;
+    check_operand(inv, "down")?;
+    let tasks: Vec<Task> = inv
+        .client
+        .get_as(&stack::stack_query(&name).append_to("/tasks"))?;
+    stack::remove_stacks(inv, std::slice::from_ref(&name), true)?;
+    super::compose::deployed::warn_of_absent_nodes(&nodes, tasks.iter());
+    exit::print_line(&format!(
+        "Stack {name} is down. Its volumes stay on their nodes."
+    ))
+}

@@ -1,0 +1,62 @@
+//! What the pipeline needs of this computer's Docker.
+
+use crate::Result;
+use chrono::{DateTime, FixedOffset};
+use serde::Deserialize;
+use skep_images::Platform;
+use skep_images::bundle::Source;
+use std::process::Command;
+
+pub trait Docker {
+    /// Returns the platform whose programs it runs without emulation.
+    fn platform(&self) -> Option<&Platform>;
+    /// Returns true if it gives every image a `RepoDigests` entry, also one that it has built.
+    fn has_containerd_store(&self) -> bool;
+    /// Returns true if the images that it saves keep the digests that they have in their registries.
+    fn keeps_digests(&self) -> bool;
+    /// With a `platform`, a daemon that has several variants describes that one.
+    fn inspect(&self, image: &str, platform: Option<&Platform>) -> Result<Option<DockerImage>>;
+    /// Returns those of `images` that it has.
+    fn sources(&self, images: &[String], platforms: &[Platform]) -> Result<Vec<Box<dyn Source>>>;
+    /// Returns Docker's client, set up for this daemon, or why the daemon cannot build.
+    fn client(&self) -> Result<Command, String>;
+}
+
+/// The part of an image's description that every version of Docker has.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct DockerImage {
+    /// The digest of its config, or with containerd's store that of its index.
+    pub id: String,
+    os: String,
+    architecture: String,
+    variant: String,
+    pub created: String,
+    /// Empty unless it has been in a registry.
+    pub repo_digests: Vec<String>,
+    metadata: Metadata,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct Metadata {
+    last_tag_time: String,
+}
+
+impl DockerImage {
+    /// Returns when it last got a name. A build from the cache leaves `created` in the past.
+    pub(crate) fn tagged_at(&self) -> Option<DateTime<FixedOffset>> {
+        let times = [&self.metadata.last_tag_time, &self.created].into_iter();
+        times
+            .filter_map(|time| DateTime::parse_from_rfc3339(time).ok())
+            .max()
+    }
+
+    pub fn platform(&self) -> Platform {
+        let mut platform = Platform::default();
+        platform.os.clone_from(&self.os);
+        platform.architecture.clone_from(&self.architecture);
+        platform.variant.clone_from(&self.variant);
+        platform.normalised()
+    }
+}

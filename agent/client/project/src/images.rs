@@ -1,0 +1,518 @@
+//! Chooses where each image of a project comes from: the swarm, this computer's Docker, or its
+//! registry.
+//!
+//! Invariant: a copy that this computer once pulled never replaces a newer image of the swarm.
+
+use crate::build::{self, BuildPolicy, ResultTags};
+use crate::docker::{Docker, DockerImage};
+use crate::{Error, Project, Result, Selected, warn};
+use chrono::DateTime;
+use skep_images::bundle::{ImageVariant, Source};
+use skep_images::{Digest, Platform, Reference};
+use skep_types::bundle::LatestLoad;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+/// The swarm that the images are for.
+pub trait Fleet {
+    /// Returns the platforms of its nodes, each once.
+    fn node_platforms(&self) -> &[Platform];
+    /// Returns true if a deploy can name one of its images, and need not carry that image's documents.
+    fn takes_pins(&self) -> bool;
+    /// Returns the digest with which the project runs an image of its files.
+    fn running(&self, image: &str) -> Option<Digest>;
+    /// Returns what these names mean in the swarm, for those that were ever loaded.
+    fn latest_loads(&self, images: &[&String]) -> Result<BTreeMap<String, LatestLoad>>;
+    fn releases(&self) -> &[Release];
+    /// Returns the source of the releases' documents.
+    fn release_source(&self) -> Rc<dyn Source>;
+    /// Describes an image of the swarm, which the project need not run. Returns nothing if no node
+    /// that is up has it.
+    fn variants_of(&self, image: &str, digest: Digest) -> Vec<ImageVariant>;
+}
+
+/// The computer that the project is on.
+pub trait Laptop {
+    /// Returns its Docker, or why there is none.
+    fn docker(&self) -> Result<&dyn Docker, &str>;
+    fn registries(&self) -> Result<Rc<dyn Source>>;
+    /// Returns true if the user wants nothing printed about pulls.
+    fn is_quiet(&self) -> bool;
+}
+
+/// An image that the project runs now.
+pub struct Release {
+    /// With its digest.
+    pub name: String,
+    pub digest: Digest,
+    pub variants: Vec<ImageVariant>,
+}
+
+/// The variants of one image that Docker has for the swarm, by their tags there.
+type Variants = BTreeMap<String, DockerImage>;
+
+/// When an image's registry is asked.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum PullPolicy {
+    /// If neither the swarm nor Docker has the image.
+    #[default]
+    Missing,
+    Always,
+    Never,
+    /// Unless Docker has a newer image than the swarm. If the registry fails, the running image stays.
+    Newer,
+}
+
+impl PullPolicy {
+    /// Returns `None` for a value that is not about the registry alone.
+    pub fn parse(text: &str) -> Option<Self> {
+        match text {
+            "always" => Some(Self::Always),
+            "missing" | "if_not_present" => Some(Self::Missing),
+            "never" => Some(Self::Never),
+            _ => None,
+        }
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct ImagePolicy {
+    pub build: BuildPolicy,
+    /// More options of `docker build`.
+    pub build_options: Vec<String>,
+    /// A build for Docker's own platform gets the image's own name there.
+    pub tags_own_names: bool,
+    /// It overrides each service's `pull_policy`.
+    pub pull: Option<PullPolicy>,
+    /// For a service without `pull_policy`.
+    pub default_pull: PullPolicy,
+    /// Nothing is built, and no layer is read.
+    pub is_dry_run: bool,
+}
+
+/// The images of a deploy, by their names in the project's files.
+#[derive(Default)]
+pub struct Chosen {
+    /// Those that the swarm has.
+    pub pins: BTreeMap<String, Digest>,
+    /// Those for the bundle, each of which is in one of the sources.
+    pub sent: Vec<String>,
+    pub sources: Vec<Box<dyn Source>>,
+}
+
+/// Under which names Docker may have an image.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Names {
+    /// That of the project's files.
+    Own,
+    /// Those of [`ResultTags`].
+    Results,
+    Both,
+}
+
+enum Origin {
+    Swarm(Digest),
+    Build,
+    Docker(Variants),
+    Registry(Selected),
+}
+
+pub fn choose(
+    laptop: &dyn Laptop,
+    project: &Project,
+    fleet: &dyn Fleet,
+    images: &BTreeSet<String>,
+    policy: &ImagePolicy,
+) -> Result<Chosen> {
+    let chooser = Chooser {
+        laptop,
+        project,
+        fleet,
+        policy,
+        loads: fleet.latest_loads(&images.iter().collect::<Vec<_>>())?,
+    };
+    let mut origins = BTreeMap::new();
+    for image in images {
+        origins.insert(image, chooser.origin(image)?);
+    }
+    let built = origins
+        .iter()
+        .filter(|(_, origin)| matches!(origin, Origin::Build));
+    let built: BTreeSet<&String> = built.map(|(image, _)| *image).collect();
+    if policy.is_dry_run {
+        for image in &built {
+            warn(&format!(
+                "Would build {image}, and recreate its services if it changes"
+            ));
+        }
+    } else if !built.is_empty() {
+        build::run(
+            project,
+            laptop.docker(),
+            &built,
+            fleet.node_platforms(),
+            policy,
+        )?;
+    }
+    let mut chosen = Chosen::default();
+    let mut to_save: BTreeMap<&String, Variants> = BTreeMap::new();
+    for (image, mut origin) in origins {
+        if matches!(origin, Origin::Build) && !policy.is_dry_run {
+            origin = chooser.built(image, Names::Results)?;
+        }
+        match origin {
+            Origin::Swarm(digest) => chooser.keep(&mut chosen, image, digest)?,
+            Origin::Build => chosen
+                .pins
+                .extend(fleet.running(image).map(|digest| (image.clone(), digest))),
+            Origin::Docker(variants) => drop(to_save.insert(image, variants)),
+            Origin::Registry(source) => {
+                chosen.sent.push(image.clone());
+                chosen.sources.push(Box::new(source));
+            }
+        }
+    }
+    if !to_save.is_empty()
+        && let Ok(docker) = laptop.docker()
+    {
+        chosen
+            .sent
+            .extend(to_save.keys().map(|image| (*image).clone()));
+        chosen
+            .sources
+            .extend(save(docker, &to_save, fleet.node_platforms())?);
+    }
+    Ok(chosen)
+}
+
+struct Chooser<'a> {
+    laptop: &'a dyn Laptop,
+    project: &'a Project,
+    fleet: &'a dyn Fleet,
+    policy: &'a ImagePolicy,
+    loads: BTreeMap<String, LatestLoad>,
+}
+
+impl Chooser<'_> {
+    fn origin(&self, image: &String) -> Result<Origin> {
+        let services = &self.project.loaded.stack.services;
+        let users = services
+            .iter()
+            .filter(|(_, service)| service.image == *image);
+        let users: Vec<&String> = users.map(|(key, _)| key).collect();
+        let is_built = users
+            .iter()
+            .any(|key| self.project.loaded.builds().contains_key(*key));
+        let keys = users
+            .iter()
+            .filter_map(|key| self.project.loaded.client_keys().get(*key));
+        let stated = keys
+            .map(|keys| keys.pull_policy())
+            .find(|text| !text.is_empty());
+        let pull = self.pull_policy(image, stated);
+        let held = self.held(image);
+        // A registry would have a stranger's image under a name that skep has made up.
+        let has_registry = !self.project.unnamed_images.contains(image);
+        if !is_built {
+            return self.without_build(image, pull, held);
+        }
+        let wants_build = stated == Some("build") && self.policy.pull.is_none();
+        match self.policy.build {
+            BuildPolicy::Always => return Ok(Origin::Build),
+            BuildPolicy::Missing if wants_build => return Ok(Origin::Build),
+            BuildPolicy::AsInDocker => match self.in_docker(image, Names::Both)? {
+                variants if !variants.is_empty() => return Ok(self.of_docker(image, variants)),
+                _ if has_registry => return self.pull(image),
+                _ => return Err(not_built(image, self.fleet.node_platforms())),
+            },
+            BuildPolicy::Missing | BuildPolicy::Never => {}
+        }
+        let may_build = self.policy.build == BuildPolicy::Missing;
+        let wants_pull = pull == PullPolicy::Always || held.is_none() && pull != PullPolicy::Never;
+        if has_registry && wants_pull {
+            match self.pull(image) {
+                Err(error) if may_build => warn(&format!("{}: it is built instead", error.message)),
+                pulled => return pulled,
+            }
+        } else if let Some(digest) = held {
+            return Ok(Origin::Swarm(digest));
+        }
+        if may_build {
+            Ok(Origin::Build)
+        } else {
+            self.built(image, Names::Both)
+        }
+    }
+
+    fn pull_policy(&self, image: &str, stated: Option<&str>) -> PullPolicy {
+        let of_file = stated.map(|text| {
+            PullPolicy::parse(text).unwrap_or_else(|| {
+                if text != "build" {
+                    warn(&format!(
+                        "WARNING: pull_policy {text} counts as missing, so {image} changes only \
+                         with \"skep compose pull\""
+                    ));
+                }
+                PullPolicy::Missing
+            })
+        });
+        self.policy
+            .pull
+            .or(of_file)
+            .unwrap_or(self.policy.default_pull)
+    }
+
+    /// Returns the image that a name means in the swarm, if a node has it.
+    fn held(&self, image: &str) -> Option<Digest> {
+        let running = self.fleet.running(image);
+        match self.loads.get(image) {
+            Some(load) if load.is_available || running == Some(load.digest) => Some(load.digest),
+            Some(_) => {
+                warn(&format!(
+                    "WARNING: no node that is up has the image that was last loaded as {image}"
+                ));
+                running
+            }
+            None => running,
+        }
+    }
+
+    fn without_build(
+        &self,
+        image: &String,
+        pull: PullPolicy,
+        held: Option<Digest>,
+    ) -> Result<Origin> {
+        if pull == PullPolicy::Always {
+            return self.pull(image);
+        }
+        let variants = self.in_docker(image, Names::Own)?;
+        let is_pulled = variants
+            .values()
+            .any(|variant| !variant.repo_digests.is_empty());
+        if pull == PullPolicy::Newer {
+            let running = self.fleet.running(image);
+            let is_stale =
+                is_pulled && running.is_some_and(|digest| !self.is_newer(image, &variants, digest));
+            if !variants.is_empty() && (!is_stale || self.same_release(&variants).is_some()) {
+                return Ok(self.of_docker(image, variants));
+            }
+            return self.pull(image).or_else(|error| {
+                let digest = running.ok_or(Error::new(&error.message))?;
+                warn(&format!(
+                    "WARNING: the running image stays: {}",
+                    error.message
+                ));
+                Ok(Origin::Swarm(digest))
+            });
+        }
+        match held {
+            // The owner has built it by hand.
+            Some(digest)
+                if !variants.is_empty()
+                    && (!is_pulled
+                        || self.laptop.docker().is_ok_and(Docker::has_containerd_store))
+                    && self.is_newer(image, &variants, digest)
+                    && (pull == PullPolicy::Never || !self.was_pulled(image, &variants)) =>
+            {
+                Ok(self.of_docker(image, variants))
+            }
+            Some(digest) => Ok(Origin::Swarm(digest)),
+            None if !variants.is_empty() => Ok(self.of_docker(image, variants)),
+            None if pull == PullPolicy::Never => Err(Error::new(format!(
+                "neither the swarm nor Docker has the image {image}, and its pull policy is never: \
+                 load it with \"skep load\""
+            ))),
+            None => self.pull(image),
+        }
+    }
+
+    fn built(&self, image: &str, names: Names) -> Result<Origin> {
+        match self.in_docker(image, names)? {
+            variants if variants.is_empty() => Err(not_built(image, self.fleet.node_platforms())),
+            variants => Ok(self.of_docker(image, variants)),
+        }
+    }
+
+    /// Returns nothing if Docker lacks the image, or if its registry would serve more of the nodes.
+    fn in_docker(&self, image: &str, names: Names) -> Result<Variants> {
+        let mut variants = Variants::new();
+        let Ok(docker) = self.laptop.docker() else {
+            return Ok(variants);
+        };
+        // The classic store finds an image by its digest, but saves it under another.
+        if image.contains('@') && !docker.keeps_digests() {
+            return Ok(variants);
+        }
+        let mut lacking = Vec::new();
+        for platform in self.fleet.node_platforms() {
+            let own = (names != Names::Results).then(|| image.to_owned());
+            let result = (names != Names::Own)
+                .then(|| ResultTags::new(docker, self.policy).of(image, platform));
+            match find_variant(docker, own.into_iter().chain(result), platform)? {
+                Some((tag, variant)) => drop(variants.insert(tag, variant)),
+                None => lacking.push(platform.to_string()),
+            }
+        }
+        if lacking.is_empty() || variants.is_empty() {
+            return Ok(variants);
+        }
+        if names == Names::Own && self.was_pulled(image, &variants) {
+            return Ok(Variants::new());
+        }
+        warn(&format!(
+            "WARNING: Docker has no image {image} for {}, so those nodes cannot run it",
+            lacking.join(" or ")
+        ));
+        Ok(variants)
+    }
+
+    /// Returns false if the owner has built Docker's image. containerd's store gives such an image a
+    /// digest too, so there the registry says whether it knows that digest.
+    fn was_pulled(&self, image: &str, variants: &Variants) -> bool {
+        let mut digests = variants.values().flat_map(|variant| &variant.repo_digests);
+        let Some(digest) = digests.find_map(|name| name.parse::<Reference>().ok()?.digest) else {
+            return false;
+        };
+        if !self.laptop.docker().is_ok_and(Docker::has_containerd_store) {
+            return true;
+        }
+        let is_unknown = || -> Result<bool> {
+            let mut name = image.parse::<Reference>()?;
+            name.digest = Some(digest);
+            Ok(self.laptop.registries()?.find(&name)?.is_none())
+        };
+        !is_unknown().unwrap_or(false)
+    }
+
+    fn same_release(&self, variants: &Variants) -> Option<&Release> {
+        let mut releases = self.fleet.releases().iter();
+        releases.find(|release| is_same(release, variants))
+    }
+
+    /// Docker would write out all layers of an image that the stack runs, only for them to be skipped.
+    fn of_docker(&self, image: &str, variants: Variants) -> Origin {
+        let is_tagged = |digest: &Digest| {
+            let tagged = self.loads.get(image).map(|load| load.digest);
+            // Otherwise the tag would go on meaning another image.
+            !self.fleet.takes_pins() || tagged == Some(*digest)
+        };
+        let same = self.same_release(&variants).map(|release| release.digest);
+        same.filter(is_tagged)
+            .map_or(Origin::Docker(variants), Origin::Swarm)
+    }
+
+    /// Returns true if Docker's image is known to have been built later than the swarm's.
+    fn is_newer(&self, image: &str, variants: &Variants, digest: Digest) -> bool {
+        let instant = |text: &str| DateTime::parse_from_rfc3339(text).ok();
+        let theirs = self.fleet.variants_of(image, digest).into_iter();
+        let theirs = theirs
+            .filter_map(|variant| instant(&variant.created?))
+            .max();
+        let own = variants
+            .values()
+            .filter_map(|variant| instant(&variant.created))
+            .max();
+        theirs.is_some() && own > theirs
+    }
+
+    fn pull(&self, image: &String) -> Result<Origin> {
+        if !self.laptop.is_quiet() {
+            warn(&format!("Taking from the registry: {image}"));
+        }
+        let mut source = Selected::empty(self.laptop.registries()?);
+        source.offer(image, image)?;
+        match source.find(&image.parse::<Reference>()?.tagged()) {
+            Ok(Some(_)) => Ok(Origin::Registry(source)),
+            Ok(None) => Err(Error::new(format!(
+                "image {image}: its registry does not have it, or denies access: check the name, \
+                 or run \"docker login\""
+            ))),
+            Err(error) => Err(Error::new(format!("image {image}: {error}"))),
+        }
+    }
+
+    /// A node before 0.4.0 needs the image's documents in the bundle.
+    fn keep(&self, chosen: &mut Chosen, image: &str, digest: Digest) -> Result {
+        if self.fleet.takes_pins() {
+            chosen.pins.insert(image.to_owned(), digest);
+            return Ok(());
+        }
+        let release = self
+            .fleet
+            .releases()
+            .iter()
+            .find(|release| release.digest == digest);
+        let release = release.ok_or_else(|| {
+            format!("no node that is up has the running image {image}: see \"skep status\"")
+        })?;
+        let mut source = Selected::empty(self.fleet.release_source());
+        source.offer(image, &release.name)?;
+        chosen.sent.push(image.to_owned());
+        chosen.sources.push(Box::new(source));
+        Ok(())
+    }
+}
+
+/// Returns Docker's image for a platform, with its tag. Of two, it is the one that was tagged last.
+fn find_variant(
+    docker: &dyn Docker,
+    tags: impl Iterator<Item = String>,
+    platform: &Platform,
+) -> Result<Option<(String, DockerImage)>> {
+    let mut found = Vec::new();
+    for tag in tags {
+        let variant = docker.inspect(&tag, Some(platform))?;
+        let variant = variant.filter(|variant| platform.rank(&variant.platform()).is_some());
+        found.extend(variant.map(|variant| (tag, variant)));
+    }
+    Ok(found
+        .into_iter()
+        .max_by_key(|(_, variant)| variant.tagged_at()))
+}
+
+fn is_same(release: &Release, variants: &Variants) -> bool {
+    let wanted: BTreeSet<_> = variants
+        .values()
+        .map(|variant| variant.id.clone())
+        .collect();
+    let deployed = release
+        .variants
+        .iter()
+        .map(|variant| variant.id.to_string());
+    wanted == deployed.collect() || wanted == BTreeSet::from([release.digest.to_string()])
+}
+
+fn not_built(image: &str, platforms: &[Platform]) -> Error {
+    let platforms: Vec<String> = platforms.iter().map(ToString::to_string).collect();
+    Error::new(format!(
+        "no Docker of this computer has the image {image} for {}: run this without --no-build, on a \
+         Docker that can build for that platform",
+        platforms.join(" or ")
+    ))
+}
+
+/// Has Docker write the images to temporary files.
+fn save(
+    docker: &dyn Docker,
+    images: &BTreeMap<&String, Variants>,
+    platforms: &[Platform],
+) -> Result<Vec<Box<dyn Source>>> {
+    let tags: Vec<_> = images
+        .values()
+        .flat_map(|variants| variants.keys().cloned())
+        .collect();
+    warn(&format!("Taking from Docker: {}", tags.join(", ")));
+    let mut sources: Vec<Box<dyn Source>> = Vec::new();
+    for archive in docker.sources(&tags, platforms)? {
+        let archive: Rc<dyn Source> = archive.into();
+        for (image, variants) in images {
+            for tag in variants.keys() {
+                let mut selected = Selected::empty(archive.clone());
+                selected.offer(image, tag)?;
+                sources.push(Box::new(selected));
+            }
+        }
+    }
+    Ok(sources)
+}

@@ -1,0 +1,34 @@
+//! Turns a Compose project on this computer into the parts of a bundle.
+//!
+//! | step | module |
+//! |---|---|
+//! | read the files and their variables | `load` |
+//! | pack what the services mount | [`files`] |
+//! | read the secrets and configs, and print the stack | `contents` |
+//! | choose each image's source | [`images`] |
+//! | have Docker build | [`build`] |
+//!
+//! It sends no request itself: its caller implements [`images::Fleet`], [`images::Laptop`] and
+//! [`docker::Docker`]. It writes its warnings to standard error.
+
+pub mod build;
+pub mod check;
+mod contents;
+pub mod docker;
+mod error;
+pub mod files;
+pub mod images;
+mod load;
+mod order;
+mod selected;
+
+pub use contents::{Contents, read_content};
+pub use error::{Error, Result};
+pub use load::{NAME_VARIABLE, Project, Reading, project_name};
+pub use order::dependencies_first;
+pub use selected::Selected;
+
+/// Writes a line to standard error. A failed write there cannot be reported.
+fn warn(text: &str) {
+    let _ = std::io::Write::write_all(&mut std::io::stderr(), format!("{text}\n").as_bytes());
+}

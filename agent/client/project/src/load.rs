@@ -1,0 +1,327 @@
+//! Finds and reads a stack's files, with the environment and the files that they name.
+
+use crate::{Error, Result, warn};
+use skep_control::compose::{
+    self, ComposeError, Dialect, Draft, FILE_BYTES_MAX, File, Header, Loaded, PROFILES,
+    Surroundings,
+};
+use skep_units::error_text;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+const FILES_VARIABLE: &str = "COMPOSE_FILE";
+const ENV_FILES_VARIABLE: &str = "COMPOSE_ENV_FILES";
+pub const NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
+
+/// A stack as read from its files.
+pub struct Project {
+    pub loaded: Loaded,
+    /// The absolute directory of the first file.
+    pub dir: PathBuf,
+    /// The requested name, or else the one that Compose gives the project if it has that meaning.
+    pub name: Option<String>,
+    /// The files of variables that were read for it.
+    pub env_files: Vec<PathBuf>,
+    /// The profiles of each service that has any, whether or not one is active.
+    pub profiles: BTreeMap<String, Vec<String>>,
+    /// The images whose names skep has made up, for services with `build` and no `image`.
+    pub unnamed_images: Vec<String>,
+}
+
+/// How to read a stack's files.
+#[derive(Clone, Copy)]
+pub struct Reading<'a> {
+    /// Apply Compose's semantics instead of Swarm's, regardless of the files' content.
+    pub is_compose: bool,
+    pub interpolates: bool,
+    /// Only the name is wanted, so nothing about the services is worth a warning.
+    pub is_quiet: bool,
+    /// The variables of `x-skep-site` get no value here.
+    pub leaves_site_variables: bool,
+    /// The services that the user has named, whose profiles are active too.
+    pub named_services: &'a [String],
+    /// It prints which default files it has found.
+    pub names_default_files: bool,
+    /// The files that take the place of `.env`.
+    pub env_files: &'a [String],
+    /// The directory of `.env` and of relative paths, in place of the first file's.
+    pub dir: Option<&'a str>,
+    pub profiles: &'a [String],
+}
+
+fn to_error(problem: ComposeError) -> Error {
+    Error::new(problem.to_string())
+}
+
+impl Project {
+    /// Loads the files, or the default ones, and prints any warnings.
+    pub fn load(paths: &[String], mut name: Option<String>, reading: Reading<'_>) -> Result<Self> {
+        let is_compose = reading.is_compose;
+        let chosen_env_files = chosen_env_files(reading.env_files);
+        let chosen_dir = reading.dir;
+        // Docker's flag accepts comma-separated paths.
+        let mut paths: Vec<String> = paths
+            .iter()
+            .flat_map(|list| list.split(','))
+            .map(str::to_owned)
+            .collect();
+        if paths.is_empty() {
+            paths = default_files(is_compose, &chosen_env_files, chosen_dir)?;
+            if !reading.is_quiet && reading.names_default_files {
+                warn(&format!("Using {}", paths.join(", ")));
+            }
+        }
+        let files: Vec<File> = paths
+            .iter()
+            .map(|path| read_file(path))
+            .collect::<Result<_>>()?;
+        let folder = match chosen_dir {
+            Some(dir) => parent_dir(&format!("{dir}/compose.yaml"))?,
+            None => parent_dir(&paths[0])?,
+        };
+        let (mut context, header) = read_context(&files, folder, &chosen_env_files, reading)?;
+        let dir = PathBuf::from(&context.folder);
+        let dialect = is_compose.then_some(Dialect::Compose).or(header.dialect);
+        let variables = &mut context.environment;
+        let profiles = reading.profiles.join(",");
+        if dialect == Some(Dialect::Compose) {
+            let chosen = variables
+                .get(NAME_VARIABLE)
+                .filter(|text| !text.is_empty())
+                .cloned()
+                .or(header.name);
+            let of_dir = || Some(dir.file_name()?.to_string_lossy().into_owned());
+            name = name.or_else(|| project_name(&chosen.or_else(of_dir)?));
+            variables.extend(name.clone().map(|name| (NAME_VARIABLE.to_owned(), name)));
+            // In Compose, the flag replaces the variable.
+            variables.retain(|key, _| key != PROFILES || profiles.is_empty());
+        }
+        if !profiles.is_empty() {
+            *variables.entry(PROFILES.to_owned()).or_default() += &format!(",{profiles}");
+        }
+        let files = compose::with_included(files, &context, &mut read_text).map_err(to_error)?;
+        let draft = read_with_named(&files, context, dialect, reading.named_services)?;
+        let profiles = draft.profiles().clone();
+        let texts = draft
+            .named_files()
+            .map(|path| (path.clone(), read_text(&path)))
+            .collect();
+        let loaded = draft.finish(&texts).map_err(to_error)?;
+        if !reading.is_quiet {
+            print_warnings(&loaded.remarks.warnings);
+        }
+        // Those of services are relative to their own files, which may be elsewhere.
+        let stated = loaded
+            .stack
+            .services
+            .values()
+            .flat_map(|service| &service.env_file.0);
+        let stated: Vec<_> = stated
+            .map(|file| Path::new(&file.path).file_name())
+            .collect();
+        let named = texts.keys().map(PathBuf::from);
+        let named = named.filter(|path| stated.contains(&path.file_name()));
+        let env_files = named
+            .chain(chosen_env_files.iter().map(PathBuf::from))
+            .collect();
+        Ok(Self {
+            loaded,
+            dir,
+            name,
+            env_files,
+            profiles,
+            unnamed_images: Vec::new(),
+        })
+    }
+}
+
+/// Reads the files, with the profiles of the `named` services active, as Compose does.
+fn read_with_named(
+    files: &[File],
+    mut context: Surroundings,
+    dialect: Option<Dialect>,
+    named: &[String],
+) -> Result<Draft> {
+    let draft = compose::read_as(files, context.clone(), dialect).map_err(to_error)?;
+    let wanted = named
+        .iter()
+        .filter_map(|service| draft.profiles().get(service));
+    let wanted: Vec<&str> = wanted.flatten().map(String::as_str).collect();
+    if wanted.is_empty() {
+        return Ok(draft);
+    }
+    *context.environment.entry(PROFILES.to_owned()).or_default() +=
+        &format!(",{}", wanted.join(","));
+    compose::read_as(files, context, dialect).map_err(to_error)
+}
+
+/// Returns the environment of the files, whose paths start at `folder`, and their header.
+fn read_context(
+    files: &[File],
+    folder: String,
+    env_files: &[String],
+    reading: Reading<'_>,
+) -> Result<(Surroundings, Header)> {
+    let (mut context, mut warnings) = surroundings(folder, env_files, &BTreeSet::new())?;
+    context.interpolates = reading.interpolates;
+    let header = Header::read(files, &context).map_err(to_error)?;
+    // Other variables of `.env` may be made of those that stay open.
+    if reading.leaves_site_variables && !header.site_variables.is_empty() {
+        (context, warnings) = surroundings(context.folder, env_files, &header.site_variables)?;
+    }
+    print_warnings(&warnings);
+    Ok((context, header))
+}
+
+fn print_warnings(warnings: &[String]) {
+    warnings
+        .iter()
+        .for_each(|warning| warn(&format!("WARNING: {warning}")));
+}
+
+/// Keeps the characters that Compose allows in a project's name.
+pub fn project_name(text: &str) -> Option<String> {
+    let mut name = text.to_lowercase();
+    name.retain(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
+    Some(name.trim_start_matches(['-', '_']).to_owned()).filter(|text| !text.is_empty())
+}
+
+/// Returns the files that take the place of `.env`.
+fn chosen_env_files(named: &[String]) -> Vec<String> {
+    match named {
+        [] => {
+            let list = std::env::var(ENV_FILES_VARIABLE).unwrap_or_default();
+            let paths = list.split(',').filter(|path| !path.is_empty());
+            paths.map(str::to_owned).collect()
+        }
+        paths => paths.to_vec(),
+    }
+}
+
+/// Returns the environment with `env_files`, or else the directory's `.env`, and the warnings about
+/// those files. The variables in `open` are left to each site.
+fn surroundings(
+    folder: String,
+    env_files: &[String],
+    open: &BTreeSet<String>,
+) -> Result<(Surroundings, Vec<String>)> {
+    let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
+    let dot_env = format!("{folder}/.env");
+    let mut context = Surroundings {
+        environment: std::env::vars_os()
+            .map(|(name, value)| (text(name), text(value)))
+            .collect(),
+        interpolates: true,
+        folder,
+    };
+    if cfg!(windows)
+        && let Some(home) = std::env::home_dir()
+    {
+        context
+            .environment
+            .entry("HOME".to_owned())
+            .or_insert(text(home.into()));
+    }
+    context.leave_open(open);
+    let has_dot_env = env_files.is_empty() && Path::new(&dot_env).is_file();
+    let paths = env_files.iter().chain(has_dot_env.then_some(&dot_env));
+    let files: Vec<File> = paths.map(|path| read_file(path)).collect::<Result<_>>()?;
+    let warnings = context.read_env_files(&files).map_err(to_error)?;
+    Ok((context, warnings))
+}
+
+/// Returns the files of `COMPOSE_FILE`, else the current directory's Compose file and its override
+/// file. Compose also takes the variable from `.env`, and searches the parent directories.
+fn default_files(is_compose: bool, env_files: &[String], dir: Option<&str>) -> Result<Vec<String>> {
+    let list = if is_compose {
+        let (mut context, _) =
+            surroundings(dir.unwrap_or(".").to_owned(), env_files, &BTreeSet::new())?;
+        context.environment.remove(FILES_VARIABLE)
+    } else {
+        std::env::var(FILES_VARIABLE).ok()
+    };
+    if let Some(list) = list.filter(|text| !text.is_empty()) {
+        return Ok(std::env::split_paths(&list)
+            .map(|path| path.display().to_string())
+            .collect());
+    }
+    let start = Path::new(dir.unwrap_or_default());
+    let current = std::env::current_dir()?.join(start);
+    for dir in [start]
+        .into_iter()
+        .chain(current.ancestors().skip(1).filter(|_| is_compose))
+    {
+        let find = |infix: &str| {
+            let stems = ["compose", "docker-compose"].into_iter();
+            let mut paths = stems.flat_map(|stem| {
+                ["yaml", "yml"].map(|end| dir.join(format!("{stem}{infix}.{end}")))
+            });
+            Some(
+                paths
+                    .find(|path| path.is_file())?
+                    .to_string_lossy()
+                    .into_owned(),
+            )
+        };
+        if let Some(main) = find("") {
+            return Ok([main].into_iter().chain(find(".override")).collect());
+        }
+    }
+    Err(Error::new(if is_compose {
+        "no compose.yaml is in this directory or above it: specify a Compose file (with -f)"
+    } else {
+        "specify a Compose file (with --compose-file)"
+    }))
+}
+
+/// Returns the absolute directory of a stack file, the base for its relative paths.
+fn parent_dir(path: &str) -> Result<String> {
+    let path = std::path::absolute(path)?;
+    let mut dir = PathBuf::new();
+    for part in path.parent().unwrap_or(&path).components() {
+        match part {
+            // As the paths in the file are resolved.
+            std::path::Component::ParentDir => _ = dir.pop(),
+            part => dir.push(part),
+        }
+    }
+    Ok(dir.to_string_lossy().into_owned())
+}
+
+fn read_file(path: &str) -> Result<File> {
+    let (name, text) = match path {
+        "-" => ("standard input", read_bounded(io::stdin())),
+        path => (path, read_text(path)),
+    };
+    match text {
+        Ok(text) => Ok(File {
+            name: name.to_owned(),
+            text,
+            ..File::default()
+        }),
+        Err(reason) => Err(Error::new(format!("open {name}: {reason}"))),
+    }
+}
+
+fn read_text(path: &str) -> Result<String, String> {
+    std::fs::File::open(path)
+        .map_err(|e| error_text(&e))
+        .and_then(read_bounded)
+}
+
+/// Reads and decodes a text of at most [`FILE_BYTES_MAX`] bytes.
+fn read_bounded(reader: impl Read) -> Result<String, String> {
+    let mut bytes = Vec::new();
+    reader
+        .take(FILE_BYTES_MAX as u64 + 1)
+        .read_to_end(&mut bytes)
+        .map_err(|e| error_text(&e))?;
+    if bytes.len() > FILE_BYTES_MAX {
+        return Err(format!(
+            "a stack file or env file has at most {FILE_BYTES_MAX} bytes: keep data in files \
+             that the stack names under configs or secrets"
+        ));
+    }
+    Ok(compose::decode(&bytes))
+}

@@ -1,0 +1,240 @@
+//! Names what a deploy changes in each service, in the words of a Compose file.
+//!
+//! Invariant: of all values it names only images and replica counts, because any other may be a
+//! password.
+
+use super::*;
+use crate::compose::IMAGE_LABEL;
+use crate::state::spec_diff::{has_same_tasks, normalized_task};
+
+/// The hexadecimal digits of a digest that are shown.
+const DIGEST_CHARS: usize = 12;
+
+/// Lists the `named` services of the stack, and those that the deploy removes.
+pub(super) fn list(
+    before: &State,
+    after: &State,
+    stack: &str,
+    named: &BTreeSet<String>,
+) -> Vec<ServiceChange> {
+    let mut changes = Vec::new();
+    for new in after.revision_services(stack) {
+        if !named.contains(&new.spec.name) {
+            continue;
+        }
+        let Some(old) = before.service(&new.id) else {
+            let image = shown_image(&new.spec.task_template.container_spec.image);
+            changes.push(change(
+                new,
+                ServiceAction::Create,
+                vec![format!("image {image}")],
+            ));
+            continue;
+        };
+        let details = differences(
+            &content::recorded_spec(before, old),
+            &content::recorded_spec(after, new),
+        );
+        let action = if !has_same_tasks(old, new) {
+            ServiceAction::Recreate
+        } else if old.spec.stopped_replicas().is_some() {
+            ServiceAction::Start
+        } else if details.is_empty() {
+            ServiceAction::Keep
+        } else {
+            ServiceAction::Update
+        };
+        changes.push(change(new, action, details));
+    }
+    for old in before.revision_services(stack) {
+        if after.service(&old.id).is_none() {
+            changes.push(change(old, ServiceAction::Remove, Vec::new()));
+        }
+    }
+    changes.sort_by(|one, other| one.service.cmp(&other.service));
+    changes
+}
+
+fn change(service: &Service, action: ServiceAction, details: Vec<String>) -> ServiceChange {
+    ServiceChange {
+        service: service.spec.name.clone(),
+        action,
+        details,
+    }
+}
+
+fn shown_image(image: &str) -> String {
+    match image.split_once("@sha256:") {
+        Some((name, hex)) => format!("{name} ({})", hex.get(..DIGEST_CHARS).unwrap_or(hex)),
+        None => image.to_owned(),
+    }
+}
+
+fn differences(old: &ServiceSpec, new: &ServiceSpec) -> Vec<String> {
+    let old_task = normalized_task(&old.task_template);
+    let new_task = normalized_task(&new.task_template);
+    let was = &old_task.container_spec;
+    let now = &new_task.container_spec;
+    let mut found = Vec::new();
+    if was.image != now.image {
+        let from = shown_image(&was.image);
+        found.push(format!("image {from} -> {}", shown_image(&now.image)));
+    }
+    if old.mode.replicas() != new.mode.replicas() {
+        let from = old.mode.replicas();
+        found.push(format!("replicas {from} -> {}", new.mode.replicas()));
+    }
+    found.extend(entries("variable", &variables(was), &variables(now)));
+    for kind in [FileKind::Secret, FileKind::Config] {
+        found.extend(entries(kind.noun(), &files(was, kind), &files(now, kind)));
+    }
+    found.extend(entries("files", &packed_files(was), &packed_files(now)));
+    found.extend(entries("mount", &mounts(was), &mounts(now)));
+    found.extend(entries("label", &was.labels, &now.labels));
+    found.extend(entries("label", &own_labels(old), &own_labels(new)));
+    let settings = [
+        ("command", was.args != now.args),
+        ("entrypoint", was.command != now.command),
+        ("hostname", was.hostname != now.hostname),
+        ("working_dir", was.dir != now.dir),
+        ("user", was.user != now.user),
+        ("group_add", was.groups != now.groups),
+        ("security_opt", was.privileges != now.privileges),
+        ("init", was.init != now.init),
+        ("stop_signal", was.stop_signal != now.stop_signal),
+        (
+            "stop_grace_period",
+            was.stop_grace_period != now.stop_grace_period,
+        ),
+        ("tty", was.tty != now.tty),
+        ("stdin_open", was.open_stdin != now.open_stdin),
+        ("read_only", was.read_only != now.read_only),
+        ("healthcheck", was.healthcheck != now.healthcheck),
+        ("extra_hosts", was.hosts != now.hosts),
+        ("dns", was.dns_config != now.dns_config),
+        ("isolation", was.isolation != now.isolation),
+        ("sysctls", was.sysctls != now.sysctls),
+        ("cap_add", was.capability_add != now.capability_add),
+        ("cap_drop", was.capability_drop != now.capability_drop),
+        ("ulimits", was.ulimits != now.ulimits),
+        ("oom_score_adj", was.oom_score_adj != now.oom_score_adj),
+        ("resources", old_task.resources != new_task.resources),
+        (
+            "restart",
+            old_task.restart_policy != new_task.restart_policy,
+        ),
+        ("placement", placement(&old_task) != placement(&new_task)),
+        ("networks", old_task.networks != new_task.networks),
+        ("logging", old_task.log_driver != new_task.log_driver),
+        ("ports", old.endpoint_spec != new.endpoint_spec),
+        ("update_config", old.update_config != new.update_config),
+        (
+            "rollback_config",
+            old.rollback_config != new.rollback_config,
+        ),
+    ];
+    let changed = settings.into_iter().filter(|(_, is_changed)| *is_changed);
+    found.extend(changed.map(|(key, _)| format!("{key} changed")));
+    found
+}
+
+/// Names the entries of one kind that were added, changed or removed.
+fn entries<T: PartialEq>(
+    noun: &str,
+    old: &BTreeMap<String, T>,
+    new: &BTreeMap<String, T>,
+) -> Vec<String> {
+    let names: BTreeSet<&String> = old.keys().chain(new.keys()).collect();
+    let differing = names.into_iter().filter_map(|name| {
+        let verb = match (old.get(name), new.get(name)) {
+            (None, _) => "added",
+            (_, None) => "removed",
+            (was, now) if was != now => "changed",
+            _ => return None,
+        };
+        Some(format!("{noun} {name} {verb}"))
+    });
+    differing.collect()
+}
+
+fn variables(container: &ContainerSpec) -> BTreeMap<String, &str> {
+    let pairs = container.env.iter().map(|variable| {
+        let (name, value) = variable.split_once('=').unwrap_or((variable, ""));
+        (name.to_owned(), value)
+    });
+    pairs.collect()
+}
+
+/// New content has a new ID.
+fn files(
+    container: &ContainerSpec,
+    kind: FileKind,
+) -> BTreeMap<String, (&str, Option<&FileTarget>)> {
+    let own = container.files().filter(|file| file.kind == kind);
+    own.map(|file| (file.name.to_owned(), (file.id, file.target)))
+        .collect()
+}
+
+/// Returns the image that has each mounted path of the project.
+fn packed_files(container: &ContainerSpec) -> BTreeMap<String, &str> {
+    let packed = container.mounts.iter().filter_map(Mount::project);
+    packed
+        .filter_map(|mount| Some((format!("./{}", mount.path), mount.image?)))
+        .collect()
+}
+
+/// Returns the mounts by their targets, without the images that [`packed_files`] compares.
+fn mounts(container: &ContainerSpec) -> BTreeMap<String, Mount> {
+    let by_target = container.mounts.iter().cloned().map(|mut mount| {
+        let options = mount.volume_options.as_mut();
+        if let Some(driver) = options.and_then(|options| options.driver_config.as_mut()) {
+            driver.options.remove(PROJECT_IMAGE_OPTION);
+        }
+        (mount.target.clone(), mount)
+    });
+    by_target.collect()
+}
+
+fn own_labels(spec: &ServiceSpec) -> Labels {
+    let mut labels = spec.labels.clone();
+    labels.remove(IMAGE_LABEL);
+    labels
+}
+
+/// The platforms come from the image, and are not the file's choice.
+fn placement(task: &TaskSpec) -> Placement {
+    Placement {
+        platforms: Vec::new(),
+        ..task.placement.clone().unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_each_difference_and_no_value() {
+        let mut old = ServiceSpec::default();
+        let container = &mut old.task_template.container_spec;
+        container.image = format!("db:1@sha256:{}", "a".repeat(64));
+        container.env = vec!["KEY=hush".into(), "OLD=hush".into(), "SAME=hush".into()];
+        let mut new = old.clone();
+        let container = &mut new.task_template.container_spec;
+        container.env.reverse();
+        assert_eq!(differences(&old, &new), [""; 0]);
+
+        let container = &mut new.task_template.container_spec;
+        container.image = format!("db:1@sha256:{}", "b".repeat(64));
+        container.env = vec!["KEY=quiet".into(), "NEW=hush".into(), "SAME=hush".into()];
+        container.args = vec!["--password=hush".into()];
+        let expected = [
+            "image db:1 (aaaaaaaaaaaa) -> db:1 (bbbbbbbbbbbb)",
+            "variable KEY changed",
+            "variable NEW added",
+            "variable OLD removed",
+            "command changed",
+        ];
+        assert_eq!(differences(&old, &new), expected);
+    }
+}

@@ -1,0 +1,87 @@
+//! Downloads a blob, and resumes where a transfer broke off. A node's store and a client's cache both
+//! use it.
+
+use crate::error::{Error, Kind, Result};
+use crate::limits::COPY_BUFFER_BYTES;
+use crate::oci::manifest::Descriptor;
+use std::io::{self, Read};
+use std::time::Duration;
+
+/// Number of consecutive attempts without progress after which a download fails.
+const ATTEMPTS_MAX: u32 = 5;
+/// Delay before the first retry. It doubles with each further retry.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// Opens the remote blob at the given byte offset.
+pub(crate) type OpenAt<'a> = dyn FnMut(u64) -> Result<Box<dyn Read>> + 'a;
+/// Progress callback that receives the number of bytes stored so far. Returning an error aborts the
+/// attempt.
+pub(crate) type OnProgress<'a> = dyn FnMut(u64) -> Result<()> + 'a;
+
+/// The file that has the start of a blob.
+pub(crate) trait Sink {
+    /// Returns the bytes that it has.
+    fn count(&self) -> u64;
+    fn append(&mut self, bytes: &[u8]) -> io::Result<()>;
+}
+
+/// Downloads the rest of the blob, with retries. The caller verifies it.
+pub(crate) fn download(
+    sink: &mut dyn Sink,
+    desc: &Descriptor,
+    open: &mut OpenAt<'_>,
+    on_progress: &mut OnProgress<'_>,
+) -> Result<()> {
+    let mut attempts = 0;
+    while sink.count() < desc.size {
+        let before = sink.count();
+        let result =
+            open(before).and_then(|mut reader| append(sink, desc.size, &mut *reader, on_progress));
+        if sink.count() > before {
+            attempts = 0;
+        }
+        let error = match result {
+            Ok(()) if sink.count() == desc.size => break,
+            Ok(()) => Error::internal("unexpected EOF"),
+            Err(error) => error,
+        };
+        attempts += 1;
+        // Retry only transient errors. A rejection would just be repeated.
+        if error.kind != Kind::Internal || attempts == ATTEMPTS_MAX {
+            return Err(error);
+        }
+        log::info!("failed to download blob {}: {error}; retrying", desc.digest);
+        std::thread::sleep(RETRY_DELAY * 2_u32.pow(attempts - 1));
+    }
+    Ok(())
+}
+
+/// Appends all that `reader` has to a blob of `size` bytes.
+pub(crate) fn append(
+    sink: &mut dyn Sink,
+    size: u64,
+    reader: &mut dyn Read,
+    on_progress: &mut OnProgress<'_>,
+) -> Result<()> {
+    let mut buffer = vec![0; COPY_BUFFER_BYTES];
+    loop {
+        let count = match reader.read(&mut buffer) {
+            Ok(count) => count,
+            // A failure of the peer or the network is `Internal`, so it is retried.
+            Err(e) => return Err(Error::internal(Error::from(e).message)),
+        };
+        let bytes = buffer.get(..count).unwrap_or_default();
+        if bytes.is_empty() {
+            return Ok(());
+        }
+        if sink.count() + count as u64 > size {
+            return Err(Error::invalid(format!(
+                "received more than the {size} bytes that its manifest specifies"
+            )));
+        }
+        // A write error such as a full disk is `Conflict`, so it is not retried.
+        let written = sink.append(bytes);
+        written.map_err(|e| Error::conflict(Error::from(e).message))?;
+        on_progress(sink.count())?;
+    }
+}

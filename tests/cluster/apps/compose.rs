@@ -1,0 +1,298 @@
+//! Tests what `skep compose` does beyond Compose, which therefore is no oracle for it.
+
+use super::up::SERVE;
+use skep_tests::{Background, Owner, run, sample, until};
+
+const SLEEP: &str = "image: busybox, command: [sleep, 1d], stop_signal: KILL";
+
+/// Returns the owner of a swarm that has the image `busybox`, and of this project.
+fn owner_of(workers: usize, project: &str) -> Owner {
+    let owner = Owner::new(1, workers);
+    owner.cluster.load("busybox");
+    owner.write("compose.yaml", project);
+    owner
+}
+
+#[test]
+fn a_plan_names_each_change_and_a_registry_is_asked_only_for_a_pull() {
+    let owner = Owner::new(1, 1);
+    let registry = owner.start_registry();
+    owner.push(&sample("web1"), "web");
+    let service = "image: '127.0.0.1:5000/web', stop_signal: KILL";
+    owner.write(
+        "compose.yaml",
+        &format!(
+            "services:
+  web: {{{service}, ports: ['8080:8000'], environment: [TOKEN], secrets: [key]}}
+  db: {{{service}}}
+secrets: {{key: {{file: key.txt}}}}"
+        ),
+    );
+    let page = || {
+        let served = until("it serves", || {
+            Some(owner.get(8080, "")).filter(|page| page.code == 0)
+        });
+        served.ok().to_owned()
+    };
+    owner.write(".env", "TOKEN=first-value");
+    owner.write("key.txt", "first-secret");
+    owner.skep("compose up -d").ok();
+    assert_eq!(page(), "web 1");
+    let db = owner.tasks("shop_db");
+    let web = owner.tasks("shop_web");
+
+    owner.push(&sample("web2"), "web");
+    let manifests_fetched = || {
+        registry
+            .output()
+            .matches("\"GET /v2/web/manifests/")
+            .count()
+    };
+    let fetched = manifests_fetched();
+    let unchanged = owner.skep("compose up -d");
+    unchanged.ok();
+    assert!(
+        unchanged.err.contains("Unchanged: shop_db, shop_web\n"),
+        "{unchanged}"
+    );
+    assert_eq!(manifests_fetched(), fetched);
+
+    owner.write(".env", "TOKEN=second-value");
+    owner.write("key.txt", "second-secret");
+    let plan = owner.skep("compose up -d --dry-run --pull always web");
+    plan.ok();
+    for named in ["Recreating service shop_web", "image", "TOKEN", "key"] {
+        assert!(plan.err.contains(named), "{named}: {plan}");
+    }
+    assert!(
+        !plan.err.contains("second-") && !plan.err.contains("first-"),
+        "{plan}"
+    );
+    assert_eq!(owner.tasks("shop_web"), web);
+
+    drop(registry);
+    owner.skep("compose up -d").ok();
+    assert_eq!(
+        owner.skep("compose exec web printenv TOKEN").ok(),
+        "second-value"
+    );
+    assert_eq!(page(), "web 1");
+    owner.skep("compose pull").fails_with("127.0.0.1:5000/web");
+    let released = owner.skep("up");
+    released.ok();
+    assert!(
+        released.err.contains("the running image stays"),
+        "{released}"
+    );
+    assert_eq!(owner.tasks("shop_db"), db);
+}
+
+#[test]
+fn a_named_target_is_used_or_refused() {
+    let production = owner_of(
+        0,
+        &format!("services: {{web: {{{SLEEP}, pull_policy: never}}}}"),
+    );
+    let staging = owner_of(0, "");
+    production.skep("compose up -d").ok();
+    let task = production.tasks("shop_web");
+    let skep = |docker_host: Option<&str>, line: &str| {
+        let mut command = production.command("admin", line);
+        command.env_remove("SKEP_HOST").env_remove("DOCKER_HOST");
+        run(command.envs(docker_host.map(|host| ("DOCKER_HOST", host))))
+    };
+    skep(None, "use admin").ok();
+    let host = staging.cluster[0].host();
+    let context = format!("context create staging --docker host={host}");
+    run(production
+        .laptop
+        .docker("none", &context)
+        .env_remove("DOCKER_HOST"))
+    .ok();
+    for verbs in [["up", "down"], ["compose up -d", "compose down"]] {
+        for (docker_host, flag) in [(None, "--context staging"), (Some(host.as_str()), "")] {
+            for (verb, expected) in verbs.into_iter().zip(["shop_web", ""]) {
+                let output = skep(docker_host, &format!("{flag} {verb}"));
+                output.ok();
+                let mut lines = output.err.lines();
+                let first = lines
+                    .find(|line| !line.starts_with("Using "))
+                    .unwrap_or_default();
+                assert!(first.ends_with(&format!("shop on {host}")), "{output}");
+                assert_eq!(staging.skep("service ls --format {{.Name}}").ok(), expected);
+            }
+        }
+    }
+    skep(Some("unix:///nowhere.sock"), "compose down").fails_with("/nowhere.sock");
+    production
+        .skep("--context staging compose down")
+        .fails_with("name only one");
+    assert_eq!(production.tasks("shop_web"), task);
+}
+
+#[test]
+fn a_habit_of_compose_starts_no_second_database() {
+    let owner = owner_of(
+        0,
+        &format!("services: {{db: {{{SLEEP}, container_name: db}}}}"),
+    );
+    owner.skep("compose up -d").ok();
+    owner
+        .skep("up -d db")
+        .fails_with("\"skep compose up -d db\"");
+    owner.skep("down db").fails_with("\"skep compose down db\"");
+    owner
+        .skep("compose up --no-start")
+        .fails_with("--no-start is not supported");
+    let renamed = format!("services: {{database: {{{SLEEP}, container_name: db}}}}");
+    owner.write("compose.yaml", &renamed);
+    for line in ["compose up -d", "stack deploy --compose"] {
+        owner.skep(line).fails_with("used by both");
+    }
+    assert_eq!(owner.skep("service ls --format {{.Name}}").ok(), "shop_db");
+}
+
+#[test]
+fn a_board_stops_and_boots_in_order_and_leaves_a_stopped_service_stopped() {
+    // The database is slow to start, and the web server slow to stop.
+    let script = |name: &str, before_start: &str, before_stop: &str| {
+        format!(
+            "image: busybox, restart: always, volumes: ['journal:/journal'], command: [sh, -c, \
+             'trap \"{before_stop}; echo {name} stops >>/journal/lines; exit\" TERM; {before_start}; \
+             echo {name} starts >>/journal/lines; touch /ready; sleep 1d & wait']"
+        )
+    };
+    let project = format!(
+        "services:
+  db: {{{}, healthcheck: {{test: 'test -e /ready', interval: 1s, retries: 60}}}}
+  web: {{{}, depends_on: {{db: {{condition: service_healthy}}}}}}
+  spare: {{{SLEEP}, restart: always}}
+volumes: {{journal: }}",
+        script("db", "sleep 2", ":"),
+        script("web", ":", "sleep 2")
+    );
+    let mut owner = owner_of(0, &project);
+    let mut journal = "db starts\nweb starts".to_owned();
+    let mut expect = |owner: &Owner, more: &str| {
+        journal += more;
+        let lines = until("both have started", || {
+            let read = owner.skep("compose exec web cat /journal/lines");
+            (read.out.lines().count() >= journal.lines().count()).then_some(read)
+        });
+        assert_eq!(lines.ok(), journal);
+    };
+    owner.skep("compose up -d").ok();
+    expect(&owner, "");
+    owner.skep("compose stop").ok();
+    owner.skep("compose start web").ok();
+    expect(&owner, "\nweb stops\ndb stops\ndb starts\nweb starts");
+    owner.cluster[0].power_cycle();
+    owner.cluster[0].start_agent();
+    expect(&owner, "\ndb starts\nweb starts");
+    assert_eq!(owner.skep("compose ps --services").ok(), "db\nweb");
+    let status = until("all is well", || {
+        Some(owner.skep("status")).filter(|status| status.code == 0)
+    });
+    assert!(!status.out.contains("spare"), "{status}");
+    owner.skep("compose start").ok();
+    assert_eq!(owner.skep("compose ps --services").ok(), "db\nspare\nweb");
+}
+
+#[test]
+fn the_log_keeps_the_run_before_a_crash_loop() {
+    let script = "echo >>/data/runs; echo run $$(wc -l </data/runs); [ $$(wc -l </data/runs) -gt 7 ] && exec sleep 1d; exit 3";
+    let project = format!(
+        "services: {{web: {{image: busybox, volumes: [/data], stop_signal: KILL, command: [sh, -c, '{script}'], \
+         deploy: {{restart_policy: {{delay: 100ms}}}}}}}}"
+    );
+    let owner = owner_of(1, &project);
+    owner.skep("swarm update --task-history-limit 2").ok();
+    // The first revision stays, whatever its verdict.
+    owner.skep("compose up -d");
+    let expected: Vec<String> = (1..=8).map(|number| format!("run {number}")).collect();
+    for line in [
+        "compose logs --no-log-prefix web",
+        "logs shop_web",
+        "service logs --raw shop_web",
+    ] {
+        let log = until("the last run is logged", || {
+            Some(owner.skep(line)).filter(|log| log.out.contains("run 8"))
+        });
+        assert_eq!(log.lines(), expected, "{line}");
+    }
+}
+
+#[test]
+fn each_verb_keeps_within_the_callers_role() {
+    let owner = owner_of(1, &format!("services: {{web: {{{SLEEP}}}}}"));
+    owner.skep("compose up -d").ok();
+    let roles = ["reader", "operator"];
+    for role in roles {
+        owner.laptop.add_key(&owner.cluster[0], role);
+        until("the manager knows the key", || {
+            (owner.laptop.skep(role, "version").code == 0).then_some(())
+        });
+    }
+    // Each verb has the number of the roles that may not use it.
+    let verbs = [
+        ("ps", 0),
+        ("ls", 0),
+        ("config -q", 0),
+        ("logs", 1),
+        ("stop", 1),
+        ("start", 1),
+        ("restart", 1),
+        ("scale web=2", 1),
+        ("exec web true", 2),
+        ("run --rm web true", 2),
+        ("kill", 2),
+        ("up -d", 2),
+        ("down", 2),
+    ];
+    for (verb, refused) in verbs {
+        for (rank, role) in roles.into_iter().enumerate() {
+            let output = run(&mut owner.command(role, &format!("compose {verb}")));
+            assert_eq!(output.code == 0, rank >= refused, "{role}: {output}");
+        }
+    }
+    assert_eq!(
+        owner.skep("compose ps --format {{.State}}").lines(),
+        ["running"; 2]
+    );
+}
+
+#[test]
+fn a_build_is_deployed_when_asked_for_and_watch_syncs_a_saved_file() {
+    let mut owner = Owner::new(1, 1);
+    let _dockerd = owner.start_docker();
+    let rules = "[{action: sync, path: www, target: /www}, {action: rebuild, path: Dockerfile}]";
+    owner.write(
+        "compose.yaml",
+        &format!("services: {{web: {{build: ., {SERVE}, ports: ['8080:80'], develop: {{watch: {rules}}}}}}}"),
+    );
+    owner.write("Dockerfile", "FROM busybox\nCOPY www /www");
+    for (text, line, served) in [
+        ("one", "up -d", "one"),
+        ("two", "up -d", "one"),
+        ("two", "build", "one"),
+        ("two", "up -d", "two"),
+        ("three", "up -d --build", "three"),
+    ] {
+        owner.write("www/page", text);
+        owner.skep(&format!("compose {line}")).ok();
+        owner.wait_for_page(served);
+    }
+    let task = owner.tasks("shop_web");
+    let watch = Background::start(&mut owner.command("admin", "compose watch"));
+    until("it watches", || {
+        watch.output().contains("Watch enabled").then_some(())
+    });
+    owner.write("www/page", "four");
+    owner.wait_for_page("four");
+    assert_eq!(owner.tasks("shop_web"), task);
+    owner.write(
+        "Dockerfile",
+        "FROM busybox\nRUN mkdir -p /www && echo five >/www/page",
+    );
+    owner.wait_for_page("five");
+}

@@ -1,0 +1,115 @@
+//! Tests the builds of `skep compose` with buildx, on both of Docker's image stores.
+
+use skep_tests::{Dockerd, Owner, sample, separate_nodes};
+use std::fs;
+
+const PROJECT: &str = r#"
+x-idle: &idle {command: [sleep, 1d], stop_signal: KILL}
+services:
+  base: {<<: *idle, build: base}
+  app:
+    <<: *idle
+    build:
+      context: app
+      args: {TEXT: '$${literal} %{too}'}
+      additional_contexts: {linked: 'service:base', extra: ./extra}
+      secrets: [token]
+      OPTION
+secrets: {token: {environment: TOKEN}}"#;
+
+const DOCKERFILE: &str = "FROM shop-base
+ARG TEXT
+COPY --from=linked /version /linked
+COPY --from=extra / /extra/
+COPY . /context/
+RUN --mount=type=secret,id=token cp /run/secrets/token /token; echo \"$TEXT\" >/text";
+
+fn owner_with_buildx(has_containerd_store: bool) -> (Owner, Dockerd) {
+    separate_nodes();
+    let mut owner = Owner::new(1, 0);
+    owner.install_plugins();
+    let mut dockerd = owner.start_docker();
+    if has_containerd_store {
+        dockerd.use_containerd_store();
+        dockerd.load("busybox");
+    }
+    (owner, dockerd)
+}
+
+fn what_was_built_is_shipped(has_containerd_store: bool) {
+    let (owner, dockerd) = owner_with_buildx(has_containerd_store);
+    owner.write(".env", "TOKEN=from-env\n");
+    owner.write("base/Dockerfile", "FROM busybox\nCOPY version /");
+    owner.write("app/Dockerfile", DOCKERFILE);
+    owner.write("extra/note", "");
+    for name in ["app", "extra"] {
+        let key = owner.path(name).join("key");
+        let line = format!("access create {name} -o {}", key.display());
+        owner.skep(&line).ok();
+        assert!(fs::exists(key).unwrap());
+    }
+    // Not every version of bake has the second option, so it takes the other way of building.
+    let rounds = [
+        ("one", ""),
+        ("two", ""),
+        ("three", "extra_hosts: ['a:127.0.0.1']"),
+    ];
+    for (version, option) in rounds {
+        owner.write("compose.yaml", &PROJECT.replace("OPTION", option));
+        owner.write("base/version", &format!("{version}\n"));
+        owner.skep("compose up -d --build app").ok();
+        assert_eq!(
+            owner
+                .skep("compose exec app cat /version /linked /text /token")
+                .lines(),
+            [version, version, "${literal} %{too}", "from-env"]
+        );
+        assert_eq!(
+            owner
+                .skep("compose exec app find /context /extra -type f")
+                .lines(),
+            ["/context/Dockerfile", "/extra/note"]
+        );
+        let task = owner.tasks("shop_app");
+        owner.skep("compose up -d --build app").ok();
+        assert_eq!(owner.tasks("shop_app"), task);
+    }
+    for image in ["shop-app", "shop-base"] {
+        dockerd.docker(&["image", "inspect", image]).fails();
+    }
+}
+
+#[test]
+fn with_the_classic_store() {
+    what_was_built_is_shipped(false);
+}
+
+#[test]
+fn with_containerds_store() {
+    what_was_built_is_shipped(true);
+}
+
+#[test]
+fn an_image_that_docker_has_by_its_digest_is_deployed() {
+    let (owner, dockerd) = owner_with_buildx(false);
+    let _registry = owner.start_registry();
+    owner.push(&sample("web1"), "web");
+    let config = owner.laptop.path("registry.yml");
+    let _beside = dockerd.spawn_beside(&["docker-registry", "serve", &config.to_string_lossy()]);
+    skep_tests::until("Docker has pulled it", || {
+        (dockerd.docker(&["pull", "127.0.0.1:5000/web"]).code == 0).then_some(())
+    });
+    let pinned = dockerd.docker(&[
+        "inspect",
+        "-f",
+        "{{index .RepoDigests 0}}",
+        "127.0.0.1:5000/web",
+    ]);
+    let image = pinned.ok().replace('@', ":latest@");
+    owner.write(
+        "compose.yaml",
+        &format!("services: {{web: {{image: '{image}'}}}}"),
+    );
+    owner.skep("compose up -d").ok();
+    assert_eq!(owner.skep("compose ps --format {{.State}}").ok(), "running");
+}
