@@ -146,6 +146,21 @@ fn a_symlink_stays_and_a_private_file_stays_private() {
 }
 
 #[test]
+fn an_output_does_not_replace_its_commands_input() {
+    let cluster = start();
+    let node = &cluster[0];
+    for command in [
+        "swarm backup --passphrase-file out/file",
+        "bundle create stack.yml --sign ./out/file",
+        "bundle create stack.yml --env-file out/../out/file",
+        "compose -f out/file config",
+    ] {
+        replace_file(node, "", &node.host(), command).fails_with("would replace");
+        assert!(is_untouched(node), "{command}");
+    }
+}
+
+#[test]
 fn a_file_that_the_shell_appends_to_is_not_replaced() {
     let cluster = start();
     let node = &cluster[0];
@@ -158,7 +173,9 @@ fn a_file_that_the_shell_appends_to_is_not_replaced() {
     for command in COMMANDS {
         for output in ["/dev/stdout >>out/file", "/dev/fd/3 3>>out/file"] {
             run_with_output(command, output).fails_with("already open");
-            assert!(is_untouched(node), "{command} -o {output}");
+            // The shell appends what the command has printed.
+            let content = fs::read(node.dir().join("out/file")).unwrap();
+            assert!(content.starts_with(GOOD), "{command} -o {output}");
         }
     }
     run_with_output("bundle create --from socket stack.yml", "-").fails_with("standard output");

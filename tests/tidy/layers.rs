@@ -177,7 +177,7 @@ pub(crate) const CONTROL: &[Row] = &[
         "stack",
         &[
             "model", "error", "calendar", "template", "liveness", "state", "request", "plan",
-            "view", "ipam", "random", "volumes",
+            "view", "ipam", "random", "compose", "volumes",
         ],
         "it combines requests, and judges their outcome",
     ),
@@ -241,7 +241,7 @@ pub(crate) const CLIENT: &[Row] = &[
     ),
     (
         "args",
-        &["output", "client"],
+        &["sys", "output", "client"],
         "it parses any table of flags, and knows no command",
     ),
     (

@@ -205,6 +205,10 @@ pub struct Draft {
     profiles: BTreeMap<String, Vec<String>>,
 }
 
+/// Begins the warning that names the services of inactive profiles.
+#[doc(hidden)]
+pub const INACTIVE_WARNING: &str = "left out, for none of their profiles is active";
+
 /// A stack, merged from all its files.
 #[derive(Clone, Debug)]
 pub struct Loaded {
@@ -381,7 +385,7 @@ fn parse_all<'a>(
     }
     let names: Vec<&str> = inactive.iter().map(String::as_str).collect();
     reading.remarks.warnings.push(format!(
-        "left out, for none of their profiles is active (--profile, or {PROFILES}): {}",
+        "{INACTIVE_WARNING} (--profile, or {PROFILES}): {}",
         names.join(", ")
     ));
     for (_, _, selection) in parsed.iter_mut().filter(|(file, ..)| !file.is_base) {

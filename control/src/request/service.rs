@@ -65,6 +65,17 @@ fn accept_revision(state: &State, mut service: Service, mut warnings: Vec<String
     }
 }
 
+fn filled_endpoint(spec: &ServiceSpec) -> Option<EndpointSpec> {
+    let mut endpoint = spec.endpoint_spec.clone()?;
+    if endpoint.mode.is_empty() {
+        endpoint.mode = "vip".into();
+    }
+    for port in &mut endpoint.ports {
+        *port = std::mem::take(port).filled_in(&Labels::new());
+    }
+    Some(endpoint)
+}
+
 pub(super) fn update(
     context: &mut Context<'_>,
     name_or_id: &str,
@@ -89,6 +100,13 @@ pub(super) fn update(
         return Err(ApiError::not_implemented(
             "service mode change is not allowed",
         ));
+    }
+    // Clients send back the defaults that `inspect` has filled in. A stack would take that for a change.
+    if filled_endpoint(&service.spec) == filled_endpoint(&current.spec) {
+        service
+            .spec
+            .endpoint_spec
+            .clone_from(&current.spec.endpoint_spec);
     }
     let kept_mounts = context.state.keep_replicated_mounts(&mut service);
     let moved_mounts = super::mount_sources::check(context, current, &service.spec)?;

@@ -2,6 +2,7 @@
 
 use super::up::SERVE;
 use skep_tests::{Background, Owner, run, sample, until};
+use std::process::Command;
 
 const SLEEP: &str = "image: busybox, command: [sleep, 1d], stop_signal: KILL";
 
@@ -73,7 +74,12 @@ secrets: {{key: {{file: key.txt}}}}"
     drop(registry);
     owner.skep("compose up -d").ok();
     assert_eq!(
-        owner.skep("compose exec web printenv TOKEN").ok(),
+        owner
+            .skep("compose exec web env")
+            .lines()
+            .iter()
+            .find_map(|line| line.strip_prefix("TOKEN="))
+            .unwrap(),
         "second-value"
     );
     assert_eq!(page(), "web 1");
@@ -295,4 +301,67 @@ fn a_build_is_deployed_when_asked_for_and_watch_syncs_a_saved_file() {
         "FROM busybox\nRUN mkdir -p /www && echo five >/www/page",
     );
     owner.wait_for_page("five");
+}
+
+#[test]
+fn replicas_and_one_offs_share_the_volume_and_a_stop_is_no_change() {
+    let project = format!(
+        "services: {{app: {{{SLEEP}, volumes: ['data:/data'], ports: ['8080:80']}}}}\nvolumes: {{data: }}"
+    );
+    let owner = owner_of(2, &project);
+    owner.skep("compose up -d --wait").ok();
+    owner.skep("compose exec app touch /data/sale").ok();
+    let revisions = owner.skep("stack history shop").lines().len();
+    for verb in ["stop", "start", "restart"] {
+        owner.skep(&format!("compose {verb}")).ok();
+    }
+    let unchanged = owner.skep("compose up -d");
+    assert!(unchanged.err.contains("Unchanged: shop_app"), "{unchanged}");
+    assert_eq!(owner.skep("stack history shop").lines().len(), revisions);
+    owner.skep("compose scale app=3").ok();
+    for verb in ["exec --index 2", "exec --index 3", "run --rm"] {
+        assert_eq!(
+            owner.skep(&format!("compose {verb} app ls /data")).ok(),
+            "sale"
+        );
+    }
+}
+
+#[test]
+fn a_stop_that_no_node_confirms_is_no_success() {
+    let placement = "deploy: {placement: {constraints: [node.role==worker]}}";
+    let mut owner = owner_of(1, &format!("services: {{db: {{{SLEEP}, {placement}}}}}"));
+    owner.skep("compose up -d").ok();
+    owner.cluster[1].power_off();
+    owner
+        .skep("compose stop")
+        .fails_with("shop-db-1 may still run");
+}
+
+#[test]
+fn an_interrupted_wait_leaves_nothing_running() {
+    let owner = owner_of(
+        0,
+        &format!(
+            "services:
+  db: {{{SLEEP}, healthcheck: {{test: 'false', interval: 1s, retries: 1000}}}}
+  web: {{{SLEEP}, depends_on: {{db: {{condition: service_healthy}}}}}}"
+        ),
+    );
+    for (verb, left) in [("run --rm web true", "db"), ("up", "")] {
+        let mut command =
+            Background::start(&mut owner.command("admin", &format!("compose {verb}")));
+        until("it waits", || {
+            command.output().contains("to be healthy").then_some(())
+        });
+        run(Command::new("kill").args(["-INT", &command.pid().to_string()])).ok();
+        until("it has ended", || command.has_exited().then_some(()));
+        assert_eq!(
+            owner.skep("compose ps --services").ok(),
+            left,
+            "{}",
+            command.output()
+        );
+        assert!(!owner.skep("service ls").ok().contains("-run-"));
+    }
 }

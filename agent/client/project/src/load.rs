@@ -41,8 +41,8 @@ pub struct Reading<'a> {
     pub leaves_site_variables: bool,
     /// The services that the user has named, whose profiles are active too.
     pub named_services: &'a [String],
-    /// It prints which default files it has found.
-    pub names_default_files: bool,
+    /// It prints which default files it has found, and which services no profile has activated.
+    pub explains_choices: bool,
     /// The files that take the place of `.env`.
     pub env_files: &'a [String],
     /// The directory of `.env` and of relative paths, in place of the first file's.
@@ -68,7 +68,7 @@ impl Project {
             .collect();
         if paths.is_empty() {
             paths = default_files(is_compose, &chosen_env_files, chosen_dir)?;
-            if !reading.is_quiet && reading.names_default_files {
+            if !reading.is_quiet && reading.explains_choices {
                 warn(&format!("Using {}", paths.join(", ")));
             }
         }
@@ -107,7 +107,11 @@ impl Project {
             .named_files()
             .map(|path| (path.clone(), read_text(&path)))
             .collect();
-        let loaded = draft.finish(&texts).map_err(to_error)?;
+        let mut loaded = draft.finish(&texts).map_err(to_error)?;
+        let warnings = &mut loaded.remarks.warnings;
+        warnings.retain(|text| {
+            reading.explains_choices || !text.starts_with(compose::INACTIVE_WARNING)
+        });
         if !reading.is_quiet {
             print_warnings(&loaded.remarks.warnings);
         }

@@ -4,10 +4,11 @@
 //! the task's own placement. A sticky task leaves it only if it is removed. Otherwise the task
 //! waits, and its reason names the node.
 
+use super::project::replicas_share_volumes;
 use super::sticky::is_home;
 use super::{Group, NodeLoads};
 use crate::plan::*;
-use crate::volumes::User;
+use crate::volumes::{TaskVolume, User};
 
 /// Why a task belongs on a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,9 +52,13 @@ pub(crate) fn ties(
         .iter()
         .find_map(|it| Some(pass.volume(&it.name).copy_of(&user)?.node.clone()));
     let mut ties = Vec::from_iter(current.or(recorded).map(|node| (node, Tie::Own)));
+    let is_common = |volume: &TaskVolume| !volume.is_per_slot && !volume.is_kept;
+    let has_common_volume = !volumes::is_single(service)
+        && replicas_share_volumes(state, service)
+        && used.iter().any(is_common);
     for volume in used
         .iter()
-        .filter(|it| it.is_per_slot || volumes::is_single(service))
+        .filter(|volume| volume.is_per_slot || volumes::is_single(service) || has_common_volume)
     {
         let copies = pass.volume(&volume.name).used_copies();
         ties.extend(copies.map(|copy| (copy.node.clone(), Tie::Shared)));
@@ -66,7 +71,11 @@ pub(crate) fn ties(
         };
         ties.extend(latest(&may_have_started).map(|node| (node, Tie::Own)));
     }
-    for other in &others {
+    for other in others
+        .iter()
+        .copied()
+        .chain(has_common_volume.then_some(service))
+    {
         ties.extend(nodes_of(pass, other).map(|node| (node.clone(), Tie::Shared)));
     }
     // A task without volumes may start before those that must follow it, and have data.

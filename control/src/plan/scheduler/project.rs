@@ -25,15 +25,27 @@ fn is_single_container(service: &Service) -> bool {
     is_compose(&service.spec.labels) && volumes::is_single(service)
 }
 
-fn is_member(service: &Service) -> bool {
+fn has_placement(service: &Service) -> bool {
     let placement = service.spec.task_template.placement.as_ref();
     // The platforms are not the file's choice: they come from the image.
-    let has_placement = placement.is_some_and(|placement| {
+    placement.is_some_and(|placement| {
         !placement.constraints.is_empty()
             || !placement.preferences.is_empty()
             || placement.max_replicas > 0
-    });
-    is_single_container(service) && !has_placement
+    })
+}
+
+fn is_member(service: &Service) -> bool {
+    is_single_container(service) && !has_placement(service)
+}
+
+/// Returns true if all replicas of a service belong on the node that has its volumes. Under Compose
+/// they share those, and on another node a replica would start on an empty volume of the same name.
+pub(super) fn replicas_share_volumes(state: &State, service: &Service) -> bool {
+    is_compose(&service.spec.labels)
+        && service.spec.mode.replicated.is_some()
+        && !has_placement(service)
+        && volumes::is_sticky(state, service)
 }
 
 /// Returns the project of a member.

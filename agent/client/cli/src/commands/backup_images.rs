@@ -43,12 +43,14 @@ pub(super) fn gather(inv: &Invocation, images: &[ImageCopies]) -> CliResult<Gath
                 found.insert(&image.image);
             }
             Err(error) if error.is_not_found() => {
-                exit::warn(&format!("WARNING: no node that is up has image {label}"));
+                exit::warn(&format!(
+                    "WARNING: no node that is up has image {label}, so it is left out"
+                ));
             }
             // One damaged image must not leave the volumes without a backup.
             Err(error) => {
                 exit::warn(&format!(
-                    "WARNING: failed to fetch image {label} to this manager: {error}"
+                    "WARNING: failed to fetch image {label} to this manager, so it is left out: {error}"
                 ));
                 if image.is_current {
                     incomplete.insert(image.service.clone());

@@ -54,6 +54,15 @@ const OWN_COMMANDS: [&str; 9] = [
     "swarm upgrade",
     "up",
 ];
+/// The flags that name a file which their command reads.
+const INPUT_FLAGS: [&str; 6] = [
+    "base",
+    "compose-file",
+    "env-file",
+    "file",
+    "passphrase-file",
+    "sign",
+];
 const OWN_GROUPS: [&str; 2] = ["alert", "compose"];
 /// The commands that Docker's settings say nothing about, and which must work whatever they name.
 const WITHOUT_DAEMON: [&str; 5] = [
@@ -133,11 +142,28 @@ pub(crate) fn resolution(command: &Command) -> Option<&'static str> {
     }
 }
 
+/// Refuses an output that is one of the command's inputs, which may be the only copy of a key.
+fn check_output(inv: &Invocation) -> CliResult {
+    let output = inv.flags.str("output");
+    let is_output = |input: &String| crate::sys::is_same_file(input.as_ref(), output.as_ref());
+    match INPUT_FLAGS
+        .iter()
+        .find(|flag| inv.flags.list(flag).iter().any(is_output))
+    {
+        Some(flag) => Err(format!(
+            "the output would replace {output}, which --{flag} names: give -o another name"
+        )
+        .into()),
+        None => Ok(()),
+    }
+}
+
 /// Does what precedes any command: it names the node, and learns that node's time.
 pub(crate) fn prepare(command: &Command, inv: &Invocation) -> CliResult {
     if command.names[0].starts_with("compose ") {
         super::compose::refuse_unsupported(command, inv)?;
     }
+    check_output(inv)?;
     let lists_all = is_among(command, &["container stats"]) && inv.operands.is_empty();
     if lists_all || is_among(command, &ON_ONE_NODE) {
         name_answering_node(inv)?;

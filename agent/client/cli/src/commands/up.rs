@@ -18,6 +18,7 @@ use skep_project::build::BuildPolicy;
 use skep_project::images::{ImagePolicy, PullPolicy};
 use skep_project::{Project, Reading};
 use skep_types::bundle::BundleOrigin;
+use skep_types::node::Node;
 use skep_types::service::Service;
 use skep_types::task::Task;
 use std::collections::BTreeSet;
@@ -178,8 +179,20 @@ fn down(inv: &Invocation) -> CliResult {
         .client
         .get_as(&stack::stack_query(&name).append_to("/tasks"))?;
     stack::remove_stacks(inv, std::slice::from_ref(&name), true)?;
-    super::compose::deployed::warn_of_absent_nodes(&nodes, tasks.iter());
+    warn_of_absent_nodes(&nodes, &tasks);
     exit::print_line(&format!(
         "Stack {name} is down. Its volumes stay on their nodes."
     ))
+}
+
+/// Warns of the nodes that have some of the `tasks`, and have not heard that those are to end.
+fn warn_of_absent_nodes(nodes: &[Node], tasks: &[Task]) {
+    for node in nodes.iter().filter(|node| node.status.state != "ready") {
+        if tasks.iter().any(|task| task.node_id == node.id.as_str()) {
+            exit::warn(&format!(
+                "WARNING: node {} is out of reach: if it is on, it runs its tasks until it returns",
+                node.description.hostname
+            ));
+        }
+    }
 }

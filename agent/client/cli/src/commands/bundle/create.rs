@@ -132,9 +132,8 @@ fn check_output(inv: &Invocation) -> CliResult {
     let Ok(replaced) = std::fs::canonicalize(output) else {
         return Ok(());
     };
-    let named = ["base", "sign", "passphrase-file"].map(|flag| inv.flags.str(flag));
     let stack_files = inv.operands.iter().map(String::as_str);
-    let mut inputs = archives(inv).chain(named).chain(stack_files);
+    let mut inputs = archives(inv).chain(stack_files);
     if inputs.any(|input| std::fs::canonicalize(input).is_ok_and(|input| input == replaced)) {
         Err(Exit::failure(format!(
             "the bundle would replace {output}, which it is made from: give -o another name"

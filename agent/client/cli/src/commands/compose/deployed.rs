@@ -6,7 +6,7 @@ use crate::args::command::Invocation;
 use crate::client::{Client, RequestResult, percent_encode};
 use crate::commands::service::is_terminal;
 use crate::commands::stack::stack_query;
-use crate::output::exit::{self, CliResult, Exit};
+use crate::output::exit::{CliResult, Exit};
 use skep_control::model::{ComposeNames, ONE_OFF_LABEL, STACK_LABEL, ServiceSpec, is_one_off};
 use skep_project::dependencies_first;
 use skep_types::container::ContainerInspect;
@@ -183,7 +183,7 @@ impl Deployed {
         let is_next_due = tasks
             .iter()
             .any(|task| is_wanted(task) && !is_terminal(&task.status.state));
-        let state = if has_process(task) && self.is_away(task) {
+        let state = if self.is_away(task) && (has_process(task) || is_next_due) {
             State::Dead
         } else if has_process(task) {
             State::Running
@@ -286,19 +286,4 @@ pub(super) fn ask_each<T: Sync, A: Send>(items: &[T], ask: impl Fn(&T) -> A + Sy
         });
     }
     answers
-}
-
-/// Warns of the nodes that have some of the `tasks`, and have not heard that those are to end.
-pub(crate) fn warn_of_absent_nodes<'a>(
-    nodes: &[Node],
-    tasks: impl Iterator<Item = &'a Task> + Clone,
-) {
-    for node in nodes.iter().filter(|node| node.status.state != "ready") {
-        if tasks.clone().any(|task| task.node_id == node.id.as_str()) {
-            exit::warn(&format!(
-                "WARNING: node {} is out of reach: if it is on, it runs its tasks until it returns",
-                node.description.hostname
-            ));
-        }
-    }
 }

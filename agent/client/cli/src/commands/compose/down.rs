@@ -4,7 +4,7 @@
 
 use super::DRY_RUN_FLAG;
 use super::deploy;
-use super::deployed::{Deployed, State, has_process, short_name, warn_of_absent_nodes};
+use super::deployed::{Deployed, State, has_process, short_name};
 use super::lifecycle::{self, TIMEOUT_FLAG, Timeout};
 use super::project::{Scope, full_name, say};
 use super::wait::Reasons;
@@ -102,7 +102,8 @@ fn down(inv: &Invocation) -> CliResult {
             left.join(", ")
         ));
     }
-    remove_volumes(inv, &volumes)
+    remove_volumes(inv, &volumes)?;
+    lifecycle::confirm_stops(inv, &deployed.containers(&services))
 }
 
 fn remove(inv: &Invocation) -> CliResult {
@@ -131,7 +132,8 @@ fn remove(inv: &Invocation) -> CliResult {
         volumes = volumes_of(inv, &mut scope, &services, false)?;
     }
     remove_services(inv, &scope.name, &deployed, &services)?;
-    remove_volumes(inv, &volumes)
+    remove_volumes(inv, &volumes)?;
+    lifecycle::confirm_stops(inv, &deployed.containers(&services))
 }
 
 /// Removes services, each before those that it needs, and waits until their containers have stopped.
@@ -156,25 +158,24 @@ pub(super) fn remove_services(
             .client
             .get_as(&stack_query(project).append_to("/tasks"))?;
         let running = tasks.iter().filter(is_own).filter(|task| has_process(task));
-        if running.clone().all(|task| deployed.is_away(task)) {
-            break;
+        if running.clone().next().is_none() {
+            return Ok(());
         }
-        if reasons.is_stalled() {
-            let nodes = deploy::target::nodes(&inv.client)?;
-            if nodes.iter().any(|node| node.status.state != "ready") {
-                warn_of_absent_nodes(&nodes, running);
-                return Ok(());
-            }
+        let nodes = deploy::target::nodes(&inv.client)?;
+        let is_up = |task: &&Task| {
+            let mut ready = nodes.iter().filter(|node| node.status.state == "ready");
+            ready.any(|node| node.id.as_str() == task.node_id)
+        };
+        match running.filter(is_up).count() {
+            0 => return Ok(()),
+            count => reasons.show(
+                project,
+                &format!("waiting for {count} of its containers to stop"),
+            ),
         }
-        reasons.show(
-            project,
-            &format!("waiting for {} of its containers to stop", running.count()),
-        );
         timeout.enforce(inv, &containers)?;
         reasons.pause();
     }
-    warn_of_absent_nodes(&deployed.nodes, deployed.tasks.iter().filter(is_own));
-    Ok(())
 }
 
 fn remove_other_objects(inv: &Invocation, project: &str) -> CliResult {
@@ -300,7 +301,10 @@ fn remove_volume(inv: &Invocation, volume: &Location) -> RequestResult<()> {
         };
         match removed {
             Err(error) if error.status == Some(409) && began.elapsed() < RELEASE_TIME => {
-                reasons.show(&volume.name, &error.message);
+                reasons.show(
+                    &volume.name,
+                    "waiting for its node to remove the containers",
+                );
                 reasons.pause();
             }
             Err(error) if !error.is_not_found() => return Err(error),

@@ -4,11 +4,12 @@
 //! may. The services are changed in the order of `depends_on`, and each node keeps that order.
 
 use super::DRY_RUN_FLAG;
-use super::deployed::{Container, Deployed, State, ask_each, warn_of_absent_nodes};
+use super::deployed::{Container, Deployed, State, ask_each};
 use super::project::{Scope, announce, say, with_dependencies};
 use super::wait::{self, Until};
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::Query;
+use crate::commands::service::Interrupt;
 use crate::commands::service::target::update_spec;
 use crate::output::exit::{self, CliResult, Exit};
 use skep_control::model::{ServiceSpec, is_one_off};
@@ -108,16 +109,21 @@ pub(super) fn replace_tasks(spec: &mut ServiceSpec) {
     *count = count.wrapping_add(1);
 }
 
+/// Returns true if all containers of a service have exited by themselves.
+pub(super) fn has_exited(deployed: &Deployed, service: &Service) -> bool {
+    let containers = deployed.containers_of(service);
+    !service.spec.mode.is_job()
+        && !containers.is_empty()
+        && containers
+            .iter()
+            .all(|container| container.state == State::Exited)
+}
+
 /// Starts a service that is stopped, or whose containers have all exited.
 pub(super) fn revive(inv: &Invocation, deployed: &Deployed, service: &Service) -> CliResult {
-    let containers = deployed.containers_of(service);
-    let has_exited = |container: &Container<'_>| container.state == State::Exited;
     if service.spec.stopped_replicas().is_some() {
         update(inv, "Starting", service, ServiceSpec::start)
-    } else if !service.spec.mode.is_job()
-        && !containers.is_empty()
-        && containers.iter().all(has_exited)
-    {
+    } else if has_exited(deployed, service) {
         update(inv, "Starting", service, replace_tasks)
     } else {
         Ok(())
@@ -131,6 +137,17 @@ pub(super) fn settle(
     project: &str,
     services: &[&Service],
     old: &[Container<'_>],
+) -> CliResult {
+    settle_unless(inv, project, services, old, &Interrupt::install(true)?)
+}
+
+/// Like [`settle`], but fails at an `interrupt`.
+pub(super) fn settle_unless(
+    inv: &Invocation,
+    project: &str,
+    services: &[&Service],
+    old: &[Container<'_>],
+    interrupt: &Interrupt,
 ) -> CliResult {
     if inv.flags.bool("dry-run") {
         return Ok(());
@@ -146,6 +163,9 @@ pub(super) fn settle(
     };
     let mut timeout = Timeout::start(inv);
     wait::services(inv, project, &names, until, &mut || {
+        if interrupt.is_pressed() {
+            return Err(Exit::quiet(130));
+        }
         timeout.enforce(inv, old)
     })
 }
@@ -240,11 +260,7 @@ fn start(inv: &Invocation) -> CliResult {
 }
 
 /// Stops services, each before those that it needs, without waiting.
-pub(super) fn order_stops(
-    inv: &Invocation,
-    deployed: &Deployed,
-    services: &[&Service],
-) -> CliResult {
+fn order_stops(inv: &Invocation, services: &[&Service]) -> CliResult {
     let is_unstoppable = |service: &&&Service| service.spec.mode.replicated.is_none();
     if let Some(service) = services.iter().find(is_unstoppable) {
         return Err(Exit::failure(format!(
@@ -256,19 +272,48 @@ pub(super) fn order_stops(
     for service in services.iter().rev() {
         update(inv, "Stopping", service, ServiceSpec::stop)?;
     }
-    let tasks: Vec<_> = services
-        .iter()
-        .flat_map(|service| deployed.tasks_of(service))
-        .collect();
-    warn_of_absent_nodes(&deployed.nodes, tasks.into_iter());
     Ok(())
+}
+
+/// Fails if one of the `containers`, which were to stop, is on a node that cannot say so.
+pub(super) fn confirm_stops(inv: &Invocation, containers: &[Container<'_>]) -> CliResult {
+    if inv.flags.bool("dry-run") {
+        return Ok(());
+    }
+    let nodes = super::deploy::target::nodes(&inv.client)?;
+    let is_unconfirmed = |container: &&Container<'_>| {
+        let own = nodes
+            .iter()
+            .find(|node| node.id.as_str() == container.task.node_id);
+        !matches!(container.state, State::Exited | State::Created)
+            && own.is_some_and(|node| node.status.state != "ready")
+    };
+    let failures = containers.iter().filter(is_unconfirmed).map(|container| {
+        format!(
+            "{} may still run, because node {} is out of reach: it stops when that node returns",
+            container.name,
+            container.hostname()
+        )
+    });
+    Exit::from_failures(failures.collect())
+}
+
+/// Stops services, and returns when their containers have stopped.
+pub(super) fn stop_services(
+    inv: &Invocation,
+    project: &str,
+    deployed: &Deployed,
+    services: &[&Service],
+) -> CliResult {
+    let containers = deployed.containers(services);
+    order_stops(inv, services)?;
+    settle(inv, project, services, &containers)?;
+    confirm_stops(inv, &containers)
 }
 
 fn stop(inv: &Invocation) -> CliResult {
     let (scope, deployed) = open(inv, &inv.operands)?;
-    let services = deployed.in_scope(&scope);
-    order_stops(inv, &deployed, &services)?;
-    settle(inv, &scope.name, &services, &deployed.containers(&services))
+    stop_services(inv, &scope.name, &deployed, &deployed.in_scope(&scope))
 }
 
 fn restart(inv: &Invocation) -> CliResult {
@@ -313,7 +358,7 @@ fn kill(inv: &Invocation) -> CliResult {
             inv.client.get_text(&container.path("/top"))?;
         }
         // Otherwise the node would start the next container at once.
-        order_stops(inv, &deployed, &services)?;
+        order_stops(inv, &services)?;
     }
     if inv.flags.bool("dry-run") {
         return Ok(());
@@ -322,5 +367,5 @@ fn kill(inv: &Invocation) -> CliResult {
     if ends {
         settle(inv, &scope.name, &services, &[])?;
     }
-    Ok(())
+    confirm_stops(inv, &containers)
 }

@@ -153,7 +153,10 @@ pub(super) fn follow_in_background(
                 .as_mut()
                 .map_or(Ok(()), |printer| printer.print(line))
         };
-        if let Err(error) = slot_logs::read(&client, &services, &selection, &mut print) {
+        // The end of the process closes the connection too.
+        if let Err(error) = slot_logs::read(&client, &services, &selection, &mut print)
+            && lock(&printer).is_some()
+        {
             exit::warn(&format!("WARNING: the logs have ended: {}", error.message));
         }
     });

@@ -7,7 +7,7 @@
 
 mod config;
 pub(super) mod deploy;
-pub(super) mod deployed;
+mod deployed;
 mod down;
 mod events;
 mod inside;

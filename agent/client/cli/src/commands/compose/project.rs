@@ -33,7 +33,7 @@ fn read(inv: &Invocation, named: &[String], is_quiet: bool) -> CliResult<(Projec
         interpolates: !inv.flags.bool("no-interpolate"),
         is_quiet,
         named_services: named,
-        names_default_files: false,
+        explains_choices: false,
         ..stack::reading(inv)
     };
     let project = Project::load(inv.flags.list("file"), requested_name(inv)?, reading)?;

@@ -5,7 +5,7 @@
 //! of the last deploy. The leader holds its task until this client has attached.
 
 use super::deploy::{self, Options};
-use super::deployed::{Deployed, container_id, has_process};
+use super::deployed::{Deployed, State, container_id, has_process};
 use super::project::{full_name, is_quiet};
 use super::up::{self, IMAGE_FLAGS};
 use super::wait::Reasons;
@@ -83,6 +83,7 @@ fn run(inv: &Invocation) -> CliResult {
     let (mut project, mut target) = up::open(inv, &inv.operands[..1])?;
     let name = target.stack.clone();
     let key = add_one_off(inv, &mut project, &name, has_stdin, has_tty)?;
+    stay_beside_source(inv, &mut project, &name, &key)?;
     let one_off = full_name(&name, &key);
     let options: Options = up::options(inv, BTreeSet::from([one_off.clone()]))?;
     let mut screen = Screen::for_compose(&inv.client, is_quiet(inv));
@@ -109,6 +110,8 @@ fn execute(
     has_stdin: bool,
     has_tty: bool,
 ) -> CliResult<CliResult> {
+    // From here on, Ctrl-C must not leave the one-off behind.
+    let signals = Signals::block_all()?;
     let deployed = Deployed::of_project(&inv.client, project)?;
     let changes = outcome
         .accepted
@@ -122,7 +125,9 @@ fn execute(
         }
     }
     let service: Service = inv.client.get_as(&path(one_off, ""))?;
-    let ready = wait_for_task(inv, project, &service, |task| task.status.state == "ready")?;
+    let ready = wait_for_task(inv, project, &service, Some(&signals), |task| {
+        task.status.state == "ready"
+    })?;
     let release = || -> CliResult {
         let service: Service = inv.client.get_as(&path(one_off, ""))?;
         let mut spec = service.spec.clone();
@@ -136,14 +141,13 @@ fn execute(
             has_process(task)
                 || matches!(&*task.status.state, "complete" | "failed") && !has_failed_to_start
         };
-        wait_for_task(inv, project, &service, has_started).map(drop)
+        wait_for_task(inv, project, &service, None, has_started).map(drop)
     };
     if inv.flags.bool("detach") {
         release()?;
         let name = super::deployed::container_name(&service.spec, 1);
         return Ok(exit::print_line(&name));
     }
-    let signals = Signals::block_all()?;
     let attached = AttachedRun::begin(
         &inv.client,
         container_id(&ready),
@@ -155,11 +159,13 @@ fn execute(
     Ok(attached.finish(&inv.client))
 }
 
-/// Waits until the one-off's task is as `is_wanted` asks, and shows what it waits for.
+/// Waits until the one-off's task is as `is_wanted` asks, and shows what it waits for. One of the
+/// `signals` ends the wait.
 fn wait_for_task(
     inv: &Invocation,
     project: &str,
     service: &Service,
+    signals: Option<&Signals>,
     is_wanted: impl Fn(&Task) -> bool,
 ) -> CliResult<Task> {
     let name = &service.spec.name;
@@ -169,6 +175,12 @@ fn wait_for_task(
     let needed = needed_services(&service.spec.labels);
     let mut reasons = Reasons::new(inv);
     loop {
+        if let Some(signal) = signals.and_then(Signals::pending_end) {
+            return Err(Exit::with_code(
+                128 + signal as u8,
+                "the command has not run",
+            ));
+        }
         let tasks: Vec<Task> = inv.client.get_as(&tasks_path)?;
         let Some(task) = tasks.into_iter().max_by_key(|task| task.created_at) else {
             reasons.pause();
@@ -238,6 +250,29 @@ fn add_one_off(
     apply_flags(inv, &mut service)?;
     services.insert(key.clone(), service);
     Ok(key)
+}
+
+/// Ties a one-off that has mounts to the node on which its service runs. Other nodes may have volumes
+/// of the same names, with other data.
+fn stay_beside_source(inv: &Invocation, project: &mut Project, name: &str, key: &str) -> CliResult {
+    let services = &mut project.loaded.stack.services;
+    let Some(one_off) = services
+        .get_mut(key)
+        .filter(|one_off| !one_off.volumes.0.is_empty())
+    else {
+        return Ok(());
+    };
+    let deployed = Deployed::of_project(&inv.client, name)?;
+    let source = deployed.service(&full_name(name, &inv.operands[0]));
+    let containers = source.map_or_else(Vec::new, |source| deployed.containers_of(source));
+    if let Some(container) = containers
+        .iter()
+        .find(|container| container.state == State::Running)
+    {
+        let constraint = format!("node.id=={}", container.task.node_id);
+        one_off.deploy.placement.constraints.push(constraint);
+    }
+    Ok(())
 }
 
 /// Takes from a service's copy all that belongs to the service alone, or that would run it again.
@@ -312,6 +347,9 @@ fn apply_flags(inv: &Invocation, service: &mut compose::Service) -> CliResult {
         .retain(|capability| !flags.list("cap-drop").contains(capability));
     service.cap_add.extend_from_slice(flags.list("cap-add"));
     service.cap_drop.extend_from_slice(flags.list("cap-drop"));
+    if flags.bool("no-deps") {
+        service.deploy.labels.0.remove(DEPENDS_LABEL);
+    }
     if !flags.bool("service-ports") {
         service.ports.0.clear();
     }

@@ -210,18 +210,48 @@ fn set_scales(project: &mut Project, scales: &[(String, u64)]) -> CliResult {
     Ok(())
 }
 
-/// Deploys, and returns when the selected services run. Returns their full names.
+/// Deploys, and returns when the selected services run. Ctrl-C ends this process as it ends any
+/// other. The leader then goes on, and rolls back by itself.
 pub(super) fn converge(
     inv: &Invocation,
     project: Project,
     target: &mut Target,
     options: &Options,
     recreates: &dyn Fn(&str) -> bool,
-) -> CliResult<BTreeSet<String>> {
+) -> CliResult {
+    deploy_and_wait(inv, project, target, options, recreates, false).map(drop)
+}
+
+/// The services that a deploy was about.
+struct Started {
+    /// Their full names.
+    services: BTreeSet<String>,
+    interrupt: Interrupt,
+}
+
+/// With `takes_interrupt`, a Ctrl-C after the leader has accepted the deploy only ends the wait.
+fn deploy_and_wait(
+    inv: &Invocation,
+    project: Project,
+    target: &mut Target,
+    options: &Options,
+    recreates: &dyn Fn(&str) -> bool,
+    takes_interrupt: bool,
+) -> CliResult<Started> {
     let name = target.stack.clone();
     let before = Deployed::of_project(&inv.client, &name)?;
     let mut screen = Screen::for_compose(&inv.client, is_quiet(inv));
+    let is_touched = |service: &&Service| {
+        recreates(&service.spec.name) || lifecycle::has_exited(&before, service)
+    };
+    let touched = before.services.iter().filter(is_touched);
+    screen.expect_restarts(touched.map(|service| service.spec.name.clone()).collect());
     let outcome = deploy::run(inv, project, target, options, &mut screen)?;
+    let started = Started {
+        services: outcome.selected.clone(),
+        interrupt: Interrupt::install(!takes_interrupt)?,
+    };
+    let interrupt = &started.interrupt;
     let changes = outcome
         .accepted
         .iter()
@@ -243,7 +273,7 @@ pub(super) fn converge(
         }
     }
     if options.images.is_dry_run {
-        return Ok(outcome.selected);
+        return Ok(started);
     }
     let names = services
         .iter()
@@ -255,23 +285,33 @@ pub(super) fn converge(
         .accepted
         .as_ref()
         .and_then(|accepted| accepted.revision);
-    // Only this client knows of a timeout, and the leader's verdict still follows.
-    if revision.is_none() || inv.flags.changed("timeout") {
-        lifecycle::settle(inv, &name, &services, &before.containers(&replaced))?;
-    }
-    if let Some(revision) = revision {
+    let wait = || {
+        // Only this client knows of a timeout, and the leader's verdict still follows.
+        if revision.is_none() || inv.flags.changed("timeout") {
+            lifecycle::settle_unless(
+                inv,
+                &name,
+                &services,
+                &before.containers(&replaced),
+                interrupt,
+            )?;
+        }
+        let Some(revision) = revision else {
+            return Ok(());
+        };
         let mut follower = Follower::new(&name, revision, names, false);
         if !inv.flags.bool("wait") {
             follower = follower.until_started();
         }
         screen.set_deadline(wait::deadline(inv));
-        // Ctrl-C ends this process as it ends any other. The leader goes on, and rolls back by itself.
-        screen.follow_with(&name, follower, &Interrupt::install(true)?)?;
+        screen.follow_with(&name, follower, interrupt)?;
         // The verdict does not wait for the containers that were scaled away.
-        let names: Vec<String> = outcome.selected.iter().cloned().collect();
-        wait::services(inv, &name, &names, wait::Until::Settled, &mut || Ok(()))?;
+        lifecycle::settle_unless(inv, &name, &services, &[], interrupt)
+    };
+    match wait() {
+        Err(error) if !interrupt.is_pressed() => Err(error),
+        _ => Ok(started),
     }
-    Ok(outcome.selected)
 }
 
 fn up(inv: &Invocation) -> CliResult {
@@ -294,29 +334,30 @@ fn up(inv: &Invocation) -> CliResult {
         }
     };
     let began = time::now().seconds;
-    let selected = converge(inv, project, &mut target, &options, &recreates)?;
+    let attaches = !flags.bool("detach") && !flags.bool("wait");
+    let started = deploy_and_wait(inv, project, &mut target, &options, &recreates, attaches)?;
     if options.images.is_dry_run {
         return Ok(());
     }
     for line in urls::lines(&inv.client, &name).iter().skip(1) {
         project::say(inv, line);
     }
-    if flags.bool("detach") || flags.bool("wait") {
+    if !attaches {
         return Ok(());
     }
-    attach(inv, &name, &selected, began, watcher)
+    attach(inv, &name, &started, began, watcher)
 }
 
 /// Follows the logs since the second `began`, until the services have exited. Ctrl-C stops them.
 fn attach(
     inv: &Invocation,
     project: &str,
-    selected: &BTreeSet<String>,
+    started: &Started,
     began: i64,
     mut watcher: Option<watch::Watcher>,
 ) -> CliResult {
     let flags = &inv.flags;
-    let interrupt = Interrupt::install(false)?;
+    let selected = &started.services;
     let mut followed = full_names(project, flags.list("attach"));
     if followed.is_empty() && !flags.bool("attach-dependencies") {
         followed = full_names(project, &inv.operands);
@@ -335,7 +376,7 @@ fn attach(
     exit::warn("Following the logs. Ctrl-C stops the services: -d leaves them running.");
     let deployed = Deployed::of_project(&inv.client, project)?;
     let printer = logs::follow_in_background(inv, own(&deployed, &followed), began);
-    while !interrupt.is_pressed() {
+    while !started.interrupt.is_pressed() {
         if let Some(watcher) = &mut watcher {
             watcher.step(inv)?;
             continue;
@@ -357,8 +398,7 @@ fn attach(
     let deployed = Deployed::of_project(&inv.client, project)?;
     let services = own(&deployed, selected);
     let services: Vec<&Service> = services.iter().collect();
-    lifecycle::order_stops(inv, &deployed, &services)?;
-    lifecycle::settle(inv, project, &services, &deployed.containers(&services))?;
+    lifecycle::stop_services(inv, project, &deployed, &services)?;
     printer.finish()?;
     Err(Exit::quiet(130))
 }
@@ -375,7 +415,7 @@ fn scale(inv: &Invocation) -> CliResult {
     let (mut project, mut target) = open(inv, &named)?;
     set_scales(&mut project, &scales)?;
     let options = options(inv, full_names(&target.stack, &named))?;
-    converge(inv, project, &mut target, &options, &|_| false).map(drop)
+    converge(inv, project, &mut target, &options, &|_| false)
 }
 
 /// An operator may scale a service as it runs, and may not deploy the files.

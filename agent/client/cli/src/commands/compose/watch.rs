@@ -164,7 +164,7 @@ fn redeploy(inv: &Invocation, service: &str, builds: bool) -> CliResult {
     if builds {
         options.images.build = BuildPolicy::Always;
     }
-    up::converge(inv, project, &mut target, &options, &|_| !builds).map(drop)
+    up::converge(inv, project, &mut target, &options, &|_| !builds)
 }
 
 impl Watch {

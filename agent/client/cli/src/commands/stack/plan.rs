@@ -1,14 +1,16 @@
 //! Writes the leader's plan for a deploy as lines.
 
 use skep_control::model::stack::{ServiceAction, ServiceChange};
+use std::collections::BTreeSet;
 
 /// Returns a line for each service that changes, with its differences below it, and one line for
-/// all others.
-pub(super) fn lines(changes: &[ServiceChange]) -> Vec<String> {
+/// all others that are not `restarted`.
+pub(super) fn lines(changes: &[ServiceChange], restarted: &BTreeSet<String>) -> Vec<String> {
     let mut lines = Vec::new();
     let mut unchanged = Vec::new();
     for change in changes {
         let verb = match change.action {
+            ServiceAction::Keep if restarted.contains(&change.service) => continue,
             ServiceAction::Keep => {
                 unchanged.push(change.service.as_str());
                 continue;

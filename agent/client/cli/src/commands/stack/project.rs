@@ -22,7 +22,7 @@ pub(crate) fn reading(inv: &Invocation) -> Reading<'_> {
         is_quiet: false,
         leaves_site_variables: false,
         named_services: &[],
-        names_default_files: true,
+        explains_choices: true,
         env_files: inv.flags.list("env-file"),
         dir: inv.flags.get("project-directory"),
         profiles: inv.flags.list("profile"),

@@ -14,6 +14,7 @@ use skep_control::model::TaskId;
 use skep_control::model::stack::StackReport;
 use skep_types::bundle::{DeployEvent, Failure};
 use skep_types::stack::Stack;
+use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
@@ -33,6 +34,8 @@ pub(crate) struct Screen<'a> {
     uses_stderr: bool,
     /// When it stops waiting for a verdict.
     deadline: Option<Instant>,
+    /// The services that the command restarts by itself, which the plan must not call unchanged.
+    restarted: BTreeSet<String>,
     progress: progress::Display,
     /// Of the task that failed last. They are read at once, because a rollback may remove the task.
     last_lines: String,
@@ -46,6 +49,7 @@ impl<'a> Screen<'a> {
             shows_plan: false,
             uses_stderr: false,
             deadline: None,
+            restarted: BTreeSet::new(),
             progress: progress::Display::default(),
             last_lines: String::new(),
         }
@@ -64,6 +68,10 @@ impl<'a> Screen<'a> {
             uses_stderr: true,
             ..Self::for_up(client)
         }
+    }
+
+    pub(crate) fn expect_restarts(&mut self, services: BTreeSet<String>) {
+        self.restarted = services;
     }
 
     pub(crate) fn set_deadline(&mut self, deadline: Option<Instant>) {
@@ -89,7 +97,7 @@ impl<'a> Screen<'a> {
     pub(crate) fn show_report(&self, report: &StackReport) -> CliResult {
         // A leader before 0.4.0 makes no plan.
         let lines = if self.shows_plan && (self.uses_stderr || !report.changes.is_empty()) {
-            super::plan::lines(&report.changes)
+            super::plan::lines(&report.changes, &self.restarted)
         } else {
             report.actions.clone()
         };
@@ -178,7 +186,10 @@ impl<'a> Screen<'a> {
                 None => return Ok(true),
             }
         }
-        exit::print_line("Operation continuing in background.")?;
+        // `compose up` goes on to stop the services.
+        if !self.uses_stderr {
+            exit::print_line("Operation continuing in background.")?;
+        }
         Ok(false)
     }
 

@@ -71,6 +71,18 @@ impl Signals {
         Self::block(FORWARDED)
     }
 
+    /// Returns a signal that is waiting, and that would end the process if it were not blocked.
+    pub(crate) fn pending_end(&self) -> Option<i32> {
+        let mut pending = self.set;
+        // SAFETY: the set is initialised, and sigpending only overwrites it.
+        unsafe { libc::sigpending(&mut pending) };
+        // SAFETY: the set is initialised.
+        let is_pending = |signal: &i32| unsafe { libc::sigismember(&pending, *signal) } == 1;
+        [SIGINT, SIGTERM, SIGHUP, SIGQUIT]
+            .into_iter()
+            .find(is_pending)
+    }
+
     /// Waits for the next signal.
     pub(crate) fn next(&mut self) -> io::Result<i32> {
         let mut signal = 0;

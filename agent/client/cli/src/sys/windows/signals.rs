@@ -42,6 +42,10 @@ impl Signals {
         Self::block(&[SIGINT, SIGWINCH])
     }
 
+    pub(crate) fn pending_end(&self) -> Option<i32> {
+        IS_INTERRUPTED.load(Ordering::SeqCst).then_some(SIGINT)
+    }
+
     pub(crate) fn next(&mut self) -> io::Result<i32> {
         while !IS_INTERRUPTED.swap(false, Ordering::SeqCst) {
             let size = self.size.and_then(|_| terminal_size());
