@@ -165,7 +165,7 @@ fn a_board_stops_and_boots_in_order_and_leaves_a_stopped_service_stopped() {
         format!(
             "image: busybox, restart: always, volumes: ['journal:/journal'], command: [sh, -c, \
              'trap \"{before_stop}; echo {name} stops >>/journal/lines; exit\" TERM; {before_start}; \
-             echo {name} starts >>/journal/lines; touch /ready; sleep 1d & wait']"
+             echo {name} starts | tee -a /journal/lines; touch /ready; sleep 1d & wait']"
         )
     };
     let project = format!(
@@ -196,6 +196,10 @@ volumes: {{journal: }}",
     owner.cluster[0].start_agent();
     expect(&owner, "\ndb starts\nweb starts");
     assert_eq!(owner.skep("compose ps --services").ok(), "db\nweb");
+    assert_eq!(
+        owner.skep("compose logs --no-log-prefix db").lines(),
+        ["db starts"; 3]
+    );
     let status = until("all is well", || {
         Some(owner.skep("status")).filter(|status| status.code == 0)
     });
@@ -333,9 +337,11 @@ fn a_stop_that_no_node_confirms_is_no_success() {
     let mut owner = owner_of(1, &format!("services: {{db: {{{SLEEP}, {placement}}}}}"));
     owner.skep("compose up -d").ok();
     owner.cluster[1].power_off();
-    owner
-        .skep("compose stop")
-        .fails_with("shop-db-1 may still run");
+    for verb in ["stop", "down"] {
+        owner
+            .skep(&format!("compose {verb}"))
+            .fails_with("shop_db may still run");
+    }
 }
 
 #[test]
@@ -364,4 +370,25 @@ fn an_interrupted_wait_leaves_nothing_running() {
         );
         assert!(!owner.skep("service ls").ok().contains("-run-"));
     }
+}
+
+#[test]
+fn a_sidecar_that_restarts_with_its_owner_fails_no_release() {
+    let project = |version: u32| {
+        format!(
+            "services:
+  vpn: {{{SLEEP}, environment: [VERSION={version}]}}
+  side: {{{SLEEP}, network_mode: 'service:vpn'}}"
+        )
+    };
+    let owner = owner_of(0, &project(1));
+    owner.skep("compose up -d --wait").ok();
+    owner.write("compose.yaml", &project(2));
+    owner.skep("compose up -d --wait").ok();
+    let tasks = owner.skep("service ps --no-trunc shop_side");
+    assert!(
+        tasks.ok().contains("whose namespace it had joined"),
+        "{tasks}"
+    );
+    assert!(!tasks.out.contains("Failed"), "{tasks}");
 }

@@ -172,3 +172,16 @@ fn a_registry_serves_one_platform_and_nothing_twice() {
     pair.agree(&["up -d --pull always"]);
     assert_eq!(counts(&pair), [2, 7]);
 }
+
+#[test]
+fn what_cannot_work_fails() {
+    let mut pair = Pair::new(1);
+    let volume = "services: {db: {IMAGE(db), IDLE, volumes: ['data:/data']}}\nvolumes: {data: {external: true}}";
+    pair.write("compose.yaml", volume);
+    pair.agree(&["up -d"]);
+    pair.write(
+        "compose.yaml",
+        "services: {web: {IMAGE(app), command: ['true']}}",
+    );
+    pair.agree(&["up -d --wait"]);
+}

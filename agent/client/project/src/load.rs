@@ -1,6 +1,7 @@
 //! Finds and reads a stack's files, with the environment and the files that they name.
 
 use crate::{Error, Result, warn};
+use skep_base::files::is_same_file;
 use skep_control::compose::{
     self, ComposeError, Dialect, Draft, FILE_BYTES_MAX, File, Header, Loaded, PROFILES,
     Surroundings,
@@ -23,6 +24,8 @@ pub struct Project {
     pub name: Option<String>,
     /// The files of variables that were read for it.
     pub env_files: Vec<PathBuf>,
+    /// Its stack files, and the files that were read with them.
+    sources: Vec<PathBuf>,
     /// The profiles of each service that has any, whether or not one is active.
     pub profiles: BTreeMap<String, Vec<String>>,
     /// The images whose names skep has made up, for services with `build` and no `image`.
@@ -129,7 +132,9 @@ impl Project {
         let env_files = named
             .chain(chosen_env_files.iter().map(PathBuf::from))
             .collect();
+        let names = files.iter().map(|file| &file.name).chain(texts.keys());
         Ok(Self {
+            sources: names.map(PathBuf::from).chain([dir.join(".env")]).collect(),
             loaded,
             dir,
             name,
@@ -137,6 +142,25 @@ impl Project {
             profiles,
             unnamed_images: Vec::new(),
         })
+    }
+
+    /// Fails if `output` is a file that the project is made from.
+    pub fn check_output(&self, output: &Path) -> Result {
+        let stack = &self.loaded.stack;
+        let contents = stack.secrets.values().chain(stack.configs.values());
+        let sources = self
+            .sources
+            .iter()
+            .chain(&self.env_files)
+            .map(PathBuf::as_path);
+        let mut inputs = sources.chain(contents.map(|content| Path::new(&content.file)));
+        if inputs.any(|input| is_same_file(input, output)) {
+            return Err(Error::new(format!(
+                "the output would replace {}, which the project is made from: give -o another name",
+                output.display()
+            )));
+        }
+        Ok(())
     }
 }
 

@@ -123,7 +123,9 @@ pub(crate) fn exit_observation(container: &Container, at_boot: bool) -> Option<O
             task: task.clone(),
             code: state.exit_code,
             oom: state.oom_killed,
-            message: if state.started_at.is_never() {
+            message: if state.started_at.is_never()
+                || state.error == skep_control::model::OWNER_EXITED_ERROR
+            {
                 state.error.clone()
             } else {
                 String::new()

@@ -10,6 +10,9 @@ pub const NODE_DOWN_ERROR: &str = "task: the node went down while it ran";
 
 /// Prefix of the error of a task whose container never started.
 pub const START_FAILED_PREFIX: &str = "starting container failed";
+/// Why the node has stopped a task that had joined the namespace of another service's task.
+#[doc(hidden)]
+pub const OWNER_EXITED_ERROR: &str = "the container whose namespace it had joined has exited";
 
 /// Prefix of the error of a task whose template could not be expanded.
 pub(crate) const EXPANSION_ERROR_PREFIX: &str = "expanding ";

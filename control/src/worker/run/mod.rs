@@ -477,6 +477,14 @@ impl Run {
                 self.on_health(at, health);
             }
             Observation::Health { health, .. } => self.on_health(at, health),
+            // The owner's restart is no failure of this task, and must not fail its release.
+            Observation::Exited { code, message, .. } if message == OWNER_EXITED_ERROR => {
+                let policy = self.assigned.task.restart_policy.as_ref();
+                if restart::allows_restart(policy, TaskState::Failed, &[], at.now) {
+                    self.restart_reason = Some(message);
+                }
+                self.on_exited(at, code, false, "");
+            }
             Observation::Exited {
                 code, oom, message, ..
             } => self.on_exited(at, code, oom, &message),

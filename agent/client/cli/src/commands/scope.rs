@@ -146,6 +146,12 @@ pub(crate) fn resolution(command: &Command) -> Option<&'static str> {
 fn check_output(inv: &Invocation) -> CliResult {
     let output = inv.flags.str("output");
     let is_output = |input: &String| crate::sys::is_same_file(input.as_ref(), output.as_ref());
+    if std::path::Path::new(output).is_file() && is_output(&"/dev/stdin".to_owned()) {
+        return Err(format!(
+            "the output would replace {output}, which is standard input: give -o another name"
+        )
+        .into());
+    }
     match INPUT_FLAGS
         .iter()
         .find(|flag| inv.flags.list(flag).iter().any(is_output))

@@ -46,7 +46,7 @@ impl Executor {
             if *has_lost_owner.get_mut() {
                 // A clean exit would count as the task's completion.
                 exit.code = EXIT_TERMINATED;
-                exit.error = "the container whose namespace it had joined has exited".into();
+                exit.error = skep_control::model::OWNER_EXITED_ERROR.into();
             }
             executor.handle_exit(container, exit, root).await;
         })

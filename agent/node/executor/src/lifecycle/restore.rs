@@ -130,6 +130,11 @@ impl Executor {
                     container: id,
                 }),
                 Some(task) if cut_off || lost.iter().any(|lost| lost.id == id) => {
+                    // The engine's record may predate the container, whose log belongs to the task.
+                    observations.push(Observation::Prepared {
+                        task: task.clone(),
+                        container: id,
+                    });
                     observations.push(Observation::Lost { task });
                 }
                 None if auto_remove => self.remove_later(container),

@@ -41,6 +41,7 @@ q quiet bool Only check
 fn run(inv: &Invocation) -> CliResult {
     let flags = &inv.flags;
     let (mut project, name) = project::load(inv, &inv.operands, false)?;
+    project.check_output(flags.str("output").as_ref())?;
     let mut printed = project.loaded.stack.clone();
     if !printed.services.is_empty() {
         deploy::prepare(&mut project, &name)?;
@@ -91,13 +92,18 @@ fn run(inv: &Invocation) -> CliResult {
             .keys()
             .map(|key| &project.loaded.stack.services[key]);
         // Compose prints a line for each service, also where they share an image.
-        return named
-            .map(|service| service.image.as_str())
-            .try_for_each(exit::print_line);
+        return write_lines(inv, named.map(|service| service.image.as_str()));
     } else {
         return print_project(inv, &name, &printed);
     };
-    names.into_iter().try_for_each(exit::print_line)
+    write_lines(inv, names.into_iter())
+}
+
+fn write_lines<'a>(inv: &Invocation, lines: impl Iterator<Item = &'a str>) -> CliResult {
+    write(
+        inv,
+        &lines.flat_map(|line| [line, "\n"]).collect::<String>(),
+    )
 }
 
 fn print_project(inv: &Invocation, name: &str, stack: &skep_control::compose::Stack) -> CliResult {
@@ -110,11 +116,17 @@ fn print_project(inv: &Invocation, name: &str, stack: &skep_control::compose::St
         }
         other => return Err(format!("invalid --format {other:?}: use yaml or json").into()),
     };
+    if inv.flags.bool("quiet") {
+        return Ok(());
+    }
+    write(inv, &text)
+}
+
+fn write(inv: &Invocation, text: &str) -> CliResult {
     match inv.flags.get("output") {
-        _ if inv.flags.bool("quiet") => Ok(()),
         Some(path) => {
             draft::write_with(Path::new(path), |file| Ok(file.write_all(text.as_bytes())?))
         }
-        None => exit::print(&text),
+        None => exit::print(text),
     }
 }

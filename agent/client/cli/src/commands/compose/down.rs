@@ -103,7 +103,7 @@ fn down(inv: &Invocation) -> CliResult {
         ));
     }
     remove_volumes(inv, &volumes)?;
-    lifecycle::confirm_stops(inv, &deployed.containers(&services))
+    lifecycle::confirm_stops(inv, &deployed, &services)
 }
 
 fn remove(inv: &Invocation) -> CliResult {
@@ -133,7 +133,7 @@ fn remove(inv: &Invocation) -> CliResult {
     }
     remove_services(inv, &scope.name, &deployed, &services)?;
     remove_volumes(inv, &volumes)?;
-    lifecycle::confirm_stops(inv, &deployed.containers(&services))
+    lifecycle::confirm_stops(inv, &deployed, &services)
 }
 
 /// Removes services, each before those that it needs, and waits until their containers have stopped.

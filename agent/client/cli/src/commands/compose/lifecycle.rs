@@ -4,7 +4,7 @@
 //! may. The services are changed in the order of `depends_on`, and each node keeps that order.
 
 use super::DRY_RUN_FLAG;
-use super::deployed::{Container, Deployed, State, ask_each};
+use super::deployed::{Container, Deployed, State, ask_each, has_process};
 use super::project::{Scope, announce, say, with_dependencies};
 use super::wait::{self, Until};
 use crate::args::command::{Arity, Command, Invocation};
@@ -275,27 +275,30 @@ fn order_stops(inv: &Invocation, services: &[&Service]) -> CliResult {
     Ok(())
 }
 
-/// Fails if one of the `containers`, which were to stop, is on a node that cannot say so.
-pub(super) fn confirm_stops(inv: &Invocation, containers: &[Container<'_>]) -> CliResult {
+/// Fails if a task of the `services`, which were to stop, was running on a node that cannot say
+/// whether it still does. That includes a task which another has replaced.
+pub(super) fn confirm_stops(
+    inv: &Invocation,
+    before: &Deployed,
+    services: &[&Service],
+) -> CliResult {
     if inv.flags.bool("dry-run") {
         return Ok(());
     }
     let nodes = super::deploy::target::nodes(&inv.client)?;
-    let is_unconfirmed = |container: &&Container<'_>| {
-        let own = nodes
-            .iter()
-            .find(|node| node.id.as_str() == container.task.node_id);
-        !matches!(container.state, State::Exited | State::Created)
-            && own.is_some_and(|node| node.status.state != "ready")
-    };
-    let failures = containers.iter().filter(is_unconfirmed).map(|container| {
-        format!(
-            "{} may still run, because node {} is out of reach: it stops when that node returns",
-            container.name,
-            container.hostname()
-        )
-    });
-    Exit::from_failures(failures.collect())
+    let mut failures = Vec::new();
+    for node in nodes.iter().filter(|node| node.status.state != "ready") {
+        for service in services {
+            let mut tasks = before.tasks_of(service);
+            if tasks.any(|task| task.node_id == node.id.as_str() && has_process(task)) {
+                failures.push(format!(
+                    "service {} may still run on node {}, which is out of reach: it stops when that node returns",
+                    service.spec.name, node.description.hostname
+                ));
+            }
+        }
+    }
+    Exit::from_failures(failures)
 }
 
 /// Stops services, and returns when their containers have stopped.
@@ -308,7 +311,7 @@ pub(super) fn stop_services(
     let containers = deployed.containers(services);
     order_stops(inv, services)?;
     settle(inv, project, services, &containers)?;
-    confirm_stops(inv, &containers)
+    confirm_stops(inv, deployed, services)
 }
 
 fn stop(inv: &Invocation) -> CliResult {
@@ -367,5 +370,5 @@ fn kill(inv: &Invocation) -> CliResult {
     if ends {
         settle(inv, &scope.name, &services, &[])?;
     }
-    confirm_stops(inv, &containers)
+    confirm_stops(inv, &deployed, &services)
 }

@@ -62,7 +62,7 @@ q quiet bool Print no progress",
         IMAGE_FLAGS,
         "\
 p publish list Not supported: list the port in the service, and use --service-ports
-v volume list Not supported: a path of this computer is not on the node, so use standard input and output
+v volume list Not supported: list the volume in the service, or pass files through standard input and output
 . use-aliases bool Not supported: the command would get the service's requests",
     ],
     run,

@@ -14,6 +14,7 @@ use crate::output::time;
 use crate::sys;
 use skep_bundle::follower::Follower;
 use skep_control::model::stack::ServiceAction;
+use skep_control::model::{Condition, Dependency};
 use skep_project::Project;
 use skep_project::build::BuildPolicy;
 use skep_project::images::{ImagePolicy, PullPolicy};
@@ -342,10 +343,41 @@ fn up(inv: &Invocation) -> CliResult {
     for line in urls::lines(&inv.client, &name).iter().skip(1) {
         project::say(inv, line);
     }
+    if flags.bool("wait") {
+        check_none_has_exited(inv, &name, &started.services)?;
+    }
     if !attaches {
         return Ok(());
     }
     attach(inv, &name, &started, began, watcher)
+}
+
+/// Fails for a service that has exited although no other waits for it to complete, as Compose does.
+fn check_none_has_exited(
+    inv: &Invocation,
+    project: &str,
+    services: &BTreeSet<String>,
+) -> CliResult {
+    let deployed = Deployed::of_project(&inv.client, project)?;
+    let labels = deployed.services.iter().map(|service| &service.spec.labels);
+    let dependencies = labels.flat_map(|labels| Dependency::all(labels).unwrap_or_default());
+    let steps = dependencies.filter(|dependency| dependency.condition == Condition::Completed);
+    let steps: BTreeSet<String> = steps
+        .map(|step| full_name(project, &step.service))
+        .collect();
+    let exited = deployed.services.iter().filter(|service| {
+        let name = &service.spec.name;
+        services.contains(name)
+            && !steps.contains(name)
+            && lifecycle::has_exited(&deployed, service)
+    });
+    let failures = exited.map(|service| {
+        format!(
+            "service {} has exited: see \"skep compose logs\"",
+            service.spec.name
+        )
+    });
+    Exit::from_failures(failures.collect())
 }
 
 /// Follows the logs since the second `began`, until the services have exited. Ctrl-C stops them.

@@ -105,6 +105,9 @@ pub(crate) fn run(
         let accepted = None;
         return Ok(Deployed { accepted, selected });
     }
+    if options.origin == BundleOrigin::Compose {
+        check_external_volumes(inv, &project, target, &services)?;
+    }
     let packed = pack(inv, &mut project, target, options)?;
     let mut settings = BundleSettings::default();
     settings.stack = Some(name);
@@ -239,6 +242,50 @@ fn kept_services(
         kept.extend(orphans);
     }
     &kept - services
+}
+
+/// Fails if one of the `services` newly mounts an external volume that no node has. Its node would
+/// create it, and the service would start without its data.
+fn check_external_volumes(
+    inv: &Invocation,
+    project: &Project,
+    target: &Target,
+    services: &BTreeSet<String>,
+) -> CliResult {
+    let stack = &project.loaded.stack;
+    let own = stack
+        .services
+        .iter()
+        .filter(|(key, _)| services.contains(&full_name(&target.stack, key)));
+    let mounts = own.flat_map(|(_, service)| &service.volumes.0);
+    let external = mounts
+        .filter(|mount| mount.kind == "volume")
+        .filter_map(|mount| {
+            let volume = stack
+                .volumes
+                .get(&mount.source)
+                .filter(|volume| volume.external.is_external)?;
+            Some(if volume.name.is_empty() {
+                &mount.source
+            } else {
+                &volume.name
+            })
+        });
+    let mut missing: BTreeSet<&String> = external.collect();
+    for service in &target.services {
+        for mount in &service.spec.task_template.container_spec.mounts {
+            missing.remove(&mount.source);
+        }
+    }
+    if !missing.is_empty() {
+        for volume in project_files::all_volumes(inv)? {
+            missing.remove(&volume.name);
+        }
+    }
+    let failures = missing.iter().map(|name| {
+        format!("external volume {name:?} not found on any node that is up: check its name, or run \"skep volume create\"")
+    });
+    Exit::from_failures(failures.collect())
 }
 
 /// Returns the project's files that travel, and rewrites their mounts.
