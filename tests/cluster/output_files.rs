@@ -149,18 +149,8 @@ fn a_symlink_stays_and_a_private_file_stays_private() {
 fn an_output_does_not_replace_its_commands_input() {
     let cluster = start();
     let node = &cluster[0];
-    for (name, text) in [
-        (
-            "config.yml",
-            "services: {web: {image: busybox}}\nconfigs: {page: {file: out/file}}",
-        ),
-        (
-            "mount.yml",
-            "services: {web: {image: busybox, volumes: ['./out:/www']}}",
-        ),
-    ] {
-        fs::write(node.dir().join(name), text).unwrap();
-    }
+    let stack = "services: {web: {image: busybox}}\nconfigs: {page: {file: out/file}}";
+    fs::write(node.dir().join("config.yml"), stack).unwrap();
     for command in [
         "swarm backup --passphrase-file out/file",
         "bundle create stack.yml --sign ./out/file",
@@ -169,7 +159,6 @@ fn an_output_does_not_replace_its_commands_input() {
         "swarm backup <out/file",
         "compose -f config.yml config",
         "bundle create config.yml",
-        "bundle create mount.yml",
     ] {
         replace_file(node, "", &node.host(), command).fails_with("would replace");
         assert!(is_untouched(node), "{command}");

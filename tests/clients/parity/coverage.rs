@@ -57,7 +57,7 @@ const CLUSTER_VOLUMES_REASON: &str = "cluster volumes need plugins";
 /// Comma-separated commands of docker client 28 that skep's client lacks, with the reason. The
 /// docker client still offers them against a skep node, which responds with the reason if it gets a
 /// request.
-const UNSUPPORTED_COMMANDS: [(&str, &str); 7] = [
+const UNSUPPORTED_COMMANDS: [(&str, &str); 6] = [
     (
         "build,builder,buildx",
         "images are built elsewhere and brought with `load`",
@@ -66,7 +66,6 @@ const UNSUPPORTED_COMMANDS: [(&str, &str); 7] = [
         "manifest,search",
         "`pull`, `push` and `login` are what registries are asked for",
     ),
-    ("compose", "`skep up` runs the same files"),
     (
         "context",
         "`--context` uses the contexts that Docker's client made",

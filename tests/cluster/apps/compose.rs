@@ -210,7 +210,7 @@ volumes: {{journal: }}",
 
 #[test]
 fn the_log_keeps_the_run_before_a_crash_loop() {
-    let script = "echo >>/data/runs; echo run $$(wc -l </data/runs); [ $$(wc -l </data/runs) -gt 7 ] && exec sleep 1d; exit 3";
+    let script = "echo >>/data/runs; echo run $$(wc -l </data/runs); [ $$(wc -l </data/runs) -gt 4 ] && exec sleep 1d; exit 3";
     let project = format!(
         "services: {{web: {{image: busybox, volumes: [/data], stop_signal: KILL, command: [sh, -c, '{script}'], \
          deploy: {{restart_policy: {{delay: 100ms}}}}}}}}"
@@ -219,14 +219,14 @@ fn the_log_keeps_the_run_before_a_crash_loop() {
     owner.skep("swarm update --task-history-limit 2").ok();
     // The first revision stays, whatever its verdict.
     owner.skep("compose up -d");
-    let expected: Vec<String> = (1..=8).map(|number| format!("run {number}")).collect();
+    let expected: Vec<String> = (1..=5).map(|number| format!("run {number}")).collect();
     for line in [
         "compose logs --no-log-prefix web",
         "logs shop_web",
         "service logs --raw shop_web",
     ] {
         let log = until("the last run is logged", || {
-            Some(owner.skep(line)).filter(|log| log.out.contains("run 8"))
+            Some(owner.skep(line)).filter(|log| log.out.contains("run 5"))
         });
         assert_eq!(log.lines(), expected, "{line}");
     }

@@ -88,7 +88,7 @@ pub(crate) fn select_host(global: &Flags, own: &Flags, sources: HostSources) -> 
     }
 }
 
-/// Returns `None` if the daemon does not say what it is.
+/// Returns `None` if the daemon does not report its version.
 fn is_docker(host: &Host) -> Option<bool> {
     let version = sys::without_signals(|| Client::new(host.clone()).get_as::<Version>("/version"));
     Some(version.ok()?.platform.name != "skep")

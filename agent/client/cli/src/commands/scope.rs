@@ -64,7 +64,7 @@ const INPUT_FLAGS: [&str; 6] = [
     "sign",
 ];
 const OWN_GROUPS: [&str; 2] = ["alert", "compose"];
-/// The commands that Docker's settings say nothing about, and which must work whatever they name.
+/// The commands that ignore Docker's settings, and so work whatever those name.
 const WITHOUT_DAEMON: [&str; 5] = [
     "access recover",
     "compose config",

@@ -185,7 +185,7 @@ fn down(inv: &Invocation) -> CliResult {
     ))
 }
 
-/// Warns of the nodes that have some of the `tasks`, and have not heard that those are to end.
+/// Warns of the nodes that have some of the `tasks`, and have not received the order to stop them.
 fn warn_of_absent_nodes(nodes: &[Node], tasks: &[Task]) {
     for node in nodes.iter().filter(|node| node.status.state != "ready") {
         if tasks.iter().any(|task| task.node_id == node.id.as_str()) {

@@ -71,7 +71,6 @@ fn run(inv: &Invocation) -> CliResult {
     };
     let (mut project, settings) = load_project(inv, base.as_ref())?;
     project.check_output(output.as_ref())?;
-    check_mounted_output(&project, output)?;
     let packed = pack_project(inv, &mut project)?;
     let contents = Contents::read(&project, &settings, flags.bool("with-secrets"))?;
     // `sites release` checks such a stack, with each site's values.
@@ -143,32 +142,6 @@ fn check_output(inv: &Invocation) -> CliResult {
     } else {
         Ok(())
     }
-}
-
-/// Refuses to replace a file that a service mounts, unless it is empty or an earlier bundle.
-fn check_mounted_output(project: &Project, output: &str) -> CliResult {
-    let Ok(replaced) = std::fs::canonicalize(output) else {
-        return Ok(());
-    };
-    let mut mounts = project
-        .loaded
-        .stack
-        .services
-        .values()
-        .flat_map(|service| &service.volumes.0);
-    let is_mounted = mounts.any(|mount| {
-        let is_own = mount.kind == "bind" && Path::new(&mount.source).starts_with(&project.dir);
-        is_own
-            && std::fs::canonicalize(&mount.source).is_ok_and(|source| replaced.starts_with(source))
-    });
-    let is_bundle = || output.ends_with(".skep") || Bundle::open(&replaced, &[]).is_ok();
-    if is_mounted && replaced.metadata()?.len() > 0 && !is_bundle() {
-        return Err(format!(
-            "the bundle would replace {output}, which a service mounts: give -o another name"
-        )
-        .into());
-    }
-    Ok(())
 }
 
 fn pack_project(inv: &Invocation, project: &mut Project) -> CliResult<ProjectImages> {
