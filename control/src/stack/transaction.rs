@@ -101,7 +101,10 @@ impl<'a, 'b> Transaction<'a, 'b> {
     /// Returns the names of the stack's services that are not in `specs`.
     pub(super) fn other_services(&self, stack: &str, specs: &[ServiceSpec]) -> BTreeSet<String> {
         let named: BTreeSet<&String> = specs.iter().map(|spec| &spec.name).collect();
-        let names = self.state.revision_services(stack).map(|it| &it.spec.name);
+        let names = self
+            .state
+            .revision_services(stack)
+            .map(|service| &service.spec.name);
         names.filter(|it| !named.contains(it)).cloned().collect()
     }
 

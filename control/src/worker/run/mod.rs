@@ -338,7 +338,6 @@ impl Run {
         let is_backend = self.observed.is_running() && !self.assigned.addresses.is_empty();
         let delay_ms = match (is_backend, self.may_be_in_files) {
             (false, _) => 0,
-            (true, false) if self.assigned.service_labels.contains_key(NO_DRAIN_LABEL) => 0,
             (true, false) => DRAIN_DELAY_MS * self.slowdown.max(1),
             (true, true) => CATALOG_DRAIN_DELAY_MS * self.slowdown.max(1),
         };
