@@ -126,7 +126,9 @@ impl Site {
         });
         println!("$ {line}\n{}{}", output.out, output.err);
         let expected = line.split_once("  # ").map_or("", |it| it.1);
-        assert!(output.ok().contains(expected), "{output}");
+        // Like Compose, `skep compose` reports on standard error.
+        let shown = format!("{}{}", output.ok(), output.err);
+        assert!(shown.contains(expected), "{output}");
     }
 }
 
