@@ -27,11 +27,18 @@ pub(crate) fn assignments(state: &State, node: &NodeId) -> AssignmentSet {
         .into_iter()
         .filter_map(|assignment| {
             let revision = state.revision(&assignment.service, assignment.revision)?;
+            let mut service_labels = service_labels(revision);
+            if !assignment.is_live()
+                && is_compose(&service_labels)
+                && !has_backend(state, &assignment.service)
+            {
+                service_labels.insert(NO_DRAIN_LABEL.to_owned(), true.to_string());
+            }
             Some(NodeAssignment {
                 id: assignment.id.clone(),
                 service: assignment.service.clone(),
                 service_name: revision.service_name.clone(),
-                service_labels: service_labels(revision),
+                service_labels,
                 slot: assignment.slot,
                 born: assignment.born,
                 desired: assignment.desired,
@@ -46,6 +53,11 @@ pub(crate) fn assignments(state: &State, node: &NodeId) -> AssignmentSet {
         history_limit: state.cluster().map_or(0, Cluster::history_limit),
         assignments: assigned.collect(),
     }
+}
+
+fn has_backend(state: &State, service: &ServiceId) -> bool {
+    let mut assignments = state.assignments_of(service);
+    assignments.any(|assignment| assignment.desired == TaskState::Running)
 }
 
 /// Returns as many of a node's assignments as fit in one message. Only a Raft log written by an

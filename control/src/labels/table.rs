@@ -82,6 +82,7 @@ pub const TABLE: &[Label] = &[
         .details("`skep compose stop` sets it"),
     label(Service, ONE_OFF_LABEL, "=web", ""),
     label(Service, HELD_LABEL, "=true", ""),
+    label(Service, NO_DRAIN_LABEL, "=true", ""),
     label(Service, LEAVE_DATA_LABEL, "=/data", "Let the mount with this target get another source, and start without its data")
         .details("A list with commas. See [data](promises.md#data)"),
     label(Service, STICKY_LABEL, "=true", "Keep each task on the node that has its volumes").requires(Value::Boolean)

@@ -347,7 +347,7 @@ impl Worker {
     fn assign_one(&mut self, at: Moment, assigned: NodeAssignment) {
         let id = assigned.id.clone();
         let is_changed = match self.runs.get_mut(&id) {
-            Some(run) => run.follow(at.now, assigned.desired),
+            Some(run) => run.follow(at.now, &assigned),
             None => {
                 self.insert(Run::new(assigned));
                 true

@@ -51,7 +51,7 @@ impl Worker {
                 self.generation = self.generation.max(generation);
                 match self.runs.get_mut(&assigned.id) {
                     Some(run) => {
-                        run.follow(at.now, assigned.desired);
+                        run.follow(at.now, &assigned);
                     }
                     None => self.insert(Run::new(*assigned)),
                 }

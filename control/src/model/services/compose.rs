@@ -23,6 +23,10 @@ pub const ONE_OFF_LABEL: &str = "skep.one-off";
 #[doc(hidden)]
 pub const HELD_LABEL: &str = "skep.held";
 
+/// The leader adds it to the assignment of a task that stops while no other task of its service is
+/// to run. Requests have nowhere else to go, so draining would only prolong the outage.
+pub(crate) const NO_DRAIN_LABEL: &str = "skep.no-drain";
+
 #[doc(hidden)]
 pub fn is_one_off(labels: &Labels) -> bool {
     labels.contains_key(ONE_OFF_LABEL)

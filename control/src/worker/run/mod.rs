@@ -75,6 +75,8 @@ pub(super) struct Run {
     stop_state: StopState,
     /// When to send the stop, once the task is no longer a backend.
     stop_at: Option<Millis>,
+    /// No other task of its service can take its requests when it stops.
+    is_last_backend: bool,
     /// Other tasks may have it in their catalogue configs.
     pub(super) may_be_in_files: bool,
     /// Other nodes take this many times as long to hear that the task stops.
@@ -189,7 +191,9 @@ impl Run {
     ///
     /// A leader that was restored from a backup may want a task that has been stopped since. It
     /// would wait for that task forever, so the task gets another attempt.
-    pub(super) fn follow(&mut self, now: Millis, desired: TaskState) -> bool {
+    pub(super) fn follow(&mut self, now: Millis, assigned: &NodeAssignment) -> bool {
+        let desired = assigned.desired;
+        self.is_last_backend = assigned.service_labels.contains_key(NO_DRAIN_LABEL);
         let is_stopped = matches!(
             self.assigned.desired,
             TaskState::Shutdown | TaskState::Remove
@@ -338,6 +342,7 @@ impl Run {
         let is_backend = self.observed.is_running() && !self.assigned.addresses.is_empty();
         let delay_ms = match (is_backend, self.may_be_in_files) {
             (false, _) => 0,
+            (true, false) if self.is_last_backend => 0,
             (true, false) => DRAIN_DELAY_MS * self.slowdown.max(1),
             (true, true) => CATALOG_DRAIN_DELAY_MS * self.slowdown.max(1),
         };
@@ -753,7 +758,7 @@ mod tests {
     use super::*;
 
     /// Returns when `Stop` is issued for a running task that is shut down at 10 s.
-    fn stopped_at(addresses: Vec<Address>) -> Option<Millis> {
+    fn stopped_at(addresses: Vec<Address>, service_labels: Labels) -> Option<Millis> {
         let at = |now| Moment {
             now: Millis(now),
             wall: WallTime(1),
@@ -771,8 +776,13 @@ mod tests {
             run.advance_state(at(0), state, "");
         }
         run.take_changed();
-        run.set_desired(TaskState::Shutdown);
         let mut now = Millis(10_000);
+        let stopped = NodeAssignment {
+            desired: TaskState::Shutdown,
+            service_labels,
+            ..NodeAssignment::default()
+        };
+        run.follow(now, &stopped);
         for _ in 0..2 {
             steps.clear();
             run.drive(at(now.0), &node, &mut steps);
@@ -788,14 +798,22 @@ mod tests {
 
     #[test]
     fn a_load_balanced_task_is_stopped_only_after_the_drain_delay() {
-        assert_eq!(stopped_at(Vec::new()), Some(Millis(10_000)));
+        assert_eq!(stopped_at(Vec::new(), Labels::new()), Some(Millis(10_000)));
         let address = Address {
             network: "front".into(),
             ip: [10, 0, 1, 2].into(),
             prefix_len: 24,
         };
         let later = Millis(10_000 + DRAIN_DELAY_MS);
-        assert_eq!(stopped_at(vec![address]), Some(later));
+        assert_eq!(
+            stopped_at(vec![address.clone()], Labels::new()),
+            Some(later)
+        );
+        let last_backend = Labels::from([(NO_DRAIN_LABEL.to_owned(), true.to_string())]);
+        assert_eq!(
+            stopped_at(vec![address], last_backend),
+            Some(Millis(10_000))
+        );
     }
 
     #[test]
