@@ -26,7 +26,7 @@ pub struct ImageVariant {
     /// The digest of its config.
     pub id: Digest,
     pub diff_ids: Vec<Digest>,
-    /// When it was built, as RFC 3339 writes it, if its config says so.
+    /// When it was built, as RFC 3339 writes it, if its config has that.
     pub created: Option<String>,
 }
 

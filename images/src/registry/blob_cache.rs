@@ -179,7 +179,7 @@ mod tests {
     use super::*;
     use std::io::Read as _;
 
-    /// Fetches a blob from a registry that sends 60 bytes at most. Returns the offsets that it is asked for.
+    /// Fetches a blob from a registry that sends 60 bytes at most. Returns the offsets that the requests name.
     fn offsets(dir: &tempfile::TempDir, blob: &[u8]) -> Vec<u64> {
         let desc = Descriptor::new("", Digest::of(blob), blob.len() as u64);
         let mut offsets = Vec::new();

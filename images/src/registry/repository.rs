@@ -128,7 +128,7 @@ impl Session {
         Ok(())
     }
 
-    /// Returns the delay that the registry has asked for, and lets the session send requests again.
+    /// Returns the delay that the registry has set, and lets the session send requests again.
     pub(super) fn take_retry_after(&self) -> Option<Duration> {
         self.client.throttled.take().map(|(wait, _)| wait)
     }

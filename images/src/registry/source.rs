@@ -94,7 +94,7 @@ impl<'a> Remote<'a> {
         }
     }
 
-    /// Repeats a request after each delay that its registry asks for.
+    /// Repeats a request after each delay that its registry sets.
     fn patiently<T>(&self, mut request: impl FnMut() -> Result<T, RegistryFailure>) -> Result<T> {
         let mut waited = Duration::ZERO;
         loop {

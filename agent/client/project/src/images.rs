@@ -51,7 +51,7 @@ pub struct Release {
 /// The variants of one image that Docker has for the swarm, by their tags there.
 type Variants = BTreeMap<String, DockerImage>;
 
-/// When an image's registry is asked.
+/// When an image is pulled from its registry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PullPolicy {
     /// If neither the swarm nor Docker has the image.

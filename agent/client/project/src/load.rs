@@ -58,6 +58,12 @@ fn to_error(problem: ComposeError) -> Error {
 }
 
 impl Project {
+    /// Returns the keys of its services, also of those whose profiles are not active.
+    pub fn all_service_keys(&self) -> BTreeSet<&String> {
+        let active = self.loaded.stack.services.keys();
+        active.chain(self.profiles.keys()).collect()
+    }
+
     /// Loads the files, or the default ones, and prints any warnings.
     pub fn load(paths: &[String], mut name: Option<String>, reading: Reading<'_>) -> Result<Self> {
         let is_compose = reading.is_compose;

@@ -22,6 +22,13 @@ pub struct Node {
     pub version: Version,
 }
 
+impl Node {
+    /// Returns true if the leader hears from it.
+    pub fn is_ready(&self) -> bool {
+        self.status.state == "ready"
+    }
+}
+
 /// The node settings chosen by the operator.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]

@@ -203,7 +203,7 @@ fn list(inv: &Invocation) -> CliResult {
     // No column shows the problems of a ready node, such as a cloned disk, so warn about them.
     for node in nodes {
         let message = &node.status.message;
-        if node.status.state == "ready" && !message.is_empty() && !flags.bool("quiet") {
+        if node.is_ready() && !message.is_empty() && !flags.bool("quiet") {
             let name = &node.description.hostname;
             exit::warn(&format!("WARNING: node {name}: {message}"));
         }

@@ -84,7 +84,7 @@ pub(super) fn print_boards(client: &Client, rows_max: usize) -> CliResult<Vec<No
     let mut rows: Vec<(bool, String)> = match &nodes {
         Ok(nodes) => nodes
             .iter()
-            .map(|node| (node.status.state == "ready", board_row(node)))
+            .map(|node| (node.is_ready(), board_row(node)))
             .collect(),
         // Without a leader, the manager still has each node's liveness from gossip.
         Err(error) => {

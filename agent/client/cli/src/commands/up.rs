@@ -81,13 +81,7 @@ fn check_operand(inv: &Invocation, verb: &str) -> CliResult {
     let Ok((project, own_name)) = load_project(inv, None, true) else {
         return Ok(());
     };
-    let keys = project
-        .loaded
-        .stack
-        .services
-        .keys()
-        .chain(project.profiles.keys());
-    let keys: BTreeSet<&String> = keys.collect();
+    let keys = project.all_service_keys();
     if !keys.contains(operand) || own_name == *operand {
         return Ok(());
     }
@@ -187,7 +181,7 @@ fn down(inv: &Invocation) -> CliResult {
 
 /// Warns of the nodes that have some of the `tasks`, and have not received the order to stop them.
 fn warn_of_absent_nodes(nodes: &[Node], tasks: &[Task]) {
-    for node in nodes.iter().filter(|node| node.status.state != "ready") {
+    for node in nodes.iter().filter(|node| !node.is_ready()) {
         if tasks.iter().any(|task| task.node_id == node.id.as_str()) {
             exit::warn(&format!(
                 "WARNING: node {} is out of reach: if it is on, it runs its tasks until it returns",

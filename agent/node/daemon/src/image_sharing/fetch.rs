@@ -391,13 +391,13 @@ impl ImageSharing {
             .fetch_documents(&fetch, target, &familiar, loader)
             .await?;
         let is_spare = is_copy && !self.shared.store.damaged().contains_key(&target);
-        // A node that is still pulling the image cannot say yet where it is from.
+        // A node that is still pulling the image cannot report yet where it is from.
         if is_spare && self.is_cached(&sources, target, &named).await.is_none() {
             return Err(Error::not_found(format!("no node has all of {familiar}")));
         }
         let status = format!("fetching {familiar} from other nodes");
         self.notify(key, &FetchEvent::Status(status));
-        // A task and a spare copy ask for one image under different keys. The later fetch waits
+        // A task and a spare copy request one image under different keys. The later fetch waits
         // here, and then finds every layer and only adds its own name.
         let _guard = self.lock_blob(with_fetch(&fetch, Fetch::id).await?).await;
         if is_spare {

@@ -80,7 +80,7 @@ pub(super) fn container_name(spec: &ServiceSpec, number: u64) -> String {
 impl Deployed {
     pub(super) fn read(inv: &Invocation, scope: &Scope) -> CliResult<Self> {
         let deployed = Self::of_project(&inv.client, &scope.name)?;
-        // Without files, only the swarm can tell that a name is wrong.
+        // Without files, only the swarm's services show that a name is wrong.
         let mut named = scope.named.iter().filter(|_| scope.files.is_none());
         match named.find(|key| {
             deployed
@@ -204,8 +204,7 @@ impl Deployed {
     }
 
     pub(super) fn is_away(&self, task: &Task) -> bool {
-        self.node_of(task)
-            .is_some_and(|node| node.status.state != "ready")
+        self.node_of(task).is_some_and(|node| !node.is_ready())
     }
 
     /// Returns the container of a service that `--index` names, or else its first that runs.
@@ -273,7 +272,7 @@ impl Container<'_> {
     }
 }
 
-/// Asks about each item, several at once, and returns the answers in their order.
+/// Sends a request for each item, several at once, and returns the responses in their order.
 pub(super) fn ask_each<T: Sync, A: Send>(items: &[T], ask: impl Fn(&T) -> A + Sync) -> Vec<A> {
     let mut answers = Vec::new();
     for batch in items.chunks(PARALLEL_MAX) {

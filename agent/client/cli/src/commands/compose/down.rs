@@ -163,7 +163,7 @@ pub(super) fn remove_services(
         }
         let nodes = deploy::target::nodes(&inv.client)?;
         let is_up = |task: &&Task| {
-            let mut ready = nodes.iter().filter(|node| node.status.state == "ready");
+            let mut ready = nodes.iter().filter(|node| node.is_ready());
             ready.any(|node| node.id.as_str() == task.node_id)
         };
         match running.filter(is_up).count() {

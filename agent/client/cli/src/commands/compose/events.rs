@@ -16,7 +16,7 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 
 /// The events that wait for a slow reader of the output.
 const QUEUED_MAX: usize = 256;
-/// Those of a container's labels that say nothing new.
+/// Those of a container's labels that repeat other attributes.
 const HIDDEN_PREFIXES: [&str; 4] = [
     "com.docker.compose.",
     "com.docker.stack.",
@@ -55,8 +55,9 @@ fn run(inv: &Invocation) -> CliResult {
     }
     let (sender, receiver) = sync_channel(QUEUED_MAX);
     for node in target::nodes(&inv.client)? {
+        let is_ready = node.is_ready();
         let hostname = node.description.hostname;
-        if node.status.state != "ready" {
+        if !is_ready {
             exit::warn(&format!(
                 "WARNING: node {hostname} is down, so its events are missing"
             ));

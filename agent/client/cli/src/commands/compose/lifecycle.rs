@@ -275,7 +275,7 @@ fn order_stops(inv: &Invocation, services: &[&Service]) -> CliResult {
     Ok(())
 }
 
-/// Fails if a task of the `services`, which were to stop, was running on a node that cannot say
+/// Fails if a task of the `services`, which were to stop, was running on a node that cannot report
 /// whether it still does. That includes a task which another has replaced.
 pub(super) fn confirm_stops(
     inv: &Invocation,
@@ -287,7 +287,7 @@ pub(super) fn confirm_stops(
     }
     let nodes = super::deploy::target::nodes(&inv.client)?;
     let mut failures = Vec::new();
-    for node in nodes.iter().filter(|node| node.status.state != "ready") {
+    for node in nodes.iter().filter(|node| !node.is_ready()) {
         for service in services {
             let mut tasks = before.tasks_of(service);
             if tasks.any(|task| task.node_id == node.id.as_str() && has_process(task)) {

@@ -159,7 +159,7 @@ fn execute(
     Ok(attached.finish(&inv.client))
 }
 
-/// Waits until the one-off's task is as `is_wanted` asks, and shows what it waits for. One of the
+/// Waits until the one-off's task satisfies `is_wanted`, and shows what it waits for. One of the
 /// `signals` ends the wait.
 fn wait_for_task(
     inv: &Invocation,

@@ -119,7 +119,7 @@ q quiet bool Print no progress"],
     pull,
 );
 
-/// Loads the project for a deploy, names its target, and asks the swarm what it has.
+/// Loads the project for a deploy, names its target, and reads what the swarm has.
 pub(super) fn open(inv: &Invocation, named: &[String]) -> CliResult<(Project, Target)> {
     let (mut project, name) = project::load(inv, named, false)?;
     announce(inv, &name);

@@ -62,7 +62,7 @@ impl<'a> Reasons<'a> {
     }
 }
 
-/// Fails unless the leader can say when the project's services have started or stopped.
+/// Fails unless the leader can report when the project's services have started or stopped.
 pub(super) fn check_leader(inv: &Invocation, project: &str) -> CliResult {
     match inv.client.get_as::<Stack>(&stack_path(project, "")) {
         Ok(stack) if stack.knows_compose => Ok(()),

@@ -37,7 +37,7 @@ pub(crate) struct Selection {
 }
 
 pub(crate) struct Line {
-    /// The position of its service among those that were asked for.
+    /// The position of its service among those that the user named.
     pub(crate) service: usize,
     pub(crate) slot: u64,
     /// In RFC 3339 with nine decimals, so that it sorts as text.
@@ -144,7 +144,7 @@ impl Reader {
             |error: Exit| Item::Failed(Exit::failure(format!("{name}: {}", error.message)));
         let tail = self.selection.tail;
         let mut kept: BTreeMap<u64, VecDeque<Line>> = BTreeMap::new();
-        // At least one line of each task says where its followed lines begin.
+        // At least one line of each task marks where its followed lines begin.
         let result = self.request(false, tail.map(|tail| tail.max(1)), &mut |line| {
             let Some(tail) = tail else {
                 return stored.send(Item::Line(line)).is_ok();
@@ -222,7 +222,7 @@ impl Reader {
                 || String::from_utf8_lossy(parts.next().unwrap_or_default()).into_owned();
             let time = word();
             let task = parse_details(&word()).remove("com.docker.swarm.task.id");
-            // The node says in an error frame which logs it could not get.
+            // The node reports in an error frame which logs it could not get.
             let Some(task) = task.filter(|_| stream <= 2) else {
                 return Err(Exit::failure(String::from_utf8_lossy(&bytes).trim_end()));
             };

@@ -1,4 +1,4 @@
-//! The flags that select a stack's files, and say how to read them.
+//! The flags that select a stack's files, and set how to read them.
 
 use crate::args::command::Invocation;
 use crate::output::exit::CliResult;

@@ -292,7 +292,7 @@ impl State {
 
 impl Member {
     fn is_ready(&self) -> bool {
-        self.node.status.state == "ready"
+        self.node.is_ready()
     }
 
     fn set_node(&mut self, node: Node, now: i64, swarm: SwarmState) {

@@ -84,7 +84,7 @@ pub(crate) fn specs(project: &Project, name: &str) -> CliResult<Vec<ServiceSpec>
 pub(crate) struct Deployed {
     /// `None` after a dry run, or if there was nothing to deploy.
     pub(crate) accepted: Option<Accepted>,
-    /// The full names of the services that were asked for, with their dependencies.
+    /// The full names of the services that the user named, with their dependencies.
     pub(crate) selected: BTreeSet<String>,
 }
 
@@ -226,12 +226,7 @@ fn kept_services(
     if options.origin == BundleOrigin::Project {
         return BTreeSet::new();
     }
-    let keys = project
-        .loaded
-        .stack
-        .services
-        .keys()
-        .chain(project.profiles.keys());
+    let keys = project.all_service_keys().into_iter();
     let mut kept: BTreeSet<String> = keys.map(|key| full_name(&target.stack, key)).collect();
     let orphans = target.others(&kept);
     if !options.removes_orphans && !orphans.is_empty() {

@@ -68,7 +68,7 @@ pub(crate) fn nodes(client: &Client) -> CliResult<Vec<Node>> {
     })
 }
 
-/// Returns the error for a daemon that cannot do what `skep compose` asks.
+/// Returns the error for a daemon that lacks a route that `skep compose` needs.
 pub(crate) fn too_old(client: &Client) -> Exit {
     Exit::failure(format!(
         "{} is no skep node, or an older one than \"skep compose\" needs: upgrade it with \"skep \

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 const SUBJECT: &str = "overlay";
 
 pub(super) fn check(findings: &mut Findings, inv: &Invocation, swarm: &SwarmInfo, nodes: &[Node]) {
-    let is_peer = |it: &&Node| it.status.state == "ready" && it.id.as_str() != swarm.node_id;
+    let is_peer = |it: &&Node| it.is_ready() && it.id.as_str() != swarm.node_id;
     let peers: Vec<&Node> = nodes.iter().filter(is_peer).collect();
     let mut passed = 0;
     for batch in peers.chunks(DATA_PATH_NODES_MAX) {
