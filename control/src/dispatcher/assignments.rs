@@ -23,11 +23,19 @@ use std::sync::Arc;
 pub(crate) fn assignments(state: &State, node: &NodeId) -> AssignmentSet {
     let defaults = state.cluster().map(|cluster| &cluster.spec.task_defaults);
     let log_driver = defaults.and_then(|defaults| defaults.log_driver.as_ref());
+    let is_swarm_sticky = state
+        .cluster()
+        .is_some_and(|cluster| is_sticky(&cluster.spec.labels));
     let assigned = sendable_assignments(state, node)
         .into_iter()
         .filter_map(|assignment| {
             let revision = state.revision(&assignment.service, assignment.revision)?;
             let mut service_labels = service_labels(revision);
+            // A worker does not know the swarm's labels.
+            if is_swarm_sticky && has_local(&revision.task) {
+                let label = service_labels.entry(STICKY_LABEL.to_owned());
+                label.or_insert_with(|| true.to_string());
+            }
             if !assignment.is_live()
                 && is_compose(&service_labels)
                 && !has_backend(state, &assignment.service)

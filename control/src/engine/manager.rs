@@ -469,7 +469,10 @@ impl Engine {
             now: at.now,
         };
         let outcome = match (request, &manager.leader_state) {
-            (Operation::Stack(request), _) => stack::evaluate(&mut context, evidence, *request),
+            (Operation::Stack(request), Some(leader)) => {
+                leader.evaluate_stack(context, evidence, *request)
+            }
+            (Operation::Stack(request), None) => stack::evaluate(&mut context, evidence, *request),
             (Operation::Volume(request), Some(leader)) => leader.evaluate_volume(context, &request),
             (Operation::RestorePoints(request), Some(leader)) => {
                 leader.evaluate_restore(context, evidence, &request)

@@ -3,6 +3,7 @@
 use super::leader::LeaderState;
 use super::*;
 use crate::model::replication::{self, CopyReports, VolumeRequest};
+use crate::model::stack::StackRequest;
 use crate::plan::{self, PlanInput};
 use crate::request::{Accepted, Context};
 use std::sync::Arc;
@@ -94,8 +95,30 @@ impl LeaderState {
         }
     }
 
-    /// Orders a restore. A stack's rollback is in the same log entry, so that no task of either
-    /// revision starts on the other's data.
+    /// Evaluates a change of a stack, with what the nodes have reported of its volumes.
+    pub(super) fn evaluate_stack(
+        &self,
+        mut context: Context<'_>,
+        evidence: crate::stack::Evidence<'_>,
+        request: StackRequest,
+    ) -> Result<Accepted<AnyReply>, ApiError> {
+        let input = self.plan_input(&context);
+        let deploy = match &request {
+            StackRequest::Deploy(deploy) => Some(deploy.clone()),
+            _ => None,
+        };
+        let mut accepted = crate::stack::evaluate(&mut context, evidence, request)?;
+        if let Some(deploy) = deploy
+            && let AnyReply::Stack(report) = &mut accepted.reply
+        {
+            let warnings = plan::release_warnings(input, &deploy, report);
+            report.warnings.extend(warnings);
+        }
+        Ok(accepted)
+    }
+
+    /// Orders a restore. A stack's rollback is only checked here. It is made once the files are
+    /// exchanged, so that no task of either revision starts on the other's data.
     pub(super) fn evaluate_restore(
         &self,
         mut context: Context<'_>,
@@ -103,15 +126,14 @@ impl LeaderState {
         request: &replication::RestoreRequest,
     ) -> Result<Accepted<AnyReply>, ApiError> {
         let input = self.plan_input(&context);
-        let (id, mut changes) = plan::order_restore(input, context.random, request)?;
+        let (id, changes) = plan::order_restore(input, context.random, request)?;
         let mut report = Box::default();
         if let Some(step) = &request.rollback {
-            let rollback = crate::model::stack::StackRequest::Rollback {
+            let rollback = StackRequest::Rollback {
                 stack: step.stack.clone(),
                 revision: Some(step.to),
             };
             let accepted = crate::stack::evaluate(&mut context, evidence, rollback)?;
-            changes.extend(accepted.changes);
             if let AnyReply::Stack(rolled_back) = accepted.reply {
                 report = rolled_back;
             }

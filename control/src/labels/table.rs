@@ -84,7 +84,9 @@ pub const TABLE: &[Label] = &[
     label(Service, HELD_LABEL, "=true", ""),
     label(Service, NO_DRAIN_LABEL, "=true", ""),
     label(Service, LEAVE_DATA_LABEL, "=/data", "Let the mount with this target get another source, and start without its data")
-        .details("A list with commas. See [data](promises.md#data)"),
+        .details("A list with commas. For a renamed service, it names the old volume. See [data](promises.md#data)"),
+    label(Service, NO_BACKUP_LABEL, "=/films", "Leave the data of the mount with this target out of backups")
+        .details("A list with commas. See [backups](backup.md#what-a-backup-has)"),
     label(Service, STICKY_LABEL, "=true", "Keep each task on the node that has its volumes").requires(Value::Boolean)
         .details("A replacement waits for that node. `false` overrides the swarm's label"),
     label(Service, RESCHEDULE_LABEL, "=10m", "Wait this long for a lost node before replacing its tasks").requires(Value::Duration)

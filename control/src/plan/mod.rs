@@ -19,6 +19,7 @@ mod orchestrator;
 mod planner;
 mod replication;
 mod scheduler;
+mod service_data;
 mod volume_records;
 
 pub use crate::deprecated::plan::*;
@@ -26,6 +27,7 @@ pub use crate::state::spec_diff::RevisionComparer;
 pub use node_availability::{LivenessTracker, NodeLiveness};
 pub use planner::Planner;
 pub(crate) use replication::orders::order_restore;
+pub(crate) use replication::release_warnings::release_warnings;
 pub(crate) use replication::requests::evaluate as evaluate_volume_request;
 
 use crate::ipam::allocator::{AllocationError, Allocator};
@@ -331,6 +333,7 @@ impl<'a> PlanPass<'a> {
         autopilot::plan(self);
         addresses::allocate_vips(self);
         volume_records::note_starts(self);
+        service_data::note_starts(self);
         host_paths::review(self);
         orchestrator::cron::plan(self);
         orchestrator::plan(self);

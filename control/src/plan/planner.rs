@@ -5,6 +5,7 @@
 //! produced no changes for it, so changes that were never committed are planned again.
 
 use super::*;
+use crate::state::records;
 
 /// Conservative estimate of the assignments examined per millisecond. After a pass, the planner
 /// waits for the pass's estimated duration before it reacts to status reports, so planning uses at
@@ -60,6 +61,16 @@ impl Planner {
         self.stale_nodes.on_change(state, change);
         self.are_volumes_stale |= matches!(change, Change::RemoveService(_));
         let record = state.record_change(change);
+        // A removed service's record lasts only as long as one of the places that it names.
+        self.are_volumes_stale |= record.as_ref().is_some_and(|record| {
+            let places = [
+                &records::VOLUME,
+                &records::HOST_PATH,
+                &records::REPLICATED_VOLUME,
+            ];
+            matches!(change, Change::RemoveFile(_))
+                && places.iter().any(|kind| kind.name == record.kind.name)
+        });
         if record.is_some_and(|record| record.kind.affects_plans) {
             self.settled.clear();
         }
@@ -135,6 +146,7 @@ impl Planner {
         pass.first_started = std::mem::take(&mut self.first_started);
         if std::mem::take(&mut self.are_volumes_stale) {
             super::volume_records::review_copies(&mut pass);
+            super::service_data::review(&mut pass);
         }
         pass.run(&mut self.stale_nodes);
         self.settle(pass)

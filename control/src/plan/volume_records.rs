@@ -50,7 +50,7 @@ pub(super) fn note_starts(pass: &mut PlanPass<'_>) {
 
 /// Returns the volumes that a task's node has named for its slot. Only that node has read the
 /// image, which may declare some.
-fn reported_kept_volumes(
+pub(super) fn reported_kept_volumes(
     input: PlanInput<'_>,
     service: &Service,
     task: &Assignment,
@@ -66,8 +66,8 @@ fn reported_kept_volumes(
         .flat_map(|all| all.range(prefix.clone()..));
     let names = names.take_while(|(name, _)| name.starts_with(&prefix));
     let names = names.filter(|(name, _)| {
-        let is_set_aside = crate::model::replication::diverged_from(name).is_some();
-        input.state.replicated_volume(name).is_none() && !is_set_aside
+        // A volume that was set aside has a longer name.
+        is_kept_volume_of(&service.spec.name, name) && input.state.replicated_volume(name).is_none()
     });
     let volumes = names.map(|(name, _)| TaskVolume {
         name: name.clone(),

@@ -6,13 +6,14 @@
 
 use super::Context;
 use crate::error::ApiError;
-use crate::model::replication::is_adopted;
+use crate::model::replication::{is_adopted, keeps_volumes, stands_for};
 use crate::model::stack::StackHistory;
 use crate::model::{
-    Assignment, LEAVE_DATA_LABEL, Mount, STACK_LABEL, Service, ServiceSpec, is_compose,
+    Assignment, LEAVE_DATA_LABEL, Mount, STACK_LABEL, Service, ServiceSpec, holds_data,
     kept_volume_name,
 };
 use crate::state::revise::leaves_data;
+use crate::volumes::data::{ServiceData, holder};
 use crate::volumes::{self, VolumeRecord};
 
 /// Returns the warnings of an update of `current` to `new`.
@@ -24,15 +25,10 @@ pub(super) fn check(
     if mounts(&current.spec) == mounts(new) {
         return Ok(Vec::new());
     }
-    let state = context.state;
-    let exists = |volume: &str| {
-        (context.has_volume)(volume)
-            || state.record_version::<VolumeRecord>(volume) > 0
-            || state.replicated_volume(volume).is_some()
-    };
     let earlier = earlier_specs(context, current);
     let facts = Facts {
-        exists: &exists,
+        exists: &|volume| exists(context, volume),
+        hostname: &|volume| hostname(context, volume),
         was_written: &|mount| was_written(context, current, mount),
         was_mounted: &|mount| {
             let mut all = earlier.iter().flat_map(mounts);
@@ -44,10 +40,42 @@ pub(super) fn check(
     Ok(warnings)
 }
 
+/// Returns the warnings of a service that takes the name of a removed one, whose data is still there.
+pub(super) fn check_successor(
+    context: &Context<'_>,
+    new: &ServiceSpec,
+) -> Result<Vec<String>, ApiError> {
+    let Some(record) = ServiceData::of_removed(context.state, &new.name) else {
+        return Ok(Vec::new());
+    };
+    let mut old = record.to_spec(&new.name);
+    old.labels.clone_from(&new.labels);
+    let facts = Facts {
+        exists: &|volume| exists(context, volume),
+        hostname: &|volume| hostname(context, volume),
+        was_written: &|_| true,
+        was_mounted: &|_| false,
+    };
+    compare(&old, new, &facts).map_err(ApiError::invalid)
+}
+
+fn exists(context: &Context<'_>, volume: &str) -> bool {
+    let state = context.state;
+    (context.has_volume)(volume)
+        || state.record_version::<VolumeRecord>(volume) > 0
+        || state.replicated_volume(volume).is_some()
+}
+
+fn hostname(context: &Context<'_>, volume: &str) -> Option<String> {
+    holder(context.state, volume).map(|node| node.display_name().to_owned())
+}
+
 /// What the swarm knows about a service's data.
 pub(crate) struct Facts<'a> {
     /// Whether a node has the volume of this name.
     pub(crate) exists: &'a dyn Fn(&str) -> bool,
+    /// The node that has the latest data of that volume.
+    pub(crate) hostname: &'a dyn Fn(&str) -> Option<String>,
     /// Whether a task may have started with this mount of the current spec.
     pub(crate) was_written: &'a dyn Fn(&Mount) -> bool,
     /// Whether a spec that the service can be rolled back to has this mount.
@@ -92,6 +120,19 @@ pub(crate) fn compare(
             ));
             continue;
         }
+        // A task has used the volume, and the directory since, as after the restore of an old backup.
+        let is_older = stands_for(after, &before)
+            && (facts.exists)(&after.source)
+            && (facts.hostname)(&after.source).is_some();
+        if is_older && !leaves_data(&new.labels, target) && !after.read_only {
+            return Err(format!(
+                "{target} has its data in {data}, and would start on the older data of {next} instead: \
+                 to keep the present data, remove that volume with `skep volume rm {}`, and deploy again; \
+                 to return to the older data, give the service the label {LEAVE_DATA_LABEL}={target} in \
+                 deploy.labels",
+                after.source
+            ));
+        }
         if is_still_mounted || is_deliberate(&before, after, new, facts) {
             warnings.push(format!(
                 "WARNING: service {name} gets {next} at {target}, and leaves its data in {data}"
@@ -100,8 +141,8 @@ pub(crate) fn compare(
         }
         return Err(format!(
             "{target} has its data in {data}, and would start on {next} instead: {}; to leave it \
-             behind, give the service the label {LEAVE_DATA_LABEL}={target}",
-            advice(&before, after)
+             behind, give the service the label {LEAVE_DATA_LABEL}={target} in deploy.labels",
+            advice(name, &before, after, facts)
         ));
     }
     Ok(warnings)
@@ -109,13 +150,9 @@ pub(crate) fn compare(
 
 /// Returns the mounts of `old` that hold data, with a name for each volume that has none.
 fn data_mounts(old: &ServiceSpec, new: &ServiceSpec, facts: &Facts<'_>) -> Vec<Mount> {
-    let holds_data = |mount: &&Mount| {
-        let is_packed = mount.project().is_some_and(|project| project.is_immutable);
-        let is_volume = mount.kind == "volume" && !mount.source.is_empty() && !is_packed;
-        (volumes::binds_data(mount) || is_volume && !mount.read_only) && (facts.was_written)(mount)
-    };
-    let mut found: Vec<_> = mounts(old).iter().filter(holds_data).cloned().collect();
-    for mount in mounts(new).iter().filter(|_| is_compose(&old.labels)) {
+    let is_written = |mount: &&Mount| holds_data(mount) && (facts.was_written)(mount);
+    let mut found: Vec<_> = mounts(old).iter().filter(is_written).cloned().collect();
+    for mount in mounts(new).iter().filter(|_| keeps_volumes(&old.labels)) {
         let is_unnamed = mount_at(old, &mount.target).is_none_or(|old| old.source.is_empty());
         let source = kept_volume_name(&old.name, 1, &mount.target);
         if is_unnamed && (facts.exists)(&source) {
@@ -151,23 +188,51 @@ fn is_deliberate(before: &Mount, after: &Mount, spec: &ServiceSpec, facts: &Fact
 }
 
 /// Returns how to take the data along.
-fn advice(before: &Mount, after: &Mount) -> String {
-    let volume = &after.source;
+fn advice(service: &str, before: &Mount, after: &Mount, facts: &Facts<'_>) -> String {
     let is_project = |mount: &Mount| mount.project().is_some();
-    let has_volume = after.kind == "volume" && !volume.is_empty();
-    if is_bind(before) && is_project(after) {
-        format!(
-            "to keep the data, give --project-files=false to skep's \"stack deploy\" or \"bundle \
-             create\", or first copy it into the volume with \"skep volume import {volume}\""
-        )
-    } else if is_project(before) && is_bind(after) {
-        "to keep the data, give --project-files=true to skep's \"stack deploy\" or \"bundle create\"".to_owned()
-    } else if has_volume {
-        format!(
-            "to keep the data, undo that, or first copy it into the volume with \"skep volume import {volume}\""
-        )
+    if is_project(before) && is_bind(after) {
+        return "to keep the data, give --project-files=true to skep's \"stack deploy\" or \"bundle create\"".to_owned();
+    }
+    if after.kind != "volume" || after.source.is_empty() {
+        return "to keep the data, undo that".to_owned();
+    }
+    let from = source_of(before);
+    let to = source_of(after);
+    let mut import = format!("skep volume import {} -", to.name);
+    if from.subdirectory != to.subdirectory {
+        let [from, to] = [from.subdirectory, to.subdirectory]
+            .map(|path| if path.is_empty() { "." } else { path });
+        import += &format!(" --move {}", shell_word(&format!("{from}:{to}")));
+    }
+    if from.is_bind {
+        let keep = if is_project(after) {
+            "deploy from that directory on its node, with --project-files=false for skep's \
+             \"stack deploy\" or \"bundle create\""
+        } else {
+            "undo that"
+        };
+        let directory = shell_word(from.name);
+        return format!(
+            "to keep the data, {keep}, or first stop service {service} and copy it on its node with \
+             `sudo tar -C {directory} -cS --xattrs . | {import}`"
+        );
+    }
+    let node = (facts.hostname)(from.name).map(|host| format!(" --node {}", shell_word(&host)));
+    let node = node.unwrap_or_default();
+    format!(
+        "to keep the data, undo that, or first stop service {service} and copy it with `skep volume \
+         export {} | {import}{node}`",
+        from.name
+    )
+}
+
+/// Quotes text for a POSIX shell, unless it needs no quotes.
+pub(crate) fn shell_word(text: &str) -> String {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/.:_-".contains(&byte);
+    if text.bytes().all(is_plain) {
+        text.to_owned()
     } else {
-        "to keep the data, undo that".to_owned()
+        format!("'{}'", text.replace('\'', "'\\''"))
     }
 }
 
@@ -332,6 +397,7 @@ mod tests {
         let kept = kept_volume_name("shop_db", 1, "/data");
         let facts = Facts {
             exists: &|volume| volume == "imported" || volume == kept,
+            hostname: &|_| Some("one".into()),
             was_written: &|_| true,
             was_mounted: &|_| false,
         };
@@ -356,6 +422,32 @@ mod tests {
             let warnings = outcome.as_ref().ok().map(Vec::len);
             assert_eq!(warnings, expected, "{old:?} to {new:?}: {outcome:?}");
             assert_eq!(update(&service(old), &service(old)), Ok(Vec::new()));
+        }
+    }
+
+    #[test]
+    fn the_advice_puts_the_files_where_the_new_mount_looks() {
+        for (old, new, command) in [
+            (
+                "./a",
+                "./b",
+                "export shop_skep-project.a | skep volume import shop_skep-project.b - --move a:b --node one`",
+            ),
+            ("./a", "b", "import b - --move a:. --node one`"),
+            (
+                "a",
+                "./b",
+                "import shop_skep-project.b - --move .:b --node one`",
+            ),
+            ("a", "b", "export a | skep volume import b - --node one`"),
+            (
+                "/srv/it's",
+                "b",
+                r"tar -C '/srv/it'\''s' -cS --xattrs . | skep volume import b -`",
+            ),
+        ] {
+            let refusal = update(&service(old), &service(new)).unwrap_err();
+            assert!(refusal.contains(command), "{refusal}");
         }
     }
 

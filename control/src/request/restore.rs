@@ -92,6 +92,8 @@ impl SwarmRestore {
         own.addr.clone_from(&init.advertise_addr);
         own.description = description.clone();
         let mut changes = demote_other_managers(&state, id);
+        // The lost managers' cards still have the CA's key, and may have been stolen.
+        changes.extend(crate::state::key_holders::follow(&state, &changes));
         changes.push(Change::PutNode(Box::new(own.clone())));
         changes.extend(force_new_changes(&state, &init, random)?);
         state.apply(index, wall, changes);

@@ -25,7 +25,8 @@ pub(super) fn create(context: &mut Context<'_>, mut spec: ServiceSpec) -> Outcom
         )));
     }
     let id = ServiceId::from(context.random.id());
-    let (ports, warnings) = allocate_ports(context, &id, &spec, &[])?;
+    let (ports, mut warnings) = allocate_ports(context, &id, &spec, &[])?;
+    warnings.extend(super::mount_sources::check_successor(context, &spec)?);
     let service = Service {
         id,
         ports,

@@ -5,6 +5,7 @@
 //! | `offline`, `rehearsal` | the checks that need no swarm |
 //! | `transaction` | runs several requests against a copy of the state |
 //! | `deploy`, `rollback`, `files` | turn a stack or a revision into those requests |
+//! | `data_rollback` | the services' part in a rollback with data |
 //! | `changes` | names what a deploy changes |
 //! | `content`, `history` | what a revision holds, and which revisions are kept |
 //! | `releases`, `moved_data` | the guards against an older bundle, and against a start on other data |
@@ -19,6 +20,7 @@
 mod addresses;
 mod changes;
 mod content;
+mod data_rollback;
 mod deploy;
 mod files;
 mod history;
@@ -64,9 +66,14 @@ pub(crate) fn evaluate(
     let mut transaction = Transaction::new(context);
     let is_dry_run = matches!(&request, StackRequest::Deploy(deploy) if deploy.options.dry_run);
     match request {
-        StackRequest::Deploy(deploy) => deploy::run(&mut transaction, evidence, deploy)?,
+        StackRequest::Deploy(deploy) => {
+            let stack = deploy.stack.clone();
+            deploy::run(&mut transaction, evidence, deploy)?;
+            data_rollback::accept_data(&mut transaction, &stack);
+        }
         StackRequest::Rollback { stack, revision } => {
             rollback::requested(&mut transaction, evidence, &stack, revision)?;
+            data_rollback::accept_data(&mut transaction, &stack);
         }
         StackRequest::KeepPassphrase(passphrase) => transaction.put_record("", &passphrase)?,
     }

@@ -3,12 +3,17 @@
 
 use super::transaction::Transaction;
 use crate::error::ApiError;
-use crate::model::replication::replicate_options;
+use crate::model::replication::{ReplicatedVolume, keeps_volumes, replicate_options};
 use crate::model::stack::DeployOptions;
-use crate::model::{Mount, PROJECT_DRIVER, STACK_LABEL, Service, ServiceSpec, is_one_off};
-use crate::request::mount_sources::{self, Facts, mounts};
+use crate::model::{
+    LEAVE_DATA_LABEL, Mount, PROJECT_DRIVER, STACK_LABEL, Service, ServiceSpec, is_one_off,
+    kept_volume_name,
+};
+use crate::request::mount_sources::{self, Facts, mounts, shell_word};
 use crate::state::State;
-use crate::volumes::{User, VolumeRecord};
+use crate::state::revise::leaves_data;
+use crate::volumes::VolumeRecord;
+use crate::volumes::data::{ServiceData, all_kept_volumes, holder, repository};
 use std::collections::BTreeSet;
 use std::path::Path;
 
@@ -20,17 +25,101 @@ pub(super) fn check(
     options: &DeployOptions,
 ) -> Result<(), ApiError> {
     let state = transaction.state();
-    let deployed: Vec<_> = state
-        .revision_services(stack)
-        .map(|service| &service.spec)
-        .collect();
+    let removed = removed_services(state, stack);
+    let running = state.revision_services(stack).map(|service| &service.spec);
+    let deployed: Vec<_> = running.chain(&removed).collect();
+    for old in deployed
+        .iter()
+        .filter(|old| is_dropped(&old.name, specs, options))
+    {
+        check_kept_volumes(transaction, old, specs).map_err(ApiError::invalid)?;
+    }
     let recorded = state.record_ids::<VolumeRecord>(whole_project_volume(stack));
-    let mut existing: BTreeSet<&str> = recorded.collect();
+    let replicated = state.record_ids::<ReplicatedVolume>(whole_project_volume(stack));
+    let replicated = replicated.filter(|name| holder(state, name).is_some());
+    let mut existing: BTreeSet<&str> = recorded.chain(replicated).collect();
     existing.extend(project_volumes(specs).filter(|name| transaction.has_volume(name)));
     let mut warnings =
         check_names(stack, &deployed, specs, &existing).map_err(ApiError::invalid)?;
-    warnings.extend(left_behind(state, stack, specs, options));
+    warnings.extend(left_behind(state, &deployed, specs, options));
     transaction.report.warnings.extend(warnings);
+    Ok(())
+}
+
+/// Returns the stack's services that have been removed, and whose data is still there.
+fn removed_services(state: &State, stack: &str) -> Vec<ServiceSpec> {
+    let names = state.record_ids::<ServiceData>(String::new());
+    let specs = names.filter_map(|name| {
+        let record = ServiceData::of_removed(state, name)?;
+        (record.stack == stack).then(|| record.to_spec(name))
+    });
+    specs.collect()
+}
+
+/// Returns true if the stack's files no longer have a service of this name.
+fn is_dropped(name: &str, specs: &[ServiceSpec], options: &DeployOptions) -> bool {
+    let is_kept = options.kept.contains(name) && !options.orphans.contains(name);
+    !is_kept && specs.iter().all(|spec| spec.name != name)
+}
+
+/// Refuses a new service that seems to be `old` under another name, and would not get the volumes
+/// that nodes have named after `old`.
+fn check_kept_volumes(
+    transaction: &Transaction<'_, '_>,
+    old: &ServiceSpec,
+    specs: &[ServiceSpec],
+) -> Result<(), String> {
+    let state = transaction.state();
+    let image =
+        |spec: &ServiceSpec| repository(&spec.task_template.container_spec.image).to_owned();
+    // After `down`, a service with data of its own returns, and is no other's successor.
+    let is_new = |spec: &ServiceSpec| {
+        state.service_named(&spec.name).is_none()
+            && ServiceData::of_removed(state, &spec.name).is_none()
+    };
+    let added = specs
+        .iter()
+        .filter(|spec| is_new(spec) && keeps_volumes(&spec.labels));
+    for new in added {
+        for volume in all_kept_volumes(state, &old.name) {
+            let has_its_target =
+                |mount: &&Mount| kept_volume_name(&old.name, 1, &mount.target) == volume;
+            let mount = mounts(new).iter().find(has_its_target);
+            // The same image gives a successor this volume only if the image has declared it.
+            let is_declared = !mounts(old).iter().any(|mount| has_its_target(&mount));
+            let has_name = |mount: &&Mount| !mount.source.is_empty();
+            let next = match mount.filter(has_name) {
+                Some(mount) if mount.kind == "volume" && mount.project().is_none() => {
+                    mount.source.clone()
+                }
+                Some(_) => continue,
+                None => format!("{}{}", new.name, &volume[old.name.len()..]),
+            };
+            let is_successor = image(old) == image(new) && (is_declared || mount.is_some())
+                || mount.is_some_and(|mount| mount.source.is_empty());
+            let is_left = leaves_data(&new.labels, volume)
+                || mount.is_some_and(|mount| leaves_data(&new.labels, &mount.target));
+            let is_filled = transaction.has_volume(&next) || holder(state, &next).is_some();
+            let Some(node) =
+                holder(state, volume).filter(|_| is_successor && !is_left && !is_filled)
+            else {
+                continue;
+            };
+            let stop = state
+                .service_named(&old.name)
+                .map(|_| format!("skep service rm {} && ", old.name));
+            return Err(format!(
+                "service {new} would start on an empty volume, while {old} has its data in volume \
+                 {volume}: if {new} is to get that data, run `{stop}skep volume export {volume} | skep \
+                 volume import {next} - --node {host}`, and deploy again; to leave it behind, give \
+                 {new} the label {LEAVE_DATA_LABEL}={volume} in deploy.labels, or remove that volume",
+                new = new.name,
+                old = old.name,
+                stop = stop.unwrap_or_default(),
+                host = shell_word(node.display_name()),
+            ));
+        }
+    }
     Ok(())
 }
 
@@ -38,47 +127,43 @@ pub(super) fn check(
 /// update of a service shows either.
 fn left_behind(
     state: &State,
-    stack: &str,
+    deployed: &[&ServiceSpec],
     specs: &[ServiceSpec],
     options: &DeployOptions,
 ) -> Vec<String> {
-    let is_wanted =
-        |name: &str| options.kept.contains(name) || specs.iter().any(|spec| spec.name == name);
-    let is_pruned = |service: &Service| {
-        let own = service.spec.labels.get(STACK_LABEL);
-        options.prune && own.is_some_and(|own| own == stack) && !is_wanted(&service.spec.name)
-    };
     let adds_service = specs
         .iter()
         .any(|spec| state.service_named(&spec.name).is_none() && !is_one_off(&spec.labels));
-    let has_left = |user: &User| match state.service_named(&user.service) {
-        Some(service) => is_pruned(service),
-        None => {
-            adds_service
-                && user.service.starts_with(&format!("{stack}_"))
-                && !options.kept.contains(&user.service)
-        }
+    let has_left = |old: &&&ServiceSpec| {
+        let is_wanted =
+            options.kept.contains(&old.name) || specs.iter().any(|spec| spec.name == old.name);
+        let is_running = state.service_named(&old.name).is_some();
+        !is_wanted
+            && if is_running {
+                options.prune
+            } else {
+                adds_service
+            }
     };
-    let staying = state.services().filter(|service| !is_pruned(service));
-    let all = staying.map(|service| &service.spec).chain(specs);
-    let mounted: BTreeSet<&str> = all
-        .flat_map(mounts)
-        .map(|mount| mount.source.as_str())
-        .collect();
+    let gone: Vec<_> = deployed.iter().filter(has_left).collect();
+    let stays = |service: &&Service| gone.iter().all(|old| old.name != service.spec.name);
+    let staying = state.services().filter(stays).map(|service| &service.spec);
+    let mounted = staying.chain(specs).flat_map(mounts);
+    let mut named: BTreeSet<&str> = mounted.map(|mount| mount.source.as_str()).collect();
     let mut warnings = Vec::new();
-    for (volume, record) in state.records::<VolumeRecord>() {
-        let mut users = record.copies.iter().flat_map(|copy| &copy.users);
-        let Some(user) = users.find(|user| has_left(user)) else {
-            continue;
-        };
-        // A volume that no spec names belongs to the name of its service.
-        let name = &user.service;
-        let is_kept = volume.starts_with(&format!("{name}.")) && is_wanted(name);
-        if !is_kept && !mounted.contains(volume) {
-            warnings.push(format!(
-                "WARNING: no service gets the data of {name} in volume {volume}: to use it, mount \
-                 that volume; to end this warning, remove it"
-            ));
+    for old in gone {
+        let name = &old.name;
+        let own = mounts(old).iter().filter(|mount| mount.kind == "volume");
+        let own = own
+            .map(|mount| mount.source.as_str())
+            .chain(all_kept_volumes(state, name));
+        for volume in own.filter(|volume| holder(state, volume).is_some()) {
+            if named.insert(volume) {
+                warnings.push(format!(
+                    "WARNING: no service gets the data of {name} in volume {volume}: to use it, mount \
+                     that volume; to end this warning, remove it"
+                ));
+            }
         }
     }
     warnings
@@ -94,6 +179,7 @@ pub fn check_before_older_leader(
 ) -> Result<Vec<String>, String> {
     let facts = Facts {
         exists: &|volume| existing.contains(volume),
+        hostname: &|_| None,
         was_written: &|_| true,
         was_mounted: &|_| false,
     };
@@ -115,7 +201,11 @@ fn check_names(
 ) -> Result<Vec<String>, String> {
     for old in deployed {
         if specs.iter().all(|spec| spec.name != old.name) {
-            check_renamed(old, specs)?;
+            let others: Vec<&ServiceSpec> = specs
+                .iter()
+                .filter(|spec| may_succeed(spec, old, deployed))
+                .collect();
+            check_renamed(old, &others)?;
         }
     }
     let whole = whole_project_volume(stack);
@@ -152,13 +242,29 @@ fn check_names(
     Ok(warnings)
 }
 
+/// Returns false for a service that has shared the data of `gone`, or that runs and keeps its own.
+fn may_succeed(spec: &ServiceSpec, gone: &ServiceSpec, deployed: &[&ServiceSpec]) -> bool {
+    let Some(own) = deployed.iter().find(|own| own.name == spec.name) else {
+        return true;
+    };
+    let has_had = |mount: &Mount| mounts(own).iter().any(|had| had.source == mount.source);
+    // The record of a removed service has no labels.
+    let is_running = own.labels.contains_key(STACK_LABEL);
+    let keeps_its_own = is_running && mounts(spec).iter().all(has_had);
+    !keeps_its_own && !mounts(gone).iter().any(has_had)
+}
+
 /// Refuses a service that has the mount of one that is gone, in its other form.
-fn check_renamed(gone: &ServiceSpec, specs: &[ServiceSpec]) -> Result<(), String> {
+fn check_renamed(gone: &ServiceSpec, specs: &[&ServiceSpec]) -> Result<(), String> {
     let stands_for = |bind: &Mount, other: &Mount| {
         bind.kind == "bind"
             && data_path(other).is_some_and(|path| Path::new(&bind.source).ends_with(path))
     };
-    for new in specs.iter().flat_map(mounts) {
+    let guarded = specs.iter().flat_map(|spec| {
+        let all = mounts(spec).iter();
+        all.filter(|mount| !leaves_data(&spec.labels, &mount.target))
+    });
+    for new in guarded {
         let mut written = mounts(gone).iter().filter(|old| !old.read_only);
         let old = written
             .find(|old| old.target == new.target && (stands_for(old, new) || stands_for(new, old)));
@@ -166,11 +272,12 @@ fn check_renamed(gone: &ServiceSpec, specs: &[ServiceSpec]) -> Result<(), String
             return Err(format!(
                 "service {0} has its data in {1}, and its successor would start on {2} instead: to \
                  keep the data, give --project-files={3} to \"stack deploy\" or \"bundle create\"; \
-                 to leave it behind, first run \"skep service rm {0}\"",
+                 to leave it behind, give the successor the label {LEAVE_DATA_LABEL}={4}",
                 gone.name,
                 old.source,
                 new.source,
-                old.kind != "bind"
+                old.kind != "bind",
+                new.target
             ));
         }
     }

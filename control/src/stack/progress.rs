@@ -8,6 +8,7 @@ use super::*;
 use crate::calendar::is_scheduled;
 use crate::liveness::Liveness;
 use crate::model::constraint::Constraint;
+use crate::model::replication::{Adoption, PointOrder};
 use crate::state::spec_diff::{RevisionComparer, is_same_task};
 use crate::view::View;
 use crate::volumes;
@@ -333,6 +334,26 @@ impl<'a> Evidence<'a> {
         }
     }
 
+    /// Returns the phase of a service whose task has no node. A copy of its data may take much longer
+    /// than a rollout waits for a node, and one that cannot be made will not succeed by waiting.
+    fn phase_without_node(self, service: &Service) -> ServicePhase {
+        let state = self.state;
+        let mounts = volumes::local_mounts(&service.spec.task_template);
+        let adoptions = mounts.filter_map(|mount| state.record::<Adoption>(&mount.source));
+        let adoptions: Vec<Adoption> = adoptions.collect();
+        let stack = service.spec.labels.get(STACK_LABEL);
+        let is_held = |order: PointOrder| {
+            order.failure.is_none() && stack.is_some_and(|stack| order.stacks.contains(stack))
+        };
+        if adoptions.iter().any(|adoption| adoption.error.is_some()) {
+            Failed
+        } else if !adoptions.is_empty() || state.records().any(|(_, order)| is_held(order)) {
+            Starting
+        } else {
+            Blocked
+        }
+    }
+
     fn slot_progress(self, service: &Service, slot: &Slot<'_>) -> ServiceProgress {
         let Slot { task, history, .. } = slot;
         if task.desired == TaskState::Complete || history.has_completed() {
@@ -341,7 +362,8 @@ impl<'a> Evidence<'a> {
         if task.node.is_none() {
             let unplaced = self.unplaced.get(&service.id);
             let reason = unplaced.and_then(|unplaced| unplaced.assignments.get(&task.id));
-            return at(Blocked, reason.map_or("a task has no node", String::as_str));
+            let phase = self.phase_without_node(service);
+            return at(phase, reason.map_or("a task has no node", String::as_str));
         }
         if let Some(ended) = history.last_ended().filter(|_| history.is_exhausted()) {
             return blame(Failed, ended);

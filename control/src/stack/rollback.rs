@@ -81,7 +81,10 @@ pub(super) fn run(
     };
     let since = transaction.state().version();
     let before = content::capture(transaction.state(), stack);
-    if target == from && before.services == wanted.services {
+    // An owner who names a revision that has failed wants another attempt, as after freeing a disk.
+    let is_retry =
+        target == from && !is_automatic && history.status() == Some(RevisionStatus::Failed);
+    if target == from && before.services == wanted.services && !is_retry {
         transaction.report.revision = Some(target);
         return if std::mem::take(&mut history.record.rollout.is_automatic) {
             history.store(transaction)
@@ -89,7 +92,7 @@ pub(super) fn run(
             Ok(())
         };
     }
-    restore(transaction, &history, &before, wanted).map_err(|error| {
+    restore(transaction, &history, &before, wanted, is_retry).map_err(|error| {
         ApiError::invalid(format!("cannot return to revision {target}: {error}"))
     })?;
     // A secret or config that was created again has another ID.
@@ -109,7 +112,11 @@ pub(super) fn run(
         since,
         services: deploy::unproven_services(&history, &before, &after),
         rollback_on_failure: may_go_on,
-        rolled_back_from: Some(from),
+        rolled_back_from: if is_retry {
+            history.record.rollout.rolled_back_from
+        } else {
+            Some(from)
+        },
         is_automatic,
         spare_networks: spare.map(|network| network.name.clone()).collect(),
     };
@@ -123,6 +130,7 @@ fn restore(
     history: &History<'_>,
     before: &StackContent,
     wanted: &StackContent,
+    is_retry: bool,
 ) -> Result<(), ApiError> {
     let stack = history.stack;
     for name in transaction.other_services(stack, &wanted.services) {
@@ -144,11 +152,18 @@ fn restore(
     for mut spec in wanted.services.iter().cloned() {
         files::resolve(transaction.state(), &mut spec);
         let current = before.service(&spec.name);
+        let stored = transaction.state().service_named(&spec.name);
         if current == Some(&spec) {
+            let is_paused = |stored: &&Service| {
+                let mut update = stored.update_status.iter();
+                is_retry && update.any(|update| update.state.is_paused())
+            };
+            if let Some(paused) = stored.filter(is_paused).cloned() {
+                transaction.force_update(paused)?;
+            }
             continue;
         }
         // The owner has stopped it, and no revision records that.
-        let stored = transaction.state().service_named(&spec.name);
         if stored.is_some_and(|stored| stored.spec.stopped_replicas().is_some()) {
             spec.stop();
         }

@@ -136,6 +136,24 @@ impl<'a, 'b> Transaction<'a, 'b> {
         }
     }
 
+    /// Replaces a service's tasks, as `service update --force` does.
+    pub(super) fn force_update(&mut self, mut service: Service) -> Result<(), ApiError> {
+        let object = format!("service {}", service.spec.name);
+        let action = format!("Updating {object} (id: {})", service.id);
+        self.report.actions.push(action);
+        let count = &mut service.spec.task_template.force_update;
+        *count = count.wrapping_add(1);
+        let request = Request::ServiceUpdate {
+            service: service.id.to_string(),
+            version: service.meta.version.index,
+            spec: Box::new(service.spec),
+            rollback: false,
+        };
+        let changes = self.evaluate(&object, request)?;
+        self.apply(changes);
+        Ok(())
+    }
+
     /// Returns the changes that create or update a service of the stack.
     pub(super) fn service_changes(
         &mut self,

@@ -6,6 +6,7 @@
 //! the log index of its last change.
 
 mod allocated;
+mod applications;
 mod backup;
 mod change;
 pub(crate) mod dependencies;
@@ -24,6 +25,8 @@ mod version;
 
 #[doc(hidden)]
 pub use crate::deprecated::state::*;
+#[doc(hidden)]
+pub use applications::{Application, leave_later_data, may_run_on, uses_saved};
 pub(crate) use backup::RESTORE_INDEX_JUMP;
 pub use backup::{BACKUP_BYTES_MAX, Backup, LogPosition};
 pub use change::Change;

@@ -33,6 +33,9 @@ pub struct RecordKind {
 /// Which nodes hold a local volume, under its name. The quota allows about 5,000 copies.
 pub(crate) const VOLUME: RecordKind = RecordKind::for_managers("local-volume", 1 << 20);
 
+/// Where a service's data is, under the service's name. The quota allows about 4,000 mounts.
+pub(crate) const SERVICE_DATA: RecordKind = RecordKind::for_managers("service-data", 2 << 20);
+
 /// Which nodes hold a host path, under that path. The quota allows about 1,500.
 pub(crate) const HOST_PATH: RecordKind = RecordKind {
     is_sent_to_nodes: true,
@@ -51,6 +54,7 @@ const POINT_POLICY: RecordKind = RecordKind {
     is_sent_to_nodes: true,
     ..RecordKind::for_managers("volume-points", 512 << 10)
 };
+const RELEASE_LOG: RecordKind = RecordKind::for_managers("volume-releases", 1 << 20);
 const PROMOTION: RecordKind = RecordKind {
     is_sent_to_nodes: true,
     ..RecordKind::for_managers("volume-promotion", 256 << 10)
@@ -126,6 +130,8 @@ const KINDS: &[&RecordKind] = &[
     &ALERT_LEDGER,
     &AUTOMATIC_ROLLBACK,
     &VOLUME,
+    &SERVICE_DATA,
+    &RELEASE_LOG,
     &HOST_PATH,
     &REBOOTS,
     &REPLICATED_VOLUME,
@@ -162,6 +168,8 @@ impl RecordKind {
             &STACK_CONTENT,
             &STACK_RELEASE,
             &VOLUME,
+            &SERVICE_DATA,
+            &RELEASE_LOG,
             &HOST_PATH,
             &POINT_POLICY,
             &PROMOTION,
@@ -261,6 +269,10 @@ impl Record for replication::ReplicatedVolume {
 
 impl Record for replication::PointPolicy {
     const KIND: &'static RecordKind = &POINT_POLICY;
+}
+
+impl Record for replication::ReleaseLog {
+    const KIND: &'static RecordKind = &RELEASE_LOG;
 }
 
 impl Record for replication::Promotion {

@@ -1,7 +1,6 @@
 //! Creates revisions, the numbered versions of a service's task template.
 
 use super::*;
-use std::path::Path;
 
 impl State {
     /// Returns the changes that store a service, with a new revision if its task template changed.
@@ -42,6 +41,7 @@ impl State {
             let volume = mounted.iter().find(|volume| {
                 replication::stands_for(volume, bind)
                     && self.replicated_volume(&volume.source).is_some()
+                    && !self.is_being_adopted(&volume.source)
             });
             let Some(volume) = volume.filter(|_| !leaves_data(&spec.labels, &bind.target)) else {
                 continue;
@@ -58,6 +58,13 @@ impl State {
             *bind = volume.clone();
         }
         warnings
+    }
+
+    /// Returns true while a volume lacks the files of the directories that it is to take over.
+    pub(crate) fn is_being_adopted(&self, name: &str) -> bool {
+        let record = self.replicated_volume(name);
+        record.is_some_and(|record| record.origin == Some(replication::Origin::Empty))
+            && self.record_version::<replication::Adoption>(name) > 0
     }
 
     /// Returns the record of a replicated volume that has not been removed.
@@ -98,9 +105,8 @@ impl State {
 
 /// Returns true if a service's labels allow it to leave the data that it has at `target` behind.
 pub(crate) fn leaves_data(labels: &Labels, target: &str) -> bool {
-    let left = labels.get(LEAVE_DATA_LABEL).map_or("", String::as_str);
-    left.split(',')
-        .any(|named| Path::new(named.trim()) == Path::new(target))
+    let left = labels.get(LEAVE_DATA_LABEL);
+    left.is_some_and(|left| lists_target(left, target))
 }
 
 /// Returns true if both revisions produce the same tasks.

@@ -1,6 +1,7 @@
 //! The read-only view that the API uses. It combines the desired state from Raft with the node and
 //! task statuses from gossip.
 
+mod data;
 pub(crate) mod events;
 pub(crate) mod history;
 mod key_holders;

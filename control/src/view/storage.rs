@@ -164,6 +164,21 @@ impl View<'_> {
         holders.map(|(node, _)| node.clone()).collect()
     }
 
+    /// Returns the number of restore points that each node has of each volume. Only the leader knows
+    /// them.
+    #[doc(hidden)]
+    pub fn point_counts(&self) -> Vec<(&NodeId, &String, usize)> {
+        let all = self
+            .storage
+            .into_iter()
+            .flatten()
+            .flat_map(|(node, storage)| {
+                let volumes = storage.notes.iter().flat_map(|notes| &notes.volumes);
+                volumes.map(move |(name, notes)| (node, name, notes.points))
+            });
+        all.filter(|(_, _, count)| *count > 0).collect()
+    }
+
     /// Returns the replicated volumes that the tasks of a stack's revision would mount.
     #[doc(hidden)]
     pub fn stack_volumes(&self, stack: &str, revision: u64) -> BTreeSet<String> {

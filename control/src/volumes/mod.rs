@@ -5,6 +5,7 @@
 //! outlasts `stack rm`.
 
 pub(crate) mod damage;
+pub(crate) mod data;
 mod record;
 pub(crate) mod unprotected;
 

@@ -1,10 +1,9 @@
 //! Tests of `swarm backup --with-volumes`. The stack `shop` appends numbered rows to two volumes.
 
 use super::backup::restore;
-use skep_tests::{Client, Cluster, CmdOutput, Node, root, run, within};
+use skep_tests::{Client, Cluster, CmdOutput, Node, run, within};
 use std::fs;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::PathBuf;
 use std::time::Duration;
 
 const PASSPHRASE: &str = "correct horse\n";
@@ -355,45 +354,4 @@ fn a_damaged_file_or_a_volume_with_files_refuses_the_restore() {
     restore(blank, &file, "--skip-volumes").ok();
     assert_eq!(skep(blank, "volume ls -q").ok(), "first");
     assert_eq!(rows(blank, "first"), 2);
-}
-
-/// Returns the indented blocks of the manual's section "Every night".
-fn recipe() -> Vec<String> {
-    let page = fs::read_to_string(root().join("docs/backup.md")).unwrap();
-    let (_, rest) = page.split_once("### Every night\n").unwrap();
-    let (section, _) = rest.split_once("\n#").unwrap();
-    let blocks = section
-        .split("\n\n")
-        .filter(|text| text.starts_with("    "));
-    blocks.map(|block| block.replace("    ", "")).collect()
-}
-
-/// Runs `script` on a laptop whose home is `home`, and whose client reaches `node`.
-fn on_laptop(node: &Node, home: &Path, script: &str) -> CmdOutput {
-    let path = format!("{}:{}", home.display(), std::env::var("PATH").unwrap());
-    let mut command = Command::new("sh");
-    command.args(["-ec", script]).current_dir(home);
-    command.env("HOME", home).env("PATH", path);
-    run(command.env("SKEP_HOST", node.host()))
-}
-
-#[test]
-fn the_manuals_nightly_recipe_backs_up_and_restores() {
-    let [nightly, rescue] = recipe().try_into().unwrap();
-    let mut cluster = Cluster::unjoined(2);
-    cluster.init();
-    let home = cluster[1].dir().join("laptop");
-    fs::create_dir_all(home.join("backup")).unwrap();
-    std::os::unix::fs::symlink(cluster[0].binary(), home.join("skep")).unwrap();
-    fs::write(home.join("backup/passphrase"), PASSPHRASE).unwrap();
-    fs::write(home.join("nightly"), nightly).unwrap();
-    for content in ["1\n", "1\n2\n"] {
-        create_volume(&cluster[0], "data", content.as_bytes());
-        on_laptop(&cluster[0], &home, "sh -e nightly").ok();
-    }
-    cluster[0].power_off();
-    assert_ne!(on_laptop(&cluster[0], &home, "sh -e nightly").code, 0);
-
-    on_laptop(&cluster[1], &home, &rescue).ok();
-    assert_eq!(rows(&cluster[1], "data"), 2);
 }

@@ -198,8 +198,10 @@ fn a_node_names_a_lost_volume_and_keeps_its_task_when_its_disk_is_full() {
     let manager = &cluster[0];
     let worker = &cluster[1];
     let ps = "service ps --no-trunc db";
-    wait_for_output(manager, ps, "has lost the one with its data");
+    wait_for_output(manager, ps, "`skep volume create data`");
     wait_for_output(worker, "doctor", "the volume's files are gone");
+    assert!(containers(worker, "db").is_empty());
+    skep(worker, "volume create data").ok();
 
     let before = until("it runs", || {
         Some(containers(worker, "db")).filter(|it| !it.is_empty())

@@ -1,18 +1,19 @@
 //! The routes that list a volume's restore points, and return volumes to them.
 
-use crate::http::request::Call;
+use crate::http::request::{Call, parse_json};
 use crate::http::response::{self, Reply};
 use crate::http::router::{RouteTarget, Router};
 use crate::proxy;
 use skep_backend::{Peers, Replicas, SwarmView};
 use skep_base::error::{Error, Result};
+use skep_control::engine::Contact;
 use skep_control::model::NodeId;
 use skep_control::model::replication::{
-    PointOrder, PointPolicy, PointSource, RestorePoint, RestoreRequest, VolumeRequest,
-    point_of_revision,
+    PointOrder, PointPolicy, PointSource, RestorePoint, RestoreRequest, Rollback, VolumeRequest,
 };
 use skep_types::replication::{
-    POINTS_PATH, PointList, RESTORE_PATH, Restore, RestoreStatus, Restoring,
+    POINTS_PATH, PointCheck, PointList, RESTORE_PATH, Restore, RestoreStatus, Restoring,
+    VERIFY_POINTS_PATH,
 };
 use skep_units::percent_encode;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,16 +21,22 @@ use std::time::Duration;
 
 /// Returns this node's points of the volume `?name=`.
 const OWN_POINTS_PATH: &str = "/skep/v1/replicated-volumes/own-points";
+/// Reads every byte of them.
+const OWN_VERIFY_PATH: &str = "/skep/v1/replicated-volumes/own-points/verify";
+/// A card may need this long to read the points of a large volume.
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
 const NODE_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) fn routes<B: Peers + Replicas>(router: &mut Router<B>) {
     router.with_target(RouteTarget::Leader, |router| {
         router.get(POINTS_PATH, list);
+        router.post(VERIFY_POINTS_PATH, verify);
         router.post(RESTORE_PATH, restore);
         router.get(RESTORE_PATH, status);
     });
     router.with_target(RouteTarget::AnyNode, |router| {
         router.get(OWN_POINTS_PATH, own_points);
+        router.post(OWN_VERIFY_PATH, verify_own);
     });
 }
 
@@ -37,6 +44,70 @@ async fn own_points<B: Replicas>(call: Call<B>) -> Result<Reply> {
     Ok(response::json(
         &call.node.restore_points(call.query.text("name")).await?,
     ))
+}
+
+async fn verify_own<B: Replicas>(call: Call<B>) -> Result<Reply> {
+    let check = call.node.verify_points(call.query.text("name")).await?;
+    Ok(response::json(&check))
+}
+
+async fn verify<B: Peers + Replicas>(call: Call<B>) -> Result<Reply> {
+    let node = &call.node;
+    let name = call.query.text("name");
+    let volume = name.to_owned();
+    let mut whole = PointCheck::default();
+    for id in node.view(move |view| view.point_holders(&volume)).await {
+        let Holder {
+            hostname,
+            is_own,
+            contact,
+        } = Holder::find(node, id).await;
+        let uri = format!("{OWN_VERIFY_PATH}?name={}", percent_encode(name));
+        let checked = match contact {
+            _ if is_own => node.verify_points(name).await,
+            Some(contact) => proxy::post_json(node, &contact, &uri, &(), VERIFY_TIMEOUT)
+                .await
+                .and_then(|body| parse_json(&body)),
+            // The rounds have shown whether the volume can do without that node.
+            None => continue,
+        };
+        let check = checked.unwrap_or_else(|error| PointCheck {
+            intact: 0,
+            failures: vec![format!("the restore points were not read: {error}")],
+        });
+        whole.intact += check.intact;
+        whole.failures.extend(
+            check
+                .failures
+                .iter()
+                .map(|failure| format!("on {hostname}, {failure}")),
+        );
+    }
+    Ok(response::json(&whole))
+}
+
+/// A node that may have points.
+struct Holder {
+    hostname: String,
+    is_own: bool,
+    /// `None` if it is not up.
+    contact: Option<Contact>,
+}
+
+impl Holder {
+    async fn find<B: SwarmView>(node: &B, id: NodeId) -> Self {
+        node.view(move |view| {
+            let stored = view.state().node(&id);
+            Self {
+                hostname: stored
+                    .map(|node| node.description.hostname.clone())
+                    .unwrap_or_default(),
+                is_own: view.node_id() == Some(&id),
+                contact: view.contact(&id).filter(|_| view.is_up(&id)),
+            }
+        })
+        .await
+    }
 }
 
 async fn list<B: Peers + Replicas>(call: Call<B>) -> Result<Reply> {
@@ -76,9 +147,12 @@ async fn gather<B: Peers + Replicas>(node: &B, name: &str) -> Result<PointList> 
     // A node lists its own in their true order, which a step of a clock does not change.
     list.points
         .sort_by_key(|point| (point.epoch, (lists > 1).then_some(point.changed_at)));
+    // Before 0.4.0, a replica that missed a round gave its older content the same name.
     let mut names = BTreeSet::new();
+    list.points.reverse();
     list.points
         .retain(|point| names.insert(point.label.name.clone()));
+    list.points.reverse();
     Ok(list)
 }
 
@@ -88,20 +162,11 @@ async fn points_on<B: Peers + Replicas>(
     name: &str,
 ) -> Result<Vec<RestorePoint>> {
     let node_id = id.clone();
-    let (hostname, is_own, contact) = node
-        .view(move |view| {
-            let hostname = view
-                .state()
-                .node(&id)
-                .map(|node| node.description.hostname.clone());
-            let contact = view.contact(&id).filter(|_| view.is_up(&id));
-            (
-                hostname.unwrap_or_default(),
-                view.node_id() == Some(&id),
-                contact,
-            )
-        })
-        .await;
+    let Holder {
+        hostname,
+        is_own,
+        contact,
+    } = Holder::find(node, id).await;
     let uri = format!("{OWN_POINTS_PATH}?name={}", percent_encode(name));
     let listed = match contact {
         _ if is_own => node.restore_points(name).await,
@@ -127,6 +192,7 @@ async fn restore<B: Peers + Replicas>(mut call: Call<B>) -> Result<Reply> {
     let node = &call.node;
     let mut request = RestoreRequest::default();
     let mut points = BTreeMap::new();
+    let mut notes = BTreeSet::new();
     if body.stack.is_empty() {
         let Restore { volume, point, .. } = &body;
         let list = gather(node, volume).await?;
@@ -155,14 +221,18 @@ async fn restore<B: Peers + Replicas>(mut call: Call<B>) -> Result<Reply> {
         }
         for volume in volumes {
             let list = gather(node, &volume).await?;
-            let found = point_of_revision(&list.points, stack, step.to, is_by_hand).ok_or_else(|| {
-                missing(&list, format!(
-                    "volume {volume} has no restore point from the end of revision {}: roll back without \
-                     --with-data, and choose one of `skep volume points {volume}`",
-                    step.to
-                ))
-            })?;
-            points.insert(volume, found.clone());
+            let name = volume.clone();
+            let log = node.view(move |view| view.state().record(&name)).await;
+            let rollback = Rollback {
+                step: &step,
+                is_by_hand,
+                volume: &volume,
+                now: crate::time::now(),
+            };
+            let choice = rollback.choose(&list.points, &log.unwrap_or_default(), &body.point);
+            let choice = choice.map_err(|refusal| missing(&list, refusal))?;
+            notes.extend(choice.note);
+            points.insert(volume, choice.point.clone());
         }
         request.rollback = Some(step);
     }
@@ -176,6 +246,8 @@ async fn restore<B: Peers + Replicas>(mut call: Call<B>) -> Result<Reply> {
     request.sources = sources.collect();
     let mut reply = Restoring {
         points,
+        notes: notes.into_iter().collect(),
+        is_atomic: true,
         revision: request.rollback.as_ref().map(|step| step.to),
         ..Restoring::default()
     };
@@ -198,7 +270,7 @@ async fn status<B: SwarmView>(call: Call<B>) -> Result<Reply> {
         let state = view.state();
         if let Some((_, order)) = state
             .records::<PointOrder>()
-            .find(|(_, order)| order.id == id)
+            .find(|(_, order)| order.id == id && order.failure.is_none())
         {
             return Ok(RestoreStatus {
                 stage: order.describe(),

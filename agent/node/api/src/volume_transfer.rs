@@ -7,7 +7,7 @@ use crate::http::router::Router;
 use crate::http::stdcopy::frame_with_type;
 use crate::images::blocking_io::TimeoutReader;
 use crate::proxy;
-use skep_backend::{ExportItem, Peers, Replicas, System, Volumes};
+use skep_backend::{ExportItem, MovedDirectory, Peers, Replicas, System, VolumeArchive, Volumes};
 use skep_base::error::{Error, Kind, Result};
 use skep_control::engine::Contact;
 use skep_control::model::NodeId;
@@ -17,6 +17,7 @@ use skep_types::volume::{LOCATIONS_PATH, Location};
 use skep_types::volume_transfer::{DATA_STREAM, ExportStatus, Holder, STATUS_STREAM};
 use skep_units::percent_encode;
 use smol::stream::StreamExt as _;
+use std::path::{Component, Path};
 use std::time::Duration;
 
 /// Timeout for the head of the holder's response.
@@ -44,9 +45,9 @@ async fn holder<B: Peers + Replicas + System + Volumes>(call: Call<B>) -> Result
         Some(contact) => {
             let uri = uri(name, &format!("holder?import={is_import}&force={force}"));
             let checked = proxy::get_json::<B, Holder>(node, &contact, &uri, TIMEOUT).await;
-            holder.wait_reason = checked
-                .map_err(|e| remote_error(node, name, &holder, e))?
-                .wait_reason;
+            let checked = checked.map_err(|error| remote_error(node, name, &holder, error))?;
+            holder.wait_reason = checked.wait_reason;
+            holder.can_move = checked.can_move;
         }
         None if is_import => match node.volume_import(name, force, None).await {
             Err(error) if error.kind == Kind::Unavailable => holder.wait_reason = error.message,
@@ -195,16 +196,47 @@ async fn import<B: Peers + Replicas + System + Volumes>(call: Call<B>) -> Result
     let node = call.node.clone();
     let name = call.param("name").to_owned();
     let force = call.query.flag("force");
+    let moved = parse_move(call.query.text("move"))?;
     if let (holder, Some(contact)) = find(&call).await? {
-        let uri = uri(&name, &format!("import?force={force}"));
+        let moved = percent_encode(call.query.text("move"));
+        let uri = uri(&name, &format!("import?force={force}&move={moved}"));
         let relayed = proxy::post_stream(call, &contact, &uri).await;
         return relayed.map_err(|e| remote_error(&node, &name, &holder, e));
     }
-    let archive = Box::new(TimeoutReader {
+    let data = Box::new(TimeoutReader {
         reader: call.into_reader(),
     });
+    let archive = VolumeArchive { data, moved };
     node.volume_import(&name, force, Some(archive)).await?;
     Ok(response::no_content())
+}
+
+/// Parses `FROM:TO`.
+fn parse_move(text: &str) -> Result<Option<MovedDirectory>> {
+    if text.is_empty() {
+        return Ok(None);
+    }
+    let relative = |text: &str| {
+        let parts = Path::new(text)
+            .components()
+            .filter(|part| *part != Component::CurDir);
+        let is_plain = parts
+            .clone()
+            .all(|part| matches!(part, Component::Normal(_)));
+        (is_plain && !text.is_empty()).then(|| parts.collect())
+    };
+    let moved = text.split_once(':').and_then(|(from, to)| {
+        Some(MovedDirectory {
+            from: relative(from)?,
+            to: relative(to)?,
+        })
+    });
+    let invalid = || {
+        Error::invalid(format!(
+            "invalid move {text:?}: write FROM:TO with relative paths, and . for the top"
+        ))
+    };
+    moved.map(Some).ok_or_else(invalid)
 }
 
 fn uri(name: &str, route: &str) -> String {
@@ -268,6 +300,7 @@ async fn find<B: Peers + System + Volumes>(call: &Call<B>) -> Result<(Holder, Op
         Holder {
             node_id,
             hostname,
+            can_move: true,
             ..Holder::default()
         },
         contact,

@@ -1,4 +1,4 @@
-//! The stream that a volume's export yields.
+//! The stream that a volume's export yields, and the archive that its import takes.
 
 use skep_base::error::Result;
 use std::time::Duration;
@@ -17,4 +17,17 @@ pub enum ExportItem {
     Data(Vec<u8>),
     /// `paused` is the longest pause of the volume's containers.
     Done { paused: Duration },
+}
+
+/// The tar that an import unpacks.
+pub struct VolumeArchive {
+    pub data: Box<dyn std::io::Read + Send>,
+    pub moved: Option<MovedDirectory>,
+}
+
+/// The one directory of an archive that an import takes, and where the volume gets it. Both paths
+/// are relative, and have no `..`.
+pub struct MovedDirectory {
+    pub from: std::path::PathBuf,
+    pub to: std::path::PathBuf,
 }

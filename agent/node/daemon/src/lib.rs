@@ -233,9 +233,10 @@ async fn shut_down(
 ) -> Result<()> {
     let subsystems = &node.subsystems;
     let watchdog = watchdog::Watchdog::arm(&subsystems.engine);
-    let is_upgrade = wait_for_exit(signals, &node.workflows.upgrader.installer).await;
+    let cause = wait_for_exit(signals, node).await;
     drop(watchdog);
-    let drains = !is_upgrade && (flags.drain_on_exit || shutdown::is_host_stopping().await);
+    let drains =
+        cause == ExitCause::Signal && (flags.drain_on_exit || shutdown::is_host_stopping().await);
     log::info!("stopping; containers {}", shutdown_text(drains));
     drop(stop);
     // First, because the time until a failover counts from when the swarm hears of the exit.
@@ -251,10 +252,10 @@ async fn shut_down(
         subsystems.executor.stop_all().await;
     }
     log::info!("stopped");
-    if is_upgrade {
-        upgrade::Installer::hand_over()
-    } else {
-        Ok(())
+    match cause {
+        ExitCause::Signal => Ok(()),
+        ExitCause::Upgrade => upgrade::Installer::hand_over(),
+        ExitCause::DiskReturned => Err(upgrade::start_again()),
     }
 }
 
@@ -311,20 +312,31 @@ fn shutdown_text(drains: bool) -> &'static str {
     }
 }
 
-/// Waits for the first signal, or for an upgrade to end this agent, and returns true for the
-/// latter. A signal after that exits the process immediately.
-async fn wait_for_exit(mut signals: Signals, installer: &upgrade::Installer) -> bool {
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ExitCause {
+    Signal,
+    Upgrade,
+    /// The agent reads its volumes only at its start.
+    DiskReturned,
+}
+
+/// Waits until this agent is to end. A signal after that exits the process immediately.
+async fn wait_for_exit(mut signals: Signals, node: &Node) -> ExitCause {
     let signalled = async {
         if let Some(Ok(signal)) = signals.next().await {
             log::info!("{signal:?} received");
         }
-        false
+        ExitCause::Signal
     };
     let upgraded = async {
-        installer.exit_requested().await;
-        true
+        node.workflows.upgrader.installer.exit_requested().await;
+        ExitCause::Upgrade
     };
-    let is_upgrade = smol::future::or(signalled, upgraded).await;
+    let mounted = async {
+        storage_monitor::disk_returned(&node.subsystems.executor).await;
+        ExitCause::DiskReturned
+    };
+    let cause = smol::future::or(signalled, smol::future::or(upgraded, mounted)).await;
     let again = async move {
         if let Some(Ok(signal)) = signals.next().await {
             log::warn!(
@@ -335,5 +347,5 @@ async fn wait_for_exit(mut signals: Signals, installer: &upgrade::Installer) -> 
         }
     };
     skep_base::threads::spawn(again).detach();
-    is_upgrade
+    cause
 }

@@ -9,12 +9,30 @@ use skep_executor::Executor;
 
 /// Starts the tasks, which run for the lifetime of the agent.
 pub(super) fn spawn(engine: &EngineHandle, executor: &Executor) {
-    threads::spawn(report_volumes(engine.clone(), executor.clone())).detach();
+    // From an empty list, the leader would conclude that the volumes are lost.
+    if !executor.primaries().lacks_disk() {
+        threads::spawn(report_volumes(engine.clone(), executor.clone())).detach();
+    }
     threads::spawn(super::host_paths::answer_queries(
         engine.clone(),
         executor.clone(),
     ))
     .detach();
+}
+
+/// Resolves when the volumes' disk is mounted, if this agent has started without it.
+pub(super) async fn disk_returned(executor: &Executor) {
+    const POLL_INTERVAL: std::time::Duration = std::time::Duration::from_secs(1);
+    if !executor.primaries().lacks_disk() {
+        return std::future::pending().await;
+    }
+    loop {
+        smol::Timer::after(POLL_INTERVAL).await;
+        let executor = executor.clone();
+        if threads::unblock(move || executor.has_disk_returned()).await {
+            return log::info!("the volumes' disk is mounted, so the agent starts again");
+        }
+    }
 }
 
 async fn report_volumes(engine: EngineHandle, executor: Executor) {

@@ -45,6 +45,7 @@
 
 mod cluster_requests;
 mod container;
+mod disks;
 mod events;
 mod fs;
 mod health;
@@ -71,11 +72,11 @@ pub use io::stats::StatsReader;
 pub use io::stdio::ContainerStdio;
 pub use lifecycle::Executor;
 pub use lifecycle::freeze::Frozen;
+pub use lifecycle::restore_staging::RestoreStaging;
 pub use lifecycle::volume_restore::StagedFiles;
 pub use mounts::api_socket::StableApiSocket;
 pub use network::NetworkService;
 pub use paths::Settings;
 pub use time::now;
 pub use volumes::primary::{Primaries, Writer};
-pub use volumes::restore_staging::RestoreStaging;
 pub use volumes::service::VolumeService;

@@ -29,8 +29,8 @@ mod walk;
 mod wire;
 mod witness;
 
-pub use primary::{Source, send_round};
-pub use recording::{record_round, replay_round};
+pub use primary::{Selection, Source, send_round};
+pub use recording::record_round;
 pub use store::{PointReader, Store};
 pub use unsent::Unsent;
 

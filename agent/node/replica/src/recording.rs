@@ -1,9 +1,10 @@
 //! Saves one instant of several volumes as a stream, without a copy on their disk. The stream is
 //! what a primary sends in its first round to a replica, so replaying it gives that replica.
+//! `skep-backup` reads it.
 
 use crate::manifest::Mark;
 use crate::wire::{self, Reply, Request, Summary};
-use crate::{Check, Outcome, Pause, Progress, RoundError, Source, Store, send_round};
+use crate::{Check, Outcome, Pause, Progress, RoundError, Source, send_round};
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};
 
@@ -76,31 +77,4 @@ pub fn record_round(
     };
     let progress = Progress::default();
     send_round(sources, &mut recorder, pause, Check::Timestamps, &progress)
-}
-
-/// Gives the replica a recording's frames, and takes its replies.
-struct Player<'a> {
-    input: &'a mut dyn Read,
-}
-
-impl Read for Player<'_> {
-    fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
-        self.input.read(bytes)
-    }
-}
-
-impl Write for Player<'_> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
-/// Makes the volumes of a recording replicas in an empty `store`, and returns their names.
-pub fn replay_round(store: &Store, input: &mut dyn Read) -> io::Result<Vec<String>> {
-    let received = store.receive_round(&mut Player { input }, &|_, _| Ok(()))?;
-    Ok(received.volumes)
 }

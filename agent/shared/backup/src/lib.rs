@@ -3,6 +3,8 @@
 //! Errors are sentences for the user.
 
 pub mod file;
+pub mod reader;
 pub mod restore;
 pub mod sections;
 pub mod stream;
+pub mod unpack;

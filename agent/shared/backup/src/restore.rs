@@ -1,9 +1,9 @@
-//! Sends a backup of version 3 to a node, for the client and for a founder's card.
+//! Sends a backup to a node that is in no swarm, for the client and for a founder's card.
 //!
 //! Invariant: the node creates the volumes and the swarm only after the last section has been read.
 
-use crate::sections::{Index, Section, SectionReader};
-use crate::stream::FrameReader;
+use crate::reader::{Opened, SharedSections};
+use crate::sections::{Index, Section};
 use serde::de::DeserializeOwned;
 use skep_bundle::route::Transport;
 use skep_types::backup::{
@@ -14,8 +14,7 @@ use skep_types::bundle::Cause;
 use skep_types::image::ProgressMessage;
 use skep_units::percent_encode;
 use std::io::{self, BufRead as _, BufReader, Cursor, Read};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// Maximum size of a response, which has a sentence or two for each volume.
 const RESPONSE_BYTES_MAX: u64 = 4 * VOLUME_LIST_BYTES_MAX as u64;
@@ -31,34 +30,13 @@ pub enum Event {
 
 pub struct Restore<'a> {
     pub node: &'a dyn Transport,
-    /// The file's name, for errors.
-    pub path: &'a str,
     /// The JSON of `POST /swarm/init`, or nothing.
     pub init: &'a str,
     pub skips_images: bool,
     pub skips_volumes: bool,
+    /// What the user can do if the images cannot be loaded.
+    pub images_remedy: &'a str,
     pub show: &'a dyn Fn(Event),
-}
-
-/// The file, which a request reads on a thread of its own.
-type Shared<R> = Arc<Mutex<SectionReader<R>>>;
-
-/// The current section as a request's body.
-struct Body<R> {
-    sections: Shared<R>,
-    /// A request's thread may outlive it, and must not read the next section.
-    is_closed: Arc<AtomicBool>,
-}
-
-impl<R: Read> Read for Body<R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let mut sections = lock(&self.sections);
-        if self.is_closed.load(Ordering::SeqCst) {
-            Err(io::ErrorKind::BrokenPipe.into())
-        } else {
-            sections.read(buffer)
-        }
-    }
 }
 
 /// Lets several requests send the state without a copy of it.
@@ -73,22 +51,19 @@ impl AsRef<[u8]> for SharedState {
     }
 }
 
-fn lock<R>(sections: &Shared<R>) -> MutexGuard<'_, SectionReader<R>> {
-    sections.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Restore<'_> {
-    /// Restores the decrypted `state` with the sections in `from`, and returns the node's ID.
-    pub fn run<R: Read + Send + 'static>(
-        &self,
-        state: Vec<u8>,
-        from: FrameReader<R>,
-    ) -> Result<String, String> {
-        let opened = SectionReader::open(from);
-        let (sections, index) = opened.map_err(|error| self.unreadable(&error))?;
-        let sections = Arc::new(Mutex::new(sections));
+    /// Restores the swarm, and returns the node's ID.
+    pub fn run(&self, backup: Opened) -> Result<String, String> {
+        let Opened {
+            state,
+            has_volumes,
+            index,
+            sections,
+            ..
+        } = backup;
         let init = percent_encode(self.init);
-        if self.skips_volumes {
+        if self.skips_volumes || !has_volumes {
+            // The images come first, so that the first tasks find them.
             if index.has_images && !self.skips_images {
                 self.send_sections(&sections, &index, &RestoreSession::default())?;
             }
@@ -120,86 +95,57 @@ impl Restore<'_> {
         Ok(report.node_id)
     }
 
-    fn send_sections<R: Read + Send + 'static>(
+    fn send_sections(
         &self,
-        sections: &Shared<R>,
+        sections: &SharedSections,
         index: &Index,
         session: &RestoreSession,
     ) -> Result<(), String> {
-        loop {
-            let next = lock(sections).next_section();
-            match next.map_err(|error| self.unreadable(&error))? {
-                None => return Ok(()),
+        while let Some(section) = sections.next_section(index)? {
+            if section != Section::Images {
+                self.send_volumes(sections, index, session, &section)?;
+            } else if self.skips_images {
                 // The images are last, so damage to them does not stop this restore.
-                Some(Section::Images) if self.skips_images => return Ok(()),
-                Some(Section::Images) => {
-                    self.step("Loading the backup's images".into());
-                    let loaded = self.send(sections, |body| load_images(self.node, body));
-                    loaded.map_err(|reason| {
-                        format!("failed to load the images: {reason}; --skip-images restores the swarm without them")
-                    })?;
-                }
-                Some(Section::Recording(numbers)) => {
-                    self.send_volumes(sections, index, session, &numbers, false)?;
-                }
-                Some(Section::Tar(number)) => {
-                    self.send_volumes(sections, index, session, &[number], true)?;
-                }
+                break;
+            } else {
+                self.step("Loading the backup's images".into());
+                let loaded = sections.consume(|body| load_images(self.node, body));
+                loaded.map_err(|reason| {
+                    format!(
+                        "failed to load the images, so the swarm was not restored: {reason}; {}",
+                        self.images_remedy
+                    )
+                })?;
             }
         }
+        Ok(())
     }
 
-    fn send_volumes<R: Read + Send + 'static>(
+    fn send_volumes(
         &self,
-        sections: &Shared<R>,
+        sections: &SharedSections,
         index: &Index,
         session: &RestoreSession,
-        numbers: &[usize],
-        is_tar: bool,
+        section: &Section,
     ) -> Result<(), String> {
-        let id = percent_encode(&session.id);
-        let mut uri = format!("{STAGE_PATH}?session={id}&tar={is_tar}");
-        let mut names = Vec::new();
-        let mut is_wanted = false;
-        for number in numbers {
-            let damaged = || self.unreadable(&io::ErrorKind::InvalidData.into());
-            let volume = index.volumes.get(*number).ok_or_else(damaged)?;
-            names.push(format!("{} of {}", volume.name, volume.hostname));
-            if session.wanted.contains(number) {
-                is_wanted = true;
-                uri += &format!("&volume={number}:{}", percent_encode(&volume.name));
-            }
-        }
-        if !is_wanted {
+        let volumes = section
+            .numbers()
+            .iter()
+            .map(|number| &index.volumes[*number]);
+        let names: Vec<String> = volumes
+            .map(|volume| format!("{} of {}", volume.title(), volume.hostname))
+            .collect();
+        let Some(query) = stage_query(&session.id, index, section, &session.wanted) else {
             self.step(format!("Skipping {}", names.join(", ")));
             return Ok(());
-        }
+        };
         self.step(format!("Restoring {}", names.join(", ")));
-        self.send(sections, |body| {
-            let response = self.node.post(&uri, body);
+        // The node's report names the volumes of a section that the backup has abandoned.
+        let sent = sections.consume(|body| {
+            let response = self.node.post(&format!("{STAGE_PATH}?{query}"), body);
             response.map(drop).map_err(|failure| failure.message)
-        })
-    }
-
-    /// Gives the current section to `request`, and reads what that leaves of it.
-    fn send<R: Read + Send + 'static>(
-        &self,
-        sections: &Shared<R>,
-        request: impl FnOnce(Box<dyn Read + Send>) -> Result<(), String>,
-    ) -> Result<(), String> {
-        let is_closed = Arc::new(AtomicBool::new(false));
-        let sent = request(Box::new(Body {
-            sections: sections.clone(),
-            is_closed: is_closed.clone(),
-        }));
-        is_closed.store(true, Ordering::SeqCst);
-        // Only the section's end tells whether the node or the file is at fault.
-        match lock(sections).skip_rest() {
-            Ok(true) => sent,
-            // The node's report names the volumes that it did not get.
-            Ok(false) => Ok(()),
-            Err(error) => Err(self.unreadable(&error)),
-        }
+        });
+        sent.map(drop)
     }
 
     fn call<T: DeserializeOwned>(
@@ -210,7 +156,7 @@ impl Restore<'_> {
         let response = self.node.post(uri, Box::new(body));
         let response = response.map_err(|failure| match failure.cause {
             Cause::Unsupported => format!(
-                "{}: a restore with volumes needs an admin's access to a newer skep: upgrade the node, or add --skip-volumes",
+                "{}: this restore needs an admin's access to a newer skep: upgrade the node, or for one without volumes add --skip-volumes",
                 failure.message
             ),
             _ => failure.message,
@@ -222,16 +168,30 @@ impl Restore<'_> {
     fn step(&self, text: String) {
         (self.show)(Event::Step(text));
     }
+}
 
-    fn unreadable(&self, error: &io::Error) -> String {
-        let path = self.path;
-        match error.kind() {
-            io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => {
-                format!("{path} is truncated or damaged: use another copy")
-            }
-            _ => format!("read {path}: {error}"),
-        }
-    }
+/// Returns the query with which a node takes those of a section's volumes that are `wanted`.
+pub fn stage_query(
+    session: &str,
+    index: &Index,
+    section: &Section,
+    wanted: &[usize],
+) -> Option<String> {
+    let numbers = section
+        .numbers()
+        .iter()
+        .filter(|number| wanted.contains(number));
+    let volumes: String = numbers
+        .map(|number| {
+            format!(
+                "&volume={number}:{}",
+                percent_encode(&index.volumes[*number].name)
+            )
+        })
+        .collect();
+    let is_tar = matches!(section, Section::Tar(_));
+    let session = percent_encode(session);
+    (!volumes.is_empty()).then(|| format!("session={session}&tar={is_tar}{volumes}"))
 }
 
 /// Loads an image archive into the node.

@@ -29,6 +29,11 @@ pub struct Index {
     /// A volume's number is its place here. One without a complete section could not be had.
     pub volumes: Vec<SavedVolume>,
     pub has_images: bool,
+    /// It has the paths that services bind. A backup of a swarm before 0.4.0 lacks them.
+    pub has_paths: bool,
+    /// What the backup was known to lack before its first section, apart from whole volumes.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub gaps: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,6 +44,26 @@ pub enum Section {
     Tar(usize),
     /// An image archive.
     Images,
+}
+
+impl Section {
+    /// Returns the numbers of its volumes.
+    pub fn numbers(&self) -> &[usize] {
+        match self {
+            Self::Recording(numbers) => numbers,
+            Self::Tar(number) => std::slice::from_ref(number),
+            Self::Images => &[],
+        }
+    }
+}
+
+/// Sections in their order. `read` yields the current one, and fails at the end of one that was
+/// abandoned.
+pub trait Sections: Read + Send {
+    /// Skips to the next section. Returns `None` at the end of a complete backup.
+    fn next_section(&mut self) -> io::Result<Option<Section>>;
+    /// Reads to the end of the section. Returns false if its writer abandoned it.
+    fn skip_rest(&mut self) -> io::Result<bool>;
 }
 
 /// Its `write` adds to the section that has begun.
@@ -109,7 +134,6 @@ struct Head {
     length: usize,
 }
 
-/// Its `read` yields the current section, and fails at the end of one that was abandoned.
 pub struct SectionReader<R> {
     from: FrameReader<R>,
     place: Place,
@@ -121,24 +145,6 @@ impl<R: Read> SectionReader<R> {
         let mut reader = Self { from, place };
         let index = reader.read_json(INDEX)?.ok_or_else(damaged)?;
         Ok((reader, index))
-    }
-
-    /// Skips to the next section. Returns `None` at the end of a complete backup.
-    pub fn next_section(&mut self) -> io::Result<Option<Section>> {
-        self.skip_rest()?;
-        let section = self.read_json(BEGIN)?;
-        if section.is_some() {
-            self.place = Place::Inside(0);
-        }
-        Ok(section)
-    }
-
-    /// Reads to the end of the section. Returns false if its writer abandoned it.
-    pub fn skip_rest(&mut self) -> io::Result<bool> {
-        match io::copy(self, &mut io::sink()) {
-            Err(_) if self.place == Place::Abandoned => Ok(false),
-            result => result.map(|_| true),
-        }
     }
 
     fn read_head(&mut self) -> io::Result<Option<Head>> {
@@ -190,6 +196,24 @@ impl<R: Read> SectionReader<R> {
             Place::Ended => Ok(0),
             Place::Abandoned => Err(io::Error::other("the backup gave this section up")),
             Place::Failed(kind) => Err(kind.into()),
+        }
+    }
+}
+
+impl<R: Read + Send> Sections for SectionReader<R> {
+    fn next_section(&mut self) -> io::Result<Option<Section>> {
+        self.skip_rest()?;
+        let section = self.read_json(BEGIN)?;
+        if section.is_some() {
+            self.place = Place::Inside(0);
+        }
+        Ok(section)
+    }
+
+    fn skip_rest(&mut self) -> io::Result<bool> {
+        match io::copy(self, &mut io::sink()) {
+            Err(_) if self.place == Place::Abandoned => Ok(false),
+            result => result.map(|_| true),
         }
     }
 }

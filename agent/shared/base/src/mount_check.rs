@@ -25,6 +25,11 @@ impl Mounts {
         }
     }
 
+    /// Returns the mount points that exist.
+    pub fn points(&self) -> impl Iterator<Item = &Path> {
+        self.mounted.iter().map(PathBuf::as_path)
+    }
+
     pub fn is_mounted(&self, point: &Path) -> bool {
         point == Path::new("/") || self.mounted.contains(point)
     }

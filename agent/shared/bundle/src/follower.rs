@@ -34,6 +34,8 @@ pub struct Follower {
     is_finished: bool,
     statuses: BTreeMap<String, String>,
     failed_tasks: BTreeSet<TaskId>,
+    /// The warnings that it has passed on.
+    warnings: BTreeSet<String>,
     changed_at: Instant,
     answered_at: Instant,
 }
@@ -50,6 +52,7 @@ impl Follower {
             is_finished: false,
             statuses: BTreeMap::new(),
             failed_tasks: BTreeSet::new(),
+            warnings: BTreeSet::new(),
             changed_at: Instant::now(),
             answered_at: Instant::now(),
         }
@@ -88,6 +91,11 @@ impl Follower {
         };
         let mut events = Vec::from_iter(self.blame(own.failed_task.as_ref()));
         let is_current = history.rollout.revision == self.revision;
+        for warning in stack.missed_points.iter().filter(|_| is_current) {
+            if self.warnings.insert(warning.clone()) {
+                events.push(DeployEvent::Warning(format!("WARNING: {warning}")));
+            }
+        }
         let is_open = matches!(
             own.status,
             RevisionStatus::Deploying | RevisionStatus::Deployed
@@ -105,7 +113,8 @@ impl Follower {
             RevisionStatus::Deploying => events.extend(self.wait(stack)),
             RevisionStatus::Failed => match sequel(history, own) {
                 Some(sequel) => {
-                    let message = format!("failed: {}\n{sequel}", own.message);
+                    let remedy = data_remedy(&self.stack, stack);
+                    let message = format!("failed: {}\n{sequel}{remedy}", own.message);
                     events.push(self.fail(Cause::Rollout, &message));
                 }
                 None => {
@@ -233,6 +242,24 @@ impl Follower {
 /// Returns the time until the next look at something that last changed at `changed_at`.
 pub fn poll_interval(changed_at: Instant) -> Duration {
     (changed_at.elapsed() / 8).clamp(FIRST_POLL_INTERVAL, POLL_INTERVAL)
+}
+
+/// Returns the advice on how to undo what a failed revision may have done to the data. A rollback changes no data.
+fn data_remedy(name: &str, stack: &Stack) -> String {
+    let rollout = &stack.history.rollout;
+    // A first revision has had no earlier data to change, and an owner's rollback is no migration.
+    let is_way_back = rollout.rolled_back_from.is_some() && !rollout.is_automatic;
+    if !stack.has_data || stack.history.revisions.len() < 2 || is_way_back {
+        return String::new();
+    }
+    let remedy = if stack.has_restore_points {
+        format!("`skep stack rollback --with-data {name}` returns to the data from before it")
+    } else {
+        format!(
+            "only a backup undoes that, at the cost of all later writes: `skep backup restore --force FILE {name}`"
+        )
+    };
+    format!("\nThe failed revision may have changed the data. If it has, {remedy}.")
 }
 
 /// Says what runs instead of a revision that failed. Returns `None` while a rollback is under way.

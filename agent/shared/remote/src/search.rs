@@ -52,6 +52,14 @@ impl Memory {
         }
     }
 
+    /// Keeps only the addresses, at which a new card is likely to answer.
+    pub(crate) fn forget_swarm(&mut self) {
+        *self = Self {
+            addresses: std::mem::take(&mut self.addresses),
+            ..Self::default()
+        };
+    }
+
     /// A manager with a leader comes first, also if it refuses: it knows of the latest revocation.
     fn rank(&self, link: &Link) -> [bool; 3] {
         let is_last = link.certificate.node.as_str() == self.manager;
@@ -200,7 +208,7 @@ impl Search<'_> {
     fn accept(&mut self, addr: SocketAddr, link: Link) -> bool {
         let is_ours = ["", link.certificate.cluster.as_str()].contains(&self.memory.swarm.as_str());
         let other = "another swarm that was founded with this fleet's keys; if it replaces the \
-                     former one, run `skep access import` again";
+                     former one, run `skep backup restore FILE`, or `skep access import` again";
         // A key that is being registered may be known a moment later.
         if link.greeting.refusal.is_some()
             && let Some(it) = self.candidates.iter_mut().find(|it| it.addr == addr)

@@ -55,6 +55,16 @@ impl Session {
         Ok(format!("{} at {addr}", link.greeting.hostname))
     }
 
+    /// Finds a manager. If the swarm that this client knows does not answer, it takes another that
+    /// was founded with the fleet's keys, and returns that manager's name and address.
+    pub async fn connect_or_find_successor(&self) -> io::Result<Option<String>> {
+        let Err(error) = self.connect(PATIENCE).await else {
+            return Ok(None);
+        };
+        self.searches.lock().await.memory.forget_swarm();
+        self.connect(PATIENCE).await.map(Some).map_err(|_| error)
+    }
+
     /// Opens a stream to a manager's API.
     pub async fn open(&self) -> io::Result<Stream> {
         let began = Instant::now();

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use skep_control::engine::Contact;
-use skep_control::model::backup::{HeldCopy, SavedVolume};
+use skep_control::model::backup::{DataPlace, HeldCopy, SavedVolume};
 use std::collections::BTreeMap;
 
 /// `GET` returns the swarm's state, unencrypted.
@@ -16,7 +16,8 @@ pub const LATEST_PATH: &str = "/skep/v1/swarm/backup/latest";
 /// `GET` returns an [`Inventory`].
 pub const INVENTORY_PATH: &str = "/skep/v1/swarm/backup/volumes";
 /// `GET` returns one instant of the volumes `name`, which repeats, on the node with the ID `node`.
-/// The response has the frames of a volume's export, and `maxPauseMs` limits the pause.
+/// Each `bound` is the JSON of a path to record too. The response has the frames of a volume's export,
+/// and `maxPauseMs` limits the pause.
 pub const RECORDING_PATH: &str = "/skep/v1/swarm/backup/recording";
 
 /// `POST` begins a restore with volumes, and returns a [`RestoreSession`]. The body is a line with
@@ -29,6 +30,19 @@ pub const STAGE_PATH: &str = "/skep/v1/swarm/restore/volumes";
 pub const FINISH_PATH: &str = "/skep/v1/swarm/restore/finish";
 /// `POST` deletes what the restore `session` has sent.
 pub const CANCEL_PATH: &str = "/skep/v1/swarm/restore/cancel";
+
+/// The same four steps put volumes and paths onto one node of a swarm that runs. `POST` takes a
+/// [`Replacement`], and returns a [`RestoreSession`].
+pub const REPLACE_BEGIN_PATH: &str = "/skep/v1/data/replace/begin";
+/// `POST` as for [`STAGE_PATH`].
+pub const REPLACE_STAGE_PATH: &str = "/skep/v1/data/replace/stage";
+/// `POST` puts the files of `session` in place, and returns a sentence about each older copy that it
+/// has kept. With `check`, it only fails if it could not. The status is 503 while a container stops.
+pub const REPLACE_FINISH_PATH: &str = "/skep/v1/data/replace/finish";
+/// `POST` deletes what `session` has sent.
+pub const REPLACE_CANCEL_PATH: &str = "/skep/v1/data/replace/cancel";
+/// `GET` returns [`DataPlaces`].
+pub const DATA_PATH: &str = "/skep/v1/data";
 
 /// Maximum size of the JSON list of a backup's volumes.
 pub const VOLUME_LIST_BYTES_MAX: usize = 16 << 20;
@@ -57,7 +71,7 @@ pub struct BackupAge {
     pub seconds: Option<i64>,
     /// The same for the last backup that had the volumes.
     pub volumes_seconds: Option<i64>,
-    /// A service uses a named volume.
+    /// A service has data in a named volume, or in a path of a node.
     pub needs_volumes: bool,
 }
 
@@ -72,6 +86,10 @@ pub struct Inventory {
     pub missing: Vec<MissingVolume>,
     /// The hostnames of the nodes that are not down, and did not list their volumes.
     pub unlisted: Vec<String>,
+    /// A sentence about each volume or path that a label excludes.
+    pub notes: Vec<String>,
+    /// The backup has the paths that services bind too. A manager before 0.4.0 leaves them out.
+    pub has_paths: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,6 +100,8 @@ pub struct ListedVolume {
     pub group: String,
     /// Some of its files whose content has changed without a write.
     pub damaged: Vec<String>,
+    /// Why its files are not the ones that its service has written.
+    pub doubts: Vec<String>,
     /// The node has only a replica, which its export route serves.
     pub is_replica: bool,
 }
@@ -111,4 +131,52 @@ pub struct RestoreReport {
     pub notes: Vec<String>,
     /// What the user must still do.
     pub warnings: Vec<String>,
+}
+
+/// The volumes and paths that one node is to take from a backup.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Replacement {
+    /// By their numbers in the backup, with the names that they are to have.
+    pub volumes: BTreeMap<usize, SavedVolume>,
+    /// Those that have files now are replaced, where the request would be refused.
+    pub replaces_files: bool,
+    /// The replaced files stay under another name.
+    pub keeps_files: bool,
+}
+
+/// Where the swarm has data outside its named volumes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct DataPlaces {
+    pub paths: Vec<DataPlace>,
+    pub points: Vec<HeldPoints>,
+}
+
+/// One node's restore points of a volume.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct HeldPoints {
+    pub volume: String,
+    #[serde(rename = "NodeID")]
+    pub node_id: String,
+    pub hostname: String,
+    pub count: usize,
+}
+
+/// What a node finds at a path that services bind.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FoundPath {
+    File,
+    Directory {
+        /// The mount points below it, relative to it.
+        mounts: Vec<String>,
+        /// The node's data directory, if that is below it.
+        data_dir: Option<String>,
+    },
+    /// A socket, a device, or a part of the node's data directory.
+    NoData,
+    Missing,
+    /// The node cannot read it, for this reason.
+    Unavailable(String),
 }

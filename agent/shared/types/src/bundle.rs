@@ -54,6 +54,8 @@ pub struct ProjectDeploy {
     pub services: BTreeSet<String>,
     /// The full names of those that stay as they are, whether or not the bundle has them.
     pub kept: BTreeSet<String>,
+    /// Those of `kept` that the project's files no longer have.
+    pub orphans: BTreeSet<String>,
     /// The images that the bundle lacks because the swarm has them, by their names in the stack.
     pub pins: BTreeMap<String, Digest>,
 }

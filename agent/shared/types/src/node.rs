@@ -23,7 +23,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// Returns true if the leader hears from it.
+    /// Returns true if the leader reports it as ready.
     pub fn is_ready(&self) -> bool {
         self.status.state == "ready"
     }

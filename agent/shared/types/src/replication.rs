@@ -37,6 +37,8 @@ pub struct SyncedCopy {
 
 /// `GET` with `?name=` returns a [`PointList`].
 pub const POINTS_PATH: &str = "/skep/v1/replicated-volumes/points";
+/// `POST` with `?name=` reads every point, and returns a [`PointCheck`].
+pub const VERIFY_POINTS_PATH: &str = "/skep/v1/replicated-volumes/points/verify";
 /// `POST` takes a [`Restore`] and returns a [`Restoring`]. `GET` with `?name=` and `order=` returns a
 /// [`RestoreStatus`].
 pub const RESTORE_PATH: &str = "/skep/v1/replicated-volumes/restore";
@@ -50,7 +52,15 @@ pub struct PointList {
     pub warnings: Vec<String>,
 }
 
-/// Names a volume and a point, or else a stack and optionally a revision.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct PointCheck {
+    pub intact: usize,
+    /// A sentence about each point that is damaged, and each node that could not read its points.
+    pub failures: Vec<String>,
+}
+
+/// Names a volume and a point, or else a stack, and optionally a revision and a point.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Restore {
@@ -72,6 +82,10 @@ pub struct Restoring {
     /// A string, because JavaScript's numbers cannot hold it.
     pub order: String,
     pub report: StackReport,
+    /// What the user should know about the choice of the points.
+    pub notes: Vec<String>,
+    /// The leader rolls the services back only once the volumes have their files.
+    pub is_atomic: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

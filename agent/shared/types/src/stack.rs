@@ -57,6 +57,12 @@ pub struct Stack {
     pub guards_data: bool,
     /// The leader deploys parts of a project, and knows stopped services and one-offs.
     pub knows_compose: bool,
+    /// A service has data that a release may change.
+    pub has_data: bool,
+    /// The data can return to its state before the latest release that has failed.
+    pub has_restore_points: bool,
+    /// A sentence about each volume that has got no restore point before the current revision.
+    pub missed_points: Vec<String>,
 }
 
 /// A signed bundle whose images the leader has.

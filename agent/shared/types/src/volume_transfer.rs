@@ -19,6 +19,8 @@ pub struct Holder {
     pub warnings: Vec<String>,
     /// If not empty, why an import cannot begin yet. Ask again.
     pub wait_reason: String,
+    /// The node's `import` takes the parameter `move`.
+    pub can_move: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

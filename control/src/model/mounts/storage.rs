@@ -87,6 +87,15 @@ pub fn kept_volume_name(service: &str, slot: u64, target: &str) -> String {
     format!("{}{hash:08x}", kept_volume_prefix(service, slot))
 }
 
+/// Returns true for `SERVICE.SLOT.HASH`.
+pub(crate) fn is_kept_volume_of(service: &str, volume: &str) -> bool {
+    let rest = volume.strip_prefix(service);
+    let parts = rest.and_then(|rest| rest.strip_prefix('.')?.split_once('.'));
+    parts.is_some_and(|(slot, hash)| {
+        slot.parse::<u64>().is_ok() && hash.bytes().all(|byte| byte.is_ascii_hexdigit())
+    })
+}
+
 #[doc(hidden)]
 pub fn kept_volume_prefix(service: &str, slot: u64) -> String {
     format!("{service}.{slot}.")

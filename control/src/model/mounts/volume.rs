@@ -11,3 +11,12 @@ pub const STICKY_LABEL: &str = "skep.sticky";
 pub fn is_sticky(labels: &Labels) -> bool {
     label_bool(labels, STICKY_LABEL) == Some(true)
 }
+
+/// Returns true if a task with these labels of its assignment waits for a volume that its node has
+/// lost. Any other starts on an empty one, as it would on another node.
+#[doc(hidden)]
+pub fn needs_its_data(labels: &Labels, slot: u64) -> bool {
+    // A global service has no slots.
+    slot > 0
+        && label_bool(labels, STICKY_LABEL).unwrap_or_else(|| replication::keeps_volumes(labels))
+}

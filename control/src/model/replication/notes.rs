@@ -13,6 +13,10 @@ pub struct StorageNotes {
     pub is_disk_hung: bool,
     /// By the volume's name.
     pub volumes: BTreeMap<String, VolumeNotes>,
+    /// The node is of 0.4.0 or later. It checks an adoption first, keeps points of its own
+    /// primaries, and takes points over from another node.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub guards_data: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,6 +27,18 @@ pub struct VolumeNotes {
     /// What the primary's rounds have found on either side.
     pub damage: Vec<Damage>,
     pub order: Option<OrderProgress>,
+    /// Whether this node could copy the directories of the volume's adoption, or why not.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub adoption_check: Option<Result<(), String>>,
+    /// This node may be about to get or lose a copy that it has not reported.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_busy: bool,
+    /// Why this node cannot keep points of its primary.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub own_points_error: Option<String>,
+    /// The node whose points this one has taken over.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub took_points_of: Option<NodeId>,
 }
 
 /// A file whose content has changed without a write.
@@ -43,6 +59,9 @@ pub struct OrderProgress {
     pub order: u64,
     pub stage: OrderStage,
     pub has_failed: bool,
+    /// It has failed, and could not put all files back.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_exchanged: bool,
     /// For the user.
     pub message: String,
 }
@@ -65,7 +84,15 @@ impl StorageNotes {
             notes.damage.truncate(DAMAGE_MAX);
             let paths = notes.damage.iter_mut().map(|damage| &mut damage.path);
             let message = notes.order.as_mut().map(|order| &mut order.message);
-            paths.chain(message).for_each(shorten);
+            let check = notes
+                .adoption_check
+                .as_mut()
+                .and_then(|check| check.as_mut().err());
+            let errors = check.into_iter().chain(&mut notes.own_points_error);
+            paths.chain(message).chain(errors).for_each(shorten);
+            notes
+                .took_points_of
+                .take_if(|node| node.as_str().len() > ID_LEN);
         }
     }
 }

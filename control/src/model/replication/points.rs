@@ -98,7 +98,7 @@ pub struct RestorePoint {
 }
 
 /// Returns the point that has the data with which revision `target` of a stack last ran. `points`
-/// are a volume's, oldest first.
+/// are a volume's, oldest first. It serves for releases that no [`ReleaseLog`](super::ReleaseLog) has.
 pub fn point_of_revision<'a>(
     points: &'a [RestorePoint],
     stack: &str,
@@ -133,6 +133,19 @@ pub struct PointPolicy {
     /// What the volume's services ran when the leader last ordered a point.
     pub release: Option<RunningRelease>,
     pub last_restore: Option<RestoreOutcome>,
+    /// No other node can keep points, so the primary's node keeps them on its own disk.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_on_primary: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub handover: Option<Handover>,
+}
+
+/// A copy of the points of a node that is drained, so that they outlast its removal.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Handover {
+    pub from: NodeId,
+    pub to: NodeId,
 }
 
 impl PointPolicy {
@@ -180,6 +193,16 @@ pub struct PointOrder {
     /// Until the order ends, no new task of these stacks starts.
     pub stacks: BTreeSet<String>,
     pub stage: OrderStage,
+    /// The leader rolls the stack of `label` back once all files are exchanged, and not before.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_rollback_due: bool,
+    /// Once all files are exchanged: how to undo that, by the volume's name.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub exchanged: BTreeMap<String, String>,
+    /// Why the volumes may not match the stack's revision. The tasks stay stopped until the owner
+    /// deploys or rolls back again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failure: Option<String>,
 }
 
 impl PointOrder {
@@ -238,7 +261,7 @@ pub enum OrderStage {
 pub struct RestoreRequest {
     /// By the volume's name.
     pub sources: BTreeMap<String, PointSource>,
-    /// A stack that returns to a revision in the same log entry.
+    /// A stack that returns to a revision while its tasks are stopped for the restore.
     pub rollback: Option<ReleaseStep>,
 }
 

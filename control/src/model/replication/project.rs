@@ -88,6 +88,13 @@ pub struct Adoption {
     pub paths: BTreeMap<String, String>,
     /// The tasks that bound those paths have stopped.
     pub is_quiet: bool,
+    /// The node has yet to confirm that it can read the paths, and has room for their copies. The
+    /// tasks run on until then.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_unchecked: bool,
+    /// Why the node cannot make the copy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
 }
 
 impl Adoption {

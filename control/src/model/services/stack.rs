@@ -54,6 +54,10 @@ pub struct DeployOptions {
     #[doc(hidden)]
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub kept: BTreeSet<String>,
+    /// Those of `kept` that the project's files no longer have.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub orphans: BTreeSet<String>,
 }
 
 /// The last numbered bundle that was deployed as a stack.

@@ -14,7 +14,24 @@ pub struct LastBackup {
     pub with_volumes: Option<WallTime>,
 }
 
-/// One node's volume in a backup. Backup files store it.
+/// A path of a node in which a service has data.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct DataPlace {
+    pub path: String,
+    pub node: NodeId,
+    pub hostname: String,
+    pub service: String,
+    pub stack: String,
+    /// The volume whose driver options bind the path, if the service does not bind it itself.
+    pub volume: Option<String>,
+    /// The service has not been removed.
+    pub is_in_use: bool,
+    /// The service's label excludes it from backups.
+    pub is_excluded: bool,
+}
+
+/// One node's volume in a backup, or one of its paths. Backup files store it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct SavedVolume {
@@ -25,6 +42,37 @@ pub struct SavedVolume {
     pub is_replicated: bool,
     /// The backup has every write before this time on the node's clock. `NEVER` if that is unknown.
     pub current_at: WallTime,
+    /// Set for a path of the node. Version 0.3.0 restores its files as the volume `name`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bound: Option<BoundPath>,
+}
+
+/// A directory or file of a node that services bind.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct BoundPath {
+    pub path: String,
+    /// The backup has it as a directory with only this file.
+    pub is_file: bool,
+    /// The paths below it that the backup lacks, relative to it. A restore leaves them as they are.
+    pub without: Vec<String>,
+}
+
+impl SavedVolume {
+    /// Returns what the user calls it: a volume's name, or a path.
+    pub fn title(&self) -> &str {
+        self.bound.as_ref().map_or(&self.name, |bound| &bound.path)
+    }
+}
+
+/// Returns the name under which a backup has a path. It is valid for a volume.
+pub fn name_of_path(path: &str) -> String {
+    /// Leaves room for the rest within the limit of a replica's name.
+    const CHARS_MAX: usize = 60;
+    let last = path.rsplit('/').next().unwrap_or_default();
+    let plain = last.chars().filter(char::is_ascii_alphanumeric);
+    let plain: String = plain.take(CHARS_MAX).collect();
+    format!("bound-{plain}-{:08x}", crc32c::crc32c(path.as_bytes()))
 }
 
 /// What a node has of one replicated volume.

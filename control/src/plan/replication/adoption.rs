@@ -3,12 +3,15 @@
 
 use super::*;
 use crate::model::replication::{ADOPT_LABEL, is_adopted, replicate_options};
+use crate::volumes::data::ServiceData;
 
 impl PlanInput<'_> {
     /// Returns true if the task writes to a directory that is to be copied into a volume.
     pub(in crate::plan) fn binds_adopted_path(&self, task: &Assignment) -> bool {
         let mut all = self.state.records::<Adoption>();
-        all.any(|(name, adoption)| is_writer(self.state, name, &adoption, task))
+        all.any(|(name, adoption)| {
+            !adoption.is_unchecked && is_writer(self.state, name, &adoption, task)
+        })
     }
 }
 
@@ -30,10 +33,12 @@ pub(super) fn source<'a>(state: &'a State, name: &str) -> Option<(&'a Node, Adop
             let Some(path) = path.map(|project| project.path) else {
                 continue;
             };
-            let origin = bound_before(state, service, mount).or_else(|| {
-                let (node, dir) = service.spec.labels.get(ADOPT_LABEL)?.split_once(':')?;
-                Some((state.node(&node.into())?, format!("{dir}/{path}")))
-            });
+            let origin = bound_before(state, service, mount)
+                .or_else(|| recorded(state, service, mount))
+                .or_else(|| {
+                    let (node, dir) = service.spec.labels.get(ADOPT_LABEL)?.split_once(':')?;
+                    Some((state.node(&node.into())?, format!("{dir}/{path}")))
+                });
             found.extend(origin.map(|(node, source)| (node, path, source)));
         }
     }
@@ -43,7 +48,7 @@ pub(super) fn source<'a>(state: &'a State, name: &str) -> Option<(&'a Node, Adop
         paths.map(|(_, path, source)| (path.to_owned(), source.trim_end_matches('/').to_owned()));
     let adoption = Adoption {
         paths: paths.collect(),
-        is_quiet: false,
+        ..Adoption::default()
     };
     Some((node, adoption))
 }
@@ -68,30 +73,65 @@ fn bound_before<'a>(
     Some((node, source))
 }
 
+/// Like [`bound_before`], for a service that has been removed since, and so has no such task.
+fn recorded<'a>(state: &'a State, service: &Service, mount: &Mount) -> Option<(&'a Node, String)> {
+    let record: ServiceData = state.record(&service.spec.name)?;
+    let mut earlier = record.mounts.iter();
+    let bind = earlier.find(|before| is_adopted(before, mount, &service.spec))?;
+    let node = record.nodes.iter().find_map(|node| state.node(node))?;
+    Some((node, bind.source.clone()))
+}
+
+/// Returns the adoption after what its node has reported, and its writers have done.
+fn advance(
+    input: PlanInput<'_>,
+    name: &str,
+    record: &ReplicatedVolume,
+    mut adoption: Adoption,
+) -> Adoption {
+    let state = input.state;
+    let node = &record.primary;
+    if adoption.is_unchecked {
+        let notes = input.volume_notes(node, name);
+        if let Some(check) = notes.and_then(|notes| notes.adoption_check.clone()) {
+            adoption.is_unchecked = check.is_err();
+            adoption.error = check.err();
+        }
+    } else if adoption.is_quiet {
+        adoption.error = input.step_error(name, record, node).map(str::to_owned);
+    } else {
+        let mut writers = state
+            .assignments()
+            .filter(|task| is_writer(state, name, &adoption, task));
+        adoption.is_quiet = !writers.any(|task| input.is_alive(task));
+    }
+    adoption
+}
+
+/// Gives up the adoptions that no service wants any more, as after a rollback. Their directories
+/// still have the data, so whatever the node has copied is deleted, and no task ever gets it.
+pub(super) fn withdraw(state: &State, group: &mut Group<'_>) -> bool {
+    let mut has_withdrawn = false;
+    for (name, record) in &mut group.volumes {
+        if state.is_being_adopted(name) && !group.declared.contains(name) {
+            record.is_removed = true;
+            has_withdrawn = true;
+        }
+    }
+    has_withdrawn
+}
+
 pub(super) fn review(input: PlanInput<'_>, random: &mut Random) -> Vec<Change> {
     let state = input.state;
     let mut changes = Vec::new();
     for (name, adoption) in state.records::<Adoption>() {
         let record = state.replicated_volume(name);
-        if record.is_none_or(|record| record.origin.is_none()) {
-            changes.extend(state.remove_record::<Adoption>(name));
-        } else if !adoption.is_quiet {
-            let mut writers = state
-                .assignments()
-                .filter(|task| is_writer(state, name, &adoption, task));
-            let is_quiet = !writers.any(|task| input.is_alive(task));
-            changes.extend(
-                state
-                    .put_record(
-                        name,
-                        &Adoption {
-                            is_quiet,
-                            ..adoption.clone()
-                        },
-                    )
-                    .ok()
-                    .flatten(),
-            );
+        match record.filter(|record| record.origin.is_some()) {
+            None => changes.extend(state.remove_record::<Adoption>(name)),
+            Some(record) => {
+                let adoption = advance(input, name, &record, adoption);
+                changes.extend(state.put_record(name, &adoption).ok().flatten());
+            }
         }
     }
     // The label alone replaces no task, and a node names a volume only when its task starts.

@@ -202,6 +202,8 @@ pub(super) fn failed_adoption<'a>(input: PlanInput<'_>, group: &Group<'a>) -> Op
     let has_failed = |(name, record): &&(&str, ReplicatedVolume)| {
         let node = &record.primary;
         let is_gone = match record.origin {
+            // Its node may have made the copy. Without the record, that would later pass for the data.
+            Some(Origin::Empty) if input.state.is_being_adopted(name) => false,
             Some(Origin::Empty) => input.reaches.of(node) == NodeLiveness::Down,
             Some(Origin::Directory) => input
                 .reaches
@@ -239,7 +241,7 @@ pub(super) fn is_deleted(input: PlanInput<'_>, name: &str, record: &ReplicatedVo
     let has_points = |node: &NodeId| {
         input
             .volume_notes(node, name)
-            .is_some_and(|notes| notes.points > 0)
+            .is_some_and(|notes| notes.points > 0 || notes.is_busy)
     };
     nodes.all(|it| input.is_up(it) && !holds(input, it, name, record))
         && !holders.any(|(node, _)| has_points(node))

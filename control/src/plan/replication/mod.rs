@@ -11,6 +11,7 @@ mod grouping;
 mod moves;
 pub(super) mod orders;
 mod points;
+pub(super) mod release_warnings;
 mod replicas;
 pub(crate) mod requests;
 mod status;
@@ -19,7 +20,7 @@ pub(super) mod tasks;
 use super::*;
 use crate::model::replication::{
     Adoption, CopyReport, Epoch, Fault, LinkReport, Move, Options, Origin, PointOrder, PointPolicy,
-    Position, Promotion, ReplicatedVolume, StorageNotes, Synced, VolumeNotes, lag_text,
+    Position, Promotion, ReleaseLog, ReplicatedVolume, StorageNotes, Synced, VolumeNotes, lag_text,
 };
 use group::Group;
 
@@ -69,6 +70,25 @@ impl<'a> PlanInput<'a> {
     /// Returns `None` if the node's version has no restore points, or it has not reported yet.
     fn notes(&self, node: &NodeId) -> Option<&'a StorageNotes> {
         self.reaches.storage(node)?.notes.as_ref()
+    }
+
+    fn guards_data(&self, node: &NodeId) -> bool {
+        self.notes(node).is_some_and(|notes| notes.guards_data)
+    }
+
+    fn point_count(&self, node: &NodeId, volume: &str) -> usize {
+        self.volume_notes(node, volume)
+            .map_or(0, |notes| notes.points)
+    }
+
+    /// Returns true if a replica of the volume could take a point now.
+    fn has_replica_for_point(&self, volume: &str, record: &ReplicatedVolume) -> bool {
+        record.replicas.iter().any(|node| {
+            let copy = self.copy(node, volume);
+            self.is_up(node)
+                && self.notes(node).is_some()
+                && copy.is_some_and(|copy| copy.held.replica.is_some())
+        })
     }
 
     fn volume_notes(&self, node: &NodeId, volume: &str) -> Option<&'a VolumeNotes> {
@@ -203,6 +223,10 @@ fn review_groups(input: PlanInput<'_>, random: &mut Random, timers: &mut Timers)
     let mut pass = scratch_pass(input, random);
     let mut counts = replicas::Counts::of(records.values());
     for mut group in Group::all(input.state, records) {
+        if adoption::withdraw(input.state, &mut group) {
+            changes.extend(group.changes(input.state).unwrap_or_default());
+            continue;
+        }
         if let Some(name) = creation::failed_adoption(input, &group) {
             changes.extend(removal(input.state, name));
             continue;
@@ -232,6 +256,7 @@ fn removal(state: &State, name: &str) -> impl Iterator<Item = Change> {
     let all = [
         state.remove_record::<ReplicatedVolume>(name),
         state.remove_record::<PointPolicy>(name),
+        state.remove_record::<ReleaseLog>(name),
         state.remove_record::<Promotion>(name),
         state.remove_record::<Adoption>(name),
     ];

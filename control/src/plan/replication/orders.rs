@@ -1,7 +1,8 @@
 //! Takes an order about restore points through its stages, and holds the tasks back meanwhile.
 //!
 //! Invariants: no task of a release starts before its point is made, or has been given up. The files
-//! of a restore are exchanged only once no task that it concerns runs.
+//! of a restore are exchanged only once no task that it concerns runs. After a rollback with data, no
+//! task starts unless the services and all volumes are of one revision.
 
 use super::*;
 use crate::error::ApiError;
@@ -11,6 +12,9 @@ use crate::model::replication::{
 
 /// How long a release waits for its point, in milliseconds. The primary's node gives up earlier.
 const RELEASE_WAIT_MS: u64 = 60_000;
+/// The same for a node that may have to copy the whole volume for a point of its own. The tasks of
+/// the running release go on meanwhile.
+const OWN_POINT_WAIT_MS: u64 = 600_000;
 
 pub(super) fn open(state: &State) -> impl Iterator<Item = PointOrder> {
     state.records::<PointOrder>().map(|(_, order)| order)
@@ -34,7 +38,14 @@ impl PlanInput<'_> {
 /// Returns why the task may not be placed yet.
 pub(super) fn wait_reason(state: &State, task: &Assignment) -> Option<String> {
     let order = open(state).find(|order| concerns(state, order, task))?;
-    Some(format!("waits while skep is {}", order.describe()))
+    Some(match (&order.failure, &order.label.release) {
+        (Some(failure), Some(step)) => format!(
+            "its data may not match its revision, because a rollback failed ({failure}): run `skep \
+             stack rollback --with-data {} {}`, or deploy to start on the data as it is",
+            step.stack, step.to
+        ),
+        _ => format!("waits while skep is {}", order.describe()),
+    })
 }
 
 /// Returns the ID of an order to restore, and the change that stores it.
@@ -48,7 +59,8 @@ pub(crate) fn order_restore(
     for (name, source) in &request.sources {
         let record = state.replicated_volume(name);
         let record = record.ok_or_else(|| requests::unknown_volume(name))?;
-        let other = open(state).find(|order| order.volumes.contains_key(name));
+        let mut others = open(state).filter(|order| order.failure.is_none());
+        let other = others.find(|order| order.volumes.contains_key(name));
         let obstacle = match other {
             Some(other) => Some(format!(
                 "skep is {}: try again after that",
@@ -94,8 +106,16 @@ pub(crate) fn order_restore(
             .map(|step| step.stack.clone())
             .collect(),
         stage: OrderStage::Fetching,
+        is_rollback_due: request.rollback.is_some(),
+        ..PointOrder::default()
     };
-    Ok((id, Vec::from_iter(state.put_record(&order.key(), &order)?)))
+    Ok((
+        id,
+        state
+            .put_record(&order.key(), &order)?
+            .into_iter()
+            .collect(),
+    ))
 }
 
 /// Returns the changes of the orders that reach another stage, or end.
@@ -107,9 +127,27 @@ pub(super) fn advance(input: PlanInput<'_>, timers: &mut Timers) -> Vec<Change> 
         .retain(|id, _| all.iter().any(|order| order.id == *id));
     let mut changes = Vec::new();
     for order in all {
+        if order.failure.is_some() {
+            // A removed stack has no task to hold back.
+            if order
+                .stacks
+                .iter()
+                .all(|stack| state.stack_services(stack).next().is_none())
+            {
+                changes.extend(state.remove_record::<PointOrder>(&order.key()));
+            }
+            continue;
+        }
+        if !order.exchanged.is_empty() {
+            // The stack's supervisor makes the rollback that is due.
+            if !order.is_rollback_due {
+                changes.extend(finish_rollback(state, &order));
+            }
+            continue;
+        }
         let since = *timers.orders.entry(order.id).or_insert(input.now);
         let is_late =
-            !order.is_restore() && timers.has_passed(input.now, since.plus(RELEASE_WAIT_MS));
+            !order.is_restore() && timers.has_passed(input.now, since.plus(wait_ms(input, &order)));
         let results = order
             .volumes
             .keys()
@@ -118,6 +156,10 @@ pub(super) fn advance(input: PlanInput<'_>, timers: &mut Timers) -> Vec<Change> 
         let failure = results.values().flatten().find(|result| result.has_failed);
         let is_complete = results.values().all(Option::is_some);
         let next = match order.stage {
+            OrderStage::Applying if is_complete && order.is_rollback_due => {
+                changes.extend(judge_exchange(state, &order, &results));
+                continue;
+            }
             // Some files may be exchanged already, so each volume needs its own outcome.
             OrderStage::Applying if is_complete || is_late => None,
             OrderStage::Applying => continue,
@@ -143,6 +185,76 @@ pub(super) fn advance(input: PlanInput<'_>, timers: &mut Timers) -> Vec<Change> 
     changes
 }
 
+/// Returns how long a release waits for its point, in milliseconds.
+fn wait_ms(input: PlanInput<'_>, order: &PointOrder) -> u64 {
+    let mut records = order
+        .volumes
+        .keys()
+        .filter_map(|name| input.state.replicated_volume(name));
+    if records.all(|record| input.guards_data(&record.primary)) {
+        OWN_POINT_WAIT_MS
+    } else {
+        RELEASE_WAIT_MS
+    }
+}
+
+/// Returns the changes that follow the last stage of a rollback with data.
+fn judge_exchange(
+    state: &State,
+    order: &PointOrder,
+    results: &BTreeMap<&String, Option<OrderProgress>>,
+) -> Vec<Change> {
+    let all = || results.values().flatten();
+    let mut next = order.clone();
+    let Some(failure) = all().find(|result| result.has_failed) else {
+        let messages = results
+            .iter()
+            .filter_map(|(name, result)| Some(((*name).clone(), result.as_ref()?.message.clone())));
+        next.exchanged = messages.collect();
+        return state
+            .put_record(&next.key(), &next)
+            .ok()
+            .flatten()
+            .into_iter()
+            .collect();
+    };
+    // A node that reports a failure has put its files back. The state of any other volume is unknown.
+    let is_unchanged =
+        all().all(|result| result.has_failed && result.order == order.id && !result.has_exchanged);
+    let mut outcome = failure.clone();
+    let mut changes = Vec::new();
+    if is_unchanged {
+        changes.extend(state.remove_record::<PointOrder>(&order.key()));
+    } else {
+        next.failure = Some(failure.message.clone());
+        outcome.message += "; some files may have been exchanged, so the tasks stay stopped";
+        changes.extend(state.put_record(&next.key(), &next).ok().flatten());
+    }
+    for name in results.keys() {
+        changes.extend(conclude(state, order, name, Some(&outcome)));
+    }
+    changes
+}
+
+/// Ends a rollback whose files are exchanged, and whose services have their revision.
+fn finish_rollback(state: &State, order: &PointOrder) -> Vec<Change> {
+    // This rollback has done what an earlier one failed to do.
+    let ended = open(state).filter(|other| {
+        other.id == order.id || other.failure.is_some() && other.stacks == order.stacks
+    });
+    let mut changes: Vec<Change> = ended
+        .filter_map(|ended| state.remove_record::<PointOrder>(&ended.key()))
+        .collect();
+    for (name, message) in &order.exchanged {
+        let result = OrderProgress {
+            message: message.clone(),
+            ..OrderProgress::default()
+        };
+        changes.extend(conclude(state, order, name, Some(&result)));
+    }
+    changes
+}
+
 /// Returns how the volume's part of the current stage has ended, if it has.
 fn result(input: PlanInput<'_>, order: &PointOrder, name: &str) -> Option<OrderProgress> {
     let failed = |message: String| OrderProgress {
@@ -161,7 +273,9 @@ fn result(input: PlanInput<'_>, order: &PointOrder, name: &str) -> Option<OrderP
     let progress = notes.and_then(|notes| notes.order.clone());
     let progress =
         progress.filter(|progress| progress.order == order.id && progress.stage == order.stage);
-    let is_gone = input.reaches.of(&record.primary) == NodeLiveness::Down
+    // The node finishes an exchange when it is back, and no task could run without it.
+    let is_awaited = order.is_rollback_due && order.stage == OrderStage::Applying;
+    let is_gone = input.reaches.of(&record.primary) == NodeLiveness::Down && !is_awaited
         || input.state.node(&record.primary).is_none();
     let is_old = input.is_up(&record.primary) && input.notes(&record.primary).is_none();
     let is_hung = input
@@ -186,33 +300,45 @@ fn have_tasks_stopped(input: PlanInput<'_>, order: &PointOrder) -> bool {
     !reachable.any(|task| concerns(input.state, order, task))
 }
 
-/// Returns the change that records the outcome of a restore. That of a release is only logged.
+/// Returns the changes that record how a volume's part of an order has ended.
 fn conclude(
     state: &State,
     order: &PointOrder,
     name: &str,
     result: Option<&OrderProgress>,
-) -> Option<Change> {
+) -> Vec<Change> {
     let is_done = result.is_some_and(|result| !result.has_failed);
     let message = result.map_or("its primary's node did not answer in time", |result| {
         &result.message
     });
-    if !order.is_restore() {
-        if !is_done {
-            log::warn!(
-                "volume {name} has no restore point {}: {message}",
-                order.label.cause
-            );
-        }
-        return None;
+    let mut changes = Vec::new();
+    if !order.is_restore() && !is_done {
+        log::warn!(
+            "volume {name} has no restore point {}: {message}",
+            order.label.cause
+        );
     }
-    let policy = PointPolicy {
-        last_restore: Some(RestoreOutcome {
-            order: order.id,
-            is_restored: is_done,
-            message: message.to_owned(),
-        }),
-        ..state.record(name).unwrap_or_default()
-    };
-    state.put_record(name, &policy).ok().flatten()
+    if let Some(mut log) = state.record::<ReleaseLog>(name) {
+        for attempt in &mut log.attempts {
+            if order.is_restore() {
+                // The owner has chosen the data, so no later rollback reaches back beyond this.
+                attempt.keeps_failed_data &= !is_done;
+            } else if attempt.point == order.label.name && !is_done {
+                attempt.missed = Some(message.to_owned());
+            }
+        }
+        changes.extend(state.put_record(name, &log).ok().flatten());
+    }
+    if order.is_restore() {
+        let policy = PointPolicy {
+            last_restore: Some(RestoreOutcome {
+                order: order.id,
+                is_restored: is_done,
+                message: message.to_owned(),
+            }),
+            ..state.record(name).unwrap_or_default()
+        };
+        changes.extend(state.put_record(name, &policy).ok().flatten());
+    }
+    changes
 }

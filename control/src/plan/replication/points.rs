@@ -5,8 +5,10 @@
 
 use super::*;
 use crate::error::ApiError;
-use crate::model::replication::{KEEP_OPTION, PointLabel, ReleaseStep, RunningRelease, parse_keep};
-use crate::model::stack::StackHistory;
+use crate::model::replication::{
+    Handover, KEEP_OPTION, PointLabel, ReleaseAttempt, ReleaseStep, RunningRelease, parse_keep,
+};
+use crate::model::stack::{RevisionStatus, StackHistory};
 
 /// Adds the changes of the group's policies, and of a new order, to the pass.
 pub(super) fn review(pass: &mut PlanPass<'_>, group: &Group<'_>) -> Result<(), ApiError> {
@@ -25,27 +27,129 @@ pub(super) fn review(pass: &mut PlanPass<'_>, group: &Group<'_>) -> Result<(), A
         if group.declared.contains(name) {
             policy.keep_ms = keep_ms;
         }
-        policy.barred = barred(input, group, name);
+        policy.handover = handover(input, group, name, policy.handover.take());
+        policy.barred = barred(input, group, name, policy.handover.as_ref());
         keeps_points |= policy.keep_ms != Some(0);
-        // Without services it stays, so that a stack which is deployed again gets a point.
-        if let Some(running) = running {
-            let before = policy.release.replace(running);
-            replaced = replaced.or(before.filter(|before| *before != running));
+        if group.is_served(input) {
+            policy.is_on_primary = policy.keep_ms != Some(0) && is_alone(input, group);
+        }
+        match (running, &mut policy.release) {
+            (Some(running), release) => {
+                let before = release.replace(running);
+                replaced = replaced.or(before.filter(|before| *before != running));
+            }
+            // A stack that is deployed again gets a point, and numbers its revisions from 1.
+            (None, Some(release)) => {
+                release.revision = 0;
+                pass.plan
+                    .changes
+                    .extend(state.remove_record::<ReleaseLog>(name));
+            }
+            (None, None) => {}
         }
         if policy != PointPolicy::default() || state.record_version::<PointPolicy>(name) > 0 {
             pass.plan.changes.extend(state.put_record(name, &policy)?);
         }
     }
-    if let Some((from, to)) = replaced.zip(running)
-        && keeps_points
-        && can_make_point(input, group)
-    {
+    match replaced.zip(running) {
+        Some((from, to)) if keeps_points => begin_attempt(pass, group, from, to),
+        _ => Ok(()),
+    }
+}
+
+/// Returns true if the group has no replica, although its owner has not chosen that.
+fn is_alone(input: PlanInput<'_>, group: &Group<'_>) -> bool {
+    let has_other_nodes = input.state.nodes().nth(1).is_some();
+    group.replicas().is_empty() && (group.options().copies > 1 || !has_other_nodes)
+}
+
+/// Orders a point before a release, and records which point that release has, or why it has none.
+fn begin_attempt(
+    pass: &mut PlanPass<'_>,
+    group: &Group<'_>,
+    from: RunningRelease,
+    to: RunningRelease,
+) -> Result<(), ApiError> {
+    let input = pass.input;
+    let state = input.state;
+    // An open order holds the tasks back, so its point precedes this release too.
+    let open = orders::open(state).find(|order| {
+        let mut names = group.volumes.iter();
+        order.failure.is_none() && names.any(|(name, _)| order.volumes.contains_key(*name))
+    });
+    let history = stacks(group)
+        .first()
+        .and_then(|stack| state.record::<StackHistory>(stack));
+    let follows_failure = history.is_some_and(|history| {
+        let left = history.revision(from.revision);
+        history.rollout.rolled_back_from == Some(from.revision)
+            && left.is_some_and(|left| left.status != RevisionStatus::Deployed)
+    });
+    let mut attempt = ReleaseAttempt {
+        from: from.revision,
+        to: to.revision,
+        keeps_failed_data: follows_failure,
+        ..ReleaseAttempt::default()
+    };
+    if let Some(order) = open {
+        attempt.point = order.label.name;
+    } else if let Some(obstacle) = obstacle(input, group) {
+        attempt.missed = Some(obstacle);
+    } else {
         let order = release_order(pass, group, from, to);
         pass.plan
             .changes
             .extend(state.put_record(&order.key(), &order)?);
+        attempt.point = order.label.name;
+    }
+    for (name, _) in &group.volumes {
+        let mut log: ReleaseLog = state.record(name).unwrap_or_default();
+        log.push(attempt.clone());
+        // A log that lacks this attempt would offer an earlier one's point, so it must go.
+        let change = state.put_record(name, &log);
+        let change = change.unwrap_or_else(|_| state.remove_record::<ReleaseLog>(name));
+        pass.plan.changes.extend(change);
     }
     Ok(())
+}
+
+/// Returns where the points of a drained node are to go. It keeps a choice that is still good.
+fn handover(
+    input: PlanInput<'_>,
+    group: &Group<'_>,
+    name: &str,
+    known: Option<Handover>,
+) -> Option<Handover> {
+    let state = input.state;
+    let record = group.first();
+    let is_drained = |node: &NodeId| {
+        state
+            .node(node)
+            .is_some_and(|node| node.spec.availability == Availability::Drain)
+    };
+    let can_give = |node: &NodeId| {
+        is_drained(node)
+            && input.guards_data(node)
+            && input.point_count(node, name) > 0
+            && record.nodes().all(|listed| listed != node)
+    };
+    let can_take = |node: &NodeId| {
+        let may_hold = state
+            .node(node)
+            .is_some_and(|node| group.may_hold(state, node));
+        may_hold && input.is_up(node) && input.guards_data(node) && !is_drained(node)
+    };
+    if let Some(known) = known.filter(|known| can_give(&known.from) && can_take(&known.to)) {
+        return Some(known);
+    }
+    let mut holders = input.reaches.holders().map(|(node, _)| node);
+    let from = holders.find(|node| can_give(node) && input.is_up(node))?;
+    // A point on a replica's card outlasts the primary's.
+    let mut takers = record.replicas.iter().chain([&record.primary]);
+    Some(Handover {
+        from: from.clone(),
+        to: takers.find(|node| can_take(node))?.clone(),
+    })
 }
 
 fn stacks<'a>(group: &Group<'a>) -> BTreeSet<&'a String> {
@@ -79,8 +183,14 @@ fn running_release(state: &State, group: &Group<'_>) -> Option<RunningRelease> {
     })
 }
 
-/// Returns the nodes whose points must go, for the reason for which their replica has.
-fn barred(input: PlanInput<'_>, group: &Group<'_>, name: &str) -> BTreeSet<NodeId> {
+/// Returns the nodes whose points must go: for the reason for which their replica has, or because
+/// another node has taken them over.
+fn barred(
+    input: PlanInput<'_>,
+    group: &Group<'_>,
+    name: &str,
+    handover: Option<&Handover>,
+) -> BTreeSet<NodeId> {
     let holders = input.reaches.holders().filter(|(node, _)| {
         let notes = input.volume_notes(node, name);
         notes.is_some_and(|notes| notes.points > 0) && **node != group.first().primary
@@ -91,29 +201,33 @@ fn barred(input: PlanInput<'_>, group: &Group<'_>, name: &str) -> BTreeSet<NodeI
         group.is_served(input)
             && (group.options().copies == 1 || !group.may_hold(input.state, node))
     });
-    barred.map(|node| node.id.clone()).collect()
+    let handed_over = handover.filter(|handover| {
+        let notes = input.volume_notes(&handover.to, name);
+        notes.is_some_and(|notes| notes.took_points_of.as_ref() == Some(&handover.from))
+    });
+    let barred = barred.map(|node| node.id.clone());
+    barred
+        .chain(handed_over.map(|handover| handover.from.clone()))
+        .collect()
 }
 
-fn can_make_point(input: PlanInput<'_>, group: &Group<'_>) -> bool {
+/// Returns why no point of the group can be ordered now.
+pub(super) fn obstacle(input: PlanInput<'_>, group: &Group<'_>) -> Option<String> {
     let record = group.first();
-    // An open order holds the tasks back, so its point precedes this release too.
-    let is_ordered = orders::open(input.state).any(|order| {
-        group
-            .volumes
-            .iter()
-            .any(|(name, _)| order.volumes.contains_key(*name))
-    });
-    let has_replica = record.replicas.iter().any(|node| {
-        let copy = input.copy(node, group.name());
-        input.is_up(node)
-            && input.notes(node).is_some()
-            && copy.is_some_and(|copy| copy.held.replica.is_some())
-    });
-    !is_ordered
-        && has_replica
-        && group.is_served(input)
-        && group.read_only_since(input).is_none()
-        && input.notes(&record.primary).is_some()
+    let host = &record.primary_name;
+    if !group.is_served(input) {
+        Some(format!("its primary on {host} is not available"))
+    } else if group.read_only_since(input).is_some() {
+        Some(format!("the disk of {host} is read-only"))
+    } else if input.notes(&record.primary).is_none() {
+        Some(format!("the skep of {host} is too old"))
+    } else if input.has_replica_for_point(group.name(), record) {
+        None
+    } else if group.options().copies == 1 && !is_alone(input, group) {
+        Some("with copies=1 it has no replica".to_owned())
+    } else {
+        (!input.guards_data(&record.primary)).then(|| "no replica is available".to_owned())
+    }
 }
 
 fn release_order(

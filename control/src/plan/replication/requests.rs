@@ -3,7 +3,8 @@
 use super::*;
 use crate::error::ApiError;
 use crate::model::replication::{
-    KEEP_OPTION, VolumeReply, VolumeRequest, VolumeStatus, diverged_from, parse_keep,
+    KEEP_MS_DEFAULT, KEEP_OPTION, VolumeReply, VolumeRequest, VolumeStatus, diverged_from,
+    parse_keep,
 };
 
 /// Returns the changes for a request, and its reply.
@@ -33,8 +34,11 @@ pub(crate) fn evaluate<'a>(
             let keep_ms = options
                 .get(KEEP_OPTION)
                 .and_then(|text| parse_keep(text).ok());
-            let options = Options::parse(name, options).map_err(ApiError::invalid)?;
-            if state.replicated_volume(name).is_none() {
+            let written = options;
+            let options = Options::parse(name, written).map_err(ApiError::invalid)?;
+            if let Some(record) = state.replicated_volume(name) {
+                check_same_options(state, name, &record, written)?;
+            } else {
                 let policy = PointPolicy {
                     keep_ms,
                     ..PointPolicy::default()
@@ -78,6 +82,30 @@ pub(crate) fn evaluate<'a>(
         } => Ok((Vec::new(), reply)),
         _ => Ok(([group.changes(state)?, pass.plan.changes].concat(), reply)),
     }
+}
+
+/// Refuses options that an existing volume does not have, because creating it again changes nothing.
+fn check_same_options(
+    state: &State,
+    name: &str,
+    record: &ReplicatedVolume,
+    written: &Labels,
+) -> Result<(), ApiError> {
+    let policy: PointPolicy = state.record(name).unwrap_or_default();
+    let present = record.options.to_labels();
+    let wanted = Options::parse(name, written)
+        .map_err(ApiError::invalid)?
+        .to_labels();
+    let differs = |(key, value): &(&String, &String)| match key.as_str() {
+        KEEP_OPTION => parse_keep(value).ok() != Some(policy.keep_ms.unwrap_or(KEEP_MS_DEFAULT)),
+        key => present.get(key) != wanted.get(key),
+    };
+    written.iter().find(differs).map_or(Ok(()), |(key, value)| {
+        Err(ApiError::conflict(format!(
+            "volume {name} exists with other options, so {key}={value} was not applied: write that \
+             option in the mount of a service, and deploy it"
+        )))
+    })
 }
 
 fn find<'a>(groups: Vec<Group<'a>>, name: &str) -> Result<Group<'a>, ApiError> {

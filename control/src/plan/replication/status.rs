@@ -57,6 +57,13 @@ pub(super) fn of(
     {
         warnings.extend(replica_ages(input, name, record));
     }
+    let notes = input.volume_notes(&record.primary, name);
+    if let Some(error) = notes.and_then(|notes| notes.own_points_error.as_ref()) {
+        let host = &record.primary_name;
+        status
+            .risks
+            .push(format!("it gets no restore points: on {host}, {error}"));
+    }
     if input.state.replicated_volume(name).is_none() {
         status.risks.push(format!(
             "these copies are from an earlier state of the swarm, and get no rounds: to use them, \
@@ -79,6 +86,13 @@ pub(super) fn of(
                 )
             },
         ));
+        let points = input.point_count(&node.id, name);
+        if points > 0 && node.spec.availability == Availability::Drain {
+            warnings.push(format!(
+                "{host} is drained, and still has {points} of its restore points: keep it on until \
+                 another node has taken them"
+            ));
+        }
         if input
             .copy(&node.id, name)
             .and_then(|copy| copy.held.epoch())

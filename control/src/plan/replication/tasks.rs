@@ -56,6 +56,12 @@ pub(super) fn unavailable(
         )
     } else if let Some(error) = input.step_error(name, record, node) {
         format!("on {host}: {error}")
+    } else if let Some(error) = input
+        .state
+        .record::<Adoption>(name)
+        .and_then(|adoption| adoption.error)
+    {
+        format!("on {host}: {error}")
     } else if !input.is_up(node) {
         format!("its primary is on {host}, which does not answer")
     } else if record.origin.is_some() || copy.is_some_and(|it| !it.is_open) {
@@ -165,13 +171,14 @@ fn create(
     let record = creation::first_record(pass, name, node, options, labels)?;
     let mut changes = Vec::new();
     // A volume that exists has newer data than the paths from which it may once have been copied.
-    if let Some((node, adoption)) = source.filter(|_| record.origin == Some(Origin::Empty)) {
+    if let Some((node, mut adoption)) = source.filter(|_| record.origin == Some(Origin::Empty)) {
         if !input.is_up(&node.id) || input.notes(&node.id).is_none() {
             return Err(format!(
                 "the data of volume {name} is on {}, which is down or has an older skep",
                 node.display_name()
             ));
         }
+        adoption.is_unchecked = input.guards_data(&node.id);
         changes.push(state.put_record(name, &adoption));
     }
     changes.push(state.put_record(name, &record));

@@ -31,8 +31,9 @@ pub(crate) fn ties(
     let used = volumes::of_task(state, task);
     let is_sticky = volumes::is_sticky(state, service);
     let others = sharers(pass, service);
+    let imported = imported_kept_volume(input, service, task).map(|node| (node, Tie::Own));
     if used.is_empty() && !is_sticky && others.is_empty() {
-        return Vec::new();
+        return imported.into_iter().collect();
     }
     let latest = |is_chosen: &dyn Fn(&Assignment) -> bool| {
         let homes = slot
@@ -52,10 +53,8 @@ pub(crate) fn ties(
         .iter()
         .find_map(|it| Some(pass.volume(&it.name).copy_of(&user)?.node.clone()));
     let mut ties = Vec::from_iter(current.or(recorded).map(|node| (node, Tie::Own)));
-    let is_common = |volume: &TaskVolume| !volume.is_per_slot && !volume.is_kept;
-    let has_common_volume = !volumes::is_single(service)
-        && replicas_share_volumes(state, service)
-        && used.iter().any(is_common);
+    ties.extend(imported);
+    let has_common_volume = has_common_volume(state, service, task);
     for volume in used
         .iter()
         .filter(|volume| volume.is_per_slot || volumes::is_single(service) || has_common_volume)
@@ -87,6 +86,44 @@ pub(crate) fn ties(
     }
     ties.retain(|(node, _)| state.node(node).is_some());
     ties
+}
+
+/// Returns true if the task must be on one node with the service's other tasks, to share a volume.
+pub(super) fn has_common_volume(state: &State, service: &Service, task: &Assignment) -> bool {
+    let is_common = |volume: &TaskVolume| !volume.is_per_slot && !volume.is_kept;
+    !volumes::is_single(service)
+        && replicas_share_volumes(state, service)
+        && volumes::of_task(state, task).iter().any(is_common)
+}
+
+/// Returns a node that has a volume with the name of one that the task's slot keeps, although the
+/// slot has never run. An import or a restore has then put the slot's data there.
+fn imported_kept_volume(
+    input: PlanInput<'_>,
+    service: &Service,
+    task: &Assignment,
+) -> Option<NodeId> {
+    let state = input.state;
+    if !crate::model::replication::keeps_volumes(&service.spec.labels)
+        || volumes::kept_volumes(state, service, task.slot)
+            .next()
+            .is_some()
+    {
+        return None;
+    }
+    let prefix = kept_volume_prefix(&service.spec.name, task.slot);
+    let has_volume = |node: &&Node| {
+        let inventory = input
+            .reaches
+            .storage(&node.id)
+            .and_then(|storage| storage.volumes.as_ref());
+        let names = inventory
+            .into_iter()
+            .flat_map(|all| all.range(prefix.clone()..));
+        let mut names = names.take_while(|(name, _)| name.starts_with(&prefix));
+        names.any(|(name, _)| is_kept_volume_of(&service.spec.name, name))
+    };
+    state.nodes().find(has_volume).map(|node| node.id.clone())
 }
 
 /// Returns the usable nodes that have a live task of the service, or get one in this pass.

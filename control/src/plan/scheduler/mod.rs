@@ -80,7 +80,12 @@ fn schedule_group<'a>(pass: &mut PlanPass<'a>, service: &'a Service, tasks: Vec<
             }
         };
         let Some(index) = home else {
-            rest.push(waiting);
+            // The first task chooses the node of a new volume, so it is placed before the next looks.
+            if data::has_common_volume(input.state, service, &waiting.task) {
+                schedule_on_nodes(pass, &mut loads, &group, vec![waiting]);
+            } else {
+                rest.push(waiting);
+            }
             continue;
         };
         fall_back_to_stop_first(pass, &mut loads, &group, &mut waiting, index);

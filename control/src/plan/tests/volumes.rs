@@ -245,3 +245,15 @@ fn a_later_service_gets_all_of_a_projects_volumes_or_waits() {
         );
     }
 }
+
+#[test]
+fn the_first_replicas_of_a_compose_service_share_one_new_volume() {
+    let mut cluster = TestCluster::new(3);
+    cluster.create("web", 3, |spec| {
+        spec.labels.insert(COMPOSE_LABEL.into(), "true".into());
+        spec.labels.insert(STACK_LABEL.into(), "shop".into());
+        mount(spec, "uploads");
+    });
+    cluster.settle();
+    assert!((1..=3).any(|node| cluster.tasks_on("web", node) == 3));
+}

@@ -18,7 +18,7 @@ pub(super) fn decide(draft: &mut Draft<'_>) -> Result<(), ApiError> {
     let mut lost = Vec::new();
     for (number, volume) in input.volumes.iter().enumerate() {
         let SavedVolume { name, hostname, .. } = volume;
-        if draft.replicated_record(volume).is_some() {
+        if draft.replicated_record(volume).is_some() || volume.bound.is_some() {
             continue;
         }
         if draft.is_lost(&volume.node) {

@@ -7,6 +7,7 @@
 //! - No change makes a node delete or overwrite data, also if a lost node returns.
 
 mod local;
+mod paths;
 mod replicated;
 #[cfg(test)]
 mod tests;
@@ -38,6 +39,8 @@ struct Draft<'a> {
     plan: VolumePlan,
     /// The lost node from which each volume comes that keeps its name.
     taken: BTreeMap<&'a str, &'a NodeId>,
+    /// The same for the paths that services bind.
+    taken_paths: BTreeMap<&'a str, &'a NodeId>,
     changes: Vec<Change>,
 }
 
@@ -63,6 +66,32 @@ impl SwarmRestore {
         contacts
     }
 
+    /// Forgets the replicated volumes that were removed and created again after the backup. The
+    /// swarm then learns each from the survivors' copies, where the old record would set them aside.
+    #[doc(hidden)]
+    pub fn forget_replaced_volumes(
+        &mut self,
+        survivors: &BTreeMap<NodeId, Survivor>,
+        wall: WallTime,
+    ) {
+        let state = self.backup.state();
+        let replaced = state
+            .records::<ReplicatedVolume>()
+            .filter(|(name, record)| {
+                let copies = survivors
+                    .values()
+                    .filter_map(|survivor| survivor.copies.as_ref()?.get(*name));
+                let mut epochs = copies.filter_map(|copy| copy.held.epoch()).peekable();
+                epochs.peek().is_some() && epochs.all(|epoch| epoch.volume != record.epoch.volume)
+            });
+        let removals =
+            replaced.filter_map(|(name, _)| state.remove_record::<ReplicatedVolume>(name));
+        let removals: Vec<Change> = removals.collect();
+        if !removals.is_empty() {
+            self.backup.amend(wall, removals);
+        }
+    }
+
     /// Changes the backup's state, so that the services use the volumes that the plan names. The
     /// agent must create those before it hands the restore to the engine.
     ///
@@ -76,8 +105,10 @@ impl SwarmRestore {
             input,
             plan: VolumePlan::default(),
             taken: BTreeMap::new(),
+            taken_paths: BTreeMap::new(),
             changes: Vec::new(),
         };
+        paths::decide(&mut draft)?;
         local::decide(&mut draft)?;
         replicated::decide(&mut draft)?;
         draft.release_tasks();
@@ -129,7 +160,8 @@ impl<'a> Draft<'a> {
             let is_replicated_here = replicated
                 .iter()
                 .all(|(name, _)| self.taken.contains_key(name.as_str()));
-            let has_volumes = !local.is_empty() || !replicated.is_empty();
+            let has_volumes =
+                !local.is_empty() || !replicated.is_empty() || paths::has_moved(self, task);
             if has_volumes && is_local_here && is_replicated_here {
                 services.insert(&task.service);
                 // A sticky task also waits for the slot's earlier tasks to stop, which a lost node

@@ -41,7 +41,12 @@ skep volume export shop_db -o shop_db.tar
 skep volume import --node pi2 shop_db shop_db.tar
 skep swarm init --advertise-addr 192.168.1.20
 skep swarm init --restore swarm.backup
-skep swarm backup -o swarm.backup
+skep swarm backup --with-volumes --with-images -o site.backup
+skep backup ls site.backup
+skep backup verify site.backup
+skep backup extract -o files site.backup shop_db
+skep backup restore site.backup
+skep backup restore --force site.backup shop
 skep swarm join-token worker
 skep swarm join-token --expires 48h --uses 10 worker
 skep swarm join --token SWMTKN-1-... 192.168.1.20:2377

@@ -150,7 +150,6 @@ pub(crate) struct Client {
 pub(crate) enum RequestBody {
     Empty,
     Json(String),
-    Binary(Vec<u8>),
     Tar(Box<dyn Read + Send + 'static>),
 }
 
@@ -530,7 +529,6 @@ fn encode_body(body: RequestBody) -> (Vec<(HeaderName, String)>, Body) {
     match body {
         RequestBody::Empty => (Vec::new(), empty_body()),
         RequestBody::Json(text) => whole_body("application/json", text.into()),
-        RequestBody::Binary(bytes) => whole_body("application/octet-stream", bytes.into()),
         RequestBody::Tar(reader) => {
             let reader = smol::Unblock::with_capacity(UPLOAD_CHUNK_BYTES, reader);
             let frames = smol::stream::unfold(reader, |mut reader| async {

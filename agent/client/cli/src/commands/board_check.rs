@@ -4,10 +4,7 @@
 
 use super::bundle::{self, preflight};
 use crate::output::exit::{self, CliResult, Exit};
-use skep_backup::file::Sealed;
-use skep_backup::stream as backup_stream;
 use skep_base::provision::{BACKUP_FILE, FOUNDER_FILE, SITE_CARD_FILE, TOKEN_FILE};
-use skep_bundle::passphrase::Passphrase;
 use skep_bundle::stack_file::StackFile;
 use skep_control::labels::BUNDLE_KEYS_LABEL;
 use skep_images::Platform;
@@ -16,7 +13,7 @@ use skep_images::release::Arch;
 use skep_provision::keys::{Card, Keys, read_card};
 use skep_provision::settings::Settings;
 use std::collections::BTreeSet;
-use std::fs::{self, File};
+use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The bundles that a founder deploys.
@@ -62,7 +59,7 @@ pub(super) fn check(dir: &Path) -> CliResult<Bundles> {
     };
     let backup = dir.join(BACKUP_FILE);
     if let Some(passphrase) = keys.passphrase.as_ref().filter(|_| backup.exists()) {
-        check_backup(&backup, passphrase).map_err(about(&backup))?;
+        super::backup::check_whole(&backup, passphrase).map_err(about(&backup))?;
     }
     let paths = fs::read_dir(dir)?.flatten().map(|entry| entry.path());
     let paths: BTreeSet<_> = paths
@@ -87,13 +84,6 @@ pub(super) fn check(dir: &Path) -> CliResult<Bundles> {
 
 fn about(path: &Path) -> impl Fn(Exit) -> Exit {
     move |error| Exit::failure(format!("{}: {}", path.display(), error.message))
-}
-
-fn check_backup(path: &Path, passphrase: &str) -> CliResult {
-    let (file, _) = backup_stream::read_state(&mut File::open(path)?)?;
-    let sealed = Sealed::parse(&file).map_err(|why| format!("it {why}"))?;
-    Passphrase::new(passphrase.as_bytes()).unlock(|form| sealed.open(form))?;
-    Ok(())
 }
 
 impl Bundles {

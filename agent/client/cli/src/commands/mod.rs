@@ -3,8 +3,6 @@
 mod access;
 mod alert;
 mod backup;
-mod backup_images;
-mod backup_volumes;
 mod board_check;
 mod bundle;
 mod card;
@@ -62,6 +60,11 @@ const GROUPS: &[Group] = &[
         name: "alert",
         about: "See what is wrong with the swarm, and test its alerts",
         needs_swarm: true,
+    },
+    Group {
+        name: "backup",
+        about: "Read a file of swarm backup, and restore from it",
+        needs_swarm: false,
     },
     Group {
         name: "bundle",
@@ -154,7 +157,7 @@ const MODULES: &[&[Command]] = &[
     swarm::COMMANDS,
     alert::COMMANDS,
     &[upgrade::COMMAND],
-    &[backup::COMMAND],
+    backup::COMMANDS,
     service::COMMANDS,
     secret::SECRETS,
     secret::CONFIGS,

@@ -4,21 +4,41 @@ use crate::args::command::Invocation;
 use crate::client::RequestResult;
 use crate::output::exit;
 use skep_control::model::replication::DRIVER;
+use skep_types::backup::{DATA_PATH, DataPlaces, HeldPoints};
 use skep_types::volume::{LOCATIONS_PATH, ListResponse, Location};
 
 /// The local volumes of all nodes.
 pub(super) struct NodeVolumes {
     pub(super) locations: Vec<Location>,
+    places: DataPlaces,
 }
 
 impl NodeVolumes {
     /// Returns none where the leader does not list them, as with Docker or skep up to 0.2.0.
     pub(super) fn get(inv: &Invocation) -> RequestResult<Self> {
-        match inv.client.get_as(LOCATIONS_PATH) {
-            Err(error) if error.is_not_found() => Ok(Self {
-                locations: Vec::new(),
-            }),
-            listed => listed.map(|locations| Self { locations }),
+        let locations = match inv.client.get_as(LOCATIONS_PATH) {
+            Err(error) if error.is_not_found() => Vec::new(),
+            listed => listed?,
+        };
+        let places = match inv.client.get_as(DATA_PATH) {
+            Err(error) if error.is_not_found() => DataPlaces::default(),
+            listed => listed?,
+        };
+        Ok(Self { locations, places })
+    }
+
+    fn warn_of_points(listed: &RequestResult<Self>, node: &str, outcome: &str) {
+        let all = listed.iter().flat_map(|all| &all.places.points);
+        for HeldPoints {
+            volume,
+            hostname,
+            count,
+            ..
+        } in all.filter(|held| held.node_id == node)
+        {
+            exit::warn(&format!(
+                "WARNING: {hostname} has {count} restore points of volume {volume}: {outcome}"
+            ));
         }
     }
 
@@ -34,6 +54,11 @@ impl NodeVolumes {
             node,
             "keep that node on until `skep volume ps` shows that it has moved",
         );
+        Self::warn_of_points(
+            listed,
+            node,
+            "keep that node on until `skep volume ps` no longer names it",
+        );
     }
 
     /// Warns of the volumes that a node held before its removal.
@@ -41,12 +66,17 @@ impl NodeVolumes {
         Self::warn(
             listed,
             node,
-            "Services now start elsewhere without that data: scale them to 0 while you restore it with `volume import`",
+            "Services now start elsewhere without that data: `skep backup restore --force FILE STACK` brings it back, or scale them to 0 while you restore it with `volume import`",
         );
         Self::warn_of_primaries(
             listed,
             node,
             "its tasks wait until you choose a replica with `skep volume promote`",
+        );
+        Self::warn_of_points(
+            listed,
+            node,
+            "the swarm has lost them, unless another replica has them too",
         );
     }
 
@@ -75,10 +105,16 @@ impl NodeVolumes {
                 format!("{} (used by {})", it.name, it.services.join(" and "))
             }
         });
-        Some((
-            &own().next()?.hostname,
-            names.collect::<Vec<_>>().join(", "),
-        ))
+        let paths = || {
+            let all = self.places.paths.iter();
+            all.filter(|place| {
+                place.node.as_str() == node && place.is_in_use && place.volume.is_none()
+            })
+        };
+        let bound = paths().map(|place| format!("{} (used by {})", place.path, place.service));
+        let hostname = own().next().map(|location| &location.hostname);
+        let hostname = hostname.or_else(|| paths().next().map(|place| &place.hostname))?;
+        Some((hostname, names.chain(bound).collect::<Vec<_>>().join(", ")))
     }
 
     fn warn(listed: &RequestResult<Self>, node: &str, outcome: &str) {

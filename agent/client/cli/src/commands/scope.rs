@@ -38,12 +38,21 @@ const ON_ONE_NODE: [&str; 22] = [
     "volume prune",
 ];
 /// The commands that hand on a whole connection, or make no request.
-const WITHOUT_NODE: [&str; 4] = ["proxy", "system dial-stdio", "ui", "use"];
+const WITHOUT_NODE: [&str; 5] = ["backup restore", "proxy", "system dial-stdio", "ui", "use"];
 /// The commands that must work whatever `skep use` has stored. A bundle's images come from Docker,
 /// and not from the fleet that it is for.
-const WITHOUT_REMEMBERED: [&str; 4] = ["bundle create", "card", "completion", "use"];
+const WITHOUT_REMEMBERED: [&str; 7] = [
+    "backup extract",
+    "backup ls",
+    "backup verify",
+    "bundle create",
+    "card",
+    "completion",
+    "use",
+];
 /// The commands about a swarm that no Docker daemon can serve, and the groups of only such commands.
-const OWN_COMMANDS: [&str; 9] = [
+const OWN_COMMANDS: [&str; 10] = [
+    "backup restore",
     "down",
     "sites join",
     "sites leave",
@@ -65,8 +74,11 @@ const INPUT_FLAGS: [&str; 6] = [
 ];
 const OWN_GROUPS: [&str; 2] = ["alert", "compose"];
 /// The commands that ignore Docker's settings, and so work whatever those name.
-const WITHOUT_DAEMON: [&str; 5] = [
+const WITHOUT_DAEMON: [&str; 8] = [
     "access recover",
+    "backup extract",
+    "backup ls",
+    "backup verify",
     "compose config",
     "compose version",
     "fleet init",

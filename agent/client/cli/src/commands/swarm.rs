@@ -190,7 +190,7 @@ fn apply_flags(inv: &Invocation, spec: &mut Value, trust_root: &str) -> CliResul
 
 fn init(inv: &Invocation) -> CliResult {
     if inv.flags.changed("restore") {
-        let id = backup::restore(inv, &init_body(inv)?)?;
+        let id = backup::restore_swarm(inv, &init_body(inv)?)?;
         exit::print_line(&format!(
             "Swarm restored: current node ({id}) is now its only manager.\n\nThe workers return by themselves. Restricted ones, as in a fleet, wait up to two minutes\nbefore they accept a new manager. Remove the lost managers with '{} node rm'.",
             inv.program

@@ -255,6 +255,9 @@ fn sync(inv: &Invocation, verifies: bool) -> CliResult {
             ))?,
         }
     }
+    if verifies {
+        failures.extend(super::volume_points::verify(inv, name)?);
+    }
     if replicas.len() < wanted.max(1) {
         failures.push(format!(
             "volume {name} has {} replicas, and copies is {}: see `skep volume ps`",

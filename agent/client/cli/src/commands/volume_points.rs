@@ -5,12 +5,17 @@ use crate::client::{Query, RequestError};
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::format::{Listing, Row};
 use crate::output::prompt;
+use crate::output::text::printable;
 use crate::output::time::Timestamp;
 use crate::output::units::human_size;
 use skep_control::model::replication::RestorePoint;
+use skep_types::backup::{DATA_PATH, DataPlaces};
 use skep_types::replication::{
-    POINTS_PATH, PointList, RESTORE_PATH, Restore, RestoreStatus, Restoring,
+    POINTS_PATH, PointCheck, PointList, RESTORE_PATH, Restore, RestoreStatus, Restoring,
+    VERIFY_POINTS_PATH,
 };
+use skep_types::volume::{LOCATIONS_PATH, Location};
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 const POLL: Duration = Duration::from_millis(50);
@@ -93,10 +98,30 @@ fn list(inv: &Invocation) -> CliResult {
     }
     if points.is_empty() {
         exit::warn(
-            "Only a replica keeps restore points, and only if `keep` is not 0: see `skep volume ps`.",
+            "The volume has no restore point yet. It gets none if `keep` is 0: see `skep volume ps`.",
         );
     }
     Ok(())
+}
+
+/// Has the nodes read every byte of the volume's points, and returns what is wrong with them.
+pub(super) fn verify(inv: &Invocation, volume: &str) -> CliResult<Vec<String>> {
+    exit::warn("Reading the restore points");
+    let path = Query::new()
+        .with("name", volume)
+        .append_to(VERIFY_POINTS_PATH);
+    let check: PointCheck = match inv.client.post_as(&path, &()) {
+        Err(error) if error.is_missing_route() => {
+            exit::warn("WARNING: the leader is too old to verify restore points: upgrade it");
+            return Ok(Vec::new());
+        }
+        Err(error) => return Ok(vec![format!("the restore points were not read: {error}")]),
+        Ok(check) => check,
+    };
+    if check.intact > 0 {
+        exit::warn(&format!("Restore points that are intact: {}", check.intact));
+    }
+    Ok(check.failures)
 }
 
 fn restore_volume(inv: &Invocation) -> CliResult {
@@ -124,6 +149,12 @@ pub(super) fn begin(inv: &Invocation, mut request: Restore) -> CliResult<Restori
             changed_at(point)
         ));
     }
+    planned.notes.iter().for_each(|note| exit::warn(note));
+    for place in unreplicated_data(inv, &request.stack) {
+        exit::warn(&format!(
+            "WARNING: {place} is not replicated, so it stays as it is"
+        ));
+    }
     let question = "Its tasks stop meanwhile, and its present state is kept. Are you sure you want to continue?";
     prompt::confirm(inv.flags.bool("force"), question)
         .map_err(|_| Exit::failure("nothing was restored: answer y, or use --force"))?;
@@ -131,6 +162,32 @@ pub(super) fn begin(inv: &Invocation, mut request: Restore) -> CliResult<Restori
     // The user has agreed to this very revision.
     request.revision = planned.revision;
     inv.client.post_as(RESTORE_PATH, &request).map_err(explain)
+}
+
+/// Returns the paths and local volumes of a stack. An older leader may not know them.
+fn unreplicated_data(inv: &Invocation, stack: &str) -> BTreeSet<String> {
+    if stack.is_empty() {
+        return BTreeSet::new();
+    }
+    let places: DataPlaces = inv.client.get_as(DATA_PATH).unwrap_or_default();
+    let locations: Vec<Location> = inv.client.get_as(LOCATIONS_PATH).unwrap_or_default();
+    let prefix = format!("{stack}_");
+    let paths = places
+        .paths
+        .into_iter()
+        .filter(|place| place.stack == stack && place.is_in_use);
+    let local = locations.into_iter().filter(|location| {
+        !location.is_replicated
+            && location
+                .services
+                .iter()
+                .any(|name| name.starts_with(&prefix))
+    });
+    let local = local.map(|location| format!("volume {}", location.name));
+    paths
+        .map(|place| printable(&place.path).to_string())
+        .chain(local)
+        .collect()
 }
 
 /// Waits until the volumes have their points' files. The leader goes on without this client.

@@ -2,7 +2,7 @@
 //!
 //! Invariant: an output file gets its name only after the node has confirmed the archive.
 
-use super::{volume_copies, volume_points};
+use super::{backup, volume_copies, volume_points};
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::{Query, RequestBody, percent_encode};
 use crate::files;
@@ -44,11 +44,13 @@ q quiet bool Do not show progress"],
     Command::new(
         &["volume import"],
         "[OPTIONS] VOLUME FILE|-",
-        "Create or restore a volume from a tar archive",
+        "Create or restore a volume from a tar archive or a backup",
         Arity::Exactly(2),
         &["\
 f force bool Replace the files of a volume that is not in use
+. move string FROM:TO, to take only the archive's directory FROM, and put it at TO in the volume
 . node string Node to import on (default: the one that has the volume, or else this one)
+. passphrase-file string Read the backup's passphrase from this file, not from standard input
 q quiet bool Do not show progress"],
         import,
     ),
@@ -204,6 +206,9 @@ pub(super) fn receive(
 fn import(inv: &Invocation) -> CliResult {
     let name = &inv.operands[0];
     let source = inv.operands[1].as_str();
+    if inv.flags.changed("passphrase-file") || backup::is_backup(source) {
+        return import_from_backup(inv);
+    }
     let file = match source {
         "-" if term::stdin_is_terminal() => {
             return Err(Exit::failure(
@@ -223,6 +228,15 @@ fn import(inv: &Invocation) -> CliResult {
     }
     let query = Query::new().flag("force", inv.flags.bool("force"));
     let holder = wait_until_unused(inv, &query.clone().flag("import", true))?;
+    let moved = inv.flags.str("move");
+    if !moved.is_empty() && !holder.can_move {
+        return Err(format!(
+            "the skep of {} is too old for --move: upgrade it",
+            holder.hostname
+        )
+        .into());
+    }
+    let query = query.with_nonempty("move", moved);
     let mut meter = Meter::new(inv.flags.bool("quiet"));
     meter.set("Sending", 0, meta.map_or(0, |it| it.len()));
     let body = RequestBody::Tar(Box::new(Upload {
@@ -235,7 +249,7 @@ fn import(inv: &Invocation) -> CliResult {
         body,
     );
     if sent.is_ok() {
-        wait_for_report(inv, &holder, &mut meter);
+        wait_for_report(inv, name, &holder, &mut meter);
     }
     let size = meter.finish();
     sent?;
@@ -245,6 +259,23 @@ fn import(inv: &Invocation) -> CliResult {
             holder.hostname
         ));
     }
+    for warning in &holder.warnings {
+        exit::warn(&format!("WARNING: {warning}"));
+    }
+    Ok(())
+}
+
+fn import_from_backup(inv: &Invocation) -> CliResult {
+    if inv.flags.changed("move") {
+        return Err(Exit::failure("--move takes a tar archive, and no backup"));
+    }
+    let name = &inv.operands[0];
+    let query = Query::new()
+        .flag("force", inv.flags.bool("force"))
+        .flag("import", true);
+    let holder = wait_until_unused(inv, &query)?;
+    backup::import_volume(inv, name, &inv.operands[1], &holder)?;
+    wait_for_report(inv, name, &holder, &mut Meter::new(true));
     for warning in &holder.warnings {
         exit::warn(&format!("WARNING: {warning}"));
     }
@@ -272,8 +303,8 @@ fn wait_until_unused(inv: &Invocation, query: &Query) -> CliResult<Holder> {
 
 /// Waits until the leader knows the volume, so that the next deploy finds it. Returns at once if
 /// this client cannot ask a leader, and then it cannot deploy either.
-fn wait_for_report(inv: &Invocation, holder: &Holder, meter: &mut Meter) {
-    let is_it = |it: &Location| it.name == inv.operands[0] && it.node_id == holder.node_id;
+pub(super) fn wait_for_report(inv: &Invocation, name: &str, holder: &Holder, meter: &mut Meter) {
+    let is_it = |it: &Location| it.name == name && it.node_id == holder.node_id;
     let start = Instant::now();
     while let Ok(all) = inv.client.get_as::<Vec<Location>>(LOCATIONS_PATH)
         && !all.iter().any(is_it)

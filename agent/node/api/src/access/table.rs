@@ -76,6 +76,11 @@ pub(super) static ROWS: &[Row] = rows! {
         POST "/skep/v1/swarm/restore/volumes" Admin Full "Upload some of its volumes";
         POST "/skep/v1/swarm/restore/finish" Admin Full "Create its volumes and its swarm";
         POST "/skep/v1/swarm/restore/cancel" Admin Full "Delete its uploaded volumes";
+        GET "/skep/v1/data" Reader Full "List the paths and restore points with data";
+        POST "/skep/v1/data/replace/begin" Admin Full "Begin to put a backup's data on a node of a running swarm";
+        POST "/skep/v1/data/replace/stage" Admin Full "Upload some of that data";
+        POST "/skep/v1/data/replace/finish" Admin Full "Put it in place";
+        POST "/skep/v1/data/replace/cancel" Admin Full "Delete what was uploaded";
         GET "/skep/v1/swarm/position" Reader Own "Show this node's log position";
         GET "/skep/v1/swarm/position/leader" Reader Full "Show the leader's log position";
         GET "/skep/v1/history" Reader Full "Merge the histories of all nodes";
@@ -250,6 +255,8 @@ pub(super) static ROWS: &[Row] = rows! {
         POST "/skep/v1/replicated-volumes/sync" Admin Full "Update or verify its replicas";
         GET "/skep/v1/replicated-volumes/points" Reader Read "List a volume's restore points";
         GET "/skep/v1/replicated-volumes/own-points" Reader Full "List those on this node";
+        POST "/skep/v1/replicated-volumes/points/verify" Admin Full "Read every byte of the points";
+        POST "/skep/v1/replicated-volumes/own-points/verify" Admin Full "The same, on this node";
         POST "/skep/v1/replicated-volumes/restore" Admin Full "Return a volume or a stack to restore points";
         GET "/skep/v1/replicated-volumes/restore" Reader Read "Show the progress of a restore";
         GET "/skep/v1/replicated-volumes/users" Reader Full "Count its containers on this node";

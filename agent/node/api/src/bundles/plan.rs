@@ -79,6 +79,7 @@ impl<'a, B: Backend> Plan<'a, B> {
             specs::select(&mut specs, &project.services);
             plan.pins.clone_from(&project.pins);
             options.kept.clone_from(&project.kept);
+            options.orphans.clone_from(&project.orphans);
         }
         for warning in specs::prepare(&mut specs) {
             deploy.emit(DeployEvent::Warning(warning)).await;

@@ -9,6 +9,7 @@ use skep_base::error::Result;
 use skep_control::engine::Operation;
 use skep_control::model::WallTime;
 use skep_control::model::backup::LastBackup;
+use skep_control::view::VolumeLocation;
 use skep_types::backup::{BackupAge, LATEST_PATH};
 
 pub(super) fn routes<B: SwarmRequests>(router: &mut Router<B>) {
@@ -23,10 +24,16 @@ async fn show<B: SwarmView>(call: Call<B>) -> Result<Reply> {
         // An earlier leader's clock may have been ahead.
         let age = |time: WallTime| (now.seconds() - time.seconds()).max(0);
         let mut locations = view.volume_locations().into_iter();
+        let mut paths = view.data_paths().into_iter();
+        let excluded = view.excluded_volumes();
+        let is_needed = |location: VolumeLocation| {
+            !location.services.is_empty() && !excluded.contains(&location.name)
+        };
         Ok(BackupAge {
             seconds: last.as_ref().map(|last| age(last.time)),
             volumes_seconds: last.and_then(|last| last.with_volumes).map(age),
-            needs_volumes: locations.any(|location| !location.services.is_empty()),
+            needs_volumes: locations.any(is_needed)
+                || paths.any(|place| place.is_in_use && !place.is_excluded),
         })
     });
     Ok(response::json(&age.await?))

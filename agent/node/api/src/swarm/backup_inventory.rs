@@ -1,8 +1,10 @@
 //! The route that lists the volumes for a backup. The manager queries every node.
 //!
-//! Invariant: each named volume that the swarm knows of is listed, or named as missing or left out.
+//! Invariant: each named volume and each path with data that the swarm knows of is listed, or named
+//! as missing or left out.
 
-use super::read_state;
+use super::backup_groups::join_groups;
+use super::{backup_paths, read_state};
 use crate::http::request::Call;
 use crate::http::response::{self, Reply};
 use crate::http::router::Router;
@@ -11,12 +13,13 @@ use serde::{Deserialize, Serialize};
 use skep_backend::{Backups, Peers, Volumes};
 use skep_base::error::{Error, Kind, Result};
 use skep_control::engine::{Contact, View};
-use skep_control::model::backup::SavedVolume;
+use skep_control::model::backup::{DataPlace, SavedVolume};
 use skep_control::model::replication::ReplicatedVolume;
-use skep_control::model::{Labels, NodeId, STACK_LABEL, WallTime};
-use skep_types::backup::{INVENTORY_PATH, Inventory, ListedVolume, MissingVolume};
+use skep_control::model::{Labels, NodeId, STACK_LABEL, ServiceSpec, WallTime};
+use skep_types::backup::{FoundPath, INVENTORY_PATH, Inventory, ListedVolume, MissingVolume};
 use skep_types::volume::{LOCATIONS_PATH, Location};
-use std::collections::BTreeMap;
+use skep_units::percent_encode;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Timeout for another node's list, including the connection.
@@ -35,6 +38,8 @@ struct NodeVolumes {
     mounted: Vec<String>,
     /// The time of each complete replica's last change.
     replicas: BTreeMap<String, WallTime>,
+    /// What it has at the paths that the manager has named. A node before 0.4.0 does not look.
+    paths: BTreeMap<String, FoundPath>,
 }
 
 struct Member {
@@ -51,6 +56,9 @@ struct Swarm {
     replicated: BTreeMap<String, ReplicatedVolume>,
     /// The stack of each service that has one.
     stacks: BTreeMap<String, String>,
+    specs: Vec<ServiceSpec>,
+    places: Vec<DataPlace>,
+    excluded: BTreeSet<String>,
 }
 
 struct Answer<'a> {
@@ -65,7 +73,8 @@ pub(super) fn routes<B: Backups + Peers + Volumes>(router: &mut Router<B>) {
 async fn list<B: Backups + Peers + Volumes>(call: Call<B>) -> Result<Reply> {
     let node = &call.node;
     if call.origin.is_node() {
-        return Ok(response::json(&own_volumes(node).await));
+        let paths = call.query.all("path").into_iter().map(str::to_owned);
+        return Ok(response::json(&own_volumes(node, paths.collect()).await));
     }
     let swarm = read_state(node, |view| Ok(Swarm::of(&view))).await?;
     // Only the leader knows the volumes that no task has used.
@@ -78,7 +87,10 @@ async fn list<B: Backups + Peers + Volumes>(call: Call<B>) -> Result<Reply> {
         let questions: Vec<_> = members
             .iter()
             .map(|member| {
-                let question = ask(node.clone(), member.is_own, member.contact.clone());
+                let paths = swarm.places_on(member).map(|place| place.path.clone());
+                let paths: BTreeSet<String> = paths.collect();
+                let paths = paths.into_iter().collect();
+                let question = ask(node.clone(), member.is_own, member.contact.clone(), paths);
                 skep_base::threads::spawn(question)
             })
             .collect();
@@ -87,17 +99,29 @@ async fn list<B: Backups + Peers + Volumes>(call: Call<B>) -> Result<Reply> {
             answers.push(Answer { member, volumes });
         }
     }
-    let mut inventory = Inventory::default();
+    let mut inventory = Inventory {
+        has_paths: true,
+        ..Inventory::default()
+    };
     for answer in &answers {
         swarm.add_node(&mut inventory, answer, &locations);
+        let places: Vec<&DataPlace> = swarm.places_on(answer.member).collect();
+        let found = answer
+            .volumes
+            .as_ref()
+            .map(|found| (&found.paths, found.time));
+        backup_paths::add(&mut inventory, &places, found);
     }
     swarm.add_lost_primaries(&mut inventory, &answers);
+    swarm.leave_out_excluded(&mut inventory);
+    join_groups(&mut inventory.volumes, &swarm.specs);
     Ok(response::json(&inventory))
 }
 
-async fn own_volumes<B: Backups + Volumes>(node: &B) -> NodeVolumes {
+async fn own_volumes<B: Backups + Volumes>(node: &B, paths: Vec<String>) -> NodeVolumes {
     let mut own = NodeVolumes {
         time: crate::time::now(),
+        paths: node.find_paths(paths).await,
         ..NodeVolumes::default()
     };
     let volumes = node.volumes(false).await.into_iter();
@@ -120,12 +144,18 @@ async fn ask<B: Backups + Peers + Volumes>(
     node: B,
     is_own: bool,
     contact: Option<Contact>,
+    paths: Vec<String>,
 ) -> Result<NodeVolumes> {
     if is_own {
-        return Ok(own_volumes(&node).await);
+        return Ok(own_volumes(&node, paths).await);
     }
     let contact = contact.ok_or_else(|| Error::unavailable("the node is down"))?;
-    let answer = proxy::get_json(&node, &contact, INVENTORY_PATH, TIMEOUT).await;
+    let query: Vec<String> = paths
+        .iter()
+        .map(|path| format!("path={}", percent_encode(path)))
+        .collect();
+    let uri = format!("{INVENTORY_PATH}?{}", query.join("&"));
+    let answer = proxy::get_json(&node, &contact, &uri, TIMEOUT).await;
     answer.map_err(|error| match error.kind {
         Kind::NotFound => Error::not_implemented("the node's skep is too old: upgrade it"),
         _ => error,
@@ -165,7 +195,33 @@ impl Swarm {
                 .map(|(name, record)| (name.to_owned(), record))
                 .collect(),
             stacks: stacks.collect(),
+            specs: state
+                .services()
+                .map(|service| service.spec.clone())
+                .collect(),
+            places: view.data_paths(),
+            excluded: view.excluded_volumes(),
         }
+    }
+
+    fn places_on<'a>(&'a self, member: &'a Member) -> impl Iterator<Item = &'a DataPlace> {
+        self.places.iter().filter(|place| place.node == member.id)
+    }
+
+    fn leave_out_excluded(&self, inventory: &mut Inventory) {
+        let is_excluded = |volume: &SavedVolume| self.excluded.contains(&volume.name);
+        let listed = inventory
+            .volumes
+            .extract_if(.., |listed| is_excluded(&listed.volume));
+        let missing = inventory
+            .missing
+            .extract_if(.., |missing| is_excluded(&missing.volume));
+        let left = listed
+            .map(|listed| listed.volume)
+            .chain(missing.map(|missing| missing.volume));
+        inventory
+            .notes
+            .extend(left.map(|volume| backup_paths::exclusion(&volume.name, &volume.hostname)));
     }
 
     fn add_node(&self, inventory: &mut Inventory, answer: &Answer<'_>, locations: &[Location]) {
@@ -194,7 +250,24 @@ impl Swarm {
                 return;
             }
         };
-        inventory.warnings.extend(found.mounted.iter().map(|name| {
+        // Its service has written to it, so a backup without it must not replace one that has it.
+        let lost = known.clone().filter(|location| {
+            let name = &location.name;
+            let is_found = found.plain.contains_key(name) || found.mounted.contains(name);
+            !is_found
+                && !location.is_replicated
+                && !location.services.is_empty()
+                && !name.contains("{{")
+        });
+        inventory.missing.extend(lost.map(|location| MissingVolume {
+            volume: member.volume(&location.name),
+            reason: "the node has lost it, or its disk is not mounted: see `skep doctor`".into(),
+        }));
+        let is_bound = |name: &&String| {
+            self.places_on(member)
+                .any(|place| place.volume.as_ref() == Some(name))
+        };
+        inventory.warnings.extend(found.mounted.iter().filter(|name| !is_bound(name)).map(|name| {
             format!("volume {name} of {hostname} is skipped, because it mounts other storage: back that up by other means")
         }));
         for (name, labels) in &found.plain {
@@ -217,6 +290,7 @@ impl Swarm {
                 },
                 group: group.unwrap_or(name).clone(),
                 damaged: location.map_or_else(Vec::new, |location| location.damaged.clone()),
+                doubts: location.map_or_else(Vec::new, |location| location.warnings.clone()),
                 is_replica: false,
             });
         }
@@ -236,6 +310,7 @@ impl Swarm {
                 labels: record.labels.clone(),
                 is_replicated: true,
                 current_at: WallTime::NEVER,
+                bound: None,
             };
             let replicas = answers.iter().filter_map(|answer| {
                 let changed = answer.volumes.as_ref().ok()?.replicas.get(name)?;
@@ -260,6 +335,7 @@ impl Swarm {
                 },
                 group: name.clone(),
                 damaged: Vec::new(),
+                doubts: Vec::new(),
                 is_replica: true,
             });
         }

@@ -10,6 +10,7 @@ use skep_backend::{Backups, Peers, SwarmView};
 use skep_base::error::{Error, Result};
 use skep_control::engine::{ApiError, Contact};
 use skep_control::model::NodeId;
+use skep_control::model::backup::BoundPath;
 use skep_types::backup::RECORDING_PATH;
 use skep_units::percent_encode;
 use smol::stream::StreamExt as _;
@@ -31,7 +32,12 @@ async fn record<B: Backups + Peers>(call: Call<B>) -> Result<Reply> {
         .into_iter()
         .map(str::to_owned)
         .collect();
-    if names.is_empty() {
+    let bound = call.query.all("bound");
+    let paths = bound
+        .iter()
+        .map(|json| crate::http::request::parse_json(json.as_bytes()));
+    let paths: Vec<BoundPath> = paths.collect::<Result<_>>()?;
+    if names.is_empty() && paths.is_empty() {
         return Err(Error::invalid("name at least one volume to record"));
     }
     let pause_ms = call.query.number("maxPauseMs")?.unwrap_or(PAUSE_MS_DEFAULT);
@@ -47,6 +53,9 @@ async fn record<B: Backups + Peers>(call: Call<B>) -> Result<Reply> {
         for name in &names {
             uri += &format!("&name={}", percent_encode(name));
         }
+        for json in &bound {
+            uri += &format!("&bound={}", percent_encode(json));
+        }
         let relayed = proxy::get(node, &holder, &uri, TIMEOUT).await?;
         let chunks = relayed.into_stream().await?;
         let chunks = chunks.map(|chunk| chunk.map(Vec::from));
@@ -54,7 +63,7 @@ async fn record<B: Backups + Peers>(call: Call<B>) -> Result<Reply> {
     }
     let max_pause = Duration::from_millis(pause_ms.unsigned_abs());
     let items = node
-        .record_volumes(Vec::from_iter(names), max_pause)
+        .record_volumes(names.into_iter().collect(), paths, max_pause)
         .await?;
     let frames = items.map(|item| Ok(frame(item)));
     Ok(response::streaming(MULTIPLEXED_STREAM, frames))

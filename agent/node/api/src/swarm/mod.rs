@@ -6,7 +6,9 @@
 mod addresses;
 mod backup;
 mod backup_age;
+mod backup_groups;
 mod backup_inventory;
+mod backup_paths;
 mod backup_recording;
 pub(crate) mod catalog;
 mod cluster;

@@ -1,4 +1,5 @@
-//! The routes that restore a backup with volumes, on a node that is in no swarm.
+//! The routes that give a node the volumes of a backup: with the swarm on a node that is in none, or
+//! in place of its own while its swarm runs.
 
 use super::backup::parse_restore;
 use crate::http::request::Call;
@@ -9,8 +10,9 @@ use skep_backend::{Backups, RestoreWithVolumes, VolumeUpload};
 use skep_base::error::{Error, Result};
 use skep_control::state::BACKUP_BYTES_MAX;
 use skep_types::backup::{
-    BEGIN_PATH, CANCEL_PATH, FINISH_PATH, RestoreReport, RestoreSession, STAGE_PATH,
-    VOLUME_LIST_BYTES_MAX,
+    BEGIN_PATH, CANCEL_PATH, FINISH_PATH, REPLACE_BEGIN_PATH, REPLACE_CANCEL_PATH,
+    REPLACE_FINISH_PATH, REPLACE_STAGE_PATH, Replacement, RestoreReport, RestoreSession,
+    STAGE_PATH, VOLUME_LIST_BYTES_MAX,
 };
 use std::collections::BTreeMap;
 
@@ -19,6 +21,10 @@ pub(super) fn routes<B: Backups>(router: &mut Router<B>) {
     router.post(STAGE_PATH, stage);
     router.post(FINISH_PATH, finish);
     router.post(CANCEL_PATH, cancel);
+    router.post(REPLACE_BEGIN_PATH, begin_replacement);
+    router.post(REPLACE_STAGE_PATH, stage);
+    router.post(REPLACE_FINISH_PATH, finish_replacement);
+    router.post(REPLACE_CANCEL_PATH, cancel);
 }
 
 async fn begin<B: Backups>(mut call: Call<B>) -> Result<Reply> {
@@ -62,6 +68,25 @@ async fn finish<B: Backups>(mut call: Call<B>) -> Result<Reply> {
         notes: progress.plan.notes,
         warnings: progress.plan.warnings,
     }))
+}
+
+async fn begin_replacement<B: Backups>(mut call: Call<B>) -> Result<Reply> {
+    let body = call.bytes(VOLUME_LIST_BYTES_MAX).await?;
+    let replacement: Replacement = serde_json::from_slice(&body)
+        .map_err(|error| Error::invalid(format!("invalid list of volumes: {error}")))?;
+    Ok(response::json(&RestoreSession {
+        wanted: replacement.volumes.keys().copied().collect(),
+        id: call.node.begin_replacement(replacement).await?,
+    }))
+}
+
+async fn finish_replacement<B: Backups>(call: Call<B>) -> Result<Reply> {
+    let session = call.query.text("session").to_owned();
+    let only_checks = call.query.flag("check");
+    let node = call.node;
+    let finished =
+        uninterrupted(async move { node.finish_replacement(&session, only_checks).await });
+    Ok(response::json(&finished.await?))
 }
 
 async fn cancel<B: Backups>(call: Call<B>) -> Result<Reply> {

@@ -10,7 +10,7 @@ use crate::http::router::Router;
 use skep_backend::{Stacks, SwarmView};
 use skep_base::error::{Error, Result};
 use skep_bundle::passphrase::PASSPHRASE_BYTES_MAX;
-use skep_control::model::stack::{StackDeploy, StackRequest};
+use skep_control::model::stack::{StackDeploy, StackHistory, StackRequest};
 use skep_control::model::{FileKind, FileSpec};
 use skep_images::registry::Login;
 use skep_types::stack::{CHECK_SECRETS_PATH, Deploy, SealedSecrets, Stack};
@@ -28,13 +28,26 @@ async fn inspect<B: SwarmView>(call: Call<B>) -> Result<Reply> {
     let stack = read_state(&call.node, move |view| {
         let services = skep_control::stack::progress(view, &name);
         let history = view.state().record(&name).filter(|_| !services.is_empty());
-        let history = history.unwrap_or_default();
+        let history: StackHistory = history.unwrap_or_default();
+        let revision = history.rollout.revision;
+        let attempts = view.latest_attempts(&name, revision);
+        let missed = attempts.iter().filter_map(|(volume, attempt)| {
+            let reason = attempt.missed.as_ref().filter(|_| attempt.to == revision)?;
+            Some(format!(
+                "volume {volume} has no restore point from before revision {revision}: {reason}"
+            ))
+        });
+        let missed_points = missed.collect();
         Ok(Stack {
             history,
             services,
             is_changed_by_hand: skep_control::stack::is_changed_by_hand(view.state(), &name),
             guards_data: true,
             knows_compose: true,
+            has_data: view.stack_has_data(&name),
+            has_restore_points: !attempts.is_empty()
+                && attempts.values().all(|attempt| attempt.missed.is_none()),
+            missed_points,
         })
     });
     Ok(response::json(&stack.await?))

@@ -1,4 +1,4 @@
-//! `/skep/v1/volumes`: which nodes hold which local volumes.
+//! `/skep/v1/volumes`: which nodes hold which local volumes. `/skep/v1/data`: which hold other data.
 
 use super::read_state;
 use crate::http::request::Call;
@@ -6,11 +6,34 @@ use crate::http::response::{self, Reply};
 use crate::http::router::Router;
 use skep_backend::SwarmView;
 use skep_base::error::Result;
+use skep_types::backup::{DATA_PATH, DataPlaces, HeldPoints};
 use skep_types::volume::{LOCATIONS_PATH, Location};
 use std::collections::BTreeSet;
 
 pub(super) fn routes<B: SwarmView>(router: &mut Router<B>) {
     router.get(LOCATIONS_PATH, list);
+    router.get(DATA_PATH, list_places);
+}
+
+async fn list_places<B: SwarmView>(call: Call<B>) -> Result<Reply> {
+    let places = read_state(&call.node, |view| {
+        let points = view
+            .point_counts()
+            .into_iter()
+            .filter_map(|(node, volume, count)| {
+                Some(HeldPoints {
+                    volume: volume.clone(),
+                    node_id: node.to_string(),
+                    hostname: view.state().node(node)?.description.hostname.clone(),
+                    count,
+                })
+            });
+        Ok(DataPlaces {
+            paths: view.data_paths(),
+            points: points.collect(),
+        })
+    });
+    Ok(response::json(&places.await?))
 }
 
 async fn list<B: SwarmView>(call: Call<B>) -> Result<Reply> {

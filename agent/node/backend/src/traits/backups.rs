@@ -2,16 +2,20 @@
 
 use crate::{ExportStream, Handle, RestoreProgress, RestoreWithVolumes, VolumeUpload};
 use skep_base::error::Result;
-use skep_control::model::backup::HeldCopy;
+use skep_control::model::backup::{BoundPath, HeldCopy};
+use skep_types::backup::{FoundPath, Replacement};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Backups and restores with volumes.
 pub trait Backups: Handle {
-    /// Streams one instant of several volumes, without a copy on the node's disk.
+    /// Looks at the paths in which services have data.
+    fn find_paths(&self, paths: Vec<String>) -> later!(BTreeMap<String, FoundPath>);
+    /// Streams one instant of several volumes and paths, without a copy on the node's disk.
     fn record_volumes(
         &self,
         names: Vec<String>,
+        paths: Vec<BoundPath>,
         max_pause: Duration,
     ) -> later!(Result<ExportStream>);
     /// Returns this node's copies of replicated volumes.
@@ -26,6 +30,11 @@ pub trait Backups: Handle {
         session: &str,
         restore: RestoreWithVolumes,
     ) -> later!(Result<RestoreProgress>);
+    /// Returns a session for volumes and paths that replace this node's, while its swarm runs.
+    fn begin_replacement(&self, replacement: Replacement) -> later!(Result<String>);
+    /// Puts the session's files in place, or with `only_checks` fails if it could not. Returns a
+    /// sentence about each older copy that it has kept.
+    fn finish_replacement(&self, session: &str, only_checks: bool) -> later!(Result<Vec<String>>);
     /// Deletes the staged volumes.
     fn cancel_restore(&self, session: &str) -> later!(Result<()>);
 }

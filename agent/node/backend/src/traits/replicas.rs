@@ -6,7 +6,7 @@ use skep_control::model::replication::{
     ReplicatedVolume, RestorePoint, RestoreRequest, VolumeReply, VolumeRequest,
 };
 use skep_control::model::stack::StackReport;
-use skep_types::replication::SyncedCopy;
+use skep_types::replication::{PointCheck, SyncedCopy};
 use std::collections::BTreeMap;
 
 /// Replicated volumes and their restore points.
@@ -23,6 +23,8 @@ pub trait Replicas: Handle {
     fn replica_export(&self, name: &str, point: Option<&str>) -> Result<ExportStream>;
     /// Returns this node's restore points of a volume, without its ID and name.
     fn restore_points(&self, name: &str) -> later!(Result<Vec<RestorePoint>>);
+    /// Reads every byte of this node's restore points of a volume.
+    fn verify_points(&self, name: &str) -> later!(Result<PointCheck>);
     /// Orders a restore, on the leader. Returns the order's ID, and the report of a stack's rollback.
     fn restore_volumes(&self, request: RestoreRequest) -> later!(Result<(u64, StackReport)>);
 }

@@ -1,8 +1,7 @@
 //! The operations on volumes.
 
-use crate::{ExportStream, Handle, Volume, VolumeCreate};
+use crate::{ExportStream, Handle, Volume, VolumeArchive, VolumeCreate};
 use skep_base::error::Result;
-use std::io::Read;
 use std::time::Duration;
 
 /// This node's named volumes.
@@ -22,7 +21,7 @@ pub trait Volumes: Handle {
         &self,
         name: &str,
         force: bool,
-        archive: Option<Box<dyn Read + Send>>,
+        archive: Option<VolumeArchive>,
     ) -> later!(Result<()>);
     /// Removes a volume. Fails with 409 if it is in use, or with 404 if it is missing and `force`
     /// is not set.

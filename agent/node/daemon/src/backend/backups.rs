@@ -4,17 +4,30 @@ use super::Node;
 use skep_backend::{Backups, ExportStream, RestoreProgress, RestoreWithVolumes, VolumeUpload};
 use skep_base::error::Result;
 use skep_base::threads::unblock;
-use skep_control::model::backup::HeldCopy;
+use skep_control::model::backup::{BoundPath, HeldCopy};
+use skep_types::backup::{FoundPath, Replacement};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 impl Backups for Node {
+    async fn find_paths(&self, paths: Vec<String>) -> BTreeMap<String, FoundPath> {
+        let executor = self.executor().clone();
+        let find = move |path: String| {
+            let found = executor.find_path(&path);
+            (path, found)
+        };
+        unblock(move || paths.into_iter().map(find).collect()).await
+    }
+
     async fn record_volumes(
         &self,
         names: Vec<String>,
+        paths: Vec<BoundPath>,
         max_pause: Duration,
     ) -> Result<ExportStream> {
-        self.executor().record_volumes(names, max_pause).await
+        self.executor()
+            .record_volumes(names, paths, max_pause)
+            .await
     }
 
     fn held_copies(&self) -> BTreeMap<String, HeldCopy> {
@@ -41,6 +54,21 @@ impl Backups for Node {
         let swarm = &self.subsystems.swarm;
         let staging = self.executor().restore_staging();
         swarm.finish_restore(session, restore, staging, self).await
+    }
+
+    async fn begin_replacement(&self, replacement: Replacement) -> Result<String> {
+        let staging = self.executor().restore_staging();
+        unblock(move || staging.begin(&replacement)).await
+    }
+
+    async fn finish_replacement(&self, session: &str, only_checks: bool) -> Result<Vec<String>> {
+        let staging = self.executor().restore_staging();
+        let session = session.to_owned();
+        let replaced = unblock(move || staging.replace(&session, only_checks)).await?;
+        for name in &replaced.volumes {
+            self.subsystems.replication.start_rounds(name);
+        }
+        Ok(replaced.notes)
     }
 
     async fn cancel_restore(&self, session: &str) -> Result<()> {

@@ -8,7 +8,7 @@ use skep_control::model::replication::{
     ReplicatedVolume, RestorePoint, RestoreRequest, VolumeReply, VolumeRequest,
 };
 use skep_control::model::stack::StackReport;
-use skep_types::replication::SyncedCopy;
+use skep_types::replication::{PointCheck, SyncedCopy};
 use std::collections::BTreeMap;
 
 impl Replicas for Node {
@@ -42,6 +42,10 @@ impl Replicas for Node {
 
     async fn restore_points(&self, name: &str) -> Result<Vec<RestorePoint>> {
         self.subsystems.replication.points(name).await
+    }
+
+    async fn verify_points(&self, name: &str) -> Result<PointCheck> {
+        self.subsystems.replication.verify_points(name).await
     }
 
     async fn restore_volumes(&self, request: RestoreRequest) -> Result<(u64, StackReport)> {

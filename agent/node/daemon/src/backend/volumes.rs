@@ -1,9 +1,8 @@
 //! Implements [`Volumes`] with the executor.
 
 use super::Node;
-use skep_backend::{ExportStream, Volume, VolumeCreate, Volumes};
+use skep_backend::{ExportStream, Volume, VolumeArchive, VolumeCreate, Volumes};
 use skep_base::error::Result;
-use std::io::Read;
 use std::time::Duration;
 
 impl Volumes for Node {
@@ -27,7 +26,7 @@ impl Volumes for Node {
         &self,
         name: &str,
         force: bool,
-        archive: Option<Box<dyn Read + Send>>,
+        archive: Option<VolumeArchive>,
     ) -> Result<()> {
         let has_archive = archive.is_some();
         self.executor().import_volume(name, force, archive).await?;

@@ -64,7 +64,9 @@ impl Rounds {
                     path: file.path.clone(),
                     intact_on: None,
                 };
-                let intact_on = file.is_intact_on_replica.then(|| to.clone());
+                // No move to this node's own store is possible, although a point of it is.
+                let intact_on =
+                    (file.is_intact_on_replica && !self.link.is_own).then(|| to.clone());
                 current.insert((
                     name.clone(),
                     Damage {
@@ -103,7 +105,10 @@ impl Rounds {
             log::error!("volume {name}: {path:?} has changed on this node's disk without a write");
         }
         // The application's next write to the file sends its damaged blocks too.
-        if new.iter().any(|(_, damage)| damage.intact_on.is_some()) {
+        if new
+            .iter()
+            .any(|(_, damage)| damage.intact_on.is_some() || self.link.is_own)
+        {
             let now = skep_executor::now();
             let label = PointLabel::new(now, now.0.cast_unsigned() >> 10, "before damage spread");
             if let Err(error) = self.node.add_point(&self.link, &label).await {

@@ -4,9 +4,12 @@
 //!
 //! Invariant: a volume has either one step or its rounds under way, never both.
 
+mod adoption;
 mod damage;
+mod handover;
 mod held;
 mod hung_disk;
+mod own_points;
 mod pipe;
 mod point_orders;
 mod point_stream;
@@ -25,8 +28,8 @@ use skep_base::mutex::lock;
 use skep_base::{clock, disk, mirror, threads};
 use skep_control::engine::AnyInput;
 use skep_control::model::replication::{
-    Adoption, CopyReport, CopyReports, Epoch, Holdings, PointOrder, PointPolicy, Position,
-    Promotion, ReplicatedVolume, Step, StorageNotes, Synced,
+    Adoption, CopyReport, CopyReports, Epoch, Handover, Holdings, PointOrder, PointPolicy,
+    Position, Promotion, ReplicatedVolume, Step, StorageNotes, Synced,
 };
 use skep_control::model::{NodeId, WallTime};
 use skep_control::wire::NodeRecords;
@@ -59,6 +62,11 @@ struct Orders {
     promotions: BTreeMap<String, Promotion>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     adoptions: BTreeMap<String, Adoption>,
+    /// The volumes whose points this node keeps beside their primary.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    own_points: BTreeSet<String>,
+    #[serde(skip)]
+    handovers: BTreeMap<String, Handover>,
     /// Never stored: only a living leader may have files exchanged.
     #[serde(skip)]
     points: BTreeMap<String, PointOrder>,
@@ -78,13 +86,29 @@ impl Orders {
             };
             (name.clone(), keep_ms)
         });
+        let is_own = |name: &String| {
+            volumes
+                .get(name)
+                .is_some_and(|record| record.primary == node && !record.is_removed)
+        };
+        let own_points = policies
+            .iter()
+            .filter(|(name, policy)| policy.is_on_primary && is_own(name));
+        let handovers = policies
+            .iter()
+            .filter_map(|(name, policy)| Some((name.clone(), policy.handover.clone()?)));
+        let mut points = view.node_records_of::<PointOrder>();
+        // After a restart, this node would otherwise exchange the files once more.
+        points.retain(|_, order| order.failure.is_none() && order.exchanged.is_empty());
         Self {
+            own_points: own_points.map(|(name, _)| name.clone()).collect(),
+            handovers: handovers.collect(),
             keep_ms: keep_ms.collect(),
             node,
             volumes,
             promotions: view.node_records_of(),
             adoptions: view.node_records_of(),
-            points: view.node_records_of(),
+            points,
         }
     }
 
@@ -112,6 +136,10 @@ struct Table {
     /// Since when writes to the disk have hung.
     hung_since: Option<Synced>,
     point_orders: point_orders::Runs,
+    /// The volumes of which a release needs a point on this node, because no replica took one.
+    own_points_wanted: BTreeSet<String>,
+    adoption_checks: BTreeMap<String, adoption::Check>,
+    takeovers: BTreeMap<String, handover::Takeover>,
 }
 
 /// Wakes one task. Several signals before it looks are one.
@@ -143,6 +171,8 @@ struct Shared {
     executor: Executor,
     primaries: Primaries,
     store: OnceLock<Store>,
+    /// The replicas of this node's own primaries, which only serve as the base of their points.
+    own_store: OnceLock<Store>,
     table: Mutex<Table>,
     wake: Signal,
     rounds: Semaphore,
@@ -172,6 +202,7 @@ impl Replication {
                 executor: executor.clone(),
                 primaries,
                 store: OnceLock::new(),
+                own_store: OnceLock::new(),
                 table: Mutex::new(Table {
                     orders,
                     ..Table::default()
@@ -181,6 +212,9 @@ impl Replication {
                 rounds: Semaphore::new(ROUNDS_MAX),
             }),
         };
+        if replication.shared.primaries.lacks_disk() {
+            return replication;
+        }
         if let Err(error) = replication.open_store() {
             log::error!("cannot open this node's replicas: {error}");
         }
@@ -192,10 +226,30 @@ impl Replication {
     }
 
     fn open_store(&self) -> Result<()> {
-        let _ = self.shared.store.set(Store::open(
-            &self.shared.primaries.replication_dir().join("replicas"),
-        )?);
+        let dir = self.shared.primaries.replication_dir();
+        let _ = self.shared.store.set(Store::open(&dir.join("replicas"))?);
+        let _ = self
+            .shared
+            .own_store
+            .set(Store::open_daily(&dir.join("own-points"))?);
         Ok(())
+    }
+
+    /// Returns the stores that could be opened.
+    fn stores(&self) -> impl Iterator<Item = &Store> {
+        self.shared
+            .store
+            .get()
+            .into_iter()
+            .chain(self.shared.own_store.get())
+    }
+
+    fn point_counts(&self) -> BTreeMap<String, usize> {
+        let mut counts = BTreeMap::new();
+        for (name, count) in self.stores().flat_map(Store::point_counts) {
+            *counts.entry(name).or_default() += count;
+        }
+        counts
     }
 
     fn store(&self) -> Result<&Store> {
@@ -219,6 +273,10 @@ impl Replication {
 
     /// Starts the tasks, which run for the lifetime of the agent.
     pub(super) fn start(&self) {
+        // Without its disk, this node knows nothing of its copies, and must report nothing.
+        if self.shared.primaries.lacks_disk() {
+            return;
+        }
         threads::spawn(self.clone().follow_leader()).detach();
         threads::spawn(self.clone().supervise()).detach();
         threads::spawn(self.clone().tend_points()).detach();
@@ -244,8 +302,9 @@ impl Replication {
                 .await;
             let mut own = orders.clone();
             let primaries = &self.shared.primaries;
-            let points = self.store().map(Store::point_counts).unwrap_or_default();
+            let points = self.point_counts();
             own.points.clear();
+            own.handovers.clear();
             own.volumes.retain(|name, it| {
                 it.nodes().any(|node| *node == orders.node)
                     || primaries.exists(name)
@@ -357,11 +416,17 @@ impl Replication {
         receiver::cancel_unwanted(&table, &reports);
         self.update_senders(&mut table, &mut reports);
         self.start_steps(&mut table, &mut reports);
-        let mut notes = StorageNotes::default();
-        for (name, points) in self.store().map(Store::point_counts).unwrap_or_default() {
+        let mut notes = StorageNotes {
+            guards_data: true,
+            ..StorageNotes::default()
+        };
+        for (name, points) in self.point_counts() {
             notes.volumes.entry(name).or_default().points = points;
         }
         self.start_point_orders(&mut table, &mut notes);
+        self.check_adoptions(&mut table, &reports, &mut notes);
+        self.take_over_points(&mut table, &mut notes);
+        own_points::note(&table, &mut notes);
         damage::note(&table, &mut notes);
         hung_disk::note(&table, &mut reports, &mut notes);
         table

@@ -5,21 +5,24 @@
 
 use super::sync::order as order_round;
 use super::*;
-use skep_control::model::replication::{OrderProgress, OrderStage};
+use skep_control::model::replication::{OrderProgress, OrderStage, PointLabel};
 use skep_executor::StagedFiles;
 use skep_replica::Check;
-use std::sync::atomic::Ordering;
 
-/// How long a release waits for a round. After that its point has the replica's last one.
+/// How long a release waits for a round to a replica.
 const RELEASE_ROUND_WAIT: Duration = Duration::from_secs(30);
 /// The same for a restore, whose tasks are stopped meanwhile.
 const RESTORE_ROUND_WAIT: Duration = Duration::from_secs(120);
+/// The same for a round into this node's own store, which may have to copy the whole volume.
+const OWN_ROUND_WAIT: Duration = Duration::from_secs(500);
 /// How long an order waits for the links to its volumes' replicas to start.
 const LINK_WAIT: Duration = Duration::from_secs(5);
 /// How long a restore waits for the containers that the leader counts as stopped.
 const STOP_WAIT: Duration = Duration::from_secs(30);
 /// In a volume's directory of rounds: the ID of the last order that has exchanged its files.
 const RESTORED_FILE: &str = "restored";
+/// Beside it: the ID of the last order that may have exchanged them.
+const RESTORING_FILE: &str = "restoring";
 
 /// The orders that this node works on, by their IDs, with the stage that each has finished.
 #[derive(Default)]
@@ -103,6 +106,8 @@ impl Run {
                 order: id,
                 stage: order.stage,
                 has_failed: result.is_err(),
+                has_exchanged: result.is_err()
+                    && self.is_marked(RESTORING_FILE).await.contains(&true),
                 message: result.unwrap_or_else(|error| error.message),
             };
             lock(&self.node.shared.table)
@@ -118,6 +123,19 @@ impl Run {
         self.node.wake();
         // Removing the old files blocks.
         threads::unblock(move || drop(self)).await;
+    }
+
+    /// Returns for each volume whether this file in its directory of rounds names the order.
+    async fn is_marked(&self, file: &str) -> Vec<bool> {
+        let primaries = &self.node.shared.primaries;
+        let paths: Vec<_> = self
+            .volumes
+            .iter()
+            .map(|name| primaries.rounds_dir(name).join(file))
+            .collect();
+        let key = self.key.clone();
+        let names_order = move |path| std::fs::read(path).is_ok_and(|id| id == key.as_bytes());
+        threads::unblock(move || paths.into_iter().map(names_order).collect()).await
     }
 
     async fn fetch(&mut self, order: &PointOrder) -> Result<()> {
@@ -144,13 +162,14 @@ impl Run {
 
     /// Returns the links of the order's volumes. A change of the group replaces them, so a volume
     /// may be without one for a moment.
-    async fn wait_for_links(&self) -> Vec<Arc<sender::Link>> {
+    async fn wait_for_links(&self, is_own: bool) -> Vec<Arc<sender::Link>> {
         let began = Instant::now();
         loop {
             let mut links = lock(&self.node.shared.table).senders.clone();
             links.retain(|link| {
                 let mut names = self.volumes.iter();
-                !link.progress.is_cancelled.load(Ordering::Relaxed)
+                link.is_own == is_own
+                    && !link.is_cancelled()
                     && names.any(|name| link.volumes.contains_key(name))
             });
             let has_link = |name: &String| links.iter().any(|link| link.volumes.contains_key(name));
@@ -161,9 +180,35 @@ impl Run {
         }
     }
 
-    /// Sends a round to each replica, and has it made a point. Succeeds if each volume has one.
+    /// Has a point of each volume made: on the replicas, or else on this node.
     async fn add_point(&self, order: &PointOrder) -> Result<()> {
-        let links = self.wait_for_links().await;
+        let table = &self.node.shared.table;
+        let is_alone = self
+            .volumes
+            .iter()
+            .all(|name| lock(table).orders.own_points.contains(name));
+        let added = self.add_point_through(order, is_alone).await;
+        // A restore keeps the present files by a rename, which needs no room.
+        if is_alone || order.is_restore() || added.is_ok() {
+            return added;
+        }
+        lock(table)
+            .own_points_wanted
+            .extend(self.volumes.iter().cloned());
+        self.node.wake();
+        let own = self.add_point_through(order, true).await;
+        lock(table)
+            .own_points_wanted
+            .retain(|name| !self.volumes.contains(name));
+        own.map_err(|error| {
+            let remote = added.err().map(|error| error.message).unwrap_or_default();
+            Error::unavailable(format!("{remote}; and on the primary's node, {error}"))
+        })
+    }
+
+    /// Sends a round on each link, and has it made a point. Succeeds if each volume has one.
+    async fn add_point_through(&self, order: &PointOrder, is_own: bool) -> Result<()> {
+        let links = self.wait_for_links(is_own).await;
         let tasks = links.iter().map(|link| {
             threads::spawn(
                 self.node
@@ -184,15 +229,8 @@ impl Run {
 
     /// Returns how to undo it.
     async fn restore(&mut self, order: &PointOrder) -> Result<String> {
-        let primaries = self.node.shared.primaries.clone();
-        let marker = |name: &String| primaries.rounds_dir(name).join(RESTORED_FILE);
         // The agent has restarted, or the swarm has been restored from a backup with this order.
-        let markers: Vec<_> = self.volumes.iter().map(marker).collect();
-        let key = self.key.clone();
-        let is_done = move |path: &std::path::PathBuf| {
-            std::fs::read(path).is_ok_and(|id| id == key.as_bytes())
-        };
-        if threads::unblock(move || markers.iter().all(is_done)).await {
+        if !self.is_marked(RESTORED_FILE).await.contains(&false) {
             return Ok("See `skep volume points` for the state before it.".to_owned());
         }
         self.fetch(order).await?;
@@ -203,12 +241,12 @@ impl Run {
         }
         self.close_volumes().await;
         let node = self.node.clone();
-        let staged = std::mem::take(&mut self.staged);
+        let mut staged = std::mem::take(&mut self.staged);
         let key = self.key.clone();
         let is_ordered = self.order().is_some();
         let (staged, asides) = threads::unblock(move || {
             let asides = if is_ordered {
-                node.exchange(&staged, &key, saved.is_err())
+                node.exchange(&mut staged, &key, saved.is_err())
             } else {
                 Err(Error::conflict("the leader has given the restore up"))
             };
@@ -267,11 +305,13 @@ impl Replication {
     async fn add_point_after_round(self, link: Arc<sender::Link>, order: PointOrder) -> Result<()> {
         let name = link.volumes.keys().next().cloned().unwrap_or_default();
         let to = link.to.clone();
-        if !self.shared.engine.view(move |view| view.is_up(&to)).await {
+        if !link.is_own && !self.shared.engine.view(move |view| view.is_up(&to)).await {
             return Err(Error::unavailable("the replica's node is down"));
         }
         let limit = if order.is_restore() {
             RESTORE_ROUND_WAIT
+        } else if link.is_own {
+            OWN_ROUND_WAIT
         } else {
             RELEASE_ROUND_WAIT
         };
@@ -288,37 +328,71 @@ impl Replication {
             .contains_key(&order.key());
         match error {
             _ if !is_open => Err(Error::conflict("the leader no longer waits for the point")),
-            Some(error) if order.is_restore() => Err(Error::unavailable(error)),
-            // An earlier round is from before the release too, and better than none.
-            _ => self.add_point(&link, &order.label).await,
+            None => self.add_point(&link, &order.label).await,
+            Some(error) => {
+                // An earlier round is better than nothing, but it is another instant, and so gets
+                // another name.
+                if !order.is_restore() {
+                    let cause = format!("last round {}", order.label.cause);
+                    let label = PointLabel::new(skep_executor::now(), !order.id, cause);
+                    drop(self.add_point(&link, &label).await);
+                }
+                Err(Error::unavailable(error))
+            }
         }
     }
 
-    /// Returns the local volumes that have the old files, if `keeps_old` asks for them. Blocks.
+    /// Gives all volumes their staged files, or none. Returns the local volumes that have the old
+    /// files, if `keeps_old` is set. Blocks.
     fn exchange(
         &self,
-        staged: &BTreeMap<String, StagedFiles>,
+        staged: &mut BTreeMap<String, StagedFiles>,
         key: &str,
         keeps_old: bool,
     ) -> Result<Vec<String>> {
         let executor = &self.shared.executor;
-        let mut asides = Vec::new();
-        for (name, files) in staged {
-            executor.exchange_files(name, files)?;
-            if keeps_old {
-                // Exchanged again, the volume has its old files back.
-                let kept = executor.keep_exchanged(name, files);
-                asides.push(kept.inspect_err(|_| drop(executor.exchange_files(name, files)))?);
-            }
-            let dir = self.shared.primaries.rounds_dir(name);
-            std::fs::create_dir_all(&dir)?;
+        let marker = |name: &str, file: &str| self.shared.primaries.rounds_dir(name).join(file);
+        let mark = |name: &str, file: &str| {
+            std::fs::create_dir_all(self.shared.primaries.rounds_dir(name))?;
             disk::write(
-                &dir.join(RESTORED_FILE),
+                &marker(name, file),
                 key.as_bytes(),
                 disk::Durability::Synced,
-            )?;
+            )
+        };
+        // A power cut has interrupted an earlier try, whose exchanges cannot be undone.
+        let was_begun = staged.keys().any(|name| {
+            std::fs::read(marker(name, RESTORING_FILE)).is_ok_and(|id| id == key.as_bytes())
+        });
+        let mut exchanged = 0;
+        let result = staged.iter_mut().try_for_each(|(name, files)| {
+            mark(name, RESTORING_FILE)?;
+            executor.exchange_files(name, files, keeps_old)?;
+            exchanged += 1;
+            Ok::<_, Error>(())
+        });
+        if let Err(error) = result {
+            for (place, (name, files)) in staged.iter_mut().enumerate() {
+                if place < exchanged {
+                    executor.exchange_files(name, files, false)?;
+                }
+                if !was_begun {
+                    let _ = std::fs::remove_file(marker(name, RESTORING_FILE));
+                }
+            }
+            return Err(error);
+        }
+        for name in staged.keys() {
+            executor.confirm_exchange(name);
+            // Without the mark, a restart of the agent only repeats the exchange.
+            if let Err(error) = mark(name, RESTORED_FILE) {
+                log::warn!("volume {name}: {error}");
+            }
             log::info!("volume {name} has returned to a restore point");
         }
-        Ok(asides)
+        Ok(staged
+            .values()
+            .filter_map(|files| files.aside.clone())
+            .collect())
     }
 }

@@ -29,6 +29,11 @@ enum Request {
         volume: String,
         point: String,
     },
+    /// The reply has a frame with the name of each retired replica, and then that replica's tar
+    /// as a reply of its own. An empty name follows the last.
+    Retired {
+        volume: String,
+    },
 }
 
 fn write_frame(stream: &mut dyn Write, bytes: &[u8]) -> io::Result<()> {
@@ -168,9 +173,69 @@ impl Replication {
             }
             Request::Read { volume, point } => {
                 check_primary(volume)?;
-                Ok(self.store()?.open_point(volume, point)?.write_tar(output)?)
+                Ok(self.open_point(volume, point)?.write_tar(output)?)
             }
+            Request::Retired { volume } => self.send_retired(from, volume, output),
         }
+    }
+
+    fn send_retired(&self, to: &NodeId, volume: &str, output: &mut dyn Write) -> Result<()> {
+        let handover = lock(&self.shared.table)
+            .orders
+            .handovers
+            .get(volume)
+            .cloned();
+        if handover.is_none_or(|handover| handover.to != *to) {
+            return Err(Error::conflict(format!(
+                "the sender is not to take the points of volume {volume}"
+            )));
+        }
+        for store in self.stores() {
+            store.send_retired(volume, &mut |dir| {
+                write_frame(
+                    output,
+                    dir.file_name().unwrap_or_default().as_encoded_bytes(),
+                )?;
+                self.shared
+                    .executor
+                    .pack_directory(dir, &mut ReplyWriter { stream: output })?;
+                // The end of the tar, and no error.
+                write_frame(output, &[])?;
+                write_frame(output, &[])
+            })?;
+        }
+        Ok(write_frame(output, &[])?)
+    }
+
+    /// Copies the retired replicas that the node `from` has of a volume.
+    pub(super) async fn fetch_retired(&self, volume: &str, from: &NodeId) -> Result<()> {
+        let volume = volume.to_owned();
+        let request = Request::Retired {
+            volume: volume.clone(),
+        };
+        let mut pipe = self.open_point_stream(from, &request).await?;
+        let this = self.clone();
+        threads::unblock(move || {
+            let mut reply = ReplyReader::new(&mut pipe);
+            let mut copies = Vec::new();
+            loop {
+                let name = read_frame(&mut reply)?;
+                if name.is_empty() {
+                    break;
+                }
+                let mut tar = ReplyReader::new(&mut reply);
+                let staged = this.shared.executor.stage_files(&mut tar)?;
+                tar.finish()?;
+                copies.push((String::from_utf8_lossy(&name).into_owned(), staged));
+            }
+            reply.finish()?;
+            for (name, staged) in copies {
+                this.store()?
+                    .adopt_retired(&volume, &name, &staged.path())?;
+            }
+            Ok(())
+        })
+        .await
     }
 
     async fn open_point_stream(&self, node: &NodeId, request: &Request) -> Result<Pipe> {
@@ -194,10 +259,18 @@ impl Replication {
 
     /// Has the link's replica make its last round a point.
     pub(super) async fn add_point(&self, link: &Link, label: &PointLabel) -> Result<()> {
-        let request = Request::Add {
-            volumes: link.volumes.keys().cloned().collect(),
-            label: label.clone(),
-        };
+        let volumes = link.volumes.keys().cloned().collect();
+        let label = label.clone();
+        if link.is_own {
+            let this = self.clone();
+            let add = move || {
+                Ok(this
+                    .own_store()?
+                    .add_point(&volumes, &label, Instant::now() + ROUND_WAIT)?)
+            };
+            return threads::unblock(add).await;
+        }
+        let request = Request::Add { volumes, label };
         let mut pipe = self.open_point_stream(&link.to, &request).await?;
         Ok(threads::unblock(move || ReplyReader::new(&mut pipe).finish()).await?)
     }

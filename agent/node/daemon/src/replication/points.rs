@@ -3,6 +3,8 @@
 use super::*;
 use skep_backend::{ExportItem, ExportStream};
 use skep_control::model::replication::RestorePoint;
+use skep_replica::PointReader;
+use skep_types::replication::PointCheck;
 use smol::future::block_on;
 use std::io::{self, Write};
 
@@ -50,16 +52,20 @@ impl Write for ExportWriter {
 impl Replication {
     /// Applies the times for which the `new` orders keep points.
     pub(super) fn set_keep(&self, old: &Orders, new: &Orders) {
-        let Ok(store) = self.store() else { return };
         let lineages = |orders: &Orders| {
             let records = orders.volumes.iter();
             records
                 .map(|(name, record)| (name.clone(), record.epoch.volume))
                 .collect::<BTreeMap<_, _>>()
         };
-        if old.keep_ms != new.keep_ms || lineages(old) != lineages(new) {
-            store.set_lineages(lineages(new));
-            store.set_keep(new.keep_ms.clone());
+        if old.keep_ms != new.keep_ms
+            || old.own_points != new.own_points
+            || lineages(old) != lineages(new)
+        {
+            for store in self.stores() {
+                store.set_lineages(lineages(new));
+                store.set_keep(new.keep_ms.clone());
+            }
             self.shared.points_changed.raise();
         }
     }
@@ -68,13 +74,16 @@ impl Replication {
         loop {
             // A round can make a volume's first point at any time.
             let has_volumes = !lock(&self.shared.table).orders.volumes.is_empty();
-            let has_any = has_volumes
-                || self
-                    .store()
-                    .is_ok_and(|store| !store.point_counts().is_empty());
+            let has_own_replica = self.own_store().is_ok_and(|store| !store.list().is_empty());
+            let has_any = has_volumes || has_own_replica || !self.point_counts().is_empty();
             if has_any {
                 let this = self.clone();
-                let tended = threads::unblock(move || Ok::<_, Error>(this.store()?.tend_points()?));
+                let tended = threads::unblock(move || {
+                    this.stores().try_for_each(Store::tend_points)?;
+                    this.tend_own_replicas()?;
+                    // Releasing a replica may have left points that are not to be kept.
+                    Ok::<_, Error>(this.own_store()?.tend_points()?)
+                });
                 if let Err(error) = tended.await {
                     log::warn!("cannot update this node's restore points: {error}");
                 }
@@ -91,16 +100,53 @@ impl Replication {
 
     /// Returns true if this node has a complete replica of the volume, or points of it.
     pub(crate) fn has_replica(&self, name: &str) -> bool {
-        self.store().is_ok_and(|store| {
-            store.list().get(name).is_some_and(Option::is_some)
-                || store.point_counts().contains_key(name)
-        })
+        let is_complete = |store: &Store| store.list().get(name).is_some_and(Option::is_some);
+        self.store().is_ok_and(is_complete) || self.point_counts().contains_key(name)
     }
 
     pub(crate) async fn points(&self, name: &str) -> Result<Vec<RestorePoint>> {
         let this = self.clone();
         let name = name.to_owned();
-        threads::unblock(move || Ok(this.store()?.points(&name)?)).await
+        threads::unblock(move || {
+            let mut points = this.store()?.points(&name)?;
+            let own = this.own_store()?.points(&name)?;
+            // Each store has the true order of its own points, which a step of the clock does not change.
+            let is_mixed = !points.is_empty() && !own.is_empty();
+            points.extend(own);
+            points.sort_by_key(|point| is_mixed.then_some((point.epoch, point.changed_at)));
+            Ok(points)
+        })
+        .await
+    }
+
+    pub(crate) async fn verify_points(&self, name: &str) -> Result<PointCheck> {
+        let this = self.clone();
+        let name = name.to_owned();
+        threads::unblock(move || {
+            let mut check = PointCheck::default();
+            for store in this.stores() {
+                for (point, damage) in store.verify_points(&name)? {
+                    match damage {
+                        None => check.intact += 1,
+                        Some(error) => check
+                            .failures
+                            .push(format!("restore point {point} is damaged: {error}")),
+                    }
+                }
+            }
+            Ok(check)
+        })
+        .await
+    }
+
+    /// Opens a point in whichever store has it. Blocks.
+    pub(super) fn open_point(&self, volume: &str, point: &str) -> Result<PointReader<'_>> {
+        match self.store()?.open_point(volume, point) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                Ok(self.own_store()?.open_point(volume, point)?)
+            }
+            opened => Ok(opened?),
+        }
     }
 
     /// Streams a point as a tar, or without one the replica's last round.
@@ -138,7 +184,7 @@ impl Replication {
         let store = self.store()?;
         writer.report("Waiting for the replica's round", 0)?;
         let mut reader = match point {
-            Some(point) => store.open_point(name, point)?,
+            Some(point) => self.open_point(name, point)?,
             None => store.open_replica(name, Instant::now() + ROUND_WAIT)?,
         };
         writer.report("Sending", reader.bytes())?;

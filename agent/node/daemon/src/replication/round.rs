@@ -130,6 +130,11 @@ impl Rounds {
         let to = &self.link.to;
         let has_failed_before = lock(&self.link.reports)[0].fault.is_some();
         match &result {
+            Err((_, error)) if self.link.is_own => {
+                log::warn!("volume {names} gets no restore point on this node: {error}");
+                // The round may have left a part of a replica on a disk that is nearly full.
+                self.node.shared.points_changed.raise();
+            }
             Err((_, error)) if !has_failed_before && !self.link.is_cancelled() => {
                 log::warn!("volume {names}: the replica on node {to} lags: {error}")
             }
@@ -155,6 +160,9 @@ impl Rounds {
     }
 
     async fn connect(&mut self) -> Result<Pipe> {
+        if self.link.is_own {
+            return self.node.connect_to_own_store(&self.link).await;
+        }
         let both = self
             .contact()
             .await

@@ -27,6 +27,8 @@ pub(super) type Order = (Check, Sender<Result<Arc<Outcome>, Failed>>);
 
 pub(super) struct Link {
     pub(super) to: NodeId,
+    /// It leads to this node's own store of points.
+    pub(super) is_own: bool,
     pub(super) volumes: BTreeMap<String, Epoch>,
     /// In the order of `volumes`.
     pub(super) reports: Mutex<Vec<LinkReport>>,
@@ -63,17 +65,22 @@ impl Replication {
     /// Keeps one link for each group and replica, and adds their reports.
     pub(super) fn update_senders(&self, table: &mut Table, reports: &mut CopyReports) {
         let orders = &table.orders;
-        let wanted = plan_rounds(&orders.node, &orders.volumes, |name, record| {
+        let is_ready = |name: &str, record: &ReplicatedVolume| {
             let report = reports.get(name);
             report.is_some_and(|report| report.held.is_primary(record))
                 && !table.busy.contains(name)
-        });
+        };
+        let mut wanted = plan_rounds(&orders.node, &orders.volumes, is_ready);
+        wanted.extend(own_points::plan(table, is_ready));
         for link in &table.senders {
             if !wanted
                 .iter()
                 .any(|plan| plan.to == link.to && plan.volumes == link.volumes)
             {
                 link.cancel();
+                continue;
+            }
+            if link.is_own {
                 continue;
             }
             for (name, report) in link.volumes.keys().zip(&*lock(&link.reports)) {
@@ -93,6 +100,7 @@ impl Replication {
                 continue;
             }
             let link = Arc::new(Link {
+                is_own: to == table.orders.node,
                 to,
                 reports: Mutex::new(vec![LinkReport::default(); volumes.len()]),
                 volumes,
@@ -174,11 +182,26 @@ impl Rounds {
             .senders
             .retain(|it| !Arc::ptr_eq(it, &link));
         lock(&link.orders).clear();
+        if link.is_own {
+            self.node.shared.points_changed.raise();
+        }
         self.node.wake();
     }
 
     /// Waits until a round is due and the replica's node is up. Returns true.
     async fn until_due(&mut self, options: Options) -> bool {
+        if self.link.is_own {
+            let has_failed = lock(&self.link.reports)[0].fault.is_some();
+            let interval = if has_failed {
+                own_points::RETRY_DELAY
+            } else {
+                own_points::INTERVAL
+            };
+            if let Some((_, ended)) = self.latest {
+                smol::Timer::at(ended + interval).await;
+            }
+            return true;
+        }
         let interval = Duration::from_millis(options.interval_ms);
         if let Some((began, ended)) = self.latest {
             let report = lock(&self.link.reports)[0].clone();

@@ -22,7 +22,7 @@ impl Replication {
             Check::Timestamps
         };
         for _ in 0..ATTEMPTS {
-            if let Some(copies) = order(&self.links(name).await?, name, check).await {
+            if let Some(copies) = order(&self.links(name, verifies).await?, name, check).await {
                 return Ok(copies);
             }
         }
@@ -35,14 +35,15 @@ impl Replication {
     pub(crate) fn start_rounds(&self, name: &str) {
         let mut links = lock(&self.shared.table).senders.clone();
         let name = name.to_owned();
-        links.retain(|it| it.volumes.contains_key(&name));
+        links.retain(|link| link.volumes.contains_key(&name) && !link.is_own);
         threads::spawn(async move { order(&links, &name, Check::Timestamps).await }).detach();
     }
 
     /// Brings the replicas up to date before the agent exits, in case this node does not return.
     /// Before a shutdown it first stops the volumes' containers, so that nothing is lost.
     pub(crate) async fn send_last_rounds(&self, is_shutdown: bool) {
-        let links = lock(&self.shared.table).senders.clone();
+        let mut links = lock(&self.shared.table).senders.clone();
+        links.retain(|link| !link.is_own);
         let volumes = links.iter().flat_map(|link| link.volumes.keys().cloned());
         let volumes = Vec::from_iter(volumes.collect::<BTreeSet<_>>());
         if volumes.is_empty() {
@@ -73,7 +74,9 @@ impl Replication {
         }
     }
 
-    pub(super) async fn links(&self, name: &str) -> Result<Vec<Arc<sender::Link>>> {
+    /// Returns the links to the volume's replicas. Without any, `takes_own` accepts the one to this
+    /// node's own store.
+    async fn links(&self, name: &str, takes_own: bool) -> Result<Vec<Arc<sender::Link>>> {
         let began = Instant::now();
         loop {
             let (mut links, record) = {
@@ -84,6 +87,10 @@ impl Replication {
                 )
             };
             links.retain(|it| it.volumes.get(name) == Some(&record.epoch) && !it.is_cancelled());
+            let own: Vec<_> = links.extract_if(.., |link| link.is_own).collect();
+            if takes_own && record.replicas.is_empty() && !own.is_empty() {
+                return Ok(own);
+            }
             let is_late = began.elapsed() > LINK_WAIT;
             if links.len() == record.replicas.len()
                 && (is_late || links.len() + 1 >= record.options.copies)

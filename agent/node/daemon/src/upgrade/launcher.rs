@@ -57,12 +57,22 @@ impl Stage {
 
     /// Replaces this process with `binary`. Returns only on failure.
     pub(super) fn exec(self, binary: &Path) -> Error {
-        // The next agent passes the limit that it finds on to containers.
-        skep_shim::nofile_limit::lower();
-        let error = self.command(binary).exec();
-        skep_shim::nofile_limit::raise();
-        io_error("run", binary, &error)
+        exec(self.command(binary), binary)
     }
+}
+
+/// Replaces this process with a new start of its binary, in the same stage. Returns only on failure.
+pub(crate) fn start_again() -> Error {
+    let binary = Path::new(SELF_EXE);
+    exec(with_own_arguments(binary), binary)
+}
+
+fn exec(mut command: Command, binary: &Path) -> Error {
+    // The next agent passes the limit that it finds on to containers.
+    skep_shim::nofile_limit::lower();
+    let error = command.exec();
+    skep_shim::nofile_limit::raise();
+    io_error("run", binary, &error)
 }
 
 pub(super) fn with_own_arguments(binary: &Path) -> Command {

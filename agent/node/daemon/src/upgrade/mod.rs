@@ -25,7 +25,7 @@ mod supervisor;
 
 pub use client::run_upgraded_client;
 pub(super) use installer::Installer;
-pub(super) use launcher::{is_on_trial, launch, launch_with_unknown_flags};
+pub(super) use launcher::{is_on_trial, launch, launch_with_unknown_flags, start_again};
 
 use crate::engine_handle::EngineHandle;
 use crate::image_sharing::ImageSharing;

@@ -31,6 +31,8 @@ pub(super) struct CreateRequest {
     /// The task's secrets and configs.
     pub(super) files: Vec<RenderedFile>,
     pub(super) kept_volumes: Option<mounts::KeptVolumes>,
+    /// It must not get an empty volume in place of one that the node has lost.
+    pub(super) needs_its_data: bool,
     /// Whether the task's service is fenced.
     /// Set for a fenced task.
     pub(super) fence_timing: Option<skep_control::model::FenceTiming>,
@@ -52,6 +54,7 @@ impl Executor {
             host_ports: Vec::new(),
             files: Vec::new(),
             kept_volumes: None,
+            needs_its_data: false,
             fence_timing: None,
         };
         self.create_container(request)
@@ -98,6 +101,9 @@ impl Executor {
         let _holds = self.fetch_project_files(&mut create, task).await?;
         if let Some(kept) = &request.kept_volumes {
             kept.name_volumes(&mut create, &self.inner.mounts.volumes)?;
+        }
+        if request.needs_its_data {
+            self.inner.mounts.check_none_is_lost(&create)?;
         }
         self.fill_defaults(id, &mut create)?;
         let (path, args) = split_command(&create)?;

@@ -49,11 +49,23 @@ impl Executor {
     /// `NotFound` for an unknown volume, `Conflict` if the containers were not frozen in time, and
     /// `NotImplemented` if one has a shim up to 0.2.0.
     pub async fn freeze_volumes(&self, names: &[String], limit: Duration) -> Result<Frozen> {
+        self.freeze_with_paths(names, &[], limit).await
+    }
+
+    /// Like [`Self::freeze_volumes`], also for the containers that can write to these host paths.
+    pub(super) async fn freeze_with_paths(
+        &self,
+        names: &[String],
+        paths: &[PathBuf],
+        limit: Duration,
+    ) -> Result<Frozen> {
         let limit = limit.min(LIMIT_MAX);
         let start = Instant::now();
-        let context = format!("cannot freeze volume {}", names.join(", "));
+        let shown = paths.iter().map(|path| path.display().to_string());
+        let all: Vec<String> = names.iter().cloned().chain(shown).collect();
+        let context = format!("cannot freeze volume {}", all.join(", "));
         loop {
-            let attempt = async { self.take_turns(names, limit)?.freeze(limit).await };
+            let attempt = async { self.take_turns(names, paths, limit)?.freeze(limit).await };
             match attempt.await {
                 Err(error) if error.kind == Kind::Unavailable => {
                     if start.elapsed() > WAIT_MAX {
@@ -81,9 +93,12 @@ impl Executor {
     }
 
     /// Reserves the containers. `Unavailable` means that it is too early.
-    fn take_turns(&self, names: &[String], limit: Duration) -> Result<Frozen> {
+    fn take_turns(&self, names: &[String], paths: &[PathBuf], limit: Duration) -> Result<Frozen> {
         let created = |it: &String| Ok((it.clone(), self.inner.mounts.volumes.get(it)?.created));
-        let trees = self.volume_trees(names);
+        let mut trees = self.volume_trees(names);
+        trees
+            .roots
+            .extend(paths.iter().flat_map(|path| self.aliases(path)));
         let mut frozen = Frozen {
             executor: self.clone(),
             volumes: names.iter().map(created).collect::<Result<_>>()?,

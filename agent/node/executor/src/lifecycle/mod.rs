@@ -2,6 +2,7 @@
 //! restore after an agent restart. `task` runs the engine's steps, and `inspect` and `commit` serve
 //! the API operations that combine several parts.
 
+mod bound_paths;
 mod commit;
 mod create;
 mod exit;
@@ -10,6 +11,7 @@ mod inspect;
 mod project_files;
 mod remove;
 mod restore;
+pub(crate) mod restore_staging;
 mod shared_namespaces;
 mod signal;
 mod start;
@@ -26,6 +28,7 @@ pub(crate) mod volume_restore;
 use crate::cluster_requests::{ClusterClient, ClusterRequest};
 use crate::container::index::ContainerIndex;
 use crate::container::record_log::{RecordLog, StartupRecords};
+use crate::disks::Disks;
 use crate::events::Events;
 use crate::fs::{ContainerFs, rootfs};
 use crate::health::HealthMonitor;
@@ -105,7 +108,8 @@ impl Executor {
         api_socket: Option<StableApiSocket>,
     ) -> Result<Self> {
         let paths = Paths::new(settings);
-        let (record_log, startup_records, volumes) = open_storage(&paths)?;
+        let disks = Arc::new(Disks::open(paths.data_dir()));
+        let (record_log, startup_records, volumes) = open_storage(&paths, &disks)?;
         let containers = ContainerIndex::default();
         let steps = StepQueues::default();
         let events = Events::new(events);
@@ -132,6 +136,7 @@ impl Executor {
                 volumes: VolumeService::new(volumes.clone(), events.clone()),
                 mounts: ContainerMounts::new(
                     volumes,
+                    disks,
                     containers.clone(),
                     events.clone(),
                     paths.clone(),
@@ -242,7 +247,10 @@ impl Executor {
 }
 
 /// Creates the executor's directories, and loads the container records and the volumes.
-fn open_storage(paths: &Paths) -> Result<(Arc<RecordLog>, StartupRecords, Arc<Volumes>)> {
+fn open_storage(
+    paths: &Paths,
+    disks: &Disks,
+) -> Result<(Arc<RecordLog>, StartupRecords, Arc<Volumes>)> {
     let data_dir = paths.data_dir();
     rootfs::create_mount_points(&paths.mount_points_dir())?;
     let (record_log, records) = RecordLog::open(data_dir)?;
@@ -253,6 +261,10 @@ fn open_storage(paths: &Paths) -> Result<(Arc<RecordLog>, StartupRecords, Arc<Vo
     ] {
         std::fs::create_dir_all(&dir).map_err(|e| disk::io_error("mkdir", &dir, &e))?;
     }
-    let volumes = Volumes::open(&data_dir.join("volumes"))?;
+    let root = data_dir.join("volumes");
+    let volumes = match disks.check_volumes() {
+        Ok(()) => Volumes::open(&root)?,
+        Err(missing) => Volumes::without_disk(&root, missing),
+    };
     Ok((Arc::new(record_log), records, Arc::new(volumes)))
 }

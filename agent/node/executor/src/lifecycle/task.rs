@@ -288,6 +288,7 @@ fn to_create_request(run: TaskRun, files: Vec<RenderedFile>) -> CreateRequest {
         task: Some(run.task),
         host_ports,
         files,
+        needs_its_data: skep_control::model::needs_its_data(&run.service_labels, run.slot),
         kept_volumes: skep_control::model::replication::keeps_volumes(&run.service_labels)
             .then_some(KeptVolumes {
                 service: run.service,

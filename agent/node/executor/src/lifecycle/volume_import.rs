@@ -7,11 +7,12 @@ use super::Executor;
 use super::volume_export::transfer_permit;
 use crate::container::record::Status;
 use crate::fs::writes::{Trees, Watch};
+use skep_backend::VolumeArchive;
 use skep_base::error::{Error, Result};
 use skep_base::threads::unblock;
-use std::io::{self, Read};
+use std::io;
 
-const REMEDY: &str = "stop its containers, or scale their services to 0, and import again";
+const REMEDY: &str = "stop its containers, or scale their services to 0, and try again";
 
 impl Executor {
     /// Imports `archive`. Without one, only checks that an import could begin.
@@ -22,7 +23,7 @@ impl Executor {
         &self,
         name: &str,
         force: bool,
-        archive: Option<Box<dyn Read + Send>>,
+        archive: Option<VolumeArchive>,
     ) -> Result<()> {
         let executor = self.clone();
         let name = name.to_owned();
@@ -38,7 +39,12 @@ impl Executor {
                 return Ok(());
             };
             let staged = volumes
-                .stage(archive)
+                .stage(archive.data)
+                .and_then(|staged| {
+                    volumes
+                        .place(&name, &staged, archive.moved)
+                        .map(|()| staged)
+                })
                 .map_err(|e| staging_error(&name, &e))?;
             let writing = watch
                 .into_exclusive("an import is replacing its files")
@@ -62,11 +68,20 @@ impl Executor {
     }
 
     pub(super) fn watch_unused(&self, name: &str) -> Result<Watch> {
-        let in_use =
-            |why: &str| Error::conflict(format!("volume {name} is in use: {why}: {REMEDY}"));
+        let roots = vec![self.inner.mounts.volumes.path(name)];
+        self.watch_unused_trees(&format!("volume {name}"), roots)
+    }
+
+    /// Fails if a live container mounts one of `roots`, which `object` names in errors.
+    pub(super) fn watch_unused_trees(
+        &self,
+        object: &str,
+        roots: Vec<std::path::PathBuf>,
+    ) -> Result<Watch> {
+        let in_use = |why: &str| Error::conflict(format!("{object} is in use: {why}: {REMEDY}"));
         // A container that mounts a directory above the volume sees the exchange.
         let trees = Trees {
-            roots: vec![self.inner.mounts.volumes.path(name)],
+            roots,
             with_parents: false,
         };
         let watch = self.inner.fs.writes.watch(&trees).map_err(in_use)?;
@@ -81,7 +96,7 @@ impl Executor {
                 return Err(match container.op_lock.try_lock() {
                     Some(_) => in_use(&format!("container {user} mounts it")),
                     None => Error::unavailable(format!(
-                        "volume {name} is in use until container {user} has stopped"
+                        "{object} is in use until container {user} has stopped"
                     )),
                 });
             }

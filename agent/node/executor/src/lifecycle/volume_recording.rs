@@ -5,15 +5,17 @@ use super::Executor;
 use super::freeze::Frozen;
 use super::volume_export::{ITEMS_AHEAD, STALL_TIMEOUT, transfer_permit};
 use crate::fs::pack::ChunkWriter;
-use crate::volumes::restore_staging::{LEDGERS, RestoreStaging};
 use skep_backend::{ExportItem, ExportStream};
+use skep_backup::unpack::LEDGERS;
 use skep_base::clock::with_timeout;
 use skep_base::error::{Error, Result};
 use skep_base::threads::unblock;
-use skep_replica::{Epoch, Pause, RoundError, Source, record_round};
+use skep_control::model::backup::{BoundPath, name_of_path};
+use skep_replica::{Epoch, Pause, RoundError, Selection, Source, record_round};
 use smol::channel::{Sender, bounded};
 use smol::future::block_on;
 use std::io::{self, BufWriter, Write as _};
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// The most bytes in one item of the stream.
@@ -28,13 +30,17 @@ const EPOCH: Epoch = Epoch {
 struct Writers<'a> {
     executor: &'a Executor,
     names: &'a [String],
+    paths: Vec<PathBuf>,
     limit: Duration,
     frozen: Option<Frozen>,
 }
 
 impl Pause for Writers<'_> {
     fn freeze(&mut self) -> io::Result<Option<Instant>> {
-        let frozen = block_on(self.executor.freeze_volumes(self.names, self.limit));
+        let frozen = block_on(
+            self.executor
+                .freeze_with_paths(self.names, &self.paths, self.limit),
+        );
         let frozen = frozen.map_err(|error| io::Error::other(error.message))?;
         Ok(self.frozen.insert(frozen).deadline())
     }
@@ -46,17 +52,18 @@ impl Pause for Writers<'_> {
 }
 
 impl Executor {
-    /// Streams a recording of the volumes. No pause of their containers exceeds `max_pause`.
+    /// Streams a recording of the volumes and paths. No pause of their containers exceeds `max_pause`.
     pub async fn record_volumes(
         &self,
         names: Vec<String>,
+        paths: Vec<BoundPath>,
         max_pause: Duration,
     ) -> Result<ExportStream> {
         let permit = transfer_permit()?;
         let executor = self.clone();
         let (items, stream) = bounded(ITEMS_AHEAD);
         unblock(move || {
-            let done = executor.record(&names, max_pause, &items);
+            let done = executor.record(&names, &paths, max_pause, &items);
             drop(permit);
             // The client may be gone.
             let _ = send(&items, done.map(|paused| ExportItem::Done { paused }));
@@ -65,15 +72,27 @@ impl Executor {
         Ok(Box::pin(stream))
     }
 
-    /// Returns the place where a restore turns recordings into volumes.
-    pub fn restore_staging(&self) -> RestoreStaging {
-        RestoreStaging::new(self.inner.mounts.volumes.clone(), self.primaries())
+    fn path_source(&self, bound: &BoundPath, scratch: &Path) -> Result<Source> {
+        let no_data = || Error::invalid(format!("{} is no data of an application", bound.path));
+        let mut root = self.resolve_data_path(&bound.path)?.ok_or_else(no_data)?;
+        let mut selection = Selection {
+            only: None,
+            without: bound.without.iter().map(PathBuf::from).collect(),
+        };
+        if bound.is_file {
+            selection.only = Some(root.file_name().ok_or_else(no_data)?.into());
+            root.pop();
+        }
+        let name = name_of_path(&bound.path);
+        let state = scratch.join(format!("+{name}"));
+        Ok(Source::new(&name, &root, &state, EPOCH).with_selection(selection))
     }
 
     /// Returns the longest pause. Blocks.
     fn record(
         &self,
         names: &[String],
+        paths: &[BoundPath],
         max_pause: Duration,
         items: &Sender<Result<ExportItem>>,
     ) -> Result<Duration> {
@@ -88,6 +107,9 @@ impl Executor {
             let data = volumes.export_source(name)?;
             sources.push(Source::new(name, &data, &scratch.path(name), EPOCH));
         }
+        for bound in paths {
+            sources.push(self.path_source(bound, &scratch.path(""))?);
+        }
         let ledgers = scratch.path(LEDGERS);
         if volumes.copy_ledgers(names, &ledgers)? {
             let state = scratch.path("+state");
@@ -101,6 +123,10 @@ impl Executor {
         let mut writers = Writers {
             executor: self,
             names,
+            paths: paths
+                .iter()
+                .map(|bound| PathBuf::from(&bound.path))
+                .collect(),
             limit: max_pause,
             frozen: None,
         };

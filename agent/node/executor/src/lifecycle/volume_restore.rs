@@ -1,21 +1,33 @@
 //! Gives a primary the files of a restore point, and ends the containers of one whose disk hangs.
 
 use super::Executor;
-use crate::volumes::transfer::Scratch;
+use crate::volumes::transfer::{Scratch, append_tree};
 use skep_base::error::{Error, Result};
-use std::collections::BTreeMap;
-use std::io::Read;
+use skep_tree::{Format, TarWriter};
+use std::io::{Read, Write};
+use std::path::{Path, PathBuf};
 
 /// The files of an archive, unpacked beside the volumes. Dropping it removes them.
 pub struct StagedFiles {
     scratch: Scratch,
+    /// The local volume that has the replaced files.
+    pub aside: Option<String>,
+}
+
+impl StagedFiles {
+    pub fn path(&self) -> PathBuf {
+        self.scratch.staged_data()
+    }
 }
 
 impl Executor {
     /// Unpacks an archive durably. Blocks.
     pub fn stage_files(&self, archive: &mut dyn Read) -> std::io::Result<StagedFiles> {
         let scratch = self.inner.mounts.volumes.stage(archive)?;
-        Ok(StagedFiles { scratch })
+        Ok(StagedFiles {
+            scratch,
+            aside: None,
+        })
     }
 
     /// Fails unless the volume's files can be exchanged now. The error is `Unavailable` while one of
@@ -24,8 +36,14 @@ impl Executor {
         self.watch_unused(name).map(drop)
     }
 
-    /// Exchanges an unused volume's files with the staged ones. Blocks.
-    pub fn exchange_files(&self, name: &str, staged: &StagedFiles) -> Result<()> {
+    /// Exchanges an unused volume's files with the staged ones. A second call undoes the first. With
+    /// `keeps_old`, the volume's files become a local volume. Blocks.
+    pub fn exchange_files(
+        &self,
+        name: &str,
+        staged: &mut StagedFiles,
+        keeps_old: bool,
+    ) -> Result<()> {
         let volumes = &self.inner.mounts.volumes;
         let writing = self
             .watch_unused(name)?
@@ -35,21 +53,38 @@ impl Executor {
                 "a container has started with volume {name}: stop it"
             ))
         })?;
-        volumes.install(name, &staged.scratch, true)?;
-        volumes.forget_project_files(name)?;
-        self.inner.events.emit_volume_event(name, "restore");
+        let files = staged.scratch.staged_data();
+        match staged.aside.take() {
+            Some(aside) => {
+                volumes.exchange(name, &volumes.path(&aside))?;
+                if let Err(error) = volumes.remove(&aside) {
+                    log::warn!("volume {aside} has only the files of a restore point: {error}");
+                }
+            }
+            None if keeps_old => {
+                let primaries = self.primaries();
+                let aside = primaries.diverged_name(name);
+                volumes.exchange_keeping(&primaries, name, &files, &aside)?;
+                staged.aside = Some(aside);
+            }
+            None => volumes.exchange(name, &files)?,
+        }
         Ok(())
     }
 
-    /// Keeps the files that `exchange_files` has taken from a volume as a local one, and returns its
-    /// name. Blocks.
-    pub fn keep_exchanged(&self, name: &str, staged: &StagedFiles) -> Result<String> {
-        let primaries = self.primaries();
-        let aside = primaries.diverged_name(name);
-        primaries.install(&aside, None, &BTreeMap::new(), |data| {
-            std::fs::rename(staged.scratch.staged_data(), data)
-        })?;
-        Ok(aside)
+    /// Ends the restore of a volume that keeps the files which it has got. Blocks.
+    pub fn confirm_exchange(&self, name: &str) {
+        if let Err(error) = self.inner.mounts.volumes.forget_project_files(name) {
+            log::warn!("volume {name}: a release may take its restored files for its own: {error}");
+        }
+        self.inner.events.emit_volume_event(name, "restore");
+    }
+
+    /// Writes a directory that nothing changes as a tar. Blocks.
+    pub fn pack_directory(&self, dir: &Path, output: &mut dyn Write) -> std::io::Result<()> {
+        let mut tar = TarWriter::new(output, Format::Pax);
+        append_tree(&mut tar, dir)?;
+        tar.finish().map(drop)
     }
 
     /// Sends SIGKILL to every process of the volume's containers. It touches no disk, and does not

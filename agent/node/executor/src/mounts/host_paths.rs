@@ -1,7 +1,7 @@
 //! Looks for a host path on this node, and creates it when the leader says so.
 
 use super::ContainerMounts;
-use super::sources::{is_empty, is_volatile, not_mounted};
+use crate::disks::{is_empty, is_volatile, not_mounted};
 use skep_base::disk;
 use skep_base::error::Result;
 use skep_base::{files::resolve_symlinks, mount_check::Mounts};
@@ -14,7 +14,7 @@ const DISK_PARENTS: [&str; 3] = ["/mnt", "/media", "/run/media"];
 impl ContainerMounts {
     pub(crate) fn look_up(&self, query: &PathQuery) -> Result<PathState> {
         let path = resolve_symlinks(Path::new(&query.path));
-        self.sources.check_disks(vec![path.clone()], false)?;
+        self.sources.disks.check(vec![path.clone()], false)?;
         if path
             .try_exists()
             .map_err(|e| disk::io_error("stat", &path, &e))?

@@ -14,6 +14,7 @@ pub(crate) use kept_volumes::KeptVolumes;
 use crate::container::Container;
 use crate::container::index::ContainerIndex;
 use crate::container::record::{MountRecord, Record};
+use crate::disks::Disks;
 use crate::events::Events;
 use crate::fs::rootfs;
 use crate::id::random_id;
@@ -41,6 +42,7 @@ pub(crate) struct ContainerMounts {
 impl ContainerMounts {
     pub(crate) fn new(
         volumes: Arc<Volumes>,
+        disks: Arc<Disks>,
         containers: ContainerIndex,
         events: Events,
         paths: Paths,
@@ -48,10 +50,20 @@ impl ContainerMounts {
     ) -> Self {
         Self {
             volumes,
-            sources: BindSources::new(paths, api_socket),
+            sources: BindSources::new(paths, disks, api_socket),
             containers,
             events,
         }
+    }
+
+    pub(crate) fn disks(&self) -> &Disks {
+        &self.sources.disks
+    }
+
+    /// Refuses a request that would get an empty volume in place of one that the node has lost.
+    pub(crate) fn check_none_is_lost(&self, create: &ContainerCreate) -> Result<()> {
+        let mut requests = parse(create)?.into_iter();
+        requests.try_for_each(|request| self.volumes.check_not_lost(&request.mount.name))
     }
 
     /// Creates the volumes of a request and registers the container as their user. Returns all its
@@ -116,6 +128,9 @@ impl ContainerMounts {
             if !Path::new(&source).exists() {
                 return Err(missing_source(Path::new(&source)));
             }
+        }
+        if request.mount.kind != "volume" {
+            return Ok(());
         }
         match request.volume_driver.as_str() {
             driver @ ("" | "local" | replication::DRIVER) => self
@@ -230,6 +245,10 @@ impl ContainerMounts {
     /// Checks the sources of a container's mounts, and mounts its volumes. `is_new` is set for a
     /// user's first start of the container, which accepts the host paths in their current state.
     pub(crate) fn prepare_start(&self, record: &Record, is_new: bool) -> Result<()> {
+        if record.mounts.iter().any(|mount| mount.kind == "volume") {
+            self.volumes.check_disk()?;
+            self.disks().check_volumes()?;
+        }
         self.apply_volume_options(record)?;
         self.check_volume_devices(record, is_new)?;
         self.sources.prepare_sources(record, is_new)?;
@@ -248,7 +267,7 @@ impl ContainerMounts {
     fn check_volume_devices(&self, record: &Record, is_new: bool) -> Result<()> {
         let volumes = record.mounts.iter().filter(|mount| mount.kind == "volume");
         let devices = volumes.filter_map(|mount| self.volumes.bound_directory(&mount.name));
-        self.sources.check_disks(devices.collect(), is_new)
+        self.sources.disks.check(devices.collect(), is_new)
     }
 
     /// Returns the bind mounts for a container's host paths and volumes.

@@ -1,52 +1,44 @@
 //! Resolves the host paths of a container's mounts, and checks them before each start.
-//!
-//! Invariant: no container starts on the empty mount point of a disk that is in `/etc/fstab`, or
-//! that an earlier start found mounted there. The restart policy retries a rejected start, so a
-//! disk that is mounted late only delays it.
 
 use super::api_socket::StableApiSocket;
 use super::parse::{missing_source, must_exist};
 use crate::container::record::Record;
+use crate::disks::Disks;
 use crate::paths::{Paths, clean_path};
-use skep_base::error::{Error, Result};
+use skep_base::error::Result;
 use skep_base::mutex::lock;
 use skep_base::{disk, mirror};
-use skep_base::{files::resolve_symlinks, mount_check::Mounts};
 use skep_oci::BindMount;
-use std::collections::BTreeSet;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
-/// The file in the data directory that lists the mount points on which containers have had sources.
-const DISKS_FILE: &str = "node/disks";
 /// The file that lists the directories that skep has created where disks are usually mounted.
 const CREATED_FILE: &str = "node/created-directories";
 /// Maximum number of those. The oldest are forgotten.
 const CREATED_MAX: usize = 1_024;
-/// Maximum number of recorded mount points.
-const DISKS_MAX: usize = 256;
-/// Virtual file systems that are recreated at boot. Mount points under them are not recorded.
-const VOLATILE: [&str; 4] = ["/dev", "/proc", "/run", "/sys"];
 
 /// The host side of bind mounts.
 pub(super) struct BindSources {
     paths: Paths,
     /// The stable API socket for containers. `None` if it could not be opened.
     api_socket: Option<StableApiSocket>,
-    /// The contents of [`DISKS_FILE`].
-    disks: Mutex<BTreeSet<PathBuf>>,
+    pub(super) disks: Arc<Disks>,
+    /// Held while [`CREATED_FILE`] is rewritten.
+    writing: Mutex<()>,
 }
 
 impl BindSources {
-    pub(super) fn new(paths: Paths, api_socket: Option<StableApiSocket>) -> Self {
-        let remedy = "a container may start before a disk that /etc/fstab does not list is \
-            mounted: mount all disks, and remove this file";
-        let disks = mirror::read_or_report(&paths.data_dir().join(DISKS_FILE), remedy);
+    pub(super) fn new(
+        paths: Paths,
+        disks: Arc<Disks>,
+        api_socket: Option<StableApiSocket>,
+    ) -> Self {
         Self {
             paths,
             api_socket,
-            disks: Mutex::new(disks.unwrap_or_default()),
+            disks,
+            writing: Mutex::default(),
         }
     }
 
@@ -68,7 +60,7 @@ impl BindSources {
         &self,
         directories: impl Iterator<Item = &'a Path>,
     ) -> Result<()> {
-        let _one_writer = lock(&self.disks);
+        let _one_writer = lock(&self.writing);
         let mut created = self.created_directories();
         created.extend(directories.map(Path::to_owned));
         created.drain(..created.len().saturating_sub(CREATED_MAX));
@@ -104,7 +96,7 @@ impl BindSources {
         let binds: Vec<_> = binds
             .map(|mount| (mount, self.bind_source(&mount.source)))
             .collect();
-        self.check_disks(
+        self.disks.check(
             binds.iter().map(|(_, source)| source.clone()).collect(),
             is_new,
         )?;
@@ -117,58 +109,6 @@ impl BindSources {
                 disk::io_error("mkdir", &source, &e)
                     .context(format_args!("{what} '{}'", source.display()))
             })?;
-        }
-        Ok(())
-    }
-
-    /// Fails if one of `sources` is on a disk that is not mounted, and records their mount points.
-    pub(super) fn check_disks(&self, sources: Vec<PathBuf>, is_new: bool) -> Result<()> {
-        if sources.is_empty() {
-            return Ok(());
-        }
-        let sources: Vec<PathBuf> = sources
-            .iter()
-            .map(|source| resolve_symlinks(source))
-            .collect();
-        let mounts = Mounts::read();
-        let file = self.paths.data_dir().join(DISKS_FILE);
-        let mut stored = lock(&self.disks);
-        let mut known = stored.clone();
-        let count = known.len();
-        for source in &sources {
-            if let Some(mount_point) = mounts.missing_mount(source) {
-                return Err(not_mounted(
-                    source,
-                    mount_point,
-                    "remove its line from /etc/fstab",
-                ));
-            }
-            let is_gone = |mount_point: &&Path| {
-                known.contains(*mount_point)
-                    && !mounts.is_mounted(mount_point)
-                    && is_empty(mount_point)
-            };
-            if let Some(mount_point) = source.ancestors().find(is_gone).filter(|_| !is_new) {
-                return Err(not_mounted(
-                    source,
-                    mount_point,
-                    "create a file in that directory",
-                ));
-            }
-            let mount_point = mounts
-                .mount_point_of(source)
-                .filter(|mount_point| !is_volatile(mount_point));
-            known.extend(
-                mount_point
-                    .filter(|_| count < DISKS_MAX)
-                    .map(Path::to_owned),
-            );
-        }
-        if known.len() > count {
-            match mirror::write(&file, &known) {
-                Ok(()) => *stored = known,
-                Err(error) => log::warn!("cannot remember which disks containers use: {error}"),
-            }
         }
         Ok(())
     }
@@ -197,28 +137,6 @@ fn is_in_use(path: &Path) -> bool {
         Ok(mut inside) => path.ends_with("_data") || inside.next().is_some(),
         Err(_) => path.exists(),
     }
-}
-
-/// Returns whether `mount_point` is under `VOLATILE`. `/run/media` is an exception, because udisks
-/// mounts removable disks there.
-pub(super) fn is_volatile(mount_point: &Path) -> bool {
-    VOLATILE.iter().any(|top| mount_point.starts_with(top))
-        && !mount_point.starts_with("/run/media")
-}
-
-pub(super) fn is_empty(directory: &Path) -> bool {
-    match std::fs::read_dir(directory) {
-        Ok(mut entries) => entries.next().is_none(),
-        Err(_) => !directory.exists(),
-    }
-}
-
-pub(super) fn not_mounted(source: &Path, mount_point: &Path, remedy: &str) -> Error {
-    Error::invalid(format!(
-        "the disk of {} is not mounted at {}: mount it, or {remedy} to do without the disk",
-        source.display(),
-        mount_point.display()
-    ))
 }
 
 #[cfg(test)]

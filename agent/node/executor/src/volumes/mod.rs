@@ -7,10 +7,11 @@
 //! through a mount. A record that is damaged beyond repair loses labels and options, but no data.
 
 mod copy;
+mod missing;
 mod options;
 pub(crate) mod primary;
 mod project;
-pub(crate) mod restore_staging;
+pub(crate) mod replace;
 pub(crate) mod service;
 pub(crate) mod transfer;
 
@@ -63,6 +64,8 @@ pub(crate) struct Volume {
 #[derive(Debug)]
 pub(crate) struct Volumes {
     root: PathBuf,
+    /// Why `root` did not show the volumes when the agent started. Nothing is then read or written there.
+    missing_disk: Option<String>,
     /// Held while a volume is created or removed, so that `state` never waits for the disk.
     changing: Mutex<()>,
     state: Mutex<State>,
@@ -82,6 +85,8 @@ struct State {
     users: BTreeMap<String, BTreeSet<String>>,
     /// Why no container may start with a replicated volume on this node.
     refusals: BTreeMap<String, String>,
+    /// The volumes whose files are gone from the disk.
+    lost: BTreeSet<String>,
 }
 
 impl Volumes {
@@ -105,6 +110,7 @@ impl Volumes {
             if !dir.join(DATA).is_dir() {
                 if mirror::copy_path(&dir.join(RECORD)).exists() {
                     damage::report(&dir.join(DATA), LOST_REMEDY);
+                    state.lost.insert(name);
                 }
                 continue;
             }
@@ -119,6 +125,7 @@ impl Volumes {
         }
         Ok(Self {
             root: root.to_owned(),
+            missing_disk: None,
             changing: Mutex::default(),
             state: Mutex::new(state),
             changes: bounded(1),
@@ -137,6 +144,7 @@ impl Volumes {
     /// Creates a volume. As in Docker, returns the existing one if the name is taken.
     pub(crate) fn create(&self, volume: Volume) -> Result<Volume> {
         check_name(&volume.name)?;
+        self.check_disk()?;
         DeviceMount::parse(&volume.options)
             .map_err(|e| e.context(format!("create {}", volume.name)))?;
         if let Ok(existing) = self.get(&volume.name) {
@@ -212,6 +220,7 @@ impl Volumes {
     }
 
     pub(crate) fn get(&self, name: &str) -> Result<Volume> {
+        self.check_disk()?;
         let state = self.state();
         state.volumes.get(name).cloned().ok_or_else(|| {
             let reason = state.refusals.get(name).map(|it| format!(": {it}"));
@@ -242,7 +251,10 @@ impl Volumes {
     pub(crate) fn acquire(&self, name: &str, container: &str) -> Result<()> {
         let mut state = self.state();
         // A stopped container outlasts its volume's move.
-        if !state.volumes.contains_key(name) && !state.refusals.contains_key(name) {
+        if !state.volumes.contains_key(name)
+            && !state.refusals.contains_key(name)
+            && self.missing_disk.is_none()
+        {
             return Err(Error::not_found(format!("get {name}: no such volume")));
         }
         state
@@ -251,11 +263,6 @@ impl Volumes {
             .or_default()
             .insert(container.to_owned());
         Ok(())
-    }
-
-    /// Reports a volume that a container uses, and that is not on the disk.
-    pub(crate) fn report_lost(&self, name: &str) {
-        damage::report(&self.path(name), LOST_REMEDY);
     }
 
     /// Releases all volumes that a container uses.
@@ -286,6 +293,7 @@ impl Volumes {
             )));
         }
         let entry = state.volumes.remove_entry(name);
+        state.lost.remove(name);
         drop(state);
         let trash = self.move_to_trash(name);
         match trash {

@@ -25,6 +25,7 @@ const ROUNDS_DIR: &str = "rounds";
 impl Volumes {
     /// Fails if nothing may write to the volume on this node. `is_replicated`: the mount names that driver.
     pub(crate) fn check_open(&self, name: &str, is_replicated: bool) -> Result<()> {
+        self.check_disk()?;
         let state = self.state();
         let reason = match (
             state.refusals.get(name),
@@ -113,6 +114,16 @@ impl Primaries {
             .collect()
     }
 
+    /// Returns true if the agent has started without the volumes' disk. Does not block.
+    pub fn lacks_disk(&self) -> bool {
+        self.volumes.check_disk().is_err()
+    }
+
+    /// Returns the total size of a volume's files in bytes.
+    pub fn size(&self, name: &str) -> u64 {
+        self.volumes.size(name)
+    }
+
     /// Does not block.
     pub fn exists(&self, name: &str) -> bool {
         self.volumes.state().volumes.contains_key(name)
@@ -198,6 +209,7 @@ impl Primaries {
         labels: &Labels,
         build: impl FnOnce(&Path) -> io::Result<()>,
     ) -> Result<()> {
+        self.volumes.check_disk()?;
         let staged = self.replication_dir().join("staged").join(name);
         let _ = disk::remove_tree(&staged);
         fs::create_dir_all(&staged).map_err(|e| disk::io_error("mkdir", &staged, &e))?;
@@ -244,7 +256,12 @@ impl Primaries {
 
     /// Returns the first free `NAME.diverged-N`.
     pub fn diverged_name(&self, name: &str) -> String {
-        let mut names = (1..=u32::MAX).map(|number| format!("{name}{DIVERGED}{number}"));
+        self.free_name(&format!("{name}{DIVERGED}"))
+    }
+
+    /// Returns `start` with the first number that makes it no volume's name.
+    pub(crate) fn free_name(&self, start: &str) -> String {
+        let mut names = (1..=u32::MAX).map(|number| format!("{start}{number}"));
         names
             .find(|it| !self.volumes.root.join(it).exists())
             .unwrap_or_default()

@@ -33,6 +33,21 @@ const ESTIMATE_MARGIN: u32 = 2;
 /// The longest pause that is used. The stream is silent during it.
 const PAUSE_MAX: Duration = Duration::from_secs(90);
 
+/// A part of a directory. The paths are relative to it.
+#[derive(Clone, Debug, Default)]
+pub struct Selection {
+    /// The one entry that counts, if not all do.
+    pub only: Option<PathBuf>,
+    pub without: Vec<PathBuf>,
+}
+
+impl Selection {
+    fn has(&self, path: &Path) -> bool {
+        let is_chosen = self.only.as_ref().is_none_or(|only| only.starts_with(path));
+        is_chosen && !self.without.iter().any(|left| left == path)
+    }
+}
+
 /// The primary's state for one volume and one replica node.
 pub struct Source {
     name: String,
@@ -40,6 +55,7 @@ pub struct Source {
     state: PathBuf,
     /// The volume's witnesses. Without them, no damage is noticed.
     witnesses: Option<PathBuf>,
+    selection: Selection,
     epoch: Epoch,
     verified: Option<Verified>,
     backoff: Option<Backoff>,
@@ -55,11 +71,17 @@ impl Source {
             data: data.to_owned(),
             state: state.to_owned(),
             witnesses: None,
+            selection: Selection::default(),
             epoch,
             verified: None,
             backoff: None,
             recent: skep_tree::ctime::RECENT,
         }
+    }
+
+    /// Limits a recording to a part of the directory.
+    pub fn with_selection(self, selection: Selection) -> Self {
+        Self { selection, ..self }
     }
 
     /// Names the file of the volume's witnesses, which the sources for all its replicas share.

@@ -73,6 +73,9 @@ pub(super) fn run(
 impl Pass<'_, '_, '_> {
     fn visit(&mut self, entry: &Entry) -> io::Result<Option<Id>> {
         self.sender.tick()?;
+        if !self.volume.source.selection.has(entry.path) {
+            return Ok(None);
+        }
         self.sender.cost.files += 1;
         let name = entry.name.as_os_str().as_bytes();
         let key = entry
@@ -250,6 +253,8 @@ impl Pass<'_, '_, '_> {
             self.volume.unsettled.add(entry, id, version);
         }
         if is_paused {
+            // No freeze stops a process of the host. What it changed during the read is no instant.
+            self.sender.cost.is_disturbed |= !has_same_ctime(&file, entry)?;
             return Ok(true);
         }
         if !has_same_ctime(&file, entry)? {

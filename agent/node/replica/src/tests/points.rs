@@ -296,3 +296,30 @@ fn a_recording_replays_to_the_same_volumes() {
     assert_eq!(replay_round(&pair.store, &mut &*recording).unwrap(), NAMES);
     pair.assert_holds(&originals(&pair.primary));
 }
+
+/// Gives the replica a recording's frames, and takes its replies.
+struct Player<'a> {
+    input: &'a mut dyn std::io::Read,
+}
+
+impl std::io::Read for Player<'_> {
+    fn read(&mut self, bytes: &mut [u8]) -> std::io::Result<usize> {
+        self.input.read(bytes)
+    }
+}
+
+impl std::io::Write for Player<'_> {
+    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Makes the volumes of a recording replicas in an empty `store`, and returns their names.
+fn replay_round(store: &Store, input: &mut dyn std::io::Read) -> std::io::Result<Vec<String>> {
+    let received = store.receive_round(&mut Player { input }, &|_, _| Ok(()))?;
+    Ok(received.volumes)
+}

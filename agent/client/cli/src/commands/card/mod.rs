@@ -206,12 +206,20 @@ fn check_space(fat: &Fat, provision: &Provision, release: &Release) -> CliResult
     if provision_bytes + skep_bytes <= free_bytes {
         return Ok(());
     }
+    let has_backup = provision
+        .entries
+        .iter()
+        .any(|entry| entry.source.ends_with(skep_base::provision::BACKUP_FILE));
     let [free, skep, provision] =
         [free_bytes, skep_bytes, provision_bytes].map(|bytes| human_size(bytes as f64));
+    let remedy = if has_backup {
+        "Make a founder's card without the backup, switch it on, and run `skep backup restore FILE`, which takes any size"
+    } else {
+        "Leave out large bundles, and deploy them later with `skep bundle deploy`"
+    };
     Err(Exit::failure(format!(
         "its FAT partition is too small: {free} are free, skep needs {skep} and the provisioning \
-         directory {provision}. Leave out large bundles, and deploy them later with \
-         `skep bundle deploy`"
+         directory {provision}. {remedy}"
     )))
 }
 

@@ -33,6 +33,7 @@ pub(super) const ROLLBACK: Command = Command::new(
         "\
 d detach bool Do not wait for the services to converge
 f force bool Do not prompt for confirmation of --with-data
+. point string With --with-data, take this restore point
 q quiet bool Suppress progress output
 . with-data bool Also return its replicated volumes to the point before the release that is undone",
     ],
@@ -118,10 +119,14 @@ fn roll_back(inv: &Invocation) -> CliResult {
         })
     });
     let revision = revision.transpose()?;
+    if inv.flags.changed("point") && !inv.flags.bool("with-data") {
+        return Err(Exit::failure("--point needs --with-data"));
+    }
     let restoring = inv.flags.bool("with-data").then(|| {
         let request = Restore {
             stack: name.clone(),
             revision: revision.map(u64::from),
+            point: inv.flags.str("point").to_owned(),
             ..Restore::default()
         };
         volume_points::begin(inv, request)
@@ -140,10 +145,12 @@ fn roll_back(inv: &Invocation) -> CliResult {
         }
     };
     let mut screen = Screen::new(&inv.client, inv.flags.bool("quiet"));
-    screen.show_report(&report)?;
     // Even with --detach, because the services' state would not show a restore that has failed.
     if let Some(restoring) = &restoring {
         volume_points::follow(inv, restoring).map_err(|Exit { message, .. }| {
+            if restoring.is_atomic {
+                return Exit::failure(format!("stack {name} was not rolled back: {message}"));
+            }
             // Without a number, a second rollback would undo this one.
             Exit::failure(format!(
                 "the services of {name} are rolled back, but {message}; to try again, name the \
@@ -151,6 +158,7 @@ fn roll_back(inv: &Invocation) -> CliResult {
             ))
         })?;
     }
+    screen.show_report(&report)?;
     let interrupt = Interrupt::install(detaches)?;
     if let Some(revision) = report.revision.filter(|_| !detaches)
         && screen.follow(name, revision, Vec::new(), &interrupt)?

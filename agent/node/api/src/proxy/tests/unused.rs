@@ -5,13 +5,13 @@ use skep_backend::{
     Alerts, AttachOptions, AttachedIo, Backups, ContainerStdio, Event, EventSubscription, Events,
     ExportStream, Images, JoinRequest, LogQuery, LogStream, Machine, Membership, NetworkSnapshot,
     Networks, Replicas, RestoreProgress, RestoreWithVolumes, SiteLeader, Stacks, SwarmImages,
-    TerminalSize, Upgrades, Volume, VolumeCreate, VolumeUpload, Volumes,
+    TerminalSize, Upgrades, Volume, VolumeArchive, VolumeCreate, VolumeUpload, Volumes,
 };
 use skep_base::error::{Error, Result};
 use skep_control::distribution::copies::Removal;
 use skep_control::engine::Contact;
 use skep_control::health::SentAlerts;
-use skep_control::model::backup::HeldCopy;
+use skep_control::model::backup::{BoundPath, HeldCopy};
 use skep_control::model::replication::{
     ReplicatedVolume, RestorePoint, RestoreRequest, VolumeReply, VolumeRequest,
 };
@@ -22,11 +22,12 @@ use skep_control::model::{
 };
 use skep_images::registry::Transfer;
 use skep_images::{Digest, Distribution, ImageUse, Platform, Store};
+use skep_types::backup::{FoundPath, Replacement};
 use skep_types::condition::Conditions;
 use skep_types::history::{HistoryQuery, NodeHistory};
 use skep_types::image_copies::ImageCopies;
 use skep_types::machine::ClockChange;
-use skep_types::replication::SyncedCopy;
+use skep_types::replication::{PointCheck, SyncedCopy};
 use skep_types::site::SiteStatus;
 use smol::channel::Sender;
 use std::collections::BTreeMap;
@@ -146,14 +147,17 @@ impl SwarmImages for Stub {
 
 impl Backups for Stub {
     unsupported! {
-        async fn record_volumes(Vec<String>, Duration) -> Result<ExportStream>;
+        async fn record_volumes(Vec<String>, Vec<BoundPath>, Duration) -> Result<ExportStream>;
         async fn begin_restore(RestoreWithVolumes) -> Result<RestoreProgress>;
         async fn stage_volumes(&str, VolumeUpload) -> Result<()>;
         async fn finish_restore(&str, RestoreWithVolumes) -> Result<RestoreProgress>;
         async fn cancel_restore(&str) -> Result<()>;
+        async fn begin_replacement(Replacement) -> Result<String>;
+        async fn finish_replacement(&str, bool) -> Result<Vec<String>>;
     }
 
     empty! {
+        async fn find_paths(Vec<String>) -> BTreeMap<String, FoundPath>;
         fn held_copies() -> BTreeMap<String, HeldCopy>;
     }
 }
@@ -164,6 +168,7 @@ impl Replicas for Stub {
         async fn sync_volume(&str, bool) -> Result<Vec<SyncedCopy>>;
         fn replica_export(&str, Option<&str>) -> Result<ExportStream>;
         async fn restore_points(&str) -> Result<Vec<RestorePoint>>;
+        async fn verify_points(&str) -> Result<PointCheck>;
         async fn restore_volumes(RestoreRequest) -> Result<(u64, StackReport)>;
     }
 
@@ -200,7 +205,7 @@ impl Volumes for Stub {
         async fn volume(&str) -> Result<Volume>;
         async fn volume_create(VolumeCreate) -> Result<Volume>;
         async fn volume_export(&str, Duration) -> Result<ExportStream>;
-        async fn volume_import(&str, bool, Option<Box<dyn Read + Send>>) -> Result<()>;
+        async fn volume_import(&str, bool, Option<VolumeArchive>) -> Result<()>;
         async fn volume_remove(&str, bool) -> Result<()>;
     }
 

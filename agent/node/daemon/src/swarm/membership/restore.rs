@@ -78,6 +78,7 @@ impl Swarm {
             let copies = answer.copies;
             survivors.insert(node, Survivor { copies });
         }
+        restore.forget_replaced_volumes(&survivors, skep_executor::now());
         Ok(Checked {
             addrs,
             member,

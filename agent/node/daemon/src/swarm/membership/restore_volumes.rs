@@ -7,10 +7,11 @@ use crate::swarm::Swarm;
 use skep_backend::{Peers, RestoreProgress, RestoreWithVolumes};
 use skep_base::error::{Error, Result};
 use skep_base::threads::unblock;
-use skep_control::model::backup::VolumePlan;
+use skep_control::model::backup::{SavedVolume, VolumePlan};
 use skep_control::request::VolumeRestore;
 use skep_executor::RestoreStaging;
-use std::collections::BTreeSet;
+use skep_types::backup::Replacement;
+use std::collections::{BTreeMap, BTreeSet};
 
 impl Swarm {
     /// Finds out which volumes the restore needs, so that those of surviving nodes take no space.
@@ -25,9 +26,20 @@ impl Swarm {
             .check_restore(&mut restore.swarm, &restore.volumes, api)
             .await?;
         let all = (0..restore.volumes.len()).collect();
-        let plan = self.plan_volumes(&mut restore, &checked, &all)?;
-        let names = plan.names.clone();
-        let session = unblock(move || staging.begin(&names)).await?;
+        let mut plan = self.plan_volumes(&mut restore, &checked, &all)?;
+        let mut volumes = planned(&plan, &restore.volumes);
+        let (session, wanted) = unblock(move || {
+            let present = present_paths(&staging, &volumes);
+            volumes.retain(|number, _| !present.contains(number));
+            staging.check_free(&volumes)?;
+            let replacement = Replacement {
+                volumes,
+                ..Replacement::default()
+            };
+            Ok::<_, Error>((staging.begin(&replacement)?, replacement.volumes))
+        })
+        .await?;
+        plan.names.retain(|number, _| wanted.contains_key(number));
         let node = restore.swarm.init.founding.node;
         Ok(RestoreProgress {
             session,
@@ -48,16 +60,32 @@ impl Swarm {
         let checked = self
             .check_restore(&mut restore.swarm, &restore.volumes, api)
             .await?;
-        let staged = {
+        let (staged, present) = {
             let staging = staging.clone();
             let session = session.to_owned();
-            unblock(move || staging.numbers(&session)).await?
+            let all = restore.volumes.iter().cloned().enumerate().collect();
+            unblock(move || {
+                Ok::<_, Error>((staging.numbers(&session)?, present_paths(&staging, &all)))
+            })
+            .await?
         };
-        let plan = self.plan_volumes(&mut restore, &checked, &staged)?;
+        let mut plan = self.plan_volumes(&mut restore, &checked, &(&staged | &present))?;
         let RestoreWithVolumes { swarm, volumes } = restore;
-        let names = plan.names.clone();
+        for number in present
+            .iter()
+            .filter(|number| plan.names.remove(number).is_some())
+        {
+            let saved = &volumes[*number];
+            let restored = format!("{} of ", saved.title());
+            plan.notes.retain(|note| !note.starts_with(&restored));
+            plan.warnings.push(format!(
+                "{} has files on this node, which stay in place of the backup's: `skep backup restore --force` replaces them",
+                saved.title()
+            ));
+        }
+        let volumes = planned(&plan, &volumes);
         let owned = session.to_owned();
-        unblock(move || staging.install(&owned, &names, &volumes)).await?;
+        unblock(move || staging.install(&owned, volumes)).await?;
         let node = swarm.init.founding.node.clone();
         self.complete_restore(swarm, checked, guard).await?;
         Ok(RestoreProgress {
@@ -85,4 +113,32 @@ impl Swarm {
             seed,
         })?)
     }
+}
+
+/// Returns the volumes that the plan takes, with the names that it gives them.
+fn planned(plan: &VolumePlan, saved: &[SavedVolume]) -> BTreeMap<usize, SavedVolume> {
+    let renamed = plan.names.iter().map(|(number, name)| {
+        let volume = SavedVolume {
+            name: name.clone(),
+            ..saved[*number].clone()
+        };
+        (*number, volume)
+    });
+    renamed.collect()
+}
+
+/// Returns the paths at which this node has files. They may be newer than the backup, as on a disk
+/// that has outlived its board. Blocks.
+fn present_paths(
+    staging: &RestoreStaging,
+    volumes: &BTreeMap<usize, SavedVolume>,
+) -> BTreeSet<usize> {
+    let mut present = BTreeSet::new();
+    for (number, saved) in volumes.iter().filter(|(_, saved)| saved.bound.is_some()) {
+        // A path that this node cannot take fails the restore only if it is wanted.
+        if staging.has_files(saved).unwrap_or(false) {
+            present.insert(*number);
+        }
+    }
+    present
 }

@@ -4,18 +4,20 @@
 //! |---|---|
 //! | `entries`, `snapshot` | list a tree for an export, and keep one instant of it |
 //! | `unpack` | builds the tree of an untrusted archive |
+//! | `placement` | puts those files where the volume's mounts look for them |
 //! | `scratch`, `list` | temporary directories beside the volumes, and lists in them |
 //!
 //! Invariant: an import changes a volume with one rename, after all its files are durable.
 
 mod entries;
 mod list;
+mod placement;
 mod scratch;
 mod snapshot;
 mod unpack;
 
 pub(crate) use entries::append_tree;
-pub(crate) use scratch::Scratch;
+pub(crate) use scratch::{Scratch, check_room};
 pub(crate) use snapshot::Snapshot;
 
 use super::{DATA, RECORD, Volume, Volumes, check_name, read_record};
@@ -42,6 +44,8 @@ impl Scratch {
 
 impl Volumes {
     pub(crate) fn scratch(&self) -> io::Result<Scratch> {
+        self.check_disk()
+            .map_err(|error| io::Error::other(error.message))?;
         Scratch::create(&self.root)
     }
 

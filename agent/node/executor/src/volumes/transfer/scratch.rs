@@ -40,16 +40,7 @@ impl Scratch {
 
     /// Fails unless the disk has room for another file of `bytes`.
     pub(super) fn check_room(&self, bytes: u64) -> io::Result<()> {
-        let disk = rustix::fs::statvfs(&self.dir)?;
-        let reserve = RESERVE_BYTES_MAX.min(disk.f_blocks * disk.f_frsize / RESERVE_PARTS);
-        let lacks_inodes = disk.f_files > 0 && disk.f_favail < RESERVE_INODES;
-        if lacks_inodes || disk.f_bavail * disk.f_frsize < reserve.saturating_add(bytes) {
-            return Err(io::Error::new(
-                io::ErrorKind::StorageFull,
-                "no space left on device",
-            ));
-        }
-        Ok(())
+        check_room(&self.dir, bytes)
     }
 
     pub(super) fn write_at(&mut self, file: &Arc<File>, bytes: &[u8], at: u64) -> io::Result<()> {
@@ -70,4 +61,18 @@ impl Drop for Scratch {
             log::warn!("{}", disk::io_error("remove", &self.dir, &error));
         }
     }
+}
+
+/// Fails unless the disk of `dir` has room for another file of `bytes`, beside its reserve.
+pub(crate) fn check_room(dir: &Path, bytes: u64) -> io::Result<()> {
+    let disk = rustix::fs::statvfs(dir)?;
+    let reserve = RESERVE_BYTES_MAX.min(disk.f_blocks * disk.f_frsize / RESERVE_PARTS);
+    let lacks_inodes = disk.f_files > 0 && disk.f_favail < RESERVE_INODES;
+    if lacks_inodes || disk.f_bavail * disk.f_frsize < reserve.saturating_add(bytes) {
+        return Err(io::Error::new(
+            io::ErrorKind::StorageFull,
+            "no space left on device",
+        ));
+    }
+    Ok(())
 }

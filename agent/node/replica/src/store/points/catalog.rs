@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 pub(super) const POINTS_DIR: &str = "points";
 pub(super) const UNDO_DIR: &str = "undo";
 pub(super) const WHOLE_DIR: &str = "whole";
-const POINT_FILE: &str = "point";
+pub(super) const POINT_FILE: &str = "point";
 
 /// The content of a point's file.
 #[derive(Clone, Debug, Serialize, Deserialize)]

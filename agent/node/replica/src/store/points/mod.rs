@@ -19,6 +19,7 @@
 //! - One mutex covers all points of a node, and each change of a committed file.
 
 mod catalog;
+mod handover;
 mod read;
 mod retention;
 mod retire;
@@ -51,6 +52,8 @@ pub(super) fn exist(replica: &Path) -> bool {
 /// The points of all volumes on a node.
 pub(super) struct Points {
     root: PathBuf,
+    /// The cause of the points that are made by the clock.
+    pub(super) periodic_cause: &'static str,
     state: Mutex<State>,
     /// These never wait for the disk.
     keep_ms: Mutex<BTreeMap<String, u64>>,
@@ -76,6 +79,7 @@ impl Points {
     pub(super) fn new(root: &Path) -> Self {
         Self {
             root: root.to_owned(),
+            periodic_cause: "hourly",
             state: Mutex::default(),
             keep_ms: Mutex::default(),
             lineages: Mutex::default(),
@@ -295,13 +299,18 @@ impl Locked<'_> {
 
     fn add_hourly(&mut self, replicas: &[&Replica]) -> io::Result<()> {
         let points = self.points;
-        self.add_if_due(replicas, Kind::Hourly, "hourly", &|replica, chain| {
-            let newest = chain.listed().last();
-            newest.is_none_or(|point| {
-                let age_ms = chain.now().clock_ms - point.stored.made.clock_ms;
-                age_ms >= retention::interval_ms(points.keep_ms(&replica.name))
-            })
-        })
+        self.add_if_due(
+            replicas,
+            Kind::Hourly,
+            points.periodic_cause,
+            &|replica, chain| {
+                let newest = chain.listed().last();
+                newest.is_none_or(|point| {
+                    let age_ms = chain.now().clock_ms - point.stored.made.clock_ms;
+                    age_ms >= retention::interval_ms(points.keep_ms(&replica.name))
+                })
+            },
+        )
     }
 }
 
@@ -361,6 +370,19 @@ pub(super) fn after_round(replicas: &mut [Replica], has_committed: bool) {
 }
 
 impl Store {
+    /// Opens a store whose replicas get one round a day.
+    pub fn open_daily(root: &Path) -> io::Result<Self> {
+        let mut store = Self::open(root)?;
+        store.points.periodic_cause = "daily";
+        Ok(store)
+    }
+
+    /// Returns true if the disk would still have room for points after this many more bytes.
+    pub fn has_room_for_points(&self, bytes: u64) -> io::Result<bool> {
+        let existing = self.root.ancestors().find(|dir| dir.exists());
+        Ok(Space::of(existing.unwrap_or(&self.root))?.has_room_for_points(bytes))
+    }
+
     /// Sets how long the points of each volume are kept, in milliseconds. This never waits.
     pub fn set_keep(&self, keep_ms: BTreeMap<String, u64>) {
         *lock(&self.points.keep_ms) = keep_ms;

@@ -13,8 +13,9 @@ use crate::manifest::{self, Id, Mark, ROOT, Record};
 use crate::store::replica::ids_in;
 use crate::store::{Store, data};
 use rustix::fs::FileType;
+use skep_control::model::replication::RestorePoint;
 use skep_tree::{Entry, Format, TarWriter};
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::ops::Range;
@@ -61,6 +62,28 @@ impl Store {
             io::ErrorKind::NotFound,
             format!("volume {volume} has no restore point {name:?}: see `skep volume points`"),
         ))
+    }
+
+    /// Reads every byte of a volume's points. Returns each point's name, and its damage if it has any.
+    pub fn verify_points(&self, volume: &str) -> io::Result<Vec<(String, Option<io::Error>)>> {
+        let chains = self.points.lock().chains()?;
+        let mut results = Vec::new();
+        for chain in chains.iter().filter(|chain| chain.volume == volume) {
+            let mut intact = HashSet::new();
+            for point in chain.listed() {
+                let name = &point.stored.label.name;
+                let opened = self.open_point(volume, name);
+                let error = opened
+                    .and_then(|mut reader| reader.verify(&mut intact))
+                    .err();
+                // A point that has expired meanwhile is no damage.
+                let is_listed = |listed: &RestorePoint| listed.label.name == *name;
+                if error.is_none() || self.points(volume)?.iter().any(is_listed) {
+                    results.push((name.clone(), error));
+                }
+            }
+        }
+        Ok(results)
     }
 
     /// Opens the last round of a replica. It waits for a round that is under way until `deadline`.
@@ -191,6 +214,35 @@ impl<'a> PointReader<'a> {
             }
         }
         tar.finish().map(drop)
+    }
+
+    /// Checks the files that are not among `intact`, and adds them. Most files are the same in all
+    /// points of a chain, and so are read once.
+    fn verify(&mut self, intact: &mut HashSet<(Id, Hash, Vec<PathBuf>)>) -> io::Result<()> {
+        let mut sink = io::sink();
+        let mut tar = TarWriter::new(&mut sink as &mut dyn Write, Format::Pax);
+        let own_dir = disk::path_of(&self.dir);
+        for id in self.index.ids() {
+            let inode = self.index.get(id);
+            if !inode.is_file() {
+                continue;
+            }
+            let layers = self.layers(&self.store.points.lock(), id)?;
+            let Parts { whole, journals } = self.parts.get(&id).cloned().unwrap_or_default();
+            let parts = whole.iter().chain(&journals);
+            let parts = parts.filter_map(|part| Some(part.strip_prefix(&own_dir).ok()?.to_owned()));
+            let key = (id, inode.state.content, parts.collect());
+            if intact.contains(&key) {
+                continue;
+            }
+            // The page cache may still have what the disk has lost.
+            for file in layers.journals.iter().chain([&layers.file]) {
+                rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed)?;
+            }
+            self.append_file(&mut tar, Entry::file("file", 0), id)?;
+            intact.insert(key);
+        }
+        Ok(())
     }
 
     fn entry(&self, id: Id, path: &[u8]) -> io::Result<Entry> {

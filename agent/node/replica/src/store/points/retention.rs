@@ -43,6 +43,16 @@ impl Moment {
         earlier.map_or(now, |earlier| now.after(earlier))
     }
 
+    /// Returns another node's moment as if this node had noted it just now. Otherwise this node's
+    /// whole uptime would count as the point's age.
+    pub(super) fn on_this_node(self) -> Self {
+        Self {
+            clock_ms: self.clock_ms,
+            wall_nanos: self.wall_nanos,
+            ..Self::now(None)
+        }
+    }
+
     fn after(self, earlier: Self) -> Self {
         let elapsed_ms = if self.boot == earlier.boot {
             self.uptime_ms.saturating_sub(earlier.uptime_ms)

@@ -25,6 +25,7 @@ use skep_control::model::{DEPENDS_LABEL, ServiceSpec};
 use skep_images::bundle::ProjectImages;
 use skep_project::images::{self, ImagePolicy};
 use skep_project::{Contents, Project};
+use skep_types::backup::{DATA_PATH, DataPlaces};
 use skep_types::bundle::{BundleOrigin, DeployRequest, ProjectDeploy, Step};
 use std::collections::BTreeSet;
 use target::Target;
@@ -101,6 +102,11 @@ pub(crate) fn run(
     let mut services = selected.clone();
     services.retain(|service| !options.only_creates || target.service(service).is_none());
     let kept = kept_services(&project, target, &services, options);
+    let known = project
+        .all_service_keys()
+        .into_iter()
+        .map(|key| full_name(&name, key));
+    let orphans = &kept - &known.collect();
     if services.is_empty() {
         let accepted = None;
         return Ok(Deployed { accepted, selected });
@@ -142,6 +148,7 @@ pub(crate) fn run(
         project: Some(ProjectDeploy {
             services,
             kept,
+            orphans,
             pins: std::mem::take(&mut chosen.pins),
         }),
         ..DeployRequest::default()
@@ -298,8 +305,20 @@ fn pack(
     let is_bound_in_place = mounts.any(|mount| {
         mount.kind == "bind" && std::path::Path::new(&mount.source).starts_with(&project.dir)
     });
+    // After `down`, only the swarm's record shows where the data is.
+    let was_bound_in_place = || {
+        let places: DataPlaces = inv.client.get_as(DATA_PATH).unwrap_or_default();
+        let mut own = places
+            .paths
+            .iter()
+            .filter(|place| place.stack == target.stack);
+        own.any(|place| std::path::Path::new(&place.path).starts_with(&project.dir))
+    };
     // `skep up` sends the files also from the node itself, unless their data is already in use there.
-    if options.origin == BundleOrigin::Project && !is_bound_in_place {
+    if options.origin == BundleOrigin::Project
+        && !is_bound_in_place
+        && !(target.services.is_empty() && was_bound_in_place())
+    {
         return Ok(skep_project::files::carry(project, &[])?);
     }
     Ok(project_files::prepare_deploy(inv, project, &target.stack)?.unwrap_or_default())

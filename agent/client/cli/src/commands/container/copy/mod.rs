@@ -24,7 +24,7 @@ use crate::output::exit::{self, CliResult, Exit};
 use crate::output::units;
 use crate::sys;
 use extract::unpack;
-use pack::pack;
+pub(crate) use pack::pack;
 
 pub(super) const FLAGS: &str = "\
 a archive bool Keep user and group ids

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 /// Writes `source` under `name`, and returns the bytes written. Follows no symlink, except `source`
 /// itself with `follow`.
-pub(super) fn pack(to: impl Write, source: &Path, name: &str, follow: bool) -> io::Result<u64> {
+pub(crate) fn pack(to: impl Write, source: &Path, name: &str, follow: bool) -> io::Result<u64> {
     let top = if follow {
         source.canonicalize()?
     } else {

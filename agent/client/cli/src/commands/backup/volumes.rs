@@ -1,16 +1,15 @@
-//! Moves the swarm's volumes into a backup, and a backup with volumes into a node.
+//! Moves the swarm's volumes, and the paths that its services bind, into a backup.
 
-use super::volume_transfer::receive;
+use super::source::Metered;
 use crate::args::command::Invocation;
 use crate::client::{Query, RequestBody, percent_encode};
+use crate::commands::volume_transfer::receive;
 use crate::files;
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::meter::Meter;
 use crate::output::text::printable;
 use hyper::Method;
-use skep_backup::restore::{Event, Restore};
 use skep_backup::sections::{Index, Section, SectionWriter};
-use skep_backup::stream::Frames;
 use skep_control::model::backup::SavedVolume;
 use skep_types::backup::{INVENTORY_PATH, Inventory, RECORDING_PATH};
 use skep_types::volume::LOCATIONS_PATH;
@@ -56,12 +55,14 @@ pub(super) fn list(inv: &Invocation) -> CliResult<Inventory> {
 }
 
 /// Lists the missing volumes too, so that a restore names them and gives their names to no other.
-pub(super) fn index(inventory: &Inventory, has_images: bool) -> Index {
+pub(super) fn index(inventory: &Inventory, has_images: bool, gaps: Vec<String>) -> Index {
     let listed = inventory.volumes.iter().map(|listed| &listed.volume);
     let missing = inventory.missing.iter().map(|missing| &missing.volume);
     Index {
         volumes: listed.chain(missing).cloned().collect(),
         has_images,
+        has_paths: inventory.has_paths,
+        gaps,
     }
 }
 
@@ -92,7 +93,10 @@ fn parts(inventory: &Inventory, max_pause_ms: i64) -> Vec<Part<'_>> {
         let volumes: Vec<_> = listed.map(|listed| &listed.volume).collect();
         let mut query = query(volumes[0]);
         for volume in &volumes {
-            query = query.with("name", &volume.name);
+            query = match &volume.bound {
+                Some(bound) => query.with("bound", serde_json::json!(bound).to_string()),
+                None => query.with("name", &volume.name),
+            };
         }
         parts.push(Part {
             section: Section::Recording(numbers.to_vec()),
@@ -103,12 +107,39 @@ fn parts(inventory: &Inventory, max_pause_ms: i64) -> Vec<Part<'_>> {
     parts
 }
 
-fn label(volume: &SavedVolume) -> String {
-    printable(&format!("{} of {}", volume.name, volume.hostname)).to_string()
+pub(super) fn label(volume: &SavedVolume) -> String {
+    printable(&format!("{} of {}", volume.title(), volume.hostname)).to_string()
 }
 
 fn warn(text: &str) {
     exit::warn(&format!("WARNING: {}", printable(text)));
+}
+
+/// Warns of what a backup cannot have although it gets each volume, and returns its names.
+pub(super) fn doubts(inventory: &Inventory) -> Vec<String> {
+    let mut lacking = Vec::new();
+    // A replica has the good file, but not at the instant of the group's other volumes.
+    for listed in &inventory.volumes {
+        if !listed.damaged.is_empty() {
+            let label = label(&listed.volume);
+            warn(&format!(
+                "{label} has the damaged files {:?}, and the backup has them as they are: see \"skep doctor\" for the repair",
+                listed.damaged
+            ));
+            lacking.push(format!("an intact copy of {label}"));
+        }
+        for doubt in &listed.doubts {
+            let label = label(&listed.volume);
+            warn(&format!(
+                "{label} may not have its service's data: {doubt}: see \"skep doctor\""
+            ));
+            lacking.push(format!("the data that {label} had before"));
+        }
+    }
+    for hostname in &inventory.unlisted {
+        lacking.push(format!("any others of {}", printable(hostname)));
+    }
+    lacking
 }
 
 /// Writes the volumes, and returns those that it could not get. Fails only if the file does.
@@ -121,25 +152,17 @@ pub(super) fn write(
     for warning in &inventory.warnings {
         warn(warning);
     }
+    for note in &inventory.notes {
+        exit::warn(&printable(note));
+    }
+    if !inventory.has_paths {
+        warn("this manager leaves out the directories that services bind: upgrade it");
+    }
     let mut lacking = Vec::new();
     for missing in &inventory.missing {
         let label = label(&missing.volume);
         warn(&format!("failed to back up {label}: {}", missing.reason));
         lacking.push(label);
-    }
-    // A replica has the good file, but not at the instant of the group's other volumes.
-    for listed in &inventory.volumes {
-        if !listed.damaged.is_empty() {
-            let label = label(&listed.volume);
-            warn(&format!(
-                "{label} has the damaged files {:?}, and the backup has them as they are: see \"skep doctor\" for the repair",
-                listed.damaged
-            ));
-            lacking.push(format!("an intact copy of {label}"));
-        }
-    }
-    for hostname in &inventory.unlisted {
-        lacking.push(format!("any others of {}", printable(hostname)));
     }
     for part in parts(inventory, max_pause_ms) {
         let labels: Vec<_> = part.volumes.into_iter().map(label).collect();
@@ -187,58 +210,4 @@ pub(super) fn write_images(
 pub(super) fn write_error(output: &str, error: &io::Error) -> Exit {
     let reason = files::error_text(error);
     Exit::failure(format!("failed to write {output}: {reason}"))
-}
-
-/// Restores the sections that remain in `from`, and returns the node's ID.
-pub(super) fn restore(
-    inv: &Invocation,
-    init: &str,
-    state: Vec<u8>,
-    frames: Frames,
-    from: impl Read + Send + 'static,
-) -> CliResult<String> {
-    let meter = Meter::new(false);
-    let from = Metered::new(from, meter.clone());
-    let show = |event| match event {
-        Event::Step(text) => meter.clone().set(&printable(&text), meter.bytes(), 0),
-        Event::Note(text) => {
-            meter.clone().finish();
-            exit::warn(&printable(&text));
-        }
-        Event::Warning(text) => {
-            meter.clone().finish();
-            warn(&text);
-        }
-    };
-    let restore = Restore {
-        node: &inv.client,
-        path: inv.flags.str("restore"),
-        init,
-        skips_images: inv.flags.bool("skip-images"),
-        skips_volumes: inv.flags.bool("skip-volumes"),
-        show: &show,
-    };
-    let restored = restore.run(state, frames.reader(from));
-    meter.finish();
-    restored.map_err(Exit::failure)
-}
-
-/// Counts the bytes that pass.
-struct Metered<R> {
-    from: R,
-    meter: Meter,
-}
-
-impl<R> Metered<R> {
-    fn new(from: R, meter: Meter) -> Self {
-        Self { from, meter }
-    }
-}
-
-impl<R: Read> Read for Metered<R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let count = self.from.read(buffer)?;
-        self.meter.advance(count as u64);
-        Ok(count)
-    }
 }

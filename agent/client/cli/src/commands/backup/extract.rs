@@ -1,0 +1,190 @@
+//! `backup extract`: writes a backup's volumes and paths as plain directories.
+//!
+//! Invariant: it writes only into a directory that was empty, and leaves it empty if it fails.
+
+use super::contents::{Contents, describe, incomplete};
+use super::source::{Extracted, IMAGES_FILE, LISTING_FILE, STATE_FILE, Source};
+use super::volumes::label;
+use crate::args::command::Invocation;
+use crate::files;
+use crate::output::exit::{self, CliResult, Exit};
+use skep_backup::reader::Opened;
+use skep_control::model::backup::SavedVolume;
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::{fs, io};
+
+pub(super) fn run(inv: &Invocation) -> CliResult {
+    let file = &inv.operands[0];
+    let names = &inv.operands[1..];
+    let output = match (inv.flags.str("output"), file.as_str()) {
+        ("" | "-", "-") | ("-", _) => {
+            return Err(Exit::failure("name the directory to create with -o DIR"));
+        }
+        ("", _) => format!("{}.files", file.trim_end_matches('/')),
+        (output, _) => output.to_owned(),
+    };
+    let dir = Path::new(&output);
+    let was_there = dir.exists();
+    let (mut source, backup) = Source::open(inv, file, || {
+        let is_empty = fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_none());
+        if was_there && !is_empty {
+            return Err(format!(
+                "{output} exists, and is no empty directory: name another with -o"
+            )
+            .into());
+        }
+        Ok(())
+    })?;
+    let directories = choose(&backup.index.volumes, names, file)?;
+    source.meter.set("Extracting", 0, 0);
+    let written = write(&backup, dir, &directories, names.is_empty());
+    source.meter.finish();
+    let contents = written.inspect_err(|_| {
+        // The directory may be a mount point, or the user's own.
+        for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+            let _ = fs::remove_dir_all(entry.path()).or_else(|_| fs::remove_file(entry.path()));
+        }
+        if !was_there {
+            let _ = fs::remove_dir(dir);
+        }
+    })?;
+    let mut gaps = Vec::new();
+    for (number, relative) in &directories {
+        let title = label(&backup.index.volumes[*number]);
+        let Some(totals) = contents.volumes.get(number) else {
+            gaps.push(title);
+            continue;
+        };
+        exit::print_line(&format!(
+            "{}: {title}, {}",
+            dir.join(relative).display(),
+            describe(*totals)
+        ))?;
+        if totals.skipped > 0 {
+            exit::warn(&format!(
+                "WARNING: {} devices, pipes or links of {title} were left out: only root on Linux can create them all",
+                totals.skipped
+            ));
+        }
+    }
+    if !backup.has_volumes {
+        exit::warn(&format!(
+            "WARNING: {file} was made without --with-volumes, so it has no data"
+        ));
+    }
+    if names.is_empty() {
+        gaps = contents.gaps(&backup);
+    }
+    if gaps.is_empty() {
+        Ok(())
+    } else {
+        Err(incomplete(file, &gaps).into())
+    }
+}
+
+/// Returns the directory of each wanted volume, by its number. Without `names`, all are wanted.
+fn choose(
+    volumes: &[SavedVolume],
+    names: &[String],
+    file: &str,
+) -> CliResult<BTreeMap<usize, String>> {
+    let has_name =
+        |volume: &SavedVolume, name: &String| volume.title() == name.trim_end_matches('/');
+    if let Some(unknown) = names
+        .iter()
+        .find(|name| !volumes.iter().any(|volume| has_name(volume, name)))
+    {
+        return Err(
+            format!("{file} has no volume or path {unknown}: see `skep backup ls {file}`").into(),
+        );
+    }
+    let mut chosen: BTreeMap<usize, String> = BTreeMap::new();
+    for (number, volume) in volumes.iter().enumerate() {
+        if !names.is_empty() && !names.iter().any(|name| has_name(volume, name)) {
+            continue;
+        }
+        let kind = if volume.bound.is_some() {
+            "paths"
+        } else {
+            "volumes"
+        };
+        let mut relative = format!("{kind}/{}", file_name(volume.title()));
+        if volumes
+            .iter()
+            .filter(|other| other.title() == volume.title())
+            .count()
+            > 1
+        {
+            relative += &format!(".from-{}", file_name(&volume.hostname));
+        }
+        if chosen
+            .values()
+            .any(|taken| taken.eq_ignore_ascii_case(&relative))
+        {
+            relative += &format!(".{number}");
+        }
+        chosen.insert(number, relative);
+    }
+    Ok(chosen)
+}
+
+/// Returns a name that every file system takes, and that is no `..`.
+fn file_name(title: &str) -> String {
+    const CHARS_MAX: usize = 150;
+    let trimmed = title.trim_start_matches(['/', '.']).chars().take(CHARS_MAX);
+    let plain = |letter: char| {
+        if letter.is_ascii_alphanumeric() || ".-".contains(letter) {
+            letter
+        } else {
+            '_'
+        }
+    };
+    Some(trimmed.map(plain).collect::<String>())
+        .filter(|name| !name.is_empty())
+        .unwrap_or_else(|| "_".to_owned())
+}
+
+/// With `is_whole`, it adds what `backup restore` needs to take the directory for the backup.
+fn write(
+    backup: &Opened,
+    dir: &Path,
+    directories: &BTreeMap<usize, String>,
+    is_whole: bool,
+) -> CliResult<Contents> {
+    let unwritable = |error: io::Error| {
+        Exit::failure(format!(
+            "failed to write to {}: {}",
+            dir.display(),
+            files::error_text(&error)
+        ))
+    };
+    // The files are no longer encrypted, and some have modes that let everyone read them.
+    let mut builder = fs::DirBuilder::new();
+    #[cfg(unix)]
+    std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
+    builder.recursive(true).create(dir).map_err(unwritable)?;
+    let mut targets = BTreeMap::new();
+    for (number, relative) in directories {
+        let target = dir.join(relative);
+        builder
+            .create(target.parent().unwrap_or(dir))
+            .map_err(unwritable)?;
+        targets.insert(*number, target);
+    }
+    let images = is_whole.then(|| dir.join(IMAGES_FILE));
+    let contents = Contents::read(backup, &targets, images.as_deref())?;
+    if is_whole {
+        let mut directories = directories.clone();
+        directories.retain(|number, _| contents.volumes.contains_key(number));
+        let extracted = Extracted {
+            has_volumes: backup.has_volumes,
+            index: backup.index.clone(),
+            directories,
+        };
+        let listing = serde_json::to_vec_pretty(&extracted).map_err(|error| error.to_string())?;
+        fs::write(dir.join(STATE_FILE), &backup.state_file).map_err(unwritable)?;
+        fs::write(dir.join(LISTING_FILE), listing).map_err(unwritable)?;
+    }
+    Ok(contents)
+}

@@ -1,0 +1,309 @@
+//! Chooses the node that gets each volume and path of a backup.
+
+use super::placement::Placement;
+use crate::args::command::Invocation;
+use crate::commands::backup::volumes::label;
+use crate::commands::volume_transfer::wait_for_report;
+use crate::output::exit::{self, CliResult};
+use crate::output::meter::Meter;
+use skep_control::model::NodeId;
+use skep_control::model::backup::SavedVolume;
+use skep_control::state::State;
+use skep_types::backup::DataPlaces;
+use skep_types::node::Node;
+use skep_types::system::Info;
+use skep_types::volume::{LOCATIONS_PATH, Location};
+use skep_types::volume_transfer::Holder;
+use std::collections::BTreeMap;
+use std::path::Path;
+
+pub(super) struct Destination {
+    pub(super) holder: Holder,
+    /// By their numbers in the backup, with the names that they get.
+    pub(super) volumes: BTreeMap<usize, SavedVolume>,
+}
+
+/// What the swarm has now.
+struct Swarm<'a> {
+    nodes: &'a [Node],
+    locations: &'a [Location],
+    places: &'a DataPlaces,
+    /// The node that the client has reached.
+    own_id: &'a str,
+    /// Whether the services that use a volume may run on a node.
+    suits: &'a dyn Fn(&SavedVolume, &Node) -> bool,
+}
+
+pub(super) fn choose(
+    inv: &Invocation,
+    placement: &Placement<'_>,
+    places: &DataPlaces,
+    volumes: BTreeMap<usize, SavedVolume>,
+) -> CliResult<Vec<Destination>> {
+    let locations: Vec<Location> = inv.client.get_as(LOCATIONS_PATH)?;
+    let info: Info = inv.client.get_as("/info")?;
+    let swarm = Swarm {
+        nodes: placement.nodes,
+        suits: &|saved, node| placement.suits(saved, node),
+        locations: &locations,
+        places,
+        own_id: &info.swarm.node_id,
+    };
+    let (destinations, warnings) = swarm.assign(volumes)?;
+    warnings
+        .iter()
+        .for_each(|warning| exit::warn(&format!("WARNING: {warning}")));
+    Ok(destinations)
+}
+
+impl<'a> Swarm<'a> {
+    /// Returns the node that stands for the one on which the backup found a volume.
+    fn same_node(&self, saved: &SavedVolume) -> Option<&'a Node> {
+        let mut all = self.nodes.iter();
+        let namesakes = all
+            .clone()
+            .filter(|node| node.description.hostname == saved.hostname);
+        all.find(|node| node.id == saved.node)
+            .or_else(|| namesakes.max_by_key(|node| node.is_ready()))
+    }
+
+    /// Returns the nodes on which services look for it now.
+    fn users(&self, saved: &SavedVolume) -> Vec<&'a Node> {
+        let is_used_on = |node: &&Node| match &saved.bound {
+            Some(bound) => {
+                let mut places = self.places.paths.iter();
+                places.any(|place| {
+                    place.node == node.id && Path::new(&place.path).starts_with(&bound.path)
+                })
+            }
+            None => self.locations.iter().any(|location| {
+                location.name == saved.name
+                    && location.node_id == node.id.as_str()
+                    && (location.is_replicated || !location.services.is_empty())
+            }),
+        };
+        self.nodes.iter().filter(is_used_on).collect()
+    }
+
+    /// Returns the node that must get it, if there is one.
+    fn home(&self, saved: &SavedVolume) -> Option<&'a Node> {
+        let users = self.users(saved);
+        let same = self.same_node(saved);
+        match users[..] {
+            [only] => Some(only),
+            _ => same.or(users.first().copied()),
+        }
+    }
+
+    /// Returns the destinations, and the warnings.
+    fn assign(
+        &self,
+        volumes: BTreeMap<usize, SavedVolume>,
+    ) -> Result<(Vec<Destination>, Vec<String>), String> {
+        // What a lost node had stays together, and with that of its services which runs already.
+        let mut stand_ins: BTreeMap<NodeId, &Node> = BTreeMap::new();
+        for saved in volumes.values() {
+            stand_ins.extend(self.home(saved).map(|node| (saved.node.clone(), node)));
+        }
+        let own = self
+            .nodes
+            .iter()
+            .find(|node| node.id.as_str() == self.own_id);
+        let mut ordered: Vec<_> = volumes.into_iter().collect();
+        // Where two volumes of one name meet, the one that comes from that node keeps the name.
+        ordered.sort_by_cached_key(|(_, saved)| {
+            let id = |node: &Node| node.id.clone();
+            self.same_node(saved)
+                .map(id)
+                .is_none_or(|same| Some(same) != self.home(saved).map(id))
+        });
+        let mut destinations: BTreeMap<&NodeId, Destination> = BTreeMap::new();
+        let mut warnings = Vec::new();
+        for (number, mut saved) in ordered {
+            let node = self
+                .home(&saved)
+                .or(stand_ins.get(&saved.node).copied())
+                .or(own);
+            let node = node.ok_or("the swarm does not list this node: try again")?;
+            let suits = |node: &&Node| (self.suits)(&saved, node);
+            let mut ready = self.nodes.iter().filter(|node| node.is_ready());
+            let node = Some(node)
+                .filter(suits)
+                .or_else(|| ready.find(suits))
+                .unwrap_or(node);
+            let host = &node.description.hostname;
+            if !node.is_ready() {
+                return Err(format!(
+                    "{} belongs on {host}, which is down, so nothing was restored: switch that node on, or if it is \
+                     lost run `skep node rm --force {}`, and restore again",
+                    saved.title(),
+                    node.id
+                ));
+            }
+            let destination = destinations.entry(&node.id).or_insert_with(|| Destination {
+                holder: Holder {
+                    node_id: node.id.to_string(),
+                    hostname: host.clone(),
+                    ..Holder::default()
+                },
+                volumes: BTreeMap::new(),
+            });
+            if destination
+                .volumes
+                .values()
+                .any(|other| other.title() == saved.title())
+            {
+                let title = label(&saved);
+                if saved.bound.is_some() {
+                    warnings.push(format!("{title} is not restored, because {host} gets that path from another node: see `skep backup extract`"));
+                    continue;
+                }
+                saved.name = format!("{}.from-{}", saved.name, saved.node);
+                warnings.push(format!(
+                    "{title} is restored as {}, because {host} gets that volume from another node",
+                    saved.name
+                ));
+            }
+            destination.volumes.insert(number, saved);
+        }
+        Ok((destinations.into_values().collect(), warnings))
+    }
+}
+
+/// Waits until the leader knows the volumes, so that it places their tasks there.
+pub(super) fn wait_for_reports(inv: &Invocation, destinations: &[Destination]) {
+    let mut meter = Meter::new(true);
+    for Destination { holder, volumes } in destinations {
+        for saved in volumes.values().filter(|saved| saved.bound.is_none()) {
+            wait_for_report(inv, &saved.name, holder, &mut meter);
+        }
+    }
+}
+
+/// Gives the labels of a lost node to the one that takes its place, because constraints name them.
+pub(super) fn pass_on_labels(
+    inv: &Invocation,
+    nodes: &[Node],
+    backup: &State,
+    destinations: &[Destination],
+) -> CliResult {
+    let lost = backup
+        .nodes()
+        .filter(|old| nodes.iter().all(|node| node.id != old.id));
+    for old in lost {
+        let has_its_data = |node: &&Node| {
+            let mut own = destinations
+                .iter()
+                .filter(|destination| destination.holder.node_id == node.id.as_str());
+            own.any(|destination| {
+                destination
+                    .volumes
+                    .values()
+                    .any(|saved| saved.node == old.id)
+            })
+        };
+        let namesake = nodes
+            .iter()
+            .find(|node| node.description.hostname == old.description.hostname);
+        let only = nodes.first().filter(|_| nodes.len() == 1);
+        let Some(successor) = nodes.iter().find(has_its_data).or(namesake).or(only) else {
+            continue;
+        };
+        let path = format!("/nodes/{}", successor.id);
+        let mut node: Node = inv.client.get_as(&path)?;
+        let added = old
+            .spec
+            .labels
+            .iter()
+            .filter(|(key, _)| !node.spec.labels.contains_key(*key));
+        let added: Vec<_> = added
+            .map(|(key, value)| (key.clone(), value.clone()))
+            .collect();
+        if added.is_empty() {
+            continue;
+        }
+        node.spec.labels.extend(added);
+        let uri = format!("{path}/update?version={}", node.version.index);
+        inv.client.request(
+            hyper::Method::POST,
+            &uri,
+            crate::client::RequestBody::json(&node.spec)?,
+        )?;
+        exit::warn(&format!(
+            "Node {} gets the labels of {}",
+            node.description.hostname, old.description.hostname
+        ));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each saved volume is `NAME@NODE`, and so is each that a service uses now.
+    fn assign(saved: &[&str], used: &[&str]) -> Result<Vec<String>, String> {
+        let nodes = ["a", "b", "down"].map(|name| {
+            let mut node = Node {
+                id: name.into(),
+                ..Node::default()
+            };
+            node.description.hostname = name.into();
+            node.status.state = if name == "down" { "down" } else { "ready" }.into();
+            node
+        });
+        let locations = used
+            .iter()
+            .filter_map(|text| text.split_once('@'))
+            .map(|(name, node)| Location {
+                name: name.into(),
+                node_id: node.into(),
+                services: vec!["db".into()],
+                ..Location::default()
+            });
+        let volumes = saved
+            .iter()
+            .filter_map(|text| text.split_once('@'))
+            .map(|(name, node)| SavedVolume {
+                name: name.into(),
+                node: node.into(),
+                hostname: node.into(),
+                ..SavedVolume::default()
+            });
+        let swarm = Swarm {
+            nodes: &nodes,
+            locations: &locations.collect::<Vec<_>>(),
+            places: &DataPlaces::default(),
+            own_id: "a",
+            suits: &|saved, node| saved.name != "pinned" || node.id.as_str() == "b",
+        };
+        let (destinations, _) = swarm.assign(volumes.enumerate().collect())?;
+        let all = destinations.iter().flat_map(|destination| {
+            destination
+                .volumes
+                .values()
+                .map(|saved| format!("{}@{}", saved.name, destination.holder.node_id))
+        });
+        Ok(all.collect())
+    }
+
+    #[test]
+    fn data_goes_where_its_services_look_for_it() {
+        for (saved, used, expected) in [
+            (&["db@b"][..], &[][..], &["db@b"][..]),
+            (&["db@lost"], &[], &["db@a"]),
+            (&["pinned@lost"], &["pinned@a"], &["pinned@b"]),
+            (&["db@a"], &["db@b"], &["db@b"]),
+            (&["db@lost", "log@lost"], &["db@b"], &["db@b", "log@b"]),
+            (&["db@a", "db@b"], &["db@a", "db@b"], &["db@a", "db@b"]),
+            (&["db@lost", "db@a"], &[], &["db.from-lost@a", "db@a"]),
+        ] {
+            assert_eq!(assign(saved, used).unwrap(), expected, "{saved:?} {used:?}");
+        }
+        assert!(
+            assign(&["db@a"], &["db@down"])
+                .unwrap_err()
+                .contains("node rm")
+        );
+    }
+}

@@ -1,0 +1,241 @@
+//! Sends a backup's volumes to their nodes, where they wait beside the present ones.
+
+use crate::args::command::Invocation;
+use crate::client::{Client, Query, RequestBody, RequestError};
+use crate::commands::backup::source::Source;
+use crate::commands::backup::volumes::label;
+use crate::output::exit::{self, CliResult, Exit};
+use crate::output::text::printable;
+use hyper::{Method, StatusCode};
+use skep_backup::reader::Opened;
+use skep_backup::restore::{load_images, stage_query};
+use skep_backup::sections::Section;
+use skep_types::backup::{
+    REPLACE_BEGIN_PATH, REPLACE_CANCEL_PATH, REPLACE_FINISH_PATH, REPLACE_STAGE_PATH, Replacement,
+    RestoreSession,
+};
+use skep_types::volume_transfer::Holder;
+use std::time::{Duration, Instant};
+
+/// How long, and at which interval, a restore waits for a container that is being stopped.
+const STOP_TIMEOUT: Duration = Duration::from_secs(300);
+const STOP_INTERVAL: Duration = Duration::from_millis(200);
+
+/// One node's part. `session.wanted` has the volumes that it has yet to get.
+struct Part {
+    holder: Holder,
+    /// Its requests go to that node.
+    client: Client,
+    session: RestoreSession,
+    titles: Vec<String>,
+}
+
+/// Dropping it deletes what the nodes have not put in place.
+pub(super) struct Transfer<'a> {
+    inv: &'a Invocation,
+    parts: Vec<Part>,
+}
+
+pub(super) fn explain(error: RequestError) -> Exit {
+    if error.is_missing_route() {
+        Exit::failure(
+            "this node or its leader cannot take a backup's data: upgrade it to skep 0.4.0 or later",
+        )
+    } else {
+        error.into()
+    }
+}
+
+fn on_node(holder: &Holder, error: RequestError) -> Exit {
+    Exit::failure(format!(
+        "on {}: {}",
+        holder.hostname,
+        explain(error).message
+    ))
+}
+
+impl Part {
+    fn uri(&self, path: &str, query: Query) -> String {
+        query.with("session", &self.session.id).append_to(path)
+    }
+}
+
+impl<'a> Transfer<'a> {
+    /// Has each node check its part.
+    pub(super) fn begin(
+        inv: &'a Invocation,
+        replacements: Vec<(Holder, Replacement)>,
+    ) -> CliResult<Self> {
+        let mut transfer = Self {
+            inv,
+            parts: Vec::new(),
+        };
+        for (holder, replacement) in replacements {
+            let node = Some(holder.node_id.as_str()).filter(|id| !id.is_empty());
+            let client = inv.client.on_node(node);
+            let begun = client.post_as(REPLACE_BEGIN_PATH, &replacement);
+            let titles = replacement
+                .volumes
+                .values()
+                .map(|saved| printable(saved.title()).to_string());
+            transfer.parts.push(Part {
+                session: begun.map_err(|error| on_node(&holder, error))?,
+                titles: titles.collect(),
+                holder,
+                client,
+            });
+        }
+        Ok(transfer)
+    }
+
+    /// Sends the data, and with `loads_images` the images.
+    pub(super) fn send(
+        &mut self,
+        source: &Source,
+        backup: Opened,
+        loads_images: bool,
+    ) -> CliResult {
+        let sent = self.send_all(source, backup, loads_images);
+        source.meter.clone().finish();
+        sent.map_err(|Exit { message, .. }| format!("nothing was restored: {message}").into())
+    }
+
+    fn send_all(
+        &mut self,
+        source: &Source,
+        mut backup: Opened,
+        mut loads_images: bool,
+    ) -> CliResult {
+        loop {
+            let before = self.pending().len();
+            self.send_once(source, &backup, loads_images)?;
+            let pending = self.pending();
+            if pending.is_empty() {
+                return Ok(());
+            }
+            if pending.len() == before {
+                let labels: Vec<String> = pending
+                    .iter()
+                    .map(|number| label(&backup.index.volumes[*number]))
+                    .collect();
+                return Err(format!(
+                    "{} is incomplete, and lacks {}: use another backup, or name a stack that does not need that",
+                    source.path,
+                    labels.join(", ")
+                )
+                .into());
+            }
+            // One section can have the volumes of several nodes.
+            backup = source.reopen()?;
+            loads_images = false;
+        }
+    }
+
+    fn pending(&self) -> Vec<usize> {
+        self.parts
+            .iter()
+            .flat_map(|part| part.session.wanted.clone())
+            .collect()
+    }
+
+    fn send_once(&mut self, source: &Source, backup: &Opened, loads_images: bool) -> CliResult {
+        let client = &self.inv.client;
+        let index = &backup.index;
+        let show = |status: &str| source.meter.clone().set(status, source.meter.bytes(), 0);
+        while loads_images || !self.pending().is_empty() {
+            let Some(section) = backup.sections.next_section(index)? else {
+                break;
+            };
+            if section == Section::Images && loads_images {
+                show("Loading the backup's images");
+                let loaded = backup.sections.consume(|body| load_images(client, body));
+                loaded.map_err(|reason| format!("failed to load the images: {reason}"))?;
+            }
+            let mut takers = self.parts.iter_mut().filter_map(|part| {
+                let query = stage_query(&part.session.id, index, &section, &part.session.wanted)?;
+                Some((part, query))
+            });
+            let Some((part, query)) = takers.next() else {
+                continue;
+            };
+            let numbers = section
+                .numbers()
+                .iter()
+                .filter(|number| part.session.wanted.contains(number));
+            let labels: Vec<String> = numbers
+                .map(|number| label(&index.volumes[*number]))
+                .collect();
+            show(&format!(
+                "Sending {} to {}",
+                labels.join(", "),
+                part.holder.hostname
+            ));
+            let uri = format!("{REPLACE_STAGE_PATH}?{query}");
+            let sent = backup.sections.consume(|body| {
+                let response = part
+                    .client
+                    .request(Method::POST, &uri, RequestBody::Tar(body));
+                response
+                    .map(drop)
+                    .map_err(|error| on_node(&part.holder, error).message)
+            })?;
+            if sent.is_some() {
+                part.session
+                    .wanted
+                    .retain(|number| !section.numbers().contains(number));
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails unless every node could put its files in place now.
+    pub(super) fn wait_until_unused(&self) -> CliResult {
+        let began = Instant::now();
+        let mut shown = String::new();
+        for part in &self.parts {
+            let uri = part.uri(REPLACE_FINISH_PATH, Query::new().flag("check", true));
+            while let Err(error) = part.client.post_as::<Vec<String>>(&uri, &()) {
+                let is_stopping = error.status == Some(StatusCode::SERVICE_UNAVAILABLE.as_u16());
+                if !is_stopping || began.elapsed() > STOP_TIMEOUT {
+                    return Err(on_node(&part.holder, error));
+                }
+                if error.to_string() != shown {
+                    shown = error.to_string();
+                    exit::warn(&format!("Waiting: {shown}"));
+                }
+                std::thread::sleep(STOP_INTERVAL);
+            }
+        }
+        Ok(())
+    }
+
+    /// Has every node put its files in place.
+    pub(super) fn finish(mut self) -> CliResult {
+        while let Some(part) = self.parts.last() {
+            let finished = part
+                .client
+                .post_as(&part.uri(REPLACE_FINISH_PATH, Query::new()), &());
+            let notes: Vec<String> = finished.map_err(|error| on_node(&part.holder, error))?;
+            if !self.inv.flags.bool("quiet") {
+                exit::warn(&format!(
+                    "Restored {} on {}",
+                    part.titles.join(", "),
+                    part.holder.hostname
+                ));
+            }
+            notes.iter().for_each(|note| exit::warn(&printable(note)));
+            self.parts.pop();
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Transfer<'_> {
+    fn drop(&mut self) {
+        for part in &self.parts {
+            // If this fails too, the node's next restore frees the space.
+            let uri = part.uri(REPLACE_CANCEL_PATH, Query::new());
+            let _ = part.client.request(Method::POST, &uri, RequestBody::Empty);
+        }
+    }
+}

@@ -1,0 +1,230 @@
+//! Opens the backup that the user names: a file, standard input, or an extracted directory.
+
+use crate::args::command::Invocation;
+use crate::commands::bundle::passphrase;
+use crate::commands::container::pack;
+use crate::files;
+use crate::output::exit::{self, CliResult, Exit};
+use crate::output::meter::Meter;
+use serde::{Deserialize, Serialize};
+use skep_backup::reader::{Locked, Opened, SharedSections};
+use skep_backup::sections::{Index, Section, Sections};
+use skep_bundle::passphrase::Passphrase;
+use std::collections::{BTreeMap, VecDeque};
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::{Component, Path, PathBuf};
+use std::thread::JoinHandle;
+
+/// The files of an extracted directory, beside its volumes and paths.
+pub(super) const STATE_FILE: &str = "swarm.backup";
+pub(super) const IMAGES_FILE: &str = "images.tar";
+pub(super) const LISTING_FILE: &str = "index.json";
+
+/// The content of [`LISTING_FILE`]. It is written last, so only a complete directory has it.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(super) struct Extracted {
+    pub(super) has_volumes: bool,
+    pub(super) index: Index,
+    /// The directory of each volume, by its number.
+    pub(super) directories: BTreeMap<usize, String>,
+}
+
+/// Returns true if the file begins as a backup does.
+pub(crate) fn is_backup(path: &str) -> bool {
+    const MAGIC: &[u8; 12] = b"skep-backup-";
+    let mut start = [0; MAGIC.len()];
+    // Reading a pipe would take these bytes from its real reader.
+    let is_file = std::fs::metadata(path).is_ok_and(|found| found.is_file());
+    is_file
+        && File::open(path)
+            .and_then(|mut file| file.read_exact(&mut start))
+            .is_ok()
+        && start == *MAGIC
+}
+
+pub(super) struct Source {
+    pub(super) path: String,
+    passphrase: Passphrase,
+    /// It counts the bytes that are read.
+    pub(super) meter: Meter,
+}
+
+impl Source {
+    /// Prompts for the passphrase once the file is known to be a backup.
+    pub(super) fn open(
+        inv: &Invocation,
+        path: &str,
+        check: impl FnOnce() -> CliResult,
+    ) -> CliResult<(Self, Opened)> {
+        let meter = Meter::new(inv.flags.bool("quiet"));
+        let locked = lock(path, &meter)?;
+        if path == "-" && locked.has_sections() && inv.flags.str("passphrase-file").is_empty() {
+            return Err(Exit::failure(
+                "a backup on standard input needs --passphrase-file",
+            ));
+        }
+        check()?;
+        let source = Self {
+            path: path.to_owned(),
+            passphrase: passphrase::read(inv, "Passphrase of the backup: ")?,
+            meter,
+        };
+        let opened = source.unlock(locked)?;
+        Ok((source, opened))
+    }
+
+    /// Starts at the backup's first section again.
+    pub(super) fn reopen(&self) -> CliResult<Opened> {
+        if self.path == "-" {
+            return Err(Exit::failure(
+                "this restore must read the backup twice: name a file in place of -",
+            ));
+        }
+        self.unlock(lock(&self.path, &self.meter)?)
+    }
+
+    /// Only root can give files their owners, so a directory that another user wrote has lost them.
+    pub(super) fn warn_of_lost_owners(&self) {
+        let Ok(listing) = Path::new(&self.path).join(LISTING_FILE).metadata() else {
+            return;
+        };
+        if cfg!(windows) || skep_tree::Entry::of_metadata(Vec::new(), &listing).uid != 0 {
+            exit::warn(&format!(
+                "WARNING: {} was not written by root, so its files have lost their owners, and a database \
+                 may refuse them: if it does, unpack the backup again with sudo, and restore with --force",
+                self.path
+            ));
+        }
+    }
+
+    fn unlock(&self, locked: Locked) -> CliResult<Opened> {
+        let mut opened = locked.open(&self.passphrase)?;
+        let dir = Path::new(&self.path);
+        if !dir.is_dir() {
+            return Ok(opened);
+        }
+        let listing = dir.join(LISTING_FILE).display().to_string();
+        let json = files::read(&listing, skep_types::backup::VOLUME_LIST_BYTES_MAX as u64)?;
+        let extracted: Extracted = serde_json::from_slice(&json)
+            .map_err(|error| format!("{listing} is damaged: {error}"))?;
+        let mut queue = VecDeque::new();
+        for (number, relative) in &extracted.directories {
+            if !Path::new(relative)
+                .components()
+                .all(|part| matches!(part, Component::Normal(_)))
+            {
+                return Err(format!("{listing} is damaged: it names {relative:?}").into());
+            }
+            queue.push_back((Section::Tar(*number), dir.join(relative)));
+        }
+        queue.extend(
+            extracted
+                .index
+                .has_images
+                .then(|| (Section::Images, dir.join(IMAGES_FILE))),
+        );
+        let sections = DirectorySections {
+            queue,
+            current: Box::new(io::empty()),
+            packing: None,
+            failure: None,
+            meter: self.meter.clone(),
+        };
+        opened.sections = SharedSections::new(&self.path, Box::new(sections));
+        opened.index = extracted.index;
+        opened.has_volumes = extracted.has_volumes;
+        Ok(opened)
+    }
+}
+
+fn lock(path: &str, meter: &Meter) -> CliResult<Locked> {
+    let from: Box<dyn Read + Send> = if path == "-" {
+        Box::new(io::stdin())
+    } else if Path::new(path).is_dir() {
+        let state = Path::new(path).join(STATE_FILE);
+        if !state.exists() {
+            return Err(format!(
+                "{path} is no backup, and no directory into which all of one was extracted"
+            )
+            .into());
+        }
+        Box::new(files::open(&state.display().to_string())?)
+    } else {
+        Box::new(files::open(path)?)
+    };
+    Ok(Locked::read(
+        path,
+        Box::new(Metered::new(from, meter.clone())),
+    )?)
+}
+
+/// Packs each directory as the tar that an export would be.
+struct DirectorySections {
+    queue: VecDeque<(Section, PathBuf)>,
+    current: Box<dyn Read + Send>,
+    packing: Option<JoinHandle<io::Result<u64>>>,
+    /// Every later read fails too, whichever thread met the error first.
+    failure: Option<String>,
+    meter: Meter,
+}
+
+impl Read for DirectorySections {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.current.read(buffer)?;
+        self.meter.advance(count as u64);
+        if let Some(packing) = self.packing.take_if(|_| count == 0 && !buffer.is_empty()) {
+            let packed = packing
+                .join()
+                .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+            self.failure = packed.err().map(|error| error.to_string());
+        }
+        self.failure
+            .clone()
+            .map_or(Ok(count), |failure| Err(io::Error::other(failure)))
+    }
+}
+
+impl Sections for DirectorySections {
+    fn next_section(&mut self) -> io::Result<Option<Section>> {
+        // Closing the pipe ends the thread that packs a skipped section.
+        self.current = Box::new(io::empty());
+        self.packing = None;
+        let Some((section, path)) = self.queue.pop_front() else {
+            return Ok(None);
+        };
+        if section == Section::Images {
+            self.current = Box::new(File::open(path)?);
+        } else {
+            let (reader, writer) = io::pipe()?;
+            self.current = Box::new(reader);
+            self.packing = Some(std::thread::spawn(move || pack(writer, &path, ".", false)));
+        }
+        Ok(Some(section))
+    }
+
+    fn skip_rest(&mut self) -> io::Result<bool> {
+        io::copy(self, &mut io::sink()).map(|_| true)
+    }
+}
+
+/// Counts the bytes that pass.
+pub(super) struct Metered<R> {
+    from: R,
+    meter: Meter,
+}
+
+impl<R> Metered<R> {
+    pub(super) fn new(from: R, meter: Meter) -> Self {
+        Self { from, meter }
+    }
+}
+
+impl<R: Read> Read for Metered<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.from.read(buffer)?;
+        self.meter.advance(count as u64);
+        Ok(count)
+    }
+}

@@ -1,0 +1,106 @@
+//! Looks at the paths of the node in which services have data. Calls block.
+
+use super::Executor;
+use crate::volumes::transfer::check_room;
+use crate::volumes::tree_size;
+use skep_base::disk;
+use skep_base::error::{Error, Result};
+use skep_base::{files::resolve_symlinks, mount_check::Mounts};
+use skep_control::model::is_ordinary_path;
+use skep_types::backup::FoundPath;
+use std::io;
+use std::path::{Component, Path, PathBuf};
+
+impl Executor {
+    pub fn find_path(&self, path: &str) -> FoundPath {
+        let resolved = match self.resolve_data_path(path) {
+            Ok(Some(resolved)) => resolved,
+            Ok(None) => return FoundPath::NoData,
+            Err(error) => return FoundPath::Unavailable(error.message),
+        };
+        let relative = |below: &Path| {
+            let rest = below.strip_prefix(&resolved).ok()?;
+            Some(rest.to_string_lossy().into_owned()).filter(|rest| !rest.is_empty())
+        };
+        match resolved.metadata() {
+            Ok(found) if found.is_file() => FoundPath::File,
+            Ok(found) if found.is_dir() => {
+                let data_dir = resolve_symlinks(self.inner.paths.data_dir());
+                let mounts = Mounts::read();
+                let mounts = mounts
+                    .points()
+                    .filter(|point| !point.starts_with(&data_dir));
+                FoundPath::Directory {
+                    mounts: mounts.filter_map(relative).collect(),
+                    data_dir: relative(&data_dir),
+                }
+            }
+            Ok(_) => FoundPath::NoData,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => FoundPath::Missing,
+            Err(error) => FoundPath::Unavailable(disk::io_error("stat", &resolved, &error).message),
+        }
+    }
+
+    /// Returns a path without its symlinks, or `None` if it cannot be an application's data.
+    ///
+    /// # Errors
+    /// Its disk is not mounted.
+    pub(super) fn resolve_data_path(&self, path: &str) -> Result<Option<PathBuf>> {
+        let resolved = resolve_symlinks(Path::new(path));
+        let is_own = resolved.starts_with(resolve_symlinks(self.inner.paths.data_dir()));
+        let goes_up = resolved
+            .components()
+            .any(|part| part == Component::ParentDir);
+        if is_own || goes_up || !is_ordinary_path(&resolved.to_string_lossy()) {
+            return Ok(None);
+        }
+        self.inner
+            .mounts
+            .disks()
+            .check(vec![resolved.clone()], false)?;
+        Ok(Some(resolved))
+    }
+
+    /// Returns the sources by which containers can mount a path.
+    pub(super) fn aliases(&self, path: &Path) -> Vec<PathBuf> {
+        let resolved = resolve_symlinks(path);
+        let volumes = &self.inner.mounts.volumes;
+        let binding = volumes.list().into_iter().filter(|volume| {
+            let bound = volumes.bound_directory(&volume.name);
+            bound.is_some_and(|bound| resolve_symlinks(&bound).starts_with(&resolved))
+        });
+        let mut all: Vec<PathBuf> = binding.map(|volume| volumes.path(&volume.name)).collect();
+        all.extend([path.to_owned(), resolved.clone()]);
+        all
+    }
+
+    /// Fails unless the paths can be read, and a copy of them fits beside the volumes.
+    pub fn check_adoption<'a>(&self, paths: impl Iterator<Item = &'a String>) -> Result<()> {
+        let mut paths: Vec<PathBuf> = paths
+            .map(|path| resolve_symlinks(Path::new(path)))
+            .collect();
+        self.inner.mounts.disks().check(paths.clone(), false)?;
+        paths.sort();
+        paths.dedup_by(|below, above| below.starts_with(above));
+        let size_of = |path: &PathBuf| match path.metadata() {
+            Ok(found) if found.is_file() => found.len(),
+            _ => tree_size(path),
+        };
+        let bytes: u64 = paths.iter().map(size_of).sum();
+        let volumes = self.inner.paths.data_dir().join("volumes");
+        check_room(&volumes, bytes).map_err(|error| {
+            let shown: Vec<String> = paths.iter().map(|path| path.display().to_string()).collect();
+            Error::internal(format!(
+                "cannot copy the {} MB of {} into a replicated volume: {error}: free space, and deploy again",
+                bytes.div_ceil(1_000_000),
+                shown.join(" and ")
+            ))
+        })
+    }
+
+    /// Returns true once the volumes' disk is mounted, after this agent has started without it.
+    pub fn has_disk_returned(&self) -> bool {
+        let mounts = &self.inner.mounts;
+        mounts.volumes.check_disk().is_err() && mounts.disks().check_volumes().is_ok()
+    }
+}

@@ -1,0 +1,221 @@
+//! Reads a recording: the frames that a primary sends to an empty replica.
+//!
+//! Released backups hold version 1 of that protocol, so these types never change. They are the
+//! start of `skep-replica`'s, which builds only for Linux. postcard ignores what follows them.
+
+use super::tree::{Id, LinkKey, Tree};
+use super::{CheckRoom, invalid};
+use serde::Deserialize;
+use skep_tree::{Device, Entry, Kind, Time, Xattr};
+use std::collections::BTreeMap;
+use std::io::{self, BufReader, Read};
+use std::path::PathBuf;
+
+const VERSION: u32 = 1;
+const BLOCK_BYTES: usize = 4096;
+/// The most bytes of a frame's message, and of its data.
+const PART_BYTES_MAX: usize = 256 << 10;
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(serde::Serialize))]
+pub(super) enum Request {
+    Version(u32),
+    Hello(Vec<(String, Epoch)>),
+    /// Concerns the volume at this place in `Hello`.
+    Change(u8, Change),
+    Manifest,
+    Hashes,
+    Ping,
+    Freezing,
+    Commit,
+    Done,
+    GiveUp,
+}
+
+#[derive(Default, Deserialize)]
+#[cfg_attr(test, derive(serde::Serialize))]
+pub(super) struct Epoch {
+    lineage: u64,
+    _number: u64,
+    _id: u64,
+}
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(serde::Serialize))]
+pub(super) enum Change {
+    Record(Record),
+    /// The frame's data, padded with zeros to whole blocks.
+    Write {
+        id: Id,
+        offset: u64,
+    },
+    Punch {
+        id: Id,
+        offset: u64,
+        blocks: u8,
+    },
+}
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(serde::Serialize))]
+pub(super) enum Record {
+    Attributes(Id, Attributes),
+    State {
+        id: Id,
+        _identity: u64,
+        _stamp: u64,
+        size: u64,
+    },
+    Remove(Id),
+    Link {
+        parent: Id,
+        name: Vec<u8>,
+        child: Id,
+    },
+    Unlink(LinkKey),
+}
+
+#[derive(Default, Deserialize)]
+#[cfg_attr(test, derive(serde::Serialize))]
+pub(super) struct Attributes {
+    pub(super) mode: u16,
+    pub(super) uid: u32,
+    pub(super) gid: u32,
+    pub(super) modified: Time,
+    pub(super) device: Device,
+    pub(super) target: Vec<u8>,
+    pub(super) xattrs: Vec<Xattr>,
+}
+
+impl Attributes {
+    fn into_entry(self) -> Entry {
+        // These are the values of Linux's `S_IFMT`.
+        let kind = match self.mode >> 12 {
+            0o01 => Kind::Fifo,
+            0o02 => Kind::CharDevice,
+            0o04 => Kind::Directory,
+            0o06 => Kind::BlockDevice,
+            0o10 => Kind::File,
+            0o12 => Kind::Symlink,
+            _ => Kind::Socket,
+        };
+        Entry {
+            kind,
+            link: self.target,
+            mode: u32::from(self.mode) & 0o7777,
+            uid: self.uid,
+            gid: self.gid,
+            mtime: self.modified,
+            device: Some(self.device),
+            xattrs: self.xattrs,
+            ..Entry::default()
+        }
+    }
+}
+
+struct Frames<'a> {
+    input: BufReader<&'a mut dyn Read>,
+    message: Vec<u8>,
+    data: Vec<u8>,
+}
+
+impl Frames<'_> {
+    fn next(&mut self) -> io::Result<Request> {
+        loop {
+            let mut lengths = [[0; 4]; 2];
+            self.input.read_exact(lengths.as_flattened_mut())?;
+            for (length, part) in lengths.into_iter().zip([&mut self.message, &mut self.data]) {
+                let length = u32::from_le_bytes(length) as usize;
+                if length > PART_BYTES_MAX {
+                    return Err(invalid("a frame of the recording is too long"));
+                }
+                part.resize(length, 0);
+                self.input.read_exact(part)?;
+            }
+            // A keep-alive has no message.
+            if !self.message.is_empty() {
+                let request = postcard::from_bytes(&self.message);
+                return request.map_err(|_| invalid("a frame of the recording is malformed"));
+            }
+        }
+    }
+}
+
+/// Returns the volumes as they were at the recording's instant.
+pub(super) fn read<'a>(
+    input: &mut dyn Read,
+    targets: &BTreeMap<String, PathBuf>,
+    check_room: CheckRoom<'a>,
+) -> io::Result<Vec<(String, Tree<'a>)>> {
+    let mut frames = Frames {
+        input: BufReader::new(input),
+        message: Vec::new(),
+        data: Vec::new(),
+    };
+    let opening = [frames.next()?, frames.next()?];
+    let [Request::Version(VERSION), Request::Hello(volumes)] = opening else {
+        return Err(invalid(
+            "the recording has an unknown version: use a newer skep",
+        ));
+    };
+    let mut trees = Vec::new();
+    for (name, epoch) in volumes {
+        let target = targets.get(&name).map(PathBuf::as_path);
+        trees.push((name, Tree::new(epoch.lineage, target, check_room)?));
+    }
+    if !targets
+        .keys()
+        .all(|wanted| wanted == super::LEDGERS || trees.iter().any(|(name, _)| name == wanted))
+    {
+        return Err(invalid(
+            "the recording lacks a volume that the backup lists",
+        ));
+    }
+    let mut is_committed = false;
+    loop {
+        match frames.next()? {
+            Request::Change(place, change) if !is_committed => {
+                let (_, tree) = trees
+                    .get_mut(usize::from(place))
+                    .ok_or_else(|| invalid("the recording changes an unknown volume"))?;
+                apply(tree, change, &frames.data)?;
+            }
+            Request::Manifest | Request::Hashes | Request::Ping | Request::Freezing => {}
+            Request::Commit => is_committed = true,
+            Request::Done if is_committed => return Ok(trees),
+            _ => return Err(invalid("the recording has no complete instant")),
+        }
+    }
+}
+
+fn apply(tree: &mut Tree<'_>, change: Change, data: &[u8]) -> io::Result<()> {
+    match change {
+        Change::Write { id, offset } => {
+            // Zeros beyond the file's end need no write, and most files end within their last block.
+            let padded = data.len().next_multiple_of(BLOCK_BYTES);
+            tree.clear(
+                id,
+                offset.saturating_add(data.len() as u64),
+                padded - data.len(),
+            )?;
+            tree.write(id, offset, data)
+        }
+        Change::Punch { id, offset, blocks } => {
+            tree.clear(id, offset, usize::from(blocks) * BLOCK_BYTES)
+        }
+        Change::Record(Record::Attributes(id, attributes)) => {
+            tree.set_entry(id, attributes.into_entry())
+        }
+        Change::Record(Record::State { id, size, .. }) => tree.set_size(id, size),
+        Change::Record(Record::Remove(id)) => tree.remove(id),
+        Change::Record(Record::Link {
+            parent,
+            name,
+            child,
+        }) => tree.link(parent, name, child),
+        Change::Record(Record::Unlink(key)) => {
+            tree.unlink(&key);
+            Ok(())
+        }
+    }
+}

@@ -1,0 +1,271 @@
+//! Which restore point belongs to which attempt at a release. A revision's number does not show that,
+//! because a release that is tried again has the same one.
+
+use super::{ReleaseStep, RestorePoint, point_of_revision};
+use crate::model::WallTime;
+use serde::{Deserialize, Serialize};
+
+/// The attempts that one volume remembers. A stack keeps fewer revisions.
+const ATTEMPTS_MAX: usize = 24;
+/// After this long, the data that a failed release has left may well have served its owner.
+const RETRY_SECONDS_MAX: i64 = 24 * 3_600;
+
+/// A change of what a volume's services run.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ReleaseAttempt {
+    /// The stack's revisions before and after it. They are equal for a change by hand.
+    pub from: u64,
+    pub to: u64,
+    /// The name of the point from just before it.
+    pub point: String,
+    /// Why it has no point.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub missed: Option<String>,
+    /// It rolled a failed release back, and left the data as that release had changed it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_failed_data: bool,
+}
+
+/// A volume's latest attempts, the oldest first. Raft holds it under the volume's name.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ReleaseLog {
+    pub attempts: Vec<ReleaseAttempt>,
+}
+
+impl ReleaseLog {
+    pub(crate) fn push(&mut self, attempt: ReleaseAttempt) {
+        self.attempts.push(attempt);
+        let excess = self.attempts.len().saturating_sub(ATTEMPTS_MAX);
+        self.attempts.drain(..excess);
+    }
+
+    /// Returns the attempts that a return to revision `target` must undo, the oldest first. There
+    /// are several if a release failed, was rolled back without its data, and another followed.
+    fn to_undo(&self, target: u64, undoes_change_by_hand: bool) -> Vec<&ReleaseAttempt> {
+        let latest_first = self.attempts.iter().rev();
+        if undoes_change_by_hand {
+            // The rollback undoes all changes since the deploy, so the first of them counts.
+            let by_hand = latest_first.take_while(|step| step.from == target && step.to == target);
+            return by_hand.last().into_iter().collect();
+        }
+        let mut found = Vec::new();
+        for step in latest_first.filter(|step| step.from != step.to) {
+            if step.from == target {
+                found.insert(0, step);
+            } else if step.to == target && !step.keeps_failed_data && !found.is_empty() {
+                break;
+            }
+        }
+        found
+    }
+}
+
+/// One volume's part in a rollback with data.
+pub struct Rollback<'a> {
+    pub step: &'a ReleaseStep,
+    pub is_by_hand: bool,
+    pub volume: &'a str,
+    /// It only decides whether the owner must choose.
+    pub now: WallTime,
+}
+
+#[derive(Debug)]
+pub struct PointChoice<'a> {
+    pub point: &'a RestorePoint,
+    /// What the owner should know about it.
+    pub note: Option<String>,
+}
+
+impl Rollback<'_> {
+    /// Chooses among the volume's `points`, unless the owner has `named` one.
+    ///
+    /// # Errors
+    /// The release has no point, or only the owner can decide which is right. The text has the commands.
+    pub fn choose<'a>(
+        &self,
+        points: &'a [RestorePoint],
+        log: &ReleaseLog,
+        named: &str,
+    ) -> Result<PointChoice<'a>, String> {
+        let volume = self.volume;
+        let ReleaseStep {
+            stack, to: target, ..
+        } = self.step;
+        let find = |name: &str| points.iter().find(|point| point.label.name == name);
+        let plain = |point| PointChoice { point, note: None };
+        if !named.is_empty() {
+            let unknown = || {
+                format!(
+                    "volume {volume} has no restore point {named:?}: see `skep volume points {volume}`"
+                )
+            };
+            return find(named).map(plain).ok_or_else(unknown);
+        }
+        let lacking = |reason: &str| {
+            format!(
+                "volume {volume} has no restore point from the end of revision {target}{reason}, so nothing \
+                 was changed: choose another of `skep volume points {volume}` with --point, restore a \
+                 backup, or roll back without --with-data"
+            )
+        };
+        let attempts = log.to_undo(*target, self.is_by_hand);
+        let Some((last, earlier)) = attempts.split_last() else {
+            let found = point_of_revision(points, stack, *target, self.is_by_hand);
+            return found.map(plain).ok_or_else(|| lacking(""));
+        };
+        let point_of =
+            |attempt: &ReleaseAttempt| find(&attempt.point).filter(|_| attempt.missed.is_none());
+        let command = |point: &RestorePoint| {
+            format!(
+                "`skep stack rollback --with-data --point {} {stack} {target}`",
+                point.label.name
+            )
+        };
+        let Some(first) = earlier.first() else {
+            let reason = last.missed.as_ref().map(|reason| format!(" ({reason})"));
+            return point_of(last)
+                .map(plain)
+                .ok_or_else(|| lacking(&reason.unwrap_or_default()));
+        };
+        let is_retry = |point: &&RestorePoint| {
+            earlier.iter().all(|attempt| attempt.to == last.to)
+                && self.now.seconds() - point.created_at.seconds() < RETRY_SECONDS_MAX
+        };
+        if let Some(point) = point_of(first).filter(is_retry) {
+            let other = point_of(last).map(|later| {
+                format!(
+                    " For the data from before the last one, run {}.",
+                    command(later)
+                )
+            });
+            let note = format!(
+                "Revision {} was tried {} times, and the first attempt may have changed the data. So this is \
+                 the data from before that one, and it lacks all later writes.{}",
+                last.to,
+                attempts.len(),
+                other.unwrap_or_default()
+            );
+            return Ok(PointChoice {
+                point,
+                note: Some(note),
+            });
+        }
+        let options = attempts.iter().filter_map(|attempt| {
+            let point = point_of(attempt)?;
+            Some(format!(
+                "\n  before revision {}, at {}: {}",
+                attempt.to,
+                point.created_at,
+                command(point)
+            ))
+        });
+        let options: String = options.collect();
+        if options.is_empty() {
+            return Err(lacking(""));
+        }
+        Err(format!(
+            "nothing was changed, because revision {} failed before the latest release, and may have changed \
+             volume {volume} too. An earlier point lacks the later writes. Choose one:{options}",
+            first.to
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::PointLabel;
+    use super::*;
+
+    /// Each step is `FROM>TO`, with `!` for a rollback that keeps a failed release's data, or `?` for
+    /// one without a point. Its place names its point.
+    fn log_of(steps: &str) -> ReleaseLog {
+        let mut log = ReleaseLog::default();
+        for (place, step) in steps.split(' ').enumerate() {
+            let (from, to) = step.trim_end_matches(['!', '?']).split_once('>').unwrap();
+            log.push(ReleaseAttempt {
+                from: from.parse().unwrap(),
+                to: to.parse().unwrap(),
+                point: place.to_string(),
+                missed: step.ends_with('?').then(|| "full".into()),
+                keeps_failed_data: step.ends_with('!'),
+            });
+        }
+        log
+    }
+
+    fn points_to_undo(steps: &str, target: u64, is_by_hand: bool) -> Vec<String> {
+        let log = log_of(steps);
+        let found = log.to_undo(target, is_by_hand).into_iter();
+        found.map(|attempt| attempt.point.clone()).collect()
+    }
+
+    #[test]
+    fn a_rollback_undoes_every_attempt_since_its_revision_had_sound_data() {
+        for (steps, target, is_by_hand, expected) in [
+            ("1>2", 1, false, &["0"][..]),
+            ("1>2 2>1!", 1, false, &["0"]),
+            ("1>2 2>1! 1>2 2>1!", 1, false, &["0", "2"]),
+            ("1>2 2>1! 1>1 1>3 3>1!", 1, false, &["0", "3"]),
+            ("1>2 2>1 1>3", 1, false, &["2"]),
+            ("1>2 2>1! 1>3 3>4", 3, false, &["3"]),
+            ("1>2 2>3 3>1!", 1, false, &["0"]),
+            ("1>2 2>1", 2, false, &["1"]),
+            ("1>2 2>2 2>2", 2, true, &["1"]),
+            ("1>2", 2, false, &[]),
+        ] {
+            assert_eq!(
+                points_to_undo(steps, target, is_by_hand),
+                expected,
+                "{steps}"
+            );
+        }
+    }
+
+    #[test]
+    fn no_other_attempts_point_stands_in_without_the_owners_choice() {
+        let step = ReleaseStep {
+            stack: "shop".into(),
+            from: 2,
+            to: 1,
+        };
+        let points = ["0", "1", "2"].map(|name| RestorePoint {
+            label: PointLabel {
+                name: name.into(),
+                ..PointLabel::default()
+            },
+            created_at: WallTime(1),
+            ..RestorePoint::default()
+        });
+        let next_week = WallTime(7 * RETRY_SECONDS_MAX * 1_000_000_000);
+        for (steps, now, named, expected) in [
+            ("1>2 2>1 1>3", WallTime(2), "", Ok("2")),
+            ("1>2 2>1 1>3?", WallTime(2), "", Err("(full)")),
+            ("1>2 2>1! 1>2", WallTime(2), "", Ok("0")),
+            ("1>2 2>1! 1>2", WallTime(2), "2", Ok("2")),
+            ("1>2 2>1! 1>2", next_week, "", Err("--point 0 shop 1")),
+            ("1>2? 2>1! 1>2", WallTime(2), "", Err("--point 2 shop 1")),
+            ("1>2 2>1! 1>3", WallTime(2), "", Err("--point 2 shop 1")),
+        ] {
+            let rollback = Rollback {
+                step: &step,
+                is_by_hand: false,
+                volume: "data",
+                now,
+            };
+            match (rollback.choose(&points, &log_of(steps), named), expected) {
+                (Ok(choice), Ok(name)) => assert_eq!(choice.point.label.name, name, "{steps}"),
+                (Err(refusal), Err(part)) => assert!(refusal.contains(part), "{steps}: {refusal}"),
+                (chosen, _) => panic!("{steps}: {chosen:?}"),
+            }
+        }
+    }
+
+    #[test]
+    fn the_stored_form_stays_readable() {
+        let stored = r#"{"attempts":[{"from":2,"to":1,"point":"p","missed":"full","keeps_failed_data":true}]}"#;
+        let log: ReleaseLog = serde_json::from_str(stored).unwrap();
+        assert_eq!(serde_json::to_string(&log).unwrap(), stored);
+    }
+}

@@ -1,0 +1,97 @@
+//! Warns of a release that will have no restore point, or only one on the primary's own card. The
+//! reply to the deploy has these, so the owner reads them before any task changes.
+
+use super::*;
+use crate::model::replication::{keeps_volumes, replicate_options};
+use crate::model::stack::{ServiceAction, StackDeploy, StackReport};
+
+/// Returns the warnings for a deploy that the leader has accepted with this `report`.
+pub(crate) fn release_warnings(
+    input: PlanInput<'_>,
+    deploy: &StackDeploy,
+    report: &StackReport,
+) -> Vec<String> {
+    let state = input.state;
+    let stack = &deploy.stack;
+    let has_action = |action| report.changes.iter().any(|change| change.action == action);
+    let replaces_tasks = has_action(ServiceAction::Recreate);
+    if !replaces_tasks && !has_action(ServiceAction::Create) {
+        return Vec::new();
+    }
+    let mut warnings = Vec::new();
+    let mut replicating = deploy
+        .services
+        .iter()
+        .filter(|spec| replicate_options(&spec.labels).is_some());
+    if state.nodes().nth(1).is_none() && replicating.next().is_some() {
+        warnings.push(format!(
+            "With one node, the data of {stack} has no replica, and its restore points die with that \
+             node's card: back it up too."
+        ));
+    }
+    if replaces_tasks {
+        warnings.extend(unreplicated(state, deploy).into_iter().map(|name| {
+            format!("WARNING: this release has no restore point of volume {name}, which is not replicated yet")
+        }));
+    }
+    let records = state.records::<ReplicatedVolume>();
+    let records = records.filter(|(_, record)| !record.is_removed && record.origin.is_none());
+    for group in Group::all(state, records.collect()) {
+        let mut stacks = group
+            .users
+            .iter()
+            .filter_map(|user| user.service.spec.labels.get(STACK_LABEL));
+        if stacks.any(|own| own == stack) {
+            warnings.extend(group_warning(input, &group));
+        }
+    }
+    warnings
+}
+
+/// Returns the local volumes with data that this deploy makes replicated ones.
+fn unreplicated(state: &State, deploy: &StackDeploy) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    for spec in &deploy.services {
+        let requested = local_mounts(&spec.task_template);
+        let requested = requested.filter(|mount| Options::requested(spec, Some(mount)).is_some());
+        names.extend(requested.map(|mount| mount.source.as_str()));
+        if keeps_volumes(&spec.labels) && Options::requested(spec, None).is_some() {
+            names.extend(volumes::data::all_kept_volumes(state, &spec.name));
+        }
+    }
+    let local = names.into_iter().filter(|name| {
+        state.replicated_volume(name).is_none() && volumes::data::holder(state, name).is_some()
+    });
+    local.map(str::to_owned).collect()
+}
+
+fn group_warning(input: PlanInput<'_>, group: &Group<'_>) -> Option<String> {
+    let record = group.first();
+    let policy: PointPolicy = input.state.record(group.name()).unwrap_or_default();
+    if policy.keep_ms == Some(0) {
+        return None;
+    }
+    let names: Vec<&str> = group.volumes.iter().map(|(name, _)| *name).collect();
+    let names = names.join(", ");
+    let host = &record.primary_name;
+    if let Some(obstacle) = points::obstacle(input, group) {
+        return Some(format!(
+            "WARNING: this release has no restore point of volume {names}: {obstacle}"
+        ));
+    }
+    if input.has_replica_for_point(group.name(), record) {
+        return None;
+    }
+    let notes = input.volume_notes(&record.primary, group.name());
+    if let Some(error) = notes.and_then(|notes| notes.own_points_error.as_ref()) {
+        return Some(format!(
+            "WARNING: this release may get no restore point of volume {names}: on {host}, {error}"
+        ));
+    }
+    (!policy.is_on_primary).then(|| {
+        format!(
+            "WARNING: no replica of volume {names} is available, so {host} keeps this release's \
+             restore point on its own card, if that has room"
+        )
+    })
+}

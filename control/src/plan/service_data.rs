@@ -1,0 +1,82 @@
+//! Keeps the record of where each service's data is up to date with the tasks that have started.
+
+use super::*;
+use crate::volumes::data::ServiceData;
+
+/// Records the mounts with which the latest task of each service has started.
+pub(super) fn note_starts(pass: &mut PlanPass<'_>) {
+    let input = pass.input;
+    let state = input.state;
+    for service in pass.scope.iter().filter_map(|id| state.service(id)) {
+        let spec = &service.spec;
+        // The tasks of a global service stay on their nodes, and a one-off has its service's data.
+        if spec.mode.is_global() || is_one_off(&spec.labels) {
+            continue;
+        }
+        let known: Option<ServiceData> = state.record(&spec.name);
+        let keeps_volumes = crate::model::replication::keeps_volumes(&spec.labels);
+        if known.is_none() && !keeps_volumes && !volumes::data::has_data(state, service) {
+            continue;
+        }
+        let started = latest_starts(input, service, known.as_ref());
+        let Some(latest) = started.iter().max_by_key(|task| task.born) else {
+            continue;
+        };
+        let Some(revision) = state.revision(&service.id, latest.revision) else {
+            continue;
+        };
+        let nodes = started.iter().filter_map(|task| task.node.clone());
+        let record = ServiceData::new(&spec.labels, &revision.task, nodes.collect());
+        let has_data = !record.mounts.is_empty()
+            || volumes::kept_volumes(state, service, latest.slot)
+                .next()
+                .is_some()
+            || !volume_records::reported_kept_volumes(input, service, latest).is_empty();
+        if !has_data {
+            let removal = state.remove_record::<ServiceData>(&spec.name);
+            pass.plan.changes.extend(removal);
+            continue;
+        }
+        match state.put_record(&spec.name, &record) {
+            Ok(change) => pass.plan.changes.extend(change),
+            Err(error) => log::warn!(
+                "cannot record where the data of service {} is: {}",
+                spec.name,
+                error.message
+            ),
+        }
+    }
+}
+
+/// Returns the latest task of each slot that has started.
+fn latest_starts<'a>(
+    input: PlanInput<'a>,
+    service: &'a Service,
+    known: Option<&ServiceData>,
+) -> Vec<&'a Assignment> {
+    // A new leader has no status for the tasks on a node that is down, which still has their data.
+    let is_recorded = |task: &Assignment| {
+        let both = task.node.as_ref().zip(known);
+        both.is_some_and(|(node, known)| known.nodes.contains(node)) && input.is_on_down_node(task)
+    };
+    let has_started = |task: &&Assignment| match input.observed(task) {
+        Some(observed) => observed.has_started(),
+        None => is_recorded(task),
+    };
+    let all = input.state.assignments_of(&service.id);
+    let mut started: Vec<&Assignment> = all.filter(has_started).collect();
+    started.sort_by_key(|task| (task.slot, std::cmp::Reverse(task.born)));
+    started.dedup_by_key(|task| task.slot);
+    started
+}
+
+/// Forgets the removed services whose data is gone.
+pub(super) fn review(pass: &mut PlanPass<'_>) {
+    let state = pass.input.state;
+    for name in state.record_ids::<ServiceData>(String::new()) {
+        if state.service_named(name).is_none() && ServiceData::of_removed(state, name).is_none() {
+            let removal = state.remove_record::<ServiceData>(name);
+            pass.plan.changes.extend(removal);
+        }
+    }
+}

@@ -1,0 +1,132 @@
+//! Lists the places at which services have their data, for backups and for `doctor`.
+
+use super::*;
+use crate::model::backup::DataPlace;
+use crate::model::replication::{ReleaseAttempt, ReleaseLog};
+use crate::volumes::data::{ServiceData, all_kept_volumes, has_data};
+
+impl View<'_> {
+    /// Returns each host path in which a service has data, once for each node and service. Those
+    /// of removed services are among them.
+    #[doc(hidden)]
+    pub fn data_paths(&self) -> Vec<DataPlace> {
+        data_paths(self.state)
+    }
+
+    /// Returns the volumes that a service's label excludes from backups.
+    #[doc(hidden)]
+    pub fn excluded_volumes(&self) -> BTreeSet<String> {
+        let state = self.state;
+        let mut excluded = BTreeSet::new();
+        for (service, record) in current_records(state) {
+            for target in record.no_backup.split(',').map(str::trim) {
+                let named = record.mounts.iter();
+                let named = named.filter(|mount| lists_target(target, &mount.target));
+                excluded.extend(named.map(|mount| mount.source.clone()));
+                let kept = kept_volume_name(service, 1, target);
+                let hash = kept.rsplit('.').next().unwrap_or_default();
+                let kept = all_kept_volumes(state, service).into_iter();
+                excluded.extend(kept.filter(|name| name.ends_with(hash)).map(str::to_owned));
+            }
+        }
+        // One project volume holds all paths below its top-level name, so it is excluded only if
+        // every mount of it is.
+        for (_, record) in current_records(state) {
+            for mount in record
+                .mounts
+                .iter()
+                .filter(|mount| mount.project().is_some())
+            {
+                if !lists_target(&record.no_backup, &mount.target) {
+                    excluded.remove(&mount.source);
+                }
+            }
+        }
+        excluded
+    }
+
+    /// Returns the latest release of each of the stack's replicated volumes. A rollback after a
+    /// failure is none.
+    #[doc(hidden)]
+    pub fn latest_attempts(&self, stack: &str, revision: u64) -> BTreeMap<String, ReleaseAttempt> {
+        let state = self.state;
+        if state
+            .record_ids::<ReleaseLog>(String::new())
+            .next()
+            .is_none()
+        {
+            return BTreeMap::new();
+        }
+        let volumes = self.stack_volumes(stack, revision).into_iter();
+        let attempts = volumes.filter_map(|volume| {
+            let mut attempts = state.record::<ReleaseLog>(&volume)?.attempts.into_iter();
+            Some((
+                volume,
+                attempts.rfind(|attempt| !attempt.keeps_failed_data)?,
+            ))
+        });
+        attempts.collect()
+    }
+
+    /// Returns true if a service of the stack has data that a release may change.
+    #[doc(hidden)]
+    pub fn stack_has_data(&self, stack: &str) -> bool {
+        let mut services = self.state.stack_services(stack);
+        services.any(|service| has_data(self.state, service))
+    }
+}
+
+/// Returns the record of each service that has data. It is made from the live tasks too, because a
+/// leader before 0.4.0 stores none, and none is stored for a global service.
+fn current_records(state: &State) -> Vec<(&str, ServiceData)> {
+    let mut records = Vec::new();
+    for (name, mut record) in state.records::<ServiceData>() {
+        match state.service_named(name) {
+            Some(service) => {
+                let label = service.spec.labels.get(NO_BACKUP_LABEL);
+                record.no_backup = label.cloned().unwrap_or_default();
+                records.push((name, record));
+            }
+            None => records.extend(ServiceData::of_removed(state, name).map(|left| (name, left))),
+        }
+    }
+    for service in state.services() {
+        let spec = &service.spec;
+        let mut nodes: BTreeMap<u64, BTreeSet<NodeId>> = BTreeMap::new();
+        for task in state.assignments_of(&service.id) {
+            if matches!(task.desired, TaskState::Running | TaskState::Complete) {
+                let known = nodes.entry(task.revision).or_default();
+                known.extend(task.node.clone());
+            }
+        }
+        for (revision, nodes) in nodes {
+            let revision = state.revision(&service.id, revision);
+            let record =
+                revision.map(|revision| ServiceData::new(&spec.labels, &revision.task, nodes));
+            records.extend(record.map(|record| (spec.name.as_str(), record)));
+        }
+    }
+    records
+}
+
+fn data_paths(state: &State) -> Vec<DataPlace> {
+    let mut places = BTreeSet::new();
+    for (service, record) in current_records(state) {
+        let nodes = record.nodes.iter().filter_map(|node| state.node(node));
+        for node in nodes {
+            for mount in &record.mounts {
+                places.extend(data_path(mount).map(|path| DataPlace {
+                    path: path.to_owned(),
+                    node: node.id.clone(),
+                    hostname: node.description.hostname.clone(),
+                    service: service.to_owned(),
+                    stack: record.stack.clone(),
+                    volume: (mount.kind == "volume").then(|| mount.source.clone()),
+                    is_in_use: state.service_named(service).is_some(),
+                    is_excluded: lists_target(&record.no_backup, &mount.target),
+                }));
+            }
+        }
+    }
+    places.into_iter().collect()
+}

@@ -1,0 +1,166 @@
+//! The record of where a service's data is. It is kept under the service's name, so it outlasts
+//! `stack rm`.
+//!
+//! Invariant: the record changes only once a task has started with other mounts. So a release that
+//! never started, or an adoption that did not finish, leaves it at the place that has the data.
+
+use super::{VolumeRecord, kept_volumes};
+use crate::model::*;
+use crate::state::State;
+use crate::state::records::{Record, RecordKind, SERVICE_DATA};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct ServiceData {
+    /// Empty for a service outside any stack.
+    pub(crate) stack: String,
+    /// Without its tag. An image declares volumes that no spec names.
+    pub(crate) repository: String,
+    /// The mounts with data with which its latest task has started.
+    pub(crate) mounts: Vec<Mount>,
+    /// The targets of its volumes without a name, except those that only its image declares.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) anonymous_targets: Vec<String>,
+    /// The nodes on which its slots have last used the host paths among those. The nodes of a
+    /// volume are in that volume's record, because services share volumes.
+    pub(crate) nodes: BTreeSet<NodeId>,
+    /// The value of its label [`NO_BACKUP_LABEL`].
+    pub(crate) no_backup: String,
+}
+
+impl Record for ServiceData {
+    const KIND: &'static RecordKind = &SERVICE_DATA;
+}
+
+impl ServiceData {
+    /// Describes a task with this template that runs on `nodes`.
+    pub(crate) fn new(labels: &Labels, task: &TaskSpec, mut nodes: BTreeSet<NodeId>) -> Self {
+        let all = task.container_spec.mounts.iter();
+        let mut mounts: Vec<Mount> = all.filter(|mount| holds_data(mount)).cloned().collect();
+        for options in mounts
+            .iter_mut()
+            .flat_map(|mount| &mut mount.volume_options)
+        {
+            options.labels.clear();
+            // A release's new files do not move the data, and so must not rewrite the record.
+            if let Some(driver) = &mut options.driver_config {
+                driver.options.remove(PROJECT_IMAGE_OPTION);
+            }
+        }
+        if mounts.iter().all(|mount| data_path(mount).is_none()) {
+            nodes.clear();
+        }
+        let all = task.container_spec.mounts.iter();
+        let anonymous = all.filter(|mount| mount.kind == "volume" && mount.source.is_empty());
+        let label = |name: &str| labels.get(name).cloned().unwrap_or_default();
+        Self {
+            stack: label(STACK_LABEL),
+            repository: repository(&task.container_spec.image).to_owned(),
+            mounts,
+            anonymous_targets: anonymous.map(|mount| mount.target.clone()).collect(),
+            nodes,
+            no_backup: label(NO_BACKUP_LABEL),
+        }
+    }
+
+    /// Returns the record of a service that has been removed, without the data that is gone too.
+    pub(crate) fn of_removed(state: &State, name: &str) -> Option<Self> {
+        let mut record: Self = state.record(name)?;
+        record.mounts.retain(|mount| exists(state, mount));
+        let has_any = !record.mounts.is_empty() || !all_kept_volumes(state, name).is_empty();
+        (has_any && state.service_named(name).is_none()).then_some(record)
+    }
+
+    /// Returns a spec with these mounts, for the comparison with the one that replaces them.
+    pub(crate) fn to_spec(&self, name: &str) -> ServiceSpec {
+        let mut spec = ServiceSpec {
+            name: name.to_owned(),
+            ..ServiceSpec::default()
+        };
+        let container = &mut spec.task_template.container_spec;
+        container.image.clone_from(&self.repository);
+        container.mounts.clone_from(&self.mounts);
+        let anonymous = self.anonymous_targets.iter().map(|target| Mount {
+            kind: "volume".into(),
+            target: target.clone(),
+            ..Mount::default()
+        });
+        container.mounts.extend(anonymous);
+        spec
+    }
+}
+
+/// Returns true if a node is known to have what a removed service wrote to this mount.
+fn exists(state: &State, mount: &Mount) -> bool {
+    if mount.kind == "bind" {
+        let record = state.record::<HostPath>(mount.source.trim_end_matches('/'));
+        return record.is_some_and(|record| !record.nodes.is_empty());
+    }
+    holder(state, &mount.source).is_some()
+}
+
+/// Returns the node that has the latest data of a volume.
+pub(crate) fn holder<'a>(state: &'a State, volume: &str) -> Option<&'a Node> {
+    if let Some(record) = state.replicated_volume(volume) {
+        return state.node(&record.primary);
+    }
+    let record: VolumeRecord = state.record(volume)?;
+    let mut copies = record.used_copies();
+    copies.find_map(|copy| state.node(&copy.node))
+}
+
+/// Returns the volumes that nodes have named for any slot of the service with this name.
+pub(crate) fn all_kept_volumes<'a>(state: &'a State, service: &str) -> BTreeSet<&'a str> {
+    let prefix = format!("{service}.");
+    let local = state.record_ids::<VolumeRecord>(prefix.clone());
+    let replicated = state.record_ids::<replication::ReplicatedVolume>(prefix);
+    let all = local.chain(replicated);
+    all.filter(|name| is_kept_volume_of(service, name) && holder(state, name).is_some())
+        .collect()
+}
+
+/// Returns an image's name without its tag and digest.
+pub(crate) fn repository(image: &str) -> &str {
+    let name = image.split('@').next().unwrap_or_default();
+    match name.rsplit_once(':') {
+        Some((repository, tag)) if !tag.contains('/') => repository,
+        _ => name,
+    }
+}
+
+/// Returns true if the service has data that a release may change.
+pub(crate) fn has_data(state: &State, service: &Service) -> bool {
+    let mut mounts = service.spec.task_template.container_spec.mounts.iter();
+    mounts.any(holds_data) || kept_volumes(state, service, 1).next().is_some()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_stored_form_stays_readable() {
+        let stored = r#"{"stack":"shop","repository":"postgres","nodes":["a"],"no_backup":"/films",
+            "mounts":[{"Type":"bind","Source":"/srv/till","Target":"/data"}]}"#;
+        let record = ServiceData::from_bytes(stored.as_bytes()).unwrap();
+        assert_eq!(record.mounts[0].source, "/srv/till");
+        assert_eq!(record.nodes, BTreeSet::from(["a".into()]));
+        assert_eq!(
+            record.stack + &record.repository + &record.no_backup,
+            "shoppostgres/films"
+        );
+    }
+
+    #[test]
+    fn a_repository_has_no_tag_and_keeps_its_port() {
+        for image in [
+            "host:5000/db",
+            "host:5000/db:17",
+            "host:5000/db:17@sha256:ab",
+        ] {
+            assert_eq!(repository(image), "host:5000/db");
+        }
+    }
+}
