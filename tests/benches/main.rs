@@ -6,6 +6,7 @@
 
 mod address;
 mod api;
+mod backups;
 mod bundle;
 mod catalog;
 mod client;
@@ -43,7 +44,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 /// A named group of measurements that share their setup.
 type Group = (&'static str, fn(&mut Report));
 
-const GROUPS: [Group; 29] = [
+const GROUPS: [Group; 30] = [
     ("sizes", sizes::measure),
     ("start", start::measure),
     ("service", service::measure),
@@ -69,6 +70,7 @@ const GROUPS: [Group; 29] = [
     ("load", load::measure),
     ("slow", slow::measure),
     ("volumes", volumes::measure),
+    ("backups", backups::measure),
     ("requests", requests::measure),
     ("images", images::measure),
     ("crowds", full_size::measure),

@@ -59,6 +59,11 @@ pub(crate) fn anonymous(pid: u32) -> f64 {
     proc_number(pid, "smaps_rollup", "Anonymous:") / 1024.0
 }
 
+/// Like [`anonymous`], for a process that may have ended.
+pub(crate) fn anonymous_if_running(pid: u32) -> Option<f64> {
+    try_proc_number(pid, "smaps_rollup", "Anonymous:").map(|kibibytes| kibibytes / 1024.0)
+}
+
 /// Returns the bytes that a process has written to disk so far. The kernel counts entire pages, so
 /// this overestimates. `flash` measures at the device instead, but only for skep.
 pub(crate) fn bytes_written(pid: u32) -> f64 {
@@ -66,9 +71,12 @@ pub(crate) fn bytes_written(pid: u32) -> f64 {
 }
 
 fn proc_number(pid: u32, file: &str, key: &str) -> f64 {
-    let path = format!("/proc/{pid}/{file}");
-    let text = fs::read_to_string(&path).unwrap_or_default();
-    let line = text.lines().find_map(|line| line.strip_prefix(key));
-    let number = line.and_then(|line| line.split_whitespace().next()?.parse().ok());
-    number.unwrap_or_else(|| panic!("{path} has no line {key}"))
+    let number = try_proc_number(pid, file, key);
+    number.unwrap_or_else(|| panic!("/proc/{pid}/{file} has no line {key}"))
+}
+
+fn try_proc_number(pid: u32, file: &str, key: &str) -> Option<f64> {
+    let text = fs::read_to_string(format!("/proc/{pid}/{file}")).ok()?;
+    let line = text.lines().find_map(|line| line.strip_prefix(key))?;
+    line.split_whitespace().next()?.parse().ok()
 }

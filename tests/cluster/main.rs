@@ -8,6 +8,7 @@ mod apps;
 mod boards;
 mod catalog;
 mod compat;
+mod data;
 mod databases;
 mod endurance;
 mod failover;

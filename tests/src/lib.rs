@@ -49,6 +49,7 @@ mod records;
 mod runtime;
 mod seccomp;
 mod separation;
+pub mod shop;
 pub mod sites;
 pub mod soak;
 mod task;

@@ -117,6 +117,36 @@ fn a_backup_whose_images_are_cut_off_restores_without_them() {
     restore(&node, cut.to_str().unwrap(), &["--skip-images"]);
 }
 
+#[test]
+fn the_client_reads_every_version_and_restores_it_into_a_running_swarm() {
+    for fixture in [VERSION_1, VERSION_2, VERSION_3, OF_0_3_0] {
+        let node = Node::start("new");
+        let file = skep_compat::path(fixture);
+        let files = node.dir().join("files");
+        let backup = |verb: &[&str]| {
+            let args = [&["backup"], verb, &[file.to_str().unwrap()]].concat();
+            node.client_with_input(Client::Skep, &args, PASSPHRASE.as_bytes())
+        };
+        assert!(backup(&["verify"]).ok().contains("is intact"));
+        assert!(backup(&["ls", "-q"]).lines().contains(&"app"));
+        backup(&["extract", "-o", files.to_str().unwrap()]).ok();
+        skep(&node, "swarm init --advertise-addr 127.0.0.1").ok();
+        if fixture == VERSION_1 {
+            import_image(&node, 1);
+        }
+        backup(&["restore"]).ok();
+        wait_for_file(&node, "app", "/run/secrets/secret", "hunter2");
+        wait_for_file(&node, "app", "/config", "a page");
+        if [VERSION_3, OF_0_3_0].contains(&fixture) {
+            for driver in ["local", "replicated"] {
+                let extracted = fs::read_to_string(files.join("volumes").join(driver).join("file"));
+                assert_eq!(extracted.unwrap(), driver);
+                wait_for_file(&node, driver, "/volume/file", driver);
+            }
+        }
+    }
+}
+
 /// Restores a fixture, or the file at an absolute path.
 fn restore(node: &Node, file: &str, flags: &[&str]) {
     let file = skep_compat::path(file);

@@ -103,3 +103,39 @@ fn a_managers_card_lets_a_new_laptop_in_once() {
     worker.power_on();
     wait_for_report(&worker, "this node is no manager");
 }
+
+#[test]
+fn a_new_card_and_one_command_bring_the_only_board_back() {
+    let fleet = Fleet::prepare();
+    fleet.init(&["--managers=1"]).ok();
+    let lan = Arc::new(Lan::new());
+    let mut board = fleet.flash(&lan, "founder");
+    board.boot();
+    let owner = owner_of(&fleet, &lan);
+    wait("the fleet answers", || owner.run("node ls").code == 0);
+    board.load("web1");
+    owner
+        .run("service create -q --name till --mount src=sales,dst=/data web:1")
+        .ok();
+    let in_till = |board: &Node, program: &str| {
+        let id = board.skep(&["ps", "-q"]).ok().to_owned();
+        board.skep(&["exec", &id, program, "/data/sale"])
+    };
+    in_till(&board, "touch").ok();
+    fs::write(owner.laptop.path("phrase"), "correct horse").unwrap();
+    owner
+        .run("swarm backup --with-volumes --with-images --passphrase-file phrase -o site.backup")
+        .ok();
+
+    drop(board);
+    let mut board = fleet.flash(&lan, "founder");
+    board.boot();
+    wait("the new card answers", || {
+        owner.run("node ls").err.contains("skep backup restore")
+    });
+    owner
+        .run("backup restore --passphrase-file phrase site.backup")
+        .ok();
+    in_till(&board, "ls").ok();
+    owner.run("node ls").ok();
+}

@@ -1,0 +1,221 @@
+//! What a backup has, and the ways back from one.
+
+use super::*;
+use skep_tests::shop::{BACKUP, RESTORE};
+
+const KEY: &str = "--passphrase-file ../passphrase";
+
+#[test]
+fn a_backup_has_bound_paths_except_those_that_a_label_excludes() {
+    let mut shop = Shop::prepare(Place::BoundPath, false);
+    shop.project.mounts =
+        ", '/srv/films:/films', '/var/run/docker.sock:/var/run/docker.sock', '/sys/class:/leds'"
+            .into();
+    shop.project.labels = ", skep.no-backup=/films".into();
+    shop.start(1);
+    shop.in_till("echo film >/films/one; chown 999:998 /data/sales; ln -s sales /data/link");
+    let saved = shop.skep(BACKUP);
+    saved.ok();
+    assert!(saved.err.contains("Leaving out /srv/films"), "{saved}");
+    let listed = shop.skep(&format!("backup ls -q {KEY} ../site.backup"));
+    assert_eq!(listed.lines(), ["shop", "/srv/shop/data", "images"]);
+    let verified = shop.skep(&format!("backup verify {KEY} ../site.backup"));
+    assert!(verified.ok().contains("is intact"), "{verified}");
+    shop.skep(&format!(
+        "backup extract {KEY} -o ../one ../site.backup /srv/shop/data"
+    ))
+    .ok();
+    let extracted = fs::read_to_string(shop.laptop.path("one/paths/srv_shop_data/link"));
+    assert_eq!(extracted.unwrap(), "1\n2\n3\n");
+
+    shop.boards.clear();
+    shop.add_board();
+    shop.skep(RESTORE).ok();
+    shop.assert_every_sale();
+    assert_eq!(shop.in_till("stat -Lc %u:%g /data/link").trim(), "999:998");
+}
+
+#[test]
+fn a_restore_that_fails_at_any_stage_changes_nothing() {
+    let mut shop = Shop::open(1, Place::NamedVolume, false);
+    shop.in_till("dd if=/dev/urandom of=/data/photos bs=1M count=30");
+    shop.skep(BACKUP).ok();
+    let saved = shop.ledger.clone();
+    shop.sell(2);
+    let tasks = shop.skep("stack ps -q shop").ok().to_owned();
+    let whole = fs::read(shop.laptop.path("site.backup")).unwrap();
+    let mut flipped = whole.clone();
+    flipped[whole.len() / 2] ^= 1;
+    for (name, content) in [
+        ("empty", &[][..]),
+        ("head", &whole[..100]),
+        ("half", &whole[..whole.len() / 2]),
+        ("flipped", &flipped),
+    ] {
+        fs::write(shop.laptop.path(name), content).unwrap();
+        for verb in ["verify", "ls", "extract", "restore --force"] {
+            shop.skep(&format!("backup {verb} {KEY} ../{name}"))
+                .fails_with(name);
+        }
+        assert!(!shop.laptop.path(&format!("{name}.files")).exists());
+    }
+    shop.run("echo wrong | skep backup restore --force ../site.backup")
+        .fails_with("passphrase");
+    shop.skep(RESTORE).fails_with("--force");
+    shop.skep(&format!("{RESTORE} --force other"))
+        .fails_with("has no stack other");
+    shop.leave_room(0, 25);
+    shop.skep(&format!("{RESTORE} --force"))
+        .fails_with("nothing was restored");
+    shop.boards[0].free_disk();
+    shop.assert_every_sale();
+    assert_eq!(shop.skep("stack ps -q shop").ok(), tasks);
+
+    shop.skep(&format!("{RESTORE} --force shop")).ok();
+    assert_eq!(shop.sales(), saved);
+    let kept = shop.run("skep volume export shop_data.before-restore-1 | tar -xO ./sales");
+    assert_eq!(kept.lines().len(), shop.ledger.len());
+}
+
+#[test]
+fn a_lost_volume_stops_the_till_and_the_backup_until_it_is_imported() {
+    let mut shop = Shop::open(1, Place::NamedVolume, false);
+    shop.skep(BACKUP).ok();
+    let good = fs::read(shop.laptop.path("site.backup")).unwrap();
+    shop.boards[0].pull_plug();
+    fs::remove_dir_all(shop.on_card(0, "volumes/shop_data/_data")).unwrap();
+    shop.boards[0].power_on();
+    let shown = shop.wait_for_text("service ps --no-trunc shop_till", "volume import");
+    assert_eq!(shop.try_sales(), None);
+    shop.skep(BACKUP).fails_with("shop_data");
+    assert!(fs::read(shop.laptop.path("site.backup")).unwrap() == good);
+
+    let command = printed_command(&shown, "volume import");
+    shop.run(&command.replace("BACKUP", &format!("../site.backup {KEY}")))
+        .ok();
+    shop.assert_every_sale();
+}
+
+#[test]
+fn a_restored_swarm_remembers_that_the_stolen_board_has_the_key() {
+    let mut shop = Shop::open(1, Place::ProjectDirectory, true);
+    shop.skep(BACKUP).ok();
+    shop.boards.clear();
+    shop.add_board();
+    let board = &shop.boards[0];
+    let file = shop.laptop.path("site.backup").display().to_string();
+    let passphrase = shop.laptop.path("passphrase").display().to_string();
+    let restore = [
+        "swarm",
+        "init",
+        "--restore",
+        &file,
+        "--passphrase-file",
+        &passphrase,
+    ];
+    board.skep(&restore).fails_with("skep backup restore");
+    board.skep(&["swarm", "leave", "--force"]).ok();
+    board.skep(&restore).ok();
+    shop.assert_every_sale();
+    let removed = within(PATIENCE, "the stolen board is removed", || {
+        Some(board.skep(&["node", "rm", "--force", "board1"])).filter(|output| output.code == 0)
+    });
+    assert!(text(&removed).contains("ca --rotate"), "{removed}");
+}
+
+/// Deploys the stack `books`, whose service has these keys too.
+fn deploy_books(shop: &Shop, keys: &str) {
+    let file = format!(
+        "{{services: {{app: {{image: busybox, command: [sleep, 1d], stop_signal: KILL, {keys}}}}}, \
+         volumes: {{own: {{}}, shop_data: {{external: true}}}}}}"
+    );
+    fs::create_dir_all(shop.laptop.path("books")).unwrap();
+    fs::write(shop.laptop.path("books/compose.yaml"), file).unwrap();
+    shop.run("cd ../books; skep compose up -d").ok();
+}
+
+#[test]
+fn stacks_that_share_a_volume_are_one_instant_and_are_restored_apart() {
+    let mut shop = Shop::prepare(Place::NamedVolume, false);
+    shop.project.mounts = ", '/srv/receipts:/receipts'".into();
+    shop.start(1);
+    deploy_books(&shop, "volumes: ['own:/own', 'shop_data:/sales']");
+    let saved = shop.skep(BACKUP);
+    saved.ok();
+    assert_eq!(text(&saved).matches("with a pause").count(), 1, "{saved}");
+    shop.sell(2);
+    let tasks = shop.skep("stack ps -q shop").ok().to_owned();
+    let restored = shop.skep(&format!("{RESTORE} --force books"));
+    restored.ok();
+    assert!(
+        restored.err.contains("shop_data stays as it is"),
+        "{restored}"
+    );
+    assert_eq!(shop.skep("stack ps -q shop").ok(), tasks);
+    shop.assert_every_sale();
+}
+
+#[test]
+fn a_service_whose_board_is_gone_stays_stopped_until_a_restore_gives_a_new_one_its_data() {
+    let mut shop = Shop::open(1, Place::NamedVolume, false);
+    shop.add_board();
+    let keys = "volumes: ['own:/own'], deploy: {placement: {constraints: [node.hostname!=board1, node.hostname!=board3]}}";
+    deploy_books(&shop, keys);
+    shop.run("cd ../books; skep compose exec -T app touch /own/entry")
+        .ok();
+    shop.skep(BACKUP).ok();
+    shop.boards.clear();
+    shop.add_board();
+    shop.skep(RESTORE).fails_with("books_app stays stopped");
+    shop.assert_every_sale();
+    shop.add_board();
+    shop.skep(&format!("{RESTORE} --force books")).ok();
+    shop.run("cd ../books; skep compose exec -T app ls /own/entry")
+        .ok();
+}
+
+#[test]
+fn an_old_backup_undoes_an_adoption_and_a_rename_and_the_next_deploy_keeps_its_sales() {
+    let mut shop = Shop::open(1, Place::BoundPath, false);
+    shop.skep(BACKUP).ok();
+    let saved = shop.ledger.clone();
+    shop.project.place = Place::ProjectDirectory;
+    shop.project.is_replicated = true;
+    shop.deploy().ok();
+    shop.project.service = "register".into();
+    shop.deploy().ok();
+    shop.sell(1);
+    shop.skep(&format!("{RESTORE} --force shop")).ok();
+    shop.ledger = saved;
+    shop.sell(1);
+
+    for service in ["register", "till"] {
+        shop.project.service = service.into();
+        shop.deploy().fails_with("would start on");
+        shop.assert_every_sale();
+    }
+    let refusal = shop.deploy().fails().to_owned();
+    shop.run(&printed_command(&refusal, "volume rm")).ok();
+    shop.deploy().ok();
+    shop.assert_every_sale();
+}
+
+#[test]
+fn a_stack_returns_beside_one_that_has_its_subnet_and_also_if_it_was_down() {
+    let mut shop = Shop::open(1, Place::AnonymousVolume, false);
+    shop.skep(BACKUP).ok();
+    shop.skep("compose down").ok();
+    shop.skep(&BACKUP.replace("site.backup", "down.backup"))
+        .ok();
+    for file in ["site.backup", "down.backup"] {
+        shop.boards.clear();
+        shop.add_board();
+        let image = skep_tests::sample("busybox");
+        shop.skep(&format!("load -q -i {}", image.display())).ok();
+        shop.skep("network create -d overlay other").ok();
+        shop.skep(&format!("backup restore {KEY} ../{file} shop"))
+            .ok();
+        shop.deploy().ok();
+        shop.assert_every_sale();
+    }
+}

@@ -1,0 +1,91 @@
+//! Edits of a project that would part the till from its sales.
+
+use super::*;
+
+#[test]
+fn an_adoption_without_room_leaves_the_till_on_its_directory() {
+    let mut shop = Shop::open(1, Place::BoundPath, false);
+    shop.in_till("dd if=/dev/urandom of=/data/photos bs=1M count=50; sync /data/photos");
+    shop.leave_room(0, 40);
+    shop.project.place = Place::ProjectDirectory;
+    shop.project.is_replicated = true;
+    shop.deploy().fails_with("free");
+    shop.assert_every_sale();
+    shop.sell(2);
+
+    shop.boards[0].free_disk();
+    shop.deploy().ok();
+    shop.assert_every_sale();
+    assert!(shop.volume().starts_with("shop_"));
+}
+
+#[test]
+fn a_directory_is_adopted_after_down_too() {
+    let mut shop = Shop::open(2, Place::BoundPath, false);
+    shop.skep("compose down").ok();
+    shop.project.place = Place::ProjectDirectory;
+    shop.deploy().fails_with("/srv/shop/data");
+    shop.project.is_replicated = true;
+    shop.deploy().ok();
+    shop.assert_every_sale();
+    shop.sync();
+}
+
+#[test]
+fn a_renamed_service_gets_its_anonymous_volume_by_the_printed_command() {
+    for is_replicated in [false, true] {
+        let mut shop = Shop::open(1, Place::AnonymousVolume, is_replicated);
+        shop.project.service = "register".into();
+        let refusal = shop.deploy().fails().to_owned();
+        shop.assert_every_sale();
+        shop.run(&printed_command(&refusal, "volume import")).ok();
+        shop.deploy().ok();
+        shop.assert_every_sale();
+    }
+}
+
+#[test]
+fn a_renamed_directory_gets_its_files_by_the_printed_command() {
+    let mut shop = Shop::open(1, Place::ProjectDirectory, false);
+    shop.project.directory = "db".into();
+    let refusal = shop.deploy().fails().to_owned();
+    shop.skep("compose stop").ok();
+    shop.run(&printed_command(&refusal, "volume import")).ok();
+    shop.deploy().ok();
+    shop.assert_every_sale();
+}
+
+#[test]
+fn an_option_that_an_existing_volume_lacks_is_refused() {
+    let mut shop = Shop::prepare(Place::NamedVolume, false);
+    shop.add_board();
+    let create = "volume create --driver replicated films -o max-pause";
+    shop.skep(&format!("{create}=5s")).ok();
+    shop.retry("volume ps films");
+    shop.skep(&format!("{create}=20s")).fails_with("max-pause");
+    shop.skep(&format!("{create}=5s")).ok();
+}
+
+#[test]
+fn a_dropped_services_volume_does_not_hold_up_the_others_after_down() {
+    let shop = Shop::open(1, Place::NamedVolume, false);
+    let more = shop.laptop.path("shop/compose.override.yaml");
+    let idle = "image: busybox, command: [sleep, 1d], stop_signal: KILL";
+    let web = format!("web: {{{idle}}}");
+    fs::write(
+        &more,
+        format!("services: {{{web}, cache: {{{idle}, volumes: [/cache]}}}}"),
+    )
+    .unwrap();
+    shop.deploy().ok();
+    shop.skep("compose down").ok();
+    fs::write(&more, format!("services: {{{web}}}")).unwrap();
+    let deployed = shop.deploy();
+    deployed.ok();
+    assert!(
+        deployed
+            .err
+            .contains("no service gets the data of shop_cache"),
+        "{deployed}"
+    );
+}

@@ -1,0 +1,12 @@
+//! An owner's bad days with data. A till writes numbered sales, and a ledger outside records them.
+
+mod backups;
+mod disks;
+mod edits;
+mod life;
+mod nightly;
+mod points;
+
+use skep_tests::shop::{Migration, PATIENCE, Place, Shop, printed_command, text};
+use skep_tests::within;
+use std::fs;
