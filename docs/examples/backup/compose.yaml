@@ -1,0 +1,38 @@
+# Backs the fleet up with restic every night. docs/backup.md explains the settings.
+name: backup
+
+services:
+  nightly:
+    image: restic/restic:0.18.0
+    entrypoint: [sh, /nightly.sh]
+    environment:
+      RESTIC_REPOSITORY: ${REPOSITORY:-/backup/restic}
+      RESTIC_PASSWORD_FILE: /run/secrets/passphrase
+      RESTIC_CACHE_DIR: /backup/cache
+      AWS_ACCESS_KEY_ID: ${AWS_ACCESS_KEY_ID:-}
+      AWS_SECRET_ACCESS_KEY: ${AWS_SECRET_ACCESS_KEY:-}
+      SKEP_HOST: unix:///var/run/docker.sock
+    secrets: [passphrase]
+    volumes:
+      - ./nightly.sh:/nightly.sh:ro
+      - /usr/bin/skep:/usr/bin/skep:ro
+      - /run/skep/skep.sock:/var/run/docker.sock
+      - type: bind
+        source: ${DISK:-/mnt/usb/skep}
+        target: /backup
+    deploy:
+      mode: replicated-job
+      placement:
+        constraints:
+          - node.role==manager
+          - node.hostname==${BOARD:?name the manager that has the disk}
+      restart_policy:
+        condition: none
+      labels:
+        skep.schedule: "30 3 * * *"
+        # Without this, each backup would hold all earlier ones.
+        skep.no-backup: /backup
+
+secrets:
+  passphrase:
+    file: ./passphrase

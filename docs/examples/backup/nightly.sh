@@ -1,0 +1,24 @@
+#!/bin/sh
+# Sends one backup of the fleet to restic. It fails unless that backup is complete.
+# shellcheck disable=SC3040 # The image's shell is BusyBox's, which has pipefail.
+set -eu -o pipefail
+
+# restic stores only what has changed if it gets plain files, so the backup is unpacked first.
+files=/backup/files
+remove_files() { rm -rf "$files"; }
+remove_files
+trap remove_files EXIT
+restic cat config >/dev/null 2>&1 || restic init
+
+result=complete
+skep swarm backup --with-volumes --with-images --passphrase-file "$RESTIC_PASSWORD_FILE" -o - |
+    skep backup extract --passphrase-file "$RESTIC_PASSWORD_FILE" -o "$files" - ||
+    result=partial
+# While one board is off, the data of the others is still worth keeping.
+[ -f "$files/index.json" ]
+
+# A power cut leaves a lock of the night before.
+restic unlock
+restic backup --host skep --tag "$result" "$files"
+restic forget --keep-daily 7 --keep-weekly 4 --group-by tags --prune
+[ "$result" = complete ]
