@@ -357,6 +357,8 @@ fn assign(
     });
     if volumes::is_single(group.service) {
         note_placement(pass, group.service, node);
+    } else if data::has_common_volume(pass.input.state, group.service, &task) {
+        pass.placed.insert(task.service.clone(), node.id.clone());
     }
     match created {
         Some(index) => pass.created[index] = task,
