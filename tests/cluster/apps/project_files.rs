@@ -271,6 +271,12 @@ fn no_deploy_moves_a_stack_to_other_data() {
             skep("ps -aq").out.trim().is_empty().then_some(())
         });
     };
+    let file = dir.join("compose.yaml");
+    let plain = fs::read_to_string(&file).unwrap();
+    let label = "deploy: {labels: [skep.leave-data=/data]}, volumes:";
+    fs::write(&file, plain.replace("volumes:", label)).unwrap();
+    skep("bundle create -o leaving.skep").ok();
+    fs::write(&file, plain).unwrap();
     skep("bundle create -o shop.skep").ok();
     skep("stack deploy").ok();
     prints(&cluster, "shop_app", "touch /data/in-place", "");
@@ -282,8 +288,9 @@ fn no_deploy_moves_a_stack_to_other_data() {
     );
 
     remove();
+    skep("bundle deploy shop.skep").fails_with("skep.leave-data=/data");
     assert!(
-        skep("bundle deploy shop.skep")
+        skep("bundle deploy leaving.skep")
             .exits(0)
             .err
             .contains("is new")

@@ -175,12 +175,7 @@ fn each_difference_from_the_file_is_refused_or_named() {
     owner.cluster[0].docker(&update).fails_with(refusal);
 
     owner.skep("down").ok();
-    let deployed = owner.skep(deploy);
-    let warning = format!("no service gets the data of shop_db in volume {refusal}");
-    assert!(
-        deployed.code == 0 && deployed.err.contains(&warning),
-        "{deployed}"
-    );
+    owner.skep(deploy).fails_with(refusal);
 }
 
 #[test]
