@@ -61,15 +61,17 @@ impl Planner {
         self.stale_nodes.on_change(state, change);
         self.are_volumes_stale |= matches!(change, Change::RemoveService(_));
         let record = state.record_change(change);
-        // A removed service's record lasts only as long as one of the places that it names.
+        // A removed service's record lasts only as long as one of the places that it names, and
+        // until its successor has a record.
         self.are_volumes_stale |= record.as_ref().is_some_and(|record| {
             let places = [
                 &records::VOLUME,
                 &records::HOST_PATH,
                 &records::REPLICATED_VOLUME,
             ];
-            matches!(change, Change::RemoveFile(_))
-                && places.iter().any(|kind| kind.name == record.kind.name)
+            let is_place = places.iter().any(|kind| kind.name == record.kind.name);
+            is_place && matches!(change, Change::RemoveFile(_))
+                || record.kind.name == records::SERVICE_DATA.name
         });
         if record.is_some_and(|record| record.kind.affects_plans) {
             self.settled.clear();

@@ -64,13 +64,22 @@ fn latest_starts<'a>(
     known: Option<&ServiceData>,
 ) -> Vec<&'a Assignment> {
     // A new leader has no status for the tasks on a node that is down, which still has their data.
-    let is_recorded = |task: &Assignment| {
+    let is_on_recorded_node = |task: &Assignment| {
         let both = task.node.as_ref().zip(known);
         both.is_some_and(|(node, known)| known.nodes.contains(node)) && input.is_on_down_node(task)
     };
+    // A task that waits, as for a missing disk, must not return the record to an earlier task's mounts.
+    let has_recorded_mounts = |task: &Assignment| {
+        let revision = input.state.revision(&service.id, task.revision);
+        let (Some(known), Some(node), Some(revision)) = (known, &task.node, revision) else {
+            return false;
+        };
+        let own = ServiceData::new(&service.spec.labels, &revision.task, [node.clone()].into());
+        own.mounts == known.mounts && own.nodes.is_subset(&known.nodes) && !own.mounts.is_empty()
+    };
     let has_started = |task: &&Assignment| match input.observed(task) {
-        Some(observed) => observed.has_started(),
-        None => is_recorded(task),
+        Some(observed) => observed.has_started() || has_recorded_mounts(task),
+        None => is_on_recorded_node(task) || has_recorded_mounts(task),
     };
     let all = input.state.assignments_of(&service.id);
     let mut started: Vec<&Assignment> = all.filter(has_started).collect();
@@ -79,13 +88,32 @@ fn latest_starts<'a>(
     started
 }
 
-/// Forgets the removed services whose data is gone.
+/// Forgets the removed services whose data is gone, or is now that of a service with another name.
 pub(super) fn review(pass: &mut PlanPass<'_>) {
     let state = pass.input.state;
     for name in state.record_ids::<ServiceData>(String::new()) {
-        if state.service_named(name).is_none() && ServiceData::of_removed(state, name).is_none() {
+        if state.service_named(name).is_some() {
+            continue;
+        }
+        let Some(mut record) = ServiceData::of_removed(state, name) else {
             let removal = state.remove_record::<ServiceData>(name);
             pass.plan.changes.extend(removal);
+            continue;
+        };
+        let mounts_before = record.mounts.len();
+        for service in state.stack_services(&record.stack.clone()) {
+            // A service with an older record has only shared the data, and is no successor.
+            let version = |name: &str| state.record_version::<ServiceData>(name);
+            let successor = state.record::<ServiceData>(&service.spec.name);
+            if let Some(successor) =
+                successor.filter(|_| version(&service.spec.name) > version(name))
+            {
+                record.hand_over(&successor);
+            }
+        }
+        if record.mounts.len() < mounts_before {
+            let change = state.put_record(name, &record);
+            pass.plan.changes.extend(change.ok().flatten());
         }
     }
 }

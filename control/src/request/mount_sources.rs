@@ -370,7 +370,10 @@ fn was_written(context: &Context<'_>, service: &Service, mount: &Mount) -> bool 
         let observed = context.observed.get(&task.id);
         task.node.is_some() && observed.is_none_or(|observed| observed.has_started())
     };
-    let is_recorded = context.state.record_version::<VolumeRecord>(&mount.source) > 0;
+    // After a reboot, a node reports no start for a task that waits, so only the records tell.
+    let data = context.state.record::<ServiceData>(&service.spec.name);
+    let is_recorded = data.is_some_and(|data| data.has_mount(mount))
+        || context.state.record_version::<VolumeRecord>(&mount.source) > 0;
     let tasks = context.state.assignments_of(&service.id);
     let mut tasks = tasks.filter(has_mount).peekable();
     // A service that is scaled to 0 has no task to tell.

@@ -14,6 +14,7 @@ use crate::state::State;
 use crate::state::revise::leaves_data;
 use crate::volumes::VolumeRecord;
 use crate::volumes::data::{ServiceData, all_kept_volumes, holder, repository, shell_word};
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::path::Path;
 
@@ -46,10 +47,12 @@ pub(super) fn check(
     Ok(())
 }
 
-/// Returns the stack's services that have been removed, and whose data is still there.
+/// Returns the stack's services that have been removed, and whose data is still there. The one that
+/// has started with its mounts most recently is the first.
 fn removed_services(state: &State, stack: &str) -> Vec<ServiceSpec> {
-    let names = state.record_ids::<ServiceData>(String::new());
-    let specs = names.filter_map(|name| {
+    let mut names: Vec<&str> = state.record_ids::<ServiceData>(String::new()).collect();
+    names.sort_by_key(|name| Reverse(state.record_version::<ServiceData>(name)));
+    let specs = names.into_iter().filter_map(|name| {
         let record = ServiceData::of_removed(state, name)?;
         (record.stack == stack).then(|| record.to_spec(name))
     });
@@ -194,19 +197,20 @@ pub fn check_before_older_leader(
     Ok(warnings)
 }
 
+/// `deployed` has the services that run before those that have been removed.
 fn check_names(
     stack: &str,
     deployed: &[&ServiceSpec],
     specs: &[ServiceSpec],
     existing: &BTreeSet<&str>,
 ) -> Result<Vec<String>, String> {
-    for old in deployed {
+    for (index, old) in deployed.iter().enumerate() {
         if specs.iter().all(|spec| spec.name != old.name) {
             let others: Vec<&ServiceSpec> = specs
                 .iter()
                 .filter(|spec| may_succeed(spec, old, deployed))
                 .collect();
-            check_renamed(old, &others)?;
+            check_renamed(old, &others, &deployed[..index])?;
         }
     }
     let whole = whole_project_volume(stack);
@@ -255,8 +259,13 @@ fn may_succeed(spec: &ServiceSpec, gone: &ServiceSpec, deployed: &[&ServiceSpec]
     !keeps_its_own && !mounts(gone).iter().any(has_had)
 }
 
-/// Refuses a service that has the mount of one that is gone, in its other form.
-fn check_renamed(gone: &ServiceSpec, specs: &[&ServiceSpec]) -> Result<(), String> {
+/// Refuses a service that has the mount of one that is gone, in its other form. The `later` services
+/// have had their data more recently than that one.
+fn check_renamed(
+    gone: &ServiceSpec,
+    specs: &[&ServiceSpec],
+    later: &[&ServiceSpec],
+) -> Result<(), String> {
     let stands_for = |bind: &Mount, other: &Mount| {
         bind.kind == "bind"
             && data_path(other).is_some_and(|path| Path::new(&bind.source).ends_with(path))
@@ -265,7 +274,12 @@ fn check_renamed(gone: &ServiceSpec, specs: &[&ServiceSpec]) -> Result<(), Strin
         let all = mounts(spec).iter();
         all.filter(|mount| !leaves_data(&spec.labels, &mount.target))
     });
-    for new in guarded {
+    // A service that takes a later one's mount is the successor of that one.
+    let continues_later = |new: &&Mount| {
+        let mut written = later.iter().flat_map(|spec| mounts(spec));
+        written.any(|old| !old.read_only && old.source == new.source && old.target == new.target)
+    };
+    for new in guarded.filter(|new| !continues_later(new)) {
         let mut written = mounts(gone).iter().filter(|old| !old.read_only);
         let old = written
             .find(|old| old.target == new.target && (stands_for(old, new) || stands_for(new, old)));

@@ -95,11 +95,28 @@ impl ServiceData {
     /// made again has other data.
     pub(crate) fn forget_volumes(&mut self, state: &State) {
         let is_left = |volume: &String| {
-            holder(state, volume).is_some()
+            (holder(state, volume).is_some() || state.replicated_volume(volume).is_some())
                 && self.mounts.iter().all(|mount| mount.source != *volume)
         };
         self.left_volumes.retain(is_left);
         self.newer_volumes.retain(is_left);
+    }
+
+    /// Returns true if the latest task has started with this source at this target.
+    pub(crate) fn has_mount(&self, mount: &Mount) -> bool {
+        let mut own = self.mounts.iter();
+        own.any(|own| own.source == mount.source && own.target == mount.target)
+    }
+
+    /// Forgets the mounts with which `successor` has started since, as this service under another name.
+    pub(crate) fn hand_over(&mut self, successor: &Self) {
+        let is_same_application =
+            successor.stack == self.stack && successor.repository == self.repository;
+        // The same path of another node has other data.
+        let has_same_nodes = successor.nodes.is_superset(&self.nodes);
+        if is_same_application && has_same_nodes {
+            self.mounts.retain(|mount| !successor.has_mount(mount));
+        }
     }
 
     /// Returns the record of a service that has been removed, without the data that is gone too.
@@ -138,10 +155,12 @@ fn exists(state: &State, mount: &Mount) -> bool {
     holder(state, &mount.source).is_some()
 }
 
-/// Returns the node that has the latest data of a volume.
+/// Returns the node that has the latest data of a volume. Where the primary's node has been removed,
+/// that is a replica's.
 pub(crate) fn holder<'a>(state: &'a State, volume: &str) -> Option<&'a Node> {
     if let Some(record) = state.replicated_volume(volume) {
-        return state.node(&record.primary);
+        let mut nodes = [&record.primary].into_iter().chain(&record.replicas);
+        return nodes.find_map(|node| state.node(node));
     }
     let record: VolumeRecord = state.record(volume)?;
     let mut copies = record.used_copies();
@@ -150,9 +169,14 @@ pub(crate) fn holder<'a>(state: &'a State, volume: &str) -> Option<&'a Node> {
 
 /// Returns the command that removes a volume which a service no longer mounts.
 pub(crate) fn removal_command(state: &State, service: &str, volume: &str) -> Option<String> {
-    let host = shell_word(holder(state, volume)?.display_name());
+    let is_replicated = state.replicated_volume(volume).is_some();
+    let Some(node) = holder(state, volume) else {
+        // The record of a replicated volume outlasts all of its nodes.
+        return is_replicated.then(|| format!("skep volume rm {volume}"));
+    };
+    let host = shell_word(node.display_name());
     // A replicated volume is removed from all nodes at once.
-    let scope = if state.replicated_volume(volume).is_some() {
+    let scope = if is_replicated {
         String::new()
     } else {
         format!("--node {host} ")
@@ -197,6 +221,12 @@ pub(crate) fn repository(image: &str) -> &str {
 pub(crate) fn has_data(state: &State, service: &Service) -> bool {
     let mut mounts = service.spec.task_template.container_spec.mounts.iter();
     mounts.any(holds_data) || kept_volumes(state, service, 1).next().is_some()
+}
+
+/// Returns true if the service writes to a directory of its node.
+pub(crate) fn binds_any_data(service: &Service) -> bool {
+    let mut mounts = service.spec.task_template.container_spec.mounts.iter();
+    mounts.any(binds_data)
 }
 
 #[cfg(test)]

@@ -43,3 +43,17 @@ fn the_till_opens_on_the_cards_older_copy_only_if_the_owner_chooses_that() {
     fs::write(shop.on_card(0, "srv/shop/.skep-without-disk"), "").unwrap();
     assert_eq!(shop.sales(), [1, 2, 3]);
 }
+
+#[test]
+fn a_rename_is_refused_while_the_till_waits_for_its_disk() {
+    let mut shop = Shop::prepare(Place::ProjectDirectory, true);
+    shop.has_ssd = true;
+    shop.start(1);
+    mount_disks(&mut shop.boards[0], false);
+    shop.cut_power(0);
+    shop.wait_for_text("status", "is not mounted");
+    shop.project.directory = "renamed".into();
+    shop.edit();
+    shop.skep("compose up -d --dry-run")
+        .fails_with("has its data in");
+}
