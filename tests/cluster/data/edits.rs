@@ -249,3 +249,34 @@ fn a_deploy_that_does_not_wait_names_a_file_that_it_held_back() {
         .ok();
     assert_eq!(shop.in_till("cat /till.conf"), "two");
 }
+
+#[test]
+fn the_till_follows_a_volume_that_was_imported_on_another_board() {
+    let mut shop = Shop::open(2, Place::NamedVolume, false);
+    let other = shop.boards[1 - shop.till_board()].hostname().to_owned();
+    shop.skep("compose stop").ok();
+    let copy = "skep volume export shop_data | skep volume import shop_sales -";
+    shop.run(&format!("{copy} --node {other}")).ok();
+    shop.project.directory = "sales".into();
+    shop.deploy().ok();
+    shop.assert_every_sale();
+}
+
+#[test]
+fn a_service_that_was_renamed_before_its_adoption_can_be_renamed_again() {
+    for goes_down in [false, true] {
+        let mut shop = Shop::open(1, Place::BoundPath, false);
+        shop.project.service = "register".into();
+        shop.deploy().ok();
+        shop.project.place = Place::ProjectDirectory;
+        shop.project.is_replicated = true;
+        shop.deploy().ok();
+        shop.sell(1);
+        if goes_down {
+            shop.skep("compose down").ok();
+        }
+        shop.project.service = "checkout".into();
+        shop.deploy().ok();
+        shop.assert_every_sale();
+    }
+}

@@ -68,7 +68,18 @@ pub(crate) fn ties(
                 || old.desired != TaskState::Ready
                     && input.observed(old).is_none_or(Observed::has_started)
         };
-        ties.extend(latest(&may_have_started).map(|node| (node, Tie::Own)));
+        let previous = latest(&may_have_started);
+        // A slot that has no data on its previous node follows a volume that an import or a restore
+        // has put on another, or it would start on an empty one.
+        if let Some(previous) = &previous
+            && volumes::is_single(service)
+            && !volumes::data::binds_any_data(service)
+            && !used.iter().any(|volume| has_copy(input, previous, volume))
+        {
+            let holders = used.iter().flat_map(|volume| holders_of(input, volume));
+            ties.extend(holders.map(|node| (node.id.clone(), Tie::Shared)));
+        }
+        ties.extend(previous.map(|node| (node, Tie::Own)));
     }
     for other in others
         .iter()
@@ -86,6 +97,20 @@ pub(crate) fn ties(
     }
     ties.retain(|(node, _)| state.node(node).is_some());
     ties
+}
+
+/// Returns true if the node reports a volume of this name.
+fn has_copy(input: PlanInput<'_>, node: &NodeId, volume: &TaskVolume) -> bool {
+    let storage = input.reaches.storage(node);
+    storage.is_some_and(|storage| storage.backing(&volume.name).is_some())
+}
+
+/// Returns the nodes that report the volume on their own disks, whether or not a task has used it.
+fn holders_of<'a>(input: PlanInput<'a>, volume: &TaskVolume) -> impl Iterator<Item = &'a Node> {
+    input.state.nodes().filter(move |node| {
+        let storage = input.reaches.storage(&node.id);
+        storage.and_then(|storage| storage.backing(&volume.name)) == Some(VolumeBacking::Local)
+    })
 }
 
 /// Returns true if the task must be on one node with the service's other tasks, to share a volume.
@@ -303,13 +328,14 @@ pub(super) fn wait_reason(
         .filter(|_| label_bool(&group.service.spec.labels, STICKY_LABEL) != Some(false))
     {
         let record = pass.volume(&volume.name);
+        let is_here = record.copy_on(&node.id).is_some() || has_copy(input, &node.id, volume);
+        // The deploy's guard has taken a volume that no task has used for the service's data.
+        let imported = holders_of(input, volume).filter(|_| record.copies.is_empty());
+        let used = record
+            .used_copies()
+            .filter_map(|copy| state.node(&copy.node));
+        let mut holders = used.chain(imported);
         let volume = &volume.name;
-        let is_here = record.copy_on(&node.id).is_some()
-            || input
-                .reaches
-                .storage(&node.id)
-                .is_some_and(|it| it.backing(volume).is_some());
-        let mut holders = record.used_copies().filter_map(|it| state.node(&it.node));
         // Services that are pinned to different nodes are meant to have a copy each.
         if let Some(other) = holders.find(|it| !is_here && group.requirement.may_run_on(it)) {
             return Some(format!(

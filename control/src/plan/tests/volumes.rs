@@ -114,6 +114,27 @@ fn a_failover_shows_until_the_other_copy_is_removed() {
 }
 
 #[test]
+fn a_sticky_task_does_not_start_on_an_empty_volume_while_another_node_has_an_imported_one() {
+    for keeps_former_volume in [false, true] {
+        let mut cluster = cluster_with("former");
+        make_sticky(&mut cluster);
+        cluster.set_storage(3, |storage| storage.volumes = inventory(WallTime(1)));
+        cluster.update("db", |spec| {
+            if !keeps_former_volume {
+                spec.task_template.container_spec.mounts.clear();
+            }
+            mount(spec, "data");
+        });
+        cluster.run_a_minute();
+        let record: VolumeRecord = cluster.state.record("data").unwrap_or_default();
+        let used: Vec<&str> = record.used_copies().map(|copy| &*copy.hostname).collect();
+        // With data on two nodes, it waits.
+        let expected: &[&str] = if keeps_former_volume { &[] } else { &["n0003"] };
+        assert_eq!(used, expected);
+    }
+}
+
+#[test]
 fn in_a_sticky_swarm_a_task_waits_until_it_opts_out_or_its_node_is_removed() {
     let ways_out: [fn(&mut TestCluster); 2] = [
         |it| {
