@@ -346,3 +346,39 @@ fn a_restore_founds_a_swarm_on_a_board_that_is_in_none() {
     let sales = board.skep(&["exec", "shop_till", "cat", "/data/sales"]);
     assert_eq!(sales.lines(), ["1", "2", "3"], "{sales}");
 }
+
+#[test]
+fn a_restore_takes_over_an_unused_volume_whose_primary_was_removed() {
+    let mut shop = Shop::open(2, Place::NamedVolume, true);
+    shop.sync();
+    shop.skep(BACKUP).ok();
+    let primary = shop.till_board();
+    shop.remove_dead_board(primary);
+    // While the till waits for it, the replica is the owner's to choose.
+    shop.skep(&format!("{RESTORE} --force"))
+        .fails_with("skep volume promote shop_data");
+    shop.skep("compose down").ok();
+    shop.skep(RESTORE).fails_with("--force");
+    shop.skep(&format!("{RESTORE} --force")).ok();
+    shop.assert_every_sale();
+}
+
+#[test]
+fn a_restore_makes_a_volume_anew_that_has_lost_every_copy() {
+    let mut shop = Shop::open(1, Place::NamedVolume, true);
+    shop.skep(BACKUP).ok();
+    shop.add_board();
+    shop.add_board();
+    shop.sync();
+    let listed = shop.skep("volume ps shop_data --format {{.Node}}");
+    for hostname in listed.lines() {
+        let mut boards = shop.boards.iter();
+        let number = boards.position(|board| board.hostname() == hostname);
+        shop.remove_dead_board(number.unwrap());
+    }
+    let forced = format!("{RESTORE} --force");
+    let refusal = shop.skep(&forced).fails().to_owned();
+    shop.run(&printed_command(&refusal, "service rm")).ok();
+    shop.skep(&forced).ok();
+    shop.assert_every_sale();
+}

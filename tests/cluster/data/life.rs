@@ -137,14 +137,11 @@ impl Life {
         let Some(fault) = self.fault.take() else {
             return self.shop.skep(line);
         };
-        let board = if self.random.below(3) == 0 {
-            self.random.below(self.shop.boards.len())
-        } else if self.shop.boards.len() == 1 {
-            // A new card has no till until the restore is done.
-            0
-        } else {
-            self.shop.till_board()
-        };
+        let any_board = self.random.below(self.shop.boards.len());
+        let is_elsewhere = self.random.below(3) == 0;
+        // After the loss of its board, no till may run until the restore is done.
+        let till_board = self.shop.try_till_board().filter(|_| !is_elsewhere);
+        let board = till_board.unwrap_or(any_board);
         println!("  {fault:?} on {}", self.shop.boards[board].hostname());
         self.begin_fault(fault, board);
         let mut command = self.shop.shell(&format!("exec skep {line}"));
@@ -348,31 +345,15 @@ impl Life {
         if has_replica {
             self.shop.sync();
         }
-        let dead = self.shop.boards.remove(number);
-        let hostname = dead.hostname().to_owned();
-        println!("  {hostname} dies");
-        drop(dead);
-        match &self.shop.boards[..] {
-            [] => {
-                self.shop.add_board();
-                return self.restore(RESTORE);
-            }
-            [survivor] => drop(
-                survivor
-                    .skep(&["swarm", "init", "--force-new-cluster"])
-                    .ok(),
-            ),
-            _ => {}
+        let hostname = self.shop.lose_board(number);
+        if self.shop.boards.is_empty() {
+            self.shop.add_board();
+            return self.restore(RESTORE);
         }
-        self.shop.wait_for_text(
-            "node ls --format {{.Hostname}}:{{.Status}}",
-            &format!("{hostname}:Down"),
-        );
         if had_till && has_replica {
             self.shop.retry(&format!("volume promote --force {volume}"));
         }
-        self.shop.retry(&format!("node demote {hostname}"));
-        let removed = text(&self.shop.retry(&format!("node rm --force {hostname}")));
+        let removed = self.shop.remove_node(&hostname);
         self.shop.add_board();
         if had_till && !has_replica {
             let command = printed_command(&removed, "backup restore");

@@ -308,6 +308,41 @@ impl Shop {
         number
     }
 
+    /// Like `till_board`, if a till runs now.
+    pub fn try_till_board(&self) -> Option<usize> {
+        self.tills().pop().map(|(number, _)| number)
+    }
+
+    /// Removes a board whose card has died from the swarm, and returns what `node rm` has printed.
+    pub fn remove_dead_board(&mut self, number: usize) -> String {
+        let hostname = self.lose_board(number);
+        self.remove_node(&hostname)
+    }
+
+    /// Lets a board's card die, waits until the others know it, and returns its hostname.
+    pub fn lose_board(&mut self, number: usize) -> String {
+        let dead = self.boards.remove(number);
+        let hostname = dead.hostname().to_owned();
+        println!("  {hostname} dies");
+        drop(dead);
+        if let [survivor] = &self.boards[..] {
+            survivor
+                .skep(&["swarm", "init", "--force-new-cluster"])
+                .ok();
+        }
+        if !self.boards.is_empty() {
+            let listing = "node ls --format {{.Hostname}}:{{.Status}}";
+            self.wait_for_text(listing, &format!("{hostname}:Down"));
+        }
+        hostname
+    }
+
+    /// Returns what `node rm` has printed.
+    pub fn remove_node(&self, hostname: &str) -> String {
+        self.retry(&format!("node demote {hostname}"));
+        text(&self.retry(&format!("node rm --force {hostname}")))
+    }
+
     /// Runs a script in the till, if one runs.
     pub fn try_in_till(&self, script: &str) -> Option<String> {
         let (number, id) = self.tills().pop()?;

@@ -271,7 +271,8 @@ pub(super) fn print_trouble(client: &Client, nodes: &[Node], rows_max: usize) ->
     }
     // Such as a bundle that the founder could not deploy, but not the limits that its kernel lacks.
     let info: Info = client.get_as("/info")?;
-    for warning in info.warnings.iter().filter(|it| !it.ends_with(" support")) {
+    let warnings = info.warnings.iter();
+    for warning in warnings.filter(|warning| !warning.ends_with(" support")) {
         text += &format!("\n{warning}");
     }
     // Without a leader, each of those checks would only wait for one.

@@ -10,8 +10,8 @@ use crate::output::meter::Meter;
 use crate::output::text::printable;
 use hyper::Method;
 use skep_backup::sections::{Index, Section, SectionWriter};
-use skep_control::model::STACK_LABEL;
 use skep_control::model::backup::SavedVolume;
+use skep_control::model::{STACK_LABEL, ServiceSpec};
 use skep_types::backup::{INVENTORY_PATH, Inventory, RECORDING_PATH};
 use skep_types::service::Service;
 use skep_types::volume::LOCATIONS_PATH;
@@ -56,18 +56,27 @@ pub(super) fn list(inv: &Invocation) -> CliResult<Inventory> {
     })
 }
 
+/// Returns the stacks that own one of the `volumes`, and have none of the `deployed` services.
+pub(super) fn down_stacks<'a, 'b>(
+    volumes: impl Iterator<Item = &'a SavedVolume>,
+    deployed: impl Iterator<Item = &'b ServiceSpec>,
+) -> BTreeSet<&'a String> {
+    let mut stacks: BTreeSet<&String> = volumes
+        .filter_map(|volume| volume.labels.get(STACK_LABEL))
+        .collect();
+    for stack in deployed.filter_map(|spec| spec.labels.get(STACK_LABEL)) {
+        stacks.remove(stack);
+    }
+    stacks
+}
+
 /// Warns of the stacks that are down. The swarm has forgotten their services and images, and the
 /// owner must not take the backup for all that a new card needs.
 pub(super) fn warn_of_down_stacks(inv: &Invocation, inventory: &Inventory) -> CliResult {
     let services: Vec<Service> = inv.client.get_as("/services")?;
-    let labels = inventory.volumes.iter().map(|listed| &listed.volume.labels);
-    let mut stacks: BTreeSet<&String> = labels
-        .filter_map(|labels| labels.get(STACK_LABEL))
-        .collect();
-    for service in &services {
-        stacks.retain(|stack| service.spec.labels.get(STACK_LABEL) != Some(stack));
-    }
-    for stack in stacks {
+    let volumes = inventory.volumes.iter().map(|listed| &listed.volume);
+    let deployed = services.iter().map(|service| &service.spec);
+    for stack in down_stacks(volumes, deployed) {
         exit::warn(&format!(
             "WARNING: stack {} is not deployed, so the backup has its data, but neither its services nor its images",
             printable(stack)

@@ -1,15 +1,16 @@
 //! `backup restore`, and `volume import` from a backup.
 //!
-//! Invariant: no service stops and no file changes until every node has all that it is to get.
+//! Invariant: no service stops and no file is replaced until every node has all that it is to get.
 
 mod applications;
 mod destinations;
+mod lost_primaries;
 mod placement;
 mod transfer;
 
 use super::contents::decode;
 use super::source::Source;
-use super::volumes::label;
+use super::volumes::{down_stacks, label};
 use crate::args::command::Invocation;
 use crate::client::{fleets, host::Host};
 use crate::commands::compose::deploy::target;
@@ -23,7 +24,7 @@ use skep_control::model::backup::SavedVolume;
 use skep_control::state::Application;
 use skep_types::backup::{DATA_PATH, DataPlaces, Replacement};
 use skep_types::volume_transfer::Holder;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use transfer::Transfer;
 
 pub(super) fn run(inv: &Invocation) -> CliResult {
@@ -49,6 +50,7 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
         applications.refuse_existing()?;
     }
     applications.leave_others_data(&mut volumes);
+    lost_primaries::replace(inv, &nodes, &volumes.values().collect::<Vec<_>>())?;
     let placement = Placement {
         specs: applications.specs().cloned().collect(),
         backup: state.state(),
@@ -149,15 +151,8 @@ fn name_down_stacks(chosen: &[Application], volumes: &BTreeMap<usize, SavedVolum
     let unowned = volumes
         .values()
         .filter(|saved| !chosen.iter().any(|application| application.owns(saved)));
-    let mut stacks: BTreeSet<&String> = unowned
-        .filter_map(|saved| saved.labels.get(STACK_LABEL))
-        .collect();
-    stacks.retain(|stack| {
-        chosen
-            .iter()
-            .all(|application| application.stack != **stack)
-    });
-    for stack in &stacks {
+    let deployed = chosen.iter().flat_map(|application| &application.services);
+    for stack in down_stacks(unowned, deployed) {
         exit::warn(&format!(
             "Stack {} was not deployed when the backup was made, so only its data is restored: deploy it afterwards.",
             printable(stack)

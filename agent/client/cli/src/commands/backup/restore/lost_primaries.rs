@@ -1,0 +1,106 @@
+//! Frees the replicated volumes whose primary was on a node that has been removed. No node can take
+//! the backup's files for such a volume.
+
+use crate::args::command::Invocation;
+use crate::commands::volume_copies;
+use crate::output::exit::{self, CliResult};
+use skep_control::model::backup::SavedVolume;
+use skep_control::model::replication::{CopyState, VolumeReply, VolumeRequest, VolumeStatus};
+use skep_control::state::uses_saved;
+use skep_types::node::Node;
+use skep_types::replication::PATH;
+use skep_types::service::Service;
+use std::time::{Duration, Instant};
+
+/// How long, and at which interval, the restore waits for the nodes to follow the leader.
+const TIMEOUT: Duration = Duration::from_secs(60);
+const INTERVAL: Duration = Duration::from_millis(100);
+
+/// Gives each such volume among `saved` a new primary, or removes it if no copy is left.
+pub(super) fn replace(inv: &Invocation, nodes: &[Node], saved: &[&SavedVolume]) -> CliResult {
+    let services: Vec<Service> = inv.client.get_as("/services")?;
+    let mut lost = Vec::new();
+    for status in volume_copies::get(&inv.client, "")? {
+        let mut primary = status.copies.iter().take(1);
+        let is_lost = primary.any(|copy| nodes.iter().all(|node| node.id != copy.node_id));
+        let mut volumes = saved.iter().filter(|saved| saved.bound.is_none());
+        if let Some(saved) = volumes.find(|saved| is_lost && saved.name == status.name) {
+            let specs = services.iter().map(|service| &service.spec);
+            let users = specs.filter(|spec| uses_saved(spec, saved));
+            let users: Vec<&str> = users.map(|spec| spec.name.as_str()).collect();
+            check(&status, &users, inv.flags.bool("force"))?;
+            lost.push(status.name);
+        }
+    }
+    for name in &lost {
+        let Some(status) = volume_copies::get(&inv.client, name)?.pop() else {
+            continue;
+        };
+        // The promotion of one volume takes the others of its group along.
+        if status.copies.first().map(|primary| primary.state) != Some(CopyState::Lost) {
+            wait_for_primary(inv, name)?;
+        } else if has_replica(&status) {
+            exit::warn(&format!(
+                "Volume {name} has lost its primary, so its newest replica takes the backup's files."
+            ));
+            let promotion = VolumeRequest::Promote {
+                name: name.clone(),
+                node: String::new(),
+                is_dry_run: false,
+            };
+            inv.client.post_as::<VolumeReply>(PATH, &promotion)?;
+            wait_for_primary(inv, name)?;
+        } else {
+            exit::warn(&format!(
+                "Volume {name} has lost every copy, and is made anew."
+            ));
+            let removal = VolumeRequest::Remove { name: name.clone() };
+            inv.client.post_as::<VolumeReply>(PATH, &removal)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns true if a node of the swarm has, or may have, a complete replica.
+fn has_replica(status: &VolumeStatus) -> bool {
+    let mut replicas = status.copies.iter().skip(1);
+    replicas.any(|copy| !matches!(copy.state, CopyState::Lost | CopyState::Preparing))
+}
+
+/// Refuses a volume whose replica the owner must decide about.
+fn check(status: &VolumeStatus, users: &[&str], is_forced: bool) -> CliResult {
+    let name = &status.name;
+    let promotion = format!("`skep volume promote {name}`");
+    // A waiting task would start on the replica, which is usually newer than the backup.
+    let remedy = match (users.is_empty(), has_replica(status)) {
+        (false, true) => {
+            format!("{promotion} continues on its replica, and you can restore after that")
+        }
+        (false, false) => format!(
+            "no replica is left, so run `skep service rm {}`, and restore again",
+            users.join(" ")
+        ),
+        (true, true) if !is_forced => {
+            format!("{promotion} continues on its replica, and --force replaces that")
+        }
+        (true, _) => return Ok(()),
+    };
+    Err(format!(
+        "nothing was restored, because the primary of volume {name} was on a node that has been removed: {remedy}"
+    )
+    .into())
+}
+
+fn wait_for_primary(inv: &Invocation, name: &str) -> CliResult {
+    let began = Instant::now();
+    loop {
+        let mut statuses = volume_copies::get(&inv.client, name)?.into_iter();
+        let Some(reason) = statuses.find_map(|status| status.unavailable) else {
+            return Ok(());
+        };
+        if began.elapsed() > TIMEOUT {
+            return Err(format!("nothing was restored, because of volume {name}: {reason}").into());
+        }
+        std::thread::sleep(INTERVAL);
+    }
+}
