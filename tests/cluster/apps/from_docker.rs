@@ -267,3 +267,73 @@ fn ssh_reaches_skep_beside_docker_with_one_login() {
     refused.fails_with("is a Docker daemon");
     assert!(!refused.err.contains("swarm init"), "{refused}");
 }
+
+#[test]
+fn no_verb_starts_a_stopped_service_beside_dockers_writer() {
+    let board = Board::new(true);
+    board.skep("compose up -d").ok();
+    board.skep("compose stop").ok();
+    board.in_docker("-d", "sleep 1d");
+    let verbs = ["compose start", "compose restart", "compose up -d"];
+    for verb in verbs {
+        board.skep(verb).fails_with("still writes to");
+    }
+    board.dockerd.docker(&["rm", "-f", "shop-web-1"]).ok();
+    board.in_docker("--rm", "echo sold twice >/data/index.html");
+    for verb in verbs {
+        board
+            .skep(verb)
+            .fails_with("has changed since skep copied it");
+    }
+}
+
+#[test]
+fn a_dry_run_counts_an_external_volume_that_it_would_copy() {
+    let board = Board::new(true);
+    let external = PROJECT.replace("{data: {}}", "{data: {external: true, name: shop_data}}");
+    fs::write(board.project().join("compose.yaml"), external).unwrap();
+    board.skep("swarm init").ok();
+    let planned = board.skep("compose up -d --dry-run");
+    planned.ok();
+    assert!(planned.err.contains("Would copy volume"), "{planned}");
+}
+
+#[test]
+fn a_replicated_directory_goes_back_to_docker_and_returns_with_what_docker_wrote() {
+    let board = Board::new(true);
+    let config = board.project().join("config");
+    fs::write(config.join("first"), "").unwrap();
+    let replicated = format!("{PROJECT}x-skep-replicate: true\n");
+    fs::write(board.project().join("compose.yaml"), replicated).unwrap();
+    board.skep("compose up -d --wait").ok();
+    board.skep("compose exec -T web touch /config/second").ok();
+    let down = board.skep("compose down");
+    assert!(down.err.contains("./config is out of date"), "{down}");
+    let again = board.skep("compose up -d --wait");
+    assert!(again.err.contains("continues on volume"), "{again}");
+    board.skep("compose down").ok();
+
+    let volume = "shop_skep-project.config";
+    board
+        .skep(&format!("volume export {volume} -o ../config.tar"))
+        .ok();
+    fs::remove_dir_all(&config).unwrap();
+    let mut unpack = std::process::Command::new("tar");
+    run(unpack
+        .args(["-xf", "../config.tar", "./config"])
+        .current_dir(board.project()))
+    .ok();
+    board.in_docker("--rm", "touch /config/third");
+    board
+        .skep("compose up -d")
+        .fails_with(&format!("skep volume rm {volume}"));
+    board.skep(&format!("volume rm {volume}")).ok();
+    board.skep("compose up -d --wait").ok();
+    let listed = board.skep("compose exec -T web ls /config");
+    assert_eq!(listed.lines(), ["first", "second", "third"]);
+
+    fs::write(board.project().join("compose.yaml"), PROJECT).unwrap();
+    let unreplicated = board.skep("compose up -d --wait");
+    unreplicated.ok();
+    assert!(!unreplicated.err.contains("Packed"), "{unreplicated}");
+}

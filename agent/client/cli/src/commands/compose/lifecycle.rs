@@ -94,6 +94,9 @@ pub(super) fn update(
     if spec == service.spec {
         return Ok(());
     }
+    if service.spec.stopped_replicas().is_some() && spec.stopped_replicas().is_none() {
+        super::deploy::from_docker::check_before_start(inv, &spec)?;
+    }
     say(inv, &format!("{verb} service {}", spec.name));
     if !inv.flags.bool("dry-run") {
         let response = update_spec(inv, None, service, &Query::new(), &spec)?;

@@ -3,6 +3,7 @@
 //!
 //! [`skep_control::compose`] interprets the files. [`skep_project`] reads them and the environment.
 
+pub(crate) mod adoption;
 mod deploy;
 mod history;
 mod ignored;

@@ -2,18 +2,16 @@
 
 use crate::args::command::Invocation;
 use crate::client::{Query, RequestBody, host::Host};
-use crate::commands::stack::name::stack_query;
+use crate::commands::stack::adoption::adopt_in_place;
 use crate::output::exit::{self, CliResult};
 use crate::output::progress;
 use crate::sys;
 use hyper::Method;
 use skep_control::model::is_ordinary_path;
-use skep_control::model::replication::ADOPT_LABEL;
 use skep_images::bundle::ProjectImages;
 use skep_project::Project;
 use skep_project::files::{bound_directory, carry, has_content, replicates, volume_name};
 use skep_types::bundle::DirectoryIdentity;
-use skep_types::service::Service;
 use skep_types::system::Info;
 use skep_types::volume::{LOCATIONS_PATH, Location};
 use std::collections::BTreeSet;
@@ -91,50 +89,6 @@ fn should_travel(inv: &Invocation, project: &Project, stack: &str) -> CliResult<
     Ok(!volumes.is_empty())
 }
 
-/// Has the node copy the directories that a replicated project writes to, if they are its own. They
-/// may be large and in use, so they are not packed.
-fn adopt_in_place(inv: &Invocation, project: &mut Project, stack: &str) -> CliResult {
-    if !replicates(project) || !node_sees(inv, &project.dir)? {
-        return Ok(());
-    }
-    let deployed: Vec<Service> = inv
-        .client
-        .get_as(&stack_query(stack).append_to("/services"))?;
-    let has_adopted = deployed
-        .iter()
-        .any(|service| service.spec.labels.contains_key(ADOPT_LABEL));
-    // Its files have been packed so far, and their changes should go on arriving.
-    if !deployed.is_empty() && !has_adopted && !project_volumes(inv, stack)?.is_empty() {
-        return Ok(());
-    }
-    let info: Info = inv.client.get_as("/info")?;
-    let dir = fs::canonicalize(&project.dir)?;
-    let label = format!("{}:{}", info.swarm.node_id, dir.display());
-    for service in project.loaded.stack.services.values_mut() {
-        let written = service.volumes.0.iter_mut().filter(|mount| {
-            let source = fs::canonicalize(&mount.source);
-            mount.kind == "bind"
-                && !mount.read_only
-                && source.is_ok_and(|source| source.starts_with(&dir))
-        });
-        for mount in written {
-            service
-                .deploy
-                .labels
-                .0
-                .insert(ADOPT_LABEL.to_owned(), label.clone());
-            if Path::new(&mount.source).is_dir() {
-                mount.leave_content();
-                exit::warn(&format!(
-                    "The node copies {} into a replicated volume once, and then no longer uses it. Mount it :ro if your changes there should arrive.",
-                    mount.source
-                ));
-            }
-        }
-    }
-    Ok(())
-}
-
 /// Warns that the project's directories are about to be copied, although the node could use them.
 pub(crate) fn warn_of_copies_on_the_node(inv: &Invocation, project: &Project) -> CliResult {
     let services = project.loaded.stack.services.values();
@@ -161,7 +115,7 @@ pub(crate) fn warn_of_copies_on_the_node(inv: &Invocation, project: &Project) ->
 }
 
 /// Returns true if the node has this very directory under the same path.
-fn node_sees(inv: &Invocation, dir: &Path) -> CliResult<bool> {
+pub(super) fn node_sees(inv: &Invocation, dir: &Path) -> CliResult<bool> {
     let Host::Unix(socket) = inv.client.host() else {
         return Ok(false);
     };
@@ -200,7 +154,7 @@ pub(crate) fn all_volumes(inv: &Invocation) -> CliResult<Vec<Location>> {
 }
 
 /// Returns the stack's project volumes on all nodes. They outlast `stack rm`.
-fn project_volumes(inv: &Invocation, stack: &str) -> CliResult<BTreeSet<String>> {
+pub(super) fn project_volumes(inv: &Invocation, stack: &str) -> CliResult<BTreeSet<String>> {
     let prefix = format!("{stack}_{}", volume_name(""));
     let names = all_volumes(inv)?.into_iter().map(|volume| volume.name);
     Ok(names.filter(|name| name.starts_with(&prefix)).collect())

@@ -17,7 +17,7 @@ use crate::output::slow_note::SlowNote;
 use crate::output::text::printable;
 use hyper::Method;
 use skep_control::compose::IMAGE_LABEL;
-use skep_control::model::{Mount, ServiceSpec, is_ordinary_path};
+use skep_control::model::{Mount, STACK_LABEL, ServiceSpec, is_ordinary_path};
 use skep_project::Project;
 use skep_project::build::BuildPolicy;
 use skep_project::images::{Fleet as _, PullPolicy};
@@ -26,6 +26,7 @@ use skep_types::local_docker::{
     COPY_IMAGE_PATH, COPY_VOLUME_PATH, DockerContainer, DockerMount, DockerQuery, DockerSurvey,
     DockerVolume, EarlierCopy, SURVEY_PATH,
 };
+use skep_types::node::Node;
 use skep_types::system::Info;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -49,39 +50,45 @@ struct Source {
     survey: DockerSurvey,
 }
 
-/// Copies what Docker has for those of the `services` that the swarm lacks.
+/// Copies what Docker has for those of the `services` that the swarm lacks, or that are stopped.
+/// Returns the volumes that it copies.
 pub(super) fn take_over(
     inv: &Invocation,
     project: &Project,
     target: &Target,
     services: &BTreeSet<String>,
     options: &Options,
-) -> CliResult {
-    let is_new = |name: &String| services.contains(name) && target.service(name).is_none();
-    if !services.iter().any(is_new) {
-        return Ok(());
+) -> CliResult<BTreeSet<String>> {
+    // Docker may have taken the data over while a service was stopped.
+    let is_idle = |name: &String| {
+        let deployed = target.service(name);
+        services.contains(name)
+            && deployed.is_none_or(|service| service.spec.stopped_replicas().is_some())
+    };
+    if !services.iter().any(is_idle) {
+        return Ok(BTreeSet::new());
     }
-    let mut new = specs(project, &target.stack)?;
-    new.retain(|spec| is_new(&spec.name));
-    let mounts: Vec<&Mount> = new
+    let mut idle = specs(project, &target.stack)?;
+    idle.retain(|spec| is_idle(&spec.name));
+    let mounts: Vec<&Mount> = idle
         .iter()
         .flat_map(|spec| &spec.task_template.container_spec.mounts)
         .collect();
-    let named = mounts.iter().filter(|mount| {
-        mount.kind == "volume" && !mount.source.is_empty() && !mount.source.contains("{{")
-    });
-    let volumes: BTreeSet<String> = named.map(|mount| mount.source.clone()).collect();
+    let new = idle
+        .iter()
+        .filter(|spec| target.service(&spec.name).is_none());
     let query = DockerQuery {
         project: target.stack.clone(),
-        volumes: volumes.into_iter().collect(),
-        images: wanted_images(&new, target, options)?,
+        volumes: named_volumes(&mounts),
+        images: wanted_images(new, target, options)?,
     };
-    let sources = survey(inv, target, &query)?;
+    let sources = survey(inv, &target.nodes, &query)?;
     for source in &sources {
-        check_containers(source, &mounts)?;
+        check_writers(source, &mounts)?;
+        warn_of_containers(source);
     }
     let is_dry_run = options.images.is_dry_run;
-    copy_volumes(inv, &sources, is_dry_run)?;
+    let copied = copy_volumes(inv, &sources, is_dry_run)?;
     for image in &query.images {
         let has_image = |source: &&Source| source.survey.images.contains(image);
         // The image that has run on the data is the one that can open it.
@@ -91,12 +98,42 @@ pub(super) fn take_over(
             copy_image(source, image, is_dry_run);
         }
     }
+    Ok(copied)
+}
+
+/// Refuses to start a stopped service whose data Docker has taken over meanwhile.
+pub(crate) fn check_before_start(inv: &Invocation, spec: &ServiceSpec) -> CliResult {
+    let all = spec.task_template.container_spec.mounts.iter();
+    let mounts: Vec<&Mount> = all.filter(|mount| !mount.read_only).collect();
+    let Some(stack) = spec.labels.get(STACK_LABEL).filter(|_| !mounts.is_empty()) else {
+        return Ok(());
+    };
+    let query = DockerQuery {
+        project: stack.clone(),
+        volumes: named_volumes(&mounts),
+        images: Vec::new(),
+    };
+    let sources = survey(inv, &super::target::nodes(&inv.client)?, &query)?;
+    for source in &sources {
+        check_writers(source, &mounts)?;
+    }
+    for volume in &query.volumes {
+        choose_copy(&sources, volume, true)?;
+    }
     Ok(())
 }
 
+fn named_volumes(mounts: &[&Mount]) -> Vec<String> {
+    let named = mounts.iter().filter(|mount| {
+        mount.kind == "volume" && !mount.source.is_empty() && !mount.source.contains("{{")
+    });
+    let names: BTreeSet<String> = named.map(|mount| mount.source.clone()).collect();
+    names.into_iter().collect()
+}
+
 /// Returns the images that the swarm lacks, unless the owner wants new ones.
-fn wanted_images(
-    new: &[ServiceSpec],
+fn wanted_images<'a>(
+    new: impl Iterator<Item = &'a ServiceSpec>,
     target: &Target,
     options: &Options,
 ) -> CliResult<Vec<String>> {
@@ -108,7 +145,7 @@ fn wanted_images(
     {
         return Ok(Vec::new());
     }
-    let names = new.iter().filter_map(|spec| spec.labels.get(IMAGE_LABEL));
+    let names = new.filter_map(|spec| spec.labels.get(IMAGE_LABEL));
     // An archive of Docker's does not keep the digest that such a name demands.
     let names: BTreeSet<&String> = names.filter(|name| !name.contains('@')).collect();
     let names: Vec<&String> = names.into_iter().collect();
@@ -117,7 +154,7 @@ fn wanted_images(
     Ok(missing.cloned().collect())
 }
 
-fn survey(inv: &Invocation, target: &Target, query: &DockerQuery) -> CliResult<Vec<Source>> {
+fn survey(inv: &Invocation, nodes: &[Node], query: &DockerQuery) -> CliResult<Vec<Source>> {
     let _note =
         SlowNote::new("Waiting for the boards to list what their Docker has of this project.");
     let reached = inv.client.get_as::<Info>("/info")?.swarm.node_id;
@@ -129,10 +166,10 @@ fn survey(inv: &Invocation, target: &Target, query: &DockerQuery) -> CliResult<V
         (Host::Unix(_), Ok(Some(Host::Unix(path)))) => path,
         _ => String::new(),
     };
-    let ready = target.nodes.iter().filter(|node| node.is_ready());
+    let ready = nodes.iter().filter(|node| node.is_ready());
     let sources = ready.filter_map(|node| {
         let is_reached = node.id.as_str() == reached.as_str();
-        (is_reached || target.nodes.len() <= NODES_MAX).then(|| Source {
+        (is_reached || nodes.len() <= NODES_MAX).then(|| Source {
             client: inv
                 .client
                 .on_node((!is_reached).then_some(node.id.as_str())),
@@ -181,21 +218,28 @@ impl Source {
 }
 
 /// Refuses to start a second writer on the data of a container that runs in Docker.
-fn check_containers(source: &Source, mounts: &[&Mount]) -> CliResult {
-    let host = &source.hostname;
+fn check_writers(source: &Source, mounts: &[&Mount]) -> CliResult {
     let is_shared = |theirs: &DockerMount| {
         mounts.iter().any(|ours| {
             let is_same_path = ours.source == theirs.path && is_ordinary_path(&ours.source);
             !ours.read_only && is_same_path
         })
     };
-    let own = source.survey.containers.iter();
-    let own: Vec<&DockerContainer> = own.filter(|container| container.is_of_project).collect();
-    for container in own.iter().filter(|container| container.is_running) {
+    let containers = source.survey.containers.iter();
+    for container in containers.filter(|container| container.is_of_project && container.is_running)
+    {
         if let Some(mount) = container.mounts.iter().find(|mount| is_shared(mount)) {
             return Err(still_running(source, container, &mount.path));
         }
     }
+    Ok(())
+}
+
+/// Warns of the containers that Docker still has of the project.
+fn warn_of_containers(source: &Source) {
+    let host = &source.hostname;
+    let own = source.survey.containers.iter();
+    let own: Vec<&DockerContainer> = own.filter(|container| container.is_of_project).collect();
     for container in &own {
         let mut anonymous = container
             .mounts
@@ -216,7 +260,6 @@ fn check_containers(source: &Source, mounts: &[&Mount]) -> CliResult {
              boot: run `docker compose down` there"
         ));
     }
-    Ok(())
 }
 
 fn still_running(source: &Source, container: &DockerContainer, data: &str) -> Exit {
@@ -226,16 +269,21 @@ fn still_running(source: &Source, container: &DockerContainer, data: &str) -> Ex
         "stop that container"
     };
     Exit::failure(printable(&format!(
-        "Docker's container {} on {} still writes to {data}, so nothing was deployed: {remedy}",
+        "Docker's container {} on {} still writes to {data}, so skep starts nothing on it: {remedy}",
         container.name, source.hostname
     )))
 }
 
-fn copy_volumes(inv: &Invocation, sources: &[Source], is_dry_run: bool) -> CliResult {
+/// Returns their names.
+fn copy_volumes(
+    inv: &Invocation,
+    sources: &[Source],
+    is_dry_run: bool,
+) -> CliResult<BTreeSet<String>> {
     let names = sources.iter().flat_map(|source| &source.survey.volumes);
     let names: BTreeSet<&String> = names.map(|volume| &volume.name).collect();
     if names.is_empty() {
-        return Ok(());
+        return Ok(BTreeSet::new());
     }
     let held = all_volumes(inv)?;
     // Every refusal comes before the first copy.
@@ -244,7 +292,7 @@ fn copy_volumes(inv: &Invocation, sources: &[Source], is_dry_run: bool) -> CliRe
         let is_held = held.iter().any(|location| location.name == *name);
         copies.extend(choose_copy(sources, name, is_held)?);
     }
-    for (source, volume) in copies {
+    for (source, volume) in &copies {
         let verb = if is_dry_run { "Would copy" } else { "Copying" };
         exit::warn(&format!(
             "{verb} volume {} ({}) from Docker on {}, which keeps its own",
@@ -266,7 +314,10 @@ fn copy_volumes(inv: &Invocation, sources: &[Source], is_dry_run: bool) -> CliRe
         })?;
         wait_for_leader(inv, &volume.name)?;
     }
-    Ok(())
+    Ok(copies
+        .iter()
+        .map(|(_, volume)| volume.name.clone())
+        .collect())
 }
 
 /// Returns the volume of Docker's that is to become the swarm's volume `name`, if there is one.
@@ -289,8 +340,8 @@ fn choose_copy<'a>(
             return Ok(None);
         };
         return Err(Exit::failure(format!(
-            "Docker's volume {name} on {} has changed since skep copied it, so nothing was deployed. \
-             To continue on Docker's files, run `skep volume rm {name}`. To continue on skep's, run \
+            "Docker's volume {name} on {} has changed since skep copied it, so skep starts nothing on it. \
+             To continue on Docker's files, run `skep compose down && skep volume rm {name}`. To continue on skep's, run \
              `docker volume rm {name}` there. Then deploy again",
             source.hostname
         )));

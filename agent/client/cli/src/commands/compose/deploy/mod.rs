@@ -7,7 +7,7 @@
 //! - A service keeps its image until the owner builds, pulls or loads another.
 //! - A delta never fails a deploy: whatever goes wrong with it, the whole layer is sent.
 
-mod from_docker;
+pub(super) mod from_docker;
 mod laptop;
 pub(crate) mod target;
 mod upload;
@@ -112,9 +112,9 @@ pub(crate) fn run(
         let accepted = None;
         return Ok(Deployed { accepted, selected });
     }
-    from_docker::take_over(inv, &project, target, &services, options)?;
+    let copied = from_docker::take_over(inv, &project, target, &services, options)?;
     if options.origin == BundleOrigin::Compose {
-        check_external_volumes(inv, &project, target, &services)?;
+        check_external_volumes(inv, &project, target, &services, &copied)?;
     }
     let packed = pack(inv, &mut project, target, options)?;
     let mut settings = BundleSettings::default();
@@ -246,12 +246,14 @@ fn kept_services(
 }
 
 /// Fails if one of the `services` newly mounts an external volume that no node has. Its node would
-/// create it, and the service would start without its data.
+/// create it, and the service would start without its data. A dry run has not made the volumes that
+/// are `copied` from Docker.
 fn check_external_volumes(
     inv: &Invocation,
     project: &Project,
     target: &Target,
     services: &BTreeSet<String>,
+    copied: &BTreeSet<String>,
 ) -> CliResult {
     let stack = &project.loaded.stack;
     let own = stack
@@ -272,7 +274,7 @@ fn check_external_volumes(
                 &volume.name
             })
         });
-    let mut missing: BTreeSet<&String> = external.collect();
+    let mut missing: BTreeSet<&String> = external.filter(|name| !copied.contains(*name)).collect();
     for service in &target.services {
         for mount in &service.spec.task_template.container_spec.mounts {
             missing.remove(&mount.source);

@@ -1,0 +1,146 @@
+//! Has a node copy its own directories of a replicated project into volumes.
+//!
+//! Invariant: no service returns to such a volume in silence, if its directory has changed since.
+
+use super::name::stack_query;
+use super::project_files::{node_sees, project_volumes};
+use crate::args::command::Invocation;
+use crate::client::percent_encode;
+use crate::output::exit::{self, CliResult};
+use skep_control::model::replication::ADOPT_LABEL;
+use skep_project::Project;
+use skep_project::files::{has_content, replicates, volume_name};
+use skep_types::service::Service;
+use skep_types::system::Info;
+use skep_types::volume::Volume;
+use std::fs;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+/// The API gives the time of a volume's creation in whole seconds.
+const CREATION_MARGIN: Duration = Duration::from_secs(2);
+
+/// Has the node copy the directories that a replicated project writes to, if they are its own. They
+/// may be large and in use, so they are not packed.
+pub(super) fn adopt_in_place(inv: &Invocation, project: &mut Project, stack: &str) -> CliResult {
+    let is_replicated = replicates(project);
+    if !node_sees(inv, &project.dir)? {
+        return Ok(());
+    }
+    let deployed: Vec<Service> = inv
+        .client
+        .get_as(&stack_query(stack).append_to("/services"))?;
+    let has_adopted = deployed
+        .iter()
+        .any(|service| service.spec.labels.contains_key(ADOPT_LABEL));
+    if !is_replicated && !has_adopted {
+        return Ok(());
+    }
+    let volumes = project_volumes(inv, stack)?;
+    // Its files have been packed so far, and their changes should go on arriving.
+    if !deployed.is_empty() && !has_adopted && !volumes.is_empty() {
+        return Ok(());
+    }
+    let is_idle = deployed
+        .iter()
+        .all(|service| service.spec.stopped_replicas().is_some());
+    let info: Info = inv.client.get_as("/info")?;
+    let dir = fs::canonicalize(&project.dir)?;
+    let label = format!("{}:{}", info.swarm.node_id, dir.display());
+    for service in project.loaded.stack.services.values_mut() {
+        let binds = service.volumes.0.iter_mut();
+        for mount in binds.filter(|mount| mount.kind == "bind" && !mount.read_only) {
+            let source = fs::canonicalize(&mount.source).unwrap_or_default();
+            let Ok(relative) = source.strip_prefix(&dir) else {
+                continue;
+            };
+            // The volume of a mount of the whole project has every other directory too.
+            let paths = [&*relative.to_string_lossy(), ""].map(volume_name);
+            let mut names = paths.iter().map(|name| format!("{stack}_{name}"));
+            let volume = names.find(|name| volumes.contains(name));
+            // A directory that was copied stays out of date, also once the project is not replicated.
+            if !is_replicated && volume.is_none() {
+                continue;
+            }
+            let labels = &mut service.deploy.labels.0;
+            labels.insert(ADOPT_LABEL.to_owned(), label.clone());
+            if !source.is_dir() {
+                continue;
+            }
+            mount.leave_content();
+            match volume {
+                None => exit::warn(&format!(
+                    "The node copies {} into a replicated volume once, and then no longer uses it. Mount it :ro if your changes there should arrive.",
+                    mount.source
+                )),
+                // Something else, such as Docker, may have used the directory meanwhile.
+                Some(volume) if is_idle && has_content(&source) => {
+                    check_unchanged(inv, &source, &volume)?;
+                }
+                Some(_) => {}
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Refuses a directory that has changed since it was copied into `volume`.
+fn check_unchanged(inv: &Invocation, directory: &Path, volume: &str) -> CliResult {
+    let shown = directory.display();
+    let path = format!("/volumes/{}", percent_encode(volume));
+    // The node of the volume may be down, and the deploy then waits for it anyway.
+    let created = inv.client.get_as::<Volume>(&path).ok();
+    let seconds = created.and_then(|volume| u64::try_from(volume.created_at.seconds()).ok());
+    let copied_at = seconds
+        .filter(|seconds| *seconds > 0)
+        .map(|seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds) + CREATION_MARGIN);
+    if copied_at.is_some_and(|time| has_changed_since(directory, time)) {
+        return Err(format!(
+            "{shown} has changed since skep copied it into volume {volume}, so nothing was deployed. \
+             To continue on the directory's files, run `skep compose down && skep volume rm {volume}`. \
+             To continue on the volume's, rename the directory. Then deploy again"
+        )
+        .into());
+    }
+    exit::warn(&format!(
+        "The project continues on volume {volume}, and does not use {shown}."
+    ));
+    Ok(())
+}
+
+/// Looks only at what this user may read, and follows no symlink.
+fn has_changed_since(directory: &Path, time: SystemTime) -> bool {
+    let mut pending = vec![directory.to_owned()];
+    while let Some(path) = pending.pop() {
+        let Ok(metadata) = fs::symlink_metadata(&path) else {
+            continue;
+        };
+        if metadata.modified().is_ok_and(|modified| modified > time) {
+            return true;
+        }
+        if metadata.is_dir() {
+            let entries = fs::read_dir(&path).into_iter().flatten().flatten();
+            pending.extend(entries.map(|entry| entry.path()));
+        }
+    }
+    false
+}
+
+/// Names the directories whose data the services keep in volumes, for an owner who takes them down.
+pub(crate) fn name_adopted(services: &[&Service]) {
+    let adopting = services
+        .iter()
+        .filter(|service| service.spec.labels.contains_key(ADOPT_LABEL));
+    let mounts = adopting.flat_map(|service| &service.spec.task_template.container_spec.mounts);
+    let mut named = std::collections::BTreeSet::new();
+    for mount in mounts.filter(|mount| !mount.read_only) {
+        if let Some(project) = mount.project().filter(|project| !project.is_immutable)
+            && named.insert(project.path)
+        {
+            exit::warn(&format!(
+                "./{} is out of date: its data is in volume {}.",
+                project.path, mount.source
+            ));
+        }
+    }
+}
