@@ -1,7 +1,7 @@
 //! Reads a stack's objects from the state, in the form that a revision holds.
 
 use super::*;
-use crate::state::spec_diff::is_same_task;
+use crate::state::spec_diff::{is_same_task, normalized_task};
 
 pub(super) fn capture(state: &State, stack: &str) -> StackContent {
     let services = state.revision_services(stack);
@@ -40,6 +40,18 @@ pub(super) fn recorded_spec(state: &State, service: &Service) -> ServiceSpec {
         }
     }
     spec
+}
+
+/// Returns whether both have the same services. A client that stops or starts one sends its spec
+/// back with the defaults written out.
+pub(super) fn has_same_services(one: &StackContent, other: &StackContent) -> bool {
+    let normalized = |spec: &ServiceSpec| ServiceSpec {
+        task_template: normalized_task(&spec.task_template),
+        ..spec.clone()
+    };
+    let mut pairs = one.services.iter().zip(&other.services);
+    one.services.len() == other.services.len()
+        && pairs.all(|(one, other)| one == other || normalized(one) == normalized(other))
 }
 
 /// Returns whether both have the same services with the same tasks, in any number.

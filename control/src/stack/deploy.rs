@@ -29,9 +29,10 @@ pub(super) fn run(
     }
     let mut history = History::read(evidence.state, &stack);
     let before = content::capture(evidence.state, &stack);
-    let is_unchanged = before.services == after.services;
-    let is_current =
-        history.current_content().map(|content| &content.services) == Some(&after.services);
+    // A revision for a stop or a start would make the next rollback undo nothing.
+    let is_unchanged = content::has_same_services(&before, &after);
+    let current = history.current_content();
+    let is_current = current.is_some_and(|current| content::has_same_services(current, &after));
     match history.status().filter(|_| is_current && is_unchanged) {
         Some(RevisionStatus::Deployed) if !history.is_open() => {}
         Some(RevisionStatus::Deploying | RevisionStatus::Deployed) => {

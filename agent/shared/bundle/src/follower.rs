@@ -308,7 +308,20 @@ fn sequel(history: &StackHistory, failed: &StackRevision) -> Option<String> {
         _ if number == failed.number => "The stack stays at this revision.".to_owned(),
         _ if !is_rollback => format!("Revision {number} has replaced it."),
         RevisionStatus::Deploying => return None,
-        RevisionStatus::Deployed => format!("The stack was rolled back to revision {number}."),
+        RevisionStatus::Deployed => {
+            let skipped = history.revisions.iter().find(|revision| {
+                revision.number + 1 == failed.number
+                    && revision.status == RevisionStatus::Interrupted
+            });
+            let also = skipped.map(|revision| {
+                format!(
+                    " That also undoes revision {}, which had not yet proved itself.",
+                    revision.number
+                )
+            });
+            let also = also.unwrap_or_default();
+            format!("The stack was rolled back to revision {number}.{also}")
+        }
         _ => format!(
             "The rollback to revision {number} did not succeed: {}",
             current.message

@@ -256,11 +256,8 @@ impl<'a, B: Backend> Plan<'a, B> {
     /// Ties each service to the bundle's own image, whatever its tag means by now, or to the one that
     /// the client has chosen among the swarm's. That needs no layer, so the leader's plan has it.
     pub(super) async fn pin_images(&mut self, head: &BundleHead) -> Result<(), Failure> {
-        let mut deployed = Vec::new();
-        if !self.pins.is_empty() {
-            let services = self.deploy.api.get::<Vec<Service>>("/services").await;
-            deployed = services.map_err(failure)?;
-        }
+        let deployed = self.deploy.api.get::<Vec<Service>>("/services").await;
+        let deployed = deployed.map_err(failure)?;
         // The services that run an image know its platforms, also while its nodes are away.
         let mut platforms = BTreeMap::new();
         for Service { spec, .. } in deployed {
@@ -277,9 +274,13 @@ impl<'a, B: Backend> Plan<'a, B> {
             let reference = image.parse::<Reference>().map_err(failure)?.tagged();
             specs::pin(spec, chosen.or(head.target_of(&reference)), Vec::new());
             let task = &mut spec.task_template;
-            match chosen.and(platforms.get(&task.container_spec.image)) {
-                Some(known) => task.placement.get_or_insert_default().platforms = known.clone(),
-                None => drop(self.unresolved.insert(spec.name.clone())),
+            // Without them, a dry run would take an image that was pulled again for a change.
+            let known = platforms.get(&task.container_spec.image);
+            if let Some(known) = known {
+                task.placement.get_or_insert_default().platforms = known.clone();
+            }
+            if chosen.is_none() || known.is_none() {
+                self.unresolved.insert(spec.name.clone());
             }
         }
         Ok(())

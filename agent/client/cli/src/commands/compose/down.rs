@@ -101,12 +101,21 @@ fn down(inv: &Invocation) -> CliResult {
     if left.is_empty() {
         remove_other_objects(inv, &scope.name)?;
     } else if scope.named.is_empty() {
-        exit::warn(&format!(
-            "WARNING: the project still has {}: --remove-orphans or --profile \"*\" removes that",
-            left.join(", ")
-        ));
+        for name in left {
+            let remedy = if scope.is_orphan(name) {
+                "--remove-orphans"
+            } else {
+                "skep compose --profile \"*\" down"
+            };
+            exit::warn(&format!(
+                "WARNING: the project still has {name}: {remedy} removes it"
+            ));
+        }
     }
-    remove_volumes(inv, &volumes)?;
+    if volumes.is_empty() {
+        crate::commands::stack::adoption::name_adopted(&services);
+    }
+    remove_volumes(inv, &volumes, &services)?;
     lifecycle::confirm_stops(inv, &deployed, &services)
 }
 
@@ -136,7 +145,7 @@ fn remove(inv: &Invocation) -> CliResult {
         volumes = volumes_of(inv, &mut scope, &services, false)?;
     }
     remove_services(inv, &scope.name, &deployed, &services)?;
-    remove_volumes(inv, &volumes)?;
+    remove_volumes(inv, &volumes, &services)?;
     lifecycle::confirm_stops(inv, &deployed, &services)
 }
 
@@ -253,11 +262,13 @@ fn volumes_of(
     Ok(volumes)
 }
 
-fn remove_volumes(inv: &Invocation, volumes: &[Location]) -> CliResult {
+fn remove_volumes(inv: &Invocation, volumes: &[Location], removed: &[&Service]) -> CliResult {
     if volumes.is_empty() {
         return Ok(());
     }
-    let services: Vec<Service> = inv.client.get_as("/services")?;
+    let mut services: Vec<Service> = inv.client.get_as("/services")?;
+    // A dry run has not removed them.
+    services.retain(|service| removed.iter().all(|other| other.id != service.id));
     let mut failures = Vec::new();
     for volume in volumes {
         let Location { name, hostname, .. } = volume;
@@ -266,11 +277,7 @@ fn remove_volumes(inv: &Invocation, volumes: &[Location]) -> CliResult {
             mounts.any(|mount| mount.source == *name)
         };
         // A stopped service may have no container, so its node would not refuse.
-        if let Some(user) = services
-            .iter()
-            .find(uses)
-            .filter(|_| !inv.flags.bool("dry-run"))
-        {
+        if let Some(user) = services.iter().find(uses) {
             exit::warn(&format!(
                 "WARNING: volume {name} stays, because {} uses it",
                 user.spec.name

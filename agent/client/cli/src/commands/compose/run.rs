@@ -5,7 +5,7 @@
 //! of the last deploy. The leader holds its task until this client has attached.
 
 use super::deploy::{self, Options};
-use super::deployed::{Deployed, State, container_id, has_process};
+use super::deployed::{Deployed, State, container_id, has_process, short_name};
 use super::project::{full_name, is_quiet};
 use super::up::{self, IMAGE_FLAGS};
 use super::wait::Reasons;
@@ -26,7 +26,8 @@ use skep_control::compose::{self, Healthcheck};
 use skep_control::labels::{ADDRESS_LABEL, MDNS_LABEL};
 use skep_control::model::stack::ServicePhase;
 use skep_control::model::{
-    DEPENDS_LABEL, HELD_LABEL, LEAVE_DATA_LABEL, ONE_OFF_LABEL, STICKY_LABEL, needed_services,
+    DEPENDS_LABEL, HELD_LABEL, LEAVE_DATA_LABEL, ONE_OFF_LABEL, ProjectMount, STICKY_LABEL,
+    is_one_off, needed_services,
 };
 use skep_images::Digest;
 use skep_project::Project;
@@ -125,6 +126,7 @@ fn execute(
         }
     }
     let service: Service = inv.client.get_as(&path(one_off, ""))?;
+    warn_of_shared_files(&service, &deployed);
     let ready = wait_for_task(inv, project, &service, Some(&signals), |task| {
         task.status.state == "ready"
     })?;
@@ -157,6 +159,32 @@ fn execute(
     )?;
     release()?;
     Ok(attached.finish(&inv.client))
+}
+
+/// Warns if the one-off brings other files into a directory than the services that share it were
+/// deployed with. As under Compose they see those files at once, but no later edit undoes that.
+fn warn_of_shared_files(one_off: &Service, deployed: &Deployed) {
+    fn packed(service: &Service) -> impl Iterator<Item = (&String, ProjectMount<'_>)> {
+        let mounts = service.spec.task_template.container_spec.mounts.iter();
+        let packed = mounts.filter_map(|mount| Some((&mount.source, mount.project()?)));
+        packed.filter(|(_, files)| !files.is_immutable)
+    }
+    let services = deployed.services.iter();
+    for service in services.filter(|service| !is_one_off(&service.spec.labels)) {
+        let changed = packed(one_off).find(|(volume, own)| {
+            packed(service).any(|(other_volume, other)| {
+                other_volume == *volume && other.path == own.path && other.image != own.image
+            })
+        });
+        if let Some((_, files)) = changed {
+            let name = short_name(&service.spec);
+            exit::warn(&printable(&format!(
+                "WARNING: your changes in ./{} also reach service {name}, which shares that directory. If \
+                 you undo them, run \"skep compose restart {name}\"",
+                files.path
+            )));
+        }
+    }
 }
 
 /// Waits until the one-off's task satisfies `is_wanted`, and shows what it waits for. One of the

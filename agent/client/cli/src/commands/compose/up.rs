@@ -309,7 +309,15 @@ fn deploy_and_wait(
         screen.set_deadline(wait::deadline(inv));
         screen.follow_with(&name, follower, interrupt)?;
         // The verdict does not wait for the containers that were scaled away.
-        lifecycle::settle_unless(inv, &name, &services, &[], interrupt)
+        let settled = lifecycle::settle_unless(inv, &name, &services, &[], interrupt);
+        settled.map_err(|mut error| {
+            if !fresh.is_empty() && !error.message.is_empty() {
+                error.message += &format!(
+                    "\nThe leader rolls a failed release back, if there is an earlier one: see \"skep stack history {name}\"."
+                );
+            }
+            error
+        })
     };
     match wait() {
         Err(error) if !interrupt.is_pressed() => Err(error),
