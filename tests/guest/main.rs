@@ -6,6 +6,7 @@ mod bare_switch;
 mod cards;
 mod clock;
 mod floating;
+mod from_compose;
 mod package;
 mod pi5;
 mod quickstart;

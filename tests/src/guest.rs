@@ -29,6 +29,8 @@ pub enum System {
     Bookworm,
     /// With cloud-init and a swap file.
     Trixie,
+    /// Debian 13 with Docker and Compose.
+    Docker,
     /// Debian 13 on a Cortex-A76 with 16 KiB pages. It has no ssh.
     Pi5,
 }
@@ -41,7 +43,7 @@ impl System {
 
     fn machine_options(self) -> &'static [&'static str] {
         match self {
-            Self::Bookworm | Self::Trixie => &[
+            Self::Bookworm | Self::Trixie | Self::Docker => &[
                 "-cpu",
                 "qemu64,+aes,+pclmulqdq,+ssse3,+sse4.1,+sse4.2,+popcnt",
             ],
@@ -76,7 +78,15 @@ impl Guest {
     /// # Panics
     /// When the image is missing or the guest does not boot.
     pub fn start() -> Self {
-        Self::start_with(&[])
+        Self::start_with(System::Bookworm, &[])
+    }
+
+    /// Like `start`, for another system that has ssh.
+    ///
+    /// # Panics
+    /// When the image is missing or the guest does not boot.
+    pub fn start_system(system: System) -> Self {
+        Self::start_with(system, &[])
     }
 
     /// Like `start`, with a clock that advances by 1 ns for each instruction. The guest's programs
@@ -85,15 +95,15 @@ impl Guest {
     /// # Panics
     /// When the image is missing or the guest does not boot.
     pub fn start_with_instruction_clock() -> Self {
-        Self::start_with(&["-icount", "shift=0"])
+        Self::start_with(System::Bookworm, &["-icount", "shift=0"])
     }
 
-    fn start_with(qemu_options: &'static [&'static str]) -> Self {
-        let [mut guest] = Self::without_disks();
+    fn start_with(system: System, qemu_options: &'static [&'static str]) -> Self {
+        let [mut guest] = Self::without_disks_of(system);
         guest.qemu_options = qemu_options;
         let mut copy = Command::new("cp");
         copy.arg("--sparse=always")
-            .args([Self::image(), guest.disk()]);
+            .args([system.image(), guest.disk()]);
         run_with_timeout(GUEST_TIMEOUT, &mut copy).ok();
         guest.boot();
         guest
