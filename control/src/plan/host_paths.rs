@@ -6,6 +6,8 @@
 //! missing. One that a service has used is not created again while any service mounts it.
 
 use super::*;
+use crate::state::revise::leaves_data;
+use crate::volumes::data::ServiceData;
 use PathRole::{Creating, Holding, Released};
 
 /// Why a task cannot start on a node now, the most useful reason first.
@@ -58,9 +60,9 @@ pub(super) fn review(pass: &mut PlanPass<'_>) {
                 Holding => true,
                 // One that is down may have created it, and would later offer an empty one.
                 Creating => state.node(node).is_some(),
-                Released => {
-                    state.node(node).is_some() && !matches!(found, Some(PathState::Missing { .. }))
-                }
+                // A stack that is down must not return to an empty directory on another node.
+                Released if state.node(node).is_none() => has_lost_data(state, path, node),
+                Released => !matches!(found, Some(PathState::Missing { .. })),
             }
         });
         record.is_created &= !record.nodes.is_empty();
@@ -68,6 +70,15 @@ pub(super) fn review(pass: &mut PlanPass<'_>) {
     scope
         .into_iter()
         .for_each(|service| adopt_tasks(pass, service));
+}
+
+/// Returns true if a service has left data at `path` on a node that has been removed.
+fn has_lost_data(state: &State, path: &str, node: &NodeId) -> bool {
+    let mut all = state.records::<ServiceData>();
+    all.any(|(name, record)| {
+        let mut lost = record.lost(state, name).into_iter();
+        lost.any(|lost| lost.source == path && lost.node == *node)
+    })
 }
 
 /// Covers the tasks that got their node before their service had the label.
@@ -200,11 +211,50 @@ pub(super) fn missing_on<'a>(
                     "bind source path {path} is gone from {name}: restore it, or create it there"
                 )));
             }
-            None => check_others(pass, service, path, is_on_disk).map_err(Obstacle::Elsewhere)?,
+            None => {
+                check_others(pass, service, path, is_on_disk).map_err(Obstacle::Elsewhere)?;
+                check_former_path(pass, service, revision, path).map_err(Obstacle::Here)?;
+            }
         }
         missing.push(path);
     }
     Ok(missing)
+}
+
+/// Fails if the new directory `path` would take the place of one that still has the service's data,
+/// as after a typing mistake.
+fn check_former_path(
+    pass: &PlanPass<'_>,
+    service: &Service,
+    revision: u64,
+    path: &str,
+) -> Result<(), String> {
+    let state = pass.input.state;
+    let record: ServiceData = state.record(&service.spec.name).unwrap_or_default();
+    let Some(revision) = state.revision(&service.id, revision) else {
+        return Ok(());
+    };
+    let mounts = &revision.task.container_spec.mounts;
+    let is_mounted = |former: &str| mounts.iter().any(|mount| data_path(mount) == Some(former));
+    let is_there = |former: &str| {
+        let nodes = pass.paths.get(former).map(|known| known.nodes.keys());
+        let mut nodes = nodes.into_iter().flatten();
+        nodes.any(|node| state.node(node).is_some())
+    };
+    let own = mounts.iter().filter(|mount| data_path(mount) == Some(path));
+    for Mount { target, .. } in
+        own.filter(|mount| !leaves_data(&service.spec.labels, &mount.target))
+    {
+        let before = record.mounts.iter().filter(|mount| mount.target == *target);
+        let mut paths = before.filter_map(data_path);
+        if let Some(former) = paths.find(|former| is_there(former) && !is_mounted(former)) {
+            return Err(format!(
+                "{path} does not exist, and {target} has its data in {former}: correct the mount, move \
+                 that directory to {path}, or create {path} to start without the data"
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Fails if some node has the path, or may have it.
@@ -249,7 +299,7 @@ fn check_others(
         Ok(())
     } else {
         Err(format!(
-            "bind source path {path} was on a node that has been removed: {remedy}"
+            "bind source path {path} was on a node that has been removed: `skep backup restore --force FILE STACK` brings it back, or else {remedy}"
         ))
     }
 }

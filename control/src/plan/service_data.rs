@@ -71,10 +71,11 @@ fn latest_starts<'a>(
     // A task that waits, as for a missing disk, must not return the record to an earlier task's mounts.
     let has_recorded_mounts = |task: &Assignment| {
         let revision = input.state.revision(&service.id, task.revision);
-        let (Some(known), Some(node), Some(revision)) = (known, &task.node, revision) else {
+        let Some((known, revision)) = known.zip(revision).filter(|_| task.node.is_some()) else {
             return false;
         };
-        let own = ServiceData::new(&service.spec.labels, &revision.task, [node.clone()].into());
+        let nodes = task.node.iter().cloned().collect();
+        let own = ServiceData::new(&service.spec.labels, &revision.task, nodes);
         own.mounts == known.mounts && own.nodes.is_subset(&known.nodes) && !own.mounts.is_empty()
     };
     let has_started = |task: &&Assignment| match input.observed(task) {
@@ -93,6 +94,11 @@ pub(super) fn review(pass: &mut PlanPass<'_>) {
     let state = pass.input.state;
     for name in state.record_ids::<ServiceData>(String::new()) {
         if state.service_named(name).is_some() {
+            continue;
+        }
+        // If the service returns, the owner must learn that its data has not.
+        let stored: ServiceData = state.record(name).unwrap_or_default();
+        if !stored.lost(state, name).is_empty() {
             continue;
         }
         let Some(mut record) = ServiceData::of_removed(state, name) else {

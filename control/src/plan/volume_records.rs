@@ -170,6 +170,15 @@ pub(super) fn review_copies(pass: &mut PlanPass<'_>) {
             state.service_named(&user.service).is_some()
                 && data.is_none_or(|data| !data.left_volumes.contains(name))
         };
+        // A stack that is down has not chosen to do without the data of a node that is removed.
+        let may_return = |user: &User| {
+            let data = state.record::<ServiceData>(&user.service);
+            let is_own = |data: ServiceData| {
+                is_kept_volume_of(&user.service, name)
+                    || data.mounts.iter().any(|mount| mount.source == name)
+            };
+            state.service_named(&user.service).is_none() && data.is_some_and(is_own)
+        };
         // A task's start may be reported before its volume.
         let mounts = |task: &Assignment| {
             task.desired <= TaskState::Complete
@@ -197,7 +206,10 @@ pub(super) fn review_copies(pass: &mut PlanPass<'_>) {
             Some(_) if !is_removed(&copy.node) => true,
             // Its service's next start must show the loss, unless the volume was moved by hand.
             Some(_) => copy.users.iter().any(would_miss) && !state.nodes().any(has_spare),
-            None => copy.users.iter().any(would_miss),
+            None => copy
+                .users
+                .iter()
+                .any(|user| would_miss(user) || may_return(user)),
         });
         let has_copy = |node: &NodeId| record.copies.iter().any(|copy| copy.node == *node);
         record.separations.retain(|it| {

@@ -205,7 +205,9 @@ pub(crate) fn compare(
                 "{target} has its data in {data}, and would start on the older data of {next} instead: \
                  to keep the present data, remove that volume with `{removal}`, and deploy again; \
                  to return to the older data, give the service the label {LEAVE_DATA_LABEL}={target} in \
-                 deploy.labels"
+                 deploy.labels. If you have restored a backup since, that volume has the only copy of the \
+                 later writes: first save it with `skep volume export {volume} -o {volume}.tar`",
+                volume = after.source
             ));
         }
         if is_still_mounted || is_deliberate(&before, after, new, facts) {

@@ -1,7 +1,7 @@
 //! Lists the places at which services have their data, for backups and for `doctor`.
 
 use super::*;
-use crate::model::backup::DataPlace;
+use crate::model::backup::{BoundPath, DataPlace, SavedVolume, name_of_path};
 use crate::model::replication::{ReleaseAttempt, ReleaseLog};
 use crate::volumes::data::{ServiceData, all_kept_volumes, has_data};
 
@@ -11,6 +11,40 @@ impl View<'_> {
     #[doc(hidden)]
     pub fn data_paths(&self) -> Vec<DataPlace> {
         data_paths(self.state)
+    }
+
+    /// Returns the volumes and paths whose data was on a node that has been removed, each with the
+    /// name of its service. A path has `bound`.
+    #[doc(hidden)]
+    pub fn lost_data(&self) -> Vec<(String, SavedVolume)> {
+        let mut all = Vec::new();
+        for (service, record) in self.state.records::<ServiceData>() {
+            let mut lost = record.lost(self.state, service);
+            lost.retain(|lost| {
+                lost.target.is_empty() || !lists_target(&record.no_backup, &lost.target)
+            });
+            for lost in lost {
+                let stack = Some(&record.stack).filter(|stack| !stack.is_empty());
+                let label = stack.map(|stack| (STACK_LABEL.to_owned(), stack.clone()));
+                let mut volume = SavedVolume {
+                    name: lost.source.clone(),
+                    hostname: lost.hostname.unwrap_or_else(|| lost.node.to_string()),
+                    node: lost.node,
+                    labels: label.into_iter().collect(),
+                    current_at: WallTime::NEVER,
+                    ..SavedVolume::default()
+                };
+                if lost.source.starts_with('/') {
+                    volume.name = name_of_path(&lost.source);
+                    volume.bound = Some(BoundPath {
+                        path: lost.source,
+                        ..BoundPath::default()
+                    });
+                }
+                all.push((service.to_owned(), volume));
+            }
+        }
+        all
     }
 
     /// Returns the volumes that a service's label excludes from backups.

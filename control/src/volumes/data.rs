@@ -37,6 +37,17 @@ pub(crate) struct ServiceData {
     pub(crate) newer_volumes: BTreeSet<String>,
 }
 
+/// A service's data on a node that has been removed.
+pub(crate) struct LostData {
+    /// A path, or the name of a volume.
+    pub(crate) source: String,
+    /// Empty for a volume that its node has named.
+    pub(crate) target: String,
+    pub(crate) node: NodeId,
+    /// The record of a path does not have it.
+    pub(crate) hostname: Option<String>,
+}
+
 impl Record for ServiceData {
     const KIND: &'static RecordKind = &SERVICE_DATA;
 }
@@ -127,6 +138,41 @@ impl ServiceData {
         (has_any && state.service_named(name).is_none()).then_some(record)
     }
 
+    /// Returns the volumes and paths whose data the service `name` has left on nodes that have been
+    /// removed since.
+    pub(crate) fn lost(&self, state: &State, name: &str) -> Vec<LostData> {
+        let is_removed = |node: &NodeId| state.node(node).is_none();
+        let mut lost = Vec::new();
+        for node in self.nodes.iter().filter(|node| is_removed(node)) {
+            let binds = self.mounts.iter().filter(|mount| binds_data(mount));
+            lost.extend(binds.filter_map(|mount| {
+                Some(LostData {
+                    source: data_path(mount)?.to_owned(),
+                    target: mount.target.clone(),
+                    node: node.clone(),
+                    hostname: None,
+                })
+            }));
+        }
+        let kept = state.record_ids::<VolumeRecord>(format!("{name}."));
+        let kept = kept.filter(|volume| is_kept_volume_of(name, volume));
+        let named = self.mounts.iter().filter(|mount| mount.kind == "volume");
+        let named = named.map(|mount| (mount.source.as_str(), mount.target.as_str()));
+        for (volume, target) in named.chain(kept.map(|volume| (volume, ""))) {
+            let record: VolumeRecord = state.record(volume).unwrap_or_default();
+            let copies = record.used_copies().filter(|copy| {
+                is_removed(&copy.node) && copy.users.iter().any(|user| user.service == name)
+            });
+            lost.extend(copies.map(|copy| LostData {
+                source: volume.to_owned(),
+                target: target.to_owned(),
+                node: copy.node.clone(),
+                hostname: Some(copy.hostname.clone()),
+            }));
+        }
+        lost
+    }
+
     /// Returns a spec with these mounts, for the comparison with the one that replaces them.
     pub(crate) fn to_spec(&self, name: &str) -> ServiceSpec {
         let mut spec = ServiceSpec {
@@ -150,7 +196,10 @@ impl ServiceData {
 fn exists(state: &State, mount: &Mount) -> bool {
     if mount.kind == "bind" {
         let record = state.record::<HostPath>(mount.source.trim_end_matches('/'));
-        return record.is_some_and(|record| !record.nodes.is_empty());
+        let mut nodes = record
+            .into_iter()
+            .flat_map(|record| record.nodes.into_keys());
+        return nodes.any(|node| state.node(&node).is_some());
     }
     holder(state, &mount.source).is_some()
 }

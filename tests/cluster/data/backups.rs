@@ -382,3 +382,49 @@ fn a_restore_makes_a_volume_anew_that_has_lost_every_copy() {
     shop.skep(&forced).ok();
     shop.assert_every_sale();
 }
+
+#[test]
+fn no_backup_destroys_the_only_copy_of_a_removed_boards_data() {
+    for place in [Place::NamedVolume, Place::BoundPath] {
+        for verb in ["stop", "down"] {
+            let mut shop = Shop::open(2, place, false);
+            let board = shop.till_board();
+            shop.skep(BACKUP).ok();
+            shop.skep(&format!("compose {verb}")).ok();
+            let removed = shop.remove_dead_board(board);
+            assert!(removed.contains("stay behind"), "{removed}");
+
+            let later = shop.skep(BACKUP);
+            assert!(later.err.contains("has been removed"), "{later}");
+            let kept = if verb == "stop" {
+                later.fails_with("incomplete");
+                "../site.backup"
+            } else {
+                later.ok();
+                "../site.backup.earlier-1"
+            };
+            shop.skep("compose up -d --wait-timeout 5");
+            let warning = match place {
+                Place::BoundPath => "was on a node that has been removed",
+                _ => "started on an empty copy",
+            };
+            shop.wait_for_text("service ps --no-trunc shop_till", warning);
+            shop.skep(&format!("backup restore --force {KEY} {kept}"))
+                .ok();
+            shop.assert_every_sale();
+        }
+    }
+}
+
+#[test]
+fn a_backup_without_volumes_keeps_the_one_that_has_them() {
+    let shop = Shop::open(1, Place::NamedVolume, false);
+    for _ in 0..2 {
+        shop.skep(BACKUP).ok();
+    }
+    assert!(!shop.laptop.path("site.backup.earlier-1").exists());
+    shop.skep(&format!("swarm backup {KEY} -o ../site.backup"))
+        .ok();
+    let listed = shop.skep(&format!("backup ls {KEY} ../site.backup.earlier-1"));
+    assert!(listed.ok().contains("shop_data"), "{listed}");
+}

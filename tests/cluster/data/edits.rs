@@ -280,3 +280,68 @@ fn a_service_that_was_renamed_before_its_adoption_can_be_renamed_again() {
         shop.assert_every_sale();
     }
 }
+
+#[test]
+fn a_rename_is_refused_while_no_task_of_the_till_has_a_board() {
+    let mut shop = Shop::open(2, Place::ProjectDirectory, true);
+    shop.sync();
+    let primary = shop.till_board();
+    shop.remove_dead_board(primary);
+    shop.project.directory = "renamed".into();
+    shop.edit();
+    shop.skep("compose up -d --dry-run")
+        .fails_with("has its data in");
+}
+
+#[test]
+fn a_mistyped_directory_is_not_created_in_place_of_the_one_with_the_sales() {
+    let mut shop = Shop::open(1, Place::BoundPath, false);
+    shop.project.directory = "date".into();
+    let deploy = Background::start(&mut shop.shell(&format!("exec skep {}", shop.edit())));
+    shop.wait_for_text(
+        "service ps --no-trunc shop_till",
+        "has its data in /srv/shop/data",
+    );
+    drop(deploy);
+    assert!(!shop.on_card(0, "srv/shop/date").exists());
+    shop.project.directory = "data".into();
+    shop.deploy().ok();
+    shop.assert_every_sale();
+}
+
+#[test]
+fn a_stop_and_a_start_make_no_revision_that_a_rollback_would_take() {
+    let mut shop = Shop::open(1, Place::NamedVolume, false);
+    shop.override_with(
+        "services: {cache: {image: busybox, command: [sleep, 1d], stop_signal: KILL}}",
+    );
+    shop.deploy().ok();
+    shop.release(Migration::None).ok();
+    for verb in [
+        "stop cache",
+        "run --rm -T till true",
+        "up -d till",
+        "up --wait",
+    ] {
+        shop.skep(&format!("compose {verb}")).ok();
+    }
+    shop.skep("stack rollback shop").ok();
+    let release = shop.skep("compose exec -T till printenv RELEASE");
+    assert_eq!(release.ok(), "1");
+}
+
+#[test]
+fn a_one_off_names_the_service_that_gets_its_changed_files() {
+    let mut shop = Shop::prepare(Place::NamedVolume, false);
+    shop.project.mounts = ", './settings:/settings'".into();
+    fs::create_dir(shop.laptop.path("shop/settings")).unwrap();
+    let file = shop.laptop.path("shop/settings/till.conf");
+    fs::write(&file, "one").unwrap();
+    shop.start(1);
+    let run = "compose run --rm -T till true";
+    assert!(!text(&shop.skep(run)).contains("also reach"));
+    fs::write(&file, "draft").unwrap();
+    assert!(text(&shop.skep(run)).contains("also reach service till"));
+    shop.skep("compose restart till").ok();
+    assert_eq!(shop.in_till("cat /settings/till.conf"), "one");
+}

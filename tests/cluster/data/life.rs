@@ -240,9 +240,12 @@ impl Life {
         // A rollback of a rename is a rename too, which the other steps cover.
         self.deploy_release();
         let before = self.shop.project.clone();
-        let listed = self.shop.retry("stack history shop --format {{.Revision}}");
-        let revisions = listed.lines().into_iter().map(|line| line.parse().unwrap());
-        let revision: u32 = revisions.max().unwrap();
+        // A release that equals an earlier one takes that number, so the highest may be another.
+        let listed = self
+            .shop
+            .retry("stack history shop --format {{.Revision}}:{{.Current}}");
+        let mut lines = listed.lines().into_iter();
+        let revision = lines.find_map(|line| line.strip_suffix(":*")).unwrap();
         self.deploy_release();
         self.fault = fault;
         self.insist(&format!("stack rollback shop {revision}"));
@@ -340,8 +343,10 @@ impl Life {
     fn replace_board(&mut self) {
         let number = self.random.below(self.shop.boards.len());
         let had_till = number == self.shop.till_board();
-        let has_replica = self.shop.project.is_replicated && self.shop.boards.len() > 1;
         let volume = self.shop.volume();
+        // A volume stays replicated after the restore of a backup from before its adoption.
+        let replicated = self.shop.retry("volume ps --format {{.Name}}");
+        let has_replica = replicated.lines().contains(&&*volume) && self.shop.boards.len() > 1;
         if has_replica {
             self.shop.sync();
         }

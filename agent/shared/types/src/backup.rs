@@ -43,6 +43,8 @@ pub const REPLACE_FINISH_PATH: &str = "/skep/v1/data/replace/finish";
 pub const REPLACE_CANCEL_PATH: &str = "/skep/v1/data/replace/cancel";
 /// `GET` returns [`DataPlaces`].
 pub const DATA_PATH: &str = "/skep/v1/data";
+/// What the name of replaced files has between their old name and a number.
+pub const KEPT_INFIX: &str = ".before-restore-";
 /// Begins the source of a stack's revision that `backup restore` has deployed.
 pub const RESTORE_SOURCE: &str = "backup ";
 

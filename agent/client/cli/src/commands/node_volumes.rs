@@ -108,9 +108,7 @@ impl NodeVolumes {
         });
         let paths = || {
             let all = self.places.paths.iter();
-            all.filter(|place| {
-                place.node.as_str() == node && place.is_in_use && place.volume.is_none()
-            })
+            all.filter(|place| place.node.as_str() == node && place.volume.is_none())
         };
         let bound = paths().map(|place| format!("{} (used by {})", place.path, place.service));
         let hostname = own().next().map(|location| &location.hostname);

@@ -8,12 +8,14 @@ use crate::output::prompt;
 use crate::output::text::printable;
 use crate::output::time::Timestamp;
 use crate::output::units::human_size;
+use skep_control::model::STACK_LABEL;
 use skep_control::model::replication::RestorePoint;
 use skep_types::backup::{DATA_PATH, DataPlaces};
 use skep_types::replication::{
     POINTS_PATH, PointCheck, PointList, RESTORE_PATH, Restore, RestoreStatus, Restoring,
     VERIFY_POINTS_PATH,
 };
+use skep_types::service::Service;
 use skep_types::volume::{LOCATIONS_PATH, Location};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -155,6 +157,7 @@ pub(super) fn begin(inv: &Invocation, mut request: Restore) -> CliResult<Restori
         ));
     }
     planned.notes.iter().for_each(|note| exit::warn(note));
+    warn_of_other_users(inv, &request.stack, &planned);
     for place in unreplicated_data(inv, &request.stack) {
         exit::warn(&format!(
             "WARNING: {place} is not replicated, so it stays as it is"
@@ -167,6 +170,24 @@ pub(super) fn begin(inv: &Invocation, mut request: Restore) -> CliResult<Restori
     // The user has agreed to this very revision.
     request.revision = planned.revision;
     inv.client.post_as(RESTORE_PATH, &request).map_err(explain)
+}
+
+/// Names the services outside a stack that lose their later writes with it.
+fn warn_of_other_users(inv: &Invocation, stack: &str, planned: &Restoring) {
+    if stack.is_empty() {
+        return;
+    }
+    let services: Vec<Service> = inv.client.get_as("/services").unwrap_or_default();
+    let specs = services.iter().map(|service| &service.spec);
+    for spec in specs.filter(|spec| spec.labels.get(STACK_LABEL).is_none_or(|own| own != stack)) {
+        let mut mounts = spec.task_template.container_spec.mounts.iter();
+        if let Some(mount) = mounts.find(|mount| planned.points.contains_key(&mount.source)) {
+            exit::warn(&format!(
+                "WARNING: service {} is not of stack {stack}, but mounts volume {}, and so loses its later writes too",
+                spec.name, mount.source
+            ));
+        }
+    }
 }
 
 /// Returns the paths and local volumes of a stack. An older leader may not know them.

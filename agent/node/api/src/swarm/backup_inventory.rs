@@ -59,6 +59,8 @@ struct Swarm {
     specs: Vec<ServiceSpec>,
     places: Vec<DataPlace>,
     excluded: BTreeSet<String>,
+    /// What services have had on nodes that have been removed, by the name of the service.
+    lost: Vec<(String, SavedVolume)>,
 }
 
 struct Answer<'a> {
@@ -113,6 +115,7 @@ async fn list<B: Backups + Peers + Volumes>(call: Call<B>) -> Result<Reply> {
         backup_paths::add(&mut inventory, &places, found);
     }
     swarm.add_lost_primaries(&mut inventory, &answers);
+    swarm.add_lost_data(&mut inventory);
     swarm.leave_out_excluded(&mut inventory);
     join_groups(&mut inventory.volumes, &swarm.specs);
     Ok(response::json(&inventory))
@@ -201,6 +204,7 @@ impl Swarm {
                 .collect(),
             places: view.data_paths(),
             excluded: view.excluded_volumes(),
+            lost: view.lost_data(),
         }
     }
 
@@ -293,6 +297,29 @@ impl Swarm {
                 doubts: location.map_or_else(Vec::new, |location| location.warnings.clone()),
                 is_replica: false,
             });
+        }
+    }
+
+    /// Names the data of removed nodes that no other node has taken over.
+    fn add_lost_data(&self, inventory: &mut Inventory) {
+        for (service, volume) in &self.lost {
+            let listed = inventory.volumes.iter().map(|listed| &listed.volume);
+            let missing = inventory.missing.iter().map(|missing| &missing.volume);
+            if listed.chain(missing).any(|other| other.name == volume.name) {
+                continue;
+            }
+            // A stack that was taken down for good must not fail every later backup.
+            if self.specs.iter().any(|spec| spec.name == *service) {
+                inventory.missing.push(MissingVolume {
+                    volume: volume.clone(),
+                    reason: "its node has been removed: restore it with `skep backup restore --force FILE STACK`".into(),
+                });
+            } else {
+                inventory.warnings.push(format!(
+                    "{}, of the removed service {service}, was on a node that has been removed: only an earlier backup has it",
+                    volume.title()
+                ));
+            }
         }
     }
 

@@ -12,6 +12,7 @@ mod extract;
 mod images;
 mod restore;
 mod source;
+mod superseded;
 mod swarm;
 mod volumes;
 

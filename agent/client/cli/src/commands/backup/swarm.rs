@@ -1,7 +1,7 @@
 //! `swarm backup` and `swarm init --restore`.
 
 use super::source::Source;
-use super::{images, volumes};
+use super::{images, superseded, volumes};
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::{Query, RequestBody, RequestError};
 use crate::commands::bundle::passphrase;
@@ -14,6 +14,7 @@ use skep_backup::file as backup_file;
 use skep_backup::restore::{Event, Restore};
 use skep_backup::sections::SectionWriter;
 use skep_backup::stream::Frames;
+use skep_bundle::passphrase::Passphrase;
 use skep_control::format::json::Value;
 use skep_types::backup::{BACKUP_PATH, LATEST_PATH, UNCONFIRMED_HEADER};
 use skep_types::system::Info;
@@ -100,6 +101,7 @@ fn backup(inv: &Invocation) -> CliResult {
     }
     let has_images = !images.digests.is_empty();
     let mut lacking = Vec::new();
+    let mut saved = Vec::new();
     if let Some(inventory) = inventory {
         volumes::warn_of_down_stacks(inv, &inventory)?;
         let frames = Frames::create_for_sections(to, &file, &passphrase).map_err(unwritable)?;
@@ -114,6 +116,7 @@ fn backup(inv: &Invocation) -> CliResult {
             volumes::write_images(&mut archive, &mut sections).map_err(copy_failed)?;
         }
         sections.finish().map_err(unwritable)?;
+        saved = index.volumes;
     } else if has_images {
         let frames = Frames::create(to, &file, &passphrase).map_err(unwritable)?;
         let mut archive = images::download(inv, &images)?;
@@ -128,7 +131,11 @@ fn backup(inv: &Invocation) -> CliResult {
     if !gaps.is_empty() || !lacking.is_empty() {
         return Err(keep_incomplete(draft, output, &lacking, &gaps));
     }
-    draft.map(Draft::publish).transpose().map_err(unwritable)?;
+    if let Some(draft) = draft {
+        let passphrase = Passphrase::new(passphrase.as_bytes());
+        superseded::keep(output, &passphrase, &saved).map_err(unwritable)?;
+        draft.publish().map_err(unwritable)?;
+    }
     // Without a leader, the request would only wait and fail.
     if is_confirmed {
         record_backup(inv, has_volumes);

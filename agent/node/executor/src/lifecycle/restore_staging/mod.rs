@@ -14,7 +14,7 @@ use skep_backup::unpack::{self, LEDGERS};
 use skep_base::disk::{self, Durability};
 use skep_base::error::{Error, Result};
 use skep_control::model::backup::{BoundPath, SavedVolume};
-use skep_types::backup::Replacement;
+use skep_types::backup::{KEPT_INFIX, Replacement};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -23,8 +23,6 @@ use std::path::{Path, PathBuf};
 
 /// In a session's directory: its [`Replacement`].
 const PLAN_FILE: &str = "plan";
-/// What the name of replaced files has between their old name and a number.
-const KEPT: &str = ".before-restore-";
 
 /// One directory for the latest restore. That has a volume's files under its number, and an empty
 /// file `NUMBER.done` once they are complete. A path's files wait on its own disk.
@@ -282,7 +280,7 @@ impl RestoreStaging {
                     ))
                 })?;
             let kept = match &saved.bound {
-                Some(bound) => self.target(bound)?.switch(KEPT),
+                Some(bound) => self.target(bound)?.switch(KEPT_INFIX),
                 None => self.switch_volume(session, *number, saved),
             };
             let kept = kept.map_err(|error| error.context(format!("failed to restore {title}")))?;
@@ -310,7 +308,8 @@ impl RestoreStaging {
             // The backup may have the kept files of an earlier restore, which would displace these.
             let planned = session.plan.volumes.values();
             let reserved: Vec<&str> = planned.map(|saved| saved.name.as_str()).collect();
-            let aside = aside.insert(primaries.free_name(&format!("{name}{KEPT}"), &reserved));
+            let aside =
+                aside.insert(primaries.free_name(&format!("{name}{KEPT_INFIX}"), &reserved));
             volumes.exchange_keeping(&primaries, name, &staged, aside)?;
         } else {
             volumes.exchange(name, &staged)?;

@@ -9,7 +9,7 @@ use crate::output::meter::Meter;
 use skep_control::model::NodeId;
 use skep_control::model::backup::SavedVolume;
 use skep_control::state::State;
-use skep_types::backup::DataPlaces;
+use skep_types::backup::{DataPlaces, KEPT_INFIX};
 use skep_types::node::Node;
 use skep_types::system::Info;
 use skep_types::volume::{LOCATIONS_PATH, Location};
@@ -38,9 +38,15 @@ pub(super) fn choose(
     inv: &Invocation,
     placement: &Placement<'_>,
     places: &DataPlaces,
-    volumes: BTreeMap<usize, SavedVolume>,
+    mut volumes: BTreeMap<usize, SavedVolume>,
 ) -> CliResult<Vec<Destination>> {
     let locations: Vec<Location> = inv.client.get_as(LOCATIONS_PATH)?;
+    // Each restore would otherwise double the volumes that earlier ones have kept.
+    volumes.retain(|_, saved| {
+        let is_idle =
+            |location: &Location| location.name == saved.name && location.services.is_empty();
+        !(saved.name.contains(KEPT_INFIX) && locations.iter().any(is_idle))
+    });
     let info: Info = inv.client.get_as("/info")?;
     let swarm = Swarm {
         nodes: placement.nodes,

@@ -21,7 +21,7 @@ pub(super) fn check(findings: &mut Findings, client: &Client, nodes: &[Node]) {
     for Node { id, .. } in nodes.iter().filter(|node| node.status.state == "down") {
         if let Some((hostname, names)) = volumes.of(id.as_str()) {
             let text = format!(
-                "{hostname} is down, and holds {names}: if it is lost, restore them on another node with `volume import --node` before `node rm`"
+                "{hostname} is down, and holds {names}: if it is lost, stop their services, run `skep node rm` for it, and then `skep backup restore --force FILE STACK`"
             );
             findings.add(Severity::Warning, "volume", &text);
         }
