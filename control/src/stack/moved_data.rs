@@ -286,7 +286,7 @@ fn check_renamed(
         if let Some(old) = old {
             return Err(format!(
                 "service {0} has its data in {1}, and its successor would start on {2} instead: to \
-                 keep the data, give --project-files={3} to \"stack deploy\" or \"bundle create\"; \
+                 keep the data, run this command where you have deployed so far, or give --project-files={3} to \"stack deploy\" or \"bundle create\"; \
                  to leave it behind, give the successor the label {LEAVE_DATA_LABEL}={4}",
                 gone.name,
                 old.source,

@@ -304,7 +304,7 @@ fn a_replicated_directory_goes_back_to_docker_and_returns_with_what_docker_wrote
     let config = board.project().join("config");
     fs::write(config.join("first"), "").unwrap();
     let replicated = format!("{PROJECT}x-skep-replicate: true\n");
-    fs::write(board.project().join("compose.yaml"), replicated).unwrap();
+    fs::write(board.project().join("compose.yaml"), &replicated).unwrap();
     board.skep("compose up -d --wait").ok();
     board.skep("compose exec -T web touch /config/second").ok();
     let down = board.skep("compose down");
@@ -324,9 +324,12 @@ fn a_replicated_directory_goes_back_to_docker_and_returns_with_what_docker_wrote
         .current_dir(board.project()))
     .ok();
     board.in_docker("--rm", "touch /config/third");
-    board
-        .skep("compose up -d")
-        .fails_with(&format!("skep volume rm {volume}"));
+    for yaml in [PROJECT, &replicated] {
+        fs::write(board.project().join("compose.yaml"), yaml).unwrap();
+        board
+            .skep("compose up -d")
+            .fails_with(&format!("skep volume rm {volume}"));
+    }
     board.skep(&format!("volume rm {volume}")).ok();
     board.skep("compose up -d --wait").ok();
     let listed = board.skep("compose exec -T web ls /config");
@@ -336,4 +339,22 @@ fn a_replicated_directory_goes_back_to_docker_and_returns_with_what_docker_wrote
     let unreplicated = board.skep("compose up -d --wait");
     unreplicated.ok();
     assert!(!unreplicated.err.contains("Packed"), "{unreplicated}");
+}
+
+#[test]
+fn a_replicated_directory_is_not_packed_after_a_rollback() {
+    let board = Board::new(true);
+    fs::write(board.project().join("config/first"), "").unwrap();
+    board.skep("compose up -d --wait").ok();
+    let replicated = format!("{PROJECT}x-skep-replicate: true\n");
+    fs::write(board.project().join("compose.yaml"), replicated).unwrap();
+    board.skep("compose up -d --wait").ok();
+    board.skep("compose exec -T web touch /config/second").ok();
+    board.skep("stack rollback shop").ok();
+    board.skep("compose exec -T web ls /config/second").ok();
+    let again = board.skep("compose up -d --wait");
+    again.ok();
+    assert!(!again.err.contains("Packed"), "{again}");
+    let down = board.skep("compose down");
+    assert!(down.err.contains("./config is out of date"), "{down}");
 }

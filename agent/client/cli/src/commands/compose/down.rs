@@ -11,6 +11,7 @@ use super::wait::Reasons;
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::{Query, RequestResult, percent_encode};
 use crate::commands::service::target::path;
+use crate::commands::stack::adoption::name_adopted;
 use crate::commands::stack::project_files::all_volumes;
 use crate::commands::stack::{list_objects, stack_query};
 use crate::output::exit::{self, CliResult, Exit};
@@ -113,7 +114,7 @@ fn down(inv: &Invocation) -> CliResult {
         }
     }
     if volumes.is_empty() {
-        crate::commands::stack::adoption::name_adopted(&services);
+        name_adopted(inv, &services);
     }
     remove_volumes(inv, &volumes, &services)?;
     lifecycle::confirm_stops(inv, &deployed, &services)

@@ -15,6 +15,7 @@ use crate::client::Query;
 use crate::commands::container::{AttachedRun, check_terminal};
 use crate::commands::service::is_terminal;
 use crate::commands::service::target::{path, update_spec};
+use crate::commands::stack::adoption::written_directories;
 use crate::commands::stack::rollout::Screen;
 use crate::commands::stack::stack_path;
 use crate::opts::{self, pairs};
@@ -26,8 +27,8 @@ use skep_control::compose::{self, Healthcheck};
 use skep_control::labels::{ADDRESS_LABEL, MDNS_LABEL};
 use skep_control::model::stack::ServicePhase;
 use skep_control::model::{
-    DEPENDS_LABEL, HELD_LABEL, LEAVE_DATA_LABEL, ONE_OFF_LABEL, ProjectMount, STICKY_LABEL,
-    is_one_off, needed_services,
+    DEPENDS_LABEL, HELD_LABEL, LEAVE_DATA_LABEL, ONE_OFF_LABEL, STICKY_LABEL, is_one_off,
+    needed_services,
 };
 use skep_images::Digest;
 use skep_project::Project;
@@ -164,15 +165,10 @@ fn execute(
 /// Warns if the one-off brings other files into a directory than the services that share it were
 /// deployed with. As under Compose they see those files at once, but no later edit undoes that.
 fn warn_of_shared_files(one_off: &Service, deployed: &Deployed) {
-    fn packed(service: &Service) -> impl Iterator<Item = (&String, ProjectMount<'_>)> {
-        let mounts = service.spec.task_template.container_spec.mounts.iter();
-        let packed = mounts.filter_map(|mount| Some((&mount.source, mount.project()?)));
-        packed.filter(|(_, files)| !files.is_immutable)
-    }
     let services = deployed.services.iter();
     for service in services.filter(|service| !is_one_off(&service.spec.labels)) {
-        let changed = packed(one_off).find(|(volume, own)| {
-            packed(service).any(|(other_volume, other)| {
+        let changed = written_directories(one_off).find(|(volume, own)| {
+            written_directories(service).any(|(other_volume, other)| {
                 other_volume == *volume && other.path == own.path && other.image != own.image
             })
         });

@@ -3,16 +3,19 @@
 //! Invariant: no service returns to such a volume in silence, if its directory has changed since.
 
 use super::name::stack_query;
-use super::project_files::{node_sees, project_volumes};
+use super::project_files::{all_volumes, node_sees};
 use crate::args::command::Invocation;
+use crate::client::host::Host;
 use crate::client::percent_encode;
 use crate::output::exit::{self, CliResult};
+use skep_control::model::ProjectMount;
 use skep_control::model::replication::ADOPT_LABEL;
 use skep_project::Project;
 use skep_project::files::{has_content, replicates, volume_name};
 use skep_types::service::Service;
 use skep_types::system::Info;
 use skep_types::volume::Volume;
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -33,14 +36,15 @@ pub(super) fn adopt_in_place(inv: &Invocation, project: &mut Project, stack: &st
     let has_adopted = deployed
         .iter()
         .any(|service| service.spec.labels.contains_key(ADOPT_LABEL));
-    if !is_replicated && !has_adopted {
-        return Ok(());
-    }
-    let volumes = project_volumes(inv, stack)?;
+    let has_packed = deployed
+        .iter()
+        .flat_map(written_directories)
+        .any(|(_, files)| files.image.is_some());
     // Its files have been packed so far, and their changes should go on arriving.
-    if !deployed.is_empty() && !has_adopted && !volumes.is_empty() {
+    if has_packed && !has_adopted {
         return Ok(());
     }
+    let volumes = all_volumes(inv)?;
     let is_idle = deployed
         .iter()
         .all(|service| service.spec.stopped_replicas().is_some());
@@ -57,9 +61,9 @@ pub(super) fn adopt_in_place(inv: &Invocation, project: &mut Project, stack: &st
             // The volume of a mount of the whole project has every other directory too.
             let paths = [&*relative.to_string_lossy(), ""].map(volume_name);
             let mut names = paths.iter().map(|name| format!("{stack}_{name}"));
-            let volume = names.find(|name| volumes.contains(name));
-            // A directory that was copied stays out of date, also once the project is not replicated.
-            if !is_replicated && volume.is_none() {
+            let volume = names.find_map(|name| volumes.iter().find(|volume| volume.name == name));
+            // A directory that was copied stays out of date, also once the file has lost that line.
+            if !is_replicated && !volume.is_some_and(|volume| volume.is_replicated) {
                 continue;
             }
             let labels = &mut service.deploy.labels.0;
@@ -75,7 +79,7 @@ pub(super) fn adopt_in_place(inv: &Invocation, project: &mut Project, stack: &st
                 )),
                 // Something else, such as Docker, may have used the directory meanwhile.
                 Some(volume) if is_idle && has_content(&source) => {
-                    check_unchanged(inv, &source, &volume)?;
+                    check_unchanged(inv, &source, &volume.name)?;
                 }
                 Some(_) => {}
             }
@@ -126,21 +130,31 @@ fn has_changed_since(directory: &Path, time: SystemTime) -> bool {
     false
 }
 
-/// Names the directories whose data the services keep in volumes, for an owner who takes them down.
-pub(crate) fn name_adopted(services: &[&Service]) {
-    let adopting = services
+/// Returns the project's paths that a service may write to, each with the name of its volume.
+pub(crate) fn written_directories(
+    service: &Service,
+) -> impl Iterator<Item = (&String, ProjectMount<'_>)> {
+    let mounts = service.spec.task_template.container_spec.mounts.iter();
+    let packed = mounts.filter_map(|mount| Some((&mount.source, mount.project()?)));
+    packed.filter(|(_, files)| !files.is_immutable)
+}
+
+/// Names the directories whose data the services keep in volumes, for an owner who takes them down
+/// on the board. Docker would start on the directories.
+pub(crate) fn name_adopted(inv: &Invocation, services: &[&Service]) {
+    if !matches!(inv.client.host(), Host::Unix(_)) {
+        return;
+    }
+    let written = services
         .iter()
-        .filter(|service| service.spec.labels.contains_key(ADOPT_LABEL));
-    let mounts = adopting.flat_map(|service| &service.spec.task_template.container_spec.mounts);
-    let mut named = std::collections::BTreeSet::new();
-    for mount in mounts.filter(|mount| !mount.read_only) {
-        if let Some(project) = mount.project().filter(|project| !project.is_immutable)
-            && named.insert(project.path)
-        {
-            exit::warn(&format!(
-                "./{} is out of date: its data is in volume {}.",
-                project.path, mount.source
-            ));
-        }
+        .flat_map(|service| written_directories(service));
+    let adopted = written.filter(|(_, files)| files.image.is_none());
+    let volumes: BTreeMap<&str, &String> = adopted
+        .map(|(volume, files)| (files.path, volume))
+        .collect();
+    for (path, volume) in volumes {
+        exit::warn(&format!(
+            "./{path} is out of date: its data is in volume {volume}."
+        ));
     }
 }

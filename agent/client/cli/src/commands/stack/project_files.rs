@@ -154,7 +154,7 @@ pub(crate) fn all_volumes(inv: &Invocation) -> CliResult<Vec<Location>> {
 }
 
 /// Returns the stack's project volumes on all nodes. They outlast `stack rm`.
-pub(super) fn project_volumes(inv: &Invocation, stack: &str) -> CliResult<BTreeSet<String>> {
+fn project_volumes(inv: &Invocation, stack: &str) -> CliResult<BTreeSet<String>> {
     let prefix = format!("{stack}_{}", volume_name(""));
     let names = all_volumes(inv)?.into_iter().map(|volume| volume.name);
     Ok(names.filter(|name| name.starts_with(&prefix)).collect())
