@@ -198,7 +198,13 @@ fn absence(view: View<'_>, node: &Node, object: Object<'_>) -> Option<Finding> {
     }
     let remedy = if has_successor {
         summary += ", and another node of that name is ready";
-        format!("if the board has a new card, remove its old entry with {removal}")
+        // The removal lets the services that wait for the old card start without their data.
+        let data = if crate::volumes::data::is_held_by(view.state(), id) {
+            ". That card had data: first stop its services, and afterwards run `skep backup restore --force FILE STACK`"
+        } else {
+            ""
+        };
+        format!("if the board has a new card, remove its old entry with {removal}{data}")
     } else {
         let port = view.contact(id).map_or(2377, |it| it.addr.port());
         let keys = if view.has_held_ca_key(node) {

@@ -98,6 +98,13 @@ fn left_behind(view: View<'_>) -> Vec<Finding> {
                 ),
                 _ => format!("`skep service update --force {name}`"),
             };
+            let way_back = if separation.from == separation.to || host(&separation.from).is_none() {
+                "run `skep backup restore --force FILE STACK`".to_owned()
+            } else {
+                format!(
+                    "scale the service to 0, and use `volume export` and `volume import --node {to}`"
+                )
+            };
             let id = format!("{volume}@{}", separation.to);
             let finding = Object::new(ObjectType::Volume, &id, &volume).warning(
                 Kind::DataLeftBehind,
@@ -107,8 +114,7 @@ fn left_behind(view: View<'_>) -> Vec<Finding> {
                     separation.message(&volume)
                 ),
                 format!(
-                    "to bring the data back, scale the service to 0, and use `volume export` and \
-                     `volume import --node {to}`. When {to} has the data that you want, run \
+                    "to bring the data back, {way_back}. When {to} has the data that you want, run \
                      {acceptance}"
                 ),
             );

@@ -70,6 +70,32 @@ pub(super) fn review(pass: &mut PlanPass<'_>) {
     scope
         .into_iter()
         .for_each(|service| adopt_tasks(pass, service));
+    hold_for_stopped(pass);
+}
+
+/// Notes the only node that has a stopped service's path. After a restore, no task has run there.
+fn hold_for_stopped(pass: &mut PlanPass<'_>) {
+    let input = pass.input;
+    let services = input.state.services();
+    for service in services.filter(|service| service.spec.stopped_replicas().is_some()) {
+        let mounts = &service.spec.task_template.container_spec.mounts;
+        for path in mounts.iter().filter_map(data_path) {
+            let Some(record) = pass
+                .paths
+                .get_mut(path)
+                .filter(|record| record.nodes.is_empty())
+            else {
+                continue;
+            };
+            let has_path = |node: &&Node| {
+                answer(input, &node.id, path, record.round) == Some(&PathState::Present)
+            };
+            let holders: Vec<&Node> = input.state.nodes().filter(has_path).collect();
+            if let [only] = holders[..] {
+                record.nodes.insert(only.id.clone(), Holding);
+            }
+        }
+    }
 }
 
 /// Returns true if a service has left data at `path` on a node that has been removed.

@@ -71,7 +71,7 @@ impl Planner {
             ];
             let is_place = places.iter().any(|kind| kind.name == record.kind.name);
             is_place && matches!(change, Change::RemoveFile(_))
-                || record.kind.name == records::SERVICE_DATA.name
+                || [records::SERVICE_DATA.name, records::HOST_PATH.name].contains(&record.kind.name)
         });
         if record.is_some_and(|record| record.kind.affects_plans) {
             self.settled.clear();

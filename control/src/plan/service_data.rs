@@ -89,9 +89,30 @@ fn latest_starts<'a>(
     started
 }
 
+/// Gives a record to each stopped service that has none although a node has its paths, as after a
+/// restore. The next backup would otherwise lack them.
+fn note_restored(pass: &mut PlanPass<'_>) {
+    let state = pass.input.state;
+    for Service { spec, .. } in state.services() {
+        if spec.stopped_replicas().is_none() || state.record_version::<ServiceData>(&spec.name) > 0
+        {
+            continue;
+        }
+        let mounts = spec.task_template.container_spec.mounts.iter();
+        let paths = mounts.filter_map(|mount| state.record::<HostPath>(data_path(mount)?));
+        let nodes: BTreeSet<NodeId> = paths.flat_map(|path| path.nodes.into_keys()).collect();
+        if !nodes.is_empty() {
+            let record = ServiceData::new(&spec.labels, &spec.task_template, nodes);
+            let change = state.put_record(&spec.name, &record);
+            pass.plan.changes.extend(change.ok().flatten());
+        }
+    }
+}
+
 /// Forgets the removed services whose data is gone, or is now that of a service with another name.
 pub(super) fn review(pass: &mut PlanPass<'_>) {
     let state = pass.input.state;
+    note_restored(pass);
     for name in state.record_ids::<ServiceData>(String::new()) {
         if state.service_named(name).is_some() {
             continue;

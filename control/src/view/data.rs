@@ -102,6 +102,21 @@ impl View<'_> {
         attempts.collect()
     }
 
+    /// Returns those of the replicated `volumes` that no service has mounted since this revision of
+    /// their stack.
+    #[doc(hidden)]
+    pub fn dropped_volumes(&self, volumes: &BTreeSet<String>, revision: u64) -> BTreeSet<String> {
+        let locations = self.volume_locations().into_iter();
+        let idle =
+            locations.filter(|location| location.is_replicated && location.services.is_empty());
+        let names = idle.map(|location| location.name);
+        let dropped = names.filter(|name| {
+            let log: ReleaseLog = self.state.record(name).unwrap_or_default();
+            volumes.contains(name) && log.ends_at(revision)
+        });
+        dropped.collect()
+    }
+
     /// Returns true if a service of the stack has data that a release may change.
     #[doc(hidden)]
     pub fn stack_has_data(&self, stack: &str) -> bool {

@@ -216,6 +216,14 @@ pub(crate) fn holder<'a>(state: &'a State, volume: &str) -> Option<&'a Node> {
     copies.find_map(|copy| state.node(&copy.node))
 }
 
+/// Returns true if a service has data on the node that no replica has.
+pub(crate) fn is_held_by(state: &State, node: &NodeId) -> bool {
+    let mut volumes = state.records::<VolumeRecord>();
+    let mut services = state.records::<ServiceData>();
+    volumes.any(|(_, record)| record.used_copies().any(|copy| copy.node == *node))
+        || services.any(|(_, record)| record.nodes.contains(node))
+}
+
 /// Returns the command that removes a volume which a service no longer mounts.
 pub(crate) fn removal_command(state: &State, service: &str, volume: &str) -> Option<String> {
     let is_replicated = state.replicated_volume(volume).is_some();

@@ -428,3 +428,36 @@ fn a_backup_without_volumes_keeps_the_one_that_has_them() {
     let listed = shop.skep(&format!("backup ls {KEY} ../site.backup.earlier-1"));
     assert!(listed.ok().contains("shop_data"), "{listed}");
 }
+
+#[test]
+fn a_rollback_to_a_restored_revision_leaves_no_later_data_behind() {
+    let mut shop = Shop::open(1, Place::BoundPath, false);
+    shop.skep(BACKUP).ok();
+    shop.project.place = Place::ProjectDirectory;
+    shop.project.is_replicated = true;
+    shop.deploy().ok();
+    shop.skep(&format!("{RESTORE} --force")).ok();
+    let refusal = shop.deploy().fails().to_owned();
+    shop.run(&printed_command(&refusal, "volume rm")).ok();
+    shop.retry(shop.edit());
+    shop.sell(2);
+    shop.skep("stack rollback shop").ok();
+    shop.assert_every_sale();
+}
+
+#[test]
+fn a_stopped_stack_that_was_restored_has_its_directory_in_the_next_backup() {
+    let mut shop = Shop::open(1, Place::BoundPath, false);
+    shop.skep("compose stop").ok();
+    shop.skep(BACKUP).ok();
+    shop.lose_board(0);
+    shop.add_board();
+    let restored = shop.skep(RESTORE);
+    restored.ok();
+    assert!(restored.err.contains("shop_till is stopped"), "{restored}");
+    within(PATIENCE, "a backup has the directory", || {
+        shop.skep(BACKUP).ok();
+        let listed = shop.skep(&format!("backup ls {KEY} ../site.backup"));
+        listed.ok().contains("/srv/shop/data").then_some(())
+    });
+}

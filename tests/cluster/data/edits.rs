@@ -326,7 +326,7 @@ fn a_stop_and_a_start_make_no_revision_that_a_rollback_would_take() {
         shop.skep(&format!("compose {verb}")).ok();
     }
     shop.skep("stack rollback shop").ok();
-    let release = shop.skep("compose exec -T till printenv RELEASE");
+    let release = shop.skep("compose exec -T till sh -c 'echo $RELEASE'");
     assert_eq!(release.ok(), "1");
 }
 

@@ -226,3 +226,23 @@ fn a_rollback_names_the_point_before_a_migration_by_a_one_off() {
     let sales = shop.skep("compose exec -T till cat /data/sales");
     assert_eq!(sales.lines(), ["1", "2", "3"], "{sales}");
 }
+
+#[test]
+fn a_rollback_with_data_leaves_a_renamed_volume_as_its_revision_has_left_it() {
+    let mut shop = Shop::prepare(Place::NamedVolume, true);
+    shop.project.mounts = ", './photos:/photos'".into();
+    fs::create_dir(shop.laptop.path("shop/photos")).unwrap();
+    shop.start(1);
+    shop.release(Migration::Crashing).fails();
+    shop.retry("stack rollback --with-data --force shop");
+    shop.sell(2);
+
+    shop.project.directory = "sales".into();
+    let refusal = shop.deploy().fails().to_owned();
+    shop.skep("compose stop").ok();
+    shop.run(&printed_command(&refusal, "volume import")).ok();
+    shop.deploy().ok();
+    shop.retry("stack rollback --with-data --force shop");
+    assert_eq!(shop.volume(), "shop_data");
+    shop.assert_every_sale();
+}

@@ -242,9 +242,11 @@ async fn restore<B: Peers + Replicas>(mut call: Call<B>) -> Result<Reply> {
             if !has_point {
                 check_no_restore_between(&view.state().record(&stack).unwrap_or_default(), &step)?;
             }
-            Ok::<_, Error>((view.stack_volumes(&stack, step.to), step, is_by_hand))
+            let volumes = view.stack_volumes(&stack, step.to);
+            let dropped = view.dropped_volumes(&volumes, step.to);
+            Ok::<_, Error>((volumes, dropped, step, is_by_hand))
         });
-        let (volumes, step, is_by_hand) = chosen.await?;
+        let (volumes, dropped, step, is_by_hand) = chosen.await?;
         let stack = &step.stack;
         if volumes.is_empty() {
             return Err(Error::invalid(format!(
@@ -252,7 +254,7 @@ async fn restore<B: Peers + Replicas>(mut call: Call<B>) -> Result<Reply> {
                 step.to
             )));
         }
-        for volume in volumes {
+        for volume in &volumes - &dropped {
             let list = gather(node, &volume).await?;
             let name = volume.clone();
             let log = node.view(move |view| view.state().record(&name)).await;
@@ -266,6 +268,29 @@ async fn restore<B: Peers + Replicas>(mut call: Call<B>) -> Result<Reply> {
             let choice = choice.map_err(|refusal| missing(&list, refusal))?;
             notes.extend(choice.note);
             points.insert(volume, choice.point.clone());
+        }
+        // A dropped volume's own log would offer the point of an earlier release than the others take.
+        let mut names: BTreeSet<String> = points
+            .values()
+            .map(|point: &RestorePoint| point.label.name.clone())
+            .collect();
+        names.insert(body.point.clone());
+        for volume in dropped {
+            let mut own = gather(node, &volume).await?.points.into_iter();
+            if let Some(point) = own.find(|point| names.contains(&point.label.name)) {
+                points.insert(volume, point);
+            } else {
+                notes.insert(format!(
+                    "Volume {volume} stays as revision {} has left it.",
+                    step.to
+                ));
+            }
+        }
+        if points.is_empty() {
+            return Err(Error::invalid(format!(
+                "no service has mounted the volumes of revision {} since, so they are as it has left them: leave out --with-data",
+                step.to
+            )));
         }
         request.rollback = Some(step);
     }

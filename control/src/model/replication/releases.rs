@@ -43,6 +43,13 @@ impl ReleaseLog {
         self.attempts.drain(..excess);
     }
 
+    /// Returns true if `revision` is the last one that a volume has been mounted by. A release that
+    /// drops a volume makes no point of it, and is not in its log.
+    #[doc(hidden)]
+    pub fn ends_at(&self, revision: u64) -> bool {
+        self.attempts.last().is_none_or(|last| last.to == revision)
+    }
+
     /// Returns the attempts that a return to revision `target` must undo, the oldest first. There
     /// are several if a release failed, was rolled back without its data, and another followed.
     fn to_undo(&self, target: u64, undoes_change_by_hand: bool) -> Vec<&ReleaseAttempt> {
@@ -131,7 +138,7 @@ impl Rollback<'_> {
             // A migration by `compose run` precedes its release, and so the release's point.
             let note = point_before_one_offs(points, point, *target).map(|earlier| {
                 format!(
-                    "This keeps what a `compose run` has written before the release. For the data from \
+                    "This keeps what any `compose run` or restart has written before the release. For the data from \
                      before the one-offs and restarts of revision {target}, at {}, run {}.",
                     earlier.created_at,
                     command(earlier)

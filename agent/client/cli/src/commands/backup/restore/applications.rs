@@ -403,7 +403,13 @@ impl<'a> Applications<'a> {
             let stack = &application.stack;
             let names = application.services.iter().map(|spec| spec.name.clone());
             match screen.follow(stack, revision, names.collect(), &interrupt) {
-                Ok(_) => exit::print_line(&format!("Stack {stack} is restored."))?,
+                Ok(_) => {
+                    exit::print_line(&format!("Stack {stack} is restored."))?;
+                    let specs = application.services.iter();
+                    for spec in specs.filter(|spec| spec.stopped_replicas().is_some()) {
+                        exit::warn(&format!("Service {} is stopped.", spec.name));
+                    }
+                }
                 Err(error) => failures.push(unfinished(error)),
             }
         }
