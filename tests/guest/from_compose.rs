@@ -1,6 +1,9 @@
-//! A board that runs PostgreSQL with Docker Compose moves to skep, and then outlives itself.
+//! A board that runs PostgreSQL with Docker Compose moves to skep.
+//!
+//! The cluster test `apps::from_docker` goes on to three boards. On one emulated core, the unoptimised
+//! binary copies too slowly for that.
 
-use skep_tests::{GUEST_TIMEOUT, Guest, Node, Packages, System, sample, within};
+use skep_tests::{GUEST_TIMEOUT, Guest, Packages, System, sample, within};
 use std::fs;
 
 const PROJECT: &str = "services:
@@ -57,22 +60,8 @@ fn start_with_compose() -> Guest {
     guest
 }
 
-/// Returns two more managers.
-fn add_boards(guest: &Guest) -> [Node; 2] {
-    let token = guest.ssh("skep swarm join-token -q manager");
-    let address = guest.ssh("skep info -f '{{.Swarm.NodeAddr}}'");
-    let address = format!("{}:2377", address.ok());
-    let boards = ["second", "third"].map(|name| Node::start_in(guest.lan(), name));
-    for board in &boards {
-        board
-            .skep(&["swarm", "join", "--token", token.ok(), &address])
-            .ok();
-    }
-    boards
-}
-
 #[test]
-fn three_commands_move_a_database_that_survives_a_reboot_and_then_its_board() {
+fn three_commands_move_a_database_that_survives_a_reboot() {
     let mut guest = start_with_compose();
     guest.put_file(&Packages::build(&guest.files()).deb, "/var/tmp/skep.deb");
 
@@ -91,30 +80,4 @@ fn three_commands_move_a_database_that_survives_a_reboot_and_then_its_board() {
     assert_eq!(guest.ssh("docker ps -q").ok(), "");
     let over_ssh = guest.skep(&["compose", "ls"]);
     assert!(over_ssh.ok().contains("shop"), "{over_ssh}");
-
-    let boards = add_boards(&guest);
-    let line = "echo 'x-skep-replicate: true' >>compose.yaml";
-    guest
-        .ssh(&format!("cd shop && {line} && skep compose up -d --wait"))
-        .ok();
-    sql(&guest, "skep compose", "insert into sales values (3)");
-    within(GUEST_TIMEOUT, "the fleet could lose the board", || {
-        let synced = guest.ssh("skep volume sync shop_db");
-        let conditions = guest.ssh("skep status");
-        (synced.code == 0 && !conditions.out.contains("only copy")).then_some(())
-    });
-
-    guest.cut_power();
-    let query = format!("{PSQL} 'table sales'");
-    let sales = within(GUEST_TIMEOUT, "another board has the database", || {
-        let line = [
-            "compose", "-p", "shop", "exec", "-T", "db", "sh", "-c", &query,
-        ];
-        let output = boards[0].skep(&line);
-        (output.code == 0).then_some(output.out)
-    });
-    assert_eq!(sales, "1\n2\n3\n");
-    within(GUEST_TIMEOUT, "another board serves the page", || {
-        (boards[0].http_get(8080).out.trim() == "open").then_some(())
-    });
 }

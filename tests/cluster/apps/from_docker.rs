@@ -2,9 +2,13 @@
 
 use super::manual::{AtTheBoard, new_board};
 use skep_tests::manual::follow;
-use skep_tests::{Background, CmdOutput, Dockerd, Laptop, Node, run, until, write_script};
+use skep_tests::{Background, CmdOutput, Dockerd, Laptop, Node, run, until, within, write_script};
 use std::fs;
 use std::path::PathBuf;
+use std::time::Duration;
+
+/// A failover waits two minutes for the board.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(300);
 
 const PROJECT: &str = "services:
   web:
@@ -357,4 +361,39 @@ fn a_replicated_directory_is_not_packed_after_a_rollback() {
     assert!(!again.err.contains("Packed"), "{again}");
     let down = board.skep("compose down");
     assert!(down.err.contains("./config is out of date"), "{down}");
+}
+
+#[test]
+fn with_two_more_boards_and_one_line_the_project_outlives_its_first_board() {
+    let board = Board::new(true);
+    fs::write(board.project().join("config/first"), "").unwrap();
+    board.skep("compose up -d --wait").ok();
+    let token = board.skep("swarm join-token -q manager");
+    let address = format!("{}:2377", board.node.address());
+    let others = ["second", "third"].map(|name| Node::start_in(board.node.lan(), name));
+    for other in &others {
+        let join = ["swarm", "join", "--token", token.ok(), &address];
+        other.skep(&join).ok();
+    }
+    let replicated = format!("{PROJECT}x-skep-replicate: true\n");
+    fs::write(board.project().join("compose.yaml"), replicated).unwrap();
+    board.skep("compose up -d --wait").ok();
+    within(FAILOVER_TIMEOUT, "the fleet could lose the board", || {
+        let written = board.skep("compose exec -T web touch /config/second");
+        let synced = board.skep("volume sync shop_data");
+        let has_one_copy = board.skep("status").out.contains("only copy");
+        (written.code == 0 && synced.code == 0 && !has_one_copy).then_some(())
+    });
+
+    let Board { dockerd, mut node } = board;
+    drop(dockerd);
+    node.power_off();
+    within(FAILOVER_TIMEOUT, "another board serves the page", || {
+        let mut pages = others.iter().map(|other| other.http_get(8080));
+        pages.any(|page| page.out.trim() == "sold").then_some(())
+    });
+    let list = [
+        "compose", "-p", "shop", "exec", "-T", "web", "ls", "/config",
+    ];
+    assert_eq!(others[0].skep(&list).lines(), ["first", "second"]);
 }
