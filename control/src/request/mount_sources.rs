@@ -372,7 +372,7 @@ fn was_written(context: &Context<'_>, service: &Service, mount: &Mount) -> bool 
         let observed = context.observed.get(&task.id);
         task.node.is_some() && observed.is_none_or(|observed| observed.has_started())
     };
-    // After a reboot, a node reports no start for a task that waits, so only the records tell.
+    // After a reboot, a node reports no start for a task that waits, so only the records show it.
     let data = context.state.record::<ServiceData>(&service.spec.name);
     let is_recorded = data.is_some_and(|data| data.has_mount(mount))
         || context.state.record_version::<VolumeRecord>(&mount.source) > 0;

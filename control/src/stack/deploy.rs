@@ -29,8 +29,14 @@ pub(super) fn run(
     }
     let mut history = History::read(evidence.state, &stack);
     let before = content::capture(evidence.state, &stack);
-    // A revision for a stop or a start would make the next rollback undo nothing.
-    let is_unchanged = content::has_same_services(&before, &after);
+    // A service that starts again gets a rollout, so that the client waits for the leader's verdict.
+    let starts_service = transaction
+        .report
+        .changes
+        .iter()
+        .any(|change| change.action == ServiceAction::Start);
+    // A new revision for a stop or a start would make the next rollback undo nothing.
+    let is_unchanged = content::has_same_services(&before, &after) && !starts_service;
     let current = history.current_content();
     let is_current = current.is_some_and(|current| content::has_same_services(current, &after));
     match history.status().filter(|_| is_current && is_unchanged) {

@@ -144,7 +144,7 @@ impl<'a> History<'a> {
                 _ => Some(revision.number),
             });
         let mut contents = self.contents.iter();
-        let known = contents.find(|(_, known)| known.services == content.services);
+        let known = contents.find(|(_, known)| content::has_same_services(known, &content));
         let number = known.map(|(number, _)| *number).unwrap_or_else(|| {
             let revisions = &mut self.record.revisions;
             let number = revisions.last().map_or(1, |last| last.number + 1);

@@ -318,7 +318,8 @@ fn a_stop_and_a_start_make_no_revision_that_a_rollback_would_take() {
     shop.deploy().ok();
     shop.release(Migration::None).ok();
     for verb in [
-        "stop cache",
+        "stop",
+        "up -d till",
         "run --rm -T till true",
         "up -d till",
         "up --wait",
