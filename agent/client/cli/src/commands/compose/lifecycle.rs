@@ -382,8 +382,17 @@ fn kill(inv: &Invocation) -> CliResult {
         {
             inv.client.get_text(&container.path("/top"))?;
         }
-        // Otherwise the node would start the next container at once.
-        order_stops(inv, &services)?;
+        // The stop's own signal could otherwise end a container in good order before SIGKILL arrives.
+        let suspends =
+            matches!(name.trim_start_matches("SIG"), "9" | "KILL") && !inv.flags.bool("dry-run");
+        let suspended = if suspends { &containers[..] } else { &[] };
+        // Without the stop, the node would start the next container at once.
+        let stopped = signal(inv, suspended, "STOP").and_then(|()| order_stops(inv, &services));
+        if stopped.is_err() {
+            // The first failure is the one to report.
+            let _ = signal(inv, suspended, "CONT");
+        }
+        stopped?;
     }
     if inv.flags.bool("dry-run") {
         return Ok(());
