@@ -346,3 +346,12 @@ fn a_one_off_names_the_service_that_gets_its_changed_files() {
     shop.skep("compose restart till").ok();
     assert_eq!(shop.in_till("cat /settings/till.conf"), "one");
 }
+
+#[test]
+fn a_project_under_another_name_is_warned_of_its_former_volume() {
+    let shop = Shop::open(1, Place::NamedVolume, false);
+    shop.skep("compose down").ok();
+    let renamed = shop.skep("compose -p bistro up -d");
+    renamed.ok();
+    assert!(renamed.err.contains("`name: shop`"), "{renamed}");
+}

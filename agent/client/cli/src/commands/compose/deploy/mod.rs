@@ -9,6 +9,7 @@
 
 pub(super) mod from_docker;
 mod laptop;
+mod renamed;
 pub(crate) mod target;
 mod upload;
 pub(crate) mod urls;
@@ -125,6 +126,9 @@ pub(crate) fn run(
 
     let mut specs = contents.specs.services.iter().collect::<Vec<_>>();
     specs.retain(|spec| services.contains(&spec.name));
+    if options.origin == BundleOrigin::Compose && target.services.is_empty() {
+        renamed::warn_of_former_name(inv, &target.stack, &specs)?;
+    }
     let names = specs.iter().filter_map(|spec| spec.labels.get(IMAGE_LABEL));
     let names: BTreeSet<String> = names.cloned().collect();
     let mut chosen = images::choose(
