@@ -16,6 +16,7 @@ use skep_control::engine::{Contact, View};
 use skep_control::model::backup::{DataPlace, SavedVolume};
 use skep_control::model::replication::ReplicatedVolume;
 use skep_control::model::{Labels, NodeId, STACK_LABEL, ServiceSpec, WallTime};
+use skep_control::state::uses_saved;
 use skep_types::backup::{FoundPath, INVENTORY_PATH, Inventory, ListedVolume, MissingVolume};
 use skep_types::volume::{LOCATIONS_PATH, Location};
 use skep_units::percent_encode;
@@ -345,6 +346,17 @@ impl Swarm {
                 is_known.then_some((answer.member, *changed))
             });
             let Some((member, changed)) = replicas.max_by_key(|(_, changed)| *changed) else {
+                // No copy can return and no service waits for one, so it must not fail every later backup.
+                let is_member =
+                    |node: &NodeId| self.members.iter().any(|member| member.id == *node);
+                let is_used = self.specs.iter().any(|spec| uses_saved(spec, &volume));
+                if !is_used && !is_member(&record.primary) && !record.replicas.iter().any(is_member)
+                {
+                    inventory.warnings.push(format!(
+                        "every node of the unused volume {name} has been removed, so only an earlier backup has it: `skep volume rm {name}` ends this warning"
+                    ));
+                    continue;
+                }
                 let reason =
                     "no node that answers has a complete copy: see `skep volume ps`".into();
                 inventory.missing.push(MissingVolume { volume, reason });
