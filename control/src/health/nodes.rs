@@ -198,7 +198,7 @@ fn absence(view: View<'_>, node: &Node, object: Object<'_>) -> Option<Finding> {
     }
     let remedy = if has_successor {
         summary += ", and another node of that name is ready";
-        // The removal lets the services that wait for the old card start without their data.
+        // After `node rm`, the scheduler places this node's tasks elsewhere, without their data.
         let data = if crate::volumes::data::is_held_by(view.state(), id) {
             ". That card had data: first stop its services, and afterwards run `skep backup restore --force FILE STACK`"
         } else {

@@ -3,6 +3,7 @@
 //!
 //! Invariant: the record changes only once a task has started with other mounts. So a release that
 //! never started, or an adoption that did not finish, leaves it at the place that has the data.
+//! A service that is restored as a stopped one gets its first record without a task.
 
 use super::{VolumeRecord, kept_volumes};
 use crate::model::*;

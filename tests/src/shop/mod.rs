@@ -313,13 +313,13 @@ impl Shop {
         self.tills().pop().map(|(number, _)| number)
     }
 
-    /// Removes a board whose card has died from the swarm, and returns what `node rm` has printed.
+    /// Destroys a node, removes it from the swarm, and returns the output of `node rm`.
     pub fn remove_dead_board(&mut self, number: usize) -> String {
         let hostname = self.lose_board(number);
         self.remove_node(&hostname)
     }
 
-    /// Lets a board's card die, waits until the others know it, and returns its hostname.
+    /// Destroys a node, waits until the leader lists it as `Down`, and returns its hostname.
     pub fn lose_board(&mut self, number: usize) -> String {
         let dead = self.boards.remove(number);
         let hostname = dead.hostname().to_owned();

@@ -45,8 +45,7 @@ impl ReleaseLog {
 
     /// Returns true if `revision` is the last one that a volume has been mounted by. A release that
     /// drops a volume makes no point of it, and is not in its log.
-    #[doc(hidden)]
-    pub fn ends_at(&self, revision: u64) -> bool {
+    pub(crate) fn ends_at(&self, revision: u64) -> bool {
         self.attempts.last().is_none_or(|last| last.to == revision)
     }
 

@@ -139,8 +139,8 @@ pub(crate) fn written_directories(
     packed.filter(|(_, files)| !files.is_immutable)
 }
 
-/// Names the directories whose data the services keep in volumes, for an owner who takes them down
-/// on the board. Docker would start on the directories.
+/// Prints each project directory whose current data is in a volume, if the client runs on the node.
+/// Docker Compose would mount the outdated directory.
 pub(crate) fn name_adopted(inv: &Invocation, services: &[&Service]) {
     if !matches!(inv.client.host(), Host::Unix(_)) {
         return;
