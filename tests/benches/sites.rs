@@ -1,7 +1,7 @@
 //! Measures what a site costs its link and its card, and what 10,000 sites cost their owner.
 
 use crate::report::{Budget, Report};
-use skep_tests::sites::Channel;
+use skep_tests::sites::{Channel, SHARED_URLS};
 use skep_tests::{CmdOutput, Node, noise_image, until, within};
 use std::fs;
 use std::time::Duration;
@@ -10,7 +10,8 @@ const MEGABYTE: f64 = 1e6;
 const MONTH_SECONDS: f64 = 30.0 * 86_400.0;
 /// Long enough that the site frees its HTTP client between two polls, as it does at 15 minutes.
 const POLL: &str = "31s";
-const POLLS: u32 = 4;
+/// One in eight reports is read back.
+const POLLS: u32 = 8;
 const COUNTERS: [&str; 6] = ["ip", "-j", "-s", "link", "show", "eth0"];
 const CUTS: u64 = 10;
 const TIMEOUT: Duration = Duration::from_secs(900);
@@ -39,14 +40,11 @@ fn counted_bytes(listed: &CmdOutput) -> u64 {
 
 fn reports(channel: &Channel) -> u32 {
     let log = fs::read_to_string(channel.path("access.log")).unwrap_or_default();
-    log.matches("PUT").count() as u32
+    log.matches("PUT /shops/reports/").count() as u32
 }
 
 fn idle(report: &mut Report) {
-    let channel = Channel::prepare();
-    channel
-        .sites("init", "--url https://$SERVER/shops --poll 2s")
-        .ok();
+    let channel = Channel::start_shared();
     channel.web_bundle(1);
     channel.sites("add", "berlin").ok();
     channel.publish("release", "shop.1.skep");
@@ -236,8 +234,8 @@ fn write_reports(channel: &Channel) {
 fn owner(report: &mut Report) {
     const COMMANDS: [&str; 3] = ["release", "step", "ls"];
     let [few, many] = [1_000, 10_000].map(|count| {
-        let channel = Channel::prepare();
-        channel.sites("init", "--url https://$SERVER/shops").ok();
+        let channel = Channel::prepare_shared();
+        channel.sites("init", SHARED_URLS).ok();
         channel.web_bundle(1);
         let rows = (0..count).map(|number| format!("shop-{number},city {number}\n"));
         channel.write(
@@ -260,7 +258,7 @@ fn owner(report: &mut Report) {
     for (command, ([_, few_cpu, _], [seconds, cpu, memory])) in
         COMMANDS.iter().zip(few.into_iter().zip(many))
     {
-        let label = format!("sites {command}, 10,000 sites over HTTPS");
+        let label = format!("sites {command}, 10,000 sites, with the upload over HTTPS");
         report.add_row(&label, "s", seconds, None, Budget::AtMost(60.0));
         report.add_row("  its memory", "MB", memory, None, Budget::AtMost(500.0));
         report.add_row(

@@ -75,7 +75,11 @@ fn desk() -> Node {
 
 /// Starts `skep ui` for `host`, and returns it with its link.
 fn start_ui(desk: &Node, host: &str) -> (Background, String) {
-    let ui = desk.spawn(&[&skep().to_string_lossy(), "-H", host, "ui"]);
+    start_ui_with(desk, &["-H", host, "ui"])
+}
+
+fn start_ui_with(desk: &Node, args: &[&str]) -> (Background, String) {
+    let ui = desk.spawn(&[&[&*skep().to_string_lossy()], args].concat());
     let link = until("skep ui prints its link", || {
         let output = ui.output();
         let mut lines = output.split_inclusive('\n');
@@ -173,4 +177,36 @@ fn the_page_says_what_a_role_may_not_do_and_shows_the_rest() {
         let role = format!("SKEP_ROLE={role}");
         Script::start(&desk, "roles.js", &[&link, &role]).finish();
     }
+}
+
+#[test]
+fn the_page_shows_four_hundred_sites_with_the_worst_first() {
+    use skep_control::model::site::{JobState, JobStatus, Report};
+    let channel = skep_tests::sites::Channel::prepare();
+    channel.web_bundle(1);
+    let setup = "skep sites init shops --url none; (echo name; seq -f shop-%g 400) >all.csv
+        skep sites add shops --from all.csv; skep sites release shops shop.1.skep --waves 10,100%";
+    channel.sh(setup).ok();
+    let roster = std::fs::read(channel.path("shops/roster.json")).unwrap();
+    let roster: skep_control::sites::Roster = serde_json::from_slice(&roster).unwrap();
+    for (name, member) in &roster.sites {
+        let mut report = Report {
+            serial: member.serial,
+            deployment: JobStatus {
+                id: member.release.as_ref().map_or(0, |job| job.id),
+                state: JobState::Running,
+                ..JobStatus::default()
+            },
+            ..Report::default()
+        };
+        if name == "shop-377" {
+            report.problem = "<img src=x onerror=window.injected=1><b>bold</b>".to_owned();
+        }
+        let file = skep_channel::seal_report(&roster.enrolment(name, member), report).unwrap();
+        std::fs::write(channel.path("shops/public/reports").join(name), file).unwrap();
+    }
+    let desk = desk();
+    let dir = channel.path("shops");
+    let (_ui, link) = start_ui_with(&desk, &["ui", "--sites", &dir.to_string_lossy()]);
+    Script::start(&desk, "sites.js", &[&format!("SKEP_LINK={link}")]).finish();
 }

@@ -29,24 +29,29 @@ const NGINX_MAIN: &str = "daemon off; master_process off; pid nginx.pid; error_l
     events { worker_connections 1024; }
     http { access_log access.log; client_body_temp_path body; include shops.conf; }";
 
-/// Returns the blocks of code in the guide, each with the prose before it and its language.
-fn guide() -> Vec<[String; 3]> {
-    let page = fs::read_to_string(root().join("docs/guides/sites.md")).expect("read the guide");
-    let parts: Vec<_> = page.split("```").collect();
-    let block = |pair: &[&str]| {
-        let (language, code) = pair[1].split_once('\n').expect("a block has a first line");
-        [pair[0], language, code].map(str::to_owned)
-    };
-    parts.chunks_exact(2).map(block).collect()
-}
+/// A server without users, to which rclone copies, as the manual of 0.3.0 has it.
+const OPEN_SERVER: &str = "server {
+    listen 80;
+    listen 443 ssl;
+    ssl_certificate /etc/ssl/files.crt;
+    ssl_certificate_key /etc/ssl/files.key;
+    root /srv;
+    location /shops/reports/ {
+        dav_methods PUT;
+        dav_access user:rw all:r;
+        create_full_put_path on;
+        client_max_body_size 128k;
+    }
+}";
+/// The flags of `sites init` for the guide's server.
+pub const SHARED_URLS: &str = "--url https://site:SITE_PASSWORD@$SERVER/shops --upload https://owner:OWNER_PASSWORD@$SERVER/shops";
 
-/// Returns the guide's first block in a language.
-pub fn guide_block(wanted: &str) -> String {
-    let found = guide()
-        .into_iter()
-        .find(|[_, language, _]| language == wanted);
-    let [_, _, code] = found.expect("the guide has such a block");
-    code
+/// Returns the first block of code in a language, on the page at this path below `docs`.
+pub fn manual_block(page: &str, language: &str) -> String {
+    let text = fs::read_to_string(root().join("docs").join(page)).expect("read the page");
+    let mut blocks = text.split("```").skip(1).step_by(2);
+    let found = blocks.find_map(|block| block.strip_prefix(language)?.strip_prefix('\n'));
+    found.expect("the page has such a block").to_owned()
 }
 
 /// A channel in the directory `shops`, whose server has its files in `srv/shops`.
@@ -59,8 +64,29 @@ pub struct Channel {
 }
 
 impl Channel {
-    /// Starts nginx. The directory `shops` does not exist yet.
+    /// Starts nginx without users. The directory `shops` does not exist yet.
     pub fn prepare() -> Self {
+        Self::with_server(OPEN_SERVER)
+    }
+
+    /// The same with the guide's configuration and its two users.
+    pub fn prepare_shared() -> Self {
+        let channel = Self::with_server(&manual_block("guides/sites.md", "nginx"));
+        let users = manual_block("guides/sites.md", "sh").replace("/etc/nginx/", "");
+        channel.sh(&users).ok();
+        channel
+    }
+
+    /// Also runs `sites init` with `--upload`, and a poll every two seconds.
+    pub fn start_shared() -> Self {
+        let channel = Self::prepare_shared();
+        channel
+            .sites("init", &format!("{SHARED_URLS} --poll 2s"))
+            .ok();
+        channel
+    }
+
+    fn with_server(config: &str) -> Self {
         let mut channel = Self {
             server: None,
             computer: Fleet::prepare(),
@@ -71,13 +97,21 @@ impl Channel {
         channel
             .sh(&format!("mkdir -p srv/shops{CERTIFICATES}"))
             .ok();
-        let config = guide_block("nginx")
-            .replace("/etc/ssl/", &channel.path("").to_string_lossy())
-            .replace("/srv", &channel.path("srv").to_string_lossy());
-        channel.write("shops.conf", &config);
         channel.write("nginx.conf", NGINX_MAIN);
-        channel.start_server();
+        channel.serve(config);
         channel
+    }
+
+    /// Starts nginx again, with a configuration that has the guide's paths.
+    pub fn serve(&mut self, config: &str) {
+        self.stop_server();
+        let home = self.path("");
+        let config = config
+            .replace("/etc/ssl/", &home.to_string_lossy())
+            .replace("/etc/nginx/", &home.to_string_lossy())
+            .replace(" /srv", &format!(" {}", self.path("srv").display()));
+        self.write("shops.conf", &config);
+        self.start_server();
     }
 
     /// Also runs `sites init` for HTTP, with a poll every two seconds.
@@ -95,7 +129,8 @@ impl Channel {
         let server = Background::start(&mut self.internet.command(&nginx));
         crate::until("nginx listens", || {
             assert!(!server.output().contains("emerg"), "{}", server.output());
-            (self.sh("curl -s --noproxy '*' http://$SERVER/").code == 0).then_some(())
+            let listeners = self.sh("ss -Hltn 'sport = 80 or sport = 443'");
+            (!listeners.ok().is_empty()).then_some(())
         });
         self.server = Some(server);
     }
@@ -156,8 +191,10 @@ impl Channel {
     }
 
     pub fn upload(&self) {
-        self.sh("rclone sync shops/public server:shops --exclude 'reports/**'")
-            .ok();
+        if !self.path("shops/sites.key").exists() {
+            self.sh("rclone sync shops/public server:shops --exclude 'reports/**'")
+                .ok();
+        }
     }
 
     /// Writes a bundle whose one service runs a shell script in busybox, with more `keys`.
@@ -183,6 +220,36 @@ impl Channel {
         let script = "echo $(cat /number) $CITY >index.html; exec httpd -f -p 8000";
         let keys = "ports: ['8000:8000'], volumes: ['./number:/number:ro']";
         self.bundle(&format!("shop.{number}.skep"), script, keys);
+    }
+
+    /// Runs `sites release` on the project in the computer's directory, whose images are busybox.
+    #[track_caller]
+    pub fn release_project(&self, flags: &str) -> CmdOutput {
+        let architecture = std::env::consts::ARCH;
+        let from = sample("busybox");
+        let images = format!(
+            "--from docker-archive:{} --platform linux/{architecture}",
+            from.display()
+        );
+        self.sites("release", &format!("{images} {flags}"))
+    }
+
+    /// Has a site run a command, and returns all that `ls` shows of the site once it has ended.
+    #[track_caller]
+    pub fn run_at(&self, site: &str, args: &str) -> String {
+        self.publish("run", &format!("{site} -- {args}"));
+        self.await_commands(site)
+    }
+
+    #[track_caller]
+    pub fn await_commands(&self, site: &str) -> String {
+        within(TIMEOUT, "the site has run its commands", || {
+            std::thread::sleep(Duration::from_secs(1));
+            let shown = self.sites("ls", site).out;
+            let is_open = shown.contains("waits for the site's next poll")
+                || shown.contains("ago is running");
+            (!is_open).then_some(shown)
+        })
     }
 
     /// Returns a LAN whose router lets only TCP out.

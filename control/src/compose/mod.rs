@@ -46,6 +46,7 @@ mod references;
 mod relations;
 mod replicate;
 mod resolve;
+mod sealing;
 mod section;
 mod security;
 mod select;
@@ -73,6 +74,8 @@ pub use model::*;
 pub use mounts::{Bind, Cluster, ImageOptions, Mount, Mounts, Tmpfs, VolumeOptions};
 pub use ports::{HostIp, Port, Ports};
 pub use references::{Mode, Reference, References};
+#[doc(hidden)]
+pub use sealing::{SealedStack, seal_values, shows_value, unseal_values};
 pub use security::SecurityOption;
 #[doc(hidden)]
 pub use site_variables::{fill_site_values, is_open, open_variables};

@@ -22,13 +22,13 @@ pub(super) const GUARD_KEY: &str = "needs-the-values-of-a-site";
 /// The extension field of a service that holds its moved keys.
 const MOVED_KEY: &str = "x-skep-site-keys";
 /// A placeholder is these two around a name. An operator and its text in base64 may follow the name.
-const START: &str = "\u{27e6}site.";
-const END: char = '\u{27e7}';
+pub(super) const START: &str = "\u{27e6}site.";
+pub(super) const END: char = '\u{27e7}';
 /// Defaults nest no deeper than the interpolation allows.
 const DEPTH_MAX: usize = 16;
 
 /// The keys of a service whose values are text.
-const TEXT_KEYS: &[&str] = &[
+pub(super) const TEXT_KEYS: &[&str] = &[
     "command",
     "deploy.labels",
     "entrypoint",

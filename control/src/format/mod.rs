@@ -3,3 +3,13 @@
 pub mod golang;
 pub mod json;
 pub mod units;
+
+/// Quotes text for a POSIX shell, unless it needs no quotes.
+pub(crate) fn shell_word(text: &str) -> String {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/.:_-".contains(&byte);
+    if text.bytes().all(is_plain) {
+        text.to_owned()
+    } else {
+        format!("'{}'", text.replace('\'', "'\\''"))
+    }
+}

@@ -51,6 +51,26 @@ impl Message {
         })
     }
 
+    /// Returns news of the sites that `name` stands for. `seconds` is the Unix time.
+    #[doc(hidden)]
+    pub fn of_sites(name: &str, conditions: &[Condition], is_firing: bool, seconds: i64) -> Self {
+        let wall = WallTime(seconds.saturating_mul(crate::model::SECOND));
+        let alert = |condition: &Condition| Alert {
+            condition: condition.clone(),
+            starts_at: wall,
+            ends_at: Some(wall),
+            ..Alert::default()
+        };
+        Self {
+            swarm: name.to_owned(),
+            name: name.to_owned(),
+            generation: 0,
+            is_firing,
+            alerts: conditions.iter().map(alert).collect(),
+            truncated: 0,
+        }
+    }
+
     /// Sets the fleet's name.
     pub fn named(mut self, name: &str) -> Self {
         name.clone_into(&mut self.name);

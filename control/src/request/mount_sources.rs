@@ -7,6 +7,7 @@
 
 use super::Context;
 use crate::error::ApiError;
+use crate::format::shell_word;
 use crate::model::replication::{is_adopted, keeps_volumes, stands_for};
 use crate::model::stack::StackHistory;
 use crate::model::{
@@ -14,7 +15,7 @@ use crate::model::{
     holds_data, kept_volume_name,
 };
 use crate::state::revise::leaves_data;
-use crate::volumes::data::{ServiceData, holder, removal_command, shell_word};
+use crate::volumes::data::{ServiceData, holder, removal_command};
 use crate::volumes::{self, VolumeRecord};
 
 /// Returns the warnings of an update of `current` to `new`.

@@ -1,9 +1,12 @@
 //! Changes the record that makes this swarm a site.
 //!
-//! Invariant: the serial of the stored order never falls, whether a server or a stick delivers one.
+//! Invariant: the stored order is replaced only by one that its owner has written in knowledge of
+//! it, whether a server or a stick delivers that.
 
 use super::*;
-use crate::model::site::{Enrolment, Order, Route, Site, SiteRequest};
+use crate::model::site::{
+    COMMANDS_MAX, CommandResult, CommandState, Enrolment, Order, Route, Site, SiteRequest, skips,
+};
 
 pub(super) fn evaluate(state: &State, request: SiteRequest) -> Outcome<AnyReply> {
     let change = match Site::after(state.record(""), request)? {
@@ -36,6 +39,8 @@ impl Site {
             (SiteRequest::Leave, Some(_)) => return Ok(None),
             (SiteRequest::Order { order, route }, Some(site)) => site.with_order(order, route)?,
             (SiteRequest::Progress(progress), Some(site)) => Self { progress, ..site },
+            (SiteRequest::BeginCommand(id), Some(site)) => site.with_command(id)?,
+            (SiteRequest::EndCommand(result), Some(site)) => site.with_result(result),
         };
         Ok(Some(site))
     }
@@ -66,12 +71,18 @@ impl Site {
         let newest = self.order.serial.max(self.enrolment.serial_min);
         if order.serial < newest {
             return Err(ApiError::conflict(format!(
-                "order {} is older than order {newest}, which the site knows: copy the current \
-                 directory public to the channel",
+                "order {} is older than order {newest}, which the site knows: upload the current \
+                 orders again",
                 order.serial
             )));
         }
         if order.serial > self.order.serial {
+            if skips(&order.earlier_serials, self.order.serial) {
+                return Err(ApiError::conflict(format!(
+                    "order {} is from a directory that is older than the site's order {}",
+                    order.serial, self.order.serial
+                )));
+            }
             self.order = order;
             self.is_from_stick = false;
         }
@@ -80,6 +91,35 @@ impl Site {
             None => self.is_from_stick = true,
         }
         Ok(self)
+    }
+
+    fn with_command(mut self, id: u64) -> Result<Self, ApiError> {
+        let has_begun = self.commands.last().is_some_and(|last| last.id >= id);
+        if has_begun || self.order.commands.iter().all(|command| command.id != id) {
+            return Err(ApiError::conflict(format!(
+                "command {id} has begun already, or is withdrawn"
+            )));
+        }
+        if self.commands.len() >= COMMANDS_MAX {
+            self.commands.remove(0);
+        }
+        self.commands.push(CommandResult {
+            id,
+            state: CommandState::Running,
+            ..CommandResult::default()
+        });
+        Ok(self)
+    }
+
+    fn with_result(mut self, result: CommandResult) -> Self {
+        let is_open = |own: &&mut CommandResult| {
+            own.id == result.id
+                && matches!(own.state, CommandState::Running | CommandState::Interrupted)
+        };
+        if let Some(own) = self.commands.iter_mut().find(is_open) {
+            *own = result;
+        }
+        self
     }
 }
 
@@ -121,6 +161,27 @@ mod tests {
             assert_eq!(after.is_ok(), is_taken);
             site = after.unwrap_or(site);
             assert_eq!(site.as_ref().unwrap().order.serial, serial);
+        }
+    }
+
+    #[test]
+    fn an_order_must_know_of_the_one_that_the_site_has() {
+        let site = Site::after(None, enrolment("a", 0)).unwrap();
+        let site = Site::after(site, order(20, None)).unwrap();
+        for (earlier_serials, is_taken) in [
+            (vec![], true),
+            (vec![10, 20, 25], true),
+            (vec![25], true),
+            (vec![10], false),
+            (vec![10, 25], false),
+        ] {
+            let order = Order {
+                serial: 30,
+                earlier_serials,
+                ..Order::default()
+            };
+            let request = SiteRequest::Order { order, route: None };
+            assert_eq!(Site::after(site.clone(), request).is_ok(), is_taken);
         }
     }
 

@@ -18,6 +18,9 @@ const LOSS_MS_MAX: u64 = 300_000;
 /// the channel worked before the job.
 const FRESH_MS: u64 = 30_000;
 
+/// The longest `Retry-After` that a site obeys, in ms. A server must not be able to end its polls.
+const RETRY_AFTER_MS_MAX: u64 = 3_600_000;
+
 /// The result of a poll.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
@@ -43,6 +46,8 @@ pub(super) struct Contact {
     failures: u32,
     /// Why the last of those failed.
     pub(super) failure: String,
+    /// The server wants no request before this time.
+    pub(super) deferred_until: Millis,
 }
 
 /// Returns the pause after a number of failures in a row, in ms.
@@ -101,7 +106,12 @@ impl Contact {
         if is_watching {
             pause = pause.min(WATCH_INTERVAL_MS_MAX);
         }
-        self.polled_at.map_or(Millis(0), |at| at.plus(pause))
+        let due = self.polled_at.map_or(Millis(0), |at| at.plus(pause));
+        due.max(self.deferred_until)
+    }
+
+    pub(super) fn defer(&mut self, now: Millis, pause_ms: u64) {
+        self.deferred_until = now.plus(pause_ms.min(RETRY_AFTER_MS_MAX));
     }
 
     pub(super) fn is_fresh(&self, now: Millis) -> bool {

@@ -6,9 +6,14 @@
 //! | `contact` | | when to poll, and whether the channel is lost |
 //! | `start`, `window` | | what a job waits for |
 //! | `trial`, `status` | | follow a job that has begun, roll back, and compute its status |
+//! | `commands` | both | runs a client's command at a site, at most once |
 //! | `roster`, `orders` | the owner's computer | all sites, and the order that each gets |
 //! | `standing` | | which reports count, and the state of a site that follows from them |
 //! | `waves`, `withdrawal` | | which sites get a release next, and which lose it again |
+//! | `values` | | the same for values and secrets |
+//! | `cards` | | notices a new card, and two swarms that report as one site |
+//! | `sharing` | | one roster for several owners |
+//! | `alerts`, `remedies` | | what the owner learns of trouble |
 //!
 //! Invariants:
 //! - Nothing that runs changes until the whole release is on the site.
@@ -16,29 +21,47 @@
 //! - A site knows nothing of waves, pins or other sites.
 //! - No decision of a site needs its wall clock, except for its window.
 
+mod alerts;
+mod cards;
+mod commands;
 mod contact;
 mod orders;
 mod poller;
+mod remedies;
 mod roster;
+mod sharing;
 mod standing;
 mod start;
 mod status;
 mod trial;
+#[cfg(test)]
+mod trouble_tests;
+mod values;
+#[cfg(test)]
+mod values_tests;
 mod waves;
 #[cfg(test)]
 mod waves_tests;
 mod window;
 mod withdrawal;
 
+pub use alerts::{Alerted, Alerts, Notice};
+pub use cards::Cards;
+pub use commands::RequestedCommand;
 pub use contact::Answer;
 pub use orders::SERIALS_PER_KEY;
 pub use poller::{Action, DownloadError, Facts, Outcome, Poller};
+pub use remedies::{command_line, remedy_at};
 pub use roster::{Assignment, Kind, Member, Release, Roster, Settings, check_name};
+pub use sharing::Sharing;
 pub use standing::{Heard, SiteState, Standing};
-pub use waves::{Rollout, RolloutPlan, Tolerance, Wave, some_of};
+pub use values::{Change, EarlierSettings, Named, Withheld};
+pub use waves::{Pace, Rollout, RolloutPlan, Tolerance, Wave, some_of};
+pub use withdrawal::Undone;
 
 use crate::model::site::*;
 use skep_units::human_duration;
+use values::ChangeKind;
 
 /// Returns a number of seconds as words within a sentence.
 fn in_words(seconds: u64) -> String {

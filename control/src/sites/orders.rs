@@ -3,7 +3,7 @@
 //! Invariants, which no command has to remember:
 //! - An order whose content changes gets a higher serial, and a deployment whose values change gets
 //!   a new ID.
-//! - An old copy of the roster replaces a site's order only with a release that the command names.
+//! - An old copy of the roster replaces a site's order only if the command has `--force`.
 
 use super::*;
 use serde::Serialize;
@@ -12,8 +12,10 @@ use serde::Serialize;
 /// of a replaced key, whatever its serial, wins over one of the new key.
 pub const SERIALS_PER_KEY: u64 = 1_000_000_000_000;
 /// How the owner goes on with an old copy of the roster.
-pub(super) const OLD_COPY_CURE: &str = "use its current copy, or give the sites' present bundle to \
-    \"skep sites release\" without --waves, or to \"skep sites pin\"";
+pub(super) const OLD_COPY_CURE: &str = "use its current copy. If that is lost, \"skep sites release \
+    --force\" gives the sites a bundle with this directory's values and secrets";
+/// The most [`Order::earlier_serials`].
+const EARLIER_SERIALS_MAX: usize = 32;
 
 fn checksum(value: &impl Serialize) -> u32 {
     crc32c::crc32c(&serde_json::to_vec(value).unwrap_or_default())
@@ -30,6 +32,7 @@ impl Roster {
     pub fn settle(&mut self, now: i64) -> Result<(), String> {
         let first_serial = self.generation * SERIALS_PER_KEY;
         self.withdraw_held();
+        self.give_values();
         // A new signing key takes all sites back, also from a thief's orders.
         self.check_current(|member| {
             !member.may_overtake && member.serial > first_serial && self.has_new_order(member)
@@ -37,6 +40,7 @@ impl Roster {
         self.drop_unused();
         let seconds = u64::try_from(now).unwrap_or(0);
         let id = self.next_id(now);
+        let revision = self.revision() + 1;
         let mut sites = std::mem::take(&mut self.sites);
         for member in sites.values_mut() {
             if self.number_jobs(member, id) {
@@ -50,6 +54,15 @@ impl Roster {
             if reported >= member.serial {
                 member.ordered_at = now;
             }
+            if member.may_overtake || member.serial <= first_serial {
+                member.earlier_serials.clear();
+            } else {
+                let earlier = &mut member.earlier_serials;
+                earlier.push(member.serial);
+                earlier.retain(|serial| *serial >= reported);
+                earlier.drain(..earlier.len().saturating_sub(EARLIER_SERIALS_MAX));
+            }
+            member.ordered_in = revision;
             // A site's report alone must not push the serial out of the key's range.
             let reported = reported.min(first_serial + SERIALS_PER_KEY / 2);
             member.serial = (member.serial.max(reported) + 1).max(first_serial + seconds.max(1));
@@ -67,6 +80,7 @@ impl Roster {
     fn order_checksum(&self, member: &Member) -> u32 {
         checksum(&Order {
             serial: 0,
+            earlier_serials: Vec::new(),
             ..self.order(member)
         })
     }
@@ -87,7 +101,7 @@ impl Roster {
     }
 
     /// An ID is the time in ms, unless an earlier one was as high.
-    fn next_id(&self, now: i64) -> u64 {
+    pub(super) fn next_id(&self, now: i64) -> u64 {
         let time_ms = u64::try_from(now).unwrap_or(0).saturating_mul(1000);
         self.last_id.saturating_add(1).max(time_ms)
     }
@@ -138,6 +152,8 @@ impl Roster {
             deployment: self.deployment(member),
             upgrade,
             doctor: member.doctor,
+            earlier_serials: member.earlier_serials.clone(),
+            commands: member.open_commands(),
         }
     }
 
@@ -187,11 +203,10 @@ impl Roster {
 impl Release {
     /// Returns this release with those of a site's values and secrets that it uses.
     pub fn deployment(&self, settings: Settings) -> Deployment {
-        let Settings {
-            mut values,
-            mut secrets,
-            ..
-        } = settings;
+        let mut values = settings.values;
+        values.extend(self.sealed.values.clone());
+        let mut secrets = self.sealed.secrets.clone();
+        secrets.extend(settings.secrets);
         values.retain(|name, _| self.variables.contains(name));
         secrets.retain(|key, _| self.secrets.contains(key));
         Deployment {

@@ -33,6 +33,8 @@ pub struct Facts {
     pub architectures: BTreeSet<String>,
     /// The digests of the files that this node has whole and verified.
     pub blobs: BTreeSet<String>,
+    /// The ID of the swarm.
+    pub swarm: String,
 }
 
 /// What the agent does next. It then calls [`Poller::next`] again.
@@ -51,6 +53,11 @@ pub enum Action {
     Upgrade(UpgradeSpec),
     /// Return the stack to this revision. Without one, remove its services.
     RollBack(Option<u64>),
+    /// Request [`SiteRequest::BeginCommand`], and only if that succeeds, run the command in the
+    /// background and request [`SiteRequest::EndCommand`]. Then call [`Poller::command_ended`].
+    Run(Command),
+    /// Request [`SiteRequest::EndCommand`] for the command with this ID, which was interrupted.
+    Abandon(u64),
     /// Nothing is due before this time.
     Wait(Millis),
 }
@@ -121,8 +128,16 @@ pub struct Poller {
     /// The kind of the job whose file is being downloaded.
     downloading: Kind,
     /// The states that the last report had. `None` if a report is due in any case.
-    reported: Option<[(u64, JobState); 2]>,
+    reported: Option<States>,
     sequence: u64,
+    pub(super) is_running_command: bool,
+}
+
+/// A change of these is reported at once.
+#[derive(Debug, PartialEq, Eq)]
+struct States {
+    jobs: [(u64, JobState); 2],
+    last_command: Option<CommandResult>,
 }
 
 impl Poller {
@@ -133,24 +148,37 @@ impl Poller {
                 return action;
             }
         }
+        if let Some(action) = self.follow_commands(site, facts) {
+            return action;
+        }
         let now = facts.now;
+        let may_request = now >= self.contact.deferred_until;
+        let may_poll_early = may_request && self.contact.silent_since.is_none();
         let mut wake = Millis(u64::MAX);
         if has_server(site) {
             wake = self
                 .contact
                 .next_poll(site, self.watches_channel(site, now));
-            if wake <= now {
+            let awaits_contact = !self.is_running_command && self.has_commands(site, facts);
+            if wake <= now || awaits_contact && may_poll_early {
                 return Action::Poll;
             }
             if self.contact.has_response && self.reported != Some(self.states(site, facts)) {
-                return Action::Report;
+                if may_request {
+                    return Action::Report;
+                }
+                wake = wake.min(self.contact.deferred_until);
             }
         }
         for kind in Kind::ALL {
-            let download_at = self.memory(kind).download.retry_at;
+            let download_at = self
+                .memory(kind)
+                .download
+                .retry_at
+                .max(self.contact.deferred_until);
             match self.need(kind, site, facts) {
                 Need::Begin => return self.begin(kind, site, facts),
-                Need::Contact if self.contact.silent_since.is_none() => return Action::Poll,
+                Need::Contact if may_poll_early => return Action::Poll,
                 Need::File(_) if site.route.url.is_empty() => {}
                 Need::File(blob) if download_at <= now => {
                     self.downloading = kind;
@@ -180,9 +208,21 @@ impl Poller {
         self.reported = None;
     }
 
+    /// Obeys a server's `Retry-After`.
+    pub fn defer(&mut self, now: Millis, pause_ms: u64) {
+        self.contact.defer(now, pause_ms);
+        // The request that the server has turned away may have been the report.
+        self.reported = None;
+    }
+
     /// `result` has the bytes of the file that the node has by now.
     pub fn downloaded(&mut self, site: &Site, now: Millis, result: Result<u64, DownloadError>) {
-        let download = &mut self.memory_mut(self.downloading).download;
+        let memory = self.memory_mut(self.downloading);
+        // A delta may have lacked only the room that the larger bundle lacks too.
+        if matches!(result, Err(DownloadError::Refused(_))) {
+            memory.unusable.clear();
+        }
+        let download = &mut memory.download;
         download.error = result.clone().err();
         let pause_ms = match result {
             Ok(received) => {
@@ -243,7 +283,7 @@ impl Poller {
         };
         let current = facts.history.current();
         let is_rolling_back = current.is_some_and(|own| own.status == RevisionStatus::Deploying);
-        is_rolling_back || Kind::ALL.into_iter().any(is_moving)
+        is_rolling_back || self.has_commands(site, facts) || Kind::ALL.into_iter().any(is_moving)
     }
 
     /// Returns why the last poll returned no order, or nothing if it did.
@@ -280,6 +320,12 @@ impl Poller {
             running: running.filter(|_| !facts.is_changed_by_hand).cloned(),
             deployment: self.status(Kind::Release, site, facts),
             upgrade: self.status(Kind::Upgrade, site, facts),
+            swarm: facts.swarm.clone(),
+            commands: site
+                .commands
+                .iter()
+                .map(CommandResult::without_output)
+                .collect(),
             problem: problems.collect::<Vec<_>>().join("; "),
             ..Report::default()
         }
@@ -336,11 +382,13 @@ impl Poller {
             && self.is_watched_closely(Kind::Release, site, now)
     }
 
-    fn states(&self, site: &Site, facts: &Facts) -> [(u64, JobState); 2] {
-        Kind::ALL.map(|kind| {
+    fn states(&self, site: &Site, facts: &Facts) -> States {
+        let jobs = Kind::ALL.map(|kind| {
             let status = self.status(kind, site, facts);
             (status.id, status.state)
-        })
+        });
+        let last_command = site.commands.last().map(CommandResult::without_output);
+        States { jobs, last_command }
     }
 
     pub fn status(&self, kind: Kind, site: &Site, facts: &Facts) -> JobStatus {

@@ -57,6 +57,26 @@ pub struct Roster {
     pub common_upgrade: Option<String>,
     /// The ID of the last job.
     pub last_id: u64,
+    /// `None` unless skep uploads by itself.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sharing: Option<Sharing>,
+    /// What `sites rollback` undoes, from the last to the first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub changes: Vec<Change>,
+    /// Counts the changes and the rollbacks.
+    pub count_of_changes: u64,
+    #[serde(skip_serializing_if = "Withheld::is_unused")]
+    pub withheld_from_new: Withheld,
+    /// That of the last rollout that had several waves.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pace: Option<Pace>,
+    /// The highest number in the name of a release.
+    pub last_number: u64,
+    #[serde(skip_serializing_if = "Alerts::is_unused")]
+    pub alerts: Alerts,
+    /// The start of the last spreadsheet with values, by which a bundle's copy of it is found.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub spreadsheet_start: Vec<u8>,
 }
 
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -83,6 +103,9 @@ pub struct Release {
     pub variables: BTreeSet<String>,
     pub secrets: BTreeSet<String>,
     pub passphrases: Vec<String>,
+    /// The project's own values and secrets, which travel in the orders and not in the bundle. A
+    /// site's or a default secret wins over one of these.
+    pub sealed: Settings,
 }
 
 /// One site, as its owner knows it.
@@ -113,7 +136,21 @@ pub struct Member {
     pub report_problem: String,
     /// That file was genuine, but older than one before it.
     pub has_stale_report: bool,
-    /// The running command names its release, and so may replace the order of a newer roster.
+    /// See [`Order::earlier_serials`].
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub earlier_serials: Vec<u64>,
+    /// The revisions of a shared roster that first had its order, and the site itself.
+    pub ordered_in: u64,
+    pub added_in: u64,
+    #[serde(skip_serializing_if = "Withheld::is_unused")]
+    pub withheld: Withheld,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub commands: Vec<RequestedCommand>,
+    #[serde(skip_serializing_if = "Cards::is_unused")]
+    pub cards: Cards,
+    #[serde(skip_serializing_if = "Alerted::is_unused")]
+    pub alerted: Alerted,
+    /// The running command has `--force`, and so may replace the order of a newer roster.
     #[serde(skip)]
     pub may_overtake: bool,
 }
@@ -224,7 +261,9 @@ impl Roster {
     pub fn add(&mut self, name: &str, key: String, settings: Settings) {
         let mut member = Member {
             key,
+            withheld: self.withheld_from_new.for_new_site(&settings),
             settings,
+            added_in: self.revision() + 1,
             ..Member::default()
         };
         self.join_others(&mut member);
@@ -248,7 +287,6 @@ impl Roster {
         let Some(member) = self.sites.get_mut(name) else {
             return;
         };
-        member.may_overtake = release.is_some();
         member.is_pinned = true;
         member.wave = None;
         if let Some(release) = release {
@@ -276,13 +314,20 @@ impl Roster {
         if let Some(rollout) = &self.rollout {
             let is_given = member.assignment(rollout.kind).map(|job| &job.target);
             let is_given = is_given == Some(&rollout.target);
-            let is_to_come = rollout.opened < rollout.waves;
+            let is_to_come = rollout.opened < rollout.waves && member.takes_part_in(rollout);
             member.wave = (is_given || is_to_come).then(|| rollout.waves.saturating_sub(1));
         }
     }
 
-    /// Returns a site's own settings, with the defaults for the rest.
+    /// Returns the settings that a site's order has.
     pub fn settings_of(&self, member: &Member) -> Settings {
+        let mut settings = self.newest_settings_of(member);
+        member.withheld.present.apply(&mut settings);
+        settings
+    }
+
+    /// Returns a site's own settings, with the defaults for the rest.
+    pub fn newest_settings_of(&self, member: &Member) -> Settings {
         let mut settings = self.defaults.clone();
         settings.merge(&member.settings);
         settings
@@ -342,7 +387,7 @@ impl Roster {
         }
         used.extend(self.common_release.as_deref());
         used.extend(self.common_upgrade.as_deref());
-        if let Some(rollout) = &self.rollout {
+        for rollout in self.rollout.iter().flat_map(Rollout::with_interrupted) {
             used.insert(&rollout.target);
             used.extend(rollout.replaced.as_deref());
         }

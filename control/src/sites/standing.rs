@@ -15,6 +15,9 @@ const SILENT_POLLS: u64 = 3;
 /// Covers a restart of the agent, in seconds.
 const SILENT_MARGIN_SECONDS: u64 = 30;
 
+pub(super) const LOST_DATA: &str = "a new card has taken the place of one that had data, which is lost \
+    unless a backup service has restored it";
+
 /// A site's newest report.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
@@ -33,11 +36,15 @@ pub struct Heard {
 pub enum SiteState {
     Failed,
     Silent,
+    /// Two swarms report as this site.
+    Duplicated,
     /// The site reports, but it or its owner refuses a file of the channel, or its order does not
     /// arrive.
     Blocked,
     Degraded,
     Changed,
+    /// A new card has taken the place of one that had data.
+    Replaced,
     Held,
     Waiting,
     Deploying,
@@ -47,10 +54,27 @@ pub enum SiteState {
 }
 
 impl SiteState {
+    pub const ALL: [Self; 12] = [
+        Self::Failed,
+        Self::Silent,
+        Self::Duplicated,
+        Self::Blocked,
+        Self::Degraded,
+        Self::Changed,
+        Self::Replaced,
+        Self::Held,
+        Self::Waiting,
+        Self::Deploying,
+        Self::Running,
+        Self::Idle,
+    ];
+
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Failed => "failed",
             Self::Silent => "silent",
+            Self::Duplicated => "duplicated",
+            Self::Replaced => "replaced",
             Self::Blocked => "blocked",
             Self::Degraded => "degraded",
             Self::Changed => "changed",
@@ -63,7 +87,7 @@ impl SiteState {
     }
 
     pub fn is_trouble(self) -> bool {
-        self <= Self::Changed
+        self <= Self::Replaced
     }
 }
 
@@ -119,25 +143,44 @@ impl Heard {
         let old = self.report.job(kind);
         let new = next.job(kind);
         let earlier = self.earlier_seconds(kind);
-        match self.report.term == next.term {
-            _ if old.id != new.id => 0,
-            true if new.working_seconds < old.working_seconds => 0,
-            true => earlier,
-            false => earlier.saturating_add(old.working_seconds),
+        if old.id != new.id || self.report.is_of_other_swarm(next) {
+            0
+        } else if self.report.term != next.term {
+            earlier.saturating_add(old.working_seconds)
+        } else if new.working_seconds < old.working_seconds {
+            0
+        } else {
+            earlier
         }
     }
 }
 
 impl Member {
+    pub fn is_news(&self, report: &Report) -> bool {
+        match self.heard.as_ref().map(|heard| &heard.report) {
+            Some(last) if last.is_of_other_swarm(report) => self.cards.is_news(report, last),
+            Some(last) => report.rank() > last.rank(),
+            None => true,
+        }
+    }
+
     /// Takes a report that the site's key has opened. `written_by` is the latest time at which its
     /// file can have been written, in Unix seconds.
-    pub fn hear(&mut self, report: Report, written_by: i64) {
+    pub fn hear(&mut self, mut report: Report, written_by: i64) {
+        let is_news = self.is_news(&report);
         let last = self.heard.as_ref();
-        let last_rank = last.map(|last| last.report.rank());
-        self.has_stale_report = Some(report.rank()) < last_rank;
+        self.has_stale_report =
+            !is_news && last.is_some_and(|last| last.report.rank() != report.rank());
         self.report_problem.clear();
-        if Some(report.rank()) <= last_rank {
+        if !is_news {
             return;
+        }
+        self.note_results(&report);
+        // The roster keeps no output, because each may have many kilobytes.
+        report.commands.clear();
+        let last = self.heard.as_ref();
+        if let Some(last) = last.filter(|last| last.report.is_of_other_swarm(&report)) {
+            self.cards.change_swarm(&report, &last.report, written_by);
         }
         let earlier = |kind| last.map_or(0, |last| last.seconds_before(&report, kind));
         self.heard = Some(Heard {
@@ -172,9 +215,8 @@ impl Member {
 
     /// Returns whether the site has an order that this roster has not written.
     pub fn is_ahead(&self) -> bool {
-        self.heard
-            .as_ref()
-            .is_some_and(|heard| heard.report.serial > self.serial)
+        let reported = self.heard.as_ref().map_or(0, |heard| heard.report.serial);
+        reported > self.serial || reported < self.serial && skips(&self.earlier_serials, reported)
     }
 
     pub fn has_critical_condition(&self) -> bool {
@@ -186,6 +228,27 @@ impl Member {
 impl Roster {
     /// Returns the worst that is known of a site. `now` is in Unix seconds.
     pub fn standing(&self, member: &Member, now: i64) -> Standing {
+        let mut own = self.standing_of_work(member, now);
+        let mut add = |remark: &str| {
+            let separator = if own.message.is_empty() { "" } else { "; " };
+            own.message = format!("{remark}{separator}{}", own.message);
+        };
+        let withheld = member.withheld.names();
+        if !withheld.is_empty() {
+            add(&format!(
+                "it keeps its earlier {} until its wave opens",
+                some_of(&withheld)
+            ));
+        }
+        if member.cards.has_lost_data() && !self.is_duplicated(member, now) {
+            add(LOST_DATA);
+            own.state = own.state.min(SiteState::Replaced);
+        }
+        own
+    }
+
+    /// Returns the same, from the site's jobs and its channel alone.
+    pub(super) fn standing_of_work(&self, member: &Member, now: i64) -> Standing {
         let release = self.standing_of_job(member, Kind::Release);
         let upgrade = self.standing_of_job(member, Kind::Upgrade);
         // An upgrade is degraded while any service does not work, as during each deploy.
@@ -197,7 +260,9 @@ impl Roster {
         let job = job.min_by_key(|standing| standing.state);
         match (self.channel_trouble(member, now), job) {
             // A failure must not hide that the site has died since.
-            (Some(trouble), Some(job)) if job.state < trouble.state => {
+            (Some(trouble), Some(job))
+                if job.state < trouble.state && trouble.state != SiteState::Duplicated =>
+            {
                 standing(job.state, format!("{}; {}", trouble.message, job.message))
             }
             (Some(trouble), _) => trouble,
@@ -220,11 +285,50 @@ impl Roster {
         })
     }
 
+    /// Returns whether the site should have polled `count` times since the Unix time `since`.
+    pub(super) fn has_missed_polls(
+        &self,
+        member: &Member,
+        count: u64,
+        since: i64,
+        now: i64,
+    ) -> bool {
+        // The site has the one interval until the order with the other reaches it.
+        let reported = member
+            .heard
+            .as_ref()
+            .map_or(0, |heard| heard.report.poll_seconds);
+        let interval = reported.max(self.poll_seconds(member));
+        let age = u64::try_from(now.saturating_sub(since)).unwrap_or(0);
+        // Sticks have no interval.
+        !self.url.is_empty() && age > interval.saturating_mul(count)
+    }
+
+    fn is_overdue(&self, member: &Member, since: i64, now: i64) -> bool {
+        let since = since.saturating_add_unsigned(SILENT_MARGIN_SECONDS);
+        self.has_missed_polls(member, SILENT_POLLS, since, now)
+    }
+
+    /// Returns whether a site that has reported has stopped doing so.
+    pub fn is_silent(&self, member: &Member, now: i64) -> bool {
+        let heard = member.heard.as_ref();
+        heard.is_some_and(|heard| self.is_overdue(member, heard.at, now))
+    }
+
+    fn is_duplicated(&self, member: &Member, now: i64) -> bool {
+        let alternated_at = member.cards.alternated_at.filter(|_| !self.url.is_empty());
+        alternated_at.is_some_and(|at| !self.is_overdue(member, at, now))
+            || member
+                .heard
+                .as_ref()
+                .is_some_and(|heard| heard.report.has_twin)
+    }
+
     /// Returns why the site's last report may not be the truth, or why orders do not reach it.
     pub(super) fn channel_trouble(&self, member: &Member, now: i64) -> Option<Standing> {
         let refusal = if member.has_stale_report {
-            "its report in the channel is older than one before it: if it has a new card, run \
-                 \"skep sites step\" and copy the directory public"
+            "its report in the channel is older than one before it: if the site was restored \
+                 or has a new card, \"skep sites step\" writes an order that cures this"
         } else {
             &member.report_problem
         };
@@ -238,19 +342,16 @@ impl Roster {
         let Some(heard) = &member.heard else {
             return silent("it has never reported");
         };
-        // The site has the one interval until the order with the other reaches it.
-        let interval = heard.report.poll_seconds.max(self.poll_seconds(member));
-        let polls = interval.saturating_mul(SILENT_POLLS);
-        // Sticks have no interval.
-        let is_overdue = |since: i64| {
-            let age = u64::try_from(now.saturating_sub(since)).unwrap_or(0);
-            !self.url.is_empty() && age > polls.saturating_add(SILENT_MARGIN_SECONDS)
-        };
-        if is_overdue(heard.at) {
+        if self.is_silent(member, now) {
             return silent(&format!(
                 "no report for {}",
                 in_words(now.abs_diff(heard.at))
             ));
+        }
+        if self.is_duplicated(member, now) {
+            let reason = "two swarms report as this site, so two cards have its founder's files: \
+                flash one of them again, with its own site's files or with those of member";
+            return Some(standing(SiteState::Duplicated, reason));
         }
         if member.is_ahead() {
             let reason = format!("this directory is older than its order: {OLD_COPY_CURE}");
@@ -260,8 +361,14 @@ impl Roster {
             refusal
         } else if !heard.report.problem.is_empty() {
             &heard.report.problem
-        } else if heard.report.serial < member.serial && is_overdue(member.ordered_at) {
-            "its newest order has not reached it: copy the directory public to the server"
+        } else if heard.report.serial < member.serial
+            && self.is_overdue(member, member.ordered_at, now)
+        {
+            if self.sharing.is_some() {
+                "its newest order has not reached it: run \"skep sites step\", and \"skep sites check\""
+            } else {
+                "its newest order has not reached it: copy the directory public to the server"
+            }
         } else {
             return None;
         };

@@ -133,13 +133,18 @@ impl Poller {
         if let Some(need) = closed.or_else(|| other_job(kind, site, facts)) {
             return need;
         }
-        // A stick's order does not wait for a server that is silent.
-        let does_without = site.is_from_stick && self.contact.silent_since.is_some();
-        if !contact::has_server(site) || does_without || self.contact.is_fresh(facts.now) {
+        if self.has_current_order(site, facts.now) {
             Need::Begin
         } else {
             Need::Contact
         }
+    }
+
+    /// Returns whether the server has just had the chance to replace the site's order.
+    pub(super) fn has_current_order(&self, site: &Site, now: Millis) -> bool {
+        // A stick's order does not wait for a server that is silent.
+        let does_without = site.is_from_stick && self.contact.silent_since.is_some();
+        !contact::has_server(site) || does_without || self.contact.is_fresh(now)
     }
 }
 

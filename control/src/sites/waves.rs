@@ -1,4 +1,4 @@
-//! Gives a release or an upgrade to the sites in *waves*: groups, each of which waits for the ones
+//! Gives a release, an upgrade or new values to the sites in *waves*: groups, each of which waits for the ones
 //! before it.
 //!
 //! Invariants:
@@ -7,6 +7,7 @@
 
 use super::*;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::str::FromStr;
 
 /// The most sites that a message names.
@@ -51,6 +52,15 @@ pub enum Tolerance {
     Percent(usize),
 }
 
+impl Tolerance {
+    fn among(self, sites: usize) -> usize {
+        match self {
+            Self::Count(count) => count,
+            Self::Percent(percent) => sites * percent / 100,
+        }
+    }
+}
+
 impl Default for Tolerance {
     fn default() -> Self {
         Self::Count(0)
@@ -74,22 +84,36 @@ impl FromStr for Tolerance {
     }
 }
 
+/// The flags of a rollout that later ones repeat.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Pace {
+    /// As in `--waves`.
+    pub waves: String,
+    pub soak_seconds: u64,
+    pub tolerance: Tolerance,
+}
+
 /// A rollout as the owner requests it.
 #[derive(Clone, Debug, Default)]
 pub struct RolloutPlan {
     pub kind: Kind,
+    /// Empty if only values change.
     pub target: String,
     /// A last wave takes the sites that these leave out.
     pub waves: Vec<Wave>,
     pub soak_seconds: u64,
     pub tolerance: Tolerance,
     pub ignores_windows: bool,
+    /// The first wave takes it even if a newer roster has written its orders.
+    pub is_forced: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Rollout {
     pub kind: Kind,
+    /// Empty if only values change. Each site then keeps its release.
     pub target: String,
     /// What new sites got before.
     pub replaced: Option<String>,
@@ -103,6 +127,70 @@ pub struct Rollout {
     pub halt: Option<String>,
     /// Its last wave has succeeded. What happens to a site later is not its doing.
     pub is_complete: bool,
+    pub is_halt_alerted: bool,
+    /// Of a rollout of values: which they are, and the rollout of a release or an upgrade before it.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub values: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) interrupted: Option<Box<Interrupted>>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(super) struct Interrupted {
+    rollout: Rollout,
+    /// By the names of the sites.
+    waves: BTreeMap<String, usize>,
+}
+
+impl Rollout {
+    pub fn is_of_values(&self) -> bool {
+        self.target.is_empty()
+    }
+
+    pub fn is_under_way(&self) -> bool {
+        self.halt.is_none() && !self.is_complete
+    }
+
+    /// Returns this rollout, and the one that it has interrupted.
+    pub(super) fn with_interrupted(&self) -> impl Iterator<Item = &Self> {
+        let interrupted = self.interrupted.iter().map(|own| &own.rollout);
+        [self].into_iter().chain(interrupted)
+    }
+}
+
+impl Member {
+    /// A rollout of values leaves out the sites whose orders it would not change.
+    pub(super) fn takes_part_in(&self, rollout: &Rollout) -> bool {
+        !self.is_pinned && (!rollout.is_of_values() || !self.withheld.names().is_empty())
+    }
+
+    /// Gives the site the target of a rollout whose wave has opened.
+    fn enter_wave(&mut self, rollout: &Rollout) {
+        let state = self.status(rollout.kind).map(|status| status.state);
+        let has_failed = state == Some(JobState::Failed);
+        if rollout.is_of_values() {
+            if let Some(job) = &mut self.release {
+                // A new ID has the site try again, and lets `--now` apply to it.
+                if has_failed || !self.withheld.names().is_empty() {
+                    job.id = 0;
+                }
+                job.ignores_window = rollout.ignores_windows;
+                job.is_held &= !has_failed;
+            }
+            return;
+        }
+        let earlier = self.release.as_ref().map(|job| job.target.clone());
+        self.assign(rollout.kind, &rollout.target, rollout.ignores_windows);
+        // A site that was off has missed the release of the others, and a rollback leads to that one.
+        if rollout.kind == Kind::Release
+            && !has_failed
+            && earlier == rollout.replaced
+            && earlier.as_ref().is_some_and(|own| *own != rollout.target)
+        {
+            self.previous_release = earlier;
+        }
+    }
 }
 
 /// The sites of the open waves, by their reports of the rollout.
@@ -134,15 +222,24 @@ impl Roster {
     /// # Errors
     /// A wave has no site, or a rollout of the other kind is under way.
     pub fn start(&mut self, plan: RolloutPlan, now: i64) -> Result<(), String> {
+        let change = self.new_change(match plan.kind {
+            Kind::Release => ChangeKind::Release,
+            Kind::Upgrade => ChangeKind::Upgrade,
+        });
+        self.start_change(plan, change, now)
+    }
+
+    fn check_start(&self, plan: &RolloutPlan) -> Result<(), String> {
+        // A release takes the values along that are on their way. Values cannot do so with a release.
         if let Some(other) = &self.rollout
-            && other.kind != plan.kind
+            && (other.kind != plan.kind || plan.target.is_empty() && !other.is_of_values())
             && other.opened < other.waves
             && other.halt.is_none()
         {
             return Err(format!(
                 "{} has not reached all sites: wait until \"skep sites step\" has opened its last \
                  wave, or end it with \"skep sites halt\"",
-                self.name_of(other.kind, &other.target)
+                self.name_of_rollout(other)
             ));
         }
         let shrinks = |pair: &[Wave]| match pair {
@@ -153,8 +250,40 @@ impl Roster {
         if plan.waves.windows(2).any(shrinks) {
             return Err("each share or number of --waves includes the waves before it, so they must grow, as in 1,10,50%".to_owned());
         }
-        let waves = self.divide(&plan.waves, now)?;
-        self.replace_rollout(plan.kind);
+        Ok(())
+    }
+
+    pub(super) fn start_change(
+        &mut self,
+        plan: RolloutPlan,
+        change: Change,
+        now: i64,
+    ) -> Result<(), String> {
+        self.check_start(&plan)?;
+        let mut rollout = Rollout {
+            kind: plan.kind,
+            target: plan.target,
+            soak_seconds: plan.soak_seconds,
+            tolerance: plan.tolerance,
+            ignores_windows: plan.ignores_windows,
+            ..Rollout::default()
+        };
+        let waves = self.divide(&rollout, &plan.waves, now)?;
+        rollout.waves = waves.len().max(1);
+        self.resume_interrupted();
+        if rollout.is_of_values() {
+            rollout.values = change.describe();
+            rollout.interrupted = self.interrupt();
+        } else {
+            self.replace_rollout(rollout.kind);
+            // The same release again still replaces what it replaced the first time.
+            let same = self
+                .rollout
+                .take()
+                .filter(|old| old.target == rollout.target);
+            let common = self.common_mut(rollout.kind).clone();
+            rollout.replaced = same.map_or(common, |old| old.replaced);
+        }
         self.sites
             .values_mut()
             .for_each(|member| member.wave = None);
@@ -163,37 +292,77 @@ impl Roster {
                 self.sites.entry(name.clone()).or_default().wave = Some(number);
             }
         }
-        // The same release again still replaces what it replaced the first time.
-        let same = self.rollout.take().filter(|old| old.target == plan.target);
-        let common = self.common_mut(plan.kind).clone();
-        self.rollout = Some(Rollout {
-            kind: plan.kind,
-            replaced: same.map_or(common, |old| old.replaced),
-            target: plan.target,
-            waves: waves.len().max(1),
-            soak_seconds: plan.soak_seconds,
-            tolerance: plan.tolerance,
-            ignores_windows: plan.ignores_windows,
-            ..Rollout::default()
-        });
         for member in self.sites.values_mut() {
-            member.may_overtake = plan.kind == Kind::Release && member.wave == Some(0);
+            member.may_overtake = plan.is_forced && member.wave == Some(0);
+            if rollout.kind == Kind::Release {
+                member.withheld.forget_earlier();
+            }
         }
+        self.withheld_from_new.forget_earlier();
+        self.rollout = Some(rollout);
+        self.record(change);
         self.open_wave();
         Ok(())
     }
 
+    fn interrupt(&mut self) -> Option<Box<Interrupted>> {
+        let rollout = self.rollout.take()?;
+        let sites = self.sites.iter();
+        let waves = sites.filter_map(|(name, member)| Some((name.clone(), member.wave?)));
+        let waves = waves.collect();
+        Some(Box::new(Interrupted { rollout, waves }))
+    }
+
+    /// Ends a rollout of values. The rollout that it has interrupted is then the latest again.
+    pub(super) fn resume_interrupted(&mut self) {
+        let Some(ended) = self.rollout.take_if(|rollout| rollout.is_of_values()) else {
+            return;
+        };
+        let waves = ended.interrupted.as_ref().map(|own| &own.waves);
+        for (name, member) in &mut self.sites {
+            let wave = waves.and_then(|waves| waves.get(name));
+            member.wave = wave.copied().filter(|_| !member.is_pinned);
+        }
+        self.rollout = ended.interrupted.map(|own| own.rollout);
+    }
+
+    pub fn name_of_rollout<'a>(&'a self, rollout: &'a Rollout) -> &'a str {
+        if rollout.is_of_values() {
+            &rollout.values
+        } else {
+            self.name_of(rollout.kind, &rollout.target)
+        }
+    }
+
+    fn has_label(&self, member: &Member, key: &str, value: &String) -> bool {
+        let own = member.settings.labels.get(key);
+        own.or(self.defaults.labels.get(key)) == Some(value)
+    }
+
     /// Returns the names of each wave's sites.
-    fn divide(&self, waves: &[Wave], now: i64) -> Result<Vec<Vec<String>>, String> {
+    fn divide(
+        &self,
+        rollout: &Rollout,
+        waves: &[Wave],
+        now: i64,
+    ) -> Result<Vec<Vec<String>>, String> {
+        // The sites that have tried unfinished values do so again, before any other gets those.
+        let unfinished = self.rollout.as_ref();
+        let unfinished = unfinished.filter(|old| old.is_of_values() && !old.is_complete);
+        let has_tried = |member: &Member| {
+            unfinished.is_some_and(|old| member.wave.is_some_and(|wave| wave < old.opened))
+        };
         let mut left: Vec<_> = self
             .sites
             .iter()
-            .filter(|(_, member)| !member.is_pinned)
+            .filter(|(_, member)| member.takes_part_in(rollout) || has_tried(member))
             .collect();
         // A site that cannot report would hold an early wave up. The checksum keeps the first sites
         // the same from one release to the next, without taking them all from one end of the alphabet.
         left.sort_by_cached_key(|(name, member)| {
-            let has_trouble = self.channel_trouble(member, now).is_some();
+            let has_trouble =
+                self.channel_trouble(member, now).is_some() || member.has_critical_condition();
+            let has_trouble = has_trouble && !has_tried(member);
             (has_trouble, crc32c::crc32c(name.as_bytes()))
         });
         let total = left.len();
@@ -204,19 +373,18 @@ impl Roster {
                 Wave::Percent(percent) => (total * percent).div_ceil(100),
                 Wave::Count(count) => total.min(*count),
                 Wave::Label { key, value } => {
-                    let lacks_label = |member: &Member| {
-                        let own = member.settings.labels.get(key);
-                        own.or(self.defaults.labels.get(key)) != Some(value)
-                    };
+                    let lacks_label = |member: &Member| !self.has_label(member, key, value);
                     left.sort_by_key(|(_, member)| lacks_label(member));
                     let count = left.partition_point(|(_, member)| !lacks_label(member));
-                    if count == 0 {
+                    // If the values change nothing at the labelled sites, another must try them.
+                    let is_known = self.sites.values().any(|member| !lacks_label(member));
+                    if count == 0 && !(rollout.is_of_values() && is_known) {
                         return Err(format!(
                             "the wave {key}={value} would be empty: give that label to a site that \
                              is neither pinned nor in an earlier wave, with \"skep sites set --label\""
                         ));
                     }
-                    taken + count
+                    total.min(taken + count.max(1))
                 }
             };
             let members = left.drain(..goal.saturating_sub(taken));
@@ -239,13 +407,14 @@ impl Roster {
         };
         let members = self.sites.values_mut();
         for member in members.filter(|member| member.wave == Some(rollout.opened)) {
-            member.assign(rollout.kind, &rollout.target, rollout.ignores_windows);
+            member.enter_wave(rollout);
         }
         rollout.opened += 1;
-        if rollout.opened == rollout.waves {
+        if rollout.opened == rollout.waves && !rollout.is_of_values() {
             let kind = rollout.kind;
             *self.common_mut(kind) = Some(rollout.target.clone());
         }
+        self.give_values();
     }
 
     /// Opens the next wave, or halts the rollout, if the reports call for that.
@@ -267,9 +436,7 @@ impl Roster {
             member.doctor = 0;
         }
         let rollout = self.rollout.as_ref();
-        let Some(rollout) =
-            rollout.filter(|rollout| rollout.halt.is_none() && !rollout.is_complete)
-        else {
+        let Some(rollout) = rollout.filter(|rollout| rollout.is_under_way()) else {
             return;
         };
         let tally = self.tally(rollout, now);
@@ -283,13 +450,19 @@ impl Roster {
             self.open_wave();
         } else if let Some(rollout) = &mut self.rollout {
             rollout.is_complete = true;
+            let members = self.sites.values_mut();
+            members.for_each(|member| member.withheld.forget_earlier());
         }
     }
 
     /// Returns one line on the rollout: how far it is, and what it waits for.
     pub fn describe_rollout(&self, now: i64) -> Option<String> {
         let rollout = self.rollout.as_ref()?;
-        let name = self.name_of(rollout.kind, &rollout.target);
+        let name = self.name_of_rollout(rollout);
+        let name = match name.strip_prefix("the ").filter(|_| rollout.is_of_values()) {
+            Some(rest) => format!("The {rest}"),
+            None => name.to_owned(),
+        };
         let tally = self.tally(rollout, now);
         let wave = format!("wave {} of {}", rollout.opened, rollout.waves);
         if let Some(reason) = &rollout.halt {
@@ -308,6 +481,20 @@ impl Roster {
             tally.total(),
             next.as_deref().unwrap_or("\"skep sites step\" goes on")
         ))
+    }
+
+    /// Returns whether the rollout works at some site, and has failed at no more than it may.
+    pub(super) fn has_worked(&self, rollout: &Rollout) -> bool {
+        let members = self.sites.values();
+        let given = members.filter(|member| member.wave.is_some_and(|wave| wave < rollout.opened));
+        let states: Vec<_> = given
+            .map(|member| member.status(rollout.kind).map(|status| status.state))
+            .collect();
+        let failures = states
+            .iter()
+            .filter(|state| **state == Some(JobState::Failed));
+        states.contains(&Some(JobState::Running))
+            && failures.count() <= rollout.tolerance.among(states.len())
     }
 
     fn tally<'a>(&'a self, rollout: &Rollout, now: i64) -> Tally<'a> {
@@ -329,6 +516,9 @@ impl Roster {
             } else if state == SiteState::Running && has_soaked {
                 tally.succeeded += 1;
                 tally.has_latest_success |= is_latest;
+            } else if state != SiteState::Running && member.has_critical_condition() {
+                // A board that is off may keep the site from ever finishing.
+                tally.doubtful.push(name);
             } else {
                 tally.pending.push(name);
             }
@@ -379,9 +569,6 @@ impl Tally<'_> {
     }
 
     fn allowed(&self, rollout: &Rollout) -> usize {
-        match rollout.tolerance {
-            Tolerance::Count(count) => count,
-            Tolerance::Percent(percent) => self.total() * percent / 100,
-        }
+        rollout.tolerance.among(self.total())
     }
 }

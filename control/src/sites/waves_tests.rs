@@ -2,15 +2,15 @@
 
 use super::*;
 
-const NOW: i64 = 1_800_000_000;
-const SOAK: u64 = 600;
+pub(super) const NOW: i64 = 1_800_000_000;
+pub(super) const SOAK: u64 = 600;
 
-fn names() -> Vec<String> {
+pub(super) fn names() -> Vec<String> {
     (0..10).map(|number| format!("s{number}")).collect()
 }
 
 /// Ten sites run the release `old`. `s0` and `s1` have been given `new`.
-fn in_first_wave(tolerance: &str) -> Roster {
+pub(super) fn in_first_wave(tolerance: &str) -> Roster {
     let mut roster = Roster {
         url: "http://server".to_owned(),
         ..Roster::default()
@@ -30,7 +30,16 @@ fn in_first_wave(tolerance: &str) -> Roster {
     roster
 }
 
-fn start(roster: &mut Roster, target: &str, waves: &str, tolerance: &str) {
+pub(super) fn plan_of(target: &str, waves: &str) -> RolloutPlan {
+    RolloutPlan {
+        target: target.to_owned(),
+        waves: waves.split(',').map(|wave| wave.parse().unwrap()).collect(),
+        soak_seconds: SOAK,
+        ..RolloutPlan::default()
+    }
+}
+
+pub(super) fn start(roster: &mut Roster, target: &str, waves: &str, tolerance: &str) {
     let release = Release {
         name: target.to_owned(),
         variables: ["A".to_owned()].into(),
@@ -38,18 +47,15 @@ fn start(roster: &mut Roster, target: &str, waves: &str, tolerance: &str) {
     };
     roster.releases.insert(target.to_owned(), release);
     let plan = RolloutPlan {
-        target: target.to_owned(),
-        waves: waves.split(',').map(|wave| wave.parse().unwrap()).collect(),
-        soak_seconds: SOAK,
         tolerance: tolerance.parse().unwrap(),
-        ..RolloutPlan::default()
+        ..plan_of(target, waves)
     };
     roster.start(plan, NOW).unwrap();
     roster.settle(NOW).unwrap();
 }
 
 /// Returns the site's next report of its order.
-fn report(member: &Member, state: JobState, working_seconds: u64) -> Report {
+pub(super) fn report(member: &Member, state: JobState, working_seconds: u64) -> Report {
     let last = member.heard.clone().unwrap_or_default().report;
     let job = member.release.clone().unwrap();
     let running = DeployedRelease {
@@ -72,12 +78,12 @@ fn report(member: &Member, state: JobState, working_seconds: u64) -> Report {
     }
 }
 
-fn say(roster: &mut Roster, name: &str, state: JobState, working_seconds: u64) {
+pub(super) fn say(roster: &mut Roster, name: &str, state: JobState, working_seconds: u64) {
     let member = roster.sites.get_mut(name).unwrap();
     member.hear(report(member, state, working_seconds), NOW);
 }
 
-fn given(roster: &Roster, target: &str) -> usize {
+pub(super) fn given(roster: &Roster, target: &str) -> usize {
     let jobs = roster.sites.values().flat_map(|member| &member.release);
     jobs.filter(|job| job.target == target && !job.is_held)
         .count()
@@ -169,7 +175,10 @@ fn a_halt_holds_a_rollback_returns_and_a_pin_stays() {
     assert_eq!(given(&roster, "new"), 1);
     assert_eq!(
         roster.roll_back(false),
-        Ok((vec!["s0".to_owned(), "s1".to_owned()], 0))
+        Ok(Undone::Release {
+            returning: vec!["s0".to_owned(), "s1".to_owned()],
+            staying: 0
+        })
     );
     assert_eq!(given(&roster, "old"), 10);
     assert!(roster.roll_back(false).is_err());
@@ -225,7 +234,9 @@ fn old_copy() -> Roster {
 
 #[test]
 fn an_old_copy_of_the_roster_replaces_no_newer_order_unasked() {
-    let changes: [fn(&mut Roster); 6] = [
+    let changes: [fn(&mut Roster); 8] = [
+        |roster| roster.pin("s5", Some("new"), false),
+        |roster| roster.start(plan_of("old", "100%"), NOW).unwrap(),
         |roster| drop(roster.defaults.values.insert("A".into(), "1".into())),
         |roster| roster.defaults.poll_seconds = Some(5),
         |roster| roster.request_diagnosis("s5", NOW),
@@ -249,13 +260,19 @@ fn an_old_copy_of_the_roster_replaces_no_newer_order_unasked() {
 }
 
 #[test]
-fn an_old_copy_of_the_roster_catches_up_only_where_it_names_the_release() {
+fn an_old_copy_of_the_roster_catches_up_only_where_it_is_forced() {
     let mut roster = old_copy();
     let before = roster.order(&roster.sites["s5"]);
-    start(&mut roster, "newest", "ring=true", "0");
+    let forced = RolloutPlan {
+        is_forced: true,
+        ..plan_of("old", "ring=true")
+    };
+    roster.start(forced, NOW).unwrap();
+    roster.settle(NOW).unwrap();
     assert!(!roster.sites["s0"].is_ahead());
     assert!(roster.order(&roster.sites["s5"]) == before);
     roster.pin("s5", Some("old"), false);
+    roster.sites.get_mut("s5").unwrap().may_overtake = true;
     roster.settle(NOW).unwrap();
     assert_eq!(roster.check_current(|_| true), Ok(()));
 }
@@ -275,7 +292,11 @@ fn start_upgrade(roster: &mut Roster) {
 #[test]
 fn a_rollback_or_a_release_withdraws_a_failed_upgrade() {
     let cures: [fn(&mut Roster); 2] = [
-        |roster| assert_eq!(roster.withdraw_upgrade().unwrap().len(), 9),
+        |roster| {
+            assert!(
+                matches!(roster.roll_back(false), Ok(Undone::Upgrade(names)) if names.len() == 9)
+            )
+        },
         |roster| start(roster, "third", "100%", "0"),
     ];
     for cure in cures {
@@ -339,5 +360,51 @@ fn no_rollback_leads_to_a_release_that_has_only_failed() {
     start(&mut roster, "bad", "100%", "0");
     say(&mut roster, "heard", JobState::Failed, 0);
     start(&mut roster, "good", "100%", "0");
-    assert_eq!(roster.roll_back(false), Ok((Vec::new(), 2)));
+    assert_eq!(
+        roster.roll_back(false),
+        Ok(Undone::Release {
+            returning: Vec::new(),
+            staying: 2
+        })
+    );
+}
+
+#[test]
+fn a_site_with_a_critical_condition_counts_against_the_tolerance() {
+    for (tolerance, opened) in [("0", 1), ("1", 2)] {
+        let mut roster = in_first_wave(tolerance);
+        say(&mut roster, "s0", JobState::Running, SOAK);
+        let member = roster.sites.get_mut("s1").unwrap();
+        let mut stuck = report(member, JobState::Deploying, 0);
+        stuck.conditions.push(crate::model::health::Condition {
+            severity: crate::model::health::Severity::Critical,
+            ..Default::default()
+        });
+        member.hear(stuck, NOW);
+        assert_eq!(stepped(roster, NOW), (opened, false));
+    }
+}
+
+#[test]
+fn a_site_that_was_off_ends_with_the_release_of_the_others() {
+    // `s1` is in the first wave, and `s9` is not.
+    for (off, is_rolled_back) in [("s1", true), ("s9", true), ("s1", false), ("s9", false)] {
+        let mut roster = in_first_wave("0");
+        start(&mut roster, "second", "100%", "0");
+        for name in names().iter().filter(|name| *name != off) {
+            say(&mut roster, name, JobState::Running, SOAK);
+        }
+        start(&mut roster, "third", "ring=true", "0");
+        if is_rolled_back {
+            roster.roll_back(false).unwrap();
+        } else {
+            roster.halt("by hand");
+            roster.settle(NOW).unwrap();
+            for name in ["s0", "s1", off] {
+                say(&mut roster, name, JobState::Held, 0);
+            }
+        }
+        roster.settle(NOW).unwrap();
+        assert_eq!(given(&roster, "second"), 10, "{off} {is_rolled_back}");
+    }
 }

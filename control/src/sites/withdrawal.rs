@@ -4,6 +4,29 @@
 
 use super::*;
 
+/// What a rollback has undone.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Undone {
+    /// A change of values, in these words.
+    Values(String),
+    /// An upgrade, which these sites do not get.
+    Upgrade(Vec<String>),
+    Release {
+        returning: Vec<String>,
+        /// The number of the sites that have no earlier release.
+        staying: usize,
+    },
+}
+
+impl Member {
+    /// Returns whether the site's release is the one that it runs, or that new sites get. A halt then
+    /// holds only the job's values.
+    fn has_sound_release(&self, common: Option<&str>) -> bool {
+        let target = self.release.as_ref().map(|job| job.target.as_str());
+        target.is_some() && (target == common || target == self.running())
+    }
+}
+
 impl Roster {
     pub fn is_halted(&self) -> bool {
         self.rollout
@@ -26,20 +49,81 @@ impl Roster {
             // A site that has failed goes on reporting that, but its next card must not try.
             let state = member.status(kind).map(|status| status.state);
             let must_hold = !member.has_begun(kind) || state == Some(JobState::Failed);
+            let has_values = rollout.is_of_values() && member.wave < Some(rollout.opened);
             if let Some(job) = member.assignment_mut(kind) {
-                job.is_held |= job.target == rollout.target && must_hold;
+                job.is_held |= (has_values || job.target == rollout.target) && must_hold;
             }
         }
-        *self.common_mut(kind) = rollout.replaced.clone();
+        if kind == Kind::Release {
+            self.withheld_from_new.take_back();
+        }
+        if !rollout.is_of_values() {
+            *self.common_mut(kind) = rollout.replaced.clone();
+        }
+    }
+
+    /// Returns the words for the last change if that was one of values, which a rollback undoes first.
+    pub fn last_change_of_values(&self) -> Option<String> {
+        let last = self.changes.last().filter(|change| change.is_of_values());
+        last.map(Change::describe)
+    }
+
+    /// Undoes the last change, of whichever kind.
+    ///
+    /// # Errors
+    /// There is none.
+    pub fn roll_back(&mut self, ignores_windows: bool) -> Result<Undone, String> {
+        let undone = if let Some(change) = self.changes.pop_if(|change| change.is_of_values()) {
+            self.roll_values_back(change)
+        } else if let Some(names) = self.withdraw_upgrade() {
+            self.count_of_changes += 1;
+            return Ok(Undone::Upgrade(names));
+        } else {
+            let undone = self.roll_release_back(ignores_windows)?;
+            // A roster of 0.3.0 has no record of its last release.
+            if let Some(change) = self.changes.pop() {
+                self.undo_values(change);
+            }
+            undone
+        };
+        let common = self.common_release.as_deref();
+        for member in self.sites.values_mut() {
+            let is_sound = member.has_sound_release(common);
+            if let Some(job) = &mut member.release {
+                job.is_held &= !is_sound;
+            }
+        }
+        Ok(undone)
+    }
+
+    fn roll_values_back(&mut self, change: Change) -> Undone {
+        let undone = Undone::Values(change.describe());
+        let has_rollout = change.kind == ChangeKind::ValuesInWaves;
+        self.undo_values(change);
+        let withheld = some_of(&self.withheld_names());
+        let rollout = self.rollout.as_mut();
+        match rollout.filter(|rollout| has_rollout && rollout.is_of_values()) {
+            Some(_) if withheld.is_empty() => self.resume_interrupted(),
+            // The change had taken these along, and no wave is left that has tried them alone.
+            Some(rollout) => {
+                rollout.values = format!("the change of {withheld}");
+                rollout.halt = Some("a later change was rolled back".to_owned());
+                rollout.is_complete = false;
+            }
+            None => {}
+        }
+        undone
     }
 
     /// Ends the latest rollout if it is an upgrade, and takes that out of the orders of the sites
     /// that do not run it. Returns those sites.
-    pub fn withdraw_upgrade(&mut self) -> Option<Vec<String>> {
+    fn withdraw_upgrade(&mut self) -> Option<Vec<String>> {
         let rollout = self.rollout.as_ref();
         let rollout = rollout.filter(|rollout| rollout.kind == Kind::Upgrade)?;
         let target = rollout.target.clone();
         self.halt("it is withdrawn");
+        self.changes
+            .retain(|change| change.kind != ChangeKind::Upgrade);
         self.rollout = None;
         let mut names = Vec::new();
         for (name, member) in &mut self.sites {
@@ -52,18 +136,15 @@ impl Roster {
         Some(names)
     }
 
-    /// Returns each site that was given the latest release to the one that it ran before. Returns
-    /// the sites that return, and how many have no earlier release.
-    ///
-    /// # Errors
-    /// The latest rollout is no release.
-    pub fn roll_back(&mut self, ignores_windows: bool) -> Result<(Vec<String>, usize), String> {
+    /// Returns each site that was given the latest release to the one that it had before.
+    fn roll_release_back(&mut self, ignores_windows: bool) -> Result<Undone, String> {
+        self.resume_interrupted();
         let rollout = self
             .rollout
             .clone()
             .filter(|rollout| rollout.kind == Kind::Release);
         let rollout = rollout.ok_or(
-            "there is no rollout, or it is rolled back already: to go back, give the older \
+            "no change is left to undo: to go further back, give the older \
              bundle to \"skep sites release\", or the older archives to \"skep sites upgrade\"",
         )?;
         self.halt("it is rolled back");
@@ -86,7 +167,7 @@ impl Roster {
             }
         }
         self.rollout = None;
-        Ok((returning, staying))
+        Ok(Undone::Release { returning, staying })
     }
 
     /// Keeps the sites of later waves from beginning what a new rollout may correct.
@@ -99,17 +180,8 @@ impl Roster {
         let Some(old) = old.filter(|old| old.kind == kind && !old.is_complete) else {
             return;
         };
-        let members = self.sites.values().filter(|member| member.wave.is_some());
-        let given = members.filter(|member| {
-            member
-                .assignment(kind)
-                .is_some_and(|job| job.target == old.target)
-        });
-        let states: Vec<_> = given
-            .filter_map(|member| Some(member.status(kind)?.state))
-            .collect();
         // An owner who gives all sites each release at once may never run `step`.
-        let has_worked = states.contains(&JobState::Running) && !states.contains(&JobState::Failed);
+        let has_worked = self.has_worked(old);
         let common = self.common_mut(kind).clone();
         self.halt("another rollout has replaced it");
         if has_worked {
@@ -133,10 +205,19 @@ impl Roster {
                 let Some(held) = held.filter(|_| is_confirmed) else {
                     continue;
                 };
-                let mut releases = member.previous_release.iter().chain(&self.common_release);
-                let earlier = releases.find(|release| **release != held.target).cloned();
+                // The others run the common release, which a site that was off may have missed.
+                let earlier = if member.has_sound_release(self.common_release.as_deref()) {
+                    Some(held.target.clone())
+                } else {
+                    self.common_release
+                        .clone()
+                        .or(member.previous_release.clone())
+                };
                 match (kind, earlier) {
-                    (Kind::Release, Some(release)) => member.assign(kind, &release, false),
+                    (Kind::Release, Some(release)) => {
+                        member.assign(kind, &release, false);
+                        member.withheld.take_back();
+                    }
                     (Kind::Release, None) => continue,
                     (Kind::Upgrade, _) => member.upgrade = None,
                 }

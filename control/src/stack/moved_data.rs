@@ -3,6 +3,7 @@
 
 use super::transaction::Transaction;
 use crate::error::ApiError;
+use crate::format::shell_word;
 use crate::model::replication::{ReplicatedVolume, keeps_volumes, replicate_options};
 use crate::model::stack::DeployOptions;
 use crate::model::{
@@ -13,7 +14,7 @@ use crate::request::mount_sources::{self, Facts, mounts};
 use crate::state::State;
 use crate::state::revise::leaves_data;
 use crate::volumes::VolumeRecord;
-use crate::volumes::data::{ServiceData, all_kept_volumes, holder, repository, shell_word};
+use crate::volumes::data::{ServiceData, all_kept_volumes, holder, repository};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -314,4 +315,11 @@ fn project_volumes(specs: &[ServiceSpec]) -> impl Iterator<Item = &str> {
 fn data_path(mount: &Mount) -> Option<&str> {
     let project = mount.project().filter(|project| !project.is_immutable);
     project.map(|project| project.path)
+}
+
+/// Returns whether a new card would lack data of a stack's services.
+pub fn has_data(state: &State, stack: &str) -> bool {
+    use crate::volumes::data;
+    let mut services = state.stack_services(stack);
+    services.any(|service| data::has_data(state, service) || data::binds_any_data(service))
 }

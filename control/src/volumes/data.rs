@@ -232,7 +232,7 @@ pub(crate) fn removal_command(state: &State, service: &str, volume: &str) -> Opt
         // The record of a replicated volume outlasts all of its nodes.
         return is_replicated.then(|| format!("skep volume rm {volume}"));
     };
-    let host = shell_word(node.display_name());
+    let host = crate::format::shell_word(node.display_name());
     // A replicated volume is removed from all nodes at once.
     let scope = if is_replicated {
         String::new()
@@ -244,16 +244,6 @@ pub(crate) fn removal_command(state: &State, service: &str, volume: &str) -> Opt
         "skep --node {host} container prune -f --filter label=com.docker.swarm.service.name={service} \
          && skep {scope}volume rm {volume}"
     ))
-}
-
-/// Quotes text for a POSIX shell, unless it needs no quotes.
-pub(crate) fn shell_word(text: &str) -> String {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/.:_-".contains(&byte);
-    if text.bytes().all(is_plain) {
-        text.to_owned()
-    } else {
-        format!("'{}'", text.replace('\'', "'\\''"))
-    }
 }
 
 /// Returns the volumes that nodes have named for any slot of the service with this name.

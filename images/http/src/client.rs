@@ -69,6 +69,8 @@ pub struct UploadBody {
     reader: Option<Box<dyn Read + Send>>,
     remaining: u64,
     sent: Arc<AtomicU64>,
+    /// The whole body, if it is in memory and can therefore be sent again.
+    whole: Option<Bytes>,
 }
 
 /// An HTTP response. Reading its body blocks.
@@ -181,15 +183,17 @@ impl Client {
         is_forwarded: bool,
     ) -> Option<HttpResponse> {
         // A server may close an idle connection at any moment, so the request must be repeatable.
-        if req.method != Method::GET {
-            return None;
-        }
+        let body = match req.method {
+            Method::GET | Method::HEAD => UploadBody::default(),
+            Method::PUT => UploadBody::repeatable(req.body.whole.clone()?),
+            _ => return None,
+        };
         let connection = self.keep_alive.as_ref()?.take(&req.url)?;
         let copy = HttpRequest {
-            method: Method::GET,
+            method: req.method.clone(),
             url: req.url.clone(),
             headers: req.headers.clone(),
-            body: UploadBody::default(),
+            body,
         };
         let mut go_on = |_| ControlFlow::Continue(());
         let response = round_trip(connection, copy, is_forwarded, self.timeout, &mut go_on);
@@ -432,12 +436,20 @@ impl UploadBody {
             reader: Some(reader),
             remaining: size,
             sent: Arc::default(),
+            whole: None,
         }
     }
 
     pub fn from_bytes(bytes: Vec<u8>) -> Self {
+        Self::repeatable(bytes.into())
+    }
+
+    fn repeatable(bytes: Bytes) -> Self {
         let size = bytes.len() as u64;
-        Self::new(Box::new(io::Cursor::new(bytes)), size)
+        Self {
+            whole: Some(bytes.clone()),
+            ..Self::new(Box::new(io::Cursor::new(bytes)), size)
+        }
     }
 }
 

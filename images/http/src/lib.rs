@@ -7,7 +7,7 @@
 //! | `tls`, `ciphers` | trusted CAs, client certificates and the choice of cipher |
 //! | `url` | the parts of a URL |
 //! | `webhook` | calls a URL that a user has configured |
-//! | `file_server` | reads and writes the files of a static server |
+//! | `file_server` | reads and writes the files of a WebDAV server or a bucket |
 //! | `sender` | sends requests on one connection |
 //! | `stream` | adapts a stream for hyper, for clients and servers |
 //!

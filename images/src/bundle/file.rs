@@ -295,6 +295,19 @@ impl Bundle {
         })
     }
 
+    /// Passes the uncompressed content of each full layer to `visit`.
+    #[doc(hidden)]
+    pub fn read_layers(
+        &self,
+        visit: &mut dyn FnMut(Digest, &mut dyn io::Read) -> io::Result<()>,
+    ) -> Result<()> {
+        for (digest, layer) in self.full_layers() {
+            let read = decompress(layer).and_then(|mut content| visit(digest, &mut content));
+            read.map_err(|error| Error::from(error).within(format_args!("layer {digest}")))?;
+        }
+        Ok(())
+    }
+
     /// Verifies every full layer against its digest and reports the bytes read to `progress`. For a
     /// delta, only the gzip checksum is checked. The rebuilt layer is verified on the node that has
     /// the base.

@@ -78,3 +78,25 @@ fn a_site_of_0_3_0_takes_a_stored_order_and_then_a_new_one() {
     channel.publish("set", "berlin CITY=ulm");
     wait_for_file(&board, "shop_web", "/etc/hostname", "ulm");
 }
+
+/// The file `sites.key` in the directory `colleague`, and the server's `srv`. The one site has CITY=berlin.
+const SHARED_FIXTURE: &str = "format1/site-shared.tar.xz";
+
+#[test]
+fn a_shared_roster_of_version_2_opens_with_its_key() {
+    if skep_compat::should_record(SHARED_FIXTURE) {
+        let channel = Channel::start_shared();
+        channel.sites("add", "berlin --set CITY=berlin").ok();
+        channel.sh("mkdir -p fixture/colleague; cp -r srv fixture; cp shops/sites.key fixture/colleague").ok();
+        pack(&channel.path("fixture"), SHARED_FIXTURE);
+    }
+    let channel = Channel::prepare_shared();
+    unpack(SHARED_FIXTURE, &channel.path(""));
+    let shown = channel.sh("skep sites ls colleague berlin");
+    assert!(shown.out.contains("CITY=\"berlin\""), "{shown}");
+    channel
+        .sh("skep sites pull colleague; test -s colleague/sites/berlin/admin.access")
+        .ok();
+    let changed = channel.sh("skep sites set colleague berlin --poll 1h");
+    assert_eq!(changed.ok(), "Uploaded 1 order.");
+}

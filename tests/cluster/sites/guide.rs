@@ -1,11 +1,11 @@
-//! Follows `docs/guides/sites.md`. The soak time and the poll interval are seconds here, and one
+//! Follows the three guides on sites. The soak time and the poll interval are seconds here, and one
 //! site's clock is in 1970.
 
 use crate::fleet::tutorial::DOWNLOADS;
 use skep_tests::manual::{Reader, follow};
 use skep_tests::sites::{Channel, SERVER};
 use skep_tests::{CmdOutput, Node, dir_contains, sample, until, within};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 const SITES: [&str; 3] = ["berlin", "paris", "rome"];
 
@@ -16,19 +16,28 @@ struct Operator<'a> {
 
 impl Reader for Operator<'_> {
     fn reach_section(&mut self, heading: &str) {
-        if heading == "Release in waves" {
+        if heading == "Let colleagues, CI and cron in" {
             make_card_image(self.channel);
             self.boards
                 .extend(SITES.map(|site| switch_on(self.channel, site)));
+            for site in SITES {
+                self.channel.wait_for(site, &["idle"]);
+            }
         }
     }
 
     fn see_block(&mut self, language: &str, code: &str) {
         match language {
-            "csv" => self.channel.write("sites.csv", code),
+            "csv" => {
+                self.channel.write("shops/sites.csv", code);
+                for site in SITES {
+                    self.channel
+                        .write(&format!("shops/{site}.txt"), &format!("token of {site}"));
+                }
+            }
             "yaml" => self.channel.write("compose.yaml", code),
-            // `Channel` runs the one, and the test of a bucket the other.
-            other => assert!(["nginx", "json"].contains(&other), "{other}"),
+            // `Channel` and the tests of repairs run these.
+            other => assert!(["nginx", "sh", "text", "ini"].contains(&other), "{other}"),
         }
     }
 
@@ -38,24 +47,22 @@ impl Reader for Operator<'_> {
 
     fn type_in(&mut self, line: &str, expected: &str) -> CmdOutput {
         let from = format!(
-            "bundle create --from docker-archive:{}",
+            "sites release --from docker-archive:{}",
             sample("busybox").display()
         );
         let typed = format!("exec 2>&1; {line}")
-            .replace(
-                "--url https://files.example",
-                &format!("--poll 2s --url https://{SERVER}"),
-            )
+            .replace("sites init", "sites init --poll 2s")
+            .replace("files.example", SERVER)
             .replace("--soak 1h", "--soak 3s")
-            .replace("bundle create", &from);
-        if expected.is_empty() {
+            .replace("sites release", &from);
+        if !line.contains("sites step") && !line.contains("sites ls") {
             return self.channel.sh(&typed);
         }
         within(Duration::from_secs(300), line, || {
             std::thread::sleep(Duration::from_secs(1));
-            self.channel.upload();
             let output = self.channel.sh(&typed);
-            (output.code == 0 && output.out.contains(expected)).then_some(output)
+            let is_settled = !output.out.contains("waiting") && !output.out.contains("deploying");
+            (output.code == 0 && is_settled && output.out.contains(expected)).then_some(output)
         })
     }
 
@@ -63,7 +70,10 @@ impl Reader for Operator<'_> {
         let home = self.channel.path("");
         let output = output.replace(home.to_string_lossy().trim_end_matches('/'), "~");
         let output = output.replace(&sample("busybox").display().to_string(), "busybox.tar");
-        let mut output = output.replace(SERVER, "files.example");
+        let mut output = output
+            .replace(SERVER, "files.example")
+            .replace("for 3s", "for 1h0m0s")
+            .replace("every 2 s", "every 900 s");
         for board in &self.boards {
             output = output.replace(&board.host(), "unix:///run/skep/skep.sock");
             output = output.replace(&board.data_dir().display().to_string(), "/var/lib/skep");
@@ -87,9 +97,7 @@ fn make_card_image(channel: &Channel) {
 fn switch_on(channel: &Channel, site: &str) -> Node {
     let mut board = channel.flash(&channel.new_lan(), site, "founder");
     if site == "paris" {
-        board.use_own_clock();
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
-        board.step_clock(60 - i64::try_from(now.as_secs()).unwrap());
+        super::set_clock_to_1970(&mut board);
     }
     board.start_agent();
     board
@@ -97,15 +105,14 @@ fn switch_on(channel: &Channel, site: &str) -> Node {
 
 #[test]
 fn every_command_of_the_guide_does_what_it_says() {
-    let channel = Channel::prepare();
-    for site in SITES {
-        channel.write(&format!("{site}.txt"), &format!("token of {site}"));
-    }
+    let channel = Channel::prepare_shared();
     let mut operator = Operator {
         channel: &channel,
         boards: Vec::new(),
     };
-    follow("guides/sites.md", &mut operator);
+    for page in ["sites", "release-to-sites", "repair-a-site"] {
+        follow(&format!("guides/{page}.md"), &mut operator);
+    }
     let boards = operator.boards;
     for (board, (site, city)) in boards
         .iter()
@@ -125,6 +132,15 @@ fn every_command_of_the_guide_does_what_it_says() {
     let authorities =
         channel.sh("sha256sum shops/sites/*/founder/founder.pem | cut -c-64 | sort -u");
     assert_eq!(authorities.lines().len(), SITES.len());
-    let details = channel.sites("ls", "berlin");
+    channel.sites("ls", "berlin --doctor").ok();
+    until("the site has answered", || {
+        channel
+            .sites("ls", "berlin")
+            .ok()
+            .contains("$ skep service logs")
+            .then_some(())
+    });
+    let details = channel.sh("skep sites step shops; skep sites ls colleague berlin");
     assert!(details.ok().contains("$ skep service logs"), "{details}");
+    assert!(details.ok().contains("  ID  "), "{details}");
 }

@@ -2,10 +2,16 @@
 
 use super::{assert_serves, history};
 use crate::membership::self_upgrade::{marked, release, runs};
-use skep_tests::sites::{Channel, guide_block};
+use skep_tests::sites::Channel;
 use skep_tests::{Background, Node, until};
 
 const MARK: &str = "the next release";
+/// The policy that the manual of 0.3.0 gives a bucket.
+const PUBLIC_POLICY: &str = r#"{"Version": "2012-10-17", "Statement": [
+    {"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject", "Resource": "arn:aws:s3:::shops/*"},
+    {"Effect": "Allow", "Principal": "*", "Action": "s3:PutObject", "Resource": "arn:aws:s3:::shops/reports/*"}]}"#;
+const SIGNED_PUT: &str = "curl -fsS --noproxy '*' --aws-sigv4 aws:amz:us-east-1:s3 -u owner:se/cr+et \
+    -H x-amz-content-sha256:UNSIGNED-PAYLOAD -X PUT";
 
 /// The first `first_wave` sites have the label `ring=test`.
 fn run_rollouts(channel: &Channel, count: usize, first_wave: usize) {
@@ -23,7 +29,15 @@ fn run_rollouts(channel: &Channel, count: usize, first_wave: usize) {
         ),
     );
     channel.publish("add", "--from sites.csv --poll 5s");
-    let boards: Vec<_> = names.iter().map(|name| channel.boot(name)).collect();
+    let boot = |(number, name): (usize, &String)| {
+        let mut board = channel.flash(&channel.new_lan(), name, "founder");
+        if number == 1 {
+            super::set_clock_to_1970(&mut board);
+        }
+        board.start_agent();
+        board
+    };
+    let boards: Vec<_> = names.iter().enumerate().map(boot).collect();
     names
         .iter()
         .for_each(|name| drop(channel.wait_for(name, &["idle"])));
@@ -68,38 +82,71 @@ fn run_rollouts(channel: &Channel, count: usize, first_wave: usize) {
 
 #[test]
 fn twenty_sites_behind_nat_follow_nginx() {
-    run_rollouts(&Channel::start(), 20, 2);
+    run_rollouts(&Channel::start_shared(), 20, 2);
 }
 
-#[test]
-fn three_sites_follow_a_bucket() {
-    let mut channel = Channel::prepare();
+/// Starts SeaweedFS with the bucket `shops`, its owner, and one `other` identity.
+fn start_bucket(channel: &mut Channel, other: &str) -> Background {
     channel.stop_server();
+    let owner = r#"{"name": "owner", "actions": ["Admin", "Read", "Write", "List"],
+        "credentials": [{"accessKey": "owner", "secretKey": "se/cr+et"}]}"#;
     channel.write(
         "s3.json",
-        r#"{"identities": [{"name": "owner", "actions": ["Admin", "Read", "Write", "List"],
-            "credentials": [{"accessKey": "owner", "secretKey": "secret"}]}, {"name": "anonymous"}]}"#,
+        &format!(r#"{{"identities": [{owner}, {other}]}}"#),
     );
     let server = "mkdir bucket; exec ${SKEP_S3_SERVER:?} server -dir=bucket -ip=$SERVER -s3 -s3.config=s3.json \
         -master.volumeSizeLimitMB=500 -master.telemetry=false";
-    let _server = Background::start(&mut channel.shell(server));
-    channel.write("policy.json", &guide_block("json"));
-    let signed = "curl -fsS --noproxy '*' --aws-sigv4 aws:amz:us-east-1:s3 -u owner:secret \
-        -H x-amz-content-sha256:UNSIGNED-PAYLOAD -X PUT";
+    let server = Background::start(&mut channel.shell(server));
     until("the bucket exists", || {
         (channel
-            .sh(&format!("{signed} http://$SERVER:8333/shops"))
+            .sh(&format!("{SIGNED_PUT} http://$SERVER:8333/shops"))
             .code
             == 0)
             .then_some(())
     });
+    server
+}
+
+#[test]
+fn three_sites_follow_a_private_bucket() {
+    let mut channel = Channel::prepare();
+    let site = r#"{"name": "site", "actions": ["Read:shops", "Write:shops/reports/*"],
+        "credentials": [{"accessKey": "site", "secretKey": "other"}]}"#;
+    let _server = start_bucket(&mut channel, site);
+    let init = |secret: &str| {
+        let upload = format!("--upload s3+http://owner:{secret}@$SERVER:8333/shops");
+        channel.sites(
+            "init",
+            &format!("--url s3+http://site:other@$SERVER:8333/shops {upload}"),
+        )
+    };
+    init("wrong").fails_with("SignatureDoesNotMatch");
+    init("se/cr+et").ok();
+    let checked = channel.sites("check", "");
+    let warnings = checked.ok().lines().filter(|line| !line.starts_with("ok"));
+    assert!(
+        matches!(warnings.collect::<Vec<_>>()[..], [line] if line.contains("plain HTTP")),
+        "{checked}"
+    );
+    super::colleagues::add_sites_at_once(&channel);
+    channel
+        .sh("skep sites rm shops $(skep sites ls shops -q)")
+        .ok();
+    run_rollouts(&channel, 3, 1);
+}
+
+#[test]
+fn three_sites_follow_a_public_bucket_through_rclone() {
+    let mut channel = Channel::prepare();
+    let _server = start_bucket(&mut channel, r#"{"name": "anonymous"}"#);
+    channel.write("policy.json", PUBLIC_POLICY);
     channel
         .sh(&format!(
-            "{signed} --data-binary @policy.json http://$SERVER:8333/shops?policy="
+            "{SIGNED_PUT} --data-binary @policy.json http://$SERVER:8333/shops?policy="
         ))
         .ok();
     channel.remote = format!(
-        ":s3,provider=Other,access_key_id=owner,secret_access_key=secret,endpoint='http://{}:8333':",
+        ":s3,provider=Other,access_key_id=owner,secret_access_key=se/cr+et,endpoint='http://{}:8333':",
         skep_tests::sites::SERVER
     );
     channel

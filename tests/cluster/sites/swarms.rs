@@ -120,7 +120,11 @@ fn a_site_obeys_its_window_a_halt_a_pin_and_a_rollback() {
     assert_serves(&board, "3 nowhere");
 
     // A backup from before that release must not send the site back.
-    for change in ["set backup berlin CITY=Bonn", "step backup"] {
+    for change in [
+        "set backup berlin CITY=Bonn",
+        "step backup",
+        "pin backup berlin shop.1.skep",
+    ] {
         let refused = channel.sh(&format!("skep sites {change}"));
         refused.fails_with("is older than the orders of berlin");
     }
@@ -148,10 +152,9 @@ fn a_site_obeys_its_window_a_halt_a_pin_and_a_rollback() {
         },
     );
 
-    // A new card counts its reports from the start.
+    // A new card counts its reports from the start. The old one had no data to lose.
     drop(board);
     let board = channel.boot("berlin");
     assert_serves(&board, "3 nowhere");
-    channel.step_until("Wrote 1 order");
     channel.wait_for("berlin", &["running runs shop.3.skep"]);
 }

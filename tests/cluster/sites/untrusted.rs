@@ -64,7 +64,7 @@ fn a_site_refuses_every_wrong_file_and_says_so() {
     assert_serves(&board, "2 Kiel");
     channel
         .sh(&format!(
-            "skep sites pin stolen berlin shop.1.skep; cp stolen/public/orders/berlin {ORDER}"
+            "skep sites pin stolen berlin shop.1.skep --force; cp stolen/public/orders/berlin {ORDER}"
         ))
         .ok();
     channel.wait_for("berlin", &["blocked", "is older than"]);

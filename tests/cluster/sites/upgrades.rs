@@ -21,7 +21,16 @@ fn assert_site_falls_back_from(binary: &[u8]) {
     assert!(!runs(board.agent_pid(), MARK));
     channel.publish("set", "berlin CITY=Ulm");
     assert_serves(&board, "1 Ulm");
-    channel.publish("rollback", "");
+    assert!(
+        channel
+            .publish("rollback", "")
+            .contains("Undid the change of CITY")
+    );
+    assert!(
+        channel
+            .publish("rollback", "")
+            .contains("The upgrade is withdrawn")
+    );
     channel.wait_for("berlin", &["running"]);
 }
 

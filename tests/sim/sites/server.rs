@@ -16,6 +16,10 @@ impl Server {
         self.files.entry(path).or_default().push(bytes);
     }
 
+    pub(super) fn has(&self, path: &str) -> bool {
+        self.files.contains_key(path)
+    }
+
     pub(super) fn get(&self, path: &str, rng: &mut Rng) -> Option<Vec<u8>> {
         let versions = self.files.get(path)?;
         let mut newest = versions.last()?.clone();

@@ -5,7 +5,9 @@ use super::stack::{CUTS_LINK, Stack};
 use crate::rng::Rng;
 use skep_channel::{open_order, order_path, report_path, seal_report};
 use skep_control::model::Millis;
-use skep_control::model::site::{Blob, Enrolment, Order, Report, Site, SiteRequest, Stage};
+use skep_control::model::site::{
+    Blob, CommandResult, CommandState, Enrolment, Order, Report, Site, SiteRequest, Stage,
+};
 use skep_control::sites::{Action, Answer, DownloadError, Facts, Kind, Outcome, Poller};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,6 +38,10 @@ pub(super) struct SimSite {
     counted_at: u64,
     /// The releases that an outage ended with, just as the site had rolled them back.
     pub(super) unlucky: BTreeSet<String>,
+    /// The ID of the swarm that its card has founded.
+    pub(super) swarm: String,
+    /// The IDs of the commands that it has run.
+    pub(super) commands_run: Vec<u64>,
 }
 
 impl SimSite {
@@ -58,6 +64,8 @@ impl SimSite {
             run_ms: BTreeMap::new(),
             counted_at: 0,
             unlucky: BTreeSet::new(),
+            swarm: "first".to_owned(),
+            commands_run: Vec::new(),
         }
     }
 
@@ -104,6 +112,7 @@ impl SimSite {
                 .into_iter()
                 .collect(),
             services: self.stack.advance(now),
+            swarm: self.swarm.clone(),
             history: self.stack.history.clone(),
             ..Facts::default()
         }
@@ -131,12 +140,25 @@ impl SimSite {
                 Action::Store(progress) => self.change(SiteRequest::Progress(*progress)).unwrap(),
                 Action::Deploy(blob) => {
                     assert_eq!(self.files.get(&blob.digest), Some(&blob.size));
-                    let job = self.record.job(Kind::Release).unwrap();
-                    let revision = self.stack.deploy(now, &job.name);
+                    let deployment = self.record.order.deployment.as_ref().unwrap();
+                    // A value can break a release, so the model's release begins with its values.
+                    let values = deployment.values.values().map(|value| format!("{value} "));
+                    let release = values.collect::<String>() + &deployment.job.name;
+                    let revision = self.stack.deploy(now, &release);
                     self.poller
                         .committed(Kind::Release, Outcome::Deployed { revision });
                 }
                 Action::RollBack(target) => self.stack.roll_back(now, target),
+                Action::Run(command) => {
+                    self.change(SiteRequest::BeginCommand(command.id)).unwrap();
+                    self.commands_run.push(command.id);
+                    if rng.percent(3 * self.cut_percent) {
+                        return self.cut_power(now, 1 + rng.below(120_000));
+                    }
+                    self.end_command(command.id, CommandState::Ended);
+                    self.poller.command_ended();
+                }
+                Action::Abandon(id) => self.end_command(id, CommandState::Interrupted),
                 Action::Upgrade(_) => unreachable!("no order has an upgrade"),
             }
             if rng.percent(self.cut_percent) {
@@ -147,6 +169,15 @@ impl SimSite {
             "the poller of {} does not come to rest",
             self.record.enrolment.name
         );
+    }
+
+    fn end_command(&mut self, id: u64, state: CommandState) {
+        let result = CommandResult {
+            id,
+            state,
+            ..CommandResult::default()
+        };
+        self.change(SiteRequest::EndCommand(result)).unwrap();
     }
 
     fn poll(&mut self, now: u64, server: &Server, rng: &mut Rng) -> Answer {

@@ -150,6 +150,42 @@ impl Project {
         })
     }
 
+    /// Returns the variables of `.env` and of the services' env files, with their values.
+    pub fn env_values(&self) -> Vec<(String, String)> {
+        let dot_env = self.dir.join(".env");
+        let mut values = Vec::new();
+        for path in self.env_files.iter().chain([&dot_env]) {
+            let mut context = Surroundings {
+                folder: String::new(),
+                environment: BTreeMap::new(),
+                interpolates: true,
+            };
+            // `load` has refused each file that is needed and cannot be read.
+            if let Ok(file) = read_file(&path.to_string_lossy())
+                && context.read_env_files(&[file]).is_ok()
+            {
+                values.extend(context.environment);
+            }
+        }
+        values
+    }
+
+    /// Warns of the values of env files that a bundle's stack has in the clear.
+    pub fn name_public_values(&self, stack_file: &str, advice: &str) {
+        let mut values = self.env_values();
+        values.retain(|(name, value)| {
+            !name.starts_with("COMPOSE_") && compose::shows_value(stack_file, value)
+        });
+        let names: BTreeSet<_> = values.iter().map(|(name, _)| name.as_str()).collect();
+        if !names.is_empty() {
+            let names: Vec<_> = names.into_iter().collect();
+            warn(&format!(
+                "WARNING: whoever has the bundle can read these values of env files: {}: {advice}",
+                names.join(", ")
+            ));
+        }
+    }
+
     /// Fails if `output` is a file that the project is made from.
     pub fn check_output(&self, output: &Path) -> Result {
         let stack = &self.loaded.stack;

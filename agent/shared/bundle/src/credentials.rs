@@ -124,7 +124,7 @@ impl Credential {
             Some(Self::AccessKey)
         } else if has_private_key && after(bytes, "-----BEGIN CERTIFICATE-----").any(is_swarm_ca) {
             Some(Self::CaKey)
-        } else if ["\"SkepSite\"", "\"SkepSites\""]
+        } else if ["\"SkepSite\"", "\"SkepSites\"", "\"SkepSitesKey\""]
             .into_iter()
             .any(|field| after(bytes, field).any(is_json_number))
         {

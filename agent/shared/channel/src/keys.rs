@@ -5,6 +5,7 @@
 //! | recovery key | offline | signs the *grant*, which names the signing key |
 //! | signing key | in the roster | signs orders |
 //! | site key | in the roster, and on its site | seals that site's orders and reports |
+//! | shared key | in each owner's `sites.key` | seals the roster in the channel |
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -19,13 +20,19 @@ const KEY_BYTES: usize = 32;
 /// Begins the text that the recovery key signs, so that no other signature of it is a grant.
 const GRANT_START: &str = "skep-grant-1";
 
+pub(crate) fn random_bytes<const N: usize>() -> Result<[u8; N], String> {
+    let mut bytes = [0; N];
+    let filled = SystemRandom::new().fill(&mut bytes);
+    filled.map_err(|_| "failed to get random bytes from the system".to_owned())?;
+    Ok(bytes)
+}
+
+/// Returns a site key, or a shared key.
+///
 /// # Errors
 /// The system gives no random bytes.
 pub fn new_site_key() -> Result<String, String> {
-    let mut key = [0; KEY_BYTES];
-    let filled = SystemRandom::new().fill(&mut key);
-    filled.map_err(|_| "failed to get random bytes from the system".to_owned())?;
-    Ok(STANDARD.encode(key))
+    Ok(STANDARD.encode(random_bytes::<KEY_BYTES>()?))
 }
 
 pub(crate) struct SiteKey {

@@ -5,6 +5,8 @@
 //! blobs/DIGEST          bundles, deltas and release archives; an order names them
 //! reports/SITE          sealed with the site's key
 //! reports/SITE.doctor   the same, with the output of `doctor`
+//! reports/SITE.run      the same, with the output of the last commands of `sites run`
+//! roster/, cards/       what several owners share: see `revisions`
 //! ```
 //!
 //! Invariant: nothing in an order or a report is used before its whole file is authenticated.
@@ -15,6 +17,7 @@ mod blob;
 mod keys;
 mod order;
 mod report;
+mod revisions;
 #[cfg(test)]
 mod tests;
 
@@ -22,6 +25,10 @@ pub use blob::{blob_name, blob_path, digest_of, has_digest};
 pub use keys::{Signer, new_site_key};
 pub use order::{ORDER_BYTES_MAX, open_order, resembles_order};
 pub use report::{DIAGNOSIS_BYTES_MAX, REPORT_BYTES_MAX, open_report, seal_report};
+pub use revisions::{
+    Files, Newest, REVISION_BYTES_MAX, ROSTER_DIR, Revisions, SharedKey, cards_path, open_cards,
+    seal_cards,
+};
 
 use skep_control::model::site::Enrolment;
 use skep_images::bundle::PublicKey;
@@ -41,6 +48,10 @@ pub fn report_path(site: &str) -> String {
 /// No site's name has a dot.
 pub fn diagnosis_path(site: &str) -> String {
     format!("{REPORTS_DIR}/{site}.doctor")
+}
+
+pub fn outputs_path(site: &str) -> String {
+    format!("{REPORTS_DIR}/{site}.run")
 }
 
 /// Reads and checks the file that makes a swarm a site.

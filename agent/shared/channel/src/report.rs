@@ -6,7 +6,7 @@ use skep_control::model::site::{Enrolment, Report};
 
 /// The largest file of a report, in bytes. A healthy site's has about 500.
 pub const REPORT_BYTES_MAX: usize = 16 << 10;
-/// The same, with the output of `doctor`.
+/// The same, with the output of `doctor` or of commands.
 pub const DIAGNOSIS_BYTES_MAX: usize = 128 << 10;
 const START: &[u8] = b"skep-report-1\n";
 /// The room for the start, the salt and the tag, in bytes.
@@ -17,9 +17,14 @@ const ENVELOPE_BYTES: usize = 64;
 /// # Errors
 /// The site's key is damaged.
 pub fn seal_report(site: &Enrolment, mut report: Report) -> Result<Vec<u8>, String> {
-    let limit = match report.diagnosis {
-        Some(_) => DIAGNOSIS_BYTES_MAX,
-        None => REPORT_BYTES_MAX,
+    let has_output = report
+        .commands
+        .iter()
+        .any(|result| !result.output.is_empty());
+    let limit = if has_output || report.diagnosis.is_some() {
+        DIAGNOSIS_BYTES_MAX
+    } else {
+        REPORT_BYTES_MAX
     };
     let mut content = serde_json::to_vec(&report).map_err(|error| error.to_string())?;
     while content.len() + ENVELOPE_BYTES > limit && halve_largest(&mut report) {
@@ -45,6 +50,7 @@ fn halve_largest(report: &mut Report) -> bool {
             .as_mut()
             .map(|diagnosis| &mut diagnosis.text),
     );
+    texts.extend(report.commands.iter_mut().map(|result| &mut result.output));
     let longest = texts.into_iter().max_by_key(|text| text.len());
     if let Some(text) = longest.filter(|text| text.len() > conditions.max(boards)) {
         text.truncate(text.floor_char_boundary(text.len() / 2));

@@ -31,6 +31,11 @@ pub enum Kind {
     KeysExposed,
     RotationStalled,
     NodesApart,
+    /// Only `sites step` sends this and the next three.
+    SiteSilent,
+    SiteInTrouble,
+    SiteReplaced,
+    RolloutHalted,
     /// A kind of a later version.
     #[default]
     #[serde(other)]
@@ -96,6 +101,10 @@ impl Kind {
             | Self::VolumeDiverged
             | Self::LastImageCopy
             | Self::Test
+            | Self::SiteSilent
+            | Self::SiteInTrouble
+            | Self::SiteReplaced
+            | Self::RolloutHalted
             | Self::Other => true,
         }
     }

@@ -48,6 +48,67 @@ pub struct Order {
     pub upgrade: Option<AgentUpgrade>,
     /// Identifies a request for the output of `doctor`. 0 if there is none.
     pub doctor: u64,
+    /// The serials of the orders before it, from the last that the site has reported. A site whose
+    /// own order is missing among them refuses this one, which is then from an older roster.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub earlier_serials: Vec<u64>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub commands: Vec<Command>,
+}
+
+/// Returns whether `serial` belongs among the [`Order::earlier_serials`], and is not there.
+pub(crate) fn skips(earlier_serials: &[u64], serial: u64) -> bool {
+    let is_in_range = earlier_serials
+        .first()
+        .is_some_and(|first| *first <= serial);
+    is_in_range && !earlier_serials.contains(&serial)
+}
+
+/// The most commands that an order has, and whose results a site keeps.
+pub const COMMANDS_MAX: usize = 8;
+
+/// A command of skep's client, which the site's leader runs.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Command {
+    /// Grows with each command.
+    pub id: u64,
+    pub args: Vec<String>,
+    /// The ID of the only swarm that runs it.
+    pub swarm: String,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct CommandResult {
+    pub id: u64,
+    pub state: CommandState,
+    pub exit_code: i32,
+    /// The end of its standard output and standard error.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub output: String,
+}
+
+impl CommandResult {
+    #[must_use]
+    pub fn without_output(&self) -> Self {
+        Self {
+            output: String::new(),
+            ..*self
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum CommandState {
+    Running,
+    Ended,
+    TimedOut,
+    /// The leader that began it did not record its end.
+    #[default]
+    #[serde(other)]
+    Interrupted,
 }
 
 /// When a site may begin a job.
@@ -125,6 +186,9 @@ pub struct Site {
     /// The order came from a stick, so its jobs do not wait for the server.
     pub is_from_stick: bool,
     pub progress: Progress,
+    /// The latest commands that have begun, oldest first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub commands: Vec<CommandResult>,
 }
 
 /// How far a site has come with its jobs: all that a new leader needs to continue.
@@ -197,6 +261,9 @@ pub enum SiteRequest {
         route: Option<Route>,
     },
     Progress(Progress),
+    /// Succeeds only once for each ID of a command.
+    BeginCommand(u64),
+    EndCommand(CommandResult),
 }
 
 impl std::fmt::Debug for SiteRequest {
@@ -229,6 +296,14 @@ pub struct Report {
     pub boards: Vec<Board>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub diagnosis: Option<Diagnosis>,
+    /// The ID of the swarm. Empty before 0.4.0.
+    pub swarm: String,
+    /// A service of the stack writes to a volume, or to a directory of its board.
+    pub has_data: bool,
+    /// The leader has found the report of another swarm in place of its own.
+    pub has_twin: bool,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub commands: Vec<CommandResult>,
 }
 
 /// The state of the job that the site's newest order has.
@@ -266,6 +341,8 @@ pub struct Board {
     pub name: String,
     pub version: String,
     pub is_up: bool,
+    /// As in `linux/aarch64`. Empty before 0.4.0.
+    pub platform: String,
 }
 
 /// The output of `doctor`, and the ends of the logs.

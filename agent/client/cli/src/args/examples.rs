@@ -20,11 +20,16 @@ skep push registry.lan/team/web:2
 skep login -u ann registry.lan
 skep image prefetch web:3
 skep card --from raspios-lite.img.xz --provision fleet/member -o member.img
-skep sites init shops --url https://files.example/shops
+skep sites init shops --url https://site:PASSWORD@files.example/shops --upload https://owner:PASSWORD@files.example/shops
 skep sites add shops berlin --set URL=https://a.example --secret token=token.txt --label ring=test
 skep sites add shops --from sites.csv
 skep sites set shops berlin URL=https://b.example
-skep sites release shops shop.7.skep --waves ring=test,10%,100% --soak 1h --max-failures 2
+skep sites set shops --all PORT=8080 --waves ring=test,100%
+skep sites release shops --waves ring=test,10%,100% --soak 1h --max-failures 2
+skep sites release shops shop.7.skep
+skep sites run shops berlin -- service logs --tail 100 shop_web
+skep sites run --withdraw shops berlin
+skep sites ls shops --filter trouble=true --filter state!=silent
 skep sites ls shops berlin --doctor
 skep use shop
 skep use ssh://pi@raspberrypi.local

@@ -2,8 +2,8 @@
 
 use super::{CONTEXT_OPTION, Job};
 use crate::files::dockerignore::DockerIgnore;
-use crate::files::is_env_name;
 use crate::files::known_passphrases::KnownPassphrases;
+use crate::files::{SITES_DIRECTORY, is_env_name, is_sites_directory};
 use crate::{Error, Result, warn};
 use skep_base::files::{create_private_dir, symlink, temp_dir};
 use skep_units::text::printable;
@@ -121,6 +121,15 @@ fn list_without_credentials(
             let path = entry.path();
             let kind = entry.file_type().map_err(about)?;
             if ignore.excludes(&path, root) {
+                continue;
+            }
+            if kind.is_dir() && is_sites_directory(&path) {
+                let line = format!(
+                    "Not given to the build: {}: {SITES_DIRECTORY}",
+                    path.display()
+                );
+                warn(&printable(&line));
+                has_credential = true;
                 continue;
             }
             // Docker names a file that it needs and cannot read.

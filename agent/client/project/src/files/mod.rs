@@ -7,7 +7,7 @@ pub mod dockerignore;
 pub mod known_passphrases;
 mod pack;
 
-pub(crate) use pack::is_env_name;
+pub(crate) use pack::{SITES_DIRECTORY, is_env_name, is_sites_directory};
 
 use crate::{Project, Result, warn};
 use dockerignore::DockerIgnore;

@@ -8,6 +8,7 @@ use super::known_passphrases::KnownPassphrases;
 use super::shown;
 use crate::{Result, warn};
 use skep_base::files::{is_same_file, mode_and_owner};
+use skep_bundle::credentials::Credential;
 use skep_images::Digest;
 use skep_images::bundle::PROJECT_CONTENT;
 use skep_tree::{Entry, Format, Kind, TarWriter, Time, tar_path};
@@ -28,6 +29,8 @@ const MTIME_RANGE: u64 = 1 << 29;
 /// The most paths that are listed for one reason.
 const LISTED_MAX: usize = 20;
 pub(super) const ENV_FILE: &str = "it may hold passwords";
+pub(crate) const SITES_DIRECTORY: &str =
+    "it is the directory of sites, with their keys and secrets";
 const IGNORED: &str = ".dockerignore excludes it";
 pub(super) const NOT_TO_PACK: &str = "its mount has x-skep-pack: false";
 pub(super) const SPECIAL_FILE: &str = "it is a socket, a pipe or a device";
@@ -197,6 +200,7 @@ impl<'a> Packer<'a> {
         let name = path.file_name().unwrap_or_default().to_str();
         let private = self.private_reason(path);
         let reason = match (self.mounted.get(path), name) {
+            _ if is_sites_directory(path) => Some(SITES_DIRECTORY),
             (Some(true), _) => None,
             (Some(false), _) => Some(NOT_TO_PACK),
             (_, None) => Some("its name is not UTF-8"),
@@ -222,6 +226,20 @@ impl<'a> Packer<'a> {
         };
         Ok((metadata, children.map_err(|e| unreadable(&e))?))
     }
+}
+
+/// Returns whether `sites init` has written this directory, or a colleague has put its key there.
+pub(crate) fn is_sites_directory(path: &Path) -> bool {
+    let has_keys = |name| {
+        let found = Credential::in_file(&path.join(name), &|_| false);
+        matches!(found, Ok(Some(Credential::SiteKey)))
+    };
+    let is_file = |name: &&str| path.join(name).is_file();
+    !path.is_symlink()
+        && ["roster.json", "sites.key"]
+            .into_iter()
+            .filter(is_file)
+            .any(has_keys)
 }
 
 pub(crate) fn is_env_name(name: &str) -> bool {

@@ -3,6 +3,7 @@
 use super::{SiteLeadership, diagnosis, record_version};
 use skep_base::clock;
 use skep_base::error::{Error, Result};
+use skep_base::mutex::lock;
 use skep_base::threads::unblock;
 use skep_control::engine::View;
 use skep_control::model::site::{Board, Report, Site};
@@ -13,6 +14,13 @@ use std::collections::BTreeSet;
 
 /// The most conditions in a report. The worst come first.
 const CONDITIONS_MAX: usize = 8;
+
+/// The large parts of a report, which it has only when the owner is waiting for them.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Extras {
+    pub(super) diagnosis: bool,
+    pub(super) outputs: bool,
+}
 
 /// The site and its swarm at one instant.
 pub(super) struct Snapshot {
@@ -57,6 +65,10 @@ impl Snapshot {
                 || stack::is_stopped_by_hand(state, name),
             upgrade: state.record(""),
             architectures: architectures(view),
+            swarm: view
+                .cluster_id()
+                .map(ToString::to_string)
+                .unwrap_or_default(),
             ..Facts::default()
         };
         Some(Self {
@@ -71,21 +83,30 @@ impl Snapshot {
     pub(super) async fn report(
         &self,
         leadership: &SiteLeadership,
-        with_diagnosis: bool,
+        extras: Extras,
     ) -> Result<Vec<u8>> {
         let report = leadership.with_poller(self, |poller| poller.report(&self.site, &self.facts));
         let health = crate::health::report(&leadership.health, false).await;
         let mut conditions = health.map(|health| health.conditions).unwrap_or_default();
         conditions.sort_by_key(|condition| condition.severity);
         conditions.truncate(CONDITIONS_MAX);
+        let deployment = self.site.order.deployment.as_ref();
+        let stack = deployment.map(|own| own.stack.clone()).unwrap_or_default();
+        let has_data = move |view: View<'_>| stack::has_data(view.state(), &stack);
+        let has_twin = lock(&leadership.memory).twin_reports > 0;
         let mut report = Report {
+            has_data: leadership.engine.view(has_data).await,
+            has_twin,
             term: self.term,
             time: self.facts.wall.filter(|_| clock::is_synchronized()),
             conditions,
             boards: leadership.engine.view(boards).await,
             ..report
         };
-        if with_diagnosis {
+        if extras.outputs {
+            report.commands.clone_from(&self.site.commands);
+        }
+        if extras.diagnosis {
             report.diagnosis = Some(diagnosis::run(leadership, self).await);
         }
         skep_channel::seal_report(&self.site.enrolment, report).map_err(Error::internal)
@@ -97,6 +118,10 @@ fn boards(view: View<'_>) -> Vec<Board> {
         name: node.description.hostname.clone(),
         version: node.description.engine.engine_version.clone(),
         is_up: view.node_id() == Some(&node.id) || view.is_up(&node.id),
+        platform: format!(
+            "{}/{}",
+            node.description.platform.os, node.description.platform.architecture
+        ),
     };
     view.state().nodes().map(board).collect()
 }

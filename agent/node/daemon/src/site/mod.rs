@@ -7,12 +7,16 @@
 //! | `blobs` | keeps the files that an order names |
 //! | `jobs` | deploys, upgrades and rolls back, through the node's own routes |
 //! | `diagnosis` | runs `doctor`, and reads the ends of logs |
+//! | `commands` | runs the commands of `sites run` |
+//! | `client` | starts skep's client for those two |
 //! | `routes` | the same for a USB stick, which comes through the API |
 //! | `source` | tells an upgrade's trial whether this binary gets orders |
 //!
 //! Invariant: between two polls, a site has no thread and no connection.
 
 mod blobs;
+mod client;
+mod commands;
 mod diagnosis;
 mod facts;
 mod jobs;
@@ -63,7 +67,7 @@ pub(crate) struct SiteLeadership {
     blobs: Blobs,
     api: Option<LocalApi>,
     memory: Mutex<Memory>,
-    /// Signals that a file from a stick is stored.
+    /// Signals that a file from a stick is stored, or that a command has ended.
     wake: Sender<()>,
     woken: Receiver<()>,
 }
@@ -76,6 +80,8 @@ struct Memory {
     poller: Poller,
     /// Why the last report was not uploaded.
     upload_failure: String,
+    /// How many more reports state that another swarm reports as this site.
+    twin_reports: u32,
 }
 
 impl SiteLeadership {
@@ -162,7 +168,7 @@ async fn run(leadership: Arc<SiteLeadership>) {
 }
 
 /// Returns when this node does not lead a site.
-async fn lead(leadership: &SiteLeadership) {
+async fn lead(leadership: &Arc<SiteLeadership>) {
     let mut link = Link::default();
     while let Some(snapshot) = Snapshot::take(leadership).await {
         let Snapshot { site, facts, .. } = &snapshot;
@@ -183,12 +189,18 @@ async fn lead(leadership: &SiteLeadership) {
                     .with_poller(&snapshot, |poller| poller.committed(Kind::Upgrade, outcome));
             }
             Action::RollBack(revision) => jobs::roll_back(leadership, &snapshot, revision).await,
+            Action::Run(command) => commands::begin(leadership, &snapshot, command).await,
+            Action::Abandon(id) => commands::abandon(leadership, id).await,
             Action::Wait(until) => {
                 link.rest(until.since(facts.now) >= IDLE_MS);
                 let version = snapshot.version;
                 drop(snapshot);
                 wait(leadership, version, until).await;
+                continue;
             }
+        }
+        if let Some(pause_ms) = link.take_retry_after_ms() {
+            leadership.with_poller(&snapshot, |poller| poller.defer(monotonic(), pause_ms));
         }
     }
     let mut memory = lock(&leadership.memory);

@@ -1,7 +1,7 @@
 //! Answers the routes through which a USB stick is the site's channel.
 
 use super::SiteLeadership;
-use super::facts::Snapshot;
+use super::facts::{Extras, Snapshot};
 use skep_base::error::{Error, Result};
 use skep_base::threads::unblock;
 use skep_control::model::site::{JobState, SiteRequest};
@@ -76,6 +76,10 @@ impl SiteLeadership {
 
     pub(crate) async fn report(&self) -> Result<Vec<u8>> {
         let snapshot = of_site(self).await?;
-        snapshot.report(self, snapshot.site.order.doctor != 0).await
+        let extras = Extras {
+            diagnosis: snapshot.site.order.doctor != 0,
+            outputs: true,
+        };
+        snapshot.report(self, extras).await
     }
 }

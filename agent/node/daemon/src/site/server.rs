@@ -2,20 +2,25 @@
 
 use super::SiteLeadership;
 use super::blobs::Transfer;
-use super::facts::Snapshot;
+use super::facts::{Extras, Snapshot};
 use skep_base::clock::monotonic;
 use skep_base::mutex::lock;
 use skep_base::threads::unblock;
 use skep_channel::{
-    ORDER_BYTES_MAX, diagnosis_path, open_order, order_path, report_path, resembles_order,
+    ORDER_BYTES_MAX, REPORT_BYTES_MAX, diagnosis_path, open_order, open_report, order_path,
+    outputs_path, report_path, resembles_order,
 };
-use skep_control::model::site::{Blob, Route, Site, SiteRequest};
+use skep_control::model::site::{Blob, CommandResult, Route, Site, SiteRequest};
 use skep_control::sites::{Answer, DownloadError};
 use skep_http::{FileError, FileServer};
+use std::time::Duration;
 
 /// After this many conditional requests, the leader fetches the whole order again. An
 /// ETag is no proof: nginx makes it from the file's size and time.
 const CONDITIONAL_POLLS_MAX: u32 = 96;
+/// After this many reports, the leader reads its last one back. Two cards with one site's files poll
+/// at the same interval, so the owner may only ever see the reports of one.
+const TWIN_CHECK_REPORTS: u32 = 8;
 
 /// What the leader keeps between two requests.
 #[derive(Default)]
@@ -26,6 +31,11 @@ pub(super) struct Link {
     transfer: Option<Transfer>,
     /// The request for `doctor` that has had its answer.
     diagnosed: u64,
+    /// The last command as of the outputs that the server has.
+    last_command: Option<CommandResult>,
+    /// The reports that the server has taken.
+    reports: u32,
+    retry_after: Option<Duration>,
 }
 
 /// The file of the order that the site has.
@@ -69,8 +79,15 @@ impl Link {
             None => client_for(route).map_err(FileError::Unreachable)?,
         };
         let (result, server) = unblock(move || (work(&server), server)).await;
+        self.retry_after = server.retry_after();
         self.client = Some((route.clone(), server));
         Ok(result)
+    }
+
+    /// Returns for how long the last response wants no further request.
+    pub(super) fn take_retry_after_ms(&mut self) -> Option<u64> {
+        let pause = self.retry_after.take()?;
+        Some(u64::try_from(pause.as_millis()).unwrap_or(u64::MAX))
     }
 
     pub(super) async fn poll(&mut self, leadership: &SiteLeadership, snapshot: &Snapshot) {
@@ -177,7 +194,9 @@ impl Link {
         // one only if it will accept the order.
         if proof == Proof::OrderAndReport
             && Site::after(Some(site.clone()), request.clone()).is_ok()
-            && let Err(reason) = self.upload(leadership, snapshot, route, false).await
+            && let Err(reason) = self
+                .upload(leadership, snapshot, route, Extras::default())
+                .await
         {
             return Answer::Refused(format!("a report does not get through: {reason}"));
         }
@@ -191,15 +210,7 @@ impl Link {
     }
 
     pub(super) async fn report(&mut self, leadership: &SiteLeadership, snapshot: &Snapshot) {
-        let site = &snapshot.site;
-        let mut uploaded = self.upload(leadership, snapshot, &site.route, false).await;
-        // It is large, so it has a file of its own, and is sent once.
-        if uploaded.is_ok() && ![0, self.diagnosed].contains(&site.order.doctor) {
-            uploaded = self.upload(leadership, snapshot, &site.route, true).await;
-            if uploaded.is_ok() {
-                self.diagnosed = site.order.doctor;
-            }
-        }
+        let uploaded = self.upload_all(leadership, snapshot).await;
         let failure = uploaded.err().unwrap_or_default();
         let mut memory = lock(&leadership.memory);
         if !failure.is_empty() && failure != memory.upload_failure {
@@ -208,22 +219,83 @@ impl Link {
         memory.upload_failure = failure;
     }
 
+    /// What is large has a file of its own, and is sent once.
+    async fn upload_all(
+        &mut self,
+        leadership: &SiteLeadership,
+        snapshot: &Snapshot,
+    ) -> Result<(), String> {
+        let site = &snapshot.site;
+        self.look_for_twin(leadership, snapshot).await;
+        // The outputs go first, because the owner looks for them once a report has their command.
+        let last_command = site.commands.last().map(CommandResult::without_output);
+        let mut outputs = Ok(());
+        let is_awaited = self.last_command.is_some() || !site.order.commands.is_empty();
+        if is_awaited && last_command != self.last_command {
+            let extras = Extras {
+                outputs: true,
+                ..Extras::default()
+            };
+            outputs = self.upload(leadership, snapshot, &site.route, extras).await;
+            if outputs.is_ok() {
+                self.last_command = last_command;
+            }
+        }
+        self.upload(leadership, snapshot, &site.route, Extras::default())
+            .await?;
+        self.reports = self.reports.wrapping_add(1);
+        if ![0, self.diagnosed].contains(&site.order.doctor) {
+            let extras = Extras {
+                diagnosis: true,
+                ..Extras::default()
+            };
+            self.upload(leadership, snapshot, &site.route, extras)
+                .await?;
+            self.diagnosed = site.order.doctor;
+        }
+        outputs
+    }
+
+    async fn look_for_twin(&mut self, leadership: &SiteLeadership, snapshot: &Snapshot) {
+        let is_suspected = lock(&leadership.memory).twin_reports > 0;
+        // Before this leader's first report, the file may well be that of an earlier card.
+        if self.reports % TWIN_CHECK_REPORTS != 1 && !is_suspected {
+            return;
+        }
+        let enrolment = &snapshot.site.enrolment;
+        let path = report_path(&enrolment.name);
+        let get = move |server: &FileServer| server.get(&path, "", REPORT_BYTES_MAX);
+        let file = self.request(&snapshot.site.route, get).await.flatten();
+        let file = file.ok().flatten();
+        let found =
+            file.and_then(|file| open_report(&file.bytes, &enrolment.name, &enrolment.key).ok());
+        let mut memory = lock(&leadership.memory);
+        if found.is_some_and(|report| !["", &snapshot.facts.swarm].contains(&report.swarm.as_str()))
+        {
+            memory.twin_reports = TWIN_CHECK_REPORTS;
+        } else {
+            memory.twin_reports = memory.twin_reports.saturating_sub(1);
+        }
+    }
+
     async fn upload(
         &mut self,
         leadership: &SiteLeadership,
         snapshot: &Snapshot,
         route: &Route,
-        with_diagnosis: bool,
+        extras: Extras,
     ) -> Result<(), String> {
         let name = &snapshot.site.enrolment.name;
-        let path = if with_diagnosis {
+        let path = if extras.diagnosis {
             diagnosis_path(name)
+        } else if extras.outputs {
+            outputs_path(name)
         } else {
             report_path(name)
         };
-        let file = snapshot.report(leadership, with_diagnosis).await;
+        let file = snapshot.report(leadership, extras).await;
         let file = file.map_err(|error| error.message)?;
-        let put = move |server: &FileServer| server.put(&path, file);
+        let put = move |server: &FileServer| server.put(&path, &file);
         let result = self.request(route, put).await;
         result.flatten().map_err(FileError::into_message)
     }

@@ -56,11 +56,7 @@ fn run(inv: &Invocation) -> CliResult {
         ));
     }
     check_output(inv)?;
-    let platforms = flags
-        .list("platform")
-        .iter()
-        .flat_map(|list| list.split(','));
-    let platforms: Vec<Platform> = platforms.map(str::parse).collect::<Result<_, _>>()?;
+    let platforms = chosen_platforms(inv)?;
     let key = match flags.str("sign") {
         "" => None,
         path => Some(read_secret_key(path)?),
@@ -77,6 +73,7 @@ fn run(inv: &Invocation) -> CliResult {
     if !is_open(&contents.stack_file) {
         check::offline(contents.specs)?;
     }
+    project.name_public_values(&contents.stack_file, "give passwords as secrets");
     let secrets = if contents.secrets.is_empty() {
         None
     } else {
@@ -94,7 +91,7 @@ fn run(inv: &Invocation) -> CliResult {
         .filter_map(|name| services.get(name));
     let built: Vec<_> = built.map(|service| service.image.clone()).collect();
     let mut images = contents.images;
-    let mut sources = open_sources(inv, &images, &built, &platforms)?;
+    let mut sources = open_sources(inv, &images, &built, &platforms, output)?;
     if !packed.names().is_empty() {
         images.extend(packed.names());
         sources.insert(0, Box::new(packed));
@@ -112,11 +109,19 @@ fn run(inv: &Invocation) -> CliResult {
         key: key.as_ref(),
         comment: &format!("timestamp:{}\tfile:index.json", now()),
     };
-    write_bundle(output, &recipe)
+    write_bundle(Path::new(output), &recipe)?;
+    let size = std::fs::metadata(output)?.len();
+    exit::print_line(&format!("{output}: {}", units::human_size(size as f64)))
+}
+
+pub(crate) fn chosen_platforms(inv: &Invocation) -> CliResult<Vec<Platform>> {
+    let lists = inv.flags.list("platform").iter();
+    let platforms = lists.flat_map(|list| list.split(',')).map(str::parse);
+    Ok(platforms.collect::<Result<_, _>>()?)
 }
 
 /// Returns the paths of the archives and layouts that `--from` names.
-fn archives(inv: &Invocation) -> impl Iterator<Item = &str> {
+pub(crate) fn archives(inv: &Invocation) -> impl Iterator<Item = &str> {
     let sources = inv.flags.list("from").iter().map(String::as_str);
     let archives = sources.filter(|source| !["socket", "registry"].contains(source));
     archives.map(|source| source.split_once(':').map_or(source, |(_, path)| path))
@@ -156,12 +161,12 @@ fn pack_project(inv: &Invocation, project: &mut Project) -> CliResult<ProjectIma
     )?)
 }
 
-fn write_bundle(output: &str, recipe: &BundleOptions<'_>) -> CliResult {
+pub(crate) fn write_bundle(output: &Path, recipe: &BundleOptions<'_>) -> CliResult {
     let bar = ProgressBar::new(0);
     if let Ok(style) = ProgressStyle::with_template("[{bar:50}] {bytes}/{total_bytes}") {
         bar.set_style(style.progress_chars("=> "));
     }
-    draft::write_with(Path::new(output), |file| {
+    draft::write_with(output, |file| {
         let progress = &mut |written, total| {
             bar.set_length(total);
             bar.set_position(written);
@@ -169,8 +174,7 @@ fn write_bundle(output: &str, recipe: &BundleOptions<'_>) -> CliResult {
         Ok(create(recipe, file, progress)?)
     })?;
     bar.finish_and_clear();
-    let size = std::fs::metadata(output)?.len();
-    exit::print_line(&format!("{output}: {}", units::human_size(size as f64)))
+    Ok(())
 }
 
 /// Reads the stack, and what the bundle records. A delta is for the stack of its base.
@@ -221,14 +225,15 @@ fn load_project(inv: &Invocation, base: Option<&Bundle>) -> CliResult<(Project, 
     Ok((project, settings))
 }
 
-fn open_sources<'a>(
+pub(crate) fn open_sources<'a>(
     inv: &'a Invocation,
     images: &[String],
     built: &[String],
     platforms: &[Platform],
+    output: &str,
 ) -> CliResult<Vec<Box<dyn Source + 'a>>> {
     let values = inv.flags.list("from");
-    let socket = || node::sources(inv, images, built, platforms, inv.flags.str("output"));
+    let socket = || node::sources(inv, images, built, platforms, output);
     if values.is_empty() {
         return socket();
     }

@@ -24,10 +24,7 @@ pub(super) fn sites(directory: &Directory, names: &[&str]) -> CliResult {
     }
     for (digest, names) in by_release {
         if let Some(release) = directory.roster.releases.get(digest) {
-            let bundle = Bundle::open(&directory.blob(digest)?, &[]);
-            let bundle =
-                bundle.map_err(|error| format!("{error}: release {} again", release.name))?;
-            release_at(directory, release, &bundle, &names)?;
+            release_at(directory, release, &directory.stack_of(release)?, &names)?;
         }
     }
     Ok(())
@@ -47,7 +44,7 @@ pub(super) fn release_at(
     let mut mistakes = BTreeMap::<String, Vec<&str>>::new();
     for (done, name) in names.iter().enumerate() {
         show_progress("Checking the sites' values", done, names.len());
-        let settings = directory.roster.settings_of(directory.member(name)?);
+        let settings = directory.roster.newest_settings_of(directory.member(name)?);
         let deployment = release.deployment(settings);
         let key = (
             deployment.values.clone(),

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! roster.json     all state, with the signing key and every site's key and secrets
+//! sites.key       opens the roster on the server, if skep uploads
 //! recovery.key    until the owner takes it away
 //! card/           the provisioning directory of the one card image
 //! sites/NAME/     what `fleet init` would write for that site
@@ -11,6 +12,7 @@
 //! Invariant: the roster is written first and in one step. Each save then repairs whatever in
 //! `public` differs from it, so a command can be killed at any point.
 
+use super::sharing::{self, KEY_FILE, SHARED_FORMAT, Shared};
 use crate::args::command::Invocation;
 use crate::output::draft;
 use crate::output::exit::{self, CliResult, Exit};
@@ -18,7 +20,8 @@ use crate::output::time;
 use skep_base::disk::{Durability, io_error};
 use skep_base::provision::SITE_FILE;
 use skep_channel::{BLOBS_DIR, ORDERS_DIR, REPORTS_DIR, Signer};
-use skep_control::sites::{Member, Roster};
+use skep_control::sites::{Member, Release, Roster};
+use skep_images::bundle::Bundle;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
@@ -34,6 +37,14 @@ pub(super) struct Directory {
     /// The time at which the command got the directory, in Unix seconds.
     pub(super) now: i64,
     pub(super) has_read_reports: bool,
+    /// `None` if the owner copies `public` to the server.
+    pub(super) shared: Option<Shared>,
+    /// Why the server's roster was not read, so that this one may be older.
+    pub(super) server_failure: Option<String>,
+    /// The files to delete from the server once the roster is stored there.
+    pub(super) obsolete_paths: Vec<String>,
+    /// The upload replaces a blob on the server that a site reports as damaged.
+    pub(super) resends_blobs: bool,
     _lock: File,
 }
 
@@ -64,8 +75,15 @@ impl Directory {
     /// Writes nothing but the directory and its lock.
     pub(super) fn create(path: &Path, roster: Roster) -> CliResult<Self> {
         // These are replaced or kept in line with the roster, so none may be somebody else's.
-        let own =
-            [ROSTER_FILE, RECOVERY_FILE, "card", "public", "sites"].map(|name| path.join(name));
+        let own = [
+            ROSTER_FILE,
+            KEY_FILE,
+            RECOVERY_FILE,
+            "card",
+            "public",
+            "sites",
+        ]
+        .map(|name| path.join(name));
         let refuse_taken = || match own.iter().find(|path| path.exists()) {
             Some(taken) => Err(format!(
                 "{} exists: choose another directory",
@@ -86,36 +104,83 @@ impl Directory {
             path: path.to_owned(),
             roster,
             has_read_reports: false,
+            shared: None,
+            server_failure: None,
+            obsolete_paths: Vec::new(),
+            resends_blobs: true,
             now: time::own_now().seconds,
         })
     }
 
-    /// Opens the directory that the first operand names.
+    /// Opens the directory that the first operand names, with the server's newest roster.
     pub(super) fn open(inv: &Invocation) -> CliResult<Self> {
-        let path = Path::new(&inv.operands[0]);
+        let upload = inv.flags.get("upload");
+        let directory = Self::open_offline(Path::new(&inv.operands[0]), upload)?;
+        let is_moving = |shared: &Shared| upload.is_some_and(|url| !shared.is_at(url));
+        match &directory.server_failure {
+            // The channel must be able to leave a server that is gone.
+            Some(reason) if directory.shared.as_ref().is_some_and(is_moving) => {
+                exit::warn(&format!(
+                    "WARNING: {reason}: this directory's roster moves, and colleagues need the new {KEY_FILE}"
+                ))
+            }
+            Some(reason) => return Err(Exit::failure(reason)),
+            None => {}
+        }
+        Ok(directory)
+    }
+
+    /// Opens a directory even if its server fails. `upload` may have new credentials for that server.
+    pub(super) fn open_offline(path: &Path, upload: Option<&str>) -> CliResult<Self> {
         let file = path.join(ROSTER_FILE);
-        if !file.exists() {
+        if !file.exists() && !path.join(KEY_FILE).exists() {
             return Err(Exit::failure(format!(
-                "{} does not exist: name the directory that \"skep sites init\" wrote",
+                "{} does not exist: name the directory that \"skep sites init\" wrote, or one with its {KEY_FILE}",
                 file.display()
             )));
         }
         let mut directory = Self::locked(path, Roster::default())?;
-        let bytes = fs::read(&file).map_err(failed("read", &file))?;
-        directory.roster = serde_json::from_slice(&bytes).map_err(|error| {
-            format!(
-                "{} is damaged: restore it from a backup: {error}",
-                file.display()
-            )
-        })?;
-        match directory.roster.skep_sites {
-            1 => Ok(directory),
-            other => Err(format!(
-                "{} has the format {other}: use a newer skep",
-                file.display()
-            )
-            .into()),
+        if file.exists() {
+            directory.roster = read_roster(&file)?;
         }
+        let name = directory.name();
+        let Some(key) = sharing::read_key(path)? else {
+            if directory.roster.sharing.is_some() {
+                return Err(format!(
+                    "{name} lacks {KEY_FILE}: copy it from a colleague, or from a backup"
+                )
+                .into());
+            }
+            return Ok(directory);
+        };
+        let mut shared = Shared::new(key)?;
+        if let Some(url) = upload.filter(|url| shared.is_at(url)) {
+            shared.connect(url)?;
+        }
+        match shared.refresh(&mut directory.roster, &name) {
+            Err(exit) if file.exists() => directory.server_failure = Some(exit.message),
+            refreshed => refreshed?,
+        }
+        directory.shared = Some(shared);
+        Ok(directory)
+    }
+
+    /// Returns its path as the user has typed it.
+    pub(super) fn name(&self) -> String {
+        self.path.display().to_string()
+    }
+
+    /// Opens the smallest bundle that has a release's stack.
+    pub(super) fn stack_of(&self, release: &Release) -> CliResult<Bundle> {
+        let whole = &release.bundle.digest;
+        let mut deltas = release.deltas.iter();
+        let without_layers = deltas.find(|delta| delta.base == *whole);
+        let digest = match without_layers {
+            Some(delta) if !self.blob(whole)?.exists() => &delta.blob.digest,
+            _ => whole,
+        };
+        let bundle = Bundle::open(&self.fetch_blob(digest)?, &[]);
+        Ok(bundle.map_err(|error| format!("{error}: release {} again", release.name))?)
     }
 
     pub(super) fn public(&self) -> PathBuf {
@@ -141,6 +206,23 @@ impl Directory {
                 "{dir} has no site {name:?}: \"skep sites ls {dir}\" lists them"
             ))
         })
+    }
+
+    pub(super) fn member_mut(&mut self, name: &str) -> CliResult<&mut Member> {
+        self.member(name)?;
+        Ok(self.roster.sites.entry(name.to_owned()).or_default())
+    }
+
+    /// Moves a site's files away. They have the only admin key of its swarm, and so are kept.
+    pub(super) fn retire_site_dir(&self, name: &str) -> CliResult<PathBuf> {
+        let removed = self.path.join("removed");
+        crate::sys::create_private_dir(&removed).map_err(failed("mkdir", &removed))?;
+        let dir = self.site_dir(name);
+        let mut kept = (1..).map(|number| removed.join(format!("{name}.{number}")));
+        if let Some(kept) = kept.find(|kept| !kept.exists()).filter(|_| dir.exists()) {
+            fs::rename(&dir, kept).map_err(failed("rename", &dir))?;
+        }
+        Ok(removed)
     }
 
     pub(super) fn enrolment(&self, name: &str) -> CliResult<String> {
@@ -189,10 +271,40 @@ impl Directory {
         Ok(())
     }
 
-    /// Stores the roster, and brings `public` in line with it. Prints a reminder if that needs an upload.
+    /// Stores the roster, and brings the channel in line with it. Prints a reminder if the owner must
+    /// upload that.
     pub(super) fn publish(&mut self) -> CliResult {
         self.settle()?;
+        if self.shared.is_some() {
+            return self.upload();
+        }
+        // A mirror of `public` would delete from the server each bundle that is missing here.
+        for digest in self.roster.blobs() {
+            self.fetch_blob(digest)?;
+        }
         self.save_roster()?;
+        let written = self.write_public()?;
+        let target = if self.roster.url.is_empty() {
+            "the sticks"
+        } else {
+            "the server"
+        };
+        let public = self.public();
+        match written {
+            0 => Ok(()),
+            1 => exit::print_line(&format!(
+                "Wrote 1 order. Copy {} to {target}.",
+                public.display()
+            )),
+            _ => exit::print_line(&format!(
+                "Wrote {written} orders. Copy {} to {target}.",
+                public.display()
+            )),
+        }
+    }
+
+    /// Brings `public` and the sites' files in line with the roster. Returns how many orders it wrote.
+    pub(super) fn write_public(&self) -> CliResult<usize> {
         let public = self.public();
         for dir in [ORDERS_DIR, BLOBS_DIR, REPORTS_DIR].map(|name| public.join(name)) {
             fs::create_dir_all(&dir).map_err(failed("mkdir", &dir))?;
@@ -205,15 +317,7 @@ impl Directory {
                 &public.join(skep_channel::order_path(name)),
                 &order,
             )?);
-            // A card that is made later must find the present server, and take no older order.
-            let site_file = self.site_file(name);
-            if site_file.exists() {
-                write_private(
-                    &site_file,
-                    self.enrolment(name)?.as_bytes(),
-                    Durability::Cached,
-                )?;
-            }
+            self.update_site_file(name, member)?;
         }
         let sites = self.roster.sites.keys().map(String::as_str);
         remove_others(&public.join(ORDERS_DIR), &sites.collect())?;
@@ -222,22 +326,41 @@ impl Directory {
             &public.join(BLOBS_DIR),
             &blobs.flat_map(skep_channel::blob_name).collect(),
         )?;
-        let target = if self.roster.url.is_empty() {
-            "the sticks"
-        } else {
-            "the server"
+        Ok(written)
+    }
+
+    /// A card that is made later must find the present server, and take no older order.
+    fn update_site_file(&self, name: &str, member: &Member) -> CliResult {
+        let file = self.site_file(name);
+        let Ok(bytes) = fs::read(&file) else {
+            return Ok(());
         };
-        match written {
-            0 => Ok(()),
-            1 => exit::print_line(&format!(
-                "Wrote 1 order. Copy {} to {target}.",
-                public.display()
-            )),
-            _ => exit::print_line(&format!(
-                "Wrote {written} orders. Copy {} to {target}.",
-                public.display()
-            )),
+        let present = skep_channel::parse_enrolment(&String::from_utf8_lossy(&bytes));
+        // A colleague has added the site again, because its keys were stolen.
+        if self.shared.is_some() && present.is_ok_and(|present| present.key != member.key) {
+            return self.retire_site_dir(name).map(drop);
         }
+        write_private(&file, self.enrolment(name)?.as_bytes(), Durability::Cached)
+    }
+}
+
+fn read_roster(file: &Path) -> CliResult<Roster> {
+    let bytes = fs::read(file).map_err(failed("read", file))?;
+    let roster: Roster = serde_json::from_slice(&bytes).map_err(|error| {
+        let cure = if file.with_file_name(KEY_FILE).exists() {
+            "remove it, and the next command takes the server's"
+        } else {
+            "restore it from a backup"
+        };
+        format!("{} is damaged: {cure}: {error}", file.display())
+    })?;
+    match roster.skep_sites {
+        1 | SHARED_FORMAT => Ok(roster),
+        other => Err(format!(
+            "{} has the format {other}: use a newer skep",
+            file.display()
+        )
+        .into()),
     }
 }
 

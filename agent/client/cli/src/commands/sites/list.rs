@@ -3,7 +3,9 @@
 //! Invariant: a site's text is printed as text. A stolen card can write any report of its own.
 
 use super::directory::Directory;
+use super::filter::Filter;
 use super::reports;
+use super::sharing::{OnConflict, change};
 use crate::args::command::Invocation;
 use crate::output::exit::{self, CliResult, Exit};
 use crate::output::format::{Listing, Row, ellipsis};
@@ -11,8 +13,9 @@ use crate::output::table;
 use crate::output::text::printable;
 use skep_control::format::json::Value;
 use skep_control::model::clean_name;
+use skep_control::model::health::Severity;
 use skep_control::model::site::Report;
-use skep_control::sites::{Kind, Member, Standing};
+use skep_control::sites::{Kind, Member, Standing, command_line, remedy_at};
 use std::collections::BTreeSet;
 
 /// The most characters of a message in the table. `sites ls DIR SITE` has all of it.
@@ -41,56 +44,62 @@ const LISTING: Listing = Listing {
     ],
 };
 
-struct Line<'a> {
-    name: &'a str,
-    member: &'a Member,
-    standing: Standing,
+pub(super) struct Line<'a> {
+    pub(super) name: &'a str,
+    pub(super) member: &'a Member,
+    pub(super) standing: Standing,
 }
 
 pub(super) fn run(inv: &Invocation) -> CliResult {
-    let mut directory = Directory::open(inv)?;
     let only = inv.operands.get(1).map(String::as_str);
-    only.map(|name| directory.member(name)).transpose()?;
     if inv.flags.bool("doctor") {
         let name = only.ok_or_else(|| Exit::failure("--doctor is for one site: name it"))?;
-        return request_diagnosis(&mut directory, name);
+        return change(inv, OnConflict::Merge, |directory| {
+            request_diagnosis(directory, name)
+        });
     }
+    let filter = Filter::parse(inv.flags.list("filter"))?;
+    let mut directory = Directory::open_offline(inv.operands[0].as_ref(), None)?;
+    only.map(|name| directory.member(name)).transpose()?;
     let read = reports::read(&mut directory, only.as_ref().map(std::slice::from_ref));
     directory.save_roster()?;
     let roster = &directory.roster;
-    let sites = roster
-        .sites
-        .iter()
-        .filter(|(name, _)| only.is_none_or(|only| only == *name));
-    let mut lines: Vec<_> = sites
-        .map(|(name, member)| Line {
-            name,
-            member,
-            standing: roster.standing(member, directory.now),
-        })
-        .collect();
-    lines.sort_by_key(|line| (!line.has_trouble(), line.standing.state));
+    let mut lines = Line::all(&directory);
+    lines.retain(|line| {
+        only.is_none_or(|only| only == line.name)
+            && filter.matches(|key, value| line.has(&directory, key, value))
+    });
     let format = inv.flags.str("format");
-    if let Some(line) = lines
-        .first()
-        .filter(|_| only.is_some() && format.is_empty())
-    {
+    let is_quiet = inv.flags.bool("quiet");
+    let is_for_people = format.is_empty() && !is_quiet;
+    if let Some(line) = lines.first().filter(|_| only.is_some() && is_for_people) {
         exit::print(&printable(&line.in_full(&directory)))?;
     } else {
         let rows: Vec<_> = lines.iter().map(|line| line.row(&directory)).collect();
-        LISTING.print(&LISTING.resolve_format(format, false), &rows)?;
+        LISTING.print(&LISTING.resolve_format(format, is_quiet), &rows)?;
     }
     if let Some(rollout) = roster
         .describe_rollout(directory.now)
         .filter(|_| only.is_none())
     {
-        match format {
-            "" => exit::print_line(&format!("\n{rollout}"))?,
-            _ => exit::warn(&rollout),
+        if is_for_people {
+            exit::print_line(&format!("\n{rollout}"))?;
+        } else {
+            exit::warn(&rollout);
         }
     }
+    if let Some(words) = roster
+        .last_change_of_values()
+        .filter(|_| only.is_none() && is_for_people)
+    {
+        exit::print_line(&format!("A rollback would undo {words}."))?;
+    }
+    if let Some(reason) = &directory.server_failure {
+        return Err(format!("this directory's roster may be out of date: {reason}").into());
+    }
     read?;
-    if lines.iter().any(Line::has_trouble) || only.is_none() && roster.is_halted() {
+    let is_about_all = only.is_none() && filter.is_empty();
+    if lines.iter().any(Line::has_trouble) || is_about_all && roster.is_halted() {
         Err(Exit::quiet(1))
     } else {
         Ok(())
@@ -98,33 +107,94 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
 }
 
 fn request_diagnosis(directory: &mut Directory, name: &str) -> CliResult {
+    directory.member(name)?;
     directory.roster.request_diagnosis(name, directory.now);
     directory.publish()?;
     exit::print_line(&format!(
         "After the site's next poll, \"skep sites ls {} {name}\" shows its answer.",
-        directory.path.display()
+        directory.name()
     ))
+}
+
+/// Returns the age of a request, whose ID is its time in ms.
+fn age_of(id: u64, now: i64) -> String {
+    let requested = i64::try_from(id / 1000).unwrap_or(0);
+    skep_units::human_duration((now - requested).max(0)).to_lowercase()
 }
 
 fn joined(parts: impl Iterator<Item = String>) -> String {
     clean_name(&Vec::from_iter(parts.collect::<BTreeSet<_>>()).join(","))
 }
 
-impl Line<'_> {
-    fn has_trouble(&self) -> bool {
+impl<'a> Line<'a> {
+    /// Returns the lines of all sites, with the worst first.
+    pub(super) fn all(directory: &'a Directory) -> Vec<Self> {
+        let roster = &directory.roster;
+        let lines = roster.sites.iter().map(|(name, member)| Self {
+            name,
+            member,
+            standing: roster.standing(member, directory.now),
+        });
+        let mut lines: Vec<_> = lines.collect();
+        lines.sort_by_key(|line| (!line.has_trouble(), line.standing.state));
+        lines
+    }
+
+    /// Returns whether the site matches one filter.
+    fn has(&self, directory: &Directory, key: &str, value: &str) -> bool {
+        match key {
+            "name" => self.name.contains(value),
+            "state" => self.standing.state.as_str() == value,
+            "trouble" => self.has_trouble().to_string() == value,
+            "release" => self.release() == value,
+            "condition" => {
+                let mut conditions = self
+                    .report()
+                    .into_iter()
+                    .flat_map(|report| &report.conditions);
+                conditions.any(|condition| condition.kind.to_string().eq_ignore_ascii_case(value))
+            }
+            _ => {
+                let labels = directory.roster.settings_of(self.member).labels;
+                match value.split_once('=') {
+                    Some((label, wanted)) => labels.get(label).is_some_and(|own| own == wanted),
+                    None => labels.contains_key(value),
+                }
+            }
+        }
+    }
+
+    /// Returns why the site has its state, and what the owner can do.
+    pub(super) fn message(&self, directory: &Directory) -> String {
+        let mut message = self.standing.message.clone();
+        if self.member.cards.has_lost_data() && message.contains("a new card has") {
+            let accept = command_line(&[
+                "skep",
+                "sites",
+                "set",
+                &directory.name(),
+                self.name,
+                "--accept-new-card",
+            ]);
+            message += &format!(". When the site has the data that you want, run `{accept}`");
+        }
+        message
+    }
+
+    pub(super) fn has_trouble(&self) -> bool {
         self.standing.state.is_trouble() || self.member.has_critical_condition()
     }
 
-    fn report(&self) -> Option<&Report> {
+    pub(super) fn report(&self) -> Option<&Report> {
         Some(&self.member.heard.as_ref()?.report)
     }
 
-    fn release(&self) -> String {
+    pub(super) fn release(&self) -> String {
         let running = self.report().and_then(|report| report.running.as_ref());
         running.map_or_else(String::new, |release| clean_name(&release.name))
     }
 
-    fn wanted<'a>(&self, directory: &'a Directory) -> &'a str {
+    fn wanted<'d>(&self, directory: &'d Directory) -> &'d str {
         let wanted = self.member.release.as_ref();
         wanted.map_or("", |job| {
             directory.roster.name_of(Kind::Release, &job.target)
@@ -147,9 +217,16 @@ impl Line<'_> {
             .heard
             .as_ref()
             .and_then(|heard| chrono::DateTime::from_timestamp(heard.at, 0));
-        let message = printable(&self.standing.message);
+        let message = printable(&self.message(directory));
+        let critical = conditions
+            .iter()
+            .find(|condition| condition.severity == Severity::Critical);
+        let first_line = message
+            .lines()
+            .next()
+            .or(critical.map(|condition| condition.summary.as_str()));
         let pin = if self.member.is_pinned { "pinned " } else { "" };
-        let summary = format!("{pin}{}", message.lines().next().unwrap_or_default());
+        let summary = format!("{pin}{}", first_line.unwrap_or_default());
         let wave = self.member.wave.map(|wave| (wave + 1).to_string());
         Row::new()
             .with("Name", self.name)
@@ -240,7 +317,11 @@ impl Line<'_> {
             let severity = condition.severity.as_str();
             fields.push((
                 "Condition",
-                format!("{severity}: {}; {}", condition.summary, condition.remedy),
+                format!(
+                    "{severity}: {}; {}",
+                    condition.summary,
+                    remedy_at(condition, &directory.name(), self.name)
+                ),
             ));
         }
         let lines = fields
@@ -248,15 +329,35 @@ impl Line<'_> {
             .map(|(title, text)| format!("{title}:\t{}\n", clean_name(text)));
         let mut text = table::align(&lines.collect::<String>(), 0, 2);
         if !self.standing.message.is_empty() {
-            text += &format!("\n{}\n", self.standing.message);
+            text += &format!("\n{}\n", self.message(directory));
         }
+        text + &self.answers(directory)
+    }
+
+    /// Returns what the site has answered to `--doctor` and to its last commands.
+    fn answers(&self, directory: &Directory) -> String {
+        let mut text = String::new();
         let file = directory.diagnosis_file(self.name);
         if self.member.awaits_diagnosis() {
             text += "\nThe site has not yet answered --doctor.\n";
         } else if let Ok(diagnosis) = std::fs::read_to_string(&file) {
-            let requested = i64::try_from(self.member.diagnosed / 1000).unwrap_or(0);
-            let age = skep_units::human_duration((directory.now - requested).max(0)).to_lowercase();
+            let age = age_of(self.member.diagnosed, directory.now);
             text += &format!("\nIts answer to --doctor of {age} ago:\n\n{diagnosis}");
+        }
+        let outputs = directory.outputs(self.name);
+        for requested in &self.member.commands {
+            let command = &requested.command;
+            text += &format!(
+                "\n`skep {}` of {} ago {}.\n",
+                command_line(&command.args),
+                age_of(command.id, directory.now),
+                self.member.describe_command(requested)
+            );
+            let result = outputs.iter().find(|result| result.id == command.id);
+            // The indentation keeps a site's text apart from what this command states.
+            for line in result.iter().flat_map(|result| result.output.lines()) {
+                text += &format!("  {line}\n");
+            }
         }
         text
     }

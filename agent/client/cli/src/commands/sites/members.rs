@@ -1,6 +1,7 @@
-//! `sites init`, `add`, `set`, `rm`, `join`, `leave` and `rekey`.
+//! `sites init`, `add`, `rm`, `join`, `leave` and `rekey`.
 
 use super::directory::{Directory, RECOVERY_FILE, failed, write_private};
+use super::sharing::{KEY_FILE, OnConflict, change};
 use super::{check, settings, show_progress, some_sites, spreadsheet};
 use crate::args::command::Invocation;
 use crate::client::{RequestBody, RequestError};
@@ -10,9 +11,8 @@ use hyper::Method;
 use skep_base::disk::Durability;
 use skep_base::provision::{SETTINGS_FILE, SITE_CARD_FILE, SITE_FILE};
 use skep_channel::Signer;
-use skep_control::model::site::JobState;
-use skep_control::sites::{Kind, Member, Roster, Settings, check_name};
-use skep_http::FileServer;
+use skep_control::sites::{Roster, Settings, check_name};
+use skep_http::{FileServer, Webhook};
 use skep_images::bundle::SecretKey;
 use skep_types::site::{SITE_PATH, STATUS_PATH, SiteStatus};
 use std::collections::BTreeSet;
@@ -22,63 +22,153 @@ use std::path::Path;
 const CARD_NOTE: &str = "Copy the files of one site into this directory: those of sites/NAME/founder \
     for its first board,\nand those of sites/NAME/member for its others.\n";
 
-/// Returns the checked value of `--url`, which is empty for `none`.
-fn parse_url(text: &str) -> CliResult<String> {
+/// How much of a spreadsheet identifies it, in bytes.
+const SPREADSHEET_START_BYTES: u64 = 256;
+
+/// Returns the checked value of a flag with a channel's URL, which is empty for `none`.
+pub(super) fn parse_url(flag: &str, text: &str) -> CliResult<String> {
     if text == "none" {
         return Ok(String::new());
     }
     FileServer::new(text, "").map_err(|error| {
         if text.contains('@') {
-            format!("--url: {error}; percent-encode a password, as %40 for @")
+            format!("{flag}: {error}; percent-encode a password, as %40 for @")
         } else {
-            format!("--url: {error}")
+            format!("{flag}: {error}")
         }
     })?;
     Ok(text.trim_end_matches('/').to_owned())
+}
+
+/// Applies `--upload` and `--webhook`.
+pub(super) fn set_channel_flags(inv: &Invocation, directory: &mut Directory) -> CliResult {
+    if let Some(webhook) = inv.flags.get("webhook") {
+        if !webhook.is_empty() {
+            Webhook::parse(webhook).map_err(|error| format!("--webhook: {error}"))?;
+        }
+        webhook.clone_into(&mut directory.roster.alerts.webhook);
+    }
+    let upload = inv
+        .flags
+        .get("upload")
+        .map(|url| parse_url("--upload", url))
+        .transpose()?;
+    if upload.as_deref() == Some("") {
+        return Err(Exit::failure(
+            "--upload takes a URL: a channel that colleagues share stays shared",
+        ));
+    }
+    let present = directory.shared.as_ref().map(|shared| &shared.key.upload);
+    let credentials = |url: &str| {
+        let (_, rest) = url.split_once("://")?;
+        rest.rsplit_once('@')
+            .map(|(credentials, _)| credentials.to_owned())
+    };
+    let of_owner = upload.as_ref().or(present).and_then(|url| credentials(url));
+    if of_owner.is_some() && of_owner == credentials(&directory.roster.url) {
+        return Err(Exit::failure(
+            "--url has the user of --upload, so one stolen card could delete every order: give the \
+             sites a user who may write only to reports/",
+        ));
+    }
+    if let Some(url) = upload {
+        let is_move = directory
+            .shared
+            .as_ref()
+            .is_some_and(|shared| !shared.is_at(&url));
+        // The sites would go on polling a server that gets no more orders.
+        if is_move && !inv.flags.changed("url") && !directory.roster.url.is_empty() {
+            return Err(Exit::failure(
+                "--upload names another place: give --url too, where the sites find that",
+            ));
+        }
+        directory.set_upload(&url)?;
+        directory.try_upload()?;
+    }
+    Ok(())
+}
+
+/// Remembers the start of a spreadsheet with values, so that no release publishes it.
+pub(super) fn note_spreadsheet(
+    inv: &Invocation,
+    directory: &mut Directory,
+    sites: &[(String, Settings)],
+) {
+    let path = inv
+        .flags
+        .get("from")
+        .filter(|path| Path::new(path).is_file());
+    if let Some(path) = path.filter(|_| sites.iter().any(|(_, own)| !own.values.is_empty()))
+        && let Ok(start) = crate::files::read(path, SPREADSHEET_START_BYTES)
+    {
+        directory.roster.spreadsheet_start = start;
+    }
 }
 
 pub(super) fn init(inv: &Invocation) -> CliResult {
     let path = Path::new(&inv.operands[0]);
     let url = inv.flags.get("url").ok_or_else(|| {
         Exit::failure(
-            "--url is required: give the URL at which a server will offer DIR/public, or none",
+            "--url is required: give the URL at which the sites will find the channel, or none",
         )
     })?;
     let (recovery, recovery_text) = SecretKey::generate()?;
     let mut roster = Roster {
         skep_sites: 1,
-        url: parse_url(url)?,
+        url: parse_url("--url", url)?,
         recovery_key: recovery.public().to_string(),
         defaults: settings::from_flags(inv)?,
         ..Roster::default()
     };
     Signer::replace(&mut roster, &recovery, 0)?;
     let mut directory = Directory::create(path, roster)?;
+    set_channel_flags(inv, &mut directory)?;
     let recovery_file = path.join(RECOVERY_FILE);
     write_private(&recovery_file, recovery_text.as_bytes(), Durability::Synced)?;
-    let card = path.join("card");
-    fs::create_dir_all(&card).map_err(failed("mkdir", &card))?;
-    for (name, text) in [
-        (SETTINGS_FILE, fleet::NODE_SETTINGS),
-        (SITE_CARD_FILE, CARD_NOTE),
-    ] {
-        write_private(&card.join(name), text.as_bytes(), Durability::Synced)?;
-    }
+    let card = directory.write_card_dir()?;
     directory.publish()?;
+    let dir = path.display();
+    if directory.shared.is_some() {
+        let key = path.join(KEY_FILE);
+        exit::print_line(&format!(
+            "Wrote {dir}. Keep it private, and back it up. A colleague or CI needs only {}.",
+            key.display()
+        ))?;
+    } else {
+        let public = directory.public();
+        exit::print_line(&format!(
+            "Wrote {dir}. Back it up, and keep all but {} private.",
+            public.display()
+        ))?;
+    }
     exit::print_line(&format!(
-        "Wrote {dir}. Back it up, and keep all but {public} private.\n\
-         Move {recovery} off this computer: only it can replace a stolen signing key. Next:\n  \
+        "Move {recovery} off this computer: only it can replace a stolen signing key. Next:\n  \
          skep sites add {dir} NAME\n  \
          skep card --from OS.img.xz --provision {card} -o site.img",
-        dir = path.display(),
-        public = directory.public().display(),
         recovery = recovery_file.display(),
         card = card.display(),
     ))
 }
 
+impl Directory {
+    /// Writes the provisioning directory of the one card image, unless it exists, and returns it.
+    pub(super) fn write_card_dir(&self) -> CliResult<std::path::PathBuf> {
+        let card = self.path.join("card");
+        if !card.exists() {
+            fs::create_dir(&card).map_err(failed("mkdir", &card))?;
+            for (name, text) in [
+                (SETTINGS_FILE, fleet::NODE_SETTINGS),
+                (SITE_CARD_FILE, CARD_NOTE),
+            ] {
+                write_private(&card.join(name), text.as_bytes(), Durability::Synced)?;
+            }
+        }
+        Ok(card)
+    }
+}
+
 /// Returns the sites that the operands and `--from` name. A cell wins over a flag.
-fn named_sites(
+pub(super) fn named_sites(
     inv: &Invocation,
     names: &[String],
     common: &Settings,
@@ -102,9 +192,19 @@ fn named_sites(
 }
 
 pub(super) fn add(inv: &Invocation) -> CliResult {
-    let mut directory = Directory::open(inv)?;
-    let mut sites = named_sites(inv, &inv.operands[1..], &settings::from_flags(inv)?)?;
-    let dir = directory.path.display().to_string();
+    let sites = named_sites(inv, &inv.operands[1..], &settings::from_flags(inv)?)?;
+    change(inv, OnConflict::Merge, |directory| {
+        add_sites(inv, directory, sites.clone())
+    })
+}
+
+fn add_sites(
+    inv: &Invocation,
+    directory: &mut Directory,
+    mut sites: Vec<(String, Settings)>,
+) -> CliResult {
+    let dir = directory.name();
+    note_spreadsheet(inv, directory, &sites);
     // A spreadsheet grows, and is given again.
     if inv.flags.changed("from") {
         let known = sites.extract_if(.., |(name, _)| directory.roster.sites.contains_key(name));
@@ -128,16 +228,18 @@ pub(super) fn add(inv: &Invocation) -> CliResult {
                 format!("{dir} has a site {name} already: \"skep sites set\" changes it").into(),
             );
         }
-        let key = key_of_new_site(&directory, name)?;
+        let key = key_of_new_site(directory, name)?;
         directory.roster.add(name, key, settings.clone());
     }
     let names: Vec<_> = sites.iter().map(|(name, _)| name.as_str()).collect();
-    check::sites(&directory, &names)?;
+    check::sites(directory, &names)?;
     directory.settle()?;
     for (done, name) in names.iter().enumerate() {
         show_progress("Making the sites' keys", done, names.len());
-        write_site(&directory, name)?;
+        write_site(directory, name)?;
     }
+    directory.write_card_dir()?;
+    directory.publish()?;
     if let Some(name) = names.first() {
         let example = directory.site_dir(if names.len() == 1 { name } else { "NAME" });
         exit::print_line(&format!(
@@ -148,7 +250,7 @@ pub(super) fn add(inv: &Invocation) -> CliResult {
             example.join("member").display(),
         ))?;
     }
-    directory.publish()
+    Ok(())
 }
 
 /// A command that was killed, or a newer copy of the roster, may have left the site's directory. A
@@ -156,6 +258,16 @@ pub(super) fn add(inv: &Invocation) -> CliResult {
 fn key_of_new_site(directory: &Directory, name: &str) -> CliResult<String> {
     let dir = directory.site_dir(name);
     if !dir.exists() {
+        return Ok(skep_channel::new_site_key()?);
+    }
+    // A colleague has removed an earlier site of this name, whose keys may be stolen.
+    if directory
+        .roster
+        .sharing
+        .as_ref()
+        .is_some_and(|sharing| sharing.removed_names.contains(name))
+    {
+        directory.retire_site_dir(name)?;
         return Ok(skep_channel::new_site_key()?);
     }
     let text = skep_provision::read_text(&directory.site_file(name)).unwrap_or_default();
@@ -192,166 +304,39 @@ fn write_site(directory: &Directory, name: &str) -> CliResult {
     fs::remove_dir(&partial).map_err(failed("remove", &partial))
 }
 
-pub(super) fn set(inv: &Invocation) -> CliResult {
-    let mut directory = Directory::open(inv)?;
-    let mut given = settings::from_flags(inv)?;
-    let operands = inv.operands[1..].iter().cloned();
-    let (pairs, names): (Vec<_>, Vec<_>) = operands.partition(|text| text.contains('='));
-    for pair in &pairs {
-        let (name, value) = settings::split(pair)?;
-        settings::set_value(&mut given, name, value)?;
-    }
-    let is_for_all = inv.flags.bool("all");
-    let changes = match is_for_all {
-        true if names.is_empty() && !inv.flags.changed("from") => vec![(String::new(), given)],
-        true => {
-            return Err(Exit::failure(
-                "--all changes the defaults: name no site with it",
-            ));
-        }
-        false => named_sites(inv, &names, &given)?,
-    };
-    let unset = inv.flags.list("unset");
-    let url = inv.flags.get("url");
-    if changes
-        .iter()
-        .all(|(_, given)| *given == Settings::default())
-        && unset.is_empty()
-        && url.is_none()
-    {
-        return Err(Exit::failure(
-            "nothing is to be changed: give NAME=VALUE, or a flag",
-        ));
-    }
-    match url {
-        Some(url) if is_for_all => directory.roster.set_url(parse_url(url)?),
-        Some(_) => {
-            return Err(Exit::failure(
-                "--url is the same for all sites: give --all with it",
-            ));
-        }
-        None => {}
-    }
-    for (name, given) in &changes {
-        let own = if is_for_all {
-            &mut directory.roster.defaults
-        } else {
-            directory.member(name)?;
-            &mut directory
-                .roster
-                .sites
-                .entry(name.clone())
-                .or_default()
-                .settings
-        };
-        unset
-            .iter()
-            .try_for_each(|unset| remove_setting(own, unset, name))?;
-        own.merge(given);
-    }
-    let changed = if is_for_all {
-        directory
-            .roster
-            .sites
-            .keys()
-            .map(String::as_str)
-            .collect::<Vec<_>>()
-    } else {
-        changes
-            .iter()
-            .map(|(name, _)| name.as_str())
-            .collect::<Vec<_>>()
-    };
-    check::sites(&directory, &changed)?;
-    check::warn_of_unused(&directory.roster, changes.iter().map(|(_, given)| given));
-    let changed: Vec<_> = changed.into_iter().map(str::to_owned).collect();
-    number_new_values(&mut directory, &changed, inv.flags.bool("now"))?;
-    directory.publish()
-}
-
-/// Gives the sites with new values their jobs, and says where those will not simply apply.
-fn number_new_values(directory: &mut Directory, names: &[String], is_urgent: bool) -> CliResult {
-    let job_of = |member: &Member| {
-        let state = member.status(Kind::Release).map(|status| status.state);
-        (member.release.as_ref().map(|job| job.id), state)
-    };
-    let before: Vec<_> = names
-        .iter()
-        .map(|name| job_of(&directory.roster.sites[name]))
-        .collect();
-    directory.settle()?;
-    let mut held = Vec::new();
-    let mut failed = Vec::new();
-    for (name, (id, state)) in names.iter().zip(before) {
-        let member = directory.roster.sites.get_mut(name);
-        let job = member.and_then(|member| member.release.as_mut());
-        if let Some(job) = job.filter(|job| Some(job.id) != id) {
-            job.ignores_window |= is_urgent;
-            held.extend(job.is_held.then_some(name.as_str()));
-            failed.extend((state == Some(JobState::Failed)).then_some(name.as_str()));
-        }
-    }
-    if !held.is_empty() {
-        exit::warn(&format!(
-            "WARNING: {}: this waits until the site has reported the halt to \"skep sites step\"",
-            some_sites(&held)
-        ));
-    }
-    if !failed.is_empty() {
-        exit::warn(&format!(
-            "WARNING: {}: the release that has failed is tried again with this. \"skep sites \
-             rollback\" or \"pin\" applies it to the one that runs",
-            some_sites(&failed)
-        ));
-    }
-    Ok(())
-}
-
-/// `site` is empty for the defaults.
-fn remove_setting(settings: &mut Settings, name: &str, site: &str) -> CliResult {
-    let tables = [
-        &mut settings.values,
-        &mut settings.secrets,
-        &mut settings.labels,
-    ];
-    let owner = match site {
-        "" => "the defaults have".to_owned(),
-        _ => format!("site {site} has"),
-    };
-    match tables
-        .into_iter()
-        .filter_map(|table| table.remove(name))
-        .count()
-    {
-        0 => Err(format!("--unset: {owner} no value, secret or label {name:?}").into()),
-        _ => Ok(()),
-    }
-}
-
 pub(super) fn remove(inv: &Invocation) -> CliResult {
-    let mut directory = Directory::open(inv)?;
     let names: BTreeSet<_> = inv.operands[1..].iter().map(String::as_str).collect();
-    names
-        .iter()
-        .try_for_each(|name| directory.member(name).map(drop))?;
-    // The directory has the only admin key of the site's swarm. It goes first, so that a site which
-    // is added under this name never gets the old keys.
-    let removed = directory.path.join("removed");
-    crate::sys::create_private_dir(&removed).map_err(failed("mkdir", &removed))?;
-    for name in &names {
-        let dir = directory.site_dir(name);
-        let mut kept = (1..).map(|number| removed.join(format!("{name}.{number}")));
-        if let Some(kept) = kept.find(|kept| !kept.exists()).filter(|_| dir.exists()) {
-            fs::rename(&dir, kept).map_err(failed("rename", &dir))?;
+    let names: Vec<_> = names.into_iter().collect();
+    change(inv, OnConflict::Merge, |directory| {
+        for name in &names {
+            let key = &directory.member(name)?.key;
+            directory.obsolete_paths.extend([
+                skep_channel::order_path(name),
+                skep_channel::cards_path(name, key),
+                skep_channel::report_path(name),
+                skep_channel::diagnosis_path(name),
+                skep_channel::outputs_path(name),
+            ]);
         }
-        directory.roster.sites.remove(*name);
-    }
-    directory.publish()?;
-    exit::print_line(&format!(
-        "Removed {}. The keys of each are in {}.",
-        some_sites(&Vec::from_iter(names)),
-        removed.display()
-    ))
+        for name in &names {
+            directory.roster.sites.remove(*name);
+            match &mut directory.roster.sharing {
+                Some(sharing) => _ = sharing.removed_names.insert((*name).to_owned()),
+                // This comes first, so that a site which is added under this name never gets the old keys.
+                None => _ = directory.retire_site_dir(name)?,
+            }
+        }
+        directory.publish()?;
+        let mut removed = directory.path.clone();
+        for name in &names {
+            removed = directory.retire_site_dir(name)?;
+        }
+        exit::print_line(&format!(
+            "Removed {}. The keys of each are in {}.",
+            some_sites(&names),
+            removed.display()
+        ))
+    })
 }
 
 fn explain(error: RequestError) -> Exit {
@@ -394,10 +379,23 @@ pub(super) fn leave(inv: &Invocation) -> CliResult {
 }
 
 pub(super) fn rekey(inv: &Invocation) -> CliResult {
-    let mut directory = Directory::open(inv)?;
     let recovery = bundle::create::read_secret_key(&inv.operands[1])?;
-    let generation = directory.roster.generation + 1;
-    Signer::replace(&mut directory.roster, &recovery, generation)?;
-    directory.publish()?;
-    exit::print_line("A site refuses the old key once it has an order of the new one.")
+    change(inv, OnConflict::Merge, |directory| {
+        let generation = directory.roster.generation + 1;
+        Signer::replace(&mut directory.roster, &recovery, generation)?;
+        // The new signing key is in the roster, which the holder of the old shared key could read.
+        if let Some(shared) = &mut directory.shared {
+            let former = std::mem::replace(&mut shared.key.key, skep_channel::new_site_key()?);
+            shared.key.former_key.get_or_insert(former);
+        }
+        directory.publish()?;
+        exit::print_line("A site refuses the old key once it has an order of the new one.")?;
+        if directory.shared.is_some() {
+            exit::print_line(&format!(
+                "Give the new {} to your colleagues and CI. The old one has the password of --upload, so change that too.",
+                directory.path.join(KEY_FILE).display()
+            ))?;
+        }
+        Ok(())
+    })
 }

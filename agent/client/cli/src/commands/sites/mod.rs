@@ -4,22 +4,40 @@
 //! | module | purpose |
 //! |---|---|
 //! | `directory` | reads and writes the roster, and derives `public` from it |
-//! | `members`, `settings`, `spreadsheet` | add, change and remove sites |
-//! | `rollouts`, `releases`, `check` | give them releases and upgrades |
-//! | `reports`, `list` | read and show their reports |
+//! | `sharing`, `upload`, `cards`, `server` | share it with colleagues, through the channel's server |
+//! | `probe` | tries that server |
+//! | `members`, `set`, `settings`, `spreadsheet` | add, change and remove sites |
+//! | `project`, `releases`, `leaks`, `check`, `plan` | make a release, and check it |
+//! | `rollouts`, `step` | give the sites releases and upgrades, and send alerts |
+//! | `run` | has a site run a command |
+//! | `reports`, `list`, `filter`, `overview` | read and show their reports |
 //!
 //! Invariant: a command checks all its input, for every site, before it changes a file.
 
-mod backoff;
+mod cards;
 mod check;
 mod directory;
+mod filter;
+mod leaks;
 mod list;
 mod members;
+mod overview;
+mod plan;
+mod probe;
+mod project;
 mod releases;
 mod reports;
 mod rollouts;
+mod run;
+mod server;
+mod set;
 mod settings;
+mod sharing;
 mod spreadsheet;
+mod step;
+mod upload;
+
+pub(super) use overview::{check_directory, overview};
 
 use crate::args::command::{Arity, Command};
 use crate::output::exit;
@@ -30,8 +48,13 @@ const SITES_PER_LINE: usize = 500;
 const NOW_FLAG: &str = ". now bool Do not wait for the sites' update windows";
 const PASSPHRASE_FLAG: &str =
     ". passphrase-file string Read the passphrase of the bundle's own secrets from here";
+const CHANNEL_FLAGS: &str = "\
+. upload string Where skep uploads the channel by itself: https://USER:PASSWORD@HOST/PATH for WebDAV, or s3+https://KEY:SECRET@HOST/BUCKET
+. webhook string Where \"sites step\" sends alerts (\"\" for nowhere)";
+const PUBLIC_FLAG: &str = ". public list Allow the bundle to hold the secret with this key";
+const FORCE_FLAG: &str = ". force bool Replace the orders of a newer copy of the directory, with this one's values and secrets";
 const WAVE_FLAGS: &str = "\
-. waves string The order of the sites, as labels, or growing shares or numbers: ring=test,10%,100% (default: all at once)
+. waves string The order of the sites, as labels, or growing shares or numbers: ring=test,10%,100% (default: the last such list if skep uploads, or else all at once)
 . soak duration Time for which a wave must work before the next one opens (default 1h)
 . max-failures string Number or share of the open waves' sites that may fail or be silent (default 0)";
 
@@ -42,7 +65,8 @@ pub(super) const COMMANDS: &[Command] = &[
         "Make the keys and the directory of a new channel",
         Arity::Exactly(1),
         &[
-            ". url string Where the sites find a copy of DIR/public, or none if only USB sticks carry it",
+            ". url string Where the sites find the channel, with their own user, or none if only USB sticks carry it",
+            CHANNEL_FLAGS,
             settings::POLL_FLAGS,
         ],
         members::init,
@@ -64,12 +88,15 @@ pub(super) const COMMANDS: &[Command] = &[
             "\
 . all bool Change the defaults, which hold wherever a site has no setting of its own
 . unset list Remove the value, secret or label with this name
-. url string With --all: move the channel. Each site tries the new URL before it keeps it",
+. url string With --all: move the channel. Each site tries the new URL before it keeps it
+. accept-new-card bool End the state replaced: the site goes on with the data that it has now",
+            CHANNEL_FLAGS,
+            WAVE_FLAGS,
             NOW_FLAG,
             settings::SITE_FLAGS,
             settings::POLL_FLAGS,
         ],
-        members::set,
+        set::run,
     ),
     Command::new(
         &["sites rm", "sites remove"],
@@ -105,10 +132,21 @@ pub(super) const COMMANDS: &[Command] = &[
     ),
     Command::new(
         &["sites release"],
-        "[OPTIONS] DIR BUNDLE",
-        "Check a bundle for every site, and give it to the first wave",
-        Arity::Exactly(2),
-        &[WAVE_FLAGS, NOW_FLAG, PASSPHRASE_FLAG],
+        "[OPTIONS] DIR [BUNDLE]",
+        "Build this directory's project or take a bundle, check it for every site, and give it to the first wave",
+        Arity::Between(1, 2),
+        &[
+            WAVE_FLAGS,
+            NOW_FLAG,
+            "\
+. dry-run bool Print the plan, and change nothing
+. set list Change a default value together with the release (NAME=VALUE)
+. secret list Change a default secret together with the release (NAME=FILE)",
+            project::FLAGS,
+            PASSPHRASE_FLAG,
+            PUBLIC_FLAG,
+            FORCE_FLAG,
+        ],
         rollouts::release,
     ),
     Command::new(
@@ -122,10 +160,10 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::new(
         &["sites step"],
         "DIR",
-        "Read the reports, and open the next wave or halt. Exits with 1 on a halt or an error",
+        "Read the reports, and open the next wave or halt, and send alerts. Exits with 1 on a halt or an error",
         Arity::Exactly(1),
         &[],
-        rollouts::step,
+        step::run,
     ),
     Command::new(
         &["sites halt"],
@@ -138,7 +176,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::new(
         &["sites rollback"],
         "[OPTIONS] DIR",
-        "Return the sites that got the last release to the one before, or withdraw the last upgrade",
+        "Undo the last change: of values or secrets, a release or an upgrade",
         Arity::Exactly(1),
         &[NOW_FLAG],
         rollouts::roll_back,
@@ -152,8 +190,34 @@ pub(super) const COMMANDS: &[Command] = &[
             ". remove bool Remove the pin: the site gets what the others have",
             NOW_FLAG,
             PASSPHRASE_FLAG,
+            PUBLIC_FLAG,
+            FORCE_FLAG,
         ],
         rollouts::pin,
+    ),
+    Command::new(
+        &["sites run"],
+        "[OPTIONS] DIR SITE -- COMMAND [ARG...]",
+        "Have a site run one command of skep, at most once",
+        Arity::AtLeast(2),
+        &[". withdraw bool Withdraw the commands that the site has not begun"],
+        run::run,
+    ),
+    Command::new(
+        &["sites check"],
+        "DIR",
+        "Try the channel's server as a site and as this computer would",
+        Arity::Exactly(1),
+        &[],
+        probe::run,
+    ),
+    Command::new(
+        &["sites pull"],
+        "DIR [SITE...]",
+        "Download what colleagues have added: the files for sites' cards, and without SITE all bundles",
+        Arity::AtLeast(1),
+        &[],
+        cards::pull,
     ),
     Command::new(
         &["sites ls", "sites list"],
@@ -162,7 +226,9 @@ pub(super) const COMMANDS: &[Command] = &[
         Arity::Between(1, 2),
         &["\
 . doctor bool Have SITE send the output of doctor and the ends of its logs with its next report
-. format string Format output using a template, table TEMPLATE, or json"],
+f filter list List only some sites, which alone decide the exit code: state, trouble, name, label, release or condition, as KEY=VALUE or KEY!=VALUE
+. format string Format output using a template, table TEMPLATE, or json
+q quiet bool Print only the names"],
         list::run,
     ),
 ];

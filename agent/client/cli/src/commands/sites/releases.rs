@@ -1,6 +1,8 @@
 //! Reads a bundle as a release, and puts it and its deltas into `public/blobs`.
 
 use super::directory::{Directory, failed};
+use super::leaks;
+use super::project::Packed;
 use crate::args::command::Invocation;
 use crate::commands::bundle::passphrase;
 use crate::output::draft;
@@ -10,7 +12,7 @@ use skep_bundle::stack_file::StackFile;
 use skep_channel::{BLOBS_DIR, digest_of, has_digest};
 use skep_control::compose;
 use skep_control::model::site::{Blob, Delta};
-use skep_control::sites::Release;
+use skep_control::sites::{Release, Roster};
 use skep_images::bundle::{Bundle, create_delta};
 use std::fs::{self, File};
 use std::io::{self, Seek as _};
@@ -34,20 +36,37 @@ fn blob_of(path: &Path) -> CliResult<Blob> {
     Ok(Blob { digest, size })
 }
 
-fn is_intact(path: &Path, digest: &str) -> bool {
+pub(super) fn is_intact(path: &Path, digest: &str) -> bool {
     File::open(path)
         .and_then(|file| has_digest(file, digest))
         .unwrap_or(false)
 }
 
+/// Refuses a release of another stack than the sites run. `flag` gives a release another stack's name.
+pub(super) fn check_stack(roster: &Roster, stack: &str, flag: &str) -> Result<(), String> {
+    match roster.releases.values().find(|other| other.stack != stack) {
+        Some(other) => Err(format!(
+            "it is for the stack {stack}, and these sites run {0}. A site has one stack, so add further \
+             services to the project of {0}. Only to replace all of {0}, give {flag} {0}",
+            other.stack
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Returns the number that ends the name of a release, as in `shop.7.skep`.
+fn number_in(name: &str) -> Option<u64> {
+    name.strip_suffix(".skep")?.rsplit('.').next()?.parse().ok()
+}
+
 impl<'a> NewRelease<'a> {
-    /// Adds the release to the roster, without its files.
+    /// Adds the release to the roster, without its files. It is `packed` if it was made from a project.
     pub(super) fn read(
         inv: &Invocation,
         directory: &mut Directory,
-        path: &'a str,
+        path: &'a Path,
+        packed: Option<&Packed>,
     ) -> CliResult<Self> {
-        let path = Path::new(path);
         let about = |reason: String| Exit::failure(format!("{}: {reason}", path.display()));
         let bundle = Bundle::open(path, &[])?;
         if bundle.base()?.is_some() || !bundle.left_out().is_empty() {
@@ -62,14 +81,34 @@ impl<'a> NewRelease<'a> {
         let blob = blob_of(path)?;
         let known = directory.roster.releases.get(&blob.digest).cloned();
         let mut release = describe(&bundle, path).map_err(|exit| about(exit.message))?;
-        let mut others = directory.roster.releases.values();
-        if let Some(other) = others.find(|other| other.stack != release.stack) {
-            return Err(about(format!(
-                "it is for the stack {}, and these sites run {1}, which would stay beside it: create \
-                 it with --stack {1}",
-                release.stack, other.stack
-            )));
+        check_stack(
+            &directory.roster,
+            &release.stack,
+            "\"bundle create\" --stack",
+        )
+        .map_err(about)?;
+        let roster = &mut directory.roster;
+        let numbers = roster
+            .releases
+            .values()
+            .filter_map(|other| number_in(&other.name));
+        roster.last_number = numbers.fold(roster.last_number, u64::max);
+        if let Some(packed) = packed {
+            release.sealed = packed.sealed.clone();
+            release.name = match &known {
+                Some(known) => known.name.clone(),
+                None => format!(
+                    "{}.{}.skep",
+                    release.stack,
+                    roster.last_number.saturating_add(1)
+                ),
+            };
+        } else if let Some(known) = &known {
+            release.sealed = known.sealed.clone();
         }
+        roster.last_number = roster
+            .last_number
+            .max(number_in(&release.name).unwrap_or(0));
         let known = known.unwrap_or_default();
         release.passphrases = known.passphrases;
         if let Some(encrypted) = bundle.secrets()?.filter(|_| release.passphrases.is_empty()) {
@@ -84,6 +123,7 @@ impl<'a> NewRelease<'a> {
             .roster
             .releases
             .insert(release.bundle.digest.clone(), release.clone());
+        leaks::refuse(directory, &bundle, path, inv.flags.list("public"))?;
         Ok(Self {
             path,
             bundle,
@@ -98,10 +138,11 @@ impl<'a> NewRelease<'a> {
         store_blob(directory, self.path, &own.digest)?;
         let is_there = |delta: &Delta| {
             directory
-                .blob(&delta.blob.digest)
+                .fetch_blob(&delta.blob.digest)
                 .is_ok_and(|path| is_intact(&path, &delta.blob.digest))
         };
         self.release.deltas.retain(is_there);
+        self.bases.retain(|base| *base != own.digest);
         self.bases.truncate(BASES_MAX);
         // A site that has the release needs only its stack, to deploy it with other values.
         self.bases.push(own.digest.clone());
@@ -168,7 +209,11 @@ fn make_delta(directory: &Directory, bundle: &Blob, base: &str) -> CliResult<Opt
         .map_or("", |base| &base.name);
     let is_own = base == bundle.digest;
     // The server may have written to this directory.
-    if !is_own && !is_intact(&base_path, base) {
+    if !is_own
+        && !directory
+            .fetch_blob(base)
+            .is_ok_and(|path| is_intact(&path, base))
+    {
         exit::warn(&format!(
             "WARNING: {} is missing or damaged, so the sites that run {base_name} download the whole bundle",
             base_path.display()

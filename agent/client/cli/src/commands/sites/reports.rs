@@ -3,29 +3,31 @@
 //! Invariants:
 //! - No report is written to `public`, so no upload replaces a newer one on the server.
 //! - A server that is down, busy or slow is not held against a site.
+//! - A report that a working server does not give is held against its site alone.
 
-use super::backoff::Backoff;
+use super::cards::{DIAGNOSIS_FILE, OUTPUTS_FILE};
 use super::directory::{Directory, write_private};
+use super::probe::PROBE_NAME;
+use super::server::{Backoff, Server, THREADS};
 use crate::output::exit::{self, CliResult};
 use crate::output::text::printable;
 use crate::output::time;
 use skep_base::disk::Durability;
 use skep_channel::{
-    DIAGNOSIS_BYTES_MAX, REPORT_BYTES_MAX, diagnosis_path, open_report, report_path,
+    DIAGNOSIS_BYTES_MAX, REPORT_BYTES_MAX, diagnosis_path, open_report, outputs_path, report_path,
 };
-use skep_control::model::site::{Diagnosis, Report};
+use skep_control::model::site::{CommandResult, Diagnosis, Report};
 use skep_control::sites::Member;
-use skep_http::{FileError, FileServer};
+use skep_http::FileError;
 use std::fs::File;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// The requests that are under way at once. With 100 ms for each, 10,000 take half a minute.
-const THREADS: usize = 32;
-/// The server counts as down after this many reports that it has not served.
+/// The server counts as down after this many reports in a row that it has not served.
 const FAILURES_MAX: usize = 8;
 /// How long the reading may take before it prints its progress.
 const QUIET_TIME: Duration = Duration::from_secs(5);
@@ -38,6 +40,8 @@ struct Found {
     /// The newest report, and the latest time at which it can have been written.
     report: Option<(Report, i64)>,
     diagnosis: Option<Diagnosis>,
+    /// The site's last commands, with their output.
+    outputs: Vec<CommandResult>,
     refusal: Option<String>,
     unread: Option<Unread>,
     /// The newest report is on the server that the channel has moved away from.
@@ -48,19 +52,38 @@ struct Found {
 enum Unread {
     /// The server has not served the request, for this reason.
     Failed(String),
+    /// The same, where the reason may lie in this one file.
+    Broken(String),
     /// The client sent no request, because [`FAILURES_MAX`] earlier ones had failed.
     Skipped,
 }
 
-/// One thread's connection to a server.
-struct Server<'a> {
-    files: FileServer,
-    backoff: &'a Backoff,
-}
-
 impl Directory {
     pub(super) fn diagnosis_file(&self, name: &str) -> PathBuf {
-        self.site_dir(name).join("doctor.txt")
+        self.site_dir(name).join(DIAGNOSIS_FILE)
+    }
+
+    /// Returns the last commands of a site that this directory has read, with their output.
+    pub(super) fn outputs(&self, name: &str) -> Vec<CommandResult> {
+        let bytes = std::fs::read(self.site_dir(name).join(OUTPUTS_FILE));
+        serde_json::from_slice(&bytes.unwrap_or_default()).unwrap_or_default()
+    }
+
+    /// Returns where the reports are, and where they were before a move.
+    fn report_urls(&self) -> [&str; 2] {
+        let roster = &self.roster;
+        let former_upload = roster
+            .sharing
+            .as_ref()
+            .map(|own| own.former_upload.as_str());
+        let former_upload = former_upload.filter(|url| !url.is_empty());
+        match &self.shared {
+            // A site's credentials need not allow reading reports.
+            Some(shared) if !roster.url.is_empty() => {
+                [&shared.key.upload, former_upload.unwrap_or("")]
+            }
+            _ => [&roster.url, &roster.former_url],
+        }
     }
 }
 
@@ -80,7 +103,8 @@ pub(super) fn read(directory: &mut Directory, only: Option<&[&str]>) -> CliResul
     let mut failure = None;
     // Sites go on reporting while this reads, so a report's age counts only up to the start.
     directory.now = time::own_now().seconds;
-    let all = find_all(directory, only);
+    let mut all = find_all(directory, only);
+    blame_broken_files(directory, &mut all);
     let total = all.len();
     let mut unread = 0;
     let has_moved =
@@ -98,7 +122,7 @@ pub(super) fn read(directory: &mut Directory, only: Option<&[&str]>) -> CliResul
             member.report_problem.clear();
             member.has_stale_report = false;
         }
-        if let Some(Unread::Failed(reason)) = found.unread {
+        if let Some(Unread::Failed(reason) | Unread::Broken(reason)) = found.unread {
             failure.get_or_insert(reason);
         }
         if let Some((report, written_by)) = found.report {
@@ -106,6 +130,15 @@ pub(super) fn read(directory: &mut Directory, only: Option<&[&str]>) -> CliResul
         }
         if let Some(refusal) = found.refusal {
             member.report_problem = refusal;
+        }
+        if !found.outputs.is_empty() {
+            let json = serde_json::to_vec(&found.outputs).map_err(|error| error.to_string())?;
+            let _ = crate::sys::create_private_dir(&file.with_file_name(""));
+            write_private(
+                &file.with_file_name(OUTPUTS_FILE),
+                &json,
+                Durability::Cached,
+            )?;
         }
         if let Some(diagnosis) = found.diagnosis {
             let _ = crate::sys::create_private_dir(&file.with_file_name(""));
@@ -119,6 +152,36 @@ pub(super) fn read(directory: &mut Directory, only: Option<&[&str]>) -> CliResul
         )
         .into()),
         None => Ok(()),
+    }
+}
+
+/// Makes each report that the server has failed on a refused one, if the server serves other files.
+fn blame_broken_files(directory: &Directory, all: &mut [(String, Found)]) {
+    let is_broken = |(_, found): &(String, Found)| matches!(found.unread, Some(Unread::Broken(_)));
+    let server_works = || {
+        let [url, _] = directory.report_urls();
+        let get = |server: Server| {
+            server
+                .files
+                .get(&report_path(PROBE_NAME), "", DIAGNOSIS_BYTES_MAX)
+        };
+        let probed = Server::new(url).map(get);
+        matches!(
+            probed,
+            Ok(Ok(_) | Err(FileError::NotFound(_) | FileError::Refused(_)))
+        )
+    };
+    let broken = all.iter().filter(|site| is_broken(site)).count();
+    // A server that fails on most reports has a fault of its own, such as an outage that has just ended.
+    if broken == 0 || broken > all.len().div_ceil(2) || !server_works() {
+        return;
+    }
+    for (_, found) in all {
+        if let Some(Unread::Broken(reason)) =
+            found.unread.take_if(|own| matches!(own, Unread::Broken(_)))
+        {
+            found.refusal = Some(reason);
+        }
     }
 }
 
@@ -141,31 +204,32 @@ fn find_all(directory: &Directory, only: Option<&[&str]>) -> Vec<(String, Found)
     let is_wanted = |name: &str| only.is_none_or(|only| only.binary_search(&name).is_ok());
     let sites: Vec<_> = sites.filter(|(name, _)| is_wanted(name)).collect();
     let public = directory.public();
-    let url = &directory.roster.url;
+    let [url, former_url] = directory.report_urls();
+    // A colleague's command may have been the one that read a site's answers first.
+    let wants_answers = only.is_some_and(|only| only.len() == 1);
     let next = AtomicUsize::new(0);
     let failures = AtomicUsize::new(0);
-    let backoff = Backoff::default();
-    let former_backoff = Backoff::default();
+    let backoff = Arc::<Backoff>::default();
+    let former_backoff = Arc::<Backoff>::default();
     let (sender, results) = mpsc::channel();
     let work = |sender: mpsc::Sender<_>| {
-        let open = |url, backoff| {
-            // A site's proxy is not this computer's.
-            let files = FileServer::new(url, "").ok()?.with_keep_alive();
-            Some(Server { files, backoff })
-        };
-        let server = open(url, &backoff);
-        let mut former = open(&directory.roster.former_url, &former_backoff);
+        let server = Server::with_backoff(url, &backoff).ok();
+        let mut former = Server::with_backoff(former_url, &former_backoff).ok();
         while let Some((name, member)) = sites.get(next.fetch_add(1, Ordering::Relaxed)) {
             let mut found = Found::default();
             found.read_local(&public, name, member, url.is_empty());
             if failures.load(Ordering::Relaxed) >= FAILURES_MAX {
                 found.unread = Some(Unread::Skipped);
             } else if let Some(server) = &server {
-                found.read_remote(server, name, member);
+                found.read_remote(server, name, member, wants_answers);
             }
             // A server that is gone costs each thread one timeout.
             former.take_if(|server| !found.read_former(server, name, member));
-            failures.fetch_add(usize::from(found.unread.is_some()), Ordering::Relaxed);
+            if found.unread.is_some() {
+                failures.fetch_add(1, Ordering::Relaxed);
+            } else {
+                failures.store(0, Ordering::Relaxed);
+            }
             let _ = sender.send(((*name).clone(), found));
         }
     };
@@ -229,33 +293,40 @@ impl Found {
         }
         // What a stick has left here stays while the server gets newer reports, and is no trouble.
         if !is_only_source {
-            let known = member.heard.as_ref().map(|heard| heard.report.rank());
-            self.report
-                .take_if(|(report, _)| Some(report.rank()) <= known);
+            self.report.take_if(|(report, _)| !member.is_news(report));
         }
     }
 
-    fn read_remote(&mut self, server: &Server<'_>, name: &str, member: &Member) {
-        let get =
-            |path: &str, bytes_max| server.backoff.run(|| server.files.get(path, "", bytes_max));
+    fn read_remote(&mut self, server: &Server, name: &str, member: &Member, wants_answers: bool) {
+        let get = |path: &str, bytes_max| server.run(|files| files.get(path, "", bytes_max));
         match get(&report_path(name), REPORT_BYTES_MAX) {
             Ok(Some(file)) => self.add(&file.bytes, file.modified, name, member),
             Ok(None) | Err(FileError::NotFound(_)) => {}
             Err(FileError::Refused(reason)) => self.refusal = Some(reason),
+            Err(FileError::Unavailable(reason) | FileError::Unreachable(reason)) => {
+                return self.unread = Some(Unread::Broken(reason));
+            }
             Err(error) => return self.unread = Some(Unread::Failed(error.into_message())),
         }
-        if member.awaits_diagnosis()
-            && let Ok(Some(file)) = get(&diagnosis_path(name), DIAGNOSIS_BYTES_MAX)
-            && let Ok(mut report) = open_report(&file.bytes, name, &member.key)
-        {
-            self.take_diagnosis(&mut report, member);
+        let wants_diagnosis = member.awaits_diagnosis() || wants_answers && member.diagnosed != 0;
+        let wants_outputs = wants_answers && !member.commands.is_empty();
+        for (is_wanted, path) in [
+            (wants_diagnosis, diagnosis_path(name)),
+            (wants_outputs, outputs_path(name)),
+        ] {
+            if is_wanted
+                && let Ok(Some(file)) = get(&path, DIAGNOSIS_BYTES_MAX)
+                && let Ok(mut report) = open_report(&file.bytes, name, &member.key)
+            {
+                self.take_answers(&mut report, member);
+            }
         }
     }
 
     /// Returns false if the server does not serve the request.
-    fn read_former(&mut self, server: &Server<'_>, name: &str, member: &Member) -> bool {
+    fn read_former(&mut self, server: &Server, name: &str, member: &Member) -> bool {
         let mut former = Self::default();
-        former.read_remote(server, name, member);
+        former.read_remote(server, name, member, false);
         let rank = |found: &Self| found.report.as_ref().map(|(report, _)| report.rank());
         let has_responded = former.unread.is_none();
         if rank(&former) > rank(self) {
@@ -272,23 +343,32 @@ impl Found {
             Err(reason) => return self.refusal = Some(reason),
         };
         self.refusal = None;
-        self.take_diagnosis(&mut report, member);
-        if self
-            .report
-            .as_ref()
-            .is_none_or(|(other, _)| other.rank() < report.rank())
-        {
+        self.take_answers(&mut report, member);
+        if self.report.as_ref().is_none_or(|(other, _)| {
+            other.rank() < report.rank() || other.is_of_other_swarm(&report)
+        }) {
             self.report = Some((report, written_by(modified)));
         }
     }
 
-    /// The roster keeps no diagnosis, because each may have 128 kB.
-    fn take_diagnosis(&mut self, report: &mut Report, member: &Member) {
+    /// The roster keeps no diagnosis and no output, because each may have 128 kB.
+    fn take_answers(&mut self, report: &mut Report, member: &Member) {
+        let wanted = if member.awaits_diagnosis() {
+            member.doctor
+        } else {
+            member.diagnosed
+        };
         let diagnosis = report
             .diagnosis
             .take()
-            .filter(|_| member.awaits_diagnosis());
-        let diagnosis = diagnosis.filter(|diagnosis| diagnosis.id == member.doctor);
+            .filter(|diagnosis| diagnosis.id == wanted);
         self.diagnosis = diagnosis.or(self.diagnosis.take());
+        if report
+            .commands
+            .iter()
+            .any(|result| !result.output.is_empty())
+        {
+            self.outputs.clone_from(&report.commands);
+        }
     }
 }

@@ -1,140 +1,256 @@
-//! `sites release`, `upgrade`, `step`, `halt`, `rollback` and `pin`.
+//! `sites release`, `upgrade`, `halt`, `rollback` and `pin`.
 
 use super::directory::Directory;
 use super::releases::{NewRelease, store_blob};
-use super::{check, reports, some_sites};
+use super::sharing::{OnConflict, REFUSE, change};
+use super::{check, project, reports, set, settings, some_sites};
 use crate::args::command::Invocation;
 use crate::output::exit::{self, CliResult, Exit};
 use skep_control::model::SECOND;
-use skep_control::sites::{Kind, RolloutPlan, Tolerance};
+use skep_control::sites::{
+    Kind, Named, Pace, RolloutPlan, Settings, Tolerance, Undone, Wave, some_of,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 const SOAK_SECONDS_DEFAULT: u64 = 3600;
 
-/// Returns the plan that the flags describe, without its target.
-fn plan(inv: &Invocation, kind: Kind) -> CliResult<RolloutPlan> {
+/// Returns what the flags give of a pace, and `usual` for the rest.
+fn read_pace(inv: &Invocation, usual: Option<Pace>) -> CliResult<Pace> {
     let flags = &inv.flags;
-    let waves = flags
-        .get("waves")
-        .into_iter()
-        .flat_map(|list| list.split(','));
-    let waves: Result<_, String> = waves.map(str::parse).collect();
-    let tolerance = flags
-        .get("max-failures")
-        .map(str::parse::<Tolerance>)
-        .transpose();
-    let soak_seconds = match flags.duration("soak").filter(|_| flags.changed("soak")) {
-        Some(nanoseconds) => {
-            u64::try_from(nanoseconds / SECOND).map_err(|_| "--soak is negative".to_owned())?
-        }
-        None => SOAK_SECONDS_DEFAULT,
-    };
-    Ok(RolloutPlan {
-        kind,
-        target: String::new(),
-        waves: waves.map_err(|reason| format!("--waves: {reason}"))?,
-        soak_seconds,
-        tolerance: tolerance
-            .map_err(|reason| format!("--max-failures: {reason}"))?
-            .unwrap_or_default(),
-        ignores_windows: flags.bool("now"),
-    })
+    let mut pace = usual.unwrap_or(Pace {
+        soak_seconds: SOAK_SECONDS_DEFAULT,
+        ..Pace::default()
+    });
+    if let Some(waves) = flags.get("waves") {
+        waves.clone_into(&mut pace.waves);
+    }
+    if let Some(text) = flags.get("max-failures") {
+        let tolerance = text.parse::<Tolerance>();
+        pace.tolerance = tolerance.map_err(|reason| format!("--max-failures: {reason}"))?;
+    }
+    if let Some(nanoseconds) = flags.duration("soak").filter(|_| flags.changed("soak")) {
+        pace.soak_seconds =
+            u64::try_from(nanoseconds / SECOND).map_err(|_| "--soak is negative".to_owned())?;
+    }
+    Ok(pace)
 }
 
-fn print_rollout(directory: &Directory) -> CliResult {
+fn read_waves(inv: &Invocation, pace: &Pace) -> CliResult<Vec<Wave>> {
+    if pace.waves.is_empty() && !inv.flags.changed("waves") {
+        return Ok(Vec::new());
+    }
+    let waves: Result<_, String> = pace.waves.split(',').map(str::parse).collect();
+    Ok(waves.map_err(|reason| format!("--waves: {reason}"))?)
+}
+
+pub(super) fn has_waves(plan: &RolloutPlan) -> bool {
+    plan.waves.iter().any(|wave| *wave != Wave::Percent(100))
+}
+
+/// Returns the plan that the flags describe, without its target. The roster remembers its waves.
+pub(super) fn plan(
+    inv: &Invocation,
+    directory: &mut Directory,
+    kind: Kind,
+) -> CliResult<RolloutPlan> {
+    let is_forced = inv.flags.bool("force");
+    // A script that copies `public` by itself expects all sites to get a change without waves.
+    let usual = directory
+        .roster
+        .pace
+        .clone()
+        .filter(|_| directory.shared.is_some() && !is_forced);
+    let is_repeated = usual.is_some() && !inv.flags.changed("waves");
+    let pace = read_pace(inv, usual)?;
+    let plan = RolloutPlan {
+        kind,
+        target: String::new(),
+        waves: read_waves(inv, &pace)?,
+        soak_seconds: pace.soak_seconds,
+        tolerance: pace.tolerance,
+        ignores_windows: inv.flags.bool("now"),
+        is_forced,
+    };
+    if is_repeated {
+        exit::warn(&format!(
+            "Using --waves {}, as last time. --waves 100% is all at once.",
+            pace.waves
+        ));
+    } else if has_waves(&plan) {
+        directory.roster.pace = Some(pace);
+    }
+    Ok(plan)
+}
+
+pub(super) fn print_rollout(directory: &Directory) -> CliResult {
     let line = directory.roster.describe_rollout(directory.now);
     exit::print_line(line.as_deref().unwrap_or("No rollout is under way."))
 }
 
 pub(super) fn release(inv: &Invocation) -> CliResult {
-    let mut plan = plan(inv, Kind::Release)?;
-    let mut directory = Directory::open(inv)?;
-    reports::read_or_warn(&mut directory, None);
-    let new = NewRelease::read(inv, &mut directory, &inv.operands[1])?;
-    let unpinned = directory
+    // A mistake in a flag must not wait for a build.
+    read_waves(inv, &read_pace(inv, None)?)?;
+    let defaults = settings::from_flags(inv)?;
+    if let Some(bundle) = inv.operands.get(1) {
+        let mut project_flags = project::FLAGS
+            .lines()
+            .filter_map(|row| row.split(' ').nth(1));
+        if let Some(flag) = project_flags.find(|flag| inv.flags.changed(flag)) {
+            return Err(format!(
+                "--{flag} is for a project, and {bundle} is packed already: leave one out"
+            )
+            .into());
+        }
+        return change(inv, REFUSE, |directory| {
+            release_bundle(inv, directory, Path::new(bundle), None, &defaults)
+        });
+    }
+    let packed = project::pack(inv)?;
+    let count_of_changes = Some(packed.count_of_changes);
+    change(inv, OnConflict::Refuse { count_of_changes }, |directory| {
+        release_bundle(inv, directory, &packed.path, Some(&packed), &defaults)
+    })
+}
+
+/// `defaults` has the values and secrets that change together with the release.
+fn release_bundle(
+    inv: &Invocation,
+    directory: &mut Directory,
+    path: &Path,
+    packed: Option<&project::Packed>,
+    defaults: &Settings,
+) -> CliResult {
+    let mut plan = plan(inv, directory, Kind::Release)?;
+    reports::read_or_warn(directory, None);
+    let withheld = some_of(&directory.roster.withheld_names());
+    if !withheld.is_empty() && !has_waves(&plan) && !inv.flags.changed("waves") {
+        return Err(Exit::failure(format!(
+            "the new {withheld} has not passed its waves, and this release would give it to all sites at \
+             once: give --waves, or undo it with \"skep sites rollback\""
+        )));
+    }
+    let earlier = directory.roster.earlier_settings();
+    directory.roster.defaults.merge(defaults);
+    let new = NewRelease::read(inv, directory, path, packed)?;
+    let sites = directory.roster.sites.iter();
+    let (pinned, unpinned): (Vec<_>, Vec<_>) = sites
+        .map(|(name, _)| name.as_str())
+        .partition(|name| directory.roster.sites[*name].is_pinned);
+    check::release_at(directory, &new.release, &new.bundle, &unpinned)?;
+    let named = Named {
+        defaults: defaults.names().cloned().collect(),
+        ..Named::default()
+    };
+    if !named.defaults.is_empty() {
+        check::sites(directory, &pinned)?;
+        check::warn_of_unused(&directory.roster, [defaults].into_iter());
+    }
+    let is_dry_run = inv.flags.bool("dry-run");
+    super::plan::show(directory, &new, !is_dry_run)?;
+    let digest = &new.release.bundle.digest;
+    // If the sites have this bundle, only the values are new, and a rollback must undo only those.
+    if named.defaults.is_empty() || directory.roster.common_release.as_ref() != Some(digest) {
+        plan.target.clone_from(digest);
+    }
+    directory
         .roster
-        .sites
-        .iter()
-        .filter(|(_, member)| !member.is_pinned);
-    let names: Vec<_> = unpinned.map(|(name, _)| name.as_str()).collect();
-    check::release_at(&directory, &new.release, &new.bundle, &names)?;
-    plan.target.clone_from(&new.release.bundle.digest);
-    directory.roster.start(plan, directory.now)?;
-    new.store(&mut directory)?;
+        .change_values(&earlier, &named, Some(plan), directory.now)?;
+    print_waves(directory)?;
+    if is_dry_run {
+        return exit::print_line("This was a dry run, so nothing was changed.");
+    }
+    new.store(directory)?;
     directory.publish()?;
-    print_rollout(&directory)
+    print_rollout(directory)
+}
+
+fn print_waves(directory: &Directory) -> CliResult {
+    let mut waves = BTreeMap::<usize, Vec<&str>>::new();
+    for (name, member) in &directory.roster.sites {
+        if let Some(wave) = member.wave {
+            waves.entry(wave).or_default().push(name);
+        }
+    }
+    for (wave, names) in waves {
+        exit::print_line(&format!("Wave {}: {}", wave + 1, some_of(&names)))?;
+    }
+    Ok(())
 }
 
 pub(super) fn upgrade(inv: &Invocation) -> CliResult {
-    let mut plan = plan(inv, Kind::Upgrade)?;
-    let mut directory = Directory::open(inv)?;
     let paths = &inv.operands[1..];
     let spec = crate::commands::upgrade::read_spec(inv, paths)?;
     skep_control::request::check_upgrade(&spec).map_err(|error| error.to_string())?;
-    reports::read_or_warn(&mut directory, None);
     let digests: BTreeSet<_> = spec
         .archives
         .iter()
         .map(|archive| archive.digest.as_str())
         .collect();
-    plan.target = Vec::from_iter(digests).join(" ");
-    directory
-        .roster
-        .upgrades
-        .insert(plan.target.clone(), spec.clone());
-    directory.roster.start(plan, directory.now)?;
-    for (path, archive) in paths.iter().zip(&spec.archives) {
-        store_blob(&directory, Path::new(path), &archive.digest)?;
-    }
-    directory.publish()?;
-    print_rollout(&directory)
-}
-
-pub(super) fn step(inv: &Invocation) -> CliResult {
-    let mut directory = Directory::open(inv)?;
-    let read = reports::read(&mut directory, None);
-    // The reports that could not be read may contain a failure.
-    if read.is_ok() {
-        directory.roster.step(directory.now);
-    }
-    directory.publish()?;
-    print_rollout(&directory)?;
-    read?;
-    reports::warn_of_refusals(&directory);
-    directory.roster.check_current(|_| true)?;
-    if directory.roster.is_halted() {
-        Err(Exit::quiet(1))
-    } else {
-        Ok(())
-    }
+    let target = digests.into_iter().collect::<Vec<_>>().join(" ");
+    change(inv, REFUSE, |directory| {
+        let mut plan = plan(inv, directory, Kind::Upgrade)?;
+        reports::read_or_warn(directory, None);
+        plan.target.clone_from(&target);
+        directory
+            .roster
+            .upgrades
+            .insert(target.clone(), spec.clone());
+        directory.roster.start(plan, directory.now)?;
+        for (path, archive) in paths.iter().zip(&spec.archives) {
+            store_blob(directory, Path::new(path), &archive.digest)?;
+        }
+        directory.publish()?;
+        print_rollout(directory)
+    })
 }
 
 pub(super) fn halt(inv: &Invocation) -> CliResult {
-    let mut directory = Directory::open(inv)?;
-    if directory.roster.rollout.is_none() {
-        return Err(Exit::failure(
-            "no rollout is under way, so there is none to halt",
-        ));
-    }
-    // Holding a job that a site has begun does no harm, so older reports suffice.
-    directory.roster.halt("\"skep sites halt\" was run");
-    directory.publish()?;
-    print_rollout(&directory)
+    change(inv, OnConflict::Merge, |directory| {
+        if directory.roster.rollout.is_none() {
+            return Err(Exit::failure(
+                "no rollout is under way, so there is none to halt",
+            ));
+        }
+        // Holding a job that a site has begun does no harm, so older reports suffice.
+        directory.roster.halt("\"skep sites halt\" was run");
+        directory.roster.count_of_changes += 1;
+        directory.publish()?;
+        print_rollout(directory)
+    })
 }
 
 pub(super) fn roll_back(inv: &Invocation) -> CliResult {
-    let mut directory = Directory::open(inv)?;
-    reports::read_or_warn(&mut directory, None);
-    if let Some(names) = directory.roster.withdraw_upgrade() {
-        directory.publish()?;
-        return exit::print_line(&format!(
-            "The upgrade is withdrawn from {} of the sites. Those that run it keep it, until \
-             \"skep sites upgrade\" gets the older archives.",
-            names.len()
-        ));
-    }
-    let (returning, staying) = directory.roster.roll_back(inv.flags.bool("now"))?;
+    let is_urgent = inv.flags.bool("now");
+    change(inv, REFUSE, |directory| {
+        reports::read_or_warn(directory, None);
+        let jobs = set::jobs_of(directory);
+        match directory.roster.roll_back(is_urgent)? {
+            Undone::Values(words) => {
+                let names: Vec<_> = jobs.keys().map(String::as_str).collect();
+                check::sites(directory, &names)?;
+                set::number_new_values(directory, &jobs, is_urgent)?;
+                directory.publish()?;
+                exit::print_line(&format!(
+                    "Undid {words}. Each site keeps its release. Another rollback undoes the change before it."
+                ))
+            }
+            Undone::Upgrade(names) => {
+                directory.publish()?;
+                exit::print_line(&format!(
+                    "The upgrade is withdrawn from {} of the sites. Those that run it keep it, until \
+                     \"skep sites upgrade\" gets the older archives.",
+                    names.len()
+                ))
+            }
+            Undone::Release { returning, staying } => {
+                return_to_earlier(directory, &returning, staying)
+            }
+        }
+    })
+}
+
+fn return_to_earlier(directory: &mut Directory, returning: &[String], staying: usize) -> CliResult {
     if returning.is_empty() && staying > 0 {
         return Err(Exit::failure(
             "no site has had an earlier release: release a corrected bundle, or run \"skep sites halt\"",
@@ -142,7 +258,7 @@ pub(super) fn roll_back(inv: &Invocation) -> CliResult {
     }
     // A value that only the earlier release uses may have been removed since.
     check::sites(
-        &directory,
+        directory,
         &returning.iter().map(String::as_str).collect::<Vec<_>>(),
     )?;
     directory.publish()?;
@@ -152,7 +268,7 @@ pub(super) fn roll_back(inv: &Invocation) -> CliResult {
         ));
     }
     let mut by_release = BTreeMap::<&str, Vec<&str>>::new();
-    for name in &returning {
+    for name in returning {
         let target = directory
             .member(name)?
             .release
@@ -170,37 +286,39 @@ pub(super) fn roll_back(inv: &Invocation) -> CliResult {
 }
 
 pub(super) fn pin(inv: &Invocation) -> CliResult {
-    let mut directory = Directory::open(inv)?;
-    let name = inv.operands[1].as_str();
+    change(inv, REFUSE, |directory| {
+        pin_site(inv, directory, &inv.operands[1])
+    })
+}
+
+fn pin_site(inv: &Invocation, directory: &mut Directory, name: &str) -> CliResult {
     let is_pinned = directory.member(name)?.is_pinned;
+    let is_urgent = inv.flags.bool("now");
     match (inv.operands.get(2), inv.flags.bool("remove")) {
         (Some(_), true) => return Err(Exit::failure("--remove takes no bundle")),
         (None, true) if !is_pinned => return Err(format!("site {name} is not pinned").into()),
         (None, true) => {
             directory.roster.unpin(name);
-            check::sites(&directory, &[name])?;
+            check::sites(directory, &[name])?;
         }
         (None, false) => {
-            reports::read_or_warn(&mut directory, Some(&[name]));
+            reports::read_or_warn(directory, Some(&[name]));
             let running = directory.member(name)?.running().map(str::to_owned);
             let running = running.filter(|digest| directory.roster.releases.contains_key(digest));
-            directory
-                .roster
-                .pin(name, running.as_deref(), inv.flags.bool("now"));
-            check::sites(&directory, &[name])?;
+            directory.roster.pin(name, running.as_deref(), is_urgent);
+            check::sites(directory, &[name])?;
         }
         (Some(path), false) => {
-            reports::read_or_warn(&mut directory, Some(&[name]));
-            let new = NewRelease::read(inv, &mut directory, path)?;
-            check::release_at(&directory, &new.release, &new.bundle, &[name])?;
-            directory.roster.pin(
-                name,
-                Some(&new.release.bundle.digest),
-                inv.flags.bool("now"),
-            );
-            new.store(&mut directory)?;
+            reports::read_or_warn(directory, Some(&[name]));
+            let new = NewRelease::read(inv, directory, Path::new(path), None)?;
+            check::release_at(directory, &new.release, &new.bundle, &[name])?;
+            directory
+                .roster
+                .pin(name, Some(&new.release.bundle.digest), is_urgent);
+            new.store(directory)?;
         }
     }
+    directory.member_mut(name)?.may_overtake = inv.flags.bool("force");
     directory.publish()?;
     let member = directory.member(name)?;
     let release = member.release.as_ref();

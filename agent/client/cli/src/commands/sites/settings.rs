@@ -131,10 +131,14 @@ pub(super) fn set_secret(settings: &mut Settings, key: &str, path: &Path) -> Res
             path.display()
         ));
     }
+    set_secret_bytes(settings, key, &content);
+    Ok(())
+}
+
+pub(super) fn set_secret_bytes(settings: &mut Settings, key: &str, content: &[u8]) {
     settings
         .secrets
         .insert(key.to_owned(), STANDARD.encode(content));
-    Ok(())
 }
 
 pub(super) fn set_label(settings: &mut Settings, key: &str, value: &str) -> Result<(), String> {

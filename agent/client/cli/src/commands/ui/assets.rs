@@ -37,6 +37,8 @@ const FILES: &[(&str, &[u8])] = embed![
     "service.js",
     "services.js",
     "shell.js",
+    "sites.html",
+    "sites.js",
     "sizes.js",
     "stack.js",
     "status.js",

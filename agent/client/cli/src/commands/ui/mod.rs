@@ -4,6 +4,7 @@
 //! `server` accepts connections, and `access` decides who may do what. While a page is open,
 //! `watch` and `measure` feed `state`, whose changes `hub` sends to every page. `queries`,
 //! `data`, `findings`, `sizes` and `usage` serve what a view requests only while it is shown.
+//! With `--sites`, `sites` serves another page, which needs no swarm.
 
 mod access;
 mod assets;
@@ -20,6 +21,7 @@ mod reply;
 mod routes;
 mod search;
 mod server;
+mod sites;
 mod sizes;
 mod state;
 mod time;
@@ -45,6 +47,7 @@ pub(super) const COMMAND: Command = Command::new(
     Arity::Exactly(0),
     &["\
 . listen string Address to serve on, IP:PORT (default 127.0.0.1 and a free port)
+. sites string Show the sites of this directory, read-only, in place of a swarm
 . tls-cert string Serve HTTPS with this certificate, PEM; without it, only loopback allows changes
 . tls-key string The certificate's private key, PEM"],
     run,
@@ -62,19 +65,28 @@ fn run(inv: &Invocation) -> CliResult {
         (Some(cert), Some(key)) => Some(ServerIdentity::load(Path::new(cert), Path::new(key))?),
         _ => return Err(Exit::failure("give both --tls-cert and --tls-key")),
     };
+    let sites = inv
+        .flags
+        .get("sites")
+        .map(sites::SitesPage::new)
+        .transpose()?;
     let listener = TcpListener::bind(address)
         .map_err(|e| format!("failed to listen on {address}: {e}: choose another --listen"))?;
     let access = Access::new(listener.local_addr()?, identity)?;
     let host = inv.client.host();
     exit::print_line(&access.link())?;
+    let subject = inv
+        .flags
+        .get("sites")
+        .map_or(host.to_string(), |dir| format!("the sites in {dir}"));
     exit::warn(&format!(
-        "This is the dashboard of {host}. A link works once, and the next one appears here. \
+        "This is the dashboard of {subject}. A link works once, and the next one appears here. \
          Ctrl-C ends it."
     ));
     if address.ip().is_unspecified() {
         exit::warn("On another machine, put this machine's address into the link.");
     }
-    if let Some(reason) = access.read_only() {
+    if let Some(reason) = access.read_only().filter(|_| sites.is_none()) {
         exit::warn(reason);
     }
     let upstream = Invocation {
@@ -87,6 +99,6 @@ fn run(inv: &Invocation) -> CliResult {
         commands: inv.commands,
     };
     let hub = Arc::new(Hub::new(upstream, access.read_only()));
-    let app = Arc::new(routes::App::new(access, hub));
+    let app = Arc::new(routes::App::new(access, hub, sites));
     Ok(smol::block_on(server::serve(listener, app))?)
 }

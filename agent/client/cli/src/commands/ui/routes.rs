@@ -4,6 +4,7 @@ use super::access::{Access, Admission};
 use super::findings::Findings;
 use super::hub::Hub;
 use super::reply::{self, Refusal, Reply};
+use super::sites::SitesPage;
 use super::sizes::Sizes;
 use super::upstream::{REQUEST_TIMEOUT, within};
 use super::{assets, bundle, data, logs, queries, search, usage};
@@ -44,10 +45,12 @@ pub(super) struct App {
     deployments: Arc<Semaphore>,
     findings: Findings,
     sizes: Sizes,
+    /// It takes the place of all other routes.
+    sites: Option<SitesPage>,
 }
 
 impl App {
-    pub(super) fn new(access: Access, hub: Arc<Hub>) -> Self {
+    pub(super) fn new(access: Access, hub: Arc<Hub>, sites: Option<SitesPage>) -> Self {
         Self {
             access,
             hub,
@@ -57,6 +60,7 @@ impl App {
             deployments: Arc::new(Semaphore::new(DEPLOYMENTS_MAX)),
             findings: Findings::default(),
             sizes: Sizes::default(),
+            sites,
         }
     }
 
@@ -72,6 +76,12 @@ impl App {
 
     async fn route(&self, head: &Parts, path: &str, body: Incoming) -> Result<Reply, Refusal> {
         let not_found = || Refusal::new(StatusCode::NOT_FOUND, "There is no such page.");
+        if let Some(sites) = &self.sites {
+            return sites
+                .respond(&head.method, path)
+                .await
+                .ok_or_else(not_found)?;
+        }
         let segments: Vec<&str> = path.splitn(5, '/').collect();
         match (&head.method, &segments[..]) {
             (&Method::GET | &Method::HEAD, [name]) => assets::get(name).ok_or_else(not_found),

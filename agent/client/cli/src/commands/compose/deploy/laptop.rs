@@ -12,8 +12,10 @@ use skep_types::system::Info;
 use std::cell::OnceCell;
 use std::rc::Rc;
 
-pub(super) struct ThisComputer<'a> {
+pub(crate) struct ThisComputer<'a> {
     inv: &'a Invocation,
+    /// The command has a node, whose settings for registries apply.
+    has_node: bool,
     docker: OnceCell<Result<LocalDocker, NoDocker>>,
     registries: OnceCell<Rc<dyn Source>>,
 }
@@ -22,8 +24,16 @@ impl<'a> ThisComputer<'a> {
     pub(super) fn new(inv: &'a Invocation) -> Self {
         Self {
             inv,
+            has_node: true,
             docker: OnceCell::new(),
             registries: OnceCell::new(),
+        }
+    }
+
+    pub(crate) fn without_node(inv: &'a Invocation) -> Self {
+        Self {
+            has_node: false,
+            ..Self::new(inv)
         }
     }
 }
@@ -51,7 +61,11 @@ impl Laptop for ThisComputer<'_> {
             return Ok(registries.clone());
         }
         // With the node's own settings, an image's name means here what it means there.
-        let info: Info = self.inv.client.get_as("/info").map_err(Exit::from)?;
+        let info: Info = if self.has_node {
+            self.inv.client.get_as("/info").map_err(Exit::from)?
+        } else {
+            Info::default()
+        };
         let config = info.registry_config;
         let named = config
             .index_configs

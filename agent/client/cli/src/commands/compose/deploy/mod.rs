@@ -8,7 +8,7 @@
 //! - A delta never fails a deploy: whatever goes wrong with it, the whole layer is sent.
 
 pub(super) mod from_docker;
-mod laptop;
+pub(crate) mod laptop;
 mod renamed;
 pub(crate) mod target;
 mod upload;

@@ -388,3 +388,33 @@ export interface ServiceChange {
   /** Such as `variable PORT changed`. Only images and replica counts have their values. */
   details: string[];
 }
+
+/** GET api/sites, with `skep ui --sites`. Times are Unix milliseconds. */
+export interface Sites {
+  name: string;
+  time: number;
+  /** Why some reports, or the newest roster, were not read. */
+  problem: string | null;
+  rollout: SiteRollout | null;
+  /** The worst first. */
+  sites: Site[];
+}
+
+export interface SiteRollout {
+  text: string;
+  isHalted: boolean;
+  isComplete: boolean;
+  waves: { isOpen: boolean; sites: number; running: number }[];
+}
+
+export interface Site {
+  name: string;
+  state: string;
+  hasTrouble: boolean;
+  release: string;
+  isPinned: boolean;
+  reportedAt: number | null;
+  message: string;
+  conditions: { summary: string; remedy: string }[];
+  labels: string[];
+}

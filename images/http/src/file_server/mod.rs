@@ -3,6 +3,10 @@
 //! Invariants:
 //! - The server is not trusted: each small file has a limit in bytes and in time.
 //! - No error quotes the URL's user or password.
+//! - A request that began on HTTPS never continues on HTTP.
+
+mod bucket;
+mod write;
 
 use crate::client::{Client, HttpRequest, HttpResponse, UploadBody};
 use crate::error::{Error, Result};
@@ -12,13 +16,15 @@ use crate::timeout::{timeout_after, timeout_error};
 use crate::tls::{CERTS_DIR, TlsConfigs};
 use crate::url;
 use crate::webhook::Webhook;
+use bucket::Bucket;
 use hyper::header::{
     AUTHORIZATION, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_RANGE, ETAG, HeaderName, IF_NONE_MATCH,
     LAST_MODIFIED, LOCATION, RANGE,
 };
 use hyper::{Method, StatusCode, Uri};
 use smol::future::{FutureExt as _, block_on};
-use std::io::Read;
+use std::cell::Cell;
+use std::io::{self, Read};
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -30,6 +36,10 @@ const TOTAL_TIMEOUT: Duration = Duration::from_secs(60);
 const REDIRECTS_MAX: usize = 3;
 /// The pauses of [`FileServer::with_retries`]. They are few, because the server may be overloaded.
 const RETRY_PAUSES: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(3)];
+/// The longest `Retry-After` that such a retry waits for. The caller waits for a longer one.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(10);
+/// How long a bucket's error document may take to arrive.
+const ERROR_TIMEOUT: Duration = Duration::from_secs(1);
 /// With these, nginx and S3 turn away a request above their rate limit.
 const RATE_LIMITED: [StatusCode; 2] = [
     StatusCode::TOO_MANY_REQUESTS,
@@ -40,8 +50,32 @@ pub struct FileServer {
     /// Without a final slash.
     base: String,
     authorization: Option<String>,
+    bucket: Option<Bucket>,
     client: Client,
     retry_pauses: &'static [Duration],
+    /// The `Retry-After` of the last response.
+    retry_after: Cell<Option<Duration>>,
+}
+
+/// All of a request but its URL.
+struct Request<'a> {
+    method: Method,
+    headers: &'a [(HeaderName, String)],
+    /// Returns the body again for each try.
+    body: &'a dyn Fn() -> io::Result<UploadBody>,
+    /// Follows a large body, which has no limit in time.
+    progress: Option<&'a dyn Fn(u64)>,
+}
+
+impl Request<'_> {
+    fn new(method: Method) -> Self {
+        Self {
+            method,
+            headers: &[],
+            body: &|| Ok(UploadBody::default()),
+            progress: None,
+        }
+    }
 }
 
 /// Why a file was not read or written. The texts name its URL.
@@ -95,6 +129,8 @@ impl FileServer {
     /// # Errors
     /// The URL or the proxy is invalid.
     pub fn new(url: &str, proxy: &str) -> Result<Self> {
+        let (bucket, plain_url) = Bucket::parse(url)?.unzip();
+        let url = plain_url.as_deref().unwrap_or(url);
         let parsed = Webhook::parse(url)?;
         if url.contains(['?', '#']) {
             return Err(Error::invalid(
@@ -117,8 +153,24 @@ impl FileServer {
             base: parsed.url.to_string().trim_end_matches('/').to_owned(),
             authorization: parsed.authorization,
             client: Client::new(trust, proxies, STEP_TIMEOUT),
+            bucket,
             retry_pauses: &[],
+            retry_after: Cell::default(),
         })
+    }
+
+    /// Returns the URL without its credentials.
+    pub fn location(&self) -> &str {
+        &self.base
+    }
+
+    pub fn is_bucket(&self) -> bool {
+        self.bucket.is_some()
+    }
+
+    /// Returns for how long the last response wants no further request.
+    pub fn retry_after(&self) -> Option<Duration> {
+        self.retry_after.get()
     }
 
     /// Repeats a request that a rate limit turns away. Otherwise one that always follows closely on
@@ -129,7 +181,7 @@ impl FileServer {
         self
     }
 
-    /// Lets [`Self::get`] read many files over one connection.
+    /// Sends many small requests over one connection.
     #[must_use]
     pub fn with_keep_alive(mut self) -> Self {
         self.client.keep_alive = Some(KeepAlive::default());
@@ -148,7 +200,7 @@ impl FileServer {
     ) -> Result<Option<SmallFile>, FileError> {
         let mut headers = vec![(CACHE_CONTROL, "no-cache".to_owned())];
         headers.extend((!etag.is_empty()).then(|| (IF_NONE_MATCH, etag.to_owned())));
-        let mut response = self.follow(path, &headers)?;
+        let mut response = self.follow(Method::GET, path, &headers)?;
         let file = if response.status() == StatusCode::NOT_MODIFIED && !etag.is_empty() {
             Ok(None)
         } else {
@@ -193,8 +245,8 @@ impl FileServer {
     /// The server does not send the file.
     pub fn get_from(&self, path: &str, offset: u64) -> Result<Remainder, FileError> {
         let range = (offset > 0).then(|| (RANGE, format!("bytes={offset}-")));
-        let response = self.follow(path, range.as_slice())?;
-        self.check(path, &response)?;
+        let mut response = self.follow(Method::GET, path, range.as_slice())?;
+        self.check(path, &mut response)?;
         let mut remainder_offset = 0;
         let mut file_size = response.header(CONTENT_LENGTH).parse().ok();
         if response.status() == StatusCode::PARTIAL_CONTENT {
@@ -213,19 +265,6 @@ impl FileServer {
         })
     }
 
-    /// Blocks.
-    ///
-    /// # Errors
-    /// The server does not take the file.
-    pub fn put(&self, path: &str, bytes: Vec<u8>) -> Result<(), FileError> {
-        let body = || UploadBody::from_bytes(bytes.clone());
-        let response = self.send(&Method::PUT, &self.url(path)?, &[], &body);
-        self.check(
-            path,
-            &response.map_err(|error| self.unreachable(path, &error))?,
-        )
-    }
-
     fn url(&self, path: &str) -> Result<Uri, FileError> {
         let url = format!("{}/{path}", self.base);
         let parsed = url.parse();
@@ -241,80 +280,123 @@ impl FileServer {
         FileError::Unreachable(format!("{}/{path}: {error}", self.base))
     }
 
-    /// Sends a GET, and follows the redirects with which a CDN or a bucket may answer.
+    /// Sends a request without a body, and follows the redirects with which a CDN may answer.
     fn follow(
         &self,
+        method: Method,
         path: &str,
         headers: &[(HeaderName, String)],
     ) -> Result<HttpResponse, FileError> {
+        let request = Request {
+            headers,
+            ..Request::new(method)
+        };
         let mut url = self.url(path)?;
         let mut redirects = 0;
         loop {
-            let response = self.send(&Method::GET, &url, headers, &UploadBody::default);
+            let response = self.send(&url, &request);
             let response = response.map_err(|error| self.unreachable(path, &error))?;
             let location = match response.header(LOCATION) {
                 location if location.starts_with('/') => url::origin(&response.url) + location,
                 location => location.to_owned(),
             };
             let may_follow = response.status().is_redirection() && redirects < REDIRECTS_MAX;
-            match Webhook::parse(&location) {
-                Ok(next) if may_follow => url = next.url,
-                _ => return Ok(response),
+            let Some(next) = Webhook::parse(&location).ok().filter(|_| may_follow) else {
+                return Ok(response);
+            };
+            if url::is_tls(&url) && !url::is_tls(&next.url) {
+                return Err(FileError::Refused(format!(
+                    "{}/{path}: the server redirects from HTTPS to {}: correct its redirect",
+                    self.base,
+                    next.origin()
+                )));
             }
+            url = next.url;
             redirects += 1;
         }
     }
 
-    fn send(
-        &self,
-        method: &Method,
-        url: &Uri,
-        headers: &[(HeaderName, String)],
-        body: &dyn Fn() -> UploadBody,
-    ) -> Result<HttpResponse> {
-        let send_once = || self.send_once(method.clone(), url.clone(), headers, body());
+    fn send_to(&self, path: &str, request: &Request<'_>) -> Result<HttpResponse, FileError> {
+        let response = self.send(&self.url(path)?, request);
+        response.map_err(|error| self.unreachable(path, &error))
+    }
+
+    fn send(&self, url: &Uri, request: &Request<'_>) -> Result<HttpResponse> {
         for pause in self.retry_pauses {
-            let response = send_once()?;
-            if !RATE_LIMITED.contains(&response.status()) {
+            let response = self.send_signed(url, request)?;
+            let wanted = response.retry_after().unwrap_or_default();
+            if !RATE_LIMITED.contains(&response.status()) || wanted > RETRY_AFTER_MAX {
                 return Ok(response);
             }
             // The server may limit connections too.
             drop(response);
-            std::thread::sleep(*pause);
+            std::thread::sleep(wanted.max(*pause));
         }
-        send_once()
+        self.send_signed(url, request)
+    }
+
+    /// The credentials are for this server alone, wherever that redirects to.
+    fn send_signed(&self, url: &Uri, request: &Request<'_>) -> Result<HttpResponse> {
+        if !self.is_own(url) {
+            return self.send_once(url.clone(), request, None);
+        }
+        let Some(bucket) = &self.bucket else {
+            return self.send_once(url.clone(), request, self.authorization.clone());
+        };
+        let send = || self.send_once(bucket.sign(&request.method, url)?, request, None);
+        let response = send()?;
+        if response.status().is_client_error() && bucket::correct_clock(&response) {
+            drop(response);
+            return send();
+        }
+        Ok(response)
     }
 
     fn send_once(
         &self,
-        method: Method,
         url: Uri,
-        headers: &[(HeaderName, String)],
-        body: UploadBody,
+        request: &Request<'_>,
+        authorization: Option<String>,
     ) -> Result<HttpResponse> {
-        let mut headers = headers.to_vec();
-        // The password is for this server alone, wherever that redirects to.
-        let authorization = self.authorization.clone().filter(|_| self.is_own(&url));
+        let mut headers = request.headers.to_vec();
         headers.extend(authorization.map(|value| (AUTHORIZATION, value)));
-        let request = HttpRequest {
-            method,
+        let http_request = HttpRequest {
+            method: request.method.clone(),
             url,
             headers,
-            body,
+            body: (request.body)()?,
         };
-        let mut go_on = |_| ControlFlow::Continue(());
-        let exchange = self.client.exchange(request, &mut go_on);
-        block_on(exchange.or(timeout_after(TOTAL_TIMEOUT)))
+        let mut on_progress = |sent| {
+            if let Some(progress) = request.progress {
+                progress(sent);
+            }
+            ControlFlow::Continue(())
+        };
+        self.retry_after.set(None);
+        let exchange = self.client.exchange(http_request, &mut on_progress);
+        let response = match request.progress {
+            Some(_) => block_on(exchange)?,
+            None => block_on(exchange.or(timeout_after(TOTAL_TIMEOUT)))?,
+        };
+        self.retry_after.set(response.retry_after());
+        Ok(response)
     }
 
-    fn check(&self, path: &str, response: &HttpResponse) -> Result<(), FileError> {
+    fn check(&self, path: &str, response: &mut HttpResponse) -> Result<(), FileError> {
         let status = response.status();
         let server = if self.is_own(&response.url) {
             "the server".to_owned()
         } else {
             format!("it redirects to {}, which", url::origin(&response.url))
         };
-        let text = format!("{}/{path}: {server} answers {status}", self.base);
+        let mut text = format!("{}/{path}: {server} answers {status}", self.base);
+        if self.is_bucket()
+            && !status.is_success()
+            && let Ok(Some(body)) = response.next_frame(ERROR_TIMEOUT)
+            && let Some(code) = bucket::error_code(&body)
+        {
+            text += &format!(" ({code})");
+        }
         match status {
             _ if status.is_success() => Ok(()),
             StatusCode::NOT_FOUND => Err(FileError::NotFound(text)),

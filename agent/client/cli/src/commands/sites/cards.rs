@@ -1,0 +1,138 @@
+//! Shares the files for each site's cards through the channel, and runs `sites pull`.
+
+use super::directory::{Directory, failed, write_private};
+use super::server::{self, Server};
+use super::sharing::{KEY_FILE, Shared};
+use super::some_sites;
+use crate::args::command::Invocation;
+use crate::output::exit::{self, CliResult};
+use skep_base::disk::Durability;
+use skep_channel::{Files as _, cards_path, open_cards, seal_cards};
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Component, Path};
+
+/// What a site has answered, which is no file for a card.
+pub(super) const DIAGNOSIS_FILE: &str = "doctor.txt";
+pub(super) const OUTPUTS_FILE: &str = "outputs.json";
+const ROLES: [&str; 2] = ["founder", "member"];
+
+/// Returns the texts in a site's directory by their paths. A bundle that the owner has added is no text.
+fn read_files(dir: &Path) -> BTreeMap<String, String> {
+    let mut files = BTreeMap::new();
+    let prefixes = ROLES.map(|role| format!("{role}/"));
+    for prefix in prefixes.iter().map(String::as_str).chain([""]) {
+        for entry in fs::read_dir(dir.join(prefix))
+            .into_iter()
+            .flatten()
+            .flatten()
+        {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            if ![DIAGNOSIS_FILE, OUTPUTS_FILE].contains(&name.as_str())
+                && let Ok(text) = fs::read_to_string(entry.path())
+            {
+                files.insert(format!("{prefix}{name}"), text);
+            }
+        }
+    }
+    files
+}
+
+fn write_files(dir: &Path, files: &BTreeMap<String, String>) -> CliResult {
+    // The enrolment shows that the directory is complete, so it comes last.
+    let mut files: Vec<_> = files.iter().collect();
+    files.sort_by_key(|(name, _)| name.ends_with(skep_base::provision::SITE_FILE));
+    for (name, text) in files {
+        // A site has the key that seals these files, so their names are not trusted.
+        let mut parts = Path::new(name).components();
+        if !parts.all(|part| matches!(part, Component::Normal(_))) {
+            return Err(format!(
+                "the server's files for {} name the path {name:?}",
+                dir.display()
+            )
+            .into());
+        }
+        let path = dir.join(name);
+        let parent = path.with_file_name("");
+        crate::sys::create_private_dir(&parent).map_err(failed("mkdir", &parent))?;
+        write_private(&path, text.as_bytes(), Durability::Synced)?;
+    }
+    Ok(())
+}
+
+impl Directory {
+    /// Uploads the files of the sites that the server does not have yet.
+    pub(super) fn upload_cards(&self, shared: &Shared) -> CliResult {
+        let revision = self.roster.revision();
+        let mut new = Vec::new();
+        for (name, member) in &self.roster.sites {
+            if shared.published > 0 && member.added_in <= revision {
+                continue;
+            }
+            let path = cards_path(name, &member.key);
+            if self.site_file(name).exists() {
+                new.push((
+                    path,
+                    seal_cards(name, &member.key, &read_files(&self.site_dir(name)))?,
+                ));
+            } else if let Some(former) = &shared.former {
+                new.extend(former.read(&path)?.map(|file| (path, file)));
+            }
+        }
+        let put = |server: &Server, (path, file): &(String, Vec<u8>)| server.write(path, file);
+        Ok(server::for_each(
+            &shared.key.upload,
+            "Uploading the sites' keys",
+            &new,
+            put,
+        )?)
+    }
+}
+
+pub(super) fn pull(inv: &Invocation) -> CliResult {
+    let directory = Directory::open(inv)?;
+    let dir = directory.name();
+    let shared = directory.shared.as_ref();
+    let shared = shared.ok_or_else(|| {
+        format!("{dir} has no {KEY_FILE}, so the server has nothing that it lacks")
+    })?;
+    let mut names: Vec<_> = inv.operands[1..].iter().map(String::as_str).collect();
+    if names.is_empty() {
+        names.extend(directory.roster.sites.keys().map(String::as_str));
+        for digest in directory.roster.blobs() {
+            directory.fetch_blob(digest)?;
+        }
+    }
+    // This moves away the files of an earlier site of the same name.
+    directory.write_public()?;
+    let mut missing = Vec::new();
+    for name in &names {
+        let key = &directory.member(name)?.key;
+        if !directory.site_file(name).exists() {
+            missing.push((*name, key, directory.site_dir(name)));
+        }
+    }
+    server::for_each(
+        &shared.key.upload,
+        "Downloading the sites' keys",
+        &missing,
+        |server, (name, key, dir)| {
+            let file = server.read(&cards_path(name, key))?;
+            let file = file.ok_or_else(|| {
+            format!("the server lacks the files of site {name}: copy sites/{name} from whoever has added it")
+        })?;
+            write_files(dir, &open_cards(name, key, &file)?).map_err(|exit| exit.message)
+        },
+    )?;
+    directory.save_roster()?;
+    directory.write_card_dir()?;
+    directory.write_public()?;
+    match names[..] {
+        [] => exit::print_line(&format!("{dir} is up to date, and has no site yet.")),
+        _ => exit::print_line(&format!(
+            "{} has the files for the cards of {}.",
+            directory.site_dir("").display(),
+            some_sites(&names)
+        )),
+    }
+}

@@ -1,0 +1,166 @@
+//! Searches a bundle for the keys and secrets of the sites, before the server and every site get it.
+//!
+//! Invariant: every release passes this, however its images were built.
+
+use super::directory::{Directory, RECOVERY_FILE, failed};
+use crate::output::exit::CliResult;
+use aho_corasick::AhoCorasick;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use skep_images::bundle::Bundle;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::path::Path;
+
+/// A shorter secret may be a word that some program has, so only a file with just that counts.
+const ANYWHERE_BYTES_MIN: usize = 16;
+const WHOLE_FILE_BYTES_MIN: usize = 6;
+/// Of a longer text, this much of its middle is searched for. Keys and certificates begin alike.
+const PATTERN_BYTES_MAX: usize = 48;
+/// In a tar archive, a file begins at a multiple of this, after zeros and before more of them.
+const TAR_BLOCK_BYTES: u64 = 512;
+const ZEROS: [u8; 8] = [0; 8];
+/// The most findings that are reported.
+const FINDINGS_MAX: usize = 5;
+
+/// What must not be published, by the bytes that show it.
+#[derive(Default)]
+struct Patterns {
+    descriptions: BTreeMap<Vec<u8>, String>,
+}
+
+impl Patterns {
+    fn add(&mut self, content: &[u8], description: impl Fn() -> String) {
+        // A stack file indents each line of a config, and an editor may change the line ends.
+        let lines = content.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
+        let lines: Vec<_> = lines
+            .filter(|line| line.len() >= ANYWHERE_BYTES_MIN)
+            .collect();
+        let is_text = std::str::from_utf8(content).is_ok();
+        let whole_file = || [&ZEROS, content, &[0]].concat();
+        let pattern = match lines[..] {
+            [line] if content.trim_ascii() == line => middle(line).to_vec(),
+            _ if content.starts_with(b"-----BEGIN") && lines.len() > 2 => {
+                middle(lines[lines.len() / 2]).to_vec()
+            }
+            _ if !is_text && content.len() >= ANYWHERE_BYTES_MIN => content.to_vec(),
+            // A file of settings shares most lines with its example, so only all of it counts.
+            _ if content.trim_ascii().len() >= ANYWHERE_BYTES_MIN => content.trim_ascii().to_vec(),
+            _ if content.len() >= WHOLE_FILE_BYTES_MIN => whole_file(),
+            _ => return,
+        };
+        self.descriptions.entry(pattern).or_insert_with(description);
+    }
+
+    /// A minisign key has a comment, and then fields that all keys share.
+    fn add_signing_key(&mut self, text: &str, description: &str) {
+        let key = text.lines().last().unwrap_or_default();
+        self.add(key.as_bytes(), || description.to_owned());
+    }
+
+    fn of(directory: &Directory, public: &[String]) -> Self {
+        let roster = &directory.roster;
+        let mut patterns = Self::default();
+        patterns.add_signing_key(&roster.signing_key, "the key that signs the orders");
+        let recovery = fs::read_to_string(directory.path.join(RECOVERY_FILE));
+        patterns.add_signing_key(&recovery.unwrap_or_default(), "the recovery key");
+        if let Some(shared) = &directory.shared {
+            patterns.add(shared.key.key.as_bytes(), || "sites.key".to_owned());
+            patterns.add(shared.key.upload.as_bytes(), || {
+                "the URL of --upload".to_owned()
+            });
+        }
+        for (name, member) in &roster.sites {
+            patterns.add(member.key.as_bytes(), || format!("the key of site {name}"));
+            for file in ["admin.access", "founder/founder.pem", "member/join-token"] {
+                let content = fs::read(directory.site_dir(name).join(file)).unwrap_or_default();
+                patterns.add(private_part(&content), || format!("sites/{name}/{file}"));
+            }
+        }
+        for [content, key, site] in roster.all_secrets() {
+            if !public.iter().any(|name| name == key) {
+                patterns.add(
+                    &STANDARD.decode(content).unwrap_or_default(),
+                    || match site {
+                        "" => format!("the secret {key}"),
+                        _ => format!("the secret {key} of site {site}"),
+                    },
+                );
+            }
+        }
+        patterns.add(&roster.spreadsheet_start, || {
+            "the spreadsheet of the sites".to_owned()
+        });
+        patterns
+    }
+}
+
+fn middle(line: &[u8]) -> &[u8] {
+    let start = line.len().saturating_sub(PATTERN_BYTES_MAX) / 2;
+    &line[start..line.len().min(start + PATTERN_BYTES_MAX)]
+}
+
+/// Returns the first line of the private key in a file, or else the end of the file.
+fn private_part(content: &[u8]) -> &[u8] {
+    const MARKER: &[u8] = b"PRIVATE KEY-----";
+    /// This much of the first line of base64 is the key itself, both with Ed25519 and with P-256.
+    const KEY_DIGITS: std::ops::Range<usize> = 48..64;
+    let Some(start) = memchr::memmem::find(content, MARKER) else {
+        let content = content.trim_ascii();
+        return &content[content.len().saturating_sub(ANYWHERE_BYTES_MIN)..];
+    };
+    let rest = &content[start + MARKER.len()..];
+    // JSON writes a line break as two characters.
+    let rest = rest.strip_prefix(b"\\n").unwrap_or(rest.trim_ascii_start());
+    rest.get(KEY_DIGITS).unwrap_or_default()
+}
+
+/// Refuses a bundle that holds a key or a secret, apart from the secrets with the `public` keys.
+pub(super) fn refuse(
+    directory: &Directory,
+    bundle: &Bundle,
+    path: &Path,
+    public: &[String],
+) -> CliResult {
+    let patterns = Patterns::of(directory, public).descriptions;
+    let searcher = AhoCorasick::new(patterns.keys()).map_err(|error| error.to_string())?;
+    let patterns: Vec<_> = patterns.iter().collect();
+    let mut findings = BTreeSet::new();
+    let mut search = |place: &str, content: &mut dyn Read| -> io::Result<()> {
+        // umoci ends an archive with its last file, and writes no zeros after it.
+        for found in searcher.stream_find_iter(content.chain(&ZEROS[..])) {
+            let found = found?;
+            let (pattern, description) = patterns[found.pattern()];
+            let start = (found.start() + ZEROS.len()) as u64;
+            let is_part_of_file =
+                pattern.starts_with(&ZEROS) && !start.is_multiple_of(TAR_BLOCK_BYTES);
+            if !is_part_of_file && findings.len() < FINDINGS_MAX {
+                findings.insert(format!("  {place} has {description}\n"));
+            }
+        }
+        Ok(())
+    };
+    let images = bundle.images()?;
+    bundle.read_layers(&mut |layer, content| {
+        let image = images
+            .iter()
+            .find(|image| image.layers.iter().any(|(own, _)| *own == layer));
+        let name = image
+            .and_then(|image| image.name.as_deref())
+            .unwrap_or("without a name");
+        search(&format!("the image {name}"), content)
+    })?;
+    // The stack and the images' configurations are not compressed.
+    let searched = File::open(path).and_then(|mut file| search("the bundle", &mut file));
+    searched.map_err(failed("read", path))?;
+    if findings.is_empty() {
+        return Ok(());
+    }
+    Err(format!(
+        "the server and every site could read this, so nothing was changed:\n{}Move such files out of the \
+         project, or list them in .dockerignore, and build again. --public KEY allows a secret that is none.",
+        findings.into_iter().collect::<String>()
+    )
+    .into())
+}

@@ -1,0 +1,138 @@
+//! Prints what a release changes, before any site gets it.
+
+use super::directory::Directory;
+use super::project::reported_platforms;
+use super::releases::NewRelease;
+use crate::output::exit::{self, CliResult, Exit};
+use crate::output::prompt;
+use crate::output::units::human_size;
+use crate::term;
+use skep_bundle::stack_file::StackFile;
+use skep_control::compose::{IMAGE_LABEL, unseal_values};
+use skep_control::sites::{Release, some_of};
+use skep_images::bundle::Bundle;
+use skep_images::{Digest, Reference};
+use std::collections::BTreeMap;
+
+/// What is compared of a service.
+#[derive(PartialEq)]
+struct Service {
+    settings: String,
+    /// The IDs of its image, for each platform.
+    image: Vec<Digest>,
+}
+
+fn services_of(release: &Release, bundle: &Bundle) -> CliResult<BTreeMap<String, Service>> {
+    let specs = StackFile::parse_open(bundle.stack()?)?.specs(&release.stack)?;
+    let images = bundle.images()?;
+    let reference = |name: &String| name.parse::<Reference>().ok().map(Reference::tagged);
+    let mut services = BTreeMap::new();
+    for spec in specs.services {
+        let wanted = spec.labels.get(IMAGE_LABEL).and_then(reference);
+        let own = images
+            .iter()
+            .filter(|image| image.name.as_ref().and_then(reference) == wanted);
+        let json = serde_json::to_string(&spec).map_err(|error| error.to_string())?;
+        let mut settings = unseal_values(&json, &release.sealed.values);
+        for file in specs
+            .files
+            .iter()
+            .filter(|file| json.contains(&file.spec.name))
+        {
+            settings += &unseal_values(
+                &String::from_utf8_lossy(&file.spec.data),
+                &release.sealed.values,
+            );
+            let secrets = release.sealed.secrets.iter();
+            let own = secrets.filter(|(key, _)| file.spec.name.ends_with(key.as_str()));
+            settings.extend(own.map(|(_, content)| content.as_str()));
+        }
+        let service = Service {
+            settings,
+            image: own.map(|image| image.id).collect(),
+        };
+        let name = spec.name.strip_prefix(&format!("{}_", release.stack));
+        services.insert(name.unwrap_or(&spec.name).to_owned(), service);
+    }
+    Ok(services)
+}
+
+/// Prints the plan. On a terminal, it wants a confirmation before a service is removed.
+pub(super) fn show(directory: &Directory, new: &NewRelease<'_>, may_prompt: bool) -> CliResult {
+    let roster = &directory.roster;
+    let release = &new.release;
+    let mut bases = roster.common_release.iter().cloned().chain(roster.bases());
+    let earlier = bases.find_map(|digest| roster.releases.get(&digest));
+    let size = human_size(release.bundle.size as f64);
+    let mut before = BTreeMap::new();
+    match earlier.map(|earlier| (earlier, directory.stack_of(earlier))) {
+        Some((earlier, Ok(bundle))) => {
+            before = services_of(earlier, &bundle)?;
+            exit::print_line(&format!(
+                "{} ({size}), compared with {}:",
+                release.name, earlier.name
+            ))?;
+        }
+        _ => exit::print_line(&format!("{} ({size}):", release.name))?,
+    }
+    let mut lines = String::new();
+    for (name, service) in services_of(release, &new.bundle)? {
+        let change = match before.remove(&name) {
+            None => "new",
+            Some(old) if old == service => "unchanged",
+            Some(old) if old.image == service.image => "new settings or files",
+            Some(_) => "new image",
+        };
+        lines += &format!("  {name}\t{change}\n");
+    }
+    let removed: Vec<_> = before.keys().map(String::as_str).collect();
+    for name in &removed {
+        lines += &format!("  {name}\tREMOVED from every site; its volumes stay\n");
+    }
+    exit::print(&crate::output::table::align(&lines, 0, 2))?;
+    let secrets: Vec<_> = release.sealed.secrets.keys().map(String::as_str).collect();
+    if !secrets.is_empty() {
+        exit::print_line(&format!(
+            "A site without its own gets the project's secret {}.",
+            some_of(&secrets)
+        ))?;
+    }
+    let withheld = roster.withheld_names();
+    if !withheld.is_empty() {
+        exit::print_line(&format!("It also brings the new {}.", some_of(&withheld)))?;
+    }
+    warn_of_platforms(directory, &new.bundle)?;
+    if removed.is_empty()
+        || !may_prompt
+        || !term::stdin_is_terminal()
+        || !term::stdout_is_terminal()
+    {
+        return Ok(());
+    }
+    let question = format!("Remove {} from every site?", removed.join(", "));
+    prompt::confirm(false, &question).map_err(|_| Exit::failure("Nothing was changed."))
+}
+
+fn warn_of_platforms(directory: &Directory, bundle: &Bundle) -> CliResult {
+    let images = bundle.images()?;
+    for platform in reported_platforms(&directory.roster) {
+        let runs = |name: &String| {
+            let mut own = images
+                .iter()
+                .filter(|image| image.name.as_ref() == Some(name));
+            own.any(|image| {
+                image.platform.architecture.is_empty() || platform.rank(&image.platform).is_some()
+            })
+        };
+        if let Some(name) = images
+            .iter()
+            .flat_map(|image| &image.name)
+            .find(|name| !runs(name))
+        {
+            exit::warn(&format!(
+                "WARNING: the image {name} is not for {platform}, which a site reports: --platform adds that"
+            ));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,256 @@
+//! Builds and packs the current directory's project as a bundle for the sites.
+//!
+//! Invariant: the bundle has no secret of the project and no service's environment. Those travel in
+//! the sealed orders.
+
+use super::directory::{Directory, failed};
+use super::reports;
+use super::settings;
+use crate::args::command::Invocation;
+use crate::commands::bundle::create;
+use crate::commands::compose::deploy::{self, laptop::ThisComputer};
+use crate::commands::stack;
+use crate::output::exit::{self, CliResult};
+use skep_control::compose::{self, BundleSettings, IMAGE_LABEL};
+use skep_control::sites::{Roster, Settings};
+use skep_images::bundle::{BundleOptions, ImageVariant, Source};
+use skep_images::{Digest, Platform};
+use skep_project::build::BuildPolicy;
+use skep_project::images::{self, Fleet, ImagePolicy, PullPolicy};
+use skep_project::{Contents, Project, Reading};
+use skep_types::bundle::LatestLoad;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+
+pub(super) const FLAGS: &str = "\
+f file list The project's Compose files (default: compose.yaml)
+p project-name string Name of the stack (default: that of the project)
+. env-file list Read variables from this file, and not from .env
+. profile list Also include the services of this profile
+. platform list Build for these platforms (default: those that the sites report)
+. from list Take the images from docker-archive:PATH, oci-archive:PATH, oci-layout:PATH or registry, and build none
+. no-build bool Take the images that Docker has built before";
+
+/// What a Raspberry Pi runs, for sites that have not reported yet.
+const DEFAULT_PLATFORM: &str = "linux/arm64";
+/// In the sites' directory, which no build and no mount gets.
+const WORK_DIR: &str = "packing";
+
+/// The bundle of a project. Its file is removed when this is dropped.
+pub(super) struct Packed {
+    pub(super) path: PathBuf,
+    pub(super) sealed: Settings,
+    /// Of the roster at the start, for a release that another overtakes while it is built.
+    pub(super) count_of_changes: u64,
+}
+
+impl Drop for Packed {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(&self.path);
+        // It stays while another command uses it.
+        let _ = fs::remove_dir(self.path.with_file_name(""));
+    }
+}
+
+/// The sites as the target of a deploy. No image is taken from them.
+struct Sites {
+    platforms: Vec<Platform>,
+}
+
+impl Fleet for Sites {
+    fn node_platforms(&self) -> &[Platform] {
+        &self.platforms
+    }
+
+    fn takes_pins(&self) -> bool {
+        false
+    }
+
+    fn running(&self, _image: &str) -> Option<Digest> {
+        None
+    }
+
+    fn latest_loads(
+        &self,
+        _images: &[&String],
+    ) -> skep_project::Result<BTreeMap<String, LatestLoad>> {
+        Ok(BTreeMap::new())
+    }
+
+    fn releases(&self) -> &[images::Release] {
+        &[]
+    }
+
+    fn release_source(&self) -> Rc<dyn Source> {
+        Rc::new(skep_images::bundle::ProjectImages::default())
+    }
+
+    fn variants_of(&self, _image: &str, _digest: Digest) -> Vec<ImageVariant> {
+        Vec::new()
+    }
+}
+
+/// Returns the platforms that the sites' boards have reported.
+pub(super) fn reported_platforms(roster: &Roster) -> Vec<Platform> {
+    let reports = roster.sites.values().flat_map(|member| &member.heard);
+    let boards = reports.flat_map(|heard| &heard.report.boards);
+    let names: BTreeSet<_> = boards.map(|board| board.platform.as_str()).collect();
+    let platforms = names
+        .into_iter()
+        .filter_map(|name| name.parse::<Platform>().ok());
+    let mut platforms: Vec<_> = platforms.map(Platform::normalised).collect();
+    platforms.sort_by_key(ToString::to_string);
+    platforms.dedup();
+    platforms
+}
+
+fn choose_platforms(inv: &Invocation, roster: &Roster) -> CliResult<Vec<Platform>> {
+    let chosen = create::chosen_platforms(inv)?;
+    if !chosen.is_empty() {
+        return Ok(chosen);
+    }
+    let reported = reported_platforms(roster);
+    if !reported.is_empty() {
+        return Ok(reported);
+    }
+    exit::warn(&format!(
+        "No site has reported its platform, so this is for {DEFAULT_PLATFORM}: --platform names others."
+    ));
+    Ok(vec![DEFAULT_PLATFORM.parse()?])
+}
+
+/// Returns the project's secrets whose files exist. The sites must have their own of the others.
+fn read_secrets(project: &Project) -> CliResult<Settings> {
+    let mut sealed = Settings::default();
+    let secrets = project.loaded.stack.secrets.iter();
+    for (key, secret) in secrets.filter(|(_, secret)| !secret.external.is_external) {
+        let file = Path::new(&secret.file);
+        match secret.environment.value() {
+            Some(value) if !value.is_empty() && !compose::is_open(value) => {
+                settings::set_secret_bytes(&mut sealed, key, value.as_bytes());
+            }
+            _ if file.is_file() => settings::set_secret(&mut sealed, key, file)?,
+            _ => {}
+        }
+    }
+    Ok(sealed)
+}
+
+/// The images of a bundle, and where they are.
+struct Images<'a> {
+    names: Vec<String>,
+    sources: Vec<Box<dyn Source + 'a>>,
+}
+
+fn find_images<'a>(
+    inv: &'a Invocation,
+    project: &Project,
+    contents: &Contents,
+    sites: &Sites,
+    output: &Path,
+) -> CliResult<Images<'a>> {
+    if inv.flags.changed("from") {
+        let names = contents.images.clone();
+        let sources = create::open_sources(
+            inv,
+            &names,
+            &[],
+            &sites.platforms,
+            &output.to_string_lossy(),
+        )?;
+        return Ok(Images { names, sources });
+    }
+    let policy = ImagePolicy {
+        build: if inv.flags.bool("no-build") {
+            BuildPolicy::AsInDocker
+        } else {
+            BuildPolicy::Always
+        },
+        default_pull: PullPolicy::Newer,
+        tags_own_names: true,
+        ..ImagePolicy::default()
+    };
+    let specs = contents.specs.services.iter();
+    let names = specs
+        .filter_map(|spec| spec.labels.get(IMAGE_LABEL).cloned())
+        .collect();
+    let chosen = images::choose(
+        &ThisComputer::without_node(inv),
+        project,
+        sites,
+        &names,
+        &policy,
+    )?;
+    Ok(Images {
+        names: chosen.sent,
+        sources: chosen.sources,
+    })
+}
+
+pub(super) fn pack(inv: &Invocation) -> CliResult<Packed> {
+    let reading = Reading {
+        is_compose: true,
+        leaves_site_variables: true,
+        ..stack::reading(inv)
+    };
+    let requested = inv.flags.get("project-name").map(str::to_owned);
+    let mut project = Project::load(inv.flags.list("file"), requested, reading)?;
+    let name = project
+        .name
+        .clone()
+        .ok_or_else(|| "the project has no name: give it one with -p".to_owned())?;
+    stack::check_name(&name)?;
+    let mut directory = Directory::open(inv)?;
+    super::releases::check_stack(&directory.roster, &name, "-p")?;
+    reports::read_or_warn(&mut directory, None);
+    let sites = Sites {
+        platforms: choose_platforms(inv, &directory.roster)?,
+    };
+    let work_dir = directory.path.join(WORK_DIR);
+    let mut packed = Packed {
+        path: work_dir.join(format!("{}.skep", std::process::id())),
+        sealed: read_secrets(&project)?,
+        count_of_changes: directory.roster.count_of_changes,
+    };
+    let signing_key = directory.roster.signing_key.clone();
+    // A build takes minutes, in which cron's commands must be able to run.
+    drop(directory);
+
+    deploy::prepare(&mut project, &name)?;
+    let files =
+        skep_project::files::carry(&mut project, &create::archives(inv).collect::<Vec<_>>())?;
+    let mut bundle_settings = BundleSettings::default();
+    bundle_settings.stack = Some(name);
+    let contents = Contents::read(&project, &bundle_settings, false)?;
+    let env_values = project.env_values();
+    let private: Vec<_> = env_values.iter().map(|(_, value)| value.as_str()).collect();
+    let stack = compose::seal_values(&contents.stack_file, &private)?;
+    project.name_public_values(&stack.text, "they are in keys that cannot be sealed");
+    packed.sealed.values = stack.values;
+    // A release is known by its bundle's digest, which must therefore change with what is sealed.
+    // The key keeps a reader from testing guesses.
+    let sealed = serde_json::to_string(&packed.sealed).map_err(|error| error.to_string())?;
+    let fingerprint = skep_channel::digest_of((signing_key + &sealed).as_bytes())?;
+    let stack_file = format!("# Sealed values: {fingerprint}\n{}", stack.text);
+
+    crate::sys::create_private_dir(&work_dir).map_err(failed("mkdir", &work_dir))?;
+    let mut images = find_images(inv, &project, &contents, &sites, &packed.path)?;
+    images.names.extend(files.names());
+    images.sources.insert(0, Box::new(files));
+    let recipe = BundleOptions {
+        stack: stack_file.as_bytes(),
+        secrets: None,
+        images: &images.names,
+        platforms: &sites.platforms,
+        sources: &images.sources,
+        base: None,
+        spool: &packed.path.with_extension("spool"),
+        is_uncompressed: false,
+        key: None,
+        comment: "",
+    };
+    create::write_bundle(&packed.path, &recipe)?;
+    Ok(packed)
+}

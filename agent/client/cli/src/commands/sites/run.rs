@@ -1,0 +1,145 @@
+//! `sites run`: has a site's leader run one command of the client.
+
+use super::reports;
+use super::sharing::{OnConflict, change};
+use crate::args::command::{Command, Invocation};
+use crate::args::flags::{self, FlagOrder, ParsedArgs};
+use crate::args::global;
+use crate::output::exit::{self, CliResult, Exit};
+use skep_control::sites::command_line;
+
+/// The longest command line, in bytes. Those of all waiting commands fit an order.
+const ARGS_BYTES_MAX: usize = 8 << 10;
+/// These never end, need a terminal or this computer's files, or would cut the site off for good.
+const LOCAL_COMMANDS: [&str; 9] = [
+    "attach",
+    "card",
+    "node shell",
+    "proxy",
+    "swarm leave",
+    "system dial-stdio",
+    "ui",
+    "up",
+    "use",
+];
+
+fn parse(table: &[flags::Flag], args: &[String], order: FlagOrder) -> CliResult<ParsedArgs> {
+    let parsed = flags::parse(table, args, order, crate::opts::check);
+    Ok(parsed.map_err(|error| format!("the command for the site: {}", error.message))?)
+}
+
+/// A mistake that only the site would find costs a poll interval, so this finds what it can.
+fn check_args(inv: &Invocation, args: &[String]) -> CliResult<Vec<String>> {
+    let mut args = args
+        .strip_prefix(&["skep".to_owned()])
+        .unwrap_or(args)
+        .to_vec();
+    if args.iter().map(String::len).sum::<usize>() > ARGS_BYTES_MAX {
+        return Err(format!(
+            "the command has more than {ARGS_BYTES_MAX} bytes: put a script into the release"
+        )
+        .into());
+    }
+    let top = parse(&global::top_table(), &args, FlagOrder::FlagsFirst)?;
+    let mut words = top.operands;
+    let Some(first) = words.first().cloned() else {
+        return Err(Exit::failure("name a command after --, as in: -- node ls"));
+    };
+    if let Some(own) = inv.commands.flags_of_group(&first) {
+        let parsed = parse(
+            &global::command_table(&[own]),
+            &words[1..],
+            FlagOrder::FlagsFirst,
+        )?;
+        words = [vec![first], parsed.operands].concat();
+    }
+    let (command, used) = inv.commands.find(&words).ok_or_else(|| {
+        format!(
+            "skep has no command {:?}: a site runs only those, and no shell. \"exec\" runs a program in a container",
+            words[..words.len().min(2)].join(" ")
+        )
+    })?;
+    let name = words[..used].join(" ");
+    if is_local(command) {
+        return Err(
+            format!("\"skep {name}\" does not work through an order: run it at the site").into(),
+        );
+    }
+    let order = if command.flags_end_at_operand {
+        FlagOrder::FlagsFirst
+    } else {
+        FlagOrder::Mixed
+    };
+    let own = parse(&global::command_table(command.flags), &words[used..], order)?;
+    if let Some(mistake) = command.arity.check(own.operands.len()) {
+        return Err(format!("\"skep {name}\" {mistake}").into());
+    }
+    if top.flags.changed("host") || own.flags.changed("late-host") {
+        return Err(Exit::failure(
+            "the command runs at the site's leader, and takes no -H: --node names a board",
+        ));
+    }
+    // Without an answer to its question, it would do nothing and exit with 0.
+    let mut rows = command.flags.iter().flat_map(|block| block.lines());
+    let confirms = rows.any(|row| row.contains(" force bool Do not "));
+    if confirms && !own.flags.changed("force") {
+        args.push("--force".to_owned());
+    }
+    Ok(args)
+}
+
+fn is_local(command: &Command) -> bool {
+    let mut names = command.names.iter();
+    names.any(|name| name.starts_with("sites ") || LOCAL_COMMANDS.contains(name))
+}
+
+pub(super) fn run(inv: &Invocation) -> CliResult {
+    let name = inv.operands[1].as_str();
+    if inv.flags.bool("withdraw") {
+        return withdraw(inv, name);
+    }
+    let args = check_args(inv, &inv.operands[2..])?;
+    change(inv, OnConflict::Merge, |directory| {
+        directory.member(name)?;
+        reports::read_or_warn(directory, Some(&[name]));
+        directory
+            .roster
+            .request_command(name, args.clone(), directory.now)?;
+        let is_silent = directory
+            .roster
+            .is_silent(directory.member(name)?, directory.now);
+        directory.publish()?;
+        if is_silent {
+            exit::warn(&format!(
+                "WARNING: site {name} is silent, and runs the command whenever it returns: --withdraw prevents that"
+            ));
+        }
+        exit::print_line(&format!(
+            "After the site's next poll, \"skep sites ls {} {name}\" shows the output.",
+            directory.name()
+        ))
+    })
+}
+
+fn withdraw(inv: &Invocation, name: &str) -> CliResult {
+    if inv.operands.len() > 2 {
+        return Err(Exit::failure(
+            "--withdraw takes no command: it withdraws all that wait",
+        ));
+    }
+    change(inv, OnConflict::Merge, |directory| {
+        reports::read_or_warn(directory, Some(&[name]));
+        let withdrawn = directory.member_mut(name)?.withdraw_commands();
+        if withdrawn.is_empty() {
+            return Err(format!("no command waits for site {name}").into());
+        }
+        directory.publish()?;
+        for command in withdrawn {
+            exit::print_line(&format!("Withdrawn: skep {}", command_line(&command.args)))?;
+        }
+        exit::print_line(&format!(
+            "The site may have begun since its last report. After its next, \"skep sites ls {} {name}\" shows that.",
+            directory.name()
+        ))
+    })
+}

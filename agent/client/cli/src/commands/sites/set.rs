@@ -1,0 +1,241 @@
+//! `sites set`: changes values and secrets, at once or in waves, and the sites' other settings.
+
+use super::directory::Directory;
+use super::members::{named_sites, parse_url, set_channel_flags};
+use super::rollouts::{self, print_rollout};
+use super::sharing::{OnConflict, change};
+use super::{check, reports, settings, some_sites};
+use crate::args::command::Invocation;
+use crate::output::exit::{self, CliResult, Exit};
+use skep_control::model::site::JobState;
+use skep_control::sites::{Kind, Named, RolloutPlan, Settings};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The flags that apply to the channel as a whole.
+const CHANNEL_FLAGS: [&str; 3] = ["url", "upload", "webhook"];
+
+/// The settings to give. The defaults have the empty name.
+type Changes = Vec<(String, Settings)>;
+
+fn read_changes(inv: &Invocation) -> CliResult<Changes> {
+    let mut given = settings::from_flags(inv)?;
+    let operands = inv.operands[1..].iter().cloned();
+    let (pairs, names): (Vec<_>, Vec<_>) = operands.partition(|text| text.contains('='));
+    for pair in &pairs {
+        let (name, value) = settings::split(pair)?;
+        settings::set_value(&mut given, name, value)?;
+    }
+    let is_for_all = inv.flags.bool("all");
+    let channel_flag = CHANNEL_FLAGS
+        .into_iter()
+        .find(|flag| inv.flags.changed(flag));
+    if let Some(flag) = channel_flag.filter(|_| !is_for_all) {
+        return Err(format!("--{flag} is the same for all sites: give --all with it").into());
+    }
+    if is_for_all
+        && (!names.is_empty() || inv.flags.changed("from") || inv.flags.bool("accept-new-card"))
+    {
+        return Err(Exit::failure(
+            "--all changes the defaults: name no site with it",
+        ));
+    }
+    let changes = if is_for_all {
+        vec![(String::new(), given)]
+    } else {
+        named_sites(inv, &names, &given)?
+    };
+    let has_setting = changes
+        .iter()
+        .any(|(_, given)| *given != Settings::default());
+    let has_flag = ["unset", "accept-new-card"]
+        .into_iter()
+        .any(|flag| inv.flags.changed(flag));
+    if has_setting || has_flag || channel_flag.is_some() {
+        Ok(changes)
+    } else {
+        Err(Exit::failure(
+            "nothing is to be changed: give NAME=VALUE, or a flag",
+        ))
+    }
+}
+
+pub(super) fn run(inv: &Invocation) -> CliResult {
+    let changes = read_changes(inv)?;
+    change(inv, OnConflict::Merge, |directory| {
+        if let Some(url) = inv.flags.get("url") {
+            directory.roster.set_url(parse_url("--url", url)?);
+        }
+        set_channel_flags(inv, directory)?;
+        if inv.flags.bool("accept-new-card") {
+            accept_new_cards(directory, &changes)?;
+        }
+        let earlier = directory.roster.earlier_settings();
+        let named = apply(inv, directory, &changes)?;
+        let names: Vec<_> = if inv.flags.bool("all") {
+            directory.roster.sites.keys().cloned().collect()
+        } else {
+            changes.iter().map(|(name, _)| name.clone()).collect()
+        };
+        let has_values = !named.defaults.is_empty() || !named.own.is_empty();
+        if has_values {
+            check::sites(
+                directory,
+                &names.iter().map(String::as_str).collect::<Vec<_>>(),
+            )?;
+        }
+        check::warn_of_unused(&directory.roster, changes.iter().map(|(_, given)| given));
+        let plan = plan_of_values(inv, directory, has_values, names.len())?;
+        if plan.is_some() {
+            reports::read_or_warn(directory, None);
+        }
+        let jobs = jobs_of(directory);
+        let rollout_before = directory.roster.rollout.clone();
+        directory
+            .roster
+            .change_values(&earlier, &named, plan, directory.now)?;
+        number_new_values(directory, &jobs, inv.flags.bool("now"))?;
+        directory.publish()?;
+        if directory.roster.rollout == rollout_before {
+            Ok(())
+        } else {
+            print_rollout(directory)
+        }
+    })
+}
+
+/// Returns `None` if the change applies at once.
+fn plan_of_values(
+    inv: &Invocation,
+    directory: &mut Directory,
+    has_values: bool,
+    sites: usize,
+) -> CliResult<Option<RolloutPlan>> {
+    if !has_values && inv.flags.changed("waves") {
+        return Err(Exit::failure(
+            "--waves is for values and secrets: other settings apply at once",
+        ));
+    }
+    if !has_values || sites < 2 && !inv.flags.changed("waves") {
+        return Ok(None);
+    }
+    let plan = rollouts::plan(inv, directory, Kind::Release)?;
+    let has_waves = rollouts::has_waves(&plan);
+    if !has_waves && !inv.flags.changed("waves") && directory.roster.pace.is_some() {
+        exit::warn("WARNING: all sites get this at once: --waves tries it at a few first");
+    }
+    Ok(has_waves.then_some(plan))
+}
+
+fn accept_new_cards(directory: &mut Directory, changes: &Changes) -> CliResult {
+    let names: BTreeSet<_> = changes.iter().map(|(name, _)| name.as_str()).collect();
+    reports::read_or_warn(directory, Some(&names.iter().copied().collect::<Vec<_>>()));
+    for name in names {
+        if !directory.member_mut(name)?.cards.accept_loss() {
+            return Err(format!("site {name} has no new card that lacks data").into());
+        }
+    }
+    Ok(())
+}
+
+/// Edits the settings, and returns the values and secrets among them.
+fn apply(inv: &Invocation, directory: &mut Directory, changes: &Changes) -> CliResult<Named> {
+    let mut named = Named::default();
+    for (site, given) in changes {
+        let own = if site.is_empty() {
+            &mut directory.roster.defaults
+        } else {
+            &mut directory.member_mut(site)?.settings
+        };
+        let unset = inv.flags.list("unset");
+        let removed = own.names().filter(|name| unset.contains(name));
+        let names: BTreeSet<_> = removed.chain(given.names()).cloned().collect();
+        for name in unset {
+            remove_setting(own, name, site)?;
+        }
+        own.merge(given);
+        if site.is_empty() {
+            named.defaults = names;
+        } else if !names.is_empty() {
+            named.own.insert(site.clone(), names);
+        }
+    }
+    super::members::note_spreadsheet(inv, directory, changes);
+    Ok(named)
+}
+
+/// `site` is empty for the defaults.
+fn remove_setting(settings: &mut Settings, name: &str, site: &str) -> CliResult {
+    let tables = [
+        &mut settings.values,
+        &mut settings.secrets,
+        &mut settings.labels,
+    ];
+    let owner = match site {
+        "" => "the defaults have".to_owned(),
+        _ => format!("site {site} has"),
+    };
+    match tables
+        .into_iter()
+        .filter_map(|table| table.remove(name))
+        .count()
+    {
+        0 => Err(format!("--unset: {owner} no value, secret or label {name:?}").into()),
+        _ => Ok(()),
+    }
+}
+
+/// A site's release before a command changes its values.
+pub(super) struct EarlierJob {
+    id: u64,
+    has_failed_release: bool,
+}
+
+pub(super) fn jobs_of(directory: &Directory) -> BTreeMap<String, EarlierJob> {
+    let mut jobs = BTreeMap::new();
+    for (name, member) in &directory.roster.sites {
+        if let Some(job) = &member.release {
+            let state = member.status(Kind::Release).map(|status| status.state);
+            let earlier = EarlierJob {
+                id: job.id,
+                has_failed_release: state == Some(JobState::Failed)
+                    && member.running() != Some(&job.target),
+            };
+            jobs.insert(name.clone(), earlier);
+        }
+    }
+    jobs
+}
+
+/// Gives the sites with new values their jobs, and warns where those will not simply apply.
+pub(super) fn number_new_values(
+    directory: &mut Directory,
+    before: &BTreeMap<String, EarlierJob>,
+    is_urgent: bool,
+) -> CliResult {
+    directory.settle()?;
+    let mut held = Vec::new();
+    let mut failed = Vec::new();
+    for (name, earlier) in before {
+        let member = directory.roster.sites.get_mut(name);
+        let job = member.and_then(|member| member.release.as_mut());
+        if let Some(job) = job.filter(|job| job.id != earlier.id) {
+            job.ignores_window |= is_urgent;
+            held.extend(job.is_held.then_some(name.as_str()));
+            failed.extend(earlier.has_failed_release.then_some(name.as_str()));
+        }
+    }
+    if !held.is_empty() {
+        exit::warn(&format!(
+            "WARNING: {}: this waits until the site has reported the halt to \"skep sites step\"",
+            some_sites(&held)
+        ));
+    }
+    if !failed.is_empty() {
+        exit::warn(&format!(
+            "WARNING: {}: the release that has failed is tried again with this. \"skep sites pin\" \
+             applies it to the one that runs",
+            some_sites(&failed)
+        ));
+    }
+    Ok(())
+}

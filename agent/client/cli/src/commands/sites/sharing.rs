@@ -1,0 +1,301 @@
+//! Keeps a *shared* directory in step with the roster on its server. Such a directory has `sites.key`.
+//!
+//! Invariant: a change counts once the server has its revision. Until then, no file of the directory
+//! and no order has it, so a command that is overtaken can simply start again.
+
+use super::directory::{Directory, failed, write_private};
+use super::server::Server;
+use crate::args::command::Invocation;
+use crate::output::exit::{self, CliResult, Exit};
+use skep_base::disk::Durability;
+use skep_channel::{Revisions, SharedKey};
+use skep_control::sites::Roster;
+use std::fs;
+use std::hash::{BuildHasher as _, RandomState};
+use std::path::Path;
+use std::time::Duration;
+
+pub(super) const KEY_FILE: &str = "sites.key";
+/// The format of a shared roster. 0.3.0 refuses it, and so cannot change it behind the server's back.
+pub(super) const SHARED_FORMAT: u32 = 2;
+/// How often a command starts again after another has overtaken it.
+const TRIES_MAX: usize = 20;
+/// The longest pause before it does so, in ms. A random one keeps the two from meeting again.
+const PAUSE_MS_MAX: u64 = 500;
+/// The most moves of the channel that one command follows.
+const MOVES_MAX: usize = 8;
+
+pub(super) struct Shared {
+    pub(super) key: SharedKey,
+    pub(super) server: Server,
+    /// The server from which this command moves the channel.
+    pub(super) former: Option<Server>,
+    /// The revision up to which the server has all orders, or 0.
+    pub(super) published: u64,
+    /// The essentials of the server's revision, if this directory has that.
+    stored: Option<Roster>,
+    outcome: Outcome,
+}
+
+/// What has become of this command's revision.
+#[derive(Clone, Copy, PartialEq)]
+enum Outcome {
+    NotTried,
+    Overtaken,
+    /// The server has it, or may have it.
+    Sent,
+}
+
+/// What a command does if another has changed the roster while it ran.
+#[derive(Clone, Copy)]
+pub(super) enum OnConflict {
+    /// It applies its change to the newer roster.
+    Merge,
+    /// The same, unless that has more releases, rollbacks or values than the roster that the command
+    /// began with. It would then replace or undo what its user has not seen.
+    Refuse { count_of_changes: Option<u64> },
+}
+
+pub(super) const REFUSE: OnConflict = OnConflict::Refuse {
+    count_of_changes: None,
+};
+
+/// Runs a command's `work` on the directory that the first operand names, and again if a colleague's
+/// command overtakes it.
+pub(super) fn change<T>(
+    inv: &Invocation,
+    mut on_conflict: OnConflict,
+    mut work: impl FnMut(&mut Directory) -> CliResult<T>,
+) -> CliResult<T> {
+    let mut overtaken_at = None;
+    for attempt in 0..TRIES_MAX {
+        let mut directory = Directory::open(inv)?;
+        let revision = directory.roster.revision();
+        let count = directory.roster.count_of_changes;
+        if overtaken_at == Some(revision) {
+            break;
+        }
+        if let OnConflict::Refuse { count_of_changes } = &mut on_conflict
+            && *count_of_changes.get_or_insert(count) != count
+        {
+            return Err(Exit::failure(format!(
+                "another command has changed the sites meanwhile, so this one has changed nothing: \
+                 see \"skep sites ls {}\", and run it again if it still applies",
+                directory.name()
+            )));
+        }
+        match work(&mut directory) {
+            Err(_) if directory.is_overtaken(revision) => overtaken_at = Some(revision),
+            result => return result,
+        }
+        exit::warn("Another command has changed the roster meanwhile, so this one starts again.");
+        let pause_ms = RandomState::new().hash_one(attempt) % PAUSE_MS_MAX;
+        std::thread::sleep(Duration::from_millis(pause_ms));
+    }
+    Err(Exit::failure(
+        "the server has a newer roster than it gives, so nothing was changed: try again, and run \
+         \"skep sites check\" to find a cache",
+    ))
+}
+
+/// Returns the key in a directory, if it has one.
+pub(super) fn read_key(dir: &Path) -> CliResult<Option<SharedKey>> {
+    let path = dir.join(KEY_FILE);
+    if !path.exists() {
+        return Ok(None);
+    }
+    let bytes = fs::read(&path).map_err(failed("read", &path))?;
+    match serde_json::from_str::<SharedKey>(&skep_units::text::decode(&bytes)) {
+        Ok(key) if key.skep_sites_key == 1 => Ok(Some(key)),
+        _ => Err(format!(
+            "{} is damaged, or of a newer skep: copy it again from a colleague",
+            path.display()
+        )
+        .into()),
+    }
+}
+
+impl Shared {
+    pub(super) fn new(key: SharedKey) -> CliResult<Self> {
+        Ok(Self {
+            server: Server::new(&key.upload)?,
+            key,
+            former: None,
+            published: 0,
+            stored: None,
+            outcome: Outcome::NotTried,
+        })
+    }
+
+    pub(super) fn revisions(&self) -> Revisions<'_> {
+        Revisions {
+            files: &self.server,
+            key: &self.key,
+        }
+    }
+
+    pub(super) fn is_at(&self, url: &str) -> bool {
+        Server::new(url).is_ok_and(|other| other.files.location() == self.server.files.location())
+    }
+
+    pub(super) fn connect(&mut self, url: &str) -> CliResult<Server> {
+        url.clone_into(&mut self.key.upload);
+        Ok(std::mem::replace(&mut self.server, Server::new(url)?))
+    }
+
+    /// Brings `roster` up to the server's newest revision. `dir` is its directory.
+    pub(super) fn refresh(&mut self, roster: &mut Roster, dir: &str) -> CliResult {
+        for _ in 0..MOVES_MAX {
+            self.read_newest(roster, dir)?;
+            let sharing = roster.sharing.get_or_insert_default();
+            if sharing.upload.is_empty() || self.is_at(&sharing.upload) {
+                break;
+            }
+            self.connect(&sharing.upload)?;
+            exit::warn(&format!(
+                "The channel has moved to {}.",
+                self.server.files.location()
+            ));
+        }
+        Ok(())
+    }
+
+    fn read_newest(&mut self, roster: &mut Roster, dir: &str) -> CliResult {
+        let newest = self.revisions().newest(roster.revision());
+        let newest = newest.map_err(|reason| format!("failed to read the roster: {reason}"))?;
+        let location = self.server.files.location();
+        let is_new_copy = roster.recovery_key.is_empty();
+        self.published = newest.published;
+        self.stored = None;
+        let Some(theirs) = newest.roster else {
+            if is_new_copy {
+                return Err(format!(
+                    "{location} has no roster: run \"skep sites step\" in a directory that has one"
+                )
+                .into());
+            }
+            return Ok(());
+        };
+        if !is_new_copy && theirs.recovery_key != roster.recovery_key {
+            return Err(format!(
+                "{location} has the roster of other sites than {dir}: put their {KEY_FILE} into an empty directory"
+            )
+            .into());
+        }
+        if theirs.revision() >= roster.revision() {
+            self.stored = Some(theirs.essentials());
+        }
+        roster.catch_up(theirs).map_err(|reason| {
+            Exit::failure(format!(
+                "{reason}: move {dir}/roster.json away to go on with the server's, and make that change again"
+            ))
+        })
+    }
+}
+
+impl Directory {
+    /// Has skep upload to `url` from now on. The next [`Self::publish`] puts everything there.
+    pub(super) fn set_upload(&mut self, url: &str) -> CliResult {
+        let name = self.name();
+        let mut shared = match self.shared.take() {
+            Some(shared) => shared,
+            None => {
+                let mut shared = Shared::new(SharedKey {
+                    skep_sites_key: 1,
+                    upload: url.to_owned(),
+                    key: skep_channel::new_site_key()?,
+                    former_key: None,
+                })?;
+                shared.refresh(&mut self.roster, &name)?;
+                shared
+            }
+        };
+        let has_moved_sites = !self.roster.former_url.is_empty();
+        let sharing = self.roster.sharing.get_or_insert_default();
+        url.clone_into(&mut sharing.upload);
+        if !shared.is_at(url) {
+            if has_moved_sites && sharing.former_upload.is_empty() {
+                sharing.former_upload.clone_from(&shared.key.upload);
+            }
+            let former = shared.connect(url)?;
+            shared.former = self.server_failure.take().is_none().then_some(former);
+            let revision = self.roster.revision();
+            shared.read_newest(&mut self.roster, &name)?;
+            if self.roster.revision() != revision {
+                return Err(format!(
+                    "{} has a newer roster: get its {KEY_FILE}",
+                    shared.server.files.location()
+                )
+                .into());
+            }
+            shared.published = 0;
+            shared.stored = None;
+        }
+        self.shared = Some(shared);
+        Ok(())
+    }
+
+    fn is_overtaken(&self, revision: u64) -> bool {
+        self.shared
+            .as_ref()
+            .is_some_and(|shared| match shared.outcome {
+                Outcome::Overtaken => true,
+                // A site may have reported a colleague's order, which made this copy look outdated.
+                Outcome::NotTried => shared.revisions().has_successor(revision) == Ok(true),
+                Outcome::Sent => false,
+            })
+    }
+
+    pub(super) fn save_key(&self) -> CliResult {
+        let Some(shared) = &self.shared else {
+            return Ok(());
+        };
+        let text = serde_json::to_string(&shared.key).map_err(|error| error.to_string())? + "\n";
+        write_private(
+            &self.path.join(KEY_FILE),
+            text.as_bytes(),
+            Durability::Synced,
+        )
+    }
+
+    /// Stores the roster on the server as its next revision, unless the server has all that matters.
+    pub(super) fn commit(&mut self) -> CliResult {
+        // A revision that no file has the key of would be lost.
+        self.save_key()?;
+        let Some(shared) = &mut self.shared else {
+            return Ok(());
+        };
+        self.roster.skep_sites = SHARED_FORMAT;
+        let sharing = self.roster.sharing.get_or_insert_default();
+        if sharing.upload.is_empty() {
+            sharing.upload.clone_from(&shared.key.upload);
+        }
+        if self.roster.former_url.is_empty() {
+            sharing.former_upload.clear();
+        }
+        let is_stored = shared.stored.take() == Some(self.roster.essentials());
+        shared.outcome = Outcome::Sent;
+        if is_stored && shared.key.former_key.is_none() {
+            return Ok(());
+        }
+        let uncertain = |reason: String| {
+            format!(
+                "failed to store the roster: {reason}: \"skep sites ls\" shows whether the change counts"
+            )
+        };
+        // The colleagues still read the former server, and its revision leads them to the new one.
+        let first = Revisions {
+            files: shared.former.as_ref().unwrap_or(&shared.server),
+            key: &shared.key,
+        };
+        if !first.commit(&mut self.roster).map_err(uncertain)? {
+            shared.outcome = Outcome::Overtaken;
+            return Err(Exit::failure("another command has changed the roster"));
+        }
+        if shared.former.is_some() {
+            shared.revisions().store(&self.roster).map_err(uncertain)?;
+        }
+        shared.key.former_key = None;
+        self.save_key()
+    }
+}

@@ -1,0 +1,61 @@
+//! Runs skep's own client on the leader, for an owner who has no shell there.
+
+use super::SiteLeadership;
+use skep_base::clock::with_timeout;
+use skep_base::mutex::lock;
+use skep_base::threads::unblock;
+use std::io::{self, PipeReader, Read as _};
+use std::os::unix::process::CommandExt as _;
+use std::process::{Command, ExitStatus, Stdio};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+const CHUNK_BYTES: usize = 4 << 10;
+
+pub(super) struct Output {
+    /// The end of what it has printed.
+    pub(super) text: String,
+    /// `None` if it was stopped at its timeout.
+    pub(super) status: Option<ExitStatus>,
+}
+
+/// Keeps the last `bytes_max` of what is read.
+fn read_end(mut reader: PipeReader, end: &Mutex<Vec<u8>>, bytes_max: usize) {
+    let mut chunk = vec![0; CHUNK_BYTES];
+    while let Ok(count @ 1..) = reader.read(&mut chunk) {
+        let mut end = lock(end);
+        end.extend_from_slice(&chunk[..count]);
+        let excess = end.len().saturating_sub(bytes_max);
+        end.drain(..excess);
+    }
+}
+
+pub(super) async fn run(
+    leadership: &SiteLeadership,
+    args: &[impl AsRef<str>],
+    timeout: Duration,
+    bytes_max: usize,
+) -> io::Result<Output> {
+    let api = leadership.api.as_ref();
+    let api = api.ok_or_else(|| io::Error::other("the agent has no unix:// address in --host"))?;
+    let (reader, writer) = io::pipe()?;
+    let mut command = Command::new("/proc/self/exe");
+    command.arg0("skep").args(["-H", api.host()]);
+    command.args(args.iter().map(AsRef::as_ref));
+    command
+        .stdin(Stdio::null())
+        .stdout(writer.try_clone()?)
+        .stderr(writer);
+    let mut child = unblock(move || command.spawn()).await?;
+    let end = Arc::new(Mutex::new(Vec::new()));
+    let shared_end = end.clone();
+    let reading = unblock(move || read_end(reader, &shared_end, bytes_max));
+    let has_ended = with_timeout(timeout, reading).await.is_some();
+    // A command that has closed its output has its status already.
+    let status = unblock(move || child.kill().and_then(|()| child.wait())).await?;
+    let text = String::from_utf8_lossy(&lock(&end)).into_owned();
+    Ok(Output {
+        text,
+        status: has_ended.then_some(status),
+    })
+}

@@ -1,0 +1,79 @@
+//! Follows which swarm reports as a site. A new card of its first board founds a new swarm, and so
+//! does a second card with the same files.
+//!
+//! Invariant: no report of an earlier swarm counts twice, so a server gains nothing by repeating it.
+
+use super::*;
+use serde::{Deserialize, Serialize};
+
+/// The most earlier swarms of a site that are remembered.
+const FORMER_MAX: usize = 8;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Cards {
+    former: Vec<FormerSwarm>,
+    /// When two swarms last reported in turn, in Unix seconds.
+    pub(super) alternated_at: Option<i64>,
+    /// The swarm that had data when another took its place, until the owner accepts that.
+    lost_swarm: Option<String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct FormerSwarm {
+    id: String,
+    /// That of its last report.
+    rank: [u64; 3],
+}
+
+impl Report {
+    /// A version before 0.4.0 names no swarm.
+    pub fn is_of_other_swarm(&self, other: &Self) -> bool {
+        self.swarm != other.swarm && !self.swarm.is_empty() && !other.swarm.is_empty()
+    }
+}
+
+impl Cards {
+    pub fn is_unused(&self) -> bool {
+        *self == Self::default()
+    }
+
+    pub fn has_lost_data(&self) -> bool {
+        self.lost_swarm.is_some()
+    }
+
+    /// Returns false if no data was lost.
+    pub fn accept_loss(&mut self) -> bool {
+        self.lost_swarm.take().is_some()
+    }
+
+    /// Returns whether a report of another swarm than the `last` one's is new.
+    pub(super) fn is_news(&self, report: &Report, last: &Report) -> bool {
+        match self.former.iter().find(|former| former.id == report.swarm) {
+            Some(former) => report.rank() > former.rank,
+            // A card that gets no order has the serial 0, and must be able to report why.
+            None => report.serial >= last.serial || report.serial == 0,
+        }
+    }
+
+    /// Notes that another swarm than the `last` one has reported.
+    pub(super) fn change_swarm(&mut self, report: &Report, last: &Report, at: i64) {
+        let known = self
+            .former
+            .extract_if(.., |former| former.id == report.swarm);
+        if known.count() > 0 {
+            self.alternated_at = Some(at);
+            self.lost_swarm.take_if(|lost| *lost == report.swarm);
+        } else if last.has_data {
+            self.lost_swarm = Some(last.swarm.clone());
+        }
+        if self.former.len() == FORMER_MAX {
+            self.former.remove(0);
+        }
+        self.former.push(FormerSwarm {
+            id: last.swarm.clone(),
+            rank: last.rank(),
+        });
+    }
+}

@@ -1,0 +1,186 @@
+//! What the owner learns of new cards and of trouble, and how a site retries.
+
+use super::waves_tests::{NOW, SOAK, in_first_wave, names, report, say};
+use super::*;
+use crate::model::Millis;
+
+/// Returns the texts of the messages that a step at `now` sends.
+fn alerts(roster: &mut Roster, now: i64) -> Vec<String> {
+    roster.alerts.webhook = "http://hook".to_owned();
+    roster.note_alerts("shops", now);
+    let notices = roster.alerts.claim(now);
+    assert!(roster.alerts.claim(now).is_empty());
+    roster.alerts.conclude(&notices);
+    let texts = notices.iter().map(|notice| {
+        let start = if notice.is_firing { "" } else { "resolved: " };
+        let summaries = notice
+            .conditions
+            .iter()
+            .map(|condition| condition.summary.as_str());
+        start.to_owned() + &summaries.collect::<String>()
+    });
+    texts.collect()
+}
+
+#[track_caller]
+fn assert_sends(roster: &mut Roster, now: i64, expected: &[&str]) {
+    let sent = alerts(roster, now);
+    assert_eq!(sent.len(), expected.len(), "{sent:?}");
+    for (text, expected) in sent.iter().zip(expected) {
+        assert!(text.contains(expected), "{text}");
+    }
+    assert_eq!(alerts(roster, now), [""; 0]);
+}
+
+fn report_at(roster: &mut Roster, name: &str, at: i64) {
+    let member = roster.sites.get_mut(name).unwrap();
+    member.hear(report(member, JobState::Running, SOAK), at);
+}
+
+#[test]
+fn each_change_of_a_state_is_sent_once() {
+    let mut roster = in_first_wave("0");
+    roster.add("not installed", String::new(), Settings::default());
+    assert_sends(&mut roster, NOW, &[]);
+    say(&mut roster, "s5", JobState::Degraded, 0);
+    assert_sends(&mut roster, NOW, &["site s5 is degraded"]);
+    say(&mut roster, "s5", JobState::Running, 0);
+    assert_sends(&mut roster, NOW, &["resolved: site s5"]);
+    say(&mut roster, "s0", JobState::Failed, 0);
+    roster.step(NOW);
+    assert_sends(&mut roster, NOW, &["site s0 is failed", "new is halted"]);
+}
+
+#[test]
+fn an_outage_is_one_message_although_the_sites_poll_at_different_times() {
+    let mut roster = in_first_wave("0");
+    for (index, name) in (0..).zip(names()) {
+        report_at(&mut roster, &name, NOW + index * 90);
+    }
+    let sent = (0..60).flat_map(|minute| alerts(&mut roster, NOW + 900 + minute * 60));
+    let sent: Vec<_> = sent.collect();
+    assert!(
+        matches!(&sent[..], [text] if text.contains("10 sites are silent")),
+        "{sent:?}"
+    );
+}
+
+#[test]
+fn a_message_that_the_webhook_has_not_taken_is_sent_again() {
+    let mut roster = in_first_wave("0");
+    roster.alerts.webhook = "http://hook".to_owned();
+    say(&mut roster, "s5", JobState::Degraded, 0);
+    roster.note_alerts("shops", NOW);
+    assert_eq!(roster.alerts.claim(NOW).len(), 1);
+    // That command was killed.
+    assert_eq!(roster.alerts.claim(NOW + 900).len(), 1);
+    roster.alerts.conclude(&[]);
+    assert_sends(&mut roster, NOW, &["site s5 is degraded"]);
+}
+
+fn card_report(roster: &Roster, swarm: &str, sequence: u64, has_data: bool) -> Report {
+    Report {
+        swarm: swarm.to_owned(),
+        sequence,
+        has_data,
+        ..report(&roster.sites["s5"], JobState::Running, SOAK)
+    }
+}
+
+#[test]
+fn a_new_card_differs_from_a_twin_and_from_a_repeated_report() {
+    use SiteState::{Blocked, Duplicated, Replaced, Running};
+    for (has_data, sequel, expected) in [
+        (false, vec![("new", 1)], Running),
+        (true, vec![("new", 1)], Replaced),
+        (true, vec![("new", 1), ("old", 100)], Blocked),
+        (true, vec![("new", 1), ("old", 101)], Duplicated),
+        (true, vec![("new", 1), ("old", 101), ("new", 2)], Duplicated),
+    ] {
+        let mut roster = in_first_wave("0");
+        for (swarm, sequence) in [("old", 100)].into_iter().chain(sequel.clone()) {
+            let report = card_report(&roster, swarm, sequence, has_data);
+            roster.sites.get_mut("s5").unwrap().hear(report, NOW);
+        }
+        assert_eq!(
+            roster.standing(&roster.sites["s5"], NOW).state,
+            expected,
+            "{sequel:?}"
+        );
+        if expected == Replaced {
+            assert_sends(&mut roster, NOW, &["site s5 is replaced: a new card"]);
+            assert!(roster.sites.get_mut("s5").unwrap().cards.accept_loss());
+            assert_eq!(roster.standing(&roster.sites["s5"], NOW).state, Running);
+        }
+    }
+}
+
+/// Returns a site that has the images of the release `base`, and an order with a delta from that.
+fn site_with_delta() -> Site {
+    let blob = |digest: &str, size| Blob {
+        digest: digest.to_owned(),
+        size,
+    };
+    let mut site = Site::default();
+    site.route.url = "http://server".to_owned();
+    site.order.poll_seconds = 900;
+    site.order.deployment = Some(Deployment {
+        job: Job {
+            id: 1,
+            ..Job::default()
+        },
+        bundle: blob("whole", 100),
+        deltas: vec![Delta {
+            base: "base".to_owned(),
+            blob: blob("delta", 10),
+        }],
+        ..Deployment::default()
+    });
+    site.progress.releases.push(DeployedRelease {
+        digest: "base".to_owned(),
+        ..DeployedRelease::default()
+    });
+    site
+}
+
+#[test]
+fn a_delta_is_tried_again_while_the_whole_bundle_does_not_fit() {
+    let mut site = site_with_delta();
+    let mut poller = Poller::default();
+    let mut facts = Facts::default();
+    facts.blobs.insert("delta".to_owned());
+    let mut tries = 0;
+    while facts.now < Millis(60_000) {
+        match poller.next(&site, &facts) {
+            Action::Poll => poller.polled(facts.now, Answer::Order),
+            Action::Report => drop(poller.report(&site, &facts)),
+            Action::Store(progress) => site.progress = *progress,
+            Action::Deploy(delta) => {
+                tries += 1;
+                poller.committed(Kind::Release, Outcome::BaseMissing(delta));
+            }
+            Action::Download(_) => {
+                poller.downloaded(
+                    &site,
+                    facts.now,
+                    Err(DownloadError::Refused("no room".to_owned())),
+                );
+            }
+            Action::Wait(until) => facts.now = until,
+            other => panic!("{other:?}"),
+        }
+    }
+    assert!((3..10).contains(&tries), "{tries}");
+}
+
+#[test]
+fn a_site_sends_no_request_before_the_end_of_retry_after() {
+    let site = site_with_delta();
+    let mut poller = Poller::default();
+    poller.polled(Millis(0), Answer::Refused("429".to_owned()));
+    poller.defer(Millis(0), 120_000);
+    assert_eq!(
+        poller.next(&site, &Facts::default()),
+        Action::Wait(Millis(120_000))
+    );
+}

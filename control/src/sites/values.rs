@@ -1,0 +1,387 @@
+//! Changes the sites' values and secrets, at once or in waves, and records how to undo that.
+//!
+//! The roster's settings are always the newest. A site whose wave has not opened has the earlier
+//! values *withheld*: they replace the newest in its order.
+//!
+//! Invariant: a site's order has a withheld value only until a rollout opens that site's wave.
+
+use super::*;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The most changes that `sites rollback` can undo, one after the other.
+const CHANGES_MAX: usize = 10;
+
+type Table = BTreeMap<String, String>;
+/// `None` removes the name.
+type TableEdits = BTreeMap<String, Option<String>>;
+
+/// Turns one set of values and secrets into another.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(super) struct Edits {
+    values: TableEdits,
+    secrets: TableEdits,
+}
+
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Withheld {
+    /// Turns the newest values into those that the site is to have.
+    pub(super) present: Edits,
+    /// The same before its wave opened. A halt returns to it.
+    earlier: Edits,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum ChangeKind {
+    #[default]
+    Values,
+    ValuesInWaves,
+    Release,
+    Upgrade,
+}
+
+/// What `sites rollback` needs to undo one command.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Change {
+    pub(super) kind: ChangeKind,
+    /// The values and secrets that the command named.
+    names: BTreeSet<String>,
+    /// These restore the defaults, and the sites' own settings.
+    defaults: Edits,
+    own: BTreeMap<String, Edits>,
+    /// What was withheld from each site, and from new sites.
+    withheld: BTreeMap<String, Edits>,
+    withheld_from_new: Edits,
+}
+
+/// The settings as they were before a command edited them.
+pub struct EarlierSettings {
+    defaults: Settings,
+    own: BTreeMap<String, Settings>,
+}
+
+/// The names of the values and secrets that a command sets or removes.
+#[derive(Default)]
+pub struct Named {
+    pub defaults: BTreeSet<String>,
+    pub own: BTreeMap<String, BTreeSet<String>>,
+}
+
+fn table_edits(from: &Table, to: &Table) -> TableEdits {
+    let names = from.keys().chain(to.keys());
+    let different = names.filter(|name| from.get(*name) != to.get(*name));
+    different
+        .map(|name| (name.clone(), to.get(name).cloned()))
+        .collect()
+}
+
+fn edit_table(table: &mut Table, edits: &TableEdits) {
+    for (name, content) in edits {
+        match content {
+            Some(content) => table.insert(name.clone(), content.clone()),
+            None => table.remove(name),
+        };
+    }
+}
+
+impl Edits {
+    fn between(from: &Settings, to: &Settings) -> Self {
+        Self {
+            values: table_edits(&from.values, &to.values),
+            secrets: table_edits(&from.secrets, &to.secrets),
+        }
+    }
+
+    pub(super) fn apply(&self, settings: &mut Settings) {
+        edit_table(&mut settings.values, &self.values);
+        edit_table(&mut settings.secrets, &self.secrets);
+    }
+
+    fn is_empty(&self) -> bool {
+        self.values.is_empty() && self.secrets.is_empty()
+    }
+
+    fn names(&self) -> impl Iterator<Item = &str> {
+        let names = self.values.keys().chain(self.secrets.keys());
+        names.map(String::as_str)
+    }
+
+    fn retain(&mut self, is_kept: impl Fn(&String) -> bool) {
+        self.values.retain(|name, _| is_kept(name));
+        self.secrets.retain(|name, _| is_kept(name));
+    }
+
+    fn secrets(&self) -> impl Iterator<Item = (&String, &String)> {
+        let secrets = self.secrets.iter();
+        secrets.filter_map(|(name, content)| Some((name, content.as_ref()?)))
+    }
+}
+
+impl Withheld {
+    pub fn is_unused(&self) -> bool {
+        *self == Self::default()
+    }
+
+    pub fn names(&self) -> Vec<&str> {
+        self.present.names().collect()
+    }
+
+    pub(super) fn give(&mut self) {
+        self.earlier = std::mem::take(&mut self.present);
+    }
+
+    pub(super) fn take_back(&mut self) {
+        if !self.earlier.is_empty() {
+            self.present = std::mem::take(&mut self.earlier);
+        }
+    }
+
+    pub(super) fn forget_earlier(&mut self) {
+        self.earlier = Edits::default();
+    }
+
+    /// Has the site take the newest of these values, also after a halt.
+    fn give_named(&mut self, is_named: impl Fn(&String) -> bool) {
+        self.present.retain(|name| !is_named(name));
+        self.earlier.retain(|name| !is_named(name));
+    }
+
+    /// Returns what a new site lacks, which has the settings `own`.
+    pub(super) fn for_new_site(&self, own: &Settings) -> Self {
+        let mut withheld = self.clone();
+        withheld.give_named(|name| own.has(name));
+        withheld
+    }
+
+    fn restore(&mut self, change: &Change, mut before: Edits) {
+        if change.kind == ChangeKind::Values {
+            // A rollout may have given the other values since.
+            before.retain(|name| change.names.contains(name));
+            self.present.values.append(&mut before.values);
+            self.present.secrets.append(&mut before.secrets);
+        } else {
+            self.present = before;
+            self.forget_earlier();
+        }
+    }
+}
+
+impl Settings {
+    fn has(&self, name: &str) -> bool {
+        self.values.contains_key(name) || self.secrets.contains_key(name)
+    }
+
+    /// Returns the names of its values and secrets.
+    pub fn names(&self) -> impl Iterator<Item = &String> {
+        self.values.keys().chain(self.secrets.keys())
+    }
+}
+
+impl Change {
+    pub(super) fn is_of_values(&self) -> bool {
+        matches!(self.kind, ChangeKind::Values | ChangeKind::ValuesInWaves)
+    }
+
+    /// Returns the values and the sites that it concerns.
+    pub(super) fn describe(&self) -> String {
+        let names: Vec<_> = self.names.iter().map(String::as_str).collect();
+        let sites: Vec<_> = self.own.keys().map(String::as_str).collect();
+        match sites[..] {
+            [] => format!("the change of {}", some_of(&names)),
+            _ => format!("the change of {} at {}", some_of(&names), some_of(&sites)),
+        }
+    }
+}
+
+impl Roster {
+    pub fn earlier_settings(&self) -> EarlierSettings {
+        let sites = self.sites.iter();
+        let own = sites.map(|(name, member)| (name.clone(), member.settings.clone()));
+        EarlierSettings {
+            defaults: self.defaults.clone(),
+            own: own.collect(),
+        }
+    }
+
+    /// Returns a change that has edited no setting.
+    pub(super) fn new_change(&self, kind: ChangeKind) -> Change {
+        let sites = self.sites.iter();
+        let lagging = sites.filter(|(_, member)| !member.withheld.present.is_empty());
+        let withheld =
+            lagging.map(|(name, member)| (name.clone(), member.withheld.present.clone()));
+        Change {
+            kind,
+            withheld: withheld.collect(),
+            withheld_from_new: self.withheld_from_new.present.clone(),
+            ..Change::default()
+        }
+    }
+
+    pub(super) fn record(&mut self, change: Change) {
+        // The bundles before the last are not kept, so no rollback leads past a release.
+        if change.kind == ChangeKind::Release {
+            self.changes.clear();
+        }
+        if self.changes.len() == CHANGES_MAX {
+            self.changes
+                .remove(usize::from(self.changes[0].kind == ChangeKind::Release));
+        }
+        self.changes.push(change);
+        self.count_of_changes += 1;
+    }
+
+    /// Delivers the values and secrets that a command has edited since `earlier`: at once, or with
+    /// the rollout `plan`. A plan without a target leaves each site its release.
+    ///
+    /// # Errors
+    /// The rollout cannot start.
+    pub fn change_values(
+        &mut self,
+        earlier: &EarlierSettings,
+        named: &Named,
+        plan: Option<RolloutPlan>,
+        now: i64,
+    ) -> Result<(), String> {
+        let mut change = self.new_change(ChangeKind::Values);
+        change.names = named.own.values().flatten().cloned().collect();
+        change.names.extend(named.defaults.iter().cloned());
+        change.defaults = Edits::between(&self.defaults, &earlier.defaults);
+        for (name, before) in &earlier.own {
+            let own = self.sites.get(name).map(|member| &member.settings);
+            let undo = own.map(|own| Edits::between(own, before));
+            change.own.extend(
+                undo.filter(|undo| !undo.is_empty())
+                    .map(|undo| (name.clone(), undo)),
+            );
+        }
+        let Some(plan) = plan else {
+            self.give_at_once(named);
+            let gives = |edits: &Edits| edits.names().any(|name| change.names.contains(name));
+            let gives_any = change.withheld.values().any(gives);
+            // A command that has changed nothing must not hide the one before it from a rollback.
+            if gives_any || !change.defaults.is_empty() || !change.own.is_empty() {
+                self.record(change);
+            }
+            return Ok(());
+        };
+        self.withhold(earlier);
+        if !plan.target.is_empty() {
+            change.kind = ChangeKind::Release;
+            return self.start_change(plan, change, now);
+        }
+        if self
+            .sites
+            .values()
+            .any(|member| !member.withheld.present.is_empty())
+        {
+            change.kind = ChangeKind::ValuesInWaves;
+            return self.start_change(plan, change, now);
+        }
+        // No site's order changes, so there is nothing that a wave could try.
+        self.withheld_from_new = Withheld::default();
+        if !change.defaults.is_empty() || !change.own.is_empty() {
+            self.record(change);
+        }
+        Ok(())
+    }
+
+    fn give_at_once(&mut self, named: &Named) {
+        self.withheld_from_new
+            .give_named(|name| named.defaults.contains(name));
+        for (site, member) in &mut self.sites {
+            let own = named.own.get(site);
+            member.withheld.give_named(|name| {
+                let is_default = named.defaults.contains(name) && !member.settings.has(name);
+                is_default || own.is_some_and(|own| own.contains(name))
+            });
+        }
+    }
+
+    /// Keeps each site's order as it was with the `earlier` settings.
+    fn withhold(&mut self, earlier: &EarlierSettings) {
+        let withhold = |withheld: &mut Withheld, newest: Settings, mut before: Settings| {
+            withheld.present.apply(&mut before);
+            withheld.present = Edits::between(&newest, &before);
+            withheld.forget_earlier();
+        };
+        withhold(
+            &mut self.withheld_from_new,
+            self.defaults.clone(),
+            earlier.defaults.clone(),
+        );
+        for (name, member) in &mut self.sites {
+            let mut newest = self.defaults.clone();
+            newest.merge(&member.settings);
+            let mut before = earlier.defaults.clone();
+            before.merge(earlier.own.get(name).unwrap_or(&member.settings));
+            withhold(&mut member.withheld, newest, before);
+            // A site on which a value has no effect would pass a wave without trying it.
+            let job = member.release.as_ref();
+            let release = job.and_then(|job| self.releases.get(&job.target));
+            member.withheld.present.retain(|name| {
+                release
+                    .is_some_and(|own| own.variables.contains(name) || own.secrets.contains(name))
+            });
+        }
+    }
+
+    /// Restores the values and secrets that were in force before a change.
+    pub(super) fn undo_values(&mut self, mut change: Change) {
+        change.defaults.apply(&mut self.defaults);
+        let from_new = std::mem::take(&mut change.withheld_from_new);
+        self.withheld_from_new.restore(&change, from_new);
+        for (name, member) in &mut self.sites {
+            if let Some(undo) = change.own.get(name) {
+                undo.apply(&mut member.settings);
+            }
+            let before = change.withheld.remove(name).unwrap_or_default();
+            member.withheld.restore(&change, before);
+        }
+        self.count_of_changes += 1;
+    }
+
+    /// Gives the newest values to each site that the rollout has reached. Its last wave also reaches
+    /// the pinned sites, which would otherwise keep a revoked secret for ever.
+    pub(super) fn give_values(&mut self) {
+        let rollout = self.rollout.as_ref();
+        let Some(rollout) = rollout.filter(|own| own.kind == Kind::Release && own.halt.is_none())
+        else {
+            return;
+        };
+        let is_last = rollout.opened == rollout.waves;
+        let members = self.sites.values_mut();
+        let reached = members
+            .filter(|member| is_last || member.wave.is_some_and(|wave| wave < rollout.opened))
+            .map(|member| &mut member.withheld);
+        for withheld in reached.chain(is_last.then_some(&mut self.withheld_from_new)) {
+            if !withheld.present.is_empty() {
+                withheld.give();
+            }
+        }
+    }
+
+    /// Returns the names of the values that some site does not have yet.
+    pub fn withheld_names(&self) -> Vec<&str> {
+        let members = self.sites.values();
+        let names = members.flat_map(|member| member.withheld.present.names());
+        names.collect::<BTreeSet<_>>().into_iter().collect()
+    }
+
+    /// Returns each secret that a site has or may get, in base64, with its key and its site. That of
+    /// a default is empty.
+    pub fn all_secrets(&self) -> impl Iterator<Item = [&str; 3]> {
+        let defaults = self.defaults.secrets.iter();
+        let defaults = defaults.chain(self.releases.values().flat_map(|own| &own.sealed.secrets));
+        let defaults = defaults.map(|(key, content)| [content.as_str(), key, ""]);
+        let own = self.sites.iter().flat_map(|(site, member)| {
+            let secrets = member.settings.secrets.iter();
+            let secrets = secrets.chain(member.withheld.present.secrets());
+            secrets.map(move |(key, content)| [content.as_str(), key, site])
+        });
+        defaults.chain(own)
+    }
+}

@@ -1,0 +1,33 @@
+#!/bin/sh
+# Fills each empty volume that is mounted in /backup/files/volumes from the last complete backup.
+set -eu
+
+# It marks a volume whose restore has begun, so that a power cut does not leave half the files in use.
+marker=.restore-is-incomplete
+
+restore() {
+    touch "$1/$marker"
+    # The first card of a site finds no repository.
+    restic cat config >/dev/null 2>&1 || restic init || return
+    snapshots=$(restic snapshots --tag complete --json) || return
+    if [ "$snapshots" = "[]" ] || [ "$snapshots" = null ]; then
+        echo "There is no backup yet, so $1 starts empty."
+    else
+        restic restore --tag complete latest --target / --include "$1" || return
+        sync
+    fi
+    rm "$1/$marker"
+}
+
+for volume in /backup/files/volumes/*; do
+    [ -d "$volume" ] || { echo "Mount each volume at /backup/files/volumes/NAME."; exit 1; }
+    if [ -e "$volume/$marker" ] || [ -z "$(ls -A "$volume")" ]; then
+        # A service that starts without its data does more harm than one that waits.
+        until restore "$volume"; do
+            echo "$volume is not restored yet. Trying again in a minute."
+            sleep 60
+        done
+    else
+        echo "$volume has data, and stays as it is."
+    fi
+done

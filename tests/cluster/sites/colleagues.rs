@@ -1,0 +1,154 @@
+//! Several directories share one roster through the channel.
+
+use super::assert_serves;
+use skep_tests::dir_contains;
+use skep_tests::sites::{Channel, SHARED_URLS, manual_block};
+
+/// Has six colleagues, each with only the key, add a site at the same time.
+pub(super) fn add_sites_at_once(channel: &Channel) {
+    let script = "for n in 1 2 3 4 5 6; do
+            mkdir ci$n; cp shops/sites.key ci$n; skep sites add ci$n new-$n --set CITY=$n & pids=\"$pids $!\"
+        done
+        for pid in $pids; do wait $pid; done";
+    channel.sh(script).ok();
+    let names = channel.sites("ls", "-q --filter name=new-");
+    assert_eq!(names.lines().len(), 6, "{names}");
+    channel
+        .sh("skep sites pull shops new-3; diff -r shops/sites/new-3 ci3/sites/new-3")
+        .ok();
+}
+
+#[test]
+fn commands_at_the_same_time_lose_nothing() {
+    let channel = Channel::start_shared();
+    add_sites_at_once(&channel);
+    channel
+        .sh("diff -r shops/public/orders srv/shops/orders")
+        .ok();
+    for private in ["PRIVATE KEY", "SWMTKN", "OWNER_PASSWORD", "CITY"] {
+        assert!(!dir_contains(&channel.path("srv"), private), "{private}");
+    }
+}
+
+#[test]
+fn no_old_copy_and_no_old_file_brings_a_value_back() {
+    let channel = Channel::start_shared();
+    (1..=3).for_each(|number| channel.web_bundle(number));
+    channel.sites("add", "berlin --set CITY=revoked").ok();
+    channel.sites("release", "shop.1.skep").ok();
+    let board = channel.boot("berlin");
+    channel.wait_for("berlin", &["running"]);
+    channel
+        .sh("cp -a shops copy; cp -a shops stale; cp -a srv/shops backup; rm -r copy/public")
+        .ok();
+    channel.sites("set", "berlin CITY=new").ok();
+    assert_serves(&board, "1 new");
+    let released = channel.sh("skep sites release copy shop.2.skep");
+    assert!(
+        released.ok().contains("Delta from shop.1.skep"),
+        "{released}"
+    );
+    assert_serves(&board, "2 new");
+
+    // The server returns to its backup, and hides what the site has reported since.
+    channel
+        .sh("mv srv/shops newest; cp -a backup srv/shops")
+        .ok();
+    board.disconnect();
+    channel
+        .sh("cp backup/reports/berlin srv/shops/reports; skep sites release stale shop.3.skep")
+        .ok();
+    board.reconnect();
+    skep_tests::until("the site refuses the order", || {
+        board
+            .info("{{.Warnings}}")
+            .contains("from a directory that is older")
+            .then_some(())
+    });
+    assert_serves(&board, "2 new");
+    channel
+        .sh("skep sites step stale")
+        .fails_with("is older than the orders of berlin");
+    channel
+        .sh("skep sites step copy")
+        .fails_with("move copy/roster.json away");
+
+    // Without that change, the newest directory repairs the server.
+    channel
+        .sh("rm -r srv/shops/*; skep sites set copy berlin CITY=last")
+        .ok();
+    assert_serves(&board, "2 last");
+    channel.wait_for("berlin", &["running runs shop.2.skep"]);
+}
+
+#[test]
+fn the_server_keeps_the_bundles_in_use_and_no_others() {
+    let channel = Channel::start_shared();
+    channel.sites("add", "berlin").ok();
+    for number in 1..=5 {
+        channel.web_bundle(number);
+        channel.sh(&format!("rm -rf ci; mkdir ci; cp shops/sites.key ci; skep sites release ci shop.{number}.skep")).ok();
+    }
+    channel.sh("skep sites step shops; skep sites pull shops; diff -r shops/public/blobs srv/shops/blobs").ok();
+    let large = channel.sh("find srv/shops/blobs -size +500k");
+    assert_eq!(large.lines().len(), 1, "{large}");
+}
+
+#[test]
+fn a_directory_of_rclone_becomes_shared_and_then_moves() {
+    let mut channel = Channel::start();
+    channel.web_bundle(1);
+    channel.sites("add", "berlin --set CITY=Bonn").ok();
+    channel.publish("release", "shop.1.skep");
+    let board = channel.boot("berlin");
+    channel.wait_for("berlin", &["running"]);
+    // A checkout without the large files must not make rclone delete them.
+    channel.sh("rm -r shops/public/blobs; skep sites step shops; diff -r shops/public/blobs srv/shops/blobs").ok();
+
+    let guide =
+        manual_block("guides/sites.md", "nginx").replace("listen 443", "listen 80; listen 443");
+    let open = guide
+        .replace("auth_basic shops;", "")
+        .replace("server_name", "# ");
+    let locations = &guide[guide.find("    location /shops/ ").unwrap()..];
+    let both = format!(
+        "{} {}",
+        open.trim_end().trim_end_matches('}'),
+        locations.replace("/shops/", "/new/")
+    );
+    channel.serve(&both);
+    channel
+        .sh(&manual_block("guides/sites.md", "sh").replace("/etc/nginx/", ""))
+        .ok();
+    channel.sh("cp -a shops unshared").ok();
+    channel
+        .sites("set", "--all --upload https://$SERVER/shops")
+        .ok();
+    channel
+        .sh("skep sites set unshared --all --upload https://$SERVER/shops")
+        .fails_with("get the present sites.key");
+    channel
+        .sh("mkdir colleague; cp shops/sites.key colleague")
+        .ok();
+
+    let new_urls = SHARED_URLS.replace("/shops", "/new");
+    channel
+        .sh(&format!("skep sites set colleague --all {new_urls}"))
+        .ok();
+    channel.sites("set", "berlin CITY=Ulm").ok();
+    assert_serves(&board, "1 Ulm");
+    skep_tests::until("the site reports to the new server", || {
+        channel
+            .path("srv/new/reports/berlin")
+            .exists()
+            .then_some(())
+    });
+    channel
+        .sh("rm -r srv/shops; skep sites rekey shops shops/recovery.key")
+        .ok();
+    channel
+        .sh("skep sites step colleague")
+        .fails_with("get the present sites.key");
+    channel.sh("cp shops/sites.key colleague; skep sites pull colleague; skep sites set colleague berlin CITY=Kiel").ok();
+    assert_serves(&board, "1 Kiel");
+}

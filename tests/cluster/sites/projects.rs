@@ -1,0 +1,194 @@
+//! `sites release` packs a project, and publishes nothing private.
+
+use super::assert_serves;
+use skep_tests::sites::Channel;
+use skep_tests::{Dockerd, dir_contains, sample};
+
+const PROJECT: &str = r#"
+name: shop
+x-skep-site: [CITY]
+services:
+  web:
+    image: busybox
+    init: true
+    restart: always
+    env_file: app.env
+    environment: {CITY: '${CITY}'}
+    command: [sh, -c, 'echo $$CITY $$DB ${WORD} $$(cat /run/secrets/token) $$(ls /app) >index.html; exec httpd -f -p 8000']
+    ports: ['${PORT}:8000']
+    secrets: [token]
+    volumes: ['./app:/app:ro']
+secrets: {token: {file: token.txt}}
+"#;
+
+#[test]
+fn a_project_reaches_a_site_without_its_passwords_in_the_channel() {
+    let channel = Channel::start_shared();
+    channel.write("compose.yaml", PROJECT);
+    channel.write(".env", "WORD=from-dot-env\nPORT=8000\n");
+    channel.write("app.env", "DB=from-env-file\n");
+    channel.write("token.txt", "of-the-project");
+    channel.sites("add", "berlin --set CITY=Bonn").ok();
+    channel
+        .sh("mkdir app; touch app/page; cp -a shops app/shops")
+        .ok();
+    let before = channel
+        .sh("find srv -type f | sort | xargs sha256sum")
+        .ok()
+        .to_owned();
+    assert!(
+        channel
+            .release_project("--dry-run")
+            .ok()
+            .contains("web  new")
+    );
+    assert_eq!(
+        channel.sh("find srv -type f | sort | xargs sha256sum").ok(),
+        before
+    );
+
+    let released = channel.release_project("");
+    assert!(
+        released.ok().contains("shop.1.skep is in wave 1"),
+        "{released}"
+    );
+    assert!(
+        released.err.contains("values of env files: PORT:"),
+        "{released}"
+    );
+    let board = channel.boot("berlin");
+    assert_serves(
+        &board,
+        "Bonn from-env-file from-dot-env of-the-project page",
+    );
+    for private in ["from-dot-env", "from-env-file", "of-the-project", "Bonn"] {
+        assert!(!dir_contains(&channel.path("srv"), private), "{private}");
+    }
+    channel.wait_for("berlin", &["running"]);
+    assert!(
+        channel
+            .release_project("")
+            .ok()
+            .contains("shop.1.skep is in wave 1")
+    );
+
+    channel.write("app.env", "DB=second\n");
+    let released = channel.release_project("--set CITY=unused");
+    assert!(released.ok().contains("shop.2.skep"), "{released}");
+    assert!(
+        released.ok().contains("web  new settings or files"),
+        "{released}"
+    );
+    assert_serves(&board, "Bonn second from-dot-env of-the-project page");
+    channel.sites("rollback", "").ok();
+    assert_serves(
+        &board,
+        "Bonn from-env-file from-dot-env of-the-project page",
+    );
+
+    channel.write(
+        "compose.yaml",
+        "{name: mon, services: {graphs: {image: busybox}}}",
+    );
+    channel
+        .release_project("")
+        .fails_with("A site has one stack");
+    let plan = channel.release_project("-p shop --dry-run");
+    assert!(plan.ok().contains("web     REMOVED"), "{plan}");
+}
+
+/// Writes `leak.tar`: busybox with a further, compressed layer that has the file `$FILE`.
+const ADD_LAYER: &str = "rm -rf layout root leak.tar; mkdir root; cp $FILE root/renamed
+    skopeo copy -q docker-archive:$BUSYBOX oci:layout:leak; umoci insert --image layout:leak root /app
+    skopeo copy -q oci:layout:leak oci-archive:leak.tar:docker.io/library/leak:1
+    skep bundle create stack.yml -o shop.1.skep --from oci-archive:leak.tar";
+
+#[test]
+fn no_release_has_a_key_or_a_secret_in_a_layer() {
+    let channel = Channel::start_shared();
+    channel.write("short.txt", "hunter2\n");
+    channel.write("long.txt", "correct horse battery staple\n");
+    channel.write(
+        "sites.csv",
+        "name,CITY,secret.short,secret.long\nberlin,Bonn,short.txt,long.txt\n",
+    );
+    channel.sites("add", "--from sites.csv").ok();
+    channel.sh("(echo before; cat long.txt; echo after) >within.txt; echo hunter2 is a meme >harmless.txt").ok();
+    channel.write("stack.yml", "services: {web: {image: 'leak:1'}}");
+    let release = |file: &str, flags: &str| {
+        let busybox = sample("busybox");
+        channel
+            .sh(&format!(
+                "FILE={file}; BUSYBOX={}; {ADD_LAYER}",
+                busybox.display()
+            ))
+            .ok();
+        channel.sites("release", &format!("shop.1.skep {flags}"))
+    };
+    for (file, found) in [
+        ("shops/roster.json", "the key that signs the orders"),
+        ("shops/sites.key", "sites.key"),
+        ("shops/recovery.key", "the recovery key"),
+        (
+            "shops/sites/berlin/founder/site.json",
+            "the key of site berlin",
+        ),
+        (
+            "shops/sites/berlin/founder/founder.pem",
+            "sites/berlin/founder/founder.pem",
+        ),
+        (
+            "shops/sites/berlin/admin.access",
+            "sites/berlin/admin.access",
+        ),
+        (
+            "shops/sites/berlin/member/join-token",
+            "sites/berlin/member/join-token",
+        ),
+        ("short.txt", "the secret short of site berlin"),
+        ("within.txt", "the secret long of site berlin"),
+        ("sites.csv", "the spreadsheet"),
+    ] {
+        println!("{file}");
+        release(file, "").fails_with(&format!("the image leak:1 has {found}"));
+    }
+    assert!(!channel.path("srv/shops/blobs").exists());
+    release("harmless.txt", "").ok();
+    release("long.txt", "--public long").ok();
+}
+
+#[test]
+fn a_build_that_copies_everything_gets_nothing_of_the_sites() {
+    let channel = Channel::start_shared();
+    let dockerd = Dockerd::start_in(&channel.internet);
+    dockerd.load("busybox");
+    channel.sh("mkdir project; mv shops project; ln -s project/shops shops; echo berlin-token >shops/token").ok();
+    channel.publish("add", "berlin --secret token=shops/token");
+    let board = channel.boot("berlin");
+    channel.wait_for("berlin", &["idle"]);
+    let service = "{build: ., init: true, ports: ['8000:8000'], command: [httpd, -f, -p, '8000']}";
+    channel.write(
+        "project/compose.yaml",
+        &format!("services: {{web: {service}}}"),
+    );
+    channel.write(
+        "project/Dockerfile",
+        "FROM busybox\nCOPY . /app\nRUN echo $(ls /app) >/index.html",
+    );
+    let release = || {
+        channel.sh(&format!(
+            "cd project; DOCKER_HOST={} skep sites release shops",
+            dockerd.host()
+        ))
+    };
+    release().ok();
+    assert_serves(&board, "Dockerfile compose.yaml");
+
+    channel.sh("cp shops/token project").ok();
+    release().fails_with("has the secret token of site berlin");
+    channel
+        .sh("mv project/token project/page; echo page >project/page")
+        .ok();
+    assert!(release().ok().contains("web  new image"));
+    assert_serves(&board, "Dockerfile compose.yaml page");
+}
