@@ -179,9 +179,11 @@ fn a_site_of_two_boards_gets_over_the_card_that_had_its_volume() {
     );
     assert_serves(&boards[0], "one sale");
     await_end_of(&channel, "NodeDown");
+    let choices = remedies(&channel, "has the data that you want");
+    run_all(&channel, &choices[choices.len() - 1..]);
+    await_end_of(&channel, "DataLeftBehind");
     channel.wait_for("berlin", &["running"]);
-    let conditions = channel.sites("ls", "--format '{{.Conditions}}'");
-    assert!(!conditions.ok().contains("Data"), "{conditions}");
+    assert_serves(&boards[0], "one sale");
 }
 
 #[test]
@@ -202,7 +204,7 @@ fn a_full_disk_a_dead_board_and_an_exposed_key_end_by_their_remedies() {
             "busybox",
             "sh",
             "-c",
-            "cat /dev/zero >/junk; truncate -s -6M /junk",
+            "cat /dev/zero >/junk; truncate -s $(($(stat -c %s /junk) - 6000000)) /junk",
         ])
         .ok();
     run_all(&channel, &remedies(&channel, "system prune")[..1]);
