@@ -60,7 +60,7 @@ pub(crate) const CONTROL: &[Row] = &[
     ),
     (
         "volumes",
-        &["model", "state", "template"],
+        &["model", "format", "state", "template"],
         "it only describes which nodes hold which volumes",
     ),
     (
@@ -177,7 +177,7 @@ pub(crate) const CONTROL: &[Row] = &[
         "stack",
         &[
             "model", "error", "calendar", "template", "liveness", "state", "request", "plan",
-            "view", "ipam", "random", "compose", "volumes",
+            "view", "ipam", "random", "compose", "volumes", "format",
         ],
         "it combines requests, and judges their outcome",
     ),

@@ -11,8 +11,9 @@ trap remove_files EXIT
 restic cat config >/dev/null 2>&1 || restic init
 
 result=complete
+flags=${BACKUP_FLAGS:-"--with-volumes --with-images"}
 # shellcheck disable=SC2086 # The variable has several flags.
-skep swarm backup ${BACKUP_FLAGS:---with-volumes --with-images} --passphrase-file "$RESTIC_PASSWORD_FILE" -o - |
+skep swarm backup $flags --passphrase-file "$RESTIC_PASSWORD_FILE" -o - |
     skep backup extract --passphrase-file "$RESTIC_PASSWORD_FILE" -o "$files" - ||
     result=partial
 # While one board is off, the data of the others is still worth keeping.

@@ -53,7 +53,7 @@ fn the_nightly_example_restores_from_a_private_bucket() {
     let address = shop.laptop.node.address();
     let _server = Background::start(&mut shop.shell(&format!(
         "cd ..; mkdir bucket; exec ${{SKEP_S3_SERVER:?}} server -dir=bucket -ip={address} -s3 \
-         -s3.config=s3.json -master.volumeSizeLimitMB=500 -master.telemetry=false"
+         -s3.config=s3.json -master.volumeSizeLimitMB=100 -volume.max=64 -master.telemetry=false"
     )));
     let repository = format!("s3:http://{address}:8333/shop");
     let keys = "AWS_ACCESS_KEY_ID=owner\nAWS_SECRET_ACCESS_KEY=secret\n";

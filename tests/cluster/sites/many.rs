@@ -94,8 +94,9 @@ fn start_bucket(channel: &mut Channel, other: &str) -> Background {
         "s3.json",
         &format!(r#"{{"identities": [{owner}, {other}]}}"#),
     );
+    // Its own log takes seven volumes, which would leave none of the usual eight for the bucket.
     let server = "mkdir bucket; exec ${SKEP_S3_SERVER:?} server -dir=bucket -ip=$SERVER -s3 -s3.config=s3.json \
-        -master.volumeSizeLimitMB=500 -master.telemetry=false";
+        -master.volumeSizeLimitMB=100 -volume.max=64 -master.telemetry=false";
     let server = Background::start(&mut channel.shell(server));
     until("the bucket exists", || {
         (channel
