@@ -145,6 +145,17 @@ impl Lan {
         ip(&["netns", "add", &netns]);
         ip(&["-n", &netns, "link", "set", "lo", "up"]);
         ip(&["-n", &netns, "link", "add", "br0", "type", "bridge"]);
+        // A bridge would take the address of a port, and lose it with that node. Its other nodes would
+        // then miss their gateway for half a minute.
+        ip(&[
+            "-n",
+            &netns,
+            "link",
+            "set",
+            "br0",
+            "address",
+            "02:00:00:ff:ff:fe",
+        ]);
         ip(&["-n", &netns, "link", "set", "br0", "up"]);
         let lan = Self {
             name,

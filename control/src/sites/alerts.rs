@@ -194,7 +194,8 @@ impl Roster {
             .collect();
         let mut details: Vec<_> = conditions.iter().map(|own| own.summary.as_str()).collect();
         let state = if standing.state.is_trouble() {
-            details.insert(0, &standing.message);
+            // The further lines are a task's log, which may have a secret, and the webhook is a third party.
+            details.insert(0, standing.message.lines().next().unwrap_or_default());
             standing.state.as_str()
         } else if conditions.is_empty() {
             ""

@@ -6,6 +6,9 @@
 use super::*;
 use serde::{Deserialize, Serialize};
 
+/// For how long the list of the sites shows that a command has failed, in seconds.
+const FAILURE_SHOWN_SECONDS: i64 = 86_400;
+
 /// A command as its owner knows it.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
@@ -36,6 +39,17 @@ impl Member {
     pub(super) fn open_commands(&self) -> Vec<Command> {
         let open = self.commands.iter().filter(|own| self.is_open(own));
         open.map(|own| own.command.clone()).collect()
+    }
+
+    /// Returns whether the last command is recent, and has ended with an error.
+    pub(super) fn has_failed_command(&self, now: i64) -> bool {
+        self.commands.last().is_some_and(|last| {
+            // An ID is the time of the request in ms.
+            let age = now.saturating_sub_unsigned(last.command.id / 1000);
+            let result = last.result.as_ref().filter(|_| last.has_ended());
+            age < FAILURE_SHOWN_SECONDS
+                && result.is_some_and(|own| own.state != CommandState::Ended || own.exit_code != 0)
+        })
     }
 
     pub(super) fn note_results(&mut self, report: &Report) {

@@ -13,7 +13,8 @@ use serde::Serialize;
 pub const SERIALS_PER_KEY: u64 = 1_000_000_000_000;
 /// How the owner goes on with an old copy of the roster.
 pub(super) const OLD_COPY_CURE: &str = "use its current copy. If that is lost, \"skep sites release \
-    --force\" gives the sites a bundle with this directory's values and secrets";
+    --force\" gives the sites a bundle with this directory's values and secrets, and \"skep sites set \
+    --force\" gives them new ones";
 /// The most [`Order::earlier_serials`].
 const EARLIER_SERIALS_MAX: usize = 32;
 

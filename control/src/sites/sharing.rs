@@ -23,6 +23,8 @@ pub struct Sharing {
     pub former_upload: String,
     /// 0 before the first.
     pub revision: u64,
+    /// The last revision of another command than `sites step`.
+    pub decided_in: u64,
     /// The random IDs of the last revisions, which end with this one's.
     ids: Vec<u32>,
     /// The blobs that the server holds. One that no order names has the time since when, in Unix seconds.
@@ -40,6 +42,20 @@ impl Sharing {
         let distance = usize::try_from(distance).unwrap_or(usize::MAX);
         let ancestor = self.ids.iter().rev().nth(distance);
         ancestor.is_none_or(|id| Some(id) == other.ids.last())
+    }
+
+    /// Returns the last revision that both have, or 0.
+    fn common_revision(&self, other: &Self) -> u64 {
+        let id_of = |sharing: &Self, revision: u64| {
+            let distance = usize::try_from(sharing.revision - revision).ok()?;
+            sharing.ids.iter().rev().nth(distance).copied()
+        };
+        let revisions = (1..=self.revision.min(other.revision)).rev();
+        let mut known = revisions.take(ANCESTORS_MAX);
+        let is_common = |revision: &u64| {
+            id_of(self, *revision).is_some_and(|id| id_of(other, *revision) == Some(id))
+        };
+        known.find(is_common).unwrap_or(0)
     }
 
     /// Makes this the next revision.
@@ -69,8 +85,18 @@ impl Roster {
             return Ok(());
         }
         if !theirs.descends_from(&own) {
+            let common = own.common_revision(&theirs);
+            // Cron's `step` may meet a restored server first, and must not lock the newest copy out.
+            if theirs.decided_in <= common && newest.ordered_since(common).is_empty() {
+                self.follow(theirs, common);
+                return Ok(());
+            }
+            let lost = match some_of(&self.ordered_since(common)) {
+                names if names.is_empty() => names,
+                names => format!(" (for {names})"),
+            };
             return Err(format!(
-                "revision {} of the server's roster lacks a change of this directory's revision {}, \
+                "revision {} of the server's roster lacks a change of this directory's revision {}{lost}, \
                  as after a restore of the server",
                 theirs.revision, own.revision
             ));
@@ -88,6 +114,32 @@ impl Roster {
         }
         *self = newest;
         Ok(())
+    }
+
+    /// Returns the sites whose orders are from after that revision.
+    fn ordered_since(&self, revision: u64) -> Vec<&str> {
+        let sites = self
+            .sites
+            .iter()
+            .filter(|(_, member)| member.ordered_in > revision);
+        sites.map(|(name, _)| name.as_str()).collect()
+    }
+
+    /// Numbers the changes since the revision `common` as if they had come after `theirs`.
+    fn follow(&mut self, theirs: Sharing, common: u64) {
+        let own = self.sharing.get_or_insert_default();
+        let id = own.ids.last().copied().unwrap_or(0);
+        own.revision = theirs.revision;
+        own.ids = theirs.ids;
+        own.advance(id);
+        own.decided_in = own.revision;
+        for member in self.sites.values_mut() {
+            for revision in [&mut member.ordered_in, &mut member.added_in] {
+                if *revision > common {
+                    *revision = own.revision;
+                }
+            }
+        }
     }
 
     /// Returns the roster without what every report changes. A revision is due if this differs.

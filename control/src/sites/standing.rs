@@ -233,6 +233,9 @@ impl Roster {
             let separator = if own.message.is_empty() { "" } else { "; " };
             own.message = format!("{remark}{separator}{}", own.message);
         };
+        if member.has_failed_command(now) {
+            add("its last command has failed");
+        }
         let withheld = member.withheld.names();
         if !withheld.is_empty() {
             add(&format!(

@@ -38,6 +38,20 @@ fn report_at(roster: &mut Roster, name: &str, at: i64) {
 }
 
 #[test]
+fn no_alert_has_a_line_of_a_log() {
+    let mut roster = in_first_wave("0");
+    let member = roster.sites.get_mut("s0").unwrap();
+    let mut failure = report(member, JobState::Failed, 0);
+    failure.deployment.message = "non-zero exit (3)\npassword hunter2".to_owned();
+    member.hear(failure, NOW);
+    let sent = alerts(&mut roster, NOW).concat();
+    assert!(
+        sent.contains("non-zero exit") && !sent.contains("hunter2"),
+        "{sent}"
+    );
+}
+
+#[test]
 fn each_change_of_a_state_is_sent_once() {
     let mut roster = in_first_wave("0");
     roster.add("not installed", String::new(), Settings::default());

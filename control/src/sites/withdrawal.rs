@@ -144,8 +144,8 @@ impl Roster {
             .clone()
             .filter(|rollout| rollout.kind == Kind::Release);
         let rollout = rollout.ok_or(
-            "no change is left to undo: to go further back, give the older \
-             bundle to \"skep sites release\", or the older archives to \"skep sites upgrade\"",
+            "no change is left to undo: to go further back, release the older \
+             version of your project or its bundle again, or give the older archives to \"skep sites upgrade\"",
         )?;
         self.halt("it is rolled back");
         let mut returning = Vec::new();

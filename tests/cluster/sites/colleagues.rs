@@ -82,6 +82,60 @@ fn no_old_copy_and_no_old_file_brings_a_value_back() {
 }
 
 #[test]
+fn a_restored_server_and_a_wrong_removal_need_no_visit() {
+    let channel = Channel::start_shared();
+    channel.web_bundle(1);
+    channel.sites("add", "berlin --set CITY=old").ok();
+    channel.sites("add", "paris").ok();
+    channel.sites("release", "shop.1.skep").ok();
+    let board = channel.boot("berlin");
+    channel.wait_for("berlin", &["running"]);
+    let restore_after = |city: &str| {
+        channel
+            .sh("rm -rf cron backup; cp -a shops cron; cp -a srv/shops backup")
+            .ok();
+        channel.sites("set", &format!("berlin CITY={city}")).ok();
+        assert_serves(&board, &format!("1 {city}"));
+        channel.sh("rm -r srv/shops/roster srv/shops/orders; cp -a backup/roster backup/orders srv/shops").ok();
+        skep_tests::until("cron's directory is known to be outdated", || {
+            channel
+                .sh("skep sites step cron")
+                .err
+                .contains("older than the orders")
+                .then_some(())
+        });
+    };
+
+    restore_after("new");
+    channel
+        .sh("skep sites set cron paris CITY=any")
+        .fails_with("older than the orders of berlin");
+    channel.sites("step", "").ok();
+    channel.wait_for("berlin", &["running"]);
+    assert!(
+        channel
+            .sh("skep sites ls cron berlin")
+            .out
+            .contains("CITY=\"new\"")
+    );
+
+    restore_after("newer");
+    channel
+        .sh("skep sites set cron paris CITY=forced --force")
+        .ok();
+    channel.sites("step", "").fails_with("(for berlin)");
+    channel.sh("rm shops/roster.json").ok();
+    channel.sites("set", "berlin CITY=again --force").ok();
+    assert_serves(&board, "1 again");
+
+    channel.sites("rm", "berlin").ok();
+    channel.sites("rm", "--undo berlin").ok();
+    assert!(channel.sites("ls", "berlin").out.contains("CITY=\"again\""));
+    channel.sites("set", "berlin CITY=back").ok();
+    assert_serves(&board, "1 back");
+}
+
+#[test]
 fn the_server_keeps_the_bundles_in_use_and_no_others() {
     let channel = Channel::start_shared();
     channel.sites("add", "berlin").ok();

@@ -88,6 +88,15 @@ fn a_project_reaches_a_site_without_its_passwords_in_the_channel() {
 
     channel.write(
         "compose.yaml",
+        "{name: shop, services: {web: {image: busybox, volumes: ['./.env:/.env:ro']}}}",
+    );
+    channel
+        .release_project("")
+        .fails_with("has the env file .env");
+    channel.release_project("--dry-run --public .env").ok();
+
+    channel.write(
+        "compose.yaml",
         "{name: mon, services: {graphs: {image: busybox}}}",
     );
     channel

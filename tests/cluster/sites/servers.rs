@@ -140,7 +140,10 @@ fn the_owner_and_a_site_obey_retry_after() {
         .fails_with("wants a pause of 600 s");
     let board = channel.boot("berlin");
     skep_tests::until("the site has polled", || {
-        board.info("{{.Warnings}}").contains("wants a pause").then_some(())
+        board
+            .info("{{.Warnings}}")
+            .contains("answers 429")
+            .then_some(())
     });
     // It would have polled five times by now.
     std::thread::sleep(std::time::Duration::from_secs(12));

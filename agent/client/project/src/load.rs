@@ -170,6 +170,16 @@ impl Project {
         values
     }
 
+    /// Returns the content of each env file by its name, which several files may share.
+    pub fn env_file_contents(&self) -> Vec<(String, Vec<u8>)> {
+        let dot_env = self.dir.join(".env");
+        let contents = self.env_files.iter().chain([&dot_env]).filter_map(|path| {
+            let name = path.file_name()?.to_string_lossy().into_owned();
+            Some((name, std::fs::read(path).ok()?))
+        });
+        contents.collect()
+    }
+
     /// Warns of the values of env files that a bundle's stack has in the clear.
     pub fn name_public_values(&self, stack_file: &str, advice: &str) {
         let mut values = self.env_values();

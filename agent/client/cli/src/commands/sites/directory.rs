@@ -261,6 +261,18 @@ impl Directory {
             .values()
             .map(|member| member.serial)
             .collect();
+        let sites = self.roster.sites.iter();
+        let overtaken = sites.filter(|(_, member)| {
+            member.may_overtake && member.is_ahead() && self.roster.has_new_order(member)
+        });
+        let overtaken: Vec<_> = overtaken.map(|(name, _)| name.as_str()).collect();
+        if !overtaken.is_empty() {
+            exit::warn(&format!(
+                "WARNING: {} had a newer order, and now gets this directory's values and secrets: set \
+                 again those that have changed since",
+                super::some_sites(&overtaken)
+            ));
+        }
         self.roster.settle(self.now)?;
         let signer = Signer::of(&self.roster)?;
         for ((name, member), serial) in self.roster.sites.iter().zip(serials) {

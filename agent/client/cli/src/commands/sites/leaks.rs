@@ -116,14 +116,26 @@ fn private_part(content: &[u8]) -> &[u8] {
     rest.get(KEY_DIGITS).unwrap_or_default()
 }
 
-/// Refuses a bundle that holds a key or a secret, apart from the secrets with the `public` keys.
+/// Refuses a bundle that holds a key or a secret, or one of `env_files`. It allows the secrets and
+/// the env files that `public` names.
 pub(super) fn refuse(
     directory: &Directory,
     bundle: &Bundle,
     path: &Path,
+    env_files: &[(String, Vec<u8>)],
     public: &[String],
 ) -> CliResult {
-    let patterns = Patterns::of(directory, public).descriptions;
+    let mut patterns = Patterns::of(directory, public);
+    for (name, content) in env_files.iter().filter(|(name, _)| !public.contains(name)) {
+        // One of its lines alone may be a setting that any image has.
+        let whole_file = [&ZEROS, &content[..], &[0]].concat();
+        if content.contains(&b'=') {
+            patterns
+                .descriptions
+                .insert(whole_file, format!("the env file {name}"));
+        }
+    }
+    let patterns = patterns.descriptions;
     let searcher = AhoCorasick::new(patterns.keys()).map_err(|error| error.to_string())?;
     let patterns: Vec<_> = patterns.iter().collect();
     let mut findings = BTreeSet::new();
@@ -146,10 +158,10 @@ pub(super) fn refuse(
         let image = images
             .iter()
             .find(|image| image.layers.iter().any(|(own, _)| *own == layer));
-        let name = image
-            .and_then(|image| image.name.as_deref())
-            .unwrap_or("without a name");
-        search(&format!("the image {name}"), content)
+        match image.and_then(|image| image.name.as_deref()) {
+            Some(name) => search(&format!("the image {name}"), content),
+            None => search("a mount, or an image without a name,", content),
+        }
     })?;
     // The stack and the images' configurations are not compressed.
     let searched = File::open(path).and_then(|mut file| search("the bundle", &mut file));
@@ -159,7 +171,8 @@ pub(super) fn refuse(
     }
     Err(format!(
         "the server and every site could read this, so nothing was changed:\n{}Move such files out of the \
-         project, or list them in .dockerignore, and build again. --public KEY allows a secret that is none.",
+         project, or list them in .dockerignore, and build again. Give an env file with env_file, and not as a \
+         mount. --public NAME allows a secret or an env file that is none.",
         findings.into_iter().collect::<String>()
     )
     .into())

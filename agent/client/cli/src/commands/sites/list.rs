@@ -303,7 +303,7 @@ impl<'a> Line<'a> {
             settings
                 .values
                 .iter()
-                .map(|(name, value)| ("Value", format!("{name}={value:?}"))),
+                .map(|(name, value)| ("Value", describe_value(name, value))),
         );
         fields.extend(settings.secrets.keys().map(|key| ("Secret", key.clone())));
         for board in self.report().iter().flat_map(|report| &report.boards) {
@@ -360,5 +360,18 @@ impl<'a> Line<'a> {
             }
         }
         text
+    }
+}
+
+/// This list ends up in tickets and chats, and some programs take a password only as a variable.
+fn describe_value(name: &str, value: &str) -> String {
+    let upper = name.to_ascii_uppercase();
+    if ["SECRET", "PASSWORD", "TOKEN"]
+        .iter()
+        .any(|word| upper.contains(word))
+    {
+        format!("{name} (hidden)")
+    } else {
+        format!("{name}={value:?}")
     }
 }

@@ -1,4 +1,4 @@
-//! `sites init`, `add`, `rm`, `join`, `leave` and `rekey`.
+//! `sites init`, `add`, `join`, `leave` and `rekey`.
 
 use super::directory::{Directory, RECOVERY_FILE, failed, write_private};
 use super::sharing::{KEY_FILE, OnConflict, change};
@@ -203,6 +203,7 @@ fn add_sites(
     directory: &mut Directory,
     mut sites: Vec<(String, Settings)>,
 ) -> CliResult {
+    directory.refuse_outdated()?;
     let dir = directory.name();
     note_spreadsheet(inv, directory, &sites);
     // A spreadsheet grows, and is given again.
@@ -227,6 +228,12 @@ fn add_sites(
             return Err(
                 format!("{dir} has a site {name} already: \"skep sites set\" changes it").into(),
             );
+        }
+        if super::removal::kept_dir(directory, name).is_some() {
+            exit::warn(&format!(
+                "WARNING: site {name} gets new keys, so the cards of the removed one stay cut off. To keep \
+                 those, remove it again, and give \"skep sites rm --undo\" the older entry of {dir}/removed."
+            ));
         }
         let key = key_of_new_site(directory, name)?;
         directory.roster.add(name, key, settings.clone());
@@ -302,41 +309,6 @@ fn write_site(directory: &Directory, name: &str) -> CliResult {
     )?;
     fs::rename(&draft, &dir).map_err(failed("rename", &draft))?;
     fs::remove_dir(&partial).map_err(failed("remove", &partial))
-}
-
-pub(super) fn remove(inv: &Invocation) -> CliResult {
-    let names: BTreeSet<_> = inv.operands[1..].iter().map(String::as_str).collect();
-    let names: Vec<_> = names.into_iter().collect();
-    change(inv, OnConflict::Merge, |directory| {
-        for name in &names {
-            let key = &directory.member(name)?.key;
-            directory.obsolete_paths.extend([
-                skep_channel::order_path(name),
-                skep_channel::cards_path(name, key),
-                skep_channel::report_path(name),
-                skep_channel::diagnosis_path(name),
-                skep_channel::outputs_path(name),
-            ]);
-        }
-        for name in &names {
-            directory.roster.sites.remove(*name);
-            match &mut directory.roster.sharing {
-                Some(sharing) => _ = sharing.removed_names.insert((*name).to_owned()),
-                // This comes first, so that a site which is added under this name never gets the old keys.
-                None => _ = directory.retire_site_dir(name)?,
-            }
-        }
-        directory.publish()?;
-        let mut removed = directory.path.clone();
-        for name in &names {
-            removed = directory.retire_site_dir(name)?;
-        }
-        exit::print_line(&format!(
-            "Removed {}. The keys of each are in {}.",
-            some_sites(&names),
-            removed.display()
-        ))
-    })
 }
 
 fn explain(error: RequestError) -> Exit {

@@ -26,6 +26,7 @@ mod plan;
 mod probe;
 mod project;
 mod releases;
+mod removal;
 mod reports;
 mod rollouts;
 mod run;
@@ -93,6 +94,7 @@ pub(super) const COMMANDS: &[Command] = &[
             CHANNEL_FLAGS,
             WAVE_FLAGS,
             NOW_FLAG,
+            FORCE_FLAG,
             settings::SITE_FLAGS,
             settings::POLL_FLAGS,
         ],
@@ -100,11 +102,11 @@ pub(super) const COMMANDS: &[Command] = &[
     ),
     Command::new(
         &["sites rm", "sites remove"],
-        "DIR SITE [SITE...]",
+        "[OPTIONS] DIR SITE [SITE...]",
         "Write no more orders for sites. They keep running",
         Arity::AtLeast(2),
-        &[],
-        members::remove,
+        &[". undo bool Bring back sites that this directory has removed, with their keys and values"],
+        removal::run,
     ),
     Command::new(
         &["sites join"],

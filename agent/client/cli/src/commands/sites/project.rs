@@ -42,6 +42,8 @@ const WORK_DIR: &str = "packing";
 pub(super) struct Packed {
     pub(super) path: PathBuf,
     pub(super) sealed: Settings,
+    /// The name and the content of each env file. No layer may have one.
+    pub(super) env_files: Vec<(String, Vec<u8>)>,
     /// Of the roster at the start, for a release that another overtakes while it is built.
     pub(super) count_of_changes: u64,
 }
@@ -212,6 +214,7 @@ pub(super) fn pack(inv: &Invocation) -> CliResult<Packed> {
     let mut packed = Packed {
         path: work_dir.join(format!("{}.skep", std::process::id())),
         sealed: read_secrets(&project)?,
+        env_files: project.env_file_contents(),
         count_of_changes: directory.roster.count_of_changes,
     };
     let signing_key = directory.roster.signing_key.clone();

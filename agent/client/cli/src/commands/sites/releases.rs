@@ -123,7 +123,14 @@ impl<'a> NewRelease<'a> {
             .roster
             .releases
             .insert(release.bundle.digest.clone(), release.clone());
-        leaks::refuse(directory, &bundle, path, inv.flags.list("public"))?;
+        let env_files = packed.map_or(&[][..], |packed| &packed.env_files);
+        leaks::refuse(
+            directory,
+            &bundle,
+            path,
+            env_files,
+            inv.flags.list("public"),
+        )?;
         Ok(Self {
             path,
             bundle,

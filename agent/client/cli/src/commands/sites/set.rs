@@ -62,6 +62,10 @@ fn read_changes(inv: &Invocation) -> CliResult<Changes> {
 pub(super) fn run(inv: &Invocation) -> CliResult {
     let changes = read_changes(inv)?;
     change(inv, OnConflict::Merge, |directory| {
+        let is_forced = inv.flags.bool("force");
+        if !is_forced {
+            directory.refuse_outdated()?;
+        }
         if let Some(url) = inv.flags.get("url") {
             directory.roster.set_url(parse_url("--url", url)?);
         }
@@ -93,6 +97,12 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
         directory
             .roster
             .change_values(&earlier, &named, plan, directory.now)?;
+        if is_forced {
+            reports::read_or_warn(directory, None);
+            for name in &names {
+                directory.member_mut(name)?.may_overtake = true;
+            }
+        }
         number_new_values(directory, &jobs, inv.flags.bool("now"))?;
         directory.publish()?;
         if directory.roster.rollout == rollout_before {

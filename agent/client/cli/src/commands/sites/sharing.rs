@@ -32,6 +32,8 @@ pub(super) struct Shared {
     pub(super) former: Option<Server>,
     /// The revision up to which the server has all orders, or 0.
     pub(super) published: u64,
+    /// The command is `sites step`, which makes no decision of its user.
+    pub(super) is_stepping: bool,
     /// The essentials of the server's revision, if this directory has that.
     stored: Option<Roster>,
     outcome: Outcome,
@@ -122,6 +124,7 @@ impl Shared {
             key,
             former: None,
             published: 0,
+            is_stepping: false,
             stored: None,
             outcome: Outcome::NotTried,
         })
@@ -187,7 +190,7 @@ impl Shared {
         }
         roster.catch_up(theirs).map_err(|reason| {
             Exit::failure(format!(
-                "{reason}: move {dir}/roster.json away to go on with the server's, and make that change again"
+                "{reason}: move {dir}/roster.json away to go on with the server's, and make that change again with --force"
             ))
         })
     }
@@ -235,6 +238,12 @@ impl Directory {
         Ok(())
     }
 
+    /// Refuses to build on a shared roster that a site has shown to be outdated. A change to it would
+    /// lock the newer directory out.
+    pub(super) fn refuse_outdated(&self) -> CliResult {
+        Ok(self.roster.check_current(|_| self.shared.is_some())?)
+    }
+
     fn is_overtaken(&self, revision: u64) -> bool {
         self.shared
             .as_ref()
@@ -277,6 +286,10 @@ impl Directory {
         shared.outcome = Outcome::Sent;
         if is_stored && shared.key.former_key.is_none() {
             return Ok(());
+        }
+        if !shared.is_stepping {
+            let sharing = self.roster.sharing.get_or_insert_default();
+            sharing.decided_in = sharing.revision + 1;
         }
         let uncertain = |reason: String| {
             format!(

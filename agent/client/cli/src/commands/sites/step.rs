@@ -23,6 +23,9 @@ struct Stepped {
 
 pub(super) fn run(inv: &Invocation) -> CliResult {
     let stepped = change(inv, OnConflict::Merge, |directory| {
+        if let Some(shared) = &mut directory.shared {
+            shared.is_stepping = true;
+        }
         let read = reports::read(directory, None);
         let path = std::path::absolute(&directory.path)?;
         let fleet = path

@@ -1,0 +1,139 @@
+//! `sites rm`, and its `--undo`.
+//!
+//! Invariant: a removed site's keys, values and secrets stay in the directory that removed it, because
+//! without them only a visit could bring its boards back.
+
+use super::directory::{Directory, failed, write_private};
+use super::sharing::{OnConflict, change};
+use super::{check, some_sites};
+use crate::args::command::Invocation;
+use crate::output::exit::{self, CliResult};
+use serde::{Deserialize, Serialize};
+use skep_base::disk::Durability;
+use skep_control::sites::{Settings, check_name};
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::PathBuf;
+
+const KEPT_FILE: &str = "removed.json";
+
+/// What only the roster has had of a site.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Kept {
+    key: String,
+    settings: Settings,
+}
+
+pub(super) fn run(inv: &Invocation) -> CliResult {
+    if inv.flags.bool("undo") {
+        return change(inv, OnConflict::Merge, |directory| {
+            undo(directory, &inv.operands[1..])
+        });
+    }
+    let names: BTreeSet<_> = inv.operands[1..].iter().map(String::as_str).collect();
+    let names: Vec<_> = names.into_iter().collect();
+    change(inv, OnConflict::Merge, |directory| {
+        for name in &names {
+            let key = &directory.member(name)?.key;
+            directory.obsolete_paths.extend([
+                skep_channel::order_path(name),
+                skep_channel::cards_path(name, key),
+                skep_channel::report_path(name),
+                skep_channel::diagnosis_path(name),
+                skep_channel::outputs_path(name),
+            ]);
+        }
+        for name in &names {
+            keep_settings(directory, name)?;
+            directory.roster.sites.remove(*name);
+            match &mut directory.roster.sharing {
+                Some(sharing) => _ = sharing.removed_names.insert((*name).to_owned()),
+                // This comes first, so that a site which is added under this name never gets the old keys.
+                None => _ = directory.retire_site_dir(name)?,
+            }
+        }
+        directory.publish()?;
+        let mut removed = directory.path.clone();
+        for name in &names {
+            removed = directory.retire_site_dir(name)?;
+        }
+        exit::print_line(&format!(
+            "Removed {}. The keys of each are in {}, from where --undo brings it back.",
+            some_sites(&names),
+            removed.display()
+        ))
+    })
+}
+
+fn keep_settings(directory: &Directory, name: &str) -> CliResult {
+    let member = directory.member(name)?;
+    let kept = Kept {
+        key: member.key.clone(),
+        settings: member.settings.clone(),
+    };
+    let dir = directory.site_dir(name);
+    crate::sys::create_private_dir(&dir).map_err(failed("mkdir", &dir))?;
+    let json = serde_json::to_vec(&kept).map_err(|error| error.to_string())?;
+    write_private(&dir.join(KEPT_FILE), &json, Durability::Synced)
+}
+
+/// Returns the entry of `removed` for `NAME.NUMBER`, or the last one for `NAME`.
+pub(super) fn kept_dir(directory: &Directory, entry: &str) -> Option<PathBuf> {
+    let removed = directory.path.join("removed");
+    if entry.contains('.') {
+        return Some(removed.join(entry)).filter(|dir| dir.join(KEPT_FILE).exists());
+    }
+    let numbered = (1..).map(|number| removed.join(format!("{entry}.{number}")));
+    let existing = numbered.take_while(|dir| dir.exists());
+    existing.filter(|dir| dir.join(KEPT_FILE).exists()).last()
+}
+
+fn undo(directory: &mut Directory, entries: &[String]) -> CliResult {
+    let mut names = Vec::new();
+    for entry in entries {
+        let name = entry.split('.').next().unwrap_or_default();
+        check_name(name)?;
+        if directory.roster.sites.contains_key(name) {
+            return Err(format!("site {name} exists, so there is no removal to undo").into());
+        }
+        let kept_dir = kept_dir(directory, entry).ok_or_else(|| {
+            format!(
+                "{}/removed has no site {entry}: use the directory that removed it",
+                directory.name()
+            )
+        })?;
+        let path = kept_dir.join(KEPT_FILE);
+        let json = fs::read(&path).map_err(failed("read", &path))?;
+        let kept: Kept = serde_json::from_slice(&json)
+            .map_err(|error| format!("{}: {error}", path.display()))?;
+        directory.roster.add(name, kept.key, kept.settings);
+        // The site has an order that this entry of the roster has not written.
+        directory.member_mut(name)?.may_overtake = true;
+        directory.retire_site_dir(name)?;
+        copy_private(&kept_dir, &directory.site_dir(name))?;
+        names.push(name);
+    }
+    check::sites(directory, &names)?;
+    directory.publish()?;
+    exit::print_line(&format!(
+        "Brought back {}, with the release that new sites get.",
+        some_sites(&names)
+    ))
+}
+
+/// The entry of `removed` stays, because the server may refuse the change.
+fn copy_private(from: &std::path::Path, to: &std::path::Path) -> CliResult {
+    crate::sys::create_private_dir(to).map_err(failed("mkdir", to))?;
+    for entry in fs::read_dir(from).map_err(failed("read", from))? {
+        let entry = entry.map_err(failed("read", from))?;
+        let path = entry.path();
+        if path.is_dir() {
+            copy_private(&path, &to.join(entry.file_name()))?;
+        } else if entry.file_name() != KEPT_FILE {
+            let bytes = fs::read(&path).map_err(failed("read", &path))?;
+            write_private(&to.join(entry.file_name()), &bytes, Durability::Synced)?;
+        }
+    }
+    Ok(())
+}
