@@ -8,6 +8,7 @@
 use crate::cleanup::{self, ResourceName};
 use crate::node::Node;
 use crate::program::{CmdOutput, run};
+use std::hash::{BuildHasher as _, RandomState};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
 use std::process::Command;
@@ -147,15 +148,10 @@ impl Lan {
         ip(&["-n", &netns, "link", "add", "br0", "type", "bridge"]);
         // A bridge would take the address of a port, and lose it with that node. Its other nodes would
         // then miss their gateway for half a minute.
-        ip(&[
-            "-n",
-            &netns,
-            "link",
-            "set",
-            "br0",
-            "address",
-            "02:00:00:ff:ff:fe",
-        ]);
+        let random = RandomState::new().hash_one(&netns).to_be_bytes();
+        let octets = random[..5].iter().map(|octet| format!(":{octet:02x}"));
+        let mac = format!("06{}", octets.collect::<String>());
+        ip(&["-n", &netns, "link", "set", "br0", "address", &mac]);
         ip(&["-n", &netns, "link", "set", "br0", "up"]);
         let lan = Self {
             name,

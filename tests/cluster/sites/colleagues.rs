@@ -88,6 +88,10 @@ fn a_restored_server_and_a_wrong_removal_need_no_visit() {
     channel.sites("add", "berlin --set CITY=old").ok();
     channel.sites("add", "paris").ok();
     channel.sites("release", "shop.1.skep").ok();
+    // An alert is one more revision of `step`, also if its webhook is down.
+    channel
+        .sites("set", "--all --webhook http://$SERVER:9/alerts")
+        .ok();
     let board = channel.boot("berlin");
     channel.wait_for("berlin", &["running"]);
     let restore_after = |city: &str| {
@@ -98,11 +102,8 @@ fn a_restored_server_and_a_wrong_removal_need_no_visit() {
         assert_serves(&board, &format!("1 {city}"));
         channel.sh("rm -r srv/shops/roster srv/shops/orders; cp -a backup/roster backup/orders srv/shops").ok();
         skep_tests::until("cron's directory is known to be outdated", || {
-            channel
-                .sh("skep sites step cron")
-                .err
-                .contains("older than the orders")
-                .then_some(())
+            let shown = channel.sh("skep sites step cron || skep sites ls cron").out;
+            shown.contains("older than").then_some(())
         });
     };
 
@@ -110,7 +111,7 @@ fn a_restored_server_and_a_wrong_removal_need_no_visit() {
     channel
         .sh("skep sites set cron paris CITY=any")
         .fails_with("older than the orders of berlin");
-    channel.sites("step", "").ok();
+    channel.sites("set", "--all --webhook ''").ok();
     channel.wait_for("berlin", &["running"]);
     assert!(
         channel
@@ -125,14 +126,27 @@ fn a_restored_server_and_a_wrong_removal_need_no_visit() {
         .ok();
     channel.sites("step", "").fails_with("(for berlin)");
     channel.sh("rm shops/roster.json").ok();
-    channel.sites("set", "berlin CITY=again --force").ok();
+    channel.sites("set", "berlin --force").ok();
+    assert_serves(&board, "1 new");
+    channel.sites("set", "berlin CITY=again").ok();
     assert_serves(&board, "1 again");
 
-    channel.sites("rm", "berlin").ok();
-    channel.sites("rm", "--undo berlin").ok();
+    channel.sh("mkdir ci later; cp shops/sites.key ci; skep sites rm ci berlin; skep sites rm ci --undo berlin").ok();
     assert!(channel.sites("ls", "berlin").out.contains("CITY=\"again\""));
     channel.sites("set", "berlin CITY=back").ok();
     assert_serves(&board, "1 back");
+
+    channel
+        .sh("rm -r backup; cp -a srv/shops backup; skep sites rekey shops shops/recovery.key")
+        .ok();
+    channel
+        .sh("skep sites add shops rome; rm -r srv/shops/*; cp -a backup/* srv/shops")
+        .ok();
+    channel.sites("set", "berlin CITY=last").ok();
+    assert_serves(&board, "1 last");
+    channel
+        .sh("cp shops/sites.key later; skep sites pull later berlin rome")
+        .ok();
 }
 
 #[test]

@@ -93,7 +93,14 @@ fn a_project_reaches_a_site_without_its_passwords_in_the_channel() {
     channel
         .release_project("")
         .fails_with("has the env file .env");
-    channel.release_project("--dry-run --public .env").ok();
+    let allowed = channel.release_project("--dry-run --public .env");
+    assert!(
+        allowed
+            .exits(0)
+            .err
+            .contains("WORD: an image or a mounted file"),
+        "{allowed}"
+    );
 
     channel.write(
         "compose.yaml",

@@ -126,15 +126,8 @@ impl Revisions<'_> {
     /// # Errors
     /// The server fails, or the key does not open its file.
     pub fn newest(&self, known: u64) -> Result<Newest, String> {
-        let marker = self.files.read(PUBLISHED_PATH)?.unwrap_or_default();
-        let published = String::from_utf8_lossy(&marker).trim().parse().unwrap_or(0);
-        let mut found = None;
-        // A server that was restored lacks the revisions that the caller knows.
-        for start in [known.max(published), known.min(published), 1] {
-            if found.is_none() && start > 0 {
-                found = self.last_from(start)?;
-            }
-        }
+        let published = self.published()?;
+        let found = self.find(known, published)?;
         let Some((revision, file)) = found else {
             return Ok(Newest {
                 roster: None,
@@ -145,6 +138,31 @@ impl Revisions<'_> {
             roster: Some(self.open(revision, &file)?),
             published: published.min(revision),
         })
+    }
+
+    /// Returns whether the server's newest revision is from before `known`, whatever key has sealed it.
+    ///
+    /// # Errors
+    /// The server fails.
+    pub fn is_behind(&self, known: u64) -> Result<bool, String> {
+        let found = self.find(known, self.published()?)?;
+        Ok(found.is_some_and(|(revision, file)| revision < known && !file.is_empty()))
+    }
+
+    fn published(&self) -> Result<u64, String> {
+        let marker = self.files.read(PUBLISHED_PATH)?.unwrap_or_default();
+        Ok(String::from_utf8_lossy(&marker).trim().parse().unwrap_or(0))
+    }
+
+    fn find(&self, known: u64, published: u64) -> Result<Option<(u64, Vec<u8>)>, String> {
+        let mut found = None;
+        // A server that was restored lacks the revisions that the caller knows.
+        for start in [known.max(published), known.min(published), 1] {
+            if found.is_none() && start > 0 {
+                found = self.last_from(start)?;
+            }
+        }
+        Ok(found)
     }
 
     fn last_from(&self, start: u64) -> Result<Option<(u64, Vec<u8>)>, String> {

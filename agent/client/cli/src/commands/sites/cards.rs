@@ -61,16 +61,40 @@ fn write_files(dir: &Path, files: &BTreeMap<String, String>) -> CliResult {
 }
 
 impl Directory {
+    /// Returns false also if the directory has the files of an earlier site of that name.
+    fn has_cards(&self, name: &str, key: &str) -> bool {
+        let text = skep_provision::read_text(&self.site_file(name)).unwrap_or_default();
+        skep_channel::parse_enrolment(&text).is_ok_and(|enrolment| enrolment.key == key)
+    }
+
+    /// Downloads a site's files unless this directory has them. The server may have the only copy.
+    pub(super) fn keep_cards(&self, name: &str) -> CliResult {
+        let key = &self.member(name)?.key;
+        let Some(shared) = self.shared.as_ref().filter(|_| !self.has_cards(name, key)) else {
+            return Ok(());
+        };
+        // A stolen site is removed all the same if its file is damaged.
+        if let Some(Ok(files)) = shared
+            .server
+            .read(&cards_path(name, key))?
+            .map(|file| open_cards(name, key, &file))
+        {
+            self.retire_site_dir(name)?;
+            write_files(&self.site_dir(name), &files)?;
+        }
+        Ok(())
+    }
+
     /// Uploads the files of the sites that the server does not have yet.
     pub(super) fn upload_cards(&self, shared: &Shared) -> CliResult {
-        let revision = self.roster.revision();
         let mut new = Vec::new();
         for (name, member) in &self.roster.sites {
-            if shared.published > 0 && member.added_in <= revision {
+            // A server that was restored lacks the files of the sites that were added since.
+            if shared.published > 0 && member.added_in <= shared.published {
                 continue;
             }
             let path = cards_path(name, &member.key);
-            if self.site_file(name).exists() {
+            if self.has_cards(name, &member.key) {
                 new.push((
                     path,
                     seal_cards(name, &member.key, &read_files(&self.site_dir(name)))?,

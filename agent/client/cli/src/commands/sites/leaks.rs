@@ -15,6 +15,8 @@ use std::path::Path;
 
 /// A shorter secret may be a word that some program has, so only a file with just that counts.
 const ANYWHERE_BYTES_MIN: usize = 16;
+/// A shorter value of an env file is more often a word such as `production` than a password.
+const VALUE_BYTES_MIN: usize = 12;
 const WHOLE_FILE_BYTES_MIN: usize = 6;
 /// Of a longer text, this much of its middle is searched for. Keys and certificates begin alike.
 const PATTERN_BYTES_MAX: usize = 48;
@@ -176,4 +178,33 @@ pub(super) fn refuse(
         findings.into_iter().collect::<String>()
     )
     .into())
+}
+
+/// Warns of the values of env files that a layer has. An image may have one by chance, as a URL.
+pub(super) fn name_public_values(bundle: &Bundle, values: &[(String, String)]) -> CliResult {
+    let values: Vec<_> = values
+        .iter()
+        .filter(|(_, value)| value.len() >= VALUE_BYTES_MIN)
+        .collect();
+    if values.is_empty() {
+        return Ok(());
+    }
+    let searcher = AhoCorasick::new(values.iter().map(|(_, value)| value))
+        .map_err(|error| error.to_string())?;
+    let mut names = BTreeSet::new();
+    bundle.read_layers(&mut |_, content| {
+        for found in searcher.stream_find_iter(content) {
+            let (name, _) = values[found?.pattern()];
+            names.insert(name.as_str());
+        }
+        Ok(())
+    })?;
+    if !names.is_empty() {
+        let names: Vec<_> = names.into_iter().collect();
+        crate::output::exit::warn(&format!(
+            "WARNING: whoever has the bundle can read these values of env files: {}: an image or a mounted file has them",
+            names.join(", ")
+        ));
+    }
+    Ok(())
 }

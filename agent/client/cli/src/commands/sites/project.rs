@@ -13,7 +13,7 @@ use crate::commands::stack;
 use crate::output::exit::{self, CliResult};
 use skep_control::compose::{self, BundleSettings, IMAGE_LABEL};
 use skep_control::sites::{Roster, Settings};
-use skep_images::bundle::{BundleOptions, ImageVariant, Source};
+use skep_images::bundle::{Bundle, BundleOptions, ImageVariant, Source};
 use skep_images::{Digest, Platform};
 use skep_project::build::BuildPolicy;
 use skep_project::images::{self, Fleet, ImagePolicy, PullPolicy};
@@ -255,5 +255,6 @@ pub(super) fn pack(inv: &Invocation) -> CliResult<Packed> {
         comment: "",
     };
     create::write_bundle(&packed.path, &recipe)?;
+    super::leaks::name_public_values(&Bundle::open(&packed.path, &[])?, &env_values)?;
     Ok(packed)
 }

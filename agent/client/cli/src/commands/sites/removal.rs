@@ -45,6 +45,7 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
             ]);
         }
         for name in &names {
+            directory.keep_cards(name)?;
             keep_settings(directory, name)?;
             directory.roster.sites.remove(*name);
             match &mut directory.roster.sharing {

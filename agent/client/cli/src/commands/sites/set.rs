@@ -47,7 +47,7 @@ fn read_changes(inv: &Invocation) -> CliResult<Changes> {
     let has_setting = changes
         .iter()
         .any(|(_, given)| *given != Settings::default());
-    let has_flag = ["unset", "accept-new-card"]
+    let has_flag = ["unset", "accept-new-card", "force"]
         .into_iter()
         .any(|flag| inv.flags.changed(flag));
     if has_setting || has_flag || channel_flag.is_some() {
@@ -100,7 +100,12 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
         if is_forced {
             reports::read_or_warn(directory, None);
             for name in &names {
-                directory.member_mut(name)?.may_overtake = true;
+                let member = directory.member_mut(name)?;
+                member.may_overtake = true;
+                // The site needs a new order even if this roster's is unchanged.
+                if member.is_ahead() {
+                    member.order_checksum = !member.order_checksum;
+                }
             }
         }
         number_new_values(directory, &jobs, inv.flags.bool("now"))?;

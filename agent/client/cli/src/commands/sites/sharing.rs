@@ -149,7 +149,16 @@ impl Shared {
     /// Brings `roster` up to the server's newest revision. `dir` is its directory.
     pub(super) fn refresh(&mut self, roster: &mut Roster, dir: &str) -> CliResult {
         for _ in 0..MOVES_MAX {
-            self.read_newest(roster, dir)?;
+            if let Err(exit) = self.read_newest(roster, dir) {
+                // A backup from before `sites rekey` has a key that this directory no longer has.
+                let is_restored = roster.generation > 0
+                    && self.revisions().is_behind(roster.revision()) == Ok(true);
+                if !is_restored {
+                    return Err(exit);
+                }
+                self.published = 0;
+                self.stored = None;
+            }
             let sharing = roster.sharing.get_or_insert_default();
             if sharing.upload.is_empty() || self.is_at(&sharing.upload) {
                 break;

@@ -1,5 +1,6 @@
 //! `sites step`, which cron runs: it moves the rollout on, and sends the alerts.
 
+use super::directory::Directory;
 use super::reports;
 use super::rollouts::print_rollout;
 use super::sharing::{OnConflict, change};
@@ -21,11 +22,22 @@ struct Stepped {
     verdict: CliResult,
 }
 
-pub(super) fn run(inv: &Invocation) -> CliResult {
-    let stepped = change(inv, OnConflict::Merge, |directory| {
+/// Like [`change`], for work that cron repeats and that is no decision of a user.
+fn step_change<T>(
+    inv: &Invocation,
+    mut work: impl FnMut(&mut Directory) -> CliResult<T>,
+) -> CliResult<T> {
+    change(inv, OnConflict::Merge, |directory| {
+        directory.resends_blobs = false;
         if let Some(shared) = &mut directory.shared {
             shared.is_stepping = true;
         }
+        work(directory)
+    })
+}
+
+pub(super) fn run(inv: &Invocation) -> CliResult {
+    let stepped = step_change(inv, |directory| {
         let read = reports::read(directory, None);
         let path = std::path::absolute(&directory.path)?;
         let fleet = path
@@ -41,7 +53,6 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
                 .note_alerts(&command_line(&[&fleet]), directory.now);
         }
         let notices = directory.roster.alerts.claim(directory.now);
-        directory.resends_blobs = false;
         directory.publish()?;
         print_rollout(directory)?;
         let verdict = read.and_then(|()| {
@@ -92,9 +103,8 @@ fn send_alerts(inv: &Invocation, stepped: &Stepped) -> CliResult {
         count += 1;
         Ok::<(), String>(())
     });
-    change(inv, OnConflict::Merge, |directory| {
+    step_change(inv, |directory| {
         directory.roster.alerts.conclude(&stepped.notices[..count]);
-        directory.resends_blobs = false;
         directory.publish()
     })?;
     match count {
