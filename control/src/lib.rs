@@ -32,6 +32,8 @@ pub mod gossip;
 pub mod health;
 mod ipam;
 #[doc(hidden)]
+pub mod keyfile;
+#[doc(hidden)]
 pub mod labels;
 pub mod limits;
 mod liveness;

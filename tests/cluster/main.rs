@@ -3,6 +3,7 @@
 //! Each module covers one topic. The tests need root. See `skep_tests` for `Node`, the simulated
 //! node.
 
+mod acceptance;
 mod api_proxy;
 mod apps;
 mod boards;
@@ -21,6 +22,7 @@ mod membership;
 mod metrics;
 mod network;
 mod node_control;
+mod os;
 mod output_files;
 mod remote;
 mod replication;

@@ -101,12 +101,25 @@ impl Guest {
     fn start_with(system: System, qemu_options: &'static [&'static str]) -> Self {
         let [mut guest] = Self::without_disks_of(system);
         guest.qemu_options = qemu_options;
+        guest.boot_fresh_disk()
+    }
+
+    /// Like `start_system`, on a LAN that has no other guest.
+    ///
+    /// # Panics
+    /// When the image is missing or the guest does not boot.
+    pub fn start_in(lan: &Arc<Lan>, system: System) -> Self {
+        let [guest] = Self::without_disks_in(lan, system);
+        guest.boot_fresh_disk()
+    }
+
+    fn boot_fresh_disk(mut self) -> Self {
         let mut copy = Command::new("cp");
         copy.arg("--sparse=always")
-            .args([system.image(), guest.disk()]);
+            .args([self.system.image(), self.disk()]);
         run_with_timeout(GUEST_TIMEOUT, &mut copy).ok();
-        guest.boot();
-        guest
+        self.boot();
+        self
     }
 
     /// Connects guests to one new LAN. Write each one's [`Self::disk`], then power it on.
@@ -122,8 +135,11 @@ impl Guest {
     /// # Panics
     /// When the LAN cannot be set up.
     pub fn without_disks_of<const N: usize>(system: System) -> [Self; N] {
+        Self::without_disks_in(&Arc::new(Lan::new()), system)
+    }
+
+    fn without_disks_in<const N: usize>(lan: &Arc<Lan>, system: System) -> [Self; N] {
         let names: [_; N] = std::array::from_fn(|_| cleanup::claim("guest"));
-        let lan = Arc::new(Lan::new());
         let mut dnsmasq = lan.command(&["dnsmasq", "--no-daemon", "--conf-file=/dev/null"]);
         dnsmasq.args(["--no-resolv", "--no-hosts", "--interface=br0"]);
         dnsmasq.arg(format!("--dhcp-range={},static", address(0)));
@@ -146,7 +162,7 @@ impl Guest {
                 qemu_options: &[],
                 qemu: None,
                 _dhcp: Arc::clone(&dhcp),
-                lan: Arc::clone(&lan),
+                lan: Arc::clone(lan),
             }
         })
     }
@@ -221,7 +237,8 @@ impl Guest {
         });
     }
 
-    fn is_off(&mut self) -> bool {
+    /// Returns whether QEMU has ended, as it does when the guest halts or reboots.
+    pub fn is_off(&mut self) -> bool {
         self.qemu.as_mut().is_none_or(Background::has_exited)
     }
 

@@ -11,6 +11,7 @@ pub(crate) const CONTROL: &[Row] = &[
     ("model", &[], "it defines the shared types"),
     ("error", &[], "it defines the API error type"),
     ("format", &[], "it only parses and prints text"),
+    ("keyfile", &[], "it only checks and prints text"),
     ("random", &["model"], "it only generates random values"),
     (
         "wal",
@@ -112,7 +113,7 @@ pub(crate) const CONTROL: &[Row] = &[
         "request",
         &[
             "floating", "labels", "catalog", "model", "error", "random", "calendar", "template",
-            "wire", "liveness", "state", "ipam", "format", "limits", "volumes",
+            "wire", "liveness", "state", "ipam", "format", "limits", "volumes", "keyfile",
         ],
         "it validates requests against the cluster state",
     ),
@@ -164,11 +165,6 @@ pub(crate) const CONTROL: &[Row] = &[
         "it runs beside the engine, and only reads the cluster state",
     ),
     (
-        "upgrade",
-        &["model", "random", "view"],
-        "it decides whose turn it is, and only reads the cluster state",
-    ),
-    (
         "sites",
         &["model", "format", "calendar"],
         "it runs beside the engine or without one, and is given all that it knows",
@@ -180,6 +176,11 @@ pub(crate) const CONTROL: &[Row] = &[
             "view", "ipam", "random", "compose", "volumes", "format",
         ],
         "it combines requests, and judges their outcome",
+    ),
+    (
+        "upgrade",
+        &["model", "random", "view", "stack"],
+        "it decides whose turn it is, and only reads the cluster state",
     ),
     (
         "health",
@@ -358,7 +359,7 @@ pub(crate) const DAEMON: &[Row] = &[
     ),
     (
         "bundles",
-        &["directories", "events", "peers"],
+        &["directories", "events", "host", "peers"],
         "it deploys through the API's socket",
     ),
     (
@@ -387,6 +388,11 @@ pub(crate) const DAEMON: &[Row] = &[
         "upgrade",
         &["engine_handle", "image_sharing", "peers", "site"],
         "it asks `site` only whether a binary gets orders",
+    ),
+    (
+        "os",
+        &["host", "site", "upgrade"],
+        "it shares the rollout, and checks whether a site gets orders",
     ),
     (
         "provision",
@@ -441,6 +447,7 @@ pub(crate) const DAEMON: &[Row] = &[
             "load_monitor",
             "local_docker",
             "metrics",
+            "os",
             "peers",
             "provision",
             "replication",
@@ -469,6 +476,7 @@ pub(crate) const DAEMON: &[Row] = &[
             "heap",
             "host",
             "metrics",
+            "os",
             "provision",
             "secrets",
             "site",

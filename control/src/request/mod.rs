@@ -18,6 +18,7 @@ pub(crate) mod mount_sources;
 mod names;
 mod network;
 mod node;
+mod os;
 mod ports;
 pub(crate) mod reboot;
 mod registry_auth;
@@ -41,6 +42,8 @@ pub use join_limits::{JOIN_RESTART_LABEL, JoinAllowance, JoinLabels};
 pub(crate) use join_limits::{LeaderTime, age_tokens, join_allowance};
 pub use network::check_mtu;
 pub(crate) use network::check_network;
+#[doc(hidden)]
+pub use os::{OsRequest, check_os_release};
 pub use reboot::RebootStep;
 pub use restore::SwarmRestore;
 pub(crate) use restore::demote_other_managers;
@@ -181,6 +184,9 @@ pub enum Operation {
     /// Makes the swarm a site, or records its order or its progress.
     #[doc(hidden)]
     Site(Box<crate::model::site::SiteRequest>),
+    /// Changes the update of the boards' own systems.
+    #[doc(hidden)]
+    Os(Box<OsRequest>),
 }
 
 impl From<Request> for Operation {
@@ -314,6 +320,7 @@ pub(crate) fn evaluate(context: &mut Context<'_>, operation: Operation) -> Outco
             return Err(ApiError::unavailable(crate::error::NOT_THE_LEADER));
         }
         Operation::Upgrade(request) => upgrade::evaluate(context, *request)?,
+        Operation::Os(request) => os::evaluate(context, *request)?,
     };
     limits::check(context.state, &accepted.changes)?;
     Ok(accepted)

@@ -85,6 +85,9 @@ impl Site {
             }
             self.order = order;
             self.is_from_stick = false;
+        } else if order.serial == self.order.serial && self.order.os.is_none() {
+            // A leader before 0.4.0 has stored this order without its OS update.
+            self.order.os = order.os;
         }
         match route {
             Some(route) => self.route = route,

@@ -11,6 +11,22 @@ const SPEC_BYTES_MAX: usize = 32 << 10;
 /// The allowed timeouts and monitoring periods of a trial, in seconds.
 const TRIAL_SECONDS: RangeInclusive<u32> = 1..=3600;
 
+/// What messages call a rollout, and the command that controls it.
+#[derive(Clone, Copy)]
+pub(super) struct Subject {
+    noun: &'static str,
+    command: &'static str,
+}
+
+pub(super) const AGENTS: Subject = Subject {
+    noun: "upgrade",
+    command: "skep swarm upgrade",
+};
+pub(super) const OS: Subject = Subject {
+    noun: "OS update",
+    command: "skep os apply",
+};
+
 /// A change to the swarm's upgrade.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum UpgradeRequest {
@@ -27,10 +43,17 @@ pub enum UpgradeRequest {
 pub(super) fn evaluate(context: &mut Context<'_>, request: UpgradeRequest) -> Outcome<AnyReply> {
     let stored = context.state.upgrade();
     let existing = || ApiError::conflict("this swarm has no upgrade: start one with an archive");
+    let os_update = context.state.record::<crate::model::os::OsUpdate>("");
+    let os_rollout = os_update.map(|update| update.rollout);
     let upgrade = match request {
-        UpgradeRequest::Start(spec) => start(context, stored, spec)?,
+        UpgradeRequest::Start(spec) => {
+            check_upgrade(&spec)?;
+            refuse_if_active(os_rollout.as_ref(), OS)?;
+            start(context, stored, spec, AGENTS)?
+        }
         UpgradeRequest::Resume { skips_failed } => {
-            resume(context, stored.ok_or_else(existing)?, skips_failed)?
+            refuse_if_active(os_rollout.as_ref(), OS)?;
+            resume(context, stored.ok_or_else(existing)?, skips_failed, AGENTS)?
         }
         UpgradeRequest::Cancel => {
             let mut upgrade = stored.ok_or_else(existing)?;
@@ -41,7 +64,9 @@ pub(super) fn evaluate(context: &mut Context<'_>, request: UpgradeRequest) -> Ou
             let index = context.state.upgrade_version();
             check_version(version, Version { index })?;
             let stored = stored.ok_or_else(existing)?;
-            Upgrade { nodes, ..stored }
+            let next = Upgrade { nodes, ..stored };
+            refuse_second_turn(&next, os_rollout, OS)?;
+            next
         }
     };
     let change = context.state.put_record("", &upgrade)?;
@@ -51,24 +76,46 @@ pub(super) fn evaluate(context: &mut Context<'_>, request: UpgradeRequest) -> Ou
     })
 }
 
-fn start(
+pub(super) fn refuse_if_active(
+    rollout: Option<&Upgrade>,
+    subject: Subject,
+) -> Result<(), ApiError> {
+    let Subject { noun, command } = subject;
+    if rollout.is_some_and(Upgrade::is_active) {
+        return Err(ApiError::conflict(format!(
+            "an {noun} is in progress: follow it with \"{command}\", or end it with \
+             \"{command} --cancel\""
+        )));
+    }
+    Ok(())
+}
+
+/// Both rollouts may wait for the same board to return. The second of them then waits for the first.
+pub(super) fn refuse_second_turn(
+    next: &Upgrade,
+    other: Option<Upgrade>,
+    subject_of_other: Subject,
+) -> Result<(), ApiError> {
+    refuse_if_active(
+        other.as_ref().filter(|_| next.is_active()),
+        subject_of_other,
+    )
+}
+
+pub(super) fn start(
     context: &mut Context<'_>,
     previous: Option<Upgrade>,
     spec: UpgradeSpec,
+    subject: Subject,
 ) -> Result<Upgrade, ApiError> {
-    check_upgrade(&spec)?;
-    if previous.is_some_and(|previous| previous.is_active()) {
-        return Err(ApiError::conflict(
-            "an upgrade is in progress: follow it with \"skep swarm upgrade\", or end it with \
-             \"skep swarm upgrade --cancel\"",
-        ));
-    }
+    refuse_if_active(previous.as_ref(), subject)?;
     let cluster = context.state.cluster();
     if cluster.is_some_and(|it| it.spec.encryption_config.auto_lock_managers) {
-        return Err(ApiError::conflict(
+        return Err(ApiError::conflict(format!(
             "a manager with autolock cannot rejoin by itself after a restart: run \"skep swarm \
-             update --autolock=false\" first, and turn it on again after the upgrade",
-        ));
+             update --autolock=false\" first, and turn it on again after the {}",
+            subject.noun
+        )));
     }
     let nodes = context.state.nodes();
     let nodes = nodes.map(|node| (node.id.clone(), UpgradeProgress::Waiting));
@@ -80,23 +127,25 @@ fn start(
     })
 }
 
-fn resume(
+pub(super) fn resume(
     context: &mut Context<'_>,
     mut upgrade: Upgrade,
     skips_failed: bool,
+    subject: Subject,
 ) -> Result<Upgrade, ApiError> {
+    let Subject { noun, command } = subject;
     if upgrade.is_cancelled {
-        return Err(ApiError::conflict(
-            "the upgrade was cancelled: start another with an archive",
-        ));
+        return Err(ApiError::conflict(format!(
+            "the {noun} was cancelled: start another with a release"
+        )));
     }
     if !upgrade.is_halted() {
-        return Err(ApiError::conflict("the upgrade is not halted"));
+        return Err(ApiError::conflict(format!("the {noun} is not halted")));
     }
     if upgrade.is_active() {
-        return Err(ApiError::conflict(
-            "some nodes are still in their trials: wait for them with \"skep swarm upgrade\"",
-        ));
+        return Err(ApiError::conflict(format!(
+            "some nodes are still in their trials: wait for them with \"{command}\""
+        )));
     }
     for progress in upgrade.nodes.values_mut() {
         if let UpgradeProgress::Failed(reason) = progress {

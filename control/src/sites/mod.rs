@@ -11,6 +11,7 @@
 //! | `standing` | | which reports count, and the state of a site that follows from them |
 //! | `waves`, `withdrawal` | | which sites get a release next, and which lose it again |
 //! | `values` | | the same for values and secrets |
+//! | `os` | | which profiles of an OS release each site gets |
 //! | `cards` | | notices a new card, and two swarms that report as one site |
 //! | `sharing` | | one roster for several owners |
 //! | `alerts`, `remedies` | | what the owner learns of trouble |
@@ -26,6 +27,7 @@ mod cards;
 mod commands;
 mod contact;
 mod orders;
+mod os;
 mod poller;
 mod remedies;
 mod roster;

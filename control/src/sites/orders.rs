@@ -120,7 +120,8 @@ impl Roster {
         let deployment = self.deployment(member).unwrap_or_default();
         let values = checksum(&(&deployment.values, &deployment.secrets));
         let mut is_used = false;
-        for (kind, values_checksum) in [(Kind::Release, values), (Kind::Upgrade, 0)] {
+        for (kind, values_checksum) in [(Kind::Release, values), (Kind::Upgrade, 0), (Kind::Os, 0)]
+        {
             let has_begun = member.has_begun(kind);
             if let Some(job) = member.assignment_mut(kind)
                 && (job.id == 0 || job.values_checksum != values_checksum)
@@ -152,6 +153,7 @@ impl Roster {
             window: window.filter(|window| !window.cron.is_empty()).cloned(),
             deployment: self.deployment(member),
             upgrade,
+            os: self.os_job(member),
             doctor: member.doctor,
             earlier_serials: member.earlier_serials.clone(),
             commands: member.open_commands(),
@@ -170,10 +172,11 @@ impl Roster {
         }
     }
 
-    /// Returns the name of a release's bundle, or of an upgrade's first archive.
+    /// Returns the name of a bundle, or of an upgrade's first archive.
     pub fn name_of(&self, kind: Kind, target: &str) -> &str {
         let name = match kind {
             Kind::Release => self.releases.get(target).map(|release| &release.name),
+            Kind::Os => self.os_releases.get(target).map(|release| &release.name),
             Kind::Upgrade => {
                 let spec = self.upgrades.get(target);
                 spec.and_then(|spec| Some(&spec.archives.first()?.name))
@@ -223,7 +226,7 @@ impl Release {
 }
 
 impl Assignment {
-    fn job(&self, name: &str) -> Job {
+    pub(super) fn job(&self, name: &str) -> Job {
         Job {
             id: self.id,
             name: name.to_owned(),

@@ -6,6 +6,7 @@
 use super::contact::{Contact, backoff_ms, has_server, interval_ms, retry_ms};
 use super::start::Need;
 use super::*;
+use crate::model::os::OsRelease;
 use crate::model::stack::{RevisionStatus, ServiceProgress, StackHistory};
 use crate::model::{Millis, Upgrade, UpgradeSpec};
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,12 +30,25 @@ pub struct Facts {
     pub services: BTreeMap<String, ServiceProgress>,
     pub is_changed_by_hand: bool,
     pub upgrade: Option<Upgrade>,
+    /// The rollout of the latest OS update.
+    pub os: Option<Upgrade>,
     /// Those of the boards, as release archives name them.
     pub architectures: BTreeSet<String>,
     /// The digests of the files that this node has whole and verified.
     pub blobs: BTreeSet<String>,
     /// The ID of the swarm.
     pub swarm: String,
+}
+
+impl Facts {
+    /// Returns the latest rollout among the boards for this kind of job.
+    pub(super) fn rollout(&self, kind: Kind) -> Option<&Upgrade> {
+        match kind {
+            Kind::Release => None,
+            Kind::Upgrade => self.upgrade.as_ref(),
+            Kind::Os => self.os.as_ref(),
+        }
+    }
 }
 
 /// What the agent does next. It then calls [`Poller::next`] again.
@@ -51,6 +65,8 @@ pub enum Action {
     Deploy(Blob),
     /// Start this upgrade, and call [`Poller::committed`].
     Upgrade(UpgradeSpec),
+    /// Start an OS update with this release, and call [`Poller::committed`].
+    UpdateOs(Box<OsRelease>),
     /// Return the stack to this revision. Without one, remove its services.
     RollBack(Option<u64>),
     /// Request [`SiteRequest::BeginCommand`], and only if that succeeds, run the command in the
@@ -62,7 +78,7 @@ pub enum Action {
     Wait(Millis),
 }
 
-/// What has come of [`Action::Deploy`] or [`Action::Upgrade`].
+/// What has come of [`Action::Deploy`], [`Action::Upgrade`] or [`Action::UpdateOs`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
     Deployed {
@@ -123,6 +139,7 @@ pub struct Poller {
     pub(super) contact: Contact,
     pub(super) release: JobMemory,
     upgrade: JobMemory,
+    os: JobMemory,
     /// This leader has seen the channel go during the trial of the release.
     pub(super) has_seen_loss: bool,
     /// The kind of the job whose file is being downloaded.
@@ -136,7 +153,7 @@ pub struct Poller {
 /// A change of these is reported at once.
 #[derive(Debug, PartialEq, Eq)]
 struct States {
-    jobs: [(u64, JobState); 2],
+    jobs: [(u64, JobState); 3],
     last_command: Option<CommandResult>,
 }
 
@@ -198,7 +215,7 @@ impl Poller {
     pub fn polled(&mut self, now: Millis, answer: Answer) {
         // The link is back, so a download need not sit out its pause.
         if self.contact.silent_since.is_some() && answer == Answer::Order {
-            for memory in [&mut self.release, &mut self.upgrade] {
+            for memory in [&mut self.release, &mut self.upgrade, &mut self.os] {
                 if matches!(memory.download.error, Some(DownloadError::Interrupted(_))) {
                     memory.download.retry_at = now;
                 }
@@ -320,6 +337,7 @@ impl Poller {
             running: running.filter(|_| !facts.is_changed_by_hand).cloned(),
             deployment: self.status(Kind::Release, site, facts),
             upgrade: self.status(Kind::Upgrade, site, facts),
+            os: self.status(Kind::Os, site, facts),
             swarm: facts.swarm.clone(),
             commands: site
                 .commands
@@ -335,6 +353,7 @@ impl Poller {
         match kind {
             Kind::Release => &self.release,
             Kind::Upgrade => &self.upgrade,
+            Kind::Os => &self.os,
         }
     }
 
@@ -342,6 +361,7 @@ impl Poller {
         match kind {
             Kind::Release => &mut self.release,
             Kind::Upgrade => &mut self.upgrade,
+            Kind::Os => &mut self.os,
         }
     }
 

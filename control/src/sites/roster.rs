@@ -2,6 +2,7 @@
 //! channel follows from it, so a command that is killed loses nothing but its own change.
 
 use super::*;
+use crate::model::os::{OsRelease, Profile};
 use crate::model::{Labels, UpgradeSpec};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,18 +14,20 @@ const POLL_SECONDS_DEFAULT: u64 = 900;
 /// Windows keeps these names, and those of its ports, for devices.
 const DEVICE_NAMES: [&str; 4] = ["aux", "con", "nul", "prn"];
 
-/// The two kinds of job.
+/// The kinds of job.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Kind {
     #[default]
     Release,
     Upgrade,
+    Os,
 }
 
 impl Kind {
-    /// An upgrade comes first, because a release may need it.
-    pub const ALL: [Self; 2] = [Self::Upgrade, Self::Release];
+    /// An upgrade comes first, because the others may need it. A new card is of use before its
+    /// system is patched.
+    pub const ALL: [Self; 3] = [Self::Upgrade, Self::Release, Self::Os];
 }
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -50,11 +53,16 @@ pub struct Roster {
     pub releases: BTreeMap<String, Release>,
     /// By the digests of their archives.
     pub upgrades: BTreeMap<String, UpgradeSpec>,
+    /// By the digests of their bundles. They have only the profiles that all sites get.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub os_releases: BTreeMap<String, OsRelease>,
     /// The latest rollout, which may be over.
     pub rollout: Option<Rollout>,
     /// The last release and upgrade that all sites were given. A new site gets them too.
     pub common_release: Option<String>,
     pub common_upgrade: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub common_os: Option<String>,
     /// The ID of the last job.
     pub last_id: u64,
     /// `None` unless skep uploads by itself.
@@ -116,6 +124,11 @@ pub struct Member {
     pub settings: Settings,
     pub release: Option<Assignment>,
     pub upgrade: Option<Assignment>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub os: Option<Assignment>,
+    /// Those that only this site gets, by the keys of [`Roster::os_releases`].
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub profiles: BTreeMap<String, Vec<Profile>>,
     /// The release that `sites rollback` returns to.
     pub previous_release: Option<String>,
     /// No rollout changes its release, or upgrades it.
@@ -159,7 +172,7 @@ pub struct Member {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Assignment {
-    /// A key of [`Roster::releases`] or of [`Roster::upgrades`].
+    /// A key of [`Roster::releases`], [`Roster::upgrades`] or [`Roster::os_releases`].
     pub target: String,
     /// 0 until [`Roster::settle`] gives it one.
     pub id: u64,
@@ -215,6 +228,7 @@ impl Member {
         match kind {
             Kind::Release => self.release.as_ref(),
             Kind::Upgrade => self.upgrade.as_ref(),
+            Kind::Os => self.os.as_ref(),
         }
     }
 
@@ -222,6 +236,7 @@ impl Member {
         match kind {
             Kind::Release => &mut self.release,
             Kind::Upgrade => &mut self.upgrade,
+            Kind::Os => &mut self.os,
         }
     }
 
@@ -306,6 +321,7 @@ impl Roster {
         for (kind, common) in [
             (Kind::Release, &self.common_release),
             (Kind::Upgrade, &self.common_upgrade),
+            (Kind::Os, &self.common_os),
         ] {
             if let Some(target) = common {
                 member.assign(kind, target, false);
@@ -380,19 +396,30 @@ impl Roster {
         }
         let mut used = BTreeSet::<&str>::new();
         for member in self.sites.values() {
-            let jobs = member.release.iter().chain(&member.upgrade);
+            let jobs = member
+                .release
+                .iter()
+                .chain(&member.upgrade)
+                .chain(&member.os);
             used.extend(jobs.map(|job| job.target.as_str()));
             used.extend(member.previous_release.as_deref());
             used.extend(member.running());
         }
         used.extend(self.common_release.as_deref());
         used.extend(self.common_upgrade.as_deref());
+        used.extend(self.common_os.as_deref());
         for rollout in self.rollout.iter().flat_map(Rollout::with_interrupted) {
             used.insert(&rollout.target);
             used.extend(rollout.replaced.as_deref());
         }
         self.releases.retain(|digest, _| used.contains(&**digest));
         self.upgrades.retain(|key, _| used.contains(&**key));
+        self.os_releases.retain(|key, _| used.contains(&**key));
+        for member in self.sites.values_mut() {
+            member
+                .profiles
+                .retain(|key, _| self.os_releases.contains_key(key));
+        }
     }
 
     /// Returns the digests of all files that the channel must hold.
@@ -403,6 +430,7 @@ impl Roster {
             digests.extend(release.deltas.iter().map(|delta| &*delta.blob.digest));
         }
         let archives = self.upgrades.values().flat_map(|spec| &spec.archives);
+        let archives = archives.chain(self.os_releases.values().flat_map(|os| &os.packages));
         digests.extend(archives.map(|archive| archive.digest.as_str()));
         digests
     }

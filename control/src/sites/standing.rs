@@ -29,6 +29,7 @@ pub struct Heard {
     /// is switched off each night would never outlast a long soak time.
     pub earlier_release_seconds: u64,
     pub earlier_upgrade_seconds: u64,
+    pub earlier_os_seconds: u64,
 }
 
 /// Worst first.
@@ -126,6 +127,7 @@ impl Report {
         match kind {
             Kind::Release => &self.deployment,
             Kind::Upgrade => &self.upgrade,
+            Kind::Os => &self.os,
         }
     }
 }
@@ -135,6 +137,7 @@ impl Heard {
         match kind {
             Kind::Release => self.earlier_release_seconds,
             Kind::Upgrade => self.earlier_upgrade_seconds,
+            Kind::Os => self.earlier_os_seconds,
         }
     }
 
@@ -188,6 +191,7 @@ impl Member {
             at: report.time.map_or(written_by, |time| time.min(written_by)),
             earlier_release_seconds: earlier(Kind::Release),
             earlier_upgrade_seconds: earlier(Kind::Upgrade),
+            earlier_os_seconds: earlier(Kind::Os),
             report,
         });
     }
@@ -253,13 +257,14 @@ impl Roster {
     /// Returns the same, from the site's jobs and its channel alone.
     pub(super) fn standing_of_work(&self, member: &Member, now: i64) -> Standing {
         let release = self.standing_of_job(member, Kind::Release);
-        let upgrade = self.standing_of_job(member, Kind::Upgrade);
-        // An upgrade is degraded while any service does not work, as during each deploy.
+        let others = [Kind::Upgrade, Kind::Os].into_iter();
+        let others = others.filter_map(|kind| self.standing_of_job(member, kind));
+        // An upgrade or an OS update is degraded while any service does not work, as during each deploy.
         let is_explained = release
             .as_ref()
             .is_some_and(|own| own.state != SiteState::Running);
-        let upgrade = upgrade.filter(|own| own.state != SiteState::Degraded || !is_explained);
-        let job = release.into_iter().chain(upgrade);
+        let others = others.filter(|own| own.state != SiteState::Degraded || !is_explained);
+        let job = release.into_iter().chain(others);
         let job = job.min_by_key(|standing| standing.state);
         match (self.channel_trouble(member, now), job) {
             // A failure must not hide that the site has died since.
@@ -281,6 +286,12 @@ impl Roster {
             Some(status) if status.state == JobState::Running => standing(SiteState::Running, ""),
             Some(status) if status.message.is_empty() => standing(status.state.into(), name),
             Some(status) => standing(status.state.into(), format!("{name}: {}", status.message)),
+            None if member.is_too_old_for(kind) => standing(
+                SiteState::Waiting,
+                format!(
+                    "{name} is skipped until \"skep sites upgrade\" gives the site a newer skep"
+                ),
+            ),
             None => standing(
                 SiteState::Waiting,
                 format!("{name}: the site has not reported this order yet"),

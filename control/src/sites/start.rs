@@ -3,13 +3,13 @@
 use super::poller::JobMemory;
 use super::*;
 use crate::model::stack::RevisionStatus;
-use crate::model::{Millis, UpgradeSpec};
+use crate::model::{Millis, ReleaseArchive, Upgrade, UpgradeSpec};
 
 /// How long a job waits for its window if the site's clock is not set, in ms.
 const UNSET_CLOCK_WAIT_MS: u64 = 86_400_000;
 /// The longest wait before the leader reads its wall clock again, which may have been set, in ms.
 const CLOCK_CHECK_MS: u64 = 60_000;
-/// How often the leader looks whether the job of the other kind has ended, in ms.
+/// How often the leader looks whether the job of another kind has ended, in ms.
 const OTHER_JOB_CHECK_MS: u64 = 2_000;
 
 /// What comes next for the job of one kind.
@@ -32,6 +32,7 @@ impl Site {
         match kind {
             Kind::Release => Some(&self.order.deployment.as_ref()?.job),
             Kind::Upgrade => Some(&self.order.upgrade.as_ref()?.job),
+            Kind::Os => Some(&self.order.os.as_ref()?.job),
         }
     }
 
@@ -53,6 +54,11 @@ impl Site {
         {
             digests.extend(upgrade.spec.archives.iter().map(|archive| &*archive.digest));
         }
+        if let Some(os) = &self.order.os
+            && is_open(Kind::Os, &os.job)
+        {
+            digests.extend(os.release.packages.iter().map(|archive| &*archive.digest));
+        }
         digests
     }
 }
@@ -62,6 +68,7 @@ impl Progress {
         match kind {
             Kind::Release => &self.deployment,
             Kind::Upgrade => &self.upgrade,
+            Kind::Os => &self.os,
         }
     }
 }
@@ -104,16 +111,20 @@ impl Poller {
         if job.is_held {
             return Need::Held;
         }
-        let files = match kind {
-            Kind::Release => Vec::from_iter(smallest_bundle(site, memory)),
-            Kind::Upgrade => {
-                let archives = own_upgrade(site, facts).archives.into_iter();
-                archives
-                    .map(|archive| Blob {
-                        digest: archive.digest,
-                        size: archive.size,
-                    })
-                    .collect::<Vec<_>>()
+        let blob_of = |archive: &ReleaseArchive| Blob {
+            digest: archive.digest.clone(),
+            size: archive.size,
+        };
+        let files: Vec<_> = match kind {
+            Kind::Release => smallest_bundle(site, memory).into_iter().collect(),
+            Kind::Upgrade => own_upgrade(site, facts)
+                .archives
+                .iter()
+                .map(blob_of)
+                .collect(),
+            Kind::Os => {
+                let archives = site.order.os.iter().flat_map(|os| &os.release.packages);
+                archives.map(blob_of).collect()
             }
         };
         let mut missing = files.into_iter();
@@ -174,16 +185,19 @@ fn other_job(kind: Kind, site: &Site, facts: &Facts) -> Option<Need> {
     let stage = site.progress.deployment.stage;
     let status = facts.history.current().map(|revision| revision.status);
     let is_deploying = stage == Stage::Trying && status == Some(RevisionStatus::Deploying);
-    let reason = if facts
-        .upgrade
-        .as_ref()
-        .is_some_and(|other| other.is_active())
-    {
+    // A release that is on trial would be blamed for the channel that a wrong profile cuts.
+    let watches_channel = stage == Stage::Trying && site.progress.deployment.watches_channel;
+    let is_active = |kind| facts.rollout(kind).is_some_and(Upgrade::is_active);
+    let reason = if is_active(Kind::Upgrade) {
         "a board is being upgraded"
+    } else if is_active(Kind::Os) {
+        "a board's system is being updated"
     } else if stage == Stage::Returning {
         "the site is rolling back"
-    } else if kind == Kind::Upgrade && is_deploying {
+    } else if kind != Kind::Release && is_deploying {
         "a release is being deployed"
+    } else if kind == Kind::Os && watches_channel {
+        "a release is still on trial"
     } else {
         return None;
     };

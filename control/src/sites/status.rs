@@ -27,8 +27,8 @@ pub(super) fn of_trial(kind: Kind, trial: &Trial, facts: &Facts) -> JobStatus {
             plain(JobState::Failed, lines.trim_end())
         }
         (Stage::Trying | Stage::Done, Kind::Release) => of_release(trial, facts),
-        (Stage::Trying, Kind::Upgrade) => of_unfinished_upgrade(facts),
-        (Stage::Done, Kind::Upgrade) => of_services(JobState::Degraded, facts),
+        (Stage::Trying, Kind::Upgrade | Kind::Os) => of_unfinished_rollout(kind, facts),
+        (Stage::Done, Kind::Upgrade | Kind::Os) => of_services(JobState::Degraded, facts),
     }
 }
 
@@ -54,13 +54,9 @@ fn of_release(trial: &Trial, facts: &Facts) -> JobStatus {
     }
 }
 
-fn of_unfinished_upgrade(facts: &Facts) -> JobStatus {
-    let nodes = || {
-        facts
-            .upgrade
-            .iter()
-            .flat_map(|upgrade| upgrade.nodes.values())
-    };
+fn of_unfinished_rollout(kind: Kind, facts: &Facts) -> JobStatus {
+    let rollout = facts.rollout(kind);
+    let nodes = || rollout.iter().flat_map(|rollout| rollout.nodes.values());
     let upgraded = nodes()
         .filter(|node| **node == UpgradeProgress::Upgraded)
         .count();

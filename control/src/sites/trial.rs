@@ -34,7 +34,7 @@ fn last_deployed(history: &StackHistory) -> u64 {
 fn predecessor(kind: Kind, facts: &Facts) -> String {
     match kind {
         Kind::Release => last_deployed(&facts.history).to_string(),
-        Kind::Upgrade => facts.upgrade.iter().map(|last| &*last.id).collect(),
+        Kind::Upgrade | Kind::Os => facts.rollout(kind).iter().map(|last| &*last.id).collect(),
     }
 }
 
@@ -43,6 +43,7 @@ fn store(kind: Kind, site: &Site, trial: Trial) -> Action {
     match kind {
         Kind::Release => progress.deployment = trial,
         Kind::Upgrade => progress.upgrade = trial,
+        Kind::Os => progress.os = trial,
     }
     Action::Store(Box::new(progress))
 }
@@ -89,7 +90,7 @@ impl Poller {
         match (site.progress.trial(kind).stage, kind) {
             (Stage::Committing, _) => Some(self.commit(kind, site, facts)),
             (Stage::Trying, Kind::Release) => self.judge_release(site, facts),
-            (Stage::Trying, Kind::Upgrade) => judge_upgrade(site, facts),
+            (Stage::Trying, Kind::Upgrade | Kind::Os) => judge_rollout(kind, site, facts),
             (Stage::Returning, _) => self.return_to_fallback(site, facts),
             (Stage::Waiting | Stage::Done | Stage::Failed, _) => None,
         }
@@ -105,6 +106,10 @@ impl Poller {
                     Action::Deploy(start::smallest_bundle(site, memory).unwrap_or_default())
                 }
                 Kind::Upgrade => Action::Upgrade(start::own_upgrade(site, facts)),
+                Kind::Os => {
+                    let os = site.order.os.clone().unwrap_or_default();
+                    Action::UpdateOs(Box::new(os.release))
+                }
             };
         }
         let is_committed = predecessor(kind, facts) != trial.predecessor;
@@ -119,7 +124,7 @@ impl Poller {
             (_, Kind::Release) if is_committed => {
                 start_trying(site, facts, last_deployed(&facts.history))
             }
-            (_, Kind::Upgrade) if is_committed => enter(kind, site, Stage::Trying, ""),
+            (_, Kind::Upgrade | Kind::Os) if is_committed => enter(kind, site, Stage::Trying, ""),
             (Some(Outcome::Unavailable(reason)), _) => {
                 memory.failures = memory.failures.saturating_add(1);
                 memory.retry_at = facts.now.plus(retry_ms(site, memory.failures));
@@ -234,8 +239,8 @@ fn start_trying(site: &Site, facts: &Facts, revision: u64) -> Action {
     Action::Store(Box::new(progress))
 }
 
-fn judge_upgrade(site: &Site, facts: &Facts) -> Option<Action> {
-    let upgrade = facts.upgrade.as_ref()?;
+fn judge_rollout(kind: Kind, site: &Site, facts: &Facts) -> Option<Action> {
+    let upgrade = facts.rollout(kind)?;
     let reasons = upgrade
         .nodes
         .values()
@@ -253,5 +258,5 @@ fn judge_upgrade(site: &Site, facts: &Facts) -> Option<Action> {
         _ if reasons.is_empty() => (Stage::Done, ""),
         _ => (Stage::Failed, reasons.as_str()),
     };
-    Some(enter(Kind::Upgrade, site, stage, message))
+    Some(enter(kind, site, stage, message))
 }

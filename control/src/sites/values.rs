@@ -40,6 +40,7 @@ pub(super) enum ChangeKind {
     Values,
     ValuesInWaves,
     Release,
+    /// An upgrade or an OS release. Neither can be taken back from a site that has it.
     Upgrade,
 }
 

@@ -201,6 +201,8 @@ struct Tally<'a> {
     /// They are silent, or have other trouble.
     doubtful: Vec<&'a str>,
     pending: Vec<&'a str>,
+    /// Their version of skep knows no such job.
+    skipped: Vec<&'a str>,
     /// The same for the last open wave alone.
     has_latest_site: bool,
     has_latest_success: bool,
@@ -220,11 +222,11 @@ impl Roster {
     /// Replaces the rollout, and opens its first wave. `now` is in Unix seconds.
     ///
     /// # Errors
-    /// A wave has no site, or a rollout of the other kind is under way.
+    /// A wave has no site, or a rollout of another kind is under way.
     pub fn start(&mut self, plan: RolloutPlan, now: i64) -> Result<(), String> {
         let change = self.new_change(match plan.kind {
             Kind::Release => ChangeKind::Release,
-            Kind::Upgrade => ChangeKind::Upgrade,
+            Kind::Upgrade | Kind::Os => ChangeKind::Upgrade,
         });
         self.start_change(plan, change, now)
     }
@@ -398,6 +400,7 @@ impl Roster {
         match kind {
             Kind::Release => &mut self.common_release,
             Kind::Upgrade => &mut self.common_upgrade,
+            Kind::Os => &mut self.common_os,
         }
     }
 
@@ -468,6 +471,12 @@ impl Roster {
         if let Some(reason) = &rollout.halt {
             return Some(format!("{name} is halted in {wave}: {reason}."));
         }
+        if rollout.is_complete && !tally.skipped.is_empty() {
+            let skipped = some_of(&tally.skipped);
+            return Some(format!(
+                "{name} is rolled out, except to {skipped}, where skep is too old for it."
+            ));
+        }
         if rollout.is_complete {
             return Some(format!("{name} is rolled out."));
         }
@@ -505,6 +514,10 @@ impl Roster {
             };
             let is_latest = wave + 1 == rollout.opened;
             tally.has_latest_site |= is_latest;
+            if member.is_too_old_for(rollout.kind) {
+                tally.skipped.push(name);
+                continue;
+            }
             let job = self.standing_of_job(member, rollout.kind);
             let state = job.map_or(SiteState::Waiting, |job| job.state);
             let has_soaked = member.working_seconds(rollout.kind) >= rollout.soak_seconds;
@@ -542,6 +555,12 @@ impl Roster {
         }
         let unsuccessful = [&tally.failed[..], &tally.doubtful].concat();
         let lacks_success = tally.has_latest_site && !tally.has_latest_success;
+        if lacks_success && unsuccessful.is_empty() && !tally.skipped.is_empty() {
+            return Some(format!(
+                "skep is too old for it at {}: halt it, and run \"skep sites upgrade\" first",
+                some_of(&tally.skipped)
+            ));
+        }
         // Without a site that has tried it, as after pins, a release has shown nothing.
         if tally.total() == 0 && rollout.opened < rollout.waves {
             return Some("no site is left in its open waves: release it again".to_owned());

@@ -11,6 +11,8 @@ pub enum Undone {
     Values(String),
     /// An upgrade, which these sites do not get.
     Upgrade(Vec<String>),
+    /// The same for an OS release.
+    Os(Vec<String>),
     Release {
         returning: Vec<String>,
         /// The number of the sites that have no earlier release.
@@ -75,9 +77,9 @@ impl Roster {
     pub fn roll_back(&mut self, ignores_windows: bool) -> Result<Undone, String> {
         let undone = if let Some(change) = self.changes.pop_if(|change| change.is_of_values()) {
             self.roll_values_back(change)
-        } else if let Some(names) = self.withdraw_upgrade() {
+        } else if let Some(undone) = self.withdraw_upgrade() {
             self.count_of_changes += 1;
-            return Ok(Undone::Upgrade(names));
+            return Ok(undone);
         } else {
             let undone = self.roll_release_back(ignores_windows)?;
             // A roster of 0.3.0 has no record of its last release.
@@ -115,11 +117,12 @@ impl Roster {
         undone
     }
 
-    /// Ends the latest rollout if it is an upgrade, and takes that out of the orders of the sites
+    /// Ends the latest rollout if it is an upgrade or an OS release, and takes that from the sites
     /// that do not run it. Returns those sites.
-    fn withdraw_upgrade(&mut self) -> Option<Vec<String>> {
+    fn withdraw_upgrade(&mut self) -> Option<Undone> {
         let rollout = self.rollout.as_ref();
-        let rollout = rollout.filter(|rollout| rollout.kind == Kind::Upgrade)?;
+        let rollout = rollout.filter(|rollout| rollout.kind != Kind::Release)?;
+        let kind = rollout.kind;
         let target = rollout.target.clone();
         self.halt("it is withdrawn");
         self.changes
@@ -129,11 +132,15 @@ impl Roster {
         for (name, member) in &mut self.sites {
             member.wave = None;
             let is_unwanted = |job: &mut Assignment| job.target == target && job.is_held;
-            if member.upgrade.take_if(is_unwanted).is_some() {
+            if member.assignment_mut(kind).take_if(is_unwanted).is_some() {
                 names.push(name.clone());
             }
         }
-        Some(names)
+        Some(if kind == Kind::Os {
+            Undone::Os(names)
+        } else {
+            Undone::Upgrade(names)
+        })
     }
 
     /// Returns each site that was given the latest release to the one that it had before.
@@ -173,7 +180,7 @@ impl Roster {
     /// Keeps the sites of later waves from beginning what a new rollout may correct.
     pub(super) fn replace_rollout(&mut self, kind: Kind) {
         // No command could take a halted upgrade back later.
-        if self.is_halted() && kind == Kind::Release {
+        if self.is_halted() && self.rollout.as_ref().is_some_and(|old| old.kind != kind) {
             self.withdraw_upgrade();
         }
         let old = self.rollout.as_ref();
@@ -219,7 +226,7 @@ impl Roster {
                         member.withheld.take_back();
                     }
                     (Kind::Release, None) => continue,
-                    (Kind::Upgrade, _) => member.upgrade = None,
+                    (Kind::Upgrade | Kind::Os, _) => *member.assignment_mut(kind) = None,
                 }
                 member
                     .wave

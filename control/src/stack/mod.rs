@@ -45,6 +45,7 @@ pub use moved_data::{check_before_older_leader, has_data};
 pub use offline::{check, escape_templates};
 pub(crate) use progress::Evidence;
 pub use progress::progress;
+pub(crate) use progress::unhealthy_services;
 pub use rehearsal::Rehearsal;
 #[doc(hidden)]
 pub use revision_changes::revision_changes;

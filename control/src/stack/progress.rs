@@ -82,6 +82,15 @@ pub fn progress(view: View<'_>, stack: &str) -> BTreeMap<String, ServiceProgress
     view.state.revision_services(stack).map(assess).collect()
 }
 
+/// Returns the name and the reason of each service of the swarm that lacks a working task.
+pub(crate) fn unhealthy_services(view: View<'_>) -> impl Iterator<Item = (&str, String)> {
+    let evidence = Evidence::of(view);
+    view.state.services().filter_map(move |service| {
+        let progress = evidence.assess(service).progress;
+        (progress.phase > Working).then_some((service.spec.name.as_str(), progress.reason))
+    })
+}
+
 fn at(phase: ServicePhase, reason: impl Into<String>) -> ServiceProgress {
     ServiceProgress {
         phase,

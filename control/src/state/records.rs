@@ -75,6 +75,9 @@ const POINT_ORDER: RecordKind = RecordKind {
 /// The swarm's latest upgrade, under the empty ID. Its quota allows 2 kB for each of 1,000 nodes.
 pub(crate) const UPGRADE: RecordKind = RecordKind::for_managers("upgrade", 2 << 20);
 
+/// The swarm's latest OS update, under the empty ID. Its quota has room for the profiles too.
+const OS_UPDATE: RecordKind = RecordKind::for_managers("os-update", 3 << 20);
+
 /// The latest load of each image tag, under the fully qualified tag. All remembered tags fit.
 const IMAGE_TAG: RecordKind = RecordKind::for_managers("image-tag", 320 << 10);
 
@@ -141,6 +144,7 @@ const KINDS: &[&RecordKind] = &[
     &POINT_ORDER,
     &IMAGE_TAG,
     &UPGRADE,
+    &OS_UPDATE,
     &JOIN_LEDGER,
     &LAST_BACKUP,
     &KEY_HOLDER,
@@ -285,6 +289,10 @@ impl Record for replication::Adoption {
 
 impl Record for replication::PointOrder {
     const KIND: &'static RecordKind = &POINT_ORDER;
+}
+
+impl Record for os::OsUpdate {
+    const KIND: &'static RecordKind = &OS_UPDATE;
 }
 
 impl Record for Upgrade {
@@ -536,6 +544,7 @@ mod compat {
         skep_compat::json::<crate::model::health::AutomaticRollback>("automatic-rollback");
         skep_compat::json::<crate::model::backup::LastBackup>("last-backup");
         skep_compat::json::<crate::state::key_holders::KeyHolder>("key-holder");
+        skep_compat::json::<crate::model::os::OsUpdate>("os-update");
         skep_compat::json::<crate::model::HostPath>("host-path");
         skep_compat::json::<crate::model::replication::ReplicatedVolume>("replicated-volume");
     }

@@ -68,7 +68,10 @@ pub struct Rollout {
 impl Rollout {
     /// Reads a manager's view. Returns `None` if the swarm has no upgrade.
     pub fn read(view: View<'_>) -> Option<Self> {
-        let upgrade = view.state().upgrade()?;
+        Self::of(view, view.state().upgrade()?)
+    }
+
+    pub(super) fn of(view: View<'_>, upgrade: Upgrade) -> Option<Self> {
         let members = view.state().nodes().map(|node| {
             let status = view.manager_status(node);
             let member = Member {
@@ -105,6 +108,15 @@ impl Rollout {
     /// Returns the progress to store, given the answers to [`Self::orders`], or `None` if nothing
     /// needs to be written.
     pub fn advance(&self, answers: &BTreeMap<NodeId, Answer>) -> Option<UpgradeNodes> {
+        self.advance_in_batches(answers, BATCH_MAX)
+    }
+
+    /// Like [`Self::advance`], with at most `batch_max` workers in one turn.
+    pub(super) fn advance_in_batches(
+        &self,
+        answers: &BTreeMap<NodeId, Answer>,
+        batch_max: usize,
+    ) -> Option<UpgradeNodes> {
         let mut next = self.clone();
         let nodes = self.nodes().map(|(node, progress, member)| {
             let answer = answers.get(node).filter(|_| progress.is_active());
@@ -119,7 +131,7 @@ impl Rollout {
         let has_withdrawn = next.withdraw(answers);
         if !next.upgrade.is_active() {
             let turn = next.next_turn().unwrap_or_default().into_iter();
-            let turn = turn.map(|node| (node, Progress::Fetching));
+            let turn = turn.take(batch_max).map(|node| (node, Progress::Fetching));
             next.upgrade.nodes.extend(turn);
         } else if !(next.begin_trials(answers) || has_new_failure || has_withdrawn) {
             // Each write holds all nodes, so the successes of a batch are written together.

@@ -22,6 +22,15 @@ struct Swarm {
     /// The nodes that restarted, by round.
     restarts: Vec<Vec<String>>,
     writes: usize,
+    /// The rollout is that of an OS update.
+    is_os_update: bool,
+    /// The nodes whose tasks have not recovered from their restart.
+    recovering: BTreeSet<NodeId>,
+    /// Their tasks never do.
+    is_service_broken: bool,
+    /// The leader's last answers, and for how long they have been the same.
+    answers: BTreeMap<NodeId, Answer>,
+    unchanged_ms: u64,
 }
 
 impl Swarm {
@@ -71,6 +80,12 @@ impl Swarm {
 
     /// Lets each node for which `is_done` says so finish its download or its trial.
     fn work(&mut self, mut is_done: impl FnMut() -> bool) {
+        let reports = &self.reports;
+        self.recovering.retain(|node| {
+            self.is_service_broken
+                || reports.get(node) == Some(&UpgradeReport::Trying)
+                || !is_done()
+        });
         for (node, report) in self.reports.iter_mut().filter(|_| is_done()) {
             *report = match &*report {
                 UpgradeReport::Fetching => UpgradeReport::Ready,
@@ -102,6 +117,21 @@ impl Swarm {
                 assert!(member.is_voting, "{node} restarts while {other} is down");
                 assert_ne!(self.reports.get(other), Some(&UpgradeReport::Trying));
             }
+            if self.is_os_update {
+                // A failure ends a turn without a recovery, and halts the rollout.
+                let has_succeeded = |other: &&NodeId| {
+                    upgrade.nodes.get(*other) == Some(&Progress::Upgraded)
+                        || upgrade.nodes.get(*other) == Some(&Progress::Trying) && *other != node
+                };
+                let recovering = self.recovering.iter().filter(has_succeeded);
+                assert_eq!(
+                    recovering
+                        .filter(|other| members.contains_key(*other))
+                        .count(),
+                    0
+                );
+                self.recovering.insert(node.clone());
+            }
             self.reports.insert(node.clone(), UpgradeReport::Trying);
             self.restarts.last_mut().unwrap().push(node.to_string());
         }
@@ -122,10 +152,31 @@ impl Swarm {
             );
         }
         self.silent_ms.retain(|node, _| answers.contains_key(node));
-        if let Some(nodes) = self.rollout.advance(&answers).filter(|_| !is_lost()) {
+        if let Some(nodes) = self.advance(answers).filter(|_| !is_lost()) {
             self.rollout.upgrade.nodes = nodes;
             self.writes += 1;
         }
+    }
+
+    fn advance(&mut self, answers: BTreeMap<NodeId, Answer>) -> Option<UpgradeNodes> {
+        if !self.is_os_update {
+            return self.rollout.advance(&answers);
+        }
+        self.unchanged_ms = if answers == self.answers {
+            self.unchanged_ms + ROUND_MS
+        } else {
+            0
+        };
+        self.answers = answers;
+        let rollout = OsRollout {
+            rollout: self.rollout.clone(),
+            trouble: self
+                .recovering
+                .first()
+                .map(|node| format!("a task on {node}")),
+            ..OsRollout::default()
+        };
+        rollout.advance(&self.answers, self.unchanged_ms)
     }
 
     /// Runs without faults until the rollout rests. Returns the restarts, as `a b, c`.
@@ -255,6 +306,21 @@ fn a_batch_costs_two_writes_however_its_nodes_finish() {
     assert_eq!(swarm.writes, 1 + 2 * 12);
 }
 
+#[test]
+fn an_os_update_goes_board_by_board_and_halts_for_a_service_that_stays_broken() {
+    let os_update = || Swarm {
+        is_os_update: true,
+        ..Swarm::new(3, 4)
+    };
+    let mut swarm = os_update();
+    swarm.member("w2").architecture = "Raspberry Pi 5".into();
+    assert_eq!(swarm.settle(), "w0, w2, m1, m2, m0, w1, w3");
+    let mut swarm = os_update();
+    swarm.is_service_broken = true;
+    assert_eq!(swarm.settle(), "w0");
+    assert!(matches!(swarm.progress("w0"), Progress::Failed(why) if why.contains("which stays")));
+}
+
 /// Applies at most one random event.
 fn disturb(swarm: &mut Swarm, random: &mut Random) {
     let names: Vec<String> = swarm
@@ -288,11 +354,12 @@ fn disturb(swarm: &mut Swarm, random: &mut Random) {
 #[test]
 fn every_interleaving_is_safe_and_ends_with_all_nodes_upgraded() {
     let mut restarts_under_faults = 0;
-    for seed in 0..2000_u32 {
+    for seed in 0..4000_u32 {
         let mut bytes = [0; 32];
         bytes[..4].copy_from_slice(&seed.to_le_bytes());
         let mut random = Random::new(bytes);
         let mut swarm = Swarm::new(1 + random.below(5), random.below(12));
+        swarm.is_os_update = seed >= 2000;
         for _ in 0..random.below(80) {
             disturb(&mut swarm, &mut random);
             swarm.round(|| random.below(6) == 0);

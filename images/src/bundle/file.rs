@@ -295,6 +295,14 @@ impl Bundle {
         })
     }
 
+    /// Returns a full layer as the bundle stores it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn open_layer(&self, digest: &Digest) -> Option<impl Read + Send + use<>> {
+        let mut layers = self.full_layers();
+        layers.find_map(|(own, layer)| (own == *digest).then_some(layer))
+    }
+
     /// Passes the uncompressed content of each full layer to `visit`.
     #[doc(hidden)]
     pub fn read_layers(

@@ -159,7 +159,7 @@ impl SimSite {
                     self.poller.command_ended();
                 }
                 Action::Abandon(id) => self.end_command(id, CommandState::Interrupted),
-                Action::Upgrade(_) => unreachable!("no order has an upgrade"),
+                Action::Upgrade(_) | Action::UpdateOs(_) => unreachable!("no order has an upgrade"),
             }
             if rng.percent(self.cut_percent) {
                 return self.cut_power(now, 1 + rng.below(120_000));

@@ -20,6 +20,7 @@ mod networks;
 mod proxy;
 mod replication;
 mod restore_points;
+mod shell;
 mod swarm;
 mod system;
 mod time;
@@ -31,10 +32,13 @@ pub use access::keys::enrol_admin_key;
 use http::router::{RouteTarget, Router};
 #[allow(unused_imports, reason = "the daemon makes it")]
 pub use http::server::Server;
+pub use images::bundles::trusted_keys;
 pub use networks::attachments::release_orphaned_addresses;
 use skep_backend::Backend;
 pub use swarm::catalog::fetch_listing;
 pub use swarm::conditions::{fetch_conditions, hand_over_alerts};
+pub use swarm::node_control::shut_down_here;
+pub use swarm::os::{reaches, send_os_order};
 pub use swarm::position_of;
 pub use swarm::upgrade::{send_upgrade_order, verify_release};
 
@@ -48,12 +52,14 @@ fn router<B: Backend>() -> Router<B> {
     let mut router = Router::new();
     system::routes(&mut router);
     board::routes(&mut router);
+    shell::routes(&mut router);
     unsupported::routes(&mut router);
     containers::routes(&mut router);
     containers::exec::routes(&mut router);
     swarm::routes(&mut router);
     swarm::site::routes(&mut router);
     swarm::upgrade::routes(&mut router);
+    swarm::os::routes(&mut router);
     replication::routes(&mut router);
     restore_points::routes(&mut router);
     history::routes(&mut router);

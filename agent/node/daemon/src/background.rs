@@ -5,14 +5,16 @@ use crate::engine_handle::{EngineHandle, Message};
 use crate::secrets::SecretTransfer;
 use crate::stored_files::StoredFiles;
 use crate::{
-    bundles, catalog, cluster_requests, collect_metrics, health, heap, host, metrics, provision,
-    site, storage_monitor, upgrade,
+    bundles, catalog, cluster_requests, collect_metrics, health, heap, host, metrics, os,
+    provision, site, storage_monitor, upgrade,
 };
+use skep_backend::caller;
 use skep_base::reactor::Timer;
 use skep_base::threads::spawn;
 use skep_control::engine::Input;
 use skep_executor::{ClusterRequest, Executor};
 use skep_provision::flags::Flags;
+use skep_types::machine::Shutdown;
 use smol::channel::Receiver;
 use std::sync::Arc;
 use std::time::Duration;
@@ -70,9 +72,22 @@ pub(super) fn start(
     let configured = provision::manager_addresses(provision);
     spawn(swarm.clone().watch_manager_names(configured)).detach();
     upgrade::start(&workflows.upgrader);
+    os::start(
+        &workflows.os,
+        provision::card_dir(flags),
+        reboot_of(node.clone()),
+    );
     site::start(&workflows.site);
     image_sharing.start();
     spawn(release_stale_attachments(node.clone())).detach();
+}
+
+fn reboot_of(node: Node) -> os::Reboot {
+    Box::new(move || {
+        // The rollout has made sure that the other managers are up.
+        let reboot = skep_api::shut_down_here(&node, Shutdown::Reboot, true);
+        smol::future::block_on(caller::scope("an OS update".into(), Box::pin(reboot)))
+    })
 }
 
 fn agent_to_provision(node: Node) -> provision::Agent {

@@ -6,6 +6,7 @@
 pub mod credentials;
 pub mod follower;
 pub mod marker;
+pub mod os;
 pub mod passphrase;
 pub mod route;
 pub mod specs;

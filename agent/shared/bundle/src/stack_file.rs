@@ -47,6 +47,12 @@ impl StackFile {
 
     /// Keeps the placeholders of open variables, so the result is not for deploying.
     pub fn parse_open(text: &[u8]) -> Result<Self, String> {
+        if crate::os::is_document(text) {
+            return Err(
+                "the bundle has an OS release, and no stack: give it to \"skep os apply\""
+                    .to_owned(),
+            );
+        }
         let file = File {
             name: "the bundle's stack".to_owned(),
             text: String::from_utf8_lossy(text).into_owned(),

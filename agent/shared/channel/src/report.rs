@@ -43,6 +43,7 @@ fn halve_largest(report: &mut Report) -> bool {
         &mut report.problem,
         &mut report.deployment.message,
         &mut report.upgrade.message,
+        &mut report.os.message,
     ];
     texts.extend(
         report
@@ -56,6 +57,11 @@ fn halve_largest(report: &mut Report) -> bool {
         text.truncate(text.floor_char_boundary(text.len() / 2));
     } else if conditions > boards {
         report.conditions.truncate(report.conditions.len() / 2);
+    } else if report.boards.iter().any(|board| board.os.is_some()) {
+        let described = report.boards.iter().filter(|board| board.os.is_some());
+        let kept = described.count() / 2;
+        let described = report.boards.iter_mut().filter(|board| board.os.is_some());
+        described.skip(kept).for_each(|board| board.os = None);
     } else if report.boards.is_empty() {
         return false;
     } else {

@@ -19,6 +19,7 @@ pub mod local_docker;
 pub mod machine;
 pub mod network;
 pub mod node;
+pub mod os;
 pub mod overview;
 pub mod replication;
 pub mod routing;

@@ -11,6 +11,31 @@ pub const BLINK_PATH: &str = "/skep/v1/blink";
 /// The longest flashing, in seconds.
 pub const BLINK_SECONDS_MAX: u64 = 3_600;
 
+/// How a machine ends its services.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Shutdown {
+    Reboot,
+    Poweroff,
+}
+
+impl Shutdown {
+    /// Returns the word of `systemctl`, of the route and of the history.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Reboot => "reboot",
+            Self::Poweroff => "poweroff",
+        }
+    }
+
+    /// Returns the verb for a message.
+    pub fn verb(self) -> &'static str {
+        match self {
+            Self::Reboot => "reboot",
+            Self::Poweroff => "halt",
+        }
+    }
+}
+
 /// What a node has done with a time that it was given.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]

@@ -12,6 +12,8 @@ mod lock;
 mod network;
 mod node;
 #[doc(hidden)]
+pub mod os;
+#[doc(hidden)]
 pub mod site;
 mod upgrade;
 

@@ -5,7 +5,12 @@
 //! them at once, so a new field needs a default. They hold keys and secrets, so none prints them.
 
 use crate::model::health::Condition;
+use crate::model::os::{OsInventory, OsRelease};
 use crate::model::*;
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
 
 /// What makes a swarm one particular site. It arrives on a card, or by `sites join`.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,6 +51,8 @@ pub struct Order {
     pub window: Option<Window>,
     pub deployment: Option<Deployment>,
     pub upgrade: Option<AgentUpgrade>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub os: Option<OsJob>,
     /// Identifies a request for the output of `doctor`. 0 if there is none.
     pub doctor: u64,
     /// The serials of the orders before it, from the last that the site has reported. A site whose
@@ -121,7 +128,7 @@ pub struct Window {
     pub seconds: u64,
 }
 
-/// What a deployment and an upgrade have in common.
+/// What a deployment, an upgrade and an OS update have in common.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Job {
@@ -155,6 +162,13 @@ pub struct Deployment {
 pub struct AgentUpgrade {
     pub job: Job,
     pub spec: UpgradeSpec,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct OsJob {
+    pub job: Job,
+    pub release: OsRelease,
 }
 
 /// A file of the channel that its digest names.
@@ -197,6 +211,8 @@ pub struct Site {
 pub struct Progress {
     pub deployment: Trial,
     pub upgrade: Trial,
+    #[serde(skip_serializing_if = "is_default")]
+    pub os: Trial,
     /// The latest releases that were deployed, oldest first.
     pub releases: Vec<DeployedRelease>,
 }
@@ -290,6 +306,8 @@ pub struct Report {
     pub running: Option<DeployedRelease>,
     pub deployment: JobStatus,
     pub upgrade: JobStatus,
+    #[serde(skip_serializing_if = "is_default")]
+    pub os: JobStatus,
     /// What the site has refused of the channel's files, or cannot store.
     pub problem: String,
     pub conditions: Vec<Condition>,
@@ -343,6 +361,8 @@ pub struct Board {
     pub is_up: bool,
     /// As in `linux/aarch64`. Empty before 0.4.0.
     pub platform: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub os: Option<OsInventory>,
 }
 
 /// The output of `doctor`, and the ends of the logs.

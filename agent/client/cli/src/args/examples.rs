@@ -31,6 +31,14 @@ skep sites run shops berlin -- service logs --tail 100 shop_web
 skep sites run --withdraw shops berlin
 skep sites ls shops --filter trouble=true --filter state!=silent
 skep sites ls shops berlin --doctor
+skep sites release shops os.3.skep --waves ring=test,100%
+skep os ls
+skep os fetch pi1 os
+skep os apply os
+skep bundle create --os os -o os.3.skep
+skep node shell pi1
+skep node shell pi1 journalctl -n 50 -u NetworkManager
+skep node poweroff --all
 skep use shop
 skep use ssh://pi@raspberrypi.local
 skep status

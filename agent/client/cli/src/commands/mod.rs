@@ -21,8 +21,12 @@ pub(crate) mod name_hints;
 mod network;
 mod node;
 mod node_control;
+mod node_poweroff;
+mod node_shell;
 mod node_volumes;
+mod os;
 mod platform;
+mod rollout;
 pub(crate) mod scope;
 mod secret;
 mod service;
@@ -107,6 +111,11 @@ const GROUPS: &[Group] = &[
         needs_swarm: true,
     },
     Group {
+        name: "os",
+        about: "Work with the boards' own systems: their networks and their packages",
+        needs_swarm: true,
+    },
+    Group {
         name: "secret",
         about: "Work with secrets for swarm services",
         needs_swarm: true,
@@ -171,6 +180,8 @@ const MODULES: &[&[Command]] = &[
     access::COMMANDS,
     node::COMMANDS,
     node_control::COMMANDS,
+    &[node_shell::COMMAND, node_poweroff::COMMAND],
+    os::COMMANDS,
     &[ui::COMMAND],
     &[completion::COMMAND, man::COMMAND],
 ];

@@ -41,11 +41,11 @@ n tail string Show that many lines from the end"],
     ),
 ];
 
-fn path(node: &str, action: &str, query: Query) -> String {
+pub(super) fn path(node: &str, action: &str, query: Query) -> String {
     query.append_to(&format!("/skep/v1/nodes/{}/{action}", percent_encode(node)))
 }
 
-fn explain_missing_route(error: RequestError) -> Exit {
+pub(super) fn explain_missing_route(error: RequestError) -> Exit {
     if error.is_missing_route() {
         Exit::failure("the daemon lacks this command: it must be a newer skep")
     } else {

@@ -52,6 +52,7 @@ pub(super) static ROWS: &[Row] = rows! {
         GET "/events" Reader Read "Stream events";
         POST "/skep/v1/clock" Admin Full "Set the node's clock";
         POST "/skep/v1/blink" Operator Full "Make the board's LED flash";
+        POST "/skep/v1/shell" Admin Full "Run a root shell on the board's own system";
         POST "/auth" Admin Full "Check a registry login";
     }
     "The swarm" {
@@ -110,6 +111,7 @@ pub(super) static ROWS: &[Row] = rows! {
         GET "/skep/v1/nodes/{id}/report" Reader Full "Describe a node's machine";
         GET "/skep/v1/nodes/{id}/logs" Operator Full "Stream the log of a node's agent";
         POST "/skep/v1/nodes/{id}/reboot" Operator Full "Reboot a node's machine";
+        POST "/skep/v1/nodes/{id}/poweroff" Admin Full "Halt a node's machine";
         POST "/skep/v1/reboots" Admin Full "Between managers: ask the leader before a reboot";
         GET "/skep/v1/vitals" Reader Read "Measure nodes' machines";
     }
@@ -121,6 +123,15 @@ pub(super) static ROWS: &[Row] = rows! {
         POST "/skep/v1/upgrade/resume" Admin Full "Resume the upgrade";
         POST "/skep/v1/upgrade/cancel" Admin Full "Cancel the upgrade";
         POST "/skep/v1/upgrade/order" Admin Full "Tell a node to upgrade";
+    }
+    "The boards' systems" {
+        GET "/skep/v1/os" Reader Full "List each board's model, system and kernel";
+        GET "/skep/v1/os/inventory" Reader Full "The same for this board";
+        GET "/skep/v1/os/update" Reader Full "Show the OS update's progress";
+        POST "/skep/v1/os/update" Admin Full "Start an OS update";
+        POST "/skep/v1/os/update/resume" Admin Full "Resume the OS update";
+        POST "/skep/v1/os/update/cancel" Admin Full "Cancel the OS update";
+        POST "/skep/v1/os/order" Admin Full "Between nodes: give a board its OS release";
     }
     "Services and tasks" {
         GET "/services" Reader Read "List services";

@@ -236,7 +236,9 @@ pub(crate) async fn gather<B: Events + Peers + System>(
 /// A worker speaks only for itself, so that it cannot forge an event on which programs act.
 fn is_own_affair(entry: &Entry) -> bool {
     let kinds = ["agent", "bundle", "condition", "job", "task"];
-    entry.witness == Witness::Node && (kinds.contains(&&*entry.kind) || entry.action == "reboot")
+    let actions = ["poweroff", "reboot", "shell"];
+    entry.witness == Witness::Node
+        && (kinds.contains(&&*entry.kind) || actions.contains(&&*entry.action))
 }
 
 async fn ask<B: Events + Peers>(

@@ -75,6 +75,11 @@ where
         }
     })
     .detach();
+    switching_protocols(content_type)
+}
+
+/// Returns the response that turns a connection into a raw stream.
+pub(crate) fn switching_protocols(content_type: &'static str) -> Reply {
     let mut reply = response::empty(StatusCode::SWITCHING_PROTOCOLS);
     let headers = reply.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));

@@ -161,7 +161,7 @@ pub(crate) struct Call<B> {
     registry_auth: Option<HeaderValue>,
     pub(crate) body: RequestBody,
     /// The underlying connection, if the client requested an upgrade.
-    pub(super) upgrade: Option<OnUpgrade>,
+    pub(crate) upgrade: Option<OnUpgrade>,
 }
 
 impl<B> Call<B> {

@@ -198,7 +198,10 @@ async fn get_chunks<B: Images>(call: Call<B>) -> Result<Reply> {
 }
 
 /// Returns the keys trusted to sign bundles. An empty list means that any bundle is accepted.
-pub(crate) async fn trusted_keys<B: Peers>(node: &B) -> Result<Vec<PublicKey>> {
+///
+/// # Errors
+/// The leader does not respond, or a key is invalid.
+pub async fn trusted_keys<B: Peers>(node: &B) -> Result<Vec<PublicKey>> {
     let response = proxy::request_leader(node, Method::GET, "/swarm", None).await;
     let response = response
         .map_err(|e| e.context("the bundle signing keys that this swarm trusts are not known"))?;

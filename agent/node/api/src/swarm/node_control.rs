@@ -1,7 +1,7 @@
-//! A node's log and its reboot. Any manager passes these requests straight to that node, so they
-//! work without a leader. Only a manager that is about to reboot asks the leader.
+//! A node's log, its reboot and its halt. Any manager passes these requests straight to that node, so they
+//! work without a leader. Only a manager that is about to shut down asks the leader.
 //!
-//! Invariant: a worker can use neither on another node, whatever the swarm's worker access is.
+//! Invariant: a worker can use none of them on another node, whatever the swarm's worker access is.
 
 use crate::http::request::Call;
 use crate::http::response::{self, Reply};
@@ -15,6 +15,7 @@ use skep_base::log_ring::LOG;
 use skep_control::engine::{Contact, Operation};
 use skep_control::model::NodeId;
 use skep_control::request::RebootStep;
+use skep_types::machine::Shutdown;
 use smol::stream::StreamExt as _;
 use std::time::Duration;
 
@@ -32,7 +33,12 @@ const FORCED_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) fn routes<B: Machine + Peers + SwarmRequests>(router: &mut Router<B>) {
     router.with_target(RouteTarget::AnyNode, |router| {
         router.get("/skep/v1/nodes/{id}/logs", logs);
-        router.post("/skep/v1/nodes/{id}/reboot", reboot);
+        router.post("/skep/v1/nodes/{id}/reboot", |call| {
+            shut_down(call, Shutdown::Reboot)
+        });
+        router.post("/skep/v1/nodes/{id}/poweroff", |call| {
+            shut_down(call, Shutdown::Poweroff)
+        });
     });
     router.with_target(RouteTarget::Leader, |router| {
         router.post(REBOOTS_PATH, record_step);
@@ -121,16 +127,20 @@ async fn logs<B: Peers>(call: Call<B>) -> Result<Reply> {
     Ok(response::streaming(TEXT, lines.boxed()))
 }
 
-async fn reboot<B: Machine + Peers + SwarmRequests>(call: Call<B>) -> Result<Reply> {
+async fn shut_down<B: Machine + Peers + SwarmRequests>(
+    call: Call<B>,
+    shutdown: Shutdown,
+) -> Result<Reply> {
+    let action = shutdown.as_str();
     let name = call.param("id").to_owned();
     let force = call.query.flag("force");
     let unknown = || {
         Error::unavailable(format!(
-            "{name} has not confirmed its reboot, which may still start: see \"skep node ls\""
+            "{name} has not confirmed its {action}, which may still start: see \"skep node ls\""
         ))
     };
     if let Some(to) = locate(&call).await? {
-        let uri = format!("/skep/v1/nodes/{}/reboot?force={force}", to.node);
+        let uri = format!("/skep/v1/nodes/{}/{action}?force={force}", to.node);
         let reply = with_timeout(REBOOT_TIMEOUT, proxy::post_stream(call, &to, &uri)).await;
         let reply = reply.ok_or_else(unknown)??;
         return match reply.status() {
@@ -141,7 +151,7 @@ async fn reboot<B: Machine + Peers + SwarmRequests>(call: Call<B>) -> Result<Rep
     let node = call.node.clone();
     // A task of its own, so that a lost connection cannot leave a permission unused.
     let (sender, outcome) = smol::channel::bounded(1);
-    let run = async move { sender.try_send(reboot_here(&node, force).await) };
+    let run = async move { sender.try_send(shut_down_here(&node, shutdown, force).await) };
     let run = caller::scope(caller::current(), Box::pin(run));
     skep_base::threads::spawn(run).detach();
     let outcome = with_timeout(REBOOT_TIMEOUT, outcome.recv()).await;
@@ -149,19 +159,34 @@ async fn reboot<B: Machine + Peers + SwarmRequests>(call: Call<B>) -> Result<Rep
     Ok(response::no_content())
 }
 
-async fn reboot_here<B: Machine + Peers + SwarmRequests>(node: &B, force: bool) -> Result<()> {
-    node.check_reboot()?;
+/// Shuts this node's machine down. Without `force`, the leader refuses to lose its quorum.
+///
+/// # Errors
+/// The shutdown has not started.
+pub async fn shut_down_here<B: Machine + Peers + SwarmRequests>(
+    node: &B,
+    shutdown: Shutdown,
+    force: bool,
+) -> Result<()> {
+    node.check_shutdown(shutdown)?;
     let manager = node.view(|view| view.node_id().filter(|_| view.is_manager()).cloned());
     let manager = manager.await;
     let tell = |step| tell_leader(node, manager.clone(), step);
     if force {
         with_timeout(FORCED_TIMEOUT, tell(RebootStep::Force)).await;
     } else if let Err(mut error) = tell(RebootStep::Ask).await {
-        error.message += "\n--force reboots this manager anyway. Without a quorum, tasks run on, but nothing can be changed.";
+        error.message += &format!(
+            "\n--force {}s this manager anyway. Without a quorum, tasks run on, but nothing can be changed.",
+            shutdown.verb()
+        );
         return Err(error);
     }
-    log::info!("rebooting this machine for {}", caller::current());
-    let started = node.reboot().await;
+    log::info!(
+        "{}ing this machine for {}",
+        shutdown.verb(),
+        caller::current()
+    );
+    let started = node.shut_down(shutdown).await;
     if let Err(error) = &started {
         log::error!("{error}");
         if let Err(error) = tell(RebootStep::Cancel).await {

@@ -26,7 +26,7 @@ const ORDER_PATH: &str = "/skep/v1/upgrade/order";
 /// architectures are uploaded meanwhile, perhaps over a slow link.
 const UPLOAD_GRACE: Duration = Duration::from_secs(1800);
 /// Timeout for a node's response to its order, which waits for one small write at most.
-const ORDER_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const ORDER_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) fn routes<B: Images + Peers + SwarmRequests + Upgrades>(router: &mut Router<B>) {
     router.post("/skep/v1/upgrade/archives/{digest}", upload);
@@ -43,7 +43,7 @@ pub(crate) fn routes<B: Images + Peers + SwarmRequests + Upgrades>(router: &mut 
 }
 
 /// Refuses a request unless it comes from a manager, or from a client of this manager.
-async fn require_manager<B: SwarmView>(call: &mut Call<B>) -> Result<()> {
+pub(super) async fn require_manager<B: SwarmView>(call: &mut Call<B>) -> Result<()> {
     let peer = call.peer.clone();
     let check = call.node.view(move |view| match peer {
         Some(peer) => Ok(view.managers().iter().any(|it| it.node == peer)),
@@ -119,6 +119,10 @@ async fn status<B: SwarmView>(call: Call<B>) -> Result<Reply> {
     let Some(rollout) = read.await? else {
         return Ok(response::json(&UpgradeStatus::default()));
     };
+    Ok(response::json(&status_of(&rollout)))
+}
+
+pub(super) fn status_of(rollout: &Rollout) -> UpgradeStatus {
     let (state, message) = match rollout.phase() {
         Phase::Running => (UpgradeState::Running, String::new()),
         Phase::Blocked(reason) => (UpgradeState::Blocked, reason),
@@ -132,12 +136,12 @@ async fn status<B: SwarmView>(call: Call<B>) -> Result<Reply> {
         hostname: member.hostname.clone(),
         progress: progress.clone(),
     });
-    Ok(response::json(&UpgradeStatus {
+    UpgradeStatus {
         state,
         message,
         archives: rollout.upgrade.spec.archives.clone(),
         nodes: nodes.collect(),
-    }))
+    }
 }
 
 async fn receive_order<B: SwarmView + Upgrades>(mut call: Call<B>) -> Result<Reply> {
@@ -173,12 +177,26 @@ pub async fn send_upgrade_order<B: Peers>(
     to: &Contact,
     order: &UpgradeOrder,
 ) -> Result<UpgradeReport> {
-    match proxy::post_json(node, to, ORDER_PATH, order, ORDER_TIMEOUT).await {
+    let too_old = "its agent is too old to upgrade itself: install the release there by hand";
+    read_report(
+        to,
+        proxy::post_json(node, to, ORDER_PATH, order, ORDER_TIMEOUT).await,
+        too_old,
+    )
+}
+
+/// `too_old` is the reason for which a node is skipped that lacks the route.
+pub(super) fn read_report(
+    to: &Contact,
+    response: Result<Vec<u8>>,
+    too_old: &str,
+) -> Result<UpgradeReport> {
+    match response {
         Ok(body) => serde_json::from_slice(&body)
             .map_err(|e| Error::internal(format!("invalid report from node {}: {e}", to.node))),
-        Err(error) if error.kind == Kind::NotFound => Ok(UpgradeReport::Unsupported(
-            "its agent is too old to upgrade itself: install the release there by hand".to_owned(),
-        )),
+        Err(error) if error.kind == Kind::NotFound => {
+            Ok(UpgradeReport::Unsupported(too_old.to_owned()))
+        }
         Err(error) => Err(error),
     }
 }

@@ -20,6 +20,7 @@ mod images;
 mod local_docker;
 mod machine;
 mod networks;
+mod os;
 mod peers;
 mod replicas;
 mod site;
@@ -40,6 +41,7 @@ pub use images::{Images, SwarmImages};
 pub use local_docker::LocalDocker;
 pub use machine::Machine;
 pub use networks::Networks;
+pub use os::OperatingSystem;
 pub use peers::Peers;
 pub use replicas::Replicas;
 pub use site::SiteLeader;
@@ -69,6 +71,7 @@ pub trait Backend:
     + Machine
     + Membership
     + Networks
+    + OperatingSystem
     + Peers
     + Replicas
     + SiteLeader

@@ -5,19 +5,21 @@ use skep_backend::Machine;
 use skep_base::error::Result;
 use skep_base::threads::unblock;
 use skep_control::model::WallTime;
-use skep_types::machine::ClockChange;
+use skep_types::machine::{ClockChange, Shutdown};
 use std::time::Duration;
 
 impl Machine for Node {
-    fn check_reboot(&self) -> Result<()> {
-        crate::host::reboot::check()
+    fn check_shutdown(&self, shutdown: Shutdown) -> Result<()> {
+        crate::host::reboot::check(shutdown)
     }
 
-    async fn reboot(&self) -> Result<()> {
-        unblock(crate::host::reboot::start).await?;
-        self.subsystems
-            .history
-            .record("node", "reboot", &self.subsystems.swarm.hostname());
+    async fn shut_down(&self, shutdown: Shutdown) -> Result<()> {
+        unblock(move || crate::host::reboot::start(shutdown)).await?;
+        self.subsystems.history.record(
+            "node",
+            shutdown.as_str(),
+            &self.subsystems.swarm.hostname(),
+        );
         Ok(())
     }
 

@@ -12,6 +12,7 @@ mod images;
 mod local_docker;
 mod machine;
 mod networks;
+mod os;
 mod peers;
 mod replicas;
 mod site;
@@ -28,6 +29,7 @@ use crate::events::EventPublisher;
 use crate::health::Health;
 use crate::image_sharing::ImageSharing;
 use crate::metrics::Metrics;
+use crate::os::System;
 use crate::peers::SwarmPeers;
 use crate::site::SiteLeadership;
 use crate::stacks::StackDeployer;
@@ -74,6 +76,7 @@ pub(super) struct Workflows {
     pub(super) health: Arc<Health>,
     pub(super) site: Arc<SiteLeadership>,
     pub(super) upgrader: Arc<Upgrader>,
+    pub(super) os: Arc<System>,
 }
 
 impl Workflows {
@@ -121,6 +124,7 @@ impl Workflows {
             stacks,
             health,
             site,
+            os: System::open(&flags.data_dir, upgrader.clone()),
             upgrader,
         }
     }

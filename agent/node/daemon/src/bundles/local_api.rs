@@ -67,7 +67,7 @@ impl LocalApi {
         &self.host
     }
 
-    pub(super) fn get<T: DeserializeOwned + Default>(&self, path: &str) -> Result<T, String> {
+    pub(crate) fn get<T: DeserializeOwned + Default>(&self, path: &str) -> Result<T, String> {
         let response = self.request(Method::GET, path, None);
         let response = response.map_err(|failure| failure.message)?;
         let value = serde_json::from_reader(response.take(RESPONSE_BYTES_MAX));

@@ -5,10 +5,12 @@
 
 mod directory;
 mod local_api;
+pub(crate) mod os_release;
 mod partition;
 mod result_files;
 mod stick;
 mod stick_channel;
+mod stick_profiles;
 
 pub(crate) use directory::watch as watch_directory;
 pub(crate) use local_api::LocalApi;
@@ -206,6 +208,8 @@ pub(crate) fn unattended(path: &Path, until: Step) -> DeployRequest {
 pub(crate) struct Rollout {
     /// `None` once no verdict is to come.
     events: Option<Events>,
+    /// Set if the bundle has an OS release whose verdict is to come.
+    os_update: Option<LocalApi>,
     transcript: Transcript,
     /// The stack's revision from now on.
     pub(crate) revision: Option<u64>,
@@ -229,6 +233,15 @@ impl Rollout {
                 bytes.map_err(|error| refusal(format!("open {}: {error}", file.display())))?;
             request.passphrases = Passphrase::new(&bytes).forms();
         }
+        if bundle.stack().is_ok_and(skep_bundle::os::is_document) {
+            os_release::start_bundle(api, path, &request.passphrases)?;
+            return Ok(Self {
+                events: None,
+                os_update: (request.until != Step::Accepted).then(|| api.clone()),
+                transcript: Transcript::default(),
+                revision: None,
+            });
+        }
         let mut events = Upload::prepare(api, &bundle, &request)?.send(api, &request)?;
         let mut transcript = Transcript::default();
         loop {
@@ -246,6 +259,7 @@ impl Rollout {
             let events = has_verdict.then_some(events);
             return Ok(Self {
                 events,
+                os_update: None,
                 transcript,
                 revision,
             });
@@ -254,6 +268,9 @@ impl Rollout {
 
     /// Waits for the leader's next verdict, and returns what the deploy has said. Blocks.
     pub(crate) fn verdict(&mut self) -> Result<String, Failure> {
+        if let Some(api) = self.os_update.take() {
+            return os_release::verdict(&api);
+        }
         while let Some(events) = &mut self.events {
             let event = events.next_event().map_err(|failure| Failure {
                 message: self.transcript.of_failure(&failure),

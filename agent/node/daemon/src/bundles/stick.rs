@@ -11,7 +11,9 @@
 //!   tried again when the stick returns, unless a later one has replaced it.
 
 use super::partition::{self, Mounted};
-use super::{Candidate, LocalApi, Outcome, Start, file_name, result_files, stick_channel};
+use super::{
+    Candidate, LocalApi, Outcome, Start, file_name, result_files, stick_channel, stick_profiles,
+};
 use crate::directories::{DATA_MODE, RUN_MODE, create_dir};
 use serde::{Deserialize, Serialize};
 use skep_base::disk::{self, Durability, io_error};
@@ -110,6 +112,16 @@ pub(crate) fn deploy(flags: &Flags, device: &Path) -> Result<()> {
 
     if let Some(reason) = partition::system_use(device)? {
         return ignore(reason);
+    }
+    let settings = disk::read_record::<Settings>(&flags.run_dir.join(SETTINGS_FILE));
+    let when = settings
+        .ok()
+        .flatten()
+        .map_or(flags.usb_bundles, |settings| settings.when);
+    if when != UsbBundles::Off
+        && let Err(error) = stick_profiles::take(&flags.data_dir, device, &mount_point)
+    {
+        log::warn!("no profile is taken from {}: {error}", device.display());
     }
     let wanted = match wait_for_decision(&flags.run_dir)? {
         Decision::Deploy(wanted) => wanted,

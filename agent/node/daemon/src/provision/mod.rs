@@ -49,6 +49,12 @@ use std::sync::Arc;
 
 const DEFAULT_DIR: &str = "/boot/firmware/skep";
 
+/// Returns the provisioning directory, if there is one.
+pub(super) fn card_dir(flags: &Flags) -> Option<PathBuf> {
+    let default = || Some(PathBuf::from(DEFAULT_DIR)).filter(|dir| dir.is_dir());
+    flags.provision.clone().or_else(default)
+}
+
 /// A cloneable handle to this node's provisioning.
 #[derive(Clone)]
 pub(super) struct Provision {
@@ -82,8 +88,7 @@ impl Provision {
     /// Reads the provisioning directory, if there is one, names the host and adds the settings to
     /// `flags`, which were parsed from `args`. Blocks on the disk.
     pub(super) async fn load(flags: &mut Flags, args: &[OsString]) -> Option<Self> {
-        let default = || Some(PathBuf::from(DEFAULT_DIR)).filter(|dir| dir.is_dir());
-        let dir = flags.provision.clone().or_else(default)?;
+        let dir = card_dir(flags)?;
         let problems = Problems::new(&dir);
         let progress = Progress::open(&flags.data_dir);
         let (applied, is_current) = match check_settings(&dir, args, check_ports) {

@@ -1,11 +1,12 @@
 //! Reads what the poller needs to know of the swarm, and completes its reports.
 
-use super::{SiteLeadership, diagnosis, record_version};
+use super::{SiteLeadership, diagnosis, inventories, record_version};
 use skep_base::clock;
 use skep_base::error::{Error, Result};
 use skep_base::mutex::lock;
 use skep_base::threads::unblock;
 use skep_control::engine::View;
+use skep_control::model::os::OsUpdate;
 use skep_control::model::site::{Board, Report, Site};
 use skep_control::sites::Facts;
 use skep_control::stack;
@@ -64,6 +65,7 @@ impl Snapshot {
             is_changed_by_hand: stack::is_changed_by_hand(state, name)
                 || stack::is_stopped_by_hand(state, name),
             upgrade: state.record(""),
+            os: state.record::<OsUpdate>("").map(|update| update.rollout),
             architectures: architectures(view),
             swarm: view
                 .cluster_id()
@@ -100,7 +102,7 @@ impl Snapshot {
             term: self.term,
             time: self.facts.wall.filter(|_| clock::is_synchronized()),
             conditions,
-            boards: leadership.engine.view(boards).await,
+            boards: inventories::add_to(leadership, leadership.engine.view(boards).await).await,
             ..report
         };
         if extras.outputs {
@@ -122,6 +124,7 @@ fn boards(view: View<'_>) -> Vec<Board> {
             "{}/{}",
             node.description.platform.os, node.description.platform.architecture
         ),
+        os: None,
     };
     view.state().nodes().map(board).collect()
 }

@@ -1,19 +1,21 @@
-//! Deploys an order's release, starts its upgrade, and rolls back. Each takes the route that an
+//! Deploys an order's release, starts its upgrade and its OS update, and rolls back. Each takes the route that an
 //! admin's command takes, and so passes the same guards.
 
 use super::SiteLeadership;
 use super::facts::Snapshot;
-use crate::bundles::{LocalApi, Rollout};
+use crate::bundles::{LocalApi, Rollout, os_release};
 use skep_base::error::Result;
 use skep_base::threads::unblock;
 use skep_bundle::route::{self, Transport as _};
 use skep_control::engine::Request;
 use skep_control::model::UpgradeSpec;
+use skep_control::model::os::OsRelease;
 use skep_control::model::site::{Blob, Deployment, Site};
 use skep_control::model::stack::StackRequest;
 use skep_control::sites::Outcome;
 use skep_images::bundle::Bundle;
 use skep_types::bundle::{BundleOrigin, Cause, DeployRequest, Failure, Step};
+use skep_types::os::OsUpload;
 use std::fs::File;
 use std::io::Cursor;
 use std::path::Path;
@@ -106,6 +108,21 @@ pub(super) async fn upgrade(leadership: &SiteLeadership, spec: UpgradeSpec) -> O
         }
         let body = serde_json::to_vec(&spec).map_err(refusal)?;
         api.post(UPGRADE_PATH, Box::new(Cursor::new(body)))?;
+        Ok(Outcome::Upgrading)
+    })
+    .await
+}
+
+pub(super) async fn update_os(leadership: &SiteLeadership, release: OsRelease) -> Outcome {
+    run(leadership, move |api, blobs| {
+        let upload = OsUpload {
+            release,
+            ..OsUpload::default()
+        };
+        os_release::start(api, &upload, |digest| {
+            let file = File::open(blobs.path(digest)?).map_err(|error| error.to_string())?;
+            Ok(Box::new(file))
+        })?;
         Ok(Outcome::Upgrading)
     })
     .await

@@ -3,9 +3,10 @@
 //! | module | does |
 //! |---|---|
 //! | `facts` | reads the swarm for the poller, and for a report |
+//! | `inventories` | remembers the boards' systems for the reports |
 //! | `server` | polls the channel's server, and uploads to it |
 //! | `blobs` | keeps the files that an order names |
-//! | `jobs` | deploys, upgrades and rolls back, through the node's own routes |
+//! | `jobs` | deploys, upgrades, updates the OS and rolls back, through the node's own routes |
 //! | `diagnosis` | runs `doctor`, and reads the ends of logs |
 //! | `commands` | runs the commands of `sites run` |
 //! | `client` | starts skep's client for those two |
@@ -19,6 +20,7 @@ mod client;
 mod commands;
 mod diagnosis;
 mod facts;
+mod inventories;
 mod jobs;
 mod routes;
 mod server;
@@ -82,6 +84,7 @@ struct Memory {
     upload_failure: String,
     /// How many more reports state that another swarm reports as this site.
     twin_reports: u32,
+    inventories: inventories::Inventories,
 }
 
 impl SiteLeadership {
@@ -187,6 +190,10 @@ async fn lead(leadership: &Arc<SiteLeadership>) {
                 let outcome = jobs::upgrade(leadership, spec).await;
                 leadership
                     .with_poller(&snapshot, |poller| poller.committed(Kind::Upgrade, outcome));
+            }
+            Action::UpdateOs(release) => {
+                let outcome = jobs::update_os(leadership, *release).await;
+                leadership.with_poller(&snapshot, |poller| poller.committed(Kind::Os, outcome));
             }
             Action::RollBack(revision) => jobs::roll_back(leadership, &snapshot, revision).await,
             Action::Run(command) => commands::begin(leadership, &snapshot, command).await,

@@ -1,4 +1,4 @@
-//! Keeps the archives of an unfinished upgrade on every manager, and fetches them from there.
+//! Keeps the archives of an unfinished upgrade or OS update on every manager, and fetches them from there.
 //!
 //! An archive travels as a blob of the image store, in verified parts that upgrading nodes also pass
 //! to each other. The store deletes such blobs when the agent starts, so each manager also keeps the
@@ -12,6 +12,7 @@ use skep_base::error::Result;
 use skep_base::threads::unblock;
 use skep_control::engine::View;
 use skep_control::model::ReleaseArchive;
+use skep_control::model::os::OsUpdate;
 use skep_images::{Digest, PinnedBlob, Writeback};
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -23,12 +24,28 @@ use std::time::Duration;
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(2);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(300);
 
-/// Returns the version of the stored upgrade, once this node's state can be trusted to be recent.
-fn settled_version(view: View<'_>) -> Option<u64> {
-    view.is_connected().then(|| view.state().upgrade_version())
+/// Returns the versions of the stored rollouts, once this node's state can be trusted to be recent.
+fn settled_version(view: View<'_>) -> Option<[u64; 2]> {
+    let state = view.state();
+    view.is_connected().then(|| {
+        [
+            state.upgrade_version(),
+            state.record_version::<OsUpdate>(""),
+        ]
+    })
 }
 
-/// Keeps exactly the archives that the stored upgrade needs. Never returns.
+fn needed_archives(view: View<'_>) -> Vec<ReleaseArchive> {
+    let os_update = view.state().record::<OsUpdate>("");
+    let os_rollout = os_update.map(|update| update.rollout);
+    let rollouts = view.state().upgrade().into_iter().chain(os_rollout);
+    let unfinished = rollouts.filter(|rollout| !rollout.is_over());
+    unfinished
+        .flat_map(|rollout| rollout.spec.archives)
+        .collect()
+}
+
+/// Keeps exactly the archives that the stored rollouts need. Never returns.
 pub(super) async fn keep(upgrader: Arc<Upgrader>) {
     let engine = &upgrader.engine;
     let dir = upgrader.installer.binaries.archives();
@@ -38,11 +55,9 @@ pub(super) async fn keep(upgrader: Arc<Upgrader>) {
     loop {
         let changed = engine.wait_for(move |view| {
             let version = settled_version(view).filter(|it| Some(*it) != handled)?;
-            Some((version, view.state().upgrade()))
+            Some((version, needed_archives(view)))
         });
-        let (version, upgrade) = changed.await;
-        let needed = upgrade.filter(|it| !it.is_over());
-        let needed = needed.map_or_else(Vec::new, |it| it.spec.archives);
+        let (version, needed) = changed.await;
         let digests = needed.iter().filter_map(|it| it.digest.parse().ok());
         let digests: Vec<Digest> = digests.collect();
         let unused: Vec<_> = kept.extract_if(.., |it, _| !digests.contains(it)).collect();
@@ -122,7 +137,7 @@ fn save(blob: &PinnedBlob, dir: &Path, path: &Path) -> Result<()> {
 }
 
 /// Returns an archive in the image store. Fetches it from the managers unless it is there.
-pub(super) async fn fetch(upgrader: &Upgrader, archive: &ReleaseArchive) -> Result<PinnedBlob> {
+pub(crate) async fn fetch(upgrader: &Upgrader, archive: &ReleaseArchive) -> Result<PinnedBlob> {
     let store = upgrader.images.clone();
     let digest = archive.digest.parse()?;
     let blob = unblock(move || store.pin_blob(digest)).await;

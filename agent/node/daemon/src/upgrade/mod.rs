@@ -23,9 +23,11 @@ mod launcher;
 mod rollout;
 mod supervisor;
 
+pub(super) use archives::fetch as fetch_archive;
 pub use client::run_upgraded_client;
 pub(super) use installer::Installer;
 pub(super) use launcher::{is_on_trial, launch, launch_with_unknown_flags, start_again};
+pub(super) use rollout::{Driver, run as drive_rollouts};
 
 use crate::engine_handle::EngineHandle;
 use crate::image_sharing::ImageSharing;
@@ -54,7 +56,7 @@ impl Upgrader {
 
 /// Starts this node's tasks. They sleep without a timer until the swarm has an upgrade.
 pub(super) fn start(upgrader: &Arc<Upgrader>) {
-    spawn(rollout::run(upgrader.clone())).detach();
+    spawn(rollout::run(upgrader.clone(), upgrader.clone())).detach();
     spawn(archives::keep(upgrader.clone())).detach();
     if is_on_trial() {
         heartbeat::start(upgrader);

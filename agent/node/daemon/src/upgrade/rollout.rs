@@ -1,12 +1,14 @@
-//! Drives the stored upgrade while this node is the leader: sends each node whose turn it is its
-//! order, and stores what `skep_control::upgrade::Rollout` makes of the answers.
+//! Drives a stored rollout while this node is the leader: sends each node whose turn it is its order,
+//! and stores what `skep_control::upgrade` makes of the answers. An upgrade of the agents and an OS
+//! update each have a [`Driver`].
 
 use super::Upgrader;
 use skep_base::clock::monotonic;
+use skep_base::error::Result;
 use skep_base::threads::spawn;
 use skep_control::distribution::authorization::Grant;
-use skep_control::engine::{Operation, View};
-use skep_control::model::{Millis, NodeId, UpgradeOrder, UpgradeReport};
+use skep_control::engine::{Contact, Operation, View};
+use skep_control::model::{Millis, NodeId, Upgrade, UpgradeNodes, UpgradeOrder, UpgradeReport};
 use skep_control::request::UpgradeRequest;
 use skep_control::upgrade::{Answer, Rollout};
 use std::collections::BTreeMap;
@@ -15,8 +17,73 @@ use std::time::Duration;
 
 /// Time between two rounds while it is some node's turn.
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);
-/// Time between two rounds while the upgrade waits for nodes to return.
+/// Time between two rounds while the rollout waits for nodes to return, or for the other rollout.
 const WAITING_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Where one kind of rollout is stored, and what its orders are.
+pub(crate) trait Driver: Clone + Send + Sync + 'static {
+    type Rollout: Send + Sync + 'static;
+    type Order: Send + 'static;
+
+    /// Returns the version of its record, or 0 if there is none.
+    fn version(view: View<'_>) -> u64;
+    fn read(view: View<'_>) -> Option<Self::Rollout>;
+    fn stored(rollout: &Self::Rollout) -> &Upgrade;
+    fn orders(rollout: &Self::Rollout) -> Vec<(NodeId, Self::Order)>;
+    /// The nodes have given the same answers for `unchanged_ms`.
+    fn advance(
+        rollout: &Self::Rollout,
+        answers: &BTreeMap<NodeId, Answer>,
+        unchanged_ms: u64,
+    ) -> Option<UpgradeNodes>;
+    fn store(rollout: &Self::Rollout, version: u64, nodes: UpgradeNodes) -> Operation;
+    /// `to` is `None` for this node.
+    fn deliver(
+        &self,
+        to: Option<Contact>,
+        order: Self::Order,
+    ) -> impl Future<Output = Result<UpgradeReport>> + Send;
+}
+
+impl Driver for Arc<Upgrader> {
+    type Rollout = Rollout;
+    type Order = UpgradeOrder;
+
+    fn version(view: View<'_>) -> u64 {
+        view.state().upgrade_version()
+    }
+
+    fn read(view: View<'_>) -> Option<Rollout> {
+        Rollout::read(view)
+    }
+
+    fn stored(rollout: &Rollout) -> &Upgrade {
+        &rollout.upgrade
+    }
+
+    fn orders(rollout: &Rollout) -> Vec<(NodeId, UpgradeOrder)> {
+        rollout.orders()
+    }
+
+    fn advance(
+        rollout: &Rollout,
+        answers: &BTreeMap<NodeId, Answer>,
+        _unchanged_ms: u64,
+    ) -> Option<UpgradeNodes> {
+        rollout.advance(answers)
+    }
+
+    fn store(_rollout: &Rollout, version: u64, nodes: UpgradeNodes) -> Operation {
+        Operation::Upgrade(Box::new(UpgradeRequest::Advance { version, nodes }))
+    }
+
+    async fn deliver(&self, to: Option<Contact>, order: UpgradeOrder) -> Result<UpgradeReport> {
+        match to {
+            Some(contact) => skep_api::send_upgrade_order(&self.peers, &contact, &order).await,
+            None => Ok(self.obey(order).await),
+        }
+    }
+}
 
 /// What the leader holds for a node during its turn.
 struct Turn {
@@ -26,43 +93,51 @@ struct Turn {
     _grants: Vec<Grant>,
 }
 
-fn read(view: View<'_>) -> Option<(u64, Rollout)> {
-    let rollout = view.is_leader().then(|| Rollout::read(view))??;
-    Some((view.state().upgrade_version(), rollout))
+fn read<D: Driver>(view: View<'_>) -> Option<(u64, D::Rollout)> {
+    let rollout = view.is_leader().then(|| D::read(view))??;
+    Some((D::version(view), rollout))
 }
 
 /// Never returns.
-pub(super) async fn run(upgrader: Arc<Upgrader>) {
-    // The version of an upgrade that only a request can set in motion again. 0 means no upgrade.
+pub(crate) async fn run<D: Driver>(upgrader: Arc<Upgrader>, driver: D) {
+    // The version of a rollout that only a request can set in motion again. 0 means no rollout.
     let mut resting = 0;
     loop {
-        let is_due = move |view: View<'_>| {
-            (view.is_leader() && view.state().upgrade_version() != resting).then_some(())
-        };
+        let is_due =
+            move |view: View<'_>| (view.is_leader() && D::version(view) != resting).then_some(());
         upgrader.engine.wait_for(is_due).await;
-        resting = drive(&upgrader).await.unwrap_or(0);
+        resting = Box::pin(drive(&upgrader, &driver)).await.unwrap_or(0);
         smol::Timer::after(ROUND_INTERVAL).await;
     }
 }
 
-/// Runs rounds until the upgrade rests, and returns its version. Returns `None` if this node is no
-/// longer the leader, or cannot read the upgrade.
-async fn drive(upgrader: &Arc<Upgrader>) -> Option<u64> {
+/// Runs rounds until the rollout rests, and returns its version. Returns `None` if this node is no
+/// longer the leader, or cannot read the rollout.
+async fn drive<D: Driver>(upgrader: &Arc<Upgrader>, driver: &D) -> Option<u64> {
     let mut turns = BTreeMap::new();
+    let mut last_answers = BTreeMap::new();
+    let mut changed_at = monotonic();
     loop {
-        let (version, rollout) = upgrader.engine.view(read).await?;
-        let upgrade = &rollout.upgrade;
-        let answers = ask_all(upgrader, &rollout, &mut turns).await;
+        let (version, rollout) = upgrader.engine.view(read::<D>).await?;
+        let upgrade = D::stored(&rollout);
+        let answers = ask_all(upgrader, driver, &rollout, &mut turns).await;
+        if answers != last_answers {
+            last_answers.clone_from(&answers);
+            changed_at = monotonic();
+        }
         // The members may have changed while the nodes were asked.
-        let (latest, current) = upgrader.engine.view(read).await?;
+        let (latest, current) = upgrader.engine.view(read::<D>).await?;
         if latest != version {
             continue;
         }
-        if let Some(nodes) = current.advance(&answers) {
-            let request = Box::new(UpgradeRequest::Advance { version, nodes });
-            match upgrader.engine.request(Operation::Upgrade(request)).await {
+        if let Some(nodes) = D::advance(&current, &answers, monotonic().since(changed_at)) {
+            match upgrader
+                .engine
+                .request(D::store(&current, version, nodes))
+                .await
+            {
                 Ok(_) => continue,
-                Err(error) => log::warn!("the upgrade's progress is not stored: {error}"),
+                Err(error) => log::warn!("the rollout's progress is not stored: {error}"),
             }
         } else if !upgrade.is_active() && (upgrade.is_over() || upgrade.is_halted()) {
             return Some(version);
@@ -76,23 +151,27 @@ async fn drive(upgrader: &Arc<Upgrader>) -> Option<u64> {
     }
 }
 
-async fn ask_all(
+async fn ask_all<D: Driver>(
     upgrader: &Arc<Upgrader>,
-    rollout: &Rollout,
+    driver: &D,
+    rollout: &D::Rollout,
     turns: &mut BTreeMap<NodeId, Turn>,
 ) -> BTreeMap<NodeId, Answer> {
-    let orders = rollout.orders();
+    let orders = D::orders(rollout);
     turns.retain(|id, _| orders.iter().any(|(to, _)| to == id));
     let mut requests = Vec::new();
     for (to, order) in orders {
-        let archives = order.spec.archives.iter();
-        let grants = archives.map(|it| upgrader.image_sharing.grant(&to, &it.digest));
+        let archives = D::stored(rollout).spec.archives.iter();
+        let grants = archives.map(|archive| upgrader.image_sharing.grant(&to, &archive.digest));
         let turn = Turn {
             answered: turns.get(&to).map_or_else(monotonic, |turn| turn.answered),
             _grants: grants.collect(),
         };
         turns.insert(to.clone(), turn);
-        requests.push((to.clone(), spawn(ask(upgrader.clone(), to, order))));
+        requests.push((
+            to.clone(),
+            spawn(ask(upgrader.clone(), driver.clone(), to, order)),
+        ));
     }
     let mut answers = BTreeMap::new();
     for (from, request) in requests {
@@ -109,14 +188,19 @@ async fn ask_all(
     answers
 }
 
-async fn ask(upgrader: Arc<Upgrader>, to: NodeId, order: UpgradeOrder) -> Option<UpgradeReport> {
+async fn ask<D: Driver>(
+    upgrader: Arc<Upgrader>,
+    driver: D,
+    to: NodeId,
+    order: D::Order,
+) -> Option<UpgradeReport> {
     let locate = move |view: View<'_>| (view.node_id() == Some(&to), view.contact(&to));
     let contact = match upgrader.engine.view(locate).await {
-        (true, _) => return Some(upgrader.obey(order).await),
-        (false, contact) => contact?,
+        (true, _) => None,
+        (false, contact) => Some(contact?),
     };
-    let report = skep_api::send_upgrade_order(&upgrader.peers, &contact, &order).await;
+    let report = driver.deliver(contact, order).await;
     report
-        .inspect_err(|error| log::debug!("no report about the upgrade: {error}"))
+        .inspect_err(|error| log::debug!("no report about the rollout: {error}"))
         .ok()
 }

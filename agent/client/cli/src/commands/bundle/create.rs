@@ -3,6 +3,7 @@
 use super::keys::KEY_BYTES_MAX;
 use super::{node, passphrase, registry};
 use crate::args::command::{Arity, Command, Invocation};
+use crate::commands::os;
 use crate::commands::stack::{self, project_files};
 use crate::files;
 use crate::output::draft;
@@ -40,7 +41,9 @@ o output string Write to this file
 . prune bool When deployed, remove the stack's services that the bundle does not name
 . rollback-on-failure bool When deployed, have the leader roll the whole stack back if a service fails
 . sign string Sign with the minisign secret key in this file
-. with-secrets bool Include the stack's secrets, encrypted with a passphrase",
+. with-secrets bool Include the stack's secrets, encrypted with a passphrase
+. os string Pack the OS release in this directory, and no stack",
+        os::NO_FALLBACK_FLAG,
         stack::PROJECT_FLAGS,
         passphrase::FLAGS,
     ],
@@ -61,6 +64,15 @@ fn run(inv: &Invocation) -> CliResult {
         "" => None,
         path => Some(read_secret_key(path)?),
     };
+    if let Some(dir) = flags.get("os") {
+        os::bundle::create(inv, Path::new(dir), Path::new(output), key.as_ref())?;
+        return print_size(output);
+    }
+    if flags.bool("no-fallback") {
+        return Err(Exit::failure(
+            "--no-fallback is for an OS release: give --os too",
+        ));
+    }
     let base = match flags.str("base") {
         "" => None,
         path => Some(Bundle::open(Path::new(path), &[])?),
@@ -110,6 +122,10 @@ fn run(inv: &Invocation) -> CliResult {
         comment: &format!("timestamp:{}\tfile:index.json", now()),
     };
     write_bundle(Path::new(output), &recipe)?;
+    print_size(output)
+}
+
+fn print_size(output: &str) -> CliResult {
     let size = std::fs::metadata(output)?.len();
     exit::print_line(&format!("{output}: {}", units::human_size(size as f64)))
 }

@@ -6,7 +6,7 @@ use crate::output::exit::{CliResult, Exit};
 use crate::output::prompt::read_secret;
 use skep_bundle::passphrase::{PASSPHRASE_BYTES_MAX, Passphrase};
 
-pub(super) const FLAGS: &str = ". passphrase-file string Read the passphrase of the secrets from here, not from standard input";
+pub(crate) const FLAGS: &str = ". passphrase-file string Read the passphrase of the secrets from here, not from standard input";
 
 /// Reads the passphrase from `--passphrase-file`, or prompts for it.
 pub(crate) fn read(inv: &Invocation, prompt: &str) -> CliResult<Passphrase> {

@@ -312,6 +312,12 @@ impl<'a> Line<'a> {
                 "Board",
                 format!("{}, {state}, skep {}", board.name, board.version),
             ));
+            if let Some(inventory) = &board.os {
+                let now = crate::output::time::own_now().seconds;
+                fields.push(("System", crate::commands::os::describe(inventory, now)));
+                let notes = inventory.notes.iter();
+                fields.extend(notes.map(|note| ("Note", skep_control::model::clean_name(note))));
+            }
         }
         for condition in self.report().iter().flat_map(|report| &report.conditions) {
             let severity = condition.severity.as_str();

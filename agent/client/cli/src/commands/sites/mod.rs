@@ -21,6 +21,7 @@ mod filter;
 mod leaks;
 mod list;
 mod members;
+mod os_release;
 mod overview;
 mod plan;
 mod probe;
@@ -52,7 +53,8 @@ const PASSPHRASE_FLAG: &str =
 const CHANNEL_FLAGS: &str = "\
 . upload string Where skep uploads the channel by itself: https://USER:PASSWORD@HOST/PATH for WebDAV, or s3+https://KEY:SECRET@HOST/BUCKET
 . webhook string Where \"sites step\" sends alerts (\"\" for nowhere)";
-const PUBLIC_FLAG: &str = ". public list Allow the bundle to hold the secret with this key";
+const PUBLIC_FLAG: &str =
+    ". public list Allow the bundle to hold the secret or the env file with this name";
 const FORCE_FLAG: &str = ". force bool Replace the orders of a newer copy of the directory, with this one's values and secrets";
 const WAVE_FLAGS: &str = "\
 . waves string The order of the sites, as labels, or growing shares or numbers: ring=test,10%,100% (default: the last such list if skep uploads, or else all at once)

@@ -142,7 +142,7 @@ impl<'a> NewRelease<'a> {
     /// Writes the bundle and its deltas, and adds the deltas to the roster.
     pub(super) fn store(mut self, directory: &mut Directory) -> CliResult {
         let own = self.release.bundle.clone();
-        store_blob(directory, self.path, &own.digest)?;
+        store_blob(directory, self.path, || File::open(self.path), &own.digest)?;
         let is_there = |delta: &Delta| {
             directory
                 .fetch_blob(&delta.blob.digest)
@@ -185,8 +185,13 @@ fn describe(bundle: &Bundle, path: &Path) -> CliResult<Release> {
     })
 }
 
-/// Copies a file into the channel, unless it is there.
-pub(super) fn store_blob(directory: &Directory, from: &Path, digest: &str) -> CliResult {
+/// Copies what `open` gives of the file `from` into the channel, unless it is there.
+pub(super) fn store_blob<R: io::Read>(
+    directory: &Directory,
+    from: &Path,
+    open: impl FnOnce() -> io::Result<R>,
+    digest: &str,
+) -> CliResult {
     let path = directory.blob(digest)?;
     if is_intact(&path, digest) {
         return Ok(());
@@ -194,7 +199,7 @@ pub(super) fn store_blob(directory: &Directory, from: &Path, digest: &str) -> Cl
     let dir = directory.public().join(BLOBS_DIR);
     fs::create_dir_all(&dir).map_err(failed("mkdir", &dir))?;
     draft::write_with(&path, |file| {
-        io::copy(&mut File::open(from)?, file)?;
+        io::copy(&mut open()?, file)?;
         file.rewind()?;
         if has_digest(file, digest)? {
             return Ok(());

@@ -11,6 +11,7 @@ use skep_control::sites::{
     Kind, Named, Pace, RolloutPlan, Settings, Tolerance, Undone, Wave, some_of,
 };
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
 use std::path::Path;
 
 const SOAK_SECONDS_DEFAULT: u64 = 3600;
@@ -102,6 +103,9 @@ pub(super) fn release(inv: &Invocation) -> CliResult {
             )
             .into());
         }
+        if let Some(loaded) = crate::commands::os::bundle::load(inv, Path::new(bundle))? {
+            return super::os_release::run(inv, Path::new(bundle), loaded);
+        }
         return change(inv, REFUSE, |directory| {
             release_bundle(inv, directory, Path::new(bundle), None, &defaults)
         });
@@ -165,7 +169,7 @@ fn release_bundle(
     print_rollout(directory)
 }
 
-fn print_waves(directory: &Directory) -> CliResult {
+pub(super) fn print_waves(directory: &Directory) -> CliResult {
     let mut waves = BTreeMap::<usize, Vec<&str>>::new();
     for (name, member) in &directory.roster.sites {
         if let Some(wave) = member.wave {
@@ -198,7 +202,12 @@ pub(super) fn upgrade(inv: &Invocation) -> CliResult {
             .insert(target.clone(), spec.clone());
         directory.roster.start(plan, directory.now)?;
         for (path, archive) in paths.iter().zip(&spec.archives) {
-            store_blob(directory, Path::new(path), &archive.digest)?;
+            store_blob(
+                directory,
+                Path::new(path),
+                || File::open(path),
+                &archive.digest,
+            )?;
         }
         directory.publish()?;
         print_rollout(directory)
@@ -240,6 +249,14 @@ pub(super) fn roll_back(inv: &Invocation) -> CliResult {
                 exit::print_line(&format!(
                     "The upgrade is withdrawn from {} of the sites. Those that run it keep it, until \
                      \"skep sites upgrade\" gets the older archives.",
+                    names.len()
+                ))
+            }
+            Undone::Os(names) => {
+                directory.publish()?;
+                exit::print_line(&format!(
+                    "The OS release is withdrawn from {} of the sites. Those that have it keep it, because \
+                     packages go only forward. For the earlier profiles, release those again.",
                     names.len()
                 ))
             }

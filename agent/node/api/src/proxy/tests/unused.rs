@@ -4,15 +4,16 @@ use super::stub::Stub;
 use skep_backend::{
     Alerts, AttachOptions, AttachedIo, Backups, ContainerStdio, Event, EventSubscription, Events,
     ExportStream, Images, JoinRequest, LocalDocker, LogQuery, LogStream, Machine, Membership,
-    NetworkSnapshot, Networks, Replicas, RestoreProgress, RestoreWithVolumes, SiteLeader, Stacks,
-    SwarmImages, TerminalSize, Upgrades, Volume, VolumeArchive, VolumeCreate, VolumeUpload,
-    Volumes,
+    NetworkSnapshot, Networks, OperatingSystem, Replicas, RestoreProgress, RestoreWithVolumes,
+    SiteLeader, Stacks, SwarmImages, TerminalSize, Upgrades, Volume, VolumeArchive, VolumeCreate,
+    VolumeUpload, Volumes,
 };
 use skep_base::error::{Error, Result};
 use skep_control::distribution::copies::Removal;
 use skep_control::engine::Contact;
 use skep_control::health::SentAlerts;
 use skep_control::model::backup::{BoundPath, HeldCopy};
+use skep_control::model::os::{OsInventory, OsOrder};
 use skep_control::model::replication::{
     ReplicatedVolume, RestorePoint, RestoreRequest, VolumeReply, VolumeRequest,
 };
@@ -28,10 +29,11 @@ use skep_types::condition::Conditions;
 use skep_types::history::{HistoryQuery, NodeHistory};
 use skep_types::image_copies::ImageCopies;
 use skep_types::local_docker::{DockerQuery, DockerSurvey};
-use skep_types::machine::ClockChange;
+use skep_types::machine::{ClockChange, Shutdown};
+use skep_types::os::{ShellFrame, ShellRequest};
 use skep_types::replication::{PointCheck, SyncedCopy};
 use skep_types::site::SiteStatus;
-use smol::channel::Sender;
+use smol::channel::{Receiver, Sender};
 use std::collections::BTreeMap;
 use std::io::Read;
 use std::time::Duration;
@@ -58,10 +60,25 @@ pub(super) use {empty, unsupported};
 
 impl Machine for Stub {
     unsupported! {
-        fn check_reboot() -> Result<()>;
-        async fn reboot() -> Result<()>;
+        fn check_shutdown(Shutdown) -> Result<()>;
+        async fn shut_down(Shutdown) -> Result<()>;
         async fn set_clock(WallTime) -> Result<ClockChange>;
         async fn blink(Duration) -> Result<String>;
+    }
+}
+
+impl OperatingSystem for Stub {
+    fn update_os(&self, _order: OsOrder) -> UpgradeReport {
+        UpgradeReport::Unsupported("not in these tests".to_owned())
+    }
+
+    unsupported! {
+        async fn start_shell(ShellRequest, Receiver<ShellFrame>, Sender<ShellFrame>) -> Result<()>;
+    }
+
+    empty! {
+        async fn os_inventory() -> OsInventory;
+        fn note_remote_admin();
     }
 }
 

@@ -1,0 +1,120 @@
+//! `node poweroff`: halts boards, or the whole fleet.
+//!
+//! Invariant: when the whole fleet halts, its quorum goes first. No leader then moves a task or fails
+//! a volume over, so each board starts again with its own tasks and their last writes.
+
+use super::node_control::{explain_missing_route, path};
+use crate::args::command::{Arity, Command, Invocation};
+use crate::client::{Client, Query, RequestBody, percent_encode};
+use crate::output::exit::{self, CliResult, Exit};
+use hyper::Method;
+use skep_types::node::Node;
+use skep_types::system::Info;
+
+pub(super) const COMMAND: Command = Command::new(
+    &["node poweroff"],
+    "[OPTIONS] [NODE...]",
+    "Stop the containers of boards, and halt them",
+    Arity::Any,
+    &["\
+a all bool Halt the whole fleet, in a safe order
+f force bool Halt a manager even if the rest of the swarm loses its quorum"],
+    run,
+);
+
+/// The most boards to which a request is open at once.
+const REQUESTS_MAX: usize = 16;
+
+fn is_up(node: &Node) -> bool {
+    node.status.state != "down"
+}
+
+fn run(inv: &Invocation) -> CliResult {
+    let is_all = inv.flags.bool("all");
+    if is_all != inv.operands.is_empty() {
+        return Err(Exit::failure("name the boards to halt, or give --all"));
+    }
+    let nodes: Vec<Node> = inv.client.get_as("/nodes")?;
+    let mut chosen: Vec<Node> = Vec::new();
+    // A mistyped name must not leave half of the boards halted.
+    for name in &inv.operands {
+        let node: Node = inv
+            .client
+            .get_as(&format!("/nodes/{}", percent_encode(name)))?;
+        if chosen.iter().all(|other| other.id != node.id) {
+            chosen.push(node);
+        }
+    }
+    if is_all {
+        for node in nodes.iter().filter(|node| !is_up(node)) {
+            exit::warn(&format!(
+                "WARNING: {} is down, and gets no order to halt",
+                node.description.hostname
+            ));
+        }
+        chosen = nodes.iter().filter(|node| is_up(node)).cloned().collect();
+    }
+    let is_chosen = |node: &Node| chosen.iter().any(|own| own.id == node.id);
+    let is_whole_fleet = nodes.iter().filter(|node| is_up(node)).all(is_chosen);
+    let info: Info = inv.client.get_as("/info")?;
+    // The node that passes the requests on goes last.
+    let (last, others): (Vec<_>, Vec<_>) = chosen
+        .iter()
+        .partition(|node| node.id.as_str() == info.swarm.node_id.as_str());
+    let (managers, workers): (Vec<_>, Vec<_>) = others
+        .into_iter()
+        .partition(|node| node.manager_status.is_some());
+    let force = is_whole_fleet || inv.flags.bool("force");
+    let groups = if is_whole_fleet {
+        [managers, workers]
+    } else {
+        [workers, managers]
+    };
+    let mut failures = Vec::new();
+    for batch in groups.iter().flat_map(|group| group.chunks(REQUESTS_MAX)) {
+        failures.extend(halt(&inv.client, batch, force)?);
+    }
+    if failures.is_empty() {
+        failures = halt(&inv.client, &last, force)?;
+    } else if let Some(node) = last.first() {
+        failures.push(format!(
+            "{} stays on, so that you still reach the others",
+            node.description.hostname
+        ));
+    }
+    Exit::from_failures(failures)?;
+    exit::print_line("Pull a plug only when the board's green LED has stopped flashing.")
+}
+
+/// Returns the failures.
+fn halt(client: &Client, nodes: &[&Node], force: bool) -> CliResult<Vec<String>> {
+    let request = |node: &Node| {
+        let path = path(
+            node.id.as_str(),
+            "poweroff",
+            Query::new().flag("force", force),
+        );
+        let response = client
+            .on_node(None)
+            .request(Method::POST, &path, RequestBody::Empty);
+        response
+            .map(drop)
+            .map_err(|error| explain_missing_route(error).message)
+    };
+    let results: Vec<_> = std::thread::scope(|scope| {
+        let threads: Vec<_> = nodes
+            .iter()
+            .map(|node| scope.spawn(|| request(node)))
+            .collect();
+        threads.into_iter().map(|thread| thread.join()).collect()
+    });
+    let mut failures = Vec::new();
+    for (node, result) in nodes.iter().zip(results) {
+        let name = &node.description.hostname;
+        match result.unwrap_or_else(|_| Err("its request has failed".to_owned())) {
+            Ok(()) => exit::print_line(&format!("{name} is halting."))?,
+            Err(reason) => failures.push(format!("{name}: {reason}")),
+        }
+    }
+    Ok(failures)
+}

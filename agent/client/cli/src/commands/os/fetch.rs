@@ -1,0 +1,72 @@
+//! `os fetch`: apt on one board downloads and verifies that board's pending updates.
+
+use super::directory::PACKAGES_DIR;
+use crate::args::command::Invocation;
+use crate::commands::node_shell::Session;
+use crate::output::draft;
+use crate::output::exit::{self, CliResult, Exit};
+use skep_tree::{Kind, TarReader};
+use skep_types::os::ShellRequest;
+use std::fs;
+use std::io;
+use std::path::Path;
+
+/// Writes the packages to its output, as a tar archive. It installs nothing.
+const SCRIPT: &str = r#"set -e
+dir=$(mktemp -d /var/tmp/skep-fetch.XXXXXX)
+trap 'rm -rf "$dir"' EXIT
+trap 'exit 1' HUP PIPE
+chmod 755 "$dir"
+mkdir "$dir/partial"
+apt-get -q --error-on=any update >&2
+apt-get -q --yes --download-only --with-new-pkgs -o Dir::Cache::archives="$dir" upgrade >&2
+rm -r "$dir/partial" "$dir/lock"
+tar -c -C "$dir" .
+"#;
+
+pub(super) fn run(inv: &Invocation) -> CliResult {
+    let board = &inv.operands[0];
+    let dir = Path::new(&inv.operands[1]).join(PACKAGES_DIR);
+    fs::create_dir_all(&dir).map_err(|error| format!("mkdir {}: {error}", dir.display()))?;
+    let request = ShellRequest {
+        command: ["sh", "-c", SCRIPT].map(str::to_owned).into(),
+        ..ShellRequest::default()
+    };
+    let mut session = Session::open(inv, board, &request)?;
+    let stored = store(&mut session, &dir);
+    if session.finish(&mut io::sink())? != 0 {
+        return Err(format!(
+            "apt on {board} has not downloaded the updates: it needs the internet, room on its card, and the right time"
+        )
+        .into());
+    }
+    match stored? {
+        0 => exit::print_line(&format!("{board} has no pending update.")),
+        1 => exit::print_line(&format!("Fetched 1 package into {}.", dir.display())),
+        count => exit::print_line(&format!("Fetched {count} packages into {}.", dir.display())),
+    }
+}
+
+/// Returns the number of the packages. Those that `dir` has already stay, for a board with a new card.
+fn store(archive: impl io::Read, dir: &Path) -> CliResult<usize> {
+    let mut tar = TarReader::new(archive);
+    let mut count = 0;
+    while let Some(mut member) = tar.next_member()? {
+        if member.entry.kind != Kind::File {
+            continue;
+        }
+        let path = String::from_utf8_lossy(&member.entry.path).into_owned();
+        let name = path.trim_start_matches("./");
+        let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "+-._~%".contains(letter);
+        if !name.ends_with(".deb") || !name.chars().all(is_plain) {
+            return Err(Exit::failure(format!(
+                "the board has sent {name:?}, which is no package"
+            )));
+        }
+        draft::write_with(&dir.join(name), |file| {
+            Ok(io::copy(&mut member.body, file).map(drop)?)
+        })?;
+        count += 1;
+    }
+    Ok(count)
+}

@@ -1,0 +1,213 @@
+//! Starts, changes and follows a rollout among a swarm's nodes, for `swarm upgrade` and `os apply`.
+
+use crate::args::command::Invocation;
+use crate::client::host::Host;
+use crate::client::{Client, Query, RequestBody, RequestError, RequestResult};
+use crate::output::exit::{self, CliResult, Exit};
+use hyper::Method;
+use skep_control::model::UpgradeProgress;
+use skep_types::upgrade::{UpgradeState, UpgradeStatus};
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// A node that has changed its address leaves a request without any response.
+const POLL_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long the status may be unavailable. The node that serves it has its turn too.
+const OUTAGE_MAX: Duration = Duration::from_secs(600);
+/// An outage that lasts this long is shown.
+const OUTAGE_SHOWN: Duration = Duration::from_secs(10);
+/// The flags that change a rollout that exists.
+const ACTIONS: [&str; 3] = ["cancel", "retry", "skip-failed"];
+
+/// The route and the words of one kind of rollout.
+pub(super) struct Subject {
+    pub(super) path: &'static str,
+    pub(super) noun: &'static str,
+    pub(super) command: &'static str,
+    pub(super) operand: &'static str,
+    pub(super) members: &'static str,
+    /// What a node does in each step of its turn, and what it is afterwards.
+    pub(super) fetching: &'static str,
+    pub(super) trying: &'static str,
+    pub(super) done: &'static str,
+}
+
+/// Returns whether requests to this host cross a network.
+pub(super) fn is_remote(host: &Host) -> bool {
+    !matches!(host, Host::Unix(_))
+}
+
+impl Subject {
+    /// Calls `start` if there are operands, or else does what the flags request. Then follows the
+    /// rollout, and returns its last status.
+    pub(super) fn run(
+        &self,
+        inv: &Invocation,
+        start: fn(&Invocation) -> CliResult,
+    ) -> CliResult<UpgradeStatus> {
+        let actions: Vec<_> = ACTIONS
+            .into_iter()
+            .filter(|action| inv.flags.bool(action))
+            .collect();
+        let has_operands = !inv.operands.is_empty();
+        if actions.len() + usize::from(has_operands) > 1 {
+            return Err(format!(
+                "give only one of: {}, --cancel, --retry, --skip-failed",
+                self.operand
+            )
+            .into());
+        }
+        let post = |path: String| {
+            inv.client
+                .request(Method::POST, &path, RequestBody::Empty)
+                .map(drop)
+        };
+        match actions.first().copied() {
+            Some("cancel") => post(format!("{}/cancel", self.path))?,
+            Some(action) => {
+                let query = Query::new().flag("skip-failed", action == "skip-failed");
+                post(query.append_to(&format!("{}/resume", self.path)))?;
+            }
+            None if has_operands => start(inv)?,
+            None => {}
+        }
+        self.follow(inv)
+    }
+
+    /// Prints each change of the rollout until it rests. With `--detach`, prints its state once.
+    fn follow(&self, inv: &Invocation) -> CliResult<UpgradeStatus> {
+        let mut shown = Shown::default();
+        let mut status: UpgradeStatus = inv.client.get_as(self.path)?;
+        let mut answered = Instant::now();
+        loop {
+            exit::print(&shown.changes(self, &status))?;
+            let is_moving = matches!(status.state, UpgradeState::Running | UpgradeState::Blocked);
+            if !is_moving || inv.flags.bool("detach") {
+                exit::print_line(&self.summary(&status, inv.flags.bool("cancel"))?)?;
+                return Ok(status);
+            }
+            std::thread::sleep(POLL_INTERVAL);
+            let host = inv.client.host();
+            match self.poll(host) {
+                Ok(next) => {
+                    status = next;
+                    answered = Instant::now();
+                }
+                Err(error) if error.is_not_found() => {
+                    return Err(Exit::failure(format!(
+                        "The {} waits, because a manager that is too old for it has become the \
+                         leader. Install the release there by hand.",
+                        self.noun
+                    )));
+                }
+                Err(error) if answered.elapsed() > OUTAGE_MAX => {
+                    return Err(Exit::failure(format!(
+                        "{error}\nThe {} may go on. If a node has another address now, follow it there with \"{}\".",
+                        self.noun, self.command
+                    )));
+                }
+                Err(_) if answered.elapsed() > OUTAGE_SHOWN => {
+                    status.message = format!(
+                        "{host} does not respond, as while its leader restarts or has no network"
+                    );
+                }
+                Err(_) => {}
+            }
+        }
+    }
+
+    fn poll(&self, host: &Host) -> RequestResult<UpgradeStatus> {
+        let path = Query::new()
+            .flag("remote", is_remote(host))
+            .append_to(self.path);
+        let client = Client::new(host.clone());
+        let (sender, response) = std::sync::mpsc::channel();
+        std::thread::spawn(move || sender.send(client.get_as(&path)));
+        let response = response.recv_timeout(POLL_TIMEOUT);
+        response.unwrap_or_else(|_| Err(RequestError::local(format!("{host} does not respond"))))
+    }
+
+    /// Returns the last line, as an error if the rollout did not do what the user wanted.
+    fn summary(&self, status: &UpgradeStatus, is_cancelling: bool) -> Result<String, String> {
+        let Self { noun, command, .. } = self;
+        let nodes = || status.nodes.iter();
+        let done = nodes().filter(|node| is_done(&node.progress)).count();
+        let count = format!(
+            "{done} of {} {} {}",
+            status.nodes.len(),
+            self.members,
+            self.done
+        );
+        match status.state {
+            UpgradeState::None => Ok(format!("This swarm has no {noun}.")),
+            UpgradeState::Running | UpgradeState::Blocked => Ok(format!(
+                "{count} so far. Follow the {noun} with \"{command}\"."
+            )),
+            UpgradeState::AwaitingReturns => {
+                let down = nodes().filter(|node| node.progress == UpgradeProgress::Waiting);
+                let down: Vec<&str> = down.map(|node| node.hostname.as_str()).collect();
+                Ok(format!(
+                    "{count}. These follow when they return: {}",
+                    down.join(", ")
+                ))
+            }
+            UpgradeState::Halted => Err(format!(
+                "The {noun} is halted, with {count}. Run \"{command}\" with --retry, \
+                 --skip-failed, --cancel, or another release."
+            )),
+            UpgradeState::Cancelled => {
+                let line = format!("The {noun} is cancelled, with {count}.");
+                if is_cancelling { Ok(line) } else { Err(line) }
+            }
+            UpgradeState::Complete if done == 0 => Err(format!("{count}.")),
+            UpgradeState::Complete => Ok(format!("{count}.")),
+        }
+    }
+}
+
+/// What has been printed so far.
+#[derive(Default)]
+struct Shown {
+    nodes: BTreeMap<String, UpgradeProgress>,
+    message: String,
+}
+
+impl Shown {
+    /// Returns the lines for what has changed, with the turns that ended before those that began.
+    fn changes(&mut self, subject: &Subject, status: &UpgradeStatus) -> String {
+        let mut nodes: Vec<_> = status.nodes.iter().collect();
+        nodes.sort_by_key(|node| (node.progress.is_active(), &node.hostname));
+        let mut text = String::new();
+        let mut done = self
+            .nodes
+            .values()
+            .filter(|progress| is_done(progress))
+            .count();
+        for node in nodes {
+            let before = self.nodes.insert(node.id.clone(), node.progress.clone());
+            let state = match &node.progress {
+                same if *same == before.unwrap_or_default() => continue,
+                UpgradeProgress::Waiting => "waiting".to_owned(),
+                UpgradeProgress::Fetching => subject.fetching.to_owned(),
+                UpgradeProgress::Trying => subject.trying.to_owned(),
+                UpgradeProgress::Upgraded => {
+                    done += 1;
+                    format!("{} ({done} of {})", subject.done, status.nodes.len())
+                }
+                UpgradeProgress::Skipped(reason) => format!("skipped: {reason}"),
+                UpgradeProgress::Failed(reason) => format!("failed: {reason}"),
+            };
+            text += &format!("{}: {state}\n", node.hostname);
+        }
+        if self.message != status.message && !status.message.is_empty() {
+            text += &format!("Waiting: {}\n", status.message);
+        }
+        self.message.clone_from(&status.message);
+        text
+    }
+}
+
+fn is_done(progress: &UpgradeProgress) -> bool {
+    *progress == UpgradeProgress::Upgraded
+}

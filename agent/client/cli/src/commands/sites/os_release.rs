@@ -1,0 +1,54 @@
+//! `sites release` with the bundle of an OS release. The channel gets its packages, and each site's
+//! sealed order gets that site's profiles.
+
+use super::directory::failed;
+use super::releases::store_blob;
+use super::reports;
+use super::rollouts::{plan, print_rollout, print_waves};
+use super::sharing::{REFUSE, change};
+use crate::args::command::Invocation;
+use crate::commands::os::Loaded;
+use crate::output::exit::{self, CliResult, Exit};
+use skep_control::request::check_os_release;
+use skep_control::sites::Kind;
+use std::fs::File;
+use std::io::Read as _;
+use std::path::Path;
+
+pub(super) fn run(inv: &Invocation, path: &Path, loaded: Loaded) -> CliResult {
+    if inv.flags.changed("set") || inv.flags.changed("secret") {
+        return Err(Exit::failure(
+            "an OS release has no values or secrets: change those with \"skep sites set\"",
+        ));
+    }
+    let target = File::open(path)
+        .and_then(skep_channel::digest_of)
+        .map_err(failed("read", path))?;
+    let mut packages = Vec::new();
+    if let Some(mut archive) = loaded.packages {
+        archive
+            .read_to_end(&mut packages)
+            .map_err(failed("read", path))?;
+    }
+    change(inv, REFUSE, |directory| {
+        let mut plan = plan(inv, directory, Kind::Os)?;
+        reports::read_or_warn(directory, None);
+        plan.target.clone_from(&target);
+        let roster = &mut directory.roster;
+        roster.add_os_release(&target, loaded.release.clone())?;
+        for (name, member) in roster.sites.iter().filter(|(_, member)| !member.is_pinned) {
+            let own = roster.os_release_at(member, &target).unwrap_or_default();
+            check_os_release(&own).map_err(|error| format!("for site {name}: {error}"))?;
+        }
+        roster.start(plan, directory.now)?;
+        print_waves(directory)?;
+        if inv.flags.bool("dry-run") {
+            return exit::print_line("This was a dry run, so nothing was changed.");
+        }
+        if let Some(archive) = &loaded.release.packages {
+            store_blob(directory, path, || Ok(&packages[..]), &archive.digest)?;
+        }
+        directory.publish()?;
+        print_rollout(directory)
+    })
+}

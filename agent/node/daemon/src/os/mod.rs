@@ -1,0 +1,128 @@
+//! Connects `skep_os`, which changes the system under the agent, to the swarm.
+//!
+//! | module | does |
+//! |---|---|
+//! | `rollout` | on the leader: lets `upgrade` drive an OS update |
+//! | `proof` | finds out whether this board reaches whoever can send its next order |
+//! | `offline` | prepares for a lost network, and recovers from it |
+//!
+//! Invariant: an agent in namespaces of its own never changes its host.
+
+mod offline;
+mod proof;
+mod rollout;
+
+use crate::host::sharing::Sharing;
+use crate::upgrade::{self, Upgrader};
+use skep_base::error::{Kind, Result};
+use skep_base::threads::spawn;
+use skep_control::model::os::OsOrder;
+use skep_control::model::{ReleaseArchive, UpgradeReport};
+use skep_os::{Proof, Updater};
+use smol::future::block_on;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+/// Attempts to fetch the packages. The managers that have them may be rebooting.
+const FETCH_ATTEMPTS_MAX: u32 = 6;
+const FETCH_RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// Starts a reboot as `node reboot --force` does. Blocks.
+pub(crate) type Reboot = Box<dyn Fn() -> Result<()> + Send + Sync>;
+
+/// This board's own system.
+pub(crate) struct System {
+    pub(crate) updater: Arc<Updater>,
+    upgrader: Arc<Upgrader>,
+    dir: PathBuf,
+    /// Set once the agent runs, and only if it is the machine's own.
+    reboot: OnceLock<Reboot>,
+    contacts: Arc<proof::Contacts>,
+}
+
+impl System {
+    pub(crate) fn open(data_dir: &Path, upgrader: Arc<Upgrader>) -> Arc<Self> {
+        let dir = skep_os::dir_in(data_dir);
+        Arc::new(Self {
+            updater: Updater::open(&dir),
+            upgrader,
+            dir,
+            reboot: OnceLock::new(),
+            contacts: Arc::default(),
+        })
+    }
+
+    /// Takes the next step that the order of a leader on another node allows.
+    pub(crate) fn obey_other_node(self: &Arc<Self>, order: OsOrder) -> UpgradeReport {
+        count(&self.contacts.orders);
+        self.obey(order)
+    }
+
+    fn obey(self: &Arc<Self>, order: OsOrder) -> UpgradeReport {
+        if self.reboot.get().is_none() {
+            let reason =
+                "it runs in namespaces of its own, and does not change a machine that it shares";
+            return UpgradeReport::Unsupported(reason.to_owned());
+        }
+        self.updater.obey(self.clone(), order)
+    }
+
+    pub(crate) fn note_remote_admin(&self) {
+        count(&self.contacts.admin_requests);
+    }
+}
+
+fn count(counter: &AtomicU64) {
+    counter.fetch_add(1, Ordering::Relaxed);
+}
+
+impl skep_os::Agent for System {
+    fn fetch(&self, archive: &ReleaseArchive) -> Result<Box<dyn Read>, String> {
+        let mut attempts = 1;
+        loop {
+            match block_on(upgrade::fetch_archive(&self.upgrader, archive)) {
+                // An open file outlasts the blob's removal from the store.
+                Ok(blob) => return Ok(Box::new(blob.open().map_err(|error| error.message)?)),
+                Err(error) if error.kind == Kind::Unavailable && attempts < FETCH_ATTEMPTS_MAX => {
+                    log::warn!("fetching the packages: {error}; trying again");
+                }
+                Err(error) => return Err(format!("the packages have not arrived: {error}")),
+            }
+            attempts += 1;
+            std::thread::sleep(FETCH_RETRY_DELAY);
+        }
+    }
+
+    fn proof(&self, is_from_network: bool) -> Option<Proof> {
+        proof::choose(&self.upgrader, &self.contacts, is_from_network)
+    }
+
+    fn reboot(&self) -> Result<(), String> {
+        let reboot = self.reboot.get().ok_or("this agent shares its machine")?;
+        reboot().map_err(|error| error.message)
+    }
+}
+
+/// Starts this node's tasks, before it serves its API. `card_dir` is the provisioning directory.
+pub(crate) fn start(system: &Arc<System>, card_dir: Option<PathBuf>, reboot: Reboot) {
+    let driver = rollout::OsDriver {
+        system: system.clone(),
+    };
+    if Sharing::read().is_the_machine() {
+        let _ = system.reboot.set(reboot);
+        start_on_machine(system, card_dir);
+    }
+    spawn(upgrade::drive_rollouts(system.upgrader.clone(), driver)).detach();
+}
+
+fn start_on_machine(system: &Arc<System>, card_dir: Option<PathBuf>) {
+    let resumed = system.clone();
+    let thread = std::thread::Builder::new().name("os".to_owned());
+    if let Err(error) = thread.spawn(move || resumed.updater.resume(&*resumed)) {
+        log::error!("an unfinished OS update does not go on: {error}");
+    }
+    offline::start(system, card_dir);
+}

@@ -1,0 +1,67 @@
+#!/bin/sh
+# install.sh DIR: installs the packages that DIR/pending lists. systemd runs it apart from the
+# agent, and again at each boot until it has written DIR/result: nothing, or why dpkg has failed.
+#
+# Installing the same files again repairs all that a power cut leaves half done.
+set -eu
+cd "$1"
+export LC_ALL=C.UTF-8 DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1
+export PATH=/usr/sbin:/usr/bin:/sbin:/bin
+
+# A package that needs another to be configured first waits for the next pass.
+passes_max=5
+# dpkg is busy for at most ten minutes, as when the system's own timer runs apt.
+busy_waits_max=60
+
+finish() {
+    sync
+    printf %s "$1" >result.new
+    sync result.new
+    mv result.new result
+    sync .
+    rm pending
+    sync .
+    exit 0
+}
+
+run_dpkg() {
+    waits=0
+    until timeout 2h dpkg --force-confold --force-confdef --auto-deconfigure "$@" </dev/null >log 2>&1; do
+        cat log
+        if ! grep -q '^dpkg: error: .*lock' log || [ $waits -ge $busy_waits_max ]; then
+            return 1
+        fi
+        waits=$((waits + 1))
+        sleep 10
+    done
+    cat log
+}
+
+# The initramfs is a boot file, so a stand-in only records that a new one is due.
+hold_initramfs() {
+    mkdir -p held
+    printf '#!/bin/sh\n: >"%s/../initramfs-due"\n' "$PWD" >held/update-initramfs
+    chmod +x held/update-initramfs
+    PATH=$PWD/held:$PATH
+}
+
+[ ! -e result ] || finish "$(cat result)"
+if [ ! -e changes-boot-files ]; then
+    hold_initramfs
+fi
+set --
+while read -r file; do
+    set -- "$@" "$file"
+done <pending
+
+pass=1
+until run_dpkg --install "$@"; do
+    reason=$(grep -A2 '^dpkg.*\(error\|dependency problems\)' log | head -n 4)
+    [ $pass -lt $passes_max ] || finish "${reason:-dpkg has failed}"
+    run_dpkg --configure --pending || true
+    # What this run has configured needs no second installation.
+    [ $pass -gt 1 ] || set -- --skip-same-version "$@"
+    pass=$((pass + 1))
+done
+run_dpkg --configure --pending || finish "$(tail -n 4 log)"
+finish ''

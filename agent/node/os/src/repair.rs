@@ -1,0 +1,145 @@
+//! Gives a board that no order reaches a profile from its card's FAT partition, or from a stick.
+//!
+//! Invariants: a repair removes no profile. A stick's profile needs a signature, and only a board
+//! that is offline takes it, so an old stick does no harm.
+
+use crate::profiles::{self, EXTENSION};
+use crate::{gateway, name_of, network_trial, nmcli, paths_in, write_synced};
+use skep_control::keyfile::{self, Keyfile, StoredProfile};
+use skep_images::bundle::PublicKey;
+use std::fs::{self, File};
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// It must win over the release's profile that has stranded the board. The next release removes it.
+const PRIORITY: u32 = network_trial::PRIORITY + 10;
+/// Has the keys that may sign a stick's profile, one in each line.
+const KEYS_FILE: &str = "keys";
+/// A board that has just booted gets this many looks for its gateway before it counts as offline.
+const ONLINE_LOOKS_MAX: u32 = 6;
+const ONLINE_LOOK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A profile's file.
+pub struct Found {
+    pub path: PathBuf,
+    name: String,
+}
+
+/// Returns the profiles in a directory. Notepad adds `.txt`, and macOS adds hidden files.
+pub fn find(dir: &Path) -> Vec<Found> {
+    let found = paths_in(dir).into_iter().filter_map(|path| {
+        let file_name = name_of(&path);
+        let name = file_name
+            .trim_end_matches(".txt")
+            .strip_suffix(EXTENSION)?
+            .to_owned();
+        let is_file = fs::symlink_metadata(&path).is_ok_and(|metadata| metadata.is_file());
+        (is_file && !name.starts_with('.')).then_some(Found { path, name })
+    });
+    found.collect()
+}
+
+fn read(path: &Path) -> Result<Vec<u8>, String> {
+    let mut bytes = Vec::new();
+    // UTF-16 has twice the bytes, and the parser refuses what is too long.
+    let limit = 4 * keyfile::BYTES_MAX as u64;
+    File::open(path)
+        .and_then(|file| file.take(limit).read_to_end(&mut bytes))
+        .map_err(|error| format!("{}: {error}", name_of(path)))?;
+    Ok(bytes)
+}
+
+impl Found {
+    /// Returns the file in which the owner reads what has come of the profile.
+    pub fn result_path(&self) -> PathBuf {
+        self.path
+            .with_file_name(format!("{}.result.txt", self.name))
+    }
+
+    fn store(&self, bytes: &[u8]) -> Result<StoredProfile, String> {
+        keyfile::check_name(&self.name)?;
+        let profile =
+            Keyfile::parse(&skep_units::text::decode(bytes))?.stored(&self.name, PRIORITY);
+        nmcli::verify(&profile.text)?;
+        profiles::store(&profile)?;
+        Ok(profile)
+    }
+
+    /// Stores and uses the profile, if one of `keys` has signed it. Returns the result as a sentence.
+    ///
+    /// # Errors
+    /// The board has not stored it.
+    pub fn take_signed(&self, keys: &[PublicKey]) -> Result<String, String> {
+        let bytes = read(&self.path)?;
+        let signature = read(&self.path.with_added_extension("minisig"))
+            .map_err(|reason| format!("it needs a signature: {reason}"))?;
+        let signature = skep_units::text::decode(&signature);
+        if !keys
+            .iter()
+            .any(|key| key.verify(&bytes, &signature).is_ok())
+        {
+            return Err("no bundle key of this board's fleet has signed it".to_owned());
+        }
+        Ok(connect(&self.store(&bytes)?))
+    }
+}
+
+fn connect(profile: &StoredProfile) -> String {
+    match nmcli::reload().and_then(|()| nmcli::activate(&profile.uuid)) {
+        Ok(()) => "The board has stored the profile, and has connected with it.".to_owned(),
+        Err(reason) => {
+            format!("The board has stored the profile, but has not connected yet: {reason}.")
+        }
+    }
+}
+
+/// Takes the profiles in the card's directory `dir`. Whoever holds the card owns the board.
+pub fn from_card(dir: &Path) {
+    for found in find(dir) {
+        let _lock = profiles::lock();
+        let text = match read(&found.path).and_then(|bytes| found.store(&bytes)) {
+            Ok(profile) => {
+                // Any PC could read the password there, and the next boot would undo a later release.
+                if let Err(error) = skep_base::disk::wipe(&found.path) {
+                    log::warn!("{error}");
+                }
+                connect(&profile)
+            }
+            Err(reason) => format!("The board has refused the profile: {reason}."),
+        };
+        log::warn!("{}: {text}", found.path.display());
+        let text = text + "\r\n";
+        if fs::read_to_string(found.result_path()).ok().as_ref() != Some(&text) {
+            let _ = write_synced(&found.result_path(), text.as_bytes());
+        }
+    }
+}
+
+/// Returns whether no gateway responds within half a minute.
+pub fn is_offline() -> bool {
+    !(0..ONLINE_LOOKS_MAX).any(|_| {
+        std::thread::sleep(ONLINE_LOOK_INTERVAL);
+        gateway::any_responds()
+    })
+}
+
+/// Returns the keys that [`keep_keys`] has stored in `dir`.
+pub fn keys(dir: &Path) -> Vec<PublicKey> {
+    let text = fs::read_to_string(dir.join(KEYS_FILE)).unwrap_or_default();
+    text.lines().filter_map(|line| line.parse().ok()).collect()
+}
+
+/// Stores the fleet's keys, because a board that is offline cannot get them from its leader.
+///
+/// # Errors
+/// The file cannot be written.
+pub fn keep_keys(dir: &Path, keys: &[PublicKey]) -> Result<(), String> {
+    let lines: Vec<_> = keys.iter().map(ToString::to_string).collect();
+    let text = lines.join("\n");
+    let path = dir.join(KEYS_FILE);
+    if fs::read_to_string(&path).unwrap_or_default() == text {
+        return Ok(());
+    }
+    write_synced(&path, text.as_bytes())
+}

@@ -1,0 +1,165 @@
+//! Starts, resumes and cancels an OS update, and stores its progress.
+//!
+//! Invariant: a swarm never has boards in the turns of an OS update and of an upgrade at once.
+
+use super::*;
+use crate::keyfile::{self, Keyfile};
+use crate::model::os::{OsRelease, OsUpdate};
+
+/// Maximum size of a release as JSON, in bytes. It must fit into a site's order.
+const RELEASE_BYTES_MAX: usize = 192 << 10;
+/// How long a board may be silent during its turn, in seconds. It may have lost power in the middle
+/// of an installation, and checks its file systems before the agent starts.
+const SILENCE_SECONDS: u32 = 600;
+
+/// A change to the swarm's OS update.
+#[derive(Clone, Debug)]
+pub enum OsRequest {
+    /// Replaces the previous update with one of all current nodes. Its rollout is ignored.
+    Start(Box<OsUpdate>),
+    /// Resumes a halted update. The failed boards try again, or are left out.
+    Resume {
+        skips_failed: bool,
+        /// The services and volumes that do not work now.
+        broken: BTreeSet<String>,
+    },
+    Cancel,
+    /// Stores the leader's decision, unless the update has changed since `version`.
+    Advance {
+        version: u64,
+        nodes: UpgradeNodes,
+        excused: BTreeSet<String>,
+    },
+}
+
+pub(super) fn evaluate(context: &mut Context<'_>, request: OsRequest) -> Outcome<AnyReply> {
+    let stored = context.state.record::<OsUpdate>("");
+    let missing = || ApiError::conflict("this swarm has no OS update: start one with a directory");
+    let update = match request {
+        OsRequest::Start(update) => start(context, stored.unwrap_or_default(), *update)?,
+        OsRequest::Resume {
+            skips_failed,
+            broken,
+        } => {
+            let mut update = stored.ok_or_else(missing)?;
+            refuse_during_upgrade(context.state)?;
+            update.rollout = upgrade::resume(context, update.rollout, skips_failed, upgrade::OS)?;
+            // A board that is left out may have broken a service, for which no other can wait.
+            if skips_failed {
+                update.excused.extend(broken);
+            }
+            update
+        }
+        OsRequest::Cancel => {
+            let mut update = stored.ok_or_else(missing)?;
+            update.rollout.is_cancelled |= !update.rollout.is_over();
+            update
+        }
+        OsRequest::Advance {
+            version,
+            nodes,
+            excused,
+        } => {
+            let index = context.state.record_version::<OsUpdate>("");
+            check_version(version, Version { index })?;
+            let mut update = stored.ok_or_else(missing)?;
+            update.rollout.nodes = nodes;
+            update.excused = excused;
+            upgrade::refuse_second_turn(&update.rollout, context.state.upgrade(), upgrade::AGENTS)?;
+            update
+        }
+    };
+    let change = context.state.put_record("", &update)?;
+    Ok(Accepted {
+        changes: change.into_iter().collect(),
+        reply: AnyReply::Stored(update.rollout.id),
+    })
+}
+
+fn refuse_during_upgrade(state: &State) -> Result<(), ApiError> {
+    upgrade::refuse_if_active(state.upgrade().as_ref(), upgrade::AGENTS)
+}
+
+fn start(
+    context: &mut Context<'_>,
+    previous: OsUpdate,
+    mut update: OsUpdate,
+) -> Result<OsUpdate, ApiError> {
+    let release = &update.release;
+    check_os_release(release)?;
+    check_boards(context.state, release)?;
+    refuse_during_upgrade(context.state)?;
+    // The board that has the stick reboots during the update, and then sends its bundle again.
+    let is_repeated = !release.number.is_empty() && *release == previous.release;
+    if is_repeated && !previous.rollout.is_halted() && !previous.rollout.is_cancelled {
+        return Ok(previous);
+    }
+    // A stick that turns up again must not bring last year's password back.
+    if !release.number.is_empty() && release.number < previous.highest_number {
+        return Err(ApiError::conflict(format!(
+            "{} is older than the OS release with the number {}, which this swarm has had: create \
+             it with a higher number",
+            release.name, previous.highest_number
+        )));
+    }
+    update.highest_number = previous.highest_number.max(release.number.clone());
+    let spec = UpgradeSpec {
+        archives: release.packages.iter().cloned().collect(),
+        timeout_seconds: SILENCE_SECONDS,
+        ..UpgradeSpec::default()
+    };
+    update.rollout = upgrade::start(context, Some(previous.rollout), spec, upgrade::OS)?;
+    Ok(update)
+}
+
+/// Checks all that the leader would refuse of an OS release in any swarm.
+///
+/// # Errors
+/// The release is too large, or a profile is invalid.
+pub fn check_os_release(release: &OsRelease) -> Result<(), ApiError> {
+    if serde_json::to_vec(release).map_or(usize::MAX, |json| json.len()) > RELEASE_BYTES_MAX {
+        return Err(ApiError::invalid(format!(
+            "the profiles and config.txt of {} have more than {RELEASE_BYTES_MAX} bytes together",
+            release.name
+        )));
+    }
+    for profile in &release.profiles {
+        keyfile::check_name(&profile.name)
+            .and_then(|()| Keyfile::parse(&profile.text))
+            .map_err(|reason| ApiError::invalid(format!("{}: {reason}", profile.path())))?;
+    }
+    Ok(())
+}
+
+/// Refuses a profile for a board that does not exist, and one address for two boards.
+fn check_boards(state: &State, release: &OsRelease) -> Result<(), ApiError> {
+    let hostnames: BTreeSet<_> = state
+        .nodes()
+        .map(|node| node.description.hostname.to_ascii_lowercase())
+        .collect();
+    let mut boards = release.profiles.iter().map(|profile| &profile.board);
+    let is_unknown =
+        |board: &&String| !board.is_empty() && !hostnames.contains(&board.to_ascii_lowercase());
+    if let Some(board) = boards.find(is_unknown) {
+        return Err(ApiError::invalid(format!(
+            "network/{board} is for a board that this swarm does not have: \"skep os ls\" shows the names"
+        )));
+    }
+    let mut owners = BTreeMap::new();
+    for hostname in &hostnames {
+        for profile in release.for_board(hostname).profiles {
+            let keyfile = Keyfile::parse(&profile.text).map_err(ApiError::invalid)?;
+            for address in keyfile.static_addresses() {
+                let owner = *owners.entry(address.clone()).or_insert(hostname);
+                if owner != hostname {
+                    return Err(ApiError::invalid(format!(
+                        "{} gives {address} to both {owner} and {hostname}: put a profile with an \
+                         address of its own into network/BOARD for each board",
+                        profile.path()
+                    )));
+                }
+            }
+        }
+    }
+    Ok(())
+}

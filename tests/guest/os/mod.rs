@@ -1,0 +1,105 @@
+//! `skep os` on a whole system: NetworkManager, dpkg and systemd are real.
+
+mod network;
+mod packages;
+mod power_cuts;
+mod wifi;
+
+use skep_tests::sites::Channel;
+use skep_tests::{Background, CmdOutput, GUEST_TIMEOUT, Guest, System, run_with_timeout, within};
+
+/// A guest with skep, and its owner's laptop. The laptop is also the gateway and the web server.
+struct Board {
+    guest: Guest,
+    laptop: Channel,
+}
+
+impl Board {
+    fn install(system: System, laptop: Channel) -> Self {
+        let guest = Guest::start_in(&laptop.internet, system);
+        guest.install(&[]).ok();
+        Self { guest, laptop }
+    }
+
+    /// Returns a swarm of one board, which the laptop reaches with an access key.
+    fn alone(system: System) -> Self {
+        let board = Self::install(system, Channel::prepare());
+        let key = board.root("skep swarm init >/dev/null; skep access create laptop --role admin -o /root/key >/dev/null; cat /root/key");
+        board.laptop.write("home.access", key.ok());
+        board
+            .sh("skep access import --name home home.access; skep use home")
+            .ok();
+        board
+    }
+
+    /// Runs a script on the laptop.
+    #[track_caller]
+    fn sh(&self, script: &str) -> CmdOutput {
+        let output = run_with_timeout(GUEST_TIMEOUT, &mut self.laptop.shell(script));
+        println!("$ {script}\n{}{}", output.out, output.err);
+        output
+    }
+
+    fn spawn(&self, script: &str) -> Background {
+        Background::start(&mut self.laptop.shell(script))
+    }
+
+    /// Runs a script on the guest as root, through ssh.
+    #[track_caller]
+    fn root(&self, script: &str) -> CmdOutput {
+        self.guest
+            .ssh(&format!("sudo sh -ec '{}'", script.replace('\'', r"'\''")))
+    }
+
+    #[track_caller]
+    fn wait_until(&self, what: &str, script: &str) {
+        println!("waiting until {what}");
+        within(GUEST_TIMEOUT, what, || {
+            std::thread::sleep(std::time::Duration::from_secs(3));
+            (self.root(script).code == 0).then_some(())
+        });
+    }
+
+    /// Makes the directory `os` have just these profiles, each with its name and its text.
+    fn write_profiles(&self, profiles: &[(&str, &str)]) {
+        self.laptop.sh("rm -rf os; mkdir -p os/network").ok();
+        for (name, text) in profiles {
+            self.laptop
+                .write(&format!("os/network/{name}.nmconnection"), text);
+        }
+    }
+
+    /// Returns the names of the profiles that skep has stored or has on trial.
+    fn profiles(&self) -> String {
+        let listed = self.root("nmcli -g NAME connection | grep ^skep- | sort | xargs");
+        listed.ok().to_owned()
+    }
+
+    fn cut_power_and_boot(&mut self) {
+        self.guest.cut_power();
+        self.guest.power_on();
+        self.guest.wait_for_ssh();
+    }
+}
+
+impl Drop for Board {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            let units = "-u skep -u 'skep-*' -u NetworkManager";
+            eprintln!(
+                "{}",
+                self.guest
+                    .ssh(&format!("sudo journalctl -b -n 150 --no-pager {units}"))
+            );
+        }
+    }
+}
+
+/// Returns what a command has printed, once it has ended.
+fn finish(mut command: Background) -> String {
+    within(GUEST_TIMEOUT, "the command ends", || {
+        command.has_exited().then_some(())
+    });
+    println!("{}", command.output());
+    command.output()
+}

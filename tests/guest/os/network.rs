@@ -1,0 +1,213 @@
+//! A static address, a wrong gateway and a wrong subnet: on a lone board, in a fleet and at sites.
+
+use super::{Board, finish};
+use skep_tests::sites::Channel;
+use skep_tests::{GUEST_TIMEOUT, Node, System, within};
+use std::time::{Duration, Instant};
+
+/// Returns a profile with a static address, and these further lines of `[ipv4]`.
+fn wired(address: &str, more: &str) -> String {
+    format!(
+        "[connection]\ntype=ethernet\n[ipv4]\nmethod=manual\naddress1={address}/24\n{more}\n[ipv6]\nmethod=disabled\n"
+    )
+}
+
+fn wrong_gateway() -> String {
+    wired("10.77.0.100", "gateway=10.77.0.253")
+}
+
+fn wrong_subnet() -> String {
+    wired("192.168.9.9", "")
+}
+
+/// A closed port costs the guest far less than its ssh server would.
+fn answers(board: &Board, address: &str) -> bool {
+    let probe = format!("sleep 1; timeout 3 bash -c '</dev/tcp/{address}/9'");
+    board.laptop.sh(&probe).err.contains("Connection refused")
+}
+
+fn wait_until_gone(board: &Board) {
+    within(GUEST_TIMEOUT, "the board leaves the LAN", || {
+        (0..3).all(|_| !answers(board, "10.77.0.100")).then_some(())
+    });
+}
+
+#[test]
+fn a_lone_board_keeps_only_an_address_at_which_the_laptop_reaches_it() {
+    let mut board = Board::alone(System::Bookworm);
+    board.write_profiles(&[("lan", &wrong_gateway())]);
+    let refused = board.sh("skep os apply os");
+    assert!(
+        refused
+            .exits(1)
+            .out
+            .contains("the gateway 10.77.0.253 does not respond"),
+        "{refused}"
+    );
+    assert_eq!(board.profiles(), "");
+
+    board.write_profiles(&[("lan", &wrong_subnet())]);
+    board.sh("skep os apply -d os").ok();
+    wait_until_gone(&board);
+    board.cut_power_and_boot();
+    board.wait_until("the agent runs", "skep node ls");
+    assert!(
+        board
+            .sh("skep os apply")
+            .exits(1)
+            .out
+            .contains("lost power")
+    );
+    assert_eq!(board.profiles(), "");
+
+    board.write_profiles(&[("lan", &wired("10.77.0.150", "gateway=10.77.0.1"))]);
+    assert!(
+        board
+            .sh("skep os apply os")
+            .ok()
+            .contains("1 of 1 boards updated")
+    );
+    assert!(answers(&board, "10.77.0.150") && !answers(&board, "10.77.0.100"));
+    let files = board.sh("skep node shell self sh -c 'ls /etc/NetworkManager/system-connections; systemctl list-timers --all'");
+    assert!(
+        files.ok().contains("skep-lan-") && !files.out.contains("undo"),
+        "{files}"
+    );
+    assert!(!board.sh("skep os apply os").ok().contains("changing"));
+
+    board.sh("skep node poweroff --all").ok();
+    within(GUEST_TIMEOUT, "the board halts", || {
+        board.guest.is_off().then_some(())
+    });
+    board.guest.power_on();
+    within(GUEST_TIMEOUT, "it has its address again", || {
+        answers(&board, "10.77.0.150").then_some(())
+    });
+}
+
+#[test]
+fn a_worker_returns_to_its_leader_even_without_its_agent() {
+    let board = Board::install(System::Bookworm, Channel::prepare());
+    let leader = Node::start_in(&board.laptop.internet, "leader");
+    leader.skep(&["swarm", "init"]).ok();
+    let token = leader.skep(&["swarm", "join-token", "-q", "worker"]);
+    board
+        .root(&format!(
+            "skep swarm join --token {} {}:2377",
+            token.ok(),
+            leader.address()
+        ))
+        .ok();
+    let apply = format!("skep -H {} os apply os", leader.host());
+
+    let stop_agent =
+        "until ip address | grep -q 192.168.9.9; do sleep 1; done; systemctl stop skep";
+    board
+        .root(&format!("systemd-run sh -c '{stop_agent}'"))
+        .ok();
+    board.write_profiles(&[("lan", &wrong_subnet())]);
+    let applying = board.spawn(&apply);
+    within(GUEST_TIMEOUT, "the worker begins", || {
+        let output = applying.output();
+        assert!(!output.contains("failed"), "{output}");
+        output.contains("raspberrypi: changing").then_some(())
+    });
+    wait_until_gone(&board);
+    let gone_at = Instant::now();
+    within(GUEST_TIMEOUT, "systemd undoes the profile", || {
+        answers(&board, "10.77.0.100").then_some(())
+    });
+    println!("back after {:?}", gone_at.elapsed());
+    board
+        .root("! systemctl is-active skep; systemctl start skep")
+        .ok();
+    assert!(finish(applying).contains("its agent ended"));
+    assert_eq!(board.profiles(), "");
+
+    board.write_profiles(&[]);
+    board.laptop.sh("mkdir os/network/raspberrypi").ok();
+    let own = wired("10.77.0.150", "gateway=10.77.0.1");
+    board
+        .laptop
+        .write("os/network/raspberrypi/lan.nmconnection", &own);
+    let applied = board.sh(&apply);
+    assert!(applied.ok().contains("raspberrypi: updated"), "{applied}");
+    assert!(applied.out.contains("leader: skipped"), "{applied}");
+    let shell = format!(
+        "skep -H {} node shell raspberrypi hostname -I",
+        leader.host()
+    );
+    assert!(board.sh(&shell).ok().contains("10.77.0.150"));
+}
+
+#[test]
+fn of_three_sites_only_the_first_gets_a_wrong_profile() {
+    let board = Board::install(System::Bookworm, Channel::start());
+    let channel = &board.laptop;
+    channel.publish("add", "first --label ring=test");
+    channel.publish("add", "second");
+    channel.publish("add", "third");
+    let _others = ["second", "third"].map(|name| channel.boot(name));
+    let key = board.root("skep swarm init >/dev/null; skep access create laptop --role admin -o /root/key >/dev/null; cat /root/key");
+    channel.write("first.access", key.ok());
+    board.sh("skep access import --name first first.access; skep -H skep://first sites join shops first").ok();
+    for name in ["first", "second", "third"] {
+        channel.wait_for(name, &["idle"]);
+    }
+    channel.write("passphrase", "of the profiles");
+    let release = |number: u32, profile: &str| {
+        board.write_profiles(&[("lan", profile)]);
+        board
+            .sh(&format!(
+                "skep bundle create --os os -o os.{number}.skep --passphrase-file passphrase"
+            ))
+            .ok();
+        let flags = "--waves ring=test,100% --soak 1h --passphrase-file passphrase";
+        channel.publish("release", &format!("os.{number}.skep {flags}"));
+    };
+    let wait_for = |text: &str| {
+        within(GUEST_TIMEOUT, text, || {
+            std::thread::sleep(Duration::from_secs(2));
+            channel
+                .sites("ls", "first")
+                .out
+                .contains(text)
+                .then_some(())
+        });
+    };
+    for (number, profile, reason) in [
+        (
+            1,
+            wrong_gateway(),
+            "the gateway 10.77.0.253 does not respond",
+        ),
+        (2, wrong_subnet(), "does not reach its site's channel"),
+    ] {
+        release(number, &profile);
+        wait_for(reason);
+        assert!(
+            board
+                .sh("skep sites step shops")
+                .exits(1)
+                .out
+                .contains("is halted in wave 1")
+        );
+        channel.upload();
+        for name in ["second", "third"] {
+            channel.wait_for(name, &["idle"]);
+        }
+    }
+    assert!(!skep_tests::dir_contains(
+        &channel.path("srv"),
+        "192.168.9.9"
+    ));
+    release(3, &wired("10.77.0.150", "gateway=10.77.0.1"));
+    wait_for(", os.3.skep");
+    assert!(
+        board
+            .sh("skep sites ls shops first")
+            .out
+            .contains("Debian GNU/Linux 12")
+    );
+    assert!(answers(&board, "10.77.0.150"));
+}
