@@ -69,7 +69,7 @@ fn only_an_admin_gets_a_shell_and_the_history_has_it() {
         let history = laptop.skep("admin", "events --since 1h --until 0s --filter scope=swarm");
         let mut lines = history.ok().lines();
         lines
-            .any(|line| line.contains("node shell n1 (by=admin"))
+            .any(|line| line.contains("node shell n1 (by=key admin"))
             .then_some(())
     });
 }

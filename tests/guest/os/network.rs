@@ -105,11 +105,16 @@ fn a_worker_returns_to_its_leader_even_without_its_agent() {
     board
         .root(&format!("systemd-run sh -c '{stop_agent}'"))
         .ok();
-    board.write_profiles(&[("lan", &wrong_subnet())]);
+    board.laptop.sh("mkdir -p os/network/raspberrypi").ok();
+    let own_profile = "os/network/raspberrypi/lan.nmconnection";
+    board.laptop.write(own_profile, &wrong_subnet());
     let applying = board.spawn(&apply);
     within(GUEST_TIMEOUT, "the worker begins", || {
         let output = applying.output();
-        assert!(!output.contains("failed"), "{output}");
+        assert!(
+            !output.contains("failed") && !output.contains("Error"),
+            "{output}"
+        );
         output.contains("raspberrypi: changing").then_some(())
     });
     wait_until_gone(&board);
@@ -124,12 +129,8 @@ fn a_worker_returns_to_its_leader_even_without_its_agent() {
     assert!(finish(applying).contains("its agent ended"));
     assert_eq!(board.profiles(), "");
 
-    board.write_profiles(&[]);
-    board.laptop.sh("mkdir os/network/raspberrypi").ok();
-    let own = wired("10.77.0.150", "gateway=10.77.0.1");
-    board
-        .laptop
-        .write("os/network/raspberrypi/lan.nmconnection", &own);
+    let fixed = wired("10.77.0.150", "gateway=10.77.0.1");
+    board.laptop.write(own_profile, &fixed);
     let applied = board.sh(&apply);
     assert!(applied.ok().contains("raspberrypi: updated"), "{applied}");
     assert!(applied.out.contains("leader: skipped"), "{applied}");
