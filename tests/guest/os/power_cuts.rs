@@ -24,12 +24,14 @@ for name in $PACKAGES; do
 done
 tar -c -C out ."#;
 /// Ends the file system's writes without a flush of its journal: `EXT4_IOC_SHUTDOWN`.
-const CUT: &str = r#"perl -e 'open(my $root, "<", "/mnt") or die; my $flags = pack("L", 2); ioctl($root, 0x8004587d, $flags) or die $!'"#;
+const CUT: &str = r#"inside perl -e 'open(my $root, "<", "/") or die; my $flags = pack("L", 2); ioctl($root, 0x8004587d, $flags) or die $!'"#;
 
 /// Runs a script with the disk's root at `/mnt`, in namespaces whose processes end with it.
+/// `inside` runs a program of that disk.
 fn on_disk(disk: &Path, script: &str) -> String {
     let setup = "mount -o loop,offset=$((139264 * 512)) \"$0\" /mnt; mount -t proc none /mnt/proc; mount -t tmpfs none /mnt/run
-        mount -t tmpfs none /mnt/dev; mknod -m 666 /mnt/dev/null c 1 3; mknod -m 666 /mnt/dev/urandom c 1 9";
+        mount -t tmpfs none /mnt/dev; mknod -m 666 /mnt/dev/null c 1 3; mknod -m 666 /mnt/dev/urandom c 1 9
+        inside() { chroot /mnt /usr/bin/env PATH=/usr/sbin:/usr/bin \"$@\"; }";
     let mut command = Command::new("unshare");
     command.args([
         "--mount", "--pid", "--net", "--uts", "--ipc", "--fork", "sh", "-ec",
@@ -71,7 +73,7 @@ fn an_installation_finishes_after_each_of_a_hundred_cuts() {
     );
     copy(&disk, &prepared);
 
-    let install = format!("chroot /mnt sh {DIR}/install.sh {DIR} >&2");
+    let install = format!("inside sh {DIR}/install.sh {DIR} >&2");
     let check = format!(
         "cat {DIR}/result; dpkg --audit; dpkg --verify {PACKAGES} | grep ^..5 | grep -v ' c /'; \
          dpkg-query -W {PACKAGES} | grep -v +1$; NetworkManager --version >/dev/null && echo intact"
@@ -84,7 +86,7 @@ fn an_installation_finishes_after_each_of_a_hundred_cuts() {
         copy(&prepared, &disk);
         let delay = (duration * (cut + 1) / (CUTS + CUTS / 10)).as_secs_f64();
         on_disk(&disk, &format!("{install} & sleep {delay:.3}; {CUT}"));
-        let damage = on_disk(&disk, "chroot /mnt dpkg --audit || true");
+        let damage = on_disk(&disk, "inside dpkg --audit || true");
         unfinished += u32::from(!damage.is_empty());
         println!("cut {cut} after {delay:.2} s; unfinished so far: {unfinished}");
         let verdict = if cut % CUTS_PER_BOOT == CUTS_PER_BOOT / 2 {
@@ -98,7 +100,7 @@ fn an_installation_finishes_after_each_of_a_hundred_cuts() {
         } else {
             on_disk(
                 &disk,
-                &format!("[ ! -e /mnt{DIR}/pending ] || {install}; chroot /mnt sh -c \"{check}\""),
+                &format!("[ ! -e /mnt{DIR}/pending ] || {install}; inside sh -c \"{check}\""),
             )
         };
         assert_eq!(verdict, "intact", "after cut {cut}");
