@@ -16,7 +16,7 @@ const DIR: &str = "/var/lib/skep/os/installation";
 const REPACK: &str = r#"mkdir -p /tmp/repack/out; cd /tmp/repack
 for name in $PACKAGES; do
     mkdir -p $name/DEBIAN
-    dpkg -L $name | while read -r path; do [ ! -e "$path" ] || [ -d "$path" ] || echo "${path#/}"; done |
+    dpkg -L $name | while read -r path; do [ ! -e "$path" ] || [ -d "$path" -a -L "$path" ] || echo "${path#/}"; done |
         tar -c -C / --no-recursion -T - | tar -x -C $name
     for file in $(dpkg-query --control-path $name); do cp $file $name/DEBIAN/${file##*.}; done
     dpkg -s $name | sed -e '/^Status:/d; /^Conffiles:/d; /^ \//d; s/^Version: .*/&+1/' >$name/DEBIAN/control
