@@ -163,3 +163,139 @@ fn check_boards(state: &State, release: &OsRelease) -> Result<(), ApiError> {
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::stack::ReleaseNumber;
+
+    /// A swarm of one board.
+    struct Swarm {
+        state: State,
+        random: Random,
+    }
+
+    impl Swarm {
+        fn new() -> Self {
+            let node = Node {
+                id: "pi".into(),
+                ..Node::default()
+            };
+            let mut state = State::default();
+            state.apply(1, WallTime(1), vec![Change::PutNode(Box::new(node))]);
+            let random = Random::new([0; 32]);
+            Self { state, random }
+        }
+
+        fn request(&mut self, operation: Operation) -> Result<(), String> {
+            let mut context = Context {
+                state: &self.state,
+                is_rollback: false,
+                node: &NodeId::from("pi"),
+                liveness: &Liveness::default(),
+                data_paths: &Vec::new,
+                listeners: &BTreeMap::new,
+                observed: &BTreeMap::new(),
+                has_volume: &|_| false,
+                is_lease_expired: &|_| false,
+                time: LeaderTime::default(),
+                wall: WallTime(1),
+                random: &mut self.random,
+            };
+            let accepted = crate::request::evaluate(&mut context, operation);
+            let changes = accepted.map_err(|error| error.message)?.changes;
+            let version = self.state.version() + 1;
+            self.state.apply(version, WallTime(1), changes);
+            Ok(())
+        }
+
+        /// Starts an OS update from a stick. A name without a number stands for a directory.
+        fn apply(&mut self, name: &str) -> Result<(), String> {
+            let mut update = OsUpdate::default();
+            update.release.name = name.to_owned();
+            update.release.number = ReleaseNumber::of_file(name);
+            self.request(Operation::Os(Box::new(OsRequest::Start(Box::new(update)))))
+        }
+
+        fn advance(&mut self, progress: UpgradeProgress) -> Result<(), String> {
+            self.request(Operation::Os(Box::new(OsRequest::Advance {
+                version: self.state.record_version::<OsUpdate>(""),
+                nodes: [("pi".into(), progress)].into(),
+                excused: BTreeSet::new(),
+            })))
+        }
+
+        fn upgrade(&mut self) -> Result<(), String> {
+            let spec = UpgradeSpec {
+                archives: vec![ReleaseArchive::default()],
+                timeout_seconds: 1,
+                monitor_seconds: 1,
+                ..UpgradeSpec::default()
+            };
+            self.request(Operation::Upgrade(Box::new(UpgradeRequest::Start(spec))))
+        }
+
+        fn advance_upgrade(&mut self, progress: UpgradeProgress) -> Result<(), String> {
+            self.request(Operation::Upgrade(Box::new(UpgradeRequest::Advance {
+                version: self.state.upgrade_version(),
+                nodes: [("pi".into(), progress)].into(),
+            })))
+        }
+
+        fn rollout_id(&self) -> String {
+            self.state.record::<OsUpdate>("").unwrap().rollout.id
+        }
+    }
+
+    #[test]
+    fn a_board_is_never_in_the_turns_of_both_rollouts() {
+        let mut swarm = Swarm::new();
+        swarm.upgrade().unwrap();
+        swarm.apply("os").unwrap();
+        swarm.advance(UpgradeProgress::Trying).unwrap();
+        for refused in [
+            swarm.upgrade(),
+            swarm.advance_upgrade(UpgradeProgress::Trying),
+            swarm.apply("other"),
+        ] {
+            assert!(refused.unwrap_err().contains("an OS update is in progress"));
+        }
+
+        swarm.advance(UpgradeProgress::Waiting).unwrap();
+        swarm.advance_upgrade(UpgradeProgress::Trying).unwrap();
+        for refused in [swarm.apply("os"), swarm.advance(UpgradeProgress::Trying)] {
+            assert!(refused.unwrap_err().contains("an upgrade is in progress"));
+        }
+    }
+
+    #[test]
+    fn an_old_stick_is_refused_also_after_a_directory() {
+        let mut swarm = Swarm::new();
+        for (name, is_taken) in [
+            ("os.9.skep", true),
+            ("os.2.skep", false),
+            ("os", true),
+            ("os.2.skep", false),
+            ("os.10.skep", true),
+            ("os.9.skep", false),
+        ] {
+            assert_eq!(swarm.apply(name).is_ok(), is_taken, "{name}");
+        }
+    }
+
+    #[test]
+    fn the_same_stick_starts_again_only_after_a_failure() {
+        let mut swarm = Swarm::new();
+        swarm.apply("os.1.skep").unwrap();
+        let first = swarm.rollout_id();
+        for (progress, starts_again) in [
+            (UpgradeProgress::Trying, false),
+            (UpgradeProgress::Upgraded, false),
+            (UpgradeProgress::Failed("no room".into()), true),
+        ] {
+            swarm.advance(progress).unwrap();
+            swarm.apply("os.1.skep").unwrap();
+            assert_eq!(swarm.rollout_id() != first, starts_again);
+        }
+    }
+}
