@@ -9,6 +9,7 @@ mod embedded;
 pub(crate) mod fleet;
 mod leader;
 mod node;
+mod os;
 mod points;
 mod release;
 mod replicated;
