@@ -54,7 +54,8 @@ pub(super) async fn require_manager<B: SwarmView>(call: &mut Call<B>) -> Result<
         Ok(())
     } else {
         Err(Error::forbidden(
-            "only a manager can upgrade the swarm: send the request to a manager's own socket",
+            "only a manager can upgrade the swarm or update its boards: send the request to a \
+             manager's own socket",
         ))
     }
 }
