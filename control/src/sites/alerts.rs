@@ -32,6 +32,10 @@ const IN_TROUBLE: &str = "in trouble";
 pub struct Alerts {
     /// Empty if there is none.
     pub webhook: String,
+    /// What the messages call the sites: the name of the directory in which the webhook was set.
+    pub fleet: String,
+    /// The halt that was sent, until its end is.
+    halt: Option<Condition>,
     outbox: Vec<Notice>,
     /// When a command began to send the outbox, in Unix seconds.
     claimed_at: Option<i64>,
@@ -158,6 +162,10 @@ impl Roster {
     }
 
     fn note_halt(&mut self, dir: &str, now: i64) {
+        let has_ended = !self.is_halted();
+        if let Some(halt) = self.alerts.halt.take_if(|_| has_ended) {
+            self.alerts.add(vec![halt], false, now);
+        }
         let line = self.describe_rollout(now).unwrap_or_default();
         let rollout = self.rollout.as_mut();
         if let Some(rollout) = rollout.filter(|own| own.halt.is_some() && !own.is_halt_alerted) {
@@ -165,6 +173,7 @@ impl Roster {
             let remedy =
                 format!("see `skep sites ls {dir}`, and undo it with `skep sites rollback {dir}`");
             let halt = condition(ConditionKind::RolloutHalted, "rollout", line, remedy);
+            self.alerts.halt = Some(halt.clone());
             self.alerts.add(vec![halt], true, now);
         }
     }

@@ -144,6 +144,8 @@ pub struct Member {
     pub order_checksum: u32,
     /// When the oldest order was written that the site has not reported, in Unix seconds.
     pub ordered_at: i64,
+    /// The serial of its last order with an earlier URL of the channel, or 0.
+    pub former_url_serial: u64,
     pub heard: Option<Heard>,
     /// Why the file that should be its report was refused, the last time that it was read.
     pub report_problem: String,
@@ -285,8 +287,13 @@ impl Roster {
         self.sites.insert(name.to_owned(), member);
     }
 
-    /// Moves the channel.
+    /// Moves the channel, or changes the sites' password.
     pub fn set_url(&mut self, url: String) {
+        if url != self.url {
+            for member in self.sites.values_mut() {
+                member.former_url_serial = member.serial;
+            }
+        }
         let last = std::mem::replace(&mut self.url, url);
         // After a mistyped URL and its correction, the sites are still at the first.
         if self.former_url.is_empty() {

@@ -223,6 +223,12 @@ impl Member {
         reported > self.serial || reported < self.serial && skips(&self.earlier_serials, reported)
     }
 
+    /// Returns whether the site may still use an earlier URL, and with it an earlier password.
+    pub fn has_former_url(&self) -> bool {
+        let reported = self.heard.as_ref().map_or(0, |heard| heard.report.serial);
+        self.former_url_serial != 0 && reported <= self.former_url_serial
+    }
+
     pub fn has_critical_condition(&self) -> bool {
         let mut conditions = self.heard.iter().flat_map(|heard| &heard.report.conditions);
         conditions.any(|condition| condition.severity == Severity::Critical)
@@ -246,6 +252,10 @@ impl Roster {
                 "it keeps its earlier {} until its wave opens",
                 some_of(&withheld)
             ));
+        }
+        if member.has_former_url() {
+            add("it still needs the earlier URL and password");
+            own.state = own.state.min(SiteState::Waiting);
         }
         if member.cards.has_lost_data() && !self.is_duplicated(member, now) {
             add(LOST_DATA);

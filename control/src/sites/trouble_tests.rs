@@ -63,6 +63,21 @@ fn each_change_of_a_state_is_sent_once() {
     say(&mut roster, "s0", JobState::Failed, 0);
     roster.step(NOW);
     assert_sends(&mut roster, NOW, &["site s0 is failed", "new is halted"]);
+    roster.rollout = None;
+    assert_sends(&mut roster, NOW, &["resolved: new is halted"]);
+}
+
+#[test]
+fn a_site_waits_until_it_has_reported_an_order_with_the_new_password() {
+    let mut roster = in_first_wave("0");
+    let state = |roster: &Roster| roster.standing(&roster.sites["s5"], NOW).state;
+    assert_eq!(state(&roster), SiteState::Running);
+    roster.set_url("https://site:new@server/shops".to_owned());
+    roster.settle(NOW).unwrap();
+    assert_eq!(state(&roster), SiteState::Waiting);
+    report_at(&mut roster, "s5", NOW);
+    assert_eq!(state(&roster), SiteState::Running);
+    assert!(roster.sites["s6"].has_former_url());
 }
 
 #[test]

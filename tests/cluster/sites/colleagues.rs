@@ -108,9 +108,16 @@ fn a_restored_server_and_a_wrong_removal_need_no_visit() {
     };
 
     restore_after("new");
-    channel
-        .sh("skep sites set cron paris CITY=any")
-        .fails_with("older than the orders of berlin");
+    for decision in [
+        "set cron paris CITY=any",
+        "add cron rome",
+        "run cron paris -- ps",
+        "ls cron paris --doctor",
+    ] {
+        channel
+            .sh(&format!("skep sites {decision}"))
+            .fails_with("older than the orders of berlin");
+    }
     channel.sites("set", "--all --webhook ''").ok();
     channel.wait_for("berlin", &["running"]);
     assert!(
@@ -219,4 +226,66 @@ fn a_directory_of_rclone_becomes_shared_and_then_moves() {
         .fails_with("get the present sites.key");
     channel.sh("cp shops/sites.key colleague; skep sites pull colleague; skep sites set colleague berlin CITY=Kiel").ok();
     assert_serves(&board, "1 Kiel");
+}
+
+#[test]
+fn a_project_that_may_lack_a_colleagues_release_is_stopped_once() {
+    let channel = Channel::start_shared();
+    let write_project = |word: &str| {
+        let service = format!("{{image: busybox, command: [echo, {word}]}}");
+        channel.write(
+            "compose.yaml",
+            &format!("{{name: shop, services: {{web: {service}}}}}"),
+        );
+    };
+    channel.sites("add", "berlin").ok();
+    write_project("old");
+    channel.release_project("").ok();
+    channel.sh("cp -a shops unaware").ok();
+    write_project("new");
+    channel.release_project("").ok();
+
+    channel.sh("rm -r shops; mv unaware shops").ok();
+    write_project("old");
+    channel
+        .release_project("")
+        .fails_with("another directory has released shop.2.skep");
+    assert!(
+        channel
+            .sites("ls", "--format {{.Wanted}}")
+            .out
+            .contains("shop.2.skep")
+    );
+    channel.release_project("").ok();
+}
+
+#[test]
+fn a_change_for_all_names_the_sites_that_it_has_not_reached() {
+    let channel = Channel::start_shared();
+    channel.sites("add", "berlin --set CITY=Bonn").ok();
+    let mut board = channel.boot("berlin");
+    channel.wait_for("berlin", &["idle"]);
+    let changed = channel.sites("set", "--all CITY=Ulm");
+    assert!(
+        changed
+            .exits(0)
+            .err
+            .contains("the new CITY does not reach site berlin"),
+        "{changed}"
+    );
+
+    board.stop_agent();
+    channel
+        .sh("echo next:$(openssl passwd -apr1 NEW) >>shops-all")
+        .ok();
+    let reminder = "site berlin may still use them";
+    let changed = channel.sites("set", "--all --url https://next:NEW@$SERVER/shops");
+    assert!(changed.exits(0).err.contains(reminder), "{changed}");
+    assert!(channel.sites("ls", "").err.contains(reminder));
+    board.start_agent();
+    skep_tests::until("the site has the new password", || {
+        (!channel.sites("ls", "").err.contains(reminder)).then_some(())
+    });
+    channel.sh("sed -i /^site:/d shops-all").ok();
+    assert!(channel.run_at("berlin", "node ls").contains("Leader"));
 }

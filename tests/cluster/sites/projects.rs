@@ -130,6 +130,15 @@ fn no_release_has_a_key_or_a_secret_in_a_layer() {
     );
     channel.sites("add", "--from sites.csv").ok();
     channel.sh("(echo before; cat long.txt; echo after) >within.txt; echo hunter2 is a meme >harmless.txt").ok();
+    channel
+        .sites(
+            "set",
+            "--all DB_PASSWORD=of-twelve-bytes --webhook https://$SERVER/secret-topic",
+        )
+        .ok();
+    channel
+        .sh("echo db=of-twelve-bytes >db.ini; echo curl https://$SERVER/secret-topic >notify")
+        .ok();
     channel.write("stack.yml", "services: {web: {image: 'leak:1'}}");
     let release = |file: &str, flags: &str| {
         let busybox = sample("busybox");
@@ -144,6 +153,8 @@ fn no_release_has_a_key_or_a_secret_in_a_layer() {
     for (file, found) in [
         ("shops/roster.json", "the key that signs the orders"),
         ("shops/sites.key", "sites.key"),
+        ("db.ini", "the value of DB_PASSWORD"),
+        ("notify", "the URL of the webhook"),
         ("shops/recovery.key", "the recovery key"),
         (
             "shops/sites/berlin/founder/site.json",

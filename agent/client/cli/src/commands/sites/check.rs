@@ -112,3 +112,22 @@ pub(super) fn warn_of_unused<'a>(roster: &Roster, given: impl Iterator<Item = &'
         ));
     }
 }
+
+/// Names the sites that new defaults do not reach. A revoked secret would stay in use there.
+pub(super) fn warn_of_own_settings(roster: &Roster, defaults: &Settings) {
+    for name in defaults.names() {
+        let mut sites = Vec::new();
+        for (site, member) in &roster.sites {
+            if member.settings.names().any(|own| own == name) {
+                sites.push(site.as_str());
+            }
+        }
+        if !sites.is_empty() {
+            exit::warn(&format!(
+                "WARNING: the new {name} does not reach {}, where a site's own comes first: set it \
+                 there by name, or remove that one with --unset {name}",
+                super::some_sites(&sites)
+            ));
+        }
+    }
+}

@@ -170,6 +170,13 @@ impl Directory {
         self.path.display().to_string()
     }
 
+    /// Returns its name without the directories above it.
+    pub(super) fn last_component(&self) -> CliResult<String> {
+        let path = std::path::absolute(&self.path)?;
+        let name = path.file_name().unwrap_or_default();
+        Ok(name.to_string_lossy().into_owned())
+    }
+
     /// Opens the smallest bundle that has a release's stack.
     pub(super) fn stack_of(&self, release: &Release) -> CliResult<Bundle> {
         let whole = &release.bundle.digest;

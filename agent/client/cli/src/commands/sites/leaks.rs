@@ -67,6 +67,11 @@ impl Patterns {
         patterns.add_signing_key(&roster.signing_key, "the key that signs the orders");
         let recovery = fs::read_to_string(directory.path.join(RECOVERY_FILE));
         patterns.add_signing_key(&recovery.unwrap_or_default(), "the recovery key");
+        if !public.iter().any(|name| name == "webhook") {
+            patterns.add(roster.alerts.webhook.as_bytes(), || {
+                "the URL of the webhook".to_owned()
+            });
+        }
         if let Some(shared) = &directory.shared {
             patterns.add(shared.key.key.as_bytes(), || "sites.key".to_owned());
             patterns.add(shared.key.upload.as_bytes(), || {
@@ -91,11 +96,31 @@ impl Patterns {
                 );
             }
         }
+        let own_values = roster
+            .sites
+            .values()
+            .flat_map(|member| &member.settings.values);
+        for (name, value) in own_values.chain(&roster.defaults.values) {
+            if is_secret_name(name) && value.len() >= VALUE_BYTES_MIN && !public.contains(name) {
+                let description = format!("the value of {name}");
+                patterns
+                    .descriptions
+                    .insert(value.clone().into_bytes(), description);
+            }
+        }
         patterns.add(&roster.spreadsheet_start, || {
             "the spreadsheet of the sites".to_owned()
         });
         patterns
     }
+}
+
+/// Returns whether a value with this name counts as a secret.
+pub(super) fn is_secret_name(name: &str) -> bool {
+    let upper = name.to_ascii_uppercase();
+    ["SECRET", "PASSWORD", "TOKEN"]
+        .iter()
+        .any(|word| upper.contains(word))
 }
 
 fn middle(line: &[u8]) -> &[u8] {

@@ -14,8 +14,8 @@ use crate::output::text::printable;
 use skep_control::format::json::Value;
 use skep_control::model::clean_name;
 use skep_control::model::health::Severity;
-use skep_control::model::site::Report;
-use skep_control::sites::{Kind, Member, Standing, command_line, remedy_at};
+use skep_control::model::site::{JobState, Report};
+use skep_control::sites::{Kind, Member, Roster, Standing, command_line, remedy_at};
 use std::collections::BTreeSet;
 
 /// The most characters of a message in the table. `sites ls DIR SITE` has all of it.
@@ -94,6 +94,9 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
     {
         exit::print_line(&format!("A rollback would undo {words}."))?;
     }
+    if only.is_none() {
+        warn_of_former_url(roster);
+    }
     if let Some(reason) = &directory.server_failure {
         return Err(format!("this directory's roster may be out of date: {reason}").into());
     }
@@ -106,8 +109,22 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
     }
 }
 
+/// Names the sites that would be cut off if the earlier URL or password stopped working now.
+pub(super) fn warn_of_former_url(roster: &Roster) {
+    let sites = roster.sites.iter();
+    let behind = sites.filter(|(_, member)| member.has_former_url());
+    let names: Vec<_> = behind.map(|(name, _)| name.as_str()).collect();
+    if !names.is_empty() {
+        exit::warn(&format!(
+            "Keep the earlier URL and password working: {} may still use them.",
+            super::some_sites(&names)
+        ));
+    }
+}
+
 fn request_diagnosis(directory: &mut Directory, name: &str) -> CliResult {
     directory.member(name)?;
+    directory.refuse_outdated()?;
     directory.roster.request_diagnosis(name, directory.now);
     directory.publish()?;
     exit::print_line(&format!(
@@ -337,6 +354,11 @@ impl<'a> Line<'a> {
         if !self.standing.message.is_empty() {
             text += &format!("\n{}\n", self.message(directory));
         }
+        let release = self.member.status(Kind::Release);
+        if release.is_some_and(|status| status.state == JobState::Failed) {
+            text += "\nThe values and secrets above are the wanted ones. The site runs with those that last \
+                worked there.\n";
+        }
         text + &self.answers(directory)
     }
 
@@ -371,11 +393,7 @@ impl<'a> Line<'a> {
 
 /// This list ends up in tickets and chats, and some programs take a password only as a variable.
 fn describe_value(name: &str, value: &str) -> String {
-    let upper = name.to_ascii_uppercase();
-    if ["SECRET", "PASSWORD", "TOKEN"]
-        .iter()
-        .any(|word| upper.contains(word))
-    {
+    if super::leaks::is_secret_name(name) {
         format!("{name} (hidden)")
     } else {
         format!("{name}={value:?}")

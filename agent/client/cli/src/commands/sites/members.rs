@@ -47,6 +47,7 @@ pub(super) fn set_channel_flags(inv: &Invocation, directory: &mut Directory) -> 
             Webhook::parse(webhook).map_err(|error| format!("--webhook: {error}"))?;
         }
         webhook.clone_into(&mut directory.roster.alerts.webhook);
+        directory.roster.alerts.fleet = directory.last_component()?;
     }
     let upload = inv
         .flags
@@ -360,7 +361,18 @@ pub(super) fn rekey(inv: &Invocation) -> CliResult {
             let former = std::mem::replace(&mut shared.key.key, skep_channel::new_site_key()?);
             shared.key.former_key.get_or_insert(former);
         }
+        // The holder of the old key may have requested these.
+        let mut withdrawn = Vec::new();
+        for (name, member) in &mut directory.roster.sites {
+            for command in member.withdraw_commands() {
+                let words = skep_control::sites::command_line(&command.args);
+                withdrawn.push(format!("Withdrawn from site {name}: skep {words}"));
+            }
+        }
         directory.publish()?;
+        for line in withdrawn {
+            exit::print_line(&line)?;
+        }
         exit::print_line("A site refuses the old key once it has an order of the new one.")?;
         if directory.shared.is_some() {
             exit::print_line(&format!(

@@ -23,6 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
+use std::time::Duration;
 
 pub(super) const FLAGS: &str = "\
 f file list The project's Compose files (default: compose.yaml)
@@ -37,6 +38,8 @@ p project-name string Name of the stack (default: that of the project)
 const DEFAULT_PLATFORM: &str = "linux/arm64";
 /// In the sites' directory, which no build and no mount gets.
 const WORK_DIR: &str = "packing";
+/// No running command leaves its file there unchanged for this long.
+const ABANDONED_AFTER: Duration = Duration::from_secs(86_400);
 
 /// The bundle of a project. Its file is removed when this is dropped.
 pub(super) struct Packed {
@@ -191,6 +194,16 @@ fn find_images<'a>(
     })
 }
 
+/// Removes the files of commands that were killed.
+fn remove_abandoned(work_dir: &Path) {
+    for entry in fs::read_dir(work_dir).into_iter().flatten().flatten() {
+        let modified = entry.metadata().and_then(|metadata| metadata.modified());
+        if modified.is_ok_and(|time| time.elapsed().is_ok_and(|age| age > ABANDONED_AFTER)) {
+            let _ = fs::remove_file(entry.path());
+        }
+    }
+}
+
 pub(super) fn pack(inv: &Invocation) -> CliResult<Packed> {
     let reading = Reading {
         is_compose: true,
@@ -206,11 +219,15 @@ pub(super) fn pack(inv: &Invocation) -> CliResult<Packed> {
     stack::check_name(&name)?;
     let mut directory = Directory::open(inv)?;
     super::releases::check_stack(&directory.roster, &name, "-p")?;
+    if !inv.flags.bool("dry-run") && !inv.flags.bool("force") {
+        directory.refuse_unseen_release()?;
+    }
     reports::read_or_warn(&mut directory, None);
     let sites = Sites {
         platforms: choose_platforms(inv, &directory.roster)?,
     };
     let work_dir = directory.path.join(WORK_DIR);
+    remove_abandoned(&work_dir);
     let mut packed = Packed {
         path: work_dir.join(format!("{}.skep", std::process::id())),
         sealed: read_secrets(&project)?,

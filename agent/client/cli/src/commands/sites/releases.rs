@@ -96,7 +96,15 @@ impl<'a> NewRelease<'a> {
         if let Some(packed) = packed {
             release.sealed = packed.sealed.clone();
             release.name = match &known {
-                Some(known) => known.name.clone(),
+                Some(known) => {
+                    if number_in(&known.name).is_some_and(|number| number < roster.last_number) {
+                        exit::warn(&format!(
+                            "WARNING: this project is the same as the earlier release {}",
+                            known.name
+                        ));
+                    }
+                    known.name.clone()
+                }
                 None => format!(
                     "{}.{}.skep",
                     release.stack,

@@ -149,6 +149,7 @@ fn release_bundle(
     if !named.defaults.is_empty() {
         check::sites(directory, &pinned)?;
         check::warn_of_unused(&directory.roster, [defaults].into_iter());
+        check::warn_of_own_settings(&directory.roster, defaults);
     }
     let is_dry_run = inv.flags.bool("dry-run");
     super::plan::show(directory, &new, !is_dry_run)?;

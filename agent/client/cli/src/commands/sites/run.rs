@@ -102,6 +102,7 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
     change(inv, OnConflict::Merge, |directory| {
         directory.member(name)?;
         reports::read_or_warn(directory, Some(&[name]));
+        directory.refuse_outdated()?;
         directory
             .roster
             .request_command(name, args.clone(), directory.now)?;

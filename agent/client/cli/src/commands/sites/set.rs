@@ -88,6 +88,9 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
             )?;
         }
         check::warn_of_unused(&directory.roster, changes.iter().map(|(_, given)| given));
+        for (_, defaults) in changes.iter().filter(|(site, _)| site.is_empty()) {
+            check::warn_of_own_settings(&directory.roster, defaults);
+        }
         let plan = plan_of_values(inv, directory, has_values, names.len())?;
         if plan.is_some() {
             reports::read_or_warn(directory, None);
@@ -110,6 +113,9 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
         }
         number_new_values(directory, &jobs, inv.flags.bool("now"))?;
         directory.publish()?;
+        if inv.flags.changed("url") {
+            super::list::warn_of_former_url(&directory.roster);
+        }
         if directory.roster.rollout == rollout_before {
             Ok(())
         } else {

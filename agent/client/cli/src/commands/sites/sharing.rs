@@ -34,6 +34,8 @@ pub(super) struct Shared {
     pub(super) published: u64,
     /// The command is `sites step`, which makes no decision of its user.
     pub(super) is_stepping: bool,
+    /// A colleague's release that this directory has learnt of only now.
+    unseen_release: Option<String>,
     /// The essentials of the server's revision, if this directory has that.
     stored: Option<Roster>,
     outcome: Outcome,
@@ -125,6 +127,7 @@ impl Shared {
             former: None,
             published: 0,
             is_stepping: false,
+            unseen_release: None,
             stored: None,
             outcome: Outcome::NotTried,
         })
@@ -194,12 +197,18 @@ impl Shared {
             )
             .into());
         }
+        if !is_new_copy && theirs.revision() > roster.revision() {
+            let mut releases = theirs.releases.iter();
+            let unseen = releases.find(|(digest, _)| !roster.releases.contains_key(*digest));
+            self.unseen_release = unseen.map(|(_, release)| release.name.clone());
+        }
         if theirs.revision() >= roster.revision() {
             self.stored = Some(theirs.essentials());
         }
         roster.catch_up(theirs).map_err(|reason| {
             Exit::failure(format!(
-                "{reason}: move {dir}/roster.json away to go on with the server's, and make that change again with --force"
+                "{reason}: move {dir}/roster.json away to go on with the server's, and make that change \
+                 again. \"set\" and \"release\" then need --force"
             ))
         })
     }
@@ -251,6 +260,21 @@ impl Directory {
     /// lock the newer directory out.
     pub(super) fn refuse_outdated(&self) -> CliResult {
         Ok(self.roster.check_current(|_| self.shared.is_some())?)
+    }
+
+    /// Refuses, once, to release a project that may lack what a colleague has released.
+    pub(super) fn refuse_unseen_release(&mut self) -> CliResult {
+        let shared = self.shared.as_mut();
+        let Some(name) = shared.and_then(|shared| shared.unseen_release.take()) else {
+            return Ok(());
+        };
+        self.save_roster()?;
+        Err(format!(
+            "another directory has released {name} since the last command in {}, so nothing was changed: \
+             bring this project and its env files up to date, and run this again",
+            self.name()
+        )
+        .into())
     }
 
     fn is_overtaken(&self, revision: u64) -> bool {

@@ -39,12 +39,11 @@ fn step_change<T>(
 pub(super) fn run(inv: &Invocation) -> CliResult {
     let stepped = step_change(inv, |directory| {
         let read = reports::read(directory, None);
-        let path = std::path::absolute(&directory.path)?;
-        let fleet = path
-            .file_name()
-            .unwrap_or_default()
-            .to_string_lossy()
-            .into_owned();
+        // A receiver knows an alert by this name, so it must be the same in each colleague's directory.
+        let fleet = match directory.roster.alerts.fleet.as_str() {
+            "" => directory.last_component()?,
+            name => name.to_owned(),
+        };
         // The reports that could not be read may contain a failure, and their sites are not silent.
         if read.is_ok() {
             directory.roster.step(directory.now);
