@@ -5,9 +5,11 @@
 //! - Only one role change is in progress at a time.
 //! - A majority of managers is alive both before and after each change.
 //! - The leader and nodes labelled `skep.autopilot=false` keep their role.
+//! - A site does not stay with two managers.
 
 use super::*;
 use crate::labels::AUTOPILOT_LABEL;
+use crate::model::site::Site;
 
 /// A manager is replaced after being down for this many milliseconds, which is longer than a
 /// reboot.
@@ -50,6 +52,11 @@ pub(super) fn plan(pass: &mut PlanPass<'_>) {
             pass.wake_nodes(since.plus(DEAD_MS));
         }
     }
+    let desired = if desired > 2 && is_site_of_two(input, &quorum) {
+        1
+    } else {
+        desired
+    };
     let change = if quorum.total - quorum.dead.len() < desired {
         pick_promotion(pass).map(|node| (node, NodeRole::Manager))
     } else if quorum.total > desired {
@@ -63,6 +70,17 @@ pub(super) fn plan(pass: &mut PlanPass<'_>) {
         pass.plan.changes.push(Change::PutNode(Box::new(node)));
         pass.role_cooldown_until = input.now.plus(COOLDOWN_MS);
     }
+}
+
+/// Returns whether the swarm is a site that could have no third manager. Two managers lose their
+/// quorum with either board, and only a visit would then bring the site back to its channel.
+fn is_site_of_two(input: PlanInput<'_>, quorum: &Managers<'_>) -> bool {
+    if input.state.record_version::<Site>("") == 0 {
+        return false;
+    }
+    let is_candidate =
+        |node: &&Node| may_promote(node) && input.reaches.up_since(&node.id).is_some();
+    quorum.total + input.state.nodes().filter(is_candidate).count() <= 2
 }
 
 /// The managers, grouped by liveness.
@@ -108,13 +126,15 @@ fn is_managed(node: &Node) -> bool {
     label_bool(&node.spec.labels, AUTOPILOT_LABEL) != Some(false)
 }
 
+fn may_promote(node: &Node) -> bool {
+    let is_active = node.spec.availability == Availability::Active;
+    node.spec.role == NodeRole::Worker && is_active && is_managed(node)
+}
+
 /// Returns the most stable worker that is eligible for promotion.
 fn pick_promotion<'a>(pass: &mut PlanPass<'a>) -> Option<&'a Node> {
     let input = pass.input;
-    let workers = input.state.nodes().filter(|node| {
-        let is_active = node.spec.availability == Availability::Active;
-        node.spec.role == NodeRole::Worker && is_active && is_managed(node)
-    });
+    let workers = input.state.nodes().filter(|node| may_promote(node));
     let mut eligible = Vec::new();
     for node in workers {
         let Some(since) = input.reaches.up_since(&node.id) else {

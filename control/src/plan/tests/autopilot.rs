@@ -132,3 +132,27 @@ fn surplus_managers_are_demoted_without_losing_quorum() {
     leader.now = leader.now.plus(600_000);
     assert_eq!(leader.run_autopilot(), [] as [Vec<usize>; 0]);
 }
+
+#[test]
+fn a_site_does_not_stay_with_two_managers() {
+    for (is_site, nodes, managers, expected) in [
+        (true, 2, 1, 1),
+        (true, 2, 2, 1),
+        (true, 3, 1, 3),
+        (true, 3, 2, 3),
+        (false, 2, 1, 2),
+    ] {
+        let mut sim = autopilot_cluster(nodes, managers, "3");
+        if is_site {
+            let site = crate::model::site::Site::default();
+            let change = sim.state.put_record("", &site).unwrap();
+            sim.apply(change.into_iter().collect());
+        }
+        sim.run_autopilot();
+        assert_eq!(
+            sim.managers().len(),
+            expected,
+            "{is_site} {nodes} {managers}"
+        );
+    }
+}
