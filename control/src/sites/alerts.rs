@@ -170,8 +170,9 @@ impl Roster {
         let rollout = self.rollout.as_mut();
         if let Some(rollout) = rollout.filter(|own| own.halt.is_some() && !own.is_halt_alerted) {
             rollout.is_halt_alerted = true;
-            let remedy =
-                format!("see `skep sites ls {dir}`, and undo it with `skep sites rollback {dir}`");
+            let remedy = format!(
+                "see `skep sites ls {dir}`, which also shows if `skep sites rollback {dir}` would first undo a later change"
+            );
             let halt = condition(ConditionKind::RolloutHalted, "rollout", line, remedy);
             self.alerts.halt = Some(halt.clone());
             self.alerts.add(vec![halt], true, now);

@@ -251,6 +251,19 @@ impl Member {
         Some(&self.heard.as_ref()?.report.running.as_ref()?.digest)
     }
 
+    /// Has the site try its release and values again if they have failed. Values that are set to
+    /// what they were would not change its order.
+    pub fn retry_failed_release(&mut self) {
+        let state = self.status(Kind::Release).map(|status| status.state);
+        if let Some(job) = self
+            .release
+            .as_mut()
+            .filter(|_| state == Some(JobState::Failed))
+        {
+            job.values_checksum = !job.values_checksum;
+        }
+    }
+
     pub(super) fn assign(&mut self, kind: Kind, target: &str, ignores_window: bool) {
         let state = self.status(kind).map(|status| status.state);
         let needs_retry =

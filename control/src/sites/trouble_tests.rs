@@ -213,3 +213,16 @@ fn a_site_sends_no_request_before_the_end_of_retry_after() {
         Action::Wait(Millis(120_000))
     );
 }
+
+#[test]
+fn only_a_site_that_has_failed_gets_a_new_job_for_the_same_values() {
+    let mut roster = in_first_wave("0");
+    say(&mut roster, "s5", JobState::Failed, 0);
+    for (name, is_retried) in [("s5", true), ("s6", false)] {
+        let id = |roster: &Roster| roster.sites[name].release.as_ref().unwrap().id;
+        let before = id(&roster);
+        roster.sites.get_mut(name).unwrap().retry_failed_release();
+        roster.settle(NOW).unwrap();
+        assert_eq!(id(&roster) > before, is_retried, "{name}");
+    }
+}

@@ -247,9 +247,16 @@ fn a_project_that_may_lack_a_colleagues_release_is_stopped_once() {
 
     channel.sh("rm -r shops; mv unaware shops").ok();
     write_project("old");
-    channel
-        .release_project("")
-        .fails_with("another directory has released shop.2.skep");
+    let reminder = "another directory has released shop.2.skep";
+    assert!(channel.sites("ls", "-q").out.contains("berlin"));
+    assert!(
+        channel
+            .release_project("--dry-run")
+            .exits(0)
+            .err
+            .contains(reminder)
+    );
+    channel.release_project("").fails_with(reminder);
     assert!(
         channel
             .sites("ls", "--format {{.Wanted}}")

@@ -137,7 +137,7 @@ fn no_release_has_a_key_or_a_secret_in_a_layer() {
         )
         .ok();
     channel
-        .sh("echo db=of-twelve-bytes >db.ini; echo curl https://$SERVER/secret-topic >notify")
+        .sh("echo db=of-twelve-bytes >db.ini; echo curl https://$SERVER/secret-topic >notify; echo curl -u owner:OWNER_PASSWORD >up.sh")
         .ok();
     channel.write("stack.yml", "services: {web: {image: 'leak:1'}}");
     let release = |file: &str, flags: &str| {
@@ -153,6 +153,7 @@ fn no_release_has_a_key_or_a_secret_in_a_layer() {
     for (file, found) in [
         ("shops/roster.json", "the key that signs the orders"),
         ("shops/sites.key", "sites.key"),
+        ("up.sh", "the password of --upload"),
         ("db.ini", "the value of DB_PASSWORD"),
         ("notify", "the URL of the webhook"),
         ("shops/recovery.key", "the recovery key"),

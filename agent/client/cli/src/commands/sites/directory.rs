@@ -162,6 +162,7 @@ impl Directory {
             refreshed => refreshed?,
         }
         directory.shared = Some(shared);
+        directory.note_unseen_release()?;
         Ok(directory)
     }
 

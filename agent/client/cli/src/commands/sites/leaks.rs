@@ -77,6 +77,11 @@ impl Patterns {
             patterns.add(shared.key.upload.as_bytes(), || {
                 "the URL of --upload".to_owned()
             });
+            let password = password_of(&shared.key.upload);
+            if let Some(password) = password.filter(|password| password.len() >= VALUE_BYTES_MIN) {
+                let description = "the password of --upload".to_owned();
+                patterns.descriptions.insert(password.into(), description);
+            }
         }
         for (name, member) in &roster.sites {
             patterns.add(member.key.as_bytes(), || format!("the key of site {name}"));
@@ -121,6 +126,13 @@ pub(super) fn is_secret_name(name: &str) -> bool {
     ["SECRET", "PASSWORD", "TOKEN"]
         .iter()
         .any(|word| upper.contains(word))
+}
+
+fn password_of(url: &str) -> Option<&str> {
+    let (_, rest) = url.split_once("://")?;
+    let (credentials, _) = rest.rsplit_once('@')?;
+    let (_, password) = credentials.split_once(':')?;
+    Some(password)
 }
 
 fn middle(line: &[u8]) -> &[u8] {

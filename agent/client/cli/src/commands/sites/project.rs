@@ -219,9 +219,7 @@ pub(super) fn pack(inv: &Invocation) -> CliResult<Packed> {
     stack::check_name(&name)?;
     let mut directory = Directory::open(inv)?;
     super::releases::check_stack(&directory.roster, &name, "-p")?;
-    if !inv.flags.bool("dry-run") && !inv.flags.bool("force") {
-        directory.refuse_unseen_release()?;
-    }
+    directory.refuse_unseen_release(inv)?;
     reports::read_or_warn(&mut directory, None);
     let sites = Sites {
         platforms: choose_platforms(inv, &directory.roster)?,

@@ -92,14 +92,23 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
             check::warn_of_own_settings(&directory.roster, defaults);
         }
         let plan = plan_of_values(inv, directory, has_values, names.len())?;
-        if plan.is_some() {
+        let is_at_once = plan.is_none();
+        if !is_at_once {
             reports::read_or_warn(directory, None);
+        } else if has_values && directory.shared.is_some() && !inv.flags.bool("all") {
+            let sorted: BTreeSet<_> = names.iter().map(String::as_str).collect();
+            reports::read_or_warn(directory, Some(&sorted.into_iter().collect::<Vec<_>>()));
         }
         let jobs = jobs_of(directory);
         let rollout_before = directory.roster.rollout.clone();
         directory
             .roster
             .change_values(&earlier, &named, plan, directory.now)?;
+        if is_at_once {
+            for name in named.own.keys() {
+                directory.member_mut(name)?.retry_failed_release();
+            }
+        }
         if is_forced {
             reports::read_or_warn(directory, None);
             for name in &names {
@@ -209,6 +218,8 @@ fn remove_setting(settings: &mut Settings, name: &str, site: &str) -> CliResult 
 pub(super) struct EarlierJob {
     id: u64,
     has_failed_release: bool,
+    /// The site has a release that it has not begun, as outside its window.
+    has_waiting_release: bool,
 }
 
 pub(super) fn jobs_of(directory: &Directory) -> BTreeMap<String, EarlierJob> {
@@ -220,6 +231,10 @@ pub(super) fn jobs_of(directory: &Directory) -> BTreeMap<String, EarlierJob> {
                 id: job.id,
                 has_failed_release: state == Some(JobState::Failed)
                     && member.running() != Some(&job.target),
+                has_waiting_release: matches!(state, None | Some(JobState::Waiting))
+                    && member
+                        .running()
+                        .is_some_and(|running| running != job.target),
             };
             jobs.insert(name.clone(), earlier);
         }
@@ -236,6 +251,7 @@ pub(super) fn number_new_values(
     directory.settle()?;
     let mut held = Vec::new();
     let mut failed = Vec::new();
+    let mut hurried = Vec::new();
     for (name, earlier) in before {
         let member = directory.roster.sites.get_mut(name);
         let job = member.and_then(|member| member.release.as_mut());
@@ -243,7 +259,14 @@ pub(super) fn number_new_values(
             job.ignores_window |= is_urgent;
             held.extend(job.is_held.then_some(name.as_str()));
             failed.extend(earlier.has_failed_release.then_some(name.as_str()));
+            hurried.extend((is_urgent && earlier.has_waiting_release).then_some(name.as_str()));
         }
+    }
+    if !hurried.is_empty() {
+        exit::warn(&format!(
+            "WARNING: {}: the release that waits there begins now too, also outside the window",
+            some_sites(&hurried)
+        ));
     }
     if !held.is_empty() {
         exit::warn(&format!(

@@ -16,6 +16,8 @@ use std::path::Path;
 use std::time::Duration;
 
 pub(super) const KEY_FILE: &str = "sites.key";
+/// Has the name of a colleague's release, of which this directory's project may lack the changes.
+const UNSEEN_FILE: &str = "unseen-release";
 /// The format of a shared roster. 0.3.0 refuses it, and so cannot change it behind the server's back.
 pub(super) const SHARED_FORMAT: u32 = 2;
 /// How often a command starts again after another has overtaken it.
@@ -262,19 +264,44 @@ impl Directory {
         Ok(self.roster.check_current(|_| self.shared.is_some())?)
     }
 
+    /// Keeps the name of a colleague's release until the next release from here. Any command updates
+    /// the roster, and none updates the project.
+    pub(super) fn note_unseen_release(&self) -> CliResult {
+        match self
+            .shared
+            .as_ref()
+            .and_then(|shared| shared.unseen_release.as_ref())
+        {
+            Some(name) => write_private(
+                &self.path.join(UNSEEN_FILE),
+                name.as_bytes(),
+                Durability::Synced,
+            ),
+            None => Ok(()),
+        }
+    }
+
     /// Refuses, once, to release a project that may lack what a colleague has released.
-    pub(super) fn refuse_unseen_release(&mut self) -> CliResult {
-        let shared = self.shared.as_mut();
-        let Some(name) = shared.and_then(|shared| shared.unseen_release.take()) else {
+    pub(super) fn refuse_unseen_release(&self, inv: &Invocation) -> CliResult {
+        let path = self.path.join(UNSEEN_FILE);
+        let Ok(name) = fs::read_to_string(&path) else {
             return Ok(());
         };
-        self.save_roster()?;
-        Err(format!(
-            "another directory has released {name} since the last command in {}, so nothing was changed: \
-             bring this project and its env files up to date, and run this again",
+        let reminder = format!(
+            "another directory has released {name} since the last release from {}: bring this project \
+             and its env files up to date",
             self.name()
-        )
-        .into())
+        );
+        if inv.flags.bool("dry-run") {
+            exit::warn(&format!("WARNING: {reminder}"));
+            return Ok(());
+        }
+        self.save_roster()?;
+        fs::remove_file(&path).map_err(failed("remove", &path))?;
+        if inv.flags.bool("force") {
+            return Ok(());
+        }
+        Err(format!("{reminder}, and run this again. Nothing was changed").into())
     }
 
     fn is_overtaken(&self, revision: u64) -> bool {
