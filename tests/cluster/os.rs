@@ -47,6 +47,7 @@ fn only_an_admin_gets_a_shell_and_the_history_has_it() {
     assert!(shell("", &["cat"], &megabyte).exits(0).out == megabyte);
     assert!(shell("-t", &["tty"], "").ok().contains("/dev/pts/"));
     shell("", &["no-such-program"], "").exits(127);
+    shell("", &["ls | wc"], "").fails_with("sh -c");
 
     let marker = cluster[1].dir().join("hung-up");
     let waiting = format!(
@@ -177,4 +178,26 @@ fn a_wrong_release_is_refused_and_a_shared_machine_is_left_alone() {
     ] {
         assert!(!skep(line).ok().contains("the old password"), "{line}");
     }
+}
+
+#[test]
+fn status_waits_for_the_managers_that_are_switched_on_later() {
+    let mut cluster = Cluster::start(3, 0);
+    let laptop = Laptop::new(cluster[0].lan());
+    laptop.add_key(&cluster[0], "admin");
+    cluster.on_all(skep_tests::Node::power_off);
+    cluster[0].power_on();
+    let mut status =
+        skep_tests::Background::start(&mut laptop.command("admin", "status --wait 5m"));
+    let patience = std::time::Duration::from_secs(120);
+    skep_tests::within(patience, "it names what it waits for", || {
+        status
+            .output()
+            .contains("Waiting for a leader")
+            .then_some(())
+    });
+    cluster[1].power_on();
+    skep_tests::within(patience, "it ends", || status.has_exited().then_some(()));
+    let output = status.output();
+    assert!(output.contains("No applications yet"), "{output}");
 }

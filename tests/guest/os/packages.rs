@@ -11,7 +11,7 @@ const DEB: &str = r#"deb() {
 }
 postinst() { mkdir -p $1/DEBIAN; printf '#!/bin/sh\n%s\n' "$2" >$1/DEBIAN/postinst; chmod 755 $1/DEBIAN/postinst; }"#;
 
-fn build(board: &Board, script: &str) {
+pub(super) fn build(board: &Board, script: &str) {
     board.laptop.sh(&format!("{DEB}\n{script}")).ok();
 }
 
@@ -98,7 +98,7 @@ fn packages_go_only_forward_and_outlast_a_power_cut() {
     // A repository has two updates, of which one fails.
     build(
         &board,
-        "mv os earlier; postinst demo 'exit 3'; deb demo 2 amd64; deb demo-base 2 all; mv os/packages srv/debs; rm -r os; mv earlier os
+        "mv os earlier; postinst demo 'echo no such printer; exit 3'; deb demo 2 amd64; deb demo-base 2 all; mv os/packages srv/debs; rm -r os; mv earlier os
          cd srv/debs; for file in *.deb; do
              dpkg-deb -f $file; echo Filename: $file; echo Size: $(stat -c %s $file); echo SHA256: $(sha256sum <$file | cut -c-64); echo
          done >Packages",
@@ -118,6 +118,29 @@ fn packages_go_only_forward_and_outlast_a_power_cut() {
             .contains("half installed: demo; installed, and staying: demo-base"),
         "{failed}"
     );
+
+    assert!(failed.out.contains("no such printer"), "{failed}");
+    for command in ["status", "doctor", "os ls"] {
+        let shown = board.sh(&format!("skep {command} 2>&1"));
+        assert!(shown.out.contains("the OS update is halted"), "{shown}");
+    }
+
+    // The package that stays needs its reboot, also if a later release has nothing more to install.
+    board
+        .sh("mkdir -p without/packages; cp os/packages/demo-base* without/packages")
+        .ok();
+    let refused = board.sh("skep os apply without");
+    assert!(
+        refused
+            .exits(1)
+            .out
+            .contains("nothing was changed: an earlier installation has left demo half"),
+        "{refused}"
+    );
+    board.sh("skep node shell self dpkg --remove demo").ok();
+    let applying = board.spawn("skep os apply --retry");
+    board.guest.follow_reboot();
+    assert!(finish(applying).contains("1 of 1 boards updated"));
 
     // A stick has the correction, and changes the boot files too.
     build(&board, "postinst demo true; deb demo 3 amd64");

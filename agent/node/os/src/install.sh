@@ -56,7 +56,8 @@ done <pending
 
 pass=1
 until run_dpkg --install "$@"; do
-    reason=$(grep -A2 '^dpkg.*\(error\|dependency problems\)' log | head -n 4)
+    # The line before dpkg's error is the last one of the package's own script.
+    reason=$(grep -B1 -A2 '^dpkg.*\(error\|dependency problems\)' log | head -n 5)
     [ $pass -lt $passes_max ] || finish "${reason:-dpkg has failed}"
     run_dpkg --configure --pending || true
     # What this run has configured needs no second installation.

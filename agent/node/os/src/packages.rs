@@ -43,6 +43,8 @@ pub(crate) struct Installed {
     pub(crate) version: String,
     /// It is configured, and no trigger of it is pending.
     pub(crate) is_complete: bool,
+    /// One of its scripts has failed, or dpkg has not unpacked all of it.
+    is_broken: bool,
     is_on_hold: bool,
 }
 
@@ -183,6 +185,7 @@ pub(crate) fn installed() -> Result<BTreeMap<String, Installed>, String> {
             let package = Installed {
                 version: version.to_owned(),
                 is_complete: flag == "ok" && status == "installed",
+                is_broken: status.starts_with("half-"),
                 is_on_hold: want == "hold",
             };
             all.insert(key_of(name, architecture), package);
@@ -262,6 +265,7 @@ pub(crate) fn choose(dir: &Path, changes_boot_files: bool) -> Result<Choice, Str
         };
         left_out.entry(reason).or_default().push(package.name);
     }
+    refuse_broken(&installed, &chosen)?;
     let notes = left_out.iter().map(|(reason, names)| {
         let names: Vec<_> = names.iter().map(String::as_str).collect();
         format!("{} not installed: {reason}", some_of(&names))
@@ -281,6 +285,22 @@ pub(crate) fn choose(dir: &Path, changes_boot_files: bool) -> Result<Choice, Str
         files: chosen.into_iter().map(|package| package.path).collect(),
         notes,
     })
+}
+
+/// dpkg would fail on a broken package again, and only after it has installed the others.
+fn refuse_broken(
+    installed: &BTreeMap<String, Installed>,
+    chosen: &[Package],
+) -> Result<(), String> {
+    for (name, _) in installed.iter().filter(|(_, package)| package.is_broken) {
+        if chosen.iter().all(|package| package.key() != *name) {
+            return Err(format!(
+                "an earlier installation has left {name} half installed: add a corrected version of it to \
+                 the release, or run \"skep node shell BOARD dpkg --remove {name}\""
+            ));
+        }
+    }
+    Ok(())
 }
 
 fn check_room_for(chosen: &[Package]) -> Result<(), String> {

@@ -86,6 +86,11 @@ impl Found {
 }
 
 fn connect(profile: &StoredProfile) -> String {
+    let devices = nmcli::devices();
+    if devices.is_ok_and(|all| all.iter().all(|device| device.medium != profile.medium)) {
+        return "The board has stored the profile, but has no interface of its type now."
+            .to_owned();
+    }
     match nmcli::reload().and_then(|()| nmcli::activate(&profile.uuid)) {
         Ok(()) => "The board has stored the profile, and has connected with it.".to_owned(),
         Err(reason) => {
@@ -106,7 +111,9 @@ pub fn from_card(dir: &Path) {
                 }
                 connect(&profile)
             }
-            Err(reason) => format!("The board has refused the profile: {reason}."),
+            Err(reason) => format!(
+                "The board has refused the profile: {reason}. Its file and any password in it are still on this card."
+            ),
         };
         log::warn!("{}: {text}", found.path.display());
         let text = text + "\r\n";

@@ -66,6 +66,8 @@ struct Job {
     /// The versions of the packages to install, by their names.
     packages: BTreeMap<String, String>,
     renews_initramfs: bool,
+    /// Earlier packages wait for a reboot, as those of an installation that has failed.
+    is_reboot_due: bool,
     config_txt: Option<String>,
     notes: Vec<String>,
 }
@@ -106,7 +108,10 @@ pub struct Updater {
 
 impl Job {
     fn needs_reboot(&self) -> bool {
-        !self.packages.is_empty() || self.renews_initramfs || self.config_txt.is_some()
+        self.is_reboot_due
+            || !self.packages.is_empty()
+            || self.renews_initramfs
+            || self.config_txt.is_some()
     }
 }
 
@@ -267,6 +272,7 @@ impl Updater {
             self.installation
                 .plan(&choice.files, release.changes_boot_files)?;
             job.packages = choice.versions;
+            job.is_reboot_due = Path::new(inventory::REBOOT_FLAG).exists();
             job.notes.extend(choice.notes);
         }
         Ok(Plan { job, profiles })

@@ -2,7 +2,7 @@
 
 use crate::args::command::{Arity, Command, Invocation};
 use crate::client::RequestBody;
-use crate::output::exit::{CliResult, Exit};
+use crate::output::exit::{self, CliResult, Exit};
 use crate::output::stdcopy;
 use crate::sys::Socket;
 use crate::term::signals::{self, Signals};
@@ -22,6 +22,8 @@ pub(super) const COMMAND: Command = Command::new(
 .flags_first();
 
 const INPUT_BYTES: usize = 16 << 10;
+/// The exit code for a program that does not exist.
+const NOT_FOUND: u8 = 127;
 
 /// A process on a board. Reading it gives its standard output, and passes its standard error on.
 pub(super) struct Session {
@@ -111,6 +113,13 @@ fn run(inv: &Invocation) -> CliResult {
     std::thread::spawn(move || copy_stdin(&input));
     match session.finish(&mut io::stdout())? {
         0 => Ok(()),
+        // ssh gives its words to a shell, and users expect that here too.
+        NOT_FOUND if matches!(command, [line] if line.contains(' ')) => {
+            exit::warn(
+                "The command runs without a shell: put \"sh -c\" before a whole command line.",
+            );
+            Err(Exit::quiet(NOT_FOUND))
+        }
         code => Err(Exit::quiet(code)),
     }
 }

@@ -117,6 +117,21 @@ impl Subject {
         }
     }
 
+    /// Returns a sentence about the rollout if it is halted. A leader that is too old has none.
+    pub(super) fn describe_halt(&self, client: &Client) -> Option<String> {
+        let status: UpgradeStatus = client.get_as(self.path).ok()?;
+        let mut nodes = status.nodes.iter();
+        let failed = nodes.find(|node| matches!(node.progress, UpgradeProgress::Failed(_)))?;
+        (status.state == UpgradeState::Halted).then(|| {
+            format!(
+                "the {} is halted, because it has failed on {}: `{}` shows why, and how to go on",
+                self.noun,
+                skep_control::model::clean_name(&failed.hostname),
+                self.command
+            )
+        })
+    }
+
     fn poll(&self, host: &Host) -> RequestResult<UpgradeStatus> {
         let path = Query::new()
             .flag("remote", is_remote(host))

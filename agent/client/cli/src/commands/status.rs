@@ -18,7 +18,7 @@ use skep_types::service::Service;
 use skep_types::system::Info;
 use skep_types::task::Task;
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 pub(super) const COMMAND: Command = Command::new(
     &["status"],
@@ -31,6 +31,7 @@ pub(super) const COMMAND: Command = Command::new(
 
 pub(super) const WAIT_FLAG: &str = ". wait duration How long to look for a manager (default 10s)";
 const WAIT_DEFAULT: Duration = Duration::from_secs(10);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The rows of each part, so that all fit one screen.
 const ROWS_MAX: usize = 10;
 /// The boards and the URLs in an application's row.
@@ -41,7 +42,9 @@ fn run(inv: &Invocation) -> CliResult {
     if let Host::Fleet(name) = client.host() {
         let session = fleets::session(name).map_err(|error| format!("skep://{name}: {error}"))?;
         if inv.flags.changed("wait") {
+            let deadline = Instant::now().checked_add(wait_time(inv)?);
             wait_for_manager(inv, session)?;
+            wait_for_leader(client, deadline);
         }
     }
     let info: Info = client.get_as("/info")?;
@@ -67,13 +70,33 @@ fn run(inv: &Invocation) -> CliResult {
     listed.and(trouble)
 }
 
+fn wait_time(inv: &Invocation) -> CliResult<Duration> {
+    match inv.flags.duration("wait") {
+        None => Ok(WAIT_DEFAULT),
+        Some(nanos @ 1..) => Ok(Duration::from_nanos(nanos.unsigned_abs())),
+        Some(_) => Err("--wait must be positive, such as 5m".to_owned().into()),
+    }
+}
+
+/// The first manager to boot has no leader until most others have booted too.
+fn wait_for_leader(client: &Client, deadline: Option<Instant>) {
+    let lacks_leader = || {
+        let nodes = client.get_as::<Vec<Node>>("/nodes");
+        nodes.is_err_and(|error| error.status.is_none_or(|status| status >= 500))
+            && !super::compose::deploy::target::is_lone_node(client)
+    };
+    let has_time = || deadline.is_none_or(|deadline| Instant::now() < deadline);
+    if lacks_leader() && has_time() {
+        exit::warn("Waiting for a leader, which needs more than half of the managers.");
+        while has_time() && lacks_leader() {
+            std::thread::sleep(LEADER_POLL_INTERVAL);
+        }
+    }
+}
+
 /// Returns a description of the manager that has answered within `--wait`.
 pub(super) fn wait_for_manager(inv: &Invocation, session: &Session) -> CliResult<String> {
-    let wait = match inv.flags.duration("wait") {
-        None => WAIT_DEFAULT,
-        Some(nanos @ 1..) => Duration::from_nanos(nanos.unsigned_abs()),
-        Some(_) => return Err("--wait must be positive, such as 5m".to_owned().into()),
-    };
+    let wait = wait_time(inv)?;
     exit::warn(&format!(
         "Waiting up to {wait:?} for a manager to answer. A first boot takes a few minutes."
     ));

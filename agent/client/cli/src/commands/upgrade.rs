@@ -16,7 +16,7 @@ const PATH: &str = "/skep/v1/upgrade";
 /// Maximum size of `SHA256SUMS` or its signature that is read, in bytes. The leader allows less.
 const CHECKSUMS_BYTES_MAX: u64 = 64 << 10;
 
-const SUBJECT: Subject = Subject {
+pub(super) const SUBJECT: Subject = Subject {
     path: PATH,
     noun: "upgrade",
     command: "skep swarm upgrade",

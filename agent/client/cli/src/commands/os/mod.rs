@@ -56,7 +56,7 @@ d detach bool Do not wait for the boards
     ),
 ];
 
-const SUBJECT: Subject = Subject {
+pub(super) const SUBJECT: Subject = Subject {
     path: UPDATE_PATH,
     noun: "OS update",
     command: "skep os apply",
@@ -149,6 +149,9 @@ fn list(inv: &Invocation) -> CliResult {
     let format = LISTING.resolve_format(inv.flags.str("format"), false);
     LISTING.print(&format, &rows.collect::<Vec<_>>())?;
     warn_of_notes(&boards);
+    if let Some(halt) = SUBJECT.describe_halt(&inv.client) {
+        exit::warn(&format!("WARNING: {halt}"));
+    }
     Ok(())
 }
 

@@ -13,6 +13,7 @@ mod findings;
 mod images;
 mod labels;
 mod machine;
+mod rollouts;
 mod volumes;
 
 use std::io::ErrorKind;
@@ -235,6 +236,7 @@ fn check_members(findings: &mut Findings, inv: &Invocation, swarm: &SwarmInfo) {
 fn check_objects(findings: &mut Findings, client: &Client, swarm: &SwarmInfo, nodes: &[Node]) {
     volumes::check(findings, client, nodes);
     backup::check(findings, client);
+    rollouts::check(findings, client);
     images::check_copies(findings, client, nodes.len());
     credentials::check(findings, client);
     check_worker_access(findings, swarm, nodes);
