@@ -296,3 +296,22 @@ fn a_change_for_all_names_the_sites_that_it_has_not_reached() {
     channel.sh("sed -i /^site:/d shops-all").ok();
     assert!(channel.run_at("berlin", "node ls").contains("Leader"));
 }
+
+#[test]
+fn a_spreadsheet_that_would_replace_a_colleagues_value_is_stopped_once() {
+    let channel = Channel::start_shared();
+    channel.write("sites.csv", "name,CITY\nberlin,old\nparis,old\n");
+    channel.sites("add", "--from sites.csv").ok();
+    channel
+        .sh("cp -a shops colleague; skep sites set colleague berlin CITY=newer")
+        .ok();
+    channel.write("paris.csv", "name,CITY\nparis,mine\n");
+    channel.sites("set", "--from paris.csv").ok();
+
+    channel
+        .sites("set", "--from sites.csv")
+        .fails_with("has set CITY at berlin, and");
+    assert!(channel.sites("ls", "berlin").out.contains("CITY=\"newer\""));
+    channel.sites("set", "--from sites.csv").ok();
+    assert!(channel.sites("ls", "berlin").out.contains("CITY=\"old\""));
+}

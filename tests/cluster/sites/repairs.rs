@@ -166,6 +166,8 @@ fn a_site_of_two_boards_gets_over_the_card_that_had_its_volume() {
     assert_eq!(sell_and_back_up(&channel, &boards), 1);
     // Autopilot promotes a board that has been up for a minute.
     std::thread::sleep(std::time::Duration::from_secs(75));
+    boards[1].power_off();
+    remedies(&channel, "check its power");
     boards[1] = boot(&channel, &lan, "member");
 
     let removal = remedies(&channel, "node rm");

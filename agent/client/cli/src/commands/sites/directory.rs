@@ -162,7 +162,7 @@ impl Directory {
             refreshed => refreshed?,
         }
         directory.shared = Some(shared);
-        directory.note_unseen_release()?;
+        directory.keep_unseen()?;
         Ok(directory)
     }
 

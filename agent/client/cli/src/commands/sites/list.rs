@@ -88,6 +88,10 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
             exit::warn(&rollout);
         }
     }
+    let is_about_all = only.is_none() && filter.is_empty();
+    if is_about_all && is_for_people && roster.is_halted() && !lines.iter().any(Line::has_trouble) {
+        exit::print_line("No site has trouble now. To go on, give the same or another change.")?;
+    }
     if let Some(words) = roster
         .last_change_of_values()
         .filter(|_| only.is_none() && is_for_people)
@@ -101,7 +105,6 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
         return Err(format!("this directory's roster may be out of date: {reason}").into());
     }
     read?;
-    let is_about_all = only.is_none() && filter.is_empty();
     if lines.iter().any(Line::has_trouble) || is_about_all && roster.is_halted() {
         Err(Exit::quiet(1))
     } else {

@@ -4,7 +4,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | `directory` | reads and writes the roster, and derives `public` from it |
-//! | `sharing`, `upload`, `cards`, `server` | share it with colleagues, through the channel's server |
+//! | `sharing`, `upload`, `cards`, `server`, `unseen` | share it with colleagues, through the channel's server |
 //! | `probe` | tries that server |
 //! | `members`, `set`, `settings`, `spreadsheet` | add, change and remove sites |
 //! | `project`, `releases`, `leaks`, `check`, `plan` | make a release, and check it |
@@ -37,6 +37,7 @@ mod settings;
 mod sharing;
 mod spreadsheet;
 mod step;
+mod unseen;
 mod upload;
 
 pub(super) use overview::{check_directory, overview};

@@ -110,6 +110,12 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
             .roster
             .is_silent(directory.member(name)?, directory.now);
         directory.publish()?;
+        if args.iter().any(|word| word == "--rotate") {
+            exit::warn(&format!(
+                "WARNING: a new card of site {name} then needs a new join-token: once this command has \
+                 succeeded, run \"swarm join-token -q worker\" there, and put its output into that file"
+            ));
+        }
         if is_silent {
             exit::warn(&format!(
                 "WARNING: site {name} is silent, and runs the command whenever it returns: --withdraw prevents that"

@@ -66,6 +66,9 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
         if !is_forced {
             directory.refuse_outdated()?;
         }
+        if inv.flags.changed("from") {
+            directory.refuse_unseen_values(inv, &changes)?;
+        }
         if let Some(url) = inv.flags.get("url") {
             directory.roster.set_url(parse_url("--url", url)?);
         }

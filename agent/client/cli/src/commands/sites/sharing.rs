@@ -5,6 +5,7 @@
 
 use super::directory::{Directory, failed, write_private};
 use super::server::Server;
+use super::unseen::Unseen;
 use crate::args::command::Invocation;
 use crate::output::exit::{self, CliResult, Exit};
 use skep_base::disk::Durability;
@@ -16,8 +17,6 @@ use std::path::Path;
 use std::time::Duration;
 
 pub(super) const KEY_FILE: &str = "sites.key";
-/// Has the name of a colleague's release, of which this directory's project may lack the changes.
-const UNSEEN_FILE: &str = "unseen-release";
 /// The format of a shared roster. 0.3.0 refuses it, and so cannot change it behind the server's back.
 pub(super) const SHARED_FORMAT: u32 = 2;
 /// How often a command starts again after another has overtaken it.
@@ -36,8 +35,7 @@ pub(super) struct Shared {
     pub(super) published: u64,
     /// The command is `sites step`, which makes no decision of its user.
     pub(super) is_stepping: bool,
-    /// A colleague's release that this directory has learnt of only now.
-    unseen_release: Option<String>,
+    pub(super) unseen: Unseen,
     /// The essentials of the server's revision, if this directory has that.
     stored: Option<Roster>,
     outcome: Outcome,
@@ -129,7 +127,7 @@ impl Shared {
             former: None,
             published: 0,
             is_stepping: false,
-            unseen_release: None,
+            unseen: Unseen::default(),
             stored: None,
             outcome: Outcome::NotTried,
         })
@@ -200,9 +198,7 @@ impl Shared {
             .into());
         }
         if !is_new_copy && theirs.revision() > roster.revision() {
-            let mut releases = theirs.releases.iter();
-            let unseen = releases.find(|(digest, _)| !roster.releases.contains_key(*digest));
-            self.unseen_release = unseen.map(|(_, release)| release.name.clone());
+            self.unseen = Unseen::between(roster, &theirs);
         }
         if theirs.revision() >= roster.revision() {
             self.stored = Some(theirs.essentials());
@@ -262,46 +258,6 @@ impl Directory {
     /// lock the newer directory out.
     pub(super) fn refuse_outdated(&self) -> CliResult {
         Ok(self.roster.check_current(|_| self.shared.is_some())?)
-    }
-
-    /// Keeps the name of a colleague's release until the next release from here. Any command updates
-    /// the roster, and none updates the project.
-    pub(super) fn note_unseen_release(&self) -> CliResult {
-        match self
-            .shared
-            .as_ref()
-            .and_then(|shared| shared.unseen_release.as_ref())
-        {
-            Some(name) => write_private(
-                &self.path.join(UNSEEN_FILE),
-                name.as_bytes(),
-                Durability::Synced,
-            ),
-            None => Ok(()),
-        }
-    }
-
-    /// Refuses, once, to release a project that may lack what a colleague has released.
-    pub(super) fn refuse_unseen_release(&self, inv: &Invocation) -> CliResult {
-        let path = self.path.join(UNSEEN_FILE);
-        let Ok(name) = fs::read_to_string(&path) else {
-            return Ok(());
-        };
-        let reminder = format!(
-            "another directory has released {name} since the last release from {}: bring this project \
-             and its env files up to date",
-            self.name()
-        );
-        if inv.flags.bool("dry-run") {
-            exit::warn(&format!("WARNING: {reminder}"));
-            return Ok(());
-        }
-        self.save_roster()?;
-        fs::remove_file(&path).map_err(failed("remove", &path))?;
-        if inv.flags.bool("force") {
-            return Ok(());
-        }
-        Err(format!("{reminder}, and run this again. Nothing was changed").into())
     }
 
     fn is_overtaken(&self, revision: u64) -> bool {
