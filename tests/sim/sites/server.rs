@@ -37,7 +37,8 @@ impl Server {
                 other?.last().cloned()
             }
             2 => Some(newest[..at].to_vec()),
-            3 => {
+            // An old revision of the roster is an empty file.
+            3 if !newest.is_empty() => {
                 // No byte of an order's JSON has this bit, and a report's are all authenticated.
                 newest[at] ^= 0x80;
                 Some(newest)
