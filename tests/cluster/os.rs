@@ -185,6 +185,12 @@ fn status_waits_for_the_managers_that_are_switched_on_later() {
     let mut cluster = Cluster::start(3, 0);
     let laptop = Laptop::new(cluster[0].lan());
     laptop.add_key(&cluster[0], "admin");
+    // A manager stores that an entry is committed only with a later one.
+    for label in ["first=1", "second=2"] {
+        laptop
+            .skep("admin", &format!("node update --label-add {label} n0"))
+            .ok();
+    }
     cluster.on_all(skep_tests::Node::power_off);
     cluster[0].power_on();
     let mut status =
