@@ -1,14 +1,18 @@
-//! The tutorial's application on an emulated Raspberry Pi 5, with the binary that boards get.
+//! The tutorial's application and `cross/acceptance` on an emulated Raspberry Pi 5, with the binary that boards get.
 
 use skep_tests::{
-    CmdOutput, Fleet, GUEST_TIMEOUT, Guest, Node, Packages, System, dist, root, run_with_timeout,
-    sample_for, skep, within,
+    Background, CmdOutput, Fleet, GUEST_TIMEOUT, Guest, Node, Packages, System, dist, root,
+    run_with_timeout, sample_for, skep, within,
 };
 use std::fs;
+use std::process::Command;
 use std::time::Duration;
 
 /// A free address of the guest's LAN, in place of the tutorial's.
 const ADDRESS: &str = "10.77.0.50";
+
+/// How long `cross/acceptance` may take.
+const HALF_AN_HOUR: Duration = Duration::from_secs(1800);
 
 /// The owner's computer, on the board's LAN.
 struct Computer {
@@ -18,17 +22,43 @@ struct Computer {
 }
 
 impl Computer {
-    #[track_caller]
-    fn shell(&self, board: &Guest, script: &str) -> CmdOutput {
-        let script = format!("skep() {{ \"$0\" \"$@\"; }}; {script}");
+    fn new() -> Self {
+        Self {
+            home: Fleet::prepare(),
+            docker: Node::start("docker"),
+        }
+    }
+
+    fn command(&self, board: &Guest, script: &str) -> Command {
+        let script = format!("skep() {{ \"$SKEP\" \"$@\"; }}; {script}");
         let mut shell = board.lan().command(&["sh", "-ec", &script]);
-        shell.arg(skep()).current_dir(self.home.path("."));
+        shell.env("SKEP", skep()).current_dir(self.home.path("."));
         shell.env("SKEP_CONFIG", self.home.path("config"));
         shell.env("DOCKER_CONFIG", self.home.path("docker"));
         shell.env_remove("DOCKER_HOST");
-        let output = run_with_timeout(GUEST_TIMEOUT, &mut shell);
+        shell
+    }
+
+    #[track_caller]
+    fn shell(&self, board: &Guest, script: &str) -> CmdOutput {
+        let output = run_with_timeout(GUEST_TIMEOUT, &mut self.command(board, script));
         eprintln!("{output}");
         output
+    }
+
+    /// Writes a founder's card, boots the board from it, and waits until it leads.
+    fn found_fleet(&self, board: &mut Guest) {
+        let release = Packages::of(&dist("aarch64"), &board.files()).archive;
+        let card = format!(
+            "skep fleet init shop; skep card --from {} --release {} --provision shop/founder -o {}",
+            System::Pi5.image().display(),
+            release.display(),
+            board.disk().display()
+        );
+        self.shell(board, &card).ok();
+        board.power_on();
+        let status = self.shell(board, "skep status --wait 9m");
+        assert!(status.ok().contains("leader"), "{status}");
     }
 
     /// Saves the tutorial's two files.
@@ -56,10 +86,7 @@ fn visit(board: &Guest) -> u32 {
 #[test]
 fn the_tutorial_runs_on_a_pi_5_and_survives_a_power_cut() {
     let [mut board] = Guest::without_disks_of(System::Pi5);
-    let computer = Computer {
-        home: Fleet::prepare(),
-        docker: Node::start("docker"),
-    };
+    let computer = Computer::new();
     let python = sample_for("python", "arm64");
     computer
         .docker
@@ -70,18 +97,7 @@ fn the_tutorial_runs_on_a_pi_5_and_survives_a_power_cut() {
         .skep(&["tag", "python:sample", "python:3-slim"])
         .ok();
     computer.write_application();
-    let release = Packages::of(&dist("aarch64"), &board.files()).archive;
-    let card = format!(
-        "skep fleet init shop; skep card --from {} --release {} --provision shop/founder -o {}",
-        System::Pi5.image().display(),
-        release.display(),
-        board.disk().display()
-    );
-    computer.shell(&board, &card).ok();
-
-    board.power_on();
-    let status = computer.shell(&board, "skep status --wait 9m");
-    assert!(status.ok().contains("leader"), "{status}");
+    computer.found_fleet(&mut board);
     let up = format!("cd app; DOCKER_HOST={} skep up", computer.docker.host());
     let up = computer.shell(&board, &up);
     assert!(up.ok().contains(ADDRESS), "{up}");
@@ -116,4 +132,35 @@ fn the_tutorial_runs_on_a_pi_5_and_survives_a_power_cut() {
         loops.contains("16 KiB pages") && loops.contains("kernel8.img"),
         "{loops}"
     );
+}
+
+#[test]
+fn the_acceptance_script_passes_on_a_pi_5_with_a_reboot() {
+    let [mut board] = Guest::without_disks_of(System::Pi5);
+    let computer = Computer::new();
+    let busybox = sample_for("busybox", "arm64");
+    computer.found_fleet(&mut board);
+
+    let script = format!(
+        "{} --reboot --image-archive {}",
+        root().join("cross/acceptance").display(),
+        busybox.display()
+    );
+    let mut run = Background::start(&mut computer.command(&board, &script));
+    let mut reboots = 0;
+    within(HALF_AN_HOUR, "the script ends", || {
+        if board.is_off() {
+            reboots += 1;
+            board.power_on();
+        }
+        run.has_exited().then_some(())
+    });
+    let report = run.output();
+    println!("{report}");
+    // The overlay and the volume's move need a second board.
+    assert!(report.contains("\n6 ok, 0 failed, 2 skipped"), "{report}");
+    assert!(report.contains("(aarch64, "), "{report}");
+    assert_eq!(reboots, 1);
+    let left = computer.shell(&board, "skep ps -aq; skep images -q; skep volume ls -q");
+    assert_eq!(left.ok(), "");
 }

@@ -21,6 +21,7 @@
 
 mod admission;
 mod avahi;
+mod availability;
 mod background;
 mod board;
 mod cleanup;
@@ -69,6 +70,7 @@ pub const OOM_ARGS: [&str; 7] = [
 ];
 
 pub use avahi::Avahi;
+pub use availability::{StopOnDrop, assert_available_during};
 pub use background::Background;
 pub use board::{give_led, give_systemctl, reboots};
 pub use cluster::{Cluster, NodeRow};

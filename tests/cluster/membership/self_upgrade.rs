@@ -1,9 +1,10 @@
 //! `skep swarm upgrade`: the rollout, each node's fallback, and what is refused.
 
-use super::version_skew::assert_available_during;
 use skep_images::Digest;
 use skep_images::bundle::SecretKey;
-use skep_tests::{Client, Cluster, CmdOutput, Node, run, run_with_timeout, skep, within};
+use skep_tests::{
+    Client, Cluster, CmdOutput, Node, assert_available_during, run, run_with_timeout, skep, within,
+};
 use std::fs;
 use std::io::{Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};

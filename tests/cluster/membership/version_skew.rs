@@ -5,9 +5,8 @@
 //! newer wire version and sends a message that the current version cannot decode. It also gossips a
 //! field that the current version does not know.
 
-use skep_tests::{Cluster, Lan, NodeRow, skep, skep_next, until};
+use skep_tests::{Cluster, NodeRow, assert_available_during, skep, skep_next, until};
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 const NODES: usize = 4;
@@ -87,37 +86,6 @@ fn node_without_tasks_keeps_forwarding_while_its_agent_restarts() {
     });
 }
 
-/// Requests all `urls` in a loop while `act` runs, and asserts that no request fails.
-pub(crate) fn assert_available_during(lan: &Lan, urls: &[String], act: impl FnOnce()) {
-    let stop = AtomicBool::new(false);
-    let requests = AtomicUsize::new(0);
-    let failed = AtomicUsize::new(0);
-    std::thread::scope(|scope| {
-        scope.spawn(|| {
-            while !stop.load(Ordering::Relaxed) {
-                for url in urls {
-                    requests.fetch_add(1, Ordering::Relaxed);
-                    let output = lan.get(url);
-                    if output.code != 0 {
-                        eprintln!("{output}");
-                        failed.fetch_add(1, Ordering::Relaxed);
-                    }
-                }
-            }
-        });
-        // Stop the request thread even if `act` panics.
-        let _guard = StopOnDrop { stop: &stop };
-        act();
-    });
-    let requests = requests.into_inner();
-    let failed = failed.into_inner();
-    eprintln!("{requests} requests, {failed} of them failed");
-    assert!(
-        requests > 20 && failed == 0,
-        "{failed} of {requests} requests failed"
-    );
-}
-
 /// An agent that stops gracefully announces that it will be back soon. A killed agent is marked
 /// down at once.
 #[test]
@@ -150,16 +118,6 @@ fn containers(cluster: &Cluster) -> Vec<String> {
     let ps = ["ps", "-q", "--no-trunc"];
     let outputs = (0..NODES).map(|number| cluster[number].docker(&ps));
     outputs.map(|output| output.ok().to_owned()).collect()
-}
-
-pub(super) struct StopOnDrop<'a> {
-    pub(super) stop: &'a AtomicBool,
-}
-
-impl Drop for StopOnDrop<'_> {
-    fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
-    }
 }
 
 /// Switches the nodes to `binary` one at a time, and checks each mixed-version state.

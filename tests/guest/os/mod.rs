@@ -1,12 +1,15 @@
 //! `skep os` on a whole system: NetworkManager, dpkg and systemd are real.
 
+mod fleet;
 mod network;
 mod packages;
 mod power_cuts;
 mod wifi;
 
 use skep_tests::sites::Channel;
-use skep_tests::{Background, CmdOutput, GUEST_TIMEOUT, Guest, System, run_with_timeout, within};
+use skep_tests::{
+    Background, CmdOutput, GUEST_TIMEOUT, Guest, Node, System, run_with_timeout, within,
+};
 
 /// A guest with skep, and its owner's laptop. The laptop is also the gateway and the web server.
 struct Board {
@@ -30,6 +33,74 @@ impl Board {
             .sh("skep access import --name home home.access; skep use home")
             .ok();
         board
+    }
+
+    /// Makes the board a worker of a new swarm, and returns its leader. The laptop's commands go there.
+    fn join_a_leader(&self) -> Node {
+        let leader = Node::start_in(&self.laptop.internet, "leader");
+        leader.skep(&["swarm", "init"]).ok();
+        let token = leader.skep(&["swarm", "join-token", "-q", "worker"]);
+        let address = leader.address();
+        self.root(&format!(
+            "skep swarm join --token {} {address}:2377",
+            token.ok()
+        ))
+        .ok();
+        let host = leader.host();
+        self.sh(&format!("skep -H {host} access create laptop --role admin -o home.access; skep access import --name home home.access; skep use home")).ok();
+        leader
+    }
+
+    /// Makes the board the site `first`, of the ring `test`. Returns the sites `second` and `third`.
+    fn join_three_sites(&self) -> [Node; 2] {
+        let channel = &self.laptop;
+        channel.publish("add", "first --label ring=test");
+        channel.publish("add", "second");
+        channel.publish("add", "third");
+        let others = ["second", "third"].map(|name| channel.boot(name));
+        let key = self.root("skep swarm init >/dev/null; skep access create laptop --role admin -o /root/key >/dev/null; cat /root/key");
+        channel.write("first.access", key.ok());
+        self.sh("skep access import --name first first.access; skep -H skep://first sites join shops first").ok();
+        for name in ["first", "second", "third"] {
+            channel.wait_for(name, &["idle"]);
+        }
+        channel.write("passphrase", "of the profiles");
+        others
+    }
+
+    /// Releases these profiles to the sites, with the ring `test` as the first wave.
+    fn release_profiles(&self, number: u32, profiles: &[(&str, &str)]) {
+        self.write_profiles(profiles);
+        let bundle = format!("os.{number}.skep --passphrase-file passphrase");
+        self.sh(&format!("skep bundle create --os os -o {bundle}"))
+            .ok();
+        self.laptop.publish(
+            "release",
+            &format!("{bundle} --waves ring=test,100% --soak 1h"),
+        );
+    }
+
+    /// Waits until `sites ls` prints `text` for the board's site.
+    fn wait_for_report(&self, text: &str) {
+        within(GUEST_TIMEOUT, text, || {
+            std::thread::sleep(std::time::Duration::from_secs(2));
+            self.laptop
+                .sites("ls", "first")
+                .out
+                .contains(text)
+                .then_some(())
+        });
+    }
+
+    /// Checks that the board's site reports `reason`, and that the other sites get no order.
+    fn check_halt_in_the_first_wave(&self, reason: &str) {
+        self.wait_for_report(reason);
+        let step = self.sh("skep sites step shops");
+        assert!(step.exits(1).out.contains("is halted in wave 1"), "{step}");
+        self.laptop.upload();
+        for name in ["second", "third"] {
+            self.laptop.wait_for(name, &["idle"]);
+        }
     }
 
     /// Runs a script on the laptop.

@@ -2,8 +2,8 @@
 
 use super::{Board, finish};
 use skep_tests::sites::Channel;
-use skep_tests::{GUEST_TIMEOUT, Node, System, within};
-use std::time::{Duration, Instant};
+use skep_tests::{GUEST_TIMEOUT, System, within};
+use std::time::Instant;
 
 /// Returns a profile with a static address, and these further lines of `[ipv4]`.
 fn wired(address: &str, more: &str) -> String {
@@ -88,17 +88,8 @@ fn a_lone_board_keeps_only_an_address_at_which_the_laptop_reaches_it() {
 #[test]
 fn a_worker_returns_to_its_leader_even_without_its_agent() {
     let board = Board::install(System::Bookworm, Channel::prepare());
-    let leader = Node::start_in(&board.laptop.internet, "leader");
-    leader.skep(&["swarm", "init"]).ok();
-    let token = leader.skep(&["swarm", "join-token", "-q", "worker"]);
-    board
-        .root(&format!(
-            "skep swarm join --token {} {}:2377",
-            token.ok(),
-            leader.address()
-        ))
-        .ok();
-    let apply = format!("skep -H {} os apply os", leader.host());
+    let _leader = board.join_a_leader();
+    let apply = "skep os apply os";
 
     let stop_agent =
         "until ip address | grep -q 192.168.9.9; do sleep 1; done; systemctl stop skep";
@@ -108,7 +99,7 @@ fn a_worker_returns_to_its_leader_even_without_its_agent() {
     board.laptop.sh("mkdir -p os/network/raspberrypi").ok();
     let own_profile = "os/network/raspberrypi/lan.nmconnection";
     board.laptop.write(own_profile, &wrong_subnet());
-    let applying = board.spawn(&apply);
+    let applying = board.spawn(apply);
     within(GUEST_TIMEOUT, "the worker begins", || {
         let output = applying.output();
         assert!(
@@ -131,51 +122,17 @@ fn a_worker_returns_to_its_leader_even_without_its_agent() {
 
     let fixed = wired("10.77.0.150", "gateway=10.77.0.1");
     board.laptop.write(own_profile, &fixed);
-    let applied = board.sh(&apply);
+    let applied = board.sh(apply);
     assert!(applied.ok().contains("raspberrypi: updated"), "{applied}");
     assert!(applied.out.contains("leader: skipped"), "{applied}");
-    let shell = format!(
-        "skep -H {} node shell raspberrypi hostname -I",
-        leader.host()
-    );
-    assert!(board.sh(&shell).ok().contains("10.77.0.150"));
+    let addresses = board.sh("skep node shell raspberrypi hostname -I");
+    assert!(addresses.ok().contains("10.77.0.150"));
 }
 
 #[test]
 fn of_three_sites_only_the_first_gets_a_wrong_profile() {
     let board = Board::install(System::Bookworm, Channel::start());
-    let channel = &board.laptop;
-    channel.publish("add", "first --label ring=test");
-    channel.publish("add", "second");
-    channel.publish("add", "third");
-    let _others = ["second", "third"].map(|name| channel.boot(name));
-    let key = board.root("skep swarm init >/dev/null; skep access create laptop --role admin -o /root/key >/dev/null; cat /root/key");
-    channel.write("first.access", key.ok());
-    board.sh("skep access import --name first first.access; skep -H skep://first sites join shops first").ok();
-    for name in ["first", "second", "third"] {
-        channel.wait_for(name, &["idle"]);
-    }
-    channel.write("passphrase", "of the profiles");
-    let release = |number: u32, profile: &str| {
-        board.write_profiles(&[("lan", profile)]);
-        board
-            .sh(&format!(
-                "skep bundle create --os os -o os.{number}.skep --passphrase-file passphrase"
-            ))
-            .ok();
-        let flags = "--waves ring=test,100% --soak 1h --passphrase-file passphrase";
-        channel.publish("release", &format!("os.{number}.skep {flags}"));
-    };
-    let wait_for = |text: &str| {
-        within(GUEST_TIMEOUT, text, || {
-            std::thread::sleep(Duration::from_secs(2));
-            channel
-                .sites("ls", "first")
-                .out
-                .contains(text)
-                .then_some(())
-        });
-    };
+    let _others = board.join_three_sites();
     for (number, profile, reason) in [
         (
             1,
@@ -184,26 +141,15 @@ fn of_three_sites_only_the_first_gets_a_wrong_profile() {
         ),
         (2, wrong_subnet(), "does not reach its site's channel"),
     ] {
-        release(number, &profile);
-        wait_for(reason);
-        assert!(
-            board
-                .sh("skep sites step shops")
-                .exits(1)
-                .out
-                .contains("is halted in wave 1")
-        );
-        channel.upload();
-        for name in ["second", "third"] {
-            channel.wait_for(name, &["idle"]);
-        }
+        board.release_profiles(number, &[("lan", &profile)]);
+        board.check_halt_in_the_first_wave(reason);
     }
     assert!(!skep_tests::dir_contains(
-        &channel.path("srv"),
+        &board.laptop.path("srv"),
         "192.168.9.9"
     ));
-    release(3, &wired("10.77.0.150", "gateway=10.77.0.1"));
-    wait_for(", os.3.skep");
+    board.release_profiles(3, &[("lan", &wired("10.77.0.150", "gateway=10.77.0.1"))]);
+    board.wait_for_report(", os.3.skep");
     assert!(
         board
             .sh("skep sites ls shops first")

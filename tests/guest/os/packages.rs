@@ -75,7 +75,9 @@ fn packages_go_only_forward_and_outlast_a_power_cut() {
     let initramfs = board.root("sha256sum /boot/initrd*");
     let applying = board.spawn("skep os apply os");
     board.wait_until("dpkg runs the script", "test -e /begun && sync");
-    board.cut_power_and_boot();
+    // The board may finish and reboot before its ssh server responds.
+    board.guest.cut_power();
+    board.guest.power_on();
     board.guest.follow_reboot();
     let output = finish(applying);
     for line in [

@@ -93,7 +93,10 @@ fn an_installation_finishes_after_each_of_a_hundred_cuts() {
             on_disk(&disk, "rm /mnt/usr/sbin/policy-rc.d");
             board.guest.power_on();
             board.guest.wait_for_ssh();
-            board.wait_until("the unit has finished", &format!("test ! -e {DIR}/pending"));
+            // Each login costs the guest seconds, which dpkg needs.
+            board
+                .root(&format!("while test -e {DIR}/pending; do sleep 2; done"))
+                .ok();
             let verdict = board.root(&format!("set +e; {check}")).ok().to_owned();
             board.guest.cut_power();
             verdict

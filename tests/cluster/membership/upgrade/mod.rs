@@ -6,12 +6,11 @@ mod sites;
 
 use super::limits::{small_manager, template_bomb};
 use super::self_upgrade::{agent_binary, assert_has, marked, program, release, runs, upgrade};
-use super::version_skew::assert_available_during;
 use crate::compat::fleet::released_fleet;
 use crate::fleet::wait_for_nodes;
 use skep_tests::{
-    Client, Cluster, Lan, Node, skep, skep_released, skep_released_0_2, skep_released_0_3,
-    skep_released_45b3a276, until, within,
+    Client, Cluster, Lan, Node, assert_available_during, skep, skep_released, skep_released_0_2,
+    skep_released_0_3, skep_released_45b3a276, until, within,
 };
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -5,9 +5,8 @@
 //! a former replica must have the row of every request that succeeded.
 
 use crate::membership::self_upgrade::{assert_has, marked, release, runs, upgrade};
-use crate::membership::version_skew::StopOnDrop;
 use skep_tests::{
-    Client, Cluster, CmdOutput, Lan, Laptop, Node, run, skep, skep_released_0_3,
+    Client, Cluster, CmdOutput, Lan, Laptop, Node, StopOnDrop, run, skep, skep_released_0_3,
     skep_released_45b3a276, within,
 };
 use std::fs;
