@@ -112,6 +112,10 @@ fn packages_go_only_forward_and_outlast_a_power_cut() {
             .ok()
             .contains("Fetched 2 packages")
     );
+    assert_eq!(
+        board.sh("LC_ALL=C ls os/packages/.older | xargs").ok(),
+        "demo-base_1_all.deb demo_1_amd64.deb"
+    );
     let failed = board.sh("skep os apply os");
     assert!(
         failed

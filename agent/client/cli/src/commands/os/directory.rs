@@ -26,7 +26,7 @@ fn about(path: &Path) -> impl Fn(String) -> Exit + '_ {
     move |reason| Exit::failure(format!("{}: {reason}", path.display()))
 }
 
-fn name_of(path: &Path) -> String {
+pub(super) fn name_of(path: &Path) -> String {
     path.file_name()
         .unwrap_or_default()
         .to_string_lossy()
@@ -34,7 +34,7 @@ fn name_of(path: &Path) -> String {
 }
 
 /// Returns the paths in a directory, without what systems, editors and people keep beside them.
-fn entries(dir: &Path) -> CliResult<Vec<PathBuf>> {
+pub(super) fn entries(dir: &Path) -> CliResult<Vec<PathBuf>> {
     let listed =
         fs::read_dir(dir).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
     let mut paths: Vec<PathBuf> = listed.map_err(|error| about(dir)(error.to_string()))?;

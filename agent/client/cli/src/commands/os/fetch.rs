@@ -1,6 +1,7 @@
 //! `os fetch`: apt on one board downloads and verifies that board's pending updates.
 
-use super::directory::PACKAGES_DIR;
+use super::directory::{PACKAGES_DIR, entries, name_of};
+use super::superseded;
 use crate::args::command::Invocation;
 use crate::commands::node_shell::Session;
 use crate::output::draft;
@@ -28,6 +29,7 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
     let board = &inv.operands[0];
     let dir = Path::new(&inv.operands[1]).join(PACKAGES_DIR);
     fs::create_dir_all(&dir).map_err(|error| format!("mkdir {}: {error}", dir.display()))?;
+    let earlier: Vec<_> = entries(&dir)?.iter().map(|path| name_of(path)).collect();
     let request = ShellRequest {
         command: ["sh", "-c", SCRIPT].map(str::to_owned).into(),
         ..ShellRequest::default()
@@ -40,17 +42,20 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
         )
         .into());
     }
-    match stored? {
+    let fetched = stored?;
+    superseded::set_aside(inv, board, &dir, &earlier, &fetched)?;
+    match fetched.len() {
         0 => exit::print_line(&format!("{board} has no pending update.")),
         1 => exit::print_line(&format!("Fetched 1 package into {}.", dir.display())),
         count => exit::print_line(&format!("Fetched {count} packages into {}.", dir.display())),
     }
 }
 
-/// Returns the number of the packages. Those that `dir` has already stay, for a board with a new card.
-fn store(archive: impl io::Read, dir: &Path) -> CliResult<usize> {
+/// Returns the names of the packages' files. The other files in `dir` stay, because a board with a new
+/// card needs them.
+fn store(archive: impl io::Read, dir: &Path) -> CliResult<Vec<String>> {
     let mut tar = TarReader::new(archive);
-    let mut count = 0;
+    let mut names = Vec::new();
     while let Some(mut member) = tar.next_member()? {
         if member.entry.kind != Kind::File {
             continue;
@@ -66,7 +71,7 @@ fn store(archive: impl io::Read, dir: &Path) -> CliResult<usize> {
         draft::write_with(&dir.join(name), |file| {
             Ok(io::copy(&mut member.body, file).map(drop)?)
         })?;
-        count += 1;
+        names.push(name.to_owned());
     }
-    Ok(count)
+    Ok(names)
 }

@@ -3,6 +3,7 @@
 pub(super) mod bundle;
 mod directory;
 mod fetch;
+mod superseded;
 
 use super::rollout::{Subject, is_remote};
 use crate::args::command::{Arity, Command, Invocation};
