@@ -109,6 +109,20 @@ fn check_operand(inv: &Invocation, verb: &str) -> CliResult {
     )))
 }
 
+/// Returns how `up` gets its images, which `sites release` does alike.
+pub(super) fn image_policy(inv: &Invocation) -> ImagePolicy {
+    ImagePolicy {
+        build: if inv.flags.bool("no-build") {
+            BuildPolicy::AsInDocker
+        } else {
+            BuildPolicy::Always
+        },
+        default_pull: PullPolicy::Newer,
+        tags_own_names: true,
+        ..ImagePolicy::default()
+    }
+}
+
 fn up(inv: &Invocation) -> CliResult {
     let _warnings = HeldWarnings::begin();
     let (mut project, name) = load_project(inv, inv.operands.first(), false)?;
@@ -120,16 +134,7 @@ fn up(inv: &Invocation) -> CliResult {
     let options = Options {
         origin: BundleOrigin::Project,
         removes_orphans: true,
-        images: ImagePolicy {
-            build: if inv.flags.bool("no-build") {
-                BuildPolicy::AsInDocker
-            } else {
-                BuildPolicy::Always
-            },
-            default_pull: PullPolicy::Newer,
-            tags_own_names: true,
-            ..ImagePolicy::default()
-        },
+        images: image_policy(inv),
         ..Options::new(BTreeSet::new())
     };
     let mut screen = Screen::for_up(&inv.client);

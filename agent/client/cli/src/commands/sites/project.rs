@@ -15,8 +15,7 @@ use skep_control::compose::{self, BundleSettings, IMAGE_LABEL};
 use skep_control::sites::{Roster, Settings};
 use skep_images::bundle::{Bundle, BundleOptions, ImageVariant, Source};
 use skep_images::{Digest, Platform};
-use skep_project::build::BuildPolicy;
-use skep_project::images::{self, Fleet, ImagePolicy, PullPolicy};
+use skep_project::images::{self, Fleet};
 use skep_project::{Contents, Project, Reading};
 use skep_types::bundle::LatestLoad;
 use std::collections::{BTreeMap, BTreeSet};
@@ -167,16 +166,7 @@ fn find_images<'a>(
         )?;
         return Ok(Images { names, sources });
     }
-    let policy = ImagePolicy {
-        build: if inv.flags.bool("no-build") {
-            BuildPolicy::AsInDocker
-        } else {
-            BuildPolicy::Always
-        },
-        default_pull: PullPolicy::Newer,
-        tags_own_names: true,
-        ..ImagePolicy::default()
-    };
+    let policy = crate::commands::up::image_policy(inv);
     let specs = contents.specs.services.iter();
     let names = specs
         .filter_map(|spec| spec.labels.get(IMAGE_LABEL).cloned())
