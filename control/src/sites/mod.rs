@@ -11,6 +11,8 @@
 //! | `standing` | | which reports count, and the state of a site that follows from them |
 //! | `waves`, `withdrawal` | | which sites get a release next, and which lose it again |
 //! | `values` | | the same for values and secrets |
+//! | `tally` | | whether a rollout goes on, waits or halts |
+//! | `changes` | | what a rollback undoes |
 //! | `os` | | which profiles of an OS release each site gets |
 //! | `cards` | | notices a new card, and two swarms that report as one site |
 //! | `sharing` | | one roster for several owners |
@@ -24,6 +26,7 @@
 
 mod alerts;
 mod cards;
+mod changes;
 mod commands;
 mod contact;
 mod orders;
@@ -35,6 +38,7 @@ mod sharing;
 mod standing;
 mod start;
 mod status;
+mod tally;
 mod trial;
 #[cfg(test)]
 mod trouble_tests;
@@ -49,6 +53,7 @@ mod withdrawal;
 
 pub use alerts::{Alerted, Alerts, Notice};
 pub use cards::Cards;
+pub use changes::Change;
 pub use commands::RequestedCommand;
 pub use contact::Answer;
 pub use orders::SERIALS_PER_KEY;
@@ -57,13 +62,13 @@ pub use remedies::{command_line, remedy_at};
 pub use roster::{Assignment, Kind, Member, Release, Roster, Settings, check_name};
 pub use sharing::Sharing;
 pub use standing::{Heard, SiteState, Standing};
-pub use values::{Change, EarlierSettings, Named, Withheld};
+pub use values::{EarlierSettings, Named, Withheld};
 pub use waves::{Pace, Rollout, RolloutPlan, Tolerance, Wave, some_of};
 pub use withdrawal::Undone;
 
 use crate::model::site::*;
+use changes::ChangeKind;
 use skep_units::human_duration;
-use values::ChangeKind;
 
 /// Returns a number of seconds as words within a sentence.
 fn in_words(seconds: u64) -> String {

@@ -1,4 +1,4 @@
-//! Changes the sites' values and secrets, at once or in waves, and records how to undo that.
+//! Changes the sites' values and secrets, at once or in waves.
 //!
 //! The roster's settings are always the newest. A site whose wave has not opened has the earlier
 //! values *withheld*: they replace the newest in its order.
@@ -8,9 +8,6 @@
 use super::*;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-
-/// The most changes that `sites rollback` can undo, one after the other.
-const CHANGES_MAX: usize = 10;
 
 type Table = BTreeMap<String, String>;
 /// `None` removes the name.
@@ -31,32 +28,6 @@ pub struct Withheld {
     pub(super) present: Edits,
     /// The same before its wave opened. A halt returns to it.
     earlier: Edits,
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub(super) enum ChangeKind {
-    #[default]
-    Values,
-    ValuesInWaves,
-    Release,
-    /// An upgrade or an OS release. Neither can be taken back from a site that has it.
-    Upgrade,
-}
-
-/// What `sites rollback` needs to undo one command.
-#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct Change {
-    pub(super) kind: ChangeKind,
-    /// The values and secrets that the command named.
-    names: BTreeSet<String>,
-    /// These restore the defaults, and the sites' own settings.
-    defaults: Edits,
-    own: BTreeMap<String, Edits>,
-    /// What was withheld from each site, and from new sites.
-    withheld: BTreeMap<String, Edits>,
-    withheld_from_new: Edits,
 }
 
 /// The settings as they were before a command edited them.
@@ -102,16 +73,21 @@ impl Edits {
         edit_table(&mut settings.secrets, &self.secrets);
     }
 
-    fn is_empty(&self) -> bool {
+    pub(super) fn append(&mut self, other: Self) {
+        self.values.extend(other.values);
+        self.secrets.extend(other.secrets);
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
         self.values.is_empty() && self.secrets.is_empty()
     }
 
-    fn names(&self) -> impl Iterator<Item = &str> {
+    pub(super) fn names(&self) -> impl Iterator<Item = &str> {
         let names = self.values.keys().chain(self.secrets.keys());
         names.map(String::as_str)
     }
 
-    fn retain(&mut self, is_kept: impl Fn(&String) -> bool) {
+    pub(super) fn retain(&mut self, is_kept: impl Fn(&String) -> bool) {
         self.values.retain(|name, _| is_kept(name));
         self.secrets.retain(|name, _| is_kept(name));
     }
@@ -158,16 +134,27 @@ impl Withheld {
         withheld
     }
 
-    fn restore(&mut self, change: &Change, mut before: Edits) {
+    pub(super) fn restore(&mut self, change: &Change, mut before: Edits) {
         if change.kind == ChangeKind::Values {
             // A rollout may have given the other values since.
             before.retain(|name| change.names.contains(name));
-            self.present.values.append(&mut before.values);
-            self.present.secrets.append(&mut before.secrets);
+            self.present.append(before);
         } else {
             self.present = before;
             self.forget_earlier();
         }
+    }
+}
+
+impl Release {
+    fn uses(&self, name: &str) -> bool {
+        self.variables.contains(name) || self.secrets.contains(name)
+    }
+}
+
+impl Member {
+    fn release_in<'a>(&self, releases: &'a BTreeMap<String, Release>) -> Option<&'a Release> {
+        releases.get(&self.release.as_ref()?.target)
     }
 }
 
@@ -182,22 +169,6 @@ impl Settings {
     }
 }
 
-impl Change {
-    pub(super) fn is_of_values(&self) -> bool {
-        matches!(self.kind, ChangeKind::Values | ChangeKind::ValuesInWaves)
-    }
-
-    /// Returns the values and the sites that it concerns.
-    pub(super) fn describe(&self) -> String {
-        let names: Vec<_> = self.names.iter().map(String::as_str).collect();
-        let sites: Vec<_> = self.own.keys().map(String::as_str).collect();
-        match sites[..] {
-            [] => format!("the change of {}", some_of(&names)),
-            _ => format!("the change of {} at {}", some_of(&names), some_of(&sites)),
-        }
-    }
-}
-
 impl Roster {
     pub fn earlier_settings(&self) -> EarlierSettings {
         let sites = self.sites.iter();
@@ -206,33 +177,6 @@ impl Roster {
             defaults: self.defaults.clone(),
             own: own.collect(),
         }
-    }
-
-    /// Returns a change that has edited no setting.
-    pub(super) fn new_change(&self, kind: ChangeKind) -> Change {
-        let sites = self.sites.iter();
-        let lagging = sites.filter(|(_, member)| !member.withheld.present.is_empty());
-        let withheld =
-            lagging.map(|(name, member)| (name.clone(), member.withheld.present.clone()));
-        Change {
-            kind,
-            withheld: withheld.collect(),
-            withheld_from_new: self.withheld_from_new.present.clone(),
-            ..Change::default()
-        }
-    }
-
-    pub(super) fn record(&mut self, change: Change) {
-        // The bundles before the last are not kept, so no rollback leads past a release.
-        if change.kind == ChangeKind::Release {
-            self.changes.clear();
-        }
-        if self.changes.len() == CHANGES_MAX {
-            self.changes
-                .remove(usize::from(self.changes[0].kind == ChangeKind::Release));
-        }
-        self.changes.push(change);
-        self.count_of_changes += 1;
     }
 
     /// Delivers the values and secrets that a command has edited since `earlier`: at once, or with
@@ -261,10 +205,15 @@ impl Roster {
         }
         let Some(plan) = plan else {
             self.give_at_once(named);
-            let gives = |edits: &Edits| edits.names().any(|name| change.names.contains(name));
-            let gives_any = change.withheld.values().any(gives);
+            let is_overtaking = change.overtakes_rollout();
+            // A rollout of values ends once it has nothing left to give.
+            let is_spent = |own: &Rollout| own.is_of_values() && (is_overtaking || own.is_complete);
+            if self.rollout.as_ref().is_some_and(is_spent) && self.withheld_names().is_empty() {
+                self.resume_interrupted();
+                self.release_holds();
+            }
             // A command that has changed nothing must not hide the one before it from a rollback.
-            if gives_any || !change.defaults.is_empty() || !change.own.is_empty() {
+            if is_overtaking || change.has_edits() {
                 self.record(change);
             }
             return Ok(());
@@ -272,6 +221,10 @@ impl Roster {
         self.withhold(earlier);
         if !plan.target.is_empty() {
             change.kind = ChangeKind::Release;
+            change.for_earlier_releases = self.withheld_from_new.present.clone();
+            change
+                .for_earlier_releases
+                .retain(|name| named.defaults.contains(name));
             return self.start_change(plan, change, now);
         }
         if self
@@ -284,7 +237,7 @@ impl Roster {
         }
         // No site's order changes, so there is nothing that a wave could try.
         self.withheld_from_new = Withheld::default();
-        if !change.defaults.is_empty() || !change.own.is_empty() {
+        if change.has_edits() {
             self.record(change);
         }
         Ok(())
@@ -321,28 +274,36 @@ impl Roster {
             before.merge(earlier.own.get(name).unwrap_or(&member.settings));
             withhold(&mut member.withheld, newest, before);
             // A site on which a value has no effect would pass a wave without trying it.
-            let job = member.release.as_ref();
-            let release = job.and_then(|job| self.releases.get(&job.target));
-            member.withheld.present.retain(|name| {
-                release
-                    .is_some_and(|own| own.variables.contains(name) || own.secrets.contains(name))
-            });
+            let release = member.release_in(&self.releases);
+            member
+                .withheld
+                .present
+                .retain(|name| release.is_some_and(|own| own.uses(name)));
         }
     }
 
-    /// Restores the values and secrets that were in force before a change.
-    pub(super) fn undo_values(&mut self, mut change: Change) {
-        change.defaults.apply(&mut self.defaults);
-        let from_new = std::mem::take(&mut change.withheld_from_new);
-        self.withheld_from_new.restore(&change, from_new);
-        for (name, member) in &mut self.sites {
-            if let Some(undo) = change.own.get(name) {
-                undo.apply(&mut member.settings);
+    /// Withholds the values of an unfinished release from each site that has an earlier release,
+    /// however it came to that. They may not work with it.
+    pub(super) fn keep_values_with_release(&mut self) {
+        let is_unfinished = |own: &&Rollout| own.is_of_release() && !own.has_reached_all();
+        let Some(rollout) = self.rollout.as_ref().filter(is_unfinished) else {
+            return;
+        };
+        let edits = self.for_earlier_releases();
+        let is_earlier = |job: &Assignment| {
+            job.target != rollout.target && !rollout.abandoned.contains(&job.target)
+        };
+        for member in self.sites.values_mut() {
+            if member.is_pinned || !member.release.as_ref().is_some_and(is_earlier) {
+                continue;
             }
-            let before = change.withheld.remove(name).unwrap_or_default();
-            member.withheld.restore(&change, before);
+            let release = member.release_in(&self.releases);
+            let mut own = edits.clone();
+            own.retain(|name| {
+                !member.settings.has(name) && release.is_some_and(|own| own.uses(name))
+            });
+            member.withheld.present.append(own);
         }
-        self.count_of_changes += 1;
     }
 
     /// Gives the newest values to each site that the rollout has reached. Its last wave also reaches

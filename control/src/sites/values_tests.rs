@@ -90,7 +90,7 @@ fn a_bad_value_stays_in_the_first_wave_whatever_comes_next() {
         |_| {},
         |roster| roster.add("late", String::new(), Settings::default()),
         |roster| set(roster, "", "bad", in_waves()).unwrap(),
-        |roster| start(roster, "third", "ring=true", "0"),
+        |roster| set(roster, "", "bad", Some(plan_of("old", "ring=true"))).unwrap(),
         |roster| {
             set(roster, "", "worse", in_waves()).unwrap();
             undo(roster);
@@ -177,4 +177,222 @@ fn the_first_wave_has_a_site_at_which_the_value_changes() {
     set(&mut roster, "", "bad", in_waves()).unwrap();
     assert_eq!(having(&roster, "bad").len(), 1);
     assert_eq!(roster.rollout.unwrap().opened, 1);
+}
+
+/// Gives the first wave this release, with A=bad.
+fn release_with_bad_value(roster: &mut Roster, name: &str) {
+    let release = roster.releases["new"].clone();
+    roster.releases.insert(name.to_owned(), release);
+    set(roster, "", "bad", Some(plan_of(name, "ring=true"))).unwrap();
+}
+
+#[test]
+fn no_other_change_takes_a_halted_value_along_or_hides_its_halt() {
+    let upgrade = RolloutPlan {
+        kind: Kind::Upgrade,
+        ..plan_of("archives", "ring=true")
+    };
+    for (is_release, next) in [
+        (false, plan_of("", "ring=true")),
+        (false, plan_of("old", "ring=true")),
+        (false, upgrade.clone()),
+        (true, plan_of("", "ring=true")),
+        (true, upgrade),
+    ] {
+        let mut roster = rolled_out();
+        if is_release {
+            release_with_bad_value(&mut roster, "third");
+        } else {
+            set(&mut roster, "", "bad", in_waves()).unwrap();
+        }
+        roster.halt("by hand");
+        let earlier = roster.earlier_settings();
+        let other = Named {
+            defaults: ["B".to_owned()].into(),
+            ..Named::default()
+        };
+        let refusal = roster
+            .clone()
+            .change_values(&earlier, &other, Some(next), NOW);
+        assert!(refusal.unwrap_err().contains("is halted"));
+
+        roster.change_values(&earlier, &other, None, NOW).unwrap();
+        roster.settle(NOW).unwrap();
+        assert!(roster.is_halted());
+        assert_eq!(having(&roster, "bad"), ["s0", "s1"]);
+    }
+}
+
+/// Checks that every site has the release `new` with A=good, and keeps both.
+#[track_caller]
+fn assert_as_rolled_out(roster: &mut Roster) {
+    for _ in 0..4 {
+        assert_eq!(having(roster, "good").len(), 10);
+        assert_eq!(given(roster, "new"), 10);
+        assert_eq!(roster.withheld_names(), [""; 0]);
+        assert!(!roster.is_halted());
+        report_all(roster);
+        roster.step(NOW);
+        roster.settle(NOW).unwrap();
+    }
+}
+
+#[test]
+fn one_rollback_undoes_a_change_that_was_hurried_or_retried() {
+    for again in [None, in_waves()] {
+        for steps in [0, 3] {
+            let mut roster = rolled_out();
+            set(&mut roster, "", "bad", in_waves()).unwrap();
+            set(&mut roster, "", "bad", again.clone()).unwrap();
+            for _ in 0..steps {
+                report_all(&mut roster);
+                roster.step(NOW);
+                roster.settle(NOW).unwrap();
+            }
+            undo(&mut roster);
+            assert_as_rolled_out(&mut roster);
+        }
+    }
+}
+
+#[test]
+fn a_rollback_passes_over_a_release_that_only_some_sites_have_got() {
+    for state in [JobState::Running, JobState::Failed] {
+        for correction in ["third", "fourth"] {
+            let mut roster = rolled_out();
+            release_with_bad_value(&mut roster, "third");
+            say(&mut roster, "s0", state, 0);
+            roster.halt("by hand");
+            start(&mut roster, correction, "ring=true", "0");
+            undo(&mut roster);
+            assert_as_rolled_out(&mut roster);
+        }
+    }
+}
+
+#[test]
+fn a_value_that_an_undone_change_had_overtaken_is_halted_and_can_be_undone() {
+    let sequels: [fn(&mut Roster); 2] = [
+        |roster| start(roster, "third", "100%", "0"),
+        |roster| set(roster, "", "other", None).unwrap(),
+    ];
+    for sequel in sequels {
+        let mut roster = rolled_out();
+        set(&mut roster, "", "bad", in_waves()).unwrap();
+        sequel(&mut roster);
+        undo(&mut roster);
+        assert!(roster.is_halted());
+        assert_eq!(having(&roster, "bad"), ["s0", "s1"]);
+        undo(&mut roster);
+        assert_as_rolled_out(&mut roster);
+    }
+}
+
+#[test]
+fn a_correction_for_all_sites_at_once_ends_the_halt_of_a_value() {
+    let mut roster = rolled_out();
+    set(&mut roster, "", "bad", in_waves()).unwrap();
+    roster.halt("by hand");
+    set(&mut roster, "", "good", None).unwrap();
+    assert_as_rolled_out(&mut roster);
+}
+
+#[test]
+fn a_release_that_was_given_twice_goes_with_its_values() {
+    let mut roster = rolled_out();
+    release_with_bad_value(&mut roster, "third");
+    for _ in 0..2 {
+        start(&mut roster, "third", "100%", "0");
+    }
+    undo(&mut roster);
+    assert_as_rolled_out(&mut roster);
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Verb {
+    Release,
+    ReleaseWithValue,
+    SetInWaves,
+    SetAtOnce,
+    Step,
+    Halt,
+    Rollback,
+}
+
+const VERBS: [Verb; 7] = [
+    Verb::Release,
+    Verb::ReleaseWithValue,
+    Verb::SetInWaves,
+    Verb::SetAtOnce,
+    Verb::Step,
+    Verb::Halt,
+    Verb::Rollback,
+];
+
+/// `word` is the name of a new release, or a new value.
+fn apply(roster: &mut Roster, verb: Verb, word: &str) -> Result<(), String> {
+    let release = roster.releases.values().next().unwrap().clone();
+    roster.releases.insert(word.to_owned(), release);
+    let plan = plan_of(word, "ring=true");
+    match verb {
+        Verb::Release => roster.start(plan, NOW)?,
+        Verb::ReleaseWithValue => set(roster, "", &format!("needs {word}"), Some(plan))?,
+        Verb::SetInWaves => set(roster, "", word, Some(plan_of("", "ring=true")))?,
+        Verb::SetAtOnce => set(roster, "", word, None)?,
+        Verb::Step => {
+            for name in ["s0", "s2"] {
+                let is_held = roster.sites[name].release.as_ref().unwrap().is_held;
+                let state = if is_held {
+                    JobState::Held
+                } else {
+                    JobState::Running
+                };
+                say(roster, name, state, SOAK);
+            }
+            roster.step(NOW);
+        }
+        Verb::Halt => roster.halt("by hand"),
+        Verb::Rollback => _ = roster.roll_back(false)?,
+    }
+    roster.settle(NOW)
+}
+
+/// Checks the roster after `history`, and after each sequence of further commands.
+fn explore(roster: &Roster, history: &[Verb], faults: &mut Vec<String>) {
+    let mut calm = roster.clone();
+    for _ in 0..3 {
+        apply(&mut calm, Verb::Step, "unused").unwrap();
+    }
+    let [first, other] = ["s0", "s2"].map(|name| {
+        let member = &calm.sites[name];
+        let values = calm.order(member).deployment.unwrap().values;
+        format!(
+            "{} {}",
+            member.release.as_ref().unwrap().target,
+            values["A"]
+        )
+    });
+    let is_split = first != other && !calm.is_halted();
+    if is_split
+        || [&first, &other]
+            .iter()
+            .any(|own| own.starts_with("new needs"))
+    {
+        return faults.push(format!("{history:?}: {first}; {other}"));
+    }
+    for verb in VERBS.into_iter().filter(|_| history.len() < 5) {
+        let mut next = roster.clone();
+        if apply(&mut next, verb, &history.len().to_string()).is_ok() {
+            explore(&next, &[history, &[verb]].concat(), faults);
+        }
+    }
+}
+
+#[test]
+fn no_five_commands_split_the_sites_silently_or_part_a_value_from_its_release() {
+    let mut roster = rolled_out();
+    roster.sites.retain(|name, _| name == "s0" || name == "s2");
+    let mut faults = Vec::new();
+    explore(&roster, &[], &mut faults);
+    assert!(faults.is_empty(), "{}", faults.join("\n"));
 }

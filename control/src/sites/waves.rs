@@ -4,10 +4,11 @@
 //! Invariants:
 //! - A wave opens only on the reports of sites that are not silent, and have worked for the soak time.
 //! - However many failures are tolerated, a wave without one success opens no other.
+//! - A halted value goes on only with a command that names it, or with the correction of its release.
 
 use super::*;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
 
 /// The most sites that a message names.
@@ -53,7 +54,7 @@ pub enum Tolerance {
 }
 
 impl Tolerance {
-    fn among(self, sites: usize) -> usize {
+    pub(super) fn among(self, sites: usize) -> usize {
         match self {
             Self::Count(count) => count,
             Self::Percent(percent) => sites * percent / 100,
@@ -117,6 +118,9 @@ pub struct Rollout {
     pub target: String,
     /// What new sites got before.
     pub replaced: Option<String>,
+    /// The releases since that one, which most sites have never run. A rollback passes over them.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) abandoned: BTreeSet<String>,
     /// The number of its waves, and of those that are open.
     pub waves: usize,
     pub opened: usize,
@@ -146,6 +150,14 @@ pub(super) struct Interrupted {
 impl Rollout {
     pub fn is_of_values(&self) -> bool {
         self.target.is_empty()
+    }
+
+    pub(super) fn is_of_release(&self) -> bool {
+        self.kind == Kind::Release && !self.is_of_values()
+    }
+
+    pub(super) fn has_reached_all(&self) -> bool {
+        self.opened == self.waves && self.halt.is_none()
     }
 
     pub fn is_under_way(&self) -> bool {
@@ -180,7 +192,10 @@ impl Member {
             }
             return;
         }
-        let earlier = self.release.as_ref().map(|job| job.target.clone());
+        let given = self.release.as_ref().map(|job| job.target.clone());
+        let earlier = given
+            .filter(|release| !rollout.abandoned.contains(release))
+            .or(self.previous_release.clone());
         self.assign(rollout.kind, &rollout.target, rollout.ignores_windows);
         // A site that was off has missed the release of the others, and a rollback leads to that one.
         if rollout.kind == Kind::Release
@@ -191,22 +206,6 @@ impl Member {
             self.previous_release = earlier;
         }
     }
-}
-
-/// The sites of the open waves, by their reports of the rollout.
-#[derive(Default)]
-struct Tally<'a> {
-    succeeded: usize,
-    failed: Vec<&'a str>,
-    /// They are silent, or have other trouble.
-    doubtful: Vec<&'a str>,
-    pending: Vec<&'a str>,
-    /// Their version of skep knows no such job.
-    skipped: Vec<&'a str>,
-    /// The same for the last open wave alone.
-    has_latest_site: bool,
-    has_latest_success: bool,
-    has_latest_failure: bool,
 }
 
 /// Returns the first few names, and how many follow.
@@ -231,19 +230,47 @@ impl Roster {
         self.start_change(plan, change, now)
     }
 
-    fn check_start(&self, plan: &RolloutPlan) -> Result<(), String> {
+    /// Refuses a rollout that would hide the latest one, or deliver its values unasked.
+    fn check_succession(&self, plan: &RolloutPlan, change: &Change) -> Result<(), String> {
+        let Some(latest) = self.rollout.as_ref().filter(|own| !own.has_reached_all()) else {
+            return Ok(());
+        };
+        let name = self.name_of_rollout(latest);
+        let is_halted = latest.halt.is_some();
         // A release takes the values along that are on their way. Values cannot do so with a release.
-        if let Some(other) = &self.rollout
-            && (other.kind != plan.kind || plan.target.is_empty() && !other.is_of_values())
-            && other.opened < other.waves
-            && other.halt.is_none()
-        {
+        if plan.target.is_empty() && !latest.is_of_values() {
+            let advice = if is_halted {
+                "it is halted, so first correct it, or undo it with \"skep sites rollback\""
+            } else {
+                "wait until \"skep sites step\" has opened its last wave"
+            };
             return Err(format!(
-                "{} has not reached all sites: wait until \"skep sites step\" has opened its last \
-                 wave, or end it with \"skep sites halt\"",
-                self.name_of_rollout(other)
+                "{name} has not reached all sites: {advice}. With --waves 100%, \"skep sites set\" \
+                 changes a value at once"
             ));
         }
+        if latest.kind != plan.kind && !is_halted {
+            return Err(format!(
+                "{name} has not reached all sites: wait until \"skep sites step\" has opened its last \
+                 wave, or end it with \"skep sites halt\""
+            ));
+        }
+        let is_correction = latest.is_of_release() && plan.kind == Kind::Release;
+        let mut unnamed = change.withheld_names();
+        unnamed.retain(|value| !change.names.contains(*value));
+        if is_halted && !is_correction && !unnamed.is_empty() {
+            let unnamed: Vec<_> = unnamed.into_iter().collect();
+            return Err(format!(
+                "{name} is halted, and only some sites have the new {}: first undo it with \
+                 \"skep sites rollback\", or give it again",
+                some_of(&unnamed)
+            ));
+        }
+        Ok(())
+    }
+
+    fn check_start(&self, plan: &RolloutPlan, change: &Change) -> Result<(), String> {
+        self.check_succession(plan, change)?;
         let shrinks = |pair: &[Wave]| match pair {
             [Wave::Percent(first), Wave::Percent(next)]
             | [Wave::Count(first), Wave::Count(next)] => next <= first,
@@ -258,10 +285,10 @@ impl Roster {
     pub(super) fn start_change(
         &mut self,
         plan: RolloutPlan,
-        change: Change,
+        mut change: Change,
         now: i64,
     ) -> Result<(), String> {
-        self.check_start(&plan)?;
+        self.check_start(&plan, &change)?;
         let mut rollout = Rollout {
             kind: plan.kind,
             target: plan.target,
@@ -272,12 +299,29 @@ impl Roster {
         };
         let waves = self.divide(&rollout, &plan.waves, now)?;
         rollout.waves = waves.len().max(1);
+        // A CI job may release the same project again. The first record has the values to undo.
+        let is_repeated = rollout.is_of_release()
+            && self
+                .rollout
+                .as_ref()
+                .is_some_and(|old| old.target == rollout.target)
+            && !change.has_edits()
+            && self.changes.iter().any(Change::is_release);
         self.resume_interrupted();
         if rollout.is_of_values() {
             rollout.values = change.describe();
             rollout.interrupted = self.interrupt();
         } else {
             self.replace_rollout(rollout.kind);
+            if let Some(old) = &self.rollout
+                && old.is_of_release()
+                && self.is_abandoned(old)
+                && rollout.is_of_release()
+            {
+                rollout.abandoned.clone_from(&old.abandoned);
+                rollout.abandoned.insert(old.target.clone());
+                change.absorb_release(self.for_earlier_releases());
+            }
             // The same release again still replaces what it replaced the first time.
             let same = self
                 .rollout
@@ -302,12 +346,24 @@ impl Roster {
         }
         self.withheld_from_new.forget_earlier();
         self.rollout = Some(rollout);
-        self.record(change);
+        if is_repeated {
+            self.count_of_changes += 1;
+        } else {
+            self.record(change);
+        }
         self.open_wave();
         Ok(())
     }
 
-    fn interrupt(&mut self) -> Option<Box<Interrupted>> {
+    /// Returns whether a release that another has replaced is no place to return to.
+    fn is_abandoned(&self, replaced: &Rollout) -> bool {
+        let members = || self.sites.values().filter(|member| !member.is_pinned);
+        let running = members().filter(|member| member.running() == Some(&replaced.target));
+        self.common_release.as_ref() != Some(&replaced.target)
+            && (replaced.opened < replaced.waves || running.count() * 2 <= members().count())
+    }
+
+    pub(super) fn interrupt(&mut self) -> Option<Box<Interrupted>> {
         let rollout = self.rollout.take()?;
         let sites = self.sites.iter();
         let waves = sites.filter_map(|(name, member)| Some((name.clone(), member.wave?)));
@@ -326,6 +382,13 @@ impl Roster {
             member.wave = wave.copied().filter(|_| !member.is_pinned);
         }
         self.rollout = ended.interrupted.map(|own| own.rollout);
+    }
+
+    /// Returns whether every site that is not pinned has been given this release.
+    pub fn is_everywhere(&self, release: &String) -> bool {
+        let mut rollouts = self.rollout.iter();
+        self.common_release.as_ref() == Some(release)
+            && rollouts.all(|own| !own.is_of_release() || own.has_reached_all())
     }
 
     pub fn name_of_rollout<'a>(&'a self, rollout: &'a Rollout) -> &'a str {
@@ -456,138 +519,5 @@ impl Roster {
             let members = self.sites.values_mut();
             members.for_each(|member| member.withheld.forget_earlier());
         }
-    }
-
-    /// Returns one line on the rollout: how far it is, and what it waits for.
-    pub fn describe_rollout(&self, now: i64) -> Option<String> {
-        let rollout = self.rollout.as_ref()?;
-        let name = self.name_of_rollout(rollout);
-        let name = match name.strip_prefix("the ").filter(|_| rollout.is_of_values()) {
-            Some(rest) => format!("The {rest}"),
-            None => name.to_owned(),
-        };
-        let tally = self.tally(rollout, now);
-        let wave = format!("wave {} of {}", rollout.opened, rollout.waves);
-        if let Some(reason) = &rollout.halt {
-            return Some(format!("{name} is halted in {wave}: {reason}."));
-        }
-        if rollout.is_complete && !tally.skipped.is_empty() {
-            let skipped = some_of(&tally.skipped);
-            return Some(format!(
-                "{name} is rolled out, except to {skipped}, where skep is too old for it."
-            ));
-        }
-        if rollout.is_complete {
-            return Some(format!("{name} is rolled out."));
-        }
-        let failure = tally
-            .failure(rollout)
-            .map(|reason| format!("{reason}, so \"skep sites step\" halts it"));
-        let next = failure.or_else(|| self.obstacle(rollout, &tally));
-        Some(format!(
-            "{name} is in {wave}, and has succeeded at {} of {} sites so far: {}.",
-            tally.succeeded,
-            tally.total(),
-            next.as_deref().unwrap_or("\"skep sites step\" goes on")
-        ))
-    }
-
-    /// Returns whether the rollout works at some site, and has failed at no more than it may.
-    pub(super) fn has_worked(&self, rollout: &Rollout) -> bool {
-        let members = self.sites.values();
-        let given = members.filter(|member| member.wave.is_some_and(|wave| wave < rollout.opened));
-        let states: Vec<_> = given
-            .map(|member| member.status(rollout.kind).map(|status| status.state))
-            .collect();
-        let failures = states
-            .iter()
-            .filter(|state| **state == Some(JobState::Failed));
-        states.contains(&Some(JobState::Running))
-            && failures.count() <= rollout.tolerance.among(states.len())
-    }
-
-    fn tally<'a>(&'a self, rollout: &Rollout, now: i64) -> Tally<'a> {
-        let mut tally = Tally::default();
-        for (name, member) in &self.sites {
-            let Some(wave) = member.wave.filter(|wave| *wave < rollout.opened) else {
-                continue;
-            };
-            let is_latest = wave + 1 == rollout.opened;
-            tally.has_latest_site |= is_latest;
-            if member.is_too_old_for(rollout.kind) {
-                tally.skipped.push(name);
-                continue;
-            }
-            let job = self.standing_of_job(member, rollout.kind);
-            let state = job.map_or(SiteState::Waiting, |job| job.state);
-            let has_soaked = member.working_seconds(rollout.kind) >= rollout.soak_seconds;
-            if state == SiteState::Failed {
-                tally.failed.push(name);
-                tally.has_latest_failure |= is_latest;
-            } else if state.is_trouble() || self.channel_trouble(member, now).is_some() {
-                tally.doubtful.push(name);
-            } else if state == SiteState::Running && has_soaked {
-                tally.succeeded += 1;
-                tally.has_latest_success |= is_latest;
-            } else if state != SiteState::Running && member.has_critical_condition() {
-                // A board that is off may keep the site from ever finishing.
-                tally.doubtful.push(name);
-            } else {
-                tally.pending.push(name);
-            }
-        }
-        tally
-    }
-
-    /// Returns why the next wave cannot open.
-    fn obstacle(&self, rollout: &Rollout, tally: &Tally<'_>) -> Option<String> {
-        if let Err(reason) = self.check_current(|member| member.wave.is_some()) {
-            return Some(reason);
-        }
-        if !tally.pending.is_empty() {
-            return Some(format!(
-                "it waits until it has worked for {} at {}",
-                crate::format::units::duration(
-                    i64::try_from(rollout.soak_seconds.saturating_mul(1_000_000_000)).unwrap_or(0)
-                ),
-                some_of(&tally.pending)
-            ));
-        }
-        let unsuccessful = [&tally.failed[..], &tally.doubtful].concat();
-        let lacks_success = tally.has_latest_site && !tally.has_latest_success;
-        if lacks_success && unsuccessful.is_empty() && !tally.skipped.is_empty() {
-            return Some(format!(
-                "skep is too old for it at {}: halt it, and run \"skep sites upgrade\" first",
-                some_of(&tally.skipped)
-            ));
-        }
-        // Without a site that has tried it, as after pins, a release has shown nothing.
-        if tally.total() == 0 && rollout.opened < rollout.waves {
-            return Some("no site is left in its open waves: release it again".to_owned());
-        }
-        (unsuccessful.len() > tally.allowed(rollout) || lacks_success).then(|| {
-            format!(
-                "it waits for good news from {}; \"skep sites pin\" leaves a site out",
-                some_of(&unsuccessful)
-            )
-        })
-    }
-}
-
-impl Tally<'_> {
-    fn total(&self) -> usize {
-        self.succeeded + self.failed.len() + self.doubtful.len() + self.pending.len()
-    }
-
-    /// Returns why the rollout must halt.
-    fn failure(&self, rollout: &Rollout) -> Option<String> {
-        let has_only_failures =
-            self.has_latest_failure && !self.has_latest_success && self.pending.is_empty();
-        (self.failed.len() > self.allowed(rollout) || has_only_failures)
-            .then(|| format!("it has failed at {}", some_of(&self.failed)))
-    }
-
-    fn allowed(&self, rollout: &Rollout) -> usize {
-        rollout.tolerance.among(self.total())
     }
 }

@@ -86,8 +86,15 @@ impl Roster {
             if let Some(change) = self.changes.pop() {
                 self.undo_values(change);
             }
+            self.halt_withheld_values();
             undone
         };
+        self.release_holds();
+        Ok(undone)
+    }
+
+    /// Lets each site go on at which a halt has held only values.
+    pub(super) fn release_holds(&mut self) {
         let common = self.common_release.as_deref();
         for member in self.sites.values_mut() {
             let is_sound = member.has_sound_release(common);
@@ -95,26 +102,40 @@ impl Roster {
                 job.is_held &= !is_sound;
             }
         }
-        Ok(undone)
     }
 
     fn roll_values_back(&mut self, change: Change) -> Undone {
         let undone = Undone::Values(change.describe());
-        let has_rollout = change.kind == ChangeKind::ValuesInWaves;
+        let has_rollout = change.kind == ChangeKind::ValuesInWaves || change.overtakes_rollout();
         self.undo_values(change);
-        let withheld = some_of(&self.withheld_names());
-        let rollout = self.rollout.as_mut();
-        match rollout.filter(|rollout| has_rollout && rollout.is_of_values()) {
-            Some(_) if withheld.is_empty() => self.resume_interrupted(),
-            // The change had taken these along, and no wave is left that has tried them alone.
-            Some(rollout) => {
-                rollout.values = format!("the change of {withheld}");
-                rollout.halt = Some("a later change was rolled back".to_owned());
-                rollout.is_complete = false;
-            }
-            None => {}
+        if has_rollout {
+            self.resume_interrupted();
+            self.halt_withheld_values();
         }
         undone
+    }
+
+    /// Shows the values that a rollback has left at only some sites as a halted rollout. The undone
+    /// change had taken them along, and no wave is left that has tried them alone.
+    fn halt_withheld_values(&mut self) {
+        let withheld = some_of(&self.withheld_names());
+        let is_carrying = |own: &Rollout| own.is_of_release() && !own.has_reached_all();
+        if withheld.is_empty() || self.rollout.as_ref().is_some_and(is_carrying) {
+            return;
+        }
+        self.rollout = Some(Rollout {
+            kind: Kind::Release,
+            values: format!("the change of {withheld}"),
+            halt: Some("a later change was rolled back".to_owned()),
+            waves: 2,
+            opened: 1,
+            interrupted: self.interrupt(),
+            ..Rollout::default()
+        });
+        for member in self.sites.values_mut().filter(|member| !member.is_pinned) {
+            let is_lagging = !member.withheld.names().is_empty();
+            member.wave = Some(usize::from(is_lagging));
+        }
     }
 
     /// Ends the latest rollout if it is an upgrade or an OS release, and takes that from the sites
@@ -155,17 +176,27 @@ impl Roster {
              version of your project or its bundle again, or give the older archives to \"skep sites upgrade\"",
         )?;
         self.halt("it is rolled back");
+        // Without a common release, an abandoned one is the only way back.
+        let common = rollout.replaced.as_ref();
+        let is_abandoned = |release: &String| {
+            common.is_some_and(|own| own != release) && rollout.abandoned.contains(release)
+        };
         let mut returning = Vec::new();
         let mut staying = 0;
         for (name, member) in &mut self.sites {
             let is_given = member
                 .release
                 .as_ref()
-                .is_some_and(|job| job.target == rollout.target);
-            if member.wave.take().is_none() || !is_given {
+                .is_some_and(|job| job.target == rollout.target || is_abandoned(&job.target));
+            member.wave = None;
+            if member.is_pinned || !is_given {
                 continue;
             }
-            match member.previous_release.clone().or(rollout.replaced.clone()) {
+            let previous = member.previous_release.clone();
+            match previous
+                .filter(|own| !is_abandoned(own))
+                .or(rollout.replaced.clone())
+            {
                 Some(previous) => {
                     member.assign(Kind::Release, &previous, ignores_windows);
                     returning.push(name.clone());
@@ -203,6 +234,11 @@ impl Roster {
             .rollout
             .as_ref()
             .filter(|rollout| rollout.halt.is_some());
+        // After a halt in a last wave, the common release may be older than that of every site.
+        let of_the_others = self.common_release.clone().filter(|common| {
+            let mut jobs = self.sites.values().flat_map(|member| &member.release);
+            jobs.any(|job| job.target == *common)
+        });
         for member in self.sites.values_mut() {
             let reported = member.heard.as_ref().map(|heard| heard.report.serial);
             for kind in Kind::ALL {
@@ -216,9 +252,10 @@ impl Roster {
                 let earlier = if member.has_sound_release(self.common_release.as_deref()) {
                     Some(held.target.clone())
                 } else {
-                    self.common_release
+                    of_the_others
                         .clone()
                         .or(member.previous_release.clone())
+                        .or(self.common_release.clone())
                 };
                 match (kind, earlier) {
                     (Kind::Release, Some(release)) => {

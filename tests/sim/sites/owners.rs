@@ -275,7 +275,10 @@ impl World {
             Verb::Release => {
                 let name = format!("release{wall}");
                 add_release(roster, &name);
-                roster.start(waves(&name), wall).ok()?;
+                // It names the value, which bad luck may have halted.
+                roster
+                    .change_values(&earlier, &named("PORT"), Some(waves(&name)), wall)
+                    .ok()?;
             }
             Verb::Run => roster
                 .request_command(&self.any_site(), Vec::new(), wall)

@@ -90,7 +90,9 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
     }
     let is_about_all = only.is_none() && filter.is_empty();
     if is_about_all && is_for_people && roster.is_halted() && !lines.iter().any(Line::has_trouble) {
-        exit::print_line("No site has trouble now. To go on, give the same or another change.")?;
+        exit::print_line(
+            "No site has trouble now. To go on, give the change again, or correct it.",
+        )?;
     }
     if let Some(words) = roster
         .last_change_of_values()

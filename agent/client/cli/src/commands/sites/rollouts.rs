@@ -155,7 +155,7 @@ fn release_bundle(
     super::plan::show(directory, &new, !is_dry_run)?;
     let digest = &new.release.bundle.digest;
     // If the sites have this bundle, only the values are new, and a rollback must undo only those.
-    if named.defaults.is_empty() || directory.roster.common_release.as_ref() != Some(digest) {
+    if named.defaults.is_empty() || !directory.roster.is_everywhere(digest) {
         plan.target.clone_from(digest);
     }
     directory
@@ -264,7 +264,11 @@ pub(super) fn roll_back(inv: &Invocation) -> CliResult {
             Undone::Release { returning, staying } => {
                 return_to_earlier(directory, &returning, staying)
             }
+        }?;
+        if directory.roster.is_halted() {
+            print_rollout(directory)?;
         }
+        Ok(())
     })
 }
 

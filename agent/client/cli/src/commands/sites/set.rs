@@ -128,7 +128,7 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
         if inv.flags.changed("url") {
             super::list::warn_of_former_url(&directory.roster);
         }
-        if directory.roster.rollout == rollout_before {
+        if is_at_once || directory.roster.rollout == rollout_before {
             Ok(())
         } else {
             print_rollout(directory)

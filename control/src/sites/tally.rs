@@ -1,0 +1,158 @@
+//! Judges a rollout by the reports of its open waves.
+
+use super::*;
+
+/// The sites of the open waves, by their reports of the rollout.
+#[derive(Default)]
+pub(super) struct Tally<'a> {
+    succeeded: usize,
+    failed: Vec<&'a str>,
+    /// They are silent, or have other trouble.
+    doubtful: Vec<&'a str>,
+    pending: Vec<&'a str>,
+    /// Their version of skep knows no such job.
+    skipped: Vec<&'a str>,
+    /// The same for the last open wave alone.
+    has_latest_site: bool,
+    has_latest_success: bool,
+    has_latest_failure: bool,
+}
+
+impl Roster {
+    /// Returns one line on the rollout: how far it is, and what it waits for.
+    pub fn describe_rollout(&self, now: i64) -> Option<String> {
+        let rollout = self.rollout.as_ref()?;
+        let name = self.name_of_rollout(rollout);
+        let name = match name.strip_prefix("the ").filter(|_| rollout.is_of_values()) {
+            Some(rest) => format!("The {rest}"),
+            None => name.to_owned(),
+        };
+        let tally = self.tally(rollout, now);
+        let wave = format!("wave {} of {}", rollout.opened, rollout.waves);
+        if let Some(reason) = &rollout.halt {
+            return Some(format!("{name} is halted in {wave}: {reason}."));
+        }
+        if rollout.is_complete && !tally.skipped.is_empty() {
+            let skipped = some_of(&tally.skipped);
+            return Some(format!(
+                "{name} is rolled out, except to {skipped}, where skep is too old for it."
+            ));
+        }
+        if rollout.is_complete {
+            return Some(format!("{name} is rolled out."));
+        }
+        let failure = tally
+            .failure(rollout)
+            .map(|reason| format!("{reason}, so \"skep sites step\" halts it"));
+        let next = failure.or_else(|| self.obstacle(rollout, &tally));
+        Some(format!(
+            "{name} is in {wave}, and has succeeded at {} of {} sites so far: {}.",
+            tally.succeeded,
+            tally.total(),
+            next.as_deref().unwrap_or("\"skep sites step\" goes on")
+        ))
+    }
+
+    /// Returns whether the rollout works at some site, and has failed at no more than it may.
+    pub(super) fn has_worked(&self, rollout: &Rollout) -> bool {
+        let members = self.sites.values();
+        let given = members.filter(|member| member.wave.is_some_and(|wave| wave < rollout.opened));
+        let states: Vec<_> = given
+            .map(|member| match member.status(rollout.kind) {
+                Some(status) => Some(status.state),
+                // The site may run the release, and not have reported its newest values yet.
+                None => (member.running() == Some(&rollout.target)).then_some(JobState::Running),
+            })
+            .collect();
+        let failures = states
+            .iter()
+            .filter(|state| **state == Some(JobState::Failed));
+        states.contains(&Some(JobState::Running))
+            && failures.count() <= rollout.tolerance.among(states.len())
+    }
+
+    pub(super) fn tally<'a>(&'a self, rollout: &Rollout, now: i64) -> Tally<'a> {
+        let mut tally = Tally::default();
+        for (name, member) in &self.sites {
+            let Some(wave) = member.wave.filter(|wave| *wave < rollout.opened) else {
+                continue;
+            };
+            let is_latest = wave + 1 == rollout.opened;
+            tally.has_latest_site |= is_latest;
+            if member.is_too_old_for(rollout.kind) {
+                tally.skipped.push(name);
+                continue;
+            }
+            let job = self.standing_of_job(member, rollout.kind);
+            let state = job.map_or(SiteState::Waiting, |job| job.state);
+            let has_soaked = member.working_seconds(rollout.kind) >= rollout.soak_seconds;
+            if state == SiteState::Failed {
+                tally.failed.push(name);
+                tally.has_latest_failure |= is_latest;
+            } else if state.is_trouble() || self.channel_trouble(member, now).is_some() {
+                tally.doubtful.push(name);
+            } else if state == SiteState::Running && has_soaked {
+                tally.succeeded += 1;
+                tally.has_latest_success |= is_latest;
+            } else if state != SiteState::Running && member.has_critical_condition() {
+                // A board that is off may keep the site from ever finishing.
+                tally.doubtful.push(name);
+            } else {
+                tally.pending.push(name);
+            }
+        }
+        tally
+    }
+
+    /// Returns why the next wave cannot open.
+    pub(super) fn obstacle(&self, rollout: &Rollout, tally: &Tally<'_>) -> Option<String> {
+        if let Err(reason) = self.check_current(|member| member.wave.is_some()) {
+            return Some(reason);
+        }
+        if !tally.pending.is_empty() {
+            return Some(format!(
+                "it waits until it has worked for {} at {}",
+                crate::format::units::duration(
+                    i64::try_from(rollout.soak_seconds.saturating_mul(1_000_000_000)).unwrap_or(0)
+                ),
+                some_of(&tally.pending)
+            ));
+        }
+        let unsuccessful = [&tally.failed[..], &tally.doubtful].concat();
+        let lacks_success = tally.has_latest_site && !tally.has_latest_success;
+        if lacks_success && unsuccessful.is_empty() && !tally.skipped.is_empty() {
+            return Some(format!(
+                "skep is too old for it at {}: halt it, and run \"skep sites upgrade\" first",
+                some_of(&tally.skipped)
+            ));
+        }
+        // Without a site that has tried it, as after pins, a release has shown nothing.
+        if tally.total() == 0 && rollout.opened < rollout.waves {
+            return Some("no site is left in its open waves: release it again".to_owned());
+        }
+        (unsuccessful.len() > tally.allowed(rollout) || lacks_success).then(|| {
+            format!(
+                "it waits for good news from {}; \"skep sites pin\" leaves a site out",
+                some_of(&unsuccessful)
+            )
+        })
+    }
+}
+
+impl Tally<'_> {
+    fn total(&self) -> usize {
+        self.succeeded + self.failed.len() + self.doubtful.len() + self.pending.len()
+    }
+
+    /// Returns why the rollout must halt.
+    pub(super) fn failure(&self, rollout: &Rollout) -> Option<String> {
+        let has_only_failures =
+            self.has_latest_failure && !self.has_latest_success && self.pending.is_empty();
+        (self.failed.len() > self.allowed(rollout) || has_only_failures)
+            .then(|| format!("it has failed at {}", some_of(&self.failed)))
+    }
+
+    fn allowed(&self, rollout: &Rollout) -> usize {
+        rollout.tolerance.among(self.total())
+    }
+}
