@@ -293,7 +293,9 @@ impl Roster {
         let assignment = member.assignment(kind)?;
         let name = self.name_of(kind, &assignment.target);
         Some(match member.status(kind) {
-            Some(status) if status.state == JobState::Running => standing(SiteState::Running, ""),
+            Some(status) if status.state == JobState::Running => {
+                standing(SiteState::Running, &status.message)
+            }
             Some(status) if status.message.is_empty() => standing(status.state.into(), name),
             Some(status) => standing(status.state.into(), format!("{name}: {}", status.message)),
             None if member.is_too_old_for(kind) => standing(

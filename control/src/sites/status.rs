@@ -50,8 +50,21 @@ fn of_release(trial: &Trial, facts: &Facts) -> JobStatus {
             state: JobState::Deploying,
             ..of_services(JobState::Deploying, facts)
         },
-        Some(_) => of_services(JobState::Degraded, facts),
+        Some(_) => {
+            let mut status = of_services(JobState::Degraded, facts);
+            if status.state == JobState::Running {
+                status.message = first_warning(facts).unwrap_or_default();
+            }
+            status
+        }
     }
+}
+
+/// Returns what a deploy from a laptop would warn of, such as files that a node has held back.
+fn first_warning(facts: &Facts) -> Option<String> {
+    facts.services.iter().find_map(|(name, progress)| {
+        Some(format!("service {name}: {}", progress.warnings.first()?))
+    })
 }
 
 fn of_unfinished_rollout(kind: Kind, facts: &Facts) -> JobStatus {

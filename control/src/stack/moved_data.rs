@@ -7,8 +7,8 @@ use crate::format::shell_word;
 use crate::model::replication::{ReplicatedVolume, keeps_volumes, replicate_options};
 use crate::model::stack::DeployOptions;
 use crate::model::{
-    LEAVE_DATA_LABEL, Mount, PROJECT_DRIVER, STACK_LABEL, Service, ServiceSpec, is_one_off,
-    kept_volume_name,
+    LEAVE_DATA_LABEL, Mount, PROJECT_DRIVER, STACK_LABEL, Service, ServiceSpec, holds_data,
+    is_one_off, kept_volume_name,
 };
 use crate::request::mount_sources::{self, Facts, mounts};
 use crate::state::State;
@@ -322,4 +322,14 @@ pub fn has_data(state: &State, stack: &str) -> bool {
     use crate::volumes::data;
     let mut services = state.stack_services(stack);
     services.any(|service| data::has_data(state, service) || data::binds_any_data(service))
+}
+
+/// Returns the paths in a service's containers at which a mount keeps what it writes.
+pub fn data_targets(spec: &ServiceSpec) -> BTreeSet<String> {
+    let is_anonymous = |mount: &Mount| mount.kind == "volume" && mount.source.is_empty();
+    mounts(spec)
+        .iter()
+        .filter(|mount| holds_data(mount) || is_anonymous(mount))
+        .map(|mount| mount.target.trim_end_matches('/').to_owned())
+        .collect()
 }

@@ -2,7 +2,7 @@
 
 use super::assert_serves;
 use skep_tests::sites::Channel;
-use skep_tests::{Dockerd, dir_contains, sample};
+use skep_tests::{Dockerd, dir_contains, sample, until};
 
 const PROJECT: &str = r#"
 name: shop
@@ -111,6 +111,46 @@ fn a_project_reaches_a_site_without_its_passwords_in_the_channel() {
         .fails_with("A site has one stack");
     let plan = channel.release_project("-p shop --dry-run");
     assert!(plan.ok().contains("web     REMOVED"), "{plan}");
+}
+
+#[test]
+fn a_release_names_a_file_that_is_held_back_and_a_mount_that_it_drops() {
+    let channel = Channel::start_shared();
+    let write_project = |mounts: &str| {
+        let command = "[sh, -c, 'echo own >/db/index.html; exec httpd -f -p 8000 -h /db']";
+        let service = format!(
+            "{{image: busybox, init: true, restart: always, ports: ['8000:8000'], command: {command}, volumes: [{mounts}]}}"
+        );
+        let project =
+            format!("{{name: shop, services: {{web: {service}}}, volumes: {{sales: {{}}}}}}");
+        channel.write("compose.yaml", &project);
+    };
+    write_project("'./db:/db', 'sales:/data'");
+    channel.sh("mkdir db; echo first >db/index.html").ok();
+    channel.sites("add", "berlin").ok();
+    channel.release_project("").ok();
+    let board = channel.boot("berlin");
+    assert_serves(&board, "own");
+    channel.write("db/index.html", "second");
+    assert!(!channel.release_project("").ok().contains("LOSES"));
+    until("the list names the file", || {
+        let listed = channel.sites("ls", "");
+        listed
+            .out
+            .contains("held back ./db/index.html")
+            .then_some(())
+    });
+
+    for (mounts, path) in [
+        ("'./db:/db'", "/data"),
+        ("'./db:/db', 'sales:/date'", "/data"),
+        ("'sales:/data'", "/db"),
+    ] {
+        write_project(mounts);
+        let plan = channel.release_project("--dry-run");
+        let line = format!("LOSES its writable mount at {path};");
+        assert!(plan.ok().contains(&line), "{plan}");
+    }
 }
 
 /// Writes `leak.tar`: busybox with a further, compressed layer that has the file `$FILE`.

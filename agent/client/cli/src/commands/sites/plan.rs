@@ -10,9 +10,10 @@ use crate::term;
 use skep_bundle::stack_file::StackFile;
 use skep_control::compose::{IMAGE_LABEL, unseal_values};
 use skep_control::sites::{Release, some_of};
+use skep_control::stack::data_targets;
 use skep_images::bundle::Bundle;
 use skep_images::{Digest, Reference};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// What is compared of a service.
 #[derive(PartialEq)]
@@ -20,6 +21,7 @@ struct Service {
     settings: String,
     /// The IDs of its image, for each platform.
     image: Vec<Digest>,
+    data_targets: BTreeSet<String>,
 }
 
 fn services_of(release: &Release, bundle: &Bundle) -> CliResult<BTreeMap<String, Service>> {
@@ -48,6 +50,7 @@ fn services_of(release: &Release, bundle: &Bundle) -> CliResult<BTreeMap<String,
             settings.extend(own.map(|(_, content)| content.as_str()));
         }
         let service = Service {
+            data_targets: data_targets(&spec),
             settings,
             image: own.map(|image| image.id).collect(),
         };
@@ -57,7 +60,7 @@ fn services_of(release: &Release, bundle: &Bundle) -> CliResult<BTreeMap<String,
     Ok(services)
 }
 
-/// Prints the plan. On a terminal, it wants a confirmation before a service is removed.
+/// Prints the plan. On a terminal, it wants a confirmation before a service or its data mount is removed.
 pub(super) fn show(directory: &Directory, new: &NewRelease<'_>, may_prompt: bool) -> CliResult {
     let roster = &directory.roster;
     let release = &new.release;
@@ -76,18 +79,27 @@ pub(super) fn show(directory: &Directory, new: &NewRelease<'_>, may_prompt: bool
         _ => exit::print_line(&format!("{} ({size}):", release.name))?,
     }
     let mut lines = String::new();
+    let mut removed = Vec::new();
     for (name, service) in services_of(release, &new.bundle)? {
-        let change = match before.remove(&name) {
+        let old = before.remove(&name);
+        let change = match &old {
             None => "new",
-            Some(old) if old == service => "unchanged",
+            Some(old) if *old == service => "unchanged",
             Some(old) if old.image == service.image => "new settings or files",
             Some(_) => "new image",
         };
         lines += &format!("  {name}\t{change}\n");
+        let old_paths = old.map(|old| old.data_targets).unwrap_or_default();
+        for path in old_paths.difference(&service.data_targets) {
+            lines += &format!(
+                "  {name}\tLOSES its writable mount at {path}; that data stays on the boards\n"
+            );
+            removed.push(format!("the mount {path} of {name}"));
+        }
     }
-    let removed: Vec<_> = before.keys().map(String::as_str).collect();
-    for name in &removed {
+    for name in before.into_keys() {
         lines += &format!("  {name}\tREMOVED from every site; its volumes stay\n");
+        removed.push(name);
     }
     exit::print(&crate::output::table::align(&lines, 0, 2))?;
     let secrets: Vec<_> = release.sealed.secrets.keys().map(String::as_str).collect();

@@ -6,7 +6,8 @@ use crate::args::command::{Command, Invocation};
 use crate::args::flags::{self, FlagOrder, ParsedArgs};
 use crate::args::global;
 use crate::output::exit::{self, CliResult, Exit};
-use skep_control::sites::command_line;
+use skep_control::model::site::JobState;
+use skep_control::sites::{Kind, command_line};
 
 /// The longest command line, in bytes. Those of all waiting commands fit an order.
 const ARGS_BYTES_MAX: usize = 8 << 10;
@@ -114,6 +115,16 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
             exit::warn(&format!(
                 "WARNING: a new card of site {name} then needs a new join-token: once this command has \
                  succeeded, run \"swarm join-token -q worker\" there, and put its output into that file"
+            ));
+        }
+        let member = directory.member(name)?;
+        let state = member.status(Kind::Release).map(|status| status.state);
+        if member.release.is_some()
+            && matches!(state, None | Some(JobState::Waiting | JobState::Deploying))
+        {
+            exit::warn(&format!(
+                "WARNING: site {name} has not deployed its newest release or values yet, and the \
+                 command does not wait for that"
             ));
         }
         if is_silent {
