@@ -3,7 +3,8 @@
 use super::{assert_serves, history};
 use crate::membership::self_upgrade::{marked, release, runs};
 use skep_tests::sites::Channel;
-use skep_tests::{Background, Node, until};
+use skep_tests::{Background, Node, until, within};
+use std::time::Duration;
 
 const MARK: &str = "the next release";
 /// The policy that the manual of 0.3.0 gives a bucket.
@@ -98,12 +99,13 @@ fn start_bucket(channel: &mut Channel, other: &str) -> Background {
     let server = "mkdir bucket; exec ${SKEP_S3_SERVER:?} server -dir=bucket -ip=$SERVER -s3 -s3.config=s3.json \
         -master.volumeSizeLimitMB=100 -volume.max=64 -master.telemetry=false";
     let server = Background::start(&mut channel.shell(server));
-    until("the bucket exists", || {
-        (channel
-            .sh(&format!("{SIGNED_PUT} http://$SERVER:8333/shops"))
-            .code
-            == 0)
-            .then_some(())
+    // SeaweedFS answers before it can store anything, and may make the bucket despite an error.
+    let store = format!(
+        "{SIGNED_PUT} -m 10 http://$SERVER:8333/shops || true
+         {SIGNED_PUT} -m 10 -d ready http://$SERVER:8333/shops/ready"
+    );
+    within(Duration::from_secs(300), "the bucket takes a file", || {
+        (channel.sh(&store).code == 0).then_some(())
     });
     server
 }
