@@ -36,6 +36,13 @@ pub struct Keyfile {
     groups: BTreeMap<String, BTreeMap<String, String>>,
 }
 
+/// One line of a profile.
+pub struct Setting<'a> {
+    pub group: &'a str,
+    pub key: &'a str,
+    pub value: &'a str,
+}
+
 /// A profile as a board stores it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct StoredProfile {
@@ -44,6 +51,8 @@ pub struct StoredProfile {
     pub medium: Medium,
     /// It follows from the content, so a changed profile is a second connection beside the first.
     pub uuid: String,
+    /// Of several profiles that fit, NetworkManager boots with the one that has the highest.
+    pub priority: i32,
     pub file_name: String,
     pub text: String,
 }
@@ -107,7 +116,15 @@ impl Keyfile {
         Ok(keyfile)
     }
 
-    fn value(&self, group: &str, key: &str) -> &str {
+    pub fn settings(&self) -> impl Iterator<Item = Setting<'_>> {
+        self.groups.iter().flat_map(|(group, keys)| {
+            keys.iter()
+                .map(move |(key, value)| Setting { group, key, value })
+        })
+    }
+
+    /// Returns the empty string for a key that the profile lacks.
+    pub fn value(&self, group: &str, key: &str) -> &str {
         let value = self.groups.get(group).and_then(|keys| keys.get(key));
         value.map_or("", String::as_str)
     }
@@ -208,6 +225,11 @@ impl Keyfile {
             name: name.to_owned(),
             medium: self.medium,
             uuid,
+            priority: self
+                .value("connection", "autoconnect-priority")
+                .trim()
+                .parse()
+                .unwrap_or(0),
             file_name: format!("{PREFIX}{name}-{first:08x}.nmconnection"),
             text: self.text(),
         }

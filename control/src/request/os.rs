@@ -102,6 +102,7 @@ fn start(
             release.name, previous.highest_number
         )));
     }
+    update.missed = previous.missed_afterwards();
     update.highest_number = previous.highest_number.max(release.number.clone());
     let spec = UpgradeSpec {
         archives: release.packages.iter().cloned().collect(),
@@ -265,6 +266,38 @@ mod tests {
         swarm.advance_upgrade(UpgradeProgress::Trying).unwrap();
         for refused in [swarm.apply("os"), swarm.advance(UpgradeProgress::Trying)] {
             assert!(refused.unwrap_err().contains("an upgrade is in progress"));
+        }
+    }
+
+    #[test]
+    fn a_board_is_named_until_it_has_the_packages_that_it_has_missed() {
+        use UpgradeProgress::{Upgraded, Waiting};
+        let mut swarm = Swarm::new();
+        for (has_packages, first, second, is_named) in [
+            (true, Upgraded, Waiting, false),
+            (false, Upgraded, Upgraded, true),
+            (false, Upgraded, Upgraded, true),
+            (true, Waiting, Waiting, false),
+            (false, Upgraded, Upgraded, true),
+            (true, Upgraded, Upgraded, false),
+            (false, Upgraded, Upgraded, false),
+        ] {
+            let mut update = OsUpdate::default();
+            update.release.packages = has_packages.then(ReleaseArchive::default);
+            let start = OsRequest::Start(Box::new(update));
+            swarm.request(Operation::Os(Box::new(start))).unwrap();
+            let advance = OsRequest::Advance {
+                version: swarm.state.record_version::<OsUpdate>(""),
+                nodes: [("pi".into(), first), ("off".into(), second)].into(),
+                excused: BTreeSet::new(),
+            };
+            swarm.request(Operation::Os(Box::new(advance))).unwrap();
+            let stored: OsUpdate = swarm.state.record("").unwrap();
+            assert_eq!(
+                stored.notes_of_missed(&"off".into()).len(),
+                usize::from(is_named)
+            );
+            assert!(stored.notes_of_missed(&"pi".into()).is_empty());
         }
     }
 

@@ -49,6 +49,19 @@ impl Roster {
         Some(release)
     }
 
+    /// Returns the sites that have not begun an OS release with a part that `target` lacks. A site
+    /// takes only its newest order, so they would never get that part.
+    pub fn sites_that_would_miss(&self, target: &str) -> Vec<&str> {
+        let would_miss = |member: &Member| {
+            let parts = |key: &str| self.os_release_at(member, key).unwrap_or_default().parts();
+            let is_pending = !member.is_pinned && !member.has_begun(Kind::Os);
+            let job = member.os.as_ref().filter(|_| is_pending);
+            job.is_some_and(|job| !parts(&job.target).is_subset(&parts(target)))
+        };
+        let sites = self.sites.iter().filter(|(_, member)| would_miss(member));
+        sites.map(|(name, _)| name.as_str()).collect()
+    }
+
     pub(super) fn os_job(&self, member: &Member) -> Option<OsJob> {
         let assignment = member.os.as_ref()?;
         let release = self.os_release_at(member, &assignment.target)?;
@@ -110,6 +123,15 @@ mod tests {
         assert_eq!(texts("paris", "till"), ["all"]);
         assert_eq!(texts("berlin", "door"), ["site"]);
         assert_eq!(texts("berlin", "till"), ["board"]);
+
+        assert!(roster.sites_that_would_miss("os").is_empty());
+        roster
+            .add_os_release("no profiles", OsRelease::default())
+            .unwrap();
+        assert_eq!(
+            roster.sites_that_would_miss("no profiles"),
+            ["berlin", "paris"]
+        );
 
         let paris = roster.sites.get_mut("paris").unwrap();
         let report = Report {

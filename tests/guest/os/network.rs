@@ -86,6 +86,35 @@ fn a_lone_board_keeps_only_an_address_at_which_the_laptop_reaches_it() {
 }
 
 #[test]
+fn a_board_ends_with_what_its_profiles_say_or_refuses_them() {
+    let board = Board::alone(System::Bookworm);
+    for (lines, reason) in [
+        ("gatway=10.77.0.1", "would ignore gatway of [ipv4]"),
+        ("dns=10.77.0.1,10.77.0.2", "would ignore dns of [ipv4]"),
+        ("may-fail=no", "would ignore may-fail of [ipv4]"),
+        ("[ip6]\nmethod=auto", "would ignore method of [ip6]"),
+        ("", "has no gateway any more"),
+    ] {
+        board.write_profiles(&[("lan", &wired("10.77.0.100", lines))]);
+        let refused = board.sh("skep os apply os");
+        assert!(refused.exits(1).out.contains(reason), "{refused}");
+    }
+    let with_defaults = "gateway=10.77.0.1\ndns=10.77.0.1;\ndns-search=\nmay-fail=true";
+    let fixed = wired("10.77.0.150", with_defaults);
+    board.write_profiles(&[("lan", &fixed)]);
+    board.sh("skep os apply -d os").ok();
+    wait_until_gone(&board);
+    let cancelled = board.sh("until skep os apply --cancel; do sleep 2; done");
+    assert!(cancelled.ok().contains("0 of 1 boards"), "{cancelled}");
+    assert_eq!(board.profiles(), "");
+
+    let dhcp = "[connection]\ntype=ethernet\nautoconnect-priority=10\n";
+    board.write_profiles(&[("lan", &fixed), ("spare", dhcp)]);
+    board.sh("skep os apply os").ok();
+    assert!(answers(&board, "10.77.0.150") && !answers(&board, "10.77.0.100"));
+}
+
+#[test]
 fn a_worker_returns_to_its_leader_even_without_its_agent() {
     let board = Board::install(System::Bookworm, Channel::prepare());
     let _leader = board.join_a_leader();

@@ -21,6 +21,19 @@ fn versions(board: &Board) -> String {
     listed.ok().to_owned()
 }
 
+fn fetch_two_of_three(board: &Board) {
+    let fetched = board.sh("skep os fetch self os");
+    assert!(fetched.ok().contains("Fetched 2 packages"), "{fetched}");
+    assert!(
+        fetched.err.contains("apt keeps back the update of sudo,"),
+        "{fetched}"
+    );
+    assert_eq!(
+        board.sh("LC_ALL=C ls os/packages/.older | xargs").ok(),
+        "demo-base_1_all.deb demo_1_amd64.deb"
+    );
+}
+
 #[test]
 fn packages_go_only_forward_and_outlast_a_power_cut() {
     let mut board = Board::alone(System::Bookworm);
@@ -97,25 +110,16 @@ fn packages_go_only_forward_and_outlast_a_power_cut() {
     );
     assert!(board.sh("skep os ls").ok().contains("Debian GNU/Linux 12"));
 
-    // A repository has two updates, of which one fails.
+    // A repository has three updates. One fails, and one would remove a package.
     build(
         &board,
-        "mv os earlier; postinst demo 'echo no such printer; exit 3'; deb demo 2 amd64; deb demo-base 2 all; mv os/packages srv/debs; rm -r os; mv earlier os
+        "mv os earlier; postinst demo 'echo no such printer; exit 3'; deb demo 2 amd64; deb demo-base 2 all; deb sudo 9 amd64 'Conflicts: curl'; mv os/packages srv/debs; rm -r os; mv earlier os
          cd srv/debs; for file in *.deb; do
              dpkg-deb -f $file; echo Filename: $file; echo Size: $(stat -c %s $file); echo SHA256: $(sha256sum <$file | cut -c-64); echo
          done >Packages",
     );
     board.root("rm -f /etc/apt/sources.list.d/*; echo 'deb [trusted=yes] http://10.77.0.1/debs ./' >/etc/apt/sources.list").ok();
-    assert!(
-        board
-            .sh("skep os fetch self os")
-            .ok()
-            .contains("Fetched 2 packages")
-    );
-    assert_eq!(
-        board.sh("LC_ALL=C ls os/packages/.older | xargs").ok(),
-        "demo-base_1_all.deb demo_1_amd64.deb"
-    );
+    fetch_two_of_three(&board);
     let failed = board.sh("skep os apply os");
     assert!(
         failed

@@ -39,7 +39,7 @@ pub(crate) fn prepare(wanted: &[Profile]) -> Result<Vec<StoredProfile>, String> 
         let stored = Keyfile::parse(&profile.text)
             .map_err(about)?
             .stored(&profile.name, PRIORITY);
-        nmcli::verify(&stored.text).map_err(about)?;
+        nmcli::verify_each_line(&stored.text).map_err(about)?;
         checked.push(stored);
     }
     let is_current = |profile: &StoredProfile| {
@@ -58,7 +58,7 @@ pub(crate) fn apply(wanted: &[StoredProfile], proof: Option<Proof>) -> Result<Ve
     let _lock = profiles::lock();
     let earlier = nmcli::active_connections()?;
     let mut trial = Trial {
-        needs_gateway: proof.is_none() && gateway::any_responds(),
+        had_gateway: gateway::any_responds(),
         earlier,
         proof,
         working: Vec::new(),
@@ -104,8 +104,8 @@ struct Trial<'a> {
     earlier: Vec<Connection>,
     /// `None` if the next order can only come on a stick or from the board itself.
     proof: Option<Proof>,
-    /// Nothing but the gateway can show that the board is still on its network.
-    needs_gateway: bool,
+    /// A gateway responded before the trial.
+    had_gateway: bool,
     working: Vec<&'a StoredProfile>,
     notes: Vec<String>,
 }
@@ -145,10 +145,19 @@ impl<'a> Trial<'a> {
                 refusals.push(format!("profile {}: {reason}", profile.name));
             }
         }
+        let working = self.working.iter().copied();
+        let preferred = working
+            .filter(|profile| profile.medium == medium)
+            .max_by_key(|profile| profile.priority);
         // A spare looks like a mistyped password, so some profile must work now.
-        self.last_working(medium)
-            .map(drop)
-            .ok_or_else(|| refusals.join("; "))
+        let preferred = preferred.ok_or_else(|| refusals.join("; "))?;
+        // The board ends on the profile of its next boot, and not on the last one that it has tried.
+        if !is_active(&preferred.uuid)?
+            && let Some(reason) = self.try_profile(preferred)?
+        {
+            return Err(format!("profile {}: {reason}", preferred.name));
+        }
+        Ok(())
     }
 
     fn last_working(&self, medium: Medium) -> Option<&StoredProfile> {
@@ -188,18 +197,23 @@ impl<'a> Trial<'a> {
             let own = active.find(|connection| connection.uuid == profile.uuid);
             Ok(own.ok_or("the connection did not stay up")?.device)
         };
-        match gateway::of_device(&device()?) {
-            Some(address) if !gateway::responds(address) => {
-                return Err(format!("the gateway {address} does not respond"));
-            }
-            None if self.needs_gateway && !gateway::any_responds() => {
-                return Err("the board has no gateway".to_owned());
-            }
-            _ => {}
+        let own_gateway = gateway::of_device(&device()?);
+        if let Some(address) = own_gateway.filter(|address| !gateway::responds(*address)) {
+            return Err(format!("the gateway {address} does not respond"));
         }
-        self.proof
-            .as_ref()
-            .map_or(Ok(()), |proof| proof(deadline))?;
+        if let Some(proof) = &self.proof {
+            proof(deadline)?;
+        }
+        // Without a sender, nothing but the gateway shows that the board is still on its network.
+        let may_lose_gateway = self.proof.is_some()
+            && Keyfile::parse(&profile.text)?.value("ipv4", "never-default") == "true";
+        if self.had_gateway
+            && own_gateway.is_none()
+            && !may_lose_gateway
+            && !gateway::any_responds()
+        {
+            return Err("the board has no gateway any more (name one in [ipv4])".to_owned());
+        }
         // The board may have reached the sender only because it has fallen back.
         device().map(drop)
     }
@@ -293,9 +307,13 @@ impl<'a> Trial<'a> {
     }
 }
 
-fn activate_unless_up(uuid: &str) -> Result<(), String> {
+fn is_active(uuid: &str) -> Result<bool, String> {
     let active = nmcli::active_connections()?;
-    if active.iter().any(|connection| connection.uuid == uuid) {
+    Ok(active.iter().any(|connection| connection.uuid == uuid))
+}
+
+fn activate_unless_up(uuid: &str) -> Result<(), String> {
+    if is_active(uuid)? {
         return Ok(());
     }
     nmcli::activate(uuid)

@@ -1,7 +1,7 @@
 //! Reads and controls NetworkManager.
 
 use crate::program::{run, run_with_input};
-use skep_control::keyfile::Medium;
+use skep_control::keyfile::{Keyfile, Medium, Setting};
 use std::path::PathBuf;
 
 /// How long a profile may take to join its network and get an address, in seconds. NetworkManager
@@ -118,18 +118,57 @@ pub(crate) fn reload() -> Result<(), String> {
     run("nmcli", ["connection", "reload"]).map(drop)
 }
 
-/// Has NetworkManager's own parser judge a keyfile.
-pub(crate) fn verify(text: &str) -> Result<(), String> {
+/// Returns a keyfile as NetworkManager writes it, after it has set one property.
+fn modify(text: &str, property: &str, value: &str) -> Result<String, String> {
     let args = [
         "--offline",
         "connection",
         "modify",
         "connection.id",
         "verified",
+        property,
+        value,
     ];
-    match run_with_input("nmcli", &args, text) {
+    run_with_input("nmcli", &args, text)
+}
+
+/// Has NetworkManager's own parser judge a keyfile. Returns what that has understood of it.
+pub(crate) fn verify(text: &str) -> Result<String, String> {
+    match modify(text, "connection.id", "verified") {
         // Versions before 1.40 lack the option, and find the fault only in the trial.
-        Err(reason) if !reason.contains("offline") => Err(reason.replace("Error: ", "")),
-        _ => Ok(()),
+        Err(reason) if reason.contains("offline") => Ok(text.to_owned()),
+        result => result.map_err(|reason| reason.replace("Error: ", "")),
     }
+}
+
+/// Like [`verify`], and also refuses a line that NetworkManager would pass over in silence.
+pub(crate) fn verify_each_line(text: &str) -> Result<(), String> {
+    let rewritten = verify(text)?;
+    let understood = Keyfile::parse(&rewritten)?;
+    for Setting { group, key, value } in Keyfile::parse(text)?.settings() {
+        // NetworkManager gives addresses and routes numbers of its own.
+        let is_numbered = ["address", "route", "routes", "addresses", "routing-rule"].contains(
+            &key.split(|letter: char| letter.is_ascii_digit())
+                .next()
+                .unwrap_or(key),
+        );
+        if value.is_empty() || is_numbered || !understood.value(group, key).is_empty() {
+            continue;
+        }
+        // NetworkManager also leaves a default out. Setting that explicitly changes nothing.
+        let property = format!("{}.{key}", group.replace("wifi-security", "wifi-sec"));
+        // Every process can read a command line, so it gets no password.
+        let may_be_secret = ["wifi-security", "802-1x"].contains(&group) || key == "psk";
+        let advice = match modify(text, &property, if may_be_secret { "" } else { value }) {
+            Err(reason) if reason.contains("not among") => "correct its name, or remove it",
+            Ok(modified) if modified != rewritten && !may_be_secret => {
+                "write a list with semicolons, and a switch as true or false"
+            }
+            _ => continue,
+        };
+        return Err(format!(
+            "NetworkManager would ignore {key} of [{group}]: {advice}"
+        ));
+    }
+    Ok(())
 }

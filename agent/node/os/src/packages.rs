@@ -352,7 +352,7 @@ fn simulate(chosen: &[Package]) -> Result<Vec<String>, String> {
     let details = text.lines().skip_while(|line| !is_heading(line));
     let errors = complaint.lines().filter(|line| line.starts_with("E:"));
     Err(format!(
-        "apt refuses the packages: {}",
+        "apt refuses the packages, so add what is missing, or delete what is outdated: {}",
         one_line(details.chain(errors))
     ))
 }

@@ -54,7 +54,34 @@ pub struct OsRelease {
     pub number: ReleaseNumber,
 }
 
+/// A release without one of these leaves that as it is on each board.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum OsPart {
+    Profiles,
+    Packages,
+    ConfigTxt,
+}
+
+impl std::fmt::Display for OsPart {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str(match self {
+            Self::Profiles => "profiles",
+            Self::Packages => "packages",
+            Self::ConfigTxt => "config.txt",
+        })
+    }
+}
+
 impl OsRelease {
+    pub fn parts(&self) -> BTreeSet<OsPart> {
+        let parts = [
+            self.profiles.first().map(|_| OsPart::Profiles),
+            self.packages.as_ref().map(|_| OsPart::Packages),
+            self.config_txt.as_ref().map(|_| OsPart::ConfigTxt),
+        ];
+        parts.into_iter().flatten().collect()
+    }
+
     /// Returns the release with only the profiles that one board gets. A board's own profile replaces
     /// a common one of the same name.
     #[must_use]
@@ -90,6 +117,52 @@ pub struct OsUpdate {
     pub excused: BTreeSet<String>,
     /// The highest [`OsRelease::number`] so far.
     pub highest_number: ReleaseNumber,
+    /// For each part, the last earlier release that has given it to any board.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub missed: BTreeMap<OsPart, MissedRelease>,
+}
+
+/// A release that another has replaced, and the boards that it had not reached.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct MissedRelease {
+    pub name: String,
+    pub boards: BTreeSet<NodeId>,
+}
+
+impl OsUpdate {
+    /// Returns [`Self::missed`] for the update that replaces this one.
+    pub fn missed_afterwards(&self) -> BTreeMap<OsPart, MissedRelease> {
+        let mut left = self.rollout.nodes.clone();
+        left.retain(|_, progress| *progress != UpgradeProgress::Upgraded);
+        let mut missed = self.missed.clone();
+        // A release that no board has taken has left none behind.
+        if left.len() < self.rollout.nodes.len() {
+            for part in self.release.parts() {
+                let release = MissedRelease {
+                    name: self.release.name.clone(),
+                    boards: left.keys().cloned().collect(),
+                };
+                missed.insert(part, release);
+            }
+        }
+        missed
+    }
+
+    /// Returns a note for each part that a board has missed, and that this update does not bring.
+    pub fn notes_of_missed(&self, board: &NodeId) -> Vec<String> {
+        let own_parts = self.release.parts();
+        self.missed
+            .iter()
+            .filter(|(part, missed)| !own_parts.contains(part) && missed.boards.contains(board))
+            .map(|(part, missed)| {
+                format!(
+                    "it has missed the {part} of {}: apply that again",
+                    missed.name
+                )
+            })
+            .collect()
+    }
 }
 
 /// What the leader sends a board whose turn it is. The leader repeats it until the turn is over.

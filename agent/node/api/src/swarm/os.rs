@@ -48,7 +48,18 @@ async fn inventory<B: OperatingSystem>(call: Call<B>) -> Result<Reply> {
 }
 
 async fn list<B: OperatingSystem + Peers>(call: Call<B>) -> Result<Reply> {
-    Ok(response::json(&boards(&call.node).await?))
+    let mut boards = boards(&call.node).await?;
+    let update = call.node.view(|view| view.state().record::<OsUpdate>(""));
+    let update = update.await.unwrap_or_default();
+    for board in &mut boards {
+        for note in update.notes_of_missed(&board.id.clone().into()) {
+            match &mut board.inventory {
+                Some(inventory) => inventory.notes.push(note),
+                None => board.error = format!("{}; {note}", board.error),
+            }
+        }
+    }
+    Ok(response::json(&boards))
 }
 
 /// Returns another node's address, or `None` for this node.
@@ -167,9 +178,6 @@ async fn change<B: SwarmRequests>(call: Call<B>, request: OsRequest) -> Result<R
 }
 
 async fn status<B: OperatingSystem + SwarmView>(call: Call<B>) -> Result<Reply> {
-    if call.query.flag("remote") && call.origin.is_trusted() {
-        call.node.note_remote_admin();
-    }
     let read = call
         .node
         .view(|view| view.managed().map(|_| OsRollout::read(view)));
@@ -179,6 +187,10 @@ async fn status<B: OperatingSystem + SwarmView>(call: Call<B>) -> Result<Reply> 
     else {
         return Ok(response::json(&UpgradeStatus::default()));
     };
+    // The command that cancels an update must not confirm the profile that is on trial.
+    if call.query.flag("remote") && call.origin.is_trusted() && !rollout.upgrade.is_cancelled {
+        call.node.note_remote_admin();
+    }
     let mut status = status_of(&rollout);
     let mut nodes = rollout.nodes();
     if let Some((.., member)) = nodes.find(|(_, progress, _)| **progress == UpgradeProgress::Trying)

@@ -6,10 +6,12 @@ use crate::args::command::Invocation;
 use crate::commands::node_shell::Session;
 use crate::output::draft;
 use crate::output::exit::{self, CliResult, Exit};
+use skep_control::model::clean_name;
+use skep_control::sites::some_of;
 use skep_tree::{Kind, TarReader};
 use skep_types::os::ShellRequest;
 use std::fs;
-use std::io;
+use std::io::{self, Read as _};
 use std::path::Path;
 
 /// Writes the packages to its output, as a tar archive. It installs nothing.
@@ -21,9 +23,20 @@ chmod 755 "$dir"
 mkdir "$dir/partial"
 apt-get -q --error-on=any update >&2
 apt-get -q --yes --download-only --with-new-pkgs -o Dir::Cache::archives="$dir" upgrade >&2
+apt-get --simulate --with-new-pkgs upgrade | sed -n '/kept back:$/,/^[^ ]/{/^ /p}' >"$dir/kept-back"
 rm -r "$dir/partial" "$dir/lock"
 tar -c -C "$dir" .
 "#;
+
+/// The file of that archive with the names of the packages that apt does not update.
+const KEPT_BACK_FILE: &str = "kept-back";
+const KEPT_BACK_BYTES_MAX: u64 = 64 << 10;
+
+#[derive(Default)]
+struct Fetched {
+    file_names: Vec<String>,
+    kept_back: String,
+}
 
 pub(super) fn run(inv: &Invocation) -> CliResult {
     let board = &inv.operands[0];
@@ -43,25 +56,40 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
         .into());
     }
     let fetched = stored?;
-    superseded::set_aside(inv, board, &dir, &earlier, &fetched)?;
-    match fetched.len() {
+    superseded::set_aside(inv, board, &dir, &earlier, &fetched.file_names)?;
+    let kept_back: Vec<_> = fetched.kept_back.split_whitespace().collect();
+    if !kept_back.is_empty() {
+        exit::warn(&clean_name(&format!(
+            "WARNING: apt keeps back the update of {}, which is held, lacks a dependency, or would \
+             remove a package: run \"skep node shell -t BOARD apt-get install NAME\" for each board",
+            some_of(&kept_back)
+        )));
+    }
+    match fetched.file_names.len() {
+        0 if !kept_back.is_empty() => Err(Exit::failure(format!(
+            "{board} has pending updates, and none of them can be fetched"
+        ))),
         0 => exit::print_line(&format!("{board} has no pending update.")),
         1 => exit::print_line(&format!("Fetched 1 package into {}.", dir.display())),
         count => exit::print_line(&format!("Fetched {count} packages into {}.", dir.display())),
     }
 }
 
-/// Returns the names of the packages' files. The other files in `dir` stay, because a board with a new
-/// card needs them.
-fn store(archive: impl io::Read, dir: &Path) -> CliResult<Vec<String>> {
+/// The other files in `dir` stay, because a board with a new card needs them.
+fn store(archive: impl io::Read, dir: &Path) -> CliResult<Fetched> {
     let mut tar = TarReader::new(archive);
-    let mut names = Vec::new();
+    let mut fetched = Fetched::default();
     while let Some(mut member) = tar.next_member()? {
         if member.entry.kind != Kind::File {
             continue;
         }
         let path = String::from_utf8_lossy(&member.entry.path).into_owned();
         let name = path.trim_start_matches("./");
+        if name == KEPT_BACK_FILE {
+            let mut text = (&mut member.body).take(KEPT_BACK_BYTES_MAX);
+            text.read_to_string(&mut fetched.kept_back)?;
+            continue;
+        }
         let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "+-._~%".contains(letter);
         if !name.ends_with(".deb") || !name.chars().all(is_plain) {
             return Err(Exit::failure(format!(
@@ -71,7 +99,7 @@ fn store(archive: impl io::Read, dir: &Path) -> CliResult<Vec<String>> {
         draft::write_with(&dir.join(name), |file| {
             Ok(io::copy(&mut member.body, file).map(drop)?)
         })?;
-        names.push(name.to_owned());
+        fetched.file_names.push(name.to_owned());
     }
-    Ok(names)
+    Ok(fetched)
 }

@@ -40,6 +40,14 @@ pub(super) fn run(inv: &Invocation, path: &Path, loaded: Loaded) -> CliResult {
             let own = roster.os_release_at(member, &target).unwrap_or_default();
             check_os_release(&own).map_err(|error| format!("for site {name}: {error}"))?;
         }
+        let behind = roster.sites_that_would_miss(&target);
+        if !behind.is_empty() {
+            exit::warn(&format!(
+                "WARNING: {}: the last OS release has not begun there, and has a part that this one \
+                 lacks: release profiles, packages and config.txt from one directory",
+                super::some_sites(&behind)
+            ));
+        }
         roster.start(plan, directory.now)?;
         print_waves(directory)?;
         if inv.flags.bool("dry-run") {
