@@ -343,7 +343,17 @@ impl Roster {
             (Kind::Upgrade, &self.common_upgrade),
             (Kind::Os, &self.common_os),
         ] {
-            if let Some(target) = common {
+            // A site that has the latest rollout's target does not go back, because older code may be
+            // unable to read its data.
+            let own = member.assignment(kind).map(|job| &job.target);
+            let is_ahead = self
+                .rollout
+                .iter()
+                .any(|rollout| own == Some(&rollout.target));
+            if let Some(target) = common
+                .as_ref()
+                .filter(|_| !is_ahead || own == common.as_ref())
+            {
                 member.assign(kind, target, false);
             }
         }

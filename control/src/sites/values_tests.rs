@@ -396,3 +396,14 @@ fn no_five_commands_split_the_sites_silently_or_part_a_value_from_its_release() 
     explore(&roster, &[], &mut faults);
     assert!(faults.is_empty(), "{}", faults.join("\n"));
 }
+
+#[test]
+fn a_site_that_is_unpinned_after_a_late_halt_keeps_the_release_of_the_others() {
+    let mut roster = rolled_out();
+    roster.pin("s5", None, false);
+    roster.halt("by hand");
+    roster.unpin("s5");
+    assert_eq!(given(&roster, "new"), 10);
+    undo(&mut roster);
+    assert_eq!(given(&roster, "old"), 10);
+}

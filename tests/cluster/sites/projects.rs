@@ -2,7 +2,7 @@
 
 use super::assert_serves;
 use skep_tests::sites::Channel;
-use skep_tests::{Dockerd, dir_contains, sample, until};
+use skep_tests::{CmdOutput, Dockerd, dir_contains, sample, until};
 
 const PROJECT: &str = r#"
 name: shop
@@ -150,6 +150,46 @@ fn a_release_names_a_file_that_is_held_back_and_a_mount_that_it_drops() {
         let plan = channel.release_project("--dry-run");
         let line = format!("LOSES its writable mount at {path};");
         assert!(plan.ok().contains(&line), "{plan}");
+    }
+}
+
+#[test]
+fn a_command_says_what_keeps_its_change_from_a_site() {
+    let channel = Channel::start_shared();
+    channel.write("compose.yaml", PROJECT);
+    channel.write(".env", "WORD=word\nPORT=8000\n");
+    channel
+        .sh("mkdir app; touch app/page app.env; echo project >token.txt; echo common >shops/token")
+        .ok();
+    channel.sites("add", "berlin --set CITY=Bonn").ok();
+    channel
+        .sites("set", "--all --secret token=shops/token")
+        .ok();
+    let assert_warns = |output: CmdOutput, words: &str| {
+        assert!(output.exits(0).err.contains(words), "{output}");
+    };
+    assert_warns(
+        channel.release_project(""),
+        "no site gets the project's secret token",
+    );
+    assert_warns(
+        channel.sites("set", "berlin token=new"),
+        "write --secret token=FILE",
+    );
+    let board = channel.boot("berlin");
+    assert_serves(&board, "Bonn word common page");
+
+    channel
+        .sites("set", "berlin CITY=Ulm --window '0 2 29 2 *' --now")
+        .ok();
+    assert_serves(&board, "Ulm word common page");
+    assert_warns(channel.sites("rollback", ""), "waits for the update window");
+    channel.wait_for("berlin", &["waiting", "window"]);
+    channel.sites("set", "--all --now").ok();
+    assert_serves(&board, "Bonn word common page");
+
+    for verb in ["pin", "rm", "rm --undo", "pin --remove"] {
+        channel.sites(verb, "berlin").ok();
     }
 }
 

@@ -175,6 +175,8 @@ fn add_hints(program: &str, client: &Client, mut exit: Exit) -> Exit {
     // Scripts look for the sentence before it, which is Docker's.
     let question = "Is the docker daemon running?";
     exit.message = exit.message.replace(question, "Is skep's agent running?");
+    // A command may have done without the agent, and have failed for another reason.
+    let is_about_host = exit.message.contains(&client.host().to_string());
     if !client.is_unreachable() {
         exit.message += &commands::name_hints::for_error(client, &exit.message);
     } else if let Some(fleet) = fleet_meant_by(client.host()) {
@@ -182,7 +184,7 @@ fn add_hints(program: &str, client: &Client, mut exit: Exit) -> Exit {
             "
 To reach the fleet {fleet}, write -H skep://{fleet}."
         );
-    } else if sys::HAS_AGENT && !matches!(client.host(), Host::Fleet(_)) {
+    } else if sys::HAS_AGENT && is_about_host && !matches!(client.host(), Host::Fleet(_)) {
         exit.message += "
 Start it with `systemctl start skep` or `skep agent`. `skep doctor` checks why it does not run.";
         let fleets = client::fleets::names();

@@ -107,6 +107,12 @@ pub(super) fn warn_of_unused<'a>(roster: &Roster, given: impl Iterator<Item = &'
         );
     }
     for name in unused {
+        if releases().any(|release| release.secrets.contains(name)) {
+            exit::warn(&format!(
+                "WARNING: the secret {name} is unchanged, because this sets a value: write --secret {name}=FILE"
+            ));
+            continue;
+        }
         exit::warn(&format!(
             "WARNING: no release has a secret {name}, or such a variable in x-skep-site: check the name"
         ));

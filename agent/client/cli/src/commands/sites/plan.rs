@@ -64,7 +64,12 @@ fn services_of(release: &Release, bundle: &Bundle) -> CliResult<BTreeMap<String,
 pub(super) fn show(directory: &Directory, new: &NewRelease<'_>, may_prompt: bool) -> CliResult {
     let roster = &directory.roster;
     let release = &new.release;
-    let mut bases = roster.common_release.iter().cloned().chain(roster.bases());
+    // After a halt, the release that new sites get may be one that no site has.
+    let common = roster.common_release.clone().filter(|digest| {
+        let mut jobs = roster.sites.values().flat_map(|member| &member.release);
+        roster.sites.is_empty() || jobs.any(|job| job.target == *digest)
+    });
+    let mut bases = common.into_iter().chain(roster.bases());
     let earlier = bases.find_map(|digest| roster.releases.get(&digest));
     let size = human_size(release.bundle.size as f64);
     let mut before = BTreeMap::new();
@@ -102,7 +107,18 @@ pub(super) fn show(directory: &Directory, new: &NewRelease<'_>, may_prompt: bool
         removed.push(name);
     }
     exit::print(&crate::output::table::align(&lines, 0, 2))?;
-    let secrets: Vec<_> = release.sealed.secrets.keys().map(String::as_str).collect();
+    let keys = release.sealed.secrets.keys().map(String::as_str);
+    let (replaced, secrets): (Vec<_>, Vec<_>) =
+        keys.partition(|key| roster.defaults.secrets.contains_key(*key));
+    for key in replaced {
+        if roster.defaults.secrets[key] != release.sealed.secrets[key] {
+            exit::warn(&format!(
+                "WARNING: no site gets the project's secret {key}, because the one that was set for all sites \
+                 comes first: replace that with --secret {key}=FILE, or run \"skep sites set {} --all --unset {key}\"",
+                directory.name()
+            ));
+        }
+    }
     if !secrets.is_empty() {
         exit::print_line(&format!(
             "A site without its own gets the project's secret {}.",

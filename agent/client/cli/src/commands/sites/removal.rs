@@ -23,6 +23,10 @@ const KEPT_FILE: &str = "removed.json";
 struct Kept {
     key: String,
     settings: Settings,
+    /// The digest of the release that it ran.
+    release: Option<String>,
+    #[serde(default)]
+    is_pinned: bool,
 }
 
 pub(super) fn run(inv: &Invocation) -> CliResult {
@@ -72,6 +76,8 @@ fn keep_settings(directory: &Directory, name: &str) -> CliResult {
     let kept = Kept {
         key: member.key.clone(),
         settings: member.settings.clone(),
+        release: member.running().map(str::to_owned),
+        is_pinned: member.is_pinned,
     };
     let dir = directory.site_dir(name);
     crate::sys::create_private_dir(&dir).map_err(failed("mkdir", &dir))?;
@@ -109,6 +115,24 @@ fn undo(directory: &mut Directory, entries: &[String]) -> CliResult {
         let kept: Kept = serde_json::from_slice(&json)
             .map_err(|error| format!("{}: {error}", path.display()))?;
         directory.roster.add(name, kept.key, kept.settings);
+        // The site returns as if it had been pinned meanwhile, so that it goes to no older release.
+        let releases = &directory.roster.releases;
+        let release = kept.release.filter(|digest| releases.contains_key(digest));
+        directory.member_mut(name)?.release = None;
+        directory.roster.pin(name, release.as_deref(), false);
+        if kept.is_pinned {
+            let member = directory.member_mut(name)?;
+            member.upgrade = None;
+            member.os = None;
+        } else {
+            directory.roster.unpin(name);
+        }
+        if kept.is_pinned && release.is_none() {
+            exit::warn(&format!(
+                "WARNING: the channel no longer has the release of the pinned site {name}: it runs on, \
+                 but gets no new value until \"skep sites pin\" gives it a bundle"
+            ));
+        }
         // The site has an order that this entry of the roster has not written.
         directory.member_mut(name)?.may_overtake = true;
         directory.retire_site_dir(name)?;
@@ -118,7 +142,7 @@ fn undo(directory: &mut Directory, entries: &[String]) -> CliResult {
     check::sites(directory, &names)?;
     directory.publish()?;
     exit::print_line(&format!(
-        "Brought back {}, with the release that new sites get.",
+        "Brought back {}. Each follows the others, unless it was pinned.",
         some_sites(&names)
     ))
 }

@@ -265,6 +265,7 @@ pub(super) fn roll_back(inv: &Invocation) -> CliResult {
                 return_to_earlier(directory, &returning, staying)
             }
         }?;
+        set::warn_of_windows(directory, &jobs);
         if directory.roster.is_halted() {
             print_rollout(directory)?;
         }
@@ -288,6 +289,9 @@ fn return_to_earlier(directory: &mut Directory, returning: &[String], staying: u
         exit::warn(&format!(
             "WARNING: {staying} of the sites have had no earlier release, and keep this one"
         ));
+    }
+    if returning.is_empty() {
+        return exit::print_line("The release is withdrawn. No site has to go back.");
     }
     let mut by_release = BTreeMap::<&str, Vec<&str>>::new();
     for name in returning {

@@ -47,7 +47,7 @@ fn read_changes(inv: &Invocation) -> CliResult<Changes> {
     let has_setting = changes
         .iter()
         .any(|(_, given)| *given != Settings::default());
-    let has_flag = ["unset", "accept-new-card", "force"]
+    let has_flag = ["unset", "accept-new-card", "force", "now"]
         .into_iter()
         .any(|flag| inv.flags.changed(flag));
     if has_setting || has_flag || channel_flag.is_some() {
@@ -124,6 +124,14 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
             }
         }
         number_new_values(directory, &jobs, inv.flags.bool("now"))?;
+        if inv.flags.bool("now")
+            && changes
+                .iter()
+                .all(|(_, given)| *given == Settings::default())
+            && !has_values
+        {
+            hurry(directory, &names)?;
+        }
         directory.publish()?;
         if inv.flags.changed("url") {
             super::list::warn_of_former_url(&directory.roster);
@@ -134,6 +142,39 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
             print_rollout(directory)
         }
     })
+}
+
+/// Lets these sites begin the release or the values that wait for their windows.
+fn hurry(directory: &mut Directory, names: &[String]) -> CliResult {
+    for name in names {
+        if let Some(job) = &mut directory.member_mut(name)?.release {
+            job.ignores_window = true;
+        }
+    }
+    Ok(())
+}
+
+/// Names the sites whose new jobs wait for their windows.
+pub(super) fn warn_of_windows(directory: &Directory, before: &BTreeMap<String, EarlierJob>) {
+    let roster = &directory.roster;
+    let mut waiting = Vec::new();
+    for (name, earlier) in before {
+        if let Some(member) = roster.sites.get(name)
+            && let Some(job) = &member.release
+            && job.id != earlier.id
+            && !job.ignores_window
+            && roster.order(member).window.is_some()
+        {
+            waiting.push(name.as_str());
+        }
+    }
+    if !waiting.is_empty() {
+        exit::warn(&format!(
+            "WARNING: {}: this waits for the update window: \"skep sites set {} --all --now\" begins it at once",
+            some_sites(&waiting),
+            directory.name()
+        ));
+    }
 }
 
 /// Returns `None` if the change applies at once.
