@@ -24,6 +24,12 @@ finish() {
     exit 0
 }
 
+finish_with_failure() {
+    # The line before dpkg's error is the last one of the package's own script.
+    reason=$(grep -B1 -A2 '^dpkg.*\(error\|dependency problems\)' log | head -n 5)
+    finish "${reason:-dpkg has failed}"
+}
+
 run_dpkg() {
     waits=0
     until timeout 2h dpkg --force-confold --force-confdef --auto-deconfigure "$@" </dev/null >log 2>&1; do
@@ -56,13 +62,11 @@ done <pending
 
 pass=1
 until run_dpkg --install "$@"; do
-    # The line before dpkg's error is the last one of the package's own script.
-    reason=$(grep -B1 -A2 '^dpkg.*\(error\|dependency problems\)' log | head -n 5)
-    [ $pass -lt $passes_max ] || finish "${reason:-dpkg has failed}"
+    [ $pass -lt $passes_max ] || finish_with_failure
     run_dpkg --configure --pending || true
     # What this run has configured needs no second installation.
     [ $pass -gt 1 ] || set -- --skip-same-version "$@"
     pass=$((pass + 1))
 done
-run_dpkg --configure --pending || finish "$(tail -n 4 log)"
+run_dpkg --configure --pending || finish_with_failure
 finish ''
