@@ -20,6 +20,15 @@ fn a_command_runs_at_most_once() {
         ("bash", "no command \"bash\""),
         ("node rm", "requires at least 1"),
         ("sites leave", "does not work through an order"),
+        ("exec -i shop_web tee /file <<<line", "input does not reach"),
+        (
+            "compose -p shop exec -T web tee /file <<<line",
+            "input does not reach",
+        ),
+        (
+            "config create late - < <(sleep 5; echo line)",
+            "input does not reach",
+        ),
         ("-H tcp://a ps", "takes no -H"),
     ] {
         channel

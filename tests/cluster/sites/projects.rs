@@ -188,9 +188,16 @@ fn a_command_says_what_keeps_its_change_from_a_site() {
     channel.sites("set", "--all --now").ok();
     assert_serves(&board, "Bonn word common page");
 
-    for verb in ["pin", "rm", "rm --undo", "pin --remove"] {
+    for verb in ["pin", "rm", "rm --undo"] {
         channel.sites(verb, "berlin").ok();
     }
+    channel.sites("set", "--all CITY=Jena").ok();
+    let plan = channel.release_project("--dry-run --set CITY=Kiel");
+    assert!(plan.ok().contains("Pinned, and left out: berlin"), "{plan}");
+    channel.sites("set", "berlin --unset CITY").ok();
+    channel
+        .release_project("--set CITY=Kiel")
+        .fails_with("the pinned site berlin would get the new value");
 }
 
 /// Writes `leak.tar`: busybox with a further, compressed layer that has the file `$FILE`.

@@ -137,3 +137,36 @@ pub(super) fn warn_of_own_settings(roster: &Roster, defaults: &Settings) {
         }
     }
 }
+
+/// The values in the orders of the pinned sites, once no wave withholds any.
+pub(super) struct PinnedValues {
+    by_site: BTreeMap<String, BTreeMap<String, String>>,
+}
+
+impl PinnedValues {
+    pub(super) fn of(roster: &Roster) -> Self {
+        let mut by_site = BTreeMap::new();
+        for (site, member) in roster.sites.iter().filter(|(_, member)| member.is_pinned) {
+            let job = member.release.as_ref();
+            if let Some(release) = job.and_then(|job| roster.releases.get(&job.target)) {
+                let mut values = roster.defaults.values.clone();
+                values.extend(member.settings.values.clone());
+                values.retain(|name, _| release.variables.contains(name));
+                by_site.insert(site.clone(), values);
+            }
+        }
+        Self { by_site }
+    }
+
+    /// Names the pinned sites that have other values in `roster`.
+    pub(super) fn changed_in(&self, roster: &Roster) -> Option<String> {
+        let now = Self::of(roster);
+        let changed: Vec<_> = self
+            .by_site
+            .iter()
+            .filter(|(site, values)| now.by_site.get(*site) != Some(values))
+            .map(|(site, _)| site.as_str())
+            .collect();
+        (!changed.is_empty()).then(|| super::some_sites(&changed))
+    }
+}

@@ -15,7 +15,7 @@ use skep_control::format::json::Value;
 use skep_control::model::clean_name;
 use skep_control::model::health::Severity;
 use skep_control::model::site::{JobState, Report};
-use skep_control::sites::{Kind, Member, Roster, Standing, command_line, remedy_at};
+use skep_control::sites::{Kind, Member, Roster, SiteState, Standing, command_line, remedy_at};
 use std::collections::BTreeSet;
 
 /// The most characters of a message in the table. `sites ls DIR SITE` has all of it.
@@ -199,6 +199,9 @@ impl<'a> Line<'a> {
                 "--accept-new-card",
             ]);
             message += &format!(". When the site has the data that you want, run `{accept}`");
+        }
+        if self.standing.state == SiteState::Changed {
+            message += ". To undo that, release again";
         }
         message
     }

@@ -47,7 +47,10 @@ pub(super) fn set_channel_flags(inv: &Invocation, directory: &mut Directory) -> 
             Webhook::parse(webhook).map_err(|error| format!("--webhook: {error}"))?;
         }
         webhook.clone_into(&mut directory.roster.alerts.webhook);
-        directory.roster.alerts.fleet = directory.last_component()?;
+        // A receiver knows an open alert by this name, so a colleague's directory does not change it.
+        if directory.roster.alerts.fleet.is_empty() {
+            directory.roster.alerts.fleet = directory.last_component()?;
+        }
     }
     let upload = inv
         .flags

@@ -189,7 +189,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::new(
         &["sites pin"],
         "[OPTIONS] DIR SITE [BUNDLE]",
-        "Leave a site out of all rollouts, with its present release or with this one",
+        "Leave a site out of releases and upgrades, with its present release or with this one",
         Arity::Between(2, 3),
         &[
             ". remove bool Remove the pin: the site gets what the others have",

@@ -135,7 +135,16 @@ fn release_bundle(
         )));
     }
     let earlier = directory.roster.earlier_settings();
+    let pinned_values = check::PinnedValues::of(&directory.roster);
     directory.roster.defaults.merge(defaults);
+    // A value that comes with a release may not work with the one that a pinned site keeps.
+    if let Some(sites) = pinned_values.changed_in(&directory.roster) {
+        return Err(Exit::failure(format!(
+            "the pinned {sites} would get the new value without this release: first give each its own \
+             with \"skep sites set {} SITE NAME=VALUE\", or remove the pin",
+            directory.name()
+        )));
+    }
     let new = NewRelease::read(inv, directory, path, packed)?;
     let sites = directory.roster.sites.iter();
     let (pinned, unpinned): (Vec<_>, Vec<_>) = sites
@@ -179,6 +188,14 @@ pub(super) fn print_waves(directory: &Directory) -> CliResult {
     }
     for (wave, names) in waves {
         exit::print_line(&format!("Wave {}: {}", wave + 1, some_of(&names)))?;
+    }
+    let sites = directory.roster.sites.iter();
+    let pinned: Vec<_> = sites
+        .filter(|(_, member)| member.is_pinned)
+        .map(|(name, _)| name.as_str())
+        .collect();
+    if !pinned.is_empty() {
+        exit::print_line(&format!("Pinned, and left out: {}", some_of(&pinned)))?;
     }
     Ok(())
 }
@@ -235,6 +252,7 @@ pub(super) fn roll_back(inv: &Invocation) -> CliResult {
     change(inv, REFUSE, |directory| {
         reports::read_or_warn(directory, None);
         let jobs = set::jobs_of(directory);
+        let pinned_values = check::PinnedValues::of(&directory.roster);
         match directory.roster.roll_back(is_urgent)? {
             Undone::Values(words) => {
                 let names: Vec<_> = jobs.keys().map(String::as_str).collect();
@@ -262,6 +280,12 @@ pub(super) fn roll_back(inv: &Invocation) -> CliResult {
                 ))
             }
             Undone::Release { returning, staying } => {
+                if let Some(sites) = pinned_values.changed_in(&directory.roster) {
+                    exit::warn(&format!(
+                        "WARNING: the release's values are undone at the pinned {sites} too: to keep \
+                         them, set them there by name"
+                    ));
+                }
                 return_to_earlier(directory, &returning, staying)
             }
         }?;

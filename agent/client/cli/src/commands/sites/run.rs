@@ -8,7 +8,11 @@ use crate::args::global;
 use crate::output::exit::{self, CliResult, Exit};
 use skep_control::model::site::JobState;
 use skep_control::sites::{Kind, command_line};
+use std::io::Read as _;
+use std::time::Duration;
 
+/// A pipe that has not ended after this long counts as input. Its writer may be slow.
+const INPUT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The longest command line, in bytes. Those of all waiting commands fit an order.
 const ARGS_BYTES_MAX: usize = 8 << 10;
 /// These never end, need a terminal or this computer's files, or would cut the site off for good.
@@ -80,6 +84,16 @@ fn check_args(inv: &Invocation, args: &[String]) -> CliResult<Vec<String>> {
             "the command runs at the site's leader, and takes no -H: --node names a board",
         ));
     }
+    // With an empty input, `cat >FILE` would empty that file and succeed.
+    let attaches_by_default = ["compose exec", "compose run"].contains(&name.as_str());
+    let reads_input = own.flags.bool_or("interactive", attaches_by_default)
+        || own.operands.iter().any(|operand| operand == "-");
+    if reads_input && has_input() {
+        return Err(Exit::failure(
+            "standard input does not reach a site: put the file into a release or a secret. If the \
+             command needs no input, add </dev/null",
+        ));
+    }
     // Without an answer to its question, it would do nothing and exit with 0.
     let mut rows = command.flags.iter().flat_map(|block| block.lines());
     let confirms = rows.any(|row| row.contains(" force bool Do not "));
@@ -87,6 +101,16 @@ fn check_args(inv: &Invocation, args: &[String]) -> CliResult<Vec<String>> {
         args.push("--force".to_owned());
     }
     Ok(args)
+}
+
+/// Returns whether a file or a pipe gives this client any input, or may still do so.
+fn has_input() -> bool {
+    if crate::term::stdin_is_terminal() {
+        return false;
+    }
+    let (sender, count) = std::sync::mpsc::channel();
+    std::thread::spawn(move || sender.send(std::io::stdin().read(&mut [0]).unwrap_or(0)));
+    count.recv_timeout(INPUT_TIMEOUT) != Ok(0)
 }
 
 fn is_local(command: &Command) -> bool {
