@@ -126,6 +126,41 @@ impl LivePaths {
     }
 }
 
+/// The directory of the files as a manager has sent them.
+struct Cache {
+    dir: PathBuf,
+    /// Without it, [`Self::retain`] could delete the temporary file of a write, and so fail a task.
+    change_lock: Mutex<()>,
+}
+
+impl Cache {
+    fn new(dir: PathBuf) -> Self {
+        Self {
+            dir,
+            change_lock: Mutex::default(),
+        }
+    }
+
+    fn path(&self, file: &FileId) -> PathBuf {
+        self.dir.join(file.as_str())
+    }
+
+    fn write(&self, file: &FileId, bytes: &[u8]) -> Result<()> {
+        let _guard = lock(&self.change_lock);
+        disk::write(&self.path(file), bytes, Durability::Cached)
+    }
+
+    fn retain(&self, files: &BTreeSet<FileId>) {
+        let _guard = lock(&self.change_lock);
+        for entry in fs::read_dir(&self.dir).into_iter().flatten().flatten() {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            if !files.contains(&FileId(name)) {
+                let _ = fs::remove_file(entry.path());
+            }
+        }
+    }
+}
+
 /// The secrets and configs of this node's tasks. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct SecretStore {
@@ -133,6 +168,7 @@ pub(crate) struct SecretStore {
     dir: Arc<Path>,
     /// Held while the tmpfs is mounted, because a second mount would hide the first.
     mount_lock: Arc<Mutex<()>>,
+    cache: Arc<Cache>,
     cluster: ClusterClient,
     steps: StepQueues,
     observer: Observer,
@@ -148,14 +184,11 @@ impl SecretStore {
         Self {
             dir: run_dir.join("files").into(),
             mount_lock: Arc::default(),
+            cache: Arc::new(Cache::new(run_dir.join("files/kept"))),
             cluster,
             steps,
             observer,
         }
-    }
-
-    fn cache_path(&self, file: &FileId) -> PathBuf {
-        self.dir.join("kept").join(file.as_str())
     }
 
     fn container_dir(&self, container: &str) -> PathBuf {
@@ -208,7 +241,7 @@ impl SecretStore {
     /// Reads a cached file. Returns `None` if it is missing or corrupt, so that it is fetched
     /// again.
     fn read_cached(&self, file: &FileId) -> Option<FetchedFile> {
-        let bytes = fs::read(self.cache_path(file)).ok()?;
+        let bytes = fs::read(self.cache.path(file)).ok()?;
         FetchedFile::decode(&bytes).ok()
     }
 
@@ -216,7 +249,7 @@ impl SecretStore {
         self.ensure_mounted()?;
         let bytes = postcard::to_stdvec(content);
         let bytes = bytes.map_err(|e| Error::internal(format!("file {file}: {e}")))?;
-        disk::write(&self.cache_path(file), &bytes, Durability::Cached)
+        self.cache.write(file, &bytes)
     }
 
     /// Writes a container's files to its directory, and returns their target paths in the
@@ -284,13 +317,7 @@ impl SecretStore {
         if files.is_empty() {
             let _ = fs::remove_dir_all(self.dir.join("catalog"));
         }
-        let cached = fs::read_dir(self.dir.join("kept"));
-        for entry in cached.into_iter().flatten().flatten() {
-            let name = entry.file_name().to_string_lossy().into_owned();
-            if !files.contains(&FileId(name)) {
-                let _ = fs::remove_file(entry.path());
-            }
-        }
+        self.cache.retain(files);
     }
 
     /// Fetches and expands the secrets and configs of a task. Retries until a manager provides
@@ -316,7 +343,7 @@ impl SecretStore {
             // A format 1 agent passes a catalogue config off as `golang`. Ask again next time.
             for (id, file) in &contents {
                 if file.lacks_driver() {
-                    let _ = fs::remove_file(self.cache_path(id));
+                    let _ = fs::remove_file(self.cache.path(id));
                 }
             }
         })
@@ -472,6 +499,22 @@ mod tests {
         };
         let secret = ("s1".into(), content("{{s3}}", false));
         [secret, ("c1".into(), content(config, true))].into()
+    }
+
+    #[test]
+    fn a_cleanup_fails_no_write_of_a_wanted_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let cache = Cache::new(dir.path().to_owned());
+        let file = FileId::from("wanted");
+        let wanted = [file.clone()].into();
+        std::thread::scope(|scope| {
+            let writer = scope.spawn(|| (0..200).try_for_each(|_| cache.write(&file, b"secret")));
+            while !writer.is_finished() {
+                cache.retain(&wanted);
+                std::thread::sleep(Duration::from_micros(50));
+            }
+            writer.join().unwrap().unwrap();
+        });
     }
 
     #[test]
