@@ -26,9 +26,10 @@ fn a_command_runs_at_most_once() {
             "input does not reach",
         ),
         (
-            "config create late - < <(sleep 5; echo line)",
+            "exec -i shop_web tee /file < <(sleep 5; echo line)",
             "input does not reach",
         ),
+        ("volume import sales -", "input does not reach"),
         ("-H tcp://a ps", "takes no -H"),
     ] {
         channel

@@ -151,6 +151,13 @@ fn a_release_names_a_file_that_is_held_back_and_a_mount_that_it_drops() {
         let line = format!("LOSES its writable mount at {path};");
         assert!(plan.ok().contains(&line), "{plan}");
     }
+    write_project("'./db:/db', 'sales:/data', '/receipts'");
+    channel.release_project("").ok();
+    let undone = channel.sites("rollback", "");
+    assert!(
+        undone.exits(0).err.contains("mount at /receipts;"),
+        "{undone}"
+    );
 }
 
 #[test]

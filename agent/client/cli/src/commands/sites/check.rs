@@ -124,7 +124,10 @@ pub(super) fn warn_of_own_settings(roster: &Roster, defaults: &Settings) {
     for name in defaults.names() {
         let mut sites = Vec::new();
         for (site, member) in &roster.sites {
-            if member.settings.names().any(|own| own == name) {
+            let own = &member.settings;
+            if defaults.values.contains_key(name) && own.values.contains_key(name)
+                || defaults.secrets.contains_key(name) && own.secrets.contains_key(name)
+            {
                 sites.push(site.as_str());
             }
         }

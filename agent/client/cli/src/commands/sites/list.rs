@@ -200,6 +200,10 @@ impl<'a> Line<'a> {
             ]);
             message += &format!(". When the site has the data that you want, run `{accept}`");
         }
+        if message.contains(" | skep ") {
+            message += ". \"sites run\" takes no pipe, so run none of that through it: roll back, or use \
+                a VPN (docs/guides/repair-a-site.md)";
+        }
         if self.standing.state == SiteState::Changed {
             message += ". To undo that, release again";
         }

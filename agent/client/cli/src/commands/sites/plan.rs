@@ -96,9 +96,7 @@ pub(super) fn show(directory: &Directory, new: &NewRelease<'_>, may_prompt: bool
         lines += &format!("  {name}\t{change}\n");
         let old_paths = old.map(|old| old.data_targets).unwrap_or_default();
         for path in old_paths.difference(&service.data_targets) {
-            lines += &format!(
-                "  {name}\tLOSES its writable mount at {path}; that data stays on the boards\n"
-            );
+            lines += &format!("  {name}\t{}\n", describe_loss(path));
             removed.push(format!("the mount {path} of {name}"));
         }
     }
@@ -139,6 +137,26 @@ pub(super) fn show(directory: &Directory, new: &NewRelease<'_>, may_prompt: bool
     }
     let question = format!("Remove {} from every site?", removed.join(", "));
     prompt::confirm(false, &question).map_err(|_| Exit::failure("Nothing was changed."))
+}
+
+/// Names the data mounts that services lose when sites go from one release to another.
+pub(super) fn warn_of_lost_mounts(directory: &Directory, from: &str, to: &str) {
+    // A rollback must work without the bundle that it leaves.
+    let services = |digest: &str| {
+        let release = directory.roster.releases.get(digest)?;
+        services_of(release, &directory.stack_of(release).ok()?).ok()
+    };
+    let before = services(from).unwrap_or_default();
+    for (name, service) in services(to).unwrap_or_default() {
+        let old = before.get(&name).into_iter();
+        for path in old.flat_map(|old| old.data_targets.difference(&service.data_targets)) {
+            exit::warn(&format!("WARNING: {name} {}", describe_loss(path)));
+        }
+    }
+}
+
+fn describe_loss(path: &str) -> String {
+    format!("LOSES its writable mount at {path}; that data stays on the boards")
 }
 
 fn warn_of_platforms(directory: &Directory, bundle: &Bundle) -> CliResult {

@@ -286,6 +286,7 @@ pub(super) fn roll_back(inv: &Invocation) -> CliResult {
                          them, set them there by name"
                     ));
                 }
+                set::warn_of_mounts(directory, &jobs);
                 return_to_earlier(directory, &returning, staying)
             }
         }?;
@@ -342,6 +343,7 @@ pub(super) fn pin(inv: &Invocation) -> CliResult {
 }
 
 fn pin_site(inv: &Invocation, directory: &mut Directory, name: &str) -> CliResult {
+    let jobs = set::jobs_of(directory);
     let is_pinned = directory.member(name)?.is_pinned;
     let is_urgent = inv.flags.bool("now");
     match (inv.operands.get(2), inv.flags.bool("remove")) {
@@ -368,6 +370,7 @@ fn pin_site(inv: &Invocation, directory: &mut Directory, name: &str) -> CliResul
             new.store(directory)?;
         }
     }
+    set::warn_of_mounts(directory, &jobs);
     directory.member_mut(name)?.may_overtake = inv.flags.bool("force");
     directory.publish()?;
     let member = directory.member(name)?;

@@ -86,8 +86,12 @@ fn check_args(inv: &Invocation, args: &[String]) -> CliResult<Vec<String>> {
     }
     // With an empty input, `cat >FILE` would empty that file and succeed.
     let attaches_by_default = ["compose exec", "compose run"].contains(&name.as_str());
-    let reads_input = own.flags.bool_or("interactive", attaches_by_default)
-        || own.operands.iter().any(|operand| operand == "-");
+    let reads_input = own.flags.bool_or("interactive", attaches_by_default);
+    if !command.flags_end_at_operand && own.operands.iter().any(|operand| operand == "-") {
+        return Err(Exit::failure(
+            "standard input does not reach a site, so - is no file there: put the file into a release or a secret",
+        ));
+    }
     if reads_input && has_input() {
         return Err(Exit::failure(
             "standard input does not reach a site: put the file into a release or a secret. If the \

@@ -154,6 +154,19 @@ fn hurry(directory: &mut Directory, names: &[String]) -> CliResult {
     Ok(())
 }
 
+/// Names the data mounts that the sites' new releases lack.
+pub(super) fn warn_of_mounts(directory: &Directory, before: &BTreeMap<String, EarlierJob>) {
+    let mut moves = BTreeSet::new();
+    for (name, member) in &directory.roster.sites {
+        if let Some((earlier, job)) = before.get(name).zip(member.release.as_ref())
+            && earlier.target != job.target
+            && moves.insert([&earlier.target, &job.target])
+        {
+            super::plan::warn_of_lost_mounts(directory, &earlier.target, &job.target);
+        }
+    }
+}
+
 /// Names the sites whose new jobs wait for their windows.
 pub(super) fn warn_of_windows(directory: &Directory, before: &BTreeMap<String, EarlierJob>) {
     let roster = &directory.roster;
@@ -239,6 +252,11 @@ fn apply(inv: &Invocation, directory: &mut Directory, changes: &Changes) -> CliR
 
 /// `site` is empty for the defaults.
 fn remove_setting(settings: &mut Settings, name: &str, site: &str) -> CliResult {
+    if settings.values.contains_key(name) && settings.secrets.contains_key(name) {
+        exit::warn(&format!(
+            "WARNING: this removes both the value and the secret {name}: --secret {name}=FILE sets the secret again"
+        ));
+    }
     let tables = [
         &mut settings.values,
         &mut settings.secrets,
@@ -261,6 +279,7 @@ fn remove_setting(settings: &mut Settings, name: &str, site: &str) -> CliResult 
 /// A site's release before a command changes its values.
 pub(super) struct EarlierJob {
     id: u64,
+    target: String,
     has_failed_release: bool,
     /// The site has a release that it has not begun, as outside its window.
     has_waiting_release: bool,
@@ -273,6 +292,7 @@ pub(super) fn jobs_of(directory: &Directory) -> BTreeMap<String, EarlierJob> {
             let state = member.status(Kind::Release).map(|status| status.state);
             let earlier = EarlierJob {
                 id: job.id,
+                target: job.target.clone(),
                 has_failed_release: state == Some(JobState::Failed)
                     && member.running() != Some(&job.target),
                 has_waiting_release: matches!(state, None | Some(JobState::Waiting))
