@@ -240,7 +240,7 @@ fn an_old_copy_of_the_roster_replaces_no_newer_order_unasked() {
         |roster| drop(roster.defaults.values.insert("A".into(), "1".into())),
         |roster| roster.defaults.poll_seconds = Some(5),
         |roster| roster.request_diagnosis("s5", NOW),
-        |roster| roster.unpin("s0"),
+        |roster| roster.unpin("s5"),
         |roster| drop(roster.roll_back(false).unwrap()),
         |roster| {
             roster.halt("by hand");
