@@ -163,6 +163,9 @@ impl Roster {
         for (name, member) in &mut self.sites {
             if let Some(undo) = change.own.get(name) {
                 undo.apply(&mut member.settings);
+                member
+                    .withheld
+                    .give_named(|value| undo.names().any(|own| own == value));
             }
             let before = change.withheld.remove(name).unwrap_or_default();
             member.withheld.restore(&change, before);

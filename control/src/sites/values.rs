@@ -122,7 +122,7 @@ impl Withheld {
     }
 
     /// Has the site take the newest of these values, also after a halt.
-    fn give_named(&mut self, is_named: impl Fn(&String) -> bool) {
+    pub(super) fn give_named(&mut self, is_named: impl Fn(&String) -> bool) {
         self.present.retain(|name| !is_named(name));
         self.earlier.retain(|name| !is_named(name));
     }
@@ -205,9 +205,16 @@ impl Roster {
         }
         let Some(plan) = plan else {
             self.give_at_once(named);
+            self.follow_own_values(earlier, &change);
+            let mut changes = self.changes.iter();
+            let is_correction = changes
+                .rfind(|last| last.kind == ChangeKind::ValuesInWaves)
+                .is_some_and(|last| last.own.is_empty() && last.names.is_subset(&named.defaults));
             let is_overtaking = change.overtakes_rollout();
             // A rollout of values ends once it has nothing left to give.
-            let is_spent = |own: &Rollout| own.is_of_values() && (is_overtaking || own.is_complete);
+            let is_spent = |own: &Rollout| {
+                own.is_of_values() && (is_overtaking || is_correction || own.is_complete)
+            };
             if self.rollout.as_ref().is_some_and(is_spent) && self.withheld_names().is_empty() {
                 self.resume_interrupted();
                 self.release_holds();
@@ -252,6 +259,40 @@ impl Roster {
                 let is_default = named.defaults.contains(name) && !member.settings.has(name);
                 is_default || own.is_some_and(|own| own.contains(name))
             });
+        }
+    }
+
+    /// Corrects the part in the rollout of each site whose own values `change` has edited.
+    fn follow_own_values(&mut self, earlier: &EarlierSettings, change: &Change) {
+        let Some(rollout) = self.rollout.as_ref().filter(|own| !own.has_reached_all()) else {
+            return;
+        };
+        let on_trial = change.withheld_names();
+        for (site, undo) in &change.own {
+            let Some(member) = self.sites.get_mut(site) else {
+                continue;
+            };
+            if member.wave.is_none_or(|wave| wave >= rollout.opened) {
+                // A site that returns to a default gets the one that has passed its waves.
+                let mut passed = self
+                    .withheld_from_new
+                    .for_new_site(&member.settings)
+                    .present;
+                passed.retain(|name| undo.names().any(|edited| edited == name));
+                member.withheld.present.append(passed);
+            } else if rollout.is_of_values() {
+                let mut before = earlier.defaults.clone();
+                before.merge(earlier.own.get(site).unwrap_or(&member.settings));
+                let mut after = self.defaults.clone();
+                after.merge(&member.settings);
+                // A site that no longer runs the value on trial proves nothing about it.
+                if Edits::between(&before, &after)
+                    .names()
+                    .any(|name| on_trial.contains(name))
+                {
+                    member.wave = None;
+                }
+            }
         }
     }
 

@@ -290,11 +290,13 @@ fn a_value_that_an_undone_change_had_overtaken_is_halted_and_can_be_undone() {
 
 #[test]
 fn a_correction_for_all_sites_at_once_ends_the_halt_of_a_value() {
-    let mut roster = rolled_out();
-    set(&mut roster, "", "bad", in_waves()).unwrap();
-    roster.halt("by hand");
-    set(&mut roster, "", "good", None).unwrap();
-    assert_as_rolled_out(&mut roster);
+    for waves in ["ring=true", "100%"] {
+        let mut roster = rolled_out();
+        set(&mut roster, "", "bad", Some(plan_of("", waves))).unwrap();
+        roster.halt("by hand");
+        set(&mut roster, "", "good", None).unwrap();
+        assert_as_rolled_out(&mut roster);
+    }
 }
 
 #[test]
@@ -306,6 +308,36 @@ fn a_release_that_was_given_twice_goes_with_its_values() {
     }
     undo(&mut roster);
     assert_as_rolled_out(&mut roster);
+}
+
+#[test]
+fn a_site_with_a_hotfix_opens_no_wave_for_a_value_that_it_does_not_run() {
+    let mut roster = rolled_out();
+    set(&mut roster, "", "bad", in_waves()).unwrap();
+    for name in ["s0", "s1"] {
+        set(&mut roster, name, "hotfix", None).unwrap();
+    }
+    report_all(&mut roster);
+    roster.step(NOW);
+    assert_eq!(having(&roster, "bad").len(), 0);
+    set(&mut roster, "", "better", in_waves()).unwrap();
+    assert_eq!(having(&roster, "better").len(), 1);
+}
+
+#[test]
+fn a_site_that_returns_to_the_default_gets_no_halted_value() {
+    let mut roster = rolled_out();
+    set(&mut roster, "s5", "own", None).unwrap();
+    set(&mut roster, "", "bad", in_waves()).unwrap();
+    roster.halt("by hand");
+    let earlier = roster.earlier_settings();
+    roster.sites.get_mut("s5").unwrap().settings.values.clear();
+    let mut named = Named::default();
+    named.own.insert("s5".to_owned(), ["A".to_owned()].into());
+    roster.change_values(&earlier, &named, None, NOW).unwrap();
+    assert_eq!(having(&roster, "good").len(), 8);
+    undo(&mut roster);
+    assert_eq!(having(&roster, "own"), ["s5"]);
 }
 
 #[derive(Clone, Copy, Debug)]

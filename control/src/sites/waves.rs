@@ -261,8 +261,8 @@ impl Roster {
         if is_halted && !is_correction && !unnamed.is_empty() {
             let unnamed: Vec<_> = unnamed.into_iter().collect();
             return Err(format!(
-                "{name} is halted, and only some sites have the new {}: first undo it with \
-                 \"skep sites rollback\", or give it again",
+                "{name} is halted, and only some sites have the new {}: first correct it, give it again, \
+                 or undo it. \"skep sites ls\" shows what a rollback would undo",
                 some_of(&unnamed)
             ));
         }
