@@ -40,7 +40,7 @@ fn an_update_fails_no_request_and_a_halt_loses_no_write() {
     board
         .root(&format!(
             "skep volume create -d replicated -o interval=1h -o failover=manual data
-             skep run -d --name writer -v data:/v --entrypoint sh web:1 -c '{WRITER}'"
+             skep run -d --name writer -v data:/v --stop-signal TERM --entrypoint sh web:1 -c '{WRITER}'"
         ))
         .ok();
     board.wait_until("the writer runs", "skep exec writer grep first /v/file");
