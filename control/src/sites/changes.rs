@@ -61,6 +61,15 @@ impl Change {
         withheld.any(|name| self.names.contains(name))
     }
 
+    /// Has its rollback treat a site that is added later as it would have treated a new one.
+    pub(super) fn add_site(&mut self, name: &str, own: &Settings) {
+        let mut lacking = self.withheld_from_new.clone();
+        lacking.retain(|value| !own.has(value));
+        if !lacking.is_empty() {
+            self.withheld.insert(name.to_owned(), lacking);
+        }
+    }
+
     /// Has its rollback also undo the values of an abandoned release, with the edits `undo`.
     pub(super) fn absorb_release(&mut self, undo: Edits) {
         let names: BTreeSet<_> = undo.names().map(str::to_owned).collect();

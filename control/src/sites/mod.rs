@@ -34,6 +34,8 @@ mod os;
 mod poller;
 mod remedies;
 mod roster;
+#[cfg(test)]
+mod sequences_tests;
 mod sharing;
 mod standing;
 mod start;

@@ -35,6 +35,7 @@ impl Roster {
         self.withdraw_held();
         self.give_values();
         self.keep_values_with_release();
+        self.check_pins()?;
         // A new signing key takes all sites back, also from a thief's orders.
         self.check_current(|member| {
             !member.may_overtake && member.serial > first_serial && self.has_new_order(member)

@@ -289,6 +289,9 @@ impl Member {
 impl Roster {
     /// Adds a site, which gets what all others were given, and joins the last wave of a rollout.
     pub fn add(&mut self, name: &str, key: String, settings: Settings) {
+        for change in &mut self.changes {
+            change.add_site(name, &settings);
+        }
         let mut member = Member {
             key,
             withheld: self.withheld_from_new.for_new_site(&settings),
@@ -392,6 +395,14 @@ impl Roster {
         let coming = rollout.map(|rollout| rollout.target.as_str());
         let own = member.release.iter().map(|job| job.target.as_str());
         own.chain(coming).collect()
+    }
+
+    /// Returns the common release, unless every site has another, as after a halt in a last wave.
+    pub fn common_release_in_use(&self) -> Option<String> {
+        self.common_release.clone().filter(|common| {
+            let mut jobs = self.sites.values().flat_map(|member| &member.release);
+            self.sites.is_empty() || jobs.any(|job| job.target == *common)
+        })
     }
 
     /// Returns the releases that sites have, or are about to have, the most widespread first.

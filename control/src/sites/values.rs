@@ -159,7 +159,7 @@ impl Member {
 }
 
 impl Settings {
-    fn has(&self, name: &str) -> bool {
+    pub(super) fn has(&self, name: &str) -> bool {
         self.values.contains_key(name) || self.secrets.contains_key(name)
     }
 
@@ -335,7 +335,9 @@ impl Roster {
             job.target != rollout.target && !rollout.abandoned.contains(&job.target)
         };
         for member in self.sites.values_mut() {
-            if member.is_pinned || !member.release.as_ref().is_some_and(is_earlier) {
+            // A halt may return a pinned site to the earlier release too.
+            let is_left_out = member.is_pinned && rollout.halt.is_none();
+            if is_left_out || !member.release.as_ref().is_some_and(is_earlier) {
                 continue;
             }
             let release = member.release_in(&self.releases);
@@ -347,6 +349,62 @@ impl Roster {
         }
     }
 
+    /// Returns the pinned sites that the rollout would give a value without the release that it came with.
+    fn pinned_in_the_way(&self) -> Vec<String> {
+        let rollout = self.rollout.as_ref();
+        let Some(rollout) = rollout.filter(|own| own.is_of_release() && own.halt.is_none()) else {
+            return Vec::new();
+        };
+        let of_release = self.for_earlier_releases().values;
+        let sites = self.sites.iter().filter(|(_, member)| {
+            let mut lacking = member.withheld.present.values.keys();
+            member.is_pinned
+                && member
+                    .release
+                    .iter()
+                    .any(|job| job.target != rollout.target)
+                && lacking.any(|name| of_release.contains_key(name))
+        });
+        sites.map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Refuses to give a pinned site a value of another release, which may not work with its own.
+    pub(super) fn check_pins(&self) -> Result<(), String> {
+        let sites = self.pinned_in_the_way();
+        let names: Vec<_> = sites.iter().map(String::as_str).collect();
+        if names.is_empty() {
+            return Ok(());
+        }
+        let of_release = self.for_earlier_releases().values;
+        let values: Vec<_> = of_release.keys().map(String::as_str).collect();
+        Err(format!(
+            "with a pin, {} would get the new {} without the release that it came with: first give each \
+             such site its own value with \"skep sites set DIR SITE NAME=VALUE\", or do without the pin",
+            some_of(&names),
+            some_of(&values)
+        ))
+    }
+
+    /// Returns the next wave's sites that would get a default that no site of the open waves runs,
+    /// because each of those has its own value.
+    pub(super) fn next_with_untried_value(&self, rollout: &Rollout) -> Vec<(&String, &Member)> {
+        for value in self.withheld_from_new.present.names() {
+            let mut users: Vec<_> = self.sites.iter().collect();
+            users.retain(|(_, member)| {
+                let coming = self.releases.get(&rollout.target);
+                let release = coming.or(member.release_in(&self.releases));
+                !member.settings.has(value) && release.is_some_and(|own| own.uses(value))
+            });
+            let mut waves = users.iter().filter_map(|(_, member)| member.wave);
+            let is_tried = waves.any(|wave| wave < rollout.opened);
+            users.retain(|(_, member)| member.wave == Some(rollout.opened));
+            if !is_tried && users.len() > 1 {
+                return users;
+            }
+        }
+        Vec::new()
+    }
+
     /// Gives the newest values to each site that the rollout has reached. Its last wave also reaches
     /// the pinned sites, which would otherwise keep a revoked secret for ever.
     pub(super) fn give_values(&mut self) {
@@ -356,8 +414,13 @@ impl Roster {
             return;
         };
         let is_last = rollout.opened == rollout.waves;
-        let members = self.sites.values_mut();
-        let reached = members
+        // These keep their values, by which `check_pins` finds them.
+        let in_the_way = self.pinned_in_the_way();
+        let reached = self
+            .sites
+            .iter_mut()
+            .filter(|(name, _)| !in_the_way.contains(name))
+            .map(|(_, member)| member)
             .filter(|member| is_last || member.wave.is_some_and(|wave| wave < rollout.opened))
             .map(|member| &mut member.withheld);
         for withheld in reached.chain(is_last.then_some(&mut self.withheld_from_new)) {

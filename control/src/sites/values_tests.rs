@@ -4,7 +4,7 @@ use super::waves_tests::{NOW, SOAK, given, in_first_wave, names, plan_of, say, s
 use super::*;
 
 /// Ten sites run the release `new`, which has replaced `old`, with A=good.
-fn rolled_out() -> Roster {
+pub(super) fn rolled_out() -> Roster {
     let mut roster = in_first_wave("0");
     roster.roll_back(false).unwrap();
     roster
@@ -24,7 +24,7 @@ fn report_all(roster: &mut Roster) {
 }
 
 /// Sets A for a site, or with an empty name for all.
-fn set(
+pub(super) fn set(
     roster: &mut Roster,
     site: &str,
     value: &str,
@@ -45,6 +45,15 @@ fn set(
     settings.values.insert("A".to_owned(), value.to_owned());
     roster.change_values(&earlier, &named, plan, NOW)?;
     roster.settle(NOW)
+}
+
+/// Removes the site's own A.
+pub(super) fn unset(roster: &mut Roster, site: &str) {
+    let earlier = roster.earlier_settings();
+    roster.sites.get_mut(site).unwrap().settings.values.clear();
+    let mut named = Named::default();
+    named.own.insert(site.to_owned(), ["A".to_owned()].into());
+    roster.change_values(&earlier, &named, None, NOW).unwrap();
 }
 
 fn in_waves() -> Option<RolloutPlan> {
@@ -330,103 +339,10 @@ fn a_site_that_returns_to_the_default_gets_no_halted_value() {
     set(&mut roster, "s5", "own", None).unwrap();
     set(&mut roster, "", "bad", in_waves()).unwrap();
     roster.halt("by hand");
-    let earlier = roster.earlier_settings();
-    roster.sites.get_mut("s5").unwrap().settings.values.clear();
-    let mut named = Named::default();
-    named.own.insert("s5".to_owned(), ["A".to_owned()].into());
-    roster.change_values(&earlier, &named, None, NOW).unwrap();
+    unset(&mut roster, "s5");
     assert_eq!(having(&roster, "good").len(), 8);
     undo(&mut roster);
     assert_eq!(having(&roster, "own"), ["s5"]);
-}
-
-#[derive(Clone, Copy, Debug)]
-enum Verb {
-    Release,
-    ReleaseWithValue,
-    SetInWaves,
-    SetAtOnce,
-    Step,
-    Halt,
-    Rollback,
-}
-
-const VERBS: [Verb; 7] = [
-    Verb::Release,
-    Verb::ReleaseWithValue,
-    Verb::SetInWaves,
-    Verb::SetAtOnce,
-    Verb::Step,
-    Verb::Halt,
-    Verb::Rollback,
-];
-
-/// `word` is the name of a new release, or a new value.
-fn apply(roster: &mut Roster, verb: Verb, word: &str) -> Result<(), String> {
-    let release = roster.releases.values().next().unwrap().clone();
-    roster.releases.insert(word.to_owned(), release);
-    let plan = plan_of(word, "ring=true");
-    match verb {
-        Verb::Release => roster.start(plan, NOW)?,
-        Verb::ReleaseWithValue => set(roster, "", &format!("needs {word}"), Some(plan))?,
-        Verb::SetInWaves => set(roster, "", word, Some(plan_of("", "ring=true")))?,
-        Verb::SetAtOnce => set(roster, "", word, None)?,
-        Verb::Step => {
-            for name in ["s0", "s2"] {
-                let is_held = roster.sites[name].release.as_ref().unwrap().is_held;
-                let state = if is_held {
-                    JobState::Held
-                } else {
-                    JobState::Running
-                };
-                say(roster, name, state, SOAK);
-            }
-            roster.step(NOW);
-        }
-        Verb::Halt => roster.halt("by hand"),
-        Verb::Rollback => _ = roster.roll_back(false)?,
-    }
-    roster.settle(NOW)
-}
-
-/// Checks the roster after `history`, and after each sequence of further commands.
-fn explore(roster: &Roster, history: &[Verb], faults: &mut Vec<String>) {
-    let mut calm = roster.clone();
-    for _ in 0..3 {
-        apply(&mut calm, Verb::Step, "unused").unwrap();
-    }
-    let [first, other] = ["s0", "s2"].map(|name| {
-        let member = &calm.sites[name];
-        let values = calm.order(member).deployment.unwrap().values;
-        format!(
-            "{} {}",
-            member.release.as_ref().unwrap().target,
-            values["A"]
-        )
-    });
-    let is_split = first != other && !calm.is_halted();
-    if is_split
-        || [&first, &other]
-            .iter()
-            .any(|own| own.starts_with("new needs"))
-    {
-        return faults.push(format!("{history:?}: {first}; {other}"));
-    }
-    for verb in VERBS.into_iter().filter(|_| history.len() < 5) {
-        let mut next = roster.clone();
-        if apply(&mut next, verb, &history.len().to_string()).is_ok() {
-            explore(&next, &[history, &[verb]].concat(), faults);
-        }
-    }
-}
-
-#[test]
-fn no_five_commands_split_the_sites_silently_or_part_a_value_from_its_release() {
-    let mut roster = rolled_out();
-    roster.sites.retain(|name, _| name == "s0" || name == "s2");
-    let mut faults = Vec::new();
-    explore(&roster, &[], &mut faults);
-    assert!(faults.is_empty(), "{}", faults.join("\n"));
 }
 
 #[test]

@@ -4,6 +4,7 @@
 //! Invariants:
 //! - A wave opens only on the reports of sites that are not silent, and have worked for the soak time.
 //! - However many failures are tolerated, a wave without one success opens no other.
+//! - A default reaches several sites of a later wave only after some site has run it.
 //! - A halted value goes on only with a command that names it, or with the correction of its release.
 
 use super::*;
@@ -352,7 +353,7 @@ impl Roster {
             self.record(change);
         }
         self.open_wave();
-        Ok(())
+        self.check_pins()
     }
 
     /// Returns whether a release that another has replaced is no place to return to.
@@ -404,6 +405,10 @@ impl Roster {
         own.or(self.defaults.labels.get(key)) == Some(value)
     }
 
+    fn has_trouble(&self, member: &Member, now: i64) -> bool {
+        self.channel_trouble(member, now).is_some() || member.has_critical_condition()
+    }
+
     /// Returns the names of each wave's sites.
     fn divide(
         &self,
@@ -425,9 +430,7 @@ impl Roster {
         // A site that cannot report would hold an early wave up. The checksum keeps the first sites
         // the same from one release to the next, without taking them all from one end of the alphabet.
         left.sort_by_cached_key(|(name, member)| {
-            let has_trouble =
-                self.channel_trouble(member, now).is_some() || member.has_critical_condition();
-            let has_trouble = has_trouble && !has_tried(member);
+            let has_trouble = self.has_trouble(member, now) && !has_tried(member);
             (has_trouble, crc32c::crc32c(name.as_bytes()))
         });
         let total = left.len();
@@ -483,6 +486,34 @@ impl Roster {
         self.give_values();
     }
 
+    /// Has one site of the next wave go first, if that wave would get a value that no site has tried.
+    fn add_wave_for_untried_value(&mut self, now: i64) {
+        let candidates = self
+            .rollout
+            .iter()
+            .flat_map(|rollout| self.next_with_untried_value(rollout));
+        let first = candidates
+            .min_by_key(|(name, member)| {
+                (
+                    self.has_trouble(member, now),
+                    crc32c::crc32c(name.as_bytes()),
+                )
+            })
+            .map(|(name, _)| name.clone());
+        let (Some(first), Some(rollout)) = (first, &mut self.rollout) else {
+            return;
+        };
+        rollout.waves += 1;
+        for (name, member) in &mut self.sites {
+            if let Some(wave) = &mut member.wave
+                && *wave >= rollout.opened
+                && *name != first
+            {
+                *wave += 1;
+            }
+        }
+    }
+
     /// Opens the next wave, or halts the rollout, if the reports call for that.
     pub fn step(&mut self, now: i64) {
         // A site with a new card or a restored backup counts its reports from the start. A higher
@@ -513,6 +544,7 @@ impl Roster {
             return;
         }
         if rollout.opened < rollout.waves {
+            self.add_wave_for_untried_value(now);
             self.open_wave();
         } else if let Some(rollout) = &mut self.rollout {
             rollout.is_complete = true;

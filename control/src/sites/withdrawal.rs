@@ -205,6 +205,17 @@ impl Roster {
             }
         }
         self.rollout = None;
+        // A new site gets the release that all others have again, even if that was once halted.
+        let unpinned = self.sites.values().filter(|member| !member.is_pinned);
+        let jobs: Vec<_> = unpinned.flat_map(|member| &member.release).collect();
+        if let Some(first) = jobs.first()
+            && staying == 0
+            && jobs
+                .iter()
+                .all(|job| job.target == first.target && !job.is_held)
+        {
+            self.common_release = Some(first.target.clone());
+        }
         Ok(Undone::Release { returning, staying })
     }
 
@@ -234,11 +245,7 @@ impl Roster {
             .rollout
             .as_ref()
             .filter(|rollout| rollout.halt.is_some());
-        // After a halt in a last wave, the common release may be older than that of every site.
-        let of_the_others = self.common_release.clone().filter(|common| {
-            let mut jobs = self.sites.values().flat_map(|member| &member.release);
-            jobs.any(|job| job.target == *common)
-        });
+        let of_the_others = self.common_release_in_use();
         for member in self.sites.values_mut() {
             let reported = member.heard.as_ref().map(|heard| heard.report.serial);
             for kind in Kind::ALL {

@@ -204,7 +204,7 @@ fn a_command_says_what_keeps_its_change_from_a_site() {
     channel.sites("set", "berlin --unset CITY").ok();
     channel
         .release_project("--set CITY=Kiel")
-        .fails_with("the pinned site berlin would get the new value");
+        .fails_with("with a pin, berlin would get the new");
 }
 
 /// Writes `leak.tar`: busybox with a further, compressed layer that has the file `$FILE`.

@@ -64,11 +64,7 @@ fn services_of(release: &Release, bundle: &Bundle) -> CliResult<BTreeMap<String,
 pub(super) fn show(directory: &Directory, new: &NewRelease<'_>, may_prompt: bool) -> CliResult {
     let roster = &directory.roster;
     let release = &new.release;
-    // After a halt, the release that new sites get may be one that no site has.
-    let common = roster.common_release.clone().filter(|digest| {
-        let mut jobs = roster.sites.values().flat_map(|member| &member.release);
-        roster.sites.is_empty() || jobs.any(|job| job.target == *digest)
-    });
+    let common = roster.common_release_in_use();
     let mut bases = common.into_iter().chain(roster.bases());
     let earlier = bases.find_map(|digest| roster.releases.get(&digest));
     let size = human_size(release.bundle.size as f64);

@@ -135,16 +135,7 @@ fn release_bundle(
         )));
     }
     let earlier = directory.roster.earlier_settings();
-    let pinned_values = check::PinnedValues::of(&directory.roster);
     directory.roster.defaults.merge(defaults);
-    // A value that comes with a release may not work with the one that a pinned site keeps.
-    if let Some(sites) = pinned_values.changed_in(&directory.roster) {
-        return Err(Exit::failure(format!(
-            "the pinned {sites} would get the new value without this release: first give each its own \
-             with \"skep sites set {} SITE NAME=VALUE\", or remove the pin",
-            directory.name()
-        )));
-    }
     let new = NewRelease::read(inv, directory, path, packed)?;
     let sites = directory.roster.sites.iter();
     let (pinned, unpinned): (Vec<_>, Vec<_>) = sites

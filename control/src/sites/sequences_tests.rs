@@ -1,0 +1,257 @@
+//! Tries every short sequence of an owner's commands on three sites.
+
+use super::values_tests::{rolled_out, set, unset};
+use super::waves_tests::{NOW, SOAK, plan_of, say};
+use super::*;
+use std::collections::BTreeSet;
+
+/// The first wave, and a site of the second. No verb names the third site.
+const FIRST: &str = "s0";
+const LATER: &str = "s2";
+const THIRD: &str = "s3";
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Verb {
+    Release,
+    ReleaseWithValue,
+    SetInWaves,
+    SetAtOnce,
+    /// Each site reports success, or a hold, before `sites step`.
+    Step,
+    Halt,
+    Rollback,
+    /// The first wave reports a failure before `sites step`.
+    Fail,
+    Add,
+    PinOrUnpin(&'static str),
+    SetOrUnset(&'static str),
+}
+
+const FOR_ALL_SITES: [Verb; 7] = [
+    Verb::Release,
+    Verb::ReleaseWithValue,
+    Verb::SetInWaves,
+    Verb::SetAtOnce,
+    Verb::Step,
+    Verb::Halt,
+    Verb::Rollback,
+];
+
+const FOR_ONE_SITE: [Verb; 6] = [
+    Verb::Fail,
+    Verb::Add,
+    Verb::PinOrUnpin(FIRST),
+    Verb::PinOrUnpin(LATER),
+    Verb::SetOrUnset(FIRST),
+    Verb::SetOrUnset(LATER),
+];
+
+#[derive(Clone)]
+struct World {
+    roster: Roster,
+    history: Vec<Verb>,
+    /// The releases and values that were to go in waves, and that no site has reported as working.
+    untried: BTreeSet<String>,
+    /// The sites that have had a wave to themselves.
+    trial_sites: BTreeSet<String>,
+}
+
+/// What a site's order tells it to run.
+#[derive(Debug)]
+struct Ordered {
+    site: String,
+    release: String,
+    value: String,
+    is_held: bool,
+}
+
+impl World {
+    fn new() -> Self {
+        let mut roster = rolled_out();
+        roster
+            .sites
+            .retain(|name, _| [FIRST, LATER, THIRD].contains(&name.as_str()));
+        Self {
+            roster,
+            history: Vec::new(),
+            untried: BTreeSet::new(),
+            trial_sites: BTreeSet::new(),
+        }
+    }
+
+    fn ordered(&self, site: &str) -> Ordered {
+        let member = &self.roster.sites[site];
+        let job = member.release.as_ref().unwrap();
+        Ordered {
+            site: site.to_owned(),
+            release: job.target.clone(),
+            value: self.roster.settings_of(member).values["A"].clone(),
+            is_held: job.is_held,
+        }
+    }
+
+    fn all_ordered(&self) -> Vec<Ordered> {
+        self.roster
+            .sites
+            .keys()
+            .map(|site| self.ordered(site))
+            .collect()
+    }
+
+    fn report_all(&mut self) {
+        let sites: Vec<_> = self.roster.sites.keys().cloned().collect();
+        for site in sites {
+            let ordered = self.ordered(&site);
+            if ordered.is_held {
+                say(&mut self.roster, &site, JobState::Held, 0);
+            } else {
+                say(&mut self.roster, &site, JobState::Running, SOAK);
+                self.untried.remove(&ordered.release);
+                self.untried.remove(&ordered.value);
+            }
+        }
+    }
+
+    fn apply(&mut self, verb: Verb) -> Result<(), String> {
+        let word = self.history.len().to_string();
+        self.history.push(verb);
+        let roster = &mut self.roster;
+        let release = roster.releases.values().next().unwrap().clone();
+        roster.releases.insert(word.clone(), release);
+        let plan = plan_of(&word, "ring=true");
+        match verb {
+            Verb::Release => roster.start(plan, NOW)?,
+            Verb::ReleaseWithValue => set(roster, "", &format!("needs {word}"), Some(plan))?,
+            Verb::SetInWaves => set(roster, "", &word, Some(plan_of("", "ring=true")))?,
+            Verb::SetAtOnce => set(roster, "", &format!("urgent {word}"), None)?,
+            Verb::Step => {
+                self.report_all();
+                self.roster.step(NOW);
+            }
+            Verb::Halt => roster.halt("by hand"),
+            Verb::Rollback => _ = roster.roll_back(false)?,
+            Verb::Fail if !roster.rollout.iter().any(Rollout::is_under_way) => {
+                return Err("no rollout can fail".to_owned());
+            }
+            Verb::Fail => {
+                say(roster, FIRST, JobState::Failed, 0);
+                roster.step(NOW);
+            }
+            Verb::Add => roster.add(&format!("added{word}"), String::new(), Settings::default()),
+            Verb::PinOrUnpin(site) if roster.sites[site].is_pinned => roster.unpin(site),
+            Verb::PinOrUnpin(site) => roster.pin(site, None, false),
+            Verb::SetOrUnset(site) if roster.sites[site].settings.values.is_empty() => {
+                set(roster, site, "own", None)?;
+                // A rollout of values ends if no site is left for its later waves.
+                if roster.rollout.iter().all(|rollout| rollout.is_complete) {
+                    self.untried.clear();
+                }
+            }
+            Verb::SetOrUnset(site) => unset(roster, site),
+        }
+        self.untried.extend([format!("needs {word}"), word]);
+        self.note_trial();
+        self.roster.settle(NOW)
+    }
+
+    /// Notes the site that is alone in the latest open wave.
+    fn note_trial(&mut self) {
+        let Some(rollout) = &self.roster.rollout else {
+            return;
+        };
+        let sites = self.roster.sites.iter();
+        let wave: Vec<_> = sites
+            .filter(|(_, member)| member.wave == Some(rollout.opened - 1))
+            .collect();
+        if let [(site, _)] = wave[..] {
+            self.trial_sites.insert(site.clone());
+            // Pinned and new sites get a value with the last wave, however small that is.
+            if rollout.opened == rollout.waves {
+                self.untried.clear();
+            }
+        }
+    }
+
+    /// Returns the rule that the orders break.
+    fn fault_of_orders(&self) -> Option<&'static str> {
+        let mut orders = self.all_ordered();
+        orders.retain(|order| !order.is_held);
+        let is_widespread = |word: &String| {
+            let mut having = orders
+                .iter()
+                .filter(|order| order.release == *word || order.value == *word);
+            having.clone().count() > 1
+                && having.any(|order| !self.trial_sites.contains(&order.site))
+        };
+        let is_parted = |order: &Ordered| {
+            ["old", "new"].contains(&order.release.as_str()) && order.value.starts_with("needs")
+        };
+        if self.untried.iter().any(is_widespread) {
+            Some("an untried change has left the first wave")
+        } else if orders.iter().any(is_parted) {
+            Some("a value has gone without its release")
+        } else {
+            None
+        }
+    }
+
+    /// Returns the rule that is broken now, or once cron has run for a while.
+    fn fault(&self) -> Option<String> {
+        let mut calm = self.clone();
+        for _ in 0..3 {
+            if let Some(fault) = calm.fault_of_orders() {
+                return Some(format!("{fault}: {:?}", calm.all_ordered()));
+            }
+            calm.apply(Verb::Step).unwrap();
+        }
+        let common = calm.ordered(THIRD);
+        let is_split = calm.roster.sites.iter().any(|(site, member)| {
+            let own = calm.ordered(site);
+            let value = member.settings.values.get("A").unwrap_or(&common.value);
+            // A halt gives a new site the earlier release, and a rollback leaves it there.
+            let is_left_behind = site.starts_with("added")
+                && self.history.contains(&Verb::Halt)
+                && self.history.last() != Some(&Verb::Add);
+            !member.is_pinned
+                && !is_left_behind
+                && (own.release != common.release || own.value != *value || own.is_held)
+        });
+        let is_shown = calm
+            .roster
+            .rollout
+            .iter()
+            .any(|rollout| rollout.halt.is_some() || !rollout.is_complete);
+        (is_split && !is_shown)
+            .then(|| format!("the sites differ in silence: {:?}", calm.all_ordered()))
+    }
+
+    /// Returns the faults after this history, and after each of up to `length` verbs that begins so.
+    fn explore(&self, verbs: &[Verb], length: usize) -> Vec<String> {
+        if let Some(fault) = self.fault() {
+            return vec![format!("{:?}: {fault}", self.history)];
+        }
+        let mut faults = Vec::new();
+        if self.history.len() < length {
+            for verb in verbs {
+                let mut next = self.clone();
+                if next.apply(*verb).is_ok() {
+                    faults.extend(next.explore(verbs, length));
+                }
+            }
+        }
+        faults
+    }
+}
+
+#[test]
+fn no_five_commands_for_all_sites_break_a_rule() {
+    let faults = World::new().explore(&FOR_ALL_SITES, 5);
+    assert!(faults.is_empty(), "{}", faults.join("\n"));
+}
+
+#[test]
+fn no_four_commands_with_pins_own_values_and_new_sites_break_a_rule() {
+    let verbs = [&FOR_ALL_SITES[..], &FOR_ONE_SITE].concat();
+    let faults = World::new().explore(&verbs, 4);
+    assert!(faults.is_empty(), "{}", faults.join("\n"));
+}
