@@ -78,6 +78,11 @@ pub mod resolver {
     pub fn resolve_address(text: &str) -> std::io::Result<Vec<SocketAddr>> {
         text.to_socket_addrs().map(Vec::from_iter)
     }
+
+    /// Resolves a host name or an IP address. Blocks.
+    pub fn resolve_host(name: &str, port: u16) -> std::io::Result<Vec<SocketAddr>> {
+        (name, port).to_socket_addrs().map(Vec::from_iter)
+    }
 }
 
 /// The version that this binary reports.

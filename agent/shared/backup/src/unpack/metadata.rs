@@ -60,6 +60,7 @@ pub(super) fn create_private_dir(path: &Path) -> io::Result<()> {
 }
 
 /// Creates a link, a pipe or a device. Returns false if this system or user cannot.
+#[cfg_attr(windows, expect(unused_variables))]
 pub(super) fn create_special(path: &Path, entry: &Entry) -> io::Result<bool> {
     match entry.kind {
         // A socket is dead without the process that has made it.
