@@ -2,33 +2,27 @@
 
 use super::ca_rotation::wait_for_new_root;
 use crate::membership::backup::{backup, restore};
-use skep_tests::{Background, Cluster, Node, root, run_with_timeout, until};
+use skep_tests::{Background, Cluster, Node, run, tool, until};
 use std::fs;
 use std::process::Command;
-use std::time::Duration;
 
-/// Timeout for downloading the CFSSL package.
-const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(300);
 /// Ports of a correct CFSSL server, of one that omits the client auth usage, and one with no
 /// server.
 const PORTS: [u16; 3] = [8888, 8889, 8890];
 const USAGES: [&str; 3] = ["digital signature", "server auth", "client auth"];
 
-/// Installs CFSSL on a node and creates a CA and a server certificate.
-fn install_cfssl(ca_host: &Node, swarm_root: &str) {
-    // Debian 12's CFSSL does not support Ed25519.
+/// Creates a CA and a server certificate on a node.
+fn create_ca(ca_host: &Node, swarm_root: &str) {
     let script = r#"
-        SUITE=trixie "$0/cross/debian" "$(dpkg --print-architecture)" golang-cfssl >all.tar
-        tar -xf all.tar ./usr/bin/cfssl && rm all.tar
         new="openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 900"
         $new -keyout ca.key -out ca.pem -subj /CN=office
         $new -keyout tls.key -out tls.pem -subj /CN=cfssl -CA ca.pem -CAkey ca.key \
             -addext "subjectAltName=IP:$1" -addext basicConstraints=CA:FALSE
         { cat ca.pem; echo "$2"; } >clients.pem"#;
     let mut command = Command::new("sh");
-    command.args(["-ec", script]).arg(root());
+    command.args(["-ec", script, "sh"]);
     command.args([&ca_host.address().to_string(), swarm_root]);
-    run_with_timeout(DOWNLOAD_TIMEOUT, command.current_dir(ca_host.dir())).ok();
+    run(command.current_dir(ca_host.dir())).ok();
 }
 
 fn start_cfssl(ca_host: &Node, port: u16, usages: &[&str]) -> Background {
@@ -36,6 +30,7 @@ fn start_cfssl(ca_host: &Node, port: u16, usages: &[&str]) -> Background {
 }
 
 fn start_cfssl_with(ca_host: &Node, port: u16, usages: &[&str], flags: &str) -> Background {
+    let cfssl = tool("cfssl/usr/bin/cfssl").display().to_string();
     let config = serde_json::json!({"signing": {
         "default": {"expiry": "720h", "usages": usages},
         "profiles": {"CA": {"expiry": "8760h", "usages": ["cert sign"], "ca_constraint": {"is_ca": true}}},
@@ -43,7 +38,7 @@ fn start_cfssl_with(ca_host: &Node, port: u16, usages: &[&str], flags: &str) -> 
     let dir = ca_host.dir();
     fs::write(dir.join(format!("{port}.json")), config.to_string()).expect("it can be written");
     let script = format!(
-        "cd {} && exec usr/bin/cfssl serve -address 0.0.0.0 -port {port} -config {port}.json \
+        "cd {} && exec {cfssl} serve -address 0.0.0.0 -port {port} -config {port}.json \
          -ca ca.pem -ca-key ca.key -tls-cert tls.pem -tls-key tls.key {flags}",
         dir.display()
     );
@@ -69,7 +64,7 @@ fn swarm_rotates_to_an_external_ca_and_back() {
     let ca_host = Node::prepare(cluster[0].lan(), "office");
     let trusted = |cluster: &Cluster| cluster[0].docker(&["swarm", "ca"]).ok().to_owned();
     let first = trusted(&cluster);
-    install_cfssl(&ca_host, &first);
+    create_ca(&ca_host, &first);
     let server = start_cfssl(&ca_host, PORTS[0], &USAGES);
     let _wrong = start_cfssl(&ca_host, PORTS[1], &USAGES[..2]);
     let [good, wrong, absent] = PORTS.map(|port| external_ca_flag(&ca_host, port));
@@ -115,7 +110,7 @@ fn swarm_drops_its_ca_key_and_recovers_from_losing_the_external_ca() {
     let cluster = Cluster::start(1, 1);
     let manager = &cluster[0];
     let ca_host = Node::prepare(cluster[0].lan(), "office");
-    install_cfssl(&ca_host, "");
+    create_ca(&ca_host, "");
     let server = start_cfssl(&ca_host, PORTS[0], &USAGES);
     let [certificate, key] =
         ["ca.pem", "ca.key"].map(|name| ca_host.dir().join(name).display().to_string());
@@ -140,7 +135,7 @@ fn a_backup_without_the_ca_key_is_restored_through_the_external_ca() {
     let mut cluster = Cluster::unjoined(2);
     cluster.init();
     let ca_host = Node::prepare(cluster[0].lan(), "office");
-    install_cfssl(&ca_host, cluster[0].docker(&["swarm", "ca"]).ok());
+    create_ca(&ca_host, cluster[0].docker(&["swarm", "ca"]).ok());
     let _strict = start_cfssl(&ca_host, PORTS[0], &USAGES);
     let _open = start_cfssl_with(&ca_host, PORTS[1], &USAGES, "");
     let [strict, open, _] = PORTS.map(|port| external_ca_flag(&ca_host, port));
