@@ -5,7 +5,7 @@ use super::Board;
 use skep_tests::{GUEST_TIMEOUT, System, run_with_timeout};
 use std::path::Path;
 use std::process::Command;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 const CUTS: u32 = 100;
 const CUTS_PER_BOOT: u32 = 10;
@@ -80,13 +80,17 @@ fn an_installation_finishes_after_each_of_a_hundred_cuts() {
     );
     let began = Instant::now();
     on_disk(&disk, &install);
-    let duration = began.elapsed();
+    let mut duration = began.elapsed();
     let mut unfinished = 0;
     for cut in 0..CUTS {
         copy(&prepared, &disk);
         let delay = (duration * (cut + 1) / (CUTS + CUTS / 10)).as_secs_f64();
         on_disk(&disk, &format!("{install} & sleep {delay:.3}; {CUT}"));
         let damage = on_disk(&disk, "inside dpkg --audit || true");
+        // The machine may have been busier during the measurement, and the later cuts would then miss.
+        if on_disk(&disk, &format!("find /mnt{DIR} -name pending")).is_empty() {
+            duration = Duration::from_secs_f64(delay);
+        }
         unfinished += u32::from(!damage.is_empty());
         println!("cut {cut} after {delay:.2} s; unfinished so far: {unfinished}");
         let verdict = if cut % CUTS_PER_BOOT == CUTS_PER_BOOT / 2 {
