@@ -116,6 +116,33 @@ impl Keyfile {
         Ok(keyfile)
     }
 
+    /// Like [`Self::parse`], for a file that an owner has written.
+    ///
+    /// # Errors
+    /// Also if NetworkManager would read another name or password than the owner sees. A spare would
+    /// show that only once the board depends on it.
+    pub fn parse_written(text: &str) -> Result<Self, String> {
+        let keyfile = Self::parse(text)?;
+        for Setting { group, key, value } in keyfile.settings() {
+            if !["ssid", "psk", "identity", "password"].contains(&key) {
+                continue;
+            }
+            let unescaped = value.replace(r"\\", "_");
+            let inner = unescaped.trim_start_matches(r"\s").trim_end_matches(r"\s");
+            if inner.contains('\\') {
+                return Err(format!(
+                    r"{key} of [{group}] has a single backslash: write each as \\"
+                ));
+            }
+            if value.ends_with(char::is_whitespace) {
+                return Err(format!(
+                    r"{key} of [{group}] ends with a space: remove it, or write it as \s"
+                ));
+            }
+        }
+        Ok(keyfile)
+    }
+
     pub fn settings(&self) -> impl Iterator<Item = Setting<'_>> {
         self.groups.iter().flat_map(|(group, keys)| {
             keys.iter()
@@ -267,6 +294,12 @@ mod tests {
     }
 
     #[test]
+    fn a_password_may_have_backslashes_and_outer_spaces_if_they_are_escaped() {
+        let text = WIFI.replace("hunter2 #=[x]", r"\shunter\\secret\s");
+        assert_eq!(Keyfile::parse_written(&text).err(), None);
+    }
+
+    #[test]
     fn what_would_strand_a_board_is_refused_without_the_password() {
         for (old, new, reason) in [
             ("type=wifi", "type=vpn", "type=wifi"),
@@ -274,6 +307,10 @@ mod tests {
             ("ssid=Home", "", "ssid"),
             ("hunter2 #=[x]", "hunter2", "8 to 63"),
             ("key-mgmt=wpa-psk", "", "key-mgmt"),
+            ("hunter2", r"hunter\secret", "single backslash"),
+            ("hunter2", r"hunter\\\2", "single backslash"),
+            ("[x]", "[x] ", "ends with a space"),
+            ("ssid=Home", "ssid=Home\t", "ends with a space"),
             (
                 "[wifi-security]",
                 "[wifi-security]\npsk-flags=1",
@@ -294,7 +331,9 @@ mod tests {
             ("[wifi]", "[ipv4]\naddress1=10.0.0.3\n[wifi]", "address1="),
             ("[wifi]", "[ipv4]\ngateway=router\n[wifi]", "gateway"),
         ] {
-            let error = Keyfile::parse(&WIFI.replace(old, new)).err().expect(new);
+            let error = Keyfile::parse_written(&WIFI.replace(old, new))
+                .err()
+                .expect(new);
             assert!(
                 error.contains(reason) && !error.contains("hunter"),
                 "{error}"

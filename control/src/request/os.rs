@@ -126,7 +126,7 @@ pub fn check_os_release(release: &OsRelease) -> Result<(), ApiError> {
     }
     for profile in &release.profiles {
         keyfile::check_name(&profile.name)
-            .and_then(|()| Keyfile::parse(&profile.text))
+            .and_then(|()| Keyfile::parse_written(&profile.text))
             .map_err(|reason| ApiError::invalid(format!("{}: {reason}", profile.path())))?;
     }
     Ok(())

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 /// It must win over the release's profile that has stranded the board. The next release removes it.
 const PRIORITY: u32 = network_trial::PRIORITY + 10;
+const RESULT_EXTENSION: &str = ".result.txt";
 /// Has the keys that may sign a stick's profile, one in each line.
 const KEYS_FILE: &str = "keys";
 /// A board that has just booted gets this many looks for its gateway before it counts as offline.
@@ -26,18 +27,24 @@ pub struct Found {
     name: String,
 }
 
-/// Returns the profiles in a directory. Notepad adds `.txt`, and macOS adds hidden files.
+/// Returns the profiles in a directory. FAT ignores case, Notepad adds `.txt`, and macOS adds hidden files.
 pub fn find(dir: &Path) -> Vec<Found> {
     let found = paths_in(dir).into_iter().filter_map(|path| {
         let file_name = name_of(&path);
-        let name = file_name
-            .trim_end_matches(".txt")
-            .strip_suffix(EXTENSION)?
-            .to_owned();
+        let lower = file_name.to_ascii_lowercase();
+        let stem = lower.trim_end_matches(".txt").strip_suffix(EXTENSION)?;
+        let name = file_name[..stem.len()].to_owned();
         let is_file = fs::symlink_metadata(&path).is_ok_and(|metadata| metadata.is_file());
         (is_file && !name.starts_with('.')).then_some(Found { path, name })
     });
     found.collect()
+}
+
+/// Returns whether the directory has nothing but profiles and their results.
+pub fn is_only_for_repairs(dir: &Path) -> bool {
+    let names = paths_in(dir).into_iter().map(|path| name_of(&path));
+    let others = names.filter(|name| !name.starts_with('.') && !name.ends_with(RESULT_EXTENSION));
+    others.count() == find(dir).len()
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, String> {
@@ -54,13 +61,13 @@ impl Found {
     /// Returns the file in which the owner reads what has come of the profile.
     pub fn result_path(&self) -> PathBuf {
         self.path
-            .with_file_name(format!("{}.result.txt", self.name))
+            .with_file_name(format!("{}{RESULT_EXTENSION}", self.name))
     }
 
     fn store(&self, bytes: &[u8]) -> Result<StoredProfile, String> {
         keyfile::check_name(&self.name)?;
         let profile =
-            Keyfile::parse(&skep_units::text::decode(bytes))?.stored(&self.name, PRIORITY);
+            Keyfile::parse_written(&skep_units::text::decode(bytes))?.stored(&self.name, PRIORITY);
         nmcli::verify(&profile.text)?;
         profiles::store(&profile)?;
         Ok(profile)
@@ -149,4 +156,31 @@ pub fn keep_keys(dir: &Path, keys: &[PublicKey]) -> Result<(), String> {
         return Ok(());
     }
     write_synced(&path, text.as_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn profiles_are_found_as_any_pc_names_them_and_make_no_provisioning_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        for name in [
+            "UP.NMCONNECTION",
+            "a.nmconnection.TXT",
+            "._a.nmconnection",
+            "b.result.txt",
+        ] {
+            fs::write(dir.path().join(name), "").unwrap();
+        }
+        let mut names: Vec<_> = find(dir.path())
+            .into_iter()
+            .map(|found| found.name)
+            .collect();
+        names.sort();
+        assert_eq!(names, ["UP", "a"]);
+        assert!(is_only_for_repairs(dir.path()));
+        fs::write(dir.path().join("join-token"), "").unwrap();
+        assert!(!is_only_for_repairs(dir.path()));
+    }
 }

@@ -89,8 +89,13 @@ impl Provision {
     /// `flags`, which were parsed from `args`. Blocks on the disk.
     pub(super) async fn load(flags: &mut Flags, args: &[OsString]) -> Option<Self> {
         let dir = card_dir(flags)?;
-        let problems = Problems::new(&dir);
         let progress = Progress::open(&flags.data_dir);
+        // A board that was installed by hand has the directory only for a network profile.
+        let is_provisioned = flags.provision.is_some() || !progress.get().settings.is_empty();
+        if !is_provisioned && skep_os::repair::is_only_for_repairs(&dir) {
+            return None;
+        }
+        let problems = Problems::new(&dir);
         let (applied, is_current) = match check_settings(&dir, args, check_ports) {
             Ok((text, settings)) => {
                 let note = |record: &mut record::Record| {

@@ -107,7 +107,7 @@ fn read_profiles(dir: &Path, parents: &[String], profiles: &mut Vec<Profile>) ->
             .ok_or_else(|| about(&path)("a profile's name ends with .nmconnection".to_owned()))?;
         let text = files::read_text(&path.to_string_lossy(), 4 * keyfile::BYTES_MAX as u64)?;
         keyfile::check_name(name)
-            .and_then(|()| Keyfile::parse(&text))
+            .and_then(|()| Keyfile::parse_written(&text))
             .map_err(about(&path))?;
         profiles.push(Profile {
             board: parents.join("/"),
