@@ -373,9 +373,11 @@ impl Judge<'_> {
         let mut slots = self.slots();
         slots.retain_mut(|slot| {
             slot.retain(|task| task.revision.number == service.revision);
-            slot.first()
-                .is_some_and(|task| task.status.state != TaskState::Complete)
+            !slot.is_empty()
         });
+        // A scheduled job that was changed has no task until its next run.
+        let has_run = !slots.is_empty();
+        slots.retain(|slot| slot[0].status.state != TaskState::Complete);
         slots.retain(|it| {
             self.view
                 .state()
@@ -398,7 +400,8 @@ impl Judge<'_> {
         let is_scheduled = is_scheduled(&service.spec.labels);
         let before = earlier(&(Kind::JobFailed, service.id.to_string()))
             .filter(|condition| condition.severity == Severity::Critical);
-        if let Some(condition) = before.filter(|_| is_scheduled && !slots.is_empty()) {
+        let has_succeeded = has_run && slots.is_empty();
+        if let Some(condition) = before.filter(|_| is_scheduled && !has_succeeded) {
             return Some(Finding {
                 condition,
                 delay_ms: 0,

@@ -237,7 +237,9 @@ pub fn is_changed_by_hand(state: &State, stack: &str) -> bool {
 pub fn is_stopped_by_hand(state: &State, stack: &str) -> bool {
     let is_stopped = |spec: &ServiceSpec| {
         let replicated = spec.mode.replicated.as_ref();
+        let job = spec.mode.replicated_job.as_ref();
         replicated.is_some_and(|mode| mode.replicas == Some(0))
+            || job.is_some_and(|mode| mode.total_completions == Some(0))
     };
     let mut stopped = state
         .stack_services(stack)

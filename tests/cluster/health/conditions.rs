@@ -229,3 +229,29 @@ fn promtool_accepts_the_examples_and_their_rules_fire() {
     .ok();
     promtool(["test", "rules", "cluster/health/rules-test.yml"]).ok();
 }
+
+#[test]
+fn a_scheduled_job_that_is_changed_stays_failed_until_a_run_succeeds() {
+    let cluster = Cluster::unjoined(1);
+    cluster.init();
+    cluster.load("busybox");
+    let node = &cluster[0];
+    let job = "--mode replicated-job -l skep.schedule=@yearly --restart-condition none";
+    skep(
+        node,
+        &format!("service create -d --name job {job} busybox printenv FIXED"),
+    )
+    .ok();
+    skep(node, "service update -d --force job").ok();
+    wait_for_list(node, &["JobFailed job"]);
+
+    skep(node, "service update -d --env-add FIXED=1 job").ok();
+    // A condition outlasts its cause by half a minute.
+    std::thread::sleep(Duration::from_secs(40));
+    assert!(listed(node).contains("JobFailed job"));
+    skep(node, "service scale job=0").ok();
+    skep(node, "service update --force job").fails_with("does not run");
+    skep(node, "service scale job=1").ok();
+    skep(node, "service update --force job").ok();
+    wait_for_list(node, &[]);
+}

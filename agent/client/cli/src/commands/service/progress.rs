@@ -259,6 +259,15 @@ pub(crate) fn wait_for(
             Some(progress) => progress,
             none => none.insert(Progress::new(&service, quiet)?),
         };
+        if is_paused(&service) {
+            let text = format!("The job {name} does not run until you scale it above 0.");
+            // Only a request for a run has failed. A request for the pause leaves the job idle.
+            return if is_idle(&service) {
+                progress.screen.show("", &text)
+            } else {
+                Err(Exit::failure(text))
+            };
+        }
         if is_idle(&service) {
             return progress.screen.show("", "It runs on its schedule.");
         }
@@ -299,6 +308,13 @@ pub(crate) fn wait_for(
             return Ok(());
         }
     }
+}
+
+/// Returns true for a scheduled job that is scaled to zero.
+fn is_paused(service: &Service) -> bool {
+    let job = service.spec.mode.replicated_job.as_ref();
+    job.is_some_and(|mode| mode.total_completions == Some(0))
+        && service.spec.labels.contains_key(SCHEDULE_LABEL)
 }
 
 /// Returns true for a scheduled job that has not run yet. Its first run could be weeks away.
