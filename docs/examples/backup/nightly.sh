@@ -8,7 +8,8 @@ files=/backup/files
 remove_files() { rm -rf "$files"; }
 remove_files
 trap remove_files EXIT
-restic cat config >/dev/null 2>&1 || restic init
+# If there is a repository, the first error has the reason, such as a wrong passphrase.
+error=$(restic cat config 2>&1) || restic init || { echo "$error"; exit 1; }
 
 result=complete
 flags=${BACKUP_FLAGS:-"--with-volumes --with-images"}
@@ -22,5 +23,6 @@ skep swarm backup $flags --passphrase-file "$RESTIC_PASSWORD_FILE" -o - |
 # A power cut leaves a lock of the night before.
 restic unlock
 restic backup --host skep --tag "$result" "$files"
-restic forget --keep-daily 7 --keep-weekly 4 --group-by tags --prune
+# A backup of emptied volumes must not replace a good one of the same day.
+restic forget --keep-within 7d --keep-daily 7 --keep-weekly 4 --group-by tags --prune
 [ "$result" = complete ]

@@ -8,19 +8,26 @@ marker=.restore-is-incomplete
 restore() {
     touch "$1/$marker"
     # The first card of a site finds no repository.
-    restic cat config >/dev/null 2>&1 || restic init || return
+    error=$(restic cat config 2>&1) || restic init || { echo "$error"; return 1; }
     snapshots=$(restic snapshots --tag complete --json) || return
     if [ "$snapshots" = "[]" ] || [ "$snapshots" = null ]; then
         echo "There is no backup yet, so $1 starts empty."
     else
         restic restore --tag complete latest --target / --include "$1" || return
         sync
+        [ "$(ls -A "$1")" != "$marker" ] || echo "WARNING: the last backup has nothing in $1, so it starts empty."
     fi
     rm "$1/$marker"
 }
 
 for volume in /backup/files/volumes/*; do
     [ -d "$volume" ] || { echo "Mount each volume at /backup/files/volumes/NAME."; exit 1; }
+    # A backup has each volume under its full name, so under any other nothing would come back.
+    name=$(sed -n "s|.*/volumes/\([^/ ]*\)/_data $volume .*|\1|p" /proc/self/mountinfo)
+    if [ -n "$name" ] && [ "$name" != "${volume##*/}" ]; then
+        echo "The volume $name is mounted at $volume. Mount it at /backup/files/volumes/$name."
+        exit 1
+    fi
     if [ -e "$volume/$marker" ] || [ -z "$(ls -A "$volume")" ]; then
         # A service that starts without its data does more harm than one that waits.
         until restore "$volume"; do

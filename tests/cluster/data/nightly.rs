@@ -33,6 +33,9 @@ fn the_nightly_example_backs_up_alerts_and_restores() {
     let disk = shop.on_card(0, "srv/usb/restic");
     shop.run(&format!("cp -a {} ../restic", disk.display()))
         .ok();
+    let kept =
+        shop.run("cd ..; restic --no-cache -r restic -p passphrase snapshots --tag complete");
+    assert!(kept.ok().contains("2 snapshots"), "{kept}");
     shop.boards.clear();
     shop.add_board();
     shop.run(

@@ -144,6 +144,25 @@ fn a_new_card_gets_the_data_of_the_dead_one() {
     );
     channel.sites("set", "berlin --accept-new-card").ok();
     channel.wait_for("berlin", &["running"]);
+
+    for (replicas, state) in [(0, "changed"), (1, "running")] {
+        channel.run_at("berlin", &format!("service scale shop_nightly={replicas}"));
+        channel.wait_for("berlin", &[state]);
+    }
+
+    // The next card would get nothing back from this mount.
+    channel
+        .sh("sed -i s,volumes/shop_sales,volumes/sales, compose.yaml")
+        .ok();
+    channel.release_project("").ok();
+    channel.wait_for("berlin", &["failed"]);
+    let shown = channel.sites("ls", "berlin");
+    assert!(
+        shown
+            .out
+            .contains("Mount it at /backup/files/volumes/shop_sales"),
+        "{shown}"
+    );
 }
 
 #[test]
