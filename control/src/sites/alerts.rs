@@ -147,7 +147,11 @@ impl Roster {
                 note(true, &trouble.state, &detail);
             }
             if trouble.has_lost_data && !known.has_lost_data {
-                note(true, SiteState::Replaced.as_str(), standing::LOST_DATA);
+                note(
+                    true,
+                    SiteState::Replaced.as_str(),
+                    member.cards.describe_loss(),
+                );
             }
             troubles.push(trouble);
         }

@@ -43,6 +43,16 @@ impl Cards {
         self.lost_swarm.is_some()
     }
 
+    pub(super) fn describe_loss(&self) -> &'static str {
+        if self.alternated_at.is_some() {
+            "an earlier card is in use again, and lacks what the other has written: keep that one until \
+             you have checked the data"
+        } else {
+            "a new card has taken the place of one that had data, which is lost unless a backup service \
+             has restored it"
+        }
+    }
+
     /// Returns false if no data was lost.
     pub fn accept_loss(&mut self) -> bool {
         self.lost_swarm.take().is_some()
@@ -62,10 +72,10 @@ impl Cards {
         let known = self
             .former
             .extract_if(.., |former| former.id == report.swarm);
-        if known.count() > 0 {
-            self.alternated_at = Some(at);
-            self.lost_swarm.take_if(|lost| *lost == report.swarm);
-        } else if last.has_data {
+        self.alternated_at = (known.count() > 0).then_some(at);
+        self.lost_swarm.take_if(|lost| *lost == report.swarm);
+        // A card that returns lacks what the other has written meanwhile, just as a new one does.
+        if last.has_data {
             self.lost_swarm = Some(last.swarm.clone());
         }
         if self.former.len() == FORMER_MAX {

@@ -6,6 +6,8 @@
 use super::*;
 use crate::model::Millis;
 
+/// Begins the problem of a site at which a new URL does not work. Released agents report these words.
+pub const KEEPS_OLD_SERVER: &str = "the site keeps its old server";
 /// The first pause after a failure, in ms. It doubles.
 const RETRY_MS_MIN: u64 = 2_000;
 /// The longest interval between two polls while a trial watches the channel, in ms.

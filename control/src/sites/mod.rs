@@ -57,7 +57,7 @@ pub use alerts::{Alerted, Alerts, Notice};
 pub use cards::Cards;
 pub use changes::Change;
 pub use commands::RequestedCommand;
-pub use contact::Answer;
+pub use contact::{Answer, KEEPS_OLD_SERVER};
 pub use orders::SERIALS_PER_KEY;
 pub use poller::{Action, DownloadError, Facts, Outcome, Poller};
 pub use remedies::{command_line, remedy_at};

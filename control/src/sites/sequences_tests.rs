@@ -216,11 +216,7 @@ impl World {
                 && !is_left_behind
                 && (own.release != common.release || own.value != *value || own.is_held)
         });
-        let is_shown = calm
-            .roster
-            .rollout
-            .iter()
-            .any(|rollout| rollout.halt.is_some() || !rollout.is_complete);
+        let is_shown = calm.roster.is_halted();
         (is_split && !is_shown)
             .then(|| format!("the sites differ in silence: {:?}", calm.all_ordered()))
     }

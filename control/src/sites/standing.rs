@@ -15,9 +15,6 @@ const SILENT_POLLS: u64 = 3;
 /// Covers a restart of the agent, in seconds.
 const SILENT_MARGIN_SECONDS: u64 = 30;
 
-pub(super) const LOST_DATA: &str = "a new card has taken the place of one that had data, which is lost \
-    unless a backup service has restored it";
-
 /// A site's newest report.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
@@ -226,7 +223,11 @@ impl Member {
     /// Returns whether the site may still use an earlier URL, and with it an earlier password.
     pub fn has_former_url(&self) -> bool {
         let reported = self.heard.as_ref().map_or(0, |heard| heard.report.serial);
-        self.former_url_serial != 0 && reported <= self.former_url_serial
+        let has_stayed = self
+            .heard
+            .iter()
+            .any(|heard| heard.report.problem.contains(KEEPS_OLD_SERVER));
+        self.former_url_serial != 0 && (reported <= self.former_url_serial || has_stayed)
     }
 
     pub fn has_critical_condition(&self) -> bool {
@@ -258,7 +259,7 @@ impl Roster {
             own.state = own.state.min(SiteState::Waiting);
         }
         if member.cards.has_lost_data() && !self.is_duplicated(member, now) {
-            add(LOST_DATA);
+            add(member.cards.describe_loss());
             own.state = own.state.min(SiteState::Replaced);
         }
         own
@@ -376,7 +377,8 @@ impl Roster {
         }
         if self.is_duplicated(member, now) {
             let reason = "two swarms report as this site, so two cards have its founder's files: \
-                flash one of them again, with its own site's files or with those of member";
+                if this lasts, flash the one without the site's data again, with its own site's files or \
+                with those of member";
             return Some(standing(SiteState::Duplicated, reason));
         }
         if member.is_ahead() {

@@ -39,7 +39,13 @@ impl Roster {
             ));
         }
         if rollout.is_complete {
-            return Some(format!("{name} is rolled out."));
+            return Some(match self.lagging_in(rollout)[..] {
+                [] => format!("{name} is rolled out."),
+                ref sites => format!(
+                    "{name} is rolled out, but it has failed or is unconfirmed at {}.",
+                    some_of(sites)
+                ),
+            });
         }
         let failure = tally
             .failure(rollout)
@@ -51,6 +57,19 @@ impl Roster {
             tally.total(),
             next.as_deref().unwrap_or("\"skep sites step\" goes on")
         ))
+    }
+
+    /// Returns the sites that were given the change, and have not reported that they run their job.
+    fn lagging_in(&self, rollout: &Rollout) -> Vec<&str> {
+        let sites = self.sites.iter().filter(|(_, member)| {
+            let is_given = member.wave.is_some() || member.is_pinned && rollout.is_of_values();
+            let state = member.status(rollout.kind).map(|status| status.state);
+            // A site that waits for later values has this release all the same.
+            is_given
+                && member.running() != Some(&rollout.target)
+                && matches!(state, None | Some(JobState::Failed | JobState::Waiting))
+        });
+        sites.map(|(name, _)| name.as_str()).collect()
     }
 
     /// Returns whether the rollout works at some site, and has failed at no more than it may.
@@ -120,15 +139,14 @@ impl Roster {
         }
         let unsuccessful = [&tally.failed[..], &tally.doubtful].concat();
         let lacks_success = tally.has_latest_site && !tally.has_latest_success;
-        if lacks_success && unsuccessful.is_empty() && !tally.skipped.is_empty() {
+        if (lacks_success || tally.total() == 0)
+            && unsuccessful.is_empty()
+            && !tally.skipped.is_empty()
+        {
             return Some(format!(
                 "skep is too old for it at {}: halt it, and run \"skep sites upgrade\" first",
                 some_of(&tally.skipped)
             ));
-        }
-        // Without a site that has tried it, as after pins, a release has shown nothing.
-        if tally.total() == 0 && rollout.opened < rollout.waves {
-            return Some("no site is left in its open waves: release it again".to_owned());
         }
         (unsuccessful.len() > tally.allowed(rollout) || lacks_success).then(|| {
             format!(
@@ -146,6 +164,12 @@ impl Tally<'_> {
 
     /// Returns why the rollout must halt.
     pub(super) fn failure(&self, rollout: &Rollout) -> Option<String> {
+        // Without a site that has tried it, as after pins, a change has shown nothing, and never will.
+        if self.total() == 0 && self.skipped.is_empty() && rollout.opened < rollout.waves {
+            return Some(
+                "no site is left in its open waves, and it must be given again".to_owned(),
+            );
+        }
         let has_only_failures =
             self.has_latest_failure && !self.has_latest_success && self.pending.is_empty();
         (self.failed.len() > self.allowed(rollout) || has_only_failures)

@@ -78,6 +78,10 @@ fn a_site_waits_until_it_has_reported_an_order_with_the_new_password() {
     report_at(&mut roster, "s5", NOW);
     assert_eq!(state(&roster), SiteState::Running);
     assert!(roster.sites["s6"].has_former_url());
+
+    let member = roster.sites.get_mut("s5").unwrap();
+    member.heard.as_mut().unwrap().report.problem = "the site keeps its old server: 403".to_owned();
+    assert!(member.has_former_url());
 }
 
 #[test]
@@ -142,6 +146,24 @@ fn a_new_card_differs_from_a_twin_and_from_a_repeated_report() {
             assert_eq!(roster.standing(&roster.sites["s5"], NOW).state, Running);
         }
     }
+}
+
+#[test]
+fn an_old_card_that_is_put_back_lacks_the_data_of_the_new_one() {
+    let mut roster = in_first_wave("0");
+    let later = NOW + 86_400;
+    for (swarm, sequence, at) in [
+        ("old", 100, NOW),
+        ("new", 1, NOW),
+        ("old", 101, NOW),
+        ("old", 102, later),
+    ] {
+        let report = card_report(&roster, swarm, sequence, true);
+        roster.sites.get_mut("s5").unwrap().hear(report, at);
+    }
+    let standing = roster.standing(&roster.sites["s5"], later);
+    assert_eq!(standing.state, SiteState::Replaced);
+    assert!(standing.message.contains("an earlier card is in use again"));
 }
 
 /// Returns a site that has the images of the release `base`, and an order with a delta from that.

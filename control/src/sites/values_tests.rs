@@ -355,3 +355,37 @@ fn a_site_that_is_unpinned_after_a_late_halt_keeps_the_release_of_the_others() {
     undo(&mut roster);
     assert_eq!(given(&roster, "old"), 10);
 }
+
+#[test]
+fn a_value_that_fails_at_a_pinned_site_halts_or_is_named() {
+    for (tolerance, expected) in [
+        (0, "is halted in wave 1 of 1: it has failed at s9"),
+        (1, "is unconfirmed at s9"),
+    ] {
+        let mut roster = rolled_out();
+        roster.pin("s9", None, false);
+        let plan = RolloutPlan {
+            tolerance: Tolerance::Count(tolerance),
+            ..plan_of("", "100%")
+        };
+        set(&mut roster, "", "bad", Some(plan)).unwrap();
+        report_all(&mut roster);
+        say(&mut roster, "s9", JobState::Failed, 0);
+        roster.step(NOW);
+        let line = roster.describe_rollout(NOW).unwrap();
+        assert!(line.contains(expected), "{line}");
+    }
+}
+
+#[test]
+fn a_rollback_undoes_a_resumed_release_and_not_the_value_before_it() {
+    let mut roster = rolled_out();
+    release_with_bad_value(&mut roster, "third");
+    roster.halt("by hand");
+    set(&mut roster, "s5", "own", None).unwrap();
+    start(&mut roster, "third", "100%", "0");
+    undo(&mut roster);
+    assert_eq!(given(&roster, "new"), 10);
+    assert_eq!(having(&roster, "good").len(), 9);
+    assert_eq!(having(&roster, "own"), ["s5"]);
+}

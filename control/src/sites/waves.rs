@@ -173,9 +173,13 @@ impl Rollout {
 }
 
 impl Member {
-    /// A rollout of values leaves out the sites whose orders it would not change.
+    /// A rollout of values has the sites whose orders it changes, and a pin keeps only a release.
     pub(super) fn takes_part_in(&self, rollout: &Rollout) -> bool {
-        !self.is_pinned && (!rollout.is_of_values() || !self.withheld.names().is_empty())
+        if rollout.is_of_values() {
+            !self.withheld.names().is_empty()
+        } else {
+            !self.is_pinned
+        }
     }
 
     /// Gives the site the target of a rollout whose wave has opened.
@@ -301,13 +305,20 @@ impl Roster {
         let waves = self.divide(&rollout, &plan.waves, now)?;
         rollout.waves = waves.len().max(1);
         // A CI job may release the same project again. The first record has the values to undo.
-        let is_repeated = rollout.is_of_release()
-            && self
-                .rollout
-                .as_ref()
-                .is_some_and(|old| old.target == rollout.target)
+        let same = self
+            .rollout
+            .as_ref()
+            .filter(|old| old.is_of_release() && old.target == rollout.target);
+        // If the release reaches more sites this time, it is the last change, whatever was set between.
+        let is_resumed = same.is_some_and(|old| !old.has_reached_all())
+            && self.last_change_of_values().is_some();
+        let is_repeated = same.is_some()
+            && !is_resumed
             && !change.has_edits()
             && self.changes.iter().any(Change::is_release);
+        if is_resumed {
+            change.absorb_release(self.for_earlier_releases());
+        }
         self.resume_interrupted();
         if rollout.is_of_values() {
             rollout.values = change.describe();
@@ -427,11 +438,17 @@ impl Roster {
             .iter()
             .filter(|(_, member)| member.takes_part_in(rollout) || has_tried(member))
             .collect();
+        // Its owner may have pinned a site so that no rollout waits for it.
+        left.retain(|(_, member)| !(member.is_pinned && self.has_trouble(member, now)));
         // A site that cannot report would hold an early wave up. The checksum keeps the first sites
         // the same from one release to the next, without taking them all from one end of the alphabet.
         left.sort_by_cached_key(|(name, member)| {
             let has_trouble = self.has_trouble(member, now) && !has_tried(member);
-            (has_trouble, crc32c::crc32c(name.as_bytes()))
+            (
+                member.is_pinned,
+                has_trouble,
+                crc32c::crc32c(name.as_bytes()),
+            )
         });
         let total = left.len();
         let mut divided: Vec<Vec<String>> = Vec::new();
@@ -442,8 +459,9 @@ impl Roster {
                 Wave::Count(count) => total.min(*count),
                 Wave::Label { key, value } => {
                     let lacks_label = |member: &Member| !self.has_label(member, key, value);
-                    left.sort_by_key(|(_, member)| lacks_label(member));
-                    let count = left.partition_point(|(_, member)| !lacks_label(member));
+                    let is_later = |member: &Member| member.is_pinned || lacks_label(member);
+                    left.sort_by_key(|(_, member)| is_later(member));
+                    let count = left.partition_point(|(_, member)| !is_later(member));
                     // If the values change nothing at the labelled sites, another must try them.
                     let is_known = self.sites.values().any(|member| !lacks_label(member));
                     if count == 0 && !(rollout.is_of_values() && is_known) {
@@ -495,6 +513,7 @@ impl Roster {
         let first = candidates
             .min_by_key(|(name, member)| {
                 (
+                    member.is_pinned,
                     self.has_trouble(member, now),
                     crc32c::crc32c(name.as_bytes()),
                 )

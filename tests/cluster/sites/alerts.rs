@@ -82,5 +82,9 @@ fn a_dead_site_a_new_card_and_a_twin_are_each_sent_once() {
     let twin = channel.boot("berlin");
     step_until_alert(&channel, "site berlin is duplicated");
     drop(twin);
-    channel.wait_for("berlin", &["running"]);
+    // The site is `replaced` first if the twin has lived long enough to report data.
+    within(Duration::from_secs(300), "the site runs again", || {
+        let _ = channel.sites("set", "berlin --accept-new-card");
+        (channel.sites("ls", "berlin").code == 0).then_some(())
+    });
 }

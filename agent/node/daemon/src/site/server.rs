@@ -11,7 +11,7 @@ use skep_channel::{
     outputs_path, report_path, resembles_order,
 };
 use skep_control::model::site::{Blob, CommandResult, Route, Site, SiteRequest};
-use skep_control::sites::{Answer, DownloadError};
+use skep_control::sites::{Answer, DownloadError, KEEPS_OLD_SERVER};
 use skep_http::{FileError, FileServer};
 use std::time::Duration;
 
@@ -128,7 +128,7 @@ impl Link {
             .await;
         // The owner must learn that the new route does not work, and can only by the old one.
         if from_old == Answer::Order {
-            return Answer::Refused(format!("the site keeps its old server: {reason}"));
+            return Answer::Refused(format!("{KEEPS_OLD_SERVER}: {reason}"));
         }
         // A server that takes no reports is better than one that gives no orders.
         if matches!(from_new, Answer::Refused(_))

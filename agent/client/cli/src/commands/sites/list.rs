@@ -254,8 +254,9 @@ impl<'a> Line<'a> {
             .lines()
             .next()
             .or(critical.map(|condition| condition.summary.as_str()));
-        let pin = if self.member.is_pinned { "pinned " } else { "" };
-        let summary = format!("{pin}{}", first_line.unwrap_or_default());
+        let pin = self.member.is_pinned.then_some("pinned");
+        let parts: Vec<_> = pin.into_iter().chain(first_line).collect();
+        let summary = parts.join("; ");
         let wave = self.member.wave.map(|wave| (wave + 1).to_string());
         Row::new()
             .with("Name", self.name)
