@@ -7,12 +7,13 @@ const PROJECT: &str = r#"
 x-idle: &idle {command: [sleep, 1d], stop_signal: KILL}
 services:
   base: {<<: *idle, build: base}
+  other: {<<: *idle, build: {context: base, labels: [kind=other]}}
   app:
     <<: *idle
     build:
       context: app
       args: {TEXT: '$${literal} %{too}'}
-      additional_contexts: {linked: 'service:base', extra: ./extra}
+      additional_contexts: {linked: 'service:LINKED', extra: ./extra}
       secrets: [token]
       OPTION
 secrets: {token: {environment: TOKEN}}"#;
@@ -48,14 +49,16 @@ fn what_was_built_is_shipped(has_containerd_store: bool) {
         owner.skep(&line).ok();
         assert!(fs::exists(key).unwrap());
     }
-    // Not every version of bake has the second option, so it takes the other way of building.
+    // Not every version of bake can do the last two, so they take the other way of building.
     let rounds = [
-        ("one", ""),
-        ("two", ""),
-        ("three", "extra_hosts: ['a:127.0.0.1']"),
+        ("one", "other", ""),
+        ("two", "other", ""),
+        ("three", "other", "extra_hosts: ['a:127.0.0.1']"),
+        ("four", "base", ""),
     ];
-    for (version, option) in rounds {
-        owner.write("compose.yaml", &PROJECT.replace("OPTION", option));
+    for (version, linked, option) in rounds {
+        let project = PROJECT.replace("LINKED", linked).replace("OPTION", option);
+        owner.write("compose.yaml", &project);
         owner.write("base/version", &format!("{version}\n"));
         owner.skep("compose up -d --build app").ok();
         assert_eq!(

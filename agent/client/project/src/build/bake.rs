@@ -29,7 +29,7 @@ fn literal(text: &str) -> String {
 }
 
 impl Recipe {
-    /// Returns `None` if a job has an option that some versions of bake lack.
+    /// Returns `None` if a job needs something that some versions of bake lack.
     pub(super) fn of(builds: &Builds<'_>) -> Option<Self> {
         let mut recipe = Self::default();
         for job in &builds.jobs {
@@ -38,7 +38,12 @@ impl Recipe {
                 target["platforms"] = json!([platform.to_string()]);
                 let mut linked = BTreeSet::new();
                 for (name, service) in &job.bases {
-                    let base = recipe.link(target_name(service, platform), &mut linked);
+                    // Older versions of buildx cannot link one target twice. With a copy of the
+                    // target, they may fail as they export the same image twice at once.
+                    if !linked.insert(service) {
+                        return None;
+                    }
+                    let base = target_name(service, platform);
                     target["contexts"][name] = json!(format!("target:{base}"));
                 }
                 if job.is_wanted {
@@ -51,21 +56,6 @@ impl Recipe {
             }
         }
         Some(recipe)
-    }
-
-    /// Returns the name under which a target links to `base`. Older versions of buildx cannot link
-    /// one target twice, so each further link gets a copy.
-    fn link(&mut self, mut base: String, linked: &mut BTreeSet<String>) -> String {
-        if linked.contains(&base)
-            && let Some(Value::Object(mut copy)) = self.targets.get(&base).cloned()
-        {
-            copy.remove("tags");
-            copy.insert("output".to_owned(), json!([NO_OUTPUT]));
-            base = format!("{base}-{}", linked.len());
-            self.targets.insert(base.clone(), Value::Object(copy));
-        }
-        linked.insert(base.clone());
-        base
     }
 
     fn target_of(&mut self, job: &Job<'_>) -> Option<Value> {
