@@ -16,6 +16,9 @@ restore() {
         restic restore --tag complete latest --target / --include "$1" || return
         sync
         [ "$(ls -A "$1")" != "$marker" ] || echo "WARNING: the last backup has nothing in $1, so it starts empty."
+        restic ls --tag complete latest /backup/files/volumes | grep ^/backup/files/volumes/ | while read -r saved; do
+            [ -e "$saved" ] || echo "WARNING: the backup also has $saved, which is not mounted here, and is NOT restored."
+        done
     fi
     rm "$1/$marker"
 }
@@ -23,8 +26,11 @@ restore() {
 for volume in /backup/files/volumes/*; do
     [ -d "$volume" ] || { echo "Mount each volume at /backup/files/volumes/NAME."; exit 1; }
     # A backup has each volume under its full name, so under any other nothing would come back.
-    name=$(sed -n "s|.*/volumes/\([^/ ]*\)/_data $volume .*|\1|p" /proc/self/mountinfo)
-    if [ -n "$name" ] && [ "$name" != "${volume##*/}" ]; then
+    name=$(sed -n "s|.*/\([^/ ]*\)/_data $volume .*|\1|p" /proc/self/mountinfo)
+    if [ -z "$name" ]; then
+        echo "No named volume is mounted at $volume. Keep data in one, and not in a directory such as ./data."
+        exit 1
+    elif [ "$name" != "${volume##*/}" ]; then
         echo "The volume $name is mounted at $volume. Mount it at /backup/files/volumes/$name."
         exit 1
     fi

@@ -239,7 +239,7 @@ fn a_scheduled_job_that_is_changed_stays_failed_until_a_run_succeeds() {
     let job = "--mode replicated-job -l skep.schedule=@yearly --restart-condition none";
     skep(
         node,
-        &format!("service create -d --name job {job} busybox printenv FIXED"),
+        &format!("service create -d --name job {job} busybox grep -q FIXED /proc/self/environ"),
     )
     .ok();
     skep(node, "service update -d --force job").ok();

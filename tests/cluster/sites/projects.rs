@@ -202,6 +202,10 @@ fn a_command_says_what_keeps_its_change_from_a_site() {
     let plan = channel.release_project("--dry-run --set CITY=Kiel");
     assert!(plan.ok().contains("Pinned, and left out: berlin"), "{plan}");
     channel.sites("set", "berlin --unset CITY").ok();
+    channel.write(
+        "compose.override.yaml",
+        "services: {web: {labels: [new=1]}}",
+    );
     channel
         .release_project("--set CITY=Kiel")
         .fails_with("with a pin, berlin would get the new");

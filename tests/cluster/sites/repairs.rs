@@ -145,24 +145,37 @@ fn a_new_card_gets_the_data_of_the_dead_one() {
     channel.sites("set", "berlin --accept-new-card").ok();
     channel.wait_for("berlin", &["running"]);
 
-    for (replicas, state) in [(0, "changed"), (1, "running")] {
-        channel.run_at("berlin", &format!("service scale shop_nightly={replicas}"));
-        channel.wait_for("berlin", &[state]);
-    }
+    channel.sites("pin", "berlin").ok();
+    channel.run_at("berlin", "service scale shop_nightly=0");
+    channel.wait_for("berlin", &["changed", "pin it again"]);
+    channel.sites("pin", "berlin").ok();
+    channel.wait_for("berlin", &["running"]);
+    channel.sites("pin", "berlin --remove").ok();
 
-    // The next card would get nothing back from this mount.
-    channel
-        .sh("sed -i s,volumes/shop_sales,volumes/sales, compose.yaml")
-        .ok();
-    channel.release_project("").ok();
-    channel.wait_for("berlin", &["failed"]);
-    let shown = channel.sites("ls", "berlin");
-    assert!(
-        shown
-            .out
-            .contains("Mount it at /backup/files/volumes/shop_sales"),
-        "{shown}"
-    );
+    // The next card would get nothing back from these mounts.
+    for (mount, advice) in [
+        (
+            "sales:/backup/files/volumes/sales",
+            "Mount it at /backup/files/volumes/shop_sales",
+        ),
+        (
+            "./notes:/backup/files/volumes/shop_skep-project.notes/notes",
+            "No named volume",
+        ),
+    ] {
+        let more = format!("services: {{restore: {{volumes: ['{mount}']}}}}");
+        channel.write("more.yaml", &more);
+        channel
+            .release_project("-f compose.yaml -f compose.override.yaml -f more.yaml")
+            .ok();
+        within(TIMEOUT, advice, || {
+            channel
+                .sites("ls", "berlin")
+                .out
+                .contains(advice)
+                .then_some(())
+        });
+    }
 }
 
 #[test]

@@ -205,7 +205,11 @@ impl<'a> Line<'a> {
                 a VPN (docs/guides/repair-a-site.md)";
         }
         if self.standing.state == SiteState::Changed {
-            message += ". To undo that, release again";
+            message += if self.member.is_pinned {
+                ". To undo that, pin it again"
+            } else {
+                ". To undo that, release again"
+            };
         }
         message
     }

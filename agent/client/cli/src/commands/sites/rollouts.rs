@@ -7,6 +7,7 @@ use super::{check, project, reports, set, settings, some_sites};
 use crate::args::command::Invocation;
 use crate::output::exit::{self, CliResult, Exit};
 use skep_control::model::SECOND;
+use skep_control::model::site::JobState;
 use skep_control::sites::{
     Kind, Named, Pace, RolloutPlan, Settings, Tolerance, Undone, Wave, some_of,
 };
@@ -182,7 +183,7 @@ pub(super) fn print_waves(directory: &Directory) -> CliResult {
     }
     let sites = directory.roster.sites.iter();
     let pinned: Vec<_> = sites
-        .filter(|(_, member)| member.is_pinned)
+        .filter(|(_, member)| member.is_pinned && member.wave.is_none())
         .map(|(name, _)| name.as_str())
         .collect();
     if !pinned.is_empty() {
@@ -346,7 +347,17 @@ fn pin_site(inv: &Invocation, directory: &mut Directory, name: &str) -> CliResul
         }
         (None, false) => {
             reports::read_or_warn(directory, Some(&[name]));
-            let running = directory.member(name)?.running().map(str::to_owned);
+            let member = directory.member(name)?;
+            // No release reaches a pinned site, so a second pin undoes a change by hand.
+            let state = member.status(Kind::Release).map(|status| status.state);
+            let changed = member
+                .release
+                .as_ref()
+                .filter(|_| is_pinned && state == Some(JobState::Changed));
+            let running = member
+                .running()
+                .map(str::to_owned)
+                .or(changed.map(|job| job.target.clone()));
             let running = running.filter(|digest| directory.roster.releases.contains_key(digest));
             directory.roster.pin(name, running.as_deref(), is_urgent);
             check::sites(directory, &[name])?;

@@ -133,6 +133,7 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
             hurry(directory, &names)?;
         }
         directory.publish()?;
+        warn_of_windows(directory, &jobs);
         if inv.flags.changed("url") {
             super::list::warn_of_former_url(&directory.roster);
         }
