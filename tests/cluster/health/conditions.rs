@@ -254,4 +254,23 @@ fn a_scheduled_job_that_is_changed_stays_failed_until_a_run_succeeds() {
     skep(node, "service scale job=1").ok();
     skep(node, "service update --force job").ok();
     wait_for_list(node, &[]);
+
+    skep(
+        node,
+        &format!("service create -d --name slow {job} --stop-signal KILL busybox sleep 1d"),
+    )
+    .ok();
+    std::thread::scope(|scope| {
+        let run = scope.spawn(|| skep(node, "service update --force slow"));
+        until("the job runs", || {
+            skep(node, "service ps --format {{.CurrentState}} slow")
+                .out
+                .contains("Running")
+                .then_some(())
+        });
+        skep(node, "service update -d --env-add OTHER=1 slow").ok();
+        run.join()
+            .unwrap()
+            .fails_with("was changed before this run had finished");
+    });
 }

@@ -255,6 +255,12 @@ pub(crate) fn wait_for(
             0 => DEFAULT_MONITOR,
             n => Duration::from_nanos(u64::try_from(n).unwrap_or(0)),
         };
+        // A change of a scheduled job ends its run, and leaves the job idle.
+        if progress.is_some() && is_idle(&service) {
+            return Err(Exit::failure(format!(
+                "the job {name} was changed before this run had finished: run it again"
+            )));
+        }
         let progress = match &mut progress {
             Some(progress) => progress,
             none => none.insert(Progress::new(&service, quiet)?),

@@ -373,8 +373,8 @@ impl<'a> Line<'a> {
         }
         let release = self.member.status(Kind::Release);
         if release.is_some_and(|status| status.state == JobState::Failed) {
-            text += "\nThe values and secrets above are the wanted ones. The site runs with those that last \
-                worked there.\n";
+            text += "\nThe values and secrets above are the wanted ones. The site keeps those that last \
+                worked on its card, if any did.\n";
         }
         text + &self.answers(directory)
     }
