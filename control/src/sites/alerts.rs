@@ -207,10 +207,15 @@ impl Roster {
             .filter(|own| !UNREPORTED.contains(&own.kind))
             .collect();
         let mut details: Vec<_> = conditions.iter().map(|own| own.summary.as_str()).collect();
+        // A failure is resolved when a job works, and not when the site tries again.
+        let is_retrying = known.state == SiteState::Failed.as_str()
+            && matches!(standing.state, SiteState::Waiting | SiteState::Deploying);
         let state = if standing.state.is_trouble() {
             // The further lines are a task's log, which may have a secret, and the webhook is a third party.
             details.insert(0, standing.message.lines().next().unwrap_or_default());
             standing.state.as_str()
+        } else if is_retrying {
+            &known.state
         } else if conditions.is_empty() {
             ""
         } else {

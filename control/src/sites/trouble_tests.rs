@@ -38,6 +38,20 @@ fn report_at(roster: &mut Roster, name: &str, at: i64) {
 }
 
 #[test]
+fn a_failure_is_not_resolved_by_another_try() {
+    let mut roster = in_first_wave("0");
+    for (state, expected) in [
+        (JobState::Failed, vec!["site s0 is failed"]),
+        (JobState::Deploying, vec![]),
+        (JobState::Failed, vec![]),
+        (JobState::Running, vec!["resolved: site s0 is failed"]),
+    ] {
+        say(&mut roster, "s0", state, 0);
+        assert_sends(&mut roster, NOW, &expected);
+    }
+}
+
+#[test]
 fn no_alert_has_a_line_of_a_log() {
     let mut roster = in_first_wave("0");
     let member = roster.sites.get_mut("s0").unwrap();

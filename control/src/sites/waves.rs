@@ -519,7 +519,7 @@ impl Roster {
                 )
             })
             .map(|(name, _)| name.clone());
-        let (Some(first), Some(rollout)) = (first, &mut self.rollout) else {
+        let Some((first, rollout)) = first.zip(self.rollout.as_mut()) else {
             return;
         };
         rollout.waves += 1;
