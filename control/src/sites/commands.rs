@@ -53,8 +53,12 @@ impl Member {
     }
 
     pub(super) fn note_results(&mut self, report: &Report) {
-        let commands = self.commands.iter_mut();
-        for requested in commands.filter(|own| own.command.swarm == report.swarm) {
+        for requested in &mut self.commands {
+            // A replaced card may be put back for its data, and must not run a forgotten command then.
+            if requested.command.swarm != report.swarm {
+                requested.is_withdrawn = true;
+                continue;
+            }
             let mut results = report.commands.iter();
             if let Some(result) = results.find(|result| result.id == requested.command.id) {
                 requested.result = Some(result.without_output());

@@ -180,6 +180,18 @@ fn an_old_card_that_is_put_back_lacks_the_data_of_the_new_one() {
     assert!(standing.message.contains("an earlier card is in use again"));
 }
 
+#[test]
+fn an_old_card_that_is_put_back_gets_no_command_from_before() {
+    let mut roster = in_first_wave("0");
+    for (swarm, sequence) in [("old", 100), ("new", 1), ("old", 101)] {
+        let report = card_report(&roster, swarm, sequence, true);
+        roster.sites.get_mut("s5").unwrap().hear(report, NOW);
+        assert_eq!(roster.sites["s5"].open_commands().len(), 0);
+        roster.request_command("s5", Vec::new(), NOW).unwrap();
+        assert_eq!(roster.sites["s5"].open_commands().len(), 1);
+    }
+}
+
 /// Returns a site that has the images of the release `base`, and an order with a delta from that.
 fn site_with_delta() -> Site {
     let blob = |digest: &str, size| Blob {
