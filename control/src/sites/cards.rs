@@ -74,7 +74,7 @@ impl Cards {
             .extract_if(.., |former| former.id == report.swarm);
         self.alternated_at = (known.count() > 0).then_some(at);
         self.lost_swarm.take_if(|lost| *lost == report.swarm);
-        // A card that returns lacks what the other has written meanwhile, just as a new one does.
+        // The reporting swarm lacks the data of the previous one, whether it is new or was seen before.
         if last.has_data {
             self.lost_swarm = Some(last.swarm.clone());
         }

@@ -54,7 +54,7 @@ impl Member {
 
     pub(super) fn note_results(&mut self, report: &Report) {
         for requested in &mut self.commands {
-            // A replaced card may be put back for its data, and must not run a forgotten command then.
+            // The owner may boot a replaced card to recover its data, and its swarm must not run old commands.
             if requested.command.swarm != report.swarm {
                 requested.is_withdrawn = true;
                 continue;

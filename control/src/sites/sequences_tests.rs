@@ -56,7 +56,7 @@ struct World {
     trial_sites: BTreeSet<String>,
 }
 
-/// What a site's order tells it to run.
+/// The release and the value of A in a site's order.
 #[derive(Debug)]
 struct Ordered {
     site: String,

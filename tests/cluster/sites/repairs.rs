@@ -152,7 +152,7 @@ fn a_new_card_gets_the_data_of_the_dead_one() {
     channel.wait_for("berlin", &["running"]);
     channel.sites("pin", "berlin --remove").ok();
 
-    // The next card would get nothing back from these mounts.
+    // The restore service must refuse these mounts, because it could not fill them from a backup.
     for (mount, advice) in [
         (
             "sales:/backup/files/volumes/sales",

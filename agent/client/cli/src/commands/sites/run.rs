@@ -176,7 +176,7 @@ fn withdraw(inv: &Invocation, name: &str) -> CliResult {
     change(inv, OnConflict::Merge, |directory| {
         reports::read_or_warn(directory, Some(&[name]));
         let withdrawn = directory.member_mut(name)?.withdraw_commands();
-        // The report may be of a new card, which takes the old one's commands out of the order.
+        // If a new swarm has reported, the order on the server still has the commands of the old one.
         directory.publish()?;
         if withdrawn.is_empty() {
             return Err(format!("no command waits for site {name}").into());
