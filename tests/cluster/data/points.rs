@@ -1,7 +1,9 @@
 //! Restore points and rollbacks with data, on one board and with a board that is away.
 
 use super::*;
+use skep_tests::{Client, run_with_timeout};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 const ROLL_BACK: &str = "stack rollback --with-data --force shop";
 
@@ -166,6 +168,26 @@ fn verify_names_a_damaged_point() {
 }
 
 #[test]
+fn verify_outlasts_a_slow_card_through_a_node_that_does_not_lead() {
+    let mut shop = Shop::open(2, Place::NamedVolume, true);
+    shop.in_till("head -c 12000000 /dev/urandom >/data/photos");
+    shop.sync();
+    shop.release(Migration::None).ok();
+    shop.in_till("rm /data/photos");
+    shop.sync();
+    // The point then takes 40 s to read, and a node waits 30 s for the leader's response to begin.
+    shop.boards[replica_board(&shop)].throttle_disk_reads(300_000);
+
+    let mut client = shop.boards[1].client_command(Client::Skep);
+    client.args(["volume", "verify", "shop_data"]);
+    let verified = run_with_timeout(Duration::from_secs(600), &mut client);
+    assert!(
+        verified.exits(0).err.contains("that are intact"),
+        "{verified}"
+    );
+}
+
+#[test]
 fn a_file_that_the_host_writes_during_the_pause_gives_no_torn_replica() {
     use std::os::unix::fs::FileExt;
     use std::sync::atomic::{AtomicBool, Ordering};
@@ -181,7 +203,7 @@ fn a_file_that_the_host_writes_during_the_pause_gives_no_torn_replica() {
             for count in (1u64..).take_while(|_| !is_over.load(Ordering::Relaxed)) {
                 file.write_all_at(&count.to_le_bytes(), 0).unwrap();
                 file.write_all_at(&count.to_le_bytes(), END).unwrap();
-                std::thread::sleep(std::time::Duration::from_millis(1));
+                std::thread::sleep(Duration::from_millis(1));
             }
         });
         // The round may be refused.

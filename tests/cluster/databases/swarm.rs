@@ -2,7 +2,7 @@
 
 use super::ledger::{Ledger, now};
 use serde_json::{Value, json};
-use skep_tests::{Client, Cluster, CmdOutput, within};
+use skep_tests::{Client, Cluster, CmdOutput, run_with_timeout, within};
 use std::fs;
 use std::time::Duration;
 
@@ -11,6 +11,8 @@ pub(super) const NODES: usize = 3;
 pub(super) const VOLUME: &str = "db_data";
 /// Covers a failover and a new copy on a busy machine.
 pub(super) const PATIENCE: Duration = Duration::from_secs(180);
+/// `volume verify` reads every restore point, and each promotion adds some.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
 /// No database writes it, so a change of its content is damage.
 pub(super) const COLD_FILE: &str = "photo";
 pub(super) const COLD_BYTES: usize = 1_000_003;
@@ -201,7 +203,8 @@ impl Swarm {
     }
 
     pub(super) fn skep(&self, command: &str) -> CmdOutput {
-        self.cluster[self.via].skep(&command.split(' ').collect::<Vec<_>>())
+        let mut client = self.cluster[self.via].client_command(Client::Skep);
+        run_with_timeout(COMMAND_TIMEOUT, client.args(command.split(' ')))
     }
 
     /// Repeats a command that may meet an election, or a node that is not back yet.

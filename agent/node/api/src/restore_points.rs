@@ -55,8 +55,14 @@ async fn verify_own<B: Replicas>(call: Call<B>) -> Result<Reply> {
 }
 
 async fn verify<B: Peers + Replicas>(call: Call<B>) -> Result<Reply> {
-    let node = &call.node;
-    let name = call.query.text("name");
+    let name = call.query.text("name").to_owned();
+    let node = call.node;
+    Ok(response::slow_json(async move {
+        verify_on_all_holders(&node, &name).await
+    }))
+}
+
+async fn verify_on_all_holders<B: Peers + Replicas>(node: &B, name: &str) -> PointCheck {
     let volume = name.to_owned();
     let mut whole = PointCheck::default();
     for id in node.view(move |view| view.point_holders(&volume)).await {
@@ -94,7 +100,7 @@ async fn verify<B: Peers + Replicas>(call: Call<B>) -> Result<Reply> {
                 .map(|failure| format!("on {hostname}, {failure}")),
         );
     }
-    Ok(response::json(&whole))
+    whole
 }
 
 /// A node that may have points.

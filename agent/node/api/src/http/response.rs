@@ -124,6 +124,13 @@ where
     }
 }
 
+/// Sends the head at once, and the JSON when it is ready. A leader's route whose time grows with the
+/// data needs this, because the node that forwards the request waits only briefly for the head.
+pub(crate) fn slow_json<T: Serialize>(value: impl Future<Output = T> + Send + 'static) -> Reply {
+    let body = async move { Ok(json_line(&value.await)) };
+    streaming(JSON, smol::stream::once_future(body))
+}
+
 /// Returns 201 with a JSON body.
 pub(crate) fn created(value: &impl Serialize) -> Reply {
     json_with_status(StatusCode::CREATED, value)

@@ -151,10 +151,10 @@ pub(super) async fn round_trip<B: Peers>(
         sender.send(request).await.map_err(lost)
     };
     let expired = async {
-        match timeout {
-            None => std::future::pending::<()>().await,
-            Some(timeout) => drop(smol::Timer::after(timeout).await),
-        }
+        let Some(timeout) = timeout else {
+            return std::future::pending().await;
+        };
+        smol::Timer::after(timeout).await;
         Err(SendError::MaybeSent(Error::unavailable(format!(
             "{peer} did not respond within {timeout:?}"
         ))))
