@@ -340,6 +340,18 @@ impl Drop for Guest {
             && std::thread::panicking()
         {
             eprintln!("-- the guest's console\n{}\n--", qemu.output());
+            // `Self::ssh` panics at its timeout, and a second panic would abort the test's clean-up.
+            let mut ssh = self.on_lan("timeout");
+            ssh.args([
+                "60",
+                "ssh",
+                "guest",
+                "uptime; sudo journalctl -u skep -n 60",
+            ]);
+            if let Ok(output) = ssh.output() {
+                let journal = String::from_utf8_lossy(&output.stdout);
+                eprintln!("-- the end of the guest's agent's log\n{journal}--");
+            }
         }
         self.name.tear_down();
         self.name.release();

@@ -270,18 +270,24 @@ impl Swarm {
             .iter()
             .flat_map(|manager| transport.addresses(manager));
         let addrs: Vec<_> = addrs.filter(|addr| tried.insert(*addr)).collect();
-        let mut last_error = Error::unavailable("no manager is known");
+        if addrs.is_empty() {
+            return Err(Error::unavailable("no manager is known"));
+        }
+        // The last address is the oldest, and its silence must not hide why a live manager refuses.
+        let mut failures = Vec::new();
         for addr in addrs {
             match transport.join(addr, &digests, request.clone()).await {
                 Ok(JoinDecision::Admitted(admitted)) => {
                     return Ok(RenewalResponse::Admitted(admitted));
                 }
                 Ok(JoinDecision::NotAMember) => return Ok(RenewalResponse::NotAMember),
-                Ok(JoinDecision::Refused { reason, .. }) => last_error = Error::unavailable(reason),
-                Err(error) => last_error = error.into(),
+                Ok(JoinDecision::Refused { reason, .. }) => {
+                    failures.push(format!("manager at {addr}: {reason}"))
+                }
+                Err(error) => failures.push(Error::from(error).message),
             }
         }
-        Err(last_error)
+        Err(Error::unavailable(failures.join("; ")))
     }
 
     /// Returns the other managers: the current list first, then the list stored with the
