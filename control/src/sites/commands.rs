@@ -4,10 +4,14 @@
 //! outlasts a power cut and a leader. It names that swarm, so a new card leaves it alone.
 
 use super::*;
+use crate::model::stack::ServicePhase;
 use serde::{Deserialize, Serialize};
 
 /// For how long the list of the sites shows that a command has failed, in seconds.
 const FAILURE_SHOWN_SECONDS: i64 = 86_400;
+/// For how long a new leader holds commands back for services that start, in ms. A command may be
+/// the remedy for a service that never does.
+const START_WAIT_MS_MAX: u64 = 60_000;
 
 /// A command as its owner knows it.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -173,11 +177,20 @@ impl Poller {
         }
         let command = site.next_command(&facts.swarm)?;
         // Only a recent order shows that the command is not withdrawn.
-        if self.has_current_order(site, facts.now) {
+        if self.has_current_order(site, facts.now) && !self.awaits_services(facts) {
             self.is_running_command = true;
             return Some(Action::Run(command.clone()));
         }
         None
+    }
+
+    /// Returns whether the stack is still starting, as after a boot. A command has only one try, and
+    /// `exec` would spend it on a container that is not there yet.
+    pub(super) fn awaits_services(&self, facts: &Facts) -> bool {
+        let led_ms = facts.now.since(self.leading_since.unwrap_or(facts.now));
+        let starting = ServicePhase::Blocked..=ServicePhase::Restarting;
+        let mut services = facts.services.values();
+        led_ms < START_WAIT_MS_MAX && services.any(|progress| starting.contains(&progress.phase))
     }
 
     /// Notes that the command of [`Action::Run`] has ended, or could not begin.

@@ -148,6 +148,7 @@ pub struct Poller {
     reported: Option<States>,
     sequence: u64,
     pub(super) is_running_command: bool,
+    pub(super) leading_since: Option<Millis>,
 }
 
 /// A change of these is reported at once.
@@ -172,11 +173,13 @@ impl Poller {
         let may_request = now >= self.contact.deferred_until;
         let may_poll_early = may_request && self.contact.silent_since.is_none();
         let mut wake = Millis(u64::MAX);
+        let has_waiting_command = !self.is_running_command && self.has_commands(site, facts);
+        let awaits_services = has_waiting_command && self.awaits_services(facts);
         if has_server(site) {
             wake = self
                 .contact
                 .next_poll(site, self.watches_channel(site, now));
-            let awaits_contact = !self.is_running_command && self.has_commands(site, facts);
+            let awaits_contact = has_waiting_command && !awaits_services;
             if wake <= now || awaits_contact && may_poll_early {
                 return Action::Poll;
             }
@@ -205,7 +208,7 @@ impl Poller {
                 Need::Time { until, .. } => wake = wake.min(until),
                 Need::Nothing | Need::Held | Need::Contact => {}
             }
-            if self.is_watched_closely(kind, site, now) {
+            if awaits_services || self.is_watched_closely(kind, site, now) {
                 wake = wake.min(now.plus(TRIAL_CHECK_MS));
             }
         }
@@ -367,6 +370,7 @@ impl Poller {
 
     /// Starts the timers of a new job, of a new stage, and of a job that has begun to work.
     fn observe(&mut self, site: &Site, facts: &Facts) {
+        self.leading_since.get_or_insert(facts.now);
         for kind in Kind::ALL {
             let wanted = site.job(kind).map_or(0, |job| job.id);
             let trial = site.progress.trial(kind);

@@ -40,11 +40,11 @@ fn of_release(trial: &Trial, facts: &Facts) -> JobStatus {
         Some((RevisionStatus::Failed, message)) => plain(JobState::Failed, message),
         None => plain(
             JobState::Changed,
-            "somebody at the site has removed the stack",
+            "a command at the site has removed the stack",
         ),
         _ if !is_current || facts.is_changed_by_hand => plain(
             JobState::Changed,
-            "somebody at the site has changed the stack",
+            "a command at the site has changed the stack",
         ),
         Some((RevisionStatus::Deploying, _)) => JobStatus {
             state: JobState::Deploying,

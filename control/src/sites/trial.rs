@@ -253,7 +253,7 @@ fn judge_rollout(kind: Kind, site: &Site, facts: &Facts) -> Option<Action> {
     let reasons = reasons.collect::<Vec<_>>().join("; ");
     let (stage, message) = match upgrade.is_over() {
         _ if upgrade.is_active() => return None,
-        _ if upgrade.is_cancelled => (Stage::Failed, "somebody at the site has cancelled it"),
+        _ if upgrade.is_cancelled => (Stage::Failed, "a command at the site has cancelled it"),
         false if !upgrade.is_halted() => return None,
         _ if reasons.is_empty() => (Stage::Done, ""),
         _ => (Stage::Failed, reasons.as_str()),

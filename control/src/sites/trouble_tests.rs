@@ -3,6 +3,7 @@
 use super::waves_tests::{NOW, SOAK, in_first_wave, names, report, say};
 use super::*;
 use crate::model::Millis;
+use crate::model::stack::ServicePhase;
 
 /// Returns the texts of the messages that a step at `now` sends.
 fn alerts(roster: &mut Roster, now: i64) -> Vec<String> {
@@ -248,6 +249,46 @@ fn a_delta_is_tried_again_while_the_whole_bundle_does_not_fit() {
         }
     }
     assert!((3..10).contains(&tries), "{tries}");
+}
+
+#[test]
+fn a_new_leader_holds_a_command_only_for_a_while_and_for_services_that_start() {
+    for (phase, until_ms, runs_at_ms) in [
+        (ServicePhase::Starting, 5_000, 5_000),
+        (ServicePhase::Restarting, 5_000, 5_000),
+        (ServicePhase::Blocked, u64::MAX, 60_000),
+        (ServicePhase::Crashing, u64::MAX, 0),
+        (ServicePhase::Verifying, u64::MAX, 0),
+    ] {
+        let mut site = site_with_delta();
+        site.order.deployment = None;
+        site.order.commands.push(Command {
+            id: 1,
+            ..Command::default()
+        });
+        let mut poller = Poller::default();
+        let mut facts = Facts::default();
+        facts.services.entry("web".to_owned()).or_default().phase = phase;
+        let has_run = (0..200).any(|_| {
+            if facts.now >= Millis(until_ms) {
+                facts.services.clear();
+            }
+            match poller.next(&site, &facts) {
+                Action::Poll => poller.polled(facts.now, Answer::Order),
+                Action::Report => drop(poller.report(&site, &facts)),
+                Action::Wait(until) => facts.now = until,
+                Action::Run(_) => return true,
+                other => panic!("{other:?}"),
+            }
+            false
+        });
+        assert!(has_run, "{phase:?}");
+        assert_eq!(
+            facts.now.since(Millis(0)) / 1000,
+            runs_at_ms / 1000,
+            "{phase:?}"
+        );
+    }
 }
 
 #[test]

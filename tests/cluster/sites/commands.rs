@@ -89,6 +89,27 @@ fn a_command_runs_at_most_once() {
 }
 
 #[test]
+fn a_command_for_a_site_that_is_off_waits_for_its_services() {
+    let channel = Channel::start_shared();
+    channel.bundle(
+        "shop.1.skep",
+        "sleep 3; echo the till is open >/state; exec sleep 9999",
+        "healthcheck: {test: [CMD, cat, /state], interval: 1s, start_period: 60s}",
+    );
+    channel.sites("add", "berlin").ok();
+    channel.sites("release", "shop.1.skep").ok();
+    let mut board = channel.boot("berlin");
+    channel.wait_for("berlin", &["running"]);
+    board.power_off();
+    channel
+        .sites("run", "berlin -- compose -p shop exec web cat /state")
+        .ok();
+    board.power_on();
+    let shown = channel.await_commands("berlin");
+    assert!(shown.contains("the till is open"), "{shown}");
+}
+
+#[test]
 fn a_wrong_value_stops_in_the_first_wave_and_is_undone() {
     let channel = Channel::start_shared();
     for number in 1..=2 {
