@@ -157,6 +157,41 @@ fn a_restored_server_and_a_wrong_removal_need_no_visit() {
 }
 
 #[test]
+fn a_server_gets_back_all_that_it_has_lost_even_if_cron_comes_first() {
+    let channel = Channel::start_shared();
+    (1..=2).for_each(|number| channel.web_bundle(number));
+    channel.sites("add", "berlin").ok();
+    channel.sites("release", "shop.1.skep").ok();
+    channel.sh("cp -a srv/shops backup").ok();
+    channel.sites("add", "paris").ok();
+    channel.sites("release", "shop.2.skep").ok();
+    channel
+        .sh("mkdir cron; cp shops/sites.key cron; skep sites step cron")
+        .ok();
+    for loss in [
+        "rm -r srv/shops/*; cp -a backup/* srv/shops",
+        "rm -r srv/shops/*",
+        "rm srv/shops/blobs/*",
+    ] {
+        channel.sh(loss).ok();
+        for _ in 0..2 {
+            channel
+                .sh("skep sites step cron")
+                .fails_with("the server has lost files");
+        }
+        channel.sites("step", "").ok();
+        let stepped = channel.sh("skep sites step cron");
+        assert!(
+            !stepped.exits(0).err.contains("WARNING"),
+            "{loss}: {stepped}"
+        );
+        channel
+            .sh("rm -rf new; mkdir new; cp shops/sites.key new; skep sites pull new")
+            .ok();
+    }
+}
+
+#[test]
 fn the_server_keeps_the_bundles_in_use_and_no_others() {
     let channel = Channel::start_shared();
     channel.sites("add", "berlin").ok();

@@ -8,7 +8,7 @@ use crate::args::command::Invocation;
 use crate::output::exit::{self, CliResult};
 use skep_base::disk::Durability;
 use skep_channel::{Files as _, cards_path, open_cards, seal_cards};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Component, Path};
 
@@ -85,12 +85,16 @@ impl Directory {
         Ok(())
     }
 
-    /// Uploads the files of the sites that the server does not have yet.
-    pub(super) fn upload_cards(&self, shared: &Shared) -> CliResult {
+    /// Uploads the files of the sites that the server does not have yet. Returns the sites whose
+    /// files this directory lacks as well.
+    pub(super) fn upload_cards(&self, shared: &Shared) -> CliResult<BTreeSet<String>> {
+        let sharing = self.roster.sharing.as_ref();
         let mut new = Vec::new();
+        let mut lacking = BTreeMap::new();
         for (name, member) in &self.roster.sites {
+            let is_lost = sharing.is_some_and(|sharing| sharing.lost_cards.contains(name));
             // A server that was restored lacks the files of the sites that were added since.
-            if shared.published > 0 && member.added_in <= shared.published {
+            if shared.published > 0 && member.added_in <= shared.published && !is_lost {
                 continue;
             }
             let path = cards_path(name, &member.key);
@@ -99,17 +103,28 @@ impl Directory {
                     path,
                     seal_cards(name, &member.key, &read_files(&self.site_dir(name)))?,
                 ));
-            } else if let Some(former) = &shared.former {
-                new.extend(former.read(&path)?.map(|file| (path, file)));
+            } else if let Some(former) = &shared.former
+                && let Some(file) = former.read(&path)?
+            {
+                new.push((path, file));
+            } else {
+                lacking.insert(path, name.as_str());
             }
         }
         let put = |server: &Server, (path, file): &(String, Vec<u8>)| server.write(path, file);
-        Ok(server::for_each(
-            &shared.key.upload,
-            "Uploading the sites' keys",
-            &new,
-            put,
-        )?)
+        server::for_each(&shared.key.upload, "Uploading the sites' keys", &new, put)?;
+
+        let paths: Vec<_> = lacking.keys().cloned().collect();
+        let absent = server::find_absent(&shared.key.upload, &paths)?;
+        let lost: Vec<_> = absent.iter().map(|path| lacking[path]).collect();
+        if !lost.is_empty() {
+            exit::warn(&format!(
+                "WARNING: the server has lost the files for new cards of {}: run \"skep sites step\" \
+                 in a directory that has them",
+                some_sites(&lost)
+            ));
+        }
+        Ok(lost.into_iter().map(str::to_owned).collect())
     }
 }
 

@@ -45,6 +45,8 @@ pub(super) struct Directory {
     pub(super) obsolete_paths: Vec<String>,
     /// The upload replaces a blob on the server that a site reports as damaged.
     pub(super) resends_blobs: bool,
+    /// The upload has found that neither the server nor this directory has some blob.
+    pub(super) has_lost_blobs: bool,
     _lock: File,
 }
 
@@ -108,6 +110,7 @@ impl Directory {
             server_failure: None,
             obsolete_paths: Vec::new(),
             resends_blobs: true,
+            has_lost_blobs: false,
             now: time::own_now().seconds,
         })
     }

@@ -7,6 +7,7 @@ use crate::output::exit;
 use skep_base::mutex::lock;
 use skep_channel::{Files, REVISION_BYTES_MAX};
 use skep_http::{FileError, FileServer};
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -149,6 +150,19 @@ impl Files for Server {
         self.run(|files| files.create(path, bytes, draft))
             .map_err(FileError::into_message)
     }
+}
+
+/// Returns those of the paths at which the server has no file.
+pub(super) fn find_absent(url: &str, paths: &[String]) -> Result<BTreeSet<String>, String> {
+    let absent = Mutex::new(BTreeSet::new());
+    for_each(url, "Checking the server's files", paths, |server, path| {
+        let size = server.run(|files| files.size_of(path));
+        if size.map_err(FileError::into_message)?.is_none() {
+            lock(&absent).insert(path.clone());
+        }
+        Ok(())
+    })?;
+    Ok(std::mem::take(&mut lock(&absent)))
 }
 
 /// Does `work` for each item over several connections, until it fails for one.

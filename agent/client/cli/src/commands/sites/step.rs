@@ -57,7 +57,11 @@ pub(super) fn run(inv: &Invocation) -> CliResult {
         let verdict = read.and_then(|()| {
             reports::warn_of_refusals(directory);
             directory.roster.check_current(|_| true)?;
-            if directory.roster.is_halted() {
+            if directory.has_lost_blobs {
+                Err(Exit::failure(
+                    "the server has lost files that a new card or a rollback needs: see the warnings above",
+                ))
+            } else if directory.roster.is_halted() {
                 Err(Exit::quiet(1))
             } else {
                 Ok(())

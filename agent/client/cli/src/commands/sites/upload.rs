@@ -50,8 +50,9 @@ impl Directory {
                 exit.message
             )
         };
-        self.upload_blobs(shared).map_err(unchanged)?;
-        self.upload_cards(shared).map_err(unchanged)?;
+        self.has_lost_blobs = self.upload_blobs(shared).map_err(unchanged)? > 0;
+        let lost_cards = self.upload_cards(shared).map_err(unchanged)?;
+        self.roster.sharing.get_or_insert_default().lost_cards = lost_cards;
         let expired = self.roster.retire_blobs(self.now);
         self.commit()?;
         let expired = expired.iter().flat_map(|digest| blob_path(digest));
@@ -95,8 +96,13 @@ impl Directory {
         Some(sharing.former_upload.as_str()).filter(|url| !url.is_empty())
     }
 
-    fn upload_blobs(&self, shared: &Shared) -> CliResult {
+    /// Returns how many blobs the server has lost that this directory cannot put back.
+    fn upload_blobs(&self, shared: &Shared) -> CliResult<usize> {
         let new = self.roster.new_blobs();
+        // A restored server lacks blobs that the roster records as uploaded, so each command asks.
+        let paths = self.roster.blobs().into_iter().flat_map(blob_path);
+        let absent = server::find_absent(&shared.key.upload, &paths.collect::<Vec<_>>())?;
+        let mut lost_count = 0;
         let reports = self.roster.sites.values().flat_map(|member| &member.heard);
         let problems = reports.map(|heard| heard.report.problem.as_str());
         let problems: Vec<_> = problems.filter(|problem| !problem.is_empty()).collect();
@@ -105,13 +111,15 @@ impl Directory {
             let name = skep_channel::blob_name(digest)?;
             let is_missed = problems.iter().any(|problem| problem.contains(name));
             let is_new = new.contains(&digest);
-            if !is_new && !is_missed && shared.published > 0 {
+            let is_absent = absent.contains(&blob_path(digest)?);
+            if !is_new && !is_missed && !is_absent && shared.published > 0 {
                 continue;
             }
             // Cron must not send a large file again and again for one site with a bad proxy.
             let is_suspect = is_missed && self.resends_blobs;
             match self.upload_blob(&shared.server, digest, is_suspect) {
                 Err(exit) if !is_new && shared.former.is_none() => {
+                    lost_count += usize::from(is_absent);
                     exit::warn(&format!("WARNING: {}", exit.message));
                 }
                 uploaded => uploaded?,
@@ -123,7 +131,7 @@ impl Directory {
                 exit::warn(&format!("WARNING: the former server: {}", exit.message));
             }
         }
-        Ok(())
+        Ok(lost_count)
     }
 
     fn upload_blob(&self, server: &Server, digest: &str, is_suspect: bool) -> CliResult {
@@ -175,7 +183,8 @@ impl Directory {
         }
         let missing = |reason: String| {
             format!(
-                "{} is missing, and the server does not give it: {reason}: release its bundle again",
+                "{} is missing, and the server does not give it: {reason}: run \"skep sites step\" in \
+                 the directory that has released it, or release its bundle again",
                 file.display()
             )
         };
