@@ -31,7 +31,8 @@ pub struct Sharing {
     blobs: BTreeMap<String, Option<i64>>,
     /// The sites that were removed. Colleagues' directories may still have their keys.
     pub removed_names: BTreeSet<String>,
-    /// The sites whose files for cards the server lacks. A directory that has them uploads them.
+    /// The sites whose provisioning files are missing on the server. The next command that has a local
+    /// copy uploads it.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub lost_cards: BTreeSet<String>,
 }

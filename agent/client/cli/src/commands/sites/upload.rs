@@ -99,7 +99,8 @@ impl Directory {
     /// Returns how many blobs the server has lost that this directory cannot put back.
     fn upload_blobs(&self, shared: &Shared) -> CliResult<usize> {
         let new = self.roster.new_blobs();
-        // A restored server lacks blobs that the roster records as uploaded, so each command asks.
+        // A restored server can lack blobs that the roster records as uploaded, so each command sends
+        // a HEAD request for every blob.
         let paths = self.roster.blobs().into_iter().flat_map(blob_path);
         let absent = server::find_absent(&shared.key.upload, &paths.collect::<Vec<_>>())?;
         let mut lost_count = 0;
