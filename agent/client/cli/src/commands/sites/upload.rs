@@ -50,7 +50,7 @@ impl Directory {
                 exit.message
             )
         };
-        self.has_lost_blobs = self.upload_blobs(shared).map_err(unchanged)? > 0;
+        self.has_lost_blobs = self.upload_blobs(shared).map_err(unchanged)?;
         let lost_cards = self.upload_cards(shared).map_err(unchanged)?;
         self.roster.sharing.get_or_insert_default().lost_cards = lost_cards;
         let expired = self.roster.retire_blobs(self.now);
@@ -96,14 +96,14 @@ impl Directory {
         Some(sharing.former_upload.as_str()).filter(|url| !url.is_empty())
     }
 
-    /// Returns how many blobs the server has lost that this directory cannot put back.
-    fn upload_blobs(&self, shared: &Shared) -> CliResult<usize> {
+    /// Returns whether the server has lost a blob that this directory cannot put back.
+    fn upload_blobs(&self, shared: &Shared) -> CliResult<bool> {
         let new = self.roster.new_blobs();
         // A restored server can lack blobs that the roster records as uploaded, so each command sends
         // a HEAD request for every blob.
         let paths = self.roster.blobs().into_iter().flat_map(blob_path);
         let absent = server::find_absent(&shared.key.upload, &paths.collect::<Vec<_>>())?;
-        let mut lost_count = 0;
+        let mut has_lost_blobs = false;
         let reports = self.roster.sites.values().flat_map(|member| &member.heard);
         let problems = reports.map(|heard| heard.report.problem.as_str());
         let problems: Vec<_> = problems.filter(|problem| !problem.is_empty()).collect();
@@ -120,7 +120,7 @@ impl Directory {
             let is_suspect = is_missed && self.resends_blobs;
             match self.upload_blob(&shared.server, digest, is_suspect) {
                 Err(exit) if !is_new && shared.former.is_none() => {
-                    lost_count += usize::from(is_absent);
+                    has_lost_blobs |= is_absent;
                     exit::warn(&format!("WARNING: {}", exit.message));
                 }
                 uploaded => uploaded?,
@@ -132,7 +132,7 @@ impl Directory {
                 exit::warn(&format!("WARNING: the former server: {}", exit.message));
             }
         }
-        Ok(lost_count)
+        Ok(has_lost_blobs)
     }
 
     fn upload_blob(&self, server: &Server, digest: &str, is_suspect: bool) -> CliResult {
