@@ -8,13 +8,18 @@ use serde::{Deserialize, Serialize};
 
 /// The most earlier swarms of a site that are remembered.
 const FORMER_MAX: usize = 8;
+/// After this many reports, the leader reads its last one back. Two cards with one site's files poll
+/// at the same interval, so the owner may only ever see the reports of one.
+pub const TWIN_CHECK_REPORTS: u32 = 8;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Cards {
     former: Vec<FormerSwarm>,
     /// When two swarms last reported in turn, in Unix seconds.
-    pub(super) alternated_at: Option<i64>,
+    alternated_at: Option<i64>,
+    /// When an earlier swarm last reported that it has a twin, in Unix seconds.
+    twin_reported_at: Option<i64>,
     /// The swarm that had data when another took its place, until the owner accepts that.
     lost_swarm: Option<String>,
 }
@@ -43,6 +48,11 @@ impl Cards {
         self.lost_swarm.is_some()
     }
 
+    /// Returns the Unix time of the last sign of two swarms, apart from the newest report's own word.
+    pub(super) fn twin_seen_at(&self) -> Option<i64> {
+        self.alternated_at.max(self.twin_reported_at)
+    }
+
     pub(super) fn describe_loss(&self) -> &'static str {
         if self.alternated_at.is_some() {
             "an earlier card is in use again, and lacks what the other has written: keep that one until \
@@ -68,7 +78,11 @@ impl Cards {
     }
 
     /// Notes that another swarm than the `last` one has reported.
-    pub(super) fn change_swarm(&mut self, report: &Report, last: &Report, at: i64) {
+    pub(super) fn change_swarm(&mut self, report: &Report, last: &Heard, at: i64) {
+        if last.report.has_twin {
+            self.twin_reported_at = Some(last.at);
+        }
+        let last = &last.report;
         let known = self
             .former
             .extract_if(.., |former| former.id == report.swarm);

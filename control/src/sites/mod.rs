@@ -54,7 +54,7 @@ mod window;
 mod withdrawal;
 
 pub use alerts::{Alerted, Alerts, Notice};
-pub use cards::Cards;
+pub use cards::{Cards, TWIN_CHECK_REPORTS};
 pub use changes::Change;
 pub use commands::RequestedCommand;
 pub use contact::{Answer, KEEPS_OLD_SERVER};

@@ -14,6 +14,9 @@ use serde::{Deserialize, Serialize};
 const SILENT_POLLS: u64 = 3;
 /// Covers a restart of the agent, in seconds.
 const SILENT_MARGIN_SECONDS: u64 = 30;
+/// A sign of two swarms counts for this many poll intervals, because the swarm whose reports arrive
+/// may need that long to notice its twin. A site polls up to a tenth later than its interval.
+const TWIN_POLLS: u64 = TWIN_CHECK_REPORTS as u64 + 2;
 
 /// A site's newest report.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -180,7 +183,7 @@ impl Member {
         report.commands.clear();
         let last = self.heard.as_ref();
         if let Some(last) = last.filter(|last| last.report.is_of_other_swarm(&report)) {
-            self.cards.change_swarm(&report, &last.report, written_by);
+            self.cards.change_swarm(&report, last, written_by);
         }
         let earlier = |kind| last.map_or(0, |last| last.seconds_before(&report, kind));
         self.heard = Some(Heard {
@@ -343,8 +346,9 @@ impl Roster {
     }
 
     fn is_duplicated(&self, member: &Member, now: i64) -> bool {
-        let alternated_at = member.cards.alternated_at.filter(|_| !self.url.is_empty());
-        alternated_at.is_some_and(|at| !self.is_overdue(member, at, now))
+        let seen_at = member.cards.twin_seen_at().filter(|_| !self.url.is_empty());
+        let since = seen_at.map(|at| at.saturating_add_unsigned(SILENT_MARGIN_SECONDS));
+        since.is_some_and(|since| !self.has_missed_polls(member, TWIN_POLLS, since, now))
             || member
                 .heard
                 .as_ref()

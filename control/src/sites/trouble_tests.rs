@@ -164,6 +164,30 @@ fn a_new_card_differs_from_a_twin_and_from_a_repeated_report() {
 }
 
 #[test]
+fn twins_are_one_message_whichever_of_them_is_heard() {
+    // Each letter is the card whose report the owner reads after one poll. It is a capital if that
+    // card has noticed its twin.
+    for polls in ["aAbAB", "aAbbbbbbbbB", "abaaaaaaaaA", "aBaaaaaaaaAB"] {
+        let mut roster = in_first_wave("0");
+        let mut sent = Vec::new();
+        let alone = "a".repeat(12);
+        for (poll, card) in (0..).zip(polls.chars().chain(alone.chars())) {
+            let swarm = card.to_lowercase().to_string();
+            let report = Report {
+                has_twin: card.is_uppercase(),
+                ..card_report(&roster, &swarm, 100 + poll, false)
+            };
+            let now = NOW.saturating_add_unsigned(poll * 990);
+            roster.sites.get_mut("s5").unwrap().hear(report, now);
+            sent.extend(alerts(&mut roster, now));
+        }
+        sent.retain(|text| text.contains("site s5 is duplicated"));
+        assert_eq!(sent.len(), 2, "{polls}: {sent:?}");
+        assert!(sent[1].starts_with("resolved"), "{polls}: {sent:?}");
+    }
+}
+
+#[test]
 fn an_old_card_that_is_put_back_lacks_the_data_of_the_new_one() {
     let mut roster = in_first_wave("0");
     let later = NOW + 86_400;

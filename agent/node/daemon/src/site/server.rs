@@ -11,16 +11,13 @@ use skep_channel::{
     outputs_path, report_path, resembles_order,
 };
 use skep_control::model::site::{Blob, CommandResult, Route, Site, SiteRequest};
-use skep_control::sites::{Answer, DownloadError, KEEPS_OLD_SERVER};
+use skep_control::sites::{Answer, DownloadError, KEEPS_OLD_SERVER, TWIN_CHECK_REPORTS};
 use skep_http::{FileError, FileServer};
 use std::time::Duration;
 
 /// After this many conditional requests, the leader fetches the whole order again. An
 /// ETag is no proof: nginx makes it from the file's size and time.
 const CONDITIONAL_POLLS_MAX: u32 = 96;
-/// After this many reports, the leader reads its last one back. Two cards with one site's files poll
-/// at the same interval, so the owner may only ever see the reports of one.
-const TWIN_CHECK_REPORTS: u32 = 8;
 
 /// What the leader keeps between two requests.
 #[derive(Default)]
