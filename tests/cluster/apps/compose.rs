@@ -337,14 +337,50 @@ fn replicas_and_one_offs_share_the_volume_and_a_stop_is_no_change() {
 #[test]
 fn a_stop_that_no_node_confirms_is_no_success() {
     let placement = "deploy: {placement: {constraints: [node.role==worker]}}";
-    let mut owner = owner_of(1, &format!("services: {{db: {{{SLEEP}, {placement}}}}}"));
+    let mut owner = owner_of(
+        1,
+        &format!(
+            "services:
+  early: &service {{{SLEEP}, {placement}}}
+  stopped: *service
+  killed: *service
+  removed: *service
+  downed: *service
+  late: *service"
+        ),
+    );
     owner.skep("compose up -d").ok();
-    owner.cluster[1].power_off();
-    for verb in ["stop", "down"] {
+    let assert_unconfirmed = |owner: &Owner, verb: &str, service: &str| {
         owner
-            .skep(&format!("compose {verb}"))
-            .fails_with("shop_db may still run");
+            .skep(&format!("compose {verb} {service}"))
+            .fails_with(&format!("shop_{service} may still run"));
+    };
+    owner.cluster[1].power_off();
+    assert_unconfirmed(&owner, "stop", "early");
+    assert_unconfirmed(&owner, "down", "early");
+
+    until("the leader has given the node's tasks up", || {
+        let tasks = owner.skep("service ps shop_late");
+        tasks.ok().contains("Pending").then_some(())
+    });
+    let listed = owner.skep("compose ps -a late");
+    assert!(listed.ok().contains("its node is down"), "{listed}");
+    for (verb, service) in [
+        ("stop", "stopped"),
+        ("kill", "killed"),
+        ("rm --stop --force", "removed"),
+        ("down", "downed"),
+    ] {
+        assert_unconfirmed(&owner, verb, service);
     }
+
+    // This leader has no report of the task at all.
+    owner.cluster[0].stop_agent();
+    owner.cluster[0].start_agent();
+    until("the manager leads again", || {
+        (owner.skep("compose ps").code == 0).then_some(())
+    });
+    assert_unconfirmed(&owner, "stop", "late");
 }
 
 #[test]

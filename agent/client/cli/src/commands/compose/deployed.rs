@@ -180,14 +180,14 @@ impl Deployed {
     fn current<'a>(&self, tasks: &[&'a Task]) -> Option<(&'a Task, State)> {
         let rank = |task: &&Task| {
             let has_run = is_terminal(&task.status.state) && !container_id(task).is_empty();
-            let runs = has_process(task);
+            let runs = has_process(task) || self.is_away(task) && may_have_process(task);
             (runs && !self.is_away(task), runs, has_run, task.created_at)
         };
         let task = tasks.iter().copied().max_by_key(rank)?;
         let is_next_due = tasks
             .iter()
             .any(|task| is_wanted(task) && !is_terminal(&task.status.state));
-        let state = if self.is_away(task) && (has_process(task) || is_next_due) {
+        let state = if self.is_away(task) && (may_have_process(task) || is_next_due) {
             State::Dead
         } else if has_process(task) {
             State::Running
@@ -249,6 +249,12 @@ pub(super) fn has_process(task: &Task) -> bool {
         "starting" => container.is_some_and(|container| container.pid != 0),
         state => state == "running",
     }
+}
+
+/// Returns whether a task can be running, if its node is out of reach. The leader shows such a task
+/// as `assigned`, or in the state that the node last reported.
+pub(super) fn may_have_process(task: &Task) -> bool {
+    task.status.state != "pending" && !is_terminal(&task.status.state)
 }
 
 pub(super) fn container_id(task: &Task) -> &str {

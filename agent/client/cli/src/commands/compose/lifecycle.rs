@@ -4,7 +4,7 @@
 //! may. The services are changed in the order of `depends_on`, and each node keeps that order.
 
 use super::DRY_RUN_FLAG;
-use super::deployed::{Container, Deployed, State, ask_each, has_process};
+use super::deployed::{Container, Deployed, State, ask_each, may_have_process};
 use super::project::{Scope, announce, say, with_dependencies};
 use super::wait::{self, Until};
 use crate::args::command::{Arity, Command, Invocation};
@@ -312,7 +312,7 @@ pub(super) fn confirm_stops(
             let is_unknown = containers
                 .iter()
                 .any(|container| container.state == State::Dead && is_there(container.task));
-            if is_unknown || tasks.any(|task| is_there(task) && has_process(task)) {
+            if is_unknown || tasks.any(|task| is_there(task) && may_have_process(task)) {
                 failures.push(format!(
                     "service {} may still run on node {}, which is out of reach: it stops when that node returns",
                     service.spec.name, node.description.hostname
