@@ -8,8 +8,9 @@ use serde::{Deserialize, Serialize};
 
 /// The most earlier swarms of a site that are remembered.
 const FORMER_MAX: usize = 8;
-/// After this many reports, the leader reads its last one back. Two cards with one site's files poll
-/// at the same interval, so the owner may only ever see the reports of one.
+/// After this many uploads, a site's leader downloads the site's report to detect a twin: a second
+/// swarm that reports as the same site. Both poll at the same interval, so the owner may only ever
+/// see the reports of one.
 pub const TWIN_CHECK_REPORTS: u32 = 8;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -165,8 +165,8 @@ fn a_new_card_differs_from_a_twin_and_from_a_repeated_report() {
 
 #[test]
 fn twins_are_one_message_whichever_of_them_is_heard() {
-    // Each letter is the card whose report the owner reads after one poll. It is a capital if that
-    // card has noticed its twin.
+    // Each letter is the ID of the swarm whose report the owner reads after one poll. An uppercase
+    // letter is a report with `has_twin` set.
     for polls in ["aAbAB", "aAbbbbbbbbB", "abaaaaaaaaA", "aBaaaaaaaaAB"] {
         let mut roster = in_first_wave("0");
         let mut sent = Vec::new();
