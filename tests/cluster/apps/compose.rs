@@ -346,7 +346,8 @@ fn a_stop_that_no_node_confirms_is_no_success() {
   killed: *service
   removed: *service
   downed: *service
-  late: *service"
+  late: *service
+  unnamed: *service"
         ),
     );
     owner.skep("compose up -d").ok();
@@ -381,6 +382,9 @@ fn a_stop_that_no_node_confirms_is_no_success() {
         (owner.skep("compose ps").code == 0).then_some(())
     });
     assert_unconfirmed(&owner, "stop", "late");
+    owner
+        .skep("compose down")
+        .fails_with("shop_unnamed may still run");
 }
 
 #[test]
