@@ -1,7 +1,7 @@
 //! The tutorial's application and `cross/acceptance` on an emulated Raspberry Pi 5, with the binary that boards get.
 
 use skep_tests::{
-    Background, CmdOutput, Fleet, GUEST_TIMEOUT, Guest, Node, Packages, System, dist, root,
+    Background, CmdOutput, Dockerd, Fleet, GUEST_TIMEOUT, Guest, Packages, System, dist, root,
     run_with_timeout, sample_for, skep, within,
 };
 use std::fs;
@@ -17,15 +17,12 @@ const HALF_AN_HOUR: Duration = Duration::from_secs(1800);
 /// The owner's computer, on the board's LAN.
 struct Computer {
     home: Fleet,
-    /// Stands in for its Docker, which has pulled the image.
-    docker: Node,
 }
 
 impl Computer {
     fn new() -> Self {
         Self {
             home: Fleet::prepare(),
-            docker: Node::start("docker"),
         }
     }
 
@@ -88,20 +85,28 @@ fn the_tutorial_runs_on_a_pi_5_and_survives_a_power_cut() {
     let [mut board] = Guest::without_disks_of(System::Pi5);
     let computer = Computer::new();
     let python = sample_for("python", "arm64");
-    computer
-        .docker
-        .skep(&["load", "-i", &python.to_string_lossy()])
+    // The computer's Docker has pulled the image.
+    let dockerd = Dockerd::start();
+    dockerd
+        .docker(&["load", "-i", &python.to_string_lossy()])
         .ok();
-    computer
-        .docker
-        .skep(&["tag", "python:sample", "python:3-slim"])
+    dockerd
+        .docker(&["tag", "python:sample", "python:3-slim"])
         .ok();
     computer.write_application();
     computer.found_fleet(&mut board);
-    let up = format!("cd app; DOCKER_HOST={} skep up", computer.docker.host());
-    let up = computer.shell(&board, &up);
-    assert!(up.ok().contains(ADDRESS), "{up}");
+    let up = format!(
+        "cd app; DOCKER_HOST={} skep compose up -d --wait",
+        dockerd.host()
+    );
+    computer.shell(&board, &up).ok();
     let before = visit(&board);
+    // The deploy prints only a URL that answers, and the emulated Python starts too slowly for that.
+    let status = computer.shell(&board, "skep status");
+    assert!(
+        status.out.contains(&format!("http://{ADDRESS}")),
+        "{status}"
+    );
     let probe = "import os; os.sync(); print(os.uname().machine, os.sysconf('SC_PAGESIZE'))";
     let machine = computer.shell(
         &board,
