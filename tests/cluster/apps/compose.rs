@@ -382,6 +382,9 @@ fn a_stop_that_no_node_confirms_is_no_success() {
         (owner.skep("compose ps").code == 0).then_some(())
     });
     assert_unconfirmed(&owner, "stop", "late");
+    let repeated = owner.skep("compose stop stopped");
+    let warning = format!("WARNING: cannot reach {}:", owner.cluster[1].hostname());
+    assert!(repeated.err.contains(&warning), "{repeated}");
     owner
         .skep("compose down")
         .fails_with("shop_unnamed may still run");

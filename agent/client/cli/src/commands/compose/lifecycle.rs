@@ -298,12 +298,13 @@ pub(super) fn confirm_stops(
     before: &Deployed,
     services: &[&Service],
 ) -> CliResult {
-    if inv.flags.bool("dry-run") {
+    if inv.flags.bool("dry-run") || services.is_empty() {
         return Ok(());
     }
     let nodes = super::deploy::target::nodes(&inv.client)?;
+    let away: Vec<_> = nodes.iter().filter(|node| !node.is_ready()).collect();
     let mut failures = Vec::new();
-    for node in nodes.iter().filter(|node| !node.is_ready()) {
+    for node in &away {
         for service in services {
             let mut tasks = before.tasks_of(service);
             let is_there = |task: &Task| task.node_id == node.id.as_str();
@@ -319,6 +320,19 @@ pub(super) fn confirm_stops(
                 ));
             }
         }
+    }
+    // A leader lists a stopped or replaced task only once its node has reported to that leader. So
+    // a node without listed tasks may still run some.
+    if failures.is_empty() && !away.is_empty() {
+        let names: Vec<_> = away
+            .iter()
+            .map(|node| node.description.hostname.as_str())
+            .collect();
+        exit::warn(&format!(
+            "WARNING: cannot reach {}: if a container of these services is left there, it stops when \
+             its node returns",
+            names.join(", ")
+        ));
     }
     Exit::from_failures(failures)
 }
