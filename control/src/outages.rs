@@ -35,7 +35,7 @@ const NODES_MAX: usize = 16_384;
 #[derive(Debug)]
 struct Outage {
     down_at: Millis,
-    /// The latest time at which the silence can have begun.
+    /// The latest time at which the first failed probe can have been sent.
     started_at: Millis,
     /// Identifies the node's process.
     incarnation: u32,
@@ -207,7 +207,11 @@ impl Outage {
             }
             (None, _) => self.started_at,
         };
+        // A probe can fail on one path alone, so the silence begins no earlier than the node's last
+        // datagram to any member. The limit keeps the deadline bounded.
+        let heard_at = last_seen_at.unwrap_or_default().min(self.down_at);
         let deadline = started_at
+            .max(heard_at)
             .plus(allowed)
             .max(self.down_at.plus(PEER_REPORT_MS));
         if last_seen_at.is_some_and(|last_seen_at| last_seen_at > self.down_at) {
@@ -238,6 +242,20 @@ mod tests {
         // The second silent node may have received the first one's last datagram.
         outages.begin(Millis(14_100), &"b".into(), 1, DETECTION_MS);
         assert_eq!(deadline(&outages, 14_100, "a", 10_000), Some(16_250));
+    }
+
+    #[test]
+    fn the_silence_begins_no_earlier_than_the_last_datagram() {
+        for silent_nodes in [&["a"][..], &["a", "b"]] {
+            let mut outages = Outages::default();
+            for node in silent_nodes {
+                outages.begin(Millis(12_250), &NodeId::from(*node), 1, DETECTION_MS);
+            }
+            for heard_at in [10_000, 11_500, 12_250] {
+                let expected = heard_at + STEADY_SILENCE_MS;
+                assert_eq!(deadline(&outages, 13_000, "a", heard_at), Some(expected));
+            }
+        }
     }
 
     #[test]
@@ -276,7 +294,7 @@ mod tests {
     fn a_node_that_sends_datagrams_but_never_rejoins_still_times_out() {
         let mut outages = Outages::default();
         outages.begin(Millis(12_250), &"a".into(), 1, DETECTION_MS);
-        assert_eq!(deadline(&outages, 16_000, "a", 16_000), Some(16_500));
-        assert_eq!(deadline(&outages, 17_000, "a", 17_000), None);
+        assert_eq!(deadline(&outages, 16_000, "a", 16_000), Some(18_750));
+        assert_eq!(deadline(&outages, 19_000, "a", 19_000), None);
     }
 }
